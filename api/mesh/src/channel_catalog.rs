@@ -20,7 +20,7 @@ pub struct ChannelConfig {
     /// The modem preset of the radios, such as `MediumFast`. If `None`, the channel name is taken
     /// as the preset, with `LongFast` as the fallback.
     pub modem_preset: Option<String>,
-    /// What web users may do on the channel.
+    /// The access that web users have to the channel.
     pub web_access: WebAccess,
     /// Airtime per hour that the posts of all web users together may use.
     pub post_airtime: Duration,
@@ -51,7 +51,7 @@ impl std::fmt::Debug for ChannelConfig {
     }
 }
 
-/// What web users may do on a channel.
+/// The access that web users have to a channel.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema,
 )]
@@ -102,6 +102,11 @@ pub(crate) struct ChannelCatalog(pub(crate) Vec<ServedChannel>);
 impl ChannelCatalog {
     pub(crate) fn get(&self, number: ChannelNumber) -> Option<&ServedChannel> {
         self.0.iter().find(|served| served.number == number)
+    }
+
+    /// Returns the channels with this name.
+    pub(crate) fn named(&self, name: &str) -> impl Iterator<Item = &ServedChannel> {
+        self.0.iter().filter(move |served| served.channel.name() == name)
     }
 
     /// Decrypts a packet that a gateway published under the channel name `name`. Returns `None` if

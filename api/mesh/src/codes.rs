@@ -81,6 +81,13 @@ heliograph_server::codes! {
          `sealed` field.";
     /// The plaintext message contains a word that the operator has blocked.
     TEXT_BLOCKED = 422 "text_blocked", "The text contains a blocked word", "Reword the text, or send it encrypted.";
+    /// The operator does not allow web users to post to the channel.
+    CHANNEL_READ_ONLY = 403 "channel_read_only", "The channel is read-only", "Choose a channel whose `can_post` field is true.";
+    /// No connected gateway has the channel.
+    CHANNEL_OFFLINE = 409 "channel_offline", "No gateway is connected to this channel", "Retry later. The post was not counted toward your quota.";
+    /// The channel's airtime budget, or the account's share of it, is used up.
+    CHANNEL_BUSY = 429 "channel_busy", "Too many posts were sent to this channel", "Retry after the time in the `Retry-After` header. All web users share the channel's \
+         hourly airtime, and each account can post 10 times per hour.";
     /// The account has tried too many keys for its virtual node.
     TOO_MANY_KEY_CHANGES = 429 "too_many_key_changes", "The account has changed its node key too many times",
         "The node key is the key pair that identifies the account on the radio mesh. Keep using \

@@ -180,7 +180,7 @@ pub enum MeshConfigError {
     InvalidChannel {
         /// The id of the channel.
         id: String,
-        /// What is wrong with the channel.
+        /// The reason why the channel is invalid.
         problem: ChannelProblem,
     },
     /// A plan's price is not a positive amount.

@@ -12,7 +12,7 @@ use crate::{
     channel_catalog::ChannelCatalog,
     cluster::ClusterClient,
     config::{MeshConfig, MeshConfigError},
-    gateway_link::GatewayAuthenticator,
+    gateway_link::{GatewayAuthenticator, GatewayReporter},
     gateways,
     maintenance::Maintenance,
     metrics,
@@ -20,6 +20,7 @@ use crate::{
     mqtt::{self, SessionRegistry, websocket},
     nodes,
     plans::{self, PlanCatalog},
+    posts,
     push::PushNotifier,
     router::HttpServices,
     service_node::ServiceNode,
@@ -78,7 +79,8 @@ impl Frontend for MeshFrontend {
             config.contact.clone(),
             context.tasks.clone(),
         ));
-        let services = HttpServices::new(&config, &cluster, &plans, &push, &egress, &context.drain);
+        let services =
+            HttpServices::new(&config, &cluster, &channels, &plans, &push, &egress, &context.drain);
 
         let billing = config.billing.is_some().then(|| services.billing.clone());
         let maintenance = Maintenance { cluster: cluster.clone(), billing, lease_holder_id };
@@ -96,10 +98,11 @@ impl Frontend for MeshFrontend {
             WebhookDispatcher::run,
         );
 
+        let reporter = GatewayReporter::spawn(&context.tasks, &cluster, &channels, lease_holder_id);
         let service_node = Arc::new(ServiceNode::new(cluster.clone()));
         let registry = SessionRegistry::new(Arc::new(GatewayAuthenticator::new(
             cluster,
-            channels,
+            reporter,
             plans,
             push,
             service_node,
@@ -134,6 +137,7 @@ pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
         Arc::new(billing::OpenOrdersHandler),
         Arc::new(gateways::GatewayHandler),
         Arc::new(gateways::GatewayListHandler),
+        Arc::new(posts::ChannelHandler),
         Arc::new(webhooks::WebhookListHandler),
         Arc::new(plans::refunds::RefundsHandler),
     ]

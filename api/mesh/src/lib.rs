@@ -41,8 +41,8 @@
 //! - `maintenance`: the periodic task that reconciles orders and updates metrics.
 //! - `gateway_link`: login, uplink and downlink of a connected gateway.
 //! - `service_node`: the relay's own mesh node, which receives STOP and START commands.
-//! - `accounts`, `billing`, `webhooks`, `push`, `messages`, `plans`, `blocks`, `nodes`, `gateways`:
-//!   the domains. Each has HTTP handlers, usually in `routes.rs`. Its
+//! - `accounts`, `billing`, `webhooks`, `push`, `posts`, `messages`, `plans`, `blocks`, `nodes`,
+//!   `gateways`: the domains. Each has HTTP handlers, usually in `routes.rs`. Its
 //!   state transitions are in files named after their subject, such as `nodes/radio_delivery.rs`.
 //! - `weather`: the measurements of radios with weather sensors.
 //! - `auth`: access tokens and account lookup.
@@ -74,6 +74,7 @@ mod mqtt;
 mod nodes;
 mod packets;
 mod plans;
+mod posts;
 mod push;
 mod request;
 mod router;

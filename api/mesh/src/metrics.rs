@@ -4,6 +4,8 @@ use heliograph_server::MetricSet;
 
 /// Number of gateways connected to this cluster node.
 pub(crate) const CONNECTED_GATEWAYS: &str = "heliograph_mesh_gateways";
+/// Number of gateways with a wrong setting that are connected to this cluster node, by `reason`.
+pub(crate) const MISCONFIGURED_GATEWAYS: &str = "heliograph_mesh_misconfigured_gateways";
 /// Metric that counts the packets that gateways accepted for transmission to radios. The `kind`
 /// label is the packet type.
 pub(crate) const PACKETS_TRANSMITTED: &str = "heliograph_mesh_packets_transmitted_total";
@@ -54,6 +56,10 @@ pub(crate) const METRICS: MetricSet = MetricSet {
         (OLDEST_QUEUED_SECONDS, "Age of the oldest message queued at any gateway"),
         (CONNECTED_GATEWAYS, "Meshtastic gateways connected to this node"),
         (
+            MISCONFIGURED_GATEWAYS,
+            "Gateways connected to this node that have a wrong setting, by reason",
+        ),
+        (
             ORDERS_NEEDING_REVIEW,
             "Plan orders whose payment was late or had the wrong amount. Only one node reports \
              the total for the cluster",
@@ -74,6 +80,18 @@ pub(crate) const METRICS: MetricSet = MetricSet {
             &["message", "text", "name", "outcome", "position", "weather", "other"],
         ),
         (FAILED_LOGINS, "reason", &["bad-credentials", "rate-limited"]),
+        (
+            MISCONFIGURED_GATEWAYS,
+            "reason",
+            &[
+                "unknown-channel",
+                "wrong-key",
+                "encryption-off",
+                "json-only",
+                "uplink-off",
+                "downlink-off",
+            ],
+        ),
         (WEBHOOK_DELIVERIES, "outcome", &["accepted", "rejected", "unreachable"]),
     ],
 };

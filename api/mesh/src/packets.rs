@@ -11,9 +11,10 @@ use heliograph_mesh_wire::{
 };
 
 use crate::{
-    channel_catalog::{ChannelCatalog, ChannelNumber},
+    channel_catalog::{ChannelCatalog, ChannelNumber, ServedChannel, WebAccess},
     model::{
         account::VirtualNode,
+        channel::{PostId, PostText},
         gateway::TransmitJob,
         message::{PacketContent, RxMetadata},
         node::{GeoPosition, NodeUser, SenderInfo},
@@ -40,10 +41,20 @@ pub(crate) enum UplinkPayload {
     Position(GeoPosition),
     /// The weather measurements that the sender shares.
     Weather(WeatherRow),
+    /// A text for all radios on a channel that is open to web users.
+    Post(RadioPost),
     /// An end-to-end encrypted message that only the recipient can read.
     Encrypted(PacketContent),
     /// Any other payload. Its content is ignored.
     Other,
+}
+
+/// A radio's text on a channel.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct RadioPost {
+    pub(crate) channel: ChannelNumber,
+    pub(crate) id: PostId,
+    pub(crate) text: PostText,
 }
 
 /// A packet that a gateway received over the air.
@@ -90,7 +101,8 @@ impl Uplink {
         };
         let decrypted = channels.decrypt(&envelope.channel_id, &packet);
         let payload = match &decrypted {
-            Some((_, data)) => decode_channel_packet(&packet, gateway, data),
+            Some((served, data)) => decode_post(&packet, served, data)
+                .unwrap_or_else(|| decode_channel_packet(&packet, gateway, data)),
             None if envelope.channel_id == PKI_CHANNEL => decode_pki_packet(&packet),
             None => UplinkPayload::Other,
         };
@@ -113,6 +125,16 @@ impl Uplink {
             payload,
         })
     }
+}
+
+/// Returns the text of a broadcast, if both the operator and the sender allow web users to read it.
+fn decode_post(packet: &Packet, served: &ServedChannel, data: &Data) -> Option<UplinkPayload> {
+    let is_public = served.config.web_access != WebAccess::None
+        && packet.recipient() == NodeNum::BROADCAST
+        && data.allows_mqtt();
+    let text = PostText(data.as_text().filter(|_| is_public)?.to_owned());
+    let id = PostId(packet.from, packet.id);
+    Some(UplinkPayload::Post(RadioPost { channel: served.number, id, text }))
 }
 
 fn decode_pki_packet(packet: &Packet) -> UplinkPayload {
@@ -168,6 +190,16 @@ pub(crate) fn message_envelope(job: &TransmitJob) -> Envelope {
         packet.priority = packet_priority(job.options.priority.name());
     }
     envelope
+}
+
+/// Builds the envelope for a web user's post, whose payload is encrypted with the key of `channel`.
+pub(crate) fn post_envelope(job: &TransmitJob, channel: &Channel) -> Envelope {
+    let from = NodeNum(job.sender.number);
+    let outgoing = PacketBuilder {
+        hops: job.hop_limit.into(),
+        ..PacketBuilder::new(from, NodeNum::BROADCAST, job.content.packet_id)
+    };
+    outgoing.encrypted_channel_envelope(channel, job.content.payload.clone().into(), from)
 }
 
 /// Returns the MQTT topic and the JSON document that ask a gateway to send a plaintext message. The

@@ -20,12 +20,14 @@ use crate::{
     auth::{AccountResolver, ExternalIssuers, SECURITY_SCHEME, TokenAuthenticator},
     billing::{self, BillingService, BtcPayClient},
     blocks,
+    channel_catalog::ChannelCatalog,
     cluster::ClusterClient,
     config::MeshConfig,
     gateways::{self, GatewayService},
     messages::{self, FeedService, MessageService},
     nodes::{self, NodeService},
     plans::{self, PlanCatalog, PlanService},
+    posts,
     push::{self, PushNotifier},
     weather::{self, WeatherService},
     webhooks::{self, WebhookService},
@@ -61,6 +63,7 @@ impl HttpServices {
     pub(crate) fn new(
         config: &MeshConfig,
         cluster: &Arc<ClusterClient>,
+        channels: &Arc<ChannelCatalog>,
         plans: &Arc<PlanCatalog>,
         notifier: &Arc<PushNotifier>,
         egress: &EgressClient,
@@ -114,11 +117,7 @@ impl HttpServices {
                 host: config.public_host(),
                 port: config.listen.port(),
                 uses_tls: !matches!(config.security, Security::Plaintext),
-                channel_name: config
-                    .channels
-                    .first()
-                    .map_or(&config.channel, |first| &first.name)
-                    .clone(),
+                channels: channels.clone(),
             }),
             cluster: cluster.clone(),
             auth,
@@ -138,6 +137,7 @@ impl HttpServices {
         self.add_account_routes(&mut routes);
         self.add_plan_routes(&mut routes);
         self.add_message_routes(&mut routes);
+        self.add_channel_routes(&mut routes);
         self.add_admin_routes(&mut builder.routes(Port::Admin));
     }
 
@@ -212,6 +212,22 @@ impl HttpServices {
             .add("mesh_talks", feed, auth.protect(routes!(get_conversation, delete_conversation)));
     }
 
+    /// Adds the routes for the channels that are open to web users.
+    fn add_channel_routes(&self, routes: &mut Routes<'_>) {
+        use posts::routes::*;
+
+        let service = &Arc::new(PostService {
+            channels: self.gateways.channels.clone(),
+            messages: self.messages.clone(),
+            drain: self.feed.drain.clone(),
+        });
+        routes.add("mesh_channels", service, self.auth.protect(routes!(list_channels))).add(
+            "mesh_channels",
+            service,
+            self.auth.protect(routes!(list_posts, create_post)),
+        );
+    }
+
     fn add_admin_routes(&self, routes: &mut Routes<'_>) {
         use gateways::routes::*;
         use nodes::key_routes::*;
@@ -219,7 +235,7 @@ impl HttpServices {
         const NAME: &str = "admin_mesh";
         routes
             .add(NAME, &self.gateways, routes!(list_gateways, add_gateway))
-            .add(NAME, &self.gateways, routes!(remove_gateway))
+            .add(NAME, &self.gateways, routes!(get_gateway, remove_gateway))
             .add(NAME, &self.gateways, routes!(set_gateway_paused))
             .add(NAME, &self.cluster, routes!(forget_key, replace_key))
             .add(NAME, &self.billing, routes!(billing::routes::list_orders))

@@ -14,6 +14,7 @@ use crate::{
     gateways::{GatewayHandler, GatewayListHandler},
     nodes::NodeHandler,
     plans::refunds::RefundsHandler,
+    posts::ChannelHandler,
 };
 
 /// Sort key of a scheduled message or timer: its due time in milliseconds, then a counter that
@@ -82,8 +83,14 @@ impl TestWorld {
     }
 
     fn deliver(&mut self, from: &EntityId, to: &EntityId, body: Bytes) {
-        let handlers: [&dyn EntityHandler; 5] =
-            [&AccountHandler, &NodeHandler, &GatewayHandler, &GatewayListHandler, &RefundsHandler];
+        let handlers: [&dyn EntityHandler; 6] = [
+            &AccountHandler,
+            &NodeHandler,
+            &GatewayHandler,
+            &GatewayListHandler,
+            &RefundsHandler,
+            &ChannelHandler,
+        ];
         let handler = handlers.into_iter().find(|handler| handler.kind() == to.kind).unwrap();
         let message = EntityMessage::new(from.clone(), body);
         let result = self.entity(to).transact(|txn| handler.on_message(txn, &message));

@@ -9,6 +9,7 @@ use crate::{
     messages::{self, deletion},
     model::account::{ACCOUNT_KIND, AccountMessage},
     plans::{self, grants},
+    posts,
 };
 
 /// Handles messages sent to account entities.
@@ -53,6 +54,9 @@ fn handle_message(
             grants::apply_payment(txn, source, (&plan, months))
         }
         AccountMessage::OrderReversed => grants::reverse_payment(txn, source),
+        AccountMessage::RefundPost(period_start_ms) => {
+            posts::submission::refund(txn, period_start_ms)
+        }
         AccountMessage::ResumePlan => grants::resume_if_expired(txn),
         AccountMessage::ExpireInboundRate(gateway) => {
             txn.delete(format!("i/{gateway:08x}"));

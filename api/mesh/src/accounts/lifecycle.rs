@@ -13,7 +13,7 @@ use crate::{
         radio_keys::AcceptedKeysRow,
     },
     plans::{self, grants::PLAN_EXPIRY_TIMER, quota::ALLOWED_NODES},
-    push, webhooks,
+    posts, push, webhooks,
 };
 
 /// Time after which a sign-in challenge expires.
@@ -100,6 +100,7 @@ pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> 
     txn.delete(AcceptedKeysRow::KEY);
     txn.delete(push::SUBSCRIPTION_KEY);
     txn.delete(push::RETRY_KEY);
+    txn.delete(posts::submission::RECENT_POSTS_KEY);
     txn.cancel_timer(PLAN_EXPIRY_TIMER);
     // Delete everything except two values: the quota usage, and the sequence number of the last
     // message change. If the user signs in again, the new account continues with these values.

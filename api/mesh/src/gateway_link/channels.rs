@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 
 use crate::{
     channel_catalog::{ChannelCatalog, ChannelNumber, ServedChannel},
+    model::gateway::TransmitJob,
     mqtt::TopicFilters,
     packets::{Uplink, UplinkPayload},
 };
@@ -30,7 +31,7 @@ pub(super) struct GatewayChannels {
 #[derive(Default)]
 struct State {
     filters: TopicFilters,
-    /// The channel of each radio. Stays empty if the cluster serves only one channel.
+    /// The channel of each radio. Not updated if the cluster serves only one channel.
     radios: BTreeMap<u32, ChannelNumber>,
     /// The senders that were announced through this connection, with the channel.
     announced: BTreeSet<(u32, ChannelNumber)>,
@@ -55,15 +56,17 @@ impl GatewayChannels {
     }
 
     /// Remembers the channel of the radio that sent `uplink`. Radios send their announcements and
-    /// acknowledgments on their primary channel, so only those packets count.
+    /// acknowledgments on their primary channel, so only those packets count. Any other packet
+    /// is used only as a first guess, because a bridge's subscription names no channel.
     pub(super) fn learn(&self, uplink: &Uplink) {
         let is_primary =
             matches!(uplink.payload, UplinkPayload::NodeInfo(_) | UplinkPayload::RoutingStatus(..));
-        if let Some(number) = uplink.channel.filter(|_| is_primary && self.catalog.0.len() > 1) {
-            let radios = &mut self.state.lock().radios;
-            if radios.len() >= MAX_RADIOS {
-                radios.pop_first();
-            }
+        let Some(number) = uplink.channel.filter(|_| self.catalog.0.len() > 1) else { return };
+        let radios = &mut self.state.lock().radios;
+        if radios.len() >= MAX_RADIOS {
+            radios.pop_first();
+        }
+        if is_primary || radios.is_empty() {
             radios.insert(uplink.from, number);
         }
     }
@@ -79,6 +82,20 @@ impl GatewayChannels {
         let subscribed =
             candidates.find(|served| state.filters.accepts_encrypted(served.channel.name()));
         subscribed.unwrap_or(&self.catalog.0[0])
+    }
+
+    /// Returns the channel for a queued message or post, and for the announcement of its sender.
+    pub(super) fn for_job(&self, job: &TransmitJob) -> &ServedChannel {
+        let posted_to = job.post_channel().and_then(|number| self.catalog.get(number));
+        posted_to.unwrap_or_else(|| self.for_radio(job.to))
+    }
+
+    /// Returns `false` if `job` is a post to a channel on which the gateway cannot transmit.
+    pub(super) fn can_carry(&self, job: &TransmitJob) -> bool {
+        job.post_channel().is_none_or(|number| {
+            let filters = &self.state.lock().filters;
+            self.catalog.get(number).is_some_and(|it| filters.accepts_encrypted(it.channel.name()))
+        })
     }
 
     /// Returns the gateway's own channel, whose modem preset applies to all of its packets.

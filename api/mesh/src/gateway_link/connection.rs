@@ -80,6 +80,7 @@ impl GatewayLink for ConnectedGateway {
             let result = match published {
                 _ if self.is_revoked() => Ok(()),
                 GatewayPublish::Envelope(envelope) => self.on_envelope(&envelope).await,
+                GatewayPublish::FirmwareJson => Ok(()),
                 GatewayPublish::Text(text) => {
                     counter!(PACKETS_RECEIVED, "kind" => "text").increment(1);
                     self.uplink.on_text(text).await
@@ -240,7 +241,7 @@ impl ConnectedGateway {
 
     /// Returns `true` if `sender` is announced on the channels of all radios in `schedule`.
     fn is_announced_for_all_jobs(&self, sender: u32, schedule: &TransmitSchedule) -> bool {
-        let mut channels = schedule.jobs.iter().map(|(_, job)| self.channels.for_radio(job.to));
+        let mut channels = schedule.jobs.iter().map(|(_, job)| self.channels.for_job(job));
         schedule.announced.contains(&sender)
             && !channels.any(|channel| self.channels.lacks_announcement(sender, channel))
     }
@@ -268,6 +269,7 @@ impl ConnectedGateway {
             UplinkPayload::NodeInfo(_) => "name",
             UplinkPayload::RoutingStatus(..) => "outcome",
             UplinkPayload::Encrypted(_) => "message",
+            UplinkPayload::Post(_) => "text",
             UplinkPayload::Position(_) => "position",
             UplinkPayload::Weather(_) => "weather",
             UplinkPayload::Other => "other",

@@ -203,7 +203,7 @@ impl DownlinkScheduler {
         if !accepts_encrypted || is_over_duty_cycle || self.schedule.is_paused {
             self.acks.clear();
         }
-        let job = self.next_job(accepts_encrypted);
+        let job = self.next_job(accepts_encrypted, channels);
         if self.acks.is_empty() {
             match available_at_ms {
                 _ if job.is_none() => return SchedulerAction::Idle,
@@ -238,10 +238,18 @@ impl DownlinkScheduler {
     /// Returns the first queued message that the gateway can receive with its current MQTT
     /// subscriptions. A gateway that accepts no encrypted packets from MQTT may still accept
     /// plaintext messages.
-    fn next_job(&self, accepts_encrypted: bool) -> Option<(Bytes, TransmitJob)> {
+    fn next_job(
+        &self,
+        accepts_encrypted: bool,
+        channels: &GatewayChannels,
+    ) -> Option<(Bytes, TransmitJob)> {
         let accepts_text = self.filters.accepts_text();
         let accepts = |job: &TransmitJob| {
-            if job.content.is_encrypted { accepts_encrypted } else { accepts_text }
+            if job.content.is_encrypted {
+                accepts_encrypted && channels.can_carry(job)
+            } else {
+                accepts_text
+            }
         };
         let mut jobs =
             self.schedule.jobs.iter().filter(|(key, _)| !self.dispatched_jobs.contains(key));
@@ -258,7 +266,7 @@ impl DownlinkScheduler {
         channels: &GatewayChannels,
     ) -> (DownlinkKind, OutboundPacket) {
         if job.content.is_encrypted {
-            let (served, announced) = (channels.for_radio(job.to), &self.schedule.announced);
+            let (served, announced) = (channels.for_job(job), &self.schedule.announced);
             let is_unannounced = |sender: &SenderInfo| {
                 !announced.contains(&sender.number)
                     || channels.lacks_announcement(sender.number, served)
@@ -282,6 +290,9 @@ impl DownlinkScheduler {
         }
         self.dispatched_jobs.insert(key.clone());
         let packet = match job.content.is_encrypted {
+            true if job.post_channel().is_some() => {
+                to_outbound_packet(&packets::post_envelope(job, &channels.for_job(job).channel))
+            }
             true => to_outbound_packet(&packets::message_envelope(job)),
             false => {
                 let (topic, payload) = packets::text_document(

@@ -10,10 +10,10 @@ use tokio::time::Instant;
 
 use super::{
     channels::GatewayChannels, connection::ConnectedGateway, login_limiter::LoginLimiter,
-    uplink::UplinkHandler,
+    observed_link::ObservedLink, reporter::GatewayReporter, uplink::UplinkHandler,
 };
 use crate::{
-    channel_catalog::ChannelCatalog,
+    channel_catalog::ChannelNumber,
     cluster::ClusterClient,
     gateways::jobs_and_neighbors,
     metrics::FAILED_LOGINS,
@@ -27,7 +27,7 @@ use crate::{
 /// Checks each gateway's login and creates its link to the cluster.
 pub(crate) struct GatewayAuthenticator {
     cluster: Arc<ClusterClient>,
-    channels: Arc<ChannelCatalog>,
+    reporter: Arc<GatewayReporter>,
     plans: Arc<PlanCatalog>,
     push: Arc<PushNotifier>,
     service_node: Arc<ServiceNode>,
@@ -39,7 +39,7 @@ pub(crate) struct GatewayAuthenticator {
 impl GatewayAuthenticator {
     pub(crate) fn new(
         cluster: Arc<ClusterClient>,
-        channels: Arc<ChannelCatalog>,
+        reporter: Arc<GatewayReporter>,
         plans: Arc<PlanCatalog>,
         push: Arc<PushNotifier>,
         service_node: Arc<ServiceNode>,
@@ -47,7 +47,7 @@ impl GatewayAuthenticator {
     ) -> Self {
         Self {
             cluster,
-            channels,
+            reporter,
             plans,
             push,
             service_node,
@@ -84,6 +84,9 @@ impl GatewayAuthenticator {
         // reveals nothing about the password.
         if stored_hash != Some(presented_hash) {
             counter!(FAILED_LOGINS, "reason" => "bad-credentials").increment(1);
+            if stored_hash.is_some() {
+                self.reporter.on_failed_login(number);
+            }
             return Err(self.login_limiter.record_failure(client_addr, number, Instant::now()));
         }
         self.login_limiter.record_success(client_addr, number);
@@ -91,14 +94,13 @@ impl GatewayAuthenticator {
     }
 
     /// Reads which channels the radios in range of the gateway use.
-    async fn load_channels(&self, number: u32) -> Result<GatewayChannels, LoginError> {
-        let mut radios = BTreeMap::new();
-        if self.channels.0.len() > 1 {
-            let entity = gateway_entity(number);
-            let read = self.cluster.read(&entity, jobs_and_neighbors::neighbor_channels);
-            radios = read.await.map_err(|_| LoginError::Unavailable)?;
+    async fn load_channels(&self, number: u32) -> Result<BTreeMap<u32, ChannelNumber>, LoginError> {
+        if let [only] = &self.reporter.channels.0[..] {
+            return Ok([(number, only.number)].into_iter().collect());
         }
-        Ok(GatewayChannels::new(number, Arc::clone(&self.channels), radios))
+        let entity = gateway_entity(number);
+        let read = self.cluster.read(&entity, jobs_and_neighbors::neighbor_channels);
+        read.await.map_err(|_| LoginError::Unavailable)
     }
 
     fn is_trusted(&self, address: Option<IpAddr>) -> bool {
@@ -131,15 +133,21 @@ impl Authenticator for GatewayAuthenticator {
                 Arc::clone(&self.push),
                 Arc::clone(&self.service_node),
             );
-            let link: Arc<dyn GatewayLink> = Arc::new(ConnectedGateway::new(
+            let (radios, channels) =
+                (self.load_channels(number).await?, Arc::clone(&self.reporter.channels));
+            let observer =
+                self.reporter.on_login(number, presented_hash, radios.values().copied().collect());
+            let gateway = ConnectedGateway::new(
                 number,
                 presented_hash,
                 watch,
                 uplink,
                 Arc::clone(&self.cluster),
-                self.load_channels(number).await?,
+                GatewayChannels::new(number, Arc::clone(&channels), radios),
                 Arc::clone(&self.service_node),
-            ));
+            );
+            let link: Arc<dyn GatewayLink> =
+                Arc::new(ObservedLink { number, gateway, observer, channels });
             Ok(link)
         })
     }

@@ -8,6 +8,8 @@
 //! - `known_nodes`: stores the radios that a bridge reports from its radio's node database.
 //! - `node_info_exchange`: responds to radios that lack a web user's key.
 //! - `downlink`: schedules the packets that the gateway transmits to other radios.
+//! - `observed_link`, `observations`, `reporter`: collect and publish the facts from which the
+//!   operator gets a diagnosis of the gateway.
 
 mod channels;
 mod connection;
@@ -16,6 +18,10 @@ mod known_nodes;
 mod login;
 mod login_limiter;
 mod node_info_exchange;
+mod observations;
+mod observed_link;
+mod reporter;
 mod uplink;
 
 pub(crate) use login::GatewayAuthenticator;
+pub(crate) use reporter::GatewayReporter;

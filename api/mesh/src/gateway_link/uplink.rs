@@ -36,6 +36,7 @@ use crate::{
     },
     packets::{Uplink, UplinkPayload},
     plans::PlanCatalog,
+    posts::reception::store_post,
     push::PushNotifier,
     service_node::ServiceNode,
     weather,
@@ -127,8 +128,7 @@ impl UplinkHandler {
     /// acknowledged, returns the packet id to use for the acknowledgment.
     pub(super) async fn on_uplink(&self, uplink: Uplink) -> Result<Option<u32>, ClusterError> {
         let Uplink { from, to, wants_ack, traits, rx, channel, payload, .. } = uplink;
-        let entities = &self.cluster.entities;
-        let deadline = self.cluster.deadline();
+        let (entities, deadline) = (&self.cluster.entities, self.cluster.deadline());
         let gateway_id = gateway_entity(self.number);
         let user = match &payload {
             UplinkPayload::NodeInfo(user) => Some(user.clone()),
@@ -183,6 +183,7 @@ impl UplinkHandler {
                     _ => None,
                 }
             }
+            UplinkPayload::Post(post) => store_post(&self.cluster, &post).await.map(|()| None)?,
             UplinkPayload::Encrypted(content) => {
                 self.on_encrypted_message((from, to), content, rx).await?
             }

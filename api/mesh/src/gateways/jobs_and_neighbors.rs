@@ -19,6 +19,7 @@ use super::{
 use crate::{
     channel_catalog::ChannelNumber,
     model::{
+        channel::{ChannelMessage, PostId, channel_entity},
         gateway::{
             AirtimeLog, AnnouncementRow, GATEWAY_KIND, GATEWAY_LIST_KIND, GatewayCountRow,
             GatewayMessage, JobKeyRow, LastLoginRow, LastSenderRow, NeighborRow, PasswordHash,
@@ -240,8 +241,13 @@ pub(crate) fn complete_job(
     gateway: u32,
 ) -> Result<(), TxnError> {
     let Some(job) = txn.get::<TransmitJob>(key)? else { return Ok(()) };
-    let message = NodeMessage::Transmitted(job.delivery_id, gateway, job.content.packet_id);
-    txn.send_to_entity(&node_entity(job.to), &message);
+    if let Some(channel) = job.post_channel() {
+        let post = PostId(job.sender.number, job.content.packet_id);
+        txn.send_to_entity(&channel_entity(channel), &ChannelMessage::Transmitted(post));
+    } else {
+        let message = NodeMessage::Transmitted(job.delivery_id, gateway, job.content.packet_id);
+        txn.send_to_entity(&node_entity(job.to), &message);
+    }
     txn.delete(key);
     txn.delete(format!("w/{}", job.delivery_id));
     if !priorities::record_turn(txn, &job)? {
@@ -450,6 +456,8 @@ impl EntityHandler for GatewayListHandler {
                 return Ok(());
             }
             txn.put(GatewayCountRow::KEY, &GatewayCountRow(count + 1));
+        } else if last_login == LastLoginRow::NEVER {
+            return Ok(());
         }
         txn.put(key, &last_login);
         Ok(())

@@ -3,7 +3,9 @@
 
 pub(crate) mod airtime;
 mod announcements;
+pub(crate) mod diagnosis;
 pub(crate) mod jobs_and_neighbors;
+pub(crate) mod link_reports;
 pub(crate) mod node_info_limit;
 mod priorities;
 pub(crate) mod routes;

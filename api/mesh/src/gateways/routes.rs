@@ -1,20 +1,28 @@
-//! Admin API handlers that add, remove, pause and list gateways.
+//! Admin API handlers that add, remove, pause, list and diagnose gateways.
 
-use std::sync::Arc;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use axum::extract::State;
-use heliograph_cluster_api::entities::Transaction;
+use heliograph_cluster_api::{
+    Feature,
+    entities::{Transaction, TxnError},
+};
 use heliograph_mesh_wire::{
     NodeNum,
     api::{
-        GatewayCredentials, GatewayInfo, GatewayList, GatewayPauseRequest, NodeIdRequest, Outcome,
+        GatewayChannel, GatewayCredentials, GatewayInfo, GatewayList, GatewayPauseRequest,
+        NodeIdRequest, Outcome,
     },
 };
 use heliograph_server::{Json, Problem};
 
-use super::jobs_and_neighbors;
+use super::{diagnosis::GatewayFacts, jobs_and_neighbors, link_reports};
 use crate::{
-    cluster::ClusterClient,
+    channel_catalog::{ChannelCatalog, ServedChannel},
+    cluster::{ClusterClient, ClusterError},
     codes,
     model::gateway::{gateway_entity, gateway_list_entity, hash_password},
     request::{BodyProblems, NodePath, parse_node_id},
@@ -32,7 +40,44 @@ pub(crate) struct GatewayService {
     pub(crate) host: Option<String>,
     pub(crate) port: u16,
     pub(crate) uses_tls: bool,
-    pub(crate) channel_name: String,
+    pub(crate) channels: Arc<ChannelCatalog>,
+}
+
+impl GatewayService {
+    /// Returns the last login time of each listed gateway, and the ids of the running processes.
+    async fn read_list(&self) -> Result<(BTreeMap<u32, u64>, BTreeSet<u64>), ClusterError> {
+        let read = |txn: &mut Transaction<'_>| {
+            let logins = jobs_and_neighbors::list_gateways(txn)?.into_iter().collect();
+            Ok((logins, link_reports::running_processes(txn)?))
+        };
+        self.cluster.read(&gateway_list_entity(), read).await
+    }
+
+    /// Returns the status of a gateway, and whether it has a password.
+    async fn describe(
+        &self,
+        number: u32,
+        last_login_ms: u64,
+        running: &BTreeSet<u64>,
+    ) -> Result<(GatewayInfo, bool), ClusterError> {
+        let read = |txn: &mut Transaction<'_>| {
+            Ok::<_, TxnError>((jobs_and_neighbors::read_status(txn)?, GatewayFacts::read(txn)?))
+        };
+        let (status, facts) = self.cluster.read(&gateway_entity(number), read).await?;
+        let health =
+            facts.health(&self.channels, running, last_login_ms > 0, self.cluster.now_ms());
+        let gateway = GatewayInfo {
+            node_id: NodeNum(number),
+            signed_in: last_login_ms / 1000,
+            waiting: status.queued,
+            neighbors: status.neighbors,
+            waiting_since: status.oldest_queued_ms.map(|since_ms| since_ms / 1000),
+            airtime_seconds: status.airtime.as_secs(),
+            is_paused: status.is_paused,
+            health: self.cluster.entities.has_feature(Feature::MeshRevision2).then_some(health),
+        };
+        Ok((gateway, facts.has_password()))
+    }
 }
 
 /// Issues a gateway's MQTT password.
@@ -55,17 +100,23 @@ pub(crate) async fn add_gateway(
     service.cluster.env.entropy.fill(&mut password);
     let password = hex::encode(password);
     let set_password = |txn: &mut Transaction<'_>| {
+        link_reports::start_setup(txn);
         jobs_and_neighbors::set_password(txn, Some(hash_password(&password)))
     };
     service.cluster.transact(&gateway_entity(number), set_password).await?;
     tracing::info!("gateway password issued");
+    let describe = |ServedChannel { config, .. }: &ServedChannel| GatewayChannel {
+        id: config.id.clone(),
+        name: config.name.clone(),
+    };
     Ok(Json(GatewayCredentials {
         node_id: NodeNum(number),
         password,
         host: service.host.clone(),
         port: service.port,
         tls: service.uses_tls,
-        channel: service.channel_name.clone(),
+        channel: service.channels.0[0].config.name.clone(),
+        channels: service.channels.0.iter().map(describe).collect(),
     }))
 }
 
@@ -116,7 +167,7 @@ pub(crate) async fn set_gateway_paused(
     Ok(Json(Outcome::Done))
 }
 
-/// Lists the gateways that have logged in.
+/// Lists the gateways that have a password or have logged in.
 #[utoipa::path(
     get, path = "/admin/v1/mesh/gateways", tag = "Mesh", operation_id = "mesh_list_gateways",
     responses((status = 200, description = "The gateways", body = GatewayList), codes::UNAVAILABLE),
@@ -124,28 +175,32 @@ pub(crate) async fn set_gateway_paused(
 pub(crate) async fn list_gateways(
     State(service): State<Arc<GatewayService>>,
 ) -> Result<Json<GatewayList>, Problem> {
-    let deadline = service.cluster.deadline();
-    let listed = service
-        .cluster
-        .entities
-        .read(&gateway_list_entity(), deadline, jobs_and_neighbors::list_gateways)
-        .await?;
-    let mut gateways = Vec::with_capacity(listed.len());
-    for (number, last_login_ms) in listed {
-        let status = service
-            .cluster
-            .entities
-            .read(&gateway_entity(number), deadline, jobs_and_neighbors::read_status)
-            .await?;
-        gateways.push(GatewayInfo {
-            node_id: NodeNum(number),
-            signed_in: last_login_ms / 1000,
-            waiting: status.queued,
-            neighbors: status.neighbors,
-            waiting_since: status.oldest_queued_ms.map(|since_ms| since_ms / 1000),
-            airtime_seconds: status.airtime.as_secs(),
-            is_paused: status.is_paused,
-        });
+    let (logins, running) = service.read_list().await?;
+    let mut gateways = Vec::with_capacity(logins.len());
+    for (number, last_login_ms) in logins {
+        let (gateway, has_password) = service.describe(number, last_login_ms, &running).await?;
+        if has_password || gateway.signed_in > 0 {
+            gateways.push(gateway);
+        }
     }
     Ok(Json(GatewayList { gateways }))
+}
+
+/// Returns the status of one gateway, with a diagnosis.
+#[utoipa::path(
+    get, path = "/admin/v1/mesh/gateways/{node_id}", tag = "Mesh",
+    operation_id = "mesh_get_gateway",
+    params(NodePath),
+    responses(
+        (status = 200, description = "The gateway", body = GatewayInfo),
+        codes::VALIDATION_FAILED, codes::UNAVAILABLE,
+    ),
+)]
+pub(crate) async fn get_gateway(
+    State(service): State<Arc<GatewayService>>,
+    NodePath(number): NodePath,
+) -> Result<Json<GatewayInfo>, Problem> {
+    let (logins, running) = service.read_list().await?;
+    let last_login_ms = logins.get(&number).copied().unwrap_or_default();
+    Ok(Json(service.describe(number, last_login_ms, &running).await?.0))
 }

@@ -38,7 +38,7 @@ use crate::{
 /// Maximum number of messages per response.
 const PAGE_SIZE: usize = 100;
 /// Maximum duration of a long poll. Proxies commonly time out after 60 s.
-const MAX_WAIT_SECS: u64 = 55;
+pub(crate) const MAX_WAIT_SECS: u64 = 55;
 /// Time between keep-alive comments on an idle event stream.
 const SSE_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(25);
 /// Maximum duration of an event stream. The client must then reconnect with a valid token.
@@ -51,17 +51,17 @@ type MessagePage = Vec<(String, MessageRow)>;
 // `usize` avoids the format `int64`, which would exclude values that the server accepts.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-struct PollQuery {
+pub(crate) struct PollQuery {
     /// The `after` value from the previous response.
     #[param(value_type = usize, required = false, default = 0)]
-    after: u64,
+    pub(crate) after: u64,
     /// Maximum number of seconds to wait if the response would be empty, up to 55.
     #[param(value_type = usize, required = false, default = 0)]
-    wait: u64,
+    pub(crate) wait: u64,
 }
 
 impl PollQuery {
-    fn parse(query: Option<String>) -> Result<Self, Problem> {
+    pub(crate) fn parse(query: Option<String>) -> Result<Self, Problem> {
         parse_query_numbers(query, ["after", "wait"]).map(|[after, wait]| Self { after, wait })
     }
 }

@@ -158,7 +158,7 @@ impl MessageService {
 
     /// Validates a plaintext message and checks it for blocked words. The check is needed because
     /// radios see the gateway's owner as the sender of the message.
-    fn validate_text(&self, text: &str) -> Result<(), Problem> {
+    pub(crate) fn validate_text(&self, text: &str) -> Result<(), Problem> {
         // A line break could be used to fake a message from another sender.
         if text.trim().is_empty() || text.contains(char::is_control) {
             return Err(invalid_field("text", "invalid", "must be a single non-empty line"));

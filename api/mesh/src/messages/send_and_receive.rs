@@ -26,9 +26,9 @@ use crate::{
 };
 
 /// Sustained send rate of an account: one message per interval.
-const SEND_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const SEND_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of messages that an account can send without a pause before the rate limit applies.
-const SEND_BURST: u64 = 5;
+pub(crate) const SEND_BURST: u64 = 5;
 /// Retention time of a message.
 const MESSAGE_TTL: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 /// Number of stored messages at which an account stops accepting messages from radios. The value is
@@ -45,7 +45,7 @@ const INBOUND_BURST_TOLERANCE: u64 = 30;
 const MIN_PUSH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum length of a plaintext message, including the sender's name.
-const MAX_TEXT_BYTES: usize = 200;
+pub(crate) const MAX_TEXT_BYTES: usize = 200;
 
 /// A validated request to send a message to a radio.
 #[derive(Clone, Debug, Serialize)]
@@ -196,7 +196,7 @@ pub(crate) fn send_idempotent(
 /// `due_ms` is the state of the limiter: the time at which a full burst is allowed again. If the
 /// event is allowed, returns the new state, which the caller must store. Otherwise returns an error
 /// with the time to wait. All times are in milliseconds.
-fn check_rate_limit(
+pub(crate) fn check_rate_limit(
     due_ms: u64,
     now: u64,
     (interval, tolerance): (Duration, u64),

@@ -150,6 +150,9 @@ pub(crate) enum AccountMessage {
     DeleteConversation(u32, u64),
     /// The outgoing message with this id is held until a gateway hears the radio again.
     WaitingForRadio(String),
+    /// A post to a channel was not transmitted and must be refunded. Holds the start of the billing
+    /// period that was charged.
+    RefundPost(u64),
 }
 impl Row for AccountMessage {
     const ADDITIONS: &'static [Since] =

@@ -4,6 +4,7 @@ use heliograph_cluster_api::{
     Feature,
     entities::{EntityId, EntityKind, Row, Since},
 };
+use heliograph_mesh_wire::NodeNum;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -76,6 +77,14 @@ impl Row for TransmitJob {
         &[Since { previous_count: 6, feature: Feature::MeshRevision2.bit() }];
 }
 
+impl TransmitJob {
+    /// Returns the channel if the job is a post to a channel. A post is addressed to all radios,
+    /// and its delivery id holds the channel number in place of a radio's node number.
+    pub(crate) fn post_channel(&self) -> Option<ChannelNumber> {
+        (self.to == NodeNum::BROADCAST.0).then_some(ChannelNumber(self.delivery_id.2))
+    }
+}
+
 /// Node number of the web user whose message the gateway transmitted last. The gateway serves
 /// senders in turn, and uses this number to choose the next sender.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -145,6 +154,11 @@ impl Row for NeighborRow {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LastLoginRow(pub(crate) u64);
 impl Row for LastLoginRow {}
+
+impl LastLoginRow {
+    /// The value for a gateway that has a password but has never logged in.
+    pub(crate) const NEVER: Self = Self(0);
+}
 
 /// Number of entries in the cluster-wide list of gateways. It is stored so that counting does not
 /// have to scan up to 1,000 rows.

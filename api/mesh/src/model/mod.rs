@@ -7,8 +7,10 @@
 
 pub(crate) mod account;
 pub(crate) mod blocklist;
+pub(crate) mod channel;
 pub(crate) mod gateway;
 pub(crate) mod grant;
+pub(crate) mod link_report;
 pub(crate) mod message;
 pub(crate) mod node;
 pub(crate) mod node_set;

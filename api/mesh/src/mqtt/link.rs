@@ -122,6 +122,8 @@ pub(crate) enum GatewayPublish {
     TextStatus(plaintext::TextStatus),
     /// An entry from the gateway's node database.
     KnownNode(Box<KnownNode>),
+    /// A copy of a packet in the firmware's JSON format. Its content is ignored.
+    FirmwareJson,
 }
 
 /// An MQTT message to send to a gateway.

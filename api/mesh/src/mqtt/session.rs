@@ -255,6 +255,7 @@ impl MqttSession {
         let parsed = match Topic::parse(&publish.topic) {
             None => return (PublishAckReason::TopicNameInvalid, None),
             Some(Topic::Ignored) => return (PublishAckReason::Success, None),
+            Some(Topic::FirmwareJson) => Some((true, GatewayPublish::FirmwareJson)),
             Some(Topic::Text) => serde_json::from_slice(payload).ok().map(|text: InboundText| {
                 (text.gateway_node_id == self.gateway, GatewayPublish::Text(text))
             }),

@@ -152,7 +152,8 @@ fn publish_for_another_gateway_is_not_forwarded() {
         ("msh/2/e/LongFast/!a1b2c3d5", &own_envelope, false, 0x87),
         ("msh/2/e/LongFast/!a1b2c3d4", &foreign, false, 0x87),
         ("msh/2/map/", &foreign, false, 0x87),
-        ("msh/2/json/LongFast/!a1b2c3d4", &own_envelope, false, 0),
+        ("msh/2/json/LongFast/!a1b2c3d4", &own_envelope, true, 0),
+        ("msh/2/stat/!a1b2c3d4", &own_envelope, false, 0),
         ("home/temperature", &own_envelope, false, 0x90),
         ("msh/2/e/LongFast/!a1b2c3d4", &Bytes::from_static(b"21 degrees"), false, 0x99),
     ] {

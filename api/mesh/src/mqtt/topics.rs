@@ -19,9 +19,10 @@ const MAX_FILTER_BYTES: usize = 128;
 /// The part of an envelope topic between the root and the channel name.
 const ENVELOPE_INFIX: &str = "/2/e/";
 /// Substrings that identify MQTT topics whose messages the relay ignores. Radios use these topics
-/// for data that the relay does not need, such as JSON copies of packets and online status. Some
-/// are used only by older firmware.
-const IGNORED_INFIXES: [&str; 3] = ["/2/json/", "/2/stat/", "/2/c/"];
+/// for data that the relay does not need, such as their online status. Only older firmware uses
+/// them.
+const IGNORED_INFIXES: [&str; 2] = ["/2/stat/", "/2/c/"];
+const JSON_INFIX: &str = "/2/json/";
 const MAP_SUFFIX: &str = "/2/map/";
 /// Topic root of radios with factory settings and no region.
 const DEFAULT_ROOT: &str = "msh";
@@ -47,6 +48,8 @@ pub(super) enum Topic {
     TextStatus,
     /// An entry from the node database of the gateway with this node number.
     KnownNode(NodeNum),
+    /// A copy of a packet in the firmware's JSON format.
+    FirmwareJson,
     /// A valid Meshtastic topic whose messages the relay does not need. Such messages are accepted
     /// and discarded.
     Ignored,
@@ -66,6 +69,7 @@ impl Topic {
             INBOUND_TOPIC => return Some(Self::Text),
             STATUS_TOPIC => return Some(Self::TextStatus),
             _ if topic.ends_with(MAP_SUFFIX) => return Some(Self::Map),
+            _ if topic.contains(JSON_INFIX) => return Some(Self::FirmwareJson),
             _ => {}
         }
         IGNORED_INFIXES.iter().any(|other| topic.contains(other)).then_some(Self::Ignored)
@@ -157,6 +161,14 @@ impl TopicFilters {
     /// from the gateway's subscriptions. Returns `None` if no subscription contains one.
     pub(crate) fn root(&self) -> Option<&str> {
         self.0.iter().find_map(|(filter, _)| Some(filter.split_once(ENVELOPE_INFIX)?.0))
+    }
+
+    /// Returns the channel names that the filters spell out, in the order of subscription.
+    pub(crate) fn channel_names(&self) -> impl Iterator<Item = &str> {
+        let names = self.0.iter().filter_map(|(filter, _)| {
+            Some(filter.split_once(ENVELOPE_INFIX)?.1.rsplit_once('/')?.0)
+        });
+        names.filter(|name| !name.contains('+'))
     }
 
     /// Removes a filter. Returns `true` if it existed.
@@ -261,7 +273,7 @@ mod tests {
         assert_eq!(Topic::parse("msh/EU_868/2/map/"), Some(Topic::Map));
         assert_eq!(Topic::parse("kosmo/mesh/inbound"), Some(Topic::Text));
         assert_eq!(Topic::parse("kosmo/mesh/status"), Some(Topic::TextStatus));
-        assert_eq!(Topic::parse("msh/2/json/mqtt/!658ea130"), Some(Topic::Ignored));
+        assert_eq!(Topic::parse("msh/2/json/mqtt/!658ea130"), Some(Topic::FirmwareJson));
         assert_eq!(Topic::parse("msh/2/stat/!658ea130"), Some(Topic::Ignored));
         for invalid in [
             "",

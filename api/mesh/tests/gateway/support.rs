@@ -82,17 +82,22 @@ impl MeshTestNode {
     }
 
     pub fn start_with(cluster: &Cluster, config: MeshConfig) -> Self {
-        let mqtt_addr = config.listen;
+        Self::start_frontend(cluster, config.listen, mesh_frontend(config))
+    }
+
+    /// Starts a node that requires a password from every gateway.
+    pub fn start_untrusting(cluster: &Cluster) -> Self {
+        let config = MeshConfig::new(free_addr());
+        Self::start_frontend(cluster, config.listen, Box::new(MeshFrontend::new(config).unwrap()))
+    }
+
+    fn start_frontend(cluster: &Cluster, mqtt_addr: SocketAddr, mesh: Box<dyn Frontend>) -> Self {
         let port = || ListenerConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
         let ports = ServerConfig { client: port(), admin: Some(port()), health: None };
         let shutdown = CancellationToken::new();
-        let server = Server::start(
-            ports,
-            cluster.clone(),
-            vec![mesh_frontend(config), Box::new(NoAdminAuth)],
-            shutdown,
-        )
-        .unwrap();
+        let server =
+            Server::start(ports, cluster.clone(), vec![mesh, Box::new(NoAdminAuth)], shutdown)
+                .unwrap();
         let (client_addr, admin_addr) = (server.local_addr(), server.address(Port::Admin).unwrap());
         Self { client_addr, admin_addr, _server: server, mqtt_url: format!("mqtt://{mqtt_addr}") }
     }

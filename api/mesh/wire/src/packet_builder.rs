@@ -40,7 +40,17 @@ impl PacketBuilder {
     /// Encrypts `data` with the channel key and wraps it in an envelope from `gateway`.
     pub fn channel_envelope(&self, channel: &Channel, data: &Data, gateway: NodeNum) -> Envelope {
         let payload = channel.encrypt(data, self.from, self.id);
-        let packet = Packet { channel: channel.hash().into(), ..self.packet(payload.into()) };
+        self.encrypted_channel_envelope(channel, payload.into(), gateway)
+    }
+
+    /// Builds an envelope for a payload that is already encrypted with the channel key.
+    pub fn encrypted_channel_envelope(
+        &self,
+        channel: &Channel,
+        payload: Bytes,
+        gateway: NodeNum,
+    ) -> Envelope {
+        let packet = Packet { channel: channel.hash().into(), ..self.packet(payload) };
         envelope(packet, channel.name(), gateway)
     }
 

@@ -3,7 +3,10 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::billing::{OrderSummary, default_months};
+use super::{
+    billing::{OrderSummary, default_months},
+    gateway_health::{GatewayChannel, GatewayHealth},
+};
 use crate::NodeNum;
 
 /// The response to a command that has no other result.
@@ -30,17 +33,20 @@ pub struct GatewayCredentials {
     pub port: u16,
     /// Whether the MQTT port uses TLS.
     pub tls: bool,
-    /// The name that the gateway's primary channel must have.
+    /// The name of the cluster's first channel.
     #[schema(example = "LongFast")]
     pub channel: String,
+    /// All channels of the cluster. The gateway needs at least one of them.
+    #[serde(default)]
+    pub channels: Vec<GatewayChannel>,
 }
 
-/// The status of a gateway that has logged in.
+/// The status of a gateway.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct GatewayInfo {
     /// The id of the gateway.
     pub node_id: NodeNum,
-    /// When the gateway last logged in, in Unix seconds.
+    /// When the gateway last logged in, in Unix seconds, or 0 if it never has.
     pub signed_in: u64,
     /// Number of messages that wait for the gateway to transmit them.
     pub waiting: usize,
@@ -55,9 +61,12 @@ pub struct GatewayInfo {
     pub airtime_seconds: u64,
     /// Whether an operator has paused the gateway's transmissions.
     pub is_paused: bool,
+    /// The gateway's current condition, or null until all cluster nodes run release 0.3.
+    #[serde(default)]
+    pub health: Option<GatewayHealth>,
 }
 
-/// The gateways that have logged in.
+/// The gateways that have a password or have logged in.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct GatewayList {
     /// The gateways, sorted by id.

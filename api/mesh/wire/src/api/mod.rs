@@ -7,6 +7,8 @@
 mod accounts;
 mod admin;
 mod billing;
+mod channels;
+mod gateway_health;
 mod keys;
 mod messages;
 mod weather;
@@ -16,7 +18,10 @@ use std::fmt;
 
 use serde::Serialize as _;
 
-pub use self::{accounts::*, admin::*, billing::*, keys::*, messages::*, weather::*, webhooks::*};
+pub use self::{
+    accounts::*, admin::*, billing::*, channels::*, gateway_health::*, keys::*, messages::*,
+    weather::*, webhooks::*,
+};
 
 /// Implements `Display` for an enum, with the name that each variant has in JSON.
 macro_rules! display_json_name {
@@ -28,4 +33,4 @@ macro_rules! display_json_name {
         }
     )+};
 }
-display_json_name!(Evidence, FailureReason, MessageState, OrderStatus);
+display_json_name!(Evidence, FailureReason, GatewayDiagnosis, MessageState, OrderStatus);

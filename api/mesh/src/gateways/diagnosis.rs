@@ -1,0 +1,205 @@
+//! Explains to the operator why a gateway does not work.
+//!
+//! Radios report no MQTT errors, so the diagnosis relies on the topics and packets that the cluster
+//! sees.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use heliograph_cluster_api::entities::{Transaction, TxnError};
+use heliograph_mesh_wire::api::{GatewayDiagnosis, GatewayHealth};
+
+use crate::{
+    channel_catalog::ChannelCatalog,
+    model::{
+        gateway::PasswordHash,
+        link_report::{FailedLoginRow, LinkReport},
+    },
+};
+
+/// Time that a gateway has for subscribing. Radios subscribe immediately after the login.
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time that a new gateway has for publishing its first packet. A radio restarts when its settings
+/// change, and announces itself about 30 s later.
+const FIRST_PACKET_TIMEOUT: Duration = Duration::from_secs(2 * 60);
+/// The same time for a gateway that has worked before, and may have reconnected without a restart.
+/// In a quiet mesh, its next packet is the announcement that it sends every 3 hours.
+const QUIET_MESH_TIMEOUT: Duration = Duration::from_secs(4 * 60 * 60);
+
+/// The stored facts from which a gateway is diagnosed.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct GatewayFacts {
+    password_hash: Option<PasswordHash>,
+    has_failed_login: bool,
+    report: Option<LinkReport>,
+}
+
+impl GatewayFacts {
+    pub(crate) fn read(txn: &mut Transaction<'_>) -> Result<Self, TxnError> {
+        Ok(Self {
+            password_hash: txn.get("")?,
+            has_failed_login: txn.get::<FailedLoginRow>(FailedLoginRow::KEY)?.is_some(),
+            report: txn.get(LinkReport::KEY)?,
+        })
+    }
+
+    pub(crate) fn has_password(&self) -> bool {
+        self.password_hash.is_some()
+    }
+
+    /// Diagnoses the gateway. `running` holds the ids of the running processes. `has_logged_in`
+    /// says whether the gateway has ever logged in, possibly to a release without reports.
+    pub(crate) fn health(
+        &self,
+        channels: &ChannelCatalog,
+        running: &BTreeSet<u64>,
+        has_logged_in: bool,
+        now_ms: u64,
+    ) -> GatewayHealth {
+        let has_valid_login = |report: &&LinkReport| {
+            report.password_hash.is_none() || report.password_hash == self.password_hash
+        };
+        let latest = self.report.as_ref().filter(has_valid_login);
+        let open = latest.filter(|report| !report.is_closed && running.contains(&report.process));
+        let diagnosis = match open {
+            Some(report) => diagnose_connection(report, now_ms),
+            None if self.has_failed_login && self.has_password() => GatewayDiagnosis::LoginFailed,
+            None if latest.is_some() || has_logged_in && self.report.is_none() => {
+                GatewayDiagnosis::Disconnected
+            }
+            None if self.has_password() => GatewayDiagnosis::NeverConnected,
+            None => GatewayDiagnosis::NoPassword,
+        };
+        let report = open.cloned().unwrap_or_default();
+        let used = report.channels.iter().filter_map(|number| channels.get(*number));
+        GatewayHealth {
+            is_connected: open.is_some(),
+            has_downlink: report.has_downlink || report.supports_text,
+            has_uplink: report.has_uplink,
+            channels: used.map(|served| served.config.id.clone()).collect(),
+            diagnosis,
+            advice: advice(diagnosis, &report, channels),
+        }
+    }
+}
+
+/// Diagnoses an open connection. `now_ms` is the time in milliseconds since the Unix epoch.
+pub(crate) fn diagnose_connection(report: &LinkReport, now_ms: u64) -> GatewayDiagnosis {
+    let age = Duration::from_millis(now_ms.saturating_sub(report.connected_at_ms));
+    let uplink_timeout = if report.had_uplink { QUIET_MESH_TIMEOUT } else { FIRST_PACKET_TIMEOUT };
+    match report {
+        LinkReport { has_unencrypted: true, .. } => GatewayDiagnosis::EncryptionOff,
+        LinkReport { wrong_key_channel: Some(_), .. } => GatewayDiagnosis::WrongKey,
+        LinkReport { unknown_channel: Some(_), .. } => GatewayDiagnosis::UnknownChannel,
+        LinkReport { supports_text: true, .. } => GatewayDiagnosis::Ok,
+        LinkReport { has_json: true, has_uplink: false, .. } => GatewayDiagnosis::JsonOnly,
+        LinkReport { has_downlink: false, .. } if report.has_uplink || age >= SUBSCRIBE_TIMEOUT => {
+            GatewayDiagnosis::DownlinkOff
+        }
+        LinkReport { has_uplink: false, .. } if age >= uplink_timeout => {
+            GatewayDiagnosis::UplinkOff
+        }
+        LinkReport { has_uplink: false, .. } => GatewayDiagnosis::Waiting,
+        LinkReport { has_heard_radio: false, .. } => GatewayDiagnosis::NoRadios,
+        _ => GatewayDiagnosis::Ok,
+    }
+}
+
+fn advice(diagnosis: GatewayDiagnosis, report: &LinkReport, channels: &ChannelCatalog) -> String {
+    let advice = match diagnosis {
+        GatewayDiagnosis::Ok | GatewayDiagnosis::Other => "The gateway works.",
+        GatewayDiagnosis::NoRadios => {
+            "The gateway works, but has passed on only its own packets. Other radios need the same \
+             region, modem preset and channel, and \"OK to MQTT\" turned on. They announce \
+             themselves after a restart and every 3 hours."
+        }
+        GatewayDiagnosis::Waiting => {
+            "The gateway is connected, but has not published a packet yet. To check it now, send \
+             a text on the channel from the gateway."
+        }
+        GatewayDiagnosis::NoPassword => {
+            "The gateway has no valid password. Issue one with `heliograph mesh gateway add`."
+        }
+        GatewayDiagnosis::NeverConnected => {
+            "The gateway has not logged in with its current password. Check the radio's network, \
+             its `mqtt.address` and the firewall. Firmware without TLS silently rejects \
+             `mqtt.tls_enabled`. For such a radio, run `heliograph mesh gateway add` again with \
+             `--connection phone` or `--connection no-tls`."
+        }
+        GatewayDiagnosis::LoginFailed => {
+            "The gateway reaches the cluster, but sends a wrong password. Set `mqtt.username` and \
+             `mqtt.password` on the radio. `heliograph mesh gateway add` issues a new password."
+        }
+        GatewayDiagnosis::Disconnected => {
+            "The gateway was connected earlier. Check its power and its network connection."
+        }
+        GatewayDiagnosis::UnknownChannel => {
+            let name = report.unknown_channel.as_deref().unwrap_or_default();
+            let served: BTreeSet<_> = channels.0.iter().map(|it| it.channel.name()).collect();
+            return format!(
+                "The gateway uses the channel {name:?}, but the cluster serves only {}. Add the \
+                 channel to `mesh.channels` on every node, or change the channel on the radio.",
+                Vec::from_iter(served.iter().map(|name| format!("{name:?}"))).join(", ")
+            );
+        }
+        GatewayDiagnosis::WrongKey => {
+            return format!(
+                "The gateway's channel {:?} has a key that the cluster does not know. Correct the \
+                 key on the radio or in the channel's key file. If the radio belongs to another \
+                 mesh, add its channel to `mesh.channels` on every node.",
+                report.wrong_key_channel.as_deref().unwrap_or_default()
+            );
+        }
+        GatewayDiagnosis::EncryptionOff => {
+            "The gateway publishes packets without encryption, and withholds direct messages in \
+             this mode. Set `mqtt.encryption_enabled` to true on the radio."
+        }
+        GatewayDiagnosis::JsonOnly => {
+            "The gateway publishes only JSON, which the cluster ignores. On the radio, set \
+             `mqtt.json_enabled` to false and `mqtt.encryption_enabled` to true."
+        }
+        GatewayDiagnosis::UplinkOff => {
+            "The gateway is connected, but publishes nothing on its channel. Set `uplink_enabled` \
+             to true on that channel, and restart the radio."
+        }
+        GatewayDiagnosis::DownlinkOff => {
+            "The gateway does not subscribe to its channel, so it cannot transmit messages. Set \
+             `downlink_enabled` to true on that channel, and restart the radio."
+        }
+    };
+    advice.to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use GatewayDiagnosis::*;
+
+    use super::*;
+
+    /// The web client did not save the uplink and downlink switches, and nothing reported it:
+    /// <https://github.com/meshtastic/web/issues/53>
+    #[test]
+    fn silent_gateway_is_reported_after_timeout() {
+        let subscribed = LinkReport { has_downlink: true, ..LinkReport::default() };
+        let worked_before = LinkReport { had_uplink: true, ..subscribed.clone() };
+        for (report, seconds, expected) in [
+            (&LinkReport::default(), 9, Waiting),
+            (&LinkReport::default(), 10, DownlinkOff),
+            (&subscribed, 119, Waiting),
+            (&subscribed, 120, UplinkOff),
+            (&worked_before, 3 * 3600, Waiting),
+            (&worked_before, 4 * 3600, UplinkOff),
+        ] {
+            assert_eq!(diagnose_connection(report, seconds * 1000), expected, "{seconds}");
+        }
+    }
+
+    #[test]
+    fn gateway_of_crashed_process_is_disconnected() {
+        let report = Some(LinkReport { process: 7, ..LinkReport::default() });
+        let facts = GatewayFacts { report, ..GatewayFacts::default() };
+        let diagnose = |process| {
+            facts.health(&ChannelCatalog::factory_default(), &[process].into(), true, 0).diagnosis
+        };
+        assert_eq!([diagnose(7), diagnose(8)], [Waiting, Disconnected]);
+    }
+}

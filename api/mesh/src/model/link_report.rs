@@ -1,0 +1,69 @@
+//! The stored observations about a gateway's MQTT connection, from which any cluster node can
+//! diagnose the gateway.
+
+use heliograph_cluster_api::entities::Row;
+use serde::{Deserialize, Serialize};
+
+use super::gateway::PasswordHash;
+use crate::channel_catalog::ChannelNumber;
+
+/// The observations about a gateway's latest connection. The cluster node that holds the connection
+/// writes this row only when an observation changes, not for each packet.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LinkReport {
+    /// Random id of the process that holds the connection.
+    pub(crate) process: u64,
+    /// Distinguishes the connections of one process.
+    pub(crate) connection: u64,
+    /// Time of the login, in milliseconds since the Unix epoch.
+    pub(crate) connected_at_ms: u64,
+    /// Whether the connection has closed. Stays `false` if the process crashes.
+    pub(crate) is_closed: bool,
+    /// Hash of the password used at login. `None` on trusted networks.
+    pub(crate) password_hash: Option<PasswordHash>,
+    /// The cluster's channels that the gateway is known to have.
+    pub(crate) channels: Vec<ChannelNumber>,
+    /// The channels on which the gateway can transmit web users' posts.
+    pub(crate) post_channels: Vec<ChannelNumber>,
+    /// The name of a channel that the gateway has but the cluster does not serve.
+    pub(crate) unknown_channel: Option<String>,
+    /// The name of a channel whose packets the cluster cannot decrypt.
+    pub(crate) wrong_key_channel: Option<String>,
+    /// Whether the gateway subscribes to the topics of the packets that it should transmit.
+    pub(crate) has_downlink: bool,
+    /// Whether the gateway has published a packet that the cluster could decrypt.
+    pub(crate) has_uplink: bool,
+    /// Whether the gateway is a bridge that exchanges plaintext messages.
+    pub(crate) supports_text: bool,
+    /// Whether the gateway has published a packet without encryption.
+    pub(crate) has_unencrypted: bool,
+    /// Whether the gateway has published to a JSON topic of the firmware.
+    pub(crate) has_json: bool,
+    /// Whether an earlier connection with the same password had a working uplink.
+    pub(crate) had_uplink: bool,
+    /// Whether this or an earlier connection with the same password passed on a packet of another
+    /// radio.
+    pub(crate) has_heard_radio: bool,
+}
+impl Row for LinkReport {}
+
+impl LinkReport {
+    /// Key of the row in the gateway's entity.
+    pub(crate) const KEY: &str = "link";
+}
+
+/// Marks a gateway whose last login attempt had a wrong password.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FailedLoginRow;
+impl Row for FailedLoginRow {}
+
+impl FailedLoginRow {
+    /// Key of the row in the gateway's entity.
+    pub(crate) const KEY: &str = "failed";
+}
+
+/// The time until which a process that holds gateway connections counts as running, in
+/// milliseconds since the Unix epoch. Stored in the gateway list under `~process/{id}`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HeartbeatRow(pub(crate) u64);
+impl Row for HeartbeatRow {}

@@ -1,0 +1,288 @@
+//! State transitions of a channel's posts.
+//!
+//! A web user's post is queued at all gateways of the channel, because each gateway can reach
+//! different radios. A radio that hears several gateways recognizes the duplicates by the packet
+//! id. If no gateway transmits the post in time, the post fails and is refunded.
+
+use std::time::Duration;
+
+use heliograph_cluster_api::{
+    Feature,
+    entities::{
+        EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError, time_until,
+    },
+};
+use heliograph_mesh_wire::{NodeNum, api::MessageState};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    messages::send_and_receive::check_rate_limit,
+    model::{
+        account::{AccountMessage, account_entity},
+        channel::{
+            CHANNEL_KIND, ChannelMessage, ChannelRow, PostId, PostRow, PostSeqRow, PostText,
+            WebPost,
+        },
+        gateway::{GatewayMessage, TransmitJob, gateway_entity},
+        message::PacketContent,
+        node::DeliveryId,
+        node_set::parse_hex_number,
+        send_options::SendOptions,
+    },
+};
+
+/// Number of changes after which a post is deleted. This also limits the number of stored posts.
+/// All of them fit in one response of about 200 KB.
+const MAX_POSTS: u64 = 500;
+/// Retention time of a post. Channel traffic is conversation, and its authors expect no archive.
+const POST_TTL: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+/// Time that gateways have for transmitting a post. A later post would be out of context.
+const TRANSMIT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// Maximum number of gateways that transmit a post, which bounds the size of one transaction.
+const MAX_GATEWAYS: usize = 64;
+/// The period over which the airtime budget applies.
+const BUDGET_WINDOW: Duration = Duration::from_secs(60 * 60);
+/// Maximum number of posts by one web user within [`BUDGET_WINDOW`], so that one user cannot take
+/// the whole default budget.
+const MAX_POSTS_PER_AUTHOR: usize = 10;
+/// Maximum number of posts by all web users within [`BUDGET_WINDOW`], whatever the budget. Each
+/// post changes twice, so that one hour of posts stays within [`MAX_POSTS`].
+const MAX_WEB_POSTS: usize = 200;
+/// Rate limit for posts from radios: one every 2 s, with 60 more in a burst. Real channels are
+/// slower, because each post takes airtime.
+const INBOUND_RATE: (Duration, u64) = (Duration::from_secs(2), 60);
+
+/// The reason why a channel cannot take a web user's post now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ChannelRefusal {
+    /// No connected gateway has the channel.
+    NoGateway,
+    /// The airtime budget or the author's share is used up. Holds the wait in milliseconds.
+    Busy(u64),
+}
+
+/// Checks whether the channel can take a post from the web user with node number `author`.
+pub(super) fn check_capacity(
+    txn: &mut Transaction<'_>,
+    author: u32,
+    budget_ms: u64,
+) -> Result<Result<(), ChannelRefusal>, TxnError> {
+    let channel: ChannelRow = txn.get("")?.unwrap_or_default();
+    if channel.gateways.is_empty() {
+        return Ok(Err(ChannelRefusal::NoGateway));
+    }
+    let now = txn.now()?;
+    // Find the newest post at which a limit is reached. There is room again when it expires.
+    let (mut airtime_ms, mut own_posts) = (0, 0);
+    for (posts, (at_ms, from, post_ms)) in (1..).zip(channel.recent_posts.iter().rev()) {
+        airtime_ms += post_ms;
+        own_posts += usize::from(*from == author);
+        let is_full =
+            airtime_ms >= budget_ms || own_posts >= MAX_POSTS_PER_AUTHOR || posts >= MAX_WEB_POSTS;
+        match time_left_in_window(*at_ms, now) {
+            0 => break,
+            wait_ms if is_full => return Ok(Err(ChannelRefusal::Busy(wait_ms))),
+            _ => {}
+        }
+    }
+    Ok(Ok(()))
+}
+
+fn time_left_in_window(at_ms: u64, now: u64) -> u64 {
+    time_until(at_ms + BUDGET_WINDOW.as_millis() as u64, now, BUDGET_WINDOW)
+}
+
+/// Stores a radio's post. Writes nothing if another gateway has already passed it on.
+pub(super) fn receive(
+    txn: &mut Transaction<'_>,
+    id: PostId,
+    name: &str,
+    text: &PostText,
+) -> Result<(), TxnError> {
+    // Nodes of release 0.2 cannot run the timer that deletes the post.
+    if !txn.has_feature(Feature::MeshRevision2) || find(txn, id)?.is_some() {
+        return Ok(());
+    }
+    let mut channel: ChannelRow = txn.get("")?.unwrap_or_default();
+    let Ok(due_ms) = check_rate_limit(channel.inbound_due_ms, txn.now()?, INBOUND_RATE) else {
+        return Ok(());
+    };
+    channel.inbound_due_ms = due_ms;
+    let post = PostRow {
+        id,
+        name: name.to_owned(),
+        text: text.clone(),
+        at_ms: txn.wall_clock()?,
+        state: MessageState::Received,
+        charge: None,
+        gateways: Vec::new(),
+    };
+    txn.set_timer(format!("e/{id}"), POST_TTL, &ChannelMessage::Expire(id));
+    append(txn, channel, &post)
+}
+
+/// Returns the posts whose latest change has a sequence number greater than `after`, and the
+/// sequence number of the channel's latest change.
+pub(super) fn list_changes(
+    txn: &mut Transaction<'_>,
+    after: u64,
+) -> Result<(Vec<PostRow>, u64), TxnError> {
+    let channel: ChannelRow = txn.get("")?.unwrap_or_default();
+    let posts = txn.scan::<PostRow>(post_key(after.saturating_add(1)), "p0", MAX_POSTS as usize)?;
+    Ok((posts.into_iter().map(|(_, post)| post).collect(), channel.last_seq))
+}
+
+fn post_key(seq: u64) -> String {
+    format!("p/{seq:016x}")
+}
+
+/// Returns a post and its sequence number.
+fn find(txn: &mut Transaction<'_>, id: PostId) -> Result<Option<(u64, PostRow)>, TxnError> {
+    let Some(PostSeqRow(seq)) = txn.get(format!("i/{id}"))? else { return Ok(None) };
+    Ok(txn.get(post_key(seq))?.map(|post| (seq, post)))
+}
+
+/// Stores `post` as the channel's latest change, and deletes the oldest post if there are too many.
+fn append(
+    txn: &mut Transaction<'_>,
+    mut channel: ChannelRow,
+    post: &PostRow,
+) -> Result<(), TxnError> {
+    channel.last_seq += 1;
+    let oldest_seq = channel.last_seq.saturating_sub(MAX_POSTS);
+    if let Some(oldest) = txn.get::<PostRow>(post_key(oldest_seq))?.filter(|it| it.id != post.id) {
+        remove(txn, oldest_seq, oldest);
+    }
+    txn.put(post_key(channel.last_seq), post);
+    txn.put(format!("i/{}", post.id), &PostSeqRow(channel.last_seq));
+    txn.put("", &channel);
+    Ok(())
+}
+
+fn remove(txn: &mut Transaction<'_>, seq: u64, mut post: PostRow) {
+    stop_transmitting(txn, &mut post);
+    txn.delete(post_key(seq));
+    txn.delete(format!("i/{}", post.id));
+    txn.cancel_timer(format!("e/{}", post.id));
+}
+
+/// Removes the post from the gateways' queues, and refunds it unless it was transmitted.
+fn stop_transmitting(txn: &mut Transaction<'_>, post: &mut PostRow) {
+    let cancel = GatewayMessage::Cancel(delivery_id(txn, post.id));
+    for gateway in std::mem::take(&mut post.gateways) {
+        txn.send_to_entity(&gateway_entity(gateway), &cancel);
+    }
+    if let Some((account, period_start_ms)) = post.charge.take() {
+        txn.send_to_entity(&account_entity(&account), &AccountMessage::RefundPost(period_start_ms));
+    }
+}
+
+/// Returns the id under which gateways queue a post. See [`TransmitJob::post_channel`].
+fn delivery_id(txn: &Transaction<'_>, PostId(author, packet_id): PostId) -> DeliveryId {
+    let channel = parse_hex_number(txn.entity().key.as_str().as_bytes()).unwrap_or_default();
+    DeliveryId(author, packet_id, channel)
+}
+
+fn on_web_post(txn: &mut Transaction<'_>, request: WebPost) -> Result<(), TxnError> {
+    let id = PostId(request.sender.number, request.packet_id);
+    let mut channel: ChannelRow = txn.get("")?.unwrap_or_default();
+    let mut post = PostRow {
+        id,
+        name: request.sender.name.clone(),
+        text: request.text,
+        at_ms: txn.wall_clock()?,
+        state: MessageState::Queued,
+        charge: request.charge,
+        gateways: Vec::new(),
+    };
+    // The HTTP handler has checked this too, but concurrent posts may have used the budget since.
+    if check_capacity(txn, id.0, request.budget_ms)?.is_ok() {
+        let now = txn.now()?;
+        channel.recent_posts.retain(|(at_ms, ..)| time_left_in_window(*at_ms, now) > 0);
+        channel.recent_posts.push((now, id.0, request.airtime_ms));
+        post.gateways.clone_from(&channel.gateways);
+        let transmit = GatewayMessage::Transmit(TransmitJob {
+            delivery_id: delivery_id(txn, id),
+            to: NodeNum::BROADCAST.0,
+            sender: request.sender,
+            content: PacketContent::encrypted(request.packet_id, request.payload),
+            hop_limit: request.hop_limit,
+            needs_announcement: false,
+            options: SendOptions::default(),
+        });
+        for gateway in &post.gateways {
+            txn.send_to_entity(&gateway_entity(*gateway), &transmit);
+        }
+        txn.set_timer(format!("t/{id}"), TRANSMIT_TIMEOUT, &ChannelMessage::Timeout(id));
+    } else {
+        post.state = MessageState::Failed;
+        stop_transmitting(txn, &mut post);
+    }
+    txn.set_timer(format!("e/{id}"), POST_TTL, &ChannelMessage::Expire(id));
+    append(txn, channel, &post)
+}
+
+/// Applies `change` to a post, if it still exists. Readers see the post again if its state changes.
+fn update(
+    txn: &mut Transaction<'_>,
+    id: PostId,
+    change: impl FnOnce(&mut Transaction<'_>, &mut PostRow),
+) -> Result<(), TxnError> {
+    let Some((seq, mut post)) = find(txn, id)? else { return Ok(()) };
+    let previous_state = post.state;
+    change(txn, &mut post);
+    if post.state == previous_state {
+        txn.put(post_key(seq), &post);
+        return Ok(());
+    }
+    txn.delete(post_key(seq));
+    let channel = txn.get("")?.unwrap_or_default();
+    append(txn, channel, &post)
+}
+
+fn set_gateway(txn: &mut Transaction<'_>, gateway: u32, has_joined: bool) -> Result<(), TxnError> {
+    let mut channel: ChannelRow = txn.get("")?.unwrap_or_default();
+    channel.gateways.retain(|other| *other != gateway);
+    if has_joined {
+        channel.gateways.insert(0, gateway);
+        channel.gateways.truncate(MAX_GATEWAYS);
+    }
+    txn.put("", &channel);
+    Ok(())
+}
+
+/// Handles messages sent to channel entities.
+pub(crate) struct ChannelHandler;
+
+impl EntityHandler for ChannelHandler {
+    fn kind(&self) -> EntityKind {
+        CHANNEL_KIND
+    }
+
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
+        match message.decode()? {
+            ChannelMessage::Post(request) => on_web_post(txn, request)?,
+            ChannelMessage::Transmitted(id) => update(txn, id, |_, post| {
+                (post.state, post.charge) = (MessageState::Transmitted, None);
+            })?,
+            ChannelMessage::Timeout(id) => update(txn, id, |txn, post| {
+                stop_transmitting(txn, post);
+                if post.state == MessageState::Queued {
+                    post.state = MessageState::Failed;
+                }
+            })?,
+            ChannelMessage::Expire(id) => {
+                if let Some((seq, post)) = find(txn, id)? {
+                    remove(txn, seq, post);
+                }
+            }
+            ChannelMessage::GatewayJoined(gateway) => set_gateway(txn, gateway, true)?,
+            ChannelMessage::GatewayLeft(gateway) => set_gateway(txn, gateway, false)?,
+        }
+        Ok(())
+    }
+}
