@@ -105,6 +105,7 @@ const MESSAGING_ASSETS: &[Asset] = &[
     ("messages/mailbox.js", JAVASCRIPT, include_bytes!("../files/messages/mailbox.js")),
     ("messages/map.js", JAVASCRIPT, include_bytes!("../files/messages/map.js")),
     ("messages/chat-list.js", JAVASCRIPT, include_bytes!("../files/messages/chat-list.js")),
+    ("messages/channels.js", JAVASCRIPT, include_bytes!("../files/messages/channels.js")),
     ("messages/plan.js", JAVASCRIPT, include_bytes!("../files/messages/plan.js")),
     ("messages/radio-crypto.js", JAVASCRIPT, include_bytes!("../files/messages/radio-crypto.js")),
     ("messages/relay-client.js", JAVASCRIPT, include_bytes!("../files/messages/relay-client.js")),

@@ -241,7 +241,7 @@ async function main() {
   await desktop.getByLabel("Enter your 12-word recovery phrase").fill(words.join(" "));
   await desktop.getByRole("button", { name: "Sign in" }).click();
   await desktop.getByRole("link", { name: radio }).click();
-  const chat = desktop.locator(".message-list");
+  const chat = desktop.locator("#chat .message-list");
   for (const text of ["Grüße an die Hütte", reply]) await chat.getByText(text, { exact: true }).waitFor();
 
   await phone.getByRole("button", { name: "Sign out" }).click();

@@ -4,6 +4,7 @@ import { $ } from "../dom.js";
 import { translate } from "../i18n.js";
 import { initAccountDialog } from "./account.js";
 import { initContactDialog } from "./contact.js";
+import { initChannels } from "./channels.js";
 import { Mailbox } from "./mailbox.js";
 import { initMap } from "./map.js";
 import { initChatList } from "./chat-list.js";
@@ -65,6 +66,7 @@ async function start() {
   initMap(mailbox);
   initPlanDialog(mailbox);
   initChat(mailbox);
+  initChannels(mailbox);
   mailbox.run();
 }
 

@@ -53,10 +53,10 @@ export class RelayClient {
 
   // Sends an authenticated request and returns the JSON response. `waitMs` extends the timeout for
   // a long poll.
-  async request(method, path, body, waitMs = 0, isRetry = false) {
+  async request(method, path, body, waitMs = 0, idempotencyKey = crypto.randomUUID(), isRetry = false) {
     const token = (this.token ??= this.signIn());
     // The idempotency key makes it safe to retry the request on another node.
-    const idempotencyHeader = method === "POST" && { "Idempotency-Key": crypto.randomUUID() };
+    const idempotencyHeader = method === "POST" && { "Idempotency-Key": idempotencyKey };
     try {
       const headers = { Authorization: `Bearer ${await token}`, ...idempotencyHeader };
       return await this.fetchJson(method, `mesh/${path}`, body, waitMs, headers);
@@ -64,7 +64,7 @@ export class RelayClient {
       if (error.status !== 401 || isRetry) throw error;
       // The token has expired. Sign in again and retry once.
       if (this.token === token) this.token = undefined;
-      return this.request(method, path, body, waitMs, true);
+      return this.request(method, path, body, waitMs, idempotencyKey, true);
     }
   }
 

@@ -1,0 +1,168 @@
+// The channels that the operator has opened: their list, their posts and the form to post. Posts
+// are public, so the browser does not store them.
+
+import { $, createElement } from "../dom.js";
+import { translate } from "../i18n.js";
+import { formatTime, reasonMessage, renderStatus } from "./format.js";
+import { RelayClient } from "./relay-client.js";
+
+const HASH_PREFIX = "#channel/";
+// Maximum length of a post, including the name that the relay puts before the text.
+const MAX_TEXT_BYTES = 200;
+// Maximum time that the relay holds a long poll open.
+const LONG_POLL_SECONDS = 50;
+// Time to wait after a failed request.
+const RETRY_MS = 5000;
+// Minimum time between two polls, so that a busy channel does not use up the account's rate limit.
+const POLL_PAUSE_MS = 1000;
+// The relay keeps the same number of posts.
+const MAX_VISIBLE_POSTS = 500;
+// Within this distance of the bottom, the list keeps scrolling to new posts.
+const SCROLL_THRESHOLD_PX = 80;
+
+const byteLength = (text) => new TextEncoder().encode(text).length;
+const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+const encodedId = ({ channel_id }) => encodeURIComponent(channel_id);
+
+function renderRow(channel) {
+  const [row, link] = [createElement("li"), createElement("a")];
+  link.href = HASH_PREFIX + encodedId(channel);
+  if (location.hash === link.hash) link.ariaCurrent = "true";
+  const [avatar, summary] = [createElement("span", "#", "avatar"), createElement("span", "", "chat-summary")];
+  avatar.ariaHidden = "true";
+  const kind = channel.can_post ? translate("channel") : translate("channel_read_only");
+  summary.append(createElement("b", channel.channel_id), createElement("span", kind, "preview"));
+  link.append(avatar, summary);
+  row.append(link);
+  return row;
+}
+
+function renderPost(post, isOwn) {
+  const item = createElement("li", "", isOwn ? "outgoing" : "");
+  // Anyone can choose any name, so also show the id.
+  if (!isOwn) item.append(createElement("small", post.name ? `${post.name} · ${post.node_id}` : post.node_id));
+  const note = createElement("small", `${formatTime(post.at)} `);
+  if (isOwn) note.append(renderStatus(post));
+  item.append(createElement("p", post.text, "post-text"), note);
+  if (post.state === "FAILED") item.append(createElement("small", translate("channel_post_failed"), "error"));
+  return item;
+}
+
+function describeError(error) {
+  if (error.code === "channel_busy") return translate("channel_busy", { time: formatTime(Date.now() + error.waitMs) });
+  if (error.code === "channel_offline") return translate("channel_offline");
+  if (error.code === "rate_limited") return translate("error_rate_limited");
+  if (error.code === "node_not_allowed") return translate("channel_not_in_plan");
+  return error.status < 500 ? reasonMessage(error.code) : translate("error_unavailable");
+}
+
+export function initChannels(mailbox) {
+  const [view, list, form] = [$("#channel"), $("#channel .message-list"), $("#compose-post")];
+  const [input, sendButton, errorText] = [$("textarea", form), $("button", form), $("#post-error")];
+  const items = new Map();
+  let channels = [];
+  // The open channel. Each visit has its own object, which ends the polling of earlier visits.
+  let current;
+  // The post that was submitted last. Sending it again after an error reuses its idempotency key.
+  let submitted;
+  let isAtBottom = true;
+  // A separate client, whose long poll can be canceled without affecting the mailbox.
+  const poller = new RelayClient(mailbox.relay.nodes, mailbox.relay.key);
+
+  const scrollToBottom = () => (list.scrollTop = list.scrollHeight);
+  list.onscroll = () => (isAtBottom = list.scrollHeight - list.scrollTop - list.clientHeight < SCROLL_THRESHOLD_PX);
+  // Stay at the bottom when an error message or the on-screen keyboard shrinks the list.
+  new ResizeObserver(() => isAtBottom && scrollToBottom()).observe(list);
+
+  const postText = () => input.value.trim().replace(/\s*\n\s*/g, " ");
+  const updateByteCounter = () => {
+    const length = byteLength(postText());
+    const limit = MAX_TEXT_BYTES - byteLength(`${mailbox.account.name} [web]: `);
+    $("output", form).textContent = length ? `${length} / ${limit}` : "";
+    input.ariaInvalid = String(length > limit);
+    sendButton.disabled = !length || length > limit || input.readOnly;
+  };
+  const showPosts = (posts) => {
+    for (const post of posts.sort((a, b) => a.at - b.at)) {
+      const item = renderPost(post, post.node_id === mailbox.account.nodeId);
+      if (items.has(post.post_id)) items.get(post.post_id).replaceWith(item);
+      else list.append(item);
+      items.set(post.post_id, item);
+    }
+    for (const id of [...items.keys()].slice(0, -MAX_VISIBLE_POSTS)) {
+      items.get(id).remove();
+      items.delete(id);
+    }
+    $("#no-posts").hidden = items.size > 0;
+    if (isAtBottom) scrollToBottom();
+  };
+  const follow = async (channel) => {
+    for (let after, pauseMs = 0; current === channel; await sleep(pauseMs)) {
+      const wait = after === undefined ? 0 : LONG_POLL_SECONDS;
+      const path = `channels/${encodedId(channel)}/posts?after=${after ?? 0}&wait=${wait}`;
+      try {
+        const page = await poller.request("GET", path, undefined, 1000 * wait);
+        if (current === channel) showPosts(page.posts);
+        [after, pauseMs] = [page.after, POLL_PAUSE_MS];
+      } catch {
+        pauseMs = RETRY_MS;
+      }
+    }
+  };
+  const render = () => {
+    $("#channels").replaceChildren(...channels.map(renderRow));
+    const channel = channels.find((channel) => location.hash === HASH_PREFIX + encodedId(channel));
+    current = channel && { ...channel };
+    poller.cancelPolls();
+    view.hidden = !current;
+    if (!current) return;
+    isAtBottom = true;
+    items.clear();
+    list.replaceChildren();
+    $("#no-posts").hidden = true;
+    errorText.textContent = input.value = "";
+    $("#channel-name").textContent = current.channel_id;
+    $("#channel-kind").textContent = current.can_post ? translate("channel_notice") : translate("channel_read_only");
+    input.ariaLabel = translate("compose_to", { peer: current.channel_id });
+    form.hidden = !current.can_post;
+    updateByteCounter();
+    follow(current);
+    list.focus();
+  };
+  const loadChannels = async () => {
+    try {
+      ({ channels } = await mailbox.relay.request("GET", "channels"));
+      render();
+    } catch (error) {
+      if (!error.isFinal) setTimeout(loadChannels, RETRY_MS);
+    }
+  };
+
+  input.oninput = updateByteCounter;
+  input.onkeydown = (event) => {
+    if (event.key !== "Enter" || event.isComposing) return;
+    event.preventDefault();
+    form.requestSubmit();
+  };
+  form.onsubmit = async (event) => {
+    event.preventDefault();
+    if (sendButton.disabled) return;
+    const text = postText();
+    if (submitted?.text !== text) submitted = { text, key: crypto.randomUUID() };
+    errorText.textContent = "";
+    input.readOnly = sendButton.disabled = true;
+    try {
+      await mailbox.relay.request("POST", `channels/${encodedId(current)}/posts`, { text }, 0, submitted.key);
+      submitted = undefined;
+      input.value = "";
+      scrollToBottom();
+      mailbox.refresh().catch(() => {});
+    } catch (error) {
+      errorText.textContent = describeError(error);
+    }
+    input.readOnly = false;
+    updateByteCounter();
+  };
+  addEventListener("hashchange", render);
+  loadChannels();
+}
