@@ -138,6 +138,11 @@ mesh:
   # Secret with the encryption key of the Meshtastic channel, in Base64, under `channel-key`. If
   # empty, Meshtastic's default key is used.
   channelSecretName: ""
+  # All channels that the cluster serves, instead of mesh.channel and mesh.channelSecretName.
+  # Example: [{ name: MediumFast }, { name: Hikers, secretName: hikers, webAccess: read }]. The
+  # Secret holds the channel's key under `channel-key`. Further fields are id, modemPreset and
+  # postAirtime; see docs/reference/configuration.md.
+  channels: []
   # Networks from which gateways may connect without a password, for example [10.0.0.0/8].
   trustedNetworks: []
   # Private networks in which nodes may contact webhooks, push services and identity providers.

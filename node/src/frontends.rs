@@ -11,8 +11,8 @@ pub(crate) use heliograph_acme::{AcmeFrontend, CertificateState, OrderFailure};
 use heliograph_admin::{self as admin, AdminFrontend, AdminToken};
 pub(crate) use heliograph_admin::{ClusterCa, METRICS};
 use heliograph_cluster_api::entities::HandlerRegistry;
-pub(crate) use heliograph_mesh::Plan;
 use heliograph_mesh::{self as mesh, BillingConfig, ExternalIssuer, IssuerKeys, MeshFrontend};
+pub(crate) use heliograph_mesh::{ChannelConfig, Plan, WebAccess};
 use heliograph_mosa::{self as mosa, MosaFrontend, TurnSecret};
 use heliograph_mosaic::{self as mosaic, MosaicFrontend};
 pub(crate) use heliograph_mosaic::{InboxPolicy, StorageLimits, UserPolicy};
@@ -23,7 +23,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use zeroize::Zeroizing;
 
 use crate::{
-    config::{BillingSection, Config, IssuerSection, MosaicSection},
+    config::{BillingSection, ChannelSection, Config, IssuerSection, MosaicSection},
     exit::{ExitError, ExitReason, OrExit as _},
     pki::certificate,
 };
@@ -159,6 +159,14 @@ fn mesh_config(config: &Config) -> Result<Option<mesh::MeshConfig>, ExitError> {
     let section = &config.mesh;
     let Some(listen) = section.listen else { return Ok(None) };
     let mut mesh = mesh::MeshConfig::new(listen);
+    let has_single_channel = section.channel != mesh.channel || section.channel_key_file.is_some();
+    if has_single_channel && !section.channels.is_empty() {
+        let message = "`mesh.channels` cannot be combined with `mesh.channel` or \
+             `mesh.channel-key-file`; move that channel into the list";
+        return Err(anyhow::anyhow!(message)).or_exit(ExitReason::Configuration);
+    }
+    let load = |channel| load_channel(channel, &mesh.channel_key);
+    mesh.channels = section.channels.iter().map(load).collect::<Result<_, _>>()?;
     mesh.channel.clone_from(&section.channel);
     if let Some(path) = &section.channel_key_file {
         mesh.channel_key = read_config_file("mesh.channel-key-file", path)?;
@@ -181,6 +189,22 @@ fn mesh_config(config: &Config) -> Result<Option<mesh::MeshConfig>, ExitError> {
 fn push_contact(config: &Config) -> Option<String> {
     let contact = config.push.contact.as_ref().map(|contact| format!("mailto:{contact}"));
     contact.or(config.client.public_url.clone().filter(|url| url.starts_with("https:")))
+}
+
+/// Loads the settings and the key of a Meshtastic channel.
+fn load_channel(section: &ChannelSection, default_key: &str) -> Result<ChannelConfig, ExitError> {
+    let key = match &section.key_file {
+        Some(path) => read_config_file("mesh.channels.key-file", path)?,
+        None => default_key.to_owned(),
+    };
+    Ok(ChannelConfig {
+        id: section.id.as_ref().unwrap_or(&section.name).clone(),
+        name: section.name.clone(),
+        key,
+        modem_preset: section.modem_preset.clone(),
+        web_access: section.web_access,
+        post_airtime: section.post_airtime,
+    })
 }
 
 /// Loads the settings of an external identity provider, whose tokens authenticate Meshtastic web

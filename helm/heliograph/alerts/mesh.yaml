@@ -10,8 +10,8 @@ groups:
           summary: No gateway radio is connected, so no message can reach the mesh
           runbook: docs/runbooks/HeliographMeshNoGateway.md
           action: >-
-            Check the radios' power and network. `heliograph mesh gateway list` shows when each one
-            last connected.
+            Check the radios' power and network. `heliograph mesh gateway list` shows a diagnosis
+            for each one.
       - alert: HeliographMeshQueueDelayed
         expr: max(heliograph_mesh_oldest_queued_message_age_seconds) > 3600
         for: 10m

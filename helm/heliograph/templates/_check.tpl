@@ -57,6 +57,9 @@
 {{- if and $values.calls.turnUrls (not $values.calls.turnSecretName) -}}
 {{- fail "calls.turnUrls requires calls.turnSecretName: set it to a Secret whose key `turn-secret` is shared with the TURN servers" -}}
 {{- end -}}
+{{- if and $values.mesh.channels (or $values.mesh.channelSecretName (ne $values.mesh.channel "LongFast")) -}}
+{{- fail "mesh.channels cannot be combined with mesh.channel or mesh.channelSecretName: move that channel into the list" -}}
+{{- end -}}
 {{- if and $values.mesh.billing.url (not $values.mesh.billing.secretName) -}}
 {{- fail "mesh.billing.url requires mesh.billing.secretName: set it to a Secret with the keys `api-key` and `webhook-secret`" -}}
 {{- end -}}

@@ -153,6 +153,26 @@ data:
     {{- end }}
     store = {{ .Values.mesh.billing.store | quote }}
     currency = {{ .Values.mesh.billing.currency | quote }}
+    {{- range .Values.mesh.channels }}
+
+    [[mesh.channels]]
+    name = {{ .name | quote }}
+    {{- with .id }}
+    id = {{ . | quote }}
+    {{- end }}
+    {{- with .secretName }}
+    key-file = "/etc/heliograph/mesh/channels/{{ . }}"
+    {{- end }}
+    {{- with .modemPreset }}
+    modem-preset = {{ . | quote }}
+    {{- end }}
+    {{- with .webAccess }}
+    web-access = {{ . | quote }}
+    {{- end }}
+    {{- with .postAirtime }}
+    post-airtime = {{ . | quote }}
+    {{- end }}
+    {{- end }}
     {{- range .Values.mesh.plans }}
 
     [[mesh.plans]]

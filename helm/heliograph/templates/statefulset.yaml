@@ -188,6 +188,16 @@ spec:
                   name: {{ . }}
                   items: [{ key: channel-key, path: channel-key }]
               {{- end }}
+              {{- /* Channels can share a Secret, but a path must appear only once. */}}
+              {{- $channelSecrets := list }}
+              {{- range .Values.mesh.channels }}
+              {{- $channelSecrets = append $channelSecrets .secretName }}
+              {{- end }}
+              {{- range $channelSecrets | compact | uniq }}
+              - secret:
+                  name: {{ . }}
+                  items: [{ key: channel-key, path: channels/{{ . }} }]
+              {{- end }}
               {{- with .Values.mesh.billing.secretName }}
               - secret:
                   name: {{ . }}

@@ -75,6 +75,7 @@ const EXAMPLES: &[&str] = &[
     "devices import devices.csv",
     "mesh gateway add '!a1b2c3d4'",
     "mesh gateway list",
+    "mesh gateway status '!a1b2c3d4' --wait 5m",
     "mesh gateway pause '!a1b2c3d4'",
     "mesh gateway resume '!a1b2c3d4'",
     "mesh gateway remove '!a1b2c3d4'",

@@ -1,13 +1,14 @@
 //! The `[mesh]` configuration section: Meshtastic gateways, token issuers and billing.
 
-use std::{net::SocketAddr, path::PathBuf};
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use heliograph_server::Subnet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 
-use crate::frontends::Plan;
+use super::DurationText;
+use crate::frontends::{ChannelConfig, Plan, WebAccess};
 
 /// Settings for the Meshtastic frontend.
 #[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]
@@ -18,13 +19,17 @@ pub(crate) struct MeshSection {
     /// certificate as to HTTPS clients. Connections without TLS are accepted only from private
     /// addresses and `mesh.trusted-networks`.
     pub(crate) listen: Option<SocketAddr>,
-    /// The name of the primary Meshtastic channel that the radios use.
+    /// The name of the primary Meshtastic channel that the radios use. For several channels, use
+    /// `mesh.channels` instead.
     #[default("LongFast")]
     pub(crate) channel: String,
     /// File that holds the encryption key of the Meshtastic channel, in Base64. Defaults to
     /// Meshtastic's public default key. The node uses the key only to decrypt the acknowledgments
     /// and names that radios send.
     pub(crate) channel_key_file: Option<PathBuf>,
+    /// All Meshtastic channels that the cluster serves. The list replaces `mesh.channel` and
+    /// `mesh.channel-key-file`. Must be the same on every node.
+    pub(crate) channels: Vec<ChannelSection>,
     /// The IP networks from which Meshtastic gateway radios may connect without a password.
     pub(crate) trusted_networks: Vec<Subnet>,
     /// The private IP networks in which the node may contact webhooks, push notification services
@@ -51,6 +56,39 @@ pub(crate) struct MeshSection {
     pub(crate) issuers: Vec<IssuerSection>,
     /// Settings for selling subscription plans to Meshtastic web users.
     pub(crate) billing: BillingSection,
+}
+
+/// A Meshtastic channel that the cluster serves.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+pub(crate) struct ChannelSection {
+    /// The name of the channel on the radios. If the name is empty there, use the name of the
+    /// radios' modem preset, such as `LongFast` or `MediumFast`.
+    pub(crate) name: String,
+    /// The name under which operators and web users see the channel. Defaults to `name`. Needed if
+    /// two channels have the same name and different keys.
+    #[serde(default)]
+    pub(crate) id: Option<String>,
+    /// File that holds the encryption key of the channel, in Base64. Defaults to Meshtastic's
+    /// public default key.
+    #[serde(default)]
+    pub(crate) key_file: Option<PathBuf>,
+    /// The modem preset of the radios, which determines the airtime of a packet. Defaults to `name`
+    /// if that is a preset, and otherwise to `LongFast`.
+    #[serde(default)]
+    pub(crate) modem_preset: Option<String>,
+    /// Whether web users can `read` the channel's texts, or also `post` their own. With `none`, the
+    /// cluster neither reads nor stores the texts. Anyone who can sign in is a web user.
+    #[serde(default)]
+    pub(crate) web_access: WebAccess,
+    /// The airtime per hour that the posts of all web users to this channel may use together.
+    #[serde(default = "default_post_airtime", with = "humantime_serde")]
+    #[schemars(with = "DurationText", extend("x-minimum" = "1s", "x-maximum" = "6m"))]
+    pub(crate) post_airtime: Duration,
+}
+
+fn default_post_airtime() -> Duration {
+    ChannelConfig::DEFAULT_POST_AIRTIME
 }
 
 /// An external service whose tokens authenticate Meshtastic web users, such as an OpenID Connect

@@ -40,7 +40,7 @@ use crate::frontends::OperatorInfo;
 pub(crate) use self::{
     deprecated::Deprecation,
     load::load,
-    mesh::{BillingSection, IssuerSection, MeshSection},
+    mesh::{BillingSection, ChannelSection, IssuerSection, MeshSection},
     mosaic::MosaicSection,
     schema::SCHEMA,
     storage::StorageSection,

@@ -198,16 +198,27 @@ fn gateway_connects_with_printed_credentials_until_removed() {
     let others = ["mqtt.tls_enabled", "lora.ignore_mqtt", "name"].map(setting);
     assert_eq!(others, ["true", "false", "Ann's hut"]);
 
+    let status =
+        |flags: &[&str]| run_mesh(&[&["gateway", "status", RADIO], flags].concat(), &target);
+    let timed_out = status(&["--wait", "1s"]).unwrap_err();
+    assert!(timed_out.contains("does not work yet (never connected)"), "{timed_out}");
+
     let login = (setting("mqtt.username"), setting("mqtt.password"));
     assert_eq!(
         mqtt_connect(&tls, mqtt, (RADIO, "large4cats")).err(),
         Some(4),
         "a wrong password should be rejected"
     );
-    let _connection = mqtt_connect(&tls, mqtt, login).unwrap();
+    let mut connection = mqtt_connect(&tls, mqtt, login).unwrap();
+    connection.write_all(b"\x82\x19\0\x01\0\x14msh/2/e/MediumFast/+\x01").unwrap();
     eventually_blocking(secs(30), || {
-        list().and_then(|listing| listing.contains(RADIO).then_some(()).ok_or(listing))
+        list().and_then(|listing| listing.contains("unknown channel").then_some(()).ok_or(listing))
     });
+    assert!(status(&[]).unwrap().contains("\"MediumFast\""));
+    connection.write_all(b"\xa2\x18\0\x02\0\x14msh/2/e/MediumFast/+").unwrap();
+    connection.write_all(b"\x82\x14\0\x03\0\x0fmesh/outbound/+\x01").unwrap();
+    let steps = status(&["--wait", "60s"]).unwrap();
+    assert!(steps.contains("ok  login") && steps.contains("The gateway works."), "{steps}");
     for (verb, is_paused) in [("pause", true), ("resume", false)] {
         gateway(verb).unwrap();
         assert_eq!(list().unwrap().contains("paused"), is_paused);
@@ -219,4 +230,10 @@ fn gateway_connects_with_printed_credentials_until_removed() {
         "a removed gateway should get the same return code as a wrong password"
     );
     assert!(gateway("remove").unwrap_err().contains("has no password"));
+    for (connection, setting) in
+        [("no-tls", "mqtt.tls_enabled 'false'"), ("phone", "mqtt.proxy_to_client_enabled 'true'")]
+    {
+        let output = run_mesh(&["gateway", "add", RADIO, "--connection", connection], &target);
+        assert!(output.as_ref().unwrap().contains(setting), "{output:?}");
+    }
 }

@@ -102,6 +102,7 @@ fn create_mounts() -> TempDir {
     for (path, text) in [
         ("calls/turn-secret", "0123456789abcdef"),
         ("mesh/channel-key", "AQ=="),
+        ("mesh/channels/club", "Ag=="),
         ("mesh/btcpay/api-key", "key"),
         ("mesh/btcpay/webhook-secret", "secret"),
         ("mesh/issuers/school", "0123456789abcdef0123456789abcdef"),
@@ -177,6 +178,18 @@ fn rendered_config_passes_serve_check() {
         "directory": "https://acme.example.org/directory",
         "http": true,
     });
+    assert_config_valid(&dir, &values);
+}
+
+#[test]
+fn rendered_channel_list_passes_serve_check() {
+    let (dir, mut values) = (create_mounts(), values());
+    values["mesh"]["enabled"] = json!(true);
+    let club = json!({
+        "name": "LongFast", "id": "club", "secretName": "club", "modemPreset": "MediumFast",
+        "webAccess": "post", "postAirtime": "1m",
+    });
+    values["mesh"]["channels"] = json!([{ "name": "LongFast" }, club]);
     assert_config_valid(&dir, &values);
 }
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use heliograph_mesh_wire::api::{
-    FailingWebhookList, ForgottenRadioKey, GatewayCredentials, GatewayList, GatewayPauseRequest,
-    GrantRequest, GrantResponse, MessageStatus, NodeIdRequest, OrderList, RadioKeyRequest,
-    RefundRequest,
+    FailingWebhookList, ForgottenRadioKey, GatewayCredentials, GatewayInfo, GatewayList,
+    GatewayPauseRequest, GrantRequest, GrantResponse, MessageStatus, NodeIdRequest, OrderList,
+    RadioKeyRequest, RefundRequest,
 };
 use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -70,6 +70,17 @@ impl AdminClient {
     pub async fn gateways(&self) -> Result<GatewayList, ClientError> {
         let path = "/admin/v1/mesh/gateways";
         parse(&self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?)
+    }
+
+    /// Returns the status and diagnosis of a gateway radio.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if Meshtastic is not enabled.
+    pub async fn gateway(&self, node_id: &str) -> Result<GatewayInfo, ClientError> {
+        let node_id = utf8_percent_encode(node_id, NON_ALPHANUMERIC);
+        let path = format!("/admin/v1/mesh/gateways/{node_id}");
+        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
     }
 
     /// Revokes a gateway radio's password.

@@ -18,7 +18,7 @@ use heliograph_cluster_api::{
     },
 };
 use heliograph_mesh_wire::api::{
-    FailingWebhookList, GatewayCredentials, GatewayList, MessageStatus, OrderList,
+    FailingWebhookList, GatewayCredentials, GatewayInfo, GatewayList, MessageStatus, OrderList,
 };
 
 use super::{args::AdminArgs, endpoints::Endpoints};
@@ -131,6 +131,11 @@ impl ClusterClient {
     /// Lists the Meshtastic gateways.
     pub(crate) async fn gateways(&self) -> Result<GatewayList, ExitError> {
         self.call(can_retry_idempotent, async |client| client.gateways().await).await
+    }
+
+    /// Returns the status and diagnosis of a Meshtastic gateway radio.
+    pub(crate) async fn gateway(&self, node: &str) -> Result<GatewayInfo, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.gateway(node).await).await
     }
 
     /// Stops or resumes sending messages through a Meshtastic gateway radio.

@@ -1,6 +1,8 @@
 //! Command-line arguments of `heliograph mesh`.
 
-use clap::{Args, Subcommand};
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
 
 use crate::cli::cluster::AdminArgs;
 
@@ -107,11 +109,13 @@ pub(super) struct GrantArgs {
 /// The subcommands of `mesh gateway`.
 #[derive(Debug, Subcommand)]
 pub(super) enum GatewayCommand {
-    /// Allow a Meshtastic radio to connect its mesh to the cluster, and print the settings to enter
-    /// on the radio
-    Add(GatewayArgs),
-    /// List the gateway radios that have connected to the cluster
+    /// Allow a Meshtastic radio to connect its mesh to the cluster, print the settings to enter on
+    /// the radio, and check that they work
+    Add(AddGatewayArgs),
+    /// List the gateway radios with their current status
     List(ListArgs),
+    /// Show whether a gateway radio works, and what to change if it does not
+    Status(GatewayStatusArgs),
     /// Stop sending messages through a gateway radio; the cluster still receives messages from the
     /// radio
     Pause(GatewayArgs),
@@ -130,6 +134,44 @@ pub(super) struct GatewayArgs {
     /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
+}
+
+/// Arguments of `mesh gateway add`.
+#[derive(Debug, Args)]
+pub(super) struct AddGatewayArgs {
+    /// How the radio connects to the cluster
+    #[arg(long, value_enum, default_value_t)]
+    pub(super) connection: GatewayConnection,
+    /// Maximum time to wait until the gateway works; 0s does not wait (default: 10m in a terminal,
+    /// otherwise 0s)
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    pub(super) wait: Option<Duration>,
+    /// The gateway, and the options for connecting to the admin API.
+    #[command(flatten)]
+    pub(super) gateway: GatewayArgs,
+}
+
+/// The way in which a gateway radio connects to the cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(super) enum GatewayConnection {
+    /// Over Wi-Fi, with TLS if the cluster uses TLS
+    #[default]
+    Direct,
+    /// Over Wi-Fi or Ethernet without TLS, from a private network
+    NoTls,
+    /// Through the Meshtastic app on a phone, which works with every radio
+    Phone,
+}
+
+/// Arguments of `mesh gateway status`.
+#[derive(Debug, Args)]
+pub(super) struct GatewayStatusArgs {
+    /// Wait up to this long until the gateway works, and fail if it does not
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    pub(super) wait: Option<Duration>,
+    /// The gateway, and the options for connecting to the admin API.
+    #[command(flatten)]
+    pub(super) gateway: GatewayArgs,
 }
 
 /// Arguments of `mesh gateway list`, `mesh orders` and `mesh webhooks`.

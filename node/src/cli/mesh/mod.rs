@@ -2,14 +2,24 @@
 
 mod args;
 mod forget_key;
+mod gateway_status;
+
+use std::{
+    io::{self, IsTerminal as _},
+    time::Duration,
+};
 
 use heliograph_mesh_wire::api::GatewayCredentials;
 use serde_json::json;
 
 pub(crate) use args::MeshArgs;
 
-use self::args::{
-    GatewayArgs, GatewayCommand, GrantArgs, ListArgs, MeshCommand, MessageArgs, RefundArgs,
+use self::{
+    args::{
+        AddGatewayArgs, GatewayArgs, GatewayCommand, GatewayConnection, GrantArgs, ListArgs,
+        MeshCommand, MessageArgs, RefundArgs,
+    },
+    gateway_status::{label, print_wrapped, show_status, wait_until_working},
 };
 use crate::{
     cli::{
@@ -24,12 +34,15 @@ use crate::{
 /// The text that is printed instead of the MQTT host in a gateway radio's settings, if the node has
 /// no public host name configured.
 const PLACEHOLDER_HOST: &str = "ADDRESS-OF-A-NODE";
+/// Time that `gateway add` waits for the gateway in a terminal. It is enough to configure a radio.
+const DEFAULT_WAIT: Duration = Duration::from_secs(10 * 60);
 
 /// Runs `heliograph mesh`.
 pub(crate) fn run(args: &MeshArgs) -> Result<(), ExitError> {
     match &args.command {
         MeshCommand::Gateway(GatewayCommand::Add(args)) => block_on(add_gateway(args)),
         MeshCommand::Gateway(GatewayCommand::List(args)) => block_on(list_gateways(args)),
+        MeshCommand::Gateway(GatewayCommand::Status(args)) => block_on(show_status(args)),
         MeshCommand::Gateway(GatewayCommand::Pause(args)) => {
             block_on(set_gateway_paused(args, true))
         }
@@ -57,48 +70,101 @@ async fn grant_plan(args: &GrantArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
-async fn add_gateway(args: &GatewayArgs) -> Result<(), ExitError> {
-    let access = ClusterClient::from_args(&args.admin)?.add_gateway(&args.node).await?;
-    if args.admin.output == OutputFormat::Json {
-        outln!("{}", json!(access));
-        return Ok(());
+async fn add_gateway(args: &AddGatewayArgs) -> Result<(), ExitError> {
+    let GatewayArgs { node, admin } = &args.gateway;
+    let client = ClusterClient::from_args(admin)?;
+    let access = client.add_gateway(node).await?;
+    let is_text = admin.output == OutputFormat::Text;
+    match is_text {
+        true => print_radio_settings(&access, args.connection),
+        false => outln!("{}", json!(access)),
     }
+    // Scripts must not hang, so wait by default only if a person is watching.
+    let is_interactive = is_text && io::stdin().is_terminal() && io::stdout().is_terminal();
+    match args.wait.or(is_interactive.then_some(DEFAULT_WAIT)).filter(|wait| !wait.is_zero()) {
+        Some(timeout) => drop(wait_until_working(&client, node, timeout, admin.output).await?),
+        None if is_text => {
+            outln!(
+                "To check the gateway, run: heliograph mesh gateway status {}",
+                shell_quote(node)
+            );
+        }
+        None => {}
+    }
+    Ok(())
+}
+
+fn print_radio_settings(access: &GatewayCredentials, connection: GatewayConnection) {
     outln!(
         "Added gateway {}. Enter these settings on the radio. The password is shown only once:\n",
-        args.node
+        access.node_id
     );
-    let settings = radio_settings(&access);
+    let settings = radio_settings(access, connection);
     let width = settings.iter().map(|(name, _)| name.len()).max().unwrap_or_default();
     for (name, value) in &settings {
         outln!("  {name:<width$}  {value}");
     }
-    outln!(
-        "\nThe channel settings apply to the radio's primary channel. If your mesh uses another \
-         channel"
-    );
-    outln!("name or key, first set `mesh.channel` and `mesh.channel-key-file` on the nodes.");
     outln!("\nOr connect the radio by USB and run:\n");
     let flags = settings.iter().map(|(name, value)| match name.strip_prefix("channel ") {
         Some(name) => format!(" --ch-set {name} {}", shell_quote(value)),
         None => format!(" --set {name} {}", shell_quote(value)),
     });
     outln!("  meshtastic --ch-index 0{}", flags.collect::<String>());
-    outln!(
-        "\nA radio without Internet access can use `heliograph-bridge` with the same password: \
-         see docs/guides/bridge.md"
+    outln!();
+    let mut channels: Vec<_> = access.channels.iter().map(|it| it.name.as_str()).collect();
+    channels.sort_unstable();
+    channels.dedup();
+    let channel_note = format!(
+        "The channel settings apply to the radio's primary channel. The cluster serves {}. For \
+         another channel name or key, first set `mesh.channels` on the nodes.",
+        if channels.is_empty() { access.channel.clone() } else { channels.join(", ") }
     );
-    Ok(())
+    for note in [Some(&*channel_note), connection_note(access, connection)].into_iter().flatten() {
+        print_wrapped("", note);
+        outln!();
+    }
+}
+
+/// Returns the conditions under which the printed settings work, and the alternatives.
+fn connection_note(
+    access: &GatewayCredentials,
+    connection: GatewayConnection,
+) -> Option<&'static str> {
+    match connection {
+        GatewayConnection::Direct if access.tls => Some(
+            "Only ESP32 boards support TLS. Other boards, such as nRF52 and Ethernet boards, \
+             silently reject these settings. For those, run this command again with `--connection \
+             phone` or `--connection no-tls`, or use `heliograph-bridge` with the same password: \
+             see docs/guides/bridge.md",
+        ),
+        GatewayConnection::Direct => Some(
+            "A radio without Internet access can use `heliograph-bridge` with the same password: \
+             see docs/guides/bridge.md",
+        ),
+        GatewayConnection::NoTls => access.tls.then_some(
+            "Without TLS, the password travels unencrypted, so the cluster accepts the connection \
+             only from a private IP address. Connect the radio to the nodes' network or to a VPN, \
+             and put a node's private address in `mqtt.address`.",
+        ),
+        GatewayConnection::Phone => Some(
+            "The gateway works only while the Meshtastic app is connected to the radio and the \
+             phone is online.",
+        ),
+    }
 }
 
 /// Returns the settings for a gateway radio, named as in the Meshtastic CLI.
-fn radio_settings(access: &GatewayCredentials) -> [(&'static str, String); 11] {
+fn radio_settings(
+    access: &GatewayCredentials,
+    connection: GatewayConnection,
+) -> Vec<(&'static str, String)> {
     let host = access.host.as_deref().unwrap_or(PLACEHOLDER_HOST);
-    let (on, tls) = ("true".to_owned(), access.tls.to_string());
-    [
+    let (on, tls) = ("true".to_owned(), access.tls && connection != GatewayConnection::NoTls);
+    let mut settings = vec![
         ("mqtt.address", format!("{host}:{}", access.port)),
         ("mqtt.username", access.node_id.to_string()),
         ("mqtt.password", access.password.clone()),
-        ("mqtt.tls_enabled", tls),
+        ("mqtt.tls_enabled", tls.to_string()),
         ("mqtt.encryption_enabled", on.clone()),
         ("mqtt.enabled", on.clone()),
         // This radio setting allows Meshtastic acknowledgments to be forwarded over MQTT, so that
@@ -106,11 +172,17 @@ fn radio_settings(access: &GatewayCredentials) -> [(&'static str, String); 11] {
         ("lora.config_ok_to_mqtt", on.clone()),
         // By default, radios in European regions drop all packets that arrive over MQTT.
         ("lora.ignore_mqtt", "false".to_owned()),
-        // A radio accepts only packets whose channel name matches its own exactly.
-        ("channel name", access.channel.clone()),
-        ("channel uplink_enabled", on.clone()),
-        ("channel downlink_enabled", on),
-    ]
+    ];
+    if connection == GatewayConnection::Phone {
+        settings.push(("mqtt.proxy_to_client_enabled", on.clone()));
+    }
+    // A radio accepts only packets whose channel name matches its own exactly. If the cluster has
+    // several names, the radio keeps the name that it has.
+    if access.channels.iter().all(|channel| channel.name == access.channel) {
+        settings.push(("channel name", access.channel.clone()));
+    }
+    settings.extend([("channel uplink_enabled", on.clone()), ("channel downlink_enabled", on)]);
+    settings
 }
 
 async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
@@ -124,8 +196,9 @@ async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
         return Ok(());
     }
     outln!(
-        "{:<9}  {:<15}  {:>7}  {:<12}  {:>6}  {:>11}",
+        "{:<9}  {:<15}  {:<15}  {:>7}  {:<12}  {:>6}  {:>11}",
         "GATEWAY",
+        "STATUS",
         "LAST LOGIN",
         "QUEUED",
         "OLDEST",
@@ -135,7 +208,8 @@ async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
     let now = clock::since_epoch().as_secs();
     for gateway in &list.gateways {
         let since = format_duration(now.saturating_sub(gateway.signed_in));
-        let since = format!("{since} ago");
+        let since = if gateway.signed_in == 0 { "never".into() } else { format!("{since} ago") };
+        let status = gateway.health.as_ref().map_or("–".into(), |health| label(health.diagnosis));
         let oldest_wait =
             gateway.waiting_since.map(|since| format_duration(now.saturating_sub(since)));
         let oldest_wait = oldest_wait.unwrap_or_else(|| "–".to_owned());
@@ -143,8 +217,15 @@ async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
         let (id, waiting, radios) = (&gateway.node_id, gateway.waiting, gateway.neighbors);
         let airtime = format!("{} s", gateway.airtime_seconds);
         outln!(
-            "{id:<9}  {since:<15}  {waiting:>7}  {oldest_wait:<12}  {radios:>6}  {airtime:>11}{note}"
+            "{id:<9}  {status:<15}  {since:<15}  {waiting:>7}  {oldest_wait:<12}  {radios:>6}  \
+             {airtime:>11}{note}"
         );
+    }
+    for gateway in &list.gateways {
+        if let Some(health) = gateway.health.as_ref().filter(|it| !it.diagnosis.is_working()) {
+            outln!("\n{}:", gateway.node_id);
+            print_wrapped("  ", &health.advice);
+        }
     }
     Ok(())
 }
