@@ -18,7 +18,8 @@ use heliograph_cluster_api::{
     },
 };
 use heliograph_mesh_wire::api::{
-    FailingWebhookList, GatewayCredentials, GatewayInfo, GatewayList, MessageStatus, OrderList,
+    FailingWebhookList, ForgottenRadioKey, GatewayCredentials, GatewayInfo, GatewayList,
+    MessageStatus, OrderList,
 };
 
 use super::{args::AdminArgs, endpoints::Endpoints};
@@ -160,6 +161,16 @@ impl ClusterClient {
         id: &str,
     ) -> Result<MessageStatus, ExitError> {
         self.call(can_retry_idempotent, async |client| client.mesh_message(name, id).await).await
+    }
+
+    /// Forgets the key that is pinned for a Meshtastic radio, and pins `replacement` if it is set.
+    pub(crate) async fn forget_radio_key(
+        &self,
+        node: &str,
+        replacement: Option<&str>,
+    ) -> Result<ForgottenRadioKey, ExitError> {
+        self.call(was_not_executed, async |client| client.forget_radio_key(node, replacement).await)
+            .await
     }
 
     /// Removes a Meshtastic gateway radio from the cluster, and revokes its MQTT password.
