@@ -244,7 +244,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
         counter!(CLOSES, "code" => code.label()).increment(1);
         self.out.write_close(Some((code.code(), code.reason())));
         self.end_protocol(State::Closing { deadline: self.close_deadline(), protocol_error });
-        self.undecoded = Vec::new();
     }
 
     fn close_deadline(&self) -> Instant {

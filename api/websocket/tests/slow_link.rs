@@ -246,6 +246,21 @@ async fn close_code_does_not_wait_for_long_message() {
     .await;
 }
 
+/// Closing a socket with unread data resets the connection, and the client then loses the last
+/// frames, such as the reason why its authentication failed.
+///
+/// <https://github.com/websockets/ws/issues/710>
+#[tokio::test(start_paused = true)]
+async fn closing_server_reads_frames_that_the_client_has_already_sent() {
+    let (server, mut client) = link(SOCKET_BYTES);
+    serve(server, &[], async {
+        let frames = [frame(Opcode::Text, b"close"), frame(Opcode::Text, &vec![b'x'; 100_000])];
+        client.stream.write_all(&frames.concat()).await.unwrap();
+        client.read_until(|event| *event == Event::Close(Some(1012))).await;
+    })
+    .await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn ping_flood_from_client_that_does_not_read_is_not_buffered() {
     let (server, mut client) = link(SOCKET_BYTES);
