@@ -66,6 +66,12 @@ impl Observations {
         let mut report = self.base.clone();
         report.wrong_key_channel.take_if(|name| self.has_decrypted(name, catalog));
         let subscribed = || self.filters.channel_names().filter(|name| *name != PKI_CHANNEL);
+        report.has_uplink = !self.decrypted.is_empty();
+        // Further channels are normal, as long as the gateway has one that the cluster serves.
+        let has_served_channel =
+            report.has_uplink || subscribed().any(|name| catalog.named(name).next().is_some());
+        let unknown = subscribed().next().map(truncate).or(report.unknown_channel.take());
+        report.unknown_channel = unknown.filter(|_| !has_served_channel);
         let is_used = |served: &&ServedChannel| {
             let name = served.channel.name();
             // A bridge subscribes with a wildcard, which names no channel.
@@ -74,21 +80,16 @@ impl Observations {
             self.decrypted.contains(&served.number)
                 || (is_only_match || self.remembered.contains(&served.number))
                     && self.filters.accepts_encrypted(name)
+                    && report.unknown_channel.is_none()
                     && report.wrong_key_channel.as_deref() != Some(name)
         };
         let used: Vec<_> = catalog.0.iter().filter(is_used).collect();
         let can_transmit =
             |served: &ServedChannel| self.filters.accepts_encrypted(served.channel.name());
-        report.has_uplink = !self.decrypted.is_empty();
         report.has_downlink = catalog.0.iter().any(|served| {
             can_transmit(served) && (!report.has_uplink || self.decrypted.contains(&served.number))
         });
         report.supports_text = self.filters.accepts_text();
-        // Further channels are normal, as long as the gateway has one that the cluster serves.
-        let has_served_channel =
-            report.has_uplink || subscribed().any(|name| catalog.named(name).next().is_some());
-        let unknown = subscribed().next().map(truncate).or(report.unknown_channel.take());
-        report.unknown_channel = unknown.filter(|_| !has_served_channel);
         report.channels = used.iter().map(|served| served.number).collect();
         let can_post = |served: &&&ServedChannel| {
             served.config.web_access == WebAccess::Post && can_transmit(served) && !report.is_closed

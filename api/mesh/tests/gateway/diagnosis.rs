@@ -60,7 +60,8 @@ async fn gateway_on_other_channel_is_reported_with_channel_name() {
     let mut bridge = ScriptedGateway::connect(&node, GATEWAY, &["+"]).await;
     wait_for(&node, "waiting").await;
     bridge.hear_node_info(RADIO, &Channel::new("MediumFast", &[1]).unwrap()).await;
-    assert_eq!(wait_for(&node, "unknown_channel").await["advice"], advice);
+    let health = wait_for(&node, "unknown_channel").await;
+    assert_eq!((&health["advice"], &health["channels"]), (&advice, &json!([])));
 }
 
 #[tokio::test]
