@@ -62,6 +62,7 @@ Release 0.2 rejects unknown keys, so without this file that pod could not start.
 {{- $config := . | replace "\n\n    [metrics]" "" -}}
 {{- $config = regexReplaceAll "\n    (disk-share|anonymous-size|anonymous-retention) = .*" $config "" -}}
 {{- $config = regexReplaceAll "\n    spam-filter = .*" $config "" -}}
+{{- $config = regexReplaceAll "\n\n    \\[\\[mesh.channels]](\n    [a-z].*)*" $config "" -}}
 {{- range $new, $old := dict
   "allowed-cidrs =" "watchers ="
   "allowed-private-networks =" "networks ="
