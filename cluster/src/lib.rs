@@ -116,6 +116,7 @@ mod rpc;
 mod shard;
 #[cfg(test)]
 mod tests;
+mod ticks;
 mod traces;
 pub mod watch;
 

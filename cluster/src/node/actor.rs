@@ -43,6 +43,7 @@ use crate::{
         inbox::ShardInbox,
         time::ShardTime,
     },
+    ticks::send_ticks,
 };
 
 /// Interval at which the node checks that it runs exactly the replicas that the metadata assigns to
@@ -80,7 +81,7 @@ impl Actor for NodeActor {
         myself: ActorRef<ReplicaRequest>,
         node: Arc<Components>,
     ) -> Result<NodeState, ActorProcessingErr> {
-        myself.send_interval(TICK_INTERVAL, || ReplicaRequest::Tick);
+        send_ticks(&myself, TICK_INTERVAL, || ReplicaRequest::Tick);
         Ok(NodeState {
             process: Arc::clone(&node.process),
             membership: Arc::clone(&node.membership),

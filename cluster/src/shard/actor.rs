@@ -27,6 +27,7 @@ use crate::{
     model::ShardId,
     raft::{EntryResponse, Leadership, ProposeError, RaftGroup, Role, ShardUsage},
     shard::handle::{Fence, ShardBackend},
+    ticks::send_ticks,
     traces::Tracer,
     watch,
 };
@@ -132,7 +133,7 @@ impl Actor for ShardActor {
         myself: ActorRef<ShardMessage>,
         arguments: ShardArguments,
     ) -> Result<ShardState, ActorProcessingErr> {
-        myself.send_interval(TICK_INTERVAL, || ShardMessage::Tick);
+        send_ticks(&myself, TICK_INTERVAL, || ShardMessage::Tick);
         Ok(ShardState {
             shard: arguments.shard,
             group: arguments.group,
