@@ -15,6 +15,7 @@ mod long_poll_overload;
 mod messaging;
 mod multi_device;
 mod ordering;
+mod phone_week;
 mod receipts;
 mod recovery_codes;
 mod redelivery_and_push;

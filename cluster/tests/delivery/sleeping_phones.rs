@@ -180,6 +180,20 @@ fn sim_wake_up_is_not_needed_after_fetch() {
     });
 }
 
+/// A push service discards a notification after 1 day.
+#[test]
+fn sim_phone_that_stays_off_is_woken_again_each_day() {
+    simulate(10, async |seed| {
+        let world = World::start(seed).await;
+        world.send("m1").await;
+        world.expect_wake_up(SECOND).await;
+        for _ in 0..2 {
+            tokio::time::advance(24 * 3600 * SECOND).await;
+            world.expect_wake_up(5 * SECOND).await;
+        }
+    });
+}
+
 #[test]
 fn sim_sleeping_phone_gets_offer_and_candidates_in_order_on_any_node() {
     simulate(5, async |seed| {
