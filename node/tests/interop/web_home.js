@@ -203,6 +203,14 @@ async function main() {
     }
     await bob.getByRole("button", { name: "End call", exact: true }).click();
     await alice.locator("video.remote").waitFor({ state: "hidden" });
+    // An unanswered call stops ringing: https://github.com/element-hq/element-android/issues/7837
+    await page.evaluate(() => {
+      const realSetTimeout = window.setTimeout;
+      window.setTimeout = (action, ms) => realSetTimeout(action, ms === 45_000 ? 500 : ms);
+    });
+    await page.getByLabel("Call Bob as Alice").click();
+    await alice.getByText("Bob didn’t answer").waitFor();
+    await page.getByLabel("Answer as Bob").waitFor({ state: "hidden" });
     await page
       .getByLabel("Send Bob a photo")
       .setInputFiles({ name: "sun.svg", mimeType: "image/svg+xml", buffer: SVG_IMAGE });
