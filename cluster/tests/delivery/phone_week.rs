@@ -47,7 +47,7 @@ struct Phone {
     missing: BTreeSet<String>,
 }
 
-/// How often each situation occurred.
+/// The number of times that each situation occurred.
 #[derive(Debug, Default)]
 struct Counts {
     messages: usize,
