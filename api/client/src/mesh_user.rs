@@ -37,7 +37,7 @@ use crate::{
 const MAX_KEY_ATTEMPTS: u32 = 100;
 /// Number of encrypted Meshtastic packets that the client prepares for each message. The first
 /// packet is sent first. The others are used for retries if the receiving radio cannot accept it.
-const PACKETS_PER_MESSAGE: u32 = 3;
+const PACKETS_PER_MESSAGE: u32 = 4;
 
 /// A user who is signed in to one Heliograph server in order to exchange messages with Meshtastic
 /// radios over the Internet.

@@ -202,6 +202,46 @@ async function testKeyChange(page) {
   await dialog.waitFor({ state: "hidden" });
 }
 
+// Checks how messages to a radio that is out of range are shown. Their states are mocked.
+async function testDeliveryStates(browser) {
+  const page = await openMessagingPage(browser, 360, "block");
+  const [node_id, at] = ["!0000002a", Date.now()];
+  const message = (text, states, fields) => ({
+    message_id: text,
+    node_id,
+    direction: "out",
+    text,
+    at,
+    state: states.at(-1),
+    states: states.map((state) => ({ state, at })),
+    ...fields,
+  });
+  const messages = [
+    message("Late", ["TRANSMITTED", "FAILED", "DELIVERED"], { is_refunded: true }),
+    message("Lost", ["TRANSMITTED", "FAILED"], { is_refunded: true, reason: "no_acknowledgement" }),
+    message("First", ["TRANSMITTED"], { is_waiting_for_radio: true }),
+    message("Second", ["QUEUED"], { is_waiting_for_radio: true }),
+  ];
+  await page.route("**/messages/changes?*", (route) => route.fulfill({ json: { messages, after: 0 } }), { times: 1 });
+  await page.getByLabel("Your name").first().fill("Ben");
+  await page.keyboard.press("Enter");
+  await page.getByRole("link", { name: node_id }).click();
+  for (const [text, label, notes] of [
+    ["Late", "Delivered late", /Refunded/],
+    ["Lost", "Not delivered", /didn’t respond.*Refunded/s],
+    ["First", "Waiting for the radio", /^(?!.*(back in range|Refunded))/s],
+    ["Second", "Waiting for the radio", /back in range, until/],
+  ]) {
+    const item = page.locator(".message-list li", { has: page.getByText(text, { exact: true }) });
+    const { width } = await item.getByText(label, { exact: true }).boundingBox();
+    assert(width > 1, `"${label}" is visible, and not only to screen readers`);
+    assert.match(await item.innerText(), notes);
+  }
+  assert(await fitsViewport(page));
+  await takeScreenshots(page, "delivery-states");
+  await page.close();
+}
+
 async function main() {
   const executablePath = execFileSync("which", ["chromium"], { encoding: "utf8" }).trim();
   const browser = await chromium.launch({ executablePath });
@@ -275,6 +315,7 @@ async function main() {
   await desktop.getByRole("button", { name: "Ann" }).click();
   await desktop.getByRole("button", { name: "Delete account" }).click();
   await desktop.getByRole("button", { name: "Create account" }).waitFor();
+  await testDeliveryStates(browser);
   assert.deepEqual(errors, []);
   await browser.close();
   console.log("passed");

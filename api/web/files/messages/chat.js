@@ -17,16 +17,17 @@ import {
 const MAX_TEXT_BYTES = 200;
 // Older messages remain stored but are not shown.
 const MAX_VISIBLE_MESSAGES = 200;
-// After this failure, offer to send unencrypted. The radio may ignore packets that came over the
-// internet.
+// The failure reason of a message to a radio that never responded.
 const NO_ACKNOWLEDGEMENT = "no_acknowledgement";
 // After these failures, the user reviews a radio's new key before the message is sent again.
 const KEY_FAILURES = ["key_changed", "new_key", "not_readable"];
+// How long the relay holds a message for a radio that does not respond.
+const HOLD_MS = 86_400_000;
 // Within this distance of the bottom, the list keeps scrolling to new messages.
 const SCROLL_THRESHOLD_PX = 80;
 
 function renderMessage(mailbox, message) {
-  const { direction, state, states, text, at, hops, rssi, is_late } = message;
+  const { direction, state, states, text, at, hops, rssi, is_late, is_waiting_for_radio, is_refunded } = message;
   const reason = message.isOfNewKey ? "new_key" : message.reason;
   const isOutgoing = direction === "out";
   const item = createElement("li", "", isOutgoing ? "outgoing" : "");
@@ -51,7 +52,11 @@ function renderMessage(mailbox, message) {
   if (message.isClear) note.append(" · ", translate("unencrypted"));
   item.append(details, note);
   if (reason) item.append(createElement("small", reasonMessage(reason), "error"));
-  else if (is_late) item.append(createElement("small", translate("delivery_delayed")));
+  else if (is_waiting_for_radio) {
+    const explanation = translate("delivery_waiting", { time: formatTime(at + HOLD_MS) });
+    item.append(createElement("small", `${explanation} ${translate("delivery_waiting_hint")}`, "waiting-note"));
+  } else if (is_late) item.append(createElement("small", translate("delivery_delayed")));
+  if (is_refunded) item.append(createElement("small", translate("delivery_refunded"), "refund-note"));
   if (state === "FAILED" && text) {
     const resendButton = createElement("button", translate("resend"), "secondary");
     resendButton.onclick = async () => {
@@ -59,13 +64,16 @@ function renderMessage(mailbox, message) {
       if (!needsKey || (await chooseKey(mailbox, message.node_id))) mailbox.resend(message);
     };
     item.append(resendButton);
-    const radio = mailbox.nodes.find(({ node_id }) => node_id === message.node_id);
-    if (reason === NO_ACKNOWLEDGEMENT && !message.isClear && radio?.takes_texts) {
-      const plaintextButton = createElement("button", translate("unencrypted_resend"), "secondary");
-      plaintextButton.onclick = () =>
-        confirm(translate("unencrypted_warning")) && mailbox.resend({ ...message, isClear: true });
-      item.append(plaintextButton);
-    }
+  }
+  // A radio that does not respond may ignore packets that came over the internet, so offer to send
+  // the text unencrypted.
+  const isUnanswered = is_waiting_for_radio || reason === NO_ACKNOWLEDGEMENT;
+  const radio = mailbox.nodes.find(({ node_id }) => node_id === message.node_id);
+  if (isUnanswered && text && !message.isClear && radio?.takes_texts) {
+    const plaintextButton = createElement("button", translate("unencrypted_resend"), "secondary");
+    plaintextButton.onclick = () =>
+      confirm(translate("unencrypted_warning")) && mailbox.resend({ ...message, isClear: true });
+    item.append(plaintextButton);
   }
   return item;
 }

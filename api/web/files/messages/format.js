@@ -15,13 +15,15 @@ const distanceFormat = new Intl.NumberFormat(language, {
 });
 const [MINUTE, HOUR, DAY] = [60, 3600, 86_400];
 
-// The icon and label for each message state.
+// The icon and label for each message state, and for the variants that `displayedState` returns.
 const STATUSES = {
   WRITTEN: ["…", translate("status_sending")],
   PENDING: ["…", translate("status_sending")],
   QUEUED: ["✓", translate("status_queued")],
   TRANSMITTED: ["✓✓", translate("status_transmitted")],
   DELIVERED: ["✓✓", translate("status_delivered")],
+  WAITING: ["◷", translate("status_waiting")],
+  DELIVERED_LATE: ["✓✓", translate("status_delivered_late")],
   FAILED: ["✗", translate("status_failed")],
   RECEIVED: ["", translate("status_received")],
 };
@@ -104,7 +106,14 @@ export const statusLabel = (state) => lookUpStatus(state)[1];
 
 export const reasonMessage = (reason) => REASON_MESSAGES[reason] ?? translate("reason_other", { reason });
 
-export function renderStatus({ state }) {
+function displayedState({ state, states, is_waiting_for_radio }) {
+  if (is_waiting_for_radio) return "WAITING";
+  const isLate = state === "DELIVERED" && states.some((step) => step.state === "FAILED");
+  return isLate ? "DELIVERED_LATE" : state;
+}
+
+export function renderStatus(message) {
+  const state = displayedState(message);
   const [ticks, label] = lookUpStatus(state);
   const status = createElement("span", "", "message-status");
   status.dataset.status = state;

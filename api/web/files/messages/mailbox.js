@@ -11,9 +11,9 @@ import { deriveKeyPair } from "./recovery-phrase.js";
 // Maximum time that the relay holds a long poll open.
 const LONG_POLL_SECONDS = 50;
 const [MIN_BACKOFF_MS, MAX_BACKOFF_MS] = [1000, 60_000];
-// One packet for the first transmission and two for retries. Each transmission needs its own packet
-// id.
-const PACKETS_PER_MESSAGE = 3;
+// One packet for the first transmission, and the maximum of three for retries that need a new
+// packet id.
+const PACKETS_PER_MESSAGE = 4;
 // Node numbers are only 32 bits long, so the number derived from a key may already be taken.
 const MAX_KEY_ATTEMPTS = 100;
 
@@ -25,7 +25,7 @@ const ORDER_TRACKING_MS = 3 * 86_400_000;
 // The state of a message that the relay has not accepted yet.
 export const UNSENT = "WRITTEN";
 // States in which a message may still be refunded to the monthly quota.
-export const PENDING_STATES = [UNSENT, "PENDING", "QUEUED"];
+export const PENDING_STATES = [UNSENT, "PENDING", "QUEUED", "TRANSMITTED"];
 // Failure reason when a radio's key has changed, because it was reset or is being impersonated.
 const NEW_KEY = "new_key";
 // Error code when another client has replaced the key of the account's own mesh node.
