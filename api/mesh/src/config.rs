@@ -45,7 +45,7 @@ pub struct MeshConfig {
     /// Public URL of the cluster. Its host name is part of the text that clients sign to log in, so
     /// the signature is valid only for this host.
     pub public_url: Option<String>,
-    /// Maximum hop limit of a web user's message, from 0 to 7.
+    /// Maximum hop limit of every packet that the relay sends, from 0 to 7.
     pub max_hops: u32,
     /// Words that are rejected in plaintext messages and web user names. Encrypted messages cannot
     /// be checked.

@@ -107,6 +107,7 @@ impl Frontend for MeshFrontend {
             push,
             service_node,
             config.trusted_networks,
+            config.max_hops,
         )));
         services.register(builder);
         builder.routes(Port::Client).websocket(

@@ -6,8 +6,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use heliograph_mesh_wire::{
-    Channel, Data, Envelope, NodeNum, PKI_CHANNEL, Packet, PacketBuilder, Position, SharedContact,
-    User, is_weak_key, packet_priority, plaintext,
+    Channel, DEFAULT_HOPS, Data, Envelope, MAX_HOPS, NodeNum, PKI_CHANNEL, Packet, PacketBuilder,
+    Position, SharedContact, User, is_weak_key, packet_priority, plaintext,
 };
 
 use crate::{
@@ -72,6 +72,8 @@ pub(crate) struct Uplink {
     pub(crate) wants_response: bool,
     /// The restrictions that the sender announces, if the packet is a node info.
     pub(crate) traits: RadioTraits,
+    /// The hop limit for a response to this packet.
+    pub(crate) response_hops: u8,
     /// The receiving gateway, hop count and signal quality.
     pub(crate) rx: RxMetadata,
     /// The channel whose key decrypted the packet, if any.
@@ -112,6 +114,7 @@ impl Uplink {
             RadioTraits { is_unmessagable: user.is_unattended(), is_licensed: user.is_licensed }
         });
         let channel = decrypted.map(|(served, _)| served.number);
+        let response_hops = response_hops(packet.hop_start, packet.hop_limit);
         let Packet { from, to, id, want_ack, .. } = packet;
         Some(Self {
             from,
@@ -120,6 +123,7 @@ impl Uplink {
             wants_ack: want_ack,
             wants_response,
             traits,
+            response_hops,
             rx,
             channel,
             payload,
@@ -135,6 +139,28 @@ fn decode_post(packet: &Packet, served: &ServedChannel, data: &Data) -> Option<U
     let text = PostText(data.as_text().filter(|_| is_public)?.to_owned());
     let id = PostId(packet.from, packet.id);
     Some(UplinkPayload::Post(RadioPost { channel: served.number, id, text }))
+}
+
+/// Returns the hop limit for a response to a packet that started with `hop_start` and arrived with
+/// `hop_limit`.
+///
+/// The response gets the packet's own hop limit. It gets one more if the packet used all its hops,
+/// because the gateway uses up one hop when it transmits a packet from MQTT.
+fn response_hops(hop_start: u32, hop_limit: u32) -> u8 {
+    let hops = match hop_start.checked_sub(hop_limit) {
+        Some(used) => hop_start.max(used.saturating_add(1)),
+        // Old firmware does not set `hop_start`.
+        None => DEFAULT_HOPS,
+    };
+    u8::try_from(hops.min(MAX_HOPS)).unwrap_or_default()
+}
+
+/// Sets the hop limit of the packet in `envelope`.
+pub(crate) fn with_hop_limit(mut envelope: Envelope, hops: u8) -> Envelope {
+    if let Some(packet) = &mut envelope.packet {
+        (packet.hop_limit, packet.hop_start) = (hops.into(), hops.into());
+    }
+    envelope
 }
 
 fn decode_pki_packet(packet: &Packet) -> UplinkPayload {
@@ -346,6 +372,15 @@ mod tests {
         assert_eq!([decode_user(Some(1), 9), decode_user(None, 7)], [public.clone(), public]);
         let private = (false, String::new(), Some([2; 32]));
         assert_eq!([decode_user(Some(0), 9), decode_user(None, 9)], [private.clone(), private]);
+    }
+
+    #[test]
+    fn response_has_enough_hops_to_return() {
+        for (hop_start, hop_limit, expected) in
+            [(5, 3, 5), (3, 0, 4), (0, 0, 1), (7, 0, 7), (0, 2, 3), (u32::MAX, 0, 7)]
+        {
+            assert_eq!(response_hops(hop_start, hop_limit), expected, "{hop_start} {hop_limit}");
+        }
     }
 
     #[test]

@@ -25,8 +25,12 @@ use crate::{
     cluster::{ClusterClient, ClusterError},
     gateways::jobs_and_neighbors::{self, TransmitSchedule},
     metrics::{CONNECTED_GATEWAYS, PACKETS_RECEIVED, PACKETS_TRANSMITTED, QUEUE_WAIT_SECONDS},
-    model::gateway::{PasswordHash, gateway_entity},
+    model::{
+        gateway::{PasswordHash, gateway_entity},
+        node::node_entity,
+    },
     mqtt::{Downlink, GatewayLink, GatewayPublish, NotStored, TopicFilters},
+    nodes::acknowledged_text,
     packets::{self, Uplink, UplinkPayload},
     service_node::ServiceNode,
 };
@@ -219,6 +223,12 @@ impl ConnectedGateway {
         }
     }
 
+    /// Applies the operator's maximum hop limit to every packet that the gateway gets.
+    pub(super) fn with_max_hops(mut self, max_hops: u32) -> Self {
+        self.scheduler.get_mut().set_max_hops(max_hops);
+        self
+    }
+
     /// Reads from the cluster which messages the gateway should transmit next, and passes them to
     /// the scheduler.
     async fn reload_schedule(&self) -> Result<(), ClusterError> {
@@ -277,9 +287,16 @@ impl ConnectedGateway {
         counter!(PACKETS_RECEIVED, "kind" => kind).increment(1);
         let (from, to, packet_id) = (uplink.from, uplink.to, uplink.packet_id);
         let request = NodeInfoRequest::from_uplink(&uplink);
+        let response_hops = uplink.response_hops;
+        let acknowledged_id = match uplink.payload {
+            UplinkPayload::RoutingStatus(request_id, _) => Some(request_id),
+            _ => None,
+        };
         if let Some(ack_id) = self.uplink.on_uplink(uplink).await? {
+            let text_hops = self.text_hop_limit(from, to, acknowledged_id).await?;
             let channel = &self.channels.for_radio(from).channel;
             let ack = packets::ack_envelope((to, ack_id), (from, packet_id), channel);
+            let ack = packets::with_hop_limit(ack, text_hops.unwrap_or(response_hops));
             self.scheduler.lock().enqueue_ack(ack);
             self.wakeup.notify_one();
         }
@@ -291,10 +308,23 @@ impl ConnectedGateway {
             let NodeInfoResponse { sender, wants_response } = response;
             let channel = &self.channels.for_radio(from).channel;
             let node_info = packets::node_info_envelope(&sender, (from, wants_response), channel);
-            self.scheduler.lock().enqueue_ack(node_info);
+            self.scheduler.lock().enqueue_ack(packets::with_hop_limit(node_info, response_hops));
             self.wakeup.notify_one();
         }
         Ok(())
+    }
+
+    /// Returns the hop limit of the text `packet_id` from `sender` that `radio` has acknowledged.
+    async fn text_hop_limit(
+        &self,
+        radio: u32,
+        sender: u32,
+        packet_id: Option<u32>,
+    ) -> Result<Option<u8>, ClusterError> {
+        let Some(packet_id) = packet_id else { return Ok(None) };
+        let read =
+            |txn: &mut Transaction<'_>| acknowledged_text::hop_limit(txn, (sender, packet_id));
+        self.cluster.read(&node_entity(radio), read).await
     }
 
     /// Returns `true` if an operator revoked the password used at login. A revoked gateway receives

@@ -76,6 +76,8 @@ pub(super) struct DownlinkScheduler {
     /// The packets that were sent to the gateway and are not acknowledged yet, by id. Each value is
     /// the kind of packet and its estimated transmit time.
     in_flight: BTreeMap<u64, (DownlinkKind, Duration)>,
+    /// The operator's maximum hop limit, if any.
+    max_hops: Option<u8>,
     last_id: u64,
     /// Earliest time at which the next packet may be passed to the gateway for transmission.
     next_send_at: Option<Instant>,
@@ -96,6 +98,16 @@ impl DownlinkScheduler {
         self.schedule.password_hash
     }
 
+    /// Sets the maximum hop limit of all packets.
+    pub(super) fn set_max_hops(&mut self, max_hops: u32) {
+        self.max_hops = u8::try_from(max_hops).ok();
+    }
+
+    /// Returns `hops`, or the operator's maximum if that is lower.
+    fn cap_hops(&self, hops: u32) -> u8 {
+        u8::try_from(hops).unwrap_or(u8::MAX).min(self.max_hops.unwrap_or(u8::MAX))
+    }
+
     /// Replaces the gateway's topic subscriptions.
     pub(super) fn set_filters(&mut self, filters: TopicFilters) {
         self.filters = filters;
@@ -105,7 +117,8 @@ impl DownlinkScheduler {
     /// too many are already waiting.
     pub(super) fn enqueue_ack(&mut self, ack: Envelope) {
         if self.acks.len() < MAX_QUEUED_ACKS {
-            self.acks.push_back(ack);
+            let hops = self.cap_hops(ack.packet.as_ref().map_or(0, |packet| packet.hop_limit));
+            self.acks.push_back(packets::with_hop_limit(ack, hops));
         }
     }
 
@@ -218,7 +231,11 @@ impl DownlinkScheduler {
         }
         let (kind, packet) = match (self.acks.pop_front(), job) {
             (Some(ack), _) => (DownlinkKind::Ack, to_outbound_packet(&ack)),
-            (None, Some((key, job))) => self.start_job(key, &job, channels),
+            (None, Some((key, mut job))) => {
+                // The operator may have lowered the maximum since the message was accepted.
+                job.hop_limit = self.cap_hops(job.hop_limit.into());
+                self.start_job(key, &job, channels)
+            }
             (None, None) => return SchedulerAction::Idle,
         };
         let mut airtime = model.time_on_air(packet.on_air_bytes);
@@ -282,6 +299,7 @@ impl DownlinkScheduler {
                 }
                 self.schedule.announced.push(unannounced.number);
                 let announcement = packets::announcement_envelope(&unannounced, &served.channel);
+                let announcement = packets::with_hop_limit(announcement, job.hop_limit);
                 return (
                     DownlinkKind::Announcement(unannounced.number),
                     to_outbound_packet(&announcement),

@@ -33,6 +33,8 @@ pub(crate) struct GatewayAuthenticator {
     service_node: Arc<ServiceNode>,
     /// Networks from which gateways can connect without a password.
     trusted_networks: Vec<Subnet>,
+    /// Maximum hop limit of the relay's packets.
+    max_hops: u32,
     login_limiter: LoginLimiter,
 }
 
@@ -44,6 +46,7 @@ impl GatewayAuthenticator {
         push: Arc<PushNotifier>,
         service_node: Arc<ServiceNode>,
         trusted_networks: Vec<Subnet>,
+        max_hops: u32,
     ) -> Self {
         Self {
             cluster,
@@ -52,6 +55,7 @@ impl GatewayAuthenticator {
             push,
             service_node,
             trusted_networks,
+            max_hops,
             login_limiter: LoginLimiter::new(),
         }
     }
@@ -145,7 +149,8 @@ impl Authenticator for GatewayAuthenticator {
                 Arc::clone(&self.cluster),
                 GatewayChannels::new(number, Arc::clone(&channels), radios),
                 Arc::clone(&self.service_node),
-            );
+            )
+            .with_max_hops(self.max_hops);
             let link: Arc<dyn GatewayLink> =
                 Arc::new(ObservedLink { number, gateway, observer, channels });
             Ok(link)

@@ -11,7 +11,7 @@ use std::{
 };
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
-use heliograph_mesh_wire::{plaintext, stream::KnownNode};
+use heliograph_mesh_wire::{DEFAULT_HOPS, MAX_HOPS, plaintext, stream::KnownNode};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -127,7 +127,8 @@ impl UplinkHandler {
     /// Processes a packet that the gateway received from a radio. If the packet should be
     /// acknowledged, returns the packet id to use for the acknowledgment.
     pub(super) async fn on_uplink(&self, uplink: Uplink) -> Result<Option<u32>, ClusterError> {
-        let Uplink { from, to, wants_ack, traits, rx, channel, payload, .. } = uplink;
+        let Uplink { from, to, wants_ack, traits, response_hops, rx, channel, payload, .. } =
+            uplink;
         let (entities, deadline) = (&self.cluster.entities, self.cluster.deadline());
         let gateway_id = gateway_entity(self.number);
         let user = match &payload {
@@ -173,23 +174,34 @@ impl UplinkHandler {
             }
             UplinkPayload::Weather(row) => self.on_weather(from, row).await.map(|()| None)?,
             UplinkPayload::RoutingStatus(request_id, error) => {
-                let origin = PacketOrigin::WebUser { number: to, via_gateway: self.number };
-                let report = |txn: &mut Transaction<'_>| {
-                    nodes::radio_delivery::on_routing_status(txn, origin, request_id, error)
-                };
-                entities.transact(&node_entity(from), idempotency_key, deadline, report).await?;
-                match (wants_ack, self.node_owner(to).await?) {
-                    (true, Some(owner)) => self.allocate_ack_id(&owner, deadline).await?,
-                    _ => None,
-                }
+                self.on_routing_status((from, to), (request_id, error), wants_ack).await?
             }
             UplinkPayload::Post(post) => store_post(&self.cluster, &post).await.map(|()| None)?,
             UplinkPayload::Encrypted(content) => {
-                self.on_encrypted_message((from, to), content, rx).await?
+                self.on_encrypted_message((from, to), content, rx, response_hops).await?
             }
             UplinkPayload::NodeInfo(_) | UplinkPayload::Other => None,
         };
         Ok(ack_id.filter(|_| wants_ack))
+    }
+
+    /// Applies the acknowledgment or error that the radio `from` sent to the web user `to`. If the
+    /// radio wants an acknowledgment in turn, returns the packet id to use for it.
+    async fn on_routing_status(
+        &self,
+        (from, to): (u32, u32),
+        (request_id, error): (u32, u32),
+        wants_ack: bool,
+    ) -> Result<Option<u32>, ClusterError> {
+        let origin = PacketOrigin::WebUser { number: to, via_gateway: self.number };
+        let report = |txn: &mut Transaction<'_>| {
+            nodes::radio_delivery::on_routing_status(txn, origin, request_id, error)
+        };
+        self.cluster.transact(&node_entity(from), report).await?;
+        match (wants_ack, self.node_owner(to).await?) {
+            (true, Some(owner)) => self.allocate_ack_id(&owner, self.cluster.deadline()).await,
+            _ => Ok(None),
+        }
     }
 
     /// Returns `true` if a message waits for a gateway to hear `radio`.
@@ -274,12 +286,16 @@ impl UplinkHandler {
         (from, to): (u32, u32),
         content: PacketContent,
         rx: RxMetadata,
+        response_hops: u8,
     ) -> Result<Option<u32>, ClusterError> {
         let Some(owner) = self.node_owner(to).await? else { return Ok(None) };
         // Do not use the cache of recent radios, because another gateway may have heard a new key.
         let keys = self.cluster.read(&node_entity(from), radio_keys::known_keys).await?;
         if owner == SERVICE_ACCOUNT {
-            return self.service_node.on_encrypted_command(from, &keys, &content).await;
+            return self
+                .service_node
+                .on_encrypted_command(from, &keys, &content, response_hops)
+                .await;
         }
         let inbound =
             InboundMessage { from, key: keys.pinned, other_keys: keys.others, content, rx };
@@ -344,6 +360,9 @@ impl UplinkHandler {
             UplinkPayload::NodeInfo(NodeUser::default())
         };
         let (to, packet_id) = (self.number, content.packet_id);
+        // A bridge reports only the number of hops that the text used.
+        let response_hops =
+            u8::try_from(u32::from(rx.hops).clamp(DEFAULT_HOPS, MAX_HOPS)).unwrap_or_default();
         self.on_uplink(Uplink {
             from,
             to,
@@ -351,6 +370,7 @@ impl UplinkHandler {
             wants_ack: false,
             wants_response: false,
             traits: RadioTraits::default(),
+            response_hops,
             rx,
             channel: None,
             payload,
@@ -361,7 +381,9 @@ impl UplinkHandler {
         let Some((ReplyTarget { account, number, .. }, is_deliverable)) = reply_target else {
             return Ok(());
         };
-        if !self.service_node.on_plaintext_command(from, &content).await? && is_deliverable {
+        if !self.service_node.on_plaintext_command(from, &content, response_hops).await?
+            && is_deliverable
+        {
             self.deliver_to_account(
                 account,
                 number,

@@ -1,5 +1,6 @@
 //! Mesh nodes: radios with their pending deliveries, and the node numbers reserved by web users.
 
+pub(crate) mod acknowledged_text;
 mod gateway_selection;
 pub(crate) mod held_messages;
 pub(crate) mod key_changes;

@@ -13,6 +13,7 @@ use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
 
 use super::{
+    acknowledged_text,
     gateway_selection::{assign_next_gateway, send_job},
     held_messages::{self, MAX_RESEND_ATTEMPTS},
     radio_keys,
@@ -214,6 +215,7 @@ fn expire_radio(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     let node: NodeRow = txn.get("")?.unwrap_or_default();
     if node.account.is_none() && list_deliveries(txn, "")?.is_empty() {
         radio_keys::expire(txn)?;
+        acknowledged_text::forget(txn);
         match BLOCKED_NODES.list(txn)?.is_empty() {
             true => txn.delete(""),
             false => txn.put(
@@ -266,6 +268,8 @@ pub(crate) fn on_routing_status(
             let node: NodeRow = txn.get("")?.unwrap_or_default();
             txn.put("", &NodeRow { reply_target: Some(partner), ..node });
         }
+        let request = &delivery.request;
+        acknowledged_text::record(txn, (request.sender.number, packet_id), request.hops);
         remove_delivery(txn, &delivery);
         notify_state(txn, &delivery, MessageState::Delivered, None);
         return held_messages::on_acknowledged(txn, &delivery);

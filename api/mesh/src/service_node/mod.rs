@@ -100,6 +100,8 @@ struct CommandSource<'a> {
     content: &'a PacketContent,
     /// The radio key that decrypted the packet, or `None` for plaintext.
     key: Option<[u8; 32]>,
+    /// The hop limit for the reply.
+    reply_hops: u8,
 }
 
 /// Executes the commands of radio users and replies to them.
@@ -156,6 +158,7 @@ impl ServiceNode {
         from: u32,
         keys: &KnownKeys,
         content: &PacketContent,
+        reply_hops: u8,
     ) -> Result<Option<u32>, ClusterError> {
         let service = self.identity().await?;
         let decrypt = |key: &[u8; 32]| {
@@ -180,7 +183,7 @@ impl ServiceNode {
                 };
                 packet_ids.iter().map(encrypt).collect()
             };
-            let source = CommandSource { radio: from, content, key: Some(key) };
+            let source = CommandSource { radio: from, content, key: Some(key), reply_hops };
             self.execute_command(RadioCommand::parse(text), source, encrypt).await?;
         }
         // Use a new id for each acknowledgment, because radios drop packets whose ids they have
@@ -198,6 +201,7 @@ impl ServiceNode {
         &self,
         from: u32,
         content: &PacketContent,
+        reply_hops: u8,
     ) -> Result<bool, ClusterError> {
         let command = content.as_text().map_or(RadioCommand::Help, RadioCommand::parse_strict);
         if command == RadioCommand::Help {
@@ -209,7 +213,7 @@ impl ServiceNode {
                 text.to_owned(),
             )]
         };
-        let source = CommandSource { radio: from, content, key: None };
+        let source = CommandSource { radio: from, content, key: None, reply_hops };
         self.execute_command(command, source, build_reply).await?;
         Ok(true)
     }
@@ -219,7 +223,7 @@ impl ServiceNode {
     async fn execute_command(
         &self,
         command: RadioCommand,
-        CommandSource { radio: from, content, key }: CommandSource<'_>,
+        CommandSource { radio: from, content, key, reply_hops }: CommandSource<'_>,
         build_reply: impl FnOnce(&str, &[u32]) -> Vec<PacketContent>,
     ) -> Result<(), ClusterError> {
         let packet_id = content.packet_id;
@@ -246,7 +250,7 @@ impl ServiceNode {
             message_id: String::new(),
             sender: self.identity().await?.sender_info(*announcement_id),
             contents: build_reply(&command.reply_text(accepts_web_users), packet_ids),
-            hops: u8::try_from(heliograph_mesh_wire::DEFAULT_HOPS).unwrap_or_default(),
+            hops: reply_hops,
         };
         let send_reply = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
             txn.send_to_entity(&node_entity(from), &NodeMessage::Deliver(reply.clone()));

@@ -7,6 +7,7 @@ mod authentication;
 mod billing;
 mod bridge;
 mod channels;
+mod delivery;
 mod diagnosis;
 mod idempotency;
 mod identity;
