@@ -1,7 +1,8 @@
 //! A Mosaic client for QUIC and TCP.
 //!
 //! The client authenticates a server by its public key alone, and can optionally present its own
-//! key.
+//! key. [`Pager`] reads all records that match a filter, and [`MosaicConnection::update_inbox`]
+//! deletes private messages and blocks their senders.
 //!
 //! # Example
 //!
@@ -29,13 +30,15 @@
 //! # }
 //! ```
 
+mod inbox;
+mod pager;
 mod verifier;
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::BytesMut;
 use heliograph_mosaic_wire::{
-    HEADER_BYTES, MalformedMessage, MessageHeader, MosaicMessage, PublicKey, SecretKey,
+    HEADER_BYTES, MalformedMessage, MessageHeader, MosaicMessage, PublicKey, ResultCode, SecretKey,
     self_signed_cert,
 };
 use quinn::{Endpoint, TransportConfig, VarInt, crypto::rustls::QuicClientConfig};
@@ -47,6 +50,7 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
+pub use self::pager::Pager;
 use self::verifier::PinnedKeyVerifier;
 
 /// ALPN protocol id of Mosaic.
@@ -73,6 +77,12 @@ pub enum MosaicClientError {
     /// The server sent a malformed message.
     #[error(transparent)]
     Malformed(#[from] MalformedMessage),
+    /// The server sent a record that has an invalid signature or does not match the query.
+    #[error("the server returned an invalid or unrequested record")]
+    InvalidRecord,
+    /// The server rejected the request with this result code.
+    #[error("the server rejected the request with the result code {}", .0.0)]
+    Rejected(ResultCode),
 }
 
 /// A connection to a Mosaic server.

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fmt};
 
 use bytes::Bytes;
 
-use crate::{Kind, MalformedMessage, PublicKey, Record, Tag, Tags, Timestamp, parse_items};
+use crate::{Cursor, Kind, MalformedMessage, PublicKey, Record, Tag, Tags, Timestamp, parse_items};
 
 /// Maximum size of a filter: the largest multiple of 8 that fits in its 2-byte length field.
 pub const MAX_FILTER_BYTES: usize = 65_528;
@@ -45,6 +45,10 @@ pub enum FilterElement {
     ExcludedIds(Vec<[u8; 32]>),
     /// The record has none of these encoded tags. A filter may repeat this condition.
     ExcludedTags(Bytes),
+    /// The query starts after this position, and the server sends a
+    /// [`Continuation`](crate::MosaicMessage::Continuation) if more records may follow. This
+    /// element is a Heliograph extension.
+    After(Cursor),
 }
 
 impl FilterElement {
@@ -61,6 +65,7 @@ impl FilterElement {
             Self::ReceivedUntil(_) => 0x83,
             Self::ExcludedIds(_) => 0x84,
             Self::ExcludedTags(_) => 0x85,
+            Self::After(_) => 0xc0,
         }
     }
 
@@ -77,6 +82,7 @@ impl FilterElement {
             0x83 => Self::ReceivedUntil(parse_timestamp(&body)?),
             0x84 => Self::ExcludedIds(parse_items(&body, |id| id)?),
             0x85 => Self::ExcludedTags(validate_tags(body)?),
+            0xc0 => Self::After(Cursor(body[..].try_into().map_err(|_| MalformedMessage)?)),
             _ => return Err(MalformedMessage),
         })
     }
@@ -89,6 +95,7 @@ impl FilterElement {
             Self::Kinds(kinds) => kinds.iter().flat_map(|kind| kind.0.to_be_bytes()).collect(),
             Self::Timestamps(times) => times.iter().flat_map(|time| time.to_bytes()).collect(),
             Self::ExcludedIds(ids) => ids.concat(),
+            Self::After(cursor) => cursor.0.to_vec(),
             Self::IncludedTags(tags) | Self::ExcludedTags(tags) => tags.to_vec(),
             Self::Since(time)
             | Self::Until(time)
@@ -98,7 +105,8 @@ impl FilterElement {
     }
 
     /// Returns whether the record meets this filter condition. Always returns `true` for a
-    /// condition on tags, because [`FilterMatcher`] checks all of those in a separate step.
+    /// condition on tags, because [`FilterMatcher`] checks all of those in a separate step. A
+    /// cursor also matches every record, because it only tells the server where to start.
     fn matches(&self, record: &Record, received: Timestamp) -> bool {
         match self {
             Self::Authors(keys) => keys.contains(&record.author()),
@@ -110,7 +118,7 @@ impl FilterElement {
             Self::ReceivedSince(time) => received >= *time,
             Self::ReceivedUntil(time) => received <= *time,
             Self::ExcludedIds(ids) => !ids.iter().any(|id| record.bytes().starts_with(id)),
-            Self::IncludedTags(_) | Self::ExcludedTags(_) => true,
+            Self::IncludedTags(_) | Self::ExcludedTags(_) | Self::After(_) => true,
         }
     }
 }
@@ -175,6 +183,14 @@ impl Filter {
     /// Returns the filter's conditions.
     pub fn elements(&self) -> &[FilterElement] {
         &self.elements
+    }
+
+    /// Returns the position after which the query starts, if the client pages with cursors.
+    pub fn cursor(&self) -> Option<&Cursor> {
+        self.elements.iter().find_map(|element| match element {
+            FilterElement::After(cursor) => Some(cursor),
+            _ => None,
+        })
     }
 
     /// Returns `true` if the filter matches a record that the server received at time `received`.

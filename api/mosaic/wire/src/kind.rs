@@ -44,8 +44,27 @@ impl Kind {
     /// A user's request that the server publish their server list in the DHT. This kind is a
     /// Heliograph extension. See [`Bootstrap::from_payload`](crate::Bootstrap::from_payload).
     pub const BOOTSTRAP: Self = Self(0x9d3f_27c1_0002_0001);
+    /// A recipient's request to delete private messages. This kind is a Heliograph extension. See
+    /// [`InboxRequest`](crate::InboxRequest).
+    pub const INBOX_DELETE: Self = Self(0x9d3f_27c1_0003_0001);
+    /// A user's request to block senders of private messages. This kind is a Heliograph extension.
+    pub const INBOX_BLOCK: Self = Self(0x9d3f_27c1_0004_0001);
+    /// A user's request to unblock senders. This kind is a Heliograph extension.
+    pub const INBOX_UNBLOCK: Self = Self(0x9d3f_27c1_0005_0001);
     /// A public reply to another record.
     pub const REPLY_COMMENT: Self = Self(0x0000_0001_0002_001c);
+
+    /// Returns `true` if a record of this kind is a request to the server, and is never stored.
+    pub fn is_request(self) -> bool {
+        matches!(
+            self,
+            Self::WITHDRAWAL
+                | Self::BOOTSTRAP
+                | Self::INBOX_DELETE
+                | Self::INBOX_BLOCK
+                | Self::INBOX_UNBLOCK
+        )
+    }
 
     /// Returns the id of the application that defines this kind.
     pub fn application_id(self) -> u32 {

@@ -6,7 +6,8 @@
 //! - `signature`: record hashing and signing.
 //! - `key_schedule`: subkeys that may sign for a user.
 //! - `bootstrap`: DHT entries that list a user's servers or a server's addresses.
-//! - `filter`: record filters for queries.
+//! - `filter`, `cursor`: record filters for queries, and positions in their results.
+//! - `inbox`: requests that delete private messages and block their senders.
 //! - `message`: protocol messages. Only this module depends on the protocol version.
 //! - [`api`]: requests and responses of the HTTP API for discovery and administration.
 //!
@@ -49,9 +50,11 @@
 pub mod api;
 mod bootstrap;
 mod certificate;
+mod cursor;
 mod filter;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
+mod inbox;
 mod key;
 mod key_schedule;
 mod kind;
@@ -70,7 +73,9 @@ pub use bootstrap::{
     parse_server_urls,
 };
 pub use certificate::{cert_public_key, self_signed_cert};
+pub use cursor::Cursor;
 pub use filter::{Filter, FilterElement, FilterMatcher, MAX_FILTER_BYTES};
+pub use inbox::InboxRequest;
 pub use key::{PublicKey, SecretKey, VerifyingKeyCache};
 pub use key_schedule::{attested_subkeys, subkeys};
 pub use kind::{DuplicateHandling, Kind, ReadAccess};

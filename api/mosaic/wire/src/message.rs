@@ -6,7 +6,7 @@
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use crate::{
-    BootstrapKind, Filter, MAX_BOOTSTRAP_BYTES, MAX_FILTER_BYTES, MAX_RECORD_BYTES,
+    BootstrapKind, Cursor, Filter, MAX_BOOTSTRAP_BYTES, MAX_FILTER_BYTES, MAX_RECORD_BYTES,
     MalformedMessage, PublicKey, Reference, array_at, parse_items,
 };
 
@@ -54,6 +54,8 @@ impl ResultCode {
     pub const TOO_LARGE: Self = Self(38);
     /// The client exceeded a rate limit.
     pub const TOO_FAST: Self = Self(39);
+    /// The key is banned temporarily. Heliograph sends this code while the key's quota is used up.
+    pub const TEMPORARILY_BANNED_KEY: Self = Self(50);
     /// The key is banned from this server.
     pub const BANNED_KEY: Self = Self(51);
     /// The server is shutting down.
@@ -106,6 +108,7 @@ impl MessageHeader {
                 (32, 32 + MAX_BLOB_BYTES)
             }
             MosaicMessage::HELLO_AUTH => (64, 64),
+            MosaicMessage::CONTINUATION => (Cursor::BYTES, Cursor::BYTES),
             // All other known message types have no body. Use a body length of 0 for unknown types
             // too, because the body of an unknown message is never read.
             _ => (0, 0),
@@ -161,6 +164,7 @@ impl MessageHeader {
                 | MosaicMessage::HELLO_ACK
                 | MosaicMessage::RECORD
                 | MosaicMessage::LOCALLY_COMPLETE
+                | MosaicMessage::CONTINUATION
                 | MosaicMessage::QUERY_CLOSED
                 | MosaicMessage::SUBMISSION_RESULT
                 | MosaicMessage::CLOSING
@@ -203,6 +207,10 @@ pub enum MosaicMessage {
     Record(QueryId, Bytes),
     /// Marks the end of the stored results. Later records in this subscription are new.
     LocallyComplete(QueryId),
+    /// Tells the client where to continue a query that stopped before the last record. Sent only if
+    /// the filter has an [`After`](crate::FilterElement::After) element. This message is a
+    /// Heliograph extension.
+    Continuation(QueryId, Cursor),
     /// Ends a query or subscription.
     QueryClosed(QueryId, ResultCode),
     /// The result of a record submission, with the first 32 bytes of the record's id.
@@ -238,6 +246,7 @@ impl MosaicMessage {
     const BLOB_SUBMISSION_RESULT: u8 = 0x85;
     const BLOB_RESULT: u8 = 0x86;
     const HELLO_ACK: u8 = 0x90;
+    const CONTINUATION: u8 = 0xc0;
     const UNRECOGNIZED: u8 = 0xf0;
     const CLOSING: u8 = 0xfe;
 
@@ -284,6 +293,7 @@ impl MosaicMessage {
             }
             Self::RECORD => Self::Record(query, body),
             Self::LOCALLY_COMPLETE => Self::LocallyComplete(query),
+            Self::CONTINUATION => Self::Continuation(query, Cursor(array_at(&body, 0))),
             Self::QUERY_CLOSED => Self::QueryClosed(query, code),
             Self::SUBMISSION_RESULT => Self::SubmissionResult(code, array_at(&body, 0)),
             Self::CLOSING => Self::Closing(code),
@@ -349,6 +359,7 @@ impl MosaicMessage {
             }
             Self::Record(query, record) => put(Self::RECORD, 0, *query, &[record]),
             Self::LocallyComplete(query) => put(Self::LOCALLY_COMPLETE, 0, *query, &[]),
+            Self::Continuation(query, cursor) => put(Self::CONTINUATION, 0, *query, &[&cursor.0]),
             Self::QueryClosed(query, code) => {
                 put(Self::QUERY_CLOSED, code.0, *query, &[]);
             }

@@ -1,0 +1,38 @@
+//! Query cursors, a Heliograph extension with which a client pages through all matching records.
+
+use std::{fmt, str::FromStr};
+
+use crate::{ParsePrintableError, printable};
+
+const PREFIX: &str = "mocursor0";
+
+/// An opaque position in the results of a query. Only the server that issued it can decode it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Cursor(pub [u8; Self::BYTES]);
+
+impl Cursor {
+    /// Size of an encoded cursor.
+    pub const BYTES: usize = 80;
+    /// The position before the newest record.
+    pub const START: Self = Self([0; Self::BYTES]);
+}
+
+impl fmt::Display for Cursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&printable::encode(PREFIX, &self.0))
+    }
+}
+
+impl fmt::Debug for Cursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Cursor(…)")
+    }
+}
+
+impl FromStr for Cursor {
+    type Err = ParsePrintableError;
+
+    fn from_str(text: &str) -> Result<Self, ParsePrintableError> {
+        printable::decode(PREFIX, text).map(Self)
+    }
+}
