@@ -201,6 +201,19 @@ mosaic:
   anonymousSize: 1GiB
   # Time after which anonymous Mosaic data expires, such as files uploaded without authentication.
   anonymousRetention: 30days
+  # Quota for the private messages from one sender that one recipient has not deleted.
+  senderSize: 16MiB
+  # A service of yours that accepts or rejects each new record and blob.
+  admission:
+    # URL of the admission webhook, for example http://spam-filter:8000/admit. Empty disables it.
+    url: ""
+    # Secret whose key `webhook-secret` holds the output of `openssl rand -base64 32`. Required if
+    # mosaic.admission.url is set.
+    secretName: ""
+    # Maximum time to wait for the webhook's response.
+    timeout: 2s
+    # The decision while the webhook fails: reject (fail closed) or accept (fail open).
+    onFailure: reject
   # The Service for Mosaic clients, over QUIC and TCP.
   service:
     # Type of the Service.

@@ -15,7 +15,7 @@ use heliograph_mesh::{self as mesh, BillingConfig, ExternalIssuer, IssuerKeys, M
 pub(crate) use heliograph_mesh::{ChannelConfig, Plan, WebAccess};
 use heliograph_mosa::{self as mosa, MosaFrontend, TurnSecret};
 use heliograph_mosaic::{self as mosaic, MosaicFrontend};
-pub(crate) use heliograph_mosaic::{InboxPolicy, StorageLimits, UserPolicy};
+pub(crate) use heliograph_mosaic::{FailurePolicy, InboxPolicy, StorageLimits, UserPolicy};
 use heliograph_server::{Frontend, HealthFrontend, Security};
 pub(crate) use heliograph_web::OperatorInfo;
 use heliograph_web::{EnabledFrontends, WebFrontend};
@@ -66,6 +66,7 @@ pub(crate) fn build(
             urls,
             dht_bootstrap_nodes,
             storage,
+            admission_webhook: load_admission_webhook(config)?,
             ..mosaic::MosaicConfig::new(listen)
         };
         frontends.push(Box::new(MosaicFrontend(config)));
@@ -104,6 +105,7 @@ pub(crate) fn validate_config(config: &Config) -> Result<(), ExitError> {
     build_web_app(config)?;
     build_acme(config)?;
     mesh_config(config)?.map(build_mesh).transpose()?;
+    load_admission_webhook(config)?;
     load_admin_token(config).map(drop)
 }
 
@@ -265,6 +267,32 @@ fn load_turn_secret(config: &Config) -> Result<Option<TurnSecret>, ExitError> {
     let Some(path) = &config.calls.turn_secret_file else { return Ok(None) };
     let text = read_config_file("calls.turn-secret-file", path)?;
     Ok(Some(TurnSecret::from_text(&text)))
+}
+
+/// Loads the settings of Mosaic's admission webhook. Returns `None` if the webhook is disabled.
+fn load_admission_webhook(
+    config: &Config,
+) -> Result<Option<mosaic::AdmissionWebhookConfig>, ExitError> {
+    let (section, key) = (&config.mosaic.admission, "mosaic.admission.secret-file");
+    let Some(url) = &section.url else { return Ok(None) };
+    let is_http = |url: &http::Uri| matches!(url.scheme_str(), Some("http" | "https"));
+    let url = url
+        .parse()
+        .ok()
+        .filter(is_http)
+        .context("`mosaic.admission.url` must be a URL that begins with http:// or https://")
+        .or_exit(ExitReason::Configuration)?;
+    let advice =
+        || format!("`{key}` must name a file with the output of `openssl rand -base64 32`");
+    let path = section.secret_file.as_ref().with_context(advice);
+    let text = Zeroizing::new(read_config_file(key, path.or_exit(ExitReason::Configuration)?)?);
+    let secret = mosaic::WebhookSecret::from_text(&text).with_context(advice);
+    Ok(Some(mosaic::AdmissionWebhookConfig {
+        url,
+        secret: secret.or_exit(ExitReason::Configuration)?,
+        timeout: section.timeout,
+        on_failure: section.on_failure,
+    }))
 }
 
 /// Loads the admin token. Returns `None` if the admin API is disabled.

@@ -5,6 +5,8 @@ use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 use heliograph_mosaic_wire::ServerRole;
 use serde::{Deserialize, Serialize};
 
+use crate::admission_webhook::AdmissionWebhookConfig;
+
 /// Configuration of a node's Mosaic server.
 #[derive(Clone, Debug)]
 pub struct MosaicConfig {
@@ -29,6 +31,8 @@ pub struct MosaicConfig {
     pub cluster_timeout: Duration,
     /// Limits on the disk space that Mosaic records and blobs may use.
     pub storage: StorageLimits,
+    /// The service that accepts or rejects each new record and blob, if any.
+    pub admission_webhook: Option<AdmissionWebhookConfig>,
 }
 
 /// Limits on the disk space that Mosaic records and blobs may use.
@@ -44,6 +48,8 @@ pub struct StorageLimits {
     /// authentication. A record is anonymous if only its author may read it, but the submitting
     /// client was not authenticated as the author.
     pub anonymous_retention: Duration,
+    /// Quota for the private messages from one sender that one recipient has not deleted, in bytes.
+    pub sender_bytes: u64,
 }
 
 impl Default for StorageLimits {
@@ -59,6 +65,8 @@ impl Default for StorageLimits {
             // Keep anonymous data for 30 days, which is long enough for its recipient to return
             // from a vacation.
             anonymous_retention: Duration::from_secs(30 * 24 * 60 * 60),
+            // 16 MiB hold about 12,000 short messages, which is years of a conversation.
+            sender_bytes: 16 << 20,
         }
     }
 }
@@ -111,6 +119,7 @@ impl MosaicConfig {
             dht_bootstrap_nodes,
             cluster_timeout,
             storage,
+            admission_webhook: None,
         }
     }
 

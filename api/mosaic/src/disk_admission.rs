@@ -33,9 +33,6 @@ use crate::{
     timeout::ClusterTimeout,
 };
 
-/// Difference between the disk usage limits of two consecutive [`DataClass`] variants, in
-/// percentage points. [`DataClass::Bulk`] has the lowest limit.
-const RESERVE_PERCENT: u8 = 5;
 /// Size limit for accepting a key schedule (a user's list of subkeys) even though the disk is full.
 /// The limit fits a schedule with the maximum of 200 subkeys, which takes 38 KiB.
 const MAX_SCHEDULE_BYTES: usize = 40 * 1024;
@@ -44,18 +41,21 @@ const MAX_SCHEDULE_BYTES: usize = 40 * 1024;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A category of permanently stored Mosaic data. As the disk fills, new data is rejected in the
-/// order of the variants.
+/// order of the variants. Each variant's value is the number of percentage points by which its
+/// limit exceeds the configured share of the disk.
 #[derive(Clone, Copy)]
 pub(crate) enum DataClass {
     /// Blobs, and records that only their author may read. These are rejected first as the disk
     /// fills.
-    Bulk,
-    /// Public records and private messages. As the disk fills, these are rejected after `Bulk` data
-    /// and before `AddedUser` data.
-    Posts,
+    Bulk = 0,
+    /// Private messages. They are rejected before public records, so that they cannot take all of
+    /// the space.
+    PrivateMessages = 3,
+    /// Public records, and the rows that users create with requests.
+    Posts = 5,
     /// Any data of a user that the operator has added to this server. This is rejected last as the
     /// disk fills.
-    AddedUser,
+    AddedUser = 10,
 }
 
 /// Decides whether the disk and the quotas have space for a new Mosaic record or blob.
@@ -99,7 +99,11 @@ impl StorageAdmission {
             return Ok(None);
         }
         let is_author_only = kind.read_access() == Some(ReadAccess::AuthorOnly);
-        let class = if is_author_only { DataClass::Bulk } else { DataClass::Posts };
+        let class = match kind.read_access() {
+            Some(ReadAccess::AuthorOnly) => DataClass::Bulk,
+            Some(ReadAccess::Notified) => DataClass::PrivateMessages,
+            _ => DataClass::Posts,
+        };
         if !self.has_disk_share(class, Some(&author)).await.map_err(error_to_outcome)? {
             // Accept a key schedule (a user's list of subkeys) even on a full disk, because it may
             // revoke a stolen subkey, even just by omitting it. A size limit and a rate limit keep
@@ -200,7 +204,7 @@ impl StorageAdmission {
 
     /// Returns the disk usage, in percent, at or above which new data of this class is rejected.
     fn disk_limit(&self, class: DataClass) -> u8 {
-        self.limits.disk_percent.saturating_add(class as u8 * RESERVE_PERCENT)
+        self.limits.disk_percent.saturating_add(class as u8)
     }
 
     /// Watches the disk usage, and keeps the `MosaicStorageFull` alarm raised while the disk is so
@@ -215,6 +219,11 @@ impl StorageAdmission {
             (
                 DataClass::Posts,
                 "new data, except key schedules (users' lists of subkeys) and data from users \
+                 that an operator has added",
+            ),
+            (
+                DataClass::PrivateMessages,
+                "new private messages, blobs and author-only records, except those from users \
                  that an operator has added",
             ),
             (

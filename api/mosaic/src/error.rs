@@ -9,7 +9,7 @@ use heliograph_cluster_api::{
 use heliograph_mosaic_wire::ResultCode;
 use heliograph_server::{MemoryExhausted, Problem, codes};
 
-/// An error from a Mosaic operation. A later retry may succeed for every variant.
+/// An error from a Mosaic operation. A later retry may succeed, unless the cursor is invalid.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MosaicError {
     #[error("client disconnected")]
@@ -20,6 +20,9 @@ pub(crate) enum MosaicError {
     /// records.
     #[error("query filter matches too many records or requires scanning too many records")]
     FilterTooBroad,
+    /// The query's cursor was not issued by this server.
+    #[error("query cursor is invalid")]
+    InvalidCursor,
     /// The client's address has exceeded its rate limit.
     #[error("rate limit exceeded")]
     RateLimited,
@@ -34,6 +37,7 @@ impl From<MosaicError> for Problem {
         match error {
             MosaicError::Disconnected(_) => codes::UNAVAILABLE.into(),
             MosaicError::OutOfMemory(_) | MosaicError::FilterTooBroad => codes::OVERLOADED.into(),
+            MosaicError::InvalidCursor => codes::NOT_FOUND.into(),
             MosaicError::RateLimited => codes::RATE_LIMITED.into(),
             MosaicError::Blob(error) => error.into(),
             MosaicError::Txn(error) => error.into(),
@@ -49,6 +53,9 @@ impl From<EntityError> for MosaicError {
 
 /// Logs a failed submission and returns the result code for the client.
 pub(crate) fn error_to_outcome(error: MosaicError) -> ResultCode {
+    if matches!(error, MosaicError::RateLimited) {
+        return ResultCode::TOO_FAST;
+    }
     tracing::debug!(%error, "failed to process Mosaic submission");
     ResultCode::TEMPORARY_ERROR
 }

@@ -5,11 +5,13 @@ use std::{sync::Arc, time::UNIX_EPOCH};
 use askama::Template;
 use axum::extract::State;
 use bytes::Bytes;
-use heliograph_mosaic_wire::{Filter, FilterElement, PublicKey, Record, Reference, Tag, Timestamp};
+use heliograph_mosaic_wire::{
+    Cursor, Filter, FilterElement, PublicKey, Record, Reference, Tag, Timestamp,
+};
 use heliograph_server::{
     ClientContext, HttpResponse, Path, Problem, Query, codes, page_response, preferred_language,
 };
-use http::request::Parts;
+use http::{HeaderValue, header, request::Parts};
 use serde::Deserialize;
 
 use crate::{
@@ -59,14 +61,8 @@ struct Page {
     focus: Option<RecordView>,
     /// The user's records, or the replies to `focus`.
     records: Vec<RecordView>,
-}
-
-impl Page {
-    /// Returns the `until` parameter of the link to older records, if a user's page is full.
-    fn older_until(&self) -> Option<u64> {
-        let last = self.records.get(RECORDS_PER_PAGE - 1).filter(|_| self.focus.is_none())?;
-        Some(last.timestamp.0.saturating_sub(1))
-    }
+    /// The start of the next page, if older records may follow.
+    older: Option<Cursor>,
 }
 
 /// Renders public records as HTML pages.
@@ -114,35 +110,47 @@ impl PageService {
         Ok(stored.record)
     }
 
-    /// Returns the newest public text records that match the filter elements.
+    /// Returns one page of the public text records that match the filter elements, and the start of
+    /// the next page. A page may be empty if it has scanned only records that it cannot show.
     async fn load_public_posts(
         &self,
         client: &ClientContext,
         elements: &[FilterElement],
-    ) -> Result<Vec<RecordView>, Problem> {
+    ) -> Result<(Vec<RecordView>, Option<Cursor>), Problem> {
         let filter = Filter::new(elements).expect("a few short elements fit in a filter");
         let client_addr = client.addr();
         let reader = ReaderContext::new(None, &client_addr);
         let plan = QueryPlan::build(&self.queries, &reader, &filter).await?;
         let mut search =
             MergeCursor::new(&self.queries, &plan, client.budget().reservation(), |_| u64::MAX);
-        let mut records = Vec::new();
+        let (mut records, mut page_end) = (Vec::new(), None);
         for _ in 0..MAX_SCANNED_RECORDS {
             let record = match search.next(&reader).await {
                 Ok(Some(record)) => record,
-                // `FilterTooBroad` means that the search scanned too many records. Stop and show
-                // the records found so far.
-                Ok(None) | Err(MosaicError::FilterTooBroad) => break,
-                Err(error) => return Err(error.into()),
-            };
-            if is_plain_text(&record) {
-                records.push(RecordView::from_record(&record));
-                if records.len() == RECORDS_PER_PAGE {
+                Ok(None) => return Ok((records, None)),
+                // If a limit has stopped the search, show the records that were found so far.
+                Err(MosaicError::FilterTooBroad) => break,
+                Err(MosaicError::RateLimited)
+                    if search.continuation().await?
+                        != *filter.cursor().unwrap_or(&Cursor::START) =>
+                {
                     break;
                 }
+                Err(error) => return Err(error.into()),
+            };
+            if !is_plain_text(&record) {
+                continue;
+            }
+            // Look for one more record than the page shows, so that the last page has no link.
+            if page_end.is_some() {
+                return Ok((records, page_end));
+            }
+            records.push(RecordView::from_record(&record));
+            if records.len() == RECORDS_PER_PAGE {
+                page_end = Some(search.continuation().await?);
             }
         }
-        Ok(records)
+        Ok((records, Some(search.continuation().await?)))
     }
 }
 
@@ -150,6 +158,8 @@ impl PageService {
 pub(crate) struct PageParams {
     /// The timestamp of the newest record to show. An invalid value is ignored.
     until: Option<String>,
+    /// The cursor from the link to older records.
+    after: Option<String>,
 }
 
 /// Serves the HTML page for the user or record that the URL path names.
@@ -169,7 +179,7 @@ pub(crate) async fn serve_page(
         .iter()
         .find(|(code, _)| *code == language)
         .expect("the preferred language is one of TRANSLATIONS");
-    let (author, focus, elements) = if let Ok(user) = key.parse() {
+    let (author, focus, mut elements) = if let Ok(user) = key.parse() {
         let until = params.until.and_then(|until| until.parse().ok());
         let mut elements = vec![FilterElement::Authors(vec![user])];
         elements.extend(until.map(Timestamp).map(FilterElement::Until));
@@ -178,14 +188,22 @@ pub(crate) async fn serve_page(
         let reference = key.parse().map_err(|_| codes::NOT_FOUND)?;
         let record = service.load_public_post(&client, &reference).await?;
         // A reply has one tag for its direct parent and one for the first record of its thread.
-        // Search for replies that name this record in either tag.
-        let parent = (record.kind(), &record.id());
-        let replies = FilterElement::IncludedTags(Tag::reply(parent, parent).into());
+        // Search for replies that name this record in either tag, by its id or by its address.
+        let tags = [record.id(), record.address()]
+            .map(|parent| Tag::reply((record.kind(), &parent), (record.kind(), &parent)));
+        let replies = FilterElement::IncludedTags(tags.concat().into());
         (record.author(), Some(RecordView::from_record(&record)), vec![replies])
     };
-    let records = service.load_public_posts(&client, &elements).await?;
-    let html = Page { language, labels: *labels, author, focus, records }.to_string();
-    Ok(page_response("text/html; charset=utf-8", CONTENT_SECURITY_POLICY, html.into()))
+    if let Some(after) = params.after {
+        elements.push(FilterElement::After(after.parse().map_err(|_| codes::NOT_FOUND)?));
+    }
+    let (records, older) = service.load_public_posts(&client, &elements).await?;
+    let html = Page { language, labels: *labels, author, focus, records, older }.to_string();
+    let mut response =
+        page_response("text/html; charset=utf-8", CONTENT_SECURITY_POLICY, html.into());
+    // A cache must not keep a post that its author or a moderator removes later.
+    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    Ok(response)
 }
 
 /// Serves the stylesheet of the HTML pages.

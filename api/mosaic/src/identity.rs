@@ -16,7 +16,10 @@ use rustls::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{config::MosaicConfig, records::rows::SERVER, timeout::ClusterTimeout};
+use crate::{
+    config::MosaicConfig, cursor_cipher::CursorCipher, records::rows::SERVER,
+    timeout::ClusterTimeout,
+};
 
 #[derive(Clone, Serialize, Deserialize)]
 struct SecretKeyRow(#[serde(with = "serde_bytes")] [u8; 32]);
@@ -30,6 +33,7 @@ pub(crate) struct ServerIdentity {
     env: Env,
     timeout: ClusterTimeout,
     keys: OnceLock<(SecretKey, Arc<CertifiedKey>)>,
+    cursor_cipher: OnceLock<CursorCipher>,
 }
 
 impl ServerIdentity {
@@ -39,6 +43,7 @@ impl ServerIdentity {
             env: cluster.env.clone(),
             timeout: ClusterTimeout(config.cluster_timeout),
             keys: OnceLock::new(),
+            cursor_cipher: OnceLock::new(),
         }
     }
 
@@ -56,11 +61,18 @@ impl ServerIdentity {
         };
         let SecretKeyRow(secret) =
             self.entities.get_or_init(&entity, self.timeout.deadline(), generate).await?;
+        self.cursor_cipher.get_or_init(|| CursorCipher::new(&secret));
         let secret = SecretKey::new(&secret);
         let (certificate, key) = self_signed_cert(&secret);
         let key = any_eddsa_type(&key).expect("the generated key is a valid Ed25519 key");
         let certified_key = Arc::new(CertifiedKey::new(vec![certificate], key));
         Ok(self.keys.get_or_init(|| (secret, certified_key)).0.public_key())
+    }
+
+    /// Returns the cipher for query cursors, and loads the server key first if necessary.
+    pub(crate) async fn cursor_cipher(&self) -> Result<&CursorCipher, ChangeError<TxnError>> {
+        self.load_or_create().await?;
+        Ok(self.cursor_cipher.get().expect("the cipher is created when the key is loaded"))
     }
 
     /// Returns the server's public key, or `None` if the key is not loaded yet.

@@ -4,8 +4,10 @@
 //! - `net`, `in_process`: connections over QUIC, TCP, WebSocket and in-process pipes.
 //! - `connected_client`, `response_writer`: a connected client, and the stream that carries its
 //!   responses.
-//! - `requests`: handlers that submit, get, query, subscribe to and withdraw records.
-//! - `records`: record storage, with one entity per author and one per tag.
+//! - `requests`: handlers that submit, get, query, subscribe to and withdraw records, and that
+//!   manage inboxes.
+//! - `cursor_cipher`: the encryption of query cursors.
+//! - `records`: record storage, with one entity per author, per tag and per inbox.
 //! - `blobs`: data that is too large for a record.
 //! - `signature_verifier`: signature verification on blocking threads.
 //! - `read_access`, `write_services`, `limits`: read access, write access and per-address rate
@@ -17,6 +19,7 @@
 //! - `publishing_policy`: the users that this server serves, and which records it stores.
 //! - `dht`: publication and lookup of server lists and URLs in the BitTorrent DHT.
 //! - `blocklist`, `moderation`: hidden content, the moderation log and the approval queue.
+//! - `admission_webhook`: an optional service of the operator that accepts or rejects new data.
 //! - `html`: web pages that show public records.
 //! - `identity`: the server key, which all nodes share.
 //! - `config`, `error`, `metrics`, `timeout`: configuration, errors, metric names and deadlines.
@@ -43,11 +46,13 @@
 //! ```
 
 mod admin_api;
+mod admission_webhook;
 mod anonymous_lease;
 mod blobs;
 mod blocklist;
 mod config;
 mod connected_client;
+mod cursor_cipher;
 mod dht;
 mod disk_admission;
 mod error;
@@ -71,6 +76,7 @@ mod timeout;
 mod usage_routes;
 mod write_services;
 
+pub use admission_webhook::{AdmissionWebhookConfig, FailurePolicy, WebhookSecret};
 pub use config::{InboxPolicy, MosaicConfig, StorageLimits, UserPolicy};
 pub use in_process::InProcessServer;
 pub use routes::{MosaicFrontend, entity_handlers};

@@ -18,8 +18,8 @@ use crate::{
     limits::read::ReadLimiter,
     records::{
         rows::{
-            AUTHOR, Audience, SubkeyRow, attestation_prefix, author_entity, revocation_key,
-            subkey_key, timestamp_from_ms,
+            AUTHOR, Audience, RecipientKey, SubkeyRow, attestation_prefix, author_entity,
+            revocation_key, subkey_key, timestamp_from_ms,
         },
         store::{RecordStore, StoredRecord},
     },
@@ -139,9 +139,14 @@ impl AccessControl {
         reader: &ReaderContext<'_>,
         stored: &StoredRecord,
     ) -> Result<bool, MosaicError> {
-        let StoredRecord { record, audience, .. } = stored;
+        let StoredRecord { record, audience, recipients, .. } = stored;
         let includes = |key: Option<&PublicKey>| match audience {
-            Audience::ByKind => record.is_readable_by(key),
+            Audience::ByKind => match recipients {
+                Some(recipients) => {
+                    key.is_some_and(|key| recipients.contains(&RecipientKey(key.0)))
+                }
+                None => record.is_readable_by(key),
+            },
             Audience::Participants | Audience::Unapproved => {
                 let mut participants =
                     record.tags().filter_map(Tag::as_notify).chain([record.author()]);

@@ -127,6 +127,7 @@ impl StreamWriter {
             Ok(outcome) => outcome,
             Err(MosaicError::Disconnected(error)) => return Err(error),
             Err(MosaicError::FilterTooBroad) => ResultCode::TOO_OPEN,
+            Err(MosaicError::InvalidCursor) => ResultCode::INVALID,
             Err(MosaicError::RateLimited) => ResultCode::TOO_FAST,
             Err(error) => {
                 tracing::debug!(%error, "failed to read records for query");

@@ -29,7 +29,10 @@ use crate::{
         websocket::{self, WebSocketEndpoint},
     },
     publishing_policy::{self, USERS},
-    records::{AuthorHandler, TagHandler, rows::SERVER},
+    records::{
+        AuthorHandler, ListHandler,
+        rows::{self, INBOX, SERVER},
+    },
     services::Services,
     usage_routes,
 };
@@ -167,7 +170,8 @@ fn spawn_tasks(
 pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
     vec![
         Arc::new(AuthorHandler),
-        Arc::new(TagHandler),
+        Arc::new(ListHandler(rows::TAG)),
+        Arc::new(ListHandler(INBOX)),
         Arc::new(NoopHandler(SERVER)),
         Arc::new(NoopHandler(MODERATION)),
         Arc::new(BlobHandler),

@@ -6,6 +6,7 @@ use heliograph_cluster_api::Cluster;
 use heliograph_server::CpuBudget;
 
 use crate::{
+    admission_webhook::AdmissionWebhook,
     blobs::{store::BlobStore, upload::BlobUploader},
     blocklist::Blocklist,
     config::MosaicConfig,
@@ -20,7 +21,7 @@ use crate::{
     read_access::AccessControl,
     records::store::RecordStore,
     requests::{
-        get::GetHandler, query::QueryHandler, submit::SubmissionHandler,
+        get::GetHandler, inbox::InboxHandler, query::QueryHandler, submit::SubmissionHandler,
         subscribe::SubscriptionHandler, withdraw::WithdrawalHandler,
     },
     usage_routes::UsageService,
@@ -60,40 +61,38 @@ impl Services {
             Arc::new(BlobStore::new(cluster, config, &read_limiter, &blocklist, &records, &access));
         let publisher =
             Arc::new(DhtPublisher::new(cluster, config, &identity, &dht, &blocklist, &users));
-        let queries =
-            Arc::new(QueryHandler::new(cluster, config, &read_limiter, &records, &access));
-        let withdrawals = WithdrawalHandler::new(
+        let queries = Arc::new(QueryHandler::new(
             cluster,
             config,
             &identity,
             &read_limiter,
             &records,
-            &blobs,
-            &publisher,
-        );
+            &access,
+        ));
+        let webhook = config.admission_webhook.clone();
         let checks = WriteChecks {
             limiter: write_limiter,
             blocklist: Arc::clone(&blocklist),
             users: Arc::clone(&users),
             storage: Arc::clone(&storage),
+            webhook: webhook.map(|webhook| AdmissionWebhook::new(webhook, &cluster.env).into()),
         };
+        let (reads, stores) = (&read_limiter, (&records, &blobs));
+        let withdrawals =
+            WithdrawalHandler::new(cluster, config, &identity, reads, stores, &publisher, &checks);
+        let inboxes = InboxHandler::new(cluster, config, reads, &records, &access, &checks);
+        let submissions =
+            SubmissionHandler::new(cluster, &records, &publisher, withdrawals, inboxes, &checks);
 
         Self {
             pages: PageService::new(&read_limiter, &blocklist, &records, &access, &queries).into(),
-            moderation: ModerationService::new(cluster, config, &blocklist, &records, &blobs)
-                .into(),
+            moderation: ModerationService::new(&blocklist, &records, &blobs).into(),
             approvals: ApprovalQueue::new(&blocklist, &records).into(),
             usage: UsageService::new(cluster, config, &records, &users, &blobs).into(),
             handlers: Arc::new(Handlers {
                 gets: GetHandler::new(&read_limiter, &records, &access),
                 subscriptions: SubscriptionHandler::new(cluster, config, &read_limiter, &queries),
-                submissions: SubmissionHandler::new(
-                    cluster,
-                    &records,
-                    &publisher,
-                    withdrawals,
-                    &checks,
-                ),
+                submissions,
                 uploads: BlobUploader::new(cluster, config, &records, &access, &checks),
                 lookups: DhtLookup::new(config, &identity, &dht, &read_limiter, &publisher),
                 blocklist: Arc::clone(&blocklist),

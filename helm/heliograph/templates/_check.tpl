@@ -63,6 +63,9 @@
 {{- if and $values.mesh.billing.url (not $values.mesh.billing.secretName) -}}
 {{- fail "mesh.billing.url requires mesh.billing.secretName: set it to a Secret with the keys `api-key` and `webhook-secret`" -}}
 {{- end -}}
+{{- if and $values.mosaic.admission.url (not $values.mosaic.admission.secretName) -}}
+{{- fail "mosaic.admission.url requires mosaic.admission.secretName: set it to a Secret with the key `webhook-secret`" -}}
+{{- end -}}
 {{- if and (or $values.ingress.enabled $values.gateway.enabled) (not $values.client.publicUrl) -}}
 {{- fail "ingress.enabled and gateway.enabled require client.publicUrl: set it to the URL that clients use" -}}
 {{- end -}}

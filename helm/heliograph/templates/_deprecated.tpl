@@ -61,6 +61,7 @@ Release 0.2 rejects unknown keys, so without this file that pod could not start.
 {{- define "heliograph.legacyConfig" -}}
 {{- $config := . | replace "\n\n    [metrics]" "" -}}
 {{- $config = regexReplaceAll "\n    (disk-share|anonymous-size|anonymous-retention) = .*" $config "" -}}
+{{- $config = regexReplaceAll "\n    sender-size = .*\n\n    \\[mosaic.admission\\](\n    [a-z].*)*" $config "" -}}
 {{- $config = regexReplaceAll "\n    spam-filter = .*" $config "" -}}
 {{- $config = regexReplaceAll "\n\n    \\[\\[mesh.channels]](\n    [a-z].*)*" $config "" -}}
 {{- range $new, $old := dict

@@ -130,6 +130,15 @@ data:
     disk-share = {{ int .Values.mosaic.diskShare }}
     anonymous-size = {{ .Values.mosaic.anonymousSize | quote }}
     anonymous-retention = {{ .Values.mosaic.anonymousRetention | quote }}
+    sender-size = {{ .Values.mosaic.senderSize | quote }}
+
+    [mosaic.admission]
+    {{- with .Values.mosaic.admission.url }}
+    url = {{ . | quote }}
+    secret-file = "/etc/heliograph/mosaic/webhook-secret"
+    {{- end }}
+    timeout = {{ .Values.mosaic.admission.timeout | quote }}
+    on-failure = {{ .Values.mosaic.admission.onFailure | quote }}
     {{- end }}
     {{- if .Values.mesh.enabled }}
 

@@ -172,6 +172,12 @@ spec:
             secretName: {{ . }}
             defaultMode: 0440
         {{- end }}
+        {{- with .Values.mosaic.admission.secretName }}
+        - name: mosaic
+          secret:
+            secretName: {{ . }}
+            defaultMode: 0440
+        {{- end }}
         {{- with .Values.admin.secretName }}
         - name: admin
           secret:
@@ -300,6 +306,9 @@ volumeMounts:
   {{- end }}
   {{- if .Values.calls.turnSecretName }}
   - { name: calls, mountPath: /etc/heliograph/calls, readOnly: true }
+  {{- end }}
+  {{- if .Values.mosaic.admission.secretName }}
+  - { name: mosaic, mountPath: /etc/heliograph/mosaic, readOnly: true }
   {{- end }}
   {{- if .Values.mesh.enabled }}
   - { name: mesh, mountPath: /etc/heliograph/mesh, readOnly: true }

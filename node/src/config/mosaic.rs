@@ -1,6 +1,6 @@
 //! The `[mosaic]` configuration section.
 
-use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf, time::Duration};
 
 use heliograph_mosaic_wire::{MAX_BOOTSTRAP_BYTES, ServerRole};
 use schemars::JsonSchema;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 
 use super::{DurationText, Size};
-use crate::frontends::{InboxPolicy, StorageLimits, UserPolicy};
+use crate::frontends::{FailurePolicy, InboxPolicy, StorageLimits, UserPolicy};
 
 /// Settings for the Mosaic frontend.
 #[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]
@@ -58,6 +58,36 @@ pub(crate) struct MosaicSection {
     #[serde(with = "humantime_serde")]
     #[schemars(with = "DurationText", extend("x-minimum" = "1s", "x-maximum" = "3650days"))]
     pub(crate) anonymous_retention: Duration,
+    /// Maximum total size of the private messages from one sender that one recipient has not
+    /// deleted. Must be the same on every node.
+    #[default(Size(StorageLimits::default().sender_bytes))]
+    #[schemars(extend("x-minimum" = "0B"))]
+    pub(crate) sender_size: Size,
+    /// Settings for the [admission webhook](./mosaic.md#admission-webhook), a service of yours that
+    /// accepts or rejects each new record and blob.
+    pub(crate) admission: AdmissionSection,
+}
+
+/// Settings for the admission webhook.
+#[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+pub(crate) struct AdmissionSection {
+    /// The URL that receives a request for each new record and blob. The webhook is disabled if
+    /// unset.
+    #[schemars(extend("x-allowed" = "a URL that begins with http:// or https://"))]
+    pub(crate) url: Option<String>,
+    /// File with the Base64 secret that signs the requests. Create one with `openssl rand -base64
+    /// 32`. Required if `url` is set.
+    pub(crate) secret_file: Option<PathBuf>,
+    /// Maximum time to wait for the webhook's response.
+    // A submission may wait for three timeouts, which must fit in the CLI's 30 s.
+    #[default(Duration::from_secs(2))]
+    #[serde(with = "humantime_serde")]
+    #[schemars(with = "DurationText", extend("x-minimum" = "100ms", "x-maximum" = "5s"))]
+    pub(crate) timeout: Duration,
+    /// The decision if the webhook times out or returns an invalid response. `reject` fails closed
+    /// with a temporary error. `accept` fails open and stores the data unchecked.
+    pub(crate) on_failure: FailurePolicy,
 }
 
 impl MosaicSection {
@@ -67,6 +97,7 @@ impl MosaicSection {
             disk_percent: self.disk_share,
             anonymous_bytes: self.anonymous_size.bytes(),
             anonymous_retention: self.anonymous_retention,
+            sender_bytes: self.sender_size.bytes(),
         }
     }
 

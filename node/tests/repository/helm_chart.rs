@@ -71,7 +71,10 @@ fn all_features_values() -> Value {
             "issuers": [{ "issuer": "school", "audience": "a", "secretName": "school" }],
             "billing": { "url": "https://pay.example.org", "secretName": "btcpay" },
         },
-        "mosaic": { "enabled": true },
+        "mosaic": {
+            "enabled": true,
+            "admission": { "url": "http://spam-filter:8000", "secretName": "spam-filter" },
+        },
         "admin": { "secretName": "admin", "service": { "enabled": true } },
         "backup": {
             "schedule": "30 2 * * *",
@@ -403,6 +406,7 @@ fn config_map_keeps_file_with_old_key_names() {
     let (_, legacy) = rendered.split_once("  heliograph.toml: |\n").unwrap();
     let legacy: toml::Table = legacy.split("\n---").next().unwrap().parse().unwrap();
     assert!(!legacy.contains_key("metrics"));
+    assert!(["admission", "sender-size"].iter().all(|key| legacy["mosaic"].get(key).is_none()));
     for (section, key) in [("health", "watchers"), ("mesh", "hops-max"), ("shutdown", "notice")] {
         assert!(legacy[section].get(key).is_some(), "{section}.{key}");
     }

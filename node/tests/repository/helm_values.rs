@@ -106,6 +106,7 @@ fn create_mounts() -> TempDir {
         ("mesh/btcpay/api-key", "key"),
         ("mesh/btcpay/webhook-secret", "secret"),
         ("mesh/issuers/school", "0123456789abcdef0123456789abcdef"),
+        ("mosaic/webhook-secret", "0123456789abcdef0123456789abcdef"),
         ("admin/token", "0123456789abcdef0123456789abcdef"),
     ] {
         let path = dir.path().join(path);
@@ -159,6 +160,7 @@ fn rendered_config_passes_serve_check() {
         ("/mesh/billing/url", json!("https://pay.example.org")),
         ("/mesh/billing/secretName", json!("btcpay")),
         ("/mosaic/enabled", json!(true)),
+        ("/mosaic/admission/url", json!("http://spam-filter:8000/admit")),
         ("/admin/secretName", json!("admin")),
         ("/admin/service/enabled", json!(true)),
     ] {

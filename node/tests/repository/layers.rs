@@ -110,6 +110,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "heliograph-mosaic",
         &[
             "heliograph-cluster-api",
+            "heliograph-egress",
             // Only the tests of `heliograph-mosaic` use the Mosaic client.
             "heliograph-mosaic-client",
             "heliograph-mosaic-wire",

@@ -115,16 +115,22 @@ impl AdminClient {
             .map(drop)
     }
 
-    /// Lists the hidden users, records and blobs.
+    /// Lists all hidden users, records, kinds and blobs, with one request for each page.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
     /// `not_found` if Mosaic is not enabled.
     pub async fn hidden_records(&self) -> Result<Vec<BlocklistEntry>, ClientError> {
-        let path = "/admin/v1/mosaic/hidden";
-        let response =
-            self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?;
-        Ok(parse::<MosaicBlocklist>(&response)?.hidden)
+        let (mut entries, mut query) = (Vec::new(), String::new());
+        loop {
+            let path = format!("/admin/v1/mosaic/hidden{query}");
+            let response =
+                self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?;
+            let MosaicBlocklist { hidden, next } = parse(&response)?;
+            entries.extend(hidden);
+            let Some(after) = next else { return Ok(entries) };
+            query = format!("?after={after}");
+        }
     }
 
     /// Returns a page of moderation log entries numbered below `before`, newest first. An empty

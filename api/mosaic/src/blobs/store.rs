@@ -130,6 +130,17 @@ impl BlobStore {
         Ok(false)
     }
 
+    /// Returns the users who have uploaded the blob.
+    pub(crate) async fn named_owners(
+        &self,
+        hash: &[u8; 32],
+    ) -> Result<Vec<PublicKey>, MosaicError> {
+        let (entity, deadline) = (blob_entity(hash), self.timeout.deadline());
+        let mut owners = self.entities.read(&entity, deadline, load_owners).await?;
+        owners.retain(|owner| *owner != ANONYMOUS_OWNER);
+        Ok(owners)
+    }
+
     /// Removes a blob regardless of its owners.
     pub(crate) async fn remove_blob(&self, hash: &[u8; 32]) -> Result<(), MosaicError> {
         self.remove_owners(&blob_entity(hash), None).await

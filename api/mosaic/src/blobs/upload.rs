@@ -17,7 +17,7 @@ use crate::{
     config::{MosaicConfig, UserPolicy},
     connected_client::Client,
     disk_admission::DataClass,
-    error::MosaicError,
+    error::{MosaicError, error_to_outcome},
     read_access::AccessControl,
     records::store::RecordStore,
     timeout::ClusterTimeout,
@@ -121,20 +121,7 @@ impl BlobUploader {
         let retention =
             self.checks.storage.anonymous_retention().filter(|_| owner == ANONYMOUS_OWNER);
         if !current_owners.contains(&owner) {
-            self.checks.storage.check_relay_space(entity.key.as_str(), bytes).await?;
-            let user = (owner != ANONYMOUS_OWNER).then_some(&owner);
-            if !self
-                .checks
-                .storage
-                .has_disk_share(DataClass::Bulk, user)
-                .await
-                .map_err(to_outcome)?
-            {
-                return Err(ResultCode::TEMPORARY_ERROR);
-            }
-            if owner == ANONYMOUS_OWNER {
-                self.checks.storage.check_anonymous_quota(blob_cost(bytes as u64)).await?;
-            }
+            self.check_space(&entity, &owner, bytes).await?;
         } else if retention.is_none() {
             // The uploader already owns this blob permanently, so report a duplicate. This branch
             // excludes repeated anonymous uploads. They must continue, so that the server can
@@ -147,11 +134,32 @@ impl BlobUploader {
         if current_owners.len() >= MAX_OWNERS && !self.has_public_blobs {
             return Err(ResultCode::UNAUTHORIZED);
         }
+        if let Some(webhook) = &self.checks.webhook {
+            webhook.admit_blob(client.key.get(), &hash, bytes).await?;
+        }
         let upload =
             current_owners.is_empty().then(|| self.blob_service.start_upload(&entity)).transpose();
         let upload = upload.map_err(|error| to_outcome(error.into()))?;
         let (hasher, chunks, bytes) = (blake3::Hasher::new(), 0, 0);
         Ok(BlobUpload { hash, entity, owner, retention, upload, hasher, chunks, bytes })
+    }
+
+    /// Checks that the disk and the quotas have space for a blob of this owner.
+    async fn check_space(
+        &self,
+        entity: &EntityId,
+        owner: &PublicKey,
+        bytes: usize,
+    ) -> Result<(), ResultCode> {
+        let (storage, user) = (&self.checks.storage, (*owner != ANONYMOUS_OWNER).then_some(owner));
+        storage.check_relay_space(entity.key.as_str(), bytes).await?;
+        if !storage.has_disk_share(DataClass::Bulk, user).await.map_err(error_to_outcome)? {
+            return Err(ResultCode::TEMPORARY_ERROR);
+        }
+        match user {
+            Some(_) => Ok(()),
+            None => storage.check_anonymous_quota(blob_cost(bytes as u64)).await,
+        }
     }
 
     /// Hashes and writes the next chunk of a blob upload.

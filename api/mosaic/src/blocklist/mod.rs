@@ -1,7 +1,10 @@
-//! The list of users, records and blobs that operators have hidden, and the log of its changes.
+//! The users, records, kinds and blobs that operators have hidden, and the log of these changes.
 //!
 //! The cluster has one blocklist, which every node watches. A change takes effect within about a
 //! second. A node serves no content until it has loaded the blocklist.
+//!
+//! A node loads the list once, page by page. It then applies the new entries of the moderation log,
+//! so the cost of a change does not depend on the size of the list.
 
 pub(crate) mod rows;
 pub(crate) mod target;
@@ -9,10 +12,13 @@ pub(crate) mod target;
 use std::{collections::BTreeSet, time::Duration};
 
 use heliograph_cluster_api::{
-    Cluster,
-    entities::{Entities, Transaction},
+    Cluster, Feature,
+    entities::{Entities, Transaction, TxnError},
 };
-use heliograph_mosaic_wire::{PublicKey, Record, Reference, api::ModerationAction};
+use heliograph_mosaic_wire::{
+    Kind, PublicKey, Record, Reference,
+    api::{ModerationAction, ModerationLogEntry},
+};
 use heliograph_server::{Problem, codes};
 use tokio::{
     sync::watch,
@@ -20,8 +26,12 @@ use tokio::{
 };
 
 use crate::{
-    blocklist::{rows::moderation_entity, target::ModerationTarget},
+    blocklist::{
+        rows::{PAGE_SIZE, moderation_entity},
+        target::ModerationTarget,
+    },
     config::MosaicConfig,
+    error::MosaicError,
     timeout::ClusterTimeout,
 };
 
@@ -35,7 +45,29 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct Blocklist {
     entities: Entities,
     timeout: ClusterTimeout,
-    targets: watch::Sender<Option<BTreeSet<ModerationTarget>>>,
+    state: watch::Sender<Option<State>>,
+}
+
+struct State {
+    targets: BTreeSet<ModerationTarget>,
+    /// The number of the last moderation log entry that `targets` reflects.
+    log_number: u64,
+}
+
+impl State {
+    /// Applies a log entry, unless a concurrent update has already applied it.
+    fn apply(&mut self, entry: &ModerationLogEntry) {
+        if entry.number <= self.log_number {
+            return;
+        }
+        self.log_number = entry.number;
+        let Some(target) = ModerationTarget::parse(&entry.key) else { return };
+        match entry.action {
+            ModerationAction::Hidden | ModerationAction::Removed => self.targets.insert(target),
+            ModerationAction::Shown => self.targets.remove(&target),
+            ModerationAction::Approved | ModerationAction::Declined => false,
+        };
+    }
 }
 
 impl Blocklist {
@@ -43,68 +75,114 @@ impl Blocklist {
         Self {
             entities: cluster.entities.clone(),
             timeout: ClusterTimeout(config.cluster_timeout),
-            targets: watch::Sender::new(None),
+            state: watch::Sender::new(None),
         }
     }
 
-    /// Reloads the blocklist from the cluster, retrying until the read succeeds.
+    /// Brings this node's copy up to date, retrying until the reads succeed.
     pub(crate) async fn reload(&self) {
-        loop {
-            match self
-                .entities
-                .read(&moderation_entity(), self.timeout.deadline(), rows::load_blocklist)
-                .await
-            {
-                Ok(entries) => {
-                    let targets = entries
-                        .iter()
-                        .filter_map(|(target, _)| ModerationTarget::parse(target))
-                        .collect();
-                    self.targets.send_replace(Some(targets));
-                    return;
-                }
-                Err(error) => tracing::debug!(%error, "failed to load Mosaic blocklist"),
-            }
+        while let Err(error) = self.update().await {
+            tracing::debug!(%error, "failed to load Mosaic blocklist");
             sleep(RETRY_BACKOFF).await;
         }
     }
 
-    /// Applies a moderation action to the blocklist and appends it to the moderation log.
+    /// Applies the moderation log up to its current end.
+    async fn update(&self) -> Result<(), MosaicError> {
+        let end = self.read(rows::last_log_number).await?;
+        loop {
+            let applied = self.state.borrow().as_ref().map(|state| state.log_number);
+            let Some(applied) = applied else {
+                self.load_all().await?;
+                continue;
+            };
+            if applied >= end {
+                return Ok(());
+            }
+            let count = usize::try_from(end - applied).unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
+            let before = applied + 1 + count as u64;
+            let entries = self.read(|txn| rows::load_log(txn, before, count)).await?;
+            if entries.len() < count {
+                // The log has already discarded entries that this node has not applied.
+                self.load_all().await?;
+                continue;
+            }
+            self.state.send_modify(|state| {
+                if let Some(state) = state {
+                    entries.iter().rev().for_each(|entry| state.apply(entry));
+                }
+            });
+        }
+    }
+
+    /// Loads the whole list. Changes during the load are in the log, and are applied again later.
+    async fn load_all(&self) -> Result<(), MosaicError> {
+        let log_number = self.read(rows::last_log_number).await?;
+        let (mut targets, mut next) = (BTreeSet::new(), Some(String::new()));
+        while let Some(after) = next {
+            let page = self.read(|txn| rows::load_page(txn, &after)).await?;
+            targets.extend(page.iter().filter_map(|(target, _)| ModerationTarget::parse(target)));
+            next = page.get(PAGE_SIZE - 1).map(|(last, _)| last.clone());
+        }
+        self.state.send_modify(|state| {
+            if state.as_ref().is_none_or(|state| state.log_number < log_number) {
+                *state = Some(State { targets, log_number });
+            }
+        });
+        Ok(())
+    }
+
+    /// Reads rows of the blocklist or the moderation log from the cluster.
+    pub(crate) async fn read<T>(
+        &self,
+        body: impl FnMut(&mut Transaction<'_>) -> Result<T, TxnError>,
+    ) -> Result<T, MosaicError> {
+        Ok(self.entities.read(&moderation_entity(), self.timeout.deadline(), body).await?)
+    }
+
+    /// Applies a moderation action to the blocklist and appends it to the moderation log. On this
+    /// node, the action is in effect when the call returns.
     pub(crate) async fn record_moderation(
         &self,
         action: ModerationAction,
         target: &ModerationTarget,
         reason: &str,
     ) -> Result<(), Problem> {
+        let needs_upgrade = |detail| Err(Problem::from(codes::UNAVAILABLE).detail(detail));
+        if matches!(target, ModerationTarget::Address(_) | ModerationTarget::Kind(_))
+            && !self.entities.has_feature(Feature::MosaicRevision2)
+        {
+            return needs_upgrade("Upgrade all nodes before you hide a kind or an address.");
+        }
         let apply = |txn: &mut Transaction<'_>| {
             rows::apply_action(txn, action, &target.to_string(), reason)
         };
-        match self
-            .entities
-            .transact(
-                &moderation_entity(),
-                self.entities.new_idempotency_key(),
-                self.timeout.deadline(),
-                apply,
-            )
-            .await?
-        {
-            true => Ok(()),
-            false => Err(codes::OVERLOADED.into()),
+        let (entity, key) = (moderation_entity(), self.entities.new_idempotency_key());
+        if !self.entities.transact(&entity, key, self.timeout.deadline(), apply).await? {
+            return needs_upgrade("Upgrade all nodes before you hide more than 5,000 items.");
         }
+        Ok(self.update().await?)
     }
 
     /// Waits until the blocklist is loaded. Returns `false` on timeout.
     pub(crate) async fn wait_until_loaded(&self) -> bool {
-        let mut receiver = self.targets.subscribe();
+        let mut receiver = self.state.subscribe();
         timeout(LOAD_TIMEOUT, receiver.wait_for(Option::is_some))
             .await
             .is_ok_and(|result| result.is_ok())
     }
 
-    /// Returns `true` if the record or its author is hidden.
+    /// Returns `true` if the record, its address, its kind, its author or its signer is hidden.
     pub(crate) fn blocks_record(&self, record: &Record) -> bool {
         self.blocks_record_id(&record.author(), record.id())
+            || self.blocks_user(&record.signer())
+            || self.blocks_kind(record.kind())
+            || self.contains(&ModerationTarget::Address(record.address()))
+    }
+
+    /// Returns `true` if all records of this kind are hidden.
+    pub(crate) fn blocks_kind(&self, kind: Kind) -> bool {
+        self.contains(&ModerationTarget::Kind(kind))
     }
 
     /// Returns `true` if the record with this id, or its author, is hidden.
@@ -123,6 +201,43 @@ impl Blocklist {
     }
 
     fn contains(&self, target: &ModerationTarget) -> bool {
-        self.targets.borrow().as_ref().is_none_or(|targets| targets.contains(target))
+        self.state.borrow().as_ref().is_none_or(|state| state.targets.contains(target))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_cluster_api::entities::HandlerRegistry;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn nodes_load_and_follow_a_list_of_several_pages() {
+        let handlers = HandlerRegistry::new([]).unwrap();
+        let cluster = heliograph_testkit::cluster_with(std::sync::Arc::default(), handlers);
+        let cluster = Cluster { entities: cluster.entities.for_large_entities(), ..cluster };
+        let config = MosaicConfig::new("127.0.0.1:0".parse().unwrap());
+        let (running, starting) =
+            (Blocklist::new(&cluster, &config), Blocklist::new(&cluster, &config));
+        running.reload().await;
+        let kinds: Vec<_> = (0..).take(PAGE_SIZE + 50).map(Kind).collect();
+        let hidden = kinds.iter().map(|kind| (ModerationAction::Hidden, *kind));
+        let actions: Vec<_> = hidden.chain([(ModerationAction::Shown, Kind(0))]).collect();
+        for batch in actions.chunks(50) {
+            let apply = |txn: &mut Transaction<'_>| {
+                batch.iter().try_for_each(|(action, kind)| {
+                    let target = ModerationTarget::Kind(*kind).to_string();
+                    rows::apply_action(txn, *action, &target, "").map(drop)
+                })
+            };
+            let (key, deadline) =
+                (cluster.entities.new_idempotency_key(), running.timeout.deadline());
+            cluster.entities.transact(&moderation_entity(), key, deadline, apply).await.unwrap();
+        }
+        for node in [running, starting] {
+            node.reload().await;
+            let visible: Vec<_> = kinds.iter().filter(|kind| !node.blocks_kind(**kind)).collect();
+            assert_eq!(visible, [&Kind(0)]);
+        }
     }
 }

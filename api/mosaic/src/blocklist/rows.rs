@@ -5,14 +5,20 @@
 //! l  number (8), bits inverted     LogEntryRow, newest first
 //! ```
 
-use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, Transaction, TxnError};
+use heliograph_cluster_api::{
+    Feature,
+    entities::{EntityId, EntityKind, Row, RowRange, Transaction, TxnError},
+};
 use heliograph_mosaic_wire::api::{ModerationAction, ModerationLogEntry};
 use serde::{Deserialize, Serialize};
 
 /// The entity kind that stores the blocklist and the moderation log.
 pub(crate) const MODERATION: EntityKind = EntityKind(34);
-/// Maximum number of blocklist entries. Nodes load the whole list in one read.
-const MAX_BLOCKLIST_ENTRIES: usize = 5_000;
+/// Number of blocklist or log entries per read. Even with the longest reasons, they take only 1 MB.
+pub(crate) const PAGE_SIZE: usize = 1_000;
+/// Maximum number of blocklist entries while the cluster has nodes of release 0.2, which load the
+/// whole list in one read.
+const MAX_ENTRIES_BEFORE_UPGRADE: usize = 5_000;
 /// Maximum number of moderation log entries, enough for years of busy moderation. The oldest
 /// entries are deleted first.
 const MAX_LOG_ENTRIES: u64 = 1_000_000;
@@ -48,7 +54,7 @@ struct LogEntryRow {
 impl Row for LogEntryRow {}
 
 /// Applies a moderator's action to the list of hidden users, records and blobs, and adds it to the
-/// moderation log. Returns `false` if that list is full.
+/// moderation log. Returns `false` if that list cannot grow until all nodes are upgraded.
 pub(super) fn apply_action(
     txn: &mut Transaction<'_>,
     action: ModerationAction,
@@ -59,7 +65,11 @@ pub(super) fn apply_action(
     match action {
         ModerationAction::Hidden | ModerationAction::Removed => {
             let existing = txn.get::<BlocklistRow>(&key)?;
-            if existing.is_none() && load_blocklist(txn)?.len() >= MAX_BLOCKLIST_ENTRIES {
+            if existing.is_none()
+                && !txn.has_feature(Feature::MosaicRevision2)
+                && txn.scan::<BlocklistRow>("h", "i", usize::MAX)?.len()
+                    >= MAX_ENTRIES_BEFORE_UPGRADE
+            {
                 return Ok(false);
             }
             let since_ms = existing.as_ref().map_or(now, |existing| existing.since_ms);
@@ -72,7 +82,7 @@ pub(super) fn apply_action(
         ModerationAction::Shown => txn.delete(key),
         ModerationAction::Approved | ModerationAction::Declined => {}
     }
-    let number = load_log(txn, u64::MAX, 1)?.pop().map_or(1, |last| last.number + 1);
+    let number = last_log_number(txn)? + 1;
     let (key, reason) = (target.to_owned(), reason.to_owned());
     txn.put(log_key(number), &LogEntryRow { number, time: now / 1000, action, key, reason });
     if number > MAX_LOG_ENTRIES {
@@ -81,12 +91,27 @@ pub(super) fn apply_action(
     Ok(true)
 }
 
-/// Returns all blocklist entries.
-pub(crate) fn load_blocklist(
+/// Returns the blocklist entry for a target.
+pub(crate) fn load_entry(
     txn: &mut Transaction<'_>,
+    target: &str,
+) -> Result<Option<BlocklistRow>, TxnError> {
+    txn.get(format!("h{target}"))
+}
+
+/// Returns up to [`PAGE_SIZE`] blocklist entries whose targets sort after `after`.
+pub(crate) fn load_page(
+    txn: &mut Transaction<'_>,
+    after: &str,
 ) -> Result<Vec<(String, BlocklistRow)>, TxnError> {
-    let entries = txn.scan::<BlocklistRow>("h", "i", usize::MAX)?.into_iter();
+    let range = RowRange::new(format!("h{after}\0"), "i", PAGE_SIZE);
+    let entries = txn.scan_ranges::<BlocklistRow>(&[range])?.into_iter();
     Ok(entries.map(|(key, row)| (String::from_utf8_lossy(&key[1..]).into_owned(), row)).collect())
+}
+
+/// Returns the number of the newest moderation log entry, or 0 if the log is empty.
+pub(super) fn last_log_number(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {
+    Ok(load_log(txn, u64::MAX, 1)?.pop().map_or(0, |last| last.number))
 }
 
 /// Returns up to `limit` moderation log entries numbered below `before`, newest first.
@@ -114,12 +139,31 @@ mod tests {
     use super::*;
 
     #[test]
+    fn blocklist_has_a_size_limit_only_until_the_upgrade() {
+        let mut entity = TestEntity::new(moderation_entity());
+        let row = BlocklistRow { reason: String::new(), since_ms: 0, is_removed: false };
+        for page in 0..MAX_ENTRIES_BEFORE_UPGRADE / PAGE_SIZE {
+            let fill = |txn: &mut Transaction<'_>| {
+                (0..PAGE_SIZE).for_each(|entry| txn.put(format!("h{page}-{entry}"), &row));
+                Ok::<_, TxnError>(())
+            };
+            entity.transact(fill).unwrap();
+        }
+        for (features, fits) in [(!Feature::MosaicRevision2.bit(), false), (u64::MAX, true)] {
+            entity.features = features;
+            let hide =
+                |txn: &mut Transaction<'_>| apply_action(txn, ModerationAction::Hidden, "x", "");
+            assert_eq!(entity.transact(hide).unwrap().0, fits);
+        }
+    }
+
+    #[test]
     fn blocklist_and_log_record_time_and_reason() {
         let mut entity = TestEntity::new(moderation_entity());
         let mut hide = |reason: &str, action| {
             entity.transact(|txn| apply_action(txn, action, "x", reason)).unwrap();
             entity.now_ms += 1000;
-            entity.transact(load_blocklist).unwrap().0
+            entity.transact(|txn| load_page(txn, "")).unwrap().0
         };
         let first = hide("spam", ModerationAction::Removed);
         let second = hide("a court's order", ModerationAction::Hidden);

@@ -1,9 +1,9 @@
-//! The targets of moderation actions: users, records and blobs.
+//! The targets of moderation actions: users, records, kinds and blobs.
 
 use std::fmt;
 
 use axum::extract::FromRequestParts;
-use heliograph_mosaic_wire::{PublicKey, Reference};
+use heliograph_mosaic_wire::{Kind, PublicKey, Reference};
 use heliograph_server::{Path, Problem};
 use http::request::Parts;
 use serde::Deserialize;
@@ -11,19 +11,26 @@ use utoipa::IntoParams;
 
 use crate::admin_api::invalid;
 
-/// The target of a moderation action: a user, a record id or a blob hash.
+/// The target of a moderation action: a key, a record id, an address, a kind or a blob hash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ModerationTarget {
     User(PublicKey),
     Record(Reference),
+    /// All past and future versions at a record address.
+    Address(Reference),
+    Kind(Kind),
     Blob([u8; 32]),
 }
 
 impl ModerationTarget {
-    pub(super) fn parse(text: &str) -> Option<Self> {
-        let record = text.parse().ok().filter(|record: &Reference| record.as_address().is_none());
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let record = text.parse().ok().map(|reference: Reference| match reference.as_address() {
+            Some(_) => Self::Address(reference),
+            None => Self::Record(reference),
+        });
+        let kind = hex::FromHex::from_hex(text).ok().map(|kind| Kind(u64::from_be_bytes(kind)));
         let blob = hex::FromHex::from_hex(text).ok().map(Self::Blob);
-        text.parse().map(Self::User).ok().or(record.map(Self::Record)).or(blob)
+        text.parse().map(Self::User).ok().or(record).or(kind.map(Self::Kind)).or(blob)
     }
 }
 
@@ -31,7 +38,8 @@ impl ModerationTarget {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
 pub(crate) struct TargetPath {
-    /// A user's public key (`mopub0…`), a record id (`moref0…`), or a blob's hash in hexadecimal.
+    /// A public key (`mopub0…`), a record id or address (`moref0…`), a record kind as 16
+    /// hexadecimal digits, or a blob's hash in hexadecimal.
     key: String,
 }
 
@@ -40,7 +48,8 @@ impl<S: Send + Sync> FromRequestParts<S> for ModerationTarget {
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
         let Path(TargetPath { key }) = Path::from_request_parts(parts, state).await?;
-        let detail = "must be a user's public key (mopub0…), a record id (moref0…) or a blob hash";
+        let detail = "must be a public key (mopub0…), a record id or address (moref0…), a record \
+                      kind (16 hexadecimal digits) or a blob hash (64 hexadecimal digits)";
         Self::parse(&key).ok_or_else(|| invalid("key", detail))
     }
 }
@@ -49,7 +58,8 @@ impl fmt::Display for ModerationTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::User(key) => key.fmt(f),
-            Self::Record(id) => id.fmt(f),
+            Self::Record(reference) | Self::Address(reference) => reference.fmt(f),
+            Self::Kind(Kind(kind)) => write!(f, "{kind:016x}"),
             Self::Blob(hash) => f.write_str(&hex::encode(hash)),
         }
     }

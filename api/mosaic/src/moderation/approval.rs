@@ -131,6 +131,9 @@ pub(crate) async fn list_unapproved_mosaic_records(
         else {
             continue;
         };
+        if queue.blocklist.blocks_record(&record) {
+            continue;
+        }
         let is_text = record.kind().is_printable() && !record.is_compressed();
         let text: Option<String> = is_text.then(|| {
             String::from_utf8_lossy(record.payload()).chars().take(MAX_PREVIEW_CHARS).collect()

@@ -1,15 +1,15 @@
 //! Admin API handlers for the blocklist and the moderation log.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use axum::extract::State;
-use heliograph_cluster_api::{
-    Cluster,
-    entities::{Entities, Transaction},
-};
-use heliograph_mosaic_wire::api::{
-    BlocklistEntry, HideRequest, ModerationAction, ModerationLogPage, MosaicBlocklist,
-    MosaicOutcome,
+use heliograph_cluster_api::entities::Transaction;
+use heliograph_mosaic_wire::{
+    Reference,
+    api::{
+        BlocklistEntry, HideRequest, ModerationAction, ModerationLogPage, MosaicBlocklist,
+        MosaicOutcome,
+    },
 };
 use heliograph_server::{FieldError, Json, Problem, Query, codes};
 use serde::Deserialize;
@@ -17,16 +17,13 @@ use tokio::time::sleep;
 use utoipa::IntoParams;
 
 use crate::{
-    admin_api::{AdminProblems, TAG, parse_param},
+    admin_api::{AdminProblems, TAG, invalid, parse_param},
     blobs::store::BlobStore,
     blocklist::{
-        Blocklist,
-        rows::{self, moderation_entity},
+        Blocklist, rows,
         target::{ModerationTarget, TargetPath},
     },
-    config::MosaicConfig,
     records::{replace_and_remove, rows::RecordPosition, store::RecordStore},
-    timeout::ClusterTimeout,
 };
 
 /// Time to wait between hiding content and deleting it. During this time, all nodes load the new
@@ -36,6 +33,18 @@ const PROPAGATION_DELAY: Duration = Duration::from_secs(3);
 const MAX_REASON_CHARS: usize = 200;
 /// Maximum number of moderation log entries in one response.
 const PAGE_SIZE: usize = 200;
+/// Maximum number of blocklist entries in one response. Clients of release 0.2 do not page, and
+/// expect up to this many.
+const BLOCKLIST_PAGE_SIZE: usize = 5_000;
+/// Start of the reason for which a blob is hidden together with a record.
+const LINKED_FROM: &str = "linked from ";
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct BlocklistParams {
+    /// The `next` field of the previous page.
+    after: Option<String>,
+}
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -47,8 +56,6 @@ pub(crate) struct LogParams {
 
 /// Hides, unhides and removes content for operators.
 pub(crate) struct ModerationService {
-    entities: Entities,
-    timeout: ClusterTimeout,
     blocklist: Arc<Blocklist>,
     records: Arc<RecordStore>,
     blobs: Arc<BlobStore>,
@@ -56,15 +63,11 @@ pub(crate) struct ModerationService {
 
 impl ModerationService {
     pub(crate) fn new(
-        cluster: &Cluster,
-        config: &MosaicConfig,
         blocklist: &Arc<Blocklist>,
         records: &Arc<RecordStore>,
         blobs: &Arc<BlobStore>,
     ) -> Self {
         Self {
-            entities: cluster.entities.clone(),
-            timeout: ClusterTimeout(config.cluster_timeout),
             blocklist: Arc::clone(blocklist),
             records: Arc::clone(records),
             blobs: Arc::clone(blobs),
@@ -79,17 +82,83 @@ impl ModerationService {
             }
             ModerationTarget::Blob(hash) => self.blobs.remove_blob(hash).await?,
             ModerationTarget::Record(id) => {
-                self.records.remove_referenced(id, None, replace_and_remove::remove).await?;
+                if let Some(stored) = self.records.find_by_id(id).await? {
+                    let take_down = |txn: &mut Transaction<'_>| {
+                        replace_and_remove::take_down(txn, &stored.record)
+                    };
+                    self.records.change_author(&stored.record.author(), take_down).await?;
+                }
+            }
+            ModerationTarget::Address(address) => {
+                self.records.remove_versions(address, RecordPosition::NEWEST).await?;
+            }
+            // `hide_mosaic_data` rejects this case, because only pruning works in pages.
+            ModerationTarget::Kind(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Returns the blobs that belong to the records at an id or address.
+    ///
+    /// A linked blob does not belong to a record if only other users have uploaded it. Otherwise,
+    /// a spammer could have anybody's files taken down by linking to them.
+    async fn attachments(&self, reference: &Reference) -> Result<Vec<ModerationTarget>, Problem> {
+        let mut attachments = BTreeSet::new();
+        for (entity, position) in self.records.resolve_reference(reference).await? {
+            let Some(stored) = self.records.load_record(&entity, &position).await? else {
+                continue;
+            };
+            let keys = [stored.record.author(), stored.record.signer()];
+            for hash in BTreeSet::from_iter(replace_and_remove::linked_blobs(&stored.record)) {
+                let owners = self.blobs.named_owners(&hash).await?;
+                if owners.is_empty() || keys.iter().any(|key| owners.contains(key)) {
+                    attachments.insert(ModerationTarget::Blob(hash));
+                }
+            }
+        }
+        Ok(attachments.into_iter().collect())
+    }
+
+    async fn reason_for(&self, target: &ModerationTarget) -> Result<Option<String>, Problem> {
+        let entry = self.blocklist.read(|txn| rows::load_entry(txn, &target.to_string())).await?;
+        Ok(entry.map(|entry| entry.reason))
+    }
+
+    /// Hides the blobs that belong to a hidden record, and returns each with its reason.
+    async fn hide_attachments(
+        &self,
+        reference: &Reference,
+    ) -> Result<Vec<(ModerationTarget, String)>, Problem> {
+        let (own_reason, mut hidden) = (format!("{LINKED_FROM}{reference}"), Vec::new());
+        for blob in self.attachments(reference).await? {
+            // The reason decides whether unhiding the record also unhides the blob.
+            let reason = match self.reason_for(&blob).await? {
+                None => own_reason.clone(),
+                Some(reason) if reason == own_reason || !reason.starts_with(LINKED_FROM) => reason,
+                Some(_) => format!("{LINKED_FROM}several hidden records"),
+            };
+            self.blocklist.record_moderation(ModerationAction::Hidden, &blob, &reason).await?;
+            hidden.push((blob, reason));
+        }
+        Ok(hidden)
+    }
+
+    /// Unhides the blobs that were hidden only because this record links to them.
+    async fn unhide_attachments(&self, reference: &Reference) -> Result<(), Problem> {
+        for blob in self.attachments(reference).await? {
+            if self.reason_for(&blob).await? == Some(format!("{LINKED_FROM}{reference}")) {
+                self.blocklist.record_moderation(ModerationAction::Shown, &blob, "").await?;
             }
         }
         Ok(())
     }
 }
 
-/// Hide a Mosaic user, record or blob
+/// Hide a Mosaic user, record, kind or blob
 ///
-/// No node serves the data any longer, and new records of a hidden user are rejected. With `remove`,
-/// the stored data is also deleted permanently, which can take several minutes.
+/// No node serves or accepts the data any longer. Hiding a record also hides the blobs that it
+/// links to, unless only other users have uploaded them. With `remove`, the stored data is also
+/// deleted permanently, which can take several minutes.
 #[utoipa::path(
     put, path = "/admin/v1/mosaic/hidden/{key}", tag = TAG, params(TargetPath),
     request_body = HideRequest,
@@ -104,19 +173,32 @@ pub(crate) async fn hide_mosaic_data(
         let detail = format!("must have 1 to {MAX_REASON_CHARS} characters").into();
         return Err(vec![FieldError { field: "reason", code: "invalid", detail }].into());
     }
+    if remove && matches!(target, ModerationTarget::Kind(_)) {
+        let detail = "must be false for a kind: hide the kind, then delete its records with \
+                      `heliograph mosaic prune --kind KIND`";
+        return Err(invalid("remove", detail));
+    }
     service.blocklist.record_moderation(ModerationAction::Hidden, &target, &reason).await?;
+    let mut hidden = Vec::new();
+    if let ModerationTarget::Record(reference) | ModerationTarget::Address(reference) = &target {
+        hidden = service.hide_attachments(reference).await?;
+    }
+    // Remove the record last, because a retry needs it to find the blobs.
+    hidden.push((target, reason));
     if remove {
         // Wait before deleting the content. Until a node has loaded the new blocklist, it still
         // accepts new submissions of that content.
         sleep(PROPAGATION_DELAY).await;
-        service.remove_target(&target).await?;
-        service.blocklist.record_moderation(ModerationAction::Removed, &target, &reason).await?;
+        for (target, reason) in &hidden {
+            service.remove_target(target).await?;
+            service.blocklist.record_moderation(ModerationAction::Removed, target, reason).await?;
+        }
     }
     tracing::info!(is_removed = remove, "operator hid Mosaic content");
     Ok(Json(MosaicOutcome::Done))
 }
 
-/// Stop hiding a Mosaic user, record or blob
+/// Stop hiding a Mosaic user, record, kind or blob
 ///
 /// Data that was deleted is not restored.
 #[utoipa::path(
@@ -128,28 +210,39 @@ pub(crate) async fn unhide_mosaic_data(
     target: ModerationTarget,
 ) -> Result<Json<MosaicOutcome>, Problem> {
     service.blocklist.record_moderation(ModerationAction::Shown, &target, "").await?;
+    if let ModerationTarget::Record(reference) | ModerationTarget::Address(reference) = &target {
+        service.unhide_attachments(reference).await?;
+    }
     tracing::info!("operator unhid Mosaic content");
     Ok(Json(MosaicOutcome::Done))
 }
 
-/// List the hidden Mosaic users, records and blobs
+/// List the hidden Mosaic users, records, kinds and blobs
 #[utoipa::path(
-    get, path = "/admin/v1/mosaic/hidden", tag = TAG,
-    responses((status = 200, description = "The blocklist.", body = MosaicBlocklist), codes::UNAVAILABLE),
+    get, path = "/admin/v1/mosaic/hidden", tag = TAG, params(BlocklistParams),
+    responses((status = 200, description = "One page.", body = MosaicBlocklist), AdminProblems),
 )]
 pub(crate) async fn list_hidden_mosaic_data(
     State(service): State<Arc<ModerationService>>,
+    Query(params): Query<BlocklistParams>,
 ) -> Result<Json<MosaicBlocklist>, Problem> {
-    let deadline = service.timeout.deadline();
-    let entries =
-        service.entities.read(&moderation_entity(), deadline, rows::load_blocklist).await?;
-    let hidden = entries.into_iter().map(|(key, row)| BlocklistEntry {
-        key,
-        reason: row.reason,
-        since: row.since_ms / 1000,
-        removed: row.is_removed,
-    });
-    Ok(Json(MosaicBlocklist { hidden: hidden.collect() }))
+    let detail = "must be the value of the `next` field in the previous response";
+    let after = parse_param("after", params.after.as_deref(), detail, ModerationTarget::parse)?;
+    let after = after.map(|target| target.to_string()).unwrap_or_default();
+    let mut list = MosaicBlocklist { hidden: Vec::new(), next: Some(after) };
+    while list.hidden.len() < BLOCKLIST_PAGE_SIZE
+        && let Some(after) = list.next.take()
+    {
+        let page = service.blocklist.read(|txn| rows::load_page(txn, &after)).await?;
+        list.next = page.get(rows::PAGE_SIZE - 1).map(|(last, _)| last.clone());
+        list.hidden.extend(page.into_iter().map(|(key, row)| BlocklistEntry {
+            key,
+            reason: row.reason,
+            since: row.since_ms / 1000,
+            removed: row.is_removed,
+        }));
+    }
+    Ok(Json(list))
 }
 
 /// List the actions of Mosaic moderators
@@ -165,7 +258,5 @@ pub(crate) async fn list_mosaic_moderation_log(
     let before = parse_param("before", params.before.as_deref(), detail, |text| text.parse().ok())?;
     let page =
         |txn: &mut Transaction<'_>| rows::load_log(txn, before.unwrap_or(u64::MAX), PAGE_SIZE);
-    let entries =
-        service.entities.read(&moderation_entity(), service.timeout.deadline(), page).await?;
-    Ok(Json(ModerationLogPage { entries }))
+    Ok(Json(ModerationLogPage { entries: service.blocklist.read(page).await? }))
 }

@@ -1,16 +1,18 @@
-//! Record storage, with one entity per author and one per tag.
+//! Record storage, with one entity per author, per tag and per inbox.
 
+pub(crate) mod inbox;
 pub(crate) mod key_schedule;
 pub(crate) mod replace_and_remove;
 pub(crate) mod rows;
 pub(crate) mod scan_plan;
 pub(crate) mod store;
+pub(crate) mod tombstones;
 
 use heliograph_cluster_api::entities::{
     EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction,
 };
 
-use self::rows::{AUTHOR, EphemeralExpiry, TAG};
+use self::rows::{AUTHOR, EphemeralExpiry};
 use crate::anonymous_lease::Expiry;
 
 /// Timer handler for the entity that stores one author's records. It deletes short-lived
@@ -44,12 +46,12 @@ impl EntityHandler for AuthorHandler {
     }
 }
 
-/// Handler that maintains, for each tag, the list of the records that have that tag.
-pub(crate) struct TagHandler;
+/// Handler for the entities that list the records of one tag or of one inbox.
+pub(crate) struct ListHandler(pub(crate) EntityKind);
 
-impl EntityHandler for TagHandler {
+impl EntityHandler for ListHandler {
     fn kind(&self) -> EntityKind {
-        TAG
+        self.0
     }
 
     fn is_large(&self) -> bool {
@@ -61,12 +63,12 @@ impl EntityHandler for TagHandler {
         txn: &mut Transaction<'_>,
         message: &EntityMessage,
     ) -> Result<(), HandlerError> {
-        // If the message comes from a tag entity, it is this entity's own timer, so delete the
-        // expired short-lived record. Any other message adds a record to this tag's list or removes
-        // a record from the list.
-        match message.from.kind {
-            TAG => replace_and_remove::expire_ephemeral(txn, &message.decode()?)?,
-            _ => replace_and_remove::apply_tag_update(txn, message.decode()?)?,
+        // A message from an entity of the same kind is this entity's own timer, so delete the
+        // expired ephemeral record. Any other message adds a record to the list or removes one.
+        if message.from.kind == self.0 {
+            replace_and_remove::expire_ephemeral(txn, &message.decode()?)?;
+        } else {
+            replace_and_remove::apply_tag_update(txn, message.decode()?)?;
         }
         Ok(())
     }

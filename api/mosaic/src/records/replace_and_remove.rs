@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
+    Feature,
     entities::{EntityId, MAX_CHANGE_OPS, RowRange, Transaction, TxnError},
     model::UploadedBlob,
 };
@@ -14,14 +15,16 @@ use heliograph_mosaic_wire::{
 use serde::{Deserialize, Serialize};
 
 use super::{
+    inbox::{self, InboxRules},
     key_schedule::{self, MAX_SUBKEYS},
     rows::{
-        ArrivalRow, Audience, AuthorKey, CountersRow, EphemeralExpiry, MarkerRow, PositionRow,
-        RecordContent, RecordPosition, RecordRow, SignerRow, SubkeyRow, TagUpdate,
+        ArrivalRow, Audience, AuthorKey, CountersRow, EphemeralExpiry, INBOX, MarkerRow,
+        RecipientKey, RecordContent, RecordPosition, RecordRow, SignerRow, SubkeyRow, TagUpdate,
         UNAPPROVED_PREFIX, address_prefix, arrival_key, attestation_prefix, blob_link_prefix,
-        ephemeral_key, kind_prefix, lease_key, record_key, revocation_key, signer_prefix,
-        subkey_key, tag_entity, tombstone_key,
+        ephemeral_key, inbox_entity, inbox_tag_prefix, is_public_kind, kind_prefix, lease_key,
+        record_key, revocation_key, signer_prefix, subkey_key, tag_entity, tag_hash,
     },
+    tombstones::{self, Tombstone},
 };
 use crate::anonymous_lease::{Expiry, Lease, record_cost};
 
@@ -36,10 +39,6 @@ pub(crate) const EPHEMERAL_TTL: Duration = Duration::from_secs(5 * 60);
 /// storing a message. The value 64 is also small enough that one transaction can replace a user's
 /// key schedule (list of subkeys).
 pub(crate) const MAX_TAGS: usize = 64;
-/// Maximum number of records listed per tag. At the limit, the record that was added first is
-/// dropped from the list. An attacker therefore cannot block new records to a user by filling that
-/// user's list.
-const MAX_RECORDS_PER_TAG: u64 = 100_000;
 /// Maximum number of submitted records that are processed together. 14 records of 16 KiB use about
 /// half of the size limit of one transaction.
 pub(crate) const MAX_BATCH_RECORDS: usize = 14;
@@ -51,7 +50,7 @@ const MAX_ERASED_RECORDS: usize = 19;
 const PARTS_PER_RECORD: usize = 16;
 /// Upper bound on the number of transaction operations that one tag of a record needs. Every tag
 /// needs one internal message. A tag that links to a blob also needs two index keys: one for the
-/// record's author and one for the record's signer.
+/// record's author and one for the record's signer. A notify tag needs a quota row instead.
 const PARTS_PER_TAG: usize = 3;
 
 /// The outcome of storing a record.
@@ -74,16 +73,14 @@ pub(crate) enum StoreResult {
     UnauthorizedSigner,
     /// The author has withdrawn the record.
     Withdrawn,
+    /// The record is a private message, and its sender has used up the quota at a recipient.
+    OverQuota,
 }
 
 /// Keys of the rows that must be read to decide whether a record can be stored.
 struct CheckKeys {
     /// The key of the record's own row.
     row_key: Vec<u8>,
-    /// Keys of the two rows to check for a deletion request from the record's author. The first row
-    /// exists if the author asked to delete all of their records. The second exists if the author
-    /// asked to delete this record.
-    tombstone_keys: [Vec<u8>; 2],
     /// Key of the row that authorizes the record's signing subkey. `None` if the author's master
     /// key signed the record.
     signer_key: Option<Vec<u8>>,
@@ -99,10 +96,6 @@ impl CheckKeys {
             } else {
                 record_key(&RecordPosition::from_id(&id))
             },
-            tombstone_keys: [
-                tombstone_key(&[]),
-                tombstone_key(tombstone_name(&id, &record.address())),
-            ],
             signer_key: (signer != record.author()).then(|| subkey_key(&signer)),
         }
     }
@@ -114,11 +107,13 @@ pub(crate) fn prefetch<'a>(
     txn: &mut Transaction<'_>,
     records: impl IntoIterator<Item = &'a Record>,
 ) -> Result<(), TxnError> {
-    let mut ranges = vec![RowRange::single(""), RowRange::single(tombstone_key(&[]))];
+    let mut ranges = vec![RowRange::single("")];
     for record in records {
-        let CheckKeys { row_key, tombstone_keys: [_, own_tombstone], signer_key } =
-            CheckKeys::for_record(record);
-        ranges.extend([row_key, own_tombstone].into_iter().chain(signer_key).map(RowRange::single));
+        let CheckKeys { row_key, signer_key } = CheckKeys::for_record(record);
+        let keys = tombstones::keys_for(record).into_iter().chain([row_key]).chain(signer_key);
+        ranges.extend(keys.map(RowRange::single));
+        let recipients = InboxRules::default().recipients(txn, record);
+        ranges.extend(recipients.iter().flatten().map(inbox::usage_row));
         ranges.extend(
             may_expire(record.kind())
                 .then(|| RowRange::single(lease_key(&RecordPosition::from_id(&record.id())))),
@@ -128,6 +123,8 @@ pub(crate) fn prefetch<'a>(
             is_replaceable.then(|| RowRange::with_prefix(&address_prefix(&record.address()), 1)),
         );
     }
+    ranges.sort_by(|a, b| a.from.cmp(&b.from));
+    ranges.dedup();
     txn.prefetch(ranges)
 }
 
@@ -136,7 +133,7 @@ pub(crate) fn prefetch<'a>(
 /// function.
 fn check(txn: &mut Transaction<'_>, record: &Record) -> Result<Option<StoreResult>, TxnError> {
     let (kind, position) = (record.kind(), RecordPosition::from_id(&record.id()));
-    let CheckKeys { row_key, tombstone_keys, signer_key } = CheckKeys::for_record(record);
+    let CheckKeys { row_key, signer_key } = CheckKeys::for_record(record);
     if let Some(signer_key) = signer_key {
         let now = txn.wall_clock()?;
         let is_authorized = txn
@@ -149,10 +146,8 @@ fn check(txn: &mut Transaction<'_>, record: &Record) -> Result<Option<StoreResul
             return Ok(Some(StoreResult::UnauthorizedSigner));
         }
     }
-    for tombstone in tombstone_keys {
-        if txn.get::<PositionRow>(tombstone)?.is_some_and(|PositionRow(last)| last <= position) {
-            return Ok(Some(StoreResult::Withdrawn));
-        }
+    if tombstones::covers(txn, record)? {
+        return Ok(Some(StoreResult::Withdrawn));
     }
     if let Some(row) = txn.get::<RecordRow>(row_key)? {
         return Ok(Some(if row.audience == Audience::ByKind {
@@ -166,8 +161,8 @@ fn check(txn: &mut Transaction<'_>, record: &Record) -> Result<Option<StoreResul
     Ok(is_superseded.then_some(StoreResult::Superseded))
 }
 
-/// Calls [`check`]. If the record is already stored and will expire because it was submitted
-/// anonymously, also updates the record's expiry:
+/// Calls [`check`] and checks the sender's quota. If the record is already stored and will expire
+/// because it was submitted anonymously, also updates the record's expiry:
 ///
 /// - Another anonymous submission restarts the expiry timer.
 /// - Any other submission makes the record permanent.
@@ -182,6 +177,20 @@ pub(crate) fn check_and_renew(
             Some(retention) => grant_lease(txn, record, retention)?,
             None => drop(Lease::release(txn, &lease_key(&position))?),
         }
+    }
+    if result == Some(StoreResult::Withdrawn)
+        && record.kind().duplicate_handling() == DuplicateHandling::Replaceable
+    {
+        // The withdrawal may have named only this version's id. Now that its address is known,
+        // withdraw the older versions too, as if the record had arrived before its withdrawal.
+        let tombstone = Tombstone::for_record(position, &record.address());
+        if !tombstone.is_redundant(txn)? {
+            tombstone.write(txn)?;
+            remove_version(txn, &record.address(), position)?;
+        }
+    }
+    if result.is_none() && !options.inbox.has_quota(txn, record)? {
+        return Ok(Some(StoreResult::OverQuota));
     }
     Ok(result)
 }
@@ -220,13 +229,15 @@ pub(crate) fn expire(txn: &mut Transaction<'_>, expiry: &Expiry) -> Result<(), T
     remove(txn, &position, &Reference(address))
 }
 
-/// Removes a record at an operator's request. [`remove`] leaves a large record in the lists that
-/// index records by tag. This function removes the record from those lists too.
+/// Removes a record whose content is known. [`remove`] leaves a large record of release 0.2 in the
+/// lists that index records by tag. This function removes the record from those lists too.
 pub(crate) fn prune(txn: &mut Transaction<'_>, record: &Record) -> Result<(), TxnError> {
     let (position, kind) = (RecordPosition::from_id(&record.id()), record.kind());
     let row = txn.get::<RecordRow>(record_key(&position))?;
-    if row.is_some_and(|row| row.inline_bytes() == 0) && !has_lease(txn, &position, kind)? {
-        notify_tags(txn, record, &TagUpdate::Removed { position, kind: kind.0 });
+    if let Some(row) = row.filter(|row| row.inline_bytes() == 0 && row.lists.is_none())
+        && !has_lease(txn, &position, kind)?
+    {
+        unlist(txn, record, &row);
     }
     remove(txn, &position, &record.address())
 }
@@ -263,6 +274,7 @@ pub(crate) struct StoreOptions {
     /// Time for which the record is kept if it was submitted anonymously. `None` if the record is
     /// permanent.
     pub(crate) retention: Option<Duration>,
+    pub(crate) inbox: InboxRules,
 }
 
 /// Stores a record whose signature has been verified. If the record is too large for a row, `blob`
@@ -293,15 +305,21 @@ pub(crate) fn store(
     if let Some(retention) = retention {
         grant_lease(txn, record, retention)?;
     }
-    let row = RecordRow {
+    let recipients = options.inbox.recipients(txn, record);
+    let mut row = RecordRow {
         received_ms: txn.wall_clock()?,
         seq: record_arrival(txn, ArrivalRow { position, kind: kind.0, is_ephemeral })?,
         content: RecordContent::Inline(record.bytes().clone()),
         audience: options.audience,
         signer: SignerRow::from_record(record),
         index_prefixes: index_prefixes(record, &options.attested),
+        lists: None,
+        quota_bytes: if recipients.is_some() { inbox::quota_cost(record) } else { 0 },
+        recipients,
     };
-    publish_arrival(txn, record, options.audience);
+    row.lists = choose_lists(txn, record, &row, blob.is_some());
+    inbox::add_usage(txn, row.recipients.as_deref().unwrap_or_default(), row.quota_bytes.into())?;
+    publish_arrival(txn, record, &row);
     if is_ephemeral {
         store_ephemeral(txn, position, &row);
         return Ok(StoreResult::New);
@@ -322,24 +340,60 @@ pub(crate) fn store(
     Ok(StoreResult::New)
 }
 
-/// Makes a new record visible to subscribers. For each of the record's tags, adds the record to the
-/// list of records with that tag. If the record is public, also adds it to the shard's feed of new
-/// records.
-fn publish_arrival(txn: &mut Transaction<'_>, record: &Record, audience: Audience) {
+/// Returns the value of [`RecordRow::lists`] for a record with this row.
+fn choose_lists(
+    txn: &Transaction<'_>,
+    record: &Record,
+    row: &RecordRow,
+    is_large: bool,
+) -> Option<Vec<EntityId>> {
+    if !txn.has_feature(Feature::MosaicRevision2) {
+        return None;
+    }
+    if is_public(record.kind(), row.audience) {
+        // The row of a large record does not contain the tags, which its removal needs.
+        return is_large.then(|| tag_entities(record).into_iter().collect());
+    }
+    let readers: BTreeSet<_> = match &row.recipients {
+        Some(recipients) => recipients.iter().map(|key| PublicKey(key.0)).collect(),
+        None if is_public_kind(record.kind()) => {
+            inbox::notified(record).into_iter().chain([record.author()]).collect()
+        }
+        // Only the author may read the record, and needs the inbox only to find it by a tag.
+        None => record.tags().next().map(|_| record.author()).into_iter().collect(),
+    };
+    Some(readers.iter().map(inbox_entity).collect())
+}
+
+/// Returns the tag and inbox entities that list the record.
+fn lists(record: &Record, row: &RecordRow) -> Vec<EntityId> {
+    row.lists.clone().unwrap_or_else(|| tag_entities(record).into_iter().collect())
+}
+
+/// Makes a new record visible to subscribers. Adds the record to the lists of its tags, or to the
+/// inboxes of its readers. If the record is public, also adds it to the shard's feed.
+fn publish_arrival(txn: &mut Transaction<'_>, record: &Record, row: &RecordRow) {
     let (position, kind, SignerRow(signer)) =
-        (RecordPosition::from_id(&record.id()), record.kind(), SignerRow::from_record(record));
-    if is_public(kind, audience) {
+        (RecordPosition::from_id(&record.id()), record.kind(), row.signer);
+    if is_public(kind, row.audience) {
         txn.publish(
             [&kind.0.to_be_bytes()[..], signer.as_slice().as_flattened(), &position.0].concat(),
         );
     }
     let (author, is_ephemeral) =
         (AuthorKey(record.author().0), kind.duplicate_handling() == DuplicateHandling::Ephemeral);
-    notify_tags(txn, record, &TagUpdate::Added { position, kind: kind.0, author, is_ephemeral });
+    let (lists, kind) = (lists(record, row), kind.0);
+    let update = if lists.iter().any(|list| list.kind == INBOX) {
+        let tag_hashes = record.tags().map(tag_hash).collect();
+        TagUpdate::AddedToInbox { position, kind, author, is_ephemeral, tag_hashes }
+    } else {
+        TagUpdate::Added { position, kind, author, is_ephemeral }
+    };
+    lists.iter().for_each(|list| txn.send_to_entity(list, &update));
 }
 
 fn is_public(kind: Kind, audience: Audience) -> bool {
-    kind.read_access() == Some(ReadAccess::Public) && audience == Audience::ByKind
+    is_public_kind(kind) && audience == Audience::ByKind
 }
 
 /// Computes the prefixes of a record's additional index keys, which are stored in
@@ -347,9 +401,14 @@ fn is_public(kind: Kind, audience: Audience) -> bool {
 /// the subkeys in `attested`.
 fn index_prefixes(record: &Record, attested: &[PublicKey]) -> Vec<Bytes> {
     let keys = || SignerRow::from_record(record).key().into_iter().chain([record.author()]);
-    let blobs = record.tags().filter_map(Tag::as_url).filter_map(blob_hash_from_url);
-    let blobs = blobs.flat_map(|hash| keys().map(move |key| blob_link_prefix(&hash, &key)));
+    let blobs =
+        linked_blobs(record).flat_map(|hash| keys().map(move |key| blob_link_prefix(&hash, &key)));
     blobs.chain(attested.iter().map(attestation_prefix)).map(Bytes::from).collect()
+}
+
+/// Returns the hashes of the blobs that the record's tags link to.
+pub(crate) fn linked_blobs(record: &Record) -> impl Iterator<Item = [u8; 32]> {
+    record.tags().filter_map(Tag::as_url).filter_map(blob_hash_from_url)
 }
 
 /// Parses the hex blob hash at the start of a URL's last segment.
@@ -390,11 +449,12 @@ pub(crate) fn set_audience(
     txn.unindex(position.to_key(UNAPPROVED_PREFIX));
     if audience == Audience::ByKind {
         remove_from_lists(txn, &position, kind.0)?;
-        notify_tags(txn, record, &TagUpdate::Removed { position, kind: kind.0 });
+        unlist(txn, record, &row);
+        row.lists = choose_lists(txn, record, &row, row.inline_bytes() == 0);
         row.seq = record_arrival(txn, ArrivalRow { position, kind: kind.0, is_ephemeral: false })?;
         txn.put(position.to_key(&kind_prefix(kind)), &MarkerRow(true));
         index_keys(&position, kind, &row).for_each(|key| txn.index(key));
-        publish_arrival(txn, record, audience);
+        publish_arrival(txn, record, &row);
     }
     txn.put(record_key(&position), &row);
     Ok(())
@@ -436,41 +496,47 @@ fn removal_parts(row: &RecordRow) -> usize {
         }
         RecordContent::Blob(_) | RecordContent::AtAuthor(_) => MAX_TAGS,
     };
-    PARTS_PER_RECORD + row.index_prefixes.len() + tags
+    let recipients = row.recipients.as_ref().map_or(0, Vec::len);
+    PARTS_PER_RECORD + row.index_prefixes.len() + tags + recipients
 }
 
-fn notify_tags(txn: &mut Transaction<'_>, record: &Record, update: &TagUpdate) {
-    for tag in tag_entities(record) {
-        txn.send_to_entity(&tag, update);
-    }
+/// Removes the record from the tag lists or inboxes that list it.
+fn unlist(txn: &mut Transaction<'_>, record: &Record, row: &RecordRow) {
+    let position = RecordPosition::from_id(&record.id());
+    let removal = TagUpdate::Removed { position, kind: record.kind().0 };
+    lists(record, row).iter().for_each(|list| txn.send_to_entity(list, &removal));
 }
 
-/// Adds a record to the lists of records with one tag, or removes it from those lists.
+/// Adds a record to a tag's list or to an inbox, or removes it from there.
+///
+/// The lists need no limit of their own, because each entry belongs to a stored record, and the
+/// number of records is limited by Mosaic's share of the disk.
 pub(crate) fn apply_tag_update(
     txn: &mut Transaction<'_>,
     update: TagUpdate,
 ) -> Result<(), TxnError> {
-    let (position, kind, author, is_ephemeral) = match update {
+    let (position, kind, author, is_ephemeral, tag_hashes) = match update {
         TagUpdate::Added { position, kind, author, is_ephemeral } => {
-            (position, kind, author, is_ephemeral)
+            (position, kind, author, is_ephemeral, Vec::new())
+        }
+        TagUpdate::AddedToInbox { position, kind, author, is_ephemeral, tag_hashes } => {
+            (position, kind, author, is_ephemeral, tag_hashes)
         }
         TagUpdate::Removed { position, kind } => return remove_from_lists(txn, &position, kind),
     };
-    let CountersRow { next_seq, stored } = txn.get("")?.unwrap_or_default();
-    if stored >= MAX_RECORDS_PER_TAG && !is_ephemeral {
-        let mut oldest = txn.scan::<ArrivalRow>(arrival_key(0), arrival_key(next_seq), 1)?;
-        if let Some((_, ArrivalRow { position, kind, .. })) = oldest.pop() {
-            remove_from_lists(txn, &position, kind)?;
-        }
-    }
     let seq = record_arrival(txn, ArrivalRow { position, kind, is_ephemeral })?;
-    let row = RecordRow::reference(seq, author);
+    let mut row = RecordRow::reference(seq, author);
     if is_ephemeral {
         store_ephemeral(txn, position, &row);
-    } else {
-        txn.put(record_key(&position), &row);
-        txn.put(position.to_key(&kind_prefix(Kind(kind))), &MarkerRow(true));
+        return Ok(());
     }
+    for hash in tag_hashes {
+        let prefix = inbox_tag_prefix(hash, is_public_kind(Kind(kind)));
+        txn.put(position.to_key(&prefix), &MarkerRow(true));
+        row.index_prefixes.push(prefix.into());
+    }
+    txn.put(record_key(&position), &row);
+    txn.put(position.to_key(&kind_prefix(Kind(kind))), &MarkerRow(true));
     Ok(())
 }
 
@@ -485,6 +551,9 @@ fn remove_from_lists(
         txn.delete(record_key(position));
         txn.delete(position.to_key(&kind_prefix(Kind(kind))));
         txn.delete(arrival_key(row.seq));
+        if txn.entity().kind == INBOX {
+            row.index_prefixes.iter().for_each(|prefix| txn.delete(position.to_key(prefix)));
+        }
         let CountersRow { next_seq, stored } = txn.get("")?.unwrap_or_default();
         txn.put("", &CountersRow { next_seq, stored: stored.saturating_sub(1) });
     }
@@ -575,55 +644,74 @@ pub(crate) fn erase_page(
     Ok(last.map(|(key, _)| [&key[1..], &[0]].concat()))
 }
 
-/// Returns the key suffix of the row that marks a record as deleted by its author. The suffix is
-/// normally the record's id. For kinds whose newer versions replace older ones, the suffix is taken
-/// from the record's address instead. The row then also blocks older versions of the record.
-fn tombstone_name<'a>(id: &'a Reference, address: &'a Reference) -> &'a [u8] {
-    let kind =
-        address.as_address().expect("a record's address is always an address reference").kind;
-    if kind.duplicate_handling() == DuplicateHandling::Replaceable {
-        &address.0[..16]
-    } else {
-        &id.0
+/// Removes a record permanently, and writes a tombstone to prevent resubmission.
+pub(crate) fn withdraw(txn: &mut Transaction<'_>, record: &Record) -> Result<(), TxnError> {
+    Tombstone::for_record(RecordPosition::from_id(&record.id()), &record.address()).write(txn)?;
+    prune(txn, record)
+}
+
+/// Removes a record at a moderator's request. The blocklist rejects the record itself from then on.
+/// A replaceable record also leaves a tombstone, so that no older version can take its place.
+pub(crate) fn take_down(txn: &mut Transaction<'_>, record: &Record) -> Result<(), TxnError> {
+    match record.kind().duplicate_handling() {
+        DuplicateHandling::Replaceable => withdraw(txn, record),
+        _ => prune(txn, record),
     }
 }
 
-/// Removes a record at its author's request, and writes a tombstone to prevent resubmission.
-pub(crate) fn withdraw(
+/// Removes one version at `address` that is not newer than `newest`. Returns `false` if there is no
+/// such version.
+pub(crate) fn remove_version(
     txn: &mut Transaction<'_>,
-    position: &RecordPosition,
     address: &Reference,
-) -> Result<(), TxnError> {
-    write_tombstone(txn, tombstone_name(&position.id(), address), *position)?;
-    remove(txn, position, address)
+    newest: RecordPosition,
+) -> Result<bool, TxnError> {
+    let prefix = address_prefix(address);
+    let range =
+        RowRange { from: newest.to_key(&prefix).into(), ..RowRange::with_prefix(&prefix, 1) };
+    let Some((key, _)) = txn.scan_ranges::<SignerRow>(&[range])?.pop() else { return Ok(false) };
+    let position = RecordPosition::from_key(&key).ok_or(TxnError::Malformed)?;
+    // Delete the key even if its record is missing, so that the caller's loop always ends.
+    txn.delete(key);
+    remove(txn, &position, address)?;
+    Ok(true)
+}
+
+/// Deletes a private message for one recipient, and removes it if no other recipient has it.
+/// Returns `false` if `user` is not a recipient or has already deleted the message.
+pub(crate) fn delete_for_recipient(
+    txn: &mut Transaction<'_>,
+    record: &Record,
+    user: &PublicKey,
+) -> Result<bool, TxnError> {
+    let (position, recipient) = (RecordPosition::from_id(&record.id()), RecipientKey(user.0));
+    let Some(mut row) = txn.get::<RecordRow>(record_key(&position))? else { return Ok(false) };
+    let mut recipients = row
+        .recipients
+        .take()
+        .or_else(|| InboxRules::default().recipients(txn, record))
+        .unwrap_or_default();
+    if !recipients.contains(&recipient) {
+        return Ok(false);
+    }
+    recipients.retain(|other| *other != recipient);
+    if recipients.is_empty() {
+        withdraw(txn, record)?;
+        return Ok(true);
+    }
+    inbox::add_usage(txn, &[recipient], -i64::from(row.quota_bytes))?;
+    if let Some(lists) = &mut row.lists {
+        let own_inbox = inbox_entity(user);
+        lists.retain(|list| *list != own_inbox);
+        txn.send_to_entity(&own_inbox, &TagUpdate::Removed { position, kind: record.kind().0 });
+    }
+    txn.put(record_key(&position), &RecordRow { recipients: Some(recipients), ..row });
+    Ok(true)
 }
 
 /// Returns `true` if the user has ever published a record on this server.
 pub(crate) fn has_published(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
     Ok(txn.get::<CountersRow>("")?.is_some())
-}
-
-/// Marks all of the user's records as deleted, except records that are newer than `newest`. If a
-/// client submits one of the marked records again, the server rejects it.
-pub(crate) fn withdraw_all(
-    txn: &mut Transaction<'_>,
-    newest: RecordPosition,
-) -> Result<(), TxnError> {
-    write_tombstone(txn, &[], newest)
-}
-
-fn write_tombstone(
-    txn: &mut Transaction<'_>,
-    name: &[u8],
-    newest: RecordPosition,
-) -> Result<(), TxnError> {
-    if txn
-        .get::<PositionRow>(tombstone_key(name))?
-        .is_none_or(|PositionRow(existing)| newest < existing)
-    {
-        txn.put(tombstone_key(name), &PositionRow(newest));
-    }
-    Ok(())
 }
 
 /// Removes a record, its keys in the shard's index, and its entries in the per-tag lists of
@@ -646,21 +734,21 @@ pub(crate) fn remove(
         key_schedule::on_removed(txn, position)?;
     }
     index_keys(position, Kind(kind), &row).for_each(|key| txn.unindex(key));
+    let recipients = row.recipients.as_deref().unwrap_or_default();
+    inbox::add_usage(txn, recipients, -i64::from(row.quota_bytes))?;
+    let lease =
+        if may_expire(Kind(kind)) { Lease::release(txn, &lease_key(position))? } else { None };
+    let lists = match (row.lists.or(lease.map(|lease| lease.tag_entities)), row.content) {
+        (Some(lists), _) => BTreeSet::from_iter(lists),
+        (None, RecordContent::Inline(bytes)) => {
+            Record::parse(bytes).as_ref().map(tag_entities).unwrap_or_default()
+        }
+        // The tags of a large record of release 0.2 are in the blob store and cannot be read here,
+        // so the record stays in their lists.
+        (None, _) => BTreeSet::new(),
+    };
     let removal = TagUpdate::Removed { position: *position, kind };
-    if may_expire(Kind(kind))
-        && let Some(lease) = Lease::release(txn, &lease_key(position))?
-    {
-        lease.tag_entities.iter().for_each(|tag| txn.send_to_entity(tag, &removal));
-        return Ok(());
-    }
-    // Remove the record from the lists that index records by tag. This is possible only for a small
-    // record. A large record's tags are in the blob store and cannot be read here, so a large
-    // record stays in those lists.
-    if let RecordContent::Inline(bytes) = row.content
-        && let Ok(record) = Record::parse(bytes)
-    {
-        notify_tags(txn, &record, &removal);
-    }
+    lists.iter().for_each(|list| txn.send_to_entity(list, &removal));
     Ok(())
 }
 
@@ -693,8 +781,12 @@ mod tests {
     const EPHEMERAL: Kind = Kind(0b1101);
     const REPLACEABLE: Kind = Kind(0b1110);
     const VERSIONED: Kind = Kind(0b1111);
-    const DEFAULT_OPTIONS: StoreOptions =
-        StoreOptions { audience: Audience::ByKind, attested: Vec::new(), retention: None };
+    const DEFAULT_OPTIONS: StoreOptions = StoreOptions {
+        audience: Audience::ByKind,
+        attested: Vec::new(),
+        retention: None,
+        inbox: InboxRules { blocked_by: BTreeSet::new(), quota_bytes: u64::MAX },
+    };
 
     struct TestUser {
         key: SecretKey,
@@ -931,6 +1023,7 @@ mod tests {
         audience: Audience::ByKind,
         attested: Vec::new(),
         retention: Some(Duration::from_millis(DAY_MS)),
+        inbox: InboxRules { blocked_by: BTreeSet::new(), quota_bytes: u64::MAX },
     };
 
     impl TestUser {
@@ -979,7 +1072,8 @@ mod tests {
         let expired = user.fire_timer(&early, 1);
         assert!(user.stored_timestamps(None).is_empty());
         assert_eq!(ledger_delta(&expired), -ledger_delta(&stored));
-        assert_eq!(expired.outbox.len(), MAX_TAGS + 1);
+        assert_eq!(destinations(&expired), destinations(&stored));
+        assert_eq!(expired.outbox.len(), 2, "the inbox and the ledger should be updated");
     }
 
     #[test]
@@ -993,6 +1087,71 @@ mod tests {
         assert_eq!(user.stored_timestamps(None), [1]);
         let updated = user.store(&update, &ANONYMOUS);
         assert_eq!((updated.timers.len(), ledger_delta(&updated)), (0, 0));
+    }
+
+    /// Returns the entities to which a transaction sends messages.
+    fn destinations(change: &ChangeSet) -> BTreeSet<EntityId> {
+        let entities = change.outbox.iter().filter_map(|message| match message {
+            OutboxMessage::Entity(to, _) => Some(to.clone()),
+            OutboxMessage::Mailbox(_) => None,
+        });
+        entities.collect()
+    }
+
+    /// The expiry of an old version must not delete its permanent successor.
+    /// <https://github.com/cameri/nostream/issues/255>
+    #[test]
+    fn permanent_version_does_not_inherit_expiry_of_replaced_version() {
+        let mut user = TestUser::new();
+        let [first, update] = [1, 2].map(|time| user.record(Kind(0b10), time, "settings"));
+        let stored = user.store(&first, &ANONYMOUS);
+        user.store(&update, &DEFAULT_OPTIONS);
+        user.fire_timer(&stored, 2 * DAY_MS);
+        assert_eq!(user.stored_timestamps(None), [2]);
+    }
+
+    fn private_message(user: &TestUser, time: u64, recipients: u8, payload: &str) -> Record {
+        let tags: Vec<_> =
+            (0..recipients).flat_map(|seed| Tag::notify(&PublicKey([seed; 32]))).collect();
+        RecordDraft { tags: &tags, ..user.draft(Kind(0b0100), time, payload) }
+            .sign(&user.key)
+            .unwrap()
+    }
+
+    #[test]
+    fn private_message_from_before_upgrade_can_be_deleted_afterward() {
+        let mut user = TestUser::new();
+        user.entity.features = !Feature::MosaicRevision2.bit();
+        let message = private_message(&user, 1, 2, "x");
+        assert_eq!(destinations(&user.store(&message, &DEFAULT_OPTIONS)), tag_entities(&message));
+        user.entity.features = u64::MAX;
+        let mut delete = |seed| {
+            let recipient = PublicKey([seed; 32]);
+            user.entity.transact(|txn| delete_for_recipient(txn, &message, &recipient)).unwrap()
+        };
+        assert_eq!([9, 0, 0].map(|seed| delete(seed).0), [false, true, false]);
+        assert_eq!(destinations(&delete(1).1), tag_entities(&message));
+        assert_eq!(user.submit(&message), StoreResult::Withdrawn);
+    }
+
+    // `TestEntity::transact` panics if a transaction exceeds the cluster's limits.
+    #[test]
+    fn batches_of_private_messages_fit_in_one_change() {
+        let (mut user, payload) = (TestUser::new(), "x".repeat(13_500));
+        for recipients in [18, 61, 64] {
+            let messages: Vec<_> = (0..)
+                .take(MAX_BATCH_RECORDS)
+                .map(|time| private_message(&user, time, recipients, &payload))
+                .collect();
+            let batch = &messages[..batch_len(&messages)];
+            let store_all = |txn: &mut Transaction<'_>| -> Result<Vec<_>, TxnError> {
+                batch.iter().map(|record| store(txn, record, &DEFAULT_OPTIONS, None)).collect()
+            };
+            let (results, _) = user.entity.transact(store_all).unwrap();
+            assert_eq!(results, vec![StoreResult::New; batch.len()]);
+        }
+        let owner = user.key.public_key();
+        user.entity.transact(|txn| erase_page(txn, &owner, RecordPosition::NEWEST, &[])).unwrap();
     }
 
     #[test]

@@ -17,13 +17,27 @@
 //! w                              PositionRow: tombstone for all records up to a time
 //! w  id (48)                     PositionRow: tombstone for one record
 //! w  nonce (8)  kind (8)         PositionRow: tombstone for an address
+//! v  id, or nonce and kind       PositionRow: a tombstone that counts toward the quota
+//! c                              i64: the number of `v` rows
+//! q  key (32)                    i64: bytes of private messages that this recipient still has
 //! ```
 //!
 //! `POSITION` is a record id with its timestamp bits inverted, so that the newest record sorts
 //! first.
 //!
-//! Each tag also has an entity that lists the records with that tag. The layout is the same,
-//! without `a` and `s`. Clients use tag entities to find notifications and replies.
+//! Each tag also has an entity that lists the public records with that tag, in rows of the types
+//! `r`, `k`, `n` and `e`. Clients use tag entities to find notifications and replies. They also
+//! list the private records that were stored before `Feature::MosaicRevision2` was enabled.
+//!
+//! Each user has an inbox entity that lists the private records that the user may read. Private
+//! records therefore cost other readers of a tag nothing. An inbox has the rows of a tag entity,
+//! and these:
+//!
+//! ```text
+//! t  tag hash (8)  kind is public (1)  POSITION    MarkerRow: records by tag
+//! b  key (32)                                      MarkerRow: a blocked sender
+//! c                                                i64: the number of `b` rows
+//! ```
 //!
 //! All other queries use each shard's index of its authors:
 //!
@@ -43,10 +57,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    entities::{EntityId, EntityKind, Row},
+    Feature,
+    entities::{EntityId, EntityKind, Row, Since},
     model::Blob,
 };
-use heliograph_mosaic_wire::{Kind, PublicKey, Record, Reference, Tag, Timestamp};
+use heliograph_mosaic_wire::{Kind, PublicKey, ReadAccess, Record, Reference, Tag, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// The entity kind that stores one user's records.
@@ -55,6 +70,8 @@ pub(crate) const AUTHOR: EntityKind = EntityKind(30);
 pub(crate) const SERVER: EntityKind = EntityKind(32);
 /// Kind of the stored entities that each list all records that have one particular tag.
 pub(crate) const TAG: EntityKind = EntityKind(33);
+/// The entity kind that lists the private records that one user may read.
+pub(crate) const INBOX: EntityKind = EntityKind(39);
 
 /// Returns the id of the entity that stores a user's records.
 pub(crate) fn author_entity(key: &PublicKey) -> EntityId {
@@ -66,6 +83,29 @@ pub(crate) fn author_entity(key: &PublicKey) -> EntityId {
 pub(crate) fn tag_entity(tag: Tag<'_>) -> EntityId {
     let hash = blake3::hash(tag.bytes());
     EntityId::new(TAG, &hash.to_hex()[..32]).expect("32 hex digits are a valid entity key")
+}
+
+/// Returns the id of the entity that lists the private records that `user` may read.
+pub(crate) fn inbox_entity(user: &PublicKey) -> EntityId {
+    EntityId { kind: INBOX, ..author_entity(user) }
+}
+
+/// Returns the hash by which an inbox lists a tag. A collision is harmless, because queries compare
+/// the whole tag afterward.
+pub(crate) fn tag_hash(tag: Tag<'_>) -> u64 {
+    let hash = blake3::hash(tag.bytes());
+    u64::from_be_bytes(*hash.as_bytes().first_chunk().expect("a BLAKE3 hash has 32 bytes"))
+}
+
+/// Returns an inbox's key prefix for records with this tag. Public kinds have their own prefix, so
+/// that a query for them does not scan private messages.
+pub(crate) fn inbox_tag_prefix(tag_hash: u64, has_public_kind: bool) -> Vec<u8> {
+    [b"t", &tag_hash.to_be_bytes()[..], &[u8::from(has_public_kind)]].concat()
+}
+
+/// Returns `true` if the kind's flags let any client read the record.
+pub(crate) fn is_public_kind(kind: Kind) -> bool {
+    kind.read_access() == Some(ReadAccess::Public)
 }
 
 /// The key by which records are sorted in storage. It is the record's id with the timestamp bits
@@ -180,11 +220,6 @@ pub(crate) fn attestation_prefix(key: &PublicKey) -> Vec<u8> {
     [b"m", &key.0[..]].concat()
 }
 
-/// Returns the row key of a tombstone, which marks records as withdrawn by their author.
-pub(crate) fn tombstone_key(name: &[u8]) -> Vec<u8> {
-    [b"w", name].concat()
-}
-
 /// Counters for one list of records. The list holds either all records of one author or all records
 /// with one tag.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
@@ -211,9 +246,28 @@ pub(crate) struct RecordRow {
     /// Prefixes of the record's additional keys in the shard's index. These keys find the record by
     /// the blobs that it links to, and by the subkeys that it lists. The record's other index keys
     /// are not stored, because they can be computed from its kind, audience and signer.
+    ///
+    /// In an inbox, these are the prefixes of the rows that list the record by its tags.
     pub(crate) index_prefixes: Vec<Bytes>,
+    /// The tag and inbox entities that list the record. If `None`, they are the entities of the
+    /// record's tags.
+    #[serde(default)]
+    pub(crate) lists: Option<Vec<EntityId>>,
+    /// The users who may still read a private message. If `None`, all notified users may.
+    #[serde(default)]
+    pub(crate) recipients: Option<Vec<RecipientKey>>,
+    /// The bytes that a private message counts toward its sender's quota at each recipient.
+    #[serde(default)]
+    pub(crate) quota_bytes: u32,
 }
-impl Row for RecordRow {}
+impl Row for RecordRow {
+    const ADDITIONS: &'static [Since] =
+        &[Since { previous_count: 6, feature: Feature::MosaicRevision2.bit() }];
+}
+
+/// The public key of a recipient of a private message.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RecipientKey(#[serde(with = "serde_bytes")] pub(crate) [u8; 32]);
 
 impl RecordRow {
     /// Returns the size of the record if this row contains the record itself, and 0 if the record
@@ -237,6 +291,9 @@ impl RecordRow {
             audience,
             signer: SignerRow(None),
             index_prefixes: Vec::new(),
+            lists: None,
+            recipients: None,
+            quota_bytes: 0,
         }
     }
 }
@@ -304,9 +361,9 @@ impl Row for ArrivalRow {}
 pub(crate) struct AuthorKey(#[serde(with = "serde_bytes")] pub(crate) [u8; 32]);
 impl Row for AuthorKey {}
 
-/// Internal message that adds a record to the list of records with one tag, or removes it from that
-/// list.
-#[derive(Clone, Copy, Serialize, Deserialize)]
+/// Internal message that adds a record to the list of records with one tag or to an inbox, or
+/// removes it from there.
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum TagUpdate {
     /// A record with this tag was stored, and must be added to the tag's list.
     #[serde(rename = "There")]
@@ -314,8 +371,19 @@ pub(crate) enum TagUpdate {
     /// A record with this tag was deleted, and must be removed from the tag's list.
     #[serde(rename = "Gone")]
     Removed { position: RecordPosition, kind: u64 },
+    /// A private record was stored, and must be added to this inbox under each of its tags.
+    AddedToInbox {
+        position: RecordPosition,
+        kind: u64,
+        author: AuthorKey,
+        is_ephemeral: bool,
+        tag_hashes: Vec<u64>,
+    },
 }
-impl Row for TagUpdate {}
+impl Row for TagUpdate {
+    const ADDITIONS: &'static [Since] =
+        &[Since { previous_count: 2, feature: Feature::MosaicRevision2.bit() }];
+}
 
 /// Row that holds the sort key of a record. The row has two uses:
 ///

@@ -1,5 +1,5 @@
 //! Reads the records that may match a query's filter. They come from one author's records, one
-//! tag's list of records, or one shard's index.
+//! tag's list of records, one inbox, or one shard's index.
 //!
 //! Records are read either newest first or in the order in which they were stored. The caller must
 //! still match each record against the full filter.
@@ -9,16 +9,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use heliograph_cluster_api::{
     entities::{
-        RowRange, Transaction, TxnError,
+        EntityKind, RowRange, Transaction, TxnError,
         index::{self, INDEX_KIND},
     },
     model::EntityKey,
 };
-use heliograph_mosaic_wire::{Filter, FilterElement, Kind, PublicKey, Timestamp};
+use heliograph_mosaic_wire::{Filter, FilterElement, Kind, PublicKey, Tags, Timestamp};
 
 use super::rows::{
-    ArrivalRow, AuthorKey, CountersRow, MarkerRow, RecordPosition, RecordRow, arrival_key,
-    ephemeral_key, kind_prefix, record_key, signer_prefix,
+    ArrivalRow, AuthorKey, CountersRow, INBOX, MarkerRow, RecordPosition, RecordRow, arrival_key,
+    ephemeral_key, inbox_tag_prefix, is_public_kind, kind_prefix, record_key, signer_prefix,
+    tag_hash,
 };
 
 /// If a filter lists exact timestamps, reading one page of records looks up at most this many of
@@ -43,6 +44,8 @@ pub(crate) struct ScanPlan {
     has_exact_timestamps: bool,
     kinds: Option<BTreeSet<Kind>>,
     signers: Option<BTreeSet<PublicKey>>,
+    /// The hashes of the tags in the filter's first list of included tags.
+    tag_hashes: Option<BTreeSet<u64>>,
 }
 
 impl ScanPlan {
@@ -65,7 +68,8 @@ impl ScanPlan {
             Some(timestamps) => timestamps.iter().rev().map(|time| span(**time, **time)).collect(),
             None => vec![span(until, since)],
         };
-        Self { spans, has_exact_timestamps: timestamps.is_some(), kinds, signers }
+        let tag_hashes = included_tags(filter).map(|tags| tags.map(tag_hash).collect());
+        Self { spans, has_exact_timestamps: timestamps.is_some(), kinds, signers, tag_hashes }
     }
 
     /// Returns `true` if the filter lists exact timestamps, kinds or signers. The matching records
@@ -82,9 +86,11 @@ impl ScanPlan {
 
     /// Returns the cost of scanning one page of records, as a number of reads for the client's rate
     /// limit.
-    pub(crate) fn read_cost(&self) -> usize {
-        let prefix_count =
-            self.kinds.iter().flatten().count() + self.signers.iter().flatten().count();
+    pub(crate) fn read_cost(&self, source: EntityKind) -> usize {
+        let prefix_count = match &self.tag_hashes {
+            Some(hashes) if source == INBOX => 2 * hashes.len(),
+            _ => self.kinds.iter().flatten().count() + self.signers.iter().flatten().count(),
+        };
         1 + (prefix_count + self.spans.len().min(MAX_TIMESTAMPS_PER_PAGE)) / RANGES_PER_READ
     }
 
@@ -100,7 +106,7 @@ impl ScanPlan {
         let remaining = &self.spans[self.spans.partition_point(|(_, last)| Some(*last) <= after)..];
         let (spans, deferred) = remaining.split_at(remaining.len().min(MAX_TIMESTAMPS_PER_PAGE));
         let is_index = txn.entity().kind == INDEX_KIND;
-        let prefixes = self.key_prefixes(is_index);
+        let prefixes = self.key_prefixes(txn.entity().kind);
         // If the filter lists exact timestamps, read at most 4 rows per timestamp. Reading more
         // would be wasteful, because rows are large and records rarely share a timestamp.
         let limit = if self.has_exact_timestamps { limit.min(4) } else { limit };
@@ -172,13 +178,23 @@ impl ScanPlan {
         )))
     }
 
-    /// Returns the key prefixes to scan for the filter: one for each signer or each kind that it
+    /// Returns the key prefixes to scan for the filter: one for each signer, tag or kind that it
     /// names. Returns `None` if the list of all records must be scanned instead.
-    fn key_prefixes(&self, is_index: bool) -> Option<Vec<Vec<u8>>> {
-        match (&self.signers, &self.kinds) {
+    fn key_prefixes(&self, source: EntityKind) -> Option<Vec<Vec<u8>>> {
+        match (source, &self.signers, &self.tag_hashes) {
             _ if self.has_exact_timestamps => None,
-            (Some(signers), _) if is_index => Some(signers.iter().map(signer_prefix).collect()),
-            (_, kinds) => Some(kinds.as_ref()?.iter().copied().map(kind_prefix).collect()),
+            (INDEX_KIND, Some(signers), _) => Some(signers.iter().map(signer_prefix).collect()),
+            (INBOX, _, Some(hashes)) => {
+                let classes = match &self.kinds {
+                    Some(kinds) => kinds.iter().copied().map(is_public_kind).collect(),
+                    None => BTreeSet::from([false, true]),
+                };
+                let prefixes = classes.into_iter().flat_map(|is_public| {
+                    hashes.iter().map(move |hash| inbox_tag_prefix(*hash, is_public))
+                });
+                Some(prefixes.collect())
+            }
+            _ => Some(self.kinds.as_ref()?.iter().copied().map(kind_prefix).collect()),
         }
     }
 
@@ -214,6 +230,14 @@ impl ScanPlan {
             && self.matches(Kind(u64::from_be_bytes(*kind)), position);
         is_match.then_some(position)
     }
+}
+
+/// Returns the filter's first list of included tags.
+pub(crate) fn included_tags(filter: &Filter) -> Option<Tags<'_>> {
+    filter.elements().iter().find_map(|element| match element {
+        FilterElement::IncludedTags(tags) => Tags::parse(tags).ok(),
+        _ => None,
+    })
 }
 
 /// Returns the sequence number that the next stored record will get in this list of records. The

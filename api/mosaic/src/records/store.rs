@@ -17,11 +17,12 @@ use heliograph_mosaic_wire::{Kind, PublicKey, Record, Reference, attested_subkey
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
+    inbox::InboxRules,
     key_schedule::MAX_ATTESTED_SUBKEYS,
     replace_and_remove::{self, MAX_BATCH_RECORDS, StoreOptions, StoreResult},
     rows::{
-        AUTHOR, Audience, AuthorKey, RecordContent, RecordPosition, RecordRow, author_entity,
-        ephemeral_key, record_key,
+        AUTHOR, Audience, AuthorKey, RecipientKey, RecordContent, RecordPosition, RecordRow,
+        author_entity, ephemeral_key, record_key,
     },
 };
 use crate::{config::MosaicConfig, error::MosaicError, timeout::ClusterTimeout};
@@ -43,6 +44,10 @@ pub(crate) struct StoredRecord {
     /// The time at which the record was received, in milliseconds since the Unix epoch.
     pub(crate) received_ms: u64,
     pub(crate) audience: Audience,
+    /// See [`RecordRow::lists`].
+    pub(crate) lists: Option<Vec<EntityId>>,
+    /// See [`RecordRow::recipients`].
+    pub(crate) recipients: Option<Vec<RecipientKey>>,
 }
 
 /// Results of scanning the shards' indexes: each matching index key, with the id of the entity that
@@ -55,8 +60,9 @@ pub(crate) async fn store_options(
     record: &Record,
     audience: Audience,
     retention: Option<Duration>,
+    inbox: InboxRules,
 ) -> StoreOptions {
-    let mut options = StoreOptions { audience, attested: Vec::new(), retention };
+    let mut options = StoreOptions { audience, attested: Vec::new(), retention, inbox };
     if record.kind() == Kind::KEY_SCHEDULE {
         let schedule = record.clone();
         let task =
@@ -290,47 +296,44 @@ impl RecordStore {
         fallback
     }
 
-    /// Removes the records that have the id or address in `reference`. If `only_entity` is given,
-    /// removes only records that are stored in that entity. Returns `true` if any record was
-    /// removed.
-    pub(crate) async fn remove_referenced(
+    /// Loads the record with this id. Returns `None` if it is not stored.
+    pub(crate) async fn find_by_id(
         &self,
-        reference: &Reference,
-        only_entity: Option<&EntityId>,
-        remove: fn(&mut Transaction<'_>, &RecordPosition, &Reference) -> Result<(), TxnError>,
-    ) -> Result<bool, MosaicError> {
-        let is_id = reference.as_address().is_none();
-        let mut removed_any = false;
-        loop {
-            let found = match only_entity {
-                // `only_entity` already identifies the record's author, so do not search the
-                // shards' indexes for the record. That search would miss short-lived (ephemeral)
-                // records, because they are not indexed.
-                Some(only_entity) if is_id => {
-                    vec![(only_entity.clone(), RecordPosition::from_id(reference))]
-                }
-                _ => self.resolve_reference(reference).await?,
-            };
-            let mut has_more = false;
-            for (entity, position) in found {
-                if only_entity.is_some_and(|only_entity| *only_entity != entity) {
-                    continue;
-                }
-                let Some(found) = self.load_record(&entity, &position).await? else { continue };
-                let address = found.record.address();
-                let remove = |txn: &mut Transaction<'_>| remove(txn, &position, &address);
-                let idempotency_key = self.entities.new_idempotency_key();
-                self.entities
-                    .transact(&entity, idempotency_key, self.timeout.deadline(), remove)
-                    .await?;
-                (removed_any, has_more) = (true, !is_id);
-            }
-            // After removing records by address, look the address up again. It may have more
-            // versions than one lookup returns.
-            if !has_more {
-                return Ok(removed_any);
-            }
+        id: &Reference,
+    ) -> Result<Option<StoredRecord>, MosaicError> {
+        match self.resolve_reference(id).await?.first() {
+            Some((entity, position)) => self.load_record(entity, position).await,
+            None => Ok(None),
         }
+    }
+
+    /// Runs `change` once, as a transaction on the entity that stores the records of `author`.
+    pub(crate) async fn change_author<T: Serialize + DeserializeOwned>(
+        &self,
+        author: &PublicKey,
+        change: impl FnMut(&mut Transaction<'_>) -> Result<T, TxnError>,
+    ) -> Result<T, MosaicError> {
+        let (entity, key) = (author_entity(author), self.entities.new_idempotency_key());
+        Ok(self.entities.transact(&entity, key, self.timeout.deadline(), change).await?)
+    }
+
+    /// Removes the versions at `address` that are not newer than `newest`. Returns `true` if any
+    /// version was removed.
+    pub(crate) async fn remove_versions(
+        &self,
+        address: &Reference,
+        newest: RecordPosition,
+    ) -> Result<bool, MosaicError> {
+        let Some(author) = address.as_address().map(|address| address.author) else {
+            return Ok(false);
+        };
+        let remove =
+            |txn: &mut Transaction<'_>| replace_and_remove::remove_version(txn, address, newest);
+        let mut removed_any = false;
+        while self.change_author(&author, remove).await? {
+            removed_any = true;
+        }
+        Ok(removed_any)
     }
 
     /// Deletes all of a user's records, except those that are newer than `newest`.
@@ -380,7 +383,7 @@ impl RecordStore {
         &self,
         entity: &EntityId,
         position: &RecordPosition,
-        RecordRow { content, received_ms, audience, .. }: RecordRow,
+        RecordRow { content, received_ms, audience, lists, recipients, .. }: RecordRow,
     ) -> Result<Option<StoredRecord>, MosaicError> {
         let bytes = match content {
             RecordContent::AtAuthor(AuthorKey(key)) => {
@@ -402,6 +405,6 @@ impl RecordStore {
             }
         };
         let record = Record::parse(bytes).map_err(|_| EntityError::from(TxnError::Malformed))?;
-        Ok(Some(StoredRecord { record, received_ms, audience }))
+        Ok(Some(StoredRecord { record, received_ms, audience, lists, recipients }))
     }
 }

@@ -13,7 +13,8 @@ use heliograph_cluster_api::{
     entities::{Entities, EntityId, Transaction, index::INDEX_KIND},
 };
 use heliograph_mosaic_wire::{
-    Filter, FilterElement, FilterMatcher, QueryId, ReadAccess, Record, ResultCode, Tag, Tags,
+    Cursor, Filter, FilterElement, FilterMatcher, MosaicMessage, QueryId, ReadAccess, Record,
+    ResultCode, Tag, Tags,
 };
 use heliograph_server::MemoryReservation;
 
@@ -21,15 +22,16 @@ use crate::{
     config::MosaicConfig,
     connected_client::Client,
     error::MosaicError,
+    identity::ServerIdentity,
     limits::read::ReadLimiter,
     read_access::{AccessControl, ReaderContext},
     records::{
         replace_and_remove::tag_entities_in_order,
         rows::{
-            AUTHOR, Audience, RecordContent, RecordPosition, RecordRow, TAG, author_entity,
-            tag_entity, timestamp_from_ms,
+            AUTHOR, Audience, INBOX, RecordContent, RecordPosition, RecordRow, TAG, author_entity,
+            inbox_entity, tag_entity, timestamp_from_ms,
         },
-        scan_plan::ScanPlan,
+        scan_plan::{ScanPlan, included_tags},
         store::{RecordStore, StoredRecord},
     },
     response_writer::StreamWriter,
@@ -42,8 +44,8 @@ const READ_AHEAD_RECORDS: usize = 64;
 /// Maximum number of authors or tags that one query may read from. The value equals the maximum
 /// number of author keys that the wire format of a filter can hold.
 const MAX_SOURCES: usize = 64;
-/// A query fails as too broad after it has scanned this many records in a row without finding a
-/// match.
+/// A query stops after it has scanned this many records in a row without finding a match. A client
+/// that uses cursors then continues with the next query. For other clients, the query is too broad.
 const MAX_CONSECUTIVE_MISSES: usize = 10_000;
 /// Number of filter bytes that count as one unit toward the client's read rate limit. Large filters
 /// are costly because their tags must be sorted, and 16 bytes can hold up to four tags.
@@ -62,15 +64,7 @@ fn explicit_sources(filter: &Filter) -> Option<BTreeSet<EntityId>> {
         FilterElement::Authors(keys) => Some(keys.iter().map(author_entity).collect()),
         _ => None,
     });
-    let tag_sources = || {
-        elements.iter().find_map(|element| match element {
-            FilterElement::IncludedTags(tags) => {
-                Some(Tags::parse(tags).ok()?.map(tag_entity).collect())
-            }
-            _ => None,
-        })
-    };
-    authors.or_else(tag_sources)
+    authors.or_else(|| Some(included_tags(filter)?.map(tag_entity).collect()))
 }
 
 /// Describes how to run a query: the prepared filter, and the authors, tags or shard indexes to
@@ -82,6 +76,8 @@ pub(crate) struct QueryPlan<'a> {
     /// `true` if the query reads the authors or tags that its filter names. `false` if it searches
     /// the indexes of all shards.
     has_explicit_sources: bool,
+    /// The position from the filter's cursor. The query returns only older records.
+    after: Option<RecordPosition>,
 }
 
 impl<'a> QueryPlan<'a> {
@@ -98,9 +94,21 @@ impl<'a> QueryPlan<'a> {
             .read_limiter
             .charge_work(reader.client_addr, filter.bytes().len() / FILTER_BYTES_PER_WORK)?;
         let (scan, matcher) = (ScanPlan::from_filter(filter), FilterMatcher::new(filter));
+        let after = match filter.cursor().filter(|cursor| **cursor != Cursor::START) {
+            Some(cursor) => {
+                let position = handler.identity.cursor_cipher().await?.decrypt(*cursor);
+                Some(position.ok_or(MosaicError::InvalidCursor)?)
+            }
+            None => None,
+        };
         match explicit_sources(filter) {
-            Some(sources) if (1..=MAX_SOURCES).contains(&sources.len()) => {
-                Ok(Self { matcher, scan, sources, has_explicit_sources: true })
+            Some(mut sources) if (1..=MAX_SOURCES).contains(&sources.len()) => {
+                if sources.iter().any(|source| source.kind == TAG) {
+                    // Private records are listed only in the inboxes of their readers.
+                    let user = handler.access.resolve_user(reader).await?;
+                    sources.extend(user.iter().chain(reader.key).map(inbox_entity));
+                }
+                Ok(Self { matcher, scan, sources, has_explicit_sources: true, after })
             }
             None if scan.is_selective() => {
                 let mut sources = BTreeSet::from_iter(handler.entities.indexes(AUTHOR)?);
@@ -114,7 +122,8 @@ impl<'a> QueryPlan<'a> {
                 sources.extend(
                     Tags::parse(&inbox).expect("Tag::notify produces a valid tag").map(tag_entity),
                 );
-                Ok(Self { matcher, scan, sources, has_explicit_sources: false })
+                sources.extend(user.iter().map(inbox_entity));
+                Ok(Self { matcher, scan, sources, has_explicit_sources: false, after })
             }
             _ => Err(MosaicError::FilterTooBroad),
         }
@@ -127,9 +136,14 @@ impl<'a> QueryPlan<'a> {
     fn is_canonical_source(
         &self,
         entity: &EntityId,
-        StoredRecord { record, audience, .. }: &StoredRecord,
+        StoredRecord { record, audience, lists, .. }: &StoredRecord,
     ) -> bool {
+        let mut inboxes = lists.iter().flatten().filter(|list| list.kind == INBOX).peekable();
+        let list_kind = if inboxes.peek().is_some() { INBOX } else { TAG };
         if self.has_explicit_sources {
+            if entity.kind == INBOX {
+                return inboxes.find(|inbox| self.sources.contains(*inbox)) == Some(entity);
+            }
             // If several of the record's tags match, return the record only for the first matching
             // tag, to avoid duplicates. The first tag is chosen because later tags may be missing
             // from the index: release 0.2 indexed only the first eight tags of a record.
@@ -142,7 +156,7 @@ impl<'a> QueryPlan<'a> {
         let canonical_kind = match record.kind().read_access() {
             _ if self.scan.signers().is_some() && record.signer() == record.author() => AUTHOR,
             Some(ReadAccess::Public) if *audience == Audience::ByKind => INDEX_KIND,
-            Some(ReadAccess::Public | ReadAccess::Notified) => TAG,
+            Some(ReadAccess::Public | ReadAccess::Notified) => list_kind,
             Some(ReadAccess::AuthorOnly) | None => AUTHOR,
         };
         entity.kind == canonical_kind
@@ -169,6 +183,8 @@ pub(crate) struct MergeCursor<'a> {
     cursors: Vec<SourceCursor>,
     /// Memory reserved for the records that were read ahead.
     reservation: MemoryReservation,
+    /// The position up to which the query has examined the records of all sources.
+    examined: Option<RecordPosition>,
 }
 
 impl<'a> MergeCursor<'a> {
@@ -184,12 +200,19 @@ impl<'a> MergeCursor<'a> {
     ) -> Self {
         let cursors = plan.sources.iter().map(|entity| SourceCursor {
             entity: entity.clone(),
-            after: None,
+            after: plan.after,
             buffered: VecDeque::new(),
             is_exhausted: false,
             end_seq: end_seq(entity),
         });
-        Self { handler, plan, cursors: cursors.collect(), reservation }
+        Self { handler, plan, cursors: cursors.collect(), reservation, examined: plan.after }
+    }
+
+    /// Returns the cursor with which another query continues where this one has stopped, also after
+    /// an error.
+    pub(crate) async fn continuation(&self) -> Result<Cursor, MosaicError> {
+        let cipher = self.handler.identity.cursor_cipher().await?;
+        Ok(self.examined.map_or(Cursor::START, |position| cipher.encrypt(position)))
     }
 
     /// Returns the next record that matches the filter and that the reader may read.
@@ -197,17 +220,25 @@ impl<'a> MergeCursor<'a> {
         &mut self,
         reader: &ReaderContext<'_>,
     ) -> Result<Option<Record>, MosaicError> {
+        let mut last_miss = None;
         for _ in 0..MAX_CONSECUTIVE_MISSES {
             // Let other tasks run between records, because matching a complex filter is slow.
             tokio::task::yield_now().await;
             let Some((entity, position, row)) = self.pop_newest(reader).await? else {
                 return Ok(None);
             };
+            // Several sources may list a record, and only one of them returns it. A position is
+            // therefore complete only when it has matched, or when the query has moved past it.
+            if last_miss.is_some_and(|miss| miss < position) {
+                self.examined = last_miss;
+            }
             let found = (&entity, position, row);
             let found = self.handler.load_if_matches(reader, self.plan, found).await?;
             if found.is_some() {
+                self.examined = Some(position);
                 return Ok(found);
             }
+            last_miss = Some(position);
         }
         Err(MosaicError::FilterTooBroad)
     }
@@ -256,7 +287,9 @@ impl SourceCursor {
         limit: usize,
     ) -> Result<(), MosaicError> {
         while self.needs_fill() {
-            handler.read_limiter.charge_reads(reader.client_addr, scan.read_cost())?;
+            handler
+                .read_limiter
+                .charge_reads(reader.client_addr, scan.read_cost(self.entity.kind))?;
             let page = |txn: &mut Transaction<'_>| scan.read_page(txn, self.after, limit);
             let (page, last) =
                 handler.entities.read(&self.entity, handler.timeout.deadline(), page).await?;
@@ -279,6 +312,7 @@ impl SourceCursor {
 pub(crate) struct QueryHandler {
     entities: Entities,
     timeout: ClusterTimeout,
+    identity: Arc<ServerIdentity>,
     read_limiter: Arc<ReadLimiter>,
     records: Arc<RecordStore>,
     access: Arc<AccessControl>,
@@ -288,6 +322,7 @@ impl QueryHandler {
     pub(crate) fn new(
         cluster: &Cluster,
         config: &MosaicConfig,
+        identity: &Arc<ServerIdentity>,
         read_limiter: &Arc<ReadLimiter>,
         records: &Arc<RecordStore>,
         access: &Arc<AccessControl>,
@@ -295,6 +330,7 @@ impl QueryHandler {
         Self {
             entities: cluster.entities.clone(),
             timeout: ClusterTimeout(config.cluster_timeout),
+            identity: Arc::clone(identity),
             read_limiter: Arc::clone(read_limiter),
             records: Arc::clone(records),
             access: Arc::clone(access),
@@ -335,6 +371,8 @@ impl QueryHandler {
     }
 
     /// Sends up to `limit` stored records that match the filter. A limit of 0 means unlimited.
+    ///
+    /// If the filter has a cursor and the query stops early, also sends the next cursor.
     pub(crate) async fn handle_query(
         &self,
         client: &Client,
@@ -348,13 +386,27 @@ impl QueryHandler {
         let mut cursor = MergeCursor::new(self, &plan, client.budget.reservation(), |_| u64::MAX);
         let mut reservation = client.budget.reservation();
         let mut remaining = if limit == 0 { usize::MAX } else { limit.into() };
-        while remaining > 0
-            && !client.draining.is_cancelled()
-            && let Some(record) = cursor.next(&reader).await?
-        {
-            writer.send_record(query_id, &record, &mut reservation).await?;
+        let outcome = loop {
+            if remaining == 0 {
+                break Ok(ResultCode::SUCCESS);
+            }
+            if client.draining.is_cancelled() {
+                break Ok(ResultCode::SHUTTING_DOWN);
+            }
+            match cursor.next(&reader).await {
+                Ok(Some(record)) => writer.send_record(query_id, &record, &mut reservation).await?,
+                Ok(None) => return Ok(ResultCode::SUCCESS),
+                Err(MosaicError::FilterTooBroad) if filter.cursor().is_some() => {
+                    break Ok(ResultCode::SUCCESS);
+                }
+                Err(error) => break Err(error),
+            }
             remaining -= 1;
+        };
+        if filter.cursor().is_some() {
+            let next = cursor.continuation().await?;
+            writer.send(&MosaicMessage::Continuation(query_id, next)).await?;
         }
-        Ok(ResultCode::SUCCESS)
+        outcome
     }
 }

@@ -13,14 +13,14 @@ use metrics::counter;
 use crate::{
     connected_client::Client,
     dht::publish::DhtPublisher,
-    error::error_to_outcome,
+    error::{MosaicError, error_to_outcome},
     metrics::SUBMISSIONS,
     records::{
         replace_and_remove::{EPHEMERAL_TTL, MAX_TAGS, StoreOptions, StoreResult, tag_entities},
         rows::timestamp_from_ms,
         store::{MAX_INLINE_BYTES, RecordStore, store_options},
     },
-    requests::withdraw::WithdrawalHandler,
+    requests::{inbox::InboxHandler, withdraw::WithdrawalHandler},
     signature_verifier::Verifier,
     write_services::WriteChecks,
 };
@@ -31,13 +31,12 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60 * 60);
 
 /// Returns `true` if a submitted record can be processed in a batch with other records.
 ///
-/// Four types are processed alone: lists of subkeys, deletion requests, requests to publish in the
-/// DHT, and large records. They affect other records or need their own transaction.
+/// Three types are processed alone: lists of subkeys, requests to the server, and large records.
+/// They affect other records or need their own transaction.
 pub(crate) fn is_batchable(bytes: &Bytes) -> bool {
-    const UNBATCHED_KINDS: [Kind; 3] = [Kind::KEY_SCHEDULE, Kind::WITHDRAWAL, Kind::BOOTSTRAP];
     bytes.len() <= MAX_INLINE_BYTES
         && Record::parse(bytes.clone())
-            .is_ok_and(|record| !UNBATCHED_KINDS.contains(&record.kind()))
+            .is_ok_and(|record| record.kind() != Kind::KEY_SCHEDULE && !record.kind().is_request())
 }
 
 /// Validates and stores submitted records.
@@ -47,6 +46,7 @@ pub(crate) struct SubmissionHandler {
     records: Arc<RecordStore>,
     publisher: Arc<DhtPublisher>,
     withdrawals: WithdrawalHandler,
+    inboxes: InboxHandler,
     checks: WriteChecks,
 }
 
@@ -56,6 +56,7 @@ impl SubmissionHandler {
         records: &Arc<RecordStore>,
         publisher: &Arc<DhtPublisher>,
         withdrawals: WithdrawalHandler,
+        inboxes: InboxHandler,
         checks: &WriteChecks,
     ) -> Self {
         Self {
@@ -64,6 +65,7 @@ impl SubmissionHandler {
             records: Arc::clone(records),
             publisher: Arc::clone(publisher),
             withdrawals,
+            inboxes,
             checks: checks.clone(),
         }
     }
@@ -142,7 +144,13 @@ impl SubmissionHandler {
             return Err(ResultCode::TEMPORARY_ERROR);
         }
         if self.checks.blocklist.blocks_record(&record) {
-            return Err(ResultCode::BANNED_KEY);
+            // A blocked kind says nothing about the author's key.
+            let is_kind_blocked = self.checks.blocklist.blocks_kind(record.kind());
+            return Err(if is_kind_blocked {
+                ResultCode::UNAUTHORIZED
+            } else {
+                ResultCode::BANNED_KEY
+            });
         }
         match client.key.get() {
             _ if !record.is_from_author() => {}
@@ -166,28 +174,45 @@ impl SubmissionHandler {
         if is_ephemeral && length > MAX_INLINE_BYTES {
             return Err(ResultCode::TOO_LARGE);
         }
-        let handled = match record.kind() {
-            Kind::WITHDRAWAL => {
-                Some(Box::pin(self.withdrawals.handle_withdrawal(client, &record)).await)
-            }
-            Kind::BOOTSTRAP => {
-                Some(Box::pin(self.publisher.publish_user_servers(client, &record)).await)
-            }
-            _ => None,
-        };
-        if let Some(result) = handled {
+        if record.kind().is_request() {
+            let result = Box::pin(self.handle_request(client, &record)).await;
             return Err(result.unwrap_or_else(error_to_outcome));
         }
-        let audience = self
-            .checks
-            .users
-            .choose_audience(client_addr, &record)
-            .await
-            .map_err(error_to_outcome)?;
-        let audience = audience.ok_or(ResultCode::UNAUTHORIZED)?;
-        let retention = self.checks.storage.admit_to_storage(client, &record).await?;
-        let options = store_options(&record, audience, retention).await;
+        let options = self.admit_to_storage(client, &record).await?;
         Ok((record, options))
+    }
+
+    /// Carries out a request that a client has sent as a record.
+    async fn handle_request(
+        &self,
+        client: &Client,
+        request: &Record,
+    ) -> Result<ResultCode, MosaicError> {
+        match request.kind() {
+            Kind::WITHDRAWAL => self.withdrawals.handle_withdrawal(client, request).await,
+            Kind::BOOTSTRAP => self.publisher.publish_user_servers(client, request).await,
+            _ => self.inboxes.handle_request(client, request).await,
+        }
+    }
+
+    /// Decides whether the server stores a valid record, and returns the options for storing it.
+    async fn admit_to_storage(
+        &self,
+        client: &Client,
+        record: &Record,
+    ) -> Result<StoreOptions, ResultCode> {
+        let audience = self.checks.users.choose_audience(&client.addr, record).await;
+        let audience = audience.map_err(error_to_outcome)?.ok_or(ResultCode::UNAUTHORIZED)?;
+        let retention = self.checks.storage.admit_to_storage(client, record).await?;
+        let inbox = self.inboxes.admit(record).await?;
+        if let Some(webhook) = &self.checks.webhook {
+            Box::pin(webhook.admit_record(client.key.get(), record)).await?;
+            // A moderator may have removed the record while the webhook was deciding.
+            if self.checks.blocklist.blocks_record(record) {
+                return Err(ResultCode::UNAUTHORIZED);
+            }
+        }
+        Ok(store_options(record, audience, retention, inbox).await)
     }
 }
 
@@ -198,6 +223,7 @@ fn to_outcome(result: StoreResult) -> ResultCode {
             ResultCode::DUPLICATE
         }
         StoreResult::UnauthorizedSigner | StoreResult::Withdrawn => ResultCode::UNAUTHORIZED,
+        StoreResult::OverQuota => ResultCode::TEMPORARILY_BANNED_KEY,
     }
 }
 

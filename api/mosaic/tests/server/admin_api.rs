@@ -41,6 +41,8 @@ async fn invalid_parameters_are_named_in_the_problem() {
     for (request, body, field) in [
         ("PUT hidden/x", "not JSON", "key"),
         (&format!("PUT hidden/{key}"), r#"{"reason": ""}"#, "reason"),
+        ("PUT hidden/000000010001001c", r#"{"reason": "spam", "remove": true}"#, "remove"),
+        ("GET hidden?after=x", "", "after"),
         ("GET log?before=x", "", "before"),
         ("GET users?after=x", "", "key"),
         (&format!("PUT users/{key}?until=-1"), "", "until"),

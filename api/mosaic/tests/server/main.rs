@@ -3,13 +3,16 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod admin_api;
+mod admission_webhook;
 mod author_queries;
 mod blobs;
 mod dht;
 mod inbox;
 mod index_queries;
 mod moderation;
+mod paging;
 mod pipelining;
+mod private_messages;
 mod rate_limit;
 mod storage;
 mod subkeys;
@@ -29,8 +32,8 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster_api::{Env, admin::Alarms, entities::HandlerRegistry};
-use heliograph_mosaic::{MosaicConfig, MosaicFrontend};
+use heliograph_cluster_api::{Cluster, Env, admin::Alarms, entities::HandlerRegistry};
+use heliograph_mosaic::{InProcessServer, MosaicConfig, MosaicFrontend};
 use heliograph_mosaic_client::{MessageStream, MosaicConnection};
 use heliograph_mosaic_wire::{
     Filter, FilterElement, Kind, MosaicMessage, PublicKey, Record, RecordDraft, Reference,
@@ -68,6 +71,7 @@ impl Frontend for NoAdminAuth {
 pub(crate) struct TestNode {
     server: Server,
     address: SocketAddr,
+    cluster: Cluster,
     pub(crate) key: PublicKey,
     pub(crate) shutdown: DropGuard,
     pub(crate) relay: Arc<InMemoryRelay>,
@@ -100,9 +104,9 @@ impl TestNode {
         let config = heliograph_server::ServerConfig { client: port(), admin, health: None };
         let shutdown = CancellationToken::new();
         let frontends: [Box<dyn Frontend>; 2] = [frontend, Box::new(NoAdminAuth)];
-        let server = Server::start(config, cluster, frontends, shutdown.clone()).unwrap();
+        let server = Server::start(config, cluster.clone(), frontends, shutdown.clone()).unwrap();
         let key = fetch_server_key(server.local_addr()).await;
-        Self { server, address, key, shutdown: shutdown.drop_guard(), relay, alarms }
+        Self { server, address, cluster, key, shutdown: shutdown.drop_guard(), relay, alarms }
     }
 
     pub(crate) async fn connect(&self, client_key: Option<&SecretKey>) -> MosaicConnection {
@@ -113,6 +117,28 @@ impl TestNode {
         with_timeout(MosaicConnection::connect_tcp(self.address, self.key, client_key))
             .await
             .unwrap()
+    }
+
+    /// Stores many records. They come from several addresses, so that no rate limit applies.
+    pub(crate) async fn publish_all(&self, records: &[Record]) {
+        let config = MosaicConfig::new(self.address);
+        let server = InProcessServer::open(&config, self.cluster.clone()).await;
+        for (batch, host) in records.chunks(100).zip(1..) {
+            let (client, stream) = tokio::io::duplex(1 << 20);
+            let send = async {
+                let mut client = MessageStream::new(client);
+                for record in batch {
+                    client.send(&MosaicMessage::Submission(record.bytes().clone())).await.unwrap();
+                }
+                for _ in batch {
+                    let result = with_timeout(client.recv()).await.unwrap();
+                    let is_accepted =
+                        matches!(result, MosaicMessage::SubmissionResult(ResultCode::ACCEPTED, _));
+                    assert!(is_accepted, "{result:?}");
+                }
+            };
+            tokio::join!(send, server.serve(Box::new(stream), [192, 0, 2, host].into()));
+        }
     }
 
     /// Returns the address of the client port, which serves HTTP and WebSocket.
@@ -214,6 +240,28 @@ pub(crate) async fn publish(
     let record = draft.sign(key).unwrap();
     assert_eq!(submit(connection, &record).await, ResultCode::ACCEPTED);
     record
+}
+
+/// Subscribes, and returns the stream and the stored records that the server sends first.
+pub(crate) async fn subscribe(
+    connection: &MosaicConnection,
+    elements: &[FilterElement],
+) -> (MessageStream, Vec<Record>) {
+    let request = MosaicMessage::Subscribe(QUERY_ID, 0, Filter::new(elements).unwrap());
+    let (mut stream, mut records) = (connection.request(&request).await.unwrap(), Vec::new());
+    loop {
+        match with_timeout(stream.recv()).await.unwrap() {
+            MosaicMessage::Record(QUERY_ID, bytes) => records.push(Record::verify(bytes).unwrap()),
+            MosaicMessage::LocallyComplete(QUERY_ID) => return (stream, records),
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+/// Asserts that `record` is the next message of a subscription.
+pub(crate) async fn expect_record(stream: &mut MessageStream, record: &Record) {
+    let expected = MosaicMessage::Record(QUERY_ID, record.bytes().clone());
+    assert_eq!(with_timeout(stream.recv()).await.unwrap(), expected);
 }
 
 /// Collects records until the query closes, and returns them with the result code.

@@ -1,9 +1,16 @@
 //! Tests for hiding and removing content as an operator.
 
-use heliograph_mosaic_wire::{FilterElement, ResultCode};
+use heliograph_mosaic_wire::{FilterElement, Kind, Record, RecordDraft, ResultCode, Tag};
 use heliograph_testkit::{eventually, secs};
 
-use crate::{TestNode, draft, get, http_request, publish, query, submit, user_key};
+use crate::{
+    TestNode,
+    blobs::{PICTURE, can_download_picture, upload_picture},
+    draft, expect_record, get, http_request, publish, query,
+    subkeys::schedule,
+    submit, subscribe, user_key,
+    web::get_page,
+};
 
 async fn admin_request(node: &TestNode, request: &str, body: &str) -> String {
     let response = http_request(node.admin_addr(), request, body).await;
@@ -49,9 +56,132 @@ async fn hidden_content_is_not_served_until_unhidden() {
     })
     .await;
     assert_eq!(visible_count().await, 1, "the other removed record should stay deleted");
-    for invalid in ["x", &first.address().to_string()] {
+    for invalid in ["x", "+00000010001001c"] {
         let response =
             http_request(node.admin_addr(), &format!("PUT {}", path(&invalid)), reason).await;
         assert!(response.starts_with("HTTP/1.1 4"), "{response}");
     }
+}
+
+async fn hide(node: &TestNode, key: impl std::fmt::Display, remove: bool) {
+    let body = format!(r#"{{"reason": "spam", "remove": {remove}}}"#);
+    node.admin_request(&format!("PUT hidden/{key}"), &body).await;
+}
+
+/// Asserts that no request returns `post`, which must have a tag.
+async fn assert_not_served(node: &TestNode, post: &Record) {
+    let connection = node.connect(Some(&user_key(1))).await;
+    for reference in [post.id(), post.address()] {
+        assert_eq!(get(&connection, &[reference]).await, (vec![], ResultCode::NOT_FOUND));
+        assert!(get_page(node, &format!("/mosaic/{reference}")).await.starts_with("HTTP/1.1 404"));
+    }
+    for element in [
+        FilterElement::Authors(vec![post.author()]),
+        FilterElement::Signers(vec![post.signer()]),
+        FilterElement::Kinds(vec![post.kind()]),
+        FilterElement::Timestamps(vec![post.timestamp()]),
+        FilterElement::IncludedTags(post.tags().next().unwrap().bytes().to_vec().into()),
+    ] {
+        let elements = [element];
+        assert!(!query(&connection, 0, &elements).await.0.contains(post), "{elements:?}");
+        assert!(!subscribe(&connection, &elements).await.1.contains(post), "{elements:?}");
+    }
+    let page = get_page(node, &format!("/mosaic/{}", post.author())).await;
+    assert!(!page.contains(&post.id().to_string()), "{page}");
+    assert!(page.contains("cache-control: no-store"), "{page}");
+    assert_ne!(submit(&connection, post).await, ResultCode::ACCEPTED);
+}
+
+fn picture_link() -> Vec<u8> {
+    let url = format!("blob:{}", blake3::hash(PICTURE));
+    [&[77, 0, 0x25, 0, 0, 0, 0, 0], url.as_bytes()].concat()
+}
+
+/// A takedown must not leave the post's media behind. <https://github.com/fiatjaf/pyramid/pull/35>
+#[tokio::test]
+async fn takedown_leaves_nothing_of_a_post_served() {
+    let (node, author, tags) = (TestNode::start().await, user_key(1), &picture_link());
+    let connection = node.connect(None).await;
+    assert_eq!(upload_picture(&node, Some(1), PICTURE).await, ResultCode::ACCEPTED);
+    let version = |time| RecordDraft {
+        kind: Kind(0b1_1110),
+        nonce: [9; 8],
+        tags,
+        ..draft(&author, time, &[b'x'; 20_000])
+    };
+    let post = publish(&connection, &version(2), &author).await;
+    hide(&node, post.id(), false).await;
+    assert_not_served(&node, &post).await;
+    assert!(!can_download_picture(&node, Some(1)).await);
+
+    node.admin_request(&format!("DELETE hidden/{}", post.id()), "").await;
+    assert!(can_download_picture(&node, None).await);
+
+    hide(&node, post.id(), true).await;
+    assert_not_served(&node, &post).await;
+    assert_not_served(&node, &version(1).sign(&author).unwrap()).await;
+    assert_eq!(upload_picture(&node, Some(2), PICTURE).await, ResultCode::UNAUTHORIZED);
+    node.admin_request(&format!("DELETE hidden/{}", blake3::hash(PICTURE)), "").await;
+    assert!(!can_download_picture(&node, None).await, "the picture should be deleted");
+}
+
+#[tokio::test]
+async fn takedown_keeps_blobs_of_other_users_and_of_other_hidden_posts() {
+    let (node, tags) = (TestNode::start().await, &picture_link());
+    let connection = node.connect(None).await;
+    assert_eq!(upload_picture(&node, Some(1), PICTURE).await, ResultCode::ACCEPTED);
+    let mut posts = Vec::new();
+    for (author, is_served) in [(user_key(2), true), (user_key(1), false), (user_key(1), false)] {
+        let post = RecordDraft { tags, ..draft(&author, 1, b"look") };
+        let post = publish(&connection, &post, &author).await;
+        hide(&node, post.id(), false).await;
+        assert_eq!(can_download_picture(&node, None).await, is_served);
+        posts.push(post);
+    }
+    node.admin_request(&format!("DELETE hidden/{}", posts[2].id()), "").await;
+    assert!(!can_download_picture(&node, None).await);
+}
+
+#[tokio::test]
+async fn hidden_kind_address_or_signer_is_neither_served_nor_accepted() {
+    let (node, author, subkey) = (TestNode::start().await, user_key(1), user_key(2));
+    let (connection, tags) = (node.connect(None).await, &Tag::notify(&author.public_key()));
+    assert_eq!(
+        submit(&connection, &schedule(&author, 1, (0, 0), &subkey)).await,
+        ResultCode::ACCEPTED
+    );
+    let version =
+        |time| RecordDraft { kind: Kind(0x1f), nonce: [9; 8], tags, ..draft(&author, time, b"x") };
+    let post = publish(&connection, &version(2), &subkey).await;
+    let edit = version(3).sign(&subkey).unwrap();
+    for (key, outcome) in [
+        ("000000000000001F".to_owned(), ResultCode::UNAUTHORIZED),
+        (post.address().to_string(), ResultCode::BANNED_KEY),
+        (subkey.public_key().to_string(), ResultCode::BANNED_KEY),
+    ] {
+        hide(&node, &key, false).await;
+        assert_not_served(&node, &post).await;
+        assert_eq!(submit(&connection, &edit).await, outcome);
+        publish(&connection, &draft(&author, 4, b"unaffected"), &author).await;
+        node.admin_request(&format!("DELETE hidden/{key}"), "").await;
+        assert_eq!(get(&connection, &[post.id()]).await.1, ResultCode::SUCCESS);
+    }
+}
+
+/// Subscribers must never get a version that has been replaced.
+/// <https://github.com/cameri/nostream/pull/39>
+#[tokio::test]
+async fn replaced_version_is_not_served_or_broadcast() {
+    let (node, author) = (TestNode::start().await, user_key(1));
+    let (connection, tags) = (node.connect(None).await, &picture_link());
+    let version =
+        |time| RecordDraft { kind: Kind(0xe), nonce: [9; 8], tags, ..draft(&author, time, b"x") };
+    let (mut live, _) = subscribe(&connection, &[FilterElement::Kinds(vec![Kind(0xe)])]).await;
+    let first = publish(&connection, &version(2), &author).await;
+    expect_record(&mut live, &first).await;
+    let older = version(1).sign(&author).unwrap();
+    assert_eq!(submit(&connection, &older).await, ResultCode::DUPLICATE);
+    let second = publish(&connection, &version(3), &author).await;
+    expect_record(&mut live, &second).await;
+    assert_eq!(get(&connection, &[first.id(), older.id(), first.address()]).await.0, [second]);
 }

@@ -105,12 +105,13 @@ async fn anonymous_quota_applies_only_to_anonymous_data() {
 async fn filling_disk_raises_alarm_and_reserves_space_by_class() {
     let node = TestNode::start().await;
     node.admin_request(&format!("PUT users/{}", user_key(9).public_key()), "").await;
-    for (used, bulk, posts, added) in [
-        (59, OK, OK, OK),
-        (60, FULL, OK, OK),
-        (65, FULL, FULL, OK),
-        (70, FULL, FULL, FULL),
-        (58, OK, OK, OK),
+    for (used, bulk, private, posts, added) in [
+        (59, OK, OK, OK, OK),
+        (60, FULL, OK, OK, OK),
+        (63, FULL, FULL, OK, OK),
+        (65, FULL, FULL, FULL, OK),
+        (70, FULL, FULL, FULL, FULL),
+        (58, OK, OK, OK, OK),
     ] {
         node.relay.set_disk_used_percent(used);
         assert_eq!(upload(&node, None, used, 1).await, bulk, "{used}%");
@@ -119,6 +120,10 @@ async fn filling_disk_raises_alarm_and_reserves_space_by_class() {
         assert_eq!(store(&node, None, 1, Kind::MICROBLOG_ROOT, 1).await, posts, "{used}%");
         assert_eq!(store(&node, None, 9, Kind::MICROBLOG_ROOT, 1).await, added, "{used}%");
         assert_eq!(upload(&node, Some(9), used, 3).await, added, "{used}%");
+        let (sender, tags) = (user_key(1), &Tag::notify(&user_key(2).public_key()));
+        let message = RecordDraft { kind: DIRECT_MESSAGE, tags, ..draft(&sender, 1, b"hi") };
+        let message = message.sign(&sender).unwrap();
+        assert_eq!(submit(&node.connect(None).await, &message).await, private, "{used}%");
         let revocation = schedule(&user_key(used), 1, (0x40, 1), &user_key(2));
         assert_eq!(submit(&node.connect(None).await, &revocation).await, OK, "{used}%");
         eventually("the alarm matches the disk usage", secs(20), async || {

@@ -103,7 +103,7 @@ async fn invalid_websocket_handshake_is_rejected() {
 }
 
 /// Fetches an HTML page and returns the raw HTTP response.
-async fn get_page(node: &TestNode, path: &str) -> String {
+pub(crate) async fn get_page(node: &TestNode, path: &str) -> String {
     http_request(node.http_addr(), &format!("GET {path}"), "").await
 }
 
@@ -127,9 +127,7 @@ async fn html_pages_show_only_public_records_and_replies() {
         publish(&connection, &author_draft(time, b"more"), &author).await;
     }
     let first = get_page(&node, &format!("/mosaic/{}", author.public_key())).await;
-    let (_, older) = first.split_once("?until=").unwrap();
-    let older = older.split('"').next().unwrap();
-    let older = get_page(&node, &format!("/mosaic/{}?until={older}", author.public_key())).await;
+    let older = get_page(&node, &format!("/mosaic/{}?until=19", author.public_key())).await;
     let count = |html: &str| html.matches("<li>").count();
     assert_eq!((count(&first), count(&older)), (50, 11));
     for unknown in ["mopub0", "x", &author_draft(9, b"").sign(&author).unwrap().id().to_string()] {

@@ -1,8 +1,10 @@
 //! Tests for withdrawing records and blobs.
 
+use heliograph_mosaic::{MosaicConfig, UserPolicy};
 use heliograph_mosaic_client::MosaicConnection;
 use heliograph_mosaic_wire::{
-    FilterElement, Kind, PublicKey, RecordDraft, Reference, ResultCode, SecretKey, Tag, Timestamp,
+    FilterElement, Kind, PublicKey, Record, RecordDraft, Reference, ResultCode, SecretKey, Tag,
+    Timestamp,
 };
 
 use crate::{
@@ -11,7 +13,7 @@ use crate::{
     draft, get, now, publish, query, submit, user_key,
 };
 
-async fn withdraw(
+pub(crate) async fn withdraw(
     connection: &MosaicConnection,
     author: &SecretKey,
     references: &[Reference],
@@ -46,7 +48,8 @@ async fn withdrawn_records_are_removed_and_cannot_be_resubmitted() {
     let large = publish(&connection, &draft(&author, 4, &[7; 50_000]), &author).await;
     let foreign = publish(&connection, &draft(&other, 5, b"not theirs"), &other).await;
 
-    assert_eq!(withdraw(&connection, &author, &[foreign.id()]).await, ResultCode::NOT_FOUND);
+    assert_eq!(withdraw(&connection, &author, &[foreign.id()]).await, ResultCode::SUCCESS);
+    assert_eq!(withdraw(&connection, &author, &[foreign.address()]).await, ResultCode::NOT_FOUND);
     let outcome = withdraw(&connection, &author, &[post.id(), newer.address()]).await;
     assert_eq!(outcome, ResultCode::ACCEPTED);
     for withdrawn in [&post, &newer, &older] {
@@ -82,8 +85,6 @@ async fn withdrawn_records_are_removed_and_cannot_be_resubmitted() {
     // server must still accept a record that is created later.
     let later = RecordDraft { timestamp: now(), ..draft(&author, 0, b"a new beginning") };
     publish(&connection, &later, &author).await;
-    let unknown = user_key(3);
-    assert_eq!(withdraw(&connection, &unknown, &[]).await, ResultCode::NOT_FOUND);
 }
 
 #[tokio::test]
@@ -100,6 +101,7 @@ async fn withdrawing_key_schedule_deauthorizes_subkey() {
     assert_eq!(submit(&connection, &schedule).await, ResultCode::UNAUTHORIZED);
 }
 
+/// <https://github.com/hzrd149/blossom-server/issues/5>
 #[tokio::test]
 async fn last_owner_withdrawal_removes_blob_but_not_records() {
     let (node, author) = (TestNode::start().await, user_key(1));
@@ -118,4 +120,113 @@ async fn last_owner_withdrawal_removes_blob_but_not_records() {
         assert_eq!(can_download_picture(&node, None).await, is_retained);
     }
     assert_eq!(get(&connection, &[post.id()]).await.0, [post]);
+}
+
+const UNIQUE: Kind = Kind(0b1100);
+const REPLACEABLE: Kind = Kind(0b1110);
+const VERSIONED: Kind = Kind(0b1111);
+
+/// Returns a version of user 1's record at a fixed address.
+fn version(kind: Kind, time: u64) -> Record {
+    let author = user_key(1);
+    RecordDraft { kind, nonce: [9; 8], ..draft(&author, time, b"x") }.sign(&author).unwrap()
+}
+
+async fn stored_records(connection: &MosaicConnection) -> Vec<Record> {
+    query(connection, 0, &[FilterElement::Authors(vec![user_key(1).public_key()])]).await.0
+}
+
+/// A withdrawn address must disappear from queries, without affecting other records.
+/// <https://github.com/hoytech/strfry/issues/168>, <https://github.com/lnbits/nostrrelay/pull/42>
+#[tokio::test]
+async fn withdrawn_address_rejects_unseen_versions_from_before_the_withdrawal() {
+    let (node, author) = (TestNode::start().await, user_key(1));
+    let connection = node.connect(None).await;
+    let unrelated = [publish(&connection, &draft(&author, 1, b"unrelated"), &author).await];
+    for kind in [REPLACEABLE, VERSIONED, UNIQUE] {
+        let [older, seen, newer] = [1, 2, 3].map(|time| version(kind, time));
+        assert_eq!(submit(&connection, &seen).await, ResultCode::ACCEPTED);
+        assert_eq!(withdraw(&connection, &author, &[seen.address()]).await, ResultCode::ACCEPTED);
+        for record in [older, seen, newer] {
+            assert_eq!(submit(&connection, &record).await, ResultCode::UNAUTHORIZED, "{kind:?}");
+        }
+        assert_eq!(stored_records(&connection).await, unrelated);
+    }
+}
+
+/// A withdrawal must not ban an address forever.
+/// <https://github.com/nostr-protocol/nips/issues/779>
+#[tokio::test]
+async fn replayed_withdrawal_keeps_version_from_after_the_withdrawal() {
+    let (node, author) = (TestNode::start().await, user_key(1));
+    let connection = node.connect(None).await;
+    for kind in [REPLACEABLE, VERSIONED] {
+        let sent = now().0;
+        let [before, after] = [sent, sent + 1].map(|time| version(kind, time));
+        let payload = [&node.key.0[..], &before.address().0].concat();
+        let request = RecordDraft { kind: Kind::WITHDRAWAL, ..draft(&author, sent, &payload) };
+        assert_eq!(submit(&connection, &before).await, ResultCode::ACCEPTED);
+        let request = publish(&connection, &request, &author).await;
+        assert_eq!(submit(&connection, &after).await, ResultCode::ACCEPTED);
+        assert_eq!(submit(&connection, &request).await, ResultCode::SUCCESS);
+        assert_eq!(get(&connection, &[after.address()]).await.0, [after]);
+    }
+}
+
+#[tokio::test]
+async fn withdrawal_before_its_record_rejects_only_the_authors_own_record() {
+    let (node, author, other) = (TestNode::start().await, user_key(1), user_key(2));
+    let connection = node.connect(None).await;
+    let (by_id, by_address) = (version(UNIQUE, 1), version(VERSIONED, 1));
+    let foreign = draft(&other, 1, b"not theirs").sign(&other).unwrap();
+    let references = [by_id.id(), by_address.address(), foreign.id(), foreign.address()];
+    assert_eq!(withdraw(&connection, &author, &references).await, ResultCode::SUCCESS);
+    for record in [by_id, by_address] {
+        assert_eq!(submit(&connection, &record).await, ResultCode::UNAUTHORIZED);
+    }
+    assert_eq!(submit(&connection, &foreign).await, ResultCode::ACCEPTED);
+
+    let unknown = user_key(3);
+    assert_eq!(withdraw(&connection, &unknown, &[]).await, ResultCode::SUCCESS);
+    let late = draft(&unknown, 1, b"late").sign(&unknown).unwrap();
+    assert_eq!(submit(&connection, &late).await, ResultCode::UNAUTHORIZED);
+}
+
+#[tokio::test]
+async fn late_replaceable_record_extends_its_tombstone_to_older_versions() {
+    let (node, author) = (TestNode::start().await, user_key(1));
+    let connection = node.connect(None).await;
+    let [stored, unseen, withdrawn, newer] = [1, 2, 3, 4].map(|time| version(REPLACEABLE, time));
+    assert_eq!(submit(&connection, &stored).await, ResultCode::ACCEPTED);
+    assert_eq!(withdraw(&connection, &author, &[withdrawn.id()]).await, ResultCode::SUCCESS);
+    for record in [withdrawn, unseen, stored] {
+        assert_eq!(submit(&connection, &record).await, ResultCode::UNAUTHORIZED);
+    }
+    assert_eq!(stored_records(&connection).await, []);
+    assert_eq!(submit(&connection, &newer).await, ResultCode::ACCEPTED);
+}
+
+#[tokio::test]
+async fn early_tombstones_need_a_known_author_disk_space_and_rate_limit() {
+    let node =
+        TestNode::start_with(|config| MosaicConfig { users: UserPolicy::Allowlist, ..config })
+            .await;
+    let (connection, author) = (node.connect(None).await, user_key(1));
+    node.admin_request(&format!("PUT users/{}", author.public_key()), "").await;
+    let unseen = [version(UNIQUE, 1).id()];
+    for references in [&unseen[..], &[]] {
+        assert_eq!(withdraw(&connection, &user_key(2), references).await, ResultCode::UNAUTHORIZED);
+    }
+    let post = publish(&connection, &draft(&author, 1, b"post"), &author).await;
+    node.relay.set_disk_used_percent(70);
+    assert_eq!(withdraw(&connection, &author, &unseen).await, ResultCode::TEMPORARY_ERROR);
+    assert_eq!(withdraw(&connection, &author, &[post.id()]).await, ResultCode::ACCEPTED);
+    // The rate limit is checked before the disk, so these requests write nothing and are quick.
+    let many: Vec<_> = (0..100).map(|byte| Reference([byte; 48])).collect();
+    for _ in 0..20 {
+        if withdraw(&connection, &author, &many).await == ResultCode::TOO_FAST {
+            return;
+        }
+    }
+    panic!("2,000 early tombstones should exceed the rate limit");
 }

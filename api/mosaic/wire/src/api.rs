@@ -29,7 +29,7 @@ pub enum MosaicOutcome {
     Done,
 }
 
-/// A request to hide a Mosaic user, record or blob from all clients.
+/// A request to hide a Mosaic user, record, kind or blob from all clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HideRequest {
@@ -41,17 +41,21 @@ pub struct HideRequest {
     pub remove: bool,
 }
 
-/// The Mosaic users, records and blobs that are hidden from all clients.
+/// One page of the Mosaic users, records, kinds and blobs that are hidden from all clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MosaicBlocklist {
-    /// All entries, at most 5,000.
+    /// Up to 5,000 entries, ordered by key.
     pub hidden: Vec<BlocklistEntry>,
+    /// The `after` parameter for the next page. Absent on the last page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
 }
 
-/// A Mosaic user, record or blob that is hidden from all clients.
+/// A Mosaic user, record, kind or blob that is hidden from all clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BlocklistEntry {
-    /// A user's public key (`mopub0…`), a record id (`moref0…`), or a blob's hash in hexadecimal.
+    /// A public key (`mopub0…`), a record id or address (`moref0…`), a record kind as 16
+    /// hexadecimal digits, or a blob's hash in hexadecimal.
     #[schema(example = "moref0…")]
     pub key: String,
     /// The reason that the operator gave.
@@ -82,7 +86,8 @@ pub struct ModerationLogEntry {
     pub time: u64,
     /// The action that the moderator took.
     pub action: ModerationAction,
-    /// A user's public key (`mopub0…`), a record id (`moref0…`), or a blob's hash in hexadecimal.
+    /// A public key (`mopub0…`), a record id or address (`moref0…`), a record kind as 16
+    /// hexadecimal digits, or a blob's hash in hexadecimal.
     #[schema(example = "moref0…")]
     pub key: String,
     /// The reason that the moderator gave. May be empty.

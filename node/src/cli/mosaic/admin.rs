@@ -16,12 +16,37 @@ use crate::{
     exit::ExitError,
 };
 
-/// Prints the Mosaic users, records and uploaded files (blobs) that an operator has hidden from
-/// clients.
+/// Adds keys, records, kinds or blobs to the blocklist. With `remove`, also deletes their data.
+pub(super) async fn hide(
+    admin: &AdminArgs,
+    keys: &[String],
+    reason: &str,
+    remove: bool,
+) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(admin)?;
+    for key in keys {
+        client.hide_records(key, reason, remove).await?;
+        print_done(admin.output, if remove { "removed" } else { "hidden" });
+    }
+    Ok(())
+}
+
+/// Removes keys, records, kinds or blobs from the blocklist.
+pub(super) async fn unhide(admin: &AdminArgs, keys: &[String]) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(admin)?;
+    for key in keys {
+        client.unhide_records(key).await?;
+        print_done(admin.output, "unhidden");
+    }
+    Ok(())
+}
+
+/// Prints the Mosaic users, records, kinds and uploaded files (blobs) that an operator has hidden
+/// from clients.
 pub(super) async fn list_hidden(admin: &AdminArgs) -> Result<(), ExitError> {
     let entries = ClusterClient::from_args(admin)?.hidden_records().await?;
     if admin.output == OutputFormat::Json {
-        outln!("{}", json!(MosaicBlocklist { hidden: entries }));
+        outln!("{}", json!(MosaicBlocklist { hidden: entries, next: None }));
         return Ok(());
     }
     if entries.is_empty() {

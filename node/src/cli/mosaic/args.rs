@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{ArgGroup, Args, Subcommand};
-use heliograph_mosaic_wire::{PublicKey, Reference, ServerRole};
+use heliograph_mosaic_wire::{Cursor, PublicKey, Reference, ServerRole};
 
 use crate::cli::{cluster::AdminArgs, console::OutputFormat, context::ContextArgs};
 
@@ -51,14 +51,17 @@ pub(super) enum MosaicCommand {
         /// Options for connecting to a Mosaic server.
         #[command(flatten)]
         server: ServerArgs,
-        /// Maximum number of records to print
-        #[arg(long, value_name = "N", default_value_t = 20)]
-        limit: u16,
+        /// The part of the records to print.
+        #[command(flatten)]
+        page: PageArgs,
         /// Public keys of the users whose records to print (mopub0…), or ids of the records to
         /// print (moref0…)
         #[arg(value_name = "KEY", required = true)]
         keys: Vec<String>,
     },
+    /// Read the records that were sent to you, delete private messages and block their senders
+    #[command(subcommand)]
+    Inbox(InboxCommand),
     /// Keep printing the new records that the given users publish, until Ctrl-C
     Follow {
         /// Options for connecting to a Mosaic server.
@@ -130,8 +133,12 @@ pub(super) enum MosaicCommand {
     /// is "allowlist"
     #[command(subcommand)]
     User(UserCommand),
-    /// Hide Mosaic data from all readers: all records of a user, one record, or one uploaded file
+    /// Stop serving and accepting a user's records, a record, a kind of record, or an uploaded file
     /// (blob)
+    #[command(
+        after_help = "Hiding a record also hides the files that it links to, unless only other \
+            users have uploaded them. Hiding an address covers all past and future versions."
+    )]
     Hide {
         /// Reason for hiding the data, which `mosaic hidden` shows
         #[arg(long, value_name = "TEXT")]
@@ -139,25 +146,26 @@ pub(super) enum MosaicCommand {
         /// Permanently delete the hidden Mosaic data instead of only hiding it
         #[arg(long)]
         remove: bool,
-        /// A user's public key (mopub0…), a record's id (moref0…) or an uploaded file's hash
-        #[arg(value_name = "KEY")]
-        key: String,
+        /// Public keys (mopub0…), record ids or addresses (moref0…), record kinds (16 hexadecimal
+        /// digits) or hashes of uploaded files
+        #[arg(value_name = "KEY", required = true)]
+        keys: Vec<String>,
         /// Options for connecting to the admin API.
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Make a hidden user, record or uploaded file (blob) visible again; data that was deleted is
-    /// not restored
+    /// Make a hidden user, record, kind or uploaded file (blob) visible again; data that was
+    /// deleted is not restored
     Unhide {
-        /// A user's public key (mopub0…), a record's id (moref0…) or an uploaded file's hash
-        #[arg(value_name = "KEY")]
-        key: String,
+        /// Public keys, record ids, addresses, kinds or file hashes, as `mosaic hidden` lists them
+        #[arg(value_name = "KEY", required = true)]
+        keys: Vec<String>,
         /// Options for connecting to the admin API.
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// List the users, records and uploaded files (blobs) that were hidden, and when and why each
-    /// was hidden
+    /// List the users, records, kinds and uploaded files (blobs) that were hidden, and when and why
+    /// each was hidden
     Hidden {
         /// Options for connecting to the admin API.
         #[command(flatten)]
@@ -246,6 +254,72 @@ pub(super) struct SelectorArgs {
     pub(super) older_than: Option<Duration>,
 }
 
+/// Options that select a part of a list of records.
+#[derive(Debug, Args)]
+pub(super) struct PageArgs {
+    /// Maximum number of records to print; 0 prints all records
+    #[arg(long, value_name = "N", default_value_t = 20)]
+    pub(super) limit: u16,
+    /// Cursor that the previous command printed (mocursor0…), to continue with older records
+    #[arg(long, value_name = "CURSOR")]
+    pub(super) after: Option<Cursor>,
+}
+
+/// Options that identify an inbox.
+#[derive(Debug, Args)]
+pub(super) struct InboxArgs {
+    /// Options for connecting to a Mosaic server.
+    #[command(flatten)]
+    pub(super) server: ServerArgs,
+    /// File that holds your secret key
+    #[arg(long, value_name = "FILE")]
+    pub(super) key_file: PathBuf,
+}
+
+/// The subcommands of `mosaic inbox`.
+#[derive(Debug, Subcommand)]
+pub(super) enum InboxCommand {
+    /// Print the private messages and public records that were sent to you, newest first
+    List {
+        /// The inbox to read.
+        #[command(flatten)]
+        inbox: InboxArgs,
+        /// The part of the records to print.
+        #[command(flatten)]
+        page: PageArgs,
+    },
+    /// Permanently delete private messages from your inbox; other recipients keep their copies
+    Delete {
+        /// The inbox to change.
+        #[command(flatten)]
+        inbox: InboxArgs,
+        /// Delete all private messages from the sender with this public key (mopub0…)
+        #[arg(long, value_name = "KEY", conflicts_with = "messages")]
+        from: Option<PublicKey>,
+        /// Ids of the messages to delete (moref0…)
+        #[arg(value_name = "ID", required_unless_present = "from", value_parser = parse_record_id)]
+        messages: Vec<Reference>,
+    },
+    /// Reject new private messages from the given senders; messages that have arrived are kept
+    Block {
+        /// The inbox to change.
+        #[command(flatten)]
+        inbox: InboxArgs,
+        /// Public keys of the senders (mopub0…)
+        #[arg(value_name = "KEY", required = true)]
+        senders: Vec<PublicKey>,
+    },
+    /// Accept private messages from blocked senders again
+    Unblock {
+        /// The inbox to change.
+        #[command(flatten)]
+        inbox: InboxArgs,
+        /// Public keys of the senders (mopub0…)
+        #[arg(value_name = "KEY", required = true)]
+        senders: Vec<PublicKey>,
+    },
+}
+
 /// The subcommands of `mosaic user`.
 #[derive(Debug, Subcommand)]
 pub(super) enum UserCommand {
@@ -277,6 +351,11 @@ pub(super) enum UserCommand {
         #[command(flatten)]
         admin: AdminArgs,
     },
+}
+
+fn parse_record_id(id: &str) -> Result<Reference, &'static str> {
+    let id = id.parse().ok().filter(|id: &Reference| id.as_address().is_none());
+    id.ok_or("expected a record id (moref0…), as `mosaic inbox list` prints it")
 }
 
 fn parse_blob_hash(hash: &str) -> Result<Reference, &'static str> {

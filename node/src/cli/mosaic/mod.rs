@@ -4,6 +4,7 @@ mod admin;
 mod args;
 mod bootstrap;
 mod connect;
+mod inbox;
 mod records;
 mod storage;
 
@@ -11,22 +12,21 @@ use std::{fs, path::Path, time::Duration};
 
 use anyhow::{Context as _, anyhow};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use heliograph_mosaic_client::{MessageStream, MosaicConnection};
+use heliograph_mosaic_client::{MessageStream, MosaicClientError, MosaicConnection, Pager};
 use heliograph_mosaic_wire::{
-    Filter, FilterElement, Kind, MosaicMessage, PublicKey, Record, RecordDraft, Reference,
-    ResultCode, SecretKey, Tag, Timestamp,
+    Cursor, Filter, FilterElement, Kind, MosaicMessage, PublicKey, ReadAccess, Record, RecordDraft,
+    Reference, ResultCode, SecretKey, Tag, Timestamp,
 };
 use serde_json::json;
 
 pub(crate) use self::args::MosaicArgs;
 use self::{
-    args::{MosaicCommand, ServerArgs},
+    args::{MosaicCommand, PageArgs, ServerArgs},
     connect::connect,
 };
 use crate::{
     cli::{
-        cluster::ClusterClient,
-        console::{OutputFormat, outln, print_done, sanitize},
+        console::{OutputFormat, outln, print_stderr, sanitize},
         runtime::block_on,
     },
     clock,
@@ -40,6 +40,8 @@ use crate::{
 const QUERY_ID: [u8; 2] = [1, 0];
 /// Maximum time to wait for the Mosaic server's response after submitting a record.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay before submitting a Mosaic record again after the server's rate limit rejected it.
+const RATE_LIMIT_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Runs `heliograph mosaic`.
 pub(crate) fn run(args: &MosaicArgs) -> Result<(), ExitError> {
@@ -53,7 +55,8 @@ pub(crate) fn run(args: &MosaicArgs) -> Result<(), ExitError> {
                 let key = load_or_create_secret_key(key_file)?;
                 publish(server, &key, notify, reply_to.as_ref(), text).await
             }
-            MosaicCommand::Read { server, limit, keys } => read(server, *limit, keys).await,
+            MosaicCommand::Read { server, page, keys } => read(server, page, keys).await,
+            MosaicCommand::Inbox(command) => inbox::run(command).await,
             MosaicCommand::Follow { server, users } => {
                 let mut signals = Signals::listen().context("cannot install signal handlers")?;
                 tokio::select! {
@@ -62,16 +65,10 @@ pub(crate) fn run(args: &MosaicArgs) -> Result<(), ExitError> {
                     outcome = follow(server, users) => outcome,
                 }
             }
-            MosaicCommand::Hide { reason, remove, key, admin } => {
-                ClusterClient::from_args(admin)?.hide_records(key, reason, *remove).await?;
-                print_done(admin.output, if *remove { "removed" } else { "hidden" });
-                Ok(())
+            MosaicCommand::Hide { reason, remove, keys, admin } => {
+                admin::hide(admin, keys, reason, *remove).await
             }
-            MosaicCommand::Unhide { key, admin } => {
-                ClusterClient::from_args(admin)?.unhide_records(key).await?;
-                print_done(admin.output, "unhidden");
-                Ok(())
-            }
+            MosaicCommand::Unhide { keys, admin } => admin::unhide(admin, keys).await,
             MosaicCommand::Hidden { admin } => admin::list_hidden(admin).await,
             MosaicCommand::Pending { admin } => admin::list_unapproved(admin).await,
             MosaicCommand::Approve { records, admin } => {
@@ -237,7 +234,7 @@ async fn fetch_record(connection: &MosaicConnection, id: &Reference) -> Result<R
     }
 }
 
-async fn read(server: &ServerArgs, limit: u16, keys: &[String]) -> Result<(), ExitError> {
+async fn read(server: &ServerArgs, page: &PageArgs, keys: &[String]) -> Result<(), ExitError> {
     let (mut users, mut references) = (Vec::new(), Vec::<Reference>::new());
     for text in keys {
         match (text.parse(), text.parse()) {
@@ -249,30 +246,50 @@ async fn read(server: &ServerArgs, limit: u16, keys: &[String]) -> Result<(), Ex
             }
         }
     }
-    let (requested_ids, authors) = (references.clone(), users.clone());
+    // Report a list of users that is too long before anything is printed.
+    author_filter(users.clone())?;
     let connection = connect_for_reading(server).await?;
-    for message in [
-        (!references.is_empty()).then_some(MosaicMessage::Get(QUERY_ID, references)),
-        (!users.is_empty())
-            .then(|| author_filter(users))
-            .transpose()?
-            .map(|filter| MosaicMessage::Query(QUERY_ID, limit, filter)),
-    ] {
-        let Some(message) = message else { continue };
-        let stream =
-            connection.request(&message).await.context("lost the connection to the server");
+    if !references.is_empty() {
+        let message = MosaicMessage::Get(QUERY_ID, references.clone());
+        let stream = connection.request(&message).await.map_err(client_error)?;
         let is_requested = |record: &Record| {
-            requested_ids.contains(&record.id())
-                || requested_ids.contains(&record.address())
-                || authors.contains(&record.author())
+            references.contains(&record.id()) || references.contains(&record.address())
         };
-        let outcome =
-            print_records(server.output, stream.or_exit(ExitReason::Remote)?, is_requested).await?;
+        let outcome = print_records(server.output, stream, is_requested).await?;
         if outcome != ResultCode::SUCCESS {
             return rejection_error(outcome);
         }
     }
+    if !users.is_empty() {
+        print_page(server.output, &connection, vec![FilterElement::Authors(users)], page).await?;
+    }
     connection.close().await;
+    Ok(())
+}
+
+/// Prints the selected part of the matching records, and how to continue if more may follow.
+async fn print_page(
+    output: OutputFormat,
+    connection: &MosaicConnection,
+    elements: Vec<FilterElement>,
+    page: &PageArgs,
+) -> Result<(), ExitError> {
+    let mut pager =
+        Pager::new(connection, elements, page.limit, page.after.unwrap_or(Cursor::START));
+    loop {
+        match pager.next_record().await {
+            Ok(Some(record)) => outln!("{}", format_record(output, &record)),
+            Ok(None) => break,
+            Err(MosaicClientError::Rejected(ResultCode::INVALID)) if page.after.is_some() => {
+                let error = anyhow!("this server did not issue the cursor in --after");
+                return Err(ExitError::new(ExitReason::Configuration, error));
+            }
+            Err(error) => return Err(client_error(error)),
+        }
+    }
+    if let Some(cursor) = pager.cursor() {
+        print_stderr(format_args!("for older records, repeat the command with --after {cursor}"));
+    }
     Ok(())
 }
 
@@ -338,15 +355,17 @@ fn format_record(output: OutputFormat, record: &Record) -> String {
     let time = std::time::UNIX_EPOCH + record.timestamp().to_unix();
     let time = humantime::format_rfc3339_seconds(time);
     let (id, author) = (record.id(), record.author());
+    let note =
+        if record.kind().read_access() == Some(ReadAccess::Public) { "" } else { "  (private)" };
     match output {
         OutputFormat::Text if record.kind().is_printable() && !record.is_compressed() => {
             format!(
-                "{time}  {author}\n  {}\n  {id}",
+                "{time}  {author}{note}\n  {}\n  {id}",
                 sanitize(&String::from_utf8_lossy(record.payload()))
             )
         }
         OutputFormat::Text => {
-            format!("{time}  {author}\n  ({} bytes)\n  {id}", record.payload().len())
+            format!("{time}  {author}{note}\n  ({} bytes)\n  {id}", record.payload().len())
         }
         OutputFormat::Json => json!({
             "id": id.to_string(),
@@ -364,6 +383,14 @@ fn rejection_error(outcome: ResultCode) -> Result<(), ExitError> {
     Err(ExitError::new(ExitReason::Remote, anyhow!(describe_outcome(outcome))))
 }
 
+fn client_error(error: MosaicClientError) -> ExitError {
+    let error = match error {
+        MosaicClientError::Rejected(outcome) => anyhow!(describe_outcome(outcome)),
+        error => error.into(),
+    };
+    ExitError::new(ExitReason::Remote, error)
+}
+
 /// Returns a human-readable description of a Mosaic result code.
 fn describe_outcome(outcome: ResultCode) -> &'static str {
     match outcome {
@@ -372,8 +399,12 @@ fn describe_outcome(outcome: ResultCode) -> &'static str {
             "authentication is required: pass your secret key with --as-key-file"
         }
         ResultCode::UNAUTHORIZED => {
-            "not authorized: your key has no access, or the server hosts neither the author nor \
-             the recipient"
+            "not authorized: the server hosts neither the author nor the recipient, the record was \
+             withdrawn or is blocked, or your key has no access"
+        }
+        ResultCode::BANNED_KEY => "the server's operator has blocked this key or record",
+        ResultCode::TEMPORARILY_BANNED_KEY => {
+            "the sender's quota is used up: a recipient must first delete some private messages"
         }
         ResultCode::TOO_FAST => "rate limit exceeded: wait and try again",
         ResultCode::TOO_LARGE => "the request is too large",

@@ -14,8 +14,8 @@ use heliograph_mosaic_wire::{Kind, Record, Reference, ResultCode, SecretKey};
 use serde::Deserialize;
 
 use super::{
-    REQUEST_TIMEOUT, args::ServerArgs, connect::connect, connect_for_reading, new_draft,
-    rejection_error, submit,
+    RATE_LIMIT_BACKOFF, REQUEST_TIMEOUT, args::ServerArgs, connect::connect, connect_for_reading,
+    new_draft, rejection_error, submit,
 };
 use crate::{
     cli::console::{OutputFormat, outln, plural, print_done, print_stderr, progress_bar},
@@ -24,8 +24,6 @@ use crate::{
 
 /// Maximum time to wait for the server to remove all of a user's records.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Delay before submitting a Mosaic record again after the server's rate limit rejected it.
-const RATE_LIMIT_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Asks the Mosaic server to remove the given records, which the owner of `key` published. If
 /// `records` is empty, removes all records of that user.
@@ -50,6 +48,19 @@ pub(super) async fn remove(
         ResultCode::ACCEPTED => {
             print_done(server.output, "removed permanently");
             Ok(())
+        }
+        ResultCode::SUCCESS => {
+            let message =
+                "the server has no such record of yours, and rejects it if it arrives later";
+            print_done(server.output, message);
+            Ok(())
+        }
+        ResultCode::TEMPORARILY_BANNED_KEY => {
+            let error = anyhow!(
+                "the stored records were removed, but your quota for withdrawing records that the \
+                 server has never seen is used up"
+            );
+            Err(ExitError::new(ExitReason::Remote, error))
         }
         outcome => rejection_error(outcome),
     }

@@ -2,6 +2,7 @@
 //!
 //! Records that are published on one node must be readable on the others after that node crashes.
 
+mod inbox;
 mod roles;
 mod storage;
 

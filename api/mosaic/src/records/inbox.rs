@@ -1,0 +1,169 @@
+//! The rules for private messages: blocked senders, and each sender's quota at a recipient.
+//!
+//! The blocked senders are stored in the recipient's inbox entity. The quota is stored in the
+//! sender's entity, so that it changes in the same transaction as the message.
+
+use std::collections::BTreeSet;
+
+use heliograph_cluster_api::{
+    Feature,
+    entities::{RowRange, Transaction, TxnError},
+};
+use heliograph_mosaic_wire::{DuplicateHandling, PublicKey, ReadAccess, Record, Tag};
+
+use super::rows::{MarkerRow, RecipientKey};
+use crate::anonymous_lease::record_cost;
+
+/// Maximum number of senders that one user can block. The list then takes about 1 MB.
+const MAX_BLOCKED_SENDERS: i64 = 10_000;
+const BLOCKED_COUNT_KEY: &[u8] = b"c";
+
+/// The conditions under which a private message is stored.
+#[derive(Default)]
+pub(crate) struct InboxRules {
+    /// The notified users who have blocked the sender.
+    pub(crate) blocked_by: BTreeSet<PublicKey>,
+    /// The sender's quota at each recipient, in bytes.
+    pub(crate) quota_bytes: u64,
+}
+
+impl InboxRules {
+    /// Returns the users who receive a private message. Returns `None` for other records, and while
+    /// the cluster has nodes without inboxes.
+    pub(super) fn recipients(
+        &self,
+        txn: &Transaction<'_>,
+        record: &Record,
+    ) -> Option<Vec<RecipientKey>> {
+        (is_private_message(record) && txn.has_feature(Feature::MosaicRevision2)).then(|| {
+            notified(record).difference(&self.blocked_by).map(|key| RecipientKey(key.0)).collect()
+        })
+    }
+
+    /// Returns `true` if the record fits in its sender's quota at every recipient.
+    pub(super) fn has_quota(
+        &self,
+        txn: &mut Transaction<'_>,
+        record: &Record,
+    ) -> Result<bool, TxnError> {
+        let (Some(recipients), cost @ 1..) = (self.recipients(txn, record), quota_cost(record))
+        else {
+            return Ok(true);
+        };
+        let usage =
+            txn.scan_ranges::<i64>(&recipients.iter().map(usage_row).collect::<Vec<_>>())?;
+        let highest = usage.iter().map(|(_, used)| used.unsigned_abs()).max().unwrap_or(0);
+        Ok(highest + u64::from(cost) <= self.quota_bytes)
+    }
+}
+
+/// Returns `true` if only the users that the record notifies may read it.
+pub(crate) fn is_private_message(record: &Record) -> bool {
+    record.kind().read_access() == Some(ReadAccess::Notified)
+}
+
+/// Returns the users that the record notifies.
+pub(crate) fn notified(record: &Record) -> BTreeSet<PublicKey> {
+    record.tags().filter_map(Tag::as_notify).collect()
+}
+
+/// Returns the bytes that a private message counts toward its sender's quota.
+pub(super) fn quota_cost(record: &Record) -> u32 {
+    match record.kind().duplicate_handling() {
+        DuplicateHandling::Ephemeral => 0,
+        _ => u32::try_from(record_cost(record)).unwrap_or(u32::MAX),
+    }
+}
+
+/// Returns the row that holds the sender's usage at one recipient.
+pub(super) fn usage_row(recipient: &RecipientKey) -> RowRange {
+    RowRange::single([b"q", &recipient.0[..]].concat())
+}
+
+/// Adds `bytes`, which may be negative, to the sender's usage at each recipient.
+pub(super) fn add_usage(
+    txn: &mut Transaction<'_>,
+    recipients: &[RecipientKey],
+    bytes: i64,
+) -> Result<(), TxnError> {
+    if bytes == 0 {
+        return Ok(());
+    }
+    txn.prefetch(recipients.iter().map(usage_row))?;
+    for RowRange { from: key, .. } in recipients.iter().map(usage_row) {
+        match txn.get::<i64>(&key)?.unwrap_or(0) + bytes {
+            ..=0 => txn.delete(key),
+            used => txn.put(key, &used),
+        }
+    }
+    Ok(())
+}
+
+fn block_key(sender: &PublicKey) -> Vec<u8> {
+    [b"b", &sender.0[..]].concat()
+}
+
+/// Returns `true` if the owner of the inbox has blocked `sender`.
+pub(crate) fn is_blocked(txn: &mut Transaction<'_>, sender: &PublicKey) -> Result<bool, TxnError> {
+    Ok(txn.get::<MarkerRow>(block_key(sender))?.is_some())
+}
+
+/// Blocks or unblocks senders. Changes nothing and returns `false` if the list would be too long.
+pub(crate) fn set_blocked(
+    txn: &mut Transaction<'_>,
+    senders: &[PublicKey],
+    is_blocked_now: bool,
+) -> Result<bool, TxnError> {
+    let keys = senders.iter().map(block_key).chain([BLOCKED_COUNT_KEY.to_vec()]);
+    txn.prefetch(keys.map(RowRange::single))?;
+    let (mut changed, mut count) = (BTreeSet::new(), txn.get(BLOCKED_COUNT_KEY)?.unwrap_or(0_i64));
+    for sender in senders {
+        if is_blocked(txn, sender)? != is_blocked_now && changed.insert(block_key(sender)) {
+            count += if is_blocked_now { 1 } else { -1 };
+        }
+    }
+    if count > MAX_BLOCKED_SENDERS {
+        return Ok(false);
+    }
+    for key in changed {
+        match is_blocked_now {
+            true => txn.put(key, &MarkerRow(true)),
+            false => txn.delete(key),
+        }
+    }
+    match count {
+        0 => txn.delete(BLOCKED_COUNT_KEY),
+        count => txn.put(BLOCKED_COUNT_KEY, &count),
+    }
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_testkit::TestEntity;
+
+    use super::*;
+    use crate::records::rows::inbox_entity;
+
+    #[test]
+    fn full_block_list_rejects_only_additional_senders() {
+        let mut inbox = TestEntity::new(inbox_entity(&PublicKey([1; 32])));
+        let almost_full = |txn: &mut Transaction<'_>| {
+            txn.put(BLOCKED_COUNT_KEY, &(MAX_BLOCKED_SENDERS - 1));
+            Ok::<_, TxnError>(())
+        };
+        inbox.transact(almost_full).unwrap();
+        let (first, second) = (PublicKey([2; 32]), PublicKey([3; 32]));
+        for (senders, is_blocked_now, fits) in [
+            (&[first, second][..], true, false),
+            (&[first, first], true, true),
+            (&[first], true, true),
+            (&[second], true, false),
+            (&[first], false, true),
+            (&[second], true, true),
+        ] {
+            let result = inbox.transact(|txn| set_blocked(txn, senders, is_blocked_now));
+            assert_eq!(result.unwrap().0, fits);
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! Handles a user's requests to delete private messages and to block their senders.
+//!
+//! As with withdrawals, each request is a record that the server does not store. The client must be
+//! authenticated as the user, so nobody else can replay a request.
+
+use std::sync::Arc;
+
+use futures_util::future::try_join_all;
+use heliograph_cluster_api::{
+    Cluster, Feature,
+    entities::{Entities, Transaction},
+};
+use heliograph_mosaic_wire::{InboxRequest, PublicKey, Record, Reference, ResultCode};
+
+use crate::{
+    config::MosaicConfig,
+    connected_client::Client,
+    error::{MosaicError, error_to_outcome},
+    limits::read::ReadLimiter,
+    read_access::AccessControl,
+    records::{
+        inbox::{self, InboxRules},
+        replace_and_remove::delete_for_recipient,
+        rows::inbox_entity,
+        store::RecordStore,
+    },
+    timeout::ClusterTimeout,
+    write_services::WriteChecks,
+};
+
+/// Number of reads that deleting one message counts toward the client's rate limit: finding the
+/// message, loading it and changing it.
+const READS_PER_DELETION: usize = 3;
+
+/// Manages the inboxes of users.
+pub(crate) struct InboxHandler {
+    entities: Entities,
+    timeout: ClusterTimeout,
+    sender_quota_bytes: u64,
+    read_limiter: Arc<ReadLimiter>,
+    records: Arc<RecordStore>,
+    access: Arc<AccessControl>,
+    checks: WriteChecks,
+}
+
+impl InboxHandler {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaicConfig,
+        read_limiter: &Arc<ReadLimiter>,
+        records: &Arc<RecordStore>,
+        access: &Arc<AccessControl>,
+        checks: &WriteChecks,
+    ) -> Self {
+        Self {
+            entities: cluster.entities.clone(),
+            timeout: ClusterTimeout(config.cluster_timeout),
+            sender_quota_bytes: config.storage.sender_bytes,
+            read_limiter: Arc::clone(read_limiter),
+            records: Arc::clone(records),
+            access: Arc::clone(access),
+            checks: checks.clone(),
+        }
+    }
+
+    /// Returns the rules for storing a record. Rejects a private message if all of its recipients
+    /// have blocked the sender.
+    pub(crate) async fn admit(&self, record: &Record) -> Result<InboxRules, ResultCode> {
+        let mut rules = InboxRules { quota_bytes: self.sender_quota_bytes, ..Default::default() };
+        if !inbox::is_private_message(record)
+            || !self.entities.has_feature(Feature::MosaicRevision2)
+        {
+            return Ok(rules);
+        }
+        let (sender, recipients) = (record.author(), inbox::notified(record));
+        let lookups = recipients.iter().map(|recipient| self.find_block(*recipient, sender));
+        let blocks = try_join_all(lookups).await.map_err(error_to_outcome)?;
+        rules.blocked_by = blocks.into_iter().flatten().collect();
+        if rules.blocked_by == recipients { Err(ResultCode::UNAUTHORIZED) } else { Ok(rules) }
+    }
+
+    /// Returns `recipient` if that user has blocked `sender`.
+    async fn find_block(
+        &self,
+        recipient: PublicKey,
+        sender: PublicKey,
+    ) -> Result<Option<PublicKey>, MosaicError> {
+        let read = |txn: &mut Transaction<'_>| inbox::is_blocked(txn, &sender);
+        let (entity, deadline) = (inbox_entity(&recipient), self.timeout.deadline());
+        Ok(self.entities.read(&entity, deadline, read).await?.then_some(recipient))
+    }
+
+    /// Carries out the request in a verified record, and returns the result code for the client.
+    pub(crate) async fn handle_request(
+        &self,
+        client: &Client,
+        record: &Record,
+    ) -> Result<ResultCode, MosaicError> {
+        let user = record.author();
+        let Some(key) = client.key.get() else { return Ok(ResultCode::REQUIRES_AUTHENTICATION) };
+        if *key != user && self.access.resolve_user(&client.reader()).await? != Some(user) {
+            return Ok(ResultCode::UNAUTHORIZED);
+        }
+        let request = InboxRequest::parse(record.kind(), record.payload()).ok();
+        let Some(request) =
+            request.filter(|request| request.item_count() > 0 && !record.is_compressed())
+        else {
+            return Ok(ResultCode::INVALID);
+        };
+        if request.item_count() > InboxRequest::MAX_ITEMS {
+            return Ok(ResultCode::TOO_LARGE);
+        }
+        if !self.entities.has_feature(Feature::MosaicRevision2) {
+            return Ok(ResultCode::PERSISTENT_ERROR);
+        }
+        match request {
+            InboxRequest::Delete(ids) => self.delete(client, &user, &ids).await,
+            InboxRequest::Block(_) if !self.checks.users.serves_any(&[user]).await? => {
+                Ok(ResultCode::UNAUTHORIZED)
+            }
+            InboxRequest::Block(senders) => {
+                match self.checks.admit_rows(client, &user, senders.len()).await {
+                    Ok(()) => self.set_blocked(&user, &senders, true).await,
+                    Err(outcome) => Ok(outcome),
+                }
+            }
+            InboxRequest::Unblock(senders) => self.set_blocked(&user, &senders, false).await,
+        }
+    }
+
+    async fn delete(
+        &self,
+        client: &Client,
+        user: &PublicKey,
+        ids: &[Reference],
+    ) -> Result<ResultCode, MosaicError> {
+        // Charge for the whole request first. If the rate limit stopped it halfway, each retry
+        // would spend the limit on the same ids again.
+        self.read_limiter.charge_reads(&client.addr, READS_PER_DELETION * ids.len())?;
+        let mut outcome = ResultCode::NOT_FOUND;
+        for id in ids {
+            let Some(stored) = self.records.find_by_id(id).await? else { continue };
+            let message = &stored.record;
+            self.read_limiter.charge_bytes(&client.addr, message.bytes().len());
+            let delete = |txn: &mut Transaction<'_>| delete_for_recipient(txn, message, user);
+            if inbox::is_private_message(message)
+                && message.is_readable_by(Some(user))
+                && self.records.change_author(&message.author(), delete).await?
+            {
+                outcome = ResultCode::SUCCESS;
+            }
+        }
+        Ok(outcome)
+    }
+
+    async fn set_blocked(
+        &self,
+        user: &PublicKey,
+        senders: &[PublicKey],
+        is_blocked: bool,
+    ) -> Result<ResultCode, MosaicError> {
+        let change = |txn: &mut Transaction<'_>| inbox::set_blocked(txn, senders, is_blocked);
+        let (entity, key) = (inbox_entity(user), self.entities.new_idempotency_key());
+        let fits = self.entities.transact(&entity, key, self.timeout.deadline(), change).await?;
+        Ok(if fits { ResultCode::SUCCESS } else { ResultCode::TEMPORARILY_BANNED_KEY })
+    }
+}
