@@ -82,6 +82,9 @@ function renderMessage(mailbox, message) {
 // change.
 function updateMessageItem(existing, item) {
   const [details, ...notes] = item.children;
+  // The text changes only if the key of an unreadable message has become known.
+  const [oldText, newText] = [$("summary", existing), $("summary", details)];
+  if (oldText.textContent !== newText.textContent) oldText.replaceWith(newText);
   $("p", existing).replaceWith($("p", details));
   while (existing.children.length > 1) existing.lastChild.remove();
   existing.append(...notes);

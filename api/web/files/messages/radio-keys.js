@@ -25,8 +25,10 @@ function listKeys(mailbox, nodeId) {
 export function chooseKey(mailbox, nodeId) {
   const [dialog, form, input, errorText] = [$("#radio-keys"), $("#enter-key"), $("#key-input"), $("#key-error")];
   let hasChosen = false;
-  const showError = ({ code, message }) =>
-    (errorText.textContent = code === "validation_failed" ? translate("key_invalid") : message);
+  const showError = ({ code, message }) => {
+    errorText.textContent = code === "validation_failed" ? translate("key_invalid") : message;
+    errorText.scrollIntoView();
+  };
   const choose = (button, publicKey) => {
     const accept = async () => {
       await mailbox.acceptKey(nodeId, publicKey);
