@@ -82,6 +82,7 @@ const EXAMPLES: &[&str] = &[
     "mesh grant --account ACCOUNT --plan supporter --months 12",
     "mesh refund --account ACCOUNT --messages 5",
     "mesh message --account ACCOUNT MESSAGE",
+    "mesh forget-key '!a1b2c3d4'",
     "mesh orders",
     "mesh webhooks",
     "backup --to backup-1 --keys backup-1-keys",
