@@ -19,7 +19,7 @@ use heliograph_cluster_api::{
 };
 
 use super::{
-    lifecycle::{FileError, IncomingChunk, delete_chunk_batch},
+    incoming::{FileError, IncomingChunk},
     rows::{Attempts, ChunkRow, FileRow, PreviousAttempt, RequestTime, chunk_key},
 };
 
@@ -31,7 +31,7 @@ const TOMBSTONE_MARGIN_MS: u64 = 10_000;
 /// file, checks that the chunk may start a new attempt.
 ///
 /// # Errors
-/// Returns [`FileError::NewAttempt`] if the caller must first call [`discard_attempt`].
+/// Returns [`FileError::NewAttempt`] if the caller must first discard the stored chunks.
 pub(super) fn check_chunk(
     txn: &mut Transaction<'_>,
     file: &FileRow,
@@ -97,28 +97,6 @@ fn contradicts(
 
 fn has_chunk(txn: &mut Transaction<'_>, index: u32) -> Result<bool, TxnError> {
     Ok(txn.get::<ChunkRow>(chunk_key(index))?.is_some())
-}
-
-/// Deletes one batch of the stored chunks, if `incoming` starts a new attempt. The file keeps its
-/// recipients and its expiry time. The caller repeats the call while [`check_chunk`] asks for it.
-pub(super) fn discard_attempt(
-    txn: &mut Transaction<'_>,
-    incoming: &IncomingChunk,
-) -> Result<(), TxnError> {
-    let Some(mut file) = txn.get::<FileRow>("")? else { return Ok(()) };
-    match check_chunk(txn, &file, incoming) {
-        Err(FileError::NewAttempt) => {}
-        Err(FileError::Txn(error)) => return Err(error),
-        // A concurrent request has already discarded the chunks.
-        _ => return Ok(()),
-    }
-    if !file.attempts.is_discarding {
-        end_attempt(txn, &mut file, incoming.sent_at)?;
-        (file.total_chunks, file.received_chunks, file.bytes) = (incoming.total_chunks, 0, 0);
-    }
-    file.attempts.is_discarding = !delete_chunk_batch(txn, &file)?;
-    txn.put("", &file);
-    Ok(())
 }
 
 /// Records that a request sent at `ended_at` ended the file's current attempt.

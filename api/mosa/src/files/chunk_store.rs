@@ -20,10 +20,10 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{
-    attempts::discard_attempt,
+    incoming::{FileError, IncomingChunk},
     lifecycle::{
-        FileError, IncomingChunk, PendingNotifications, UnaddressedFile, UploadProgress, add_chunk,
-        add_recipients, find_new_recipients, list_blobs, mark_notified, missing_chunks,
+        PendingNotifications, UnaddressedFile, UploadProgress, add_chunk, add_recipients,
+        discard_attempt, find_new_recipients, list_blobs, mark_notified, missing_chunks,
         pending_notifications, remove_rejecting_recipient,
     },
     rows::{self, FileId},
@@ -524,7 +524,7 @@ fn prefer_retryable(previous: Result<(), Problem>, problem: Problem) -> Result<(
 mod tests {
     use crate::files::{
         FileHandler, FileUsageHandler, SenderListHandler, SenderUploadsHandler, UploadMatcher,
-        lifecycle::FileAttributes, upload_matcher::chunked_file_id,
+        incoming::FileAttributes, upload_matcher::chunked_file_id,
     };
     use futures_util::future::join_all;
     use heliograph_cluster_api::{

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     attempts::{check_chunk, end_attempt},
+    incoming::{FileError, IncomingChunk},
     rows::{
         self, Attempts, CHUNK_RANGE, ChunkRow, FILE_KIND, FileExpired, FileRow, RECIPIENT_RANGE,
         RecipientRow, RequestTime, UsageUpdate, chunk_key, recipient_key, usage_entity,
@@ -39,67 +40,6 @@ const MAX_REPORTED_MISSING: usize = 100;
 /// Minimum time for which a cancelled file is remembered. It outlasts requests that were already in
 /// flight, which would otherwise recreate the file.
 const MIN_TOMBSTONE_TTL: Duration = Duration::from_secs(60 * 60);
-
-/// Reason for rejecting an uploaded chunk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum FileError {
-    /// The chunk contradicts a file that can no longer change.
-    #[error("chunk conflicts with previously uploaded chunks")]
-    Conflict,
-    /// The chunk starts a new attempt, so the stored chunks must be discarded first.
-    #[error("chunk starts a new upload attempt")]
-    NewAttempt,
-    /// The chunk belongs to an attempt that the sender has since restarted or cancelled.
-    #[error("chunk belongs to an earlier upload attempt")]
-    Superseded,
-    /// The upload was restarted, and the preceding chunk has not arrived yet.
-    #[error("chunk of a restarted upload is out of order")]
-    OutOfOrder { is_zero_based: bool },
-    /// A cancelled file with the same id is still being deleted. A retry is safe.
-    #[error("cancelled file is still being deleted")]
-    Busy,
-    /// The file would exceed [`MAX_FILE_BYTES`].
-    #[error("file exceeds the maximum size")]
-    TooLarge,
-    /// The file already has the maximum number of recipients.
-    #[error("file already has the maximum number of recipients")]
-    TooManyRecipients,
-    /// The file has expired.
-    #[error("file has expired")]
-    Expired,
-    /// The transaction on the stored file failed.
-    #[error(transparent)]
-    Txn(#[from] TxnError),
-}
-
-/// Metadata of an uploaded chunk.
-#[derive(Clone, Debug)]
-pub(super) struct IncomingChunk {
-    pub(super) sender: DeviceId,
-    /// Whether the sender registered less than a day ago.
-    pub(super) is_new_device: bool,
-    /// Id of the message that notifies recipients of the file.
-    pub(super) message_id: MessageId,
-    /// Id that the sender chose for the upload.
-    pub(super) upload_id: String,
-    pub(super) total_chunks: u32,
-    pub(super) index: u32,
-    pub(super) bytes: u64,
-    pub(super) hash: [u8; 16],
-    pub(super) sent_at: RequestTime,
-    pub(super) attributes: FileAttributes,
-}
-
-/// File attributes that a client may send with any chunk.
-#[derive(Clone, Debug)]
-pub(super) struct FileAttributes {
-    pub(super) recipient: Option<DeviceId>,
-    pub(super) name: Option<String>,
-    pub(super) mime: Option<String>,
-    pub(super) priority: Priority,
-    pub(super) ttl: Duration,
-    pub(super) wants_receipt: bool,
-}
 
 /// State of a file's upload after a chunk was added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -527,11 +467,30 @@ pub(super) fn cancel_for_recipient(
     Ok(true)
 }
 
-/// Deletes one batch of the file's chunks. Returns `true` if no chunks remain.
-pub(super) fn delete_chunk_batch(
+/// Deletes one batch of the stored chunks, if `incoming` starts a new attempt. The file keeps its
+/// recipients and its expiry time. The caller repeats the call while [`check_chunk`] asks for it.
+pub(super) fn discard_attempt(
     txn: &mut Transaction<'_>,
-    file: &FileRow,
-) -> Result<bool, TxnError> {
+    incoming: &IncomingChunk,
+) -> Result<(), TxnError> {
+    let Some(mut file) = txn.get::<FileRow>("")? else { return Ok(()) };
+    match check_chunk(txn, &file, incoming) {
+        Err(FileError::NewAttempt) => {}
+        Err(FileError::Txn(error)) => return Err(error),
+        // A concurrent request has already discarded the chunks.
+        _ => return Ok(()),
+    }
+    if !file.attempts.is_discarding {
+        end_attempt(txn, &mut file, incoming.sent_at)?;
+        (file.total_chunks, file.received_chunks, file.bytes) = (incoming.total_chunks, 0, 0);
+    }
+    file.attempts.is_discarding = !delete_chunk_batch(txn, &file)?;
+    txn.put("", &file);
+    Ok(())
+}
+
+/// Deletes one batch of the file's chunks. Returns `true` if no chunks remain.
+fn delete_chunk_batch(txn: &mut Transaction<'_>, file: &FileRow) -> Result<bool, TxnError> {
     let chunks = txn.scan::<ChunkRow>(CHUNK_RANGE[0], CHUNK_RANGE[1], DELETE_BATCH_SIZE)?;
     let freed: u64 = chunks.iter().map(|(_, chunk)| chunk.blob.bytes).sum();
     let is_last_batch = chunks.len() < DELETE_BATCH_SIZE;
@@ -600,7 +559,7 @@ mod tests {
     use heliograph_testkit::TestEntity;
 
     use super::*;
-    use crate::files::attempts::discard_attempt;
+    use crate::files::incoming::FileAttributes;
 
     const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 

@@ -6,6 +6,7 @@
 mod attempts;
 mod chunk_store;
 pub(crate) mod download;
+mod incoming;
 mod lifecycle;
 mod rows;
 mod sent_files;

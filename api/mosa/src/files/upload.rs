@@ -19,7 +19,8 @@ use heliograph_server::{ClientContext, FieldError, Json, Problem, RequestBody};
 use http::{Method, StatusCode};
 
 use super::{
-    lifecycle::{FileAttributes, FileError, IncomingChunk, UploadProgress},
+    incoming::{FileAttributes, FileError, IncomingChunk},
+    lifecycle::UploadProgress,
     rows::{self, FileId, RequestTime},
     upload_matcher::chunked_file_id,
 };
