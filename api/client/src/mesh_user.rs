@@ -76,6 +76,12 @@ pub struct RadioMessage {
     /// The key that decrypted the text, in Base64, if the user had not accepted that key. Either
     /// the radio was reset, or the sender is an impostor. See [`MeshUser::accept_key`].
     pub unaccepted_key: Option<String>,
+    /// The packet ids by which a reply or reaction can refer to this message.
+    pub packet_ids: Vec<u32>,
+    /// One of the `packet_ids` of the message that this message replies or reacts to.
+    pub reply_to: Option<u32>,
+    /// Whether the text is an emoji reaction to the message `reply_to`.
+    pub is_reaction: bool,
 }
 
 /// Omits the message text to keep it out of logs.
@@ -173,6 +179,44 @@ impl MeshUser {
         id: &str,
         text: &str,
     ) -> Result<SendRequest, ClientError> {
+        self.encrypt_data(to, id, &Data::text(text)).await
+    }
+
+    /// Encrypts a reply to a message from a radio. The radio's app shows it with a quote.
+    ///
+    /// # Errors
+    /// The same as for [`MeshUser::encrypt`].
+    pub async fn encrypt_reply(
+        &self,
+        to: &RadioMessage,
+        id: &str,
+        text: &str,
+    ) -> Result<SendRequest, ClientError> {
+        let data = Data::text(text).with_reply(to.packet_ids.first().copied(), false);
+        self.encrypt_data(&to.node_id, id, &data).await
+    }
+
+    /// Encrypts a reaction to a message from a radio. The radio's app shows the emoji on that
+    /// message.
+    ///
+    /// # Errors
+    /// The same as for [`MeshUser::encrypt`].
+    pub async fn encrypt_reaction(
+        &self,
+        to: &RadioMessage,
+        id: &str,
+        emoji: &str,
+    ) -> Result<SendRequest, ClientError> {
+        let data = Data::text(emoji).with_reply(to.packet_ids.first().copied(), true);
+        self.encrypt_data(&to.node_id, id, &data).await
+    }
+
+    async fn encrypt_data(
+        &self,
+        to: &str,
+        id: &str,
+        data: &Data,
+    ) -> Result<SendRequest, ClientError> {
         let radio: Radio = self.request(Method::GET, &format!("nodes/{to}"), None).await?;
         let key = radio.public_key.and_then(|key| STANDARD.decode(key).ok()?.try_into().ok());
         let shared = key
@@ -181,9 +225,8 @@ impl MeshUser {
         let body = to_json(&PacketIdsRequest { count: PACKETS_PER_MESSAGE });
         let PacketIds { packet_ids } =
             self.request(Method::POST, "packet-ids", Some(&body)).await?;
-        let text = Data::text(text);
         let encrypt = |packet_id| {
-            let payload = shared.encrypt(&text, self.node_number, packet_id, rand::random());
+            let payload = shared.encrypt(data, self.node_number, packet_id, rand::random());
             EncryptedPacket { packet_id, payload: STANDARD.encode(payload) }
         };
         Ok(SendRequest {
@@ -250,7 +293,7 @@ impl MeshUser {
             let payload = STANDARD.decode(&encrypted.payload).ok()?;
             let shared = self.node_key.shared_key(&key).ok()?;
             let data = shared.decrypt(&payload, sender, encrypted.packet_id).ok()?;
-            Some((public_key.clone(), data.as_text()?.to_owned()))
+            data.as_text().is_some().then(|| (public_key.clone(), data))
         };
         let current = radio.and_then(|details| details.radio.public_key.as_ref());
         let accepted = || message.public_key.iter().chain(current);
@@ -264,8 +307,11 @@ impl MeshUser {
             state: status.state.to_string(),
             // The server sets `text` only for a plaintext message, whose sender is not
             // authenticated.
-            text: message.text.clone().or(decrypted),
+            text: message.text.clone().or_else(|| Some(decrypted.as_ref()?.as_text()?.to_owned())),
             is_plaintext: message.text.is_some(),
+            packet_ids: message.packet_ids.clone(),
+            reply_to: decrypted.as_ref().map_or(message.reply_to, Data::reply_to),
+            is_reaction: decrypted.as_ref().map_or(message.is_reaction, Data::is_reaction),
             unaccepted_key: key.filter(|key| accepted().all(|accepted| accepted != key)),
         }
     }

@@ -16,7 +16,7 @@ use crate::{
         account::VirtualNode,
         channel::{PostId, PostText},
         gateway::TransmitJob,
-        message::{PacketContent, RxMetadata},
+        message::{PacketContent, Reply, RxMetadata},
         node::{GeoPosition, NodeUser, SenderInfo},
         radio_keys::RadioTraits,
         weather::WeatherRow,
@@ -55,6 +55,7 @@ pub(crate) struct RadioPost {
     pub(crate) channel: ChannelNumber,
     pub(crate) id: PostId,
     pub(crate) text: PostText,
+    pub(crate) reply: Option<Reply>,
 }
 
 /// A packet that a gateway received over the air.
@@ -138,7 +139,8 @@ fn decode_post(packet: &Packet, served: &ServedChannel, data: &Data) -> Option<U
         && data.allows_mqtt();
     let text = PostText(data.as_text().filter(|_| is_public)?.to_owned());
     let id = PostId(packet.from, packet.id);
-    Some(UplinkPayload::Post(RadioPost { channel: served.number, id, text }))
+    let reply = Reply::new(data.reply_to(), data.is_reaction());
+    Some(UplinkPayload::Post(RadioPost { channel: served.number, id, text, reply }))
 }
 
 /// Returns the hop limit for a response to a packet that started with `hop_start` and arrived with
@@ -238,13 +240,19 @@ pub(crate) fn text_document(job: &TransmitJob, queued_at_ms: u64) -> (String, By
         message_id: job.delivery_id.to_string(),
         sender_user_id: NodeNum(job.sender.number).to_string(),
         target_node_id: target,
-        text: format!("{}: {text}", job.sender.name),
+        // Apps show a reaction as a small badge, which has no room for a name.
+        text: match job.options.is_reaction {
+            true => text.to_owned(),
+            false => format!("{}: {text}", job.sender.name),
+        },
         priority: job.options.priority.name().to_owned(),
         max_hops: job.hop_limit.into(),
         want_ack: true,
         created_at: humantime::format_rfc3339_seconds(created_at).to_string(),
         retry_count: 0,
         packet_id: Some(job.content.packet_id),
+        reply_to: job.options.reply_to,
+        is_reaction: job.options.is_reaction,
     };
     let document =
         serde_json::to_vec(&document).expect("strings, numbers and bytes always serialize");

@@ -126,6 +126,7 @@ impl Simulation {
                     contents: contents.collect(),
                     hops: 3,
                     options: SendOptions::default(),
+                    is_shared_node: false,
                 }
             })
             .collect();

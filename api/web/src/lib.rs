@@ -103,6 +103,8 @@ const MESSAGING_ASSETS: &[Asset] = &[
     ("messages/main.js", JAVASCRIPT, include_bytes!("../files/messages/main.js")),
     ("messages/account.js", JAVASCRIPT, include_bytes!("../files/messages/account.js")),
     ("messages/mailbox.js", JAVASCRIPT, include_bytes!("../files/messages/mailbox.js")),
+    ("messages/weather.js", JAVASCRIPT, include_bytes!("../files/messages/weather.js")),
+    ("messages/replies.js", JAVASCRIPT, include_bytes!("../files/messages/replies.js")),
     ("messages/map.js", JAVASCRIPT, include_bytes!("../files/messages/map.js")),
     ("messages/chat-list.js", JAVASCRIPT, include_bytes!("../files/messages/chat-list.js")),
     ("messages/channels.js", JAVASCRIPT, include_bytes!("../files/messages/channels.js")),

@@ -157,3 +157,15 @@ fn web_app_exchanges_messages_with_radio() {
     let output = run_script("node", "web_messages.js", &args, Path::new(""));
     assert_eq!(output, "passed");
 }
+
+#[test]
+#[ignore = "requires Chromium and Playwright"]
+fn web_app_shows_replies_reactions_and_weather() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = DevCluster::start(dir.path(), 1);
+    let nodes = dev.wait_until_ready();
+    let cluster = std::fs::read(dir.path().join("cluster.json")).unwrap();
+    let cluster: serde_json::Value = serde_json::from_slice(&cluster).unwrap();
+    let args = [&nodes[0].url, cluster["nodes"][0]["mqtt_url"].as_str().unwrap()];
+    assert_eq!(run_script("node", "web_replies.js", &args, Path::new("")), "passed");
+}

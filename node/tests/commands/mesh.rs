@@ -95,6 +95,7 @@ async fn web_messages_reach_radios_once_despite_node_kill() {
     }
     assert!(received.values().all(|count| *count == 1), "{received:?}");
     check_operator_commands(&users[0].0, &radios.node_numbers()[0].to_string(), dir.path()).await;
+    check_reply_and_reaction(&users[1].0).await;
     check_key_commands(&users[0].0, &users[0].1, dir.path()).await;
 }
 
@@ -116,6 +117,24 @@ async fn check_key_commands(user: &MeshUser, radio: &str, dir: &Path) {
     assert_eq!(current_key().await, NEW_KEY);
     let unknown = run_mesh(&["forget-key", "!a1b2c3d4"], &target).unwrap_err();
     assert!(unknown.contains("Check the node id"), "{unknown}");
+}
+
+/// Replies and reacts to the user's first message, and reads both back from their ciphertext.
+async fn check_reply_and_reaction(user: &MeshUser) {
+    let read_all = async || user.changes(0, Duration::ZERO).await.map(|(messages, _)| messages);
+    let first = eventually("the request succeeds", TIMEOUT, read_all).await.remove(0);
+    assert!(first.packet_ids.len() > 1, "every copy should be listed");
+    for (id, is_reaction) in [("reply", false), ("reaction", true)] {
+        let encrypt = async || match is_reaction {
+            true => user.encrypt_reaction(&first, id, "👍").await,
+            false => user.encrypt_reply(&first, id, "👍").await,
+        };
+        let encrypted = eventually("the request succeeds", TIMEOUT, encrypt).await;
+        eventually("the request succeeds", TIMEOUT, async || user.send(&encrypted).await).await;
+        let messages = eventually("the request succeeds", TIMEOUT, read_all).await;
+        let sent = messages.iter().find(|message| message.id == id).unwrap();
+        assert_eq!((sent.reply_to, sent.is_reaction), (Some(first.packet_ids[0]), is_reaction));
+    }
 }
 
 /// Runs `heliograph mesh`. Returns standard output on success and standard error on failure.

@@ -10,7 +10,7 @@ import { pathToFileURL } from "node:url";
 
 const folder = resolve(process.argv[2], "messages");
 const load = (name) => import(pathToFileURL(resolve(folder, name)));
-const { deriveSharedKey, decodeText, encodeText, decrypt, encrypt } = await load("radio-crypto.js");
+const { deriveSharedKey, decodeReply, decodeText, encodeText, decrypt, encrypt } = await load("radio-crypto.js");
 const { generateEntropy, phraseToEntropy, deriveKeyPair, entropyToPhrase } = await load("recovery-phrase.js");
 const hex = (bytes) => Buffer.from(bytes).toString("hex");
 const unhex = (text) => new Uint8Array(Buffer.from(text, "hex"));
@@ -56,6 +56,12 @@ for (const length of [0, 1, 10, 11, 12, 26, 27, 28, 127, 128, 200]) {
 // A position is not text. Unknown fields are skipped.
 assert.equal(decodeText(unhex("08031200")), undefined);
 assert.equal(decodeText(unhex("0801120161350a0000003801f206021234")), "a");
+// A reply names a packet id in field 7, and a reaction also sets field 8.
+const reaction = { reply_to: 0xf122aa02, is_reaction: true };
+assert.equal(hex(encodeText("👍", reaction)), "08011204f09f918d3d02aa22f145010000004801");
+assert.deepEqual(decodeReply(encodeText("👍", reaction)), reaction);
+assert.deepEqual(decodeReply(encodeText("yes", { reply_to: 7 })), { reply_to: 7, is_reaction: false });
+assert.deepEqual(decodeReply(encodeText("👍", { is_reaction: true })), {});
 
 const wordList = readFileSync(resolve(folder, "words.txt"), "utf8").trim().split("\n");
 for (const [entropy, words] of [

@@ -65,7 +65,8 @@ impl PlaintextProxy {
         let hops = outbound.max_hops.min(MAX_HOPS);
         // Leave `bitfield` unset. The radio's own settings then decide whether gateways may upload
         // this text to an MQTT server.
-        let data = Data { bitfield: None, ..Data::text(&outbound.text) };
+        let data = Data::text(&outbound.text).with_reply(outbound.reply_to, outbound.is_reaction);
+        let data = Data { bitfield: None, ..data };
         Ok(Packet {
             // The radio sends the packet under its own number regardless of `from`. Set the field
             // anyway, because the firmware addresses some error reports to the node in `from`.
@@ -158,15 +159,19 @@ fn inbound_json(packet: &Packet) -> Option<Vec<u8>> {
     // An RSSI of 0 dBm is unrealistically strong, so it means that the packet did not arrive over
     // the air.
     let is_over_air = packet.rx_rssi != 0;
+    let data = packet.decoded()?;
     let inbound = InboundText {
         message_id: format!("{:08x}{:08x}", packet.from, packet.id),
         source_node_id: packet.sender(),
         gateway_node_id: packet.recipient(),
-        text: packet.decoded()?.as_text()?.to_owned(),
+        text: data.as_text()?.to_owned(),
         hop_count: packet.hops(),
         rssi: is_over_air.then_some(packet.rx_rssi),
         snr: is_over_air.then_some(packet.rx_snr),
         received_at: humantime::format_rfc3339_seconds(received).to_string(),
+        packet_id: Some(packet.id),
+        reply_to: data.reply_to(),
+        is_reaction: data.is_reaction(),
     };
     serde_json::to_vec(&inbound).ok()
 }
@@ -212,6 +217,20 @@ mod tests {
     fn relay_message(texts: &PlaintextProxy, packet: &Packet) -> Option<(String, Value)> {
         let message = transcode_to_json(texts.on_packet(packet, RECEIVED_AT)?);
         Some((message.topic, serde_json::from_slice(&message.data).unwrap()))
+    }
+
+    #[test]
+    fn replies_and_reactions_pass_in_both_directions() {
+        let mut texts = PlaintextProxy::default();
+        let outbound =
+            json!({"target_node_id": TARGET, "text": "👍", "reply_to": 7, "is_reaction": true});
+        let data = prepare_outbound(&mut texts, &outbound).unwrap().decoded().unwrap().to_bytes();
+        assert!(data.ends_with(b"\x3d\x07\0\0\0\x45\x01\0\0\0"), "{data:x?}");
+        for (is_reaction, expected) in [(true, json!(true)), (false, Value::Null)] {
+            let data = Data::text("👍").with_reply(Some(5), is_reaction);
+            let (_, json) = relay_message(&texts, &packet(TARGET, data)).unwrap();
+            assert_eq!((&json["reply_to"], &json["is_reaction"]), (&json!(5), &expected));
+        }
     }
 
     #[test]
@@ -299,6 +318,7 @@ mod tests {
         let mut expected = json!({
             "message_id": "a1b2c3d41122aa02", "source_node_id": TARGET, "gateway_node_id": RADIO,
             "text": "hello", "hop_count": 1, "rssi": -90, "snr": 8.5, "received_at": "2026-12-21T09:25:00Z",
+            "packet_id": 0x1122_aa02,
         });
         assert_eq!(
             relay_message(&texts, &received),

@@ -45,6 +45,9 @@ fn handle_message(
         AccountMessage::WaitingForRadio(id) => {
             messages::send_and_receive::on_waiting_for_radio(txn, &id)
         }
+        AccountMessage::PacketIdAdded(id, packet_id) => {
+            messages::send_and_receive::on_packet_id_added(txn, &id, packet_id)
+        }
         AccountMessage::ExpireMessage(id) => deletion::remove_message(txn, &id),
         AccountMessage::ExpireChallenge(nonce) => {
             txn.delete(format!("s/{nonce}"));

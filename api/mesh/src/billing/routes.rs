@@ -138,6 +138,9 @@ pub(crate) async fn get_subscription(
     };
     let read = service.cluster.read(&account_entity(&token.account), read).await?;
     let (account, nodes, disabled_webhooks, now_ms) = read;
+    let shared_nodes =
+        plans::shared_allowlist::shared_nodes(&service.cluster, &service.plans, &token.account)
+            .await?;
     let usage = plans::quota::current_usage(&account, now_ms);
     let (grant, plan) = (account.active_grant(now_ms), service.plans.for_account(&account, now_ms));
     let remaining = |monthly_limit: Option<u32>, used: u32| {
@@ -157,6 +160,7 @@ pub(crate) async fn get_subscription(
         suspended_plans: suspended_plans.collect(),
         disabled_webhooks,
         nodes: nodes.into_iter().map(NodeNum).collect(),
+        shared_nodes: shared_nodes.into_iter().map(NodeNum).collect(),
     }))
 }
 

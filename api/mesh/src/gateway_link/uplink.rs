@@ -24,7 +24,7 @@ use crate::{
     model::{
         account::{DELETED_ACCOUNT, SERVICE_ACCOUNT, account_entity},
         gateway::{NeighborRow, gateway_entity},
-        message::{PacketContent, RxMetadata},
+        message::{PacketContent, Reply, RxMetadata},
         node::{NodeRow, NodeUser, ReplyTarget, node_entity},
         radio_keys::{RadioKeysRow, RadioTraits},
         weather::WeatherRow,
@@ -297,8 +297,14 @@ impl UplinkHandler {
                 .on_encrypted_command(from, &keys, &content, response_hops)
                 .await;
         }
-        let inbound =
-            InboundMessage { from, key: keys.pinned, other_keys: keys.others, content, rx };
+        let inbound = InboundMessage {
+            from,
+            key: keys.pinned,
+            other_keys: keys.others,
+            content,
+            rx,
+            reply: None,
+        };
         self.deliver_to_account(owner, to, &inbound).await
     }
 
@@ -339,7 +345,9 @@ impl UplinkHandler {
             rssi: text.rssi.unwrap_or_default(),
             snr: text.snr.unwrap_or_default(),
         };
-        let content = PacketContent::plaintext(&text.message_id, text.text);
+        let mut content = PacketContent::plaintext(&text.message_id, text.text);
+        content.packet_id = text.packet_id.filter(|id| *id != 0).unwrap_or(content.packet_id);
+        let reply = Reply::new(text.reply_to, text.is_reaction);
         let entities = &self.cluster.entities;
         let reports_status = self.reports_status.load(Ordering::Relaxed);
         let lookup = |txn: &mut Transaction<'_>| {
@@ -347,7 +355,10 @@ impl UplinkHandler {
                 nodes::radio_delivery::apply_implicit_ack(txn, self.number)?;
             }
             let is_known = txn.get::<NodeRow>("")?.is_some_and(|node| node.user.is_some());
-            Ok::<_, TxnError>((is_known, nodes::find_reply_target(txn, self.number)?))
+            Ok::<_, TxnError>((
+                is_known,
+                nodes::find_reply_target(txn, self.number, text.reply_to)?,
+            ))
         };
         let (entity, idempotency_key) = (node_entity(from), entities.new_idempotency_key());
         let (is_known, reply_target) =
@@ -387,7 +398,7 @@ impl UplinkHandler {
             self.deliver_to_account(
                 account,
                 number,
-                &InboundMessage { from, key: None, other_keys: Vec::new(), content, rx },
+                &InboundMessage { from, key: None, other_keys: Vec::new(), content, rx, reply },
             )
             .await?;
         }

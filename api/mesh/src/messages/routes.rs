@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::{
     deletion::{self, DeleteOutcome},
+    replies::parse_reply,
     send_and_receive::{self, SendError, ValidatedSend},
     views::{message_status, radio_message},
 };
@@ -29,7 +30,7 @@ use crate::{
         message::{self, MAX_MESSAGES, MessageRow, PacketContent},
         send_options::SendOptions,
     },
-    plans::{PlanCatalog, QuotaError},
+    plans::{PlanCatalog, QuotaError, shared_allowlist::shared_nodes},
     request::{BodyProblems, decode_base64, invalid_field, parse_node_id},
     word_filter::WordFilter,
 };
@@ -75,7 +76,7 @@ impl MessageService {
     async fn submit_messages(
         &self,
         account_name: &str,
-        requests: &[ValidatedSend],
+        requests: &mut [ValidatedSend],
         idempotency: &IdempotencyHeader,
     ) -> Result<(), Problem> {
         if !self.cluster.entities.has_feature(Feature::MeshRevision2)
@@ -85,6 +86,10 @@ impl MessageService {
                 "The cluster is being upgraded and does not support this message's options yet. \
                  Retry later, or send the message with the default options.",
             ));
+        }
+        let shared_nodes = shared_nodes(&self.cluster, &self.plans, account_name).await?;
+        for request in &mut *requests {
+            request.is_shared_node = shared_nodes.contains(&request.to);
         }
         let body =
             serde_json::to_vec(requests).expect("strings, numbers and bytes always serialize");
@@ -134,6 +139,7 @@ impl MessageService {
                 "must be true, because every message requires an acknowledgment",
             ));
         }
+        let reply = parse_reply(&body)?;
         let id = body.message_id.unwrap_or(id);
         if id.is_empty()
             || id.len() > MAX_MESSAGE_ID_BYTES
@@ -152,8 +158,10 @@ impl MessageService {
             _ => decode_packets(body.packets)?,
         };
         let hops = u8::try_from(hops.min(self.max_hops)).unwrap_or_default();
-        let options = SendOptions { priority, ..SendOptions::default() };
-        Ok(ValidatedSend { id, to, contents, hops, options })
+        let (reply_to, is_reaction) =
+            (reply.map(|reply| reply.to), reply.is_some_and(|reply| reply.is_reaction));
+        let options = SendOptions { priority, reply_to, is_reaction, ..SendOptions::default() };
+        Ok(ValidatedSend { id, to, contents, hops, options, is_shared_node: false })
     }
 
     /// Validates a plaintext message and checks it for blocked words. The check is needed because
@@ -200,9 +208,11 @@ pub(crate) async fn send_message(
     Json(body): Json<SendRequest>,
 ) -> Result<(StatusCode, Json<SendResponse>), Problem> {
     let id = hex::encode(idempotency.key(&token.account, &service.cluster.entities)?.0);
-    let request = service.parse_send_request(&token.account, id, body)?;
+    let mut request = service.parse_send_request(&token.account, id, body)?;
     let mut watch = service.cluster.entities.watch(&account_entity(&token.account))?;
-    service.submit_messages(&token.account, std::slice::from_ref(&request), &idempotency).await?;
+    service
+        .submit_messages(&token.account, std::slice::from_mut(&mut request), &idempotency)
+        .await?;
     let deadline = Instant::now() + ADMISSION_TIMEOUT;
     loop {
         let row = service.read_message(&token.account, &request.id).await?;
@@ -262,7 +272,7 @@ pub(crate) async fn send_bulk(
     let requests = requests.map(|(index, body)| {
         service.parse_send_request(&token.account, format!("{id}-{index}"), body)
     });
-    let requests = requests.collect::<Result<Vec<_>, _>>()?;
+    let mut requests = requests.collect::<Result<Vec<_>, _>>()?;
     let ids: BTreeSet<_> = requests.iter().map(|request| request.id.as_str()).collect();
     if ids.len() < requests.len() {
         return Err(invalid_field(
@@ -271,7 +281,7 @@ pub(crate) async fn send_bulk(
             "must not contain the same message_id twice",
         ));
     }
-    service.submit_messages(&token.account, &requests, &idempotency).await?;
+    service.submit_messages(&token.account, &mut requests, &idempotency).await?;
     let accepted = |request: ValidatedSend| SendResponse {
         message_id: request.id,
         state: MessageState::Pending,

@@ -15,14 +15,14 @@ use crate::{
         account::{AccountMessage, AccountRow, VirtualNode},
         blocklist::is_blocked,
         message::{
-            InboundRateRow, MAX_MESSAGES, MessageIdRow, MessageRow, PacketContent, RxMetadata,
-            change_key, message_key,
+            InboundRateRow, MAX_MESSAGES, MessageIdRow, MessageRow, PacketContent, Reply,
+            RxMetadata, change_key, message_key,
         },
         node::{DeliveryRequest, NodeMessage, SenderInfo, node_entity},
         send_options::SendOptions,
     },
     packets::prefix_sender_name,
-    plans::{self, PlanCatalog, QuotaError, refunds},
+    plans::{self, Plan, PlanCatalog, QuotaError, refunds},
 };
 
 /// Sustained send rate of an account: one message per interval.
@@ -63,6 +63,9 @@ pub(crate) struct ValidatedSend {
     /// The message's priority and other options.
     #[serde(skip_serializing_if = "SendOptions::is_default")]
     pub(crate) options: SendOptions,
+    /// Whether the radio is on the allowlist of the group whose plan the account uses.
+    #[serde(skip)]
+    pub(crate) is_shared_node: bool,
 }
 
 /// The reason why a send request is rejected.
@@ -148,7 +151,11 @@ pub(crate) fn send(
         }
         periods.push(match plan {
             Some(plan) => {
-                let charged = plans::quota::charge_outbound(txn, &mut account, (plan, request.to))?;
+                // A radio on the group's allowlist need not be on the account's own list.
+                let plan =
+                    Plan { nodes: plan.nodes.filter(|_| !request.is_shared_node), ..plan.clone() };
+                let charged =
+                    plans::quota::charge_outbound(txn, &mut account, (&plan, request.to))?;
                 Some(charged.map_err(SendError::Quota)?)
             }
             None => None,
@@ -166,12 +173,22 @@ pub(crate) fn send(
             // first message as counted, so that the account gets at most one refund of the rate
             // limit if several messages fail.
             used_rate_limit: index == 0,
-            ..MessageRow::new(request.to, request.contents[0].clone())
+            ..outbound_row(txn, request)
         };
         insert_message(txn, &mut account, &request.id, row)?;
     }
     txn.put("", &account);
     Ok(())
+}
+
+/// Returns the row for a message to a radio, with the ids that link it to replies.
+fn outbound_row(txn: &Transaction<'_>, request: &ValidatedSend) -> MessageRow {
+    let mut row = MessageRow::new(request.to, request.contents[0].clone());
+    if txn.has_feature(Feature::MeshRevision2) {
+        row.reply = Reply::new(request.options.reply_to, request.options.is_reaction);
+        row.spare_packet_ids = request.contents[1..].iter().map(|copy| copy.packet_id).collect();
+    }
+    row
 }
 
 /// Calls [`send`] so that a retry gets the same response. A permanent rejection is returned as
@@ -249,6 +266,8 @@ pub(crate) struct InboundMessage {
     pub(crate) content: PacketContent,
     /// The receiving gateway, hop count and signal quality.
     pub(crate) rx: RxMetadata,
+    /// The message that this plaintext message replies or reacts to.
+    pub(crate) reply: Option<Reply>,
 }
 
 /// Result of storing a message from a radio.
@@ -333,6 +352,7 @@ fn inbound_row(
         radio_key,
         other_radio_keys: announced.filter(|key| Some(*key) != radio_key).collect(),
         rx: Some(inbound.rx),
+        reply: inbound.reply.filter(|_| txn.has_feature(Feature::MeshRevision2)),
         ..MessageRow::new(inbound.from, inbound.content.clone())
     })
 }
@@ -457,6 +477,15 @@ pub(crate) fn on_delay_changed(
     is_delayed: bool,
 ) -> Result<(), TxnError> {
     update_message(txn, id, |_, row, _| row.is_delayed = is_delayed)
+}
+
+/// Records a further packet id under which the radio may know a message.
+pub(crate) fn on_packet_id_added(
+    txn: &mut Transaction<'_>,
+    id: &str,
+    packet_id: u32,
+) -> Result<(), TxnError> {
+    update_message(txn, id, |_, row, _| row.spare_packet_ids.push(packet_id))
 }
 
 /// Records that a message is held until a gateway hears the radio again.

@@ -41,6 +41,9 @@ pub(super) fn radio_message((id, row): &(String, MessageRow)) -> RadioMessage {
     RadioMessage {
         status: message_status(id, row),
         text: text.map(str::to_owned),
+        packet_ids: [&[row.content.packet_id], &row.spare_packet_ids[..]].concat(),
+        reply_to: row.reply.map(|reply| reply.to),
+        is_reaction: row.reply.is_some_and(|reply| reply.is_reaction),
         encrypted: text.is_none().then(|| EncryptedPacket {
             packet_id: row.content.packet_id,
             payload: STANDARD.encode(&row.content.payload),

@@ -153,6 +153,8 @@ pub(crate) enum AccountMessage {
     /// A post to a channel was not transmitted and must be refunded. Holds the start of the billing
     /// period that was charged.
     RefundPost(u64),
+    /// The plaintext message with this id is resent under this further packet id.
+    PacketIdAdded(String, u32),
 }
 impl Row for AccountMessage {
     const ADDITIONS: &'static [Since] =

@@ -7,7 +7,7 @@ use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
 use heliograph_mesh_wire::api::MessageState;
 use serde::{Deserialize, Serialize};
 
-use super::node::SenderInfo;
+use super::{message::Reply, node::SenderInfo};
 use crate::channel_catalog::ChannelNumber;
 
 /// Entity kind of channels. The entity key is the channel number as 8 hexadecimal digits.
@@ -71,6 +71,8 @@ pub(crate) struct PostRow {
     pub(crate) charge: Option<(String, u64)>,
     /// The gateways that may have the post in their queue.
     pub(crate) gateways: Vec<u32>,
+    /// The post that a radio's post replies or reacts to.
+    pub(crate) reply: Option<Reply>,
 }
 impl Row for PostRow {}
 

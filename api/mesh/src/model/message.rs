@@ -72,6 +72,22 @@ pub(crate) struct RxMetadata {
     pub(crate) snr: f32,
 }
 
+/// The reference from a plaintext reply or reaction to an earlier message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Reply {
+    /// Packet id of the earlier message.
+    pub(crate) to: u32,
+    /// Whether the text is an emoji reaction.
+    pub(crate) is_reaction: bool,
+}
+
+impl Reply {
+    /// Returns `None` if `to` is missing or 0, which Meshtastic uses for "not a reply".
+    pub(crate) fn new(to: Option<u32>, is_reaction: bool) -> Option<Self> {
+        to.filter(|to| *to != 0).map(|to| Self { to, is_reaction })
+    }
+}
+
 /// A stored message between an account and a radio.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct MessageRow {
@@ -115,6 +131,13 @@ pub(crate) struct MessageRow {
     /// radio. Only the recipient can find out which key the sender used.
     #[serde(default)]
     pub(crate) other_radio_keys: Vec<[u8; 32]>,
+    /// The message that this plaintext message replies or reacts to.
+    #[serde(default)]
+    pub(crate) reply: Option<Reply>,
+    /// Packet ids of the further copies of a message. The radio's reply refers to the
+    /// copy that reached the radio.
+    #[serde(default)]
+    pub(crate) spare_packet_ids: Vec<u32>,
 }
 impl Row for MessageRow {
     const ADDITIONS: &'static [Since] =
@@ -140,6 +163,8 @@ impl MessageRow {
             is_waiting_for_radio: false,
             is_refunded: false,
             other_radio_keys: Vec::new(),
+            reply: None,
+            spare_packet_ids: Vec::new(),
         }
     }
 

@@ -250,7 +250,12 @@ fn resend(
     if let Some(text) = delivery.request.contents[0].as_text().map(str::to_owned) {
         let name = format!("{} {}", delivery.request.delivery_id(), delivery.resends);
         delivery.packet_index = delivery.request.contents.len();
-        delivery.request.contents.push(PacketContent::plaintext(&name, text));
+        let content = PacketContent::plaintext(&name, text);
+        // The radio's replies and reactions will refer to the new packet id.
+        let added =
+            AccountMessage::PacketIdAdded(delivery.request.message_id.clone(), content.packet_id);
+        txn.send_to_entity(&account_entity(&delivery.request.account), &added);
+        delivery.request.contents.push(content);
     } else if let Some(sighting) = recent_sightings(node, delivery).next().filter(|_| !has_key) {
         // The radio has missed every announcement while it was out of range.
         request_announcement(txn, sighting.rx.gateway, delivery.request.sender.number);

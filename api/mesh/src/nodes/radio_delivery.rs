@@ -216,6 +216,7 @@ fn expire_radio(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     if node.account.is_none() && list_deliveries(txn, "")?.is_empty() {
         radio_keys::expire(txn)?;
         acknowledged_text::forget(txn);
+        super::reply_target::forget_authors(txn);
         match BLOCKED_NODES.list(txn)?.is_empty() {
             true => txn.delete(""),
             false => txn.put(
@@ -265,6 +266,9 @@ pub(crate) fn on_routing_status(
             let (account, number) =
                 (delivery.request.account.clone(), delivery.request.sender.number);
             let partner = ReplyTarget { account, number, gateway, at_ms: txn.now()? };
+            for content in &delivery.request.contents {
+                super::reply_target::remember_author(txn, content.packet_id, &partner)?;
+            }
             let node: NodeRow = txn.get("")?.unwrap_or_default();
             txn.put("", &NodeRow { reply_target: Some(partner), ..node });
         }
@@ -731,6 +735,7 @@ mod tests {
             contents: vec![content],
             hops: 3,
             options: SendOptions::default(),
+            is_shared_node: false,
         }];
         let send =
             |txn: &mut Transaction<'_>| send(txn, ("alice", &PlanCatalog::default()), &requests);
@@ -827,7 +832,7 @@ mod tests {
         let reply = |world: &mut TestWorld, gateway| {
             let reply = |txn: &mut Transaction<'_>| {
                 apply_implicit_ack(txn, gateway)?;
-                crate::nodes::find_reply_target(txn, gateway)
+                crate::nodes::find_reply_target(txn, gateway, None)
             };
             world.transact(&node_entity(8), reply).unwrap().map(|(target, _)| target.account)
         };

@@ -1,9 +1,13 @@
 //! Decides which web user receives a radio's plaintext reply. The radio sends such a reply to the
-//! gateway, so the reply itself does not name a web user.
+//! gateway, so the reply names at most the packet that it refers to.
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{Transaction, TxnError, time_until};
+use heliograph_cluster_api::{
+    Feature,
+    entities::{Row, Transaction, TxnError, time_until},
+};
+use serde::{Deserialize, Serialize};
 
 use crate::model::{
     blocklist::is_blocked,
@@ -13,18 +17,52 @@ use crate::model::{
 /// Time during which a radio's plaintext replies are delivered to a web user. The time starts when
 /// that user's plaintext message reaches the radio.
 const REPLY_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
+/// Number of delivered plaintext messages whose authors are remembered. A radio receives at most 10
+/// messages per hour, so this covers about `REPLY_WINDOW`.
+const MAX_AUTHORS: usize = 240;
+const AUTHORS_KEY: &str = "authors";
+
+/// The packet id and author of the latest plaintext messages that reached the radio, newest first.
+#[derive(Default, Serialize, Deserialize)]
+struct AuthorsRow(Vec<(u32, ReplyTarget)>);
+impl Row for AuthorsRow {}
+
+/// Records who wrote the plaintext message `packet_id`, which has reached the radio.
+pub(super) fn remember_author(
+    txn: &mut Transaction<'_>,
+    packet_id: u32,
+    author: &ReplyTarget,
+) -> Result<(), TxnError> {
+    if txn.has_feature(Feature::MeshRevision2) {
+        let AuthorsRow(mut authors) = txn.get(AUTHORS_KEY)?.unwrap_or_default();
+        authors.truncate(MAX_AUTHORS - 1);
+        authors.insert(0, (packet_id, author.clone()));
+        txn.put(AUTHORS_KEY, &AuthorsRow(authors));
+    }
+    Ok(())
+}
+
+/// Deletes the authors of a radio whose data has expired.
+pub(super) fn forget_authors(txn: &mut Transaction<'_>) {
+    txn.delete(AUTHORS_KEY);
+}
 
 /// Returns the web user who should receive this radio's plaintext reply through `gateway`. This is
-/// the user whose plaintext message last reached the radio. Returns `None` if that message used
-/// another gateway.
+/// the author of the packet `reply_to`, or else the user whose plaintext message last reached the
+/// radio. Returns `None` if that message used another gateway.
 ///
 /// The second value says whether the reply may be delivered. It is `false` if `REPLY_WINDOW` has
 /// passed or if the radio has blocked the user.
 pub(crate) fn find_reply_target(
     txn: &mut Transaction<'_>,
     gateway: u32,
+    reply_to: Option<u32>,
 ) -> Result<Option<(ReplyTarget, bool)>, TxnError> {
-    let target = txn.get::<NodeRow>("")?.and_then(|node| node.reply_target);
+    let AuthorsRow(authors) = txn.get(AUTHORS_KEY)?.unwrap_or_default();
+    let target = match authors.into_iter().find(|(packet_id, _)| Some(*packet_id) == reply_to) {
+        Some((_, author)) => Some(author),
+        None => txn.get::<NodeRow>("")?.and_then(|node| node.reply_target),
+    };
     let Some(target) = target.filter(|target| target.gateway == gateway) else {
         return Ok(None);
     };

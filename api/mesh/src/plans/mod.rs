@@ -8,6 +8,7 @@ pub(crate) mod members;
 pub(crate) mod quota;
 pub(crate) mod refunds;
 pub(crate) mod routes;
+pub(crate) mod shared_allowlist;
 
 pub(crate) use amount::Amount;
 pub use catalog::Plan;

@@ -46,6 +46,8 @@ pub(crate) async fn list_plans(State(service): State<Arc<PlanService>>) -> Json<
 }
 
 /// Adds a radio to the account's allowlist of radios that it may send to.
+///
+/// The members of the account's plan may send to the radio too.
 #[utoipa::path(
     post, path = "/api/v1/mesh/account/nodes", tag = "Mesh", operation_id = "name_radio",
     request_body = NodeIdRequest,

@@ -204,6 +204,9 @@ fn view(post: PostRow) -> ChannelPost {
         name: Some(post.name).filter(|name| !name.is_empty()),
         is_from_web: post.state != MessageState::Received,
         text: post.text.0,
+        packet_id: post.id.1,
+        reply_to: post.reply.map(|reply| reply.to),
+        is_reaction: post.reply.is_some_and(|reply| reply.is_reaction),
         at: post.at_ms,
         state: post.state,
     }

@@ -128,7 +128,7 @@ fn posts_from_radios_are_rate_limited_and_bounded() {
     let (mut mesh, text) = (Mesh::new(MINUTE), PostText("hi".into()));
     let mut receive = |packet_ids, pause| {
         for packet_id in packet_ids {
-            mesh.on_channel(|txn| timeline::receive(txn, PostId(5, packet_id), "", &text));
+            mesh.on_channel(|txn| timeline::receive(txn, PostId(5, packet_id), "", &text, None));
             mesh.world.advance(pause);
         }
         let (posts, _) = mesh.on_channel(|txn| timeline::list_changes(txn, 0));
@@ -144,7 +144,7 @@ fn post_is_not_stored_while_cluster_has_old_nodes() {
         TestEntity::new(channel_entity(ChannelCatalog::factory_default().0[0].number));
     channel.features = 0;
     channel
-        .transact(|txn| timeline::receive(txn, PostId(5, 1), "", &PostText("hi".into())))
+        .transact(|txn| timeline::receive(txn, PostId(5, 1), "", &PostText("hi".into()), None))
         .unwrap();
     assert!(channel.is_empty());
 }

@@ -24,7 +24,7 @@ use crate::{
             WebPost,
         },
         gateway::{GatewayMessage, TransmitJob, gateway_entity},
-        message::PacketContent,
+        message::{PacketContent, Reply},
         node::DeliveryId,
         node_set::parse_hex_number,
         send_options::SendOptions,
@@ -98,6 +98,7 @@ pub(super) fn receive(
     id: PostId,
     name: &str,
     text: &PostText,
+    reply: Option<Reply>,
 ) -> Result<(), TxnError> {
     // Nodes of release 0.2 cannot run the timer that deletes the post.
     if !txn.has_feature(Feature::MeshRevision2) || find(txn, id)?.is_some() {
@@ -112,6 +113,7 @@ pub(super) fn receive(
         id,
         name: name.to_owned(),
         text: text.clone(),
+        reply,
         at_ms: txn.wall_clock()?,
         state: MessageState::Received,
         charge: None,
@@ -190,6 +192,7 @@ fn on_web_post(txn: &mut Transaction<'_>, request: WebPost) -> Result<(), TxnErr
         id,
         name: request.sender.name.clone(),
         text: request.text,
+        reply: None,
         at_ms: txn.wall_clock()?,
         state: MessageState::Queued,
         charge: request.charge,

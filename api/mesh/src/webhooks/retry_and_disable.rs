@@ -271,6 +271,7 @@ mod tests {
             contents,
             hops: 3,
             options: SendOptions::default(),
+            is_shared_node: false,
         };
         alice
             .transact(|txn| {
@@ -386,6 +387,7 @@ mod tests {
             contents,
             hops: 3,
             options: SendOptions::default(),
+            is_shared_node: false,
         }];
         assert!(
             alice.transact(|txn| send(txn, ("alice", &PlanCatalog::default()), &requests)).is_ok()

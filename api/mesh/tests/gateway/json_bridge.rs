@@ -42,11 +42,26 @@ impl JsonBridge {
             "message_id": id, "source_node_id": RADIO, "gateway_node_id": GATEWAY, "text": text,
             "hop_count": 3, "rssi": -90, "snr": 8.5, "received_at": "2026-04-12T09:25:00Z",
         });
+        self.publish_inbound(&inbound).await;
+    }
+
+    async fn publish_inbound(&mut self, inbound: &Value) {
         let topic = "kosmo/mesh/inbound";
         let body = [&[0, 18], topic.as_bytes(), &[0, 9], inbound.to_string().as_bytes()].concat();
         let length = [(body.len() % 128) as u8 | 0x80, u8::try_from(body.len() / 128).unwrap()];
         self.0.write_all(&[&[0x32], &length[..], &body].concat()).await.unwrap();
         while !matches!(self.next_packet().await, Packet::Puback(_)) {}
+    }
+
+    /// Returns the next text that the relay wants to send, and acknowledges it.
+    async fn accept_outbound(&mut self) -> Value {
+        loop {
+            if let Packet::Publish(publish) = self.next_packet().await {
+                let id = publish.qos_pid.pid().unwrap().value().to_be_bytes();
+                self.0.write_all(&[0x40, 2, id[0], id[1]]).await.unwrap();
+                return serde_json::from_slice(&publish.payload).unwrap();
+            }
+        }
     }
 
     async fn next_packet(&mut self) -> Packet {
@@ -171,4 +186,44 @@ async fn json_only_bridge_exchanges_plaintext_messages() {
     let path = format!("messages/conversations/{RADIO}");
     let (_, conversation) = alice.user.request("GET", &path, Value::Null).await;
     assert_eq!(conversation["messages"][0]["text"], "hello yourself", "{conversation}");
+}
+
+#[tokio::test]
+async fn plaintext_reaction_reaches_author_of_its_message() {
+    let node = MeshTestNode::start(&fake_cluster());
+    let alice = TestSender::register(node.client_addr, 1).await.user;
+    let bob = TestSender::register(node.client_addr, 2).await.user;
+    let mut bridge = JsonBridge::new(&node).await;
+    bridge.publish_text("first", "anybody there?").await;
+    let mut exchange = async |user: &TestUser, mut request: Value, response: Value| {
+        (request["target_node_id"], request["message_id"]) = (json!(RADIO), json!("m"));
+        assert_eq!(user.request("POST", "messages", request).await.0, 202);
+        let outbound = bridge.accept_outbound().await;
+        user.wait_for_state("m", "TRANSMITTED").await;
+        let mut inbound = response;
+        inbound["message_id"] = json!(inbound["packet_id"].to_string());
+        (inbound["source_node_id"], inbound["gateway_node_id"]) = (json!(RADIO), json!(GATEWAY));
+        bridge.publish_inbound(&inbound).await;
+        outbound
+    };
+    let request = json!({ "text": "me", "reply_to": 40 });
+    let reply = exchange(&alice, request, json!({ "text": "good", "packet_id": 41 })).await;
+    assert_eq!((&reply["text"], &reply["reply_to"]), (&json!("Alice [web]: me"), &json!(40)));
+    assert!(reply["is_reaction"].is_null());
+
+    // Bob has written last, but the radio reacts to Alice's message.
+    let request = json!({ "text": "👋", "reply_to": 40, "is_reaction": true });
+    let response = json!({ "text": "👍", "packet_id": 42, "reply_to": reply["packet_id"], "is_reaction": true });
+    let reaction = exchange(&bob, request, response).await;
+    assert_eq!((&reaction["text"], &reaction["is_reaction"]), (&json!("👋"), &json!(true)));
+    assert_eq!(bob.request("GET", "inbox", Value::Null).await.1["messages"], json!([]));
+    let (_, sent) = alice.request("GET", "messages/m", Value::Null).await;
+    assert_eq!((&sent["reply_to"], &sent["packet_ids"][0]), (&json!(40), &reply["packet_id"]));
+    let (_, inbox) = alice.request("GET", "inbox", Value::Null).await;
+    let [text, reaction] = &inbox["messages"].as_array().unwrap()[..] else { panic!("{inbox}") };
+    assert_eq!(text["packet_ids"], json!([41]));
+    assert_eq!(
+        (&reaction["reply_to"], &reaction["is_reaction"]),
+        (&reply["packet_id"], &json!(true))
+    );
 }

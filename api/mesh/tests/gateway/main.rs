@@ -9,6 +9,7 @@ mod bridge;
 mod channels;
 mod delivery;
 mod diagnosis;
+mod groups;
 mod idempotency;
 mod identity;
 mod integrations;

@@ -132,3 +132,14 @@ async fn web_post_reaches_all_gateways_of_channel_within_budget() {
     bob.request("GET", &format!("{POSTS}?wait=50"), Value::Null).await;
     assert_eq!(read(&bob).await, json!([["Alice [web]", "hello", "TRANSMITTED"]]));
 }
+
+#[tokio::test]
+async fn reaction_of_radio_names_its_post() {
+    let node = start_node(&fake_cluster(), WebAccess::Read);
+    let alice = TestSender::register(node.client_addr, 1).await.user;
+    let mut gateway = ScriptedGateway::connect(&node, GATEWAYS[0], &["Hikers"]).await;
+    gateway.hear(RADIO, &hikers(), &Data::text("👍").with_reply(Some(7), true)).await;
+    let (_, page) = alice.request("GET", POSTS, Value::Null).await;
+    let post = &page["posts"][0];
+    assert_eq!((&post["reply_to"], &post["is_reaction"]), (&json!(7), &json!(true)), "{page}");
+}

@@ -120,6 +120,9 @@ pub struct Data {
     /// Id of the text that this text replies to.
     #[prost(fixed32, tag = "7")]
     pub reply_id: u32,
+    /// Nonzero if the text is an emoji reaction to the text `reply_id`.
+    #[prost(fixed32, tag = "8")]
+    pub emoji: u32,
     /// Flags. Bit 0 means that the sender allows MQTT upload, and bit 1 duplicates `want_response`.
     #[prost(uint32, optional, tag = "9")]
     pub bitfield: Option<u32>,
@@ -317,6 +320,22 @@ impl Data {
     /// Creates a text message.
     pub fn text(text: &str) -> Self {
         Self::new(PortNum::Text, text.as_bytes().to_vec())
+    }
+
+    /// Makes this text a reply to the packet `reply_to`, or a reaction to that packet.
+    #[must_use]
+    pub fn with_reply(self, reply_to: Option<u32>, is_reaction: bool) -> Self {
+        Self { reply_id: reply_to.unwrap_or_default(), emoji: is_reaction.into(), ..self }
+    }
+
+    /// Returns the id of the packet that this text replies or reacts to.
+    pub fn reply_to(&self) -> Option<u32> {
+        (self.reply_id != 0).then_some(self.reply_id)
+    }
+
+    /// Returns `true` if this text is an emoji reaction to another text.
+    pub fn is_reaction(&self) -> bool {
+        self.emoji != 0 && self.reply_id != 0
     }
 
     /// Creates a node info message. If `want_response` is set, recipients reply with their own node

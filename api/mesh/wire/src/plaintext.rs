@@ -27,7 +27,7 @@ pub struct OutboundText {
     pub sender_user_id: String,
     /// Node number of the recipient.
     pub target_node_id: NodeNum,
-    /// The text to send, including the prefix that identifies its author.
+    /// The text to send, including the prefix that identifies its author. A reaction has no prefix.
     pub text: String,
     /// Priority in the radio's transmit queue: `low`, `normal`, `high` or `urgent`.
     #[serde(default = "default_priority")]
@@ -48,6 +48,12 @@ pub struct OutboundText {
     /// id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub packet_id: Option<u32>,
+    /// Id of the mesh packet that this text replies or reacts to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reply_to: Option<u32>,
+    /// Whether the text is an emoji reaction to the packet `reply_to`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_reaction: bool,
 }
 
 fn default_priority() -> String {
@@ -82,6 +88,16 @@ pub struct InboundText {
     /// Time at which the bridge received the text, in RFC 3339 format.
     #[serde(default)]
     pub received_at: String,
+    /// Id of the mesh packet that carried the text. Without it, the radio cannot match a reply to
+    /// this text.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub packet_id: Option<u32>,
+    /// Id of the mesh packet that this text replies or reacts to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reply_to: Option<u32>,
+    /// Whether the text is an emoji reaction to the packet `reply_to`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_reaction: bool,
 }
 
 /// The delivery result of an [`OutboundText`].

@@ -5,6 +5,7 @@ import { $, createElement } from "../dom.js";
 import { translate } from "../i18n.js";
 import { formatTime, reasonMessage, renderStatus } from "./format.js";
 import { RelayClient } from "./relay-client.js";
+import { Thread } from "./replies.js";
 
 const HASH_PREFIX = "#channel/";
 // Maximum length of a post, including the name that the relay puts before the text.
@@ -37,13 +38,18 @@ function renderRow(channel) {
   return row;
 }
 
-function renderPost(post, isOwn) {
+// Adds the fields that `Thread` expects of a message.
+const toMessage = (post) => ({ ...post, message_id: post.post_id, packet_ids: [post.packet_id], direction: "in" });
+
+function renderPost(post, isOwn, thread) {
   const item = createElement("li", "", isOwn ? "outgoing" : "");
   // Anyone can choose any name, so also show the id.
   if (!isOwn) item.append(createElement("small", post.name ? `${post.name} · ${post.node_id}` : post.node_id));
   const note = createElement("small", `${formatTime(post.at)} `);
   if (isOwn) note.append(renderStatus(post));
-  item.append(createElement("p", post.text, "post-text"), note);
+  const text = createElement("p", post.text, "post-text");
+  text.prepend(thread.renderQuote(post) ?? "");
+  item.append(text, thread.renderBadges(post) ?? "", note);
   if (post.state === "FAILED") item.append(createElement("small", translate("channel_post_failed"), "error"));
   return item;
 }
@@ -60,6 +66,8 @@ export function initChannels(mailbox) {
   const [view, list, form] = [$("#channel"), $("#channel .message-list"), $("#compose-post")];
   const [input, sendButton, errorText] = [$("textarea", form), $("button", form), $("#post-error")];
   const items = new Map();
+  // The posts of the open channel by id, including the reactions, which have no item.
+  const known = new Map();
   let channels = [];
   // The open channel. Each visit has its own object, which ends the polling of earlier visits.
   let current;
@@ -82,16 +90,28 @@ export function initChannels(mailbox) {
     input.ariaInvalid = String(length > limit);
     sendButton.disabled = !length || length > limit || input.readOnly;
   };
+  const removeItem = (id) => {
+    items.get(id)?.remove();
+    items.delete(id);
+  };
   const showPosts = (posts) => {
-    for (const post of posts.sort((a, b) => a.at - b.at)) {
-      const item = renderPost(post, post.node_id === mailbox.account.nodeId);
+    const changed = posts.map(toMessage).sort((a, b) => a.at - b.at);
+    for (const post of changed) known.set(post.post_id, post);
+    const thread = new Thread([...known.values()]);
+    const related = changed.flatMap((post) => thread.related(post)).filter(({ post_id }) => items.has(post_id));
+    for (const post of new Set([...changed, ...related])) {
+      if (thread.isBadge(post)) {
+        removeItem(post.post_id);
+        continue;
+      }
+      const item = renderPost(post, post.node_id === mailbox.account.nodeId, thread);
       if (items.has(post.post_id)) items.get(post.post_id).replaceWith(item);
       else list.append(item);
       items.set(post.post_id, item);
     }
-    for (const id of [...items.keys()].slice(0, -MAX_VISIBLE_POSTS)) {
-      items.get(id).remove();
-      items.delete(id);
+    for (const id of [...known.keys()].slice(0, -MAX_VISIBLE_POSTS)) {
+      removeItem(id);
+      known.delete(id);
     }
     $("#no-posts").hidden = items.size > 0;
     if (isAtBottom) scrollToBottom();
@@ -118,6 +138,7 @@ export function initChannels(mailbox) {
     if (!current) return;
     isAtBottom = true;
     items.clear();
+    known.clear();
     list.replaceChildren();
     $("#no-posts").hidden = true;
     errorText.textContent = input.value = "";

@@ -3,6 +3,7 @@
 import { $, createElement } from "../dom.js";
 import { translate } from "../i18n.js";
 import { renderStatus, formatLastHeard, formatTime, reasonMessage } from "./format.js";
+import { previewText } from "./replies.js";
 import { OWN_KEY_CHANGED } from "./mailbox.js";
 
 // Interval between reloads of the list.
@@ -23,7 +24,7 @@ function renderRow(radio, lastMessage, isUnread) {
   avatar.ariaHidden = "true";
   summary.append(createElement("b", radio.long_name));
   if (lastMessage) {
-    const preview = createElement("span", lastMessage.text ?? translate("unreadable"), "preview");
+    const preview = createElement("span", previewText(lastMessage), "preview");
     if (lastMessage.direction === "out") preview.prepend(renderStatus(lastMessage), " ");
     summary.append(createElement("time", formatTime(lastMessage.at)), preview);
   } else {

@@ -3,6 +3,7 @@
 import { $, runAction, createElement } from "../dom.js";
 import { translate } from "../i18n.js";
 import { PENDING_STATES } from "./mailbox.js";
+import { Thread, initReplies } from "./replies.js";
 import { chooseKey } from "./radio-keys.js";
 import {
   renderStatus,
@@ -26,23 +27,28 @@ const HOLD_MS = 86_400_000;
 // Within this distance of the bottom, the list keeps scrolling to new messages.
 const SCROLL_THRESHOLD_PX = 80;
 
-function renderMessage(mailbox, message) {
+function renderMessage(mailbox, message, thread, replies) {
   const { direction, state, states, text, at, hops, rssi, is_late, is_waiting_for_radio, is_refunded } = message;
   const reason = message.isOfNewKey ? "new_key" : message.reason;
   const isOutgoing = direction === "out";
   const item = createElement("li", "", isOutgoing ? "outgoing" : "");
   const [details, note, history] = [createElement("details"), createElement("small"), createElement("p")];
   details.append(createElement("summary", text ?? translate("unreadable")), history);
+  $("summary", details).prepend(thread.renderQuote(message) ?? "");
   const steps = states.map((step) => `${formatTime(step.at)} ${statusLabel(step.state)}`);
   if (hops > 0) steps.push(translate("hops", { count: hops }));
   if (rssi) steps.push(`${rssi} dBm`);
   history.textContent = steps.join("\n");
+  history.prepend(replies.renderActions(message) ?? "");
   if (!PENDING_STATES.includes(state)) {
     const deleteButton = createElement("button", translate("delete_message"), "secondary");
     deleteButton.onclick = () =>
       runAction(
         deleteButton,
-        () => mailbox.delete(message),
+        async () => {
+          const reactions = thread.badges(message).filter(({ state }) => !PENDING_STATES.includes(state));
+          for (const deleted of [...reactions, message]) await mailbox.delete(deleted);
+        },
         ({ message }) => alert(message),
       );
     history.append(deleteButton);
@@ -50,7 +56,7 @@ function renderMessage(mailbox, message) {
   note.append(formatTime(at), " ");
   if (isOutgoing) note.append(renderStatus(message));
   if (message.isClear) note.append(" · ", translate("unencrypted"));
-  item.append(details, note);
+  item.append(details, thread.renderBadges(message) ?? "", note);
   if (reason) item.append(createElement("small", reasonMessage(reason), "error"));
   else if (is_waiting_for_radio) {
     const explanation = translate("delivery_waiting", { time: formatTime(at + HOLD_MS) });
@@ -71,8 +77,9 @@ function renderMessage(mailbox, message) {
   const radio = mailbox.nodes.find(({ node_id }) => node_id === message.node_id);
   if (isUnanswered && text && !message.isClear && radio?.takes_texts) {
     const plaintextButton = createElement("button", translate("unencrypted_resend"), "secondary");
-    plaintextButton.onclick = () =>
-      confirm(translate("unencrypted_warning")) && mailbox.resend({ ...message, isClear: true });
+    // The radio shows plaintext in another chat, where the text cannot be a reply or a reaction.
+    const plaintext = { node_id: message.node_id, text, isClear: true };
+    plaintextButton.onclick = () => confirm(translate("unencrypted_warning")) && mailbox.resend(plaintext);
     item.append(plaintextButton);
   }
   return item;
@@ -82,7 +89,7 @@ function renderMessage(mailbox, message) {
 // change.
 function updateMessageItem(existing, item) {
   const [details, ...notes] = item.children;
-  // The text changes only if the key of an unreadable message has become known.
+  // The text changes only if its quote changes, or the key of an unreadable message becomes known.
   const [oldText, newText] = [$("summary", existing), $("summary", details)];
   if (oldText.textContent !== newText.textContent) oldText.replaceWith(newText);
   $("p", existing).replaceWith($("p", details));
@@ -101,6 +108,7 @@ export function initChat(mailbox) {
   let userPosition;
   const drafts = new Map();
   const items = new Map();
+  const replies = initReplies(mailbox);
   let nodeId;
   let isAtBottom = true;
   let isPlaintext = false;
@@ -118,7 +126,7 @@ export function initChat(mailbox) {
     const limit = MAX_TEXT_BYTES - (isPlaintext ? byteLength(`${mailbox.account.name} [web]: `) : 0);
     $("output", form).textContent = length ? `${length} / ${limit}` : "";
     input.ariaInvalid = String(length > limit);
-    $("button", form).disabled = !length || length > limit;
+    $(":scope > button", form).disabled = !length || length > limit;
   };
   const renderRadio = () => {
     const radio = mailbox.radio(nodeId);
@@ -140,11 +148,12 @@ export function initChat(mailbox) {
     $("#plaintext-notice").hidden = !isPlaintext || form.hidden;
     plaintextButton.hidden = !(radio.takes_texts && hasKey);
     plaintextButton.ariaPressed = String(isPlaintext);
+    replies.setMode(form.hidden ? "closed" : isPlaintext ? "plaintext" : "encrypted");
     updateByteCounter();
     $("#blocked-notice").hidden = !isBlocked;
     blockButton.textContent = isBlocked ? translate("unblock") : translate("block");
-    const { plan, nodes = [] } = mailbox.plan ?? {};
-    addToPlanButton.hidden = !plan?.nodes || nodes.includes(nodeId);
+    const { plan, nodes = [], shared_nodes = [] } = mailbox.plan ?? {};
+    addToPlanButton.hidden = !plan?.nodes || [...nodes, ...shared_nodes].includes(nodeId);
     distanceButton.hidden = !radio.position;
     distanceButton.textContent =
       userPosition && radio.position
@@ -179,9 +188,16 @@ export function initChat(mailbox) {
     userPosition = [coords.latitude, coords.longitude];
   });
   const showMessages = (messages) => {
-    for (const message of messages) {
-      const item = renderMessage(mailbox, message);
+    const thread = new Thread(mailbox.chatMessages(nodeId));
+    const related = messages.flatMap((message) => thread.related(message));
+    for (const message of new Set([...messages, ...related.filter(({ message_id }) => items.has(message_id))])) {
       const existing = items.get(message.message_id);
+      if (thread.isBadge(message)) {
+        existing?.remove();
+        items.delete(message.message_id);
+        continue;
+      }
+      const item = renderMessage(mailbox, message, thread, replies);
       if (existing) updateMessageItem(existing, item);
       else {
         list.append(item);
@@ -198,6 +214,7 @@ export function initChat(mailbox) {
     view.hidden = !nodeId;
     if (!nodeId) return;
     items.clear();
+    replies.take();
     list.replaceChildren();
     input.value = drafts.get(nodeId) ?? "";
     renderRadio();
@@ -214,8 +231,8 @@ export function initChat(mailbox) {
   };
   form.onsubmit = (event) => {
     event.preventDefault();
-    if ($("button", form).disabled) return;
-    mailbox.enqueue(nodeId, input.value.trim(), isPlaintext);
+    if ($(":scope > button", form).disabled) return;
+    mailbox.enqueue(nodeId, input.value.trim(), isPlaintext, replies.take());
     input.value = "";
     updateByteCounter();
     input.focus();
@@ -236,6 +253,8 @@ export function initChat(mailbox) {
       items.get(id)?.remove();
       items.delete(id);
     }
+    // Stop quoting the deleted messages.
+    showMessages(mailbox.chatMessages(nodeId).filter(({ message_id, reply_to }) => reply_to && items.has(message_id)));
   });
   mailbox.addEventListener("messages", ({ detail }) =>
     showMessages(detail.filter(({ node_id }) => node_id === nodeId)),

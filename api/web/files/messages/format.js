@@ -72,7 +72,7 @@ export function formatTime(timestamp) {
 export const formatDate = (timestamp) => dateFormat.format(timestamp);
 
 // Formats a Unix time in seconds as a relative time, such as "5 minutes ago".
-function formatTimeAgo(seconds) {
+export function formatTimeAgo(seconds) {
   const elapsed = Math.max(0, Date.now() / 1000 - seconds);
   const [unit, size] = elapsed < HOUR ? ["minute", MINUTE] : elapsed < DAY ? ["hour", HOUR] : ["day", DAY];
   return relativeTimeFormat.format(-Math.floor(elapsed / size), unit);

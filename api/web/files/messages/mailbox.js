@@ -3,7 +3,7 @@
 // accounts, messages and orders are stored in IndexedDB and must not change.
 
 import { fromBase64, toBase64 } from "../bytes.js";
-import { deriveSharedKey, decodeText, encodeText, decrypt, encrypt } from "./radio-crypto.js";
+import { deriveSharedKey, decodeReply, decodeText, encodeText, decrypt, encrypt } from "./radio-crypto.js";
 import { RelayClient } from "./relay-client.js";
 import * as store from "./store.js";
 import { deriveKeyPair } from "./recovery-phrase.js";
@@ -39,6 +39,9 @@ function truncateName(name) {
 }
 
 const nodeNumber = (nodeId) => parseInt(nodeId.slice(1), 16);
+
+// Returns the fields that make a message a reply or a reaction.
+const replyFields = ({ reply_to, is_reaction }) => ({ reply_to, is_reaction });
 
 // Waits for 75% to 100% of `ms`, or until the browser comes back online.
 const sleepWithJitter = (ms) =>
@@ -361,7 +364,13 @@ export class Mailbox extends EventTarget {
     if (!message.sealed) return { ...message, isClear: true };
     const cached = this.messages.get(message.message_id);
     if (cached?.text !== undefined) {
-      return { ...message, text: cached.text, isOfNewKey: cached.isOfNewKey, radioKey: cached.radioKey };
+      return {
+        ...message,
+        ...replyFields(cached),
+        text: cached.text,
+        isOfNewKey: cached.isOfNewKey,
+        radioKey: cached.radioKey,
+      };
     }
     const { node_id, direction, public_key, other_public_keys = [] } = message;
     const trustedKey = this.trusted[node_id] ?? public_key ?? this.currentKey(node_id);
@@ -375,7 +384,7 @@ export class Mailbox extends EventTarget {
         const key = await deriveSharedKey(this.account.node.privateKey, fromBase64(radioKey));
         const plaintext = await decrypt(key, packet_id, sender, fromBase64(payload));
         const isOfNewKey = direction === "in" && radioKey !== trustedKey;
-        return { ...message, text: decodeText(plaintext), radioKey, isOfNewKey };
+        return { ...message, ...decodeReply(plaintext), text: decodeText(plaintext), radioKey, isOfNewKey };
       } catch {
         // The message was encrypted with another key.
       }
@@ -383,16 +392,16 @@ export class Mailbox extends EventTarget {
     return message;
   }
 
-  async enqueue(nodeId, text, isPlaintext = false) {
+  async enqueue(nodeId, text, isPlaintext = false, reply = {}) {
     const fields = { message_id: crypto.randomUUID(), node_id: nodeId, direction: "out", isClear: isPlaintext };
-    const message = { ...fields, state: UNSENT, states: [], text, at: Date.now() };
+    const message = { ...fields, ...reply, state: UNSENT, states: [], text, at: Date.now() };
     await this.saveMessages([message]);
     this.send(message);
   }
 
   // Sends a failed message again.
-  resend({ node_id, text, isClear: isPlaintext }) {
-    return this.enqueue(node_id, text, isPlaintext);
+  resend({ node_id, text, isClear: isPlaintext, reply_to, is_reaction }) {
+    return this.enqueue(node_id, text, isPlaintext, { reply_to, is_reaction });
   }
 
   // Sends a stored message, retrying temporary failures. A lock per radio keeps messages in order
@@ -404,7 +413,7 @@ export class Mailbox extends EventTarget {
         if (message?.state !== UNSENT) return;
         try {
           const content = message.isClear
-            ? { text: message.text.replace(/\s+/g, " ") }
+            ? { text: message.text.replace(/\s+/g, " "), ...replyFields(message) }
             : await this.encryptMessage(message);
           if (!content) return await this.updateUnsynced(message, { state: "FAILED", reason: NEW_KEY });
           const body = { message_id, target_node_id: node_id, ...content };
@@ -441,7 +450,7 @@ export class Mailbox extends EventTarget {
     const key = await deriveSharedKey(this.account.node.privateKey, fromBase64(radio.public_key));
     const sender = nodeNumber(this.account.nodeId);
     const packets = packet_ids.map(async (packet_id) => {
-      const payload = toBase64(await encrypt(key, packet_id, sender, encodeText(message.text)));
+      const payload = toBase64(await encrypt(key, packet_id, sender, encodeText(message.text, message)));
       return { packet_id, payload };
     });
     const sealed = await Promise.all(packets);

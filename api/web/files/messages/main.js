@@ -10,6 +10,7 @@ import { initMap } from "./map.js";
 import { initChatList } from "./chat-list.js";
 import { initPlanDialog } from "./plan.js";
 import { initChat } from "./chat.js";
+import { initWeatherDialog } from "./weather.js";
 import { generateEntropy, phraseToEntropy, loadWordList } from "./recovery-phrase.js";
 
 const baseUrl = new URL(".", location.href).href.replace(/\/$/, "");
@@ -65,6 +66,7 @@ async function start() {
   initContactDialog(mailbox);
   initMap(mailbox);
   initPlanDialog(mailbox);
+  initWeatherDialog(mailbox);
   initChat(mailbox);
   initChannels(mailbox);
   mailbox.run();

@@ -52,7 +52,8 @@ export function initPlanDialog(mailbox) {
     if (plan.nodes) description.push(translate("plan_radios", { count: plan.nodes }));
     if (webhooks_off) description.push((openButton.textContent = translate("webhook_disabled")));
     $("#current-plan").textContent = description.filter(Boolean).join("\n");
-    $("#plan-radios").replaceChildren(...nodes.map(renderPlanRadio));
+    const { shared_nodes = [] } = mailbox.plan;
+    $("#plan-radios").replaceChildren(...nodes.map(renderPlanRadio), ...shared_nodes.map(renderSharedRadio));
   };
   const renderPlanRadio = (nodeId) => {
     const radio = mailbox.nodes.find(({ node_id }) => node_id === nodeId);
@@ -62,6 +63,11 @@ export function initPlanDialog(mailbox) {
     ];
     removeButton.onclick = () => runPlanAction(removeButton, () => mailbox.setInPlan(nodeId, false));
     row.append(removeButton);
+    return row;
+  };
+  const renderSharedRadio = (nodeId) => {
+    const row = createElement("li", mailbox.nodes.find(({ node_id }) => node_id === nodeId)?.long_name ?? nodeId);
+    row.append(createElement("small", translate("plan_shared_radio")));
     return row;
   };
   // Shows an error inside the dialog.

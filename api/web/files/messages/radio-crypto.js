@@ -12,6 +12,7 @@ const CBC_MAC_FLAGS = 0x19;
 const CTR_FLAGS = 0x01;
 // Field numbers of the protobuf message `Data`, and the port number for text messages.
 const [PORTNUM_FIELD, PAYLOAD_FIELD, BITFIELD_FIELD, TEXT_MESSAGE_PORT] = [1, 2, 9, 1];
+const [REPLY_ID_FIELD, EMOJI_FIELD] = [7, 8];
 
 // Derives the key for both directions from a private key and a radio's 32-byte public key.
 export async function deriveSharedKey(privateKey, radioPublicKey) {
@@ -88,15 +89,20 @@ export async function decrypt(key, packetId, from, packet) {
 
 const encodeVarint = (number) => (number < 128 ? [number] : [(number & 127) | 128, ...encodeVarint(number >> 7)]);
 
+// Protobuf omits a field whose value is 0.
+const encodeFixed32 = (field, value) =>
+  value ? [(field << 3) | 5, ...[0, 8, 16, 24].map((shift) => (value >>> shift) & 255)] : [];
+
 // Encodes text as a `Data` message with the "OK to MQTT" bit set, so that gateways may forward it.
-export function encodeText(text) {
+export function encodeText(text, { reply_to, is_reaction } = {}) {
   const payload = new TextEncoder().encode(text);
   const header = [PORTNUM_FIELD << 3, TEXT_MESSAGE_PORT, (PAYLOAD_FIELD << 3) | 2, ...encodeVarint(payload.length)];
-  return concat(header, payload, [BITFIELD_FIELD << 3, 1]);
+  const reply = [encodeFixed32(REPLY_ID_FIELD, reply_to), encodeFixed32(EMOJI_FIELD, is_reaction && 1)];
+  return concat(header, payload, ...reply, [BITFIELD_FIELD << 3, 1]);
 }
 
-// Returns the text of a `Data` message, or undefined for other content such as a position.
-export function decodeText(data) {
+// Returns the fields of a protobuf message by number, or no fields if the message is invalid.
+function decodeFields(data) {
   const fields = {};
   let offset = 0;
   const readVarint = () => {
@@ -114,8 +120,23 @@ export function decodeText(data) {
     const read = { 0: readVarint, 1: () => readBytes(8), 2: () => readBytes(readVarint()), 5: () => readBytes(4) }[
       key & 7
     ];
-    if (!read) return undefined;
+    if (!read) return {};
     fields[key >> 3] = read();
   }
+  return fields;
+}
+
+// Returns the text of a `Data` message, or undefined for other content such as a position.
+export function decodeText(data) {
+  const fields = decodeFields(data);
   return fields[PORTNUM_FIELD] === TEXT_MESSAGE_PORT ? new TextDecoder().decode(fields[PAYLOAD_FIELD]) : undefined;
+}
+
+// Returns the packet id that a `Data` message replies or reacts to, and whether it is a reaction.
+export function decodeReply(data) {
+  const fields = decodeFields(data);
+  const readFixed32 = (bytes) => (bytes?.length === 4 ? bytes.reduceRight((value, byte) => 256 * value + byte, 0) : 0);
+  const reply_to = readFixed32(fields[REPLY_ID_FIELD]);
+  if (!reply_to || fields[PORTNUM_FIELD] !== TEXT_MESSAGE_PORT) return {};
+  return { reply_to, is_reaction: readFixed32(fields[EMOJI_FIELD]) !== 0 };
 }

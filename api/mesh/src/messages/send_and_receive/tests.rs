@@ -70,6 +70,7 @@ impl Fixture {
             contents,
             hops: 3,
             options: SendOptions::default(),
+            is_shared_node: false,
         };
         self.0.transact(&account_entity("alice"), |txn| {
             send(txn, ("alice", &self.1), std::slice::from_ref(&request))
@@ -166,7 +167,14 @@ fn send_options_reach_gateway_queue() {
         radio_key: None,
     };
     let contents = vec![PacketContent::encrypted(5, vec![7; 40])];
-    let requests = [ValidatedSend { id: "m".into(), to: RADIO, contents, hops: 3, options }];
+    let requests = [ValidatedSend {
+        id: "m".into(),
+        to: RADIO,
+        contents,
+        hops: 3,
+        options,
+        is_shared_node: false,
+    }];
     let send = |txn: &mut Transaction<'_>| send(txn, ("alice", &mesh.1), &requests);
     mesh.0.transact(&account_entity("alice"), send).unwrap();
     assert_eq!(mesh.jobs(9)[0].1.options, options);
@@ -305,6 +313,27 @@ fn radio_accepts_at_most_ten_messages_per_hour() {
 }
 
 #[test]
+fn reply_ids_are_stored_only_after_upgrade() {
+    for is_upgraded in [false, true] {
+        let mut mesh = Fixture::new(&[9]);
+        mesh.0.disabled_features = if is_upgraded { 0 } else { Feature::MeshRevision2.bit() };
+        assert_eq!(mesh.send("m", &[5, 6, 7]), Ok(MessageState::Queued));
+        assert_eq!(mesh.message("m").spare_packet_ids == [6, 7], is_upgraded);
+        let inbound = InboundMessage {
+            from: RADIO,
+            other_keys: Vec::new(),
+            key: None,
+            content: PacketContent { packet_id: 1, ..PacketContent::plaintext("", "👍".into()) },
+            rx: RxMetadata { gateway: 9, hops: 2, rssi: -100, snr: 1.0 },
+            reply: Reply::new(Some(6), true),
+        };
+        let receive = |txn: &mut Transaction<'_>| receive(txn, &mesh.1, WEB_USER, &inbound);
+        mesh.0.transact(&account_entity("alice"), receive).unwrap();
+        assert_eq!(mesh.message("55b552b400000001").reply, inbound.reply.filter(|_| is_upgraded));
+    }
+}
+
+#[test]
 fn duplicate_inbound_message_is_stored_once() {
     let mut mesh = Fixture::new(&[9]);
     let inbound = |gateway| InboundMessage {
@@ -313,6 +342,7 @@ fn duplicate_inbound_message_is_stored_once() {
         key: Some([2; 32]),
         content: PacketContent::encrypted(77, vec![1; 20]),
         rx: RxMetadata { gateway, hops: 2, rssi: -100, snr: 1.0 },
+        reply: None,
     };
     let mut receive = |to, inbound| {
         mesh.0
@@ -340,8 +370,14 @@ fn inbound_messages_over_monthly_quota_are_not_acknowledged() {
     let is_acknowledged = |mesh: &mut Fixture, packet| {
         let rx = RxMetadata { gateway: 9, hops: 2, rssi: -100, snr: 1.0 };
         let content = PacketContent::encrypted(packet, vec![1; 20]);
-        let inbound =
-            InboundMessage { from: RADIO, other_keys: Vec::new(), key: None, content, rx };
+        let inbound = InboundMessage {
+            from: RADIO,
+            other_keys: Vec::new(),
+            key: None,
+            content,
+            rx,
+            reply: None,
+        };
         let received = mesh
             .0
             .transact(&account_entity("alice"), |txn| receive(txn, &free, WEB_USER, &inbound));
@@ -438,6 +474,7 @@ fn block_by_either_side_stops_messages() {
         key: None,
         content: PacketContent::encrypted(77, vec![1; 20]),
         rx: RxMetadata { gateway: 9, hops: 2, rssi: -100, snr: 1.0 },
+        reply: None,
     };
     let receive =
         |txn: &mut Transaction<'_>| receive(txn, &PlanCatalog::default(), WEB_USER, &inbound);
@@ -453,6 +490,7 @@ fn bulk_send_is_all_or_nothing() {
         contents: vec![PacketContent::encrypted(100 + number, vec![7; 40])],
         hops: 3,
         options: SendOptions::default(),
+        is_shared_node: false,
     };
     let send_all = |mesh: &mut Fixture, requests: &[ValidatedSend]| {
         let plans = mesh.1.clone();
@@ -589,6 +627,7 @@ fn forged_inbound_messages_are_stored_separately_and_rate_limited() {
             key: None,
             content: PacketContent::encrypted(packet, vec![payload; 20]),
             rx: RxMetadata { gateway: 9, hops: 2, rssi: -100, snr: 1.0 },
+            reply: None,
         };
         let receive =
             |txn: &mut Transaction<'_>| receive(txn, &PlanCatalog::default(), WEB_USER, &inbound);
@@ -665,7 +704,7 @@ fn delivered_plaintext_sets_reply_target() {
     let mut mesh = Fixture::new(&[]);
     mesh.hear_radio_with(8, true);
     let target = |mesh: &mut Fixture, gateway| {
-        let read = |txn: &mut Transaction<'_>| nodes::find_reply_target(txn, gateway);
+        let read = |txn: &mut Transaction<'_>| nodes::find_reply_target(txn, gateway, None);
         let existing = mesh.0.transact(&node_entity(RADIO), read).unwrap();
         existing.map(|(target, is_deliverable)| (target.account, is_deliverable))
     };

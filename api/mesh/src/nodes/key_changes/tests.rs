@@ -97,6 +97,7 @@ impl Mesh {
         self.world.advance(Duration::from_secs(10));
         self.last_packet_id += 1;
         let requests = [ValidatedSend {
+            is_shared_node: false,
             id: self.last_packet_id.to_string(),
             to: RADIO,
             contents: vec![PacketContent::encrypted(self.last_packet_id, vec![7; 40])],

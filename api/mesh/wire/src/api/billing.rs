@@ -82,6 +82,10 @@ pub struct PlanSubscription {
     pub disabled_webhooks: usize,
     /// The account's allowlist of radios.
     pub nodes: Vec<NodeNum>,
+    /// The allowlist of the account that shares its plan with this account. The account can send to
+    /// these radios too.
+    #[serde(default)]
+    pub shared_nodes: Vec<NodeNum>,
 }
 
 /// A plan that is paused because the account switched to another plan.

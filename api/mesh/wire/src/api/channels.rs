@@ -36,6 +36,14 @@ pub struct ChannelPost {
     pub name: Option<String>,
     /// Whether a web user wrote the post.
     pub is_from_web: bool,
+    /// The id of the packet that carried the post.
+    #[schema(format = Int64)]
+    pub packet_id: u32,
+    /// The `packet_id` of the post that this post replies or reacts to, or null.
+    #[schema(required, format = Int64)]
+    pub reply_to: Option<u32>,
+    /// Whether the text is an emoji reaction to the post `reply_to`.
+    pub is_reaction: bool,
     /// The text, without the name that radios see before a web user's text.
     pub text: String,
     /// When the relay stored the post, in milliseconds since the Unix epoch.

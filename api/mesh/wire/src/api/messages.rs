@@ -52,6 +52,14 @@ pub struct SendRequest {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, pattern = "^[!-~][ -~]{0,99}$", example = "Are you at the hut?")]
     pub text: Option<String>,
+    /// The first of the `packet_ids` of the message that `text` replies or reacts to. An encrypted
+    /// message carries this id inside `sealed` instead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(format = Int64, minimum = 1, maximum = 4_294_967_295_u32)]
+    pub reply_to: Option<u32>,
+    /// Whether `text` is a reaction to the message `reply_to`. The text must then be one emoji.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub is_reaction: Option<bool>,
     /// An id that makes retries safe. By default, the server chooses the id.
     #[schema(pattern = "^[!-~]{1,64}$")]
     pub message_id: Option<String>,
@@ -176,6 +184,18 @@ pub struct RadioMessage {
     #[serde(rename = "sealed", skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub encrypted: Option<EncryptedPacket>,
+    /// The packet ids by which a reply or reaction can refer to this message. An encrypted message
+    /// to a radio has one id for each copy.
+    #[serde(default)]
+    #[schema(value_type = Vec<u64>)]
+    pub packet_ids: Vec<u32>,
+    /// The packet id of the message that `text` replies or reacts to.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false, format = Int64)]
+    pub reply_to: Option<u32>,
+    /// Whether `text` is an emoji reaction to the message `reply_to`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_reaction: bool,
     /// The radio's public key, in Base64, which is needed to decrypt `sealed`.
     #[schema(required)]
     pub public_key: Option<String>,

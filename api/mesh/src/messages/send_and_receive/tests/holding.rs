@@ -239,6 +239,7 @@ fn held_plaintext_is_resent_three_times_under_new_ids() {
     }
     let distinct: std::collections::BTreeSet<_> = packets.iter().collect();
     assert_eq!((packets.len(), distinct.len()), (4, 4));
+    assert_eq!(mesh.message("m").spare_packet_ids, packets[1..], "replies can name any id");
     mesh.ack_text(8, packets[1]);
     assert_eq!(mesh.state("m"), MessageState::Delivered);
 }

@@ -1,0 +1,37 @@
+//! The allowlist that the owner of a plan shares with the plan's members.
+//!
+//! Members have no copy of the list. They read the owner's list, so a change applies to the whole
+//! group at once.
+
+use heliograph_cluster_api::entities::{Transaction, TxnError};
+
+use super::{PlanCatalog, quota::ALLOWED_NODES};
+use crate::{
+    cluster::{ClusterClient, ClusterError},
+    model::account::{AccountRow, account_entity},
+};
+
+/// Returns the radios that `account` may send to because it uses another account's plan.
+pub(crate) async fn shared_nodes(
+    cluster: &ClusterClient,
+    plans: &PlanCatalog,
+    account: &str,
+) -> Result<Vec<u32>, ClusterError> {
+    if !plans.0.iter().any(|plan| plan.nodes.is_some() && plan.members.is_some()) {
+        return Ok(Vec::new());
+    }
+    match cluster.read(&account_entity(account), |txn| find_owner(txn, plans)).await? {
+        Some(owner) => cluster.read(&account_entity(&owner), |txn| ALLOWED_NODES.list(txn)).await,
+        None => Ok(Vec::new()),
+    }
+}
+
+/// Returns the account that shares the plan in use, if that plan has an allowlist.
+fn find_owner(txn: &mut Transaction<'_>, plans: &PlanCatalog) -> Result<Option<String>, TxnError> {
+    let account: AccountRow = txn.get("")?.unwrap_or_default();
+    let now = txn.now()?;
+    let has_own_plan = account.grant.as_ref().is_some_and(|grant| grant.is_active(now));
+    let has_allowlist = plans.for_account(&account, now).is_some_and(|plan| plan.nodes.is_some());
+    let shared = account.shared_grants.into_iter().find(|(_, grant)| grant.is_active(now));
+    Ok(shared.filter(|_| has_allowlist && !has_own_plan).map(|(owner, _)| owner))
+}

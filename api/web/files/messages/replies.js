@@ -1,0 +1,135 @@
+// Replies and reactions. Both are messages whose `reply_to` is the packet id of an earlier message.
+
+import { $, createElement } from "../dom.js";
+import { translate } from "../i18n.js";
+
+// The reactions that the page offers. Radios can send any other emoji.
+const REACTIONS = ["👍", "👎", "❤️", "😂", "❓"];
+
+// A message that an earlier release stored in this browser has no `packet_ids`.
+const packetIds = ({ packet_ids, sealed }) => packet_ids ?? (sealed ? [sealed.packet_id] : []);
+
+// Returns the text that stands for a message in the list of chats.
+export function previewText({ text, is_reaction }) {
+  return is_reaction ? translate("reacted", { emoji: text }) : (text ?? translate("unreadable"));
+}
+
+// The links between the messages of one chat.
+export class Thread {
+  constructor(messages) {
+    const byPacketId = new Map();
+    for (const message of messages) {
+      for (const id of packetIds(message)) byPacketId.set(`${message.direction} ${id}`, message);
+    }
+    // The earlier message and the later messages, by message id.
+    this.targets = new Map();
+    this.responses = new Map(messages.map(({ message_id }) => [message_id, []]));
+    for (const message of messages.filter(({ reply_to }) => reply_to)) {
+      // Each side chooses its own packet ids. A reply usually refers to the other side's message.
+      const directions = message.direction === "in" ? ["out", "in"] : ["in", "out"];
+      const target = directions.map((direction) => byPacketId.get(`${direction} ${message.reply_to}`)).find(Boolean);
+      if (!target || target.is_reaction) continue;
+      this.targets.set(message.message_id, target);
+      this.responses.get(target.message_id).push(message);
+    }
+  }
+
+  // Returns whether a message appears only as a badge on another message. A reaction keeps its own
+  // place in the chat if it needs a warning or an explanation.
+  isBadge({ message_id, is_reaction, state, reason, is_late, is_waiting_for_radio, isOfNewKey }) {
+    const needsNote = state === "FAILED" || reason || is_late || is_waiting_for_radio || isOfNewKey;
+    return Boolean(is_reaction && !needsNote && this.targets.has(message_id));
+  }
+
+  // Returns the reactions that appear as badges on a message.
+  badges({ message_id }) {
+    return this.responses.get(message_id)?.filter((message) => this.isBadge(message)) ?? [];
+  }
+
+  // Returns the messages whose appearance depends on `message`.
+  related({ message_id }) {
+    return [this.targets.get(message_id), ...(this.responses.get(message_id) ?? [])].filter(Boolean);
+  }
+
+  // Returns the element that quotes the earlier message, or undefined if `message` is no reply.
+  renderQuote(message) {
+    if (!message.reply_to) return undefined;
+    const quote = createElement("q", this.targets.get(message.message_id)?.text ?? translate("quote_unavailable"));
+    quote.title = translate("reply_to");
+    return quote;
+  }
+
+  // Returns the element with a message's reactions, or undefined if there are none.
+  renderBadges(message) {
+    const groups = Map.groupBy(this.badges(message), ({ direction, text }) => `${direction} ${text}`);
+    if (!groups.size) return undefined;
+    const row = createElement("div", "", "reactions");
+    for (const group of groups.values()) {
+      const { direction, state, text } = group.at(-1);
+      // On a channel, several radios can react with the same emoji.
+      const count = new Set(group.map(({ node_id }) => node_id)).size;
+      const emoji = count > 1 ? `${text} ${count}` : text;
+      const badge = createElement("span", emoji, direction === "out" ? "own" : "");
+      badge.role = "img";
+      badge.dataset.state = state;
+      badge.ariaLabel = direction === "out" ? translate("you_reacted", { emoji }) : translate("reacted", { emoji });
+      row.append(badge);
+    }
+    return row;
+  }
+}
+
+// Manages the buttons that reply or react to a message, and the quote above the compose form.
+export function initReplies(mailbox) {
+  const [bar, input, list] = [$("#reply-bar"), $("#message-input"), $("#chat .message-list")];
+  let target;
+
+  const setTarget = (message) => {
+    target = message;
+    bar.hidden = !message;
+    $("q", bar).textContent = message?.text ?? "";
+  };
+  $("button", bar).onclick = () => {
+    setTarget(undefined);
+    input.focus();
+  };
+  input.addEventListener("keydown", ({ key }) => key === "Escape" && setTarget(undefined));
+
+  return {
+    // Returns the buttons for a message, or undefined if it takes no replies.
+    renderActions(message) {
+      const [reply_to] = packetIds(message);
+      if (message.direction !== "in" || message.is_reaction || !message.text || !reply_to) return undefined;
+      const row = createElement("span", "", `reply-actions ${message.isClear ? "plaintext" : "encrypted"}`);
+      const addButton = (label, action) => {
+        const button = row.appendChild(createElement("button", label, "secondary"));
+        button.onclick = () => {
+          button.closest("details").open = false;
+          action();
+        };
+      };
+      for (const emoji of REACTIONS) {
+        addButton(emoji, () =>
+          mailbox.enqueue(message.node_id, emoji, message.isClear, { reply_to, is_reaction: true }),
+        );
+      }
+      addButton(translate("reply"), () => {
+        setTarget(message);
+        input.focus();
+      });
+      return row;
+    },
+    // Sets how the chat sends messages: "encrypted", "plaintext" or "closed". A radio shows encrypted
+    // and plaintext messages in different chats, so a reply must be sent like the original.
+    setMode(mode) {
+      if (list.dataset.mode !== mode) setTarget(undefined);
+      list.dataset.mode = mode;
+    },
+    // Ends the reply that is being written, and returns its fields for `Mailbox.enqueue`.
+    take() {
+      const fields = target && { reply_to: packetIds(target)[0] };
+      setTarget(undefined);
+      return fields;
+    },
+  };
+}
