@@ -449,6 +449,16 @@ mod tests {
     }
 
     #[test]
+    fn gateway_over_its_budget_has_no_airtime_for_node_info() {
+        let mut scheduler = scheduler_with(&["msh/EU_868/2/e/#"]);
+        let channels = GatewayChannels::factory_default();
+        for (used_ms, expected) in [(170_000, true), (190_000, false)] {
+            scheduler.schedule.airtime_log.0 = vec![(0, used_ms)];
+            assert_eq!(scheduler.has_airtime(&channels, 0), expected);
+        }
+    }
+
+    #[test]
     fn paused_gateway_receives_no_downlinks() {
         let mut scheduler = scheduler_with(&["msh/2/e/#", "mesh/outbound/+"]);
         scheduler.enqueue_ack(ack_envelope());

@@ -140,3 +140,37 @@ fn sender_info(txn: &mut Transaction<'_>) -> Result<Option<SenderInfo>, TxnError
     txn.put("", &account);
     Ok(Some(SenderInfo { number: node.number, key: node.key, name: node.name, announcement_id }))
 }
+
+#[cfg(test)]
+mod tests {
+    use heliograph_mesh_wire::{Channel, Data, PacketBuilder, User};
+
+    use super::*;
+    use crate::channel_catalog::ChannelCatalog;
+
+    fn trigger(to: NodeNum, data: &Data, want_ack: bool) -> Option<Trigger> {
+        let packet = PacketBuilder { want_ack, ..PacketBuilder::new(NodeNum(8), to, 5) };
+        let channel = Channel::new("LongFast", &[1]).unwrap();
+        let envelope = packet.channel_envelope(&channel, data, NodeNum(9)).to_bytes();
+        let uplink = Uplink::decode(&envelope, 9, &ChannelCatalog::factory_default()).unwrap();
+        NodeInfoRequest::from_uplink(&uplink).map(|request| request.trigger)
+    }
+
+    #[test]
+    fn only_direct_packets_about_a_missing_key_get_a_response() {
+        let user = User::new(NodeNum(8), "Hut", "H", &[2; 32]);
+        let licensed = User { is_licensed: true, ..user.clone() };
+        for (data, want_ack, expected) in [
+            (Data::user(&user, true), false, Some(Trigger::LacksUserKey)),
+            (Data::routing(3, RoutingError::UnknownKey), false, Some(Trigger::LacksUserKey)),
+            (Data::text("sent with the channel key"), true, Some(Trigger::LacksUserKey)),
+            (Data::routing(3, RoutingError::NoChannel), false, Some(Trigger::CannotDecrypt)),
+            (Data::user(&user, false), false, None),
+            (Data::user(&licensed, true), false, None),
+            (Data::ack(3), true, None),
+        ] {
+            assert_eq!(trigger(NodeNum(7), &data, want_ack), expected, "{data:?}");
+            assert_eq!(trigger(NodeNum::BROADCAST, &data, want_ack), None, "{data:?}");
+        }
+    }
+}
