@@ -5,7 +5,10 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{Transaction, TxnError};
+use heliograph_cluster_api::{
+    Feature,
+    entities::{Transaction, TxnError},
+};
 use heliograph_mesh_wire::{NodeNum, stream::KnownNode};
 
 use crate::{
@@ -36,12 +39,16 @@ pub(super) async fn import(
         return Ok(());
     };
     let (number, gateway) = (entry.number, gateway_entity(gateway));
-    if !cluster.read(&gateway, |txn| has_room(txn, number)).await?
-        || !cluster.transact(&node_entity(number), |txn| add_to_radio(txn, &user, sighting)).await?
-    {
+    if !cluster.read(&gateway, |txn| has_room(txn, number)).await? {
         return Ok(());
     }
-    cluster.transact(&gateway, |txn| add_to_gateway(txn, number, &user, sighting)).await
+    let traits = entry.user.as_ref().map_or_else(RadioTraits::default, |user| RadioTraits {
+        is_unmessagable: user.is_unattended(),
+        is_licensed: user.is_licensed,
+    });
+    let add = |txn: &mut Transaction<'_>| add_to_radio(txn, (&user, traits), sighting);
+    let Some(traits) = cluster.transact(&node_entity(number), add).await? else { return Ok(()) };
+    cluster.transact(&gateway, |txn| add_to_gateway(txn, number, (&user, traits), sighting)).await
 }
 
 /// Converts an entry to its stored form. Returns `None` if the entry is invalid or too old.
@@ -77,21 +84,27 @@ fn has_room(txn: &mut Transaction<'_>, number: u32) -> Result<bool, TxnError> {
         || txn.scan::<NeighborRow>("h/", "h0", limit)?.len() < limit)
 }
 
-/// Adds what the radio's data lacks. Returns `false` if the entry contradicts that data.
+/// Adds what the radio's data lacks, and returns the radio's stored restrictions. Returns `None` if
+/// the entry contradicts that data.
 fn add_to_radio(
     txn: &mut Transaction<'_>,
-    user: &NodeUser,
+    (user, traits): (&NodeUser, RadioTraits),
     sighting: GatewaySighting,
-) -> Result<bool, TxnError> {
+) -> Result<Option<RadioTraits>, TxnError> {
     let mut node: NodeRow = txn.get("")?.unwrap_or_default();
     // A gateway keeps the old key of a radio that was reset, so a different key is not news.
     let has_other_key = |stored: &NodeUser| stored.key.is_some() && stored.key != user.key;
     if node.account.is_some() || node.user.as_ref().is_some_and(has_other_key) {
-        return Ok(false);
+        return Ok(None);
     }
     // The gateway also keeps a key that an operator has told the relay to forget.
-    if user.key.is_some() && RadioKeysRow::load(txn)?.forgotten_key == user.key {
-        return Ok(false);
+    let mut keys = RadioKeysRow::load(txn)?;
+    if user.key.is_some() && keys.forgotten_key == user.key {
+        return Ok(None);
+    }
+    if node.user.is_none() && traits != keys.traits && txn.has_feature(Feature::MeshRevision2) {
+        keys.traits = traits;
+        txn.put(RadioKeysRow::KEY, &keys);
     }
     match &mut node.user {
         Some(stored) if stored.is_public() || !user.is_public() => stored.key = user.key,
@@ -106,14 +119,14 @@ fn add_to_radio(
         node.heard_by.insert(index, sighting);
     }
     txn.put("", &node);
-    Ok(true)
+    Ok(Some(keys.traits))
 }
 
 /// Adds the radio to the gateway's list of nearby radios, or adds its names there.
 fn add_to_gateway(
     txn: &mut Transaction<'_>,
     number: u32,
-    user: &NodeUser,
+    (user, traits): (&NodeUser, RadioTraits),
     sighting: GatewaySighting,
 ) -> Result<(), TxnError> {
     if get_neighbor(txn, number)?.is_some_and(|row| row.user.is_public() || !user.is_public()) {
@@ -121,7 +134,6 @@ fn add_to_gateway(
     }
     let GatewaySighting { rx, at_ms: last_heard_ms, supports_text } = sighting;
     let (user, hops, channel) = (user.clone(), rx.hops, None);
-    let traits = RadioTraits::default();
     let neighbor =
         NeighborRow { user, last_heard_ms, hops, position: None, supports_text, channel, traits };
     record_neighbor(txn, number, &neighbor)
@@ -158,10 +170,11 @@ mod tests {
         let mut radio = TestEntity::new(node_entity(8));
         let mut add = |gateway, last_heard, key| {
             let (user, sighting) = parse(gateway, last_heard, key).unwrap();
-            let (is_added, changes) =
-                radio.transact(|txn| add_to_radio(txn, &user, sighting)).unwrap();
+            let (traits, changes) = radio
+                .transact(|txn| add_to_radio(txn, (&user, RadioTraits::default()), sighting))
+                .unwrap();
             assert!(changes.outbox.is_empty());
-            is_added
+            traits.is_some()
         };
         assert!(add(9, NOW - DAY, 1) && add(9, NOW - 2 * DAY, 1) && add(10, NOW - 3 * DAY, 1));
         assert!(!add(11, NOW, 2));
@@ -177,9 +190,10 @@ mod tests {
     fn entry_does_not_restore_forgotten_key() {
         let mut radio = TestEntity::new(node_entity(8));
         let (user, sighting) = parse(9, NOW, 1).unwrap();
-        assert!(radio.transact(|txn| add_to_radio(txn, &user, sighting)).unwrap().0);
+        let entry = (&user, RadioTraits::default());
+        assert!(radio.transact(|txn| add_to_radio(txn, entry, sighting)).unwrap().0.is_some());
         radio.transact(|txn| replace_pinned_key(txn, None)).unwrap();
-        assert!(!radio.transact(|txn| add_to_radio(txn, &user, sighting)).unwrap().0);
+        assert!(radio.transact(|txn| add_to_radio(txn, entry, sighting)).unwrap().0.is_none());
     }
 
     #[test]
@@ -187,6 +201,20 @@ mod tests {
         let mut node = TestEntity::new(node_entity(8));
         node.transact(|txn| claim_number(txn, "alice")).unwrap();
         let (user, sighting) = parse(9, NOW, 1).unwrap();
-        assert!(!node.transact(|txn| add_to_radio(txn, &user, sighting)).unwrap().0);
+        let add = |txn: &mut Transaction<'_>| {
+            add_to_radio(txn, (&user, RadioTraits::default()), sighting)
+        };
+        assert_eq!(node.transact(add).unwrap().0, None);
+    }
+
+    #[test]
+    fn entry_sets_restrictions_only_for_an_unknown_radio() {
+        let mut radio = TestEntity::new(node_entity(8));
+        let (user, sighting) = parse(9, NOW, 1).unwrap();
+        let unattended = RadioTraits { is_unmessagable: true, is_licensed: false };
+        for traits in [unattended, RadioTraits::default()] {
+            let add = |txn: &mut Transaction<'_>| add_to_radio(txn, (&user, traits), sighting);
+            assert_eq!(radio.transact(add).unwrap().0, Some(unattended));
+        }
     }
 }
