@@ -93,6 +93,21 @@ fn restarted_radio_shows_a_repeated_packet_again_and_keeps_contacts() {
 }
 
 #[test]
+fn duplicate_is_acknowledged_only_if_it_was_not_forwarded() {
+    for (radio, expected) in [(0, 1), (1, 0)] {
+        let mut web = mesh(RadioSimConfig::default());
+        let outgoing = web.outgoing(web.number_of(radio));
+        let shared = web.key.shared_key(&web.radio.public_key(radio)).unwrap();
+        let ciphertext = shared.encrypt(&Data::text("hi"), web.number, outgoing.id, 1);
+        let envelope = outgoing.pki_envelope(ciphertext.into(), web.number);
+        web.publish(&envelope);
+        assert_eq!(web.advance(30 * SECOND).len(), 3);
+        web.publish(&envelope);
+        assert_eq!((web.advance(30 * SECOND).len(), web.count_texts()), (expected, 1));
+    }
+}
+
+#[test]
 fn reset_radio_keeps_its_number_and_cannot_read_texts_for_its_old_key() {
     let mut web = mesh(RadioSimConfig::default());
     let (number, old_key) = (web.number_of(1), web.radio.public_key(1));

@@ -27,6 +27,8 @@ pub struct RadioSimConfig {
     pub password: String,
     /// Delay before reconnecting after all servers have been tried.
     pub reconnect_delay: Duration,
+    /// MQTT keep-alive interval in seconds. The firmware always uses 15.
+    pub keep_alive_secs: u16,
     /// Whether a connected application acts as the radio's MQTT proxy.
     pub proxy_enabled: bool,
     /// Whether the radios drop packets that arrived over MQTT. This is the default for new radios
@@ -51,6 +53,7 @@ impl Default for RadioSimConfig {
             username: String::new(),
             password: String::new(),
             reconnect_delay: Duration::from_secs(30),
+            keep_alive_secs: 15,
             proxy_enabled: false,
             ignores_mqtt: false,
             is_server_private: true,

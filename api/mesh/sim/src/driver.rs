@@ -14,7 +14,8 @@ use tokio::{
 };
 
 use crate::{
-    RadioAction, RadioSim, RadioSimConfig, RadioSimConfigError, RadioSimEvent, Seed, TextFailure,
+    RadioAction, RadioSim, RadioSimConfig, RadioSimConfigError, RadioSimEvent, RoamingRadio, Seed,
+    TextFailure,
 };
 
 /// Timeout for opening a connection, also used for each write.
@@ -99,10 +100,20 @@ impl RadioSimHandle {
     /// Moves a radio to the mesh of another gateway, and returns the radio's index there. Returns
     /// `None` if either simulator has stopped. See [`RadioSim::add_radio`].
     pub async fn roam(&self, radio: usize, destination: &mut Self) -> Option<usize> {
-        let roaming = self.call(move |sim, _| sim.remove_radio(radio)).await?;
-        let index = destination.call(move |sim, now| sim.add_radio(roaming, now)).await?;
-        if index == destination.node_numbers.len() {
-            destination.node_numbers.push(self.node_numbers[radio]);
+        destination.add_radio(self.remove_radio(radio).await?).await
+    }
+
+    /// Does the first half of [`RadioSimHandle::roam`], for meshes that different tasks own.
+    pub async fn remove_radio(&self, radio: usize) -> Option<RoamingRadio> {
+        self.call(move |sim, _| sim.remove_radio(radio)).await
+    }
+
+    /// Does the second half of [`RadioSimHandle::roam`].
+    pub async fn add_radio(&mut self, radio: RoamingRadio) -> Option<usize> {
+        let number = radio.0.number;
+        let index = self.call(move |sim, now| sim.add_radio(radio, now)).await?;
+        if index == self.node_numbers.len() {
+            self.node_numbers.push(number);
         }
         Some(index)
     }

@@ -62,6 +62,7 @@ pub use config::{RadioSimConfig, RadioSimConfigError};
 pub use driver::{
     Duplex, InvalidMqttUrl, RadioSimHandle, RadioSimStartError, attach, listen, start,
 };
+pub use heliograph_mesh_wire::NodeNum;
 pub use link::ConnectRejection;
 pub use node::SendTextError;
 pub use simulator::{RadioSim, RadioSimEvent, Seed, TextFailure};

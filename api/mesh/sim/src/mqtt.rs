@@ -9,8 +9,6 @@ use bytes::Bytes;
 
 use crate::link::{ConnectRejection, Link, LinkEvent, MAX_BACKLOG_LEN};
 
-/// The firmware's MQTT keep-alive interval.
-const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// Maximum time to wait for a CONNACK.
 const CONNACK_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval at which the firmware processes incoming packets, one at a time.
@@ -31,6 +29,7 @@ pub(crate) struct MqttClient {
     connect_packet: Vec<u8>,
     /// Topic filters to subscribe to. Each is sent in a separate SUBSCRIBE packet.
     filters: Vec<String>,
+    keep_alive: Duration,
     state: State,
     input: Vec<u8>,
     output: Vec<u8>,
@@ -44,15 +43,23 @@ pub(crate) struct MqttClient {
 }
 
 impl MqttClient {
-    pub(crate) fn new(id: &str, username: &str, password: &str, filters: Vec<String>) -> Self {
+    pub(crate) fn new(
+        id: &str,
+        username: &str,
+        password: &str,
+        keep_alive_secs: u16,
+        filters: Vec<String>,
+    ) -> Self {
         // The firmware sets the username and password flags even when the values are empty.
-        let mut body = b"\0\x04MQTT\x04\xc2\0\x0f".to_vec();
+        let mut body = b"\0\x04MQTT\x04\xc2".to_vec();
+        body.extend(keep_alive_secs.to_be_bytes());
         for text in [id, username, password] {
             put_string(text, &mut body);
         }
         Self {
             connect_packet: encode_packet(0x10, &body),
             filters,
+            keep_alive: Duration::from_secs(keep_alive_secs.into()),
             state: State::Disconnected,
             input: Vec::new(),
             output: Vec::new(),
@@ -169,7 +176,7 @@ impl Link for MqttClient {
         let timeout_at = match self.state {
             State::Disconnected => return None,
             State::Connecting => self.last_received_at + CONNACK_TIMEOUT,
-            State::Connected => self.last_received_at.min(self.last_sent_at) + KEEP_ALIVE,
+            State::Connected => self.last_received_at.min(self.last_sent_at) + self.keep_alive,
         };
         let is_incomplete = packet_bounds(&self.input).is_ok_and(|bounds| bounds.is_none());
         Some(if is_incomplete { timeout_at } else { timeout_at.min(self.next_poll_at) })
@@ -196,7 +203,7 @@ impl Link for MqttClient {
                 Some(LinkEvent::Closed)
             }
             State::Connected
-                if now >= self.last_received_at.min(self.last_sent_at) + KEEP_ALIVE =>
+                if now >= self.last_received_at.min(self.last_sent_at) + self.keep_alive =>
             {
                 if self.is_ping_pending {
                     return Some(LinkEvent::Closed);
@@ -259,7 +266,7 @@ mod tests {
 
     fn client() -> MqttClient {
         let filters = vec!["msh/2/e/A/+".into(), "msh/2/e/PKI/+".into()];
-        let mut client = MqttClient::new("!a1b2c3d4", "", "", filters);
+        let mut client = MqttClient::new("!a1b2c3d4", "", "", 15, filters);
         client.on_connected(Duration::ZERO);
         client
     }

@@ -60,6 +60,8 @@ pub(crate) enum NodeEvent {
     Text(NodeNum, String),
     /// A text on the channel arrived from this node.
     Broadcast(NodeNum, String),
+    /// The radio could not decrypt the packet with this id.
+    Unreadable(u32),
     /// The recipient acknowledged a text sent by this radio.
     Delivered(NodeNum),
     /// A text was not delivered. Holds the routing error, or `None` if there was no response.
@@ -92,8 +94,8 @@ pub(crate) enum Location {
 #[derive(Clone)]
 struct Unacked {
     packet: Packet,
-    /// If this packet is an acknowledgment, the sender and id of the packet that it acknowledges.
-    ack_for: Option<(u32, u32)>,
+    /// Whether the packet is a text. Otherwise it is an acknowledgment.
+    is_text: bool,
     attempts: u8,
     retransmit_at: Duration,
 }
@@ -166,7 +168,7 @@ impl SimNode {
 
     /// Stops all retransmissions, and reports the unacknowledged texts as failed.
     pub(crate) fn abandon_unacked(&mut self) {
-        let texts = self.unacked.drain(..).filter(|entry| entry.ack_for.is_none());
+        let texts = self.unacked.drain(..).filter(|entry| entry.is_text);
         self.events.extend(texts.map(|entry| NodeEvent::Failed(entry.packet.recipient(), None)));
     }
 
@@ -310,7 +312,7 @@ impl SimNode {
         let packet =
             outgoing.pki_envelope(ciphertext.into(), self.number).packet.unwrap_or_default();
         if packet.want_ack {
-            self.track_unacked(packet.clone(), None, now);
+            self.track_unacked(packet.clone(), true, now);
         }
         Ok(packet)
     }
@@ -330,10 +332,10 @@ impl SimNode {
         envelope.packet.unwrap_or_default()
     }
 
-    fn track_unacked(&mut self, packet: Packet, ack_for: Option<(u32, u32)>, now: Duration) {
+    fn track_unacked(&mut self, packet: Packet, is_text: bool, now: Duration) {
         self.unacked.push(Unacked {
             packet,
-            ack_for,
+            is_text,
             attempts: 1,
             retransmit_at: now + RETRANSMIT_TIMEOUT,
         });
@@ -347,9 +349,12 @@ impl SimNode {
         }
         let wants_ack = is_for_self && packet.want_ack;
         if self.seen.contains(&(from.0, packet.id)) {
-            // The firmware detects a duplicate before it decrypts. It therefore also acknowledges
-            // the duplicate of a packet that it could not read.
-            let ack = wants_ack.then(|| self.acknowledge(from, packet.id, now));
+            // The firmware acknowledges a duplicate only if no radio has forwarded it, and a gateway
+            // counts as forwarding. It does not decrypt the duplicate, so it also acknowledges a
+            // packet that it could not read the first time.
+            let is_acknowledged = wants_ack && packet.hops() == Some(0);
+            let ack =
+                is_acknowledged.then(|| self.channel_packet(from, &Data::ack(packet.id), false));
             return ack.into_iter().collect();
         }
         self.seen.truncate(MAX_SEEN_PACKETS - 1);
@@ -357,6 +362,7 @@ impl SimNode {
         let data = match self.decrypt(packet, is_for_self) {
             Ok(data) => data,
             Err(Some(error)) if wants_ack => {
+                self.events.push(NodeEvent::Unreadable(packet.id));
                 return vec![self.channel_packet(from, &Data::routing(packet.id, error), false)];
             }
             Err(_) => return Vec::new(),
@@ -434,17 +440,11 @@ impl SimNode {
         shared.decrypt(payload, from, id).map_err(|_| Some(RoutingError::NoChannel))
     }
 
-    /// Builds an acknowledgment for packet `id`. If an earlier acknowledgment for the same packet
-    /// is still waiting for the other radio's confirmation, returns that earlier acknowledgment
-    /// instead.
+    /// Builds an acknowledgment for packet `id`, and tracks it for retransmission.
     fn acknowledge(&mut self, to: NodeNum, id: u32, now: Duration) -> Packet {
-        let ack_for = Some((to.0, id));
-        if let Some(entry) = self.unacked.iter().find(|entry| entry.ack_for == ack_for) {
-            return entry.packet.clone();
-        }
         let packet = self.channel_packet(to, &Data::ack(id), true);
         let packet = Packet { priority: PRIORITY_ACK, ..packet };
-        self.track_unacked(packet.clone(), ack_for, now);
+        self.track_unacked(packet.clone(), false, now);
         packet
     }
 
@@ -453,8 +453,8 @@ impl SimNode {
         let Some(index) = self.unacked.iter().position(|entry| entry.packet.id == id) else {
             return;
         };
-        let Unacked { packet, ack_for, .. } = self.unacked.swap_remove(index);
-        if ack_for.is_none() {
+        let Unacked { packet, is_text, .. } = self.unacked.swap_remove(index);
+        if is_text {
             let to = packet.recipient();
             let failed = NodeEvent::Failed(to, Some(error));
             self.events.push(if error == 0 { NodeEvent::Delivered(to) } else { failed });
@@ -491,8 +491,7 @@ impl SimNode {
         let is_exhausted =
             |entry: &mut Unacked| now >= entry.retransmit_at && entry.attempts == MAX_ATTEMPTS;
         let exhausted: Vec<_> = self.unacked.extract_if(.., is_exhausted).collect();
-        for Unacked { packet, .. } in exhausted.into_iter().filter(|entry| entry.ack_for.is_none())
-        {
+        for Unacked { packet, .. } in exhausted.into_iter().filter(|entry| entry.is_text) {
             self.events.push(NodeEvent::Failed(packet.recipient(), None));
             self.report_to_app(packet.id, RoutingError::MaxRetransmit);
         }

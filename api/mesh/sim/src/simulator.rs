@@ -78,6 +78,13 @@ pub enum RadioSimEvent {
         /// Content of the text message.
         text: String,
     },
+    /// A simulated radio could not decrypt a direct text, and responded with a routing error.
+    Unreadable {
+        /// Index of the simulated radio that received the text.
+        radio: usize,
+        /// Id of the packet. The radio never reads a packet with this id until it restarts.
+        packet_id: u32,
+    },
     /// The recipient acknowledged a text.
     Delivered {
         /// Index of the simulated radio that sent the text.
@@ -412,6 +419,7 @@ impl RadioSim {
                 NodeEvent::Broadcast(from, text) => {
                     RadioSimEvent::Broadcast { radio, from, name: name(from), text }
                 }
+                NodeEvent::Unreadable(packet_id) => RadioSimEvent::Unreadable { radio, packet_id },
                 NodeEvent::Delivered(to) => RadioSimEvent::Delivered { radio, to },
                 NodeEvent::Failed(to, error) => {
                     let reason = error.map_or(TextFailure::NoAck, TextFailure::Rejected);
@@ -431,5 +439,5 @@ fn mqtt_client(config: &RadioSimConfig, number: NodeNum) -> MqttClient {
     // to do.
     let is_password_only = config.username.is_empty() && !config.password.is_empty();
     let username = if is_password_only { &id } else { &config.username };
-    MqttClient::new(&id, username, &config.password, filters)
+    MqttClient::new(&id, username, &config.password, config.keep_alive_secs, filters)
 }
