@@ -1,6 +1,7 @@
 //! `heliograph radio`: simulates a Meshtastic radio in the terminal.
 
 mod args;
+mod fault_command;
 mod setup;
 
 use std::{fs, io, thread, time::Duration};
@@ -14,7 +15,7 @@ use tokio::{net::TcpListener, sync::mpsc};
 
 pub(crate) use args::RadioArgs;
 
-use self::setup::RadioSetup;
+use self::{fault_command::FaultCommand, setup::RadioSetup};
 use crate::{
     cli::{
         console::{outln, sanitize},
@@ -118,7 +119,7 @@ fn print_banner(args: &RadioArgs, setup: &RadioSetup, numbers: &[NodeNum]) {
              sender."
         );
     }
-    outln!("Press Ctrl-C to stop.\n");
+    outln!("Type /help to simulate a fault. Press Ctrl-C to stop.\n");
 }
 
 /// Reads lines from standard input on a dedicated thread, because the reads block.
@@ -190,6 +191,11 @@ impl RadioConsole {
                     outln!("> {}", sanitize(auto_reply));
                 }
             }
+            // All radios hear a broadcast, so show only the gateway's copy.
+            RadioSimEvent::Broadcast { radio: 0, from, name, text } => {
+                let name = name.unwrap_or_else(|| from.to_string());
+                outln!("{} on the channel: {}", sanitize(&name), sanitize(&text));
+            }
             RadioSimEvent::Delivered { .. } => outln!("  (delivered)"),
             RadioSimEvent::Failed { reason, .. } => outln!("  (delivery failed: {reason})"),
             _ => {}
@@ -199,6 +205,18 @@ impl RadioConsole {
 
     async fn on_input(&self, line: &str, radio: &RadioSimHandle) {
         if line.trim().is_empty() {
+            return;
+        }
+        if line.starts_with('/') {
+            match FaultCommand::parse(line, radio.node_numbers().len()) {
+                Ok(command) => {
+                    for action in command.actions {
+                        radio.apply(command.radio, action).await;
+                    }
+                    outln!("{}", command.confirmation);
+                }
+                Err(message) => outln!("{message}"),
+            }
             return;
         }
         match &self.last_sender {
