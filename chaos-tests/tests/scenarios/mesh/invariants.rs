@@ -12,7 +12,7 @@ const HOUR_MS: u64 = 60 * 60 * 1000;
 const FINAL_STATES: [&str; 2] = ["DELIVERED", "FAILED"];
 
 /// The delivery states that a message to a radio went through, as stored in the sender's account.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MessageHistory {
     /// Message id, which is also the message's text.
     pub(crate) id: String,
@@ -22,6 +22,11 @@ pub(crate) struct MessageHistory {
     pub(crate) states: Vec<(String, u64)>,
     /// Reason for the failure, if the message failed.
     pub(crate) reason: Option<String>,
+    /// Ids of the packets that can carry the message.
+    pub(crate) packet_ids: Vec<u32>,
+    /// Whether the relay holds the message until the radio is heard.
+    pub(crate) is_waiting_for_radio: bool,
+    pub(crate) is_refunded: bool,
 }
 
 /// A text message that a simulated radio displayed to its user.
@@ -31,6 +36,36 @@ pub(crate) struct DisplayedText {
     pub(crate) radio: String,
     /// The displayed text.
     pub(crate) text: String,
+}
+
+/// Everything that happened at the simulated radios.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RadioLog {
+    pub(crate) displayed: Vec<DisplayedText>,
+    /// Ids of the packets that their target could not decrypt.
+    pub(crate) unreadable: Vec<u32>,
+    /// A radio's id for each time that the radio restarted.
+    pub(crate) restarts: Vec<String>,
+}
+
+impl RadioLog {
+    fn was_displayed(&self, message: &MessageHistory) -> bool {
+        self.displayed.iter().any(|text| (&text.text, &text.radio) == (&message.id, &message.radio))
+    }
+
+    fn was_unreadable(&self, message: &MessageHistory) -> bool {
+        message.packet_ids.iter().any(|id| self.unreadable.contains(id))
+    }
+
+    /// Returns `true` if the relay can do nothing more for the message.
+    ///
+    /// If a radio's response to a packet is lost, the radio ignores every repetition of the packet.
+    /// Such a message stays held for 24 hours, which is longer than the test runs.
+    pub(crate) fn is_settled(&self, message: &MessageHistory) -> bool {
+        let has_arrived = self.was_displayed(message) || self.was_unreadable(message);
+        FINAL_STATES.iter().any(|state| message.is_in_state(state))
+            || message.is_waiting_for_radio && has_arrived
+    }
 }
 
 /// An account's message quota and subscription months.
@@ -52,14 +87,14 @@ impl MessageHistory {
         self.states.iter().find(|(name, _)| name == state).map(|(_, at)| *at)
     }
 
-    fn is_in_state(&self, state: &str) -> bool {
+    pub(crate) fn is_in_state(&self, state: &str) -> bool {
         self.states.last().is_some_and(|(last, _)| last == state)
     }
 }
 
-/// Checks that each message ended in the state `DELIVERED` or `FAILED`, and that no message entered
-/// the same state twice.
-pub(crate) fn check_final_state(messages: &[MessageHistory]) -> Result<()> {
+/// Checks that each message is settled, that it entered no state twice, and that it was refunded if
+/// and only if it failed. No message may time out, because the relay holds messages for 24 hours.
+pub(crate) fn check_final_state(messages: &[MessageHistory], log: &RadioLog) -> Result<()> {
     for message in messages {
         let states: Vec<_> = message.states.iter().map(|(state, _)| state.as_str()).collect();
         let distinct: BTreeSet<_> = states.iter().collect();
@@ -70,29 +105,38 @@ pub(crate) fn check_final_state(messages: &[MessageHistory]) -> Result<()> {
         let tail = states.iter().position(|state| FINAL_STATES.contains(state));
         let tail = &states[tail.unwrap_or(states.len())..];
         ensure!(
-            matches!(tail, ["DELIVERED" | "FAILED"] | ["FAILED", "DELIVERED"]),
+            log.is_settled(message) && matches!(tail, [] | [_] | ["FAILED", "DELIVERED"]),
             "a message does not end in one final state: {message:?}"
         );
         ensure!(
             !message.is_in_state("FAILED") || message.reason.is_some(),
             "a message failed without a reason: {message:?}"
         );
+        ensure!(
+            !matches!(message.reason.as_deref(), Some("no_acknowledgement" | "no_gateway")),
+            "a message timed out instead of being held: {message:?}"
+        );
+        ensure!(
+            message.is_refunded == states.contains(&"FAILED"),
+            "a message should be refunded if and only if it has failed: {message:?}"
+        );
     }
     Ok(())
 }
 
-/// Checks that each text message was displayed at most once, and only on its recipient's radio.
-/// Also checks that every message in the state `DELIVERED` was displayed.
-pub(crate) fn check_displayed_once(
-    messages: &[MessageHistory],
-    displayed: &[DisplayedText],
-) -> Result<()> {
+/// Checks that each text message was displayed at most once, and only on its recipient's radio. Each
+/// restart allows one more copy, because the radio forgets which packets it has seen.
+///
+/// Also checks that every message in the state `DELIVERED` was displayed. The exception is a packet
+/// that a gateway could not read as its target, because the firmware acknowledges its repetition.
+pub(crate) fn check_displayed_once(messages: &[MessageHistory], log: &RadioLog) -> Result<()> {
     let mut counts = BTreeMap::<_, usize>::new();
-    for text in displayed {
+    for text in &log.displayed {
         *counts.entry(text).or_default() += 1;
     }
     for (text, counts) in &counts {
-        ensure!(*counts == 1, "a text was shown {counts} times: {text:?}");
+        let restarts = log.restarts.iter().filter(|radio| **radio == text.radio).count();
+        ensure!(*counts <= 1 + restarts, "a text was shown {counts} times: {text:?}");
         let is_match =
             |message: &MessageHistory| (&message.id, &message.radio) == (&text.text, &text.radio);
         ensure!(
@@ -101,8 +145,10 @@ pub(crate) fn check_displayed_once(
         );
     }
     for message in messages.iter().filter(|message| message.is_in_state("DELIVERED")) {
-        let text = DisplayedText { radio: message.radio.clone(), text: message.id.clone() };
-        ensure!(counts.contains_key(&text), "a delivered message was never shown: {message:?}");
+        ensure!(
+            log.was_displayed(message) || log.was_unreadable(message),
+            "a delivered message was never shown: {message:?}"
+        );
     }
     Ok(())
 }
@@ -161,18 +207,38 @@ pub(crate) fn check_radio_rate_limit(messages: &[MessageHistory]) -> Result<()> 
 }
 
 fn message(id: &str, states: &[&str]) -> MessageHistory {
-    let states = states.iter().zip(1..).map(|(state, at)| ((*state).to_owned(), at)).collect();
-    MessageHistory { id: id.to_owned(), radio: "!00000007".to_owned(), states, reason: None }
+    MessageHistory {
+        id: id.to_owned(),
+        radio: "!00000007".to_owned(),
+        states: states.iter().zip(1..).map(|(state, at)| ((*state).to_owned(), at)).collect(),
+        is_refunded: states.contains(&"FAILED"),
+        ..MessageHistory::default()
+    }
+}
+
+fn displayed(text: &str) -> DisplayedText {
+    DisplayedText { radio: "!00000007".to_owned(), text: text.to_owned() }
+}
+
+#[test]
+fn held_message_is_settled_only_after_it_reached_the_radio() {
+    let held = MessageHistory { is_waiting_for_radio: true, ..message("m", &["TRANSMITTED"]) };
+    let log = RadioLog { displayed: vec![displayed("m")], ..RadioLog::default() };
+    assert!(log.is_settled(&held) && !RadioLog::default().is_settled(&held));
+    assert!(!log.is_settled(&message("m", &["TRANSMITTED"])));
+    let refunded = MessageHistory { is_refunded: true, ..held };
+    assert!(check_final_state(&[refunded], &log).is_err());
 }
 
 #[test]
 fn final_state_check_rejects_invalid_histories() {
     let is_valid = |states: &[&str], reason: Option<&str>| {
         let message = MessageHistory { reason: reason.map(str::to_owned), ..message("m", states) };
-        check_final_state(&[message]).is_ok()
+        check_final_state(&[message], &RadioLog::default()).is_ok()
     };
     let late = ["PENDING", "QUEUED", "TRANSMITTED", "FAILED", "DELIVERED"];
-    assert!(is_valid(&late[..4], Some("no_acknowledgement")) && is_valid(&late, None));
+    assert!(is_valid(&late[..4], Some("not_readable")) && is_valid(&late, None));
+    assert!(!is_valid(&late[..4], Some("no_acknowledgement")), "the message should be held");
     assert!(is_valid(&["PENDING", "QUEUED", "TRANSMITTED", "DELIVERED"], None));
     assert!(!is_valid(&late[..4], None), "a failed message should need a reason");
     assert!(
@@ -193,18 +259,21 @@ fn final_state_check_rejects_invalid_histories() {
 #[test]
 fn display_check_rejects_duplicate_missing_and_misrouted_texts() {
     let messages = [message("a", &["DELIVERED"]), message("b", &["FAILED"])];
-    let displayed =
-        |text: &str| DisplayedText { radio: "!00000007".to_owned(), text: text.to_owned() };
-    assert!(check_displayed_once(&messages, &[displayed("a")]).is_ok());
-    assert!(check_displayed_once(&messages, &[displayed("a"), displayed("b")]).is_ok());
+    let is_valid = |displayed: &[DisplayedText], restarts: &[&str]| {
+        let restarts = restarts.iter().map(|radio| (*radio).to_owned()).collect();
+        let log = RadioLog { displayed: displayed.to_vec(), restarts, ..RadioLog::default() };
+        check_displayed_once(&messages, &log).is_ok()
+    };
+    assert!(is_valid(&[displayed("a")], &[]) && is_valid(&[displayed("a"), displayed("b")], &[]));
     assert!(
-        check_displayed_once(&messages, &[displayed("b")]).is_err(),
+        !is_valid(&[displayed("b")], &[]),
         "a delivered message that was never displayed should fail the check"
     );
-    assert!(check_displayed_once(&messages, &[displayed("a"), displayed("a")]).is_err());
-    assert!(check_displayed_once(&messages, &[displayed("a"), displayed("c")]).is_err());
+    let twice = [displayed("a"), displayed("a")];
+    assert!(is_valid(&twice, &["!00000007"]) && !is_valid(&twice, &["!00000008"]));
+    assert!(!is_valid(&[displayed("a"), displayed("c")], &[]));
     let wrong_radio = DisplayedText { radio: "!00000008".to_owned(), text: "b".to_owned() };
-    assert!(check_displayed_once(&messages, &[displayed("a"), wrong_radio]).is_err());
+    assert!(!is_valid(&[displayed("a"), wrong_radio], &[]));
 }
 
 #[test]

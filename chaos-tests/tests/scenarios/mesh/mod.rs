@@ -1,22 +1,29 @@
 //! Tests Meshtastic messaging and billing under faults.
 //!
 //! Web users send messages to radios and buy plans. Meanwhile nodes are killed, gateways
-//! disconnect, and the billing server goes down, loses responses and repeats webhooks. At the end,
-//! message quotas and paid months must balance exactly.
+//! disconnect, and the billing server goes down, loses responses and repeats webhooks. Radios
+//! restart, forget nodes, change keys and roam. At the end, every message must have reached its
+//! radio or been refunded, and message quotas and paid months must balance exactly.
 //!
 //! Set `HELIOGRAPH_CHAOS_SEED` to repeat a run's random choices, and `HELIOGRAPH_CHAOS_ROUNDS` to
 //! run longer.
 
 mod fake_btcpay;
 mod invariants;
+mod radio_faults;
 mod site;
 mod user;
 
-use std::{net::SocketAddr, time::Duration};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
 use heliograph_chaos_tests::cluster::{ClusterOptions, LocalCluster};
+use heliograph_mesh_sim::RadioAction;
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::{
     sync::Barrier,
@@ -26,7 +33,9 @@ use tokio_util::sync::CancellationToken;
 
 use self::{
     fake_btcpay::FakeBtcPay,
-    site::{LinkState, Site},
+    invariants::RadioLog,
+    radio_faults::disturb_radios,
+    site::{GATEWAY, HANDHELD, HIKER, LinkState, Site},
     user::{MONTHLY_QUOTA, Order, PLAN, SentMessage, User},
 };
 use crate::support::RunParams;
@@ -45,19 +54,20 @@ const MESSAGES_TO_OTHER_RADIOS: usize = 3;
 /// Minimum duration of the fault injection. In this time, the Meshtastic gateways transmit about
 /// half of the test's messages.
 const MIN_FAULT_DURATION: Duration = Duration::from_secs(20);
-/// Maximum time for all messages to reach a final state. An unacknowledged message is sent 3 times,
-/// 40 s apart.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(180);
+/// Maximum time for all messages to settle. An unacknowledged message is sent 3 times, 40 s apart.
+/// The relay then resends the held messages to a radio one at a time, with a growing backoff.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The state of one test round: the simulated gateway sites, and each user's orders and sent
 /// messages.
 struct Round {
     sites: Vec<Site>,
+    log: Arc<Mutex<RadioLog>>,
     users: Vec<(User, Vec<Order>, Vec<SentMessage>)>,
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes over a minute; run by .ci/night"]
+#[ignore = "takes several minutes; run by .ci/night"]
 async fn nightly_mesh_messages_and_payments_stay_consistent_under_faults() -> Result<()> {
     let mut run = RunParams::from_env(1);
     let billing = FakeBtcPay::start(run.rng.random()).await?;
@@ -91,11 +101,11 @@ async fn run_round(
     let nodes = cluster.client_addresses();
     let mqtt: Option<Vec<SocketAddr>> = cluster.nodes().iter().map(|node| node.mqtt).collect();
     let mqtt = mqtt.context("every node should have an MQTT listener")?;
-    let mut sites = Vec::new();
+    let (mut sites, log) = (Vec::new(), Arc::default());
     for site in 0..SITES {
         let mut nodes = mqtt.clone();
         nodes.rotate_left(site % mqtt.len());
-        sites.push(Site::start(nodes, rng.random()).await?);
+        sites.push(Site::start(nodes, rng.random(), Arc::clone(&log)).await?);
     }
     let (stop, started) = (CancellationToken::new(), Instant::now());
     let mut fork_rng = || SmallRng::seed_from_u64(rng.random());
@@ -112,16 +122,18 @@ async fn run_round(
         stop.cancel();
         results
     };
-    let (users, kills, (), ()) = tokio::join!(
+    let (users, kills, disturbed, (), ()) = tokio::join!(
         workload,
         kill_nodes(cluster, fork_rng(), &stop),
+        // Spare the first site, whose radio must keep the relay's key to send `STOP`.
+        disturb_radios(&sites[1..], fork_rng(), &stop),
         disconnect_gateways(&sites, fork_rng(), &stop),
         interrupt_billing(billing, fork_rng(), &stop),
     );
-    let (users, kills) = (users?, kills?);
+    let (users, kills, ()) = (users?, kills?, disturbed?);
     eprintln!("nodes were killed {kills} times in {:?}", started.elapsed());
     ensure!(kills > 0, "no node was killed");
-    Ok(Round { sites, users })
+    Ok(Round { sites, log, users })
 }
 
 /// Simulates one user of the web app. The user buys a subscription plan, sends messages to radios,
@@ -138,15 +150,20 @@ async fn run_user(
     let home_site = &sites[1 + number % (sites.len() - 1)];
     let mut sent = Vec::new();
     for message in 0..MESSAGES_TO_SHARED_RADIO {
-        let radio = sites[0].radios.last().context("the first site has no radios")?;
-        sent.push(user.send_message(radio, message).await?);
+        sent.push(user.send_message(&sites[0].radios[HANDHELD], message).await?);
     }
     if barrier.wait().await.is_leader() {
-        sites[0].opt_out();
+        sites[0].opt_out().await;
     }
     for message in MESSAGES_TO_SHARED_RADIO..MESSAGES_TO_SHARED_RADIO + MESSAGES_TO_OTHER_RADIOS {
-        let radio = &home_site.radios[rng.random_range(0..home_site.radios.len())];
+        let radio = &home_site.radios[rng.random_range(GATEWAY..=HANDHELD)];
         sent.push(user.send_message(radio, message).await?);
+    }
+    if number == 0 {
+        // `deliver_held_message` expects this to be the first user's last message.
+        user.look_up_radio(&home_site.radios[HIKER]).await?;
+        home_site.apply(HIKER, RadioAction::LeaveCoverage).await;
+        sent.push(user.send_message(&home_site.radios[HIKER], sent.len()).await?);
     }
     orders.push(user.buy_plan(billing, number + USERS, rng.random_range(1..=3)).await?);
     Ok((user, orders, sent))
@@ -200,16 +217,29 @@ async fn sleep_unless_stopped(
     stop.run_until_cancelled(sleep(delay)).await.is_some()
 }
 
-/// Waits until all messages reach a final state, then checks all invariants.
+/// Checks that the message to the radio that is out of range is held, and that it is delivered when
+/// the radio appears at another gateway.
+async fn deliver_held_message(round: &Round, deadline: Instant) -> Result<()> {
+    let (user, _, sent) = &round.users[0];
+    let held = &sent[sent.len() - 1..];
+    ensure!(held[0].rejection.is_none(), "the message to hold was rejected: {held:?}");
+    user.wait_for_messages(held, deadline, |message| message.is_waiting_for_radio).await?;
+    round.sites[1].roam(HIKER, &round.sites[2]).await?;
+    user.wait_for_messages(held, deadline, |message| message.is_in_state("DELIVERED")).await?;
+    Ok(())
+}
+
+/// Waits until all messages are settled, then checks all invariants.
 async fn check_round(round: &Round, billing: &FakeBtcPay) -> Result<()> {
     let healed_at = Instant::now();
     let deadline = healed_at + SETTLE_TIMEOUT;
     let paid = billing.payments();
+    let log = || round.log.lock().expect("no thread panics while holding the lock").clone();
+    deliver_held_message(round, deadline).await?;
     let mut all_messages = Vec::new();
     for (user, orders, sent) in &round.users {
-        user.wait_for_final_states(sent, deadline).await?;
-        let messages = user.fetch_histories(sent).await?;
-        let account = user.wait_for_balance(orders, deadline).await?;
+        user.wait_for_messages(sent, deadline, |message| log().is_settled(message)).await?;
+        let (messages, account) = user.fetch_consistent_balance(sent, orders, deadline).await?;
         invariants::check_quota_balance(&messages, account)?;
         invariants::check_months_granted(account)?;
         for order in orders {
@@ -218,12 +248,12 @@ async fn check_round(round: &Round, billing: &FakeBtcPay) -> Result<()> {
         }
         all_messages.extend(messages);
     }
-    let displayed: Vec<_> = round.sites.iter().flat_map(Site::displayed).collect();
-    invariants::check_final_state(&all_messages)?;
-    invariants::check_displayed_once(&all_messages, &displayed)?;
+    let log = log();
+    invariants::check_final_state(&all_messages, &log)?;
+    invariants::check_displayed_once(&all_messages, &log)?;
     invariants::check_radio_rate_limit(&all_messages)?;
     let (count, displayed_count, elapsed) =
-        (all_messages.len(), displayed.len(), healed_at.elapsed());
+        (all_messages.len(), log.displayed.len(), healed_at.elapsed());
     let reasons: Vec<_> =
         all_messages.iter().filter_map(|message| message.reason.as_deref()).collect();
     eprintln!(

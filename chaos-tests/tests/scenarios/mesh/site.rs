@@ -4,24 +4,35 @@
 //! running and record the text messages that they display.
 
 use std::{
+    collections::BTreeSet,
     net::SocketAddr,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
-use anyhow::Result;
-use heliograph_mesh_sim::{RadioSimConfig, RadioSimEvent, RadioSimHandle, Seed, start};
+use anyhow::{Context as _, Result};
+use heliograph_mesh_sim::{
+    NodeNum, RadioAction, RadioSimConfig, RadioSimEvent, RadioSimHandle, RoamingRadio, Seed, start,
+};
 use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpStream},
-    sync::{Notify, watch},
+    sync::{mpsc, oneshot, watch},
     task::JoinSet,
+    time::{Instant, interval_at},
 };
 
-use super::invariants::DisplayedText;
+use super::invariants::{DisplayedText, RadioLog};
 
-/// Number of radios per site: the gateway and one radio in its range.
-const RADIOS: usize = 2;
+/// Index of the gateway among a site's radios.
+pub(crate) const GATEWAY: usize = 0;
+/// Index of the radio that gets most messages and faults.
+pub(crate) const HANDHELD: usize = 1;
+/// Index of a radio that no random fault affects, so that a test can move it deliberately.
+pub(crate) const HIKER: usize = 2;
+const RADIOS: usize = 3;
+/// Interval between a radio's announcements. A real radio waits 3 hours, which no test can afford.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(20);
 /// Delay before a disconnected gateway reconnects.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
@@ -37,20 +48,32 @@ pub(crate) enum LinkState {
     Blackholed,
 }
 
+/// A request to the task that owns a site's radios.
+enum Command {
+    Apply(usize, RadioAction),
+    OptOut,
+    Remove(usize, oneshot::Sender<Option<RoamingRadio>>),
+    Add(Box<RoamingRadio>, oneshot::Sender<usize>),
+}
+
 /// A simulated Meshtastic gateway and the radios in its range. The gateway connects to the cluster
 /// through a proxy, so that tests can interrupt the connection.
 pub(crate) struct Site {
     /// Ids of the radios, such as `!a1b2c3d4`. The first radio is the gateway.
     pub(crate) radios: Vec<String>,
     link: watch::Sender<LinkState>,
-    displayed: Arc<Mutex<Vec<DisplayedText>>>,
-    opt_out: Arc<Notify>,
+    commands: mpsc::Sender<Command>,
     _tasks: JoinSet<()>,
 }
 
 impl Site {
-    /// Starts the radios. The gateway connects to the next of `nodes` on each reconnect.
-    pub(crate) async fn start(nodes: Vec<SocketAddr>, seed: [u8; 32]) -> Result<Self> {
+    /// Starts the radios. The gateway connects to the next of `nodes` on each reconnect. The radios
+    /// record what they receive in `log`.
+    pub(crate) async fn start(
+        nodes: Vec<SocketAddr>,
+        seed: [u8; 32],
+        log: Arc<Mutex<RadioLog>>,
+    ) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("mqtt://{}", listener.local_addr()?);
         let config = RadioSimConfig {
@@ -61,11 +84,11 @@ impl Site {
         let handle = start(config, &Seed { identity: seed, run: seed }, vec![url])?;
         let radios: Vec<_> = handle.node_numbers().iter().map(ToString::to_string).collect();
         let (link, link_rx) = watch::channel(LinkState::Up);
-        let (displayed, opt_out) = (Arc::default(), Arc::default());
+        let (commands, commands_rx) = mpsc::channel(1);
         let mut tasks = JoinSet::new();
         tasks.spawn(run_proxy(listener, nodes, link_rx));
-        tasks.spawn(run_radios(handle, Arc::clone(&displayed), Arc::clone(&opt_out)));
-        Ok(Self { radios, link, displayed, opt_out, _tasks: tasks })
+        tasks.spawn(SiteRadios::new(handle, log).run(commands_rx));
+        Ok(Self { radios, link, commands, _tasks: tasks })
     }
 
     /// Interrupts or restores the network link between the gateway and the cluster.
@@ -73,14 +96,28 @@ impl Site {
         self.link.send_replace(link);
     }
 
-    /// Makes the non-gateway radio opt out of web messages by sending `STOP`.
-    pub(crate) fn opt_out(&self) {
-        self.opt_out.notify_one();
+    /// Makes the handheld radio opt out of web messages by sending `STOP`.
+    pub(crate) async fn opt_out(&self) {
+        self.send(Command::OptOut).await;
     }
 
-    /// Returns all texts that the site's radios have displayed so far.
-    pub(crate) fn displayed(&self) -> Vec<DisplayedText> {
-        self.displayed.lock().expect("no thread panics while holding the lock").clone()
+    /// Applies a command or a fault to the radio with index `radio`.
+    pub(crate) async fn apply(&self, radio: usize, action: RadioAction) {
+        self.send(Command::Apply(radio, action)).await;
+    }
+
+    /// Moves a radio to another site, where it announces itself. Returns its index at that site.
+    pub(crate) async fn roam(&self, radio: usize, destination: &Self) -> Result<usize> {
+        let (removed_tx, removed) = oneshot::channel();
+        self.send(Command::Remove(radio, removed_tx)).await;
+        let roaming = removed.await?.context("the radio simulator has stopped")?;
+        let (index_tx, index) = oneshot::channel();
+        destination.send(Command::Add(Box::new(roaming), index_tx)).await;
+        Ok(index.await?)
+    }
+
+    async fn send(&self, command: Command) {
+        assert!(self.commands.send(command).await.is_ok(), "the site's radios should be running");
     }
 }
 
@@ -109,48 +146,85 @@ async fn run_proxy(
     }
 }
 
-/// Records the text messages that the simulated radios display. When `opt_out` is notified, one
-/// radio sends `STOP` to the relay, to ask for no more messages from web users.
-async fn run_radios(
-    mut radios: RadioSimHandle,
-    displayed: Arc<Mutex<Vec<DisplayedText>>>,
-    opt_out: Arc<Notify>,
-) {
-    let user_radio = RADIOS - 1;
-    let (mut relay, mut should_opt_out, mut stop_sent) = (None, false, false);
-    loop {
-        let event = tokio::select! {
-            event = radios.next_event() => match event {
-                None => return,
-                event => event,
-            },
-            () = opt_out.notified() => {
-                should_opt_out = true;
-                None
+/// The state of the task that owns a site's radios.
+struct SiteRadios {
+    handle: RadioSimHandle,
+    log: Arc<Mutex<RadioLog>>,
+    /// Indexes of the radios that are not at another site.
+    present: BTreeSet<usize>,
+    /// The relay's own mesh node, once the handheld radio knows it.
+    service_node: Option<NodeNum>,
+    /// Whether the handheld radio has to send `STOP`, to ask for no more messages from web users.
+    should_opt_out: bool,
+}
+
+impl SiteRadios {
+    fn new(handle: RadioSimHandle, log: Arc<Mutex<RadioLog>>) -> Self {
+        let present = (0..RADIOS).collect();
+        Self { handle, log, present, service_node: None, should_opt_out: false }
+    }
+
+    async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
+        let mut announcements = interval_at(Instant::now() + ANNOUNCE_INTERVAL, ANNOUNCE_INTERVAL);
+        loop {
+            tokio::select! {
+                Some(event) = self.handle.next_event() => self.on_event(event),
+                Some(command) = commands.recv() => self.on_command(command).await,
+                _ = announcements.tick() => {
+                    for radio in &self.present {
+                        self.handle.apply(*radio, RadioAction::Announce).await;
+                    }
+                }
             }
-        };
+            if let Some(service_node) = self.service_node.filter(|_| self.should_opt_out) {
+                self.handle.send_text(HANDHELD, service_node, "STOP").await;
+                self.should_opt_out = false;
+            }
+        }
+    }
+
+    fn log(&self) -> MutexGuard<'_, RadioLog> {
+        self.log.lock().expect("no thread panics while holding the lock")
+    }
+
+    fn on_event(&mut self, event: RadioSimEvent) {
         match event {
-            None => {}
-            Some(RadioSimEvent::PeerDiscovered { radio, from, name })
-                if radio == user_radio && name.starts_with("STOP") =>
+            RadioSimEvent::PeerDiscovered { radio: HANDHELD, from, name }
+                if name.starts_with("STOP") =>
             {
-                relay = Some(from);
+                self.service_node = Some(from);
             }
             // Ignore the relay's own replies, which do not come from a web user.
-            Some(RadioSimEvent::Text { from, .. }) if Some(from) == relay => {}
-            Some(RadioSimEvent::Text { radio, text, .. }) => {
-                let radio = radios.node_numbers()[radio].to_string();
-                displayed
-                    .lock()
-                    .expect("no thread panics while holding the lock")
-                    .push(DisplayedText { radio, text });
+            RadioSimEvent::Text { from, .. } if Some(from) == self.service_node => {}
+            RadioSimEvent::Text { radio, text, .. } => {
+                let radio = self.handle.node_numbers()[radio].to_string();
+                self.log().displayed.push(DisplayedText { radio, text });
             }
-            Some(RadioSimEvent::Failed { .. }) => stop_sent = false,
-            Some(_) => {}
+            RadioSimEvent::Unreadable { packet_id, .. } => self.log().unreadable.push(packet_id),
+            RadioSimEvent::Failed { .. } => self.should_opt_out = true,
+            _ => {}
         }
-        if let Some(relay) = relay.filter(|_| should_opt_out && !stop_sent) {
-            radios.send_text(user_radio, relay, "STOP").await;
-            stop_sent = true;
+    }
+
+    async fn on_command(&mut self, command: Command) {
+        match command {
+            Command::Apply(radio, action) => {
+                if matches!(action, RadioAction::Restart | RadioAction::ChangeKey) {
+                    self.log().restarts.push(self.handle.node_numbers()[radio].to_string());
+                }
+                self.handle.apply(radio, action).await;
+            }
+            Command::OptOut => self.should_opt_out = true,
+            Command::Remove(radio, removed) => {
+                self.present.remove(&radio);
+                let _ = removed.send(self.handle.remove_radio(radio).await);
+            }
+            Command::Add(radio, index) => {
+                let Some(radio) = self.handle.add_radio(*radio).await else { return };
+                self.present.insert(radio);
+                self.handle.apply(radio, RadioAction::Announce).await;
+                let _ = index.send(radio);
+            }
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use heliograph_chaos_tests::{
     clock::unix_seconds,
     workload::{WebUser, terminal_error},
@@ -25,8 +25,8 @@ pub(crate) const MONTHLY_QUOTA: u64 = 20;
 const MONTH_SECONDS: u64 = 30 * 24 * 60 * 60;
 /// Interval between requests that check whether the user's paid subscription is active.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Maximum time that one long poll waits for message changes.
-const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between checks of all sent messages. It keeps a user below the request rate limit.
+const MESSAGE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A web user and the nodes that the user can connect to.
 pub(crate) struct User {
@@ -41,6 +41,8 @@ pub(crate) struct SentMessage {
     pub(crate) id: String,
     /// Id of the recipient radio.
     pub(crate) radio: String,
+    /// Ids of the packets that can carry the message.
+    pub(crate) packet_ids: Vec<u32>,
     /// Error code, if the message was rejected.
     pub(crate) rejection: Option<String>,
 }
@@ -96,9 +98,20 @@ impl User {
         Ok(order)
     }
 
+    /// Waits until the relay knows the radio, and accepts its new key if it has announced one.
+    pub(crate) async fn look_up_radio(&self, radio: &str) -> Result<()> {
+        let new_key = self.web.get(&format!("nodes/{radio}")).await?["new_public_key"].take();
+        if !new_key.is_null() {
+            let body = json!({ "public_key": new_key });
+            self.web.call(0, Method::PUT, &format!("nodes/{radio}/key"), Some(&body)).await?;
+        }
+        Ok(())
+    }
+
     /// Sends a message to a radio, retrying with the same id until it is accepted or rejected.
     pub(crate) async fn send_message(&self, radio: &str, number: usize) -> Result<SentMessage> {
         let id = format!("{} {number}", self.web.name()).replace(' ', "-");
+        self.look_up_radio(radio).await?;
         let encrypted =
             self.web.with_retry(number, async |user| user.encrypt(radio, &id, &id).await).await?;
         let response = self.web.with_retry(number, async |user| user.send(&encrypted).await).await;
@@ -106,48 +119,33 @@ impl User {
             Ok(_) => None,
             Err(error) => Some(into_rejection(error)?.code),
         };
-        Ok(SentMessage { id, radio: radio.to_owned(), rejection })
+        let packet_ids = encrypted.packets.iter().map(|packet| packet.packet_id).collect();
+        Ok(SentMessage { id, radio: radio.to_owned(), packet_ids, rejection })
     }
 
-    /// Waits until each message in `sent` that the server accepted has the state `DELIVERED` or
-    /// `FAILED`.
-    pub(crate) async fn wait_for_final_states(
+    /// Polls until `is_done` holds for each message in `sent` that the server has a record of.
+    /// Returns the histories of those messages.
+    pub(crate) async fn wait_for_messages(
         &self,
         sent: &[SentMessage],
         deadline: Instant,
-    ) -> Result<()> {
-        let accepted = sent.iter().filter(|sent| sent.rejection.is_none());
-        let mut pending: Vec<_> = accepted.map(|sent| sent.id.as_str()).collect();
-        let mut cursor = 0;
-        while !pending.is_empty() {
-            let changes = self
-                .web
-                .with_retry(0, async |user| user.changes(cursor, LONG_POLL_TIMEOUT).await)
-                .await?;
-            for message in changes.0 {
-                if ["DELIVERED", "FAILED"].contains(&message.state.as_str()) {
-                    pending.retain(|id| *id != message.id);
-                }
-            }
-            cursor = changes.1;
-            if Instant::now() > deadline {
-                let first = self.web.get(&format!("messages/{}", pending[0])).await?;
-                bail!(
-                    "timed out with messages still in transit: {pending:?}; the first is {first}"
-                );
-            }
+        is_done: impl Fn(&MessageHistory) -> bool,
+    ) -> Result<Vec<MessageHistory>> {
+        loop {
+            let histories = self.fetch_histories(sent).await?;
+            let Some(pending) = histories.iter().find(|message| !is_done(message)) else {
+                return Ok(histories);
+            };
+            ensure!(Instant::now() < deadline, "timed out waiting for {pending:?}");
+            sleep(MESSAGE_POLL_INTERVAL).await;
         }
-        Ok(())
     }
 
     /// Fetches the recorded delivery states of each message in `sent`. Fails if the server has no
     /// record of an accepted message. A rejected message without a record is skipped.
-    pub(crate) async fn fetch_histories(
-        &self,
-        sent: &[SentMessage],
-    ) -> Result<Vec<MessageHistory>> {
+    async fn fetch_histories(&self, sent: &[SentMessage]) -> Result<Vec<MessageHistory>> {
         let mut histories = Vec::new();
-        for SentMessage { id, radio, rejection } in sent {
+        for SentMessage { id, radio, packet_ids, rejection } in sent {
             let stored = match self.web.get(&format!("messages/{id}")).await {
                 Ok(stored) => stored,
                 Err(error) => {
@@ -168,9 +166,29 @@ impl User {
                     .collect::<Option<_>>()
                     .context("a message state has no name or time")?,
                 reason: stored["reason"].as_str().map(str::to_owned),
+                packet_ids: packet_ids.clone(),
+                is_waiting_for_radio: stored["is_waiting_for_radio"] == true,
+                is_refunded: stored["is_refunded"] == true,
             });
         }
         Ok(histories)
+    }
+
+    /// Returns the histories of `sent`, and the account's balance at the same moment. A held message
+    /// can still fail and be refunded, so this reads again until no history changes meanwhile.
+    pub(crate) async fn fetch_consistent_balance(
+        &self,
+        sent: &[SentMessage],
+        orders: &[Order],
+        deadline: Instant,
+    ) -> Result<(Vec<MessageHistory>, AccountBalance)> {
+        loop {
+            let before = self.fetch_histories(sent).await?;
+            let balance = self.wait_for_balance(orders, deadline).await?;
+            if before == self.fetch_histories(sent).await? || Instant::now() > deadline {
+                return Ok((before, balance));
+            }
+        }
     }
 
     /// Polls until the account has been credited with all subscription months in `orders`, and
