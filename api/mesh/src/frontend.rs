@@ -54,9 +54,20 @@ impl Frontend for MeshFrontend {
     }
 
     fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
+        self.register_services(context, builder);
+    }
+}
+
+impl MeshFrontend {
+    /// Creates and registers the frontend's services, and returns its MQTT server.
+    pub(crate) fn register_services(
+        self,
+        context: &FrontendContext,
+        builder: &mut ServerBuilder<'_>,
+    ) -> Arc<SessionRegistry> {
         builder.limit_cpu();
         builder.register_metrics(metrics::METRICS);
-        let Self(config, channels) = *self;
+        let Self(config, channels) = self;
         let (listen, security) = (config.listen, config.security.clone());
         let plaintext_networks =
             Subnet::private().into_iter().chain(config.trusted_networks.clone()).collect();
@@ -117,13 +128,10 @@ impl Frontend for MeshFrontend {
             &registry,
             websocket::accept,
         );
-        builder.listen(
-            "mqtt",
-            listen,
-            security,
-            Some(plaintext_networks),
-            move |stream, connection| mqtt::serve(stream, &connection, Arc::clone(&registry)),
-        );
+        let sessions = Arc::clone(&registry);
+        let serve = move |stream, connection| mqtt::serve(stream, &connection, sessions.clone());
+        builder.listen("mqtt", listen, security, Some(plaintext_networks), serve);
+        registry
     }
 }
 

@@ -80,6 +80,8 @@ mod request;
 mod router;
 mod service_node;
 #[cfg(test)]
+mod simulated_week;
+#[cfg(test)]
 mod simulation_tests;
 #[cfg(test)]
 mod test_world;

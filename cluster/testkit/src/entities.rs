@@ -3,12 +3,14 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     future::ready,
+    sync::Arc,
+    time::Duration,
 };
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use heliograph_cluster_api::{
-    BoxFuture, Env,
+    BoxFuture, Clock, Env,
     entities::{
         ChangeCause, ChangeSet, CommitOutcome, EntityBackend, EntityError, EntityId, EntityMessage,
         EntityProposal, EntityView, EntityWatch, HandlerRegistry, IdempotencyKey, OutboxMessage,
@@ -17,7 +19,10 @@ use heliograph_cluster_api::{
     },
 };
 use parking_lot::Mutex;
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
 
 use crate::TestEntity;
 
@@ -25,7 +30,7 @@ use crate::TestEntity;
 const SHARDS: u16 = 3;
 
 /// An in-memory [`EntityBackend`]. Entity messages are delivered immediately, mailbox messages are
-/// dropped, and timers never fire.
+/// dropped, and timers fire only with [`InMemoryEntities::with_timers`].
 pub struct InMemoryEntities {
     state: Mutex<State>,
     handlers: HandlerRegistry,
@@ -35,6 +40,38 @@ impl InMemoryEntities {
     /// Creates an empty backend with the given entity handlers.
     pub fn new(handlers: HandlerRegistry) -> Self {
         Self { state: Mutex::default(), handlers }
+    }
+
+    /// Creates an empty backend that takes its time from `clock`, for simulations on a paused Tokio
+    /// clock. Its timers fire while [`InMemoryEntities::run_timers`] runs, and a watcher is
+    /// notified only of changes to its own entity.
+    pub fn with_timers(handlers: HandlerRegistry, clock: Arc<dyn Clock>) -> Self {
+        let simulation = Simulation { clock, timers: BTreeMap::new(), watchers: BTreeMap::new() };
+        let state = State { simulation: Some(simulation), ..State::default() };
+        Self { state: Mutex::new(state), handlers }
+    }
+
+    /// Fires each timer when it is due. Never returns.
+    pub async fn run_timers(self: Arc<Self>) {
+        let mut changes = self.state.lock().changes.subscribe();
+        loop {
+            let delay = self.fire_due_timers().unwrap_or(Duration::MAX);
+            let _ = timeout(delay, changes.changed()).await;
+        }
+    }
+
+    /// Fires the timers that are due, and returns the time until the next timer.
+    fn fire_due_timers(&self) -> Option<Duration> {
+        let mut state = self.state.lock();
+        loop {
+            let Simulation { clock, timers, .. } = state.simulation.as_mut()?;
+            let (key, (due_ms, _)) = timers.iter().min_by_key(|(_, (due_ms, _))| *due_ms)?;
+            if *due_ms > clock.wall_ms() {
+                return Some(Duration::from_millis(due_ms.saturating_sub(clock.wall_ms())));
+            }
+            let ((entity, _), (_, body)) = timers.remove_entry(&key.clone())?;
+            self.deliver(&mut state, &entity, vec![OutboxMessage::Entity(entity.clone(), body)]);
+        }
     }
 
     /// Delivers an entity's outgoing messages, and recursively the messages that their handlers
@@ -49,6 +86,7 @@ impl InMemoryEntities {
                 "handlers must not fail, because the in-memory backend has no dead-letter queue",
             );
             state.update_index(&to, &change.index);
+            state.on_change(&to, &change);
             self.deliver(state, &to, change.outbox);
         }
     }
@@ -66,13 +104,42 @@ struct State {
     /// Notifies all watchers when any entity changes. A watcher may therefore be notified even
     /// though its own entity has not changed.
     changes: watch::Sender<()>,
+    simulation: Option<Simulation>,
+}
+
+/// The state that only [`InMemoryEntities::with_timers`] has.
+struct Simulation {
+    clock: Arc<dyn Clock>,
+    /// The due time and message of each timer, by entity and timer name.
+    timers: BTreeMap<(EntityId, Bytes), (u64, Bytes)>,
+    watchers: BTreeMap<EntityId, watch::Sender<()>>,
 }
 
 impl State {
     fn entity(&mut self, id: &EntityId) -> &mut TestEntity {
         let stored = self.entities.entry(id.clone()).or_insert_with(|| TestEntity::new(id.clone()));
-        stored.now_ms = Env::system().clock.wall_ms();
+        stored.now_ms = match &self.simulation {
+            Some(simulation) => simulation.clock.wall_ms(),
+            None => Env::system().clock.wall_ms(),
+        };
         stored
+    }
+
+    /// Updates an entity's timers and notifies its watchers, if this backend runs a simulation.
+    fn on_change(&mut self, entity: &EntityId, change: &ChangeSet) {
+        let Some(Simulation { clock, timers, watchers }) = &mut self.simulation else { return };
+        for timer in &change.timers {
+            let key = (entity.clone(), timer.name.clone());
+            match &timer.schedule {
+                Some((delay_ms, body)) => {
+                    timers.insert(key, (clock.wall_ms() + delay_ms, body.clone()))
+                }
+                None => timers.remove(&key),
+            };
+        }
+        if let Some(watchers) = watchers.get(entity) {
+            watchers.send_replace(());
+        }
     }
 
     fn update_index(&mut self, entity: &EntityId, update: &IndexUpdate) {
@@ -110,6 +177,7 @@ impl State {
         }
         self.attached_blobs.extend(blobs);
         self.update_index(entity, &change.index);
+        self.on_change(entity, change);
         self.changes.send_replace(());
         if !matches!(cause, ChangeCause::Ensure(_)) {
             self.responses.insert(id, response.clone());
@@ -143,8 +211,12 @@ impl EntityBackend for InMemoryEntities {
         Box::pin(ready(Ok(outcome)))
     }
 
-    fn watch(&self, _: &EntityId) -> Result<EntityWatch, EntityError> {
-        let mut changes = self.state.lock().changes.subscribe();
+    fn watch(&self, entity: &EntityId) -> Result<EntityWatch, EntityError> {
+        let state = &mut *self.state.lock();
+        let mut changes = match &mut state.simulation {
+            Some(simulation) => simulation.watchers.entry(entity.clone()).or_default().subscribe(),
+            None => state.changes.subscribe(),
+        };
         changes.mark_changed();
         let notifications = stream::unfold(changes, |mut changes| async move {
             changes.changed().await.ok()?;

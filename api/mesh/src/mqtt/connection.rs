@@ -60,6 +60,18 @@ pub(crate) fn serve(
     )
 }
 
+/// Serves a new in-memory connection from a loopback address, and returns the gateway's end.
+#[cfg(test)]
+pub(crate) fn connect_in_memory(registry: Arc<SessionRegistry>) -> tokio::io::DuplexStream {
+    let (gateway, server) = tokio::io::duplex(64 * 1024);
+    let address = Some(std::net::Ipv4Addr::LOCALHOST.into());
+    let peer = Box::new(MqttPeer { address, ..MqttPeer::loopback() });
+    let reservation = heliograph_server::MemoryBudget::standalone(1 << 20).reservation();
+    let never = Box::pin(std::future::pending());
+    tokio::spawn(run_connection(Box::new(server), peer, registry, reservation, never));
+    gateway
+}
+
 /// Serves a gateway until it disconnects or `drain_requested` completes. This is not an `async fn`,
 /// because that would store the arguments twice.
 pub(super) fn run_connection(

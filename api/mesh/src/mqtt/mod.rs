@@ -30,6 +30,8 @@ mod topics;
 mod validation;
 pub(crate) mod websocket;
 
+#[cfg(test)]
+pub(crate) use connection::connect_in_memory;
 pub(crate) use connection::serve;
 pub(crate) use link::{
     Authenticator, Downlink, GatewayLink, GatewayPublish, Login, LoginError, NotStored,
