@@ -108,6 +108,15 @@ def without_loose_types(value, name=None):
     return {} if type(value) in converted else value
 
 
+def make_reply_consistent(message):
+    """Applies the rules for replies and reactions that only the schema's descriptions state."""
+    if "sealed" in message or not message.get("reply_to"):
+        message.pop("reply_to", None)
+        message.pop("is_reaction", None)
+    elif message.get("is_reaction"):
+        message["text"] = "\N{THUMBS UP SIGN}"
+
+
 @schemathesis.hook
 def before_call(context, case, kwargs):
     """Points valid generated requests at resources that exist."""
@@ -136,6 +145,9 @@ def before_call(context, case, kwargs):
     if case.path.startswith(MESH):
         if case.path.endswith("token"):
             case.body["public_key"] = next(ACCOUNTS)[1]
+        if case.method == "POST" and case.path.startswith(f"{MESH}/messages"):
+            for message in case.body["messages"] if case.path.endswith("bulk") else [case.body]:
+                make_reply_consistent(message)
         return
     if "public_key" in case.query:
         case.query["public_key"] = secrets.token_hex(32)
