@@ -223,6 +223,7 @@ async function testDeliveryStates(browser) {
     message("Second", ["QUEUED"], { is_waiting_for_radio: true }),
   ];
   await page.route("**/messages/changes?*", (route) => route.fulfill({ json: { messages, after: 0 } }), { times: 1 });
+  await page.route(`**/nodes/${node_id}`, (route) => route.fulfill({ json: { node_id } }));
   await page.getByLabel("Your name").first().fill("Ben");
   await page.keyboard.press("Enter");
   await page.getByRole("link", { name: node_id }).click();
