@@ -160,9 +160,10 @@ fn web_app_exchanges_messages_with_radio() {
 
 #[test]
 #[ignore = "requires Chromium and Playwright"]
-fn web_app_shows_replies_reactions_and_weather() {
+fn web_app_shows_channels_replies_and_weather() {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = DevCluster::start(dir.path(), 1);
+    let channels = ("HELIOGRAPH_MESH__CHANNELS", r#"[{name = "LongFast", web-access = "post"}]"#);
+    let mut dev = DevCluster::start_with_env(dir.path(), 1, &[channels]);
     let nodes = dev.wait_until_ready();
     let cluster = std::fs::read(dir.path().join("cluster.json")).unwrap();
     let cluster: serde_json::Value = serde_json::from_slice(&cluster).unwrap();

@@ -1,5 +1,6 @@
-// Tests replies, reactions and the weather on the messaging page in Chromium. The script also plays
-// a gateway radio, with its own protobuf encoder and the ciphers of Node.js.
+// Tests channels, replies, reactions and the weather on the messaging page in Chromium. The script
+// also plays a gateway radio, with its own protobuf encoder and the ciphers of Node.js. The channel
+// LongFast must be open for posts.
 //
 // Usage: node web_replies.js NODE_URL MQTT_URL. Prints "passed". Set SCREENSHOTS to a directory to
 // save each view in narrow, wide, light and dark variants.
@@ -13,6 +14,8 @@ const { chromium } = require("playwright-core");
 
 const [, , address, mqttUrl] = process.argv;
 const [RADIO, RADIO_ID, BROADCAST] = [0x55b552b4, "!55b552b4", 0xffffffff];
+const STRANGER = 0x0badc0de;
+const MARKUP = "<img src=x onerror=alert(1)>";
 const DEFAULT_CHANNEL_KEY = Buffer.from("d4f1bb3a20290759f0bcffabcf4e6901", "hex");
 const CHANNEL_HASHES = { LongFast: 8, PKI: 0 };
 const [TEXT_PORT, NODEINFO_PORT, TELEMETRY_PORT] = [1, 4, 67];
@@ -48,21 +51,27 @@ class Radio {
     await once(this.socket, "data");
   }
 
+  subscribe() {
+    const filters = Object.keys(CHANNEL_HASHES).map((channel) => concat(mqttString(`msh/2/e/${channel}/+`), [0]));
+    return this.request(mqttPacket(0x82, [0, 1], ...filters));
+  }
+
   // Uploads a packet whose payload is `encrypt(packetId)`. Returns the packet id.
-  async upload(channel, to, encrypt) {
+  async upload(channel, to, encrypt, from = RADIO) {
     const id = ++this.lastPacketId;
-    const header = concat(fixed32Field(1, RADIO), fixed32Field(2, to), integerField(3, CHANNEL_HASHES[channel]));
+    const header = concat(fixed32Field(1, from), fixed32Field(2, to), integerField(3, CHANNEL_HASHES[channel]));
     const packet = concat(header, bytesField(5, encrypt(id)), fixed32Field(6, id));
     const envelope = concat(bytesField(1, packet), bytesField(2, channel), bytesField(3, RADIO_ID));
     await this.request(mqttPacket(0x32, mqttString(`msh/2/e/${channel}/${RADIO_ID}`), [0, 1], envelope));
     return id;
   }
 
-  broadcast(data) {
-    return this.upload("LongFast", BROADCAST, (id) => {
-      const nonce = concat(...[id, 0, RADIO, 0].map(uint32));
+  broadcast(data, from = RADIO) {
+    const encrypt = (id) => {
+      const nonce = concat(...[id, 0, from, 0].map(uint32));
       return crypto.createCipheriv("aes-128-ctr", DEFAULT_CHANNEL_KEY, nonce).update(data);
-    });
+    };
+    return this.upload("LongFast", BROADCAST, encrypt, from);
   }
 
   announce(name) {
@@ -161,27 +170,65 @@ async function testReplies(page, radio) {
   await takeScreenshots(page, "thread");
 }
 
-// Opens a channel whose posts are mocked.
-async function testChannel(page) {
-  const post = (packet_id, text, reply_to = null, is_reaction = false) => {
-    const author = { node_id: `!0000000${packet_id}`, name: "Alp Hut", state: "RECEIVED" };
-    return { ...author, post_id: String(packet_id), packet_id, text, reply_to, is_reaction, at: Date.now() };
-  };
-  const posts = [post(1, "Soup is ready"), post(2, "👍", 1, true), post(3, "👍", 1, true), post(4, "On my way", 1)];
-  await page.route("**/mesh/channels", (route) => route.fulfill({ json: { channels: [{ channel_id: "Hikers" }] } }));
-  await page.route("**/posts?*", (route) => route.fulfill({ json: { posts, after: 4 } }));
-  await page.goto(new URL("messages#channel/Hikers", address).href);
-  await page.reload();
-  const items = page.locator("#channel li");
+// Reads the channel while hostile radios post to it, and then posts as the user.
+async function testChannel(page, radio) {
+  const post = (from, text, ...fields) => radio.broadcast(encodeData(TEXT_PORT, text, ...fields), from);
+  const [list, items] = [page.locator("#channel .message-list"), page.locator("#channel li")];
+  await page.getByRole("link", { name: "LongFast" }).click();
+  await page.getByText("No posts in the last 7 days.").waitFor();
+  const first = await post(RADIO, "Soup is ready");
+  for (const from of [RADIO, STRANGER]) await post(from, "👍", replyTo(first), IS_REACTION);
+  await post(STRANGER, MARKUP, replyTo(first));
+  await post(radio.contact.number, "Forged");
+  const { lastPacketId } = radio;
+  radio.lastPacketId = first - 1;
+  await post(STRANGER, "This post reuses the first post's packet id");
+  radio.lastPacketId = lastPacketId;
+  await post(STRANGER, "I take that back", replyTo(first), IS_REACTION);
+  await list.getByText("I take that back").waitFor();
   await items.first().getByRole("img", { name: "Reaction: 👍 2" }).waitFor();
-  assert.deepEqual([await items.count(), await items.locator("q").textContent()], [2, "Soup is ready"]);
-  await takeScreenshots(page, "channel-replies");
+  assert.equal(await items.nth(1).locator("p").textContent(), `Soup is ready${MARKUP}`);
+  assert.equal(await page.locator("#mailbox img").count(), 0, "names and texts are not markup");
+  assert.match(await items.last().innerText(), /!0badc0de[^]*I take that back/, "words are never an anonymous badge");
+  assert.equal(await list.locator(".outgoing").count(), 0, "a radio cannot post as the user");
+
+  const input = page.getByRole("textbox", { name: "Message LongFast" });
+  const submit = async (text) => {
+    await input.fill(text);
+    await input.press("Enter");
+  };
+  await submit("On my way");
+  await page.getByText("No gateway is connected to this channel").waitFor();
+  await takeScreenshots(page, "channel-offline");
+  await page.getByRole("link", { name: "Back to all radios" }).click();
+  await takeScreenshots(page, "list");
+  await page.route("**/posts?*", (route) => route.abort());
+  await page.getByRole("link", { name: "LongFast" }).click();
+  await page.getByText("Couldn’t load new posts").waitFor();
+  await page.unroute("**/posts?*");
+  await page.getByText("Couldn’t load new posts").waitFor({ state: "hidden" });
+  assert.equal(await list.locator("q").first().textContent(), "Soup is ready");
+  assert.equal(await input.inputValue(), "On my way", "the draft is kept");
+  await radio.subscribe();
+  // The cluster learns of the subscription with a short delay.
+  for (let attempt = 0; attempt < 30; attempt++) {
+    const [response] = await Promise.all([page.waitForResponse("**/posts"), submit("On my way")]);
+    if (response.ok()) break;
+    await page.waitForTimeout(500);
+  }
+  await list.locator(".outgoing").getByText("Transmitted by radio").waitFor();
+  assert(await list.evaluate((list) => list.scrollWidth <= list.clientWidth));
+  await takeScreenshots(page, "channel");
+  await page.getByRole("link", { name: "Back to all radios" }).click();
 }
 
 async function main() {
   const radio = new Radio();
   await radio.connect();
   await radio.announce("Alp Hut");
+  // U+202E reverses the text that follows it.
+  const hostileNames = concat(bytesField(2, `${MARKUP}\u202e`), bytesField(3, "<img"));
+  await radio.broadcast(encodeData(NODEINFO_PORT, hostileNames), STRANGER);
   const sensors = concat(floatField(1, 0), floatField(2, NaN), floatField(3, 794.2), floatField(14, 5));
   await radio.broadcast(encodeData(TELEMETRY_PORT, bytesField(3, sensors)));
 
@@ -197,8 +244,8 @@ async function main() {
   await page.getByLabel("Your name").first().fill("Ann");
   radio.setContact(await captureRequest(page, "account/node", () => page.keyboard.press("Enter")));
   await testWeather(page);
+  await testChannel(page, radio);
   await testReplies(page, radio);
-  await testChannel(page);
   assert.deepEqual(errors, []);
   radio.socket.destroy();
   await browser.close();

@@ -41,10 +41,17 @@ function renderRow(channel) {
 // Adds the fields that `Thread` expects of a message.
 const toMessage = (post) => ({ ...post, message_id: post.post_id, packet_ids: [post.packet_id], direction: "in" });
 
+// Anyone can choose any name, so the id is shown too. The id has its own box, in which the name's
+// control characters cannot reorder it.
+function renderAuthor({ name, node_id }) {
+  const author = createElement("small", "", "post-author");
+  author.append(name ? createElement("b", name) : "", createElement("span", node_id));
+  return author;
+}
+
 function renderPost(post, isOwn, thread) {
   const item = createElement("li", "", isOwn ? "outgoing" : "");
-  // Anyone can choose any name, so also show the id.
-  if (!isOwn) item.append(createElement("small", post.name ? `${post.name} · ${post.node_id}` : post.node_id));
+  if (!isOwn) item.append(renderAuthor(post));
   const note = createElement("small", `${formatTime(post.at)} `);
   if (isOwn) note.append(renderStatus(post));
   const text = createElement("p", post.text, "post-text");
@@ -65,9 +72,11 @@ function describeError(error) {
 export function initChannels(mailbox) {
   const [view, list, form] = [$("#channel"), $("#channel .message-list"), $("#compose-post")];
   const [input, sendButton, errorText] = [$("textarea", form), $("button", form), $("#post-error")];
+  const statusText = $("#channel-status");
   const items = new Map();
   // The posts of the open channel by id, including the reactions, which have no item.
   const known = new Map();
+  const drafts = new Map();
   let channels = [];
   // The open channel. Each visit has its own object, which ends the polling of earlier visits.
   let current;
@@ -122,9 +131,12 @@ export function initChannels(mailbox) {
       const path = `channels/${encodedId(channel)}/posts?after=${after ?? 0}&wait=${wait}`;
       try {
         const page = await poller.request("GET", path, undefined, 1000 * wait);
-        if (current === channel) showPosts(page.posts);
+        if (current !== channel) return;
+        statusText.textContent = "";
+        showPosts(page.posts);
         [after, pauseMs] = [page.after, POLL_PAUSE_MS];
       } catch {
+        if (current === channel) statusText.textContent = translate("channel_load_failed");
         pauseMs = RETRY_MS;
       }
     }
@@ -132,6 +144,7 @@ export function initChannels(mailbox) {
   const render = () => {
     $("#channels").replaceChildren(...channels.map(renderRow));
     const channel = channels.find((channel) => location.hash === HASH_PREFIX + encodedId(channel));
+    drafts.set(current?.channel_id, input.value);
     current = channel && { ...channel };
     poller.cancelPolls();
     view.hidden = !current;
@@ -141,7 +154,8 @@ export function initChannels(mailbox) {
     known.clear();
     list.replaceChildren();
     $("#no-posts").hidden = true;
-    errorText.textContent = input.value = "";
+    errorText.textContent = statusText.textContent = "";
+    input.value = drafts.get(current.channel_id) ?? "";
     $("#channel-name").textContent = current.channel_id;
     $("#channel-kind").textContent = current.can_post ? translate("channel_notice") : translate("channel_read_only");
     input.ariaLabel = translate("compose_to", { peer: current.channel_id });
@@ -168,18 +182,21 @@ export function initChannels(mailbox) {
   form.onsubmit = async (event) => {
     event.preventDefault();
     if (sendButton.disabled) return;
-    const text = postText();
+    const [channel, text] = [current, postText()];
+    // The user may open another channel while the request is in flight.
+    const isStillOpen = () => current?.channel_id === channel.channel_id;
     if (submitted?.text !== text) submitted = { text, key: crypto.randomUUID() };
     errorText.textContent = "";
     input.readOnly = sendButton.disabled = true;
     try {
-      await mailbox.relay.request("POST", `channels/${encodedId(current)}/posts`, { text }, 0, submitted.key);
+      await mailbox.relay.request("POST", `channels/${encodedId(channel)}/posts`, { text }, 0, submitted.key);
       submitted = undefined;
-      input.value = "";
+      drafts.delete(channel.channel_id);
+      if (isStillOpen()) input.value = "";
       scrollToBottom();
       mailbox.refresh().catch(() => {});
     } catch (error) {
-      errorText.textContent = describeError(error);
+      if (isStillOpen()) errorText.textContent = describeError(error);
     }
     input.readOnly = false;
     updateByteCounter();

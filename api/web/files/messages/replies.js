@@ -9,16 +9,24 @@ const REACTIONS = ["👍", "👎", "❤️", "😂", "❓"];
 // A message that an earlier release stored in this browser has no `packet_ids`.
 const packetIds = ({ packet_ids, sealed }) => packet_ids ?? (sealed ? [sealed.packet_id] : []);
 
+// A radio can mark any text as a reaction. A badge does not name its author, so only one emoji
+// counts as a reaction, and other texts appear as replies.
+const ONE_EMOJI = /^(\p{RGI_Emoji}|\p{Extended_Pictographic}\uFE0F?)$/v;
+const isReaction = ({ is_reaction, text }) => Boolean(is_reaction) && ONE_EMOJI.test(text);
+
 // Returns the text that stands for a message in the list of chats.
-export function previewText({ text, is_reaction }) {
-  return is_reaction ? translate("reacted", { emoji: text }) : (text ?? translate("unreadable"));
+export function previewText(message) {
+  const { text } = message;
+  return isReaction(message) ? translate("reacted", { emoji: text }) : (text ?? translate("unreadable"));
 }
 
 // The links between the messages of one chat.
 export class Thread {
   constructor(messages) {
     const byPacketId = new Map();
-    for (const message of messages) {
+    // The oldest message keeps its id. Otherwise, any radio on a channel could reuse the id of a
+    // post, and so change what the replies to that post quote.
+    for (const message of messages.toReversed()) {
       for (const id of packetIds(message)) byPacketId.set(`${message.direction} ${id}`, message);
     }
     // The earlier message and the later messages, by message id.
@@ -28,7 +36,7 @@ export class Thread {
       // Each side chooses its own packet ids. A reply usually refers to the other side's message.
       const directions = message.direction === "in" ? ["out", "in"] : ["in", "out"];
       const target = directions.map((direction) => byPacketId.get(`${direction} ${message.reply_to}`)).find(Boolean);
-      if (!target || target.is_reaction) continue;
+      if (!target || target === message || isReaction(target)) continue;
       this.targets.set(message.message_id, target);
       this.responses.get(target.message_id).push(message);
     }
@@ -36,9 +44,10 @@ export class Thread {
 
   // Returns whether a message appears only as a badge on another message. A reaction keeps its own
   // place in the chat if it needs a warning or an explanation.
-  isBadge({ message_id, is_reaction, state, reason, is_late, is_waiting_for_radio, isOfNewKey }) {
+  isBadge(message) {
+    const { message_id, state, reason, is_late, is_waiting_for_radio, isOfNewKey } = message;
     const needsNote = state === "FAILED" || reason || is_late || is_waiting_for_radio || isOfNewKey;
-    return Boolean(is_reaction && !needsNote && this.targets.has(message_id));
+    return isReaction(message) && !needsNote && this.targets.has(message_id);
   }
 
   // Returns the reactions that appear as badges on a message.
@@ -99,7 +108,7 @@ export function initReplies(mailbox) {
     // Returns the buttons for a message, or undefined if it takes no replies.
     renderActions(message) {
       const [reply_to] = packetIds(message);
-      if (message.direction !== "in" || message.is_reaction || !message.text || !reply_to) return undefined;
+      if (message.direction !== "in" || isReaction(message) || !message.text || !reply_to) return undefined;
       const row = createElement("span", "", `reply-actions ${message.isClear ? "plaintext" : "encrypted"}`);
       const addButton = (label, action) => {
         const button = row.appendChild(createElement("button", label, "secondary"));
