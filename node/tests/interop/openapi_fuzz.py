@@ -108,8 +108,10 @@ def without_loose_types(value, name=None):
     return {} if type(value) in converted else value
 
 
-def make_reply_consistent(message):
-    """Applies the rules for replies and reactions that only the schema's descriptions state."""
+def make_message_valid(message):
+    """Applies the rules for texts and replies that only the schema's descriptions state."""
+    if "text" in message:
+        message["text"] = "Grüße"
     if "sealed" in message or not message.get("reply_to"):
         message.pop("reply_to", None)
         message.pop("is_reaction", None)
@@ -147,7 +149,7 @@ def before_call(context, case, kwargs):
             case.body["public_key"] = next(ACCOUNTS)[1]
         if case.method == "POST" and case.path.startswith(f"{MESH}/messages"):
             for message in case.body["messages"] if case.path.endswith("bulk") else [case.body]:
-                make_reply_consistent(message)
+                make_message_valid(message)
         return
     if "public_key" in case.query:
         case.query["public_key"] = secrets.token_hex(32)

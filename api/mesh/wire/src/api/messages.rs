@@ -48,9 +48,9 @@ pub struct SendRequest {
     #[schema(min_items = 1, max_items = 4)]
     pub packets: Vec<EncryptedPacket>,
     /// Unencrypted text to send instead of `sealed`. Allowed only if the radio's `takes_texts`
-    /// field is true.
+    /// field is true. The text and the sender's name must fit in 200 bytes of UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(nullable = false, pattern = "^[!-~][ -~]{0,99}$", example = "Are you at the hut?")]
+    #[schema(nullable = false, min_length = 1, max_length = 200, example = "Are you at the hut?")]
     pub text: Option<String>,
     /// The first of the `packet_ids` of the message that `text` replies or reacts to. An encrypted
     /// message carries this id inside `sealed` instead.
