@@ -254,7 +254,9 @@ async function main() {
   // The name appears after the radio has broadcast its node info.
   await phone.getByRole("link", { name: radio }).click({ timeout: 90_000 });
   const states = await sendMessage(phone, "Grüße an die Hütte");
-  const expected = ["QUEUED ✓", "TRANSMITTED ✓✓", "DELIVERED ✓✓"];
+  // One poll may return two changes, and then the page never shows the state in between.
+  const transmitted = states.some((state) => state.startsWith("TRANSMITTED")) ? ["TRANSMITTED ✓✓"] : [];
+  const expected = ["QUEUED ✓", ...transmitted, "DELIVERED ✓✓"];
   assert.deepEqual(
     states.filter((state) => expected.includes(state)),
     expected,
