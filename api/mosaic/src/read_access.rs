@@ -18,8 +18,9 @@ use crate::{
     limits::read::ReadLimiter,
     records::{
         rows::{
-            AUTHOR, Audience, RecipientKey, SubkeyRow, attestation_prefix, author_entity,
-            revocation_key, subkey_key, timestamp_from_ms,
+            AUTHOR, Audience, AuthorKey, RecipientKey, RecordContent, RecordPosition, RecordRow,
+            SubkeyRow, attestation_prefix, author_entity, revocation_key, subkey_key,
+            timestamp_from_ms,
         },
         store::{RecordStore, StoredRecord},
     },
@@ -99,6 +100,13 @@ impl AccessControl {
         // the subkey was valid when the record arrived.
         let signer = self.load_revocation(reader, record.author(), record.signer()).await?;
         Ok(signer.is_none_or(|signer| signer.is_valid_for(record.timestamp(), *received_ms)))
+    }
+
+    /// Returns `true` if a list entry refers to a record whose id or author an operator has hidden.
+    /// Unlike [`Self::can_read`], this check does not need the record's content.
+    pub(crate) fn is_hidden_entry(&self, position: &RecordPosition, row: &RecordRow) -> bool {
+        let RecordContent::AtAuthor(AuthorKey(author)) = row.content else { return false };
+        self.blocklist.blocks_record_id(&PublicKey(author), position.id())
     }
 
     /// Returns the master key of the user on whose behalf the client reads, or `None` if the client

@@ -220,8 +220,8 @@ impl<'a> MergeCursor<'a> {
         &mut self,
         reader: &ReaderContext<'_>,
     ) -> Result<Option<Record>, MosaicError> {
-        let mut last_miss = None;
-        for _ in 0..MAX_CONSECUTIVE_MISSES {
+        let (mut last_miss, mut misses) = (None, 0);
+        while misses < MAX_CONSECUTIVE_MISSES {
             // Let other tasks run between records, because matching a complex filter is slow.
             tokio::task::yield_now().await;
             let Some((entity, position, row)) = self.pop_newest(reader).await? else {
@@ -232,13 +232,19 @@ impl<'a> MergeCursor<'a> {
             if last_miss.is_some_and(|miss| miss < position) {
                 self.examined = last_miss;
             }
+            last_miss = Some(position);
+            // Hidden spam must not become a barrier that clients without cursors cannot pass. Its
+            // entries are therefore neither loaded nor counted. The rate limit bounds the scan.
+            if self.handler.access.is_hidden_entry(&position, &row) {
+                continue;
+            }
             let found = (&entity, position, row);
             let found = self.handler.load_if_matches(reader, self.plan, found).await?;
             if found.is_some() {
                 self.examined = Some(position);
                 return Ok(found);
             }
-            last_miss = Some(position);
+            misses += 1;
         }
         Err(MosaicError::FilterTooBroad)
     }

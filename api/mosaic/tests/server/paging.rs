@@ -233,3 +233,24 @@ async fn subscription_with_several_tags_and_since_gets_stored_and_live_records()
         expect_record(&mut live, &matching[0]).await;
     }
 }
+
+#[tokio::test]
+async fn client_without_cursors_pages_past_hidden_spam() {
+    let (node, author) = (TestNode::start().await, user_key(2));
+    let (connection, tags) = (node.connect(None).await, notify_tags(1));
+    let post = RecordDraft { tags: &tags, ..draft(&author, 1, b"hello") };
+    let post = vec![publish(&connection, &post, &author).await];
+    node.publish_all(&records(Kind::MICROBLOG_ROOT, &tags, 10..210)).await;
+    let in_thread = [FilterElement::IncludedTags(tags.clone().into())];
+    eventually("the spam is indexed", secs(20), async || {
+        query(&connection, 0, &in_thread).await.0.len() == 200 + 1
+    })
+    .await;
+    let hide = format!("PUT hidden/{}", user_key(1).public_key());
+    node.admin_request(&hide, r#"{"reason": "spam"}"#).await;
+    // If these queries loaded the spam, they would exceed the burst of 5,000 reads, as one query
+    // would with more spam.
+    for _ in 0..50 {
+        assert_eq!(query(&connection, 1, &in_thread).await, (post.clone(), ResultCode::SUCCESS));
+    }
+}
