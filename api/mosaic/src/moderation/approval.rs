@@ -64,8 +64,9 @@ impl ApprovalQueue {
         }
     }
 
-    /// Returns the newest records awaiting approval. Hidden records are skipped, so hiding a
-    /// spammer clears the spam from the queue.
+    /// Returns the newest records awaiting approval. Records whose id or author is hidden are
+    /// skipped, so hiding a spammer clears the spam from the queue. The index does not show a
+    /// record's kind, address or signer, so other hidden records stay until they are declined.
     async fn scan_unapproved(&self) -> Result<Vec<(EntityId, RecordPosition)>, MosaicError> {
         let (mut pending, mut range) =
             (Vec::new(), [RowRange::with_prefix(UNAPPROVED_PREFIX, PAGE_SIZE)]);
@@ -131,9 +132,6 @@ pub(crate) async fn list_unapproved_mosaic_records(
         else {
             continue;
         };
-        if queue.blocklist.blocks_record(&record) {
-            continue;
-        }
         let is_text = record.kind().is_printable() && !record.is_compressed();
         let text: Option<String> = is_text.then(|| {
             String::from_utf8_lossy(record.payload()).chars().take(MAX_PREVIEW_CHARS).collect()

@@ -143,3 +143,17 @@ async fn submissions_are_rejected_after_membership_expires() {
         assert_eq!(submit(&connection, &record).await, expected);
     }
 }
+
+#[tokio::test]
+async fn page_full_of_a_hidden_kind_does_not_make_the_queue_look_empty() {
+    let (node, replies) = start_with_replies(InboxPolicy::Moderated).await;
+    let (spammer, tags) = (user_key(3), &Tag::notify(&user_key(1).public_key()));
+    let spam = |time| RecordDraft { kind: Kind(0x1c), tags, ..draft(&spammer, time, b"spam") };
+    let spam: Vec<_> = (10..110).map(|time| spam(time).sign(&spammer).unwrap()).collect();
+    node.publish_all(&spam).await;
+    node.admin_request("PUT hidden/000000000000001c", r#"{"reason": "spam"}"#).await;
+    assert!(node.admin_request("GET unapproved", "").await.contains("moref0"));
+    node.admin_request(&format!("PUT hidden/{}", spammer.public_key()), r#"{"reason": "spam"}"#)
+        .await;
+    assert!(node.admin_request("GET unapproved", "").await.contains(&replies[1].id().to_string()));
+}
