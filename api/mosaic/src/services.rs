@@ -80,19 +80,21 @@ impl Services {
         let (reads, stores) = (&read_limiter, (&records, &blobs));
         let withdrawals =
             WithdrawalHandler::new(cluster, config, &identity, reads, stores, &publisher, &checks);
-        let inboxes = InboxHandler::new(cluster, config, reads, &records, &access, &checks);
+        let inboxes =
+            Arc::new(InboxHandler::new(cluster, config, reads, &records, &access, &checks));
         let submissions =
-            SubmissionHandler::new(cluster, &records, &publisher, withdrawals, inboxes, &checks);
+            SubmissionHandler::new(cluster, &records, &publisher, withdrawals, &inboxes, &checks);
 
         Self {
             pages: PageService::new(&read_limiter, &blocklist, &records, &access, &queries).into(),
-            moderation: ModerationService::new(&blocklist, &records, &blobs).into(),
+            moderation: ModerationService::new(&blocklist, &records, &blobs, &users).into(),
             approvals: ApprovalQueue::new(&blocklist, &records).into(),
             usage: UsageService::new(cluster, config, &records, &users, &blobs).into(),
             handlers: Arc::new(Handlers {
                 gets: GetHandler::new(&read_limiter, &records, &access),
                 subscriptions: SubscriptionHandler::new(cluster, config, &read_limiter, &queries),
                 submissions,
+                inboxes,
                 uploads: BlobUploader::new(cluster, config, &records, &access, &checks),
                 lookups: DhtLookup::new(config, &identity, &dht, &read_limiter, &publisher),
                 blocklist: Arc::clone(&blocklist),

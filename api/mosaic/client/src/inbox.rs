@@ -1,12 +1,35 @@
-//! Deletes private messages, and blocks and unblocks their senders.
+//! Deletes private messages, and blocks, unblocks and lists their senders.
 
 use heliograph_mosaic_wire::{
-    InboxRequest, MalformedMessage, MosaicMessage, RecordDraft, ResultCode, SecretKey, Timestamp,
+    InboxRequest, MalformedMessage, MosaicMessage, PublicKey, RecordDraft, ResultCode, SecretKey,
+    Timestamp,
 };
 
 use crate::{MosaicClientError, MosaicConnection};
 
 impl MosaicConnection {
+    /// Returns the senders that `user` has blocked. The connection must be authenticated as that
+    /// user. The call is safe to retry.
+    ///
+    /// # Errors
+    /// Returns [`MosaicClientError::Rejected`] with the server's result code. The code is
+    /// `PERSISTENT_ERROR` if the server does not support the request.
+    pub async fn blocked_senders(
+        &self,
+        user: PublicKey,
+    ) -> Result<Vec<PublicKey>, MosaicClientError> {
+        match self.request(&MosaicMessage::BlockedSendersGet(user)).await?.recv().await? {
+            MosaicMessage::BlockedSenders(ResultCode::SUCCESS, senders) => Ok(senders),
+            MosaicMessage::BlockedSenders(code, _) | MosaicMessage::Closing(code) => {
+                Err(MosaicClientError::Rejected(code))
+            }
+            MosaicMessage::Unrecognized => {
+                Err(MosaicClientError::Rejected(ResultCode::PERSISTENT_ERROR))
+            }
+            _ => Err(MalformedMessage.into()),
+        }
+    }
+
     /// Changes the inbox of the user who owns `key`. The connection must be authenticated as that
     /// user, and `now` must be the current time. The call is safe to retry.
     ///

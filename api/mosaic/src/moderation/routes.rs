@@ -23,6 +23,7 @@ use crate::{
         Blocklist, rows,
         target::{ModerationTarget, TargetPath},
     },
+    publishing_policy::UserService,
     records::{replace_and_remove, rows::RecordPosition, store::RecordStore},
 };
 
@@ -59,6 +60,7 @@ pub(crate) struct ModerationService {
     blocklist: Arc<Blocklist>,
     records: Arc<RecordStore>,
     blobs: Arc<BlobStore>,
+    users: Arc<UserService>,
 }
 
 impl ModerationService {
@@ -66,11 +68,13 @@ impl ModerationService {
         blocklist: &Arc<Blocklist>,
         records: &Arc<RecordStore>,
         blobs: &Arc<BlobStore>,
+        users: &Arc<UserService>,
     ) -> Self {
         Self {
             blocklist: Arc::clone(blocklist),
             records: Arc::clone(records),
             blobs: Arc::clone(blobs),
+            users: Arc::clone(users),
         }
     }
 
@@ -102,6 +106,7 @@ impl ModerationService {
     ///
     /// A linked blob does not belong to a record if only other users have uploaded it. Otherwise,
     /// a spammer could have anybody's files taken down by linking to them.
+    /// A spammer can also upload a copy, so the blobs of other added users are exempt too.
     async fn attachments(&self, reference: &Reference) -> Result<Vec<ModerationTarget>, Problem> {
         let mut attachments = BTreeSet::new();
         for (entity, position) in self.records.resolve_reference(reference).await? {
@@ -111,7 +116,10 @@ impl ModerationService {
             let keys = [stored.record.author(), stored.record.signer()];
             for hash in BTreeSet::from_iter(replace_and_remove::linked_blobs(&stored.record)) {
                 let owners = self.blobs.named_owners(&hash).await?;
-                if owners.is_empty() || keys.iter().any(|key| owners.contains(key)) {
+                let (own, others): (Vec<_>, Vec<_>) =
+                    owners.into_iter().partition(|owner| keys.contains(owner));
+                if others.is_empty() || !own.is_empty() && !self.users.is_any_added(&others).await?
+                {
                     attachments.insert(ModerationTarget::Blob(hash));
                 }
             }
@@ -157,8 +165,8 @@ impl ModerationService {
 /// Hide a Mosaic user, record, kind or blob
 ///
 /// No node serves or accepts the data any longer. Hiding a record also hides the blobs that it
-/// links to, unless only other users have uploaded them. With `remove`, the stored data is also
-/// deleted permanently, which can take several minutes.
+/// links to, unless only other users, or another added user, have uploaded them. With `remove`, the
+/// stored data is also deleted permanently, which can take several minutes.
 #[utoipa::path(
     put, path = "/admin/v1/mosaic/hidden/{key}", tag = TAG, params(TargetPath),
     request_body = HideRequest,

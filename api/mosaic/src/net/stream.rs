@@ -5,7 +5,7 @@ use std::{collections::HashMap, io, pin::pin, sync::Arc, time::Duration};
 use bytes::Bytes;
 use heliograph_cluster_api::model::CHUNK_BYTES;
 use heliograph_mosaic_wire::{
-    Filter, HEADER_BYTES, MessageHeader, MosaicMessage, QueryId, ResultCode, VERSION,
+    Filter, HEADER_BYTES, MessageHeader, MosaicMessage, PublicKey, QueryId, ResultCode, VERSION,
 };
 use heliograph_server::{CpuBudget, Io, MemoryReservation};
 use heliograph_tasks::catch_panic;
@@ -26,6 +26,7 @@ use crate::{
     net::reader::StreamReader,
     requests::{
         get::GetHandler,
+        inbox::InboxHandler,
         query::QueryHandler,
         submit::{SubmissionHandler, is_batchable},
         subscribe::{Subscriber, SubscriptionHandler},
@@ -45,6 +46,7 @@ pub(crate) struct Handlers {
     pub(crate) queries: Arc<QueryHandler>,
     pub(crate) subscriptions: SubscriptionHandler,
     pub(crate) submissions: SubmissionHandler,
+    pub(crate) inboxes: Arc<InboxHandler>,
     pub(crate) blobs: Arc<BlobStore>,
     pub(crate) uploads: BlobUploader,
     pub(crate) lookups: DhtLookup,
@@ -287,6 +289,7 @@ impl StreamSession {
                 writer.send(&MosaicMessage::DhtResponse(outcome, text)).await?;
             }
             MosaicMessage::BlobGet(hash) => self.send_blob(hash).await?,
+            MosaicMessage::BlockedSendersGet(user) => self.send_blocked_senders(user).await?,
             MosaicMessage::HelloAuth(signature) => {
                 if !client.authenticate(&signature) {
                     writer.send(&MosaicMessage::Closing(ResultCode::UNAUTHORIZED)).await?;
@@ -336,6 +339,20 @@ impl StreamSession {
                 writer.send(&MosaicMessage::BlobResult(outcome, hash, Bytes::new())).await
             }
         }
+    }
+
+    async fn send_blocked_senders(&mut self, user: PublicKey) -> io::Result<()> {
+        let result = self.handlers.inboxes.blocked_senders(&self.client, user).await;
+        // Reserve memory for the keys and for their encoded copy.
+        let bytes = result.as_ref().map_or(0, |senders| 2 * size_of_val(&senders[..]));
+        let response = match (result, self.reservation.try_resize(bytes).is_ok()) {
+            (Ok(senders), true) => MosaicMessage::BlockedSenders(ResultCode::SUCCESS, senders),
+            (Ok(_), false) => {
+                MosaicMessage::BlockedSenders(ResultCode::TEMPORARY_ERROR, Vec::new())
+            }
+            (Err(code), _) => MosaicMessage::BlockedSenders(code, Vec::new()),
+        };
+        self.writer.send(&response).await
     }
 
     async fn unsubscribe(&mut self, query_id: QueryId) -> io::Result<()> {

@@ -9,13 +9,11 @@ use heliograph_cluster_api::{
     Feature,
     entities::{RowRange, Transaction, TxnError},
 };
-use heliograph_mosaic_wire::{DuplicateHandling, PublicKey, ReadAccess, Record, Tag};
+use heliograph_mosaic_wire::{DuplicateHandling, InboxRequest, PublicKey, ReadAccess, Record, Tag};
 
 use super::rows::{MarkerRow, RecipientKey};
 use crate::anonymous_lease::record_cost;
 
-/// Maximum number of senders that one user can block. The list then takes about 1 MB.
-const MAX_BLOCKED_SENDERS: i64 = 10_000;
 const BLOCKED_COUNT_KEY: &[u8] = b"c";
 
 /// The conditions under which a private message is stored.
@@ -108,6 +106,12 @@ pub(crate) fn is_blocked(txn: &mut Transaction<'_>, sender: &PublicKey) -> Resul
     Ok(txn.get::<MarkerRow>(block_key(sender))?.is_some())
 }
 
+/// Returns the senders that the owner of the inbox has blocked.
+pub(crate) fn blocked_senders(txn: &mut Transaction<'_>) -> Result<Vec<PublicKey>, TxnError> {
+    let rows = txn.scan::<MarkerRow>("b", "c", InboxRequest::MAX_BLOCKED_SENDERS)?;
+    Ok(rows.iter().filter_map(|(key, _)| key.last_chunk().copied().map(PublicKey)).collect())
+}
+
 /// Blocks or unblocks senders. Changes nothing and returns `false` if the list would be too long.
 pub(crate) fn set_blocked(
     txn: &mut Transaction<'_>,
@@ -122,7 +126,7 @@ pub(crate) fn set_blocked(
             count += if is_blocked_now { 1 } else { -1 };
         }
     }
-    if count > MAX_BLOCKED_SENDERS {
+    if usize::try_from(count).is_ok_and(|count| count > InboxRequest::MAX_BLOCKED_SENDERS) {
         return Ok(false);
     }
     for key in changed {
@@ -149,7 +153,10 @@ mod tests {
     fn full_block_list_rejects_only_additional_senders() {
         let mut inbox = TestEntity::new(inbox_entity(&PublicKey([1; 32])));
         let almost_full = |txn: &mut Transaction<'_>| {
-            txn.put(BLOCKED_COUNT_KEY, &(MAX_BLOCKED_SENDERS - 1));
+            txn.put(
+                BLOCKED_COUNT_KEY,
+                &(i64::try_from(InboxRequest::MAX_BLOCKED_SENDERS).unwrap() - 1),
+            );
             Ok::<_, TxnError>(())
         };
         inbox.transact(almost_full).unwrap();

@@ -128,28 +128,31 @@ pub(crate) fn prefetch<'a>(
     txn.prefetch(ranges)
 }
 
+/// Returns `true` if the record's author, or a subkey that the author has authorized, signed it.
+pub(crate) fn is_signer_authorized(
+    txn: &mut Transaction<'_>,
+    record: &Record,
+) -> Result<bool, TxnError> {
+    let Some(signer_key) = CheckKeys::for_record(record).signer_key else { return Ok(true) };
+    let (subkey, now) = (txn.get::<SubkeyRow>(signer_key)?, txn.wall_clock()?);
+    // A subkey may never sign a key schedule (the list of authorized subkeys). Otherwise, a subkey
+    // could keep authorizing itself, and the user could never revoke it.
+    Ok(record.kind() != Kind::KEY_SCHEDULE
+        && subkey.is_some_and(|subkey| subkey.is_valid_for(record.timestamp(), now)))
+}
+
 /// Checks whether a record should be stored. Returns `None` if so. Otherwise, returns the reason
 /// not to store it, such as a duplicate or an unauthorized signer. Call [`prefetch`] before this
 /// function.
 fn check(txn: &mut Transaction<'_>, record: &Record) -> Result<Option<StoreResult>, TxnError> {
     let (kind, position) = (record.kind(), RecordPosition::from_id(&record.id()));
-    let CheckKeys { row_key, signer_key } = CheckKeys::for_record(record);
-    if let Some(signer_key) = signer_key {
-        let now = txn.wall_clock()?;
-        let is_authorized = txn
-            .get::<SubkeyRow>(signer_key)?
-            .is_some_and(|key| key.is_valid_for(record.timestamp(), now));
-        // Reject the record if its subkey is not authorized. Also reject a key schedule (the list
-        // of authorized subkeys) that is signed by a subkey. Otherwise, a subkey could keep
-        // authorizing itself, and the user could never revoke it.
-        if !is_authorized || kind == Kind::KEY_SCHEDULE {
-            return Ok(Some(StoreResult::UnauthorizedSigner));
-        }
+    if !is_signer_authorized(txn, record)? {
+        return Ok(Some(StoreResult::UnauthorizedSigner));
     }
     if tombstones::covers(txn, record)? {
         return Ok(Some(StoreResult::Withdrawn));
     }
-    if let Some(row) = txn.get::<RecordRow>(row_key)? {
+    if let Some(row) = txn.get::<RecordRow>(CheckKeys::for_record(record).row_key)? {
         return Ok(Some(if row.audience == Audience::ByKind {
             StoreResult::Duplicate
         } else {

@@ -125,6 +125,17 @@ impl RecordStore {
         Ok(results)
     }
 
+    /// Returns `true` if the author or an authorized subkey signed the record.
+    pub(crate) async fn is_signer_authorized(&self, record: &Record) -> Result<bool, MosaicError> {
+        if record.signer() == record.author() {
+            return Ok(true);
+        }
+        let read =
+            |txn: &mut Transaction<'_>| replace_and_remove::is_signer_authorized(txn, record);
+        let entity = author_entity(&record.author());
+        Ok(self.entities.read(&entity, self.timeout.deadline(), read).await?)
+    }
+
     /// Returns the maximum number of records that one transaction may store. Older nodes can add
     /// only one record per transaction to the feed for subscribers. The maximum is therefore 1
     /// until all nodes are upgraded.

@@ -31,6 +31,9 @@ use crate::{
 /// Number of reads that deleting one message counts toward the client's rate limit: finding the
 /// message, loading it and changing it.
 const READS_PER_DELETION: usize = 3;
+/// Bytes that one listed sender counts toward the client's rate limit. A query is charged the same
+/// for each row of a page.
+const BYTES_PER_LISTED_SENDER: usize = 1024;
 
 /// Manages the inboxes of users.
 pub(crate) struct InboxHandler {
@@ -90,6 +93,30 @@ impl InboxHandler {
         Ok(self.entities.read(&entity, deadline, read).await?.then_some(recipient))
     }
 
+    /// Checks that the client is authenticated as `user`, or as one of that user's subkeys.
+    async fn authorize(&self, client: &Client, user: PublicKey) -> Result<(), ResultCode> {
+        if *client.key.get().ok_or(ResultCode::REQUIRES_AUTHENTICATION)? == user {
+            return Ok(());
+        }
+        let owner = self.access.resolve_user(&client.reader()).await.map_err(error_to_outcome)?;
+        if owner == Some(user) { Ok(()) } else { Err(ResultCode::UNAUTHORIZED) }
+    }
+
+    /// Returns the senders that `user` has blocked, or the result code if the request fails.
+    pub(crate) async fn blocked_senders(
+        &self,
+        client: &Client,
+        user: PublicKey,
+    ) -> Result<Vec<PublicKey>, ResultCode> {
+        self.authorize(client, user).await?;
+        self.read_limiter.charge_reads(&client.addr, 1).map_err(error_to_outcome)?;
+        let (entity, deadline) = (inbox_entity(&user), self.timeout.deadline());
+        let senders = self.entities.read(&entity, deadline, inbox::blocked_senders).await;
+        let senders = senders.map_err(|error| error_to_outcome(error.into()))?;
+        self.read_limiter.charge_bytes(&client.addr, senders.len() * BYTES_PER_LISTED_SENDER);
+        Ok(senders)
+    }
+
     /// Carries out the request in a verified record, and returns the result code for the client.
     pub(crate) async fn handle_request(
         &self,
@@ -97,9 +124,8 @@ impl InboxHandler {
         record: &Record,
     ) -> Result<ResultCode, MosaicError> {
         let user = record.author();
-        let Some(key) = client.key.get() else { return Ok(ResultCode::REQUIRES_AUTHENTICATION) };
-        if *key != user && self.access.resolve_user(&client.reader()).await? != Some(user) {
-            return Ok(ResultCode::UNAUTHORIZED);
+        if let Err(rejection) = self.authorize(client, user).await {
+            return Ok(rejection);
         }
         let request = InboxRequest::parse(record.kind(), record.payload()).ok();
         let Some(request) =

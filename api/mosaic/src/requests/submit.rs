@@ -46,7 +46,7 @@ pub(crate) struct SubmissionHandler {
     records: Arc<RecordStore>,
     publisher: Arc<DhtPublisher>,
     withdrawals: WithdrawalHandler,
-    inboxes: InboxHandler,
+    inboxes: Arc<InboxHandler>,
     checks: WriteChecks,
 }
 
@@ -56,7 +56,7 @@ impl SubmissionHandler {
         records: &Arc<RecordStore>,
         publisher: &Arc<DhtPublisher>,
         withdrawals: WithdrawalHandler,
-        inboxes: InboxHandler,
+        inboxes: &Arc<InboxHandler>,
         checks: &WriteChecks,
     ) -> Self {
         Self {
@@ -65,7 +65,7 @@ impl SubmissionHandler {
             records: Arc::clone(records),
             publisher: Arc::clone(publisher),
             withdrawals,
-            inboxes,
+            inboxes: Arc::clone(inboxes),
             checks: checks.clone(),
         }
     }
@@ -206,6 +206,14 @@ impl SubmissionHandler {
         let retention = self.checks.storage.admit_to_storage(client, record).await?;
         let inbox = self.inboxes.admit(record).await?;
         if let Some(webhook) = &self.checks.webhook {
+            // Anyone can name any author in a record. The webhook must not see such a record,
+            // because it could hold the named author responsible.
+            if !Box::pin(self.records.is_signer_authorized(record))
+                .await
+                .map_err(error_to_outcome)?
+            {
+                return Err(ResultCode::UNAUTHORIZED);
+            }
             Box::pin(webhook.admit_record(client.key.get(), record)).await?;
             // A moderator may have removed the record while the webhook was deciding.
             if self.checks.blocklist.blocks_record(record) {

@@ -17,7 +17,9 @@ use tokio::{
 use crate::{
     DIRECT_MESSAGE, TestNode,
     blobs::{PICTURE, upload_picture},
-    draft, get, submit, user_key, with_timeout,
+    draft, get,
+    subkeys::schedule,
+    submit, user_key, with_timeout,
     withdraw::withdraw,
 };
 
@@ -147,4 +149,19 @@ async fn submissions_beyond_the_concurrency_limit_wait_and_are_still_checked() {
     };
     let submissions = join_all(posts.iter().map(|post| submit(&connection, post)));
     assert_eq!(tokio::join!(submissions, slow_webhook).0, [ResultCode::UNAUTHORIZED; 6]);
+}
+
+#[tokio::test]
+async fn webhook_sees_a_subkey_only_after_the_author_has_authorized_it() {
+    let (node, webhook) = start(FailurePolicy::Reject, LONG).await;
+    let (connection, author, subkey) = (node.connect(None).await, user_key(1), user_key(2));
+    let post = draft(&author, 1, b"spam").sign(&subkey).unwrap();
+    tokio::select! {
+        outcome = submit(&connection, &post) => assert_eq!(outcome, ResultCode::UNAUTHORIZED),
+        _ = webhook.accept() => panic!("the webhook should not see a forged author"),
+    }
+    for record in [schedule(&author, 1, (0, 0), &subkey), post] {
+        let (outcome, _) = tokio::join!(submit(&connection, &record), serve(&webhook, ACCEPT));
+        assert_eq!(outcome, ResultCode::ACCEPTED);
+    }
 }

@@ -143,6 +143,18 @@ async fn takedown_keeps_blobs_of_other_users_and_of_other_hidden_posts() {
 }
 
 #[tokio::test]
+async fn spammer_cannot_get_the_blob_of_an_added_user_taken_down_by_uploading_a_copy() {
+    let (node, spammer, tags) = (TestNode::start().await, user_key(2), &picture_link());
+    node.admin_request(&format!("PUT users/{}", user_key(1).public_key()), "").await;
+    assert_eq!(upload_picture(&node, Some(1), PICTURE).await, ResultCode::ACCEPTED);
+    let copy = upload_picture(&node, Some(2), PICTURE).await;
+    assert!([ResultCode::ACCEPTED, ResultCode::DUPLICATE].contains(&copy));
+    let spam = RecordDraft { tags, ..draft(&spammer, 1, b"spam") };
+    hide(&node, publish(&node.connect(None).await, &spam, &spammer).await.id(), false).await;
+    assert!(can_download_picture(&node, None).await);
+}
+
+#[tokio::test]
 async fn hidden_kind_address_or_signer_is_neither_served_nor_accepted() {
     let (node, author, subkey) = (TestNode::start().await, user_key(1), user_key(2));
     let (connection, tags) = (node.connect(None).await, &Tag::notify(&author.public_key()));

@@ -3,7 +3,7 @@
 use heliograph_mosaic::{MosaicConfig, StorageLimits};
 use heliograph_mosaic_client::{MosaicClientError, MosaicConnection};
 use heliograph_mosaic_wire::{
-    FilterElement, InboxRequest, Kind, Record, RecordDraft, Reference, ResultCode, Tag,
+    FilterElement, InboxRequest, Kind, PublicKey, Record, RecordDraft, Reference, ResultCode, Tag,
 };
 use heliograph_testkit::{eventually, secs};
 
@@ -145,6 +145,25 @@ async fn blocked_sender_reaches_only_other_recipients_until_unblocked() {
     for record in [&direct, &ephemeral] {
         assert_eq!(submit(&connection, record).await, ResultCode::ACCEPTED);
         expect_record(&mut live, record).await;
+    }
+}
+
+#[tokio::test]
+async fn only_the_user_lists_the_blocked_senders() {
+    let (node, user) = (TestNode::start().await, user_key(1).public_key());
+    let own = node.connect(Some(&user_key(1))).await;
+    assert_eq!(own.blocked_senders(user).await.unwrap(), []);
+    let senders: Vec<_> = (0..100).map(|byte| PublicKey([byte; 32])).collect();
+    for change in [InboxRequest::Block(senders.clone()), InboxRequest::Unblock(senders[..1].into())]
+    {
+        assert_eq!(request_on(&own, 1, change).await, ResultCode::SUCCESS);
+    }
+    assert_eq!(own.blocked_senders(user).await.unwrap(), senders[1..]);
+    for (key, expected) in
+        [(None, ResultCode::REQUIRES_AUTHENTICATION), (Some(user_key(2)), ResultCode::UNAUTHORIZED)]
+    {
+        let result = node.connect(key.as_ref()).await.blocked_senders(user).await;
+        assert!(matches!(result, Err(MosaicClientError::Rejected(code)) if code == expected));
     }
 }
 

@@ -16,6 +16,8 @@ pub enum InboxRequest {
 impl InboxRequest {
     /// Maximum number of ids or keys in one request.
     pub const MAX_ITEMS: usize = 100;
+    /// Maximum number of senders that one user can block. The stored list then takes about 1 MB.
+    pub const MAX_BLOCKED_SENDERS: usize = 10_000;
 
     /// Parses the payload of a record of this kind.
     ///

@@ -6,8 +6,8 @@
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use crate::{
-    BootstrapKind, Cursor, Filter, MAX_BOOTSTRAP_BYTES, MAX_FILTER_BYTES, MAX_RECORD_BYTES,
-    MalformedMessage, PublicKey, Reference, array_at, parse_items,
+    BootstrapKind, Cursor, Filter, InboxRequest, MAX_BOOTSTRAP_BYTES, MAX_FILTER_BYTES,
+    MAX_RECORD_BYTES, MalformedMessage, PublicKey, Reference, array_at, parse_items,
 };
 
 /// Major version of the protocol. It is expected to change, so only this module depends on its
@@ -102,7 +102,9 @@ impl MessageHeader {
             MosaicMessage::SUBMISSION_RESULT
             | MosaicMessage::BLOB_SUBMISSION_RESULT
             | MosaicMessage::BLOB_GET
+            | MosaicMessage::BLOCKED_SENDERS_GET
             | MosaicMessage::DHT_LOOKUP => (32, 32),
+            MosaicMessage::BLOCKED_SENDERS => (0, 32 * InboxRequest::MAX_BLOCKED_SENDERS),
             MosaicMessage::DHT_RESPONSE => (0, MAX_BOOTSTRAP_BYTES),
             MosaicMessage::BLOB_SUBMISSION | MosaicMessage::BLOB_RESULT => {
                 (32, 32 + MAX_BLOB_BYTES)
@@ -165,6 +167,8 @@ impl MessageHeader {
                 | MosaicMessage::RECORD
                 | MosaicMessage::LOCALLY_COMPLETE
                 | MosaicMessage::CONTINUATION
+                | MosaicMessage::BLOCKED_SENDERS_GET
+                | MosaicMessage::BLOCKED_SENDERS
                 | MosaicMessage::QUERY_CLOSED
                 | MosaicMessage::SUBMISSION_RESULT
                 | MosaicMessage::CLOSING
@@ -200,6 +204,8 @@ pub enum MosaicMessage {
     BlobGet([u8; 32]),
     /// Looks up a user's servers or a server's addresses in the DHT.
     DhtLookup(BootstrapKind, PublicKey),
+    /// Requests the senders that this user has blocked. This message is a Heliograph extension.
+    BlockedSendersGet(PublicKey),
     /// The server's response to `Hello`, with its protocol version and the requested applications
     /// that it supports.
     HelloAck(ResultCode, u8, Vec<u32>),
@@ -221,6 +227,8 @@ pub enum MosaicMessage {
     BlobResult(ResultCode, [u8; 32], Bytes),
     /// The response to `DhtLookup`: a result code and, on success, the bootstrap text.
     DhtResponse(ResultCode, Bytes),
+    /// The response to `BlockedSendersGet`: a result code and, on success, the senders.
+    BlockedSenders(ResultCode, Vec<PublicKey>),
     /// Announces that the connection is closing, with the reason.
     Closing(ResultCode),
     /// The server does not recognize the client's message type.
@@ -238,6 +246,7 @@ impl MosaicMessage {
     const BLOB_GET: u8 = 0x08;
     const HELLO: u8 = 0x10;
     const HELLO_AUTH: u8 = 0x11;
+    const BLOCKED_SENDERS_GET: u8 = 0x40;
     const RECORD: u8 = 0x80;
     const LOCALLY_COMPLETE: u8 = 0x81;
     const QUERY_CLOSED: u8 = 0x82;
@@ -247,6 +256,7 @@ impl MosaicMessage {
     const BLOB_RESULT: u8 = 0x86;
     const HELLO_ACK: u8 = 0x90;
     const CONTINUATION: u8 = 0xc0;
+    const BLOCKED_SENDERS: u8 = 0xc1;
     const UNRECOGNIZED: u8 = 0xf0;
     const CLOSING: u8 = 0xfe;
 
@@ -286,6 +296,8 @@ impl MosaicMessage {
                 Self::DhtLookup(bootstrap_kind, PublicKey(array_at(&body, 0)))
             }
             Self::DHT_RESPONSE => Self::DhtResponse(code, body),
+            Self::BLOCKED_SENDERS_GET => Self::BlockedSendersGet(PublicKey(array_at(&body, 0))),
+            Self::BLOCKED_SENDERS => Self::BlockedSenders(code, parse_items(&body, PublicKey)?),
             Self::BLOB_SUBMISSION_RESULT => Self::BlobSubmissionResult(code, array_at(&body, 0)),
             Self::BLOB_RESULT => Self::BlobResult(code, array_at(&body, 0), body.slice(32..)),
             Self::HELLO_ACK => {
@@ -345,8 +357,11 @@ impl MosaicMessage {
                     &[&key.0],
                 );
             }
-            Self::DhtResponse(code, text) => {
-                put(Self::DHT_RESPONSE, code.0, NONE, &[text]);
+            Self::DhtResponse(code, text) => put(Self::DHT_RESPONSE, code.0, NONE, &[text]),
+            Self::BlockedSendersGet(user) => put(Self::BLOCKED_SENDERS_GET, 0, NONE, &[&user.0]),
+            Self::BlockedSenders(code, keys) => {
+                let keys: Vec<_> = keys.iter().map(|key| &key.0[..]).collect();
+                put(Self::BLOCKED_SENDERS, code.0, NONE, &keys);
             }
             Self::BlobSubmissionResult(code, hash) => {
                 put(Self::BLOB_SUBMISSION_RESULT, code.0, NONE, &[hash]);
@@ -363,9 +378,7 @@ impl MosaicMessage {
             Self::QueryClosed(query, code) => {
                 put(Self::QUERY_CLOSED, code.0, *query, &[]);
             }
-            Self::SubmissionResult(code, id) => {
-                put(Self::SUBMISSION_RESULT, code.0, NONE, &[id]);
-            }
+            Self::SubmissionResult(code, id) => put(Self::SUBMISSION_RESULT, code.0, NONE, &[id]),
             Self::Closing(code) => put(Self::CLOSING, code.0, NONE, &[]),
             Self::Unrecognized => put(Self::UNRECOGNIZED, 0, NONE, &[]),
         }
@@ -382,7 +395,7 @@ mod tests {
         #[test]
         fn parsed_message_round_trips(
             kind in proptest::sample::select(&[
-                0x01_u8, 0x02, 0x03, 0x04, 0x05, 0x06, 0x07, 0x08, 0x10, 0x11, 0x80, 0x81, 0x82, 0x83, 0x84, 0x85, 0x86, 0x90, 0xf0, 0xfe, 0x77,
+                0x01_u8, 0x02, 0x03, 0x04, 0x05, 0x06, 0x07, 0x08, 0x10, 0x11, 0x40, 0x80, 0x81, 0x82, 0x83, 0x84, 0x85, 0x86, 0x90, 0xc0, 0xc1, 0xf0, 0xfe, 0x77,
             ][..]),
             input in proptest::collection::vec(any::<u8>(), 0..200),
         ) {

@@ -309,6 +309,12 @@ pub(super) enum InboxCommand {
         #[arg(value_name = "KEY", required = true)]
         senders: Vec<PublicKey>,
     },
+    /// List the senders that you have blocked
+    Blocked {
+        /// The inbox to read.
+        #[command(flatten)]
+        inbox: InboxArgs,
+    },
     /// Accept private messages from blocked senders again
     Unblock {
         /// The inbox to change.

@@ -1,11 +1,12 @@
 //! `heliograph mosaic inbox`: reads an inbox, deletes private messages and blocks their senders.
 
-use anyhow::anyhow;
+use anyhow::{Context as _, anyhow};
 use heliograph_mosaic_client::{MosaicClientError, MosaicConnection, Pager};
 use heliograph_mosaic_wire::{
     Cursor, FilterElement, InboxRequest, PublicKey, ReadAccess, Reference, ResultCode, SecretKey,
     Tag, Timestamp,
 };
+use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -13,9 +14,9 @@ use super::{
     load_secret_key, print_page,
 };
 use crate::{
-    cli::console::print_done,
+    cli::console::{OutputFormat, outln, print_done},
     clock,
-    exit::{ExitError, ExitReason},
+    exit::{ExitError, ExitReason, OrExit as _},
 };
 
 /// Maximum number of attempts to send one request. The server's rate limit allows the largest
@@ -27,6 +28,7 @@ pub(super) async fn run(command: &InboxCommand) -> Result<(), ExitError> {
     let (InboxCommand::List { inbox, .. }
     | InboxCommand::Delete { inbox, .. }
     | InboxCommand::Block { inbox, .. }
+    | InboxCommand::Blocked { inbox }
     | InboxCommand::Unblock { inbox, .. }) = command;
     let (key, output) = (load_secret_key(&inbox.key_file)?, inbox.server.output);
     let connection = connect(&inbox.server, Some(&key)).await?;
@@ -49,12 +51,30 @@ pub(super) async fn run(command: &InboxCommand) -> Result<(), ExitError> {
             send_all(&connection, &key, senders, InboxRequest::Block).await?;
             print_done(output, "blocked");
         }
+        InboxCommand::Blocked { .. } => print_blocked(output, &connection, &key).await?,
         InboxCommand::Unblock { senders, .. } => {
             send_all(&connection, &key, senders, InboxRequest::Unblock).await?;
             print_done(output, "unblocked");
         }
     }
     connection.close().await;
+    Ok(())
+}
+
+async fn print_blocked(
+    output: OutputFormat,
+    connection: &MosaicConnection,
+    key: &SecretKey,
+) -> Result<(), ExitError> {
+    let senders = timeout(REQUEST_TIMEOUT, connection.blocked_senders(key.public_key())).await;
+    let senders =
+        senders.context("timed out waiting for the server").or_exit(ExitReason::Remote)?;
+    for sender in senders.map_err(client_error)? {
+        match output {
+            OutputFormat::Text => outln!("{sender}"),
+            OutputFormat::Json => outln!("{}", json!({ "key": sender.to_string() })),
+        }
+    }
     Ok(())
 }
 

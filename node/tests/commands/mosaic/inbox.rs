@@ -58,6 +58,7 @@ fn recipient_pages_through_inbox_deletes_messages_and_blocks_sender() {
     std::fs::write(&file, serde_json::json!({ "record": record }).to_string()).unwrap();
     for (action, code) in [("block", 8), ("unblock", 0)] {
         assert_eq!(inbox(&[action, &sender]).1, format!("done: {action}ed\n"));
+        assert_eq!(inbox(&["blocked"]).1.trim() == sender, action == "block");
         let import =
             heliograph(&["mosaic", "import", file.to_str().unwrap(), "--data-dir", data_dir]);
         assert_eq!(import.status.code(), Some(code), "{import:?}");
