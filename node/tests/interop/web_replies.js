@@ -241,6 +241,9 @@ async function main() {
   });
   page.on("pageerror", (error) => errors.push(error.message));
   await page.goto(new URL("messages", address).href);
+  await page.getByLabel("Your name").first().fill("Free Bitcoin");
+  await page.keyboard.press("Enter");
+  await page.getByText("This name isn’t allowed").waitFor();
   await page.getByLabel("Your name").first().fill("Ann");
   radio.setContact(await captureRequest(page, "account/node", () => page.keyboard.press("Enter")));
   await testWeather(page);

@@ -58,7 +58,7 @@ export function initAccountDialog(mailbox) {
       await mailbox.rename(nameInput.value.trim());
       render();
     } catch (error) {
-      nameInput.setCustomValidity(error.message);
+      nameInput.setCustomValidity(error.code === "validation_failed" ? translate("name_rejected") : error.message);
       nameInput.reportValidity();
     }
   };

@@ -15,6 +15,13 @@ import { generateEntropy, phraseToEntropy, loadWordList } from "./recovery-phras
 
 const baseUrl = new URL(".", location.href).href.replace(/\/$/, "");
 
+function describeError({ name, code, message }) {
+  if (name === "NotSupportedError") return translate("browser_unsupported");
+  // The name is the only field that the user enters.
+  if (code === "validation_failed") return translate("name_rejected");
+  return translate("error_generic", { reason: message });
+}
+
 // Shows the sign-up and sign-in forms. Resolves to the user's mailbox.
 function showWelcome() {
   const errorText = $("#welcome-error");
@@ -33,10 +40,7 @@ function showWelcome() {
           if (mailbox) return resolve(mailbox);
           errorText.textContent = translate("phrase_not_found");
         } catch (error) {
-          const isUnsupported = error.name === "NotSupportedError";
-          errorText.textContent = isUnsupported
-            ? translate("browser_unsupported")
-            : translate("error_generic", { reason: error.message });
+          errorText.textContent = describeError(error);
         }
         button.disabled = false;
       };
