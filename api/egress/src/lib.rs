@@ -55,17 +55,22 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum concurrent requests per node to URLs from untrusted users. This allows hundreds of
 /// requests per second to responsive endpoints. Hanging endpoints delay only other untrusted
 /// requests.
-const MAX_UNTRUSTED_REQUESTS: usize = 64;
+const MAX_UNTRUSTED_REQUESTS: usize = 32;
 static UNTRUSTED_PERMITS: Semaphore = Semaphore::const_new(MAX_UNTRUSTED_REQUESTS);
 /// Maximum concurrent requests from one node to services that the operator depends on, such as the
 /// billing server. Requests to URLs from untrusted users have a separate limit.
 const MAX_TRUSTED_REQUESTS: usize = 8;
 static TRUSTED_PERMITS: Semaphore = Semaphore::const_new(MAX_TRUSTED_REQUESTS);
+/// Maximum concurrent requests from one node to the major push services, which get most of a
+/// node's requests.
+const MAX_PUSH_REQUESTS: usize = 64;
+static PUSH_PERMITS: Semaphore = Semaphore::const_new(MAX_PUSH_REQUESTS);
 
 /// Returns the maximum number of sockets that outbound requests can hold. Each request counts
-/// twice: its connection, and a DNS lookup that may outlive the request.
+/// twice: its connection, and a DNS lookup that may outlive the request. Requests to the major push
+/// services count once, because a user cannot delay their DNS lookups.
 pub const fn max_file_descriptors() -> usize {
-    2 * (MAX_UNTRUSTED_REQUESTS + MAX_TRUSTED_REQUESTS)
+    2 * (MAX_UNTRUSTED_REQUESTS + MAX_TRUSTED_REQUESTS) + MAX_PUSH_REQUESTS
 }
 
 /// The reason that an outbound request got no response.
@@ -134,6 +139,13 @@ impl EgressClient {
     #[must_use]
     pub fn with_trusted_permits(self) -> Self {
         Self { permits: &TRUSTED_PERMITS, ..self }
+    }
+
+    /// Makes this client use the concurrency limit that is reserved for the major push services.
+    /// Use the client only for hosts that a user cannot make hang.
+    #[must_use]
+    pub fn with_push_permits(self) -> Self {
+        Self { permits: &PUSH_PERMITS, ..self }
     }
 
     /// Returns `true` if the policy allows the URI, as far as can be checked without a DNS lookup.
@@ -251,6 +263,8 @@ mod tests {
         assert!(matches!(result, Err(RequestError::Timeout)));
         requests.spawn(send(trusted));
         endpoint.accept().await.expect("the trusted request should connect");
+        requests.spawn(send(untrusted.clone().with_push_permits()));
+        endpoint.accept().await.expect("the push request should connect");
         drop(hanging);
         endpoint.accept().await.expect("a waiting request should connect once a permit is free");
     }

@@ -32,6 +32,7 @@
 //! ```
 
 mod encryption;
+mod limits;
 mod sender;
 mod vapid;
 
@@ -200,7 +201,10 @@ impl PushClient {
     pub fn new(egress: EgressClient) -> Self {
         let shared = egress.clone();
         let transport = Arc::new(move |request: Request<Full<Bytes>>| -> Exchange {
-            let egress = shared.clone();
+            let egress = match limits::is_major_service(request.uri()) {
+                true => shared.clone().with_push_permits(),
+                false => shared.clone(),
+            };
             Box::pin(async move { egress.send(request, REQUEST_LIMITS).await })
         });
         Self { egress, transport }

@@ -10,7 +10,9 @@ use tokio::{
     time::Instant,
 };
 
-use crate::{Notification, PushClient, PushError, PushSubscription, Topic, VapidKey};
+use crate::{
+    Notification, PushClient, PushError, PushSubscription, Topic, VapidKey, limits::ServiceLimits,
+};
 
 /// Delay before the first retry. It is short, so that a call gets several attempts.
 const FIRST_BACKOFF: Duration = Duration::from_secs(2);
@@ -18,8 +20,11 @@ const FIRST_BACKOFF: Duration = Duration::from_secs(2);
 const BACKOFF_FACTOR: u32 = 3;
 /// Maximum delay between retries. An endpoint that always fails gets about 30 requests in a day.
 const MAX_BACKOFF: Duration = Duration::from_secs(60 * 60);
-/// Maximum number of concurrent attempts for messages. Calls do not wait in this queue.
-const MAX_CONCURRENT_MESSAGES: usize = 64;
+/// Maximum number of concurrent subscription lookups for messages. Calls do not wait in this queue.
+const MAX_CONCURRENT_LOOKUPS: usize = 64;
+/// Time in a push service's queue after which a notification may no longer be needed, so the
+/// subscription is looked up again.
+const MAX_LOOKUP_AGE: Duration = Duration::from_secs(1);
 /// Number of unfinished notifications above which failed ones are not retried. Endpoints that
 /// always fail therefore cannot take the space that first attempts need.
 const MAX_RETRYING: usize = 32_768;
@@ -58,7 +63,8 @@ pub struct PushSender {
     client: PushClient,
     env: Env,
     contact: Option<String>,
-    message_permits: Semaphore,
+    lookup_permits: Semaphore,
+    limits: ServiceLimits,
     /// The unfinished notifications. Dropping an entry ends the notification's retries.
     pending: Mutex<HashMap<(String, Topic), watch::Sender<()>>>,
     /// The time until which a push service has asked not to be called, by the endpoint's hash.
@@ -99,7 +105,8 @@ impl PushSender {
             client,
             env,
             contact,
-            message_permits: Semaphore::new(MAX_CONCURRENT_MESSAGES),
+            lookup_permits: Semaphore::new(MAX_CONCURRENT_LOOKUPS),
+            limits: ServiceLimits::new(),
             pending: Mutex::default(),
             pauses: Mutex::default(),
         }
@@ -123,7 +130,7 @@ impl PushSender {
         };
         let mut backoff = FIRST_BACKOFF;
         loop {
-            let earliest = match self.attempt(recipient, notification).await {
+            let earliest = match self.attempt(recipient, notification, &mut entry).await {
                 Ok(Attempt::Finished) => return,
                 Ok(Attempt::RetryAt(earliest)) => earliest,
                 // The cluster is unavailable, so a woken device could not fetch anything yet.
@@ -155,19 +162,43 @@ impl PushSender {
         Some(PendingEntry { sender: self, key, replaced })
     }
 
+    async fn look_up<R: Recipient>(
+        &self,
+        recipient: &R,
+        topic: Topic,
+    ) -> Result<Option<PushSubscription>, R::Error> {
+        let _permit = match topic {
+            Topic::Message => self.lookup_permits.acquire().await.ok(),
+            Topic::Call => None,
+        };
+        recipient.subscription().await
+    }
+
     async fn attempt<R: Recipient>(
         &self,
         recipient: &R,
         notification: Notification,
+        entry: &mut PendingEntry<'_>,
     ) -> Result<Attempt, R::Error> {
-        let _permit = match notification.topic {
-            Topic::Message => self.message_permits.acquire().await.ok(),
-            Topic::Call => None,
-        };
-        let Some(subscription) = recipient.subscription().await? else {
+        let Some(subscription) = self.look_up(recipient, notification.topic).await? else {
             return Ok(Attempt::Finished);
         };
         let vapid_key = recipient.vapid_key().await?;
+        let (uri, queued_at) =
+            (subscription.endpoint().parse().unwrap_or_default(), Instant::now());
+        let _permit = tokio::select! {
+            biased; // A notification that does not have to wait is always sent.
+            permit = self.limits.acquire(&uri, notification.topic) => permit,
+            _ = entry.replaced.changed() => return Ok(Attempt::Finished),
+            () = tokio::time::sleep_until(notification.expires_at) => return Ok(Attempt::Finished),
+        };
+        if queued_at.elapsed() > MAX_LOOKUP_AGE {
+            match self.look_up(recipient, notification.topic).await? {
+                None => return Ok(Attempt::Finished),
+                Some(current) if current != subscription => return Ok(Attempt::RetryAt(queued_at)),
+                Some(_) => {}
+            }
+        }
         let endpoint = digest(&SHA256, subscription.endpoint().as_bytes()).as_ref().to_vec();
         let now = Instant::now();
         let paused_until = self.pauses.lock().get(&endpoint).copied();

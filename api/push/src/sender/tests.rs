@@ -8,7 +8,7 @@ use http::{HeaderMap, Response};
 use tokio::time::sleep;
 
 use super::*;
-use crate::{EgressClient, EgressPolicy, MESSAGE_TTL};
+use crate::{EgressClient, EgressPolicy, MESSAGE_TTL, limits::is_major_service};
 
 /// The wall clock's start, which is Fri, 15 Jan 2027 08:00:00 GMT.
 const START_MS: u64 = 1_800_000_000_000;
@@ -204,4 +204,92 @@ async fn subscription_that_replaced_a_gone_one_is_notified() {
     tokio::join!(fixture.notify(Notification::message()), resubscribe);
     let paths: Vec<_> = fixture.requests.lock().iter().map(|(_, path, _)| path.clone()).collect();
     assert_eq!(paths, ["/old", "/new"]);
+}
+
+/// A recipient at the given host, which shares the fixture's key.
+struct Phone<'a>(&'a Fixture, PushSubscription);
+
+impl Recipient for Phone<'_> {
+    type Error = ();
+
+    async fn vapid_key(&self) -> Result<&VapidKey, ()> {
+        Ok(&self.0.key)
+    }
+
+    async fn subscription(&self) -> Result<Option<PushSubscription>, ()> {
+        Ok(Some(self.1.clone()))
+    }
+
+    async fn remove(&self, _: &PushSubscription) -> Result<(), ()> {
+        Ok(())
+    }
+}
+
+type NewNotification = fn() -> Notification;
+
+/// Starts `hanging` for 100 recipients whose endpoints hang, at the hosts that `host` returns.
+/// Then sends `victim` to `victim_host`, and returns `true` if the request starts without a delay.
+async fn is_undisturbed(
+    (hanging, host): (NewNotification, fn(usize) -> String),
+    (victim, victim_host): (NewNotification, &str),
+) -> bool {
+    let mut fixture = Fixture::new(&[(201, None)]);
+    let respond = Arc::clone(&fixture.sender.client.transport);
+    // The transport has the same two pools of permits as the egress client.
+    let pools = Arc::new([Semaphore::new(32), Semaphore::new(64)]);
+    fixture.sender.client.transport = Arc::new(move |request| {
+        let (respond, pools) = (Arc::clone(&respond), Arc::clone(&pools));
+        Box::pin(async move {
+            let _permit = pools[usize::from(is_major_service(request.uri()))].acquire().await;
+            if request.uri().path() == "/hang" {
+                std::future::pending::<()>().await;
+            }
+            respond(request).await
+        })
+    });
+    let fixture = Arc::new(fixture);
+    let mut tasks = tokio::task::JoinSet::new();
+    let mut start = |id: String, endpoint: String, notification| {
+        let fixture = Arc::clone(&fixture);
+        tasks.spawn(async move {
+            let phone = Phone(&fixture, PushSubscription { endpoint, ..subscription("") });
+            fixture.sender.notify(&id, &phone, notification).await;
+        });
+    };
+    for number in 0..100 {
+        start(number.to_string(), format!("https://{}/hang", host(number)), hanging());
+    }
+    sleep(Duration::from_secs(1)).await;
+    start("victim".into(), format!("https://{victim_host}/ok"), victim());
+    sleep(Duration::from_secs(1)).await;
+    fixture.times() == [1]
+}
+
+#[tokio::test(start_paused = true)]
+async fn hanging_endpoints_do_not_delay_other_services() {
+    const GOOGLE: &str = "fcm.googleapis.com";
+    let many_hosts: fn(usize) -> String = |number| format!("{number}.evil.example");
+    let message: NewNotification = Notification::message;
+    for kind in [message, call] {
+        assert!(is_undisturbed((kind, |_| "down.example".into()), (kind, "push.example")).await);
+        assert!(is_undisturbed((kind, |_| "web.push.apple.com".into()), (kind, GOOGLE)).await);
+        assert!(is_undisturbed((kind, |_| format!("{GOOGLE}:81")), (kind, GOOGLE)).await);
+        assert!(is_undisturbed((kind, many_hosts), (kind, GOOGLE)).await);
+    }
+    assert!(is_undisturbed((message, many_hosts), (call, "push.example")).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn queued_notification_is_dropped_when_no_longer_needed() {
+    let fixture = Fixture::new(&[(201, None)]);
+    let endpoint = subscription("old").endpoint().parse().unwrap();
+    let acquire = || fixture.sender.limits.acquire(&endpoint, Topic::Call);
+    let permits = (acquire().await, acquire().await);
+    let answer = async {
+        sleep(Duration::from_secs(5)).await;
+        *fixture.subscription.lock() = None;
+        drop(permits);
+    };
+    tokio::join!(fixture.notify(call()), answer);
+    assert!(fixture.times().is_empty());
 }

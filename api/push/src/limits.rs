@@ -1,0 +1,107 @@
+//! Concurrency limits that keep a hanging push service from delaying the others.
+//!
+//! Each host has its own limits, for messages and for calls. An attacker can supply any number of
+//! hosts, so all hosts also share a limit, except for the [`MAJOR_SERVICES`].
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Weak},
+};
+
+use http::{Uri, uri::Scheme};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+
+use crate::Topic;
+
+/// The push services of Chrome and Android, Safari, Firefox and the ntfy app. A user cannot make
+/// these hosts hang.
+const MAJOR_SERVICES: [&str; 4] =
+    ["fcm.googleapis.com", "web.push.apple.com", "updates.push.services.mozilla.com", "ntfy.sh"];
+
+/// Maximum numbers of concurrent requests.
+struct Limit {
+    messages: usize,
+    calls: usize,
+}
+
+/// Limit for each major service. An outage takes half of the egress permits for major services.
+const MAJOR_SERVICE_LIMIT: Limit = Limit { messages: 24, calls: 8 };
+/// Limit for each other host, which allows about 80 messages per second at 100 ms each.
+const OTHER_HOST_LIMIT: Limit = Limit { messages: 8, calls: 2 };
+/// Limit for all other hosts together. It matches the egress permits for URLs from users.
+const ALL_OTHER_HOSTS_LIMIT: Limit = Limit { messages: 24, calls: 8 };
+
+impl Limit {
+    fn semaphore(&self, topic: Topic) -> Semaphore {
+        Semaphore::new(match topic {
+            Topic::Message => self.messages,
+            Topic::Call => self.calls,
+        })
+    }
+}
+
+/// Returns `true` if the endpoint belongs to one of the [`MAJOR_SERVICES`].
+pub(crate) fn is_major_service(endpoint: &Uri) -> bool {
+    // A connection to any other port of these hosts can hang.
+    endpoint.scheme() == Some(&Scheme::HTTPS)
+        && endpoint.port_u16().is_none_or(|port| port == 443)
+        && endpoint.host().is_some_and(|host| MAJOR_SERVICES.contains(&host))
+}
+
+/// A host, whether it is a major service, and a topic.
+type HostKey = (String, bool, Topic);
+
+/// The queues in which requests wait for their push service.
+#[derive(Debug)]
+pub(crate) struct ServiceLimits {
+    /// The queues that are in use, and unused ones that have not been removed yet.
+    hosts: Mutex<HashMap<HostKey, Weak<Semaphore>>>,
+    other_messages: Semaphore,
+    other_calls: Semaphore,
+}
+
+/// Permission to make one request.
+pub(crate) struct ServicePermit<'a> {
+    _host: OwnedSemaphorePermit,
+    _shared: Option<SemaphorePermit<'a>>,
+}
+
+impl ServiceLimits {
+    pub(crate) fn new() -> Self {
+        Self {
+            hosts: Mutex::default(),
+            other_messages: ALL_OTHER_HOSTS_LIMIT.semaphore(Topic::Message),
+            other_calls: ALL_OTHER_HOSTS_LIMIT.semaphore(Topic::Call),
+        }
+    }
+
+    /// Waits until a request to `endpoint` may start.
+    pub(crate) async fn acquire(&self, endpoint: &Uri, topic: Topic) -> ServicePermit<'_> {
+        let is_major = is_major_service(endpoint);
+        let key = (endpoint.host().unwrap_or_default().to_ascii_lowercase(), is_major, topic);
+        let host = self.host_queue(key).acquire_owned().await;
+        let shared = match topic {
+            _ if is_major => None,
+            Topic::Message => self.other_messages.acquire().await.ok(),
+            Topic::Call => self.other_calls.acquire().await.ok(),
+        };
+        ServicePermit { _host: host.expect("the semaphore is never closed"), _shared: shared }
+    }
+
+    fn host_queue(&self, key: HostKey) -> Arc<Semaphore> {
+        let mut hosts = self.hosts.lock();
+        if let Some(queue) = hosts.get(&key).and_then(Weak::upgrade) {
+            return queue;
+        }
+        // Remove the unused queues whenever the table would otherwise grow.
+        if hosts.len() == hosts.capacity() {
+            hosts.retain(|_, queue| queue.strong_count() > 0);
+        }
+        let (_, is_major, topic) = key;
+        let limit = if is_major { MAJOR_SERVICE_LIMIT } else { OTHER_HOST_LIMIT };
+        let queue = Arc::new(limit.semaphore(topic));
+        hosts.insert(key, Arc::downgrade(&queue));
+        queue
+    }
+}
