@@ -2,7 +2,7 @@
 //!
 //! An app that is interrupted often starts over: it encrypts the file again, or splits it
 //! differently, and reuses the id. MOSA requests do not name their attempt, and the chunks are
-//! encrypted, so the relay infers the attempt from three rules:
+//! encrypted, so the relay infers the attempt from four rules:
 //!
 //! 1. A chunk that contradicts the stored chunks starts a new attempt, and the stored chunks are
 //!    discarded. A complete file that has a recipient never changes.
@@ -10,8 +10,9 @@
 //!    rejected.
 //! 3. If two attempts have the same number of chunks, a late chunk of the first looks like an early
 //!    chunk of the second. The second attempt must therefore send its chunks in order.
-//!
-//! A chunk that only fills a gap contradicts nothing, so it always counts as a resumed upload.
+//! 4. A chunk that only fills a gap contradicts nothing, so it counts as a resumed upload. But if
+//!    the first attempt lost its first chunks, the second could complete the file before it reaches
+//!    a stored chunk. A last chunk that is much older than the first must therefore be sent again.
 
 use heliograph_cluster_api::{
     Feature,
@@ -99,6 +100,46 @@ fn has_chunk(txn: &mut Transaction<'_>, index: u32) -> Result<bool, TxnError> {
     Ok(txn.get::<ChunkRow>(chunk_key(index))?.is_some())
 }
 
+/// Records the time of a chunk that is being stored.
+pub(super) fn record_chunk(
+    txn: &mut Transaction<'_>,
+    attempts: &mut Attempts,
+    &IncomingChunk { index, total_chunks, sent_at, .. }: &IncomingChunk,
+) -> Result<(), TxnError> {
+    if !txn.has_feature(Feature::MosaRevision2) {
+        return Ok(());
+    }
+    attempts.last_request = attempts.last_request.max(sent_at);
+    // Clients number chunks from 0 or from 1. If a guess is wrong, a later chunk overwrites it.
+    if index == 0 || index == 1 && !has_chunk(txn, 0)? {
+        attempts.first_chunk_seconds = sent_at.client_seconds;
+    }
+    if is_last_chunk(txn, index, total_chunks)? {
+        attempts.last_chunk_seconds = sent_at.client_seconds;
+    }
+    Ok(())
+}
+
+/// Records that the client has sent a stored chunk again, with the same bytes.
+pub(super) fn record_duplicate(
+    txn: &mut Transaction<'_>,
+    file: &mut FileRow,
+    index: u32,
+) -> Result<(), TxnError> {
+    if file.needs_last_chunk_again() && is_last_chunk(txn, index, file.total_chunks)? {
+        file.attempts.last_chunk_seconds = file.attempts.first_chunk_seconds;
+    }
+    Ok(())
+}
+
+fn is_last_chunk(
+    txn: &mut Transaction<'_>,
+    index: u32,
+    total_chunks: u32,
+) -> Result<bool, TxnError> {
+    Ok(index == total_chunks || index + 1 == total_chunks && !has_chunk(txn, total_chunks)?)
+}
+
 /// Records that a request sent at `ended_at` ended the file's current attempt.
 pub(super) fn end_attempt(
     txn: &mut Transaction<'_>,
@@ -110,7 +151,7 @@ pub(super) fn end_attempt(
         let is_zero_based = was_zero_based || has_chunk(txn, 0)?;
         let previous = PreviousAttempt { total_chunks: file.total_chunks, is_zero_based, ended_at };
         file.attempts =
-            Attempts { last_request: ended_at, previous: Some(previous), is_discarding: false };
+            Attempts { last_request: ended_at, previous: Some(previous), ..Attempts::default() };
     }
     Ok(())
 }

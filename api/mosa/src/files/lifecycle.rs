@@ -3,14 +3,13 @@
 use std::{ops::Range, time::Duration};
 
 use heliograph_cluster_api::{
-    Feature,
     entities::{EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError},
     model::{Blob, DeviceId, MessageId, Priority, UploadedBlob},
 };
 use serde::{Deserialize, Serialize};
 
 use super::{
-    attempts::{check_chunk, end_attempt},
+    attempts::{check_chunk, end_attempt, record_chunk, record_duplicate},
     incoming::{FileError, IncomingChunk},
     rows::{
         self, Attempts, CHUNK_RANGE, ChunkRow, FILE_KIND, FileExpired, FileRow, RECIPIENT_RANGE,
@@ -80,15 +79,13 @@ pub(super) fn add_chunk(
         None => new_file_row(txn, incoming, max_ttl)?,
     };
     match txn.get::<ChunkRow>(chunk_key(*index))? {
-        Some(_) => {}
+        Some(_) => record_duplicate(txn, &mut file, *index)?,
         None if file.bytes + incoming.bytes > MAX_FILE_BYTES => return Err(FileError::TooLarge),
         None => {
             let Some(uploaded) = uploaded else { return Ok(None) };
             references_blob = true;
             txn.put_blob(chunk_key(*index), uploaded, |blob| ChunkRow { blob, hash: *hash });
-            if txn.has_feature(Feature::MosaRevision2) {
-                file.attempts.last_request = file.attempts.last_request.max(incoming.sent_at);
-            }
+            record_chunk(txn, &mut file.attempts, incoming)?;
             file.received_chunks += 1;
             file.bytes += incoming.bytes;
             let delta_bytes = i64::try_from(incoming.bytes).unwrap_or(i64::MAX);
@@ -360,7 +357,7 @@ pub(super) fn mark_notified(
     Ok(())
 }
 
-/// Returns the indexes of up to 100 chunks of the file that have not been uploaded.
+/// Returns the indexes of up to 100 chunks of the file that the client must still send.
 pub(super) fn missing_chunks(
     txn: &mut Transaction<'_>,
     total_chunks: u32,
@@ -368,6 +365,9 @@ pub(super) fn missing_chunks(
 ) -> Result<Vec<u32>, TxnError> {
     let found = txn.scan::<ChunkRow>(CHUNK_RANGE[0], CHUNK_RANGE[1], usize::MAX)?;
     let found: Vec<u32> = found.iter().filter_map(|(key, _)| rows::parse_chunk_key(key)).collect();
+    if txn.get::<FileRow>("")?.is_some_and(|file| file.needs_last_chunk_again()) {
+        return Ok(found.last().copied().into_iter().collect());
+    }
     let first = u32::from(!is_zero_based);
     let expected = first..first + total_chunks;
     Ok(expected

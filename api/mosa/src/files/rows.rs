@@ -15,6 +15,10 @@ pub(super) const FILE_KIND: EntityKind = EntityKind(3);
 /// Entity kind that tracks one device's file storage usage.
 pub(super) const FILE_USAGE_KIND: EntityKind = EntityKind(4);
 
+/// Maximum time by which a file's last chunk may precede its first chunk without being sent again.
+/// It covers parallel requests and an immediate retry of the first chunk.
+const MAX_REORDER_SECONDS: u64 = 10;
+
 /// Main row of a file entity. The entity also contains [`ChunkRow`]s and [`RecipientRow`]s.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FileRow {
@@ -65,6 +69,10 @@ pub(super) struct Attempts {
     pub(super) previous: Option<PreviousAttempt>,
     /// Whether chunks of the previous attempt remain to be deleted.
     pub(super) is_discarding: bool,
+    /// The client's time, in Unix seconds, at which it sent the stored first chunk.
+    pub(super) first_chunk_seconds: u64,
+    /// The client's time, in Unix seconds, at which it sent the stored last chunk.
+    pub(super) last_chunk_seconds: u64,
 }
 
 /// An upload attempt that the sender has abandoned or cancelled.
@@ -83,7 +91,7 @@ pub(super) struct PreviousAttempt {
 /// arrival time of the request's headers breaks ties.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct RequestTime {
-    client_seconds: u64,
+    pub(super) client_seconds: u64,
     arrival_ms: u64,
 }
 
@@ -109,9 +117,18 @@ impl FileRow {
         self.upload_id.is_empty()
     }
 
+    /// Returns `true` if all chunks have arrived, but the last one may belong to an earlier attempt.
+    pub(super) fn needs_last_chunk_again(&self) -> bool {
+        let Attempts { first_chunk_seconds, last_chunk_seconds, .. } = self.attempts;
+        self.received_chunks == self.total_chunks
+            && first_chunk_seconds.saturating_sub(last_chunk_seconds) > MAX_REORDER_SECONDS
+    }
+
     /// Returns `true` if all chunks have arrived and the file is not being deleted.
     pub(super) fn is_complete(&self) -> bool {
-        self.received_chunks == self.total_chunks && !self.is_deleting
+        self.received_chunks == self.total_chunks
+            && !self.needs_last_chunk_again()
+            && !self.is_deleting
     }
 }
 

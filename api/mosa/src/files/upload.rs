@@ -198,7 +198,8 @@ pub(crate) async fn send_chunk(
     };
     drop(body);
     let progress = service.store_chunk(&client, &id, chunk, data).await?;
-    if is_last && !progress.is_complete {
+    // A file with all of its chunks is incomplete only if the last chunk must be sent again.
+    if (is_last || progress.received_chunks == total_chunks) && !progress.is_complete {
         let (file, is_zero_based) = (expect_file_entity(&id), chunk_index != total_chunks);
         return Err(service
             .file_store

@@ -239,3 +239,45 @@ async fn empty_chunks_do_not_disturb_the_download() {
     }
     assert_eq!(fixture.received().await, [b"abcd"]);
 }
+
+/// The first attempt has lost its first chunks, so the second attempt only fills gaps.
+#[tokio::test]
+async fn last_chunk_of_first_attempt_does_not_complete_the_second() {
+    for first_stored in [1, 2] {
+        let fixture = Fixture::new();
+        fixture.send_all(A, first_stored..2).await;
+        assert_eq!(fixture.send(A, 2).await, "chunks_missing");
+        fixture.send_all(B, 0..first_stored - 1).await;
+        let response = fixture.request(B, first_stored - 1).send(fixture.server.address).await;
+        assert_eq!(response.json()["missing"], json!([2]));
+        assert!(fixture.received().await.is_empty());
+        let response = fixture.request(B, 2).send(fixture.server.address).await;
+        assert_eq!(response.json()["missing"], json!([0, 1, 2]));
+        fixture.send_all(B, 0..3).await;
+        assert_eq!(fixture.received().await, [B.content()]);
+    }
+}
+
+/// The relay has seen nothing else of the first attempt, so it knows of no restart.
+#[tokio::test]
+async fn delayed_last_chunk_of_unknown_attempt_does_not_complete_the_file() {
+    let fixture = Fixture::new();
+    fixture.send_all(B, [0, 1]).await;
+    assert_eq!(fixture.send(A, 2).await, "chunks_missing");
+    assert!(fixture.received().await.is_empty());
+}
+
+#[tokio::test]
+async fn upload_that_resumes_with_its_first_chunk_repeats_only_the_last_chunk() {
+    for first in [0, 1] {
+        let (fixture, resumed) = (Fixture::new(), Attempt { second: 30, ..A });
+        for index in [first + 1, first + 2] {
+            fixture.send(A, index).await;
+        }
+        let response = fixture.request(resumed, first).send(fixture.server.address).await;
+        assert_eq!(response.json()["missing"], json!([first + 2]));
+        fixture.send_all(resumed, [first + 2]).await;
+        let content: Vec<u8> = (first..first + 3).flat_map(|index| [b'a', index as u8]).collect();
+        assert_eq!(fixture.received().await, [content]);
+    }
+}
