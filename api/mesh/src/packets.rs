@@ -37,6 +37,9 @@ pub(crate) enum UplinkPayload {
     NodeInfo(NodeUser),
     /// Delivery result for an earlier packet: its id and an error code, or 0 for success.
     RoutingStatus(u32, u32),
+    /// An acknowledgment of the packet with this id, in the form that a radio uses for a duplicate:
+    /// it has a hop limit of 0 and requests no acknowledgment in turn.
+    DuplicateAck(u32),
     /// The position that the sender shares.
     Position(GeoPosition),
     /// The weather measurements that the sender shares.
@@ -172,8 +175,11 @@ fn decode_pki_packet(packet: &Packet) -> UplinkPayload {
 }
 
 fn decode_channel_packet(packet: &Packet, gateway: u32, data: &Data) -> UplinkPayload {
-    if let Some((packet, error)) = data.as_routing() {
-        return UplinkPayload::RoutingStatus(packet, u32::try_from(error).unwrap_or(u32::MAX));
+    if let Some((id, error)) = data.as_routing() {
+        if error == 0 && !packet.want_ack && (packet.hop_start, packet.hop_limit) == (0, 0) {
+            return UplinkPayload::DuplicateAck(id);
+        }
+        return UplinkPayload::RoutingStatus(id, u32::try_from(error).unwrap_or(u32::MAX));
     }
     if let Some(Position { latitude: Some(latitude), longitude: Some(longitude), .. }) =
         data.as_position()

@@ -277,7 +277,7 @@ impl ConnectedGateway {
         self.channels.learn(&uplink);
         let kind = match uplink.payload {
             UplinkPayload::NodeInfo(_) => "name",
-            UplinkPayload::RoutingStatus(..) => "outcome",
+            UplinkPayload::RoutingStatus(..) | UplinkPayload::DuplicateAck(_) => "outcome",
             UplinkPayload::Encrypted(_) => "message",
             UplinkPayload::Post(_) => "text",
             UplinkPayload::Position(_) => "position",

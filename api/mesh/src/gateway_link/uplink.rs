@@ -176,6 +176,9 @@ impl UplinkHandler {
             UplinkPayload::RoutingStatus(request_id, error) => {
                 self.on_routing_status((from, to), (request_id, error), wants_ack).await?
             }
+            UplinkPayload::DuplicateAck(id) => {
+                self.on_duplicate_ack((from, to), id).await.map(|()| None)?
+            }
             UplinkPayload::Post(post) => store_post(&self.cluster, &post).await.map(|()| None)?,
             UplinkPayload::Encrypted(content) => {
                 self.on_encrypted_message((from, to), content, rx, response_hops).await?
@@ -202,6 +205,13 @@ impl UplinkHandler {
             (true, Some(owner)) => self.allocate_ack_id(&owner, self.cluster.deadline()).await,
             _ => Ok(None),
         }
+    }
+
+    async fn on_duplicate_ack(&self, (from, to): (u32, u32), id: u32) -> Result<(), ClusterError> {
+        let report = |txn: &mut Transaction<'_>| {
+            nodes::radio_delivery::on_duplicate_ack(txn, (to, id), self.number)
+        };
+        self.cluster.transact(&node_entity(from), report).await
     }
 
     /// Returns `true` if a message waits for a gateway to hear `radio`.

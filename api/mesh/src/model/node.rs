@@ -272,6 +272,8 @@ pub(crate) enum NodeMessage {
     ResendHeld,
     /// The account with this name has accepted this key for the radio.
     KeyAccepted(String, [u8; 32]),
+    /// No web user has recently written to this key of the radio. A timer sends this message.
+    ExpireUsedKey([u8; 32]),
 }
 impl Row for NodeMessage {
     const ADDITIONS: &'static [Since] =

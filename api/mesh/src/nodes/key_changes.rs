@@ -12,6 +12,7 @@ use super::{
     opt_out,
     radio_delivery::{RadioIdentity, abandon_delivery, record_heard},
     radio_keys::{blocks, pinned_key, record_announcement, select_deliveries},
+    used_keys,
 };
 use crate::{
     model::{
@@ -136,6 +137,9 @@ fn apply_command_for_key(
         }
     }
     let entry = entry.clone();
+    if used_keys::load(txn, key)?.is_some() {
+        used_keys::store(txn, &entry);
+    }
     txn.put(RadioKeysRow::KEY, &row);
     fail_deliveries(txn, FailureReason::Blocked, |request, used_key| {
         used_key == Some(key) && blocks(&entry, request)

@@ -10,6 +10,7 @@ pub(crate) mod radio_delivery;
 pub(crate) mod radio_keys;
 mod reply_target;
 pub(crate) mod routes;
+mod used_keys;
 
 #[cfg(test)]
 pub(crate) use opt_out::apply_command;

@@ -16,7 +16,7 @@ use super::{
     acknowledged_text,
     gateway_selection::{assign_next_gateway, send_job},
     held_messages::{self, MAX_RESEND_ATTEMPTS},
-    radio_keys,
+    radio_keys, used_keys,
 };
 use crate::{
     model::{
@@ -76,6 +76,8 @@ pub(crate) const RADIO_TTL: Duration = Duration::from_secs(31 * 24 * 60 * 60);
 const PKI_UNKNOWN_KEY: u32 = 35;
 const DECRYPT_ERRORS: [u32; 2] = [6, 34];
 const MAX_RETRANSMIT: u32 = 5;
+/// The relay's own error code for a packet that the radio has received but may not have read.
+const UNCONFIRMED: u32 = u32::MAX - 1;
 
 /// Error from claiming a node number for a virtual node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -228,6 +230,44 @@ fn expire_radio(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     Ok(())
 }
 
+/// Returns the message that `origin` sent as the packet `packet_id`.
+fn find_delivery(
+    txn: &mut Transaction<'_>,
+    origin: PacketOrigin,
+    packet_id: u32,
+) -> Result<Option<PendingDelivery>, TxnError> {
+    let (sender_prefix, is_encrypted) = match origin {
+        PacketOrigin::WebUser { number, .. } => (format!("{number:08x}"), true),
+        PacketOrigin::Gateway(_) => (String::new(), false),
+    };
+    let mut deliveries = list_deliveries(txn, &sender_prefix)?.into_iter().map(|(_, row)| row);
+    Ok(deliveries.find(|delivery| {
+        let mut contents = delivery.request.contents.iter();
+        contents.any(|copy| copy.packet_id == packet_id && copy.is_encrypted == is_encrypted)
+    }))
+}
+
+/// Applies an acknowledgment that may be the radio's response to a duplicate of a packet.
+///
+/// The firmware acknowledges a duplicate even if it could not decrypt the packet, so the response
+/// that was lost may have been an error. Only the message's next packet can prove the delivery.
+pub(crate) fn on_duplicate_ack(
+    txn: &mut Transaction<'_>,
+    (sender, packet_id): (u32, u32),
+    via_gateway: u32,
+) -> Result<(), TxnError> {
+    let origin = PacketOrigin::WebUser { number: sender, via_gateway };
+    let Some(delivery) = find_delivery(txn, origin, packet_id)? else { return Ok(()) };
+    // Older firmware also uses this form for some packets that it has read for the first time.
+    let is_sent_once = (delivery.phase, delivery.hold, delivery.attempts)
+        == (DeliveryPhase::AwaitingAck, HoldState::NotHeld, 1)
+        && delivery.request.contents[delivery.packet_index].packet_id == packet_id;
+    match is_sent_once || delivery.transmitted_at_ms.is_none() {
+        true => on_routing_status(txn, origin, packet_id, 0),
+        false => on_routing_error(txn, delivery, packet_id, UNCONFIRMED),
+    }
+}
+
 /// Applies a radio's routing status for a packet. An `error` of 0 means that the packet was
 /// delivered.
 pub(crate) fn on_routing_status(
@@ -236,24 +276,11 @@ pub(crate) fn on_routing_status(
     packet_id: u32,
     error: u32,
 ) -> Result<(), TxnError> {
-    let (sender_prefix, gateway, via_gateway) = match origin {
-        PacketOrigin::WebUser { number, via_gateway } => {
-            (format!("{number:08x}"), None, via_gateway)
-        }
-        PacketOrigin::Gateway(number) => (String::new(), Some(number), number),
+    let (gateway, via_gateway) = match origin {
+        PacketOrigin::WebUser { via_gateway, .. } => (None, via_gateway),
+        PacketOrigin::Gateway(number) => (Some(number), number),
     };
-    let deliveries = list_deliveries(txn, &sender_prefix)?;
-    let matches_packet = |delivery: &PendingDelivery| {
-        let mut contents = delivery.request.contents.iter();
-        contents.any(|content| {
-            content.packet_id == packet_id && content.is_encrypted == gateway.is_none()
-        })
-    };
-    let Some((_, mut delivery)) =
-        deliveries.into_iter().find(|(_, delivery)| matches_packet(delivery))
-    else {
-        return Ok(());
-    };
+    let Some(mut delivery) = find_delivery(txn, origin, packet_id)? else { return Ok(()) };
     if error == 0 {
         // Store which gateway received the radio's acknowledgment, so that the account can show it.
         delivery.last_gateway = Some(via_gateway);
@@ -329,7 +356,7 @@ fn on_routing_error(
     }
     let reason = match error {
         PKI_UNKNOWN_KEY => FailureReason::KeyUnknown,
-        MAX_RETRANSMIT => FailureReason::NoAcknowledgement,
+        MAX_RETRANSMIT | UNCONFIRMED => FailureReason::NoAcknowledgement,
         error if DECRYPT_ERRORS.contains(&error) => radio_keys::decryption_failure(txn, &delivery)?,
         _ => FailureReason::Rejected,
     };
@@ -393,6 +420,7 @@ fn on_delivery_request(
     }
     if !is_service_reply {
         node.recent_sends_ms.push(now);
+        radio_keys::record_use(txn, options.radio_key)?;
     }
     txn.put("", &node);
     txn.set_timer(format!("x/{delivery_id}"), DELIVERY_TTL, &NodeMessage::Expired(delivery_id));
@@ -542,6 +570,10 @@ pub(super) fn abandon_delivery(
     mut delivery: PendingDelivery,
     reason: FailureReason,
 ) {
+    if delivery.request.account == SERVICE_ACCOUNT {
+        // No user waits for a late acknowledgment, and forged commands must not accumulate rows.
+        return remove_delivery(txn, &delivery);
+    }
     cancel_jobs(txn, &delivery, None);
     delivery.assigned_gateways.clear();
     (delivery.phase, delivery.hold) = (DeliveryPhase::Abandoned, HoldState::NotHeld);
@@ -625,6 +657,7 @@ impl EntityHandler for NodeHandler {
                     abandon_delivery(txn, delivery, FailureReason::KeyChanged);
                 }
             }
+            NodeMessage::ExpireUsedKey(key) => used_keys::expire(txn, key)?,
             NodeMessage::ExpireRadio => expire_radio(txn)?,
             NodeMessage::AccountDeleted => {
                 let node: NodeRow = txn.get("")?.unwrap_or_default();

@@ -16,6 +16,7 @@ use heliograph_cluster_api::{
 };
 use heliograph_mesh_wire::{api::FailureReason, is_weak_key};
 
+use super::used_keys;
 use crate::model::{
     account::SERVICE_ACCOUNT,
     blocklist::ALL_WEB_USERS,
@@ -77,9 +78,13 @@ pub(super) fn record_announcement(
         row.traits.is_licensed &= traits.is_licensed;
     }
     if let Some(key) = key {
-        let known = row.keys.extract_if(.., |entry| entry.key == key).next();
-        let entry =
-            known.unwrap_or(AnnouncedKey { key, first_heard_ms: now, ..Default::default() });
+        let entry = match row.keys.extract_if(.., |entry| entry.key == key).next() {
+            Some(entry) => entry,
+            None => {
+                let used = used_keys::load(txn, key)?.unwrap_or_default();
+                AnnouncedKey { key, first_heard_ms: now, ..used }
+            }
+        };
         row.keys.retain(|entry| {
             now.saturating_sub(entry.last_heard_ms) < ANNOUNCED_KEY_TTL.as_millis() as u64
                 || !entry.blocked.is_empty()
@@ -118,15 +123,47 @@ pub(super) fn check_admission(
     if request.account == SERVICE_ACCOUNT {
         return Ok(None);
     }
-    let (row, key) = (RadioKeysRow::load(txn)?, accepted.or(pinned_key(txn)?));
+    let row = RadioKeysRow::load(txn)?;
     let traits = row.traits_for(request.sender.number);
-    let entry = row.keys.iter().find(|entry| Some(entry.key) == key);
+    // The blocks of the pinned key apply to all users, because the relay cannot check which key a
+    // message is really encrypted for.
+    let mut is_blocked = false;
+    for key in accepted.into_iter().chain(pinned_key(txn)?) {
+        is_blocked |= blocks(&find_entry(txn, &row, key)?, request);
+    }
     Ok(match () {
-        () if entry.is_some_and(|entry| blocks(entry, request)) => Some(FailureReason::Blocked),
+        () if is_blocked => Some(FailureReason::Blocked),
         () if traits.is_licensed && request.is_encrypted() => Some(FailureReason::RadioLicensed),
         () if traits.is_unmessagable => Some(FailureReason::RadioUnmessagable),
         () => None,
     })
+}
+
+/// Returns what is known about `key`, even if the key is not in the list of announced keys.
+fn find_entry(
+    txn: &mut Transaction<'_>,
+    row: &RadioKeysRow,
+    key: [u8; 32],
+) -> Result<AnnouncedKey, TxnError> {
+    Ok(match row.keys.iter().find(|entry| entry.key == key) {
+        Some(entry) => entry.clone(),
+        None => AnnouncedKey { key, ..used_keys::load(txn, key)?.unwrap_or_default() },
+    })
+}
+
+/// Records that the radio takes a message from an account that uses the key `accepted`.
+pub(super) fn record_use(
+    txn: &mut Transaction<'_>,
+    accepted: Option<[u8; 32]>,
+) -> Result<(), TxnError> {
+    if let Some(key) = accepted
+        && accepted != pinned_key(txn)?
+    {
+        let row = RadioKeysRow::load(txn)?;
+        let entry = find_entry(txn, &row, key)?;
+        used_keys::store(txn, &entry);
+    }
+    Ok(())
 }
 
 /// Returns `true` if the holder of the key has blocked the sender of `request`.

@@ -218,3 +218,20 @@ async fn any_packet_is_recorded_while_message_waits_for_radio() {
     let (_, radio) = alice.user.request("GET", &format!("nodes/{RADIO}"), Value::Null).await;
     assert_eq!(radio["hops"], 2, "{radio}");
 }
+
+/// The firmware acknowledges the duplicate of a packet that it could not decrypt.
+#[tokio::test]
+async fn ack_of_rejected_packet_does_not_mark_message_as_delivered() {
+    let (_node, mut gateway, alice) = start(7).await;
+    let (_, sent) = alice.send_text(RADIO, "hello").await;
+    let id = sent["message_id"].as_str().unwrap();
+    let [_, _, text] = gateway.downlinks().await;
+    gateway.respond(&text, RoutingError::NoChannel).await;
+    alice.user.wait_for_state(id, "FAILED").await;
+    let header = PacketBuilder { hops: 0, ..PacketBuilder::new(RADIO, text.sender(), 2) };
+    gateway.publish(header.channel_envelope(&channel(), &Data::ack(text.id), GATEWAY)).await;
+    // The account gets the radio's updates in order, and this request waits for such an update.
+    assert_eq!(alice.send_text(RADIO, "again").await.0, 202);
+    let (_, message) = alice.user.request("GET", &format!("messages/{id}"), Value::Null).await;
+    assert_eq!(message["state"], "FAILED", "{message}");
+}

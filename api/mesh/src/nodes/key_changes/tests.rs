@@ -220,6 +220,40 @@ fn stop_with_unpinned_key_blocks_only_users_of_that_key() {
 }
 
 #[test]
+fn forged_keys_that_send_stop_do_not_evict_real_stop() {
+    let mut mesh = Mesh::new();
+    let flood = |mesh: &mut Mesh| {
+        for byte in 10..30 {
+            mesh.announce([byte; 32]);
+            mesh.command([byte; 32], STOP);
+        }
+    };
+    flood(&mut mesh);
+    mesh.accept(ALICE, NEW);
+    assert_eq!(mesh.rejection(ALICE), None);
+    mesh.announce(NEW);
+    mesh.command(NEW, STOP);
+    flood(&mut mesh);
+    assert_eq!(mesh.rejection(ALICE), Some(FailureReason::Blocked));
+    mesh.world.advance(Duration::from_secs(40 * 24 * 60 * 60));
+    [OLD, NEW].into_iter().for_each(|key| mesh.announce(key));
+    assert_eq!((mesh.rejection(ALICE), mesh.rejection(BOB)), (Some(FailureReason::Blocked), None));
+    mesh.command(NEW, START);
+    flood(&mut mesh);
+    assert_eq!(mesh.rejection(ALICE), None);
+}
+
+#[test]
+fn pinning_key_extends_its_stop_to_users_of_other_keys() {
+    let mut mesh = Mesh::new();
+    mesh.accept(ALICE, OLD);
+    mesh.announce(NEW);
+    mesh.command(NEW, STOP);
+    mesh.on_radio(|txn| replace_pinned_key(txn, Some(NEW))).unwrap();
+    assert_eq!(mesh.rejection(ALICE), Some(FailureReason::Blocked));
+}
+
+#[test]
 fn start_with_unpinned_key_cannot_undo_earlier_stop() {
     let mut mesh = Mesh::new();
     mesh.command(OLD, STOP);
@@ -258,6 +292,7 @@ fn keys_are_removed_with_silent_radio_and_deleted_account() {
     let mut mesh = Mesh::new();
     mesh.announce(NEW);
     mesh.accept(ALICE, NEW);
+    mesh.send(ALICE);
     mesh.on_account(ALICE, delete_account);
     assert_eq!(mesh.on_account(ALICE, |txn| accepted_key(txn, RADIO)), None);
     mesh.world.advance(Duration::from_secs(32 * 24 * 60 * 60));

@@ -3,6 +3,7 @@
 use super::*;
 use crate::{
     gateways::jobs_and_neighbors::{record_announcement, record_login},
+    model::{account::SERVICE_ACCOUNT, node::list_deliveries},
     plans::{Plan, grants::grant_plan, members},
 };
 
@@ -43,6 +44,13 @@ impl Fixture {
             Some(packet)
         };
         std::iter::from_fn(next).take(100).collect()
+    }
+
+    fn report_duplicate(&mut self, packet: u32) {
+        let report = |txn: &mut Transaction<'_>| {
+            nodes::radio_delivery::on_duplicate_ack(txn, (WEB_USER, packet), 9)
+        };
+        self.0.transact(&node_entity(RADIO), report).unwrap();
     }
 
     fn announce(&mut self, gateway: u32, sender: u32) {
@@ -179,6 +187,53 @@ fn message_whose_ack_was_lost_does_not_block_later_messages() {
     }
     mesh.hear_packet(9, 0);
     assert_eq!(mesh.transmit(9), Some(6));
+}
+
+#[test]
+fn ack_of_duplicate_does_not_prove_delivery() {
+    for (error, expected) in [(0, MessageState::Delivered), (6, MessageState::Failed)] {
+        let mut mesh = mesh_with_held_message(&[5, 6]);
+        mesh.report_duplicate(5);
+        assert_eq!((mesh.state("m"), mesh.transmit(9)), (MessageState::Transmitted, Some(6)));
+        mesh.report_duplicate(5);
+        mesh.report_status(6, error);
+        mesh.report_duplicate(6);
+        assert_eq!(mesh.state("m"), expected);
+    }
+    let mut mesh = mesh_with_held_message(&[5]);
+    mesh.report_duplicate(5);
+    let reason = Some(FailureReason::NoAcknowledgement);
+    assert_eq!((mesh.message("m").reason, mesh.used_quota()), (reason, 0));
+}
+
+#[test]
+fn any_ack_of_first_transmission_proves_delivery() {
+    let mut mesh = Fixture::new(&[9]);
+    mesh.send("m", &[5, 6]).unwrap();
+    mesh.transmit(9);
+    mesh.report_duplicate(5);
+    assert_eq!((mesh.state("m"), mesh.transmit(9)), (MessageState::Delivered, None));
+}
+
+#[test]
+fn rejected_service_reply_leaves_no_row() {
+    let mut mesh = Fixture::new(&[9]);
+    let reply = NodeMessage::Deliver(DeliveryRequest {
+        to: RADIO,
+        account: SERVICE_ACCOUNT.into(),
+        message_id: String::new(),
+        sender: SenderInfo { number: WEB_USER, key: [1; 32], name: "S".into(), announcement_id: 1 },
+        contents: vec![PacketContent::encrypted(5, vec![7; 40])],
+        hops: 3,
+    });
+    let send = |txn: &mut Transaction<'_>| {
+        txn.send_to_entity(&node_entity(RADIO), &reply);
+        Ok::<_, TxnError>(())
+    };
+    mesh.0.transact(&account_entity(SERVICE_ACCOUNT), send).unwrap();
+    assert_eq!(mesh.transmit(9), Some(5));
+    mesh.report_status(5, 6);
+    assert_eq!(mesh.0.transact(&node_entity(RADIO), |txn| list_deliveries(txn, "")), Ok(vec![]));
 }
 
 #[test]
