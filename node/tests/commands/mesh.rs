@@ -249,9 +249,11 @@ fn gateway_connects_with_printed_credentials_until_removed() {
         "a removed gateway should get the same return code as a wrong password"
     );
     assert!(gateway("remove").unwrap_err().contains("has no password"));
-    for (connection, setting) in
-        [("no-tls", "mqtt.tls_enabled 'false'"), ("phone", "mqtt.proxy_to_client_enabled 'true'")]
-    {
+    for (connection, setting) in [
+        ("direct", "mqtt.proxy_to_client_enabled 'false'"),
+        ("no-tls", "mqtt.tls_enabled 'false'"),
+        ("phone", "mqtt.proxy_to_client_enabled 'true'"),
+    ] {
         let output = run_mesh(&["gateway", "add", RADIO, "--connection", connection], &target);
         assert!(output.as_ref().unwrap().contains(setting), "{output:?}");
     }

@@ -172,10 +172,9 @@ fn radio_settings(
         ("lora.config_ok_to_mqtt", on.clone()),
         // By default, radios in European regions drop all packets that arrive over MQTT.
         ("lora.ignore_mqtt", "false".to_owned()),
+        // While this setting is on, a radio never connects by itself.
+        ("mqtt.proxy_to_client_enabled", (connection == GatewayConnection::Phone).to_string()),
     ];
-    if connection == GatewayConnection::Phone {
-        settings.push(("mqtt.proxy_to_client_enabled", on.clone()));
-    }
     // A radio accepts only packets whose channel name matches its own exactly. If the cluster has
     // several names, the radio keeps the name that it has.
     if access.channels.iter().all(|channel| channel.name == access.channel) {
