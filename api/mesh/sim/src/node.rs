@@ -351,11 +351,14 @@ impl SimNode {
         if self.seen.contains(&(from.0, packet.id)) {
             // The firmware acknowledges a duplicate only if no radio has forwarded it, and a gateway
             // counts as forwarding. It does not decrypt the duplicate, so it also acknowledges a
-            // packet that it could not read the first time.
+            // packet that it could not read the first time. That acknowledgment has no hops.
             let is_acknowledged = wants_ack && packet.hops() == Some(0);
             let ack =
                 is_acknowledged.then(|| self.channel_packet(from, &Data::ack(packet.id), false));
-            return ack.into_iter().collect();
+            return ack
+                .map(|ack| Packet { hop_limit: 0, hop_start: 0, ..ack })
+                .into_iter()
+                .collect();
         }
         self.seen.truncate(MAX_SEEN_PACKETS - 1);
         self.seen.push_front((from.0, packet.id));

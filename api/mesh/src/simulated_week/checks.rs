@@ -153,13 +153,12 @@ fn check_sent(
         return Err("was shown twice");
     }
     // A radio reports only once that it cannot read a packet. If a fault destroys that report, the
-    // relay repeats the packet id, and the radio treats it as a duplicate. A gateway that is itself
-    // the target even acknowledges the duplicate.
+    // relay repeats the packet id, and the radio treats it as a duplicate.
     let is_error_lost = radio.unreadable.iter().any(|(packet_id, at)| {
         message.packet_ids.contains(packet_id) && was_interrupted(radio, *at)
     });
     match (status.state, shown.last()) {
-        (MessageState::Delivered | MessageState::Failed, None) if is_error_lost => Ok(()),
+        (MessageState::Failed, None) if is_error_lost => Ok(()),
         (MessageState::Delivered, Some(_)) => Ok(()),
         (MessageState::Delivered, None) => Err("is delivered but was never shown"),
         (MessageState::Failed, Some(shown)) if was_interrupted(radio, shown.at) => Ok(()),
