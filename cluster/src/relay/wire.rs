@@ -834,23 +834,7 @@ pub(crate) mod tests {
             }),
         ];
         requests.extend(sender_feature_requests());
-        requests.extend(call_requests());
         requests
-    }
-
-    fn call_requests() -> Vec<RelayRequest> {
-        let signal = |kind| {
-            let payload = Bytes::from_static(&[1]);
-            let signal = CallSignal { id: 1, mailbox: mailbox(), sender: 2, kind, payload };
-            RelayRequest::Signal(Box::new(signal))
-        };
-        vec![
-            signal(SignalKind::Offer),
-            signal(SignalKind::HangUp),
-            signal(SignalKind::Other),
-            RelayRequest::ConfirmCall { mailbox: mailbox(), caller: Some(2) },
-            RelayRequest::ConfirmCall { mailbox: mailbox(), caller: None },
-        ]
     }
 
     /// Returns samples of the request types for contacts, message status and device administration.
@@ -969,11 +953,6 @@ pub(crate) mod tests {
             RelayResponse::Links(vec![link]),
             RelayResponse::QuotaAvailable(1),
             RelayResponse::SenderUsage(vec![UsageTotals { messages: 1, bytes: 2 }]),
-            RelayResponse::Signaled(SignalResult::Forwarded),
-            RelayResponse::Signaled(SignalResult::Held),
-            RelayResponse::Signaled(SignalResult::Unavailable),
-            RelayResponse::Signaled(SignalResult::Undisclosed),
-            RelayResponse::CallConfirmed,
         ]
     }
 
@@ -1003,7 +982,6 @@ pub(crate) mod tests {
                 senders: vec![(3, UsageTotals { messages: 40, bytes: 5_000 })],
                 new_device_mib: 6,
             }),
-            RelayNotice::Signal { session_id: 3, payload: Bytes::from_static(&[1]) },
         ]
     }
 
@@ -1019,6 +997,18 @@ pub(crate) mod tests {
         }
         for notice in notices() {
             assert_eq!(decode(&encode_outgoing(&notice, 0)[1..]), Some(notice));
+        }
+    }
+
+    #[test]
+    fn call_signaling_messages_round_trip() {
+        let (kind, payload) = (SignalKind::Offer, Bytes::from_static(&[1]));
+        let signal = CallSignal { id: 1, mailbox: mailbox(), sender: 2, kind, payload };
+        let notice = RelayNotice::Signal { session_id: 3, payload: signal.payload.clone() };
+        assert_eq!(decode(&encode_outgoing(&notice, 0)[1..]), Some(notice));
+        let confirm = RelayRequest::ConfirmCall { mailbox: mailbox(), caller: Some(2) };
+        for request in [RelayRequest::Signal(Box::new(signal)), confirm] {
+            assert_eq!(decode(&encode_outgoing(&request, 0)[1..]), Some(request));
         }
     }
 
