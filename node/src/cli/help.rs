@@ -124,6 +124,7 @@ const EXAMPLES: &[&str] = &[
     "mosaic inbox list --key-file me.key",
     "mosaic inbox delete --key-file me.key --from {user}",
     "mosaic inbox block --key-file me.key {user}",
+    "mosaic inbox blocked --key-file me.key",
     "mosaic inbox unblock --key-file me.key {user}",
     "mosaic follow {user}",
     "mosaic bootstrap --key-file me.key --roles outbox",
