@@ -5,7 +5,13 @@ use std::{fs, path::Path};
 /// The folders that contain production code.
 const FOLDERS: [&str; 5] = ["api", "cluster", "node", "storage", "transport"];
 /// Code that never runs in a node, and may therefore spawn detached tasks.
-const EXEMPT: [&str; 4] = ["api/client", "api/mesh/sim", "cluster/testkit", "transport/src/sim"];
+const EXEMPT: [&str; 5] = [
+    "api/client",
+    "api/mesh/sim",
+    "api/mesh/src/simulated_week",
+    "cluster/testkit",
+    "transport/src/sim",
+];
 /// The ways to spawn a task whose failure would go unnoticed.
 const DETACHED_SPAWNS: [&str; 5] =
     ["tokio::spawn", "task::spawn", "runtime.spawn", "current().spawn", "spawn_local"];

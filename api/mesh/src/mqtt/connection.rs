@@ -60,16 +60,18 @@ pub(crate) fn serve(
     )
 }
 
-/// Serves a new in-memory connection from a loopback address, and returns the gateway's end.
+/// Opens an in-memory connection from a loopback address. Returns the gateway's end, and the future
+/// that serves the connection.
 #[cfg(test)]
-pub(crate) fn connect_in_memory(registry: Arc<SessionRegistry>) -> tokio::io::DuplexStream {
+pub(crate) fn connect_in_memory(
+    registry: Arc<SessionRegistry>,
+) -> (tokio::io::DuplexStream, impl Future<Output = ()> + Send) {
     let (gateway, server) = tokio::io::duplex(64 * 1024);
     let address = Some(std::net::Ipv4Addr::LOCALHOST.into());
     let peer = Box::new(MqttPeer { address, ..MqttPeer::loopback() });
     let reservation = heliograph_server::MemoryBudget::standalone(1 << 20).reservation();
     let never = Box::pin(std::future::pending());
-    tokio::spawn(run_connection(Box::new(server), peer, registry, reservation, never));
-    gateway
+    (gateway, run_connection(Box::new(server), peer, registry, reservation, never))
 }
 
 /// Serves a gateway until it disconnects or `drain_requested` completes. This is not an `async fn`,

@@ -110,7 +110,9 @@ impl Relay {
 
     /// Opens an MQTT connection from a trusted network.
     pub(super) fn connect_gateway(&self) -> DuplexStream {
-        connect_in_memory(Arc::clone(&self.registry))
+        let (stream, connection) = connect_in_memory(Arc::clone(&self.registry));
+        tokio::spawn(connection);
+        stream
     }
 
     /// Sends a request to the mesh API, asserts that it succeeds, and returns the JSON response.
