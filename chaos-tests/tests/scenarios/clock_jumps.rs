@@ -36,6 +36,9 @@ impl Fixture {
         let cluster = LocalCluster::start(options).await?;
         let device =
             register(&mut RestClient::new(cluster.node(1)?.http, None), "bob", TIMEOUT).await?;
+        // A shard without entries takes its first date from the wall clock, at its first check for
+        // expired data. That must happen before a test changes the clocks.
+        sleep(EXPIRY_DELAY).await;
         Ok(Self { cluster, device })
     }
 
