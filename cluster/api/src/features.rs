@@ -38,6 +38,14 @@ pub enum Feature {
     MeshRevision2,
     /// The Mosaic frontend stores withdrawal tombstones, inbox deletions and blocked senders.
     MosaicRevision2,
+    /// The metadata group stores the desired node count, replica count and zones.
+    DesiredState,
+    /// Nodes join, and replace a lost disk, without a join token.
+    AutomaticMembership,
+    /// Shards can be split, and the metadata group stores which slots each shard owns.
+    ShardSplits,
+    /// The cluster stores named admin tokens with roles, and audit records name their actor.
+    OperatorIdentity,
 }
 
 impl Feature {
@@ -56,6 +64,10 @@ impl Feature {
             Self::MosaRevision2 => 1 << 25,
             Self::MeshRevision2 => 1 << 26,
             Self::MosaicRevision2 => 1 << 27,
+            Self::DesiredState => 1 << 28,
+            Self::AutomaticMembership => 1 << 29,
+            Self::ShardSplits => 1 << 30,
+            Self::OperatorIdentity => 1 << 31,
         }
     }
 }
@@ -68,15 +80,19 @@ pub const BASELINE_FEATURES: u64 = 0x47f;
 
 /// The mask of all features that this release supports and announces to its peers.
 pub const SUPPORTED_FEATURES: u64 = BASELINE_FEATURES
+    | Feature::AutomaticMembership.bit()
     | Feature::ClockJumps.bit()
+    | Feature::DesiredState.bit()
     | Feature::LostBlobs.bit()
     | Feature::MeshRevision2.bit()
     | Feature::MosaRevision2.bit()
     | Feature::MosaicRevision2.bit()
     | Feature::MultipleFeedEntries.bit()
+    | Feature::OperatorIdentity.bit()
     | Feature::OwnerChangeReset.bit()
     | Feature::RetainedMessages.bit()
     | Feature::UnregisteredShares.bit()
     | Feature::MosaicExpiry.bit()
     | Feature::RollbackDetection.bit()
+    | Feature::ShardSplits.bit()
     | Feature::UnregisteredFileQuota.bit();

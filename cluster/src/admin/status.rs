@@ -266,6 +266,7 @@ mod tests {
             shards: vec![Placement::initial(&nodes)],
             settings: ClusterSettings::default(),
             features: 0,
+            extensions: Default::default(),
         }
     }
 

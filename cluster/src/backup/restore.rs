@@ -178,6 +178,7 @@ impl RestorePlan {
             // Enable all features that this release supports. That is safe because a restored
             // cluster cannot be downgraded to an earlier release.
             features: SUPPORTED_FEATURES,
+            extensions: old.extensions.clone(),
         };
         Ok(Self { topology, term_offset: 1 + (bits >> (64 - TERM_OFFSET_BITS)) })
     }
@@ -304,6 +305,7 @@ mod tests {
             shards: vec![Placement::initial(&[node(1)]); 2],
             settings: ClusterSettings { secret_key: [7; 32], ..ClusterSettings::default() },
             features: 1,
+            extensions: Default::default(),
         };
         let mut groups = Vec::new();
         for group in 0..3 {

@@ -212,6 +212,7 @@ impl Bootstrap {
             shards: shards.iter().map(|nodes| Placement::initial(nodes)).collect(),
             settings,
             features,
+            extensions: Default::default(),
         }
     }
 

@@ -336,6 +336,7 @@ mod tests {
             shards: vec![Placement::initial(&[A, B, C])],
             settings: ClusterSettings::default(),
             features: 0,
+            extensions: Default::default(),
         }
     }
 

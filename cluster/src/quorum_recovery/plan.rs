@@ -203,6 +203,7 @@ mod tests {
             shards: vec![Placement::initial(&ids[..3])],
             settings: ClusterSettings::default(),
             features: 0,
+            extensions: Default::default(),
         };
         let mut groups = std::collections::BTreeMap::from([(METADATA_GROUP, meta)]);
         if !shard.is_empty() {

@@ -56,6 +56,7 @@ fn build_topology(count: u16, shards: u16) -> Topology {
         shards: shards.iter().map(|target| Placement::initial(target)).collect(),
         settings: ClusterSettings::default(),
         features: 0,
+        extensions: Default::default(),
     }
 }
 

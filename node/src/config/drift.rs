@@ -293,6 +293,7 @@ mod tests {
                 ..config.initial_settings()
             },
             features: 0,
+            extensions: Default::default(),
         }
     }
 

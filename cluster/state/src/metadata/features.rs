@@ -38,6 +38,7 @@ mod tests {
             shards: Vec::new(),
             settings: ClusterSettings::default(),
             features,
+            extensions: Default::default(),
         }
     }
 

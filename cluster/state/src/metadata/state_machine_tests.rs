@@ -45,6 +45,7 @@ fn topology() -> Topology {
             ..ClusterSettings::default()
         },
         features: 0,
+        extensions: Default::default(),
     }
 }
 

@@ -33,6 +33,29 @@ pub struct Topology {
     /// this field from the encoding.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub features: u64,
+    /// State that release 0.2.0 does not know. It is omitted from the encoding while it is empty.
+    #[serde(default, skip_serializing_if = "Extensions::is_empty")]
+    pub extensions: Extensions,
+}
+
+/// The parts of the topology that were added after release 0.2.0.
+///
+/// A field must keep its default value until its [`Feature`] is enabled. This also guarantees that
+/// [`Topology::features`] is encoded, which keeps the fields in their positions. The encoding is
+/// positional, so append new fields at the end.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Extensions {
+    /// The first slot of each shard, indexed by shard id. A shard owns the slots up to the next
+    /// higher entry. The list is empty until the first split, and all shards then have nearly equal
+    /// sizes. Requires [`Feature::ShardSplits`].
+    pub first_slots: Vec<Slot>,
+}
+
+impl Extensions {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 fn is_zero(features: &u64) -> bool {

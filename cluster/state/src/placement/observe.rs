@@ -127,6 +127,7 @@ mod tests {
             shards: vec![Placement::initial(&nodes), Placement::initial(&nodes)],
             settings: ClusterSettings::default(),
             features: 0,
+            extensions: Default::default(),
         }
     }
 

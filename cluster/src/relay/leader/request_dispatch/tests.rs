@@ -303,6 +303,7 @@ impl Fixture {
             shards: vec![Placement::initial(&[LOCAL])],
             settings: ClusterSettings::default(),
             features: 0,
+            extensions: Default::default(),
         };
         let device = DeviceId::new("phone").unwrap();
         let mailbox = topology.key_hasher().mailbox(&device);
