@@ -4,15 +4,27 @@
 #
 # docs/reference/chart-values.md is generated from the comments in this file.
 
+# Whether to install Heliograph. A parent chart can use this value as its dependency's `condition`.
+enabled: true
+# Replaces the chart's name, or its alias, in the names and labels of all objects. It cannot be
+# changed after the installation.
+nameOverride: ""
+# Replaces the prefix of all object names, which is derived from the release's name. It cannot be
+# changed after the installation.
+fullnameOverride: ""
+
 # The container image, built from helm/Dockerfile.
 image:
-  # Repository of the image, including the registry.
+  # Repository of the image, including the registry. global.imageRegistry replaces the registry.
   repository: heliograph
   # Tag of the image. Defaults to the chart's appVersion.
   tag: ""
+  # Digest of the image, such as sha256:9f86d0... If set, Kubernetes ignores the tag.
+  digest: ""
   # When Kubernetes pulls the image.
   pullPolicy: IfNotPresent
-# Secrets for pulling the image from a private registry, for example [{ name: registry }].
+# Secrets for pulling the image from a private registry, for example [{ name: registry }]. The
+# pods also use global.imagePullSecrets.
 imagePullSecrets: []
 
 # Number of nodes. Each node is a pod with its own volume. To add a node to a running cluster, you
@@ -247,8 +259,10 @@ backup:
   # Number of backups to keep. Older backups are deleted, and their keys are destroyed.
   keep: 14
   # Secret with the object store's credentials: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Also
-  # add either AWS_REGION or AWS_ENDPOINT_URL.
+  # add either AWS_REGION or AWS_ENDPOINT_URL. Leave this empty to use workload identity.
   secretName: ""
+  # Name of an existing ServiceAccount for the backup job. If this is empty, the chart creates one.
+  serviceAccountName: ""
   # PersistentVolumeClaim that stores the encryption keys of the backups. Keep this volume private
   # from anyone who can read the backups.
   keysClaimName: ""
@@ -263,8 +277,22 @@ restore:
   # To restore from an object store: a Secret with the same keys as backup.secretName.
   secretName: ""
   # PersistentVolumeClaim that holds the backup, if you restore from a volume. All pods must be able
-  # to mount it at once, and user id 10001 must be able to read it.
+  # to mount it at once, and the pods' user must be able to read it.
   claimName: ""
+
+# The S3-compatible object store for backups and restores. For workload identity, see
+# docs/guides/customize-chart.md.
+objectStore:
+  # Region of the bucket.
+  region: ""
+  # URL of the object store, for example https://s3.example.org. Defaults to Amazon S3.
+  endpoint: ""
+  # Role to assume with a token of the pod's ServiceAccount (web identity), instead of access keys.
+  roleArn: ""
+  # Audience of the ServiceAccount token.
+  tokenAudience: sts.amazonaws.com
+  # URL of the security token service (STS) that accepts the token. Defaults to that of AWS.
+  stsEndpoint: ""
 
 # Logging of the nodes.
 log:
@@ -330,6 +358,14 @@ networkPolicy:
 
 # DNS domain of the Kubernetes cluster.
 clusterDomain: cluster.local
+# IP family policy of all Services. With an empty value, they use the Kubernetes cluster's primary
+# family, which may be IPv4 or IPv6.
+ipFamilyPolicy: ""
+# IP families of all Services, for example [IPv6, IPv4]. The first one cannot be changed later.
+ipFamilies: []
+# Whether to let OpenShift assign the pods' user and group ids, instead of using 10001. The default,
+# null, detects OpenShift.
+openshift: null
 
 # The nodes' data volumes. They are kept when a pod is deleted or the release is uninstalled.
 persistence:
@@ -370,6 +406,52 @@ podAnnotations: {}
 # { name: HELIOGRAPH_LIMITS__MAILBOX_SIZE, value: 128MiB }. The `HELIOGRAPH_LIMITS__` variables take
 # effect only when the cluster is first created.
 extraEnv: []
+
+# Labels for all objects and pods.
+commonLabels: {}
+# Annotations for all objects.
+commonAnnotations: {}
+# Additional Kubernetes objects to install. An entry is an object, or a string that is rendered as a
+# Helm template.
+extraObjects: []
+
+# Patches that set any field of the chart's objects. Maps are merged, and so are list items with the
+# same name. See docs/guides/customize-chart.md.
+overrides:
+  # The metadata and spec of every pod, including those of jobs and tests.
+  allPods: {}
+  # Every container of the chart, including those of jobs and tests.
+  allContainers: {}
+  # The StatefulSet. Use spec.template for the nodes' pods. Their container is named heliograph.
+  statefulSet: {}
+  # The nodes' PersistentVolumeClaims. Kubernetes rejects changes after the installation.
+  volumeClaims: {}
+  # The Service for HTTPS and WebSocket clients.
+  service: {}
+  # The Service for the admin API.
+  adminService: {}
+  # The Service for gateway radios.
+  mqttService: {}
+  # The Service for Mosaic clients.
+  mosaicService: {}
+  # The headless Service.
+  peersService: {}
+  # The nodes' ServiceAccount.
+  serviceAccount: {}
+  # The backup job's ServiceAccount.
+  backupServiceAccount: {}
+  # The backup CronJob.
+  backupCronJob: {}
+  # The pod of `helm test`.
+  testPod: {}
+  # The PodDisruptionBudget.
+  podDisruptionBudget: {}
+  # The NetworkPolicy.
+  networkPolicy: {}
+  # The Ingress.
+  ingress: {}
+  # The ServiceMonitor.
+  serviceMonitor: {}
 
 # The ServiceAccount that the pods run as.
 serviceAccount:

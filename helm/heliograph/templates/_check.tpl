@@ -36,8 +36,8 @@
 {{- fail "admin.service.enabled cannot be combined with acme.names, because the CLI could not verify the admin API's certificate: set admin.service.enabled to false, and use `kubectl exec` or `kubectl port-forward`" -}}
 {{- end -}}
 {{- if $values.backup.schedule -}}
-{{- if not (and $values.backup.destination $values.backup.secretName $values.backup.keysClaimName) -}}
-{{- fail "backup.schedule requires backup.destination (s3://bucket/folder), backup.secretName (the object store's credentials) and backup.keysClaimName (a volume for the encryption keys)" -}}
+{{- if not (and $values.backup.destination $values.backup.keysClaimName) -}}
+{{- fail "backup.schedule requires backup.destination (s3://bucket/folder) and backup.keysClaimName (a volume for the encryption keys)" -}}
 {{- end -}}
 {{- if not $values.admin.service.enabled -}}
 {{- fail "backup.schedule requires admin.service.enabled: the backup job downloads the data from the admin API" -}}

@@ -1,13 +1,16 @@
-{{- define "heliograph.fullname" -}}
-{{- if contains .Chart.Name .Release.Name -}}
-{{- .Release.Name | trunc 50 | trimSuffix "-" -}}
-{{- else -}}
-{{- printf "%s-%s" .Release.Name .Chart.Name | trunc 50 | trimSuffix "-" -}}
+{{- /* In a parent chart, .Chart.Name is the alias, which may not be a valid Kubernetes name. */ -}}
+{{- define "heliograph.name" -}}
+{{- .Values.nameOverride | default .Chart.Name | lower | replace "_" "-" | trunc 50 | trimSuffix "-" -}}
 {{- end -}}
+
+{{- define "heliograph.fullname" -}}
+{{- $name := include "heliograph.name" . -}}
+{{- $default := ternary .Release.Name (printf "%s-%s" .Release.Name $name) (contains $name .Release.Name) -}}
+{{- .Values.fullnameOverride | default $default | trunc 50 | trimSuffix "-" -}}
 {{- end -}}
 
 {{- define "heliograph.selectorLabels" -}}
-app.kubernetes.io/name: {{ .Chart.Name }}
+app.kubernetes.io/name: {{ include "heliograph.name" . }}
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end -}}
 
@@ -15,7 +18,7 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{ include "heliograph.selectorLabels" . }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
+helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" | trunc 63 | trimAll "-_." }}
 {{- end -}}
 
 {{- define "heliograph.serviceAccountName" -}}
@@ -23,7 +26,23 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{- end -}}
 
 {{- define "heliograph.image" -}}
-{{- printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote -}}
+{{- $repository := .Values.image.repository -}}
+{{- with (.Values.global).imageRegistry -}}
+{{- /* The first part of a name is a registry if it looks like a host name. */ -}}
+{{- $repository = printf "%s/%s" (trimSuffix "/" .) (regexReplaceAll "^([^/]*[.:][^/]*|localhost)/" $repository "") -}}
+{{- end -}}
+{{- $image := printf "%s:%s" $repository (.Values.image.tag | default .Chart.AppVersion) -}}
+{{- list $image .Values.image.digest | compact | join "@" | quote -}}
+{{- end -}}
+
+{{- /* The IP family fields of a Service. */ -}}
+{{- define "heliograph.ipFamilies" -}}
+{{- with .Values.ipFamilyPolicy }}
+  ipFamilyPolicy: {{ . }}
+{{- end }}
+{{- with .Values.ipFamilies }}
+  ipFamilies: {{ toJson . }}
+{{- end }}
 {{- end -}}
 
 {{- /* The DNS domain of the pods, which is the name of the headless Service. */ -}}

@@ -1,3 +1,6 @@
+{{- include "heliograph.objects" (list . "heliograph.alerts") }}
+
+{{- define "heliograph.alerts" -}}
 {{- if .Values.alerts.enabled -}}
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
@@ -13,4 +16,5 @@ spec:
     {{- range $path, $_ := .Files.Glob "alerts/*.yaml" }}
     {{- ($.Files.Get $path | fromYaml).groups | toYaml | nindent 4 }}
     {{- end }}
+{{- end }}
 {{- end }}

@@ -1,6 +1,20 @@
+{{- include "heliograph.objects" (list . "heliograph.backup") }}
+
+{{- define "heliograph.backup" -}}
 {{- with (include "heliograph.values" . | fromJson).backup }}
 {{- if .schedule }}
 {{- $name := include "heliograph.fullname" $ }}
+{{- if not .serviceAccountName }}
+# A separate identity, so that the nodes get no access to the backups.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $name }}-backup
+  labels:
+    {{- include "heliograph.labels" $ | nindent 4 }}
+automountServiceAccountToken: false
+---
+{{- end }}
 # Backs up the running cluster on a schedule with `heliograph backup`.
 apiVersion: batch/v1
 kind: CronJob
@@ -19,60 +33,39 @@ spec:
       activeDeadlineSeconds: 21600
       template:
         metadata:
-          # These labels must not match the nodes' selector.
           labels:
-            app.kubernetes.io/name: {{ $.Chart.Name }}-backup
-            app.kubernetes.io/instance: {{ $.Release.Name }}
+            {{- include "heliograph.jobLabels" (list $ "backup") | nindent 12 }}
         spec:
           restartPolicy: Never
           automountServiceAccountToken: false
-          enableServiceLinks: false
-          {{- with $.Values.imagePullSecrets }}
-          imagePullSecrets:
-            {{- toYaml . | nindent 12 }}
-          {{- end }}
-          {{- with $.Values.nodeSelector }}
-          nodeSelector:
-            {{- toYaml . | nindent 12 }}
-          {{- end }}
-          {{- with $.Values.tolerations }}
-          tolerations:
-            {{- toYaml . | nindent 12 }}
-          {{- end }}
-          securityContext:
-            runAsNonRoot: true
-            runAsUser: 10001
-            runAsGroup: 10001
-            fsGroup: 10001
-            seccompProfile:
-              type: RuntimeDefault
+          serviceAccountName: {{ .serviceAccountName | default (print $name "-backup") }}
+          {{- include "heliograph.podSpec" $ | nindent 10 }}
           containers:
             - name: backup
-              image: {{ include "heliograph.image" $ }}
-              imagePullPolicy: {{ $.Values.image.pullPolicy }}
+              {{- include "heliograph.container" $ | nindent 14 }}
               args: ["backup", "--into", {{ .destination | quote }}, "--keep", {{ int .keep | quote }}, "--keys", "/keys/backups", "--scratch", "/scratch"]
               env:
                 - name: HELIOGRAPH_ADMIN_URL
                   value: {{ include "heliograph.adminUrls" $ }}
                 - { name: HELIOGRAPH_ADMIN_TOKEN_FILE, value: /admin/token }
                 - { name: HELIOGRAPH_ADMIN_CA_FILE, value: /tls/ca.crt }
+                {{- with include "heliograph.objectStoreEnv" $ | trim }}{{ nindent 16 . }}{{ end }}
+              {{- with .secretName }}
               envFrom:
                 # The object store's AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
-                - secretRef: { name: {{ .secretName | quote }} }
+                - secretRef: { name: {{ . | quote }} }
+              {{- end }}
               resources:
                 requests: { cpu: 50m, memory: 128Mi }
                 limits: { memory: 512Mi }
-              securityContext:
-                allowPrivilegeEscalation: false
-                readOnlyRootFilesystem: true
-                capabilities:
-                  drop: ["ALL"]
               volumeMounts:
                 - { name: keys, mountPath: /keys }
                 - { name: scratch, mountPath: /scratch }
                 - { name: admin, mountPath: /admin, readOnly: true }
                 - { name: tls, mountPath: /tls, readOnly: true }
+                {{- with include "heliograph.objectStoreMount" $ }}{{ nindent 16 . }}{{ end }}
           volumes:
+            {{- with include "heliograph.objectStoreVolume" $ }}{{ nindent 12 . }}{{ end }}
             - name: keys
               persistentVolumeClaim: { claimName: {{ .keysClaimName | quote }} }
             - name: scratch
@@ -84,6 +77,7 @@ spec:
                 secretName: {{ $.Values.client.tlsSecretName | default $.Values.tls.secretName | quote }}
                 defaultMode: 0440
                 items: [{ key: {{ ternary "ca.crt" "client-ca.crt" (not (empty $.Values.client.tlsSecretName)) }}, path: ca.crt }]
+{{- end }}
 {{- end }}
 {{- end }}
 

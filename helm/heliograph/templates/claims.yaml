@@ -1,3 +1,6 @@
+{{- include "heliograph.objects" (list . "heliograph.claims") }}
+
+{{- define "heliograph.claims" -}}
 {{- /* All pods of a StatefulSet share one template, so only a pod's claim can pin it to a zone. */ -}}
 {{- if .Values.zones }}
 {{- range $node := untilStep 1 (int (add1 (int .Values.nodes))) 1 }}
@@ -27,5 +30,6 @@ spec:
   resources:
     requests:
       storage: {{ $size }}
+{{- end }}
 {{- end }}
 {{- end }}

@@ -1,3 +1,6 @@
+{{- include "heliograph.objects" (list . "heliograph.configMap") }}
+
+{{- define "heliograph.configMap" -}}
 {{- include "heliograph.validateValues" . -}}
 {{- $config := include "heliograph.config" . -}}
 apiVersion: v1
@@ -13,6 +16,7 @@ data:
   # The same configuration for pods that still run release 0.2 during a rolling upgrade.
   heliograph.toml: |
     {{- include "heliograph.legacyConfig" $config }}
+{{- end }}
 
 {{- /* The nodes' configuration file, indented for the ConfigMap. */ -}}
 {{- define "heliograph.config" -}}

@@ -1,3 +1,6 @@
+{{- include "heliograph.objects" (list . "heliograph.dashboards") }}
+
+{{- define "heliograph.dashboards" -}}
 {{- if .Values.dashboards.enabled -}}
 {{- range $path, $_ := .Files.Glob "dashboards/*.json" }}
 ---
@@ -13,5 +16,6 @@ metadata:
 data:
   heliograph-{{ base $path }}: |-
     {{- $.Files.Get $path | nindent 4 }}
+{{- end }}
 {{- end }}
 {{- end }}

@@ -1,3 +1,6 @@
+{{- include "heliograph.objects" (list . "heliograph.routes") }}
+
+{{- define "heliograph.routes" -}}
 {{- if .Values.gateway.enabled -}}
 {{- $name := include "heliograph.fullname" . -}}
 {{- $host := include "heliograph.publicHost" . -}}
@@ -61,5 +64,6 @@ spec:
   rules:
     - backendRefs:
         - { name: {{ $name }}-{{ index . 2 }}, port: {{ int (index . 3) }} }
+{{- end }}
 {{- end }}
 {{- end }}

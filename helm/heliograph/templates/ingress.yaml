@@ -1,3 +1,6 @@
+{{- include "heliograph.objects" (list . "heliograph.ingress") }}
+
+{{- define "heliograph.ingress" -}}
 {{- if .Values.ingress.enabled -}}
 {{- $host := include "heliograph.publicHost" . -}}
 apiVersion: networking.k8s.io/v1
@@ -29,4 +32,5 @@ spec:
               service:
                 name: {{ include "heliograph.fullname" . }}
                 port: { name: https }
+{{- end }}
 {{- end }}

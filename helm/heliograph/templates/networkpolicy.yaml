@@ -1,3 +1,6 @@
+{{- include "heliograph.objects" (list . "heliograph.networkPolicy") }}
+
+{{- define "heliograph.networkPolicy" -}}
 {{- if .Values.networkPolicy.enabled -}}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -43,12 +46,12 @@ spec:
         {{- if .Values.backup.schedule }}
         - podSelector:
             matchLabels:
-              app.kubernetes.io/name: {{ .Chart.Name }}-backup
-              app.kubernetes.io/instance: {{ .Release.Name }}
+              {{- include "heliograph.jobLabels" (list . "backup") | nindent 14 }}
         {{- end }}
       ports:
         - { port: 7401, protocol: TCP }
     {{- end }}
+{{- end }}
 {{- end }}
 
 {{- /* Selects all pods in the namespace with the given labels, or else in the release's namespace. */ -}}

@@ -1,3 +1,6 @@
+{{- include "heliograph.objects" (list . "heliograph.podDisruptionBudget") }}
+
+{{- define "heliograph.podDisruptionBudget" -}}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -10,3 +13,4 @@ spec:
   selector:
     matchLabels:
       {{- include "heliograph.selectorLabels" . | nindent 6 }}
+{{- end }}

@@ -1,3 +1,6 @@
+{{- include "heliograph.objects" (list . "heliograph.serviceAccount") }}
+
+{{- define "heliograph.serviceAccount" -}}
 {{- if not .Values.serviceAccount.name -}}
 apiVersion: v1
 kind: ServiceAccount
@@ -6,4 +9,5 @@ metadata:
   labels:
     {{- include "heliograph.labels" . | nindent 4 }}
 automountServiceAccountToken: false
+{{- end }}
 {{- end }}

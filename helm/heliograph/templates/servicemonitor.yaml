@@ -1,3 +1,6 @@
+{{- include "heliograph.objects" (list . "heliograph.serviceMonitor") }}
+
+{{- define "heliograph.serviceMonitor" -}}
 {{- if .Values.serviceMonitor.enabled -}}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
@@ -17,4 +20,5 @@ spec:
     - port: health
       path: /metrics
       interval: {{ .Values.serviceMonitor.interval }}
+{{- end }}
 {{- end }}

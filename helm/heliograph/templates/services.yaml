@@ -1,3 +1,6 @@
+{{- include "heliograph.objects" (list . "heliograph.services") }}
+
+{{- define "heliograph.services" -}}
 {{- $name := include "heliograph.fullname" . -}}
 # The Service for clients. Any node can serve any client.
 apiVersion: v1
@@ -17,6 +20,7 @@ spec:
   # Preserve client IP addresses for the per-address limits.
   externalTrafficPolicy: Local
   {{- end }}
+  {{- include "heliograph.ipFamilies" $ }}
   selector:
     {{- include "heliograph.selectorLabels" . | nindent 4 }}
   ports:
@@ -37,6 +41,7 @@ metadata:
 spec:
   type: ClusterIP
   publishNotReadyAddresses: true
+  {{- include "heliograph.ipFamilies" $ }}
   selector:
     {{- include "heliograph.selectorLabels" . | nindent 4 }}
   ports:
@@ -63,6 +68,7 @@ spec:
   # Preserve the radio's IP address, which decides whether it needs TLS and a password.
   externalTrafficPolicy: Local
   {{- end }}
+  {{- include "heliograph.ipFamilies" $ }}
   selector:
     {{- include "heliograph.selectorLabels" $ | nindent 4 }}
   ports:
@@ -90,6 +96,7 @@ spec:
   # Preserve client IP addresses for the per-address limits.
   externalTrafficPolicy: Local
   {{- end }}
+  {{- include "heliograph.ipFamilies" $ }}
   selector:
     {{- include "heliograph.selectorLabels" $ | nindent 4 }}
   ports:
@@ -110,9 +117,11 @@ metadata:
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
+  {{- include "heliograph.ipFamilies" $ }}
   selector:
     {{- include "heliograph.selectorLabels" . | nindent 4 }}
   ports:
     - { name: peers-quic, port: 7400, targetPort: peers-quic, protocol: UDP }
     - { name: health, port: 7402, targetPort: health, protocol: TCP }
     - { name: peers-tripwire, port: 7400, targetPort: peers-tripwire, protocol: TCP }
+{{- end }}

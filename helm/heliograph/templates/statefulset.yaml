@@ -1,3 +1,6 @@
+{{- include "heliograph.objects" (list . "heliograph.statefulSet") }}
+
+{{- define "heliograph.statefulSet" -}}
 {{- $name := include "heliograph.fullname" . -}}
 {{- $values := include "heliograph.values" . | fromJson -}}
 apiVersion: apps/v1
@@ -28,31 +31,18 @@ spec:
       labels:
         {{- include "heliograph.labels" . | nindent 8 }}
       annotations:
-        checksum/config: {{ include (print $.Template.BasePath "/configmap.yaml") . | sha256sum }}
+        checksum/config: {{ include "heliograph.config" . | sha256sum }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
       serviceAccountName: {{ include "heliograph.serviceAccountName" . }}
       automountServiceAccountToken: false
-      # Service links would add HELIOGRAPH_* variables, a prefix that is reserved for configuration.
-      enableServiceLinks: false
       terminationGracePeriodSeconds: {{ add (int $values.shutdownTimeoutSeconds) (int $values.shutdownDelaySeconds) 10 }}
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
       {{- end }}
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "heliograph.podSpec" . | nindent 6 }}
       affinity:
         podAntiAffinity:
           {{- if eq .Values.hostAntiAffinity "required" }}
@@ -77,14 +67,6 @@ spec:
           labelSelector:
             matchLabels:
               {{- include "heliograph.selectorLabels" . | nindent 14 }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile:
-          type: RuntimeDefault
       {{- if .Values.restore.from }}
       # The restore fails if the volume already contains data.
       initContainers:
@@ -95,7 +77,8 @@ spec:
           envFrom:
             - secretRef: { name: {{ . | quote }} }
           {{- end }}
-          {{- include "heliograph.nodeContainer" . | nindent 10 }}
+          {{- include "heliograph.nodeContainer" (merge (dict "usesObjectStore" true) (pick . "Values" "Chart" "Release" "Capabilities")) | nindent 10 }}
+            {{- with include "heliograph.objectStoreMount" . }}{{ nindent 12 . }}{{ end }}
             - { name: restore-keys, mountPath: /restore/keys, readOnly: true }
             - { name: restore-scratch, mountPath: /restore/scratch }
             {{- if .Values.restore.claimName }}
@@ -224,6 +207,7 @@ spec:
           secret:
             secretName: {{ .Values.restore.keysSecretName | quote }}
             defaultMode: 0440
+        {{- with include "heliograph.objectStoreVolume" . }}{{ nindent 8 . }}{{ end }}
         - name: restore-scratch
           emptyDir: {}
         {{- with .Values.restore.claimName }}
@@ -244,15 +228,15 @@ spec:
         resources:
           requests:
             storage: {{ .Values.persistence.size }}
+{{- end }}
 
 {{- /*
 The fields shared by all containers that read the node's configuration. `volumeMounts` comes last, so
-that the caller can append mounts.
+that the caller can append mounts. `usesObjectStore` in the context adds the store's variables.
 */ -}}
 {{- define "heliograph.nodeContainer" -}}
 {{- $name := include "heliograph.fullname" . -}}
-image: {{ include "heliograph.image" . }}
-imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{ include "heliograph.container" . }}
 env:
   - name: HELIOGRAPH_NODE__ID
     valueFrom:
@@ -273,16 +257,14 @@ env:
   {{- end }}
   - { name: HELIOGRAPH_ADMIN_TOKEN_FILE, value: /etc/heliograph/admin/token }
   {{- end }}
+  {{- if .usesObjectStore }}
+  {{- with include "heliograph.objectStoreEnv" . | trim }}{{ nindent 2 . }}{{ end }}
+  {{- end }}
   {{- with .Values.extraEnv }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
 resources:
   {{- toYaml .Values.resources | nindent 2 }}
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities:
-    drop: ["ALL"]
 volumeMounts:
   - { name: data, mountPath: /var/lib/heliograph }
   - { name: config, mountPath: /etc/heliograph/heliograph.toml, subPath: config.toml, readOnly: true }

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::helm_values::{renamed_values, value_path};
 
-const CHART_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../helm/heliograph");
+pub(crate) const CHART_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../helm/heliograph");
 const PYTHON_PACKAGES_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/interop/python");
 /// The oldest Kubernetes version that the chart supports, and the newest that the validator
 /// supports.
@@ -25,7 +25,7 @@ const KUBERNETES_VERSIONS: [&str; 2] = ["1.28", "1.37"];
 const CRD_API_GROUPS: [&str; 2] = ["gateway.networking.k8s.io/", "monitoring.coreos.com/"];
 
 /// Runs a program with the test's Python packages available.
-fn run(program: &str, args: &[&str]) -> Output {
+pub(crate) fn run(program: &str, args: &[&str]) -> Output {
     let prepend_path = |variable: &str, first: PathBuf| {
         let existing = env::var_os(variable).unwrap_or_default();
         env::join_paths([first].into_iter().chain(env::split_paths(&existing))).unwrap()
@@ -38,12 +38,12 @@ fn run(program: &str, args: &[&str]) -> Output {
     result.unwrap_or_else(|error| panic!("cannot run {program}: {error}"))
 }
 
-fn combined_output(output: &Output) -> String {
+pub(crate) fn combined_output(output: &Output) -> String {
     [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes)).concat()
 }
 
 /// Renders the chart with `values` and a cluster id. Returns the manifests or Helm's error.
-fn render_chart(values: &Value) -> Result<String, String> {
+pub(crate) fn render_chart(values: &Value) -> Result<String, String> {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("values.yaml");
     // Helm accepts JSON as a values file, because JSON is valid YAML.
@@ -61,7 +61,7 @@ fn render_chart(values: &Value) -> Result<String, String> {
 }
 
 /// Returns chart values that enable all features that can be combined.
-fn all_features_values() -> Value {
+pub(crate) fn all_features_values() -> Value {
     json!({
         "client": { "publicUrl": "https://relay.example.org", "trustedProxies": ["10.0.0.0/8"] },
         "calls": { "turnUrls": ["turn:turn.example.org:3478"], "turnSecretName": "turn" },

@@ -8,6 +8,7 @@ mod document_paths;
 mod error_reference;
 mod feature_unification;
 mod helm_chart;
+mod helm_customization;
 mod helm_reference;
 mod helm_template;
 mod helm_values;

@@ -1,3 +1,6 @@
+{{- include "heliograph.objects" (list . "heliograph.testPod") }}
+
+{{- define "heliograph.testPod" -}}
 {{- /*
 The test connects to each pod by name and registers a device. It is omitted if the certificate does
 not cover the pod names, or if registration is restricted.
@@ -9,10 +12,8 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: {{ $name }}-test
-  # These labels must not match the nodes' selector.
   labels:
-    app.kubernetes.io/name: {{ .Chart.Name }}-test
-    app.kubernetes.io/instance: {{ .Release.Name }}
+    {{- include "heliograph.jobLabels" (list . "test") | nindent 4 }}
   annotations:
     helm.sh/hook: test
     # Keep the pod until the next test, so that `kubectl logs` can show why it failed.
@@ -20,26 +21,7 @@ metadata:
 spec:
   restartPolicy: Never
   automountServiceAccountToken: false
-  enableServiceLinks: false
-  {{- with .Values.imagePullSecrets }}
-  imagePullSecrets:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
-  {{- with .Values.nodeSelector }}
-  nodeSelector:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
-  {{- with .Values.tolerations }}
-  tolerations:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
-  securityContext:
-    runAsNonRoot: true
-    runAsUser: 10001
-    runAsGroup: 10001
-    fsGroup: 10001
-    seccompProfile:
-      type: RuntimeDefault
+  {{- include "heliograph.podSpec" . | nindent 2 }}
   # The image has no shell, so each command runs in its own container, in this order.
   initContainers:
     {{- range $node := untilStep 1 (int (add1 (int .Values.nodes))) 1 }}
@@ -62,6 +44,7 @@ spec:
         # If the Secret is missing, the command fails with an error instead of the pod waiting forever.
         optional: true
 {{- end }}
+{{- end }}
 
 {{- /*
 The arguments that connect the test device to a node. Takes a list of the root context and the node
@@ -75,8 +58,7 @@ id. Each run registers a new device, because the key is deleted with the pod.
 {{- end -}}
 
 {{- define "heliograph.testContainer" -}}
-image: {{ include "heliograph.image" . }}
-imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{ include "heliograph.container" . }}
 env:
   - name: POD
     valueFrom:
@@ -85,11 +67,6 @@ env:
 resources:
   requests: { cpu: 10m, memory: 32Mi }
   limits: { memory: 128Mi }
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities:
-    drop: ["ALL"]
 volumeMounts:
   - { name: keys, mountPath: /keys }
   - { name: tls, mountPath: /tls, readOnly: true }

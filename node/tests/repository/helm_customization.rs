@@ -1,0 +1,238 @@
+//! Tests the chart values that `docs/guides/customize-chart.md` describes.
+
+use std::{fs, os::unix::fs::symlink};
+
+use serde_json::{Value, json};
+
+use crate::helm_chart::{CHART_DIR, all_features_values, combined_output, run};
+
+const YAML_TO_JSON: &str = "import json, sys, yaml
+json.dump([it for it in yaml.load_all(open(sys.argv[1]), yaml.CSafeLoader) if it], sys.stdout)";
+
+/// Renders the chart in `chart_dir` as the release `heliograph`, and returns its objects.
+fn render_objects(chart_dir: &str, values: &Value, flags: &[&str]) -> Vec<Value> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let path = file.path().to_str().unwrap();
+    fs::write(path, values.to_string()).unwrap();
+    let output = run("helm", &[&["template", "heliograph", chart_dir, "-f", path], flags].concat());
+    assert!(output.status.success(), "{}", combined_output(&output));
+    fs::write(path, output.stdout).unwrap();
+    let output = run("python3", &["-c", YAML_TO_JSON, path]);
+    assert!(output.status.success(), "{}", combined_output(&output));
+    serde_json::from_slice(&output.stdout).unwrap()
+}
+
+/// Renders the chart with all features. The top-level keys of `changes` replace their values.
+fn render(changes: &Value, flags: &[&str]) -> Vec<Value> {
+    let mut values = all_features_values();
+    values["clusterId"] = json!("ab".repeat(16));
+    values["dashboards"] = json!({});
+    values.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+    render_objects(CHART_DIR, &values, flags)
+}
+
+fn find<'a>(objects: &'a [Value], kind: &str, name: &str) -> &'a Value {
+    let found = objects.iter().find(|it| it["kind"] == kind && it["metadata"]["name"] == name);
+    found.unwrap_or_else(|| panic!("the chart has no {kind} named {name}"))
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+/// Returns the item of `list` that is called `name`, or null.
+fn named<'a>(list: &'a Value, name: &str) -> &'a Value {
+    items(list).find(|item| item["name"] == name).unwrap_or(&Value::Null)
+}
+
+/// Returns all pods and pod templates.
+fn pods(objects: &[Value]) -> Vec<&Value> {
+    let paths = ["", "/spec/template", "/spec/jobTemplate/spec/template"];
+    let candidates = objects.iter().flat_map(|it| paths.map(|path| it.pointer(path))).flatten();
+    let pods: Vec<_> = candidates.filter(|pod| pod["spec"]["containers"].is_array()).collect();
+    assert!(pods.len() >= 3, "expected the pods of the nodes, the backup and the test");
+    pods
+}
+
+fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
+    items(&pod["spec"]["initContainers"]).chain(items(&pod["spec"]["containers"]))
+}
+
+#[test]
+#[ignore = "requires helm"]
+fn overrides_merge_append_replace_and_delete() {
+    let container = json!({
+        "name": "heliograph",
+        "startupProbe": { "failureThreshold": 360 },
+        "ports": [{ "name": "mqtt", "$patch": "delete" }],
+        "volumeMounts": [{ "name": "config", "mountPath": "/other" }],
+    });
+    let spec = json!({
+        "affinity": { "$patch": "delete" },
+        "containers": [container, { "name": "sidecar", "image": "sidecar" }],
+        "tolerations": [{ "key": "other" }],
+    });
+    let overrides = json!({
+        "statefulSet": { "spec": { "template": { "spec": spec } } },
+        "peersService": { "spec": { "publishNotReadyAddresses": false } },
+    });
+    let (before, after) =
+        (render(&json!({}), &[]), render(&json!({ "overrides": overrides }), &[]));
+
+    let mut expected = find(&before, "StatefulSet", "heliograph").clone();
+    let spec = &mut expected["spec"]["template"]["spec"];
+    spec.as_object_mut().unwrap().remove("affinity").unwrap();
+    spec["tolerations"] = json!([{ "key": "other" }]);
+    let list = spec["containers"].as_array_mut().unwrap();
+    list.push(json!({ "name": "sidecar", "image": "sidecar" }));
+    list[0]["startupProbe"]["failureThreshold"] = json!(360);
+    list[0]["ports"].as_array_mut().unwrap().retain(|port| port["name"] != "mqtt");
+    list[0]["volumeMounts"].as_array_mut().unwrap().push(container["volumeMounts"][0].clone());
+    assert_eq!(find(&after, "StatefulSet", "heliograph"), &expected);
+    let peers = find(&after, "Service", "heliograph-peers");
+    assert_eq!(peers["spec"]["publishNotReadyAddresses"], false);
+    assert_eq!(find(&after, "Service", "heliograph"), find(&before, "Service", "heliograph"));
+}
+
+#[test]
+#[ignore = "requires helm"]
+fn every_override_reaches_an_object() {
+    let schema = fs::read(format!("{CHART_DIR}/values.schema.json")).unwrap();
+    let schema: Value = serde_json::from_slice(&schema).unwrap();
+    let keys = schema["properties"]["overrides"]["properties"].as_object().unwrap().keys();
+    let overrides: Value =
+        keys.clone().map(|key| (key, json!({ "patched": { key: 1 } }))).collect();
+    let objects = render(&json!({ "overrides": overrides }), &[]);
+    for key in keys.filter(|key| !key.starts_with("all")) {
+        assert!(objects.iter().any(|object| object["patched"][key] == 1), "{key}");
+    }
+    for pod in pods(&objects) {
+        assert_eq!(pod["patched"]["allPods"], 1);
+        assert!(containers(pod).all(|container| container["patched"]["allContainers"] == 1));
+    }
+}
+
+#[test]
+#[ignore = "requires helm"]
+fn common_metadata_reaches_all_objects_but_no_selector() {
+    let template = "apiVersion: v1\nkind: Secret\nmetadata: { name: {{ .Release.Name }}-extra }";
+    let plain = json!({ "apiVersion": "v1", "kind": "Secret", "metadata": { "name": "{{ a }}" } });
+    let values = json!({
+        "commonLabels": { "team": "a", "app.kubernetes.io/instance": "other" },
+        "commonAnnotations": { "owner": "b" },
+        "extraObjects": [template, plain],
+    });
+    let objects = render(&values, &[]);
+    find(&objects, "Secret", "heliograph-extra");
+    find(&objects, "Secret", "{{ a }}");
+    for object in &objects {
+        assert_eq!(object["metadata"]["labels"]["team"], "a", "{object}");
+        assert_eq!(object["metadata"]["annotations"]["owner"], "b", "{object}");
+    }
+    for pod in pods(&objects) {
+        assert_eq!(pod["metadata"]["labels"]["team"], "a");
+        assert_eq!(pod["metadata"]["labels"]["app.kubernetes.io/instance"], "heliograph");
+    }
+    let spec = &find(&objects, "StatefulSet", "heliograph")["spec"];
+    assert!(!format!("{}{}", spec["selector"], spec["volumeClaimTemplates"]).contains("team"));
+}
+
+#[test]
+#[ignore = "requires helm"]
+fn image_and_ip_family_values_reach_all_pods_and_services() {
+    let digest = format!("sha256:{}", "0".repeat(64));
+    let values = json!({
+        "image": { "repository": "localhost:5000/team/heliograph", "tag": "1", "digest": digest },
+        "global": { "imageRegistry": "mirror.example", "imagePullSecrets": ["mirror"] },
+        "ipFamilyPolicy": "RequireDualStack",
+        "ipFamilies": ["IPv6", "IPv4"],
+    });
+    let objects = render(&values, &[]);
+    for pod in pods(&objects) {
+        let secrets = json!([{ "name": "registry" }, { "name": "mirror" }]);
+        assert_eq!(pod["spec"]["imagePullSecrets"], secrets);
+        for container in containers(pod) {
+            assert_eq!(container["image"], format!("mirror.example/team/heliograph:1@{digest}"));
+        }
+    }
+    for service in objects.iter().filter(|object| object["kind"] == "Service") {
+        assert_eq!(service["spec"]["ipFamilyPolicy"], values["ipFamilyPolicy"]);
+        assert_eq!(service["spec"]["ipFamilies"], values["ipFamilies"]);
+    }
+}
+
+#[test]
+#[ignore = "requires helm"]
+fn pods_leave_ids_to_openshift() {
+    let detected = ["--api-versions", "security.openshift.io/v1"];
+    for (values, flags, id) in [
+        (json!({}), &detected[..], Value::Null),
+        (json!({ "openshift": true }), &[], Value::Null),
+        (json!({ "openshift": false }), &detected[..], json!(10001)),
+    ] {
+        for pod in pods(&render(&values, flags)) {
+            let context = &pod["spec"]["securityContext"];
+            assert_eq!(["runAsUser", "runAsGroup", "fsGroup"].map(|key| &context[key]), [&id; 3]);
+            assert_eq!(context["runAsNonRoot"], true);
+        }
+    }
+}
+
+#[test]
+#[ignore = "requires helm"]
+fn only_backup_and_restore_get_the_web_identity_token() {
+    let values = json!({
+        "backup": { "schedule": "@daily", "destination": "s3://a/b", "keysClaimName": "keys" },
+        "restore": { "from": "s3://a/b/c", "keysSecretName": "keys" },
+        "objectStore": { "roleArn": "role", "tokenAudience": "store" },
+    });
+    let objects = render(&values, &[]);
+    find(&objects, "ServiceAccount", "heliograph-backup");
+    let job = &find(&objects, "CronJob", "heliograph-backup")["spec"]["jobTemplate"]["spec"];
+    assert_eq!(job["template"]["spec"]["serviceAccountName"], "heliograph-backup");
+    let mut users = Vec::new();
+    for pod in pods(&objects) {
+        for container in containers(pod) {
+            let mount = named(&container["volumeMounts"], "object-store");
+            let Some(dir) = mount["mountPath"].as_str() else { continue };
+            let volume = named(&pod["spec"]["volumes"], "object-store");
+            let token = &volume["projected"]["sources"][0]["serviceAccountToken"];
+            assert_eq!(token, &json!({ "path": "token", "audience": "store" }));
+            let variable = |name| &named(&container["env"], name)["value"];
+            assert_eq!(*variable("AWS_WEB_IDENTITY_TOKEN_FILE"), format!("{dir}/token"));
+            assert_eq!(variable("AWS_ROLE_ARN"), "role");
+            assert!(container["envFrom"].is_null());
+            users.push(container["name"].as_str().unwrap());
+        }
+    }
+    users.sort_unstable();
+    assert_eq!(users, ["backup", "restore"]);
+}
+
+#[test]
+#[ignore = "requires helm"]
+fn chart_works_as_dependency_with_aliases() {
+    let parent = tempfile::tempdir().unwrap();
+    let dependencies = ["relayEU", "other", "unused"].map(|alias| {
+        let condition = format!("{alias}.enabled");
+        json!({ "name": "heliograph", "version": "*", "alias": alias, "condition": condition })
+    });
+    let chart = json!({ "apiVersion": "v2", "name": "a", "version": "1.0.0", "dependencies": dependencies });
+    fs::write(parent.path().join("Chart.yaml"), chart.to_string()).unwrap();
+    fs::create_dir(parent.path().join("charts")).unwrap();
+    symlink(CHART_DIR, parent.path().join("charts/heliograph")).unwrap();
+    let values = json!({
+        "global": { "imageRegistry": "mirror.example", "unrelated": 1 },
+        "relayEU": { "enabled": true, "clusterId": "ab".repeat(16) },
+        "other": { "clusterId": "cd".repeat(16), "fullnameOverride": "second" },
+        "unused": { "enabled": false },
+    });
+    let objects = render_objects(parent.path().to_str().unwrap(), &values, &[]);
+    assert_eq!(objects.iter().filter(|object| object["kind"] == "StatefulSet").count(), 2);
+    for (name, label) in [("heliograph-relayeu", "relayeu"), ("second", "other")] {
+        let spec = &find(&objects, "StatefulSet", name)["spec"];
+        assert_eq!(spec["selector"]["matchLabels"]["app.kubernetes.io/name"], label);
+        let image = spec["template"]["spec"]["containers"][0]["image"].as_str().unwrap();
+        assert!(image.starts_with("mirror.example/heliograph:"), "{image}");
+    }
+}
