@@ -169,6 +169,9 @@ impl RestorePlan {
             |m: &crate::InitialMember| Member::initial(m.id, m.address.clone(), m.zone.clone());
         let mut settings = old.settings;
         settings.replicas = config.replicas;
+        let mut extensions = old.extensions.clone();
+        // The desired state describes the nodes of the original cluster.
+        extensions.desired = Default::default();
         let topology = Topology {
             version: old.version + 1,
             members: members.iter().map(to_member).collect(),
@@ -178,7 +181,7 @@ impl RestorePlan {
             // Enable all features that this release supports. That is safe because a restored
             // cluster cannot be downgraded to an earlier release.
             features: SUPPORTED_FEATURES,
-            extensions: old.extensions.clone(),
+            extensions,
         };
         Ok(Self { topology, term_offset: 1 + (bits >> (64 - TERM_OFFSET_BITS)) })
     }

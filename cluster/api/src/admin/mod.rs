@@ -3,6 +3,7 @@
 mod alarm;
 mod command;
 mod dead_letters;
+mod desired;
 mod error;
 mod progress;
 mod salvage;
@@ -15,6 +16,7 @@ use tokio::time::Instant;
 pub use alarm::{Alarm, AlarmKind, Alarms};
 pub use command::{AdminCommand, AdminOutcome, ClockAction, DrainUntil};
 pub use dead_letters::*;
+pub use desired::*;
 pub use error::AdminError;
 pub use progress::RebalanceProgress;
 pub use salvage::{SalvageAction, SalvageReport};

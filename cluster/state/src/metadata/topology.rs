@@ -1,6 +1,6 @@
 //! The cluster topology: members, the shard map and settings.
 
-use heliograph_cluster_api::{Feature, Quota, Setting};
+use heliograph_cluster_api::{Feature, Quota, Setting, admin::DesiredState};
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
@@ -50,6 +50,9 @@ pub struct Extensions {
     /// higher entry. The list is empty until the first split, and all shards then have nearly equal
     /// sizes. Requires [`Feature::ShardSplits`].
     pub first_slots: Vec<Slot>,
+    /// The state that operators have declared with `heliograph cluster apply`. Requires
+    /// [`Feature::DesiredState`].
+    pub desired: DesiredState,
 }
 
 impl Extensions {
@@ -152,6 +155,17 @@ impl Topology {
     /// Returns the member with the given id, if there is one.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.members.iter().find(|member| member.id == node)
+    }
+
+    /// Returns whether the desired state lists `node`, or `None` if no node list was applied.
+    pub fn wants_node(&self, node: NodeId) -> Option<bool> {
+        self.extensions.desired.nodes.as_ref().map(|nodes| nodes.contains(&node.0))
+    }
+
+    /// Returns the zone that the desired state assigns to `node`. It overrides the zone in the
+    /// node's own configuration.
+    pub fn desired_zone(&self, node: NodeId) -> Option<&str> {
+        self.extensions.desired.zones.as_ref()?.get(&node.0).map(String::as_str)
     }
 
     /// Returns the hasher that maps device ids to mailbox keys.
