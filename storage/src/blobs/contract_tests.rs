@@ -214,3 +214,21 @@ fn deleted_directories_are_recreated_without_disk_failure() {
         assert_eq!(store.get(GROUP, blob(1), 0).as_deref(), Some(&b"piece"[..]), "{deleted}");
     }
 }
+
+#[test]
+fn linked_chunks_are_independent_of_their_source_group() {
+    for_each_store(|disk| {
+        let (store, other) = (disk.open(), GroupId(4));
+        store.put(GROUP, blob(1), 0, b"first").unwrap();
+        store.put(GROUP, blob(1), 1, b"second").unwrap();
+        let chunks = [(blob(1), 0), (blob(1), 1), (blob(2), 0)];
+        assert_eq!(store.link(GROUP, other, &chunks).unwrap(), 2);
+        assert_eq!(store.link(GROUP, other, &chunks).unwrap(), 0);
+        assert_eq!(store.groups(), [GROUP, other]);
+        store.put(GROUP, blob(1), 0, b"replaced").unwrap();
+        store.drop_group(GROUP).unwrap();
+        let store = disk.open();
+        assert_eq!(store.get(other, blob(1), 0).as_deref(), Some(&b"first"[..]));
+        assert_eq!(store.get(other, blob(1), 1).as_deref(), Some(&b"second"[..]));
+    });
+}

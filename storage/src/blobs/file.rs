@@ -133,6 +133,35 @@ impl FileBlobStore {
         }
     }
 
+    /// Implements [`BlobStore::link`] with hard links. Sharing a file is safe, because a chunk is
+    /// only ever replaced by a rename.
+    fn link_chunks(
+        &self,
+        from: GroupId,
+        to: GroupId,
+        chunks: &[(BlobId, u32)],
+    ) -> Result<usize, Error> {
+        let mut added = 0;
+        for &(blob, index) in chunks {
+            if self.is_absent(from, blob, index) || !self.is_absent(to, blob, index) {
+                continue;
+            }
+            if added == 0 {
+                self.create_group_dir(to)?;
+            }
+            if fs::hard_link(self.path(from, blob, index), self.path(to, blob, index)).is_err() {
+                // The file system has no hard links, or the chunk was just deleted.
+                let Some(chunk) = self.get(from, blob, index) else { continue };
+                self.put(to, blob, index, &chunk)?;
+            }
+            added += 1;
+        }
+        if added > 0 {
+            sync_dir(&self.group(to))?;
+        }
+        Ok(added)
+    }
+
     fn record_failure(&self, error: &Error) {
         tracing::error!(%error, "failed to write blob chunk, blob store now rejects writes");
         self.failure.lock().get_or_insert(error.clone());
@@ -165,6 +194,17 @@ impl BlobStore for FileBlobStore {
             .and_then(|()| self.publish(group, &temp_path, &self.path(group, blob, index)));
         result.inspect_err(|error| self.record_failure(error))?;
         Ok(checksum)
+    }
+
+    fn link(&self, from: GroupId, to: GroupId, chunks: &[(BlobId, u32)]) -> Result<usize, Error> {
+        if self.failure.lock().is_some() {
+            return Err(Error::FailSafe);
+        }
+        self.link_chunks(from, to, chunks).inspect_err(|error| self.record_failure(error))
+    }
+
+    fn groups(&self) -> Vec<GroupId> {
+        self.groups.read().iter().copied().collect()
     }
 
     fn get(&self, group: GroupId, blob: BlobId, index: u32) -> Option<Bytes> {

@@ -93,6 +93,26 @@ impl BlobStore for MemoryBlobStore {
         Ok(checksum)
     }
 
+    fn link(&self, from: GroupId, to: GroupId, chunks: &[(BlobId, u32)]) -> Result<usize, Error> {
+        if self.is_crashed() {
+            return Err(Error::Closed);
+        }
+        let mut files = self.disk.files.lock();
+        let before = files.len();
+        for &(blob, index) in chunks {
+            if let Some(file) = files.get(&(from, blob, index)).cloned() {
+                files.entry((to, blob, index)).or_insert(file);
+            }
+        }
+        Ok(files.len() - before)
+    }
+
+    fn groups(&self) -> Vec<GroupId> {
+        let mut groups: Vec<_> = self.disk.files.lock().keys().map(|(group, ..)| *group).collect();
+        groups.dedup();
+        groups
+    }
+
     fn get(&self, group: GroupId, blob: BlobId, index: u32) -> Option<Bytes> {
         let key = (group, blob, index);
         let file = self.disk.files.lock().get(&key).cloned()?;

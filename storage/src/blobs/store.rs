@@ -49,6 +49,19 @@ pub trait BlobStore: Send + Sync + 'static {
         chunk: &[u8],
     ) -> Result<Checksum, Error>;
 
+    /// Durably makes chunks of group `from` available in group `to` as well, without copying their
+    /// data if possible. Each chunk is given by its blob and index.
+    ///
+    /// Skips chunks that `from` lacks and chunks that `to` already has. Returns the number of
+    /// chunks that were added.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`BlobStore::put`].
+    fn link(&self, from: GroupId, to: GroupId, chunks: &[(BlobId, u32)]) -> Result<usize, Error>;
+
+    /// Returns the groups that may have chunks in this store.
+    fn groups(&self) -> Vec<GroupId>;
+
     /// Returns a chunk, or `None` if it is missing or corrupt. A corrupt chunk is deleted.
     fn get(&self, group: GroupId, blob: BlobId, index: u32) -> Option<Bytes>;
 

@@ -164,6 +164,17 @@ impl SnapshotEngine {
         Ok(info)
     }
 
+    pub(super) fn copy(&self, info: &SnapshotInfo, to: GroupId) -> Result<SnapshotInfo, Error> {
+        let mut rows = open_checked(&self.find(info)?.reader, info.group, &info.applied)?;
+        let mut writer = RowWriter::new(self.create_writer()?, to, &info.applied)?;
+        while let Some((key, value)) = rows.next_row()? {
+            writer.write_row(&key, &value)?;
+        }
+        let finished = writer.finish()?.finish()?;
+        metrics::snapshot_written(finished.bytes);
+        self.publish(finished, to, info.applied.clone(), Pinning::Unpinned)
+    }
+
     pub(super) fn read_chunk(
         &self,
         info: &SnapshotInfo,

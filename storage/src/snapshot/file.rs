@@ -81,6 +81,11 @@ impl SnapshotStore for FileSnapshots {
         result.inspect_err(|error| self.record_io_error(error))
     }
 
+    fn copy(&self, info: &SnapshotInfo, to: GroupId) -> Result<SnapshotInfo, Error> {
+        let result = run_low_priority("snapshot", || self.engine.copy(info, to));
+        result.inspect_err(|error| self.record_io_error(error))
+    }
+
     fn read_chunk(&self, info: &SnapshotInfo, offset: u64, len: usize) -> Result<Bytes, Error> {
         self.engine.read_chunk(info, offset, len)
     }

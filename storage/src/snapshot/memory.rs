@@ -85,6 +85,10 @@ impl SnapshotStore for MemorySnapshots {
         self.engine.write(state, frozen)
     }
 
+    fn copy(&self, info: &SnapshotInfo, to: GroupId) -> Result<SnapshotInfo, Error> {
+        self.engine.copy(info, to)
+    }
+
     fn read_chunk(&self, info: &SnapshotInfo, offset: u64, len: usize) -> Result<Bytes, Error> {
         self.engine.read_chunk(info, offset, len)
     }

@@ -34,6 +34,13 @@ pub trait SnapshotStore: Send + Sync + 'static {
     /// can start during this call. On failure, the current snapshot is unchanged.
     fn write(&self, state: &GroupState, frozen: PendingCheckpoint) -> Result<SnapshotInfo, Error>;
 
+    /// Durably copies a snapshot and makes the copy the current snapshot of group `to`.
+    ///
+    /// # Errors
+    /// Returns [`Error::SnapshotSuperseded`] if the snapshot is no longer available, or
+    /// [`Error::Corruption`] if a block is corrupt.
+    fn copy(&self, info: &SnapshotInfo, to: GroupId) -> Result<SnapshotInfo, Error>;
+
     /// Reads and verifies up to `len` bytes at `offset`, capped at [`MAX_SNAPSHOT_CHUNK_BYTES`].
     /// Returns an empty chunk at the end.
     ///
