@@ -7,8 +7,13 @@ use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    metadata::{group_placement::Replica, member::MemberState, topology::Topology},
-    model::MailboxKey,
+    metadata::{
+        group_placement::Replica,
+        member::MemberState,
+        shard_map::{SplitRejection, SplitStep},
+        topology::Topology,
+    },
+    model::{MailboxKey, ShardId},
 };
 
 /// Format version in the first byte of an encoded command. It must stay below 0x80, which marks
@@ -148,6 +153,15 @@ pub enum MetadataCommand {
         /// The device's new quota.
         quota: Quota,
     },
+    /// Performs one step of a shard split.
+    Split {
+        /// The shard that is split.
+        parent: ShardId,
+        /// The new shard, which must have the next free id.
+        child: ShardId,
+        /// The step to perform.
+        step: SplitStep,
+    },
 }
 
 /// The result of applying a [`MetadataCommand`]. Append new variants at the end.
@@ -203,6 +217,8 @@ pub enum MetadataOutcome {
     BadState,
     /// The value is not valid for the setting.
     BadSetting,
+    /// The step of a shard split was rejected.
+    SplitRejected(SplitRejection),
 }
 
 impl MetadataCommand {

@@ -6,6 +6,7 @@ pub mod group_ids;
 pub mod group_placement;
 pub mod member;
 pub mod settings;
+pub mod shard_map;
 mod state_machine;
 #[cfg(test)]
 mod state_machine_tests;

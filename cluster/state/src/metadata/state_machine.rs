@@ -122,6 +122,9 @@ impl MetadataStateMachine {
                     quotas.len() <= MAX_DEVICE_QUOTAS && settings::validate_quota(&quota).is_ok();
                 if is_valid { Ok(()) } else { Err(MetadataOutcome::BadSetting) }
             }
+            C::Split { parent, child, step } => topology
+                .apply_split_step(parent, child, step)
+                .map_err(MetadataOutcome::SplitRejected),
             C::Restarted { node, boot_id } => {
                 let member = topology.member_mut(node)?;
                 if member.state == (MemberState::Restarting { boot_id }) {

@@ -10,10 +10,11 @@ use super::{
     group_placement::{Placement, Replica},
     member::Member,
     settings::ClusterSettings,
+    shard_map::{PendingSplit, ShardOrigin},
 };
 use crate::{
     machine::QuotaOverrides,
-    model::{MailboxKey, RoutingHasher, SLOT_COUNT, ShardId, Slot},
+    model::{MailboxKey, RoutingHasher, ShardId},
 };
 
 /// The complete state of the metadata group: members, placement and settings.
@@ -46,10 +47,11 @@ pub struct Topology {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Extensions {
-    /// The first slot of each shard, indexed by shard id. A shard owns the slots up to the next
-    /// higher entry. The list is empty until the first split, and all shards then have nearly equal
-    /// sizes. Requires [`Feature::ShardSplits`].
-    pub first_slots: Vec<Slot>,
+    /// The origin of each shard that a split has created, in the order of the shard ids. Requires
+    /// [`Feature::ShardSplits`].
+    pub shard_origins: Vec<ShardOrigin>,
+    /// The split that is in progress. Requires [`Feature::ShardSplits`].
+    pub pending_split: Option<PendingSplit>,
     /// The state that operators have declared with `heliograph cluster apply`. Requires
     /// [`Feature::DesiredState`].
     pub desired: DesiredState,
@@ -80,27 +82,6 @@ impl Topology {
     /// Returns `true` if the feature is enabled in the cluster.
     pub fn has_feature(&self, feature: Feature) -> bool {
         self.features & feature.bit() != 0
-    }
-
-    /// Returns the shard that owns `slot`, which is one of the 4,096 partitions of the key space.
-    /// Each shard owns a contiguous range of slots, and the ranges have nearly equal sizes.
-    pub fn shard_of(&self, slot: Slot) -> ShardId {
-        let shards = self.shards.len() as u32;
-        let shard = u32::from(slot.0) * shards / u32::from(SLOT_COUNT);
-        ShardId(u16::try_from(shard).expect(
-            "the slot is below SLOT_COUNT, so the shard id is below the shard count, which is \
-             at most 256",
-        ))
-    }
-
-    /// Returns the first slot (partition of the key space) that `shard` owns, according to
-    /// [`Self::shard_of`].
-    pub fn first_slot(&self, shard: ShardId) -> Slot {
-        let slot = (usize::from(shard.0) * usize::from(SLOT_COUNT)).div_ceil(self.shards.len());
-        Slot(
-            u16::try_from(slot)
-                .expect("the shard id is below the shard count, so the slot is below SLOT_COUNT"),
-        )
     }
 
     /// Returns the placement of `shard`, or `None` if the shard does not exist.
