@@ -87,6 +87,7 @@
 //! - `raft`: openraft on top of our log, state store and network.
 //! - `rpc`: service tags, and the join and heartbeat messages between nodes.
 //! - `traces`: sampling and recording of trace spans.
+//! - `traffic`: counts accepted, delivered and rejected messages.
 //! - [`metrics`]: metric names and descriptions.
 //! - [`watch`]: a watch channel that wakes receivers in a fixed order.
 
@@ -118,6 +119,7 @@ mod shard;
 mod tests;
 mod ticks;
 mod traces;
+mod traffic;
 pub mod watch;
 
 pub use heliograph_cluster_state::{machine, model};

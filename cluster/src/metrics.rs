@@ -59,6 +59,34 @@ pub(crate) const BLOBS_FETCHED_TOTAL: &str = "heliograph_cluster_fetched_blobs_t
 /// Name of the counter of blob reads that failed because no replica has a copy of the blob.
 pub(crate) const LOST_BLOB_READS_TOTAL: &str = "heliograph_cluster_lost_blob_reads_total";
 
+// Traffic metrics. Each event and each shard is reported by only one node.
+
+pub(crate) const ACCEPTED_TOTAL: &str = "heliograph_cluster_messages_accepted_total";
+pub(crate) const DELIVERED_TOTAL: &str = "heliograph_cluster_messages_delivered_total";
+pub(crate) const ACKNOWLEDGED_TOTAL: &str = "heliograph_cluster_messages_acknowledged_total";
+pub(crate) const EXPIRED_TOTAL: &str = "heliograph_cluster_messages_expired_total";
+pub(crate) const REJECTED_TOTAL: &str = "heliograph_cluster_messages_rejected_total";
+/// The values of the label `reason` of [`REJECTED_TOTAL`].
+pub(crate) const REJECTION_REASONS: &[&str] = &[
+    "mailbox-full",
+    "sender-quota",
+    "contacts",
+    "unauthorized",
+    "conflict",
+    "too-large",
+    "disk-space",
+    "overloaded",
+    "unavailable",
+];
+pub(crate) const ACCEPT_SECONDS: &str = "heliograph_cluster_message_accept_duration_seconds";
+pub(crate) const WAITING_MESSAGES: &str = "heliograph_cluster_waiting_messages";
+pub(crate) const WAITING_BYTES: &str = "heliograph_cluster_waiting_bytes";
+pub(crate) const OLDEST_WAITING_SECONDS: &str =
+    "heliograph_cluster_oldest_waiting_message_age_seconds";
+pub(crate) const REPLICA_LAG_ENTRIES: &str = "heliograph_cluster_replica_lag_entries";
+pub(crate) const REPLICA_LAG_SECONDS: &str = "heliograph_cluster_replica_lag_seconds";
+pub(crate) const UNDER_REPLICATED_SHARDS: &str = "heliograph_cluster_under_replicated_shards";
+
 // Message delivery metrics.
 
 /// Mailbox actors running on this node.
@@ -154,6 +182,27 @@ pub const COUNTERS: &[(&str, &str)] = &[
         "Reads that found every copy of a blob lost, excluding losses that an operator has \
          accepted",
     ),
+    (
+        ACCEPTED_TOTAL,
+        "Messages stored in shards led by this node, including receipts and copies for linked \
+         devices. Duplicates are not counted",
+    ),
+    (
+        DELIVERED_TOTAL,
+        "Messages sent to clients of this node over WebSocket, SSE or REST, including repeated \
+         deliveries",
+    ),
+    (
+        ACKNOWLEDGED_TOTAL,
+        "Messages confirmed by an acknowledgement or a WebSocket Pong, in shards led by this node",
+    ),
+    (EXPIRED_TOTAL, "Messages that expired unacknowledged, in shards led by this node"),
+    (
+        REJECTED_TOTAL,
+        "Valid messages from clients of this node that were not accepted, by reason: \
+         mailbox-full, sender-quota, contacts, unauthorized, conflict, too-large, disk-space, \
+         overloaded, unavailable",
+    ),
     (PUSHED_TOTAL, "Messages pushed to client connections on this node"),
     (SUBSCRIPTIONS_TOTAL, "Mailbox subscription requests, including resubscriptions"),
     (
@@ -239,6 +288,26 @@ pub const GAUGES: &[(&str, &str)] = &[
         "Blobs missing from this node's replicas. Check the node's log if the value stays above \
          0 for minutes",
     ),
+    (WAITING_MESSAGES, "Messages that await an acknowledgement, in shards led by this node"),
+    (WAITING_BYTES, "Bytes of messages that await an acknowledgement, in shards led by this node"),
+    (
+        OLDEST_WAITING_SECONDS,
+        "Age of the oldest message that awaits an acknowledgement, in shards led by this node",
+    ),
+    (
+        REPLICA_LAG_ENTRIES,
+        "Log entries that the slowest reachable voter lacks, in shards led by this node",
+    ),
+    (
+        REPLICA_LAG_SECONDS,
+        "Time for which the slowest reachable voter has lacked a log entry, in shards led by \
+         this node",
+    ),
+    (
+        UNDER_REPLICATED_SHARDS,
+        "Shards led by this node that have fewer than the configured number of voters that are \
+         reachable and less than 10 s behind",
+    ),
     (MAILBOX_ACTORS, "Mailbox actors running on this node"),
     (
         MAILBOXES,
@@ -271,6 +340,7 @@ pub const GAUGES: &[(&str, &str)] = &[
 /// Names and descriptions of all histograms.
 pub const HISTOGRAMS: &[(&str, &str)] = &[
     (ENTRY_COMMANDS, "Commands per Raft entry"),
+    (ACCEPT_SECONDS, "Time from a client's send on this node until the message is accepted"),
     (CHECKPOINT_SECONDS, "Duration of a checkpoint"),
     (KEY_RETIREMENT_SECONDS, "Time from a key rotation until the old storage keys are destroyed"),
 ];
@@ -283,6 +353,7 @@ pub const LABELS: &[(&str, &str, &[&str])] = &[
         &["replace", "evacuate", "grow", "shrink", "zones", "balance", "leaders"],
     ),
     (ALARMS, "kind", AlarmKind::NAMES),
+    (REJECTED_TOTAL, "reason", REJECTION_REASONS),
     (TICKETS_TOTAL, "outcome", &["accepted", "rejected"]),
     (
         ENTITY_CHANGES_TOTAL,

@@ -99,7 +99,7 @@ impl AdminClient {
     /// Fetches the report of `node`. Returns `None` if the node does not respond in time.
     pub(super) async fn fetch_report(&self, node: NodeId, deadline: Instant) -> Option<NodeReport> {
         match self.call_node(node, Lane::Urgent, &AdminRequest::Report, deadline).await? {
-            AdminResponse::Report(report) => Some(report),
+            AdminResponse::Report(report) => Some(*report),
             _ => None,
         }
     }

@@ -76,7 +76,9 @@ impl AdminHandler {
         deadline: Instant,
     ) -> Option<AdminResponse> {
         Some(match request {
-            AdminRequest::Report => AdminResponse::Report(self.reporter.build_node_report().await),
+            AdminRequest::Report => {
+                AdminResponse::Report(self.reporter.build_node_report().await.into())
+            }
             // A `Status` request never reaches this function. Only peers send it, and
             // `AdminService::handle_rpc` responds to it directly.
             AdminRequest::Status => return None,

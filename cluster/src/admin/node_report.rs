@@ -77,7 +77,8 @@ impl NodeReporter {
         )
         .await;
         monitor::clear_stale_alarm(&self.membership, &self.health);
-        let groups = self.replicas.all_groups().iter().map(|group| group_report(group)).collect();
+        let groups = self.replicas.all_groups();
+        let groups = groups.iter().map(|group| group_report(group, &self.replicas)).collect();
         let low_disk = self.health.disk.is_low_on_space().then_some(LOW_DISK_REASON);
         let not_ready_reason = self.readiness.not_ready_reason().or(low_disk).map(str::to_owned);
         let progress = self.controller.progress();
@@ -90,6 +91,7 @@ impl NodeReporter {
             disk,
             features,
             certificates,
+            traffic: Some(self.process.traffic.report()),
             groups,
             progress,
             corrupt_groups,
@@ -116,10 +118,11 @@ impl NodeReporter {
     }
 }
 
-fn group_report(group: &RaftGroup) -> GroupReport {
+fn group_report(group: &RaftGroup, replicas: &Replicas) -> GroupReport {
     let leadership = group.current_leadership();
     let is_active_leader = group.leased_term().is_some();
     let is_catching_up = !group.has_caught_up();
+    let backlog = is_active_leader.then(|| replicas.backlog(group)).flatten();
     let metrics = group.raft.data_metrics();
     let metrics = metrics.borrow_watched();
     let voters: Vec<u64> = group.raft.voter_ids().collect();
@@ -137,5 +140,6 @@ fn group_report(group: &RaftGroup) -> GroupReport {
         learners,
         voters,
         is_catching_up,
+        backlog,
     }
 }

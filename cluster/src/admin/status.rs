@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use heliograph_cluster_api::admin::{
-    ClusterHealth, ClusterStatus, GroupStatus, Liveness, MoveStatus, NodeState, NodeStatus,
-    RebalanceProgress, ReplicaLag, ReplicaStatus, UnhealthyReplica,
+    Backlog, ClusterHealth, ClusterStatus, GroupStatus, Liveness, MoveStatus, NodeState,
+    NodeStatus, RebalanceProgress, ReplicaLag, ReplicaStatus, Traffic, UnhealthyReplica,
 };
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
@@ -14,7 +14,7 @@ use super::{
     health_reasons::health_reasons,
     node_report::NodeObservation,
     voter_health::{self, Reports},
-    wire::GroupReport,
+    wire::{GroupReport, NodeReport},
 };
 use crate::{
     integrity::inspect::group_name,
@@ -25,6 +25,7 @@ use crate::{
         topology::Topology,
     },
     raft::{incarnation_of, node_of},
+    traffic::TrafficReport,
 };
 
 /// Time without heartbeats after which a node is shown as gone. A restart takes less time.
@@ -68,6 +69,8 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> ClusterStatus {
         reported_by: inputs.local_node.0,
         health: cluster_health(&groups, &reasons),
         progress: move_progress(inputs, &groups),
+        traffic: total_traffic(responses.values().copied()),
+        backlog: groups.iter().filter_map(|group| group.backlog).reduce(Backlog::merge),
         nodes,
         groups,
         moves,
@@ -76,6 +79,13 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> ClusterStatus {
         alarms,
         reasons,
     }
+}
+
+/// Adds up the traffic in `reports`. Returns `None` if no report includes traffic.
+fn total_traffic<'a>(reports: impl Iterator<Item = &'a NodeReport>) -> Option<Traffic> {
+    let mut traffic = reports.filter_map(|report| report.traffic.as_ref()).peekable();
+    traffic.peek()?;
+    Some(TrafficReport::sum(traffic).to_status())
 }
 
 /// Returns the rebalance progress reported by the leader of the metadata group.
@@ -159,6 +169,7 @@ fn group_status(
         corrupt: corrupt.map(|(node, _)| node.0).collect(),
         unhealthy: unhealthy.collect(),
         configured_voters: configured.into(),
+        backlog: leader.and_then(|(_, report)| report.backlog),
         target,
         voters: current,
     }
@@ -240,6 +251,7 @@ fn node_status(inputs: &StatusInputs<'_>, member: &Member, groups: &[GroupStatus
             .iter()
             .flat_map(|report| report.certificates.clone())
             .collect(),
+        traffic: total_traffic(observation.report.iter()),
         version: observation.report.map(|report| report.version),
     }
 }
@@ -249,7 +261,6 @@ mod tests {
     use heliograph_cluster_api::admin::{AdminError, Alarm, AlarmKind, UpgradeStatus};
 
     use super::*;
-    use crate::admin::wire::NodeReport;
     use crate::{metadata::settings::ClusterSettings, raft::raft_id};
 
     fn topology() -> Topology {
@@ -281,6 +292,7 @@ mod tests {
             learners: Vec::new(),
             voters: Vec::new(),
             is_catching_up: false,
+            backlog: None,
         }
     }
 
@@ -408,6 +420,23 @@ mod tests {
             report.groups[1] = group_report(1, 3, 3, 5);
         });
         assert_eq!((status.groups[1].leader, status.groups[1].term), (Some(3), 5));
+    }
+
+    #[test]
+    fn traffic_and_backlog_are_unknown_if_nodes_do_not_report_them() {
+        let status = status(|_| {});
+        assert_eq!((status.traffic, status.backlog, status.nodes[0].traffic), (None, None, None));
+    }
+
+    #[test]
+    fn backlog_of_former_leader_is_ignored() {
+        let backlog = |messages| Some(Backlog { messages, ..Backlog::default() });
+        let status = status(|observations| {
+            report_mut(observations, 2).groups[1].backlog = backlog(7);
+            report_mut(observations, 3).groups[1] =
+                GroupReport { backlog: backlog(9), ..group_report(1, 3, 3, 5) };
+        });
+        assert_eq!((status.backlog, status.groups[1].backlog), (backlog(9), backlog(9)));
     }
 
     #[test]

@@ -5,14 +5,14 @@
 
 use bytes::Bytes;
 use heliograph_cluster_api::admin::{
-    Alarm, BackupSnapshot, CertificateExpiry, ClockAction, ClusterStatus, DeadLetter,
+    Alarm, Backlog, BackupSnapshot, CertificateExpiry, ClockAction, ClusterStatus, DeadLetter,
     DeadLetterAction, DiskUsage, PendingSnapshot, RebalanceProgress,
 };
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_bytes::ByteBuf;
 
-use crate::rpc::service_tag;
+use crate::{rpc::service_tag, traffic::TrafficReport};
 
 /// Version of the admin RPC format.
 const VERSION: u8 = 1;
@@ -102,7 +102,7 @@ pub(crate) enum AdminRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AdminResponse {
     /// The response to [`AdminRequest::Report`].
-    Report(NodeReport),
+    Report(Box<NodeReport>),
     /// The rebalancing of replicas that [`AdminRequest::Rebalance`] requested has started.
     #[serde(rename = "Begun")]
     Started,
@@ -187,6 +187,9 @@ pub(crate) struct NodeReport {
     /// The expiry times of the node's TLS certificates.
     #[serde(default)]
     pub(crate) certificates: Vec<CertificateExpiry>,
+    /// The node's recent traffic. Release 0.2 does not report it.
+    #[serde(default)]
+    pub(crate) traffic: Option<TrafficReport>,
     /// One report for each replica on the node.
     pub(crate) groups: Vec<GroupReport>,
     /// The progress of replica moves, if the node leads the metadata group.
@@ -236,6 +239,9 @@ pub(crate) struct GroupReport {
     /// Whether the replica still lacks entries that it missed during a restart or a disk stall.
     #[serde(default)]
     pub(crate) is_catching_up: bool,
+    /// The shard's waiting messages. Reported only by a leader that has counted them.
+    #[serde(default)]
+    pub(crate) backlog: Option<Backlog>,
 }
 
 /// Encodes a message, prefixed with the service tag and the version byte.
@@ -267,7 +273,7 @@ mod tests {
     fn messages_round_trip_and_unknown_ones_are_rejected() {
         let bytes = encode(&AdminRequest::Report);
         assert_eq!(bytes.as_ref(), b"\x04\x01\xA6Report");
-        let response = AdminResponse::Report(report());
+        let response = AdminResponse::Report(report().into());
         let (kind, body) = service_tag::split(encode(&response)).unwrap();
         assert_eq!(kind, service_tag::ADMIN);
         assert_eq!(decode::<AdminResponse>(&body), Some(response));

@@ -9,6 +9,7 @@ mod opener;
 mod rpc_handler;
 #[cfg(test)]
 mod supervision_tests;
+mod traffic_monitor;
 
 use std::{sync::Arc, time::Duration};
 
@@ -321,9 +322,9 @@ fn spawn_startup_tasks(node: &Components, actor: &ActorRef<ReplicaRequest>) {
 
 /// Starts the node's periodic tasks. A task is restarted only if a panic cannot leave the state of
 /// Raft, the stores or the failure detector inconsistent.
-fn spawn_loops(node: &Components) {
-    let Components { process, membership, replicas, health, metadata, fail_safe, .. } = node;
-    let Components { heartbeats, elections, voter_check, checker, .. } = node;
+fn spawn_loops(node: &Arc<Components>) {
+    let Components { process, membership, replicas, health, metadata, fail_safe, .. } = &**node;
+    let Components { heartbeats, elections, voter_check, checker, .. } = &**node;
     let tasks = &process.tasks;
     let heartbeat =
         HeartbeatLoop::new(tasks, membership, replicas, health, heartbeats, elections, fail_safe);
@@ -344,6 +345,8 @@ fn spawn_loops(node: &Components) {
     tasks.spawn_permanent("integrity-monitor", integrity::run_monitor(Arc::clone(checker)));
     tasks.spawn_restarting("compare-digests", Arc::clone(checker), integrity::compare_periodically);
     tasks.spawn_restarting("health-monitor", Arc::clone(&node.readiness), monitor::run);
+    tasks.spawn_restarting("traffic-monitor", Arc::clone(node), traffic_monitor::run);
+    tasks.spawn_restarting("backlog-scan", Arc::clone(replicas), traffic_monitor::scan_backlogs);
     tasks.spawn_restarting("blob-repair", Arc::clone(&node.blob_repairer), |repairer| {
         repairer.run_repair_loop()
     });

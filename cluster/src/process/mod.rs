@@ -10,7 +10,7 @@ use heliograph_tasks::Supervisor;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::{config::Config, watch};
+use crate::{config::Config, traffic::TrafficCounters, watch};
 
 pub use failure::{JoinRejection, NodeFailure};
 
@@ -30,6 +30,7 @@ pub(crate) struct Process {
     pub(crate) stopping: CancellationToken,
     /// Owns the node's tasks. They are canceled later than `stopping`, once Raft has stopped.
     pub(crate) tasks: Supervisor,
+    pub(crate) traffic: Arc<TrafficCounters>,
 }
 
 impl Process {
@@ -43,6 +44,7 @@ impl Process {
             failure: watch::Sender::new(None),
             stopping: CancellationToken::new(),
             tasks: Supervisor::default(),
+            traffic: Arc::new(TrafficCounters::new()),
         })
     }
 

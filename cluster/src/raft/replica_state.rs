@@ -16,7 +16,7 @@ use heliograph_storage::{
 };
 use heliograph_tasks::Supervisor;
 use openraft::{EntryPayload, entry::RaftPayload};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{RwLock, RwLockReadGuard, oneshot};
 
 use super::{
@@ -262,6 +262,36 @@ impl ReplicaState {
         }
     }
 
+    /// Returns the shard's pending messages. Returns `None` for the metadata group, and until
+    /// [`Self::scan_backlog`] has counted the messages.
+    pub(crate) fn backlog(&self) -> Option<machine::ShardBacklog> {
+        match &self.inner.lock().machine {
+            Machine::Shard(machine) => machine.backlog(),
+            Machine::Meta(_) => None,
+        }
+    }
+
+    /// Returns `true` if [`Self::scan_backlog`] has work to do.
+    pub(crate) fn needs_backlog_scan(&self) -> bool {
+        matches!(&self.inner.lock().machine, Machine::Shard(shard) if shard.needs_backlog_scan())
+    }
+
+    /// Reads about `max_mailboxes` mailboxes to update [`Self::backlog`]. Blocks on disk reads, but
+    /// lets log entries be applied between two pages.
+    pub(crate) fn scan_backlog(&self, max_mailboxes: usize) -> Result<(), Error> {
+        /// The cost of finding a page, in mailboxes.
+        const PAGE_COST: usize = 4;
+        let mut cost = 0;
+        while cost < max_mailboxes {
+            let mut inner = self.inner.lock();
+            let Machine::Shard(machine) = &mut inner.machine else { break };
+            let Some(mailboxes) = machine.scan_backlog(&self.store.read())? else { break };
+            cost += mailboxes + PAGE_COST;
+            MutexGuard::unlock_fair(inner);
+        }
+        Ok(())
+    }
+
     /// Returns the store that holds the group's rows. The store lacks recent changes that the state
     /// machine still holds in its own cache.
     pub(crate) fn store(&self) -> &GroupState {
@@ -408,6 +438,10 @@ impl ReplicaState {
                 }
                 self.publish_time(machine);
                 self.queue_released(machine.take_released_blobs());
+                if let (Proposer::Local, GroupKind::Shard { observer, .. }) = (proposer, &self.kind)
+                {
+                    observer.on_messages_counted(applied.counts);
+                }
                 *effects = applied.effects;
                 Ok(EntryResponse::Shard(applied.outcomes))
             }

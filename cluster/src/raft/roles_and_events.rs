@@ -3,7 +3,7 @@
 use heliograph_transport::NodeId;
 
 use crate::{
-    machine::{Effect, UsageTotals},
+    machine::{Effect, MessageCounts, UsageTotals},
     model::ShardId,
 };
 
@@ -69,6 +69,9 @@ pub struct ShardUsage {
 pub trait ShardObserver: Send + Sync + 'static {
     /// Called after an entry from `term` has been applied locally.
     fn on_applied(&self, shard: ShardId, term: u64, effects: Vec<Effect>);
+    /// Called after an entry that this replica proposed has been applied, with the number of
+    /// messages that the entry added and removed. At most one replica reports each entry.
+    fn on_messages_counted(&self, _counts: MessageCounts) {}
     /// Called when the local replica observes a leadership change.
     fn on_leadership_change(&self, shard: ShardId, leadership: &Leadership);
 }

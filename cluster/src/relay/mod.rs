@@ -58,7 +58,7 @@ use self::{
 use crate::{
     blobs::ClusterBlobs,
     health::NodeHealth,
-    machine::{Effect, queries::StoredMessage},
+    machine::{Effect, MessageCounts, queries::StoredMessage},
     membership::Membership,
     model::ShardId,
     process::Process,
@@ -111,7 +111,7 @@ impl RelayService {
         let tracer = MessageTracer::new(process, membership);
         let boot_id = env.random_u64();
         let sessions =
-            Arc::new(SessionManager::new(&router, &large_content, &tracer, tasks, boot_id));
+            Arc::new(SessionManager::new(&router, &large_content, &tracer, process, boot_id));
         let sink: Weak<SessionManager> = Arc::downgrade(&sessions);
         notifier.set_local_sink(sink);
         let ephemeral =
@@ -158,6 +158,11 @@ impl RelayService {
     /// Returns the [`Relay`] implementation for frontends.
     pub(crate) fn relay(&self) -> Arc<dyn Relay> {
         Arc::clone(&self.handle) as Arc<dyn Relay>
+    }
+
+    /// Returns the number of client connections that are subscribed to a mailbox.
+    pub(crate) fn session_count(&self) -> usize {
+        self.sessions.index.count()
     }
 
     /// Returns the signal that reports shards with pending entity messages.
@@ -252,6 +257,10 @@ impl RelayService {
 impl ShardObserver for RelayService {
     fn on_applied(&self, shard: ShardId, term: u64, effects: Vec<Effect>) {
         self.service.on_applied(shard, term, effects);
+    }
+
+    fn on_messages_counted(&self, counts: MessageCounts) {
+        self.sessions.traffic.record_applied(counts);
     }
 
     fn on_leadership_change(&self, shard: ShardId, leadership: &Leadership) {

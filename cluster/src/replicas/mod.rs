@@ -8,6 +8,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
+use heliograph_cluster_api::admin::Backlog;
 use heliograph_storage::{Error as StorageError, GroupId, GroupState};
 use parking_lot::{Mutex, RwLock};
 use ractor::ActorRef;
@@ -16,6 +17,7 @@ use tokio::sync::oneshot;
 use crate::{
     config::Stores,
     membership::Membership,
+    metadata::group_ids::shard_of,
     process::NodeFailure,
     raft::{RaftGroup, spawn_blocking, write_durably},
     shard::local_shards::LocalShards,
@@ -88,6 +90,19 @@ impl Replicas {
 
     pub(crate) fn all_groups(&self) -> Vec<Arc<RaftGroup>> {
         self.groups.read().values().cloned().collect()
+    }
+
+    /// Returns the waiting messages of a local replica. Returns `None` for the metadata group, and
+    /// for a replica that is still counting its messages.
+    pub(crate) fn backlog(&self, group: &RaftGroup) -> Option<Backlog> {
+        let now_ms = self.shards.get(shard_of(group.id)?)?.now_ms();
+        let backlog = group.state.backlog()?;
+        let age_ms = backlog.oldest_ms.map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms));
+        Some(Backlog {
+            messages: backlog.messages,
+            bytes: backlog.bytes,
+            oldest_age_seconds: age_ms / 1000,
+        })
     }
 
     /// Returns `true` if all shard replicas assigned to this node are open.

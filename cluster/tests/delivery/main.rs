@@ -29,6 +29,7 @@ mod sleeping_phones;
 mod snapshots;
 mod support;
 mod traces;
+mod traffic;
 
 /// Runs `scenario` in a new runtime with paused time. All randomness is derived from `seed`.
 fn simulate<F: Future<Output = ()>>(seed: u64, scenario: impl FnOnce(u64) -> F) {

@@ -419,6 +419,57 @@ tests:
       - {expr: *firing, eval_time: 15m, exp_samples: []}
       - {expr: *firing, eval_time: 40m, exp_samples: [{labels: '{alertname="HeliographClockJump"}', value: 1}]}
       - {expr: *firing, eval_time: 75m, exp_samples: []}
+  # Full mailboxes do not fire the alert. Later, the cluster is overloaded.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_cluster_messages_accepted_total{instance="1"}', values: '0+600x90'}
+      - {series: 'heliograph_cluster_messages_rejected_total{instance="2",reason="mailbox-full"}', values: '0+600x90'}
+      - {series: 'heliograph_cluster_messages_rejected_total{instance="2",reason="overloaded"}', values: '0+6x60 360+60x30'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 55m, exp_samples: []}
+      - {expr: *firing, eval_time: 85m, exp_samples: [{labels: '{alertname="HeliographMessagesRejected"}', value: 1}]}
+  # After an hour, 10% of sends take more than 1 second.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_cluster_message_accept_duration_seconds_bucket{le="1"}', values: '0+600x60 36000+540x30'}
+      - {series: 'heliograph_cluster_message_accept_duration_seconds_bucket{le="5"}', values: '0+600x91'}
+      - {series: 'heliograph_cluster_message_accept_duration_seconds_bucket{le="+Inf"}', values: '0+600x91'}
+      - {series: 'heliograph_cluster_message_accept_duration_seconds_count', values: '0+600x91'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 55m, exp_samples: []}
+      - {expr: *firing, eval_time: 90m, exp_samples: [{labels: '{alertname="HeliographSendLatencyHigh"}', value: 1}]}
+  # Half of the recipients are offline, which is normal. Later, acknowledgements stop.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_cluster_messages_accepted_total', values: '0+600x120'}
+      - {series: 'heliograph_cluster_messages_acknowledged_total', values: '0+300x60 18000x60'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 55m, exp_samples: []}
+      - {expr: *firing, eval_time: 115m, exp_samples: [{labels: '{alertname="HeliographBacklogGrowing"}', value: 1}]}
+  # A few messages always expire. Later, half of them do.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_cluster_messages_acknowledged_total', values: '0+600x240'}
+      - {series: 'heliograph_cluster_messages_expired_total', values: '0+30x120 3600+600x120'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 115m, exp_samples: []}
+      - {expr: *firing, eval_time: 235m, exp_samples: [{labels: '{alertname="HeliographMessagesExpiring"}', value: 1}]}
+  # A restart is too short to fire the alert. A long outage fires it, although the leader
+  # changes.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_cluster_under_replicated_shards{instance="1"}', values: '0x10 4x10 0x38 4x20 0x30'}
+      - {series: 'heliograph_cluster_under_replicated_shards{instance="2"}', values: '0x80 4x30'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 25m, exp_samples: []}
+      - {expr: *firing, eval_time: 100m, exp_samples: [{labels: '{alertname="HeliographShardsUnderReplicated"}', value: 1}]}
+  # A replica catches up after a restart. Later, it falls further and further behind.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_cluster_replica_lag_seconds{instance="1"}', values: '0x9 50 20 0x48 0+30x30'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 15m, exp_samples: []}
+      - {expr: *firing, eval_time: 85m, exp_samples: [{labels: '{alertname="HeliographReplicaLagging"}', value: 1}]}
   # Two gateways each transmit for 6 minutes per hour, which is 10%.
   - interval: 1m
     input_series:

@@ -209,6 +209,7 @@ pub(crate) async fn receive_messages(
             Vec::new()
         }
     };
+    service.relay.count_delivered(messages.len());
     if is_long_poll && !messages.is_empty() {
         // The API key may have been revoked during the long poll.
         service.relay.verify_principal(&caller, service.timeout.deadline()).await?;

@@ -8,6 +8,7 @@ mod error;
 mod progress;
 mod salvage;
 mod status;
+mod traffic;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -21,6 +22,7 @@ pub use error::AdminError;
 pub use progress::RebalanceProgress;
 pub use salvage::{SalvageAction, SalvageReport};
 pub use status::*;
+pub use traffic::{Backlog, Traffic};
 
 /// A node id, assigned by the operator.
 pub type NodeNumber = u16;

@@ -7,7 +7,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Alarm, NodeNumber, RebalanceProgress};
+use super::{Alarm, Backlog, NodeNumber, RebalanceProgress, Traffic};
 use crate::Setting;
 
 /// The status of the whole cluster.
@@ -27,6 +27,12 @@ pub struct ClusterStatus {
     pub nodes: Vec<NodeStatus>,
     /// All Raft groups: the metadata group first, then the shards.
     pub groups: Vec<GroupStatus>,
+    /// The recent traffic of the nodes that responded. `None` if no node reports its traffic.
+    #[serde(default)]
+    pub traffic: Option<Traffic>,
+    /// The waiting messages of the shards whose backlog is known. `None` if there is no such shard.
+    #[serde(default)]
+    pub backlog: Option<Backlog>,
     /// Replica moves in progress.
     pub moves: Vec<MoveStatus>,
     /// The progress of rebalancing, or `None` while no node coordinates it.
@@ -119,6 +125,9 @@ pub struct NodeStatus {
     /// The node's certificates. Empty if the node is unreachable.
     #[serde(default)]
     pub certificates: Vec<CertificateExpiry>,
+    /// The node's recent traffic. `None` if the node is unreachable or runs release 0.2.
+    #[serde(default)]
+    pub traffic: Option<Traffic>,
 }
 
 /// The expiry time of one of a node's certificates.
@@ -254,6 +263,10 @@ pub struct GroupStatus {
     /// an older release that does not report this number.
     #[serde(default)]
     pub configured_voters: usize,
+    /// The shard's waiting messages. `None` for the metadata group, and for a shard whose leader is
+    /// missing, is still counting its messages, or runs release 0.2.
+    #[serde(default)]
+    pub backlog: Option<Backlog>,
 }
 
 impl GroupStatus {

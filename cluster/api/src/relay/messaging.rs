@@ -41,6 +41,10 @@ pub trait Messaging: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Vec<Message>, RelayError>>;
 
+    /// Adds messages to the delivery statistics. A frontend calls this for the results of
+    /// [`Messaging::receive`] that it passes on to the client.
+    fn count_delivered(&self, _messages: usize) {}
+
     /// Deletes messages that the device has received. Returns their number after the deletion is
     /// committed.
     fn acknowledge(

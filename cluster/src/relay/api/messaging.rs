@@ -274,6 +274,6 @@ impl MessagingApi {
         // already gone.
         let _ = sink.push(Push::Close(reason));
         let seed = self.env.random_u64();
-        Arc::new(RejectedSession::new(&self.router, &self.large_content, seed))
+        Arc::new(RejectedSession::new(&self.sessions, seed))
     }
 }

@@ -158,7 +158,12 @@ impl Messaging for RelayHandle {
         message: NewMessage,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Accepted, RelayError>> {
-        Box::pin(self.messaging.store_message(message, deadline))
+        Box::pin(async move {
+            let started_at = Instant::now();
+            let result = self.messaging.store_message(message, deadline).await;
+            self.messaging.sessions.traffic.record_send(started_at, &result);
+            result
+        })
     }
 
     fn check_quota(
@@ -176,6 +181,10 @@ impl Messaging for RelayHandle {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Vec<Message>, RelayError>> {
         Box::pin(self.messaging.fetch(device.clone(), fetch, deadline))
+    }
+
+    fn count_delivered(&self, messages: usize) {
+        self.messaging.sessions.traffic.record_delivered(messages);
     }
 
     fn acknowledge(

@@ -17,10 +17,7 @@ use heliograph_transport::BoxFuture;
 use tokio::{sync::Mutex, time::Instant};
 
 use super::{manager::SessionManager, ordered_sender::OrderedSender, shard_sessions::SessionEntry};
-use crate::{
-    model::Priority,
-    relay::{call_signals::confirm_call, large_content::LargeContent, router::ShardRouter},
-};
+use crate::{model::Priority, relay::call_signals::confirm_call};
 
 /// The [`Session`] of one connection. Dropping the handle ends the session.
 pub(crate) struct SessionHandle {
@@ -78,6 +75,7 @@ impl SessionHandle {
 
 impl Session for SessionHandle {
     fn mark_delivered(&self, items: &[(Priority, u64)]) {
+        self.manager.traffic.record_delivered(items.len());
         self.entry.on_written(items);
     }
 
@@ -124,8 +122,11 @@ impl Session for SessionHandle {
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Accepted, RelayError>> {
         Box::pin(async move {
+            let started_at = Instant::now();
             if self.entry.is_revoked.load(Ordering::Relaxed) {
-                return Err(RelayError::Unauthenticated);
+                let result = Err(RelayError::Unauthenticated);
+                self.manager.traffic.record_send(started_at, &result);
+                return result;
             }
             let auto_approves = self.entry.auto_approves_contacts.load(Ordering::Relaxed);
             let trace = self.manager.tracer.trace_send(&message);
@@ -143,6 +144,7 @@ impl Session for SessionHandle {
                         .await
                 }
             };
+            self.manager.traffic.record_send(started_at, &result);
             if let Some(trace) = trace {
                 trace.end_send(&result);
             }
@@ -164,24 +166,15 @@ impl Drop for SessionHandle {
 /// The session of a connection that was told to close immediately after it connected. The client
 /// receives no messages, but can still send messages until it disconnects.
 pub(crate) struct RejectedSession {
-    router: Arc<ShardRouter>,
-    large_content: Arc<LargeContent>,
+    manager: Arc<SessionManager>,
     outbound: OrderedSender,
 }
 
 impl RejectedSession {
     /// Creates the session for a connection that must close immediately. `seed` must be random,
     /// because it determines the sequence numbers of the messages that the connection sends.
-    pub(crate) fn new(
-        router: &Arc<ShardRouter>,
-        large_content: &Arc<LargeContent>,
-        seed: u64,
-    ) -> Self {
-        Self {
-            router: Arc::clone(router),
-            large_content: Arc::clone(large_content),
-            outbound: OrderedSender::new(seed),
-        }
+    pub(crate) fn new(manager: &Arc<SessionManager>, seed: u64) -> Self {
+        Self { manager: Arc::clone(manager), outbound: OrderedSender::new(seed) }
     }
 }
 
@@ -204,7 +197,11 @@ impl Session for RejectedSession {
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Accepted, RelayError>> {
         Box::pin(async move {
-            self.outbound.send(&self.router, &self.large_content, message, deadline).await
+            let SessionManager { router, large_content, traffic, .. } = &*self.manager;
+            let started_at = Instant::now();
+            let result = self.outbound.send(router, large_content, message, deadline).await;
+            traffic.record_send(started_at, &result);
+            result
         })
     }
 }

@@ -32,6 +32,11 @@ pub(crate) struct SessionIndex {
 }
 
 impl SessionIndex {
+    /// Returns the number of open sessions.
+    pub(crate) fn count(&self) -> usize {
+        self.entries.read().by_id.len()
+    }
+
     pub(super) fn register(&self, entry: &Arc<SessionEntry>) {
         let mut index = self.entries.write();
         index.by_mailbox.insert((entry.mailbox, entry.id));

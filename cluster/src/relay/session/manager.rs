@@ -31,6 +31,7 @@ use super::{
 use crate::{
     LeaderTable, metrics,
     model::{MailboxKey, Priority, ShardId},
+    process::Process,
     relay::{
         api_keys::KeyCache,
         contact_cache::ContactCache,
@@ -40,6 +41,7 @@ use crate::{
         traces::MessageTracer,
         wire::{Deliver, MAX_ACK_ITEMS, RelayNotice, RelayRequest},
     },
+    traffic::TrafficCounters,
 };
 
 /// Maximum time spent committing a closed connection's remaining acknowledgements.
@@ -51,6 +53,7 @@ pub(crate) struct SessionManager {
     pub(super) router: Arc<ShardRouter>,
     pub(super) large_content: Arc<LargeContent>,
     pub(super) tracer: Arc<MessageTracer>,
+    pub(crate) traffic: Arc<TrafficCounters>,
     pub(super) tasks: Supervisor,
     /// Random id of this process, which changes on every restart.
     pub(crate) boot_id: u64,
@@ -69,9 +72,10 @@ impl SessionManager {
         router: &Arc<ShardRouter>,
         large_content: &Arc<LargeContent>,
         tracer: &Arc<MessageTracer>,
-        tasks: &Supervisor,
+        process: &Process,
         boot_id: u64,
     ) -> Self {
+        let tasks = &process.tasks;
         let index = Arc::default();
         let pusher = Pusher {
             large_content: Arc::clone(large_content),
@@ -82,6 +86,7 @@ impl SessionManager {
             router: Arc::clone(router),
             large_content: Arc::clone(large_content),
             tracer: Arc::clone(tracer),
+            traffic: Arc::clone(&process.traffic),
             tasks: tasks.clone(),
             boot_id,
             index,

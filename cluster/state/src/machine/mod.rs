@@ -49,7 +49,7 @@ pub use delivery::{
     SubscriptionId, SubscriptionResume,
 };
 pub use devices::links::MAX_LINKS;
-pub use mailbox::merged_rows::MergedRows;
+pub use mailbox::{backlog::ShardBacklog, merged_rows::MergedRows};
 pub use quota::{check::QuotaQuery, sender_usage::UsageTotals};
 pub use rows::{
     ApiKeyRow, DeviceRow, LinkRow, OwnershipProof,
@@ -63,5 +63,6 @@ pub use time::{
     clock::{ClockReadings, JUMP_THRESHOLD_MS, LARGE_JUMP_THRESHOLD_MS, ShardClock},
 };
 pub use types::{
-    Gap, MailboxCounts, MessageOrigin, MessageSummary, QueueCounts, QueuePage, RemovalReason,
+    Gap, MailboxCounts, MessageCounts, MessageOrigin, MessageSummary, QueueCounts, QueuePage,
+    RemovalReason,
 };

@@ -156,6 +156,18 @@ impl Default for QueueCounts {
     }
 }
 
+/// The number of messages that a batch of commands added to mailboxes or removed from them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MessageCounts {
+    /// Messages that were stored, including receipts and copies for linked devices.
+    pub accepted: u64,
+    /// Pending messages that were acknowledged or retained. A retained message is not counted again
+    /// when it is deleted.
+    pub acknowledged: u64,
+    /// Pending messages that expired.
+    pub expired: u64,
+}
+
 /// The metadata of a message that is stored in a mailbox, without the message's content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MessageSummary {

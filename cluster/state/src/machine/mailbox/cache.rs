@@ -91,6 +91,11 @@ impl MailboxCache {
         self.unflushed_bytes
     }
 
+    /// Returns the mailboxes that may have changes that are not yet written as rows.
+    pub(crate) fn dirty_mailboxes(&self) -> &[MailboxKey] {
+        &self.dirty
+    }
+
     /// Returns the earliest expiry time among the cached messages that have not been written as
     /// rows yet.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
@@ -126,8 +131,10 @@ impl MailboxCache {
             cached.row.remove(position.0, message.bytes());
             let charge = cached.row.release_sender_charge(message.sender_hash, message.bytes());
             self.unflushed_bytes -= message.value.len();
+            let bytes = message.bytes() as u64;
             let UnflushedMessage { fingerprint, dedup_location, blob, .. } = message;
             return Ok(Some(RemovedMessage {
+                bytes,
                 fingerprint,
                 dedup_location: Some(dedup_location),
                 blob,
@@ -142,8 +149,10 @@ impl MailboxCache {
         target.delete(&layout::id_index(mailbox, row.fingerprint, position));
         cached.row.remove(position.0, row.bytes(&value));
         let charge = cached.row.release_sender_charge(senders::hash(row.sender), row.bytes(&value));
+        let bytes = row.bytes(&value) as u64;
         let blob = row.blob.map(Box::new);
         Ok(Some(RemovedMessage {
+            bytes,
             fingerprint: row.fingerprint,
             dedup_location: None,
             blob,
@@ -323,6 +332,8 @@ impl CachedMailbox {
 /// Details of a removed message, needed to update the deduplication table, blobs and sender usage.
 #[derive(Debug, PartialEq)]
 pub(crate) struct RemovedMessage {
+    /// The combined size of the message's row and blob.
+    pub(crate) bytes: u64,
     /// A keyed hash of the message's recipient and message id, which identifies the message in the
     /// deduplication table.
     pub(crate) fingerprint: u128,
@@ -452,6 +463,7 @@ mod tests {
             enqueue(&mut cache, &rows, seq);
             let removed = cache.remove_message(&mut rows, &key(1), (Priority::Normal, seq));
             let expected = RemovedMessage {
+                bytes: value.len() as u64,
                 fingerprint: 7,
                 dedup_location: Some(0),
                 blob: None,

@@ -1,6 +1,7 @@
-//! Mailbox state inside the shard state machine: the write-back cache, deduplication table and
-//! contacts.
+//! Mailbox state inside the shard state machine: the write-back cache, deduplication table,
+//! contacts and backlog totals.
 
+pub(crate) mod backlog;
 pub(crate) mod cache;
 pub(crate) mod contacts;
 pub(crate) mod dedup;

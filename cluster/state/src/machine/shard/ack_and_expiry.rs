@@ -10,7 +10,7 @@ use crate::{
         BlobOwner, Effect, Outcome, ReceiptCommand, RemovalReason,
         apply_context::ApplyContext,
         entities::{self, RoutedMessage},
-        mailbox::contacts,
+        mailbox::{cache::RemovedMessage, contacts},
         rows::{self, layout},
     },
     model::{MailboxKey, Priority},
@@ -130,6 +130,27 @@ impl ShardStateMachine {
         Ok(())
     }
 
+    /// Removes a pending message from the cache or the rows, and updates the statistics. Returns
+    /// `None` if the message is not pending.
+    pub(super) fn remove_pending<R: RowsWrite + ?Sized>(
+        &mut self,
+        ctx: &mut ApplyContext<'_, R>,
+        mailbox: &MailboxKey,
+        position: (Priority, u64),
+        reason: RemovalReason,
+    ) -> Result<Option<RemovedMessage>, storage::Error> {
+        let removed = ctx.mailboxes.remove_message(ctx.rows, mailbox, position)?;
+        if let Some(removed) = &removed {
+            self.backlog.on_removed((*mailbox, position), removed.bytes);
+            match reason {
+                RemovalReason::Acknowledged => self.counts.acknowledged += 1,
+                RemovalReason::Expired => self.counts.expired += 1,
+                RemovalReason::Cancelled => {}
+            }
+        }
+        Ok(removed)
+    }
+
     /// Removes a message from a mailbox. Returns the removal reason that was recorded, or `None` if
     /// there is no such message.
     ///
@@ -143,7 +164,7 @@ impl ShardStateMachine {
         position: (Priority, u64),
         reason: RemovalReason,
     ) -> Result<Option<RemovalReason>, storage::Error> {
-        let (removed, reason) = match ctx.mailboxes.remove_message(ctx.rows, mailbox, position)? {
+        let (removed, reason) = match self.remove_pending(ctx, mailbox, position, reason)? {
             Some(removed) => (removed, reason),
             None => match self.take_retained(ctx, mailbox, position)? {
                 Some(removed) if reason == RemovalReason::Expired => {

@@ -21,7 +21,7 @@ use crate::{
             senders::{self, SenderCharge, SendersRow},
         },
     },
-    model::{MAX_CONTENT_BYTES, Message, Priority},
+    model::{MAX_CONTENT_BYTES, MailboxKey, Message, Priority},
 };
 
 /// Maximum number of pending messages in a mailbox that may have the same message id. This limit
@@ -128,7 +128,7 @@ impl ShardStateMachine {
             sender_hash,
             dedup_location,
         };
-        ctx.mailboxes.insert_message(ctx.rows, &enqueue.mailbox, unflushed)?;
+        self.insert_pending(ctx, &enqueue.mailbox, unflushed)?;
         ctx.emit(|| {
             let message =
                 build_message(enqueue, seq, (self.time_ms, expires_ms), row.has_suffix).into();
@@ -138,6 +138,19 @@ impl ShardStateMachine {
             self.send_copies(ctx, enqueue)?;
         }
         Ok(self.enqueued_outcome(seq, self.time_ms, false))
+    }
+
+    /// Adds an accepted message to its mailbox, and updates the statistics.
+    fn insert_pending<R: RowsWrite + ?Sized>(
+        &mut self,
+        ctx: &mut ApplyContext<'_, R>,
+        mailbox: &MailboxKey,
+        message: UnflushedMessage,
+    ) -> Result<(), storage::Error> {
+        let key = (*mailbox, (message.priority, message.seq));
+        self.backlog.on_added(key, message.bytes() as u64, self.time_ms);
+        self.counts.accepted += 1;
+        ctx.mailboxes.insert_message(ctx.rows, mailbox, message)
     }
 
     /// Builds the row of a message that is accepted now.

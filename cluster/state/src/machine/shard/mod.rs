@@ -16,6 +16,7 @@ mod linked_copies;
 #[cfg(test)]
 mod model_tests;
 mod pong_retention;
+mod statistics;
 
 use std::collections::BTreeSet;
 
@@ -23,13 +24,13 @@ use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
 use self::{clock_jumps::ClockJumpState, linked_copies::EnqueuePath};
 use super::{
-    Command, CommandBatch, Effect, Enqueue, MergedRows, Outcome, QuotaOverrides, ReleasedBlob,
-    RemovalReason, SenderShares, ShardConfig, ShardQuotas,
+    Command, CommandBatch, Effect, Enqueue, MergedRows, MessageCounts, Outcome, QuotaOverrides,
+    ReleasedBlob, RemovalReason, SenderShares, ShardConfig, ShardQuotas,
     apply_context::ApplyContext,
     blobs::BlobTracker,
     devices::{api_keys, links, registration},
     entities::{self, EntityCommand},
-    mailbox::{cache::MailboxCache, contacts, dedup::DedupTable},
+    mailbox::{backlog::BacklogTracker, cache::MailboxCache, contacts, dedup::DedupTable},
     quota::{
         mailbox_quota::MailboxQuota,
         sender_usage::{ShardSenderUsage, UsageTotals},
@@ -65,6 +66,8 @@ pub struct ApplyResult {
     /// The state changes that the tasks on the shard's leader must be told about, in the order in
     /// which they occurred.
     pub effects: Vec<Effect>,
+    /// The number of messages that the batch added and removed.
+    pub counts: MessageCounts,
 }
 
 /// The deterministic state machine that applies a shard's committed commands to its rows.
@@ -81,6 +84,9 @@ pub struct ShardStateMachine {
     seq_floor: u64,
     dedup: DedupTable,
     mailboxes: MailboxCache,
+    backlog: BacklogTracker,
+    /// The number of messages that the current batch has added and removed.
+    counts: MessageCounts,
     blobs: BlobTracker,
     /// The messages that were permanently rejected in the current batch of commands. Each entry
     /// holds a message's fingerprint (hash) and its number within its connection. A message
@@ -124,6 +130,8 @@ impl ShardStateMachine {
             seq_floor,
             dedup,
             mailboxes,
+            backlog: BacklogTracker::default(),
+            counts: MessageCounts::default(),
             blobs,
             rejected_in_batch,
             eviction_queue: Vec::new(),
@@ -173,7 +181,7 @@ impl ShardStateMachine {
     ) -> Result<ApplyResult, storage::Error> {
         let effects = Vec::with_capacity(batch.commands.len());
         let (outcomes, effects) = self.apply_batch(rows, batch, Some(effects))?;
-        Ok(ApplyResult { outcomes, effects: effects.unwrap_or_default() })
+        Ok(ApplyResult { outcomes, effects: effects.unwrap_or_default(), counts: self.counts })
     }
 
     /// Applies a committed batch of commands without reporting the resulting state changes
@@ -197,6 +205,7 @@ impl ShardStateMachine {
         effects: Option<Vec<Effect>>,
     ) -> Result<(Vec<Outcome>, Option<Vec<Effect>>), storage::Error> {
         self.time_ms = self.time_ms.max(batch.time_ms);
+        self.counts = MessageCounts::default();
         self.dedup.expire(self.time_ms, rows);
         let mut ctx =
             ApplyContext { rows, mailboxes: std::mem::take(&mut self.mailboxes), effects };

@@ -65,7 +65,7 @@ impl ShardStateMachine {
             None => ctx.rows.get(&layout::message(mailbox, priority, seq))?,
         };
         let Some(value) = value else { return Ok(false) };
-        let removed = ctx.mailboxes.remove_message(ctx.rows, mailbox, position)?;
+        let removed = self.remove_pending(ctx, mailbox, position, RemovalReason::Acknowledged)?;
         let charge = removed.and_then(|removed| removed.charge);
 
         let mut row: MessageRow<'_> = rows::decode(&value)?;
@@ -108,12 +108,14 @@ impl ShardStateMachine {
         ctx.rows.delete(&layout::expiry(row.expires_ms, mailbox, position.0, position.1));
         ctx.rows.delete(&layout::id_index(mailbox, row.fingerprint, position));
         usage.count -= 1;
-        usage.bytes -= row.bytes(&value) as u64;
+        let bytes = row.bytes(&value) as u64;
+        usage.bytes -= bytes;
         let released = usage.new_device_bytes.saturating_sub(usage.bytes);
         usage.new_device_bytes -= released;
         self.sender_usage.adjust_new_device_bytes(-released.cast_signed());
         let blob = row.blob.map(Box::new);
         Ok(Some(RemovedMessage {
+            bytes,
             fingerprint: row.fingerprint,
             dedup_location: None,
             blob,
