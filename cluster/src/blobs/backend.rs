@@ -181,6 +181,7 @@ impl ClusterBlobs {
             root,
             replicas: replicas.into_iter().collect(),
             from_new_device: false,
+            child_shard: None,
         })
     }
 }

@@ -154,6 +154,7 @@ impl BlobWriter {
             root: compute_root_checksum(checksums),
             replicas: stored_on,
             from_new_device: false,
+            child_shard: None,
         })
     }
 

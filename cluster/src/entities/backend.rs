@@ -6,8 +6,8 @@ use std::sync::Arc;
 use heliograph_cluster_api::{
     Env, RelayError,
     entities::{
-        ChangeCause, CommitOutcome, EntityBackend, EntityError, EntityId, EntityProposal,
-        EntityView, EntityWatch, IdempotencyKey, RowRange,
+        ChangeCause, CommitOutcome, EntityBackend, EntityError, EntityId, EntityKind,
+        EntityProposal, EntityView, EntityWatch, IdempotencyKey, RowRange, index,
     },
 };
 use heliograph_transport::BoxFuture;
@@ -105,8 +105,8 @@ impl EntityBackend for ClusterEntityBackend {
         self.watches.watch(topology.shard_of(entity.slot), entity)
     }
 
-    fn shard_count(&self) -> Result<u16, EntityError> {
-        Ok(u16::try_from(self.topology()?.shards.len()).expect("a cluster has at most 256 shards"))
+    fn indexes(&self, kind: EntityKind) -> Result<Vec<EntityId>, EntityError> {
+        Ok(self.topology()?.shards().map(|shard| index::entity_id(kind, shard.0)).collect())
     }
 
     fn features(&self) -> u64 {

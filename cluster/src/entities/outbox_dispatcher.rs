@@ -173,7 +173,7 @@ impl OutboxDispatcher {
             let (handle, fence) = self.shards.require_leader(from)?;
             let batch = handle
                 .read(|rows| queries::outbox_batch(rows, to, MAX_BATCH_MESSAGES, MAX_BATCH_BYTES));
-            let OutboxBatch { epoch, first_seq, mut messages } =
+            let OutboxBatch { epoch, first_seq, mut messages, .. } =
                 batch.map_err(|_| JobError::Unavailable)?;
             if messages.is_empty() {
                 return Ok(());
@@ -185,7 +185,13 @@ impl OutboxDispatcher {
             self.copy_blob((from, to), &mut messages).await?;
             let deadline = Instant::now() + STEP_TIMEOUT;
             let last_sent = first_seq + messages.len() as u64 - 1;
-            let command = Box::new(EntityCommand::Receive { from, epoch, first_seq, messages });
+            let command = Box::new(EntityCommand::Receive {
+                from,
+                epoch,
+                first_seq,
+                messages,
+                scope: Default::default(),
+            });
             let request = RelayRequest::Entities { shard: to, command };
             let routed =
                 self.router.call_shard(to, RequestClass::Internal, &request, deadline).await;

@@ -70,6 +70,7 @@ fn entity_commands() -> Vec<Command> {
             epoch: OutboxEpoch { number: 4, previous_last_seq: 1 },
             first_seq: 2,
             messages: vec![],
+            scope: Default::default(),
         },
         EntityCommand::TruncateOutbox { to: ShardId(1), last_seq: 3 },
         EntityCommand::StartEpoch,
@@ -122,6 +123,7 @@ fn batches() -> Vec<CommandBatch> {
         epoch: OutboxEpoch::default(),
         first_seq: 1,
         messages: vec![RoutedMessage::LinkedCopy(copied.into())],
+        scope: Default::default(),
     };
     let mut links: Vec<_> = relay::links().map(|link| Command::Link(link.into())).into();
     links.push(Command::Entities(arrive.into()));

@@ -12,9 +12,9 @@ use futures_util::{StreamExt, stream};
 use heliograph_cluster_api::{
     BoxFuture, Clock, Env,
     entities::{
-        ChangeCause, ChangeSet, CommitOutcome, EntityBackend, EntityError, EntityId, EntityMessage,
-        EntityProposal, EntityView, EntityWatch, HandlerRegistry, IdempotencyKey, OutboxMessage,
-        RowRange,
+        ChangeCause, ChangeSet, CommitOutcome, EntityBackend, EntityError, EntityId, EntityKind,
+        EntityMessage, EntityProposal, EntityView, EntityWatch, HandlerRegistry, IdempotencyKey,
+        OutboxMessage, RowRange,
         index::{self, IndexUpdate},
     },
 };
@@ -225,8 +225,8 @@ impl EntityBackend for InMemoryEntities {
         Ok(EntityWatch::new(notifications.boxed()))
     }
 
-    fn shard_count(&self) -> Result<u16, EntityError> {
-        Ok(SHARDS)
+    fn indexes(&self, kind: EntityKind) -> Result<Vec<EntityId>, EntityError> {
+        Ok((0..SHARDS).map(|shard| index::entity_id(kind, shard)).collect())
     }
 
     fn features(&self) -> u64 {

@@ -7,8 +7,8 @@ use std::sync::{
 
 use futures_util::future::BoxFuture;
 use heliograph_cluster_api::entities::{
-    ChangeCause, CommitOutcome, Entities, EntityBackend, EntityError, EntityId, EntityProposal,
-    EntityView, EntityWatch, IdempotencyKey, RowRange,
+    ChangeCause, CommitOutcome, Entities, EntityBackend, EntityError, EntityId, EntityKind,
+    EntityProposal, EntityView, EntityWatch, IdempotencyKey, RowRange,
 };
 use tokio::time::Instant;
 
@@ -58,8 +58,12 @@ impl EntityBackend for FlakyBackend {
         self.inner.watch(entity)
     }
 
-    fn shard_count(&self) -> Result<u16, EntityError> {
-        self.inner.shard_count()
+    fn indexes(&self, kind: EntityKind) -> Result<Vec<EntityId>, EntityError> {
+        self.inner.indexes(kind)
+    }
+
+    fn index_parts(&self, index: &EntityId) -> Result<Vec<EntityId>, EntityError> {
+        self.inner.index_parts(index)
     }
 
     fn features(&self) -> u64 {

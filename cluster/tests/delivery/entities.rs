@@ -454,8 +454,13 @@ fn sim_out_of_sync_shards_start_new_outbox_epoch() {
         };
         let (from, to) = ("ahead", name_on_other_shard("ahead"));
         let epoch = OutboxEpoch { number: 5, previous_last_seq: 0 };
-        let arrive =
-            EntityCommand::Receive { from: shard(from), epoch, first_seq: 1, messages: Vec::new() };
+        let arrive = EntityCommand::Receive {
+            from: shard(from),
+            epoch,
+            first_seq: 1,
+            messages: Vec::new(),
+            scope: Default::default(),
+        };
         let target = handle(&to).await;
         target.propose(Command::Entities(Box::new(arrive)), deadline()).await.unwrap();
         post_and_wait(&cluster, from, &to, 1).await;

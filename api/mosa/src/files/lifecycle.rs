@@ -597,7 +597,13 @@ mod tests {
         let mut id = [0; 16];
         id[..4].copy_from_slice(&number.to_be_bytes());
         let blob = Blob { id, key: [2; 32], bytes: 10 };
-        UploadedBlob { blob, root: [0; 32], replicas: vec![1], from_new_device: false }
+        UploadedBlob {
+            blob,
+            root: [0; 32],
+            replicas: vec![1],
+            from_new_device: false,
+            child_shard: None,
+        }
     }
 
     fn upload(

@@ -5,7 +5,9 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::{ChangeCause, ChangeSet, EntityId, EntityView, EntityWatch, IdempotencyKey, RowRange};
+use super::{
+    ChangeCause, ChangeSet, EntityId, EntityKind, EntityView, EntityWatch, IdempotencyKey, RowRange,
+};
 
 /// A proposed change to an entity.
 #[derive(Clone, Debug, PartialEq)]
@@ -68,6 +70,10 @@ pub enum EntityError {
     /// The transaction was aborted with a [`super::TxnError`].
     #[error(transparent)]
     Txn(#[from] super::TxnError),
+    /// The index no longer exists, because its shard was split. Read each of its
+    /// [`super::Entities::index_parts`] instead.
+    #[error("the shard of the index was split, try again")]
+    IndexSplit,
 }
 
 impl EntityError {
@@ -108,11 +114,20 @@ pub trait EntityBackend: Send + Sync + 'static {
     /// Fails if this node has too many watches or is not part of a cluster yet.
     fn watch(&self, entity: &EntityId) -> Result<EntityWatch, EntityError>;
 
-    /// Returns the number of shards.
+    /// Returns the ids of an entity kind's indexes. See [`super::Entities::indexes`].
     ///
     /// # Errors
     /// Returns [`EntityError::Unavailable`] if this node is not part of a cluster yet.
-    fn shard_count(&self) -> Result<u16, EntityError>;
+    fn indexes(&self, kind: EntityKind) -> Result<Vec<EntityId>, EntityError>;
+
+    /// Returns the indexes that replace `index`. See [`super::Entities::index_parts`]. The default
+    /// is for backends whose shards never split.
+    ///
+    /// # Errors
+    /// Returns [`EntityError::Unavailable`] if this node is not part of a cluster yet.
+    fn index_parts(&self, index: &EntityId) -> Result<Vec<EntityId>, EntityError> {
+        Ok(vec![index.clone()])
+    }
 
     /// Returns the mask of enabled [`crate::Feature`]s.
     fn features(&self) -> u64;

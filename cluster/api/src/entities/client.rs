@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::{
     ChangeCause, CommitOutcome, EntityBackend, EntityError, EntityHandler, EntityId, EntityKind,
     EntityMessage, EntityProposal, EntityWatch, HandlerError, HandlerPanicked, IdempotencyKey,
-    MAX_RESPONSE_BYTES, Row, RowRange, Transaction, TxnError, index,
+    MAX_RESPONSE_BYTES, Row, RowRange, Transaction, TxnError,
     read_set::ReadSet,
     transaction::{RunOutcome, run},
 };
@@ -173,12 +173,44 @@ impl Entities {
         }
     }
 
-    /// Returns the ids of an entity kind's [indexes](index), one per shard.
+    /// Returns the ids of an entity kind's [indexes](super::index), one per shard.
     ///
     /// # Errors
     /// Returns [`EntityError::Unavailable`] if this node is not part of a cluster yet.
     pub fn indexes(&self, kind: EntityKind) -> Result<Vec<EntityId>, EntityError> {
-        Ok((0..self.backend.shard_count()?).map(|shard| index::entity_id(kind, shard)).collect())
+        self.backend.indexes(kind)
+    }
+
+    /// Returns the current indexes that together hold the entries of `index`. Call this after a
+    /// read has failed with [`EntityError::IndexSplit`].
+    ///
+    /// # Errors
+    /// Returns [`EntityError::Unavailable`] if this node is not part of a cluster yet.
+    pub fn index_parts(&self, index: &EntityId) -> Result<Vec<EntityId>, EntityError> {
+        self.backend.index_parts(index)
+    }
+
+    /// Runs `body` as a read-only transaction on an index. If the index was split, runs `body` on
+    /// each of its parts instead. Returns the results of all runs.
+    ///
+    /// # Errors
+    /// Fails like [`Entities::read`], but never with [`EntityError::IndexSplit`].
+    pub async fn read_index<T, E>(
+        &self,
+        index: &EntityId,
+        deadline: Instant,
+        mut body: impl FnMut(&mut Transaction<'_>) -> Result<T, E>,
+    ) -> Result<Vec<T>, ChangeError<E>> {
+        let (mut pending, mut results) = (vec![index.clone()], Vec::new());
+        while let Some(index) = pending.pop() {
+            match self.read(&index, deadline, &mut body).await {
+                Err(ChangeError::Failed(EntityError::IndexSplit)) => {
+                    pending.extend(self.index_parts(&index)?);
+                }
+                result => results.push(result?),
+            }
+        }
+        Ok(results)
     }
 
     /// Runs `body` as a read-only transaction and returns its result.

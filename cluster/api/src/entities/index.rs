@@ -12,10 +12,19 @@
 //! e  key              IndexEntry
 //! n  seq (8 bytes)    FeedEntry
 //! ```
+//!
+//! # Shard splits
+//!
+//! A split replaces a shard's index with two indexes that have new ids. A read of the old id then
+//! fails with [`super::EntityError::IndexSplit`], so that it cannot return only half of the
+//! entries. The reader continues in each of the [`super::Entities::index_parts`], at the key or
+//! feed sequence number that it had reached.
 
 use bytes::Bytes;
 
-pub use super::index_rows::{FeedEntry, IndexEntry, IndexUpdate, MAX_FEED_ENTRIES, NEXT_SEQ_KEY};
+pub use super::index_rows::{
+    FeedEntry, IndexEntry, IndexUpdate, MAX_FEED_ENTRIES, NEXT_SEQ_KEY, filter_row,
+};
 use super::{
     EntityId, EntityKind, RowRange, Transaction, TxnError,
     index_rows::{entry_key, feed_key},
@@ -24,16 +33,46 @@ use super::{
 /// The entity kind that is reserved for indexes.
 pub const INDEX_KIND: EntityKind = EntityKind(0);
 
-/// Returns the entity id of the index for `kind` on `shard`.
+/// The parts of an index's entity id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IndexId {
+    /// The kind of the indexed entities.
+    pub kind: EntityKind,
+    /// The shard that stores the index.
+    pub shard: u16,
+    /// The end of the shard's slot range, or `None` if the shard never took part in a split. Each
+    /// split changes this value, so an id always stands for the same set of entities.
+    pub end_slot: Option<u16>,
+}
+
+impl IndexId {
+    /// Parses an entity id. Returns `None` if the id does not belong to an index.
+    pub fn parse(index: &EntityId) -> Option<Self> {
+        let key = (index.kind == INDEX_KIND).then(|| index.key.as_str())?;
+        let mut numbers = key.splitn(3, '/').map(str::parse);
+        let (kind, shard) = (EntityKind(numbers.next()?.ok()?), numbers.next()?.ok()?);
+        Some(Self { kind, shard, end_slot: numbers.next().transpose().ok()? })
+    }
+
+    /// Returns the entity id under which the index is read and watched.
+    pub fn entity_id(self) -> EntityId {
+        let Self { kind: EntityKind(kind), shard, end_slot } = self;
+        let key = match end_slot {
+            Some(end_slot) => format!("{kind}/{shard}/{end_slot}"),
+            None => format!("{kind}/{shard}"),
+        };
+        EntityId::new(INDEX_KIND, &key).expect("numbers and slashes form a valid entity key")
+    }
+}
+
+/// Returns the entity id of the index for `kind` on a shard that never took part in a split.
 pub fn entity_id(kind: EntityKind, shard: u16) -> EntityId {
-    EntityId::new(INDEX_KIND, &format!("{}/{shard}", kind.0))
-        .expect("two numbers and a slash form a valid entity key")
+    IndexId { kind, shard, end_slot: None }.entity_id()
 }
 
 /// Returns the shard of an index, or `None` if the id does not belong to an index.
 pub fn shard(index: &EntityId) -> Option<u16> {
-    let key = (index.kind == INDEX_KIND).then(|| index.key.as_str())?;
-    key.split_once('/')?.1.parse().ok()
+    IndexId::parse(index).map(|index| index.shard)
 }
 
 /// Returns the index entries in the given key ranges, range by range and in ascending order within

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Row, encode};
+use super::{Row, decode, encode};
 use crate::model::EntityKey;
 
 /// The key of the row that stores the next sequence number of an index's feed (its ordered event
@@ -53,7 +53,8 @@ pub struct FeedEntry {
     pub seq: u64,
     /// The key of the entity that published the entry.
     pub entity: EntityKey,
-    /// The data that the entity published in this entry.
+    /// The data that the entity published in this entry. It is empty if a split has moved the
+    /// entity to another shard, whose feed has the data under the same number.
     pub payload: Bytes,
 }
 
@@ -95,6 +96,30 @@ impl IndexUpdate {
             rows.push((Bytes::from_static(NEXT_SEQ_KEY), Some(encode(&next.cast_signed()))));
         }
         rows
+    }
+}
+
+/// Returns the value that an index row has in a shard that owns only some of the indexed entities.
+///
+/// Returns `None` for the index entry of another shard's entity. A feed entry of such an entity
+/// loses its payload instead, because the feed must have no gaps.
+pub fn filter_row(
+    key: &[u8],
+    value: Bytes,
+    is_owned: impl Fn(&EntityKey) -> bool,
+) -> Option<Bytes> {
+    match key.first() {
+        Some(b'e') => match decode::<IndexEntry>(&value) {
+            Ok(entry) if !is_owned(&entry.entity) => None,
+            _ => Some(value),
+        },
+        Some(b'n') => match decode::<FeedEntry>(&value) {
+            Ok(entry) if !is_owned(&entry.entity) => {
+                Some(encode(&FeedEntry { payload: Bytes::new(), ..entry }))
+            }
+            _ => Some(value),
+        },
+        _ => Some(value),
     }
 }
 

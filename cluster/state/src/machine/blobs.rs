@@ -17,7 +17,7 @@ use heliograph_storage::{self as storage, BlobId, Checksum, RowsRead, RowsWrite}
 use serde::{Deserialize, Serialize};
 
 use super::{
-    EntityAddress,
+    EntityAddress, Ownership,
     rows::{self, KEY_ONLY, layout},
 };
 use crate::model::{MailboxKey, Priority, ShardId, UploadedBlob, chunk_count};
@@ -41,6 +41,18 @@ pub enum BlobOwner {
     /// destination shard and the sequence number in the outbox.
     #[serde(rename = "Sent")]
     Outbox(ShardId, u64),
+}
+
+impl BlobOwner {
+    /// Returns `true` if the owning row belongs to this shard. After a split, both shards keep the
+    /// outbox.
+    pub fn is_owned(&self, ownership: &Ownership) -> bool {
+        match self {
+            Self::Message(mailbox, ..) => ownership.owns(mailbox.slot()),
+            Self::EntityRow(entity, _) => ownership.owns(entity.slot),
+            Self::Outbox(..) => true,
+        }
+    }
 }
 
 /// Stored metadata of a blob that the shard references.
@@ -110,6 +122,7 @@ impl BlobTracker {
     /// - The deadline in the blob's id has not passed.
     /// - The shard has not already used the blob's id.
     /// - A majority of each set of Raft voters stores the blob.
+    /// - Those voters stored the blob for this shard, and not for its parent or child.
     pub(super) fn can_acquire(
         &self,
         source: &(impl RowsRead + ?Sized),
@@ -122,6 +135,9 @@ impl BlobTracker {
             copies > voters.len() / 2
         };
         if commit_deadline_ms(id) < time_ms || !self.voters.iter().all(has_majority) {
+            return Ok(false);
+        }
+        if uploaded.child_shard != Ownership::read(source)?.child_shard() {
             return Ok(false);
         }
         let is_id_used = source.get(&layout::blob(id))?.is_some()

@@ -7,7 +7,7 @@
 //! The modules of the shard state machine, from the bottom up:
 //!
 //! - `config`, `time` and `types`: limits, shard time and plain data types.
-//! - `rows` and `shard_quotas`: the keys and values of the stored rows.
+//! - `rows`, `ownership` and `shard_quotas`: the keys and values of the stored rows.
 //! - `command`: the commands in the Raft log, with their outcomes and effects.
 //! - [`blobs`], `mailbox`, `quota`, `devices` and [`entities`]: the rules for each kind of state.
 //! - `shard`: [`ShardStateMachine`], which applies commands with those rules.
@@ -23,6 +23,7 @@ mod delivery;
 mod devices;
 pub mod entities;
 mod mailbox;
+mod ownership;
 pub mod queries;
 mod quota;
 mod rows;
@@ -42,6 +43,7 @@ pub use command::{
         EntityAddress, EntityChange, EntityCommand, EntityOutcome, OutboxEpoch, RoutedMessage,
     },
     outcome::{Effect, Outcome},
+    split::{OutboxFork, ReceiveScope, Split},
 };
 pub use config::{SenderShares, ShardConfig};
 pub use delivery::{
@@ -50,6 +52,7 @@ pub use delivery::{
 };
 pub use devices::links::MAX_LINKS;
 pub use mailbox::{backlog::ShardBacklog, merged_rows::MergedRows};
+pub use ownership::Ownership;
 pub use quota::{check::QuotaQuery, sender_usage::UsageTotals};
 pub use rows::{
     ApiKeyRow, DeviceRow, LinkRow, OwnershipProof,

@@ -512,8 +512,9 @@ fn decode_message<'a>(
 pub fn digest(rows: &(impl RowsRead + ?Sized)) -> Result<[u8; 32], storage::Error> {
     let mut hasher = blake3::Hasher::new();
     let mailbox_range = (Vec::new(), layout::dedup(0).to_vec());
+    let entity_range = super::entities::shard_wide_range();
     for (mut from, end) in
-        [mailbox_range, super::entities::shard_wide_range(), layout::blob_range()]
+        [mailbox_range, entity_range, layout::blob_range(), layout::split_range()]
     {
         loop {
             let page = rows.scan(&from, &end, MAX_PAGE_ROWS)?;

@@ -83,8 +83,13 @@ pub fn message(to: u8, sender: &str, id: &str, content: &str) -> Enqueue {
 pub fn with_blob(message: Enqueue, deadline_ms: u64, bytes: u64) -> Enqueue {
     let id = super::blobs::blob_id(deadline_ms, message.fingerprint as u64).0;
     let blob = Blob { id, key: [7; 32], bytes };
-    let uploaded =
-        UploadedBlob { blob, root: [8; 32], replicas: vec![1, 2], from_new_device: false };
+    let uploaded = UploadedBlob {
+        blob,
+        root: [8; 32],
+        replicas: vec![1, 2],
+        from_new_device: false,
+        child_shard: None,
+    };
     Enqueue { content: Bytes::new(), blob: Some(uploaded.into()), ..message }
 }
 

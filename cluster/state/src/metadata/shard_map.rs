@@ -105,6 +105,26 @@ impl Topology {
         self.origin(shard).map(|origin| origin.parent)
     }
 
+    /// Returns the initial shard from which `shard` descends, which may be `shard` itself.
+    pub fn original_shard(&self, shard: ShardId) -> ShardId {
+        self.parent_of(shard).map_or(shard, |parent| self.original_shard(parent))
+    }
+
+    /// Returns the shard that a command in slot `from` names as the destination of a message for
+    /// slot `to`. This is the initial shard of `to`, or `None` if `from` has the same initial
+    /// shard. The result never changes, and the sending shard applies the later splits to it.
+    pub fn destination(&self, from: Slot, to: Slot) -> Option<ShardId> {
+        let [from, to] = [from, to].map(|slot| self.original_shard(self.shard_of(slot)));
+        (from != to).then_some(to)
+    }
+
+    /// Returns the slots of `shard`, or `None` if it never took part in a split. The shard's state
+    /// machine reports the same value once it has applied the splits in this map.
+    pub fn split_slots(&self, shard: ShardId) -> Option<Range<u16>> {
+        let is_split = self.origin(shard).is_some() || self.has_split_since(shard, 0);
+        is_split.then(|| self.slots(shard))
+    }
+
     /// Returns `true` if `shard` has lost slots since the cluster had `shard_count` shards.
     pub fn has_split_since(&self, shard: ShardId, shard_count: u16) -> bool {
         self.origins().any(|(child, origin)| child.0 >= shard_count && origin.parent == shard)

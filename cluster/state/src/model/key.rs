@@ -79,8 +79,10 @@ impl Hasher for MailboxKeyHasher {
 
 /// Hashes device ids with the cluster's routing key. This hides device ids in row keys and prevents
 /// an attacker from targeting one slot.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
 pub struct RoutingHasher {
+    #[serde(with = "serde_bytes")]
     key: [u8; 32],
 }
 

@@ -12,7 +12,7 @@ use heliograph_cluster_api::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    machine::{Enqueue, LinkedCopy},
+    machine::{Enqueue, LinkedCopy, OutboxFork, ReceiveScope},
     model::{ShardId, Slot, UploadedBlob},
 };
 
@@ -45,6 +45,9 @@ pub enum EntityCommand {
         first_seq: u64,
         /// The messages, with consecutive sequence numbers.
         messages: Vec<RoutedMessage>,
+        /// What the sender knows about splits.
+        #[serde(default, skip_serializing_if = "ReceiveScope::is_default")]
+        scope: ReceiveScope,
     },
     /// Deletes outbox messages that the destination shard has received. This command is idempotent.
     #[serde(rename = "Sent")]
@@ -82,6 +85,9 @@ pub enum EntityCommand {
         /// Whether to retry or drop the messages.
         resolution: DeadLetterAction,
     },
+    /// Starts a separate outbox for the child of a destination shard. The command has no effect if
+    /// that outbox exists, or if the parent's outbox is too long to copy.
+    ForkOutbox(OutboxFork),
 }
 
 /// A generation (epoch) of the sequence numbers that one shard assigns to its messages for another
@@ -120,13 +126,14 @@ pub struct EntityChange {
     pub increments: Vec<Increment>,
     /// Timers to set or cancel.
     pub timers: Vec<TimerUpdate>,
-    /// Messages to send, each with its destination shard (`None` for this shard).
+    /// Messages to send, each with the shard that held its recipient before any split. The shard is
+    /// `None` if it also held the sender.
     pub messages: Vec<(Option<ShardId>, RoutedMessage)>,
     /// Uploaded blobs (data too large for the Raft log) to attach to the entity. Each comes with
     /// the key of the row that will reference it.
     pub blobs: Vec<(Bytes, UploadedBlob)>,
     /// The address of a secondary index, and the update to apply to that index. A shard has one
-    /// such index for each kind of entity.
+    /// such index for each kind of entity, at the address that the index had before any split.
     pub index: Option<Box<(EntityAddress, IndexUpdate)>>,
 }
 
@@ -178,6 +185,20 @@ pub enum EntityOutcome {
 }
 
 impl EntityCommand {
+    /// Returns the slot of the entity that the command changes, if it changes only one.
+    pub(crate) fn slot(&self) -> Option<Slot> {
+        match self {
+            Self::Change(EntityChange { entity, .. }) | Self::DeadLetter { entity, .. } => {
+                Some(entity.slot)
+            }
+            Self::Receive { .. }
+            | Self::TruncateOutbox { .. }
+            | Self::StartEpoch
+            | Self::ResolveDeadLetters { .. }
+            | Self::ForkOutbox(_) => None,
+        }
+    }
+
     /// Returns the approximate payload size in bytes.
     pub(crate) fn content_bytes(&self) -> usize {
         match self {
@@ -185,7 +206,7 @@ impl EntityCommand {
             Self::Receive { messages, .. } => {
                 messages.iter().map(RoutedMessage::content_bytes).sum()
             }
-            Self::TruncateOutbox { .. } | Self::StartEpoch => 0,
+            Self::TruncateOutbox { .. } | Self::StartEpoch | Self::ForkOutbox(_) => 0,
             Self::DeadLetter { detail, .. } => detail.len(),
             Self::ResolveDeadLetters { seqs, .. } => seqs.len() * 9,
         }
@@ -199,6 +220,7 @@ impl EntityCommand {
             Self::TruncateOutbox { .. }
             | Self::DeadLetter { .. }
             | Self::StartEpoch
+            | Self::ForkOutbox(_)
             | Self::ResolveDeadLetters { .. } => false,
         }
     }
@@ -228,6 +250,15 @@ impl EntityChange {
 }
 
 impl RoutedMessage {
+    /// Returns the slot of the message's recipient.
+    pub fn slot(&self) -> Slot {
+        match self {
+            Self::Entity { to, .. } => to.slot,
+            Self::Mailbox(enqueue) => enqueue.mailbox.slot(),
+            Self::LinkedCopy(copy) => copy.message.mailbox.slot(),
+        }
+    }
+
     /// Returns the approximate payload size in bytes.
     pub(crate) fn content_bytes(&self) -> usize {
         /// Approximate size of a routed message's addresses and numeric fields, in bytes.

@@ -6,6 +6,7 @@
 pub(crate) mod devices;
 pub(crate) mod entities;
 pub(crate) mod outcome;
+pub(crate) mod split;
 
 use std::num::NonZeroU16;
 
@@ -15,9 +16,9 @@ use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
 
 use super::{
     ClockCommand, EntityCommand, LinkCommand, MessageOrigin, QuotaOverrides, RecoveryCommand,
-    ShardQuotas,
+    ShardQuotas, Split,
 };
-use crate::model::{DeviceId, MailboxKey, MessageId, Priority, ShardId, UploadedBlob};
+use crate::model::{DeviceId, MailboxKey, MessageId, Priority, ShardId, Slot, UploadedBlob};
 
 /// The format version that this build writes.
 const VERSION: u8 = 1;
@@ -179,9 +180,49 @@ pub enum Command {
     /// Records that the nodes' wall clocks have jumped. The command can also accept the new time as
     /// the shard's date: it confirms a forward jump, or resets the date after a backward jump.
     Clock(ClockCommand),
+    /// Divides the shard's slots between the shard and a new shard. Both shards apply this command
+    /// to the same rows. This command is idempotent and requires `Feature::ShardSplits`.
+    Split(Split),
+    /// Deletes rows that a split has assigned to another shard. Requires `Feature::ShardSplits`.
+    CleanUpSplit {
+        /// Maximum number of rows that this command examines.
+        limit: u32,
+    },
 }
 
 impl Command {
+    /// Returns the slot that a shard must own to apply the command, or `None` if the command
+    /// concerns the whole shard.
+    pub fn slot(&self) -> Option<Slot> {
+        let mailbox = match self {
+            Self::Register(Register { mailbox, .. })
+            | Self::RevokeKey { mailbox, .. }
+            | Self::Enqueue(Enqueue { mailbox, .. })
+            | Self::Acknowledge { mailbox, .. }
+            | Self::UseKey { mailbox, .. }
+            | Self::ReleaseDevice(ReleaseDevice { mailbox, .. })
+            | Self::Cancel { mailbox, .. }
+            | Self::Retain { mailbox, .. } => *mailbox,
+            Self::EnqueueUnregisteredLegacy(enqueue) | Self::EnqueueUnregistered(enqueue) => {
+                enqueue.mailbox
+            }
+            Self::UpdateContacts(update) => update.mailbox,
+            Self::Ban(ban) => ban.mailbox,
+            Self::RotateKey(rotate) => rotate.mailbox,
+            Self::Recovery(command) => command.mailbox(),
+            Self::Link(command) => command.mailbox(),
+            Self::Entities(command) => return command.slot(),
+            Self::Expire { .. }
+            | Self::SetQuotas(_)
+            | Self::SetQuotaOverrides(_)
+            | Self::WriteOffBlobs(_)
+            | Self::Clock(_)
+            | Self::Split(_)
+            | Self::CleanUpSplit { .. } => return None,
+        };
+        Some(mailbox.slot())
+    }
+
     /// Returns `true` if the command carries a reference to a blob.
     pub fn references_blob(&self) -> bool {
         match self {
@@ -221,6 +262,8 @@ impl Command {
             | Self::Cancel { .. }
             | Self::Recovery(_)
             | Self::SetQuotas(_)
+            | Self::Split(_)
+            | Self::CleanUpSplit { .. }
             | Self::Link(_) => 0,
             Self::SetQuotaOverrides(overrides) => overrides.0.len() * 30,
             Self::WriteOffBlobs(blobs) => blobs.len() * 18,
@@ -421,7 +464,8 @@ pub struct Enqueue {
 /// A delivery receipt, sent to a message's sender when the message leaves the recipient's mailbox.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ReceiptCommand {
-    /// The shard of the sender's mailbox, or `None` if both mailboxes are in the same shard.
+    /// The shard that held the sender's mailbox before any split, or `None` if that shard also
+    /// held the recipient's mailbox.
     pub shard: Option<ShardId>,
     /// The receipt to send if the recipient acknowledges the message.
     pub message: Enqueue,

@@ -119,6 +119,12 @@ pub enum Outcome {
     /// The result of [`crate::machine::Command::Clock`]: `true` if the shard accepted a jump of the
     /// wall clock and changed its date.
     ClockAdjusted(bool),
+    /// The shard was split, by this command or by an earlier copy of it.
+    Split,
+    /// The command was meant for other slots than the shard owns. Nothing was applied.
+    WrongShard,
+    /// One step of [`crate::machine::Command::CleanUpSplit`] was applied.
+    CleanedUp,
 }
 
 /// A change to a shard's state that the tasks on the shard's leader must be told about, such as a

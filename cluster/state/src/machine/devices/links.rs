@@ -262,7 +262,14 @@ mod tests {
             let epoch = OutboxEpoch::default();
             let messages = vec![outbox_message.clone()];
             Command::Entities(
-                EntityCommand::Receive { from: ShardId(0), epoch, first_seq, messages }.into(),
+                EntityCommand::Receive {
+                    from: ShardId(0),
+                    epoch,
+                    first_seq,
+                    messages,
+                    scope: Default::default(),
+                }
+                .into(),
             )
         };
         other.apply_one(receive(1));
@@ -349,8 +356,13 @@ mod tests {
         other.apply_one(add_link(4, 1, Some(ShardId(0))));
         let mut receive = |messages: &[RoutedMessage]| {
             let (from, epoch, messages) = (ShardId(0), batch.epoch, messages.to_vec());
-            let command =
-                EntityCommand::Receive { from, epoch, first_seq: batch.first_seq, messages };
+            let command = EntityCommand::Receive {
+                from,
+                epoch,
+                first_seq: batch.first_seq,
+                messages,
+                scope: Default::default(),
+            };
             let command = Command::Entities(command.into());
             assert!(command.references_blob());
             let outcome = other.apply_one(command);

@@ -8,13 +8,13 @@ use heliograph_cluster_api::entities::{
 use heliograph_storage::{self as storage, BlobId, RowsWrite};
 
 use super::{
-    EntityAddress, EntityChange, EntityCommand, EntityOutcome, RoutedMessage, layout,
+    EntityAddress, EntityChange, EntityCommand, EntityOutcome, RoutedMessage, forks, layout,
     outbox::{DeliveryFailure, Outbox},
     rows::{self, BlobRefRow, CountsRow, HeadRow, IdempotencyRow, TimerRow},
 };
 use crate::{
     machine::{
-        BlobOwner, Enqueue, LinkedCopy, blobs::BlobTracker, rows as shard_rows,
+        BlobOwner, Enqueue, LinkedCopy, Ownership, blobs::BlobTracker, rows as shard_rows,
         time::calendar::SkippedTime,
     },
     model::ShardId,
@@ -56,8 +56,9 @@ pub(crate) fn apply(
             time_ms,
             change,
         )?),
-        EntityCommand::Receive { from, epoch, first_seq, messages } => {
-            outbox.receive(target, (blobs, time_ms), (*from, *epoch), (*first_seq, messages))?
+        EntityCommand::Receive { from, epoch, first_seq, messages, scope } => {
+            let sender = (*from, *epoch, scope.is_inherited);
+            outbox.receive(target, (blobs, time_ms), sender, (*first_seq, messages))?
         }
         EntityCommand::TruncateOutbox { to, last_seq } => {
             outbox.truncate(target, (blobs, time_ms), *to, *last_seq)?
@@ -72,6 +73,11 @@ pub(crate) fn apply(
         }
         EntityCommand::StartEpoch => {
             outbox.counts.epoch += 1;
+            EntityOutcome::Done
+        }
+        EntityCommand::ForkOutbox(fork) => {
+            forks::fork_outbox(target, &mut outbox.counts, *fork)?;
+            outbox.needs_dispatch = true;
             EntityOutcome::Done
         }
     };
@@ -373,10 +379,14 @@ pub(crate) fn fire_skipped_timers(
     let first = layout::due_from(0);
     let end = layout::due_from(skipped.expired_until_ms.saturating_add(1));
     let entries = target.scan(from.max(&first), &end, limit + 1)?;
+    let ownership = Ownership::read(target)?;
     for (entry, _) in entries.iter().take(limit) {
         let (_, key, kind) =
             layout::parse_due(entry).ok_or(shard_rows::corruption("due index key"))?;
         let layout::DueKind::Timer(entity) = kind else { continue };
+        if !ownership.owns(entity.slot) {
+            continue;
+        }
         let timer: TimerRow = rows::read(target, key)?.ok_or(shard_rows::corruption(
             "the index of timer deadlines refers to a timer that does not exist",
         ))?;
@@ -434,11 +444,14 @@ impl Outbox {
         }
         let end = layout::due_from(time_ms.saturating_add(1));
         let entries = target.scan(&layout::due_from(0), &end, limit + 1)?;
+        let ownership = Ownership::read(target)?;
         for (entry, _) in entries.iter().take(limit) {
             let (_, key, kind) =
                 layout::parse_due(entry).ok_or(shard_rows::corruption("due index key"))?;
             match kind {
                 layout::DueKind::IdempotencyKey => self.counts.idempotency_keys -= 1,
+                // After a split, the timer fires only in the shard that owns the entity.
+                layout::DueKind::Timer(entity) if !ownership.owns(entity.slot) => {}
                 layout::DueKind::Timer(entity) => {
                     let timer: TimerRow =
                         rows::read(target, key)?.ok_or(shard_rows::corruption(
@@ -484,8 +497,8 @@ pub(crate) struct RouteResult {
     pub(crate) needs_dispatch: bool,
 }
 
-/// Routes a message that does not come from an entity. `to` is the destination shard, or `None` for
-/// this shard.
+/// Routes a message that does not come from an entity. `to` is the shard that held the recipient
+/// before any split, or `None` if that shard also held the sender.
 pub(crate) fn route(
     target: &mut (impl RowsWrite + ?Sized),
     to: Option<ShardId>,

@@ -6,7 +6,10 @@
 //! a shard's other rows are defined in [`crate::machine::rows::layout`].
 
 use bytes::Bytes;
-use heliograph_cluster_api::entities::{EntityId, EntityKind, IdempotencyKey, RowRange};
+use heliograph_cluster_api::entities::{
+    EntityId, EntityKind, IdempotencyKey, RowRange,
+    index::{INDEX_KIND, IndexId},
+};
 
 use super::EntityAddress;
 use crate::model::{EntityKey, ShardId, Slot};
@@ -32,6 +35,8 @@ const DEAD_LETTER: u8 = 8;
 const OUTBOX: u8 = 9;
 const SEND_CURSOR: u8 = 10;
 const RECEIVE_CURSOR: u8 = 11;
+const FORKS: u8 = 34;
+const INHERITED: u8 = 35;
 
 fn concat_key(parts: &[&[u8]]) -> Vec<u8> {
     parts.concat()
@@ -90,6 +95,19 @@ pub(super) fn row_range(entity: &EntityAddress, range: &RowRange) -> (Vec<u8>, V
 /// Converts the storage key of an entity's row back to the application's row key.
 pub(super) fn strip_row_prefix(entity: &EntityAddress, key: &Bytes) -> Bytes {
     key.slice(prefix(entity).len() + 1..)
+}
+
+/// Returns the range of storage keys that holds the secondary indexes in `slot`.
+pub(super) fn index_range(slot: Slot) -> (Vec<u8>, Vec<u8>) {
+    let key = |kind: u16| concat_key(&[&slot.0.to_be_bytes(), &[ENTITY], &kind.to_be_bytes()]);
+    (key(INDEX_KIND.0), key(INDEX_KIND.0 + 1))
+}
+
+/// Returns `None` unless the storage key belongs to a secondary index. Otherwise, returns the
+/// row's key within the index, which is empty for the index's header row.
+pub(super) fn parse_index_row(key: &[u8]) -> Option<&[u8]> {
+    let (entity, suffix) = split_entity_prefix(key)?;
+    IndexId::parse(&entity.id).and(suffix.get(1..))
 }
 
 /// Returns the key of an entity's named timer.
@@ -155,6 +173,11 @@ pub(super) fn parse_due(key: &[u8]) -> Option<(u64, &[u8], DueKind)> {
     Some((u64::from_be_bytes(*at_ms), row, kind))
 }
 
+/// Returns the slot of the entity that an entry in the index of due times belongs to.
+pub(super) fn parse_due_slot(key: &[u8]) -> Option<Slot> {
+    Some(Slot(u16::from_be_bytes(*key.get(11..)?.first_chunk()?)))
+}
+
 /// Returns the key of a message in an entity's inbox.
 pub(super) fn inbox(entity: &EntityAddress, seq: u64) -> Vec<u8> {
     shard_wide(INBOX, &[&prefix(entity), &seq.to_be_bytes()])
@@ -163,6 +186,11 @@ pub(super) fn inbox(entity: &EntityAddress, seq: u64) -> Vec<u8> {
 /// Returns the first key of the range that holds all inboxes.
 pub(super) fn inbox_start() -> Vec<u8> {
     shard_wide(INBOX, &[])
+}
+
+/// Returns the first key of the inboxes in `slot`.
+pub(super) fn inbox_from(slot: u16) -> Vec<u8> {
+    shard_wide(INBOX, &[&slot.to_be_bytes()])
 }
 
 /// Returns the first key after the inbox of `entity`.
@@ -221,6 +249,26 @@ pub(super) fn send_cursor(to: ShardId) -> Vec<u8> {
     shard_wide(SEND_CURSOR, &[&to.0.to_be_bytes()])
 }
 
+/// Returns the range of storage keys that holds all send cursors.
+pub(super) fn send_cursor_range() -> (Vec<u8>, Vec<u8>) {
+    (shard_wide(SEND_CURSOR, &[]), shard_wide(SEND_CURSOR + 1, &[]))
+}
+
+/// Parses the destination shard from the key of a send cursor.
+pub(super) fn parse_send_cursor(key: &[u8]) -> Option<ShardId> {
+    Some(ShardId(u16::from_be_bytes(key.get(3..)?.try_into().ok()?)))
+}
+
+/// Returns the key of the row that lists the splits that the outbox follows.
+pub(super) fn forks() -> Vec<u8> {
+    shard_wide(FORKS, &[])
+}
+
+/// Returns the key of the row that records which messages for shard `to` were inherited.
+pub(super) fn inherited(to: ShardId) -> Vec<u8> {
+    shard_wide(INHERITED, &[&to.0.to_be_bytes()])
+}
+
 /// Returns the key of the row that stores the last sequence number received from shard `from`.
 pub(super) fn receive_cursor(from: ShardId) -> Vec<u8> {
     shard_wide(RECEIVE_CURSOR, &[&from.0.to_be_bytes()])
@@ -266,6 +314,8 @@ mod tests {
         assert_eq!(hex(&outbox(ShardId(3), 9)), "ffff0900030000000000000009");
         assert_eq!(hex(&send_cursor(ShardId(3))), "ffff0a0003");
         assert_eq!(hex(&receive_cursor(ShardId(3))), "ffff0b0003");
+        assert_eq!(hex(&forks()), "ffff22");
+        assert_eq!(hex(&inherited(ShardId(3))), "ffff230003");
     }
 
     #[test]

@@ -8,10 +8,12 @@
 //! without rows has no version and uses no storage.
 
 mod apply;
+mod forks;
 mod layout;
 mod outbox;
 pub mod queries;
 mod rows;
+pub(super) mod split;
 
 pub use super::command::entities::{
     EntityAddress, EntityChange, EntityCommand, EntityOutcome, OutboxEpoch, RoutedMessage,

@@ -2,7 +2,7 @@
 //!
 //! Messages between each pair of shards have consecutive sequence numbers. The receiving shard
 //! stores the last number it received and accepts only the next one. Each message therefore arrives
-//! exactly once and in order, even if a batch is sent again.
+//! exactly once and in order, even if a batch is sent again. `forks` extends this to shard splits.
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
@@ -12,11 +12,11 @@ use heliograph_cluster_api::{
 use heliograph_storage::{self as storage, BlobId, RowsWrite};
 
 use super::{
-    EntityAddress, EntityOutcome, OutboxEpoch, RoutedMessage, layout,
+    EntityAddress, EntityOutcome, OutboxEpoch, RoutedMessage, forks, layout,
     rows::{self, CountsRow, DeadLetterRow, InboxRow, ReceiveCursorRow, SendCursorRow},
 };
 use crate::{
-    machine::{BlobOwner, Enqueue, LinkedCopy, blobs::BlobTracker, rows as shard_rows},
+    machine::{BlobOwner, Enqueue, LinkedCopy, Ownership, blobs::BlobTracker, rows as shard_rows},
     model::{ShardId, UploadedBlob},
 };
 
@@ -44,15 +44,15 @@ impl Outbox {
         Self { counts, mailbox_messages: Vec::new(), copies: Vec::new(), needs_dispatch: false }
     }
 
-    /// Routes a message that originates in this shard. `to` is the destination shard, or `None` for
-    /// this shard.
+    /// Routes a message that originates in this shard. `to` is the shard that held the recipient
+    /// before any split, or `None` if that shard also held the sender.
     pub(super) fn route(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
         to: Option<ShardId>,
         message: &RoutedMessage,
     ) -> Result<(), storage::Error> {
-        let Some(to) = to else {
+        let Some(to) = forks::destination(target, to, message.slot())? else {
             self.deliver_local(target, message);
             return Ok(());
         };
@@ -72,12 +72,12 @@ impl Outbox {
     }
 
     /// Delivers messages received from another shard, skipping duplicates and messages that are out
-    /// of order.
+    /// of order. Messages for slots that a split has moved away only advance the cursor.
     pub(super) fn receive(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
         (blobs, time_ms): (&BlobTracker, u64),
-        (from, epoch): (ShardId, OutboxEpoch),
+        (from, epoch, is_inherited): (ShardId, OutboxEpoch, bool),
         (first_seq, messages): (u64, &[RoutedMessage]),
     ) -> Result<EntityOutcome, storage::Error> {
         let cursor_key = layout::receive_cursor(from);
@@ -92,8 +92,19 @@ impl Outbox {
                 row.last_seq.clamp(confirmed_seq, epoch.previous_last_seq.max(confirmed_seq));
             row = ReceiveCursorRow { last_seq, epoch: epoch.number };
         }
+        // A child cannot start a new epoch for its parent, and it needs none: the numbers from
+        // before the split stand for the same messages in every later epoch.
+        let is_current = is_inherited || row.epoch == epoch.number;
+        if is_inherited {
+            row.last_seq = row.last_seq.max(first_seq.saturating_sub(1));
+        }
+        let ownership = Ownership::read(target)?;
         for (seq, message) in (first_seq..).zip(messages) {
-            if seq == row.last_seq + 1 && row.epoch == epoch.number {
+            if seq == row.last_seq + 1 && is_current {
+                if !ownership.owns(message.slot()) {
+                    row.last_seq = seq;
+                    continue;
+                }
                 if let Some(uploaded) = message.blob()
                     && !blobs.can_acquire(target, time_ms, uploaded)?
                 {
@@ -109,7 +120,7 @@ impl Outbox {
         if row != previous {
             rows::write(target, &cursor_key, &row);
         }
-        match row.epoch == epoch.number {
+        match is_current {
             true => Ok(EntityOutcome::Received { last_seq: row.last_seq }),
             false => Ok(EntityOutcome::StaleEpoch),
         }
@@ -183,10 +194,13 @@ impl Outbox {
         seqs: &[u64],
         resolution: DeadLetterAction,
     ) -> Result<EntityOutcome, storage::Error> {
-        let mut count = 0;
+        let (mut count, ownership) = (0, Ownership::read(target)?);
         for seq in seqs {
             let key = layout::dead_letter(*seq);
             let Some(dead_letter) = rows::read::<DeadLetterRow>(target, &key)? else { continue };
+            if !ownership.owns(dead_letter.entity.slot) {
+                continue;
+            }
             target.delete(&key);
             *self.counts.dead_letters_mut(dead_letter.reason) -= 1;
             count += 1;

@@ -3,22 +3,32 @@
 use bytes::Bytes;
 use heliograph_cluster_api::{
     admin::{DeadLetter, DeadLetterId},
-    entities::{EntityMessage, EntityView, IdempotencyKey, RowRange},
+    entities::{
+        EntityMessage, EntityView, IdempotencyKey, RowRange,
+        index::{self, IndexId},
+    },
 };
 use heliograph_storage::{self as storage, RowsRead};
 
 use super::{
-    EntityAddress, OutboxEpoch, RoutedMessage, layout,
+    EntityAddress, OutboxEpoch, RoutedMessage, forks, layout,
     rows::{self, HeadRow, InboxRow, SendCursorRow},
+    split,
 };
 use crate::{
-    machine::{rows as shard_rows, rows::pager::Pager},
-    model::ShardId,
+    machine::{
+        OutboxFork, Ownership, rows as shard_rows,
+        rows::pager::{Pager, successor_key},
+    },
+    model::{ShardId, Slot},
 };
 
 /// Approximate maximum number of bytes that one read of an entity's rows returns. Most entities are
 /// small enough for a single read.
 const MAX_VIEW_BYTES: usize = 64 * 1024;
+/// What an index entry of another shard counts toward [`MAX_VIEW_BYTES`]. One read then skips at
+/// most 4,096 such entries, which takes a few milliseconds.
+const SKIPPED_ENTRY_BYTES: usize = 16;
 
 /// Counts of a shard's entity messages and idempotency keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -49,7 +59,8 @@ impl EntityCounts {
     }
 }
 
-/// Reads the shard's counts of entity messages and idempotency keys.
+/// Reads the shard's counts of entity messages and idempotency keys. After a split, they include
+/// the other shard's rows until the cleanup has deleted those.
 ///
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
@@ -72,6 +83,21 @@ pub fn has_idempotency_key(
     Ok(source.get(&layout::idempotency(entity, key))?.is_some())
 }
 
+/// Returns `true` if the shard owns the entity. For an index, the id must also match the shard's
+/// current slots, because the reader would otherwise miss entries.
+///
+/// # Errors
+/// Returns a storage error if a row is unreadable or corrupt.
+pub fn owns(
+    source: &(impl RowsRead + ?Sized),
+    entity: &EntityAddress,
+) -> Result<bool, storage::Error> {
+    let ownership = Ownership::read(source)?;
+    let end_slot = ownership.slots().map(|slots| slots.end);
+    Ok(ownership.owns(entity.slot)
+        && IndexId::parse(&entity.id).is_none_or(|index| index.end_slot == end_slot))
+}
+
 /// Reads an entity's rows in the given key ranges, up to about 64 KiB in total. The result may be
 /// incomplete, so it lists the key ranges that were actually read.
 ///
@@ -83,6 +109,13 @@ pub fn view(
     ranges: &[RowRange],
     now_ms: u64,
 ) -> Result<EntityView, storage::Error> {
+    // Only an index can hold rows of entities that the shard does not own.
+    let ownership = match entity.id.kind {
+        index::INDEX_KIND => Ownership::read(source)?,
+        _ => Ownership::default(),
+    };
+    let stored_index = split::stored_index(&ownership, entity);
+    let (entity, filter) = (stored_index.as_ref().unwrap_or(entity), &ownership);
     let offsets = Default::default();
     let mut view = EntityView { version: 0, now_ms, ranges: Vec::new(), rows: Vec::new(), offsets };
     let Some(HeadRow { version, .. }) = rows::read(source, &layout::head(entity))? else {
@@ -91,7 +124,8 @@ pub fn view(
     view.version = version;
     let mut remaining_bytes = MAX_VIEW_BYTES;
     for range in ranges {
-        let covered = read_range(source, entity, range, (&mut view.rows, &mut remaining_bytes))?;
+        let covered =
+            read_range(source, (entity, filter), range, (&mut view.rows, &mut remaining_bytes))?;
         remaining_bytes = remaining_bytes.saturating_sub(covered.from.len() + covered.to.len());
         view.ranges.push(covered);
         if remaining_bytes == 0 {
@@ -105,12 +139,17 @@ pub fn view(
 /// or when `remaining_bytes` is used up. Returns the part of the key range that was read.
 fn read_range(
     source: &(impl RowsRead + ?Sized),
-    entity: &EntityAddress,
+    (entity, ownership): (&EntityAddress, &Ownership),
     range: &RowRange,
     (rows, remaining_bytes): (&mut Vec<(Bytes, Bytes)>, &mut usize),
 ) -> Result<RowRange, storage::Error> {
+    let filter = |key: &[u8], value| match ownership.slots() {
+        Some(_) => index::filter_row(key, value, |entity| ownership.owns_entity(entity)),
+        None => Some(value),
+    };
     if range.is_single() {
-        if let Some(value) = source.get(&layout::row(entity, &range.from))? {
+        let value = source.get(&layout::row(entity, &range.from))?;
+        if let Some(value) = value.and_then(|value| filter(&range.from, value)) {
             *remaining_bytes = remaining_bytes.saturating_sub(value.len());
             rows.push((range.from.clone(), value));
         }
@@ -120,14 +159,18 @@ fn read_range(
     let (mut pager, end) = (Pager::new(from, to), rows.len() + usize::from(range.limit.max(1)));
     loop {
         let page = pager.next_page(source, end - rows.len(), *remaining_bytes)?;
-        for (key, value) in page.rows {
-            *remaining_bytes = remaining_bytes.saturating_sub(key.len() + value.len());
-            rows.push((layout::strip_row_prefix(entity, &key), value));
+        let last = page.rows.last().map(|(key, _)| layout::strip_row_prefix(entity, key));
+        for (stored_key, value) in page.rows {
+            let key = layout::strip_row_prefix(entity, &stored_key);
+            let value = filter(&key, value);
+            let bytes = value.as_ref().map(|value| stored_key.len() + value.len());
+            *remaining_bytes = remaining_bytes.saturating_sub(bytes.unwrap_or(SKIPPED_ENTRY_BYTES));
+            rows.extend(value.map(|value| (key, value)));
         }
-        match rows.last() {
+        match last {
             _ if page.is_last => return Ok(range.clone()),
-            Some((last, _)) if *remaining_bytes == 0 || rows.len() == end => {
-                return Ok(range.up_to(last));
+            Some(last) if *remaining_bytes == 0 || rows.len() == end => {
+                return Ok(range.up_to(&last));
             }
             _ => {}
         }
@@ -143,8 +186,10 @@ pub fn next_inbox_entity(
     source: &(impl RowsRead + ?Sized),
     after: Option<&EntityAddress>,
 ) -> Result<Option<EntityAddress>, storage::Error> {
-    let from = after.map_or_else(layout::inbox_start, layout::inbox_after);
-    let first = source.scan(&from, &layout::inbox_end(), 1)?;
+    let slots = Ownership::read(source)?.slots().unwrap_or(0..u16::MAX);
+    let from = after.map(layout::inbox_after).unwrap_or_default();
+    let from = from.max(layout::inbox_from(slots.start));
+    let first = source.scan(&from, &layout::inbox_from(slots.end), 1)?;
     let entity = |key: &Bytes| layout::parse_inbox(key).ok_or(shard_rows::corruption("inbox key"));
     first.first().map(|(key, _)| entity(key).map(|(entity, _)| entity)).transpose()
 }
@@ -157,6 +202,9 @@ pub fn first_inbox_message(
     source: &(impl RowsRead + ?Sized),
     entity: &EntityAddress,
 ) -> Result<Option<(u64, EntityMessage)>, storage::Error> {
+    if !owns(source, entity)? {
+        return Ok(None);
+    }
     let found = source.scan(&layout::inbox(entity, 0), &layout::inbox_after(entity), 1)?;
     let Some((key, value)) = found.first() else { return Ok(None) };
     let (_, seq) = layout::parse_inbox(key).ok_or(shard_rows::corruption("inbox key"))?;
@@ -187,6 +235,33 @@ pub struct OutboxBatch {
     pub first_seq: u64,
     /// The messages to send. Empty if the outbox has none for the destination.
     pub messages: Vec<RoutedMessage>,
+    /// The shard that queued the messages, if this shard inherited them in a split. The batch must
+    /// then be sent under that shard's id.
+    pub inherited_from: Option<ShardId>,
+    /// The amount by which the numbers in the outbox exceed the numbers in the batch. A child
+    /// continues the outbox of its parent, but the receiver expects each sender to start at 1.
+    pub seq_offset: u64,
+}
+
+/// Returns the splits for which the shard keeps separate outboxes, oldest first.
+///
+/// # Errors
+/// Returns a storage error if a row is unreadable or corrupt.
+pub fn outbox_forks(source: &(impl RowsRead + ?Sized)) -> Result<Vec<OutboxFork>, storage::Error> {
+    forks::read(source)
+}
+
+/// Returns the outbox that takes messages for `slot`, or `None` if they stay in this shard.
+/// `original` is the shard that [`super::EntityChange::messages`] names.
+///
+/// # Errors
+/// Returns a storage error if a row is unreadable or corrupt.
+pub fn outbox_for(
+    source: &(impl RowsRead + ?Sized),
+    original: Option<ShardId>,
+    slot: Slot,
+) -> Result<Option<ShardId>, storage::Error> {
+    forks::destination(source, original, slot)
 }
 
 /// Reads the oldest outbox messages for shard `to`, up to `limit` messages and about `max_bytes`
@@ -200,16 +275,26 @@ pub fn outbox_batch(
     limit: usize,
     max_bytes: usize,
 ) -> Result<OutboxBatch, storage::Error> {
-    let epoch = send_cursor(source, to)?.epoch();
-    let mut batch = OutboxBatch { epoch, first_seq: 0, messages: Vec::new() };
-    let mut pager = Pager::new(layout::outbox(to, 0), layout::outbox(to, u64::MAX));
+    let cursor = send_cursor(source, to)?;
+    let first_seq = cursor.last_seq + 1 - outbox_len(source, to)?;
+    // A batch ends with the inherited part that it starts in, because it has only one sender.
+    let parts = forks::read_inherited(source, to)?;
+    let (sent, queued) = parts.split_at(parts.partition_point(|part| part.last_seq < first_seq));
+    let (seq_offset, part) = (sent.last().map_or(0, |part| part.last_seq), queued.first());
+    let mut epoch = part.map_or(cursor.epoch(), |part| part.epoch);
+    epoch.previous_last_seq = epoch.previous_last_seq.saturating_sub(seq_offset);
+    let inherited_from = part.map(|part| part.from);
+    let mut batch =
+        OutboxBatch { epoch, first_seq: 0, messages: Vec::new(), inherited_from, seq_offset };
+    let end = part.map_or(u64::MAX, |part| part.last_seq + 1);
+    let mut pager = Pager::new(layout::outbox(to, first_seq), layout::outbox(to, end));
     let mut bytes = 0;
     while bytes < max_bytes && batch.messages.len() < limit {
         let page = pager.next_page(source, limit - batch.messages.len(), max_bytes - bytes)?;
         for (key, value) in &page.rows {
             let (_, seq) = layout::parse_outbox(key).ok_or(shard_rows::corruption("outbox key"))?;
             if batch.messages.is_empty() {
-                batch.first_seq = seq;
+                batch.first_seq = seq - seq_offset;
             }
             bytes += value.len();
             batch.messages.push(shard_rows::decode(value)?);
@@ -250,19 +335,25 @@ pub fn list_dead_letters(
     from: u64,
     limit: usize,
 ) -> Result<Vec<DeadLetter>, storage::Error> {
-    let found = source.scan(&layout::dead_letter(from), &layout::dead_letter_end(), limit)?;
-    let decoded = found.iter().map(|(key, value)| {
-        let seq =
-            layout::parse_dead_letter_seq(key).ok_or(shard_rows::corruption("dead letter key"))?;
-        let row: rows::DeadLetterRow = shard_rows::decode(value)?;
-        Ok(DeadLetter {
-            id: DeadLetterId { shard: shard.0, number: seq },
-            kind: row.entity.id.kind.0,
-            reason: row.reason,
-            since_ms: row.at_ms,
-            attempts: row.message.attempts,
-            error: row.detail,
-        })
-    });
-    decoded.collect()
+    let (ownership, mut listed) = (Ownership::read(source)?, Vec::new());
+    let mut from = layout::dead_letter(from);
+    while listed.len() < limit {
+        let page = source.scan(&from, &layout::dead_letter_end(), limit - listed.len())?;
+        let Some((last, _)) = page.last() else { break };
+        from = successor_key(last);
+        for (key, value) in &page {
+            let seq = layout::parse_dead_letter_seq(key)
+                .ok_or(shard_rows::corruption("dead letter key"))?;
+            let row: rows::DeadLetterRow = shard_rows::decode(value)?;
+            listed.extend(ownership.owns(row.entity.slot).then_some(DeadLetter {
+                id: DeadLetterId { shard: shard.0, number: seq },
+                kind: row.entity.id.kind.0,
+                reason: row.reason,
+                since_ms: row.at_ms,
+                attempts: row.message.attempts,
+                error: row.detail,
+            }));
+        }
+    }
+    Ok(listed)
 }

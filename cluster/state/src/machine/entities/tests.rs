@@ -186,7 +186,7 @@ fn cross_shard_messages_arrive_once_and_in_order() {
     }
     assert_eq!(queries::next_outbox_shard(&source.rows, ShardId(0)).unwrap(), Some(to));
     assert_eq!(queries::outbox_len(&source.rows, to).unwrap(), 3);
-    let OutboxBatch { epoch, first_seq, messages } =
+    let OutboxBatch { epoch, first_seq, messages, .. } =
         queries::outbox_batch(&source.rows, to, 9, 9999).unwrap();
     assert_eq!((first_seq, messages.len()), (1, 3));
     let receive = |first_seq: u64, messages: &[RoutedMessage]| EntityCommand::Receive {
@@ -194,6 +194,7 @@ fn cross_shard_messages_arrive_once_and_in_order() {
         epoch,
         first_seq,
         messages: messages.to_vec(),
+        scope: Default::default(),
     };
     let received = |last_seq| EntityOutcome::Received { last_seq };
     assert_eq!(
@@ -233,9 +234,12 @@ fn restored_shard_resumes_delivery_in_new_epoch() {
         apply_change(shard, EntityChange { messages, ..change("x", number) });
     };
     let send = |source: &TestShard, destination: &mut TestShard| {
-        let OutboxBatch { epoch, first_seq, messages } =
+        let OutboxBatch { epoch, first_seq, messages, .. } =
             queries::outbox_batch(&source.rows, to, 9, 9999).unwrap();
-        apply(destination, EntityCommand::Receive { from, epoch, first_seq, messages })
+        apply(
+            destination,
+            EntityCommand::Receive { from, epoch, first_seq, messages, scope: Default::default() },
+        )
     };
     let (mut source, mut destination) =
         (TestShard::new(ShardConfig::default()), TestShard::new(ShardConfig::default()));
@@ -425,7 +429,13 @@ fn entity_uses_no_more_storage_than_pending_message() {
 
 fn uploaded(number: u64) -> UploadedBlob {
     let blob = Blob { id: blobs::blob_id(1_000, number).0, key: [7; 32], bytes: 1 };
-    UploadedBlob { blob, root: [8; 32], replicas: vec![1, 2], from_new_device: false }
+    UploadedBlob {
+        blob,
+        root: [8; 32],
+        replicas: vec![1, 2],
+        from_new_device: false,
+        child_shard: None,
+    }
 }
 
 #[test]

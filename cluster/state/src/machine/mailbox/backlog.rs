@@ -8,7 +8,7 @@
 //! removed, its time remains as a lower bound. A slot is scanned again only if such a bound is the
 //! earliest time in the whole shard.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
 use heliograph_storage::{self as storage, RowsRead};
 
@@ -87,9 +87,22 @@ pub(crate) struct BacklogTracker {
     slots: BTreeMap<Slot, SlotBacklog>,
     counted_slots: u16,
     scan: Option<SlotScan>,
+    /// The shard's slots after a split. The mailboxes of other slots are not counted.
+    owned: Option<Range<u16>>,
 }
 
 impl BacklogTracker {
+    pub(crate) fn new(owned: Option<Range<u16>>) -> Self {
+        Self { owned, ..Self::default() }
+    }
+
+    /// Removes the slots that a split has moved to another shard from the totals.
+    pub(crate) fn restrict_to(&mut self, owned: Range<u16>) {
+        self.slots.retain(|slot, _| owned.contains(&slot.0));
+        self.scan.take_if(|scan| !owned.contains(&scan.next.slot().0));
+        self.owned = Some(owned);
+    }
+
     pub(crate) fn on_added(&mut self, message: MessageKey, bytes: u64, accepted_ms: u64) {
         self.update(&message.0, |slot| slot.add(1, bytes, message, accepted_ms));
     }
@@ -149,7 +162,9 @@ impl BacklogTracker {
         time_ms: u64,
     ) -> Result<Option<usize>, storage::Error> {
         if self.scan.is_none() && self.counted_slots < SLOT_COUNT {
-            self.counted_slots = first_used_slot(flushed, cache, Slot(self.counted_slots))?;
+            let owned = self.owned.clone().unwrap_or(0..SLOT_COUNT);
+            let next = first_used_slot(flushed, cache, Slot(self.counted_slots.max(owned.start)))?;
+            self.counted_slots = if next < owned.end { next } else { SLOT_COUNT };
         }
         let uncounted = (self.counted_slots < SLOT_COUNT).then_some(Slot(self.counted_slots));
         let scan = self.scan.take().or_else(|| {

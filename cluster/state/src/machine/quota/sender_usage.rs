@@ -132,12 +132,22 @@ impl ShardSenderUsage {
     pub(crate) fn remove(
         &mut self,
         source: &(impl RowsRead + ?Sized),
+        charge: SenderCharge,
+    ) -> Result<(), storage::Error> {
+        self.remove_many(source, 1, charge)
+    }
+
+    /// Like [`Self::remove`], for several messages of one sender and their total charge.
+    pub(crate) fn remove_many(
+        &mut self,
+        source: &(impl RowsRead + ?Sized),
+        messages: u32,
         SenderCharge { sender, bytes, is_new_device }: SenderCharge,
     ) -> Result<(), storage::Error> {
         let new_device_bytes = if is_new_device { bytes } else { 0 };
         self.new_device_bytes[0] = self.new_device_bytes[0].saturating_sub(new_device_bytes);
         let usage = self.get_mut(source, sender)?;
-        usage.messages = usage.messages.saturating_sub(1);
+        usage.messages = usage.messages.saturating_sub(messages);
         usage.bytes = if usage.messages == 0 { 0 } else { usage.bytes.saturating_sub(bytes) };
         Ok(())
     }

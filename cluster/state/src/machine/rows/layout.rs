@@ -35,6 +35,8 @@ const SENDER_USAGE: u8 = 18;
 const HEAVY_SENDER_USAGE: u8 = 19;
 const NEW_DEVICE_USAGE: u8 = 20;
 const CALENDAR: u8 = 32;
+const OWNERSHIP: u8 = 33;
+// `entities/layout.rs` uses the values 34 and 35.
 
 fn concat_key<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
     let mut key = [0; N];
@@ -355,6 +357,27 @@ pub(crate) fn calendar() -> [u8; 3] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[CALENDAR]])
 }
 
+/// Returns the key of the row that records which slots the shard owns after a split.
+pub(crate) fn ownership() -> [u8; 3] {
+    concat_key(&[&SHARD_WIDE.to_be_bytes(), &[OWNERSHIP]])
+}
+
+/// Returns the key range of the rows that exist only after a split.
+pub(crate) fn split_range() -> (Vec<u8>, Vec<u8>) {
+    let end: [u8; 3] = concat_key(&[&SHARD_WIDE.to_be_bytes(), &[OWNERSHIP + 3]]);
+    (ownership().to_vec(), end.to_vec())
+}
+
+/// Returns the slot of the device, mailbox or entity that a row belongs to. For an entry of the
+/// expiry index, returns the slot of its message. Returns `None` for other shard-wide rows.
+pub(crate) fn parse_slot(key: &[u8]) -> Option<Slot> {
+    match (u16::from_be_bytes(*key.first_chunk()?), *key.get(2)?) {
+        (SHARD_WIDE, EXPIRY) => parse_expiry(key).map(|(_, mailbox, ..)| mailbox.slot()),
+        (SHARD_WIDE, _) => None,
+        (slot, _) => Some(Slot(slot)),
+    }
+}
+
 /// Returns the key of a blob's row.
 pub(crate) fn blob(id: BlobId) -> [u8; 19] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[BLOB], &id.0])
@@ -445,6 +468,7 @@ mod tests {
         assert_eq!(hex(&clock()), "ffff03");
         assert_eq!(hex(&seq_floor()), "ffff04");
         assert_eq!(hex(&calendar()), "ffff20");
+        assert_eq!(hex(&ownership()), "ffff21");
         assert_eq!(hex(&quotas()), "ffff10");
         assert_eq!(hex(&quota_overrides()), "ffff11");
         assert_eq!(hex(&new_device_usage()), "ffff14");

@@ -92,8 +92,8 @@ pub struct LinkRow {
     pub device: DeviceId,
     /// The mailbox of the device at the other end of the link.
     pub mailbox: MailboxKey,
-    /// The shard that stores the linked device's mailbox, or `None` if the mailboxes of both
-    /// devices are in the same shard.
+    /// The shard that held the linked device's mailbox before any split, or `None` if that shard
+    /// held the mailboxes of both devices.
     pub shard: Option<ShardId>,
     /// Bytes that are put in front of a message's content when the message is copied to the linked
     /// device.

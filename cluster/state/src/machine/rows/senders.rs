@@ -113,6 +113,13 @@ impl SendersRow {
         self.find(sender).is_ok()
     }
 
+    /// Returns each sender's number of pending messages, and their total charge.
+    pub(crate) fn charges(&self) -> impl Iterator<Item = (u32, SenderCharge)> {
+        self.usage.iter().map(|&SenderUsageRow { sender, messages, bytes, is_new_device }| {
+            (messages, SenderCharge { sender, bytes, is_new_device })
+        })
+    }
+
     fn new_device_usage(&self) -> (u32, u64) {
         self.new_devices().fold((0, 0), |(messages, bytes), usage| {
             (messages + usage.messages, bytes + usage.bytes)

@@ -48,9 +48,16 @@ impl ShardStateMachine {
         let scan_limit = limit as usize + 1;
         let due = ctx.rows.scan(&layout::expiry_from(0), &end, scan_limit)?;
         let mut expired: BTreeMap<MailboxKey, Vec<(Priority, u64)>> = BTreeMap::new();
+        let mut count = 0;
         for (key, _) in due.iter().take(limit as usize) {
             let (_, mailbox, priority, seq) =
                 layout::parse_expiry(key).ok_or(rows::corruption("expiry key"))?;
+            if !self.ownership.owns(mailbox.slot()) {
+                // After a split, the message expires only in the shard that owns its mailbox.
+                ctx.rows.delete(key);
+                continue;
+            }
+            count += 1;
             let position = (priority, seq);
             let reason = self.remove(ctx, &mailbox, position, RemovalReason::Expired)?;
             let reason = reason.ok_or(rows::corruption(
@@ -64,7 +71,6 @@ impl ShardStateMachine {
             ctx.mailboxes.add_gap(ctx.rows, &mailbox, gap, self.config.max_gaps)?;
             expired.entry(mailbox).or_default().push(position);
         }
-        let count = u32::try_from(due.len().min(limit as usize)).unwrap_or(u32::MAX);
         let reason = RemovalReason::Expired;
         for (mailbox, items) in expired {
             ctx.emit(|| Effect::Removed { mailbox, items, reason });

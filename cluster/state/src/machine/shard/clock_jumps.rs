@@ -177,6 +177,9 @@ impl ShardStateMachine {
         for (key, _) in entries.iter().take(limit) {
             let (_, mailbox, priority, seq) =
                 layout::parse_expiry(key).ok_or(rows::corruption("expiry key"))?;
+            if !self.ownership.owns(mailbox.slot()) {
+                continue;
+            }
             let value = ctx.rows.get(&layout::message(&mailbox, priority, seq))?;
             // If the row is missing, the message has been confirmed by a WebSocket Pong and is
             // stored under another key. Skip that message, because the time for which it is kept

@@ -16,6 +16,7 @@ mod linked_copies;
 #[cfg(test)]
 mod model_tests;
 mod pong_retention;
+mod split;
 mod statistics;
 
 use std::collections::BTreeSet;
@@ -24,8 +25,8 @@ use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
 use self::{clock_jumps::ClockJumpState, linked_copies::EnqueuePath};
 use super::{
-    Command, CommandBatch, Effect, Enqueue, MergedRows, MessageCounts, Outcome, QuotaOverrides,
-    ReleasedBlob, RemovalReason, SenderShares, ShardConfig, ShardQuotas,
+    Command, CommandBatch, Effect, Enqueue, MergedRows, MessageCounts, Outcome, Ownership,
+    QuotaOverrides, ReleasedBlob, RemovalReason, SenderShares, ShardConfig, ShardQuotas,
     apply_context::ApplyContext,
     blobs::BlobTracker,
     devices::{api_keys, links, registration},
@@ -37,7 +38,7 @@ use super::{
     },
     rows::{self, ClockRow, SeqFloorRow, layout},
 };
-use crate::model::MailboxKey;
+use crate::model::{MailboxKey, ShardId};
 
 /// Maximum number of messages that one `Expire` command removes, regardless of its `limit`. This
 /// keeps applying it under about 10 ms.
@@ -74,6 +75,9 @@ pub struct ApplyResult {
 #[derive(Debug)]
 pub struct ShardStateMachine {
     config: ShardConfig,
+    /// The shard that this replica belongs to. It only decides which half of a split it keeps.
+    shard: Option<ShardId>,
+    ownership: Ownership,
     quotas: ShardQuotas,
     quota_overrides: QuotaOverrides,
     sender_usage: ShardSenderUsage,
@@ -120,8 +124,12 @@ impl ShardStateMachine {
         let (quotas, time_ms) = (ShardQuotas::read(rows, &config)?, clock.time_ms);
         let (quota_overrides, sender_usage) =
             (QuotaOverrides::read(rows)?, ShardSenderUsage::load(rows)?);
+        let ownership = Ownership::read(rows)?;
+        let backlog = BacklogTracker::new(ownership.slots());
         Ok(Self {
             config,
+            shard: None,
+            ownership,
             quotas,
             quota_overrides,
             sender_usage,
@@ -130,7 +138,7 @@ impl ShardStateMachine {
             seq_floor,
             dedup,
             mailboxes,
-            backlog: BacklogTracker::default(),
+            backlog,
             counts: MessageCounts::default(),
             blobs,
             rejected_in_batch,
@@ -335,6 +343,9 @@ impl ShardStateMachine {
         command: &Command,
     ) -> Result<Outcome, storage::Error> {
         match command {
+            _ if !self.is_addressed_by(command) => Ok(Outcome::WrongShard),
+            Command::Split(split) => self.split(ctx, split),
+            Command::CleanUpSplit { limit } => self.clean_up_split(ctx, *limit),
             Command::Register(register) => {
                 registration::register(ctx, register, &self.config, self.time_ms)
             }
@@ -423,7 +434,10 @@ impl ShardStateMachine {
         {
             ctx.emit(|| Effect::EntityChanged { entity: change.entity.clone() });
             if let Some((index, _)) = change.index.as_deref() {
-                ctx.emit(|| Effect::EntityChanged { entity: index.clone() });
+                ctx.emit(|| {
+                    let current = entities::split::current_index(&self.ownership, index);
+                    Effect::EntityChanged { entity: current.unwrap_or_else(|| index.clone()) }
+                });
             }
         }
         Ok(Outcome::Entities(applied.outcome))

@@ -1,0 +1,222 @@
+//! Applies a shard split, and then deletes the rows that the shard no longer owns.
+//!
+//! Both shards apply the split to the same rows. The split only records which slots each shard
+//! owns, so it takes the same time for any amount of data. `docs/reference/rows.md` lists the rule
+//! for each kind of row.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use heliograph_storage::{self as storage, RowsWrite};
+
+use super::ShardStateMachine;
+use crate::{
+    machine::{
+        Command, EntityCommand, Outcome, Ownership, Split,
+        apply_context::ApplyContext,
+        blobs::{blob_id, decode_entry},
+        entities::{self, split::EntityRows},
+        ownership::OwnershipRow,
+        rows::{
+            self, MailboxRow,
+            layout::{self, MailboxRowKind},
+            pager::{Pager, successor_key},
+        },
+    },
+    model::{SLOT_COUNT, ShardId},
+};
+
+/// Maximum number of rows that one `CleanUpSplit` command examines, regardless of its `limit`. This
+/// keeps applying it under about 10 ms.
+const MAX_CLEANUP_ROWS: u32 = 4096;
+/// Approximate maximum number of bytes that one `CleanUpSplit` command reads, for the same reason.
+const MAX_CLEANUP_BYTES: usize = 4 * 1024 * 1024;
+
+/// A key range that the cleanup scans.
+#[derive(Clone, Copy, Debug)]
+enum Stage {
+    Entities(EntityRows),
+    Indexes,
+    LowerSlots,
+    HigherSlots,
+    ExpiryIndex,
+    Blobs,
+}
+
+/// The stages in order. The rows that inflate counters or slow down reads come first. The ownership
+/// row stores a position in this list, so add new stages at the end.
+const STAGES: [Stage; 8] = [
+    Stage::Entities(EntityRows::Inboxes),
+    Stage::Entities(EntityRows::DeadLetters),
+    Stage::Indexes,
+    Stage::LowerSlots,
+    Stage::HigherSlots,
+    Stage::ExpiryIndex,
+    Stage::Entities(EntityRows::DueIndex),
+    Stage::Blobs,
+];
+
+impl Stage {
+    fn range(self, row: &OwnershipRow) -> (Vec<u8>, Vec<u8>) {
+        let slots = |from: u16, to: u16| (from.to_be_bytes().to_vec(), to.to_be_bytes().to_vec());
+        match self {
+            Self::Entities(rows) => rows.range(),
+            Self::Indexes => entities::split::index_range(row.index_slot),
+            Self::LowerSlots => slots(0, row.slots.start),
+            Self::HigherSlots => slots(row.slots.end, SLOT_COUNT),
+            Self::ExpiryIndex => (layout::expiry_from(0).to_vec(), layout::expiry_end().to_vec()),
+            Self::Blobs => (layout::blob(blob_id(0, 0)).to_vec(), layout::blobs_end().to_vec()),
+        }
+    }
+}
+
+impl ShardStateMachine {
+    /// Sets the shard that this replica belongs to. Call this after every [`Self::load`].
+    ///
+    /// The id has only one effect: the replica keeps the upper half of a [`Split`] whose child has
+    /// this id, and the lower half of any other split.
+    pub fn set_shard(&mut self, shard: ShardId) {
+        self.shard = Some(shard);
+    }
+
+    /// Returns the shard's slots, or `None` if the shard never took part in a split.
+    pub fn owned_slots(&self) -> Option<Range<u16>> {
+        self.ownership.slots()
+    }
+
+    /// Returns `true` while the leader must propose [`Command::CleanUpSplit`].
+    pub fn needs_cleanup(&self) -> bool {
+        self.ownership.0.as_ref().is_some_and(|row| row.cleanup.is_some())
+    }
+
+    /// Returns `false` if the command was meant for other slots than the shard owns.
+    pub(super) fn is_addressed_by(&self, command: &Command) -> bool {
+        if let Command::Entities(command) = command
+            && let EntityCommand::Receive { scope, .. } = &**command
+        {
+            // The sender deletes what all receivers have confirmed. If it missed a split, it would
+            // delete messages that the child never received.
+            return scope.slots == self.ownership.slots();
+        }
+        command.slot().is_none_or(|slot| self.ownership.owns(slot))
+    }
+
+    pub(super) fn split<R: RowsWrite + ?Sized>(
+        &mut self,
+        ctx: &mut ApplyContext<'_, R>,
+        split: &Split,
+    ) -> Result<Outcome, storage::Error> {
+        let (original_shard, index_slot) = match &self.ownership.0 {
+            None => (split.parent, split.first_slot),
+            Some(row) if row.slots == (split.first_slot.0..split.end_slot) => {
+                (row.original_shard, row.index_slot)
+            }
+            Some(_) => return Ok(Outcome::Split),
+        };
+        // The cleanup must find all rows of the other shard in storage, and no later flush may
+        // write them again.
+        ctx.mailboxes.flush(ctx.rows);
+        let is_child = self.shard == Some(split.child);
+        let (shard, slots) = match is_child {
+            true => (split.child, split.child_first_slot.0..split.end_slot),
+            false => (split.parent, split.first_slot.0..split.child_first_slot.0),
+        };
+        self.backlog.restrict_to(slots.clone());
+        let (hasher, cleanup) = (split.hasher.clone(), Some((0, Bytes::new())));
+        let row = OwnershipRow { shard, slots, original_shard, index_slot, hasher, cleanup };
+        self.ownership = Ownership(Some(row));
+        self.ownership.write(ctx.rows);
+        entities::split::apply(ctx.rows, split, is_child)?;
+        Ok(Outcome::Split)
+    }
+
+    pub(super) fn clean_up_split<R: RowsWrite + ?Sized>(
+        &mut self,
+        ctx: &mut ApplyContext<'_, R>,
+        limit: u32,
+    ) -> Result<Outcome, storage::Error> {
+        let Some(mut row) = self.ownership.0.clone() else { return Ok(Outcome::CleanedUp) };
+        let (mut rows_left, mut bytes_left) =
+            (limit.min(MAX_CLEANUP_ROWS) as usize, MAX_CLEANUP_BYTES);
+        while rows_left > 0
+            && bytes_left > 0
+            && let Some((number, next_key)) = row.cleanup.take()
+            && let Some(&stage) = STAGES.get(usize::from(number))
+        {
+            if matches!(stage, Stage::ExpiryIndex) {
+                // Replicas flush at different times, but all of them must scan the same entries.
+                ctx.mailboxes.flush_messages(ctx.rows);
+            }
+            let (first, end) = stage.range(&row);
+            let mut pager = Pager::new(first.max(next_key.to_vec()), end);
+            row.cleanup = Some(loop {
+                let page = pager.next_page(ctx.rows, rows_left, bytes_left)?;
+                self.clean_up_page(ctx.rows, stage, &page.rows)?;
+                let bytes = page.rows.iter().map(|(_, value)| value.len()).sum();
+                rows_left -= page.rows.len();
+                bytes_left = bytes_left.saturating_sub(bytes);
+                match page.rows.last() {
+                    Some((key, _)) if !page.is_last => {
+                        if rows_left == 0 || bytes_left == 0 {
+                            break (number, successor_key(key).into());
+                        }
+                    }
+                    _ => break (number + 1, Bytes::new()),
+                }
+            });
+        }
+        self.ownership = Ownership(Some(row));
+        self.ownership.write(ctx.rows);
+        Ok(Outcome::CleanedUp)
+    }
+
+    fn clean_up_page(
+        &mut self,
+        target: &mut (impl RowsWrite + ?Sized),
+        stage: Stage,
+        page: &[(Bytes, Bytes)],
+    ) -> Result<(), storage::Error> {
+        match stage {
+            Stage::Entities(rows) => rows.clean_up(target, &self.ownership, page),
+            Stage::Blobs => page.iter().try_for_each(|row| self.clean_up_blob(target, row)),
+            Stage::Indexes | Stage::LowerSlots | Stage::HigherSlots | Stage::ExpiryIndex => {
+                page.iter().try_for_each(|row| self.clean_up_row(target, row))
+            }
+        }
+    }
+
+    /// Deletes a row of another shard. For a mailbox, also removes its senders' usage.
+    fn clean_up_row(
+        &mut self,
+        target: &mut (impl RowsWrite + ?Sized),
+        (key, value): &(Bytes, Bytes),
+    ) -> Result<(), storage::Error> {
+        let keeps_index_row = entities::split::keeps_index_row(&self.ownership, key, value);
+        if keeps_index_row.unwrap_or_else(|| self.ownership.owns_row(key)) {
+            return Ok(());
+        }
+        if let Some((_, MailboxRowKind::Mailbox)) = layout::parse_mailbox_row(key) {
+            let mailbox: MailboxRow = rows::decode(value)?;
+            for (messages, charge) in mailbox.senders.iter().flat_map(|senders| senders.charges()) {
+                self.sender_usage.remove_many(target, messages, charge)?;
+            }
+            let retained_bytes = mailbox.retained.new_device_bytes.cast_signed();
+            self.sender_usage.adjust_new_device_bytes(-retained_bytes);
+        }
+        target.delete(key);
+        Ok(())
+    }
+
+    /// Removes the references that rows of another shard hold to a blob.
+    fn clean_up_blob(
+        &mut self,
+        target: &mut (impl RowsWrite + ?Sized),
+        (key, value): &(Bytes, Bytes),
+    ) -> Result<(), storage::Error> {
+        let (id, row) = decode_entry(key, value).ok_or(rows::corruption("blob row"))?;
+        for owner in row.owners.iter().filter(|owner| !owner.is_owned(&self.ownership)) {
+            self.blobs.release(target, self.time_ms, (id, row.chunk_count()), owner)?;
+        }
+        Ok(())
+    }
+}
