@@ -118,10 +118,16 @@ pub(crate) struct TokenRegistration {
 impl Listener {
     /// Binds the listener. Must be called within a Tokio runtime.
     pub(crate) fn bind(address: SocketAddr) -> io::Result<Self> {
-        let listener = std::net::TcpListener::bind(address)?;
-        listener.set_nonblocking(true)?;
+        /// Listen backlog, as in the standard library.
+        const BACKLOG: u32 = 128;
+        let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+        if address.is_ipv6() && address.ip().is_unspecified() {
+            SockRef::from(&socket).set_only_v6(false)?;
+        }
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
         Ok(Self {
-            listener: TcpListener::from_std(listener)?,
+            listener: socket.listen(BACKLOG)?,
             expected: Mutex::default(),
             handshake_permits: Arc::new(Semaphore::new(MAX_PENDING_HANDSHAKES)),
         })

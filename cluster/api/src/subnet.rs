@@ -47,6 +47,12 @@ impl Subnet {
                 let differing_bits = u128::from(network) ^ u128::from(other);
                 differing_bits.leading_zeros() >= u32::from(self.prefix_len)
             }
+            // The network itself may be written in IPv4-mapped form. Others, such as `::/0`, contain
+            // no IPv4 addresses.
+            (IpAddr::V6(network), IpAddr::V4(other)) if self.prefix_len >= 96 => {
+                let differing_bits = u128::from(network) ^ u128::from(other.to_ipv6_mapped());
+                differing_bits.leading_zeros() >= u32::from(self.prefix_len)
+            }
             _ => false,
         }
     }
@@ -110,6 +116,8 @@ mod tests {
         assert!(contains("0.0.0.0/0", "255.1.1.1") && !contains("0.0.0.0/0", "::1"));
         assert!(contains("fd00::/8", "fdff::1") && !contains("fd00::/8", "fe00::1"));
         assert!(contains("10.0.0.0/8", "::ffff:10.1.1.1"));
+        assert!(contains("::ffff:10.0.0.0/104", "10.1.1.1") && !contains("::/0", "10.1.1.1"));
+        assert!(!contains("::ffff:10.0.0.0/104", "11.0.0.1") && !contains("::1", "0.0.0.1"));
         for invalid in ["", "10.0.0.0/33", "10.0.0.0/", "10.0.0.0/-1", "::/129", "localhost"] {
             assert_eq!(invalid.parse::<Subnet>(), Err(ParseSubnetError), "{invalid}");
         }

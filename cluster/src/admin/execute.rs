@@ -145,7 +145,9 @@ fn validate_command(command: &AdminCommand) -> Result<(), AdminError> {
     let AdminCommand::Invite { node, address, zone } = command else { return Ok(()) };
     let host_and_port = address
         .rsplit_once(':')
-        .filter(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0));
+        .filter(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0))
+        // Without brackets, the last group of an IPv6 address would be taken for the port.
+        .filter(|(host, _)| !host.contains(':') || address.parse::<std::net::SocketAddr>().is_ok());
     if *node == 0 {
         return Err(AdminError::NodeIdZero);
     }

@@ -5,7 +5,7 @@ use std::{io, net::SocketAddr, sync::Arc};
 
 use quinn::{Connection, Incoming, RecvStream};
 use rustls_pki_types::CertificateDer;
-use tokio::time::{Duration, Instant, timeout, timeout_at};
+use tokio::time::{Duration, Instant, sleep, timeout, timeout_at};
 
 use super::{
     CloseCode, HANDSHAKE_TIMEOUT, Shared,
@@ -31,12 +31,19 @@ const LANE_VERSION: u8 = 1;
 /// later. If a firewall blocks TCP, each new QUIC connection is therefore delayed by this time.
 const TRIPWIRE_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Head start of a peer's preferred IP address over its address in the other IP family. RFC 8305
+/// (Happy Eyeballs) recommends this value.
+const FALLBACK_DELAY: Duration = Duration::from_millis(250);
+
 /// The reason why a connection to or from a peer could not be established.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HandshakeError {
     #[error("cannot resolve the peer's host name to an IP address")]
     Resolve(#[source] io::Error),
-    #[error("the peer's host name has no IP address that this node can use")]
+    #[error(
+        "the peer has no address in the IP family that this node listens on; to use both IPv4 and \
+         IPv6, set the address in `peer.listen` to [::]"
+    )]
     NoAddress,
     #[error("cannot dial: {0}")]
     Dial(#[from] quinn::ConnectError),
@@ -84,10 +91,13 @@ pub(super) async fn dial(
 ) -> Result<Established, HandshakeError> {
     let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
     let connect = async {
-        let address = resolve(shared, address).await?;
-        let name = node_dns_name(peer.node, shared.cluster_id);
-        let client = shared.client_config.read().clone();
-        Ok(shared.endpoint.connect_with(client, address, &name)?.await?)
+        let addresses = tokio::net::lookup_host(address).await.map_err(HandshakeError::Resolve)?;
+        connect_either_family(shared.local_addr, addresses, |address| async move {
+            let name = node_dns_name(peer.node, shared.cluster_id);
+            let client = shared.client_config.read().clone();
+            Ok(shared.endpoint.connect_with(client, address, &name)?.await?)
+        })
+        .await
     };
     let connection: Connection = with_deadline(deadline, connect).await?;
     let handshake = client_handshake(shared, peer, &connection, kind);
@@ -155,16 +165,35 @@ fn close_on_error<T>(
     result
 }
 
-async fn resolve(shared: &Shared, address: &str) -> Result<SocketAddr, HandshakeError> {
-    let addresses = tokio::net::lookup_host(address).await.map_err(HandshakeError::Resolve)?;
-    let local = shared.local_addr;
-    let mut usable = addresses.filter(|address| local.is_ipv6() || address.is_ipv4());
-    let address = usable.next().ok_or(HandshakeError::NoAddress)?;
-    Ok(match address {
+/// Connects from the socket at `local` to the first usable one of a peer's `addresses`. If the peer
+/// does not respond there soon, also tries its first address in the other IP family.
+async fn connect_either_family<T, F: Future<Output = Result<T, HandshakeError>>>(
+    local: SocketAddr,
+    addresses: impl Iterator<Item = SocketAddr>,
+    connect: impl Fn(SocketAddr) -> F,
+) -> Result<T, HandshakeError> {
+    let is_dual_stack = local.is_ipv6() && local.ip().is_unspecified();
+    let mut usable = addresses.filter(|it| is_dual_stack || it.is_ipv4() == local.is_ipv4());
+    let preferred = usable.next().ok_or(HandshakeError::NoAddress)?;
+    let other = usable.find(|address| address.is_ipv4() != preferred.is_ipv4());
+    let connect = |address| match address {
         // A dual-stack socket needs IPv4 addresses in IPv4-mapped IPv6 form.
-        SocketAddr::V4(v4) if local.is_ipv6() => (v4.ip().to_ipv6_mapped(), v4.port()).into(),
-        address => address,
-    })
+        SocketAddr::V4(v4) if is_dual_stack => {
+            connect((v4.ip().to_ipv6_mapped(), v4.port()).into())
+        }
+        address => connect(address),
+    };
+    let fallback = async {
+        let other = other?;
+        sleep(FALLBACK_DELAY).await;
+        connect(other).await.ok()
+    };
+    tokio::select! {
+        // If both attempts have succeeded, use the preferred address.
+        biased;
+        result = connect(preferred) => result,
+        Some(connection) = fallback => Ok(connection),
+    }
 }
 
 async fn client_handshake(
@@ -191,7 +220,7 @@ async fn client_handshake(
     // already exists when either node reports that the peer is connected.
     let tripwire = match server_hello.tripwire {
         Some((port, token)) => {
-            let address = (connection.remote_address().ip(), port).into();
+            let address = (connection.remote_address().ip().to_canonical(), port).into();
             let tripwire = tripwire::dial(address, shared.local_addr, &token);
             let connected = timeout(TRIPWIRE_TIMEOUT, tripwire).await;
             Some(TripwireSource::Dial(address, token, connected.ok().and_then(Result::ok)))
@@ -309,4 +338,34 @@ async fn read_exact(
         Some(reason) => HandshakeError::Connection(reason),
         None => HandshakeError::Stream,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn dial_uses_the_ip_family_in_which_both_nodes_listen() {
+        let (v6, v4, mapped) = ("[fd00::1]:7", "10.0.0.1:7", "[::ffff:10.0.0.1]:7");
+        for (local, resolved, responding, expected) in [
+            ("[::]:7", vec![v6, v4], vec![v6, mapped], Ok(v6)),
+            ("[::]:7", vec![v6, "[fd00::2]:7", v4], vec![mapped], Ok(mapped)),
+            ("[::]:7", vec![v4, v6], vec![v6], Ok(v6)),
+            ("0.0.0.0:7", vec![v6, v4], vec![v6, v4], Ok(v4)),
+            ("[fd00::9]:7", vec![v4, v6], vec![v6, mapped], Ok(v6)),
+            ("0.0.0.0:7", vec![v6], vec![v6], Err(HandshakeError::NoAddress)),
+        ] {
+            let responding = &responding;
+            let connect = |address: SocketAddr| async move {
+                match responding.iter().find(|it| **it == address.to_string()) {
+                    Some(address) => Ok(*address),
+                    None => std::future::pending().await,
+                }
+            };
+            let addresses = resolved.iter().map(|address| address.parse().unwrap());
+            let result = connect_either_family(local.parse().unwrap(), addresses, connect);
+            let result = with_deadline(Instant::now() + HANDSHAKE_TIMEOUT, result).await;
+            assert_eq!(format!("{result:?}"), format!("{expected:?}"), "{local} to {resolved:?}");
+        }
+    }
 }

@@ -263,6 +263,8 @@ fn log_dial_failure(peer: &Peer, kind: LinkKind, error: &HandshakeError) {
     };
     if is_rejection {
         tracing::warn!(peer = node, connection, %error, "handshake with peer was rejected");
+    } else if matches!(error, HandshakeError::NoAddress) {
+        tracing::warn!(peer = node, connection, %error, "cannot connect to peer");
     } else {
         tracing::debug!(peer = node, connection, %error, "failed to connect to peer");
     }
