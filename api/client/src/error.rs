@@ -108,6 +108,9 @@ pub enum ClientError {
     /// The client could not connect to the server, so the request was not sent.
     #[error("cannot reach the server")]
     Connect(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// The client rejected the server's TLS certificate, so the request was not sent.
+    #[error("{}{}", .0, .0.if_untrusted("; specify the CA's file, for example with --ca-file"))]
+    Certificate(heliograph_egress::CertificateError),
     /// The connection was lost. The gateway may have processed the request.
     #[error("lost the connection to the gateway")]
     ConnectionLost,
@@ -149,6 +152,8 @@ impl ClientError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Connect(_) | Self::ConnectionLost | Self::Timeout => true,
+            // Another node may have a valid certificate.
+            Self::Certificate(_) => true,
             Self::Rejected(rejection) => rejection.is_retryable(),
             // After these WebSocket close codes, a new connection can succeed.
             // `docs/reference/websocket.md` describes the codes.

@@ -68,7 +68,8 @@ pub struct ClientConfig {
     /// The time without any incoming data after which the client sends a WebSocket Ping. If nothing
     /// arrives for the same time again, the client closes the connection.
     pub heartbeat_interval: Duration,
-    /// Trusted CA certificates in PEM format, used to verify the gateway's certificate.
+    /// Trusted CA certificates in PEM format, used to verify the gateway's certificate. If empty,
+    /// the client trusts the public CAs and the system's trust store.
     pub roots_pem: Vec<u8>,
     /// The host name of the gateway's public URL. Set this when connecting to another address, such
     /// as a single node.
@@ -123,8 +124,11 @@ impl Client {
     /// Returns an error if the URL or the root certificates are invalid.
     pub fn new(url: &str, config: &ClientConfig) -> Result<Self, ClientError> {
         let endpoint = Endpoint::parse(url)?;
-        let roots =
-            heliograph_egress::parse_roots(&config.roots_pem).ok_or(ClientError::InvalidRoots)?;
+        let roots = if config.roots_pem.is_empty() && endpoint.uri.scheme_str() == Some("https") {
+            heliograph_egress::trusted_roots()
+        } else {
+            heliograph_egress::parse_roots(&config.roots_pem).ok_or(ClientError::InvalidRoots)?
+        };
         let connector = heliograph_egress::with_tls(HttpConnector::new(), roots);
         let upgrade_http = legacy::Client::builder(TokioExecutor::new())
             .pool_max_idle_per_host(0)
@@ -435,7 +439,9 @@ impl Client {
 }
 
 pub(crate) fn request_error(error: legacy::Error) -> ClientError {
-    if error.is_connect() {
+    if let Some(error) = heliograph_egress::CertificateError::find(&error) {
+        ClientError::Certificate(error)
+    } else if error.is_connect() {
         ClientError::Connect(error.into())
     } else {
         ClientError::ConnectionLost

@@ -29,6 +29,7 @@
 //! ```
 
 mod policy;
+mod trust;
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -48,6 +49,7 @@ use rustls::{
 use tokio::sync::Semaphore;
 
 pub use policy::EgressPolicy;
+pub use trust::{CertificateError, set_private_roots, trusted_roots};
 
 /// Maximum time to wait for a TCP connection to open.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,6 +67,9 @@ static TRUSTED_PERMITS: Semaphore = Semaphore::const_new(MAX_TRUSTED_REQUESTS);
 /// node's requests.
 const MAX_PUSH_REQUESTS: usize = 64;
 static PUSH_PERMITS: Semaphore = Semaphore::const_new(MAX_PUSH_REQUESTS);
+
+const PRIVATE_CA_ADVICE: &str = "; to trust a private CA, add it to the system's trust store, or \
+    set `outbound.ca-file` (environment variable HELIOGRAPH_OUTBOUND__CA_FILE) to its PEM file";
 
 /// Returns the maximum number of sockets that outbound requests can hold. Each request counts
 /// twice: its connection, and a DNS lookup that may outlive the request. Requests to the major push
@@ -86,6 +91,9 @@ pub enum RequestError {
     /// The request timed out. The server may have processed it.
     #[error("request timed out")]
     Timeout,
+    /// The server's TLS certificate was rejected. Nothing was sent.
+    #[error("{}{}", .0, .0.if_untrusted(PRIVATE_CA_ADVICE))]
+    Certificate(CertificateError),
 }
 
 /// Time and size limits for one outbound request.
@@ -114,9 +122,9 @@ impl fmt::Debug for EgressClient {
 
 impl EgressClient {
     /// Creates an HTTP client that calls only the addresses that `policy` allows. It verifies
-    /// servers with the standard public root certificates.
+    /// servers with the [`trusted_roots`].
     pub fn new(policy: EgressPolicy) -> Self {
-        Self::with_roots(policy, webpki_roots::TLS_SERVER_ROOTS.iter().cloned().collect())
+        Self::with_roots(policy, trusted_roots())
     }
 
     /// Like [`new`](Self::new), but verifies servers with the CA certificates in `roots`.
@@ -169,14 +177,23 @@ impl EgressClient {
         }
         let exchange = tokio::time::timeout(limits.timeout, async {
             let _permit = self.permits.acquire().await.expect("the semaphore is never closed");
+            let uri = request.uri().clone();
             let response = self.client.request(request).await;
-            let response = response.map_err(|error| RequestError::Transport(root_cause(&error)))?;
+            let response = response.map_err(|error| self.request_error(&uri, &error))?;
             let (head, body) = response.into_parts();
             let body = Limited::new(body, limits.max_body_bytes).collect().await;
             let body = body.map_err(|error| RequestError::Transport(error.to_string()))?;
             Ok(Response::from_parts(head, body.to_bytes()))
         });
         exchange.await.unwrap_or(Err(RequestError::Timeout))
+    }
+
+    fn request_error(&self, uri: &Uri, error: &(dyn std::error::Error + 'static)) -> RequestError {
+        let Some(error) = CertificateError::find(error).map(RequestError::Certificate) else {
+            return RequestError::Transport(root_cause(error));
+        };
+        trust::warn(uri.host().filter(|_| self.policy.is_trusted), &error);
+        error
     }
 }
 

@@ -79,6 +79,11 @@ fn is_public(address: IpAddr) -> bool {
                 || (a, b, c) == (192, 0, 0)
                 || (a, b & 0xfe) == (198, 18))
         }
+        // In an IPv6-only network, NAT64 reaches IPv4 hosts through this prefix (RFC 6052).
+        IpAddr::V6(address) if address.segments()[..6] == [0x64, 0xff9b, 0, 0, 0, 0] => {
+            let [.., a, b, c, d] = address.octets();
+            is_public([a, b, c, d].into())
+        }
         // Allow only global unicast, excluding ranges that embed IPv4 or are reserved for
         // documentation.
         IpAddr::V6(address) => {
@@ -123,6 +128,7 @@ mod tests {
         for uri in ["https://push.example/x", "https://9.9.9.9/", "https://[2620:fe::fe]/"] {
             assert!(allows(uri), "{uri}");
         }
+        assert!(allows("https://[64:ff9b::9.9.9.9]/") && !allows("https://[64:ff9b::10.0.0.8]/"));
         for uri in [
             "http://push.example/x",
             "https://127.0.0.1/",

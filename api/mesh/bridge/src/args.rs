@@ -59,7 +59,7 @@ pub struct Args {
     /// Deprecated name of --plaintext
     #[arg(long, hide = true, env = "HELIOGRAPH_IN_CLEAR", value_parser = BoolishValueParser::new())]
     in_clear: bool,
-    /// PEM file of certificate authorities to trust instead of the public root certificates
+    /// PEM file of certificate authorities to trust instead of the public and system ones
     #[arg(long, value_name = "FILE", env = "HELIOGRAPH_CA_FILE")]
     pub(crate) ca_file: Option<PathBuf>,
 }

@@ -312,6 +312,6 @@ async fn rest_and_websocket_work_over_tls() {
     assert_eq!(message.content, outgoing.content);
     server.relay.wait_until(|relay| relay.pending("bob") == 0).await;
     let distrusting = Client::new(&url, &ClientConfig::default()).unwrap();
-    assert!(matches!(distrusting.status().await, Err(ClientError::Connect(_))));
+    assert!(matches!(distrusting.status().await, Err(ClientError::Certificate(_))));
     server.stop().await;
 }

@@ -520,7 +520,7 @@ fn can_retry_idempotent(error: &ClientError) -> bool {
 /// another node.
 fn was_not_executed(error: &ClientError) -> bool {
     match error {
-        ClientError::Connect(_) => true,
+        ClientError::Connect(_) | ClientError::Certificate(_) => true,
         ClientError::Rejected(rejection) => rejection.code == "not_ready",
         _ => false,
     }

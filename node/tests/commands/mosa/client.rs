@@ -229,8 +229,8 @@ fn send_explains_untrusted_ca_and_oversized_message() {
     let wrong_ca = wrong_ca.args(args).output().unwrap();
     assert_eq!(wrong_ca.status.code(), Some(8));
     let stderr = String::from_utf8(wrong_ca.stderr).unwrap();
-    assert!(stderr.contains("cannot reach the server"), "{stderr}");
-    assert!(stderr.contains("certificate"), "{stderr}");
+    assert!(stderr.contains("not signed by a trusted certificate authority"), "{stderr}");
+    assert!(stderr.contains("--ca-file"), "{stderr}");
 
     let large = node.dir.path().join("large");
     fs::write(&large, vec![0; 1_048_577]).unwrap();

@@ -72,12 +72,15 @@ pub enum CaFileError {
     NoCertificate,
 }
 
-/// Builds a TLS connector that trusts only the certificates in `ca_file`, or the public roots if no
-/// file is given.
+/// Builds a TLS connector that trusts only the certificates in `ca_file`, or the public roots and
+/// the system's trust store if no file is given.
 pub(crate) fn tls_connector(ca_file: Option<&Path>) -> Result<TlsConnector, CaFileError> {
     let mut roots = RootCertStore::empty();
     match ca_file {
-        None => roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned()),
+        None => {
+            roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        }
         Some(path) => {
             for certificate in CertificateDer::pem_slice_iter(&fs::read(path)?) {
                 let certificate = certificate.map_err(|_| CaFileError::NoCertificate)?;

@@ -1,0 +1,128 @@
+//! The certificate authorities (CAs) that outgoing requests trust, and certificate errors.
+//!
+//! Trust is the same for the whole process, as the system's trust store is. No client can therefore
+//! miss the operator's private CAs.
+
+use std::{
+    error::Error,
+    fmt, io,
+    sync::{LazyLock, Mutex, PoisonError},
+    time::Duration,
+};
+
+use rustls::{CertificateError as Cause, RootCertStore, pki_types::TrustAnchor};
+use tokio::time::Instant;
+
+/// Minimum interval between two warnings about certificates. Users can cause them with their URLs.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10 * 60);
+
+/// The built-in public CAs and the system's trust store, which a container may not have.
+static BASE_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
+    let mut roots: RootCertStore = webpki_roots::TLS_SERVER_ROOTS.iter().cloned().collect();
+    let system = rustls_native_certs::load_native_certs();
+    if let Some(error) = system.errors.first() {
+        tracing::warn!(%error, "cannot read all of the system's trust store");
+    }
+    roots.add_parsable_certificates(system.certs);
+    roots
+});
+static PRIVATE_ROOTS: Mutex<Vec<TrustAnchor<'static>>> = Mutex::new(Vec::new());
+
+/// Sets the private CAs that [`trusted_roots`] includes. Existing clients are not affected.
+pub fn set_private_roots(roots: RootCertStore) {
+    *PRIVATE_ROOTS.lock().unwrap_or_else(PoisonError::into_inner) = roots.roots;
+}
+
+/// Returns the public CAs, those of the system's trust store, and the private CAs.
+pub fn trusted_roots() -> RootCertStore {
+    let mut roots = BASE_ROOTS.clone();
+    roots.extend(PRIVATE_ROOTS.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned());
+    roots
+}
+
+/// The reason that a server's TLS certificate was rejected. Its message contains no host name,
+/// because the URL may belong to a user.
+#[derive(Debug)]
+pub struct CertificateError(Cause);
+
+impl CertificateError {
+    /// Returns the certificate error among the causes of `error`, if there is one.
+    pub fn find(mut error: &(dyn Error + 'static)) -> Option<Self> {
+        loop {
+            if let Some(rustls::Error::InvalidCertificate(cause)) = error.downcast_ref() {
+                return Some(Self(cause.clone()));
+            }
+            // The `source` of an I/O error skips the error that it wraps.
+            error = match error.downcast_ref::<io::Error>() {
+                Some(error) => error.get_ref()?,
+                None => error.source()?,
+            };
+        }
+    }
+
+    /// Returns `advice` if trusting another CA would fix the error, and an empty string otherwise.
+    pub fn if_untrusted<'a>(&self, advice: &'a str) -> &'a str {
+        if matches!(self.0, Cause::UnknownIssuer | Cause::BadSignature) { advice } else { "" }
+    }
+}
+
+impl fmt::Display for CertificateError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the server's TLS certificate ")?;
+        match &self.0 {
+            // A trusted CA with the same name but another key causes a bad signature.
+            Cause::UnknownIssuer | Cause::BadSignature => {
+                f.write_str("is not signed by a trusted certificate authority (CA)")
+            }
+            Cause::NotValidForName | Cause::NotValidForNameContext { .. } => f.write_str(
+                "does not cover the host name in the URL; use a name that the certificate lists",
+            ),
+            Cause::Expired | Cause::ExpiredContext { .. } => {
+                f.write_str("has expired; renew it, or correct this machine's clock")
+            }
+            Cause::NotValidYet | Cause::NotValidYetContext { .. } => {
+                f.write_str("is not valid yet; check this machine's clock")
+            }
+            cause => write!(f, "is invalid ({cause}); issue a new server certificate from a CA"),
+        }
+    }
+}
+
+impl Error for CertificateError {}
+
+/// Logs a certificate error, because most callers only retry a failed request. `host` is set only
+/// for URLs that the operator configured. Warnings about users' URLs cannot suppress those.
+pub(crate) fn warn(host: Option<&str>, error: &dyn fmt::Display) {
+    static LAST_WARNINGS: Mutex<[Option<Instant>; 2]> = Mutex::new([None; 2]);
+    let now = Instant::now();
+    let mut last_warnings = LAST_WARNINGS.lock().unwrap_or_else(PoisonError::into_inner);
+    let last_warning = &mut last_warnings[usize::from(host.is_some())];
+    if last_warning.is_none_or(|last| now >= last + WARNING_INTERVAL) {
+        *last_warning = Some(now);
+        tracing::warn!(host, %error, "outgoing request failed because of a TLS certificate");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn certificate_error_is_found_in_nested_io_errors_and_hides_the_host() {
+        let nested = |cause| io::Error::other(io::Error::other(rustls::Error::from(cause)));
+        let expected = "secret.example".try_into().unwrap();
+        let wrong_name = Cause::NotValidForNameContext { expected, presented: Vec::new() };
+        for (cause, text, advice) in [
+            (Cause::UnknownIssuer, "not signed by a trusted", "advice"),
+            (Cause::Expired, "has expired", ""),
+            (wrong_name, "does not cover the host name", ""),
+        ] {
+            let error = CertificateError::find(&nested(cause)).unwrap();
+            let message = error.to_string();
+            assert!(message.contains(text) && !message.contains("secret"), "{message}");
+            assert_eq!(error.if_untrusted("advice"), advice);
+        }
+        let refused = io::Error::from(io::ErrorKind::ConnectionRefused);
+        assert!(CertificateError::find(&refused).is_none());
+    }
+}
