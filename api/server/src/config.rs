@@ -29,13 +29,21 @@ pub struct ListenerConfig {
     pub limits: ListenerLimits,
     /// Networks of proxies whose `Forwarded` and `X-Forwarded-*` headers are trusted.
     pub trusted_proxies: Vec<Subnet>,
+    /// The PROXY protocol settings. Those of the client port also cover the frontends' own ports.
+    pub proxy_protocol: ProxyProtocolConfig,
 }
 
 impl ListenerConfig {
     /// Creates a configuration with default limits that trusts proxies on loopback.
     pub fn new(listen: SocketAddr, security: Security) -> Self {
         let (limits, trusted_proxies) = (ListenerLimits::default(), Subnet::LOOPBACK.to_vec());
-        Self { listen, security, limits, trusted_proxies }
+        Self {
+            listen,
+            security,
+            limits,
+            trusted_proxies,
+            proxy_protocol: ProxyProtocolConfig::default(),
+        }
     }
 
     /// Creates a configuration with small limits for the admin or health port.
@@ -51,6 +59,18 @@ impl ListenerConfig {
         };
         Self { limits, ..Self::new(listen, security) }
     }
+}
+
+/// The load balancers that send PROXY protocol headers, and the listeners that receive them.
+#[derive(Debug, Clone, Default)]
+pub struct ProxyProtocolConfig {
+    /// Networks of the load balancers. Connections from other addresses are never checked for a
+    /// header.
+    pub trusted_networks: Vec<Subnet>,
+    /// The configured addresses of the TCP listeners that are behind the load balancers.
+    pub listeners: Vec<SocketAddr>,
+    /// Whether a trusted address may also connect without a header.
+    pub is_optional: bool,
 }
 
 /// Maximum concurrent connections on the admin port and on the health port.

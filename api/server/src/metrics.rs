@@ -12,6 +12,8 @@ pub const CONNECTIONS_REJECTED: &str = "heliograph_server_connections_rejected_t
 pub const ACCEPT_ERRORS: &str = "heliograph_server_accept_errors_total";
 /// TLS handshakes that failed or timed out.
 pub const TLS_FAILURES: &str = "heliograph_server_tls_handshake_failures_total";
+/// Connections from load balancers that were closed for lack of a valid PROXY protocol header.
+pub const PROXY_HEADER_FAILURES: &str = "heliograph_server_proxy_header_failures_total";
 /// Connection tasks that panicked. Any panic is a bug.
 pub const PANICS: &str = "heliograph_server_panics_total";
 /// HTTP requests, by `route` and `status`.
@@ -34,6 +36,7 @@ pub const METRICS: MetricSet = MetricSet {
         (CONNECTIONS_REJECTED, "Connections rejected because of the connection limit"),
         (ACCEPT_ERRORS, "Failed accept calls, usually caused by running out of file descriptors"),
         (TLS_FAILURES, "TLS handshakes that failed or timed out"),
+        (PROXY_HEADER_FAILURES, "PROXY protocol headers that were missing, invalid or late"),
         (PANICS, "Connection tasks that panicked; any panic is a bug"),
         (REQUESTS, "HTTP requests, by route and status"),
         (RATE_LIMITED, "Requests and frames that exceeded a rate limit"),

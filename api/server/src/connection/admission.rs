@@ -11,7 +11,8 @@ use tokio::{
 };
 
 use crate::{
-    LimitPolicy, ListenerConfig, ListenerLimits, MemoryBudget, Problem, Scheme, Subnet, codes,
+    LimitPolicy, ListenerConfig, ListenerLimits, MemoryBudget, Problem, ProxyProtocolConfig,
+    Scheme, Subnet, codes,
     connection::forwarded,
     limits::{
         connections::{
@@ -33,6 +34,7 @@ pub(crate) struct ListenerState {
     pub(crate) limits: ListenerLimits,
     pub(crate) scheme: Scheme,
     pub(crate) trusted_proxies: Vec<Subnet>,
+    pub(crate) proxy_protocol: ProxyProtocolConfig,
     permits: Arc<Semaphore>,
     /// Notified when the listener is close to its maximum number of connections.
     nearly_full: Notify,
@@ -65,6 +67,7 @@ impl ListenerState {
             limits,
             scheme: Scheme::from_security(&config.security),
             trusted_proxies: config.trusted_proxies.clone(),
+            proxy_protocol: config.proxy_protocol.clone(),
             relay,
             last_warning: Mutex::default(),
         })
@@ -88,6 +91,11 @@ impl ListenerState {
             per_client_limit(free, capacity).min(self.max_connections(client_addr)),
         )?;
         Some(AdmissionPermit { _permit: permit, client_permit: Some(client_permit) })
+    }
+
+    /// Counts a connection whose client is not known yet toward the listener's total limit.
+    pub(crate) fn reserve(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.permits).try_acquire_owned().ok()
     }
 
     /// Returns the operator's limit on connections and proxied requests for one address.

@@ -13,7 +13,7 @@ use futures_util::FutureExt as _;
 use heliograph_platform::limit_unacknowledged_data;
 use metrics::counter;
 use parking_lot::RwLock;
-use socket2::{SockRef, TcpKeepalive};
+use socket2::{SockRef, Socket, TcpKeepalive};
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::{Notify, OwnedSemaphorePermit, Semaphore},
@@ -27,6 +27,7 @@ use crate::{
     connection::{admission::AdmissionPermit, stream::Stream},
     http::client::PeerInfo,
     listener::{
+        proxy_protocol::HeaderReader,
         serve::{Shared, serve},
         stage::Stage,
         tls::ALPN_ACME_TLS,
@@ -58,10 +59,12 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(120);
 /// a slow reader for minutes and waste memory on stalled clients. A Pong has to wait behind these
 /// bytes, which takes 2 s on a 64 kbit/s link.
 const MAX_UNSENT_BYTES: u32 = 16 * 1024;
+/// At most 1 in this many of a listener's connections may wait for a PROXY protocol header. Their
+/// clients are unknown, so no per-address limit keeps them from filling the listener.
+const AWAITING_HEADER_DIVISOR: usize = 4;
 
-/// Accepts TCP connections until its task is canceled.
+/// Admits or rejects the connections of one TCP listener.
 pub(crate) struct AcceptLoop {
-    pub(crate) socket: TcpListener,
     pub(crate) shared: Arc<Shared>,
     /// Shared state for the connections that exceed the listener's connection limit. The HTTP
     /// handler in this state serves health probes and returns 503 for all other requests.
@@ -69,39 +72,26 @@ pub(crate) struct AcceptLoop {
     pub(crate) tls: Option<Arc<RwLock<TlsAcceptor>>>,
     /// Networks that may connect without TLS. If `None`, TLS is required whenever it is configured.
     pub(crate) plaintext_networks: Option<Vec<Subnet>>,
+    pub(crate) proxy_headers: HeaderReader,
     pub(crate) connections: TaskTracker,
 }
 
 impl AcceptLoop {
-    pub(crate) async fn run(self) {
+    /// Accepts connections on `socket` until the task is canceled.
+    pub(crate) async fn run(self: Arc<Self>, socket: TcpListener) {
         let overflow = Arc::new(OverflowPool::default());
+        let max_connections = self.shared.state.limits.max_connections;
+        let awaiting_header = Arc::new(Semaphore::new(max_connections / AWAITING_HEADER_DIVISOR));
         let mut backoff = None;
         loop {
-            match self.socket.accept().await {
+            match socket.accept().await {
                 Ok((tcp, peer)) => {
                     backoff = None;
-                    let address = peer.ip();
-                    if self.shared.state.should_drop(address) {
-                        continue;
-                    }
-                    if let Some(admission) = self.shared.state.admit(address) {
-                        self.spawn(tcp, address, Arc::clone(&self.shared), admission, None);
-                        continue;
-                    }
-                    counter!(CONNECTIONS_REJECTED).increment(1);
-                    // The connection limit is reached. If this listener serves HTTP, keep the
-                    // connection open briefly to send an error response. Otherwise, close the
-                    // connection immediately.
-                    if self.overflow_shared.handler.is_some() {
-                        let admission = AdmissionPermit::overflow(overflow.acquire().await);
-                        let overflow_shared = Arc::clone(&self.overflow_shared);
-                        self.spawn(
-                            tcp,
-                            address,
-                            overflow_shared,
-                            admission,
-                            Some(Arc::clone(&overflow)),
-                        );
+                    let peer = peer.ip().to_canonical();
+                    if self.proxy_headers.trusts(peer) {
+                        self.accept_proxied(tcp, peer, &awaiting_header, &overflow).await;
+                    } else {
+                        self.admit(tcp, peer, &overflow, None).await;
                     }
                 }
                 Err(error) if is_connection_error(&error) => {}
@@ -114,6 +104,66 @@ impl AcceptLoop {
                     sleep(delays.next().expect("the backoff has no attempt limit")).await;
                 }
             }
+        }
+    }
+
+    /// Spawns a task that reads the PROXY protocol header of a connection from the load balancer
+    /// `peer`, and then admits the connection as if the client had connected directly.
+    async fn accept_proxied(
+        self: &Arc<Self>,
+        mut tcp: TcpStream,
+        peer: IpAddr,
+        awaiting_header: &Arc<Semaphore>,
+        overflow: &Arc<OverflowPool>,
+    ) {
+        let awaiting = Arc::clone(awaiting_header).try_acquire_owned().ok();
+        let slot = awaiting.as_ref().and_then(|_| self.shared.state.reserve());
+        // Without a slot, the connection displaces the oldest overflow connection. Silent
+        // connections therefore cannot keep out those whose header has arrived.
+        let overflow_permit = if slot.is_none() { Some(overflow.acquire().await) } else { None };
+        let (this, overflow) = (Arc::clone(self), Arc::clone(overflow));
+        self.connections.spawn(async move {
+            let _awaiting = awaiting;
+            let client = tokio::select! {
+                // As in `run_until_evicted`, a finished read must not consume the eviction signal.
+                biased;
+                client = this.proxy_headers.client_address(&mut tcp, peer) => client,
+                () = overflow.evict_oldest.notified(), if slot.is_none() => None,
+                () = this.shared.shutdown.cancelled() => None,
+            };
+            drop(slot);
+            if let Some(client) = client {
+                this.admit(tcp, client, &overflow, overflow_permit).await;
+            }
+        });
+    }
+
+    /// Applies the bans and connection limits to a connection of the client at `address`, and spawns
+    /// its task. `overflow_permit` is the permit from `overflow` that the connection already holds.
+    async fn admit(
+        &self,
+        tcp: TcpStream,
+        address: IpAddr,
+        overflow: &Arc<OverflowPool>,
+        overflow_permit: Option<OwnedSemaphorePermit>,
+    ) {
+        if self.shared.state.should_drop(address) {
+            return;
+        }
+        if let Some(admission) = self.shared.state.admit(address) {
+            self.spawn(tcp, address, Arc::clone(&self.shared), admission, None);
+            return;
+        }
+        counter!(CONNECTIONS_REJECTED).increment(1);
+        // The connection limit is reached. If this listener serves HTTP, keep the connection open
+        // briefly to send an error response. Otherwise, close the connection immediately.
+        if self.overflow_shared.handler.is_some() {
+            let permit = match overflow_permit {
+                Some(permit) => permit,
+                None => overflow.acquire().await,
+            };
+            let (shared, overflow) = (Arc::clone(&self.overflow_shared), Arc::clone(overflow));
+            self.spawn(tcp, address, shared, AdmissionPermit::overflow(permit), Some(overflow));
         }
     }
 
@@ -172,11 +222,11 @@ impl OverflowPool {
     /// Acquires a permit for one more connection above the listener's connection limit. If no
     /// permit is free, closes the oldest such connection first.
     async fn acquire(&self) -> OwnedSemaphorePermit {
-        let permits = Arc::clone(&self.permits);
-        if permits.available_permits() == 0 {
-            self.evict_oldest.notify_one();
+        if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
+            return permit;
         }
-        permits.acquire_owned().await.expect("the semaphore is never closed")
+        self.evict_oldest.notify_one();
+        Arc::clone(&self.permits).acquire_owned().await.expect("the semaphore is never closed")
     }
 
     async fn run_until_evicted<E>(
@@ -280,14 +330,20 @@ fn is_connection_error(error: &io::Error) -> bool {
 pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     /// Listen backlog, equal to the kernel's usual `somaxconn`.
     const BACKLOG: i32 = 4096;
-    let socket = socket2::Socket::new(
-        socket2::Domain::for_address(address),
-        socket2::Type::STREAM,
-        Some(socket2::Protocol::TCP),
-    )?;
+    let socket = dual_stack_socket(address, socket2::Type::STREAM)?;
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     TcpListener::from_std(socket.into())
+}
+
+/// Creates a socket for `address`. For `[::]`, the socket also serves IPv4, whatever the system's
+/// default (`net.ipv6.bindv6only`) is.
+pub(crate) fn dual_stack_socket(address: SocketAddr, kind: socket2::Type) -> io::Result<Socket> {
+    let socket = Socket::new(socket2::Domain::for_address(address), kind, None)?;
+    if address.is_ipv6() && address.ip().is_unspecified() {
+        socket.set_only_v6(false)?;
+    }
+    Ok(socket)
 }

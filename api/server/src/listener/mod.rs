@@ -3,6 +3,7 @@
 pub(crate) mod accept;
 mod client_cert;
 pub(crate) mod error;
+pub(crate) mod proxy_protocol;
 pub(crate) mod quic;
 mod serve;
 mod stage;

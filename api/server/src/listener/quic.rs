@@ -20,7 +20,7 @@ use crate::{
         admission::{AdmissionPermit, ListenerState},
         drain::DrainController,
     },
-    listener::{tcp::wait_for_connections, tls},
+    listener::{accept::dual_stack_socket, tcp::wait_for_connections, tls},
     metrics::{CONNECTIONS, CONNECTIONS_REJECTED, GaugeGuard, PANICS},
 };
 
@@ -93,7 +93,7 @@ impl QuicListener {
     ) -> Result<Self, ServerStartError> {
         let protocols: Vec<&'static str> = handlers.iter().map(|(name, _)| *name).collect();
         let config = config(security, &protocols)?;
-        let endpoint = Endpoint::server(config, address)
+        let endpoint = bind_endpoint(config, address)
             .map_err(|source| ServerStartError::Listen { address, source })?;
         let (connections, shutdown) = (TaskTracker::new(), drain.shutdown());
         let kill = CancellationToken::new();
@@ -133,6 +133,13 @@ impl QuicListener {
     }
 }
 
+fn bind_endpoint(config: quinn::ServerConfig, address: SocketAddr) -> std::io::Result<Endpoint> {
+    let socket = dual_stack_socket(address, socket2::Type::DGRAM)?;
+    socket.bind(&address.into())?;
+    let runtime = Arc::new(quinn::TokioRuntime);
+    Endpoint::new(quinn::EndpointConfig::default(), Some(config), socket.into(), runtime)
+}
+
 fn config(security: &Security, protocols: &[&str]) -> Result<quinn::ServerConfig, TlsError> {
     let tls = tls::server_config(security, protocols)?.ok_or(TlsError::QuicUnsupported)?;
     let tls = QuicServerConfig::try_from(tls).map_err(|_| TlsError::QuicUnsupported)?;
@@ -161,7 +168,7 @@ async fn accept_loop(endpoint: Endpoint, shared: Arc<Shared>, connections: TaskT
             drop(incoming.retry());
             continue;
         }
-        let address = incoming.remote_address().ip();
+        let address = incoming.remote_address().ip().to_canonical();
         let Some((admission, window_memory)) = admit(&shared.state, address) else {
             counter!(CONNECTIONS_REJECTED).increment(1);
             incoming.refuse();

@@ -16,6 +16,7 @@ use crate::{
     http::dispatcher::Dispatcher,
     listener::{
         accept::{self, AcceptLoop},
+        proxy_protocol::HeaderReader,
         serve::Shared,
         tls,
     },
@@ -86,17 +87,17 @@ impl ListenerHandle {
         };
         let connections = TaskTracker::new();
         let listener = AcceptLoop {
-            socket,
             shared: shared(handlers.stream_handlers, false),
             overflow_shared: shared(closing_handlers, true),
             tls: tls.clone(),
             plaintext_networks: handlers.plaintext_networks,
+            proxy_headers: HeaderReader::new(&state.proxy_protocol, address),
             connections: connections.clone(),
         };
         let cert_ready = security.cert_ready();
         let accept = connections.track_future(async move {
             cert_ready.cancelled().await;
-            listener.run().await;
+            Arc::new(listener).run(socket).await;
         });
         drain.tasks.spawn_permanent("tcp-accept", accept);
         tracing::info!(%local_addr, tls = tls.is_some(), "{name} open");

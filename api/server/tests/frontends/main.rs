@@ -5,6 +5,7 @@
 mod echo;
 mod limits;
 mod protocol;
+mod proxy_protocol;
 mod routing;
 mod supervision;
 
