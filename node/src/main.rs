@@ -7,6 +7,7 @@
 //! - [`data_dir`]: the layout and locking of the data directory.
 //! - [`server_dir`]: the additional files in the data directory of `serve --domain`.
 //! - [`pki`]: certificate authorities and certificates.
+//! - [`private_ca`]: the private certificate authorities that outgoing requests trust.
 //! - [`telemetry`]: logs, metrics and traces.
 //!
 //! Every failure becomes an [`exit::ExitError`], which holds an error message and an exit code.
@@ -20,6 +21,7 @@ mod exit;
 mod frontends;
 mod fs_util;
 mod pki;
+mod private_ca;
 mod serve;
 mod server_dir;
 mod signals;
@@ -29,7 +31,7 @@ use std::process::ExitCode;
 
 use crate::{
     cli::{Command, dev::DevArgs, generate::ConfigCommand},
-    exit::ExitError,
+    exit::{ExitError, ExitReason, OrExit as _},
 };
 
 /// Uses jemalloc as the memory allocator, because a node makes many small allocations on many
@@ -50,6 +52,10 @@ fn main() -> ExitCode {
 }
 
 fn run(command: Command) -> Result<(), ExitError> {
+    // These commands read the variable with their configuration, relative to its directory.
+    if !matches!(command, Command::Serve(_) | Command::Restore(_) | Command::Doctor(_)) {
+        private_ca::trust_from_environment().or_exit(ExitReason::Configuration)?;
+    }
     match command {
         Command::Serve(args) => cli::one_server::run(&args),
         Command::Dev(args) => cli::dev::run(&args),

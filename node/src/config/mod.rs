@@ -11,6 +11,7 @@ mod load;
 mod location;
 mod mesh;
 mod mosaic;
+mod network;
 #[cfg(test)]
 mod reference;
 mod schema;
@@ -22,7 +23,7 @@ mod validate;
 
 use std::{
     collections::BTreeSet,
-    net::{Ipv4Addr, SocketAddr},
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     path::PathBuf,
     time::Duration,
 };
@@ -30,11 +31,12 @@ use std::{
 use heliograph_cluster::ClusterSettings;
 pub(crate) use heliograph_cluster_api::Size;
 use heliograph_cluster_api::{Setting, settings::DEFAULT_DEDUP_WINDOW_MS};
-use heliograph_server::{ListenerLimits, MIN_MEMORY_BYTES, Subnet};
+use heliograph_server::{ListenerLimits, MIN_MEMORY_BYTES, ProxyProtocolConfig, Subnet};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 
+use self::network::{Listener, OutboundSection, ProxyProtocolSection};
 use crate::frontends::OperatorInfo;
 
 pub(crate) use self::{
@@ -45,7 +47,7 @@ pub(crate) use self::{
     schema::SCHEMA,
     storage::StorageSection,
     telemetry::{LogFormat, LogSection, TracesSection, parse_log_filter},
-    validate::is_host,
+    validate::{is_host, without_brackets},
 };
 
 /// Default port for connections between nodes.
@@ -69,6 +71,14 @@ pub(crate) struct Config {
     pub(crate) peer: PeerSection,
     /// Settings for the client listener.
     pub(crate) client: ClientSection,
+    /// Settings for load balancers that report client addresses with the PROXY protocol. See
+    /// [Run behind a load balancer](../guides/load-balancers.md).
+    #[serde(default)]
+    pub(crate) proxy_protocol: ProxyProtocolSection,
+    /// Settings for all outgoing HTTPS requests, such as those to object stores and webhooks. See
+    /// [Trust a private CA](../guides/private-ca.md).
+    #[serde(default)]
+    pub(crate) outbound: OutboundSection,
     /// Settings for the admin API.
     #[serde(default)]
     pub(crate) admin: AdminSection,
@@ -152,6 +162,39 @@ impl Config {
         ];
         addresses.into_iter().filter_map(|(key, address)| Some((key, address?))).collect()
     }
+
+    /// Replaces `[::]` with `0.0.0.0` in all listen addresses, for a host without IPv6.
+    pub(crate) fn listen_on_ipv4_only(&mut self) {
+        let required = [&mut self.peer.listen, &mut self.client.listen, &mut self.admin.listen];
+        let optional = [
+            &mut self.health.listen,
+            &mut self.acme.http_listen,
+            &mut self.mesh.listen,
+            &mut self.mosaic.listen,
+        ];
+        for address in required.into_iter().chain(optional.into_iter().flatten()) {
+            if address.ip() == Ipv6Addr::UNSPECIFIED {
+                address.set_ip(Ipv4Addr::UNSPECIFIED.into());
+            }
+        }
+    }
+
+    /// Returns the PROXY protocol settings for the server.
+    pub(crate) fn proxy_protocol_config(&self) -> ProxyProtocolConfig {
+        let listeners =
+            self.proxy_protocol.listeners.iter().filter_map(|listener| match listener {
+                Listener::Client => Some(self.client.listen),
+                Listener::Acme => self.acme.http_listen,
+                Listener::Mesh => self.mesh.listen,
+                Listener::Mosaic => self.mosaic.listen,
+                Listener::Admin => self.admin.token_file.as_ref().map(|_| self.admin.listen),
+            });
+        ProxyProtocolConfig {
+            trusted_networks: self.proxy_protocol.trusted_networks.clone(),
+            listeners: listeners.collect(),
+            is_optional: self.proxy_protocol.optional,
+        }
+    }
 }
 
 /// The `[node]` section: this node's id, data directory and number of threads.
@@ -230,7 +273,7 @@ pub(crate) struct MemberSection {
     pub(crate) id: u16,
     /// The address at which other nodes reach this node, as `host:port`. The port is used for both
     /// UDP (QUIC) and TCP (crash detection).
-    #[schemars(extend("x-allowed" = "host:port, such as relay-1.example.org:7400"))]
+    #[schemars(extend("x-allowed" = "host:port, such as relay-1.example.org:7400 or [fd00::1]:7400"))]
     pub(crate) address: String,
     /// The node's failure domain, such as a room or availability zone. Replicas are spread across
     /// zones.
@@ -242,7 +285,8 @@ pub(crate) struct MemberSection {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct PeerSection {
-    /// The address on which this node accepts UDP and TCP connections from other nodes.
+    /// The address on which this node accepts UDP and TCP connections from other nodes. To use IPv6
+    /// as well as IPv4, set it to `[::]:7400`.
     #[serde(default = "default_peer_listen")]
     pub(crate) listen: SocketAddr,
     /// PEM file with the node's certificate.
@@ -262,7 +306,8 @@ fn default_peer_listen() -> SocketAddr {
 #[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct ClientSection {
-    /// The listen address for HTTP and WebSocket clients.
+    /// The listen address for HTTP and WebSocket clients. To use IPv6 as well as IPv4, set it to
+    /// `[::]:8443`.
     #[default((Ipv4Addr::UNSPECIFIED, 8443).into())]
     pub(crate) listen: SocketAddr,
     /// Whether the client listener uses TLS. It can be `off` only if `client.listen` is a loopback
@@ -376,8 +421,8 @@ pub(crate) struct AcmeSection {
     pub(crate) directory: String,
     /// The contact email address given to the certificate authority.
     pub(crate) contact: Option<String>,
-    /// PEM file with the CA certificate that verifies HTTPS connections to the ACME server. Needed
-    /// only if that server uses a private CA.
+    /// PEM file with the CA certificate that verifies HTTPS connections to the ACME server, instead
+    /// of the CAs that all other outgoing requests trust. See also `outbound.ca-file`.
     pub(crate) ca_file: Option<PathBuf>,
     /// The listen address for ACME HTTP-01 challenges. All other requests to this address are
     /// redirected to HTTPS.

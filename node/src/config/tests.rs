@@ -53,6 +53,33 @@ fn load_error(text: &str) -> String {
 }
 
 #[test]
+fn host_without_ipv6_replaces_only_the_ipv6_wildcard() {
+    let environment = [
+        ("HELIOGRAPH_PEER__LISTEN", "[::]:1"),
+        ("HELIOGRAPH_CLIENT__LISTEN", "[fd00::1]:2"),
+        ("HELIOGRAPH_HEALTH__LISTEN", "[::]:3"),
+    ];
+    let mut config = load_with(&minimal_config(), &environment).unwrap();
+    config.listen_on_ipv4_only();
+    let addresses = config.listen_addresses().into_iter().map(|(_, address)| address.to_string());
+    assert_eq!(Vec::from_iter(addresses), ["0.0.0.0:1", "[fd00::1]:2", "0.0.0.0:3"]);
+}
+
+#[test]
+fn proxy_protocol_covers_the_admin_port_only_on_request() {
+    let text = format!(
+        "{}[admin]\ntoken-file = \"n.key\"\n[mosaic]\nlisten = \"[::]:1320\"\n[proxy-protocol]\n",
+        minimal_config()
+    );
+    let ports = |extra: &str| {
+        let config = load_with(&format!("{text}{extra}"), &[]).unwrap().proxy_protocol_config();
+        Vec::from_iter(config.listeners.iter().map(SocketAddr::port))
+    };
+    assert_eq!(ports(""), [8443, 1320]);
+    assert_eq!(ports("listeners = [\"admin\"]"), [7401]);
+}
+
+#[test]
 fn minimal_file_uses_documented_defaults() {
     let config = load_with(&minimal_config(), &[]).unwrap();
     assert_eq!(config.node.id, 2);

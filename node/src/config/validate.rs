@@ -189,6 +189,12 @@ pub(crate) fn is_host(text: &str) -> bool {
     is_dns_name || text.parse::<IpAddr>().is_ok()
 }
 
+/// Removes the brackets around an IPv6 address. Returns any other text unchanged.
+pub(crate) fn without_brackets(host: &str) -> &str {
+    let inner = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+    inner.filter(|inner| inner.parse::<std::net::Ipv6Addr>().is_ok()).unwrap_or(host)
+}
+
 fn is_address(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
     let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));

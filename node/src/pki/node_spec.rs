@@ -2,7 +2,7 @@
 
 use std::{fmt, str::FromStr};
 
-use crate::config::is_host;
+use crate::config::{is_host, without_brackets};
 
 /// A node's id and host names, written as `1=host[,host…]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,7 +34,8 @@ impl FromStr for NodeSpec {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (id, hosts) = text.split_once('=').ok_or(NodeSpecError::MissingSeparator)?;
         let id = id.trim().parse().ok().filter(|id| *id > 0).ok_or(NodeSpecError::InvalidId)?;
-        let hosts: Vec<String> = hosts.split(',').map(|host| host.trim().to_owned()).collect();
+        let hosts: Vec<String> =
+            hosts.split(',').map(|host| without_brackets(host.trim()).to_owned()).collect();
         if !hosts.iter().all(|host| is_host(host)) {
             return Err(NodeSpecError::InvalidHost);
         }
@@ -59,6 +60,7 @@ mod tests {
             Ok(NodeSpec { id: 2, hosts: vec!["a.example".into(), "10.0.0.2".into()] })
         );
         assert_eq!("1=::1".parse::<NodeSpec>().map(|spec| spec.hosts), Ok(vec!["::1".into()]));
+        assert_eq!("1=[::1]".parse::<NodeSpec>(), "1=::1".parse());
         assert_eq!("host".parse::<NodeSpec>(), Err(NodeSpecError::MissingSeparator));
         for id in ["=a", "0=a", "x=a", "65536=a", "-1=a"] {
             assert_eq!(id.parse::<NodeSpec>(), Err(NodeSpecError::InvalidId), "{id}");

@@ -301,9 +301,11 @@ pub(super) fn server_config(config: &Config, acme: Option<&AcmeFrontend>) -> ser
     client_listener.limits.drain_timeout =
         ShutdownBudget::new(config.shutdown.timeout).request_drain;
     client_listener.trusted_proxies.clone_from(&client.trusted_proxies);
-    let admin_listener = config.admin.token_file.as_ref();
-    let admin_listener = admin_listener
-        .map(|_| ListenerConfig::internal(config.admin.listen, admin_security(config, acme)));
+    client_listener.proxy_protocol = config.proxy_protocol_config();
+    let admin_listener = config.admin.token_file.as_ref().map(|_| ListenerConfig {
+        proxy_protocol: config.proxy_protocol_config(),
+        ..ListenerConfig::internal(config.admin.listen, admin_security(config, acme))
+    });
     server::ServerConfig {
         client: client_listener,
         admin: admin_listener,

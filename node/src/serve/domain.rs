@@ -2,7 +2,7 @@
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
-use crate::config::is_host;
+use crate::config::{is_host, without_brackets};
 
 /// Name suffixes that are reserved for local use (RFC 6761, 6762 and 8375, and ICANN's
 /// `.internal`). No public CA issues certificates for them.
@@ -52,7 +52,7 @@ impl FromStr for Domain {
     type Err = ParseDomainError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let name = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
+        let name = without_brackets(text.strip_suffix('.').unwrap_or(text)).to_ascii_lowercase();
         // Use the canonical spelling of an address, as it is read back from a certificate.
         let name = name.parse::<IpAddr>().map_or(name, |address| address.to_string());
         if is_host(&name) { Ok(Self(name)) } else { Err(ParseDomainError) }

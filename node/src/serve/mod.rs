@@ -45,14 +45,24 @@ use anyhow::Context as _;
 use crate::{
     config::{self, Config},
     exit::{ExitError, ExitReason, OrExit as _},
+    private_ca,
     telemetry::{self, metrics},
 };
 
-/// Loads the configuration file and applies environment overrides.
+/// Loads the configuration file, applies environment overrides, and fits the listen addresses to
+/// the host. From then on, the process trusts the CAs in `outbound.ca-file`.
 pub(crate) fn load_config(path: &Path) -> Result<Config, ExitError> {
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    config::load(path, environment).or_exit(ExitReason::Configuration)
+    let mut config = config::load(path, environment).or_exit(ExitReason::Configuration)?;
+    // This fails only if the kernel lacks IPv6. If IPv6 is merely disabled, `[::]` still serves IPv4.
+    if tokio::net::TcpSocket::new_v6().is_err() {
+        config.listen_on_ipv4_only();
+    }
+    if let Some(path) = &config.outbound.ca_file {
+        private_ca::trust(path).context("`outbound.ca-file`").or_exit(ExitReason::Configuration)?;
+    }
+    Ok(config)
 }
 
 /// Prints a warning to standard error for each deprecated key or value that the configuration uses.

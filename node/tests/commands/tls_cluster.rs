@@ -51,7 +51,7 @@ fn spawn_serve(config: &Path, log: &Path) -> Child {
 }
 
 impl TlsNode {
-    fn start(dir: &Path, id: u16, cluster: &str, peer: u16) -> Self {
+    fn start(dir: &Path, id: u16, cluster: &str, peer: u16, edit: fn(&str) -> String) -> Self {
         let (tls, http, admin) = (dir.join("tls"), support::free_port(), support::free_port());
         let config = tls.join(format!("heliograph-{id}.toml"));
         let text = format!(
@@ -63,7 +63,7 @@ impl TlsNode {
              [admin]\nlisten = \"127.0.0.1:{admin}\"\ntoken-file = \"../token\"\n\n{}",
             support::LIMITS_CONFIG
         );
-        fs::write(&config, text).unwrap();
+        fs::write(&config, edit(&text)).unwrap();
         let log = dir.join(format!("log-{id}"));
         Self { child: spawn_serve(&config, &log), tls, config, log, http, admin }
     }
@@ -175,9 +175,14 @@ pub(crate) fn send_request(tls: &Path, port: u16, request: &[u8]) -> Option<Stri
 
 /// Starts three nodes whose certificates are valid for `days` days.
 pub(crate) fn start(dir: &Path, days: u16) -> Vec<TlsNode> {
+    start_with(dir, days, str::to_owned)
+}
+
+/// Like [`start`], but applies `edit` to each node's configuration.
+pub(crate) fn start_with(dir: &Path, days: u16, edit: fn(&str) -> String) -> Vec<TlsNode> {
     let mut args = vec!["--days".to_owned(), days.to_string()];
     for id in 1..=3 {
-        args.extend(["--node".to_owned(), format!("{id}=127.0.0.1,{HOST}")]);
+        args.extend(["--node".to_owned(), format!("{id}=127.0.0.1,{HOST},[::1]")]);
     }
     init_tls(dir, &args.iter().map(String::as_str).collect::<Vec<_>>());
     fs::write(dir.join("token"), "0123456789abcdef".repeat(2)).unwrap();
@@ -188,6 +193,6 @@ pub(crate) fn start(dir: &Path, days: u16) -> Vec<TlsNode> {
         |(id, port): (u16, u16)| format!("{{ id = {id}, address = \"127.0.0.1:{port}\" }}");
     let members: Vec<String> = (1..).zip(ports).map(member).collect();
     let cluster = format!("[cluster]\n{id}\nshards = 1\nmembers = [{}]\n", members.join(", "));
-    let nodes = (1..).zip(ports).map(|(id, port)| TlsNode::start(dir, id, &cluster, port));
+    let nodes = (1..).zip(ports).map(|(id, port)| TlsNode::start(dir, id, &cluster, port, edit));
     nodes.collect()
 }

@@ -217,6 +217,8 @@ impl HttpService for EgressConnector {
         let response = response.map_err(|error| {
             let kind = match &error {
                 RequestError::Timeout => HttpErrorKind::Timeout,
+                // Errors of this kind are not retried.
+                RequestError::Certificate(_) => HttpErrorKind::Unknown,
                 // Report every other error as an interrupted request, because the S3 server may
                 // have processed the request.
                 _ => HttpErrorKind::Interrupted,

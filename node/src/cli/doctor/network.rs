@@ -85,10 +85,8 @@ fn check_dns(name: &str) -> Finding {
 /// Checks that a running node accepts connections on a configured port.
 fn check_port_listening(key: &str, mut address: SocketAddr) -> Finding {
     if address.ip().is_unspecified() {
-        address.set_ip(match address {
-            SocketAddr::V4(_) => std::net::Ipv4Addr::LOCALHOST.into(),
-            SocketAddr::V6(_) => std::net::Ipv6Addr::LOCALHOST.into(),
-        });
+        // A listener on `[::]` also serves IPv4, and a host with IPv6 disabled has no `::1`.
+        address.set_ip(std::net::Ipv4Addr::LOCALHOST.into());
     }
     match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
         Ok(_) => Finding::ok("port", format!("{key}: the node is listening on {address}")),

@@ -226,36 +226,82 @@ fn backup_under_load_restores_to_different_cluster_sizes() {
     }
 }
 
-/// An S3-compatible test server. The process exits when its standard input closes.
+/// An S3-compatible test server whose certificate comes from a private CA. The process exits when
+/// its standard input closes.
 struct ObjectStore {
     _process: Child,
     url: String,
+    /// The URL of the server that issues credentials for the token in `token_file`.
+    issuer_url: String,
+    token_file: String,
+    ca_file: String,
 }
 
 impl ObjectStore {
     fn start(dir: &Path) -> Self {
+        let secrets = dir.with_extension("secrets");
+        fs::create_dir(&secrets).unwrap();
+        support::init_tls(&secrets);
+        let path_of = |name: &str| secrets.join(name).to_str().unwrap().to_owned();
+        let (token_file, ca_file) = (path_of("token"), path_of("tls/client-ca.crt"));
+        fs::write(&token_file, "service-account-token").unwrap();
         let packages = interop::packages_dir().join("node_modules");
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop/s3_server.js");
         let mut process = Command::new("node");
         let process = process.arg(script).arg(dir).env("NODE_PATH", packages);
+        process.args(["tls/node-1-https.crt", "tls/node-1-https.key"].map(path_of));
         let mut process = process.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let mut url = String::new();
-        BufReader::new(process.stdout.as_mut().unwrap()).read_line(&mut url).unwrap();
-        assert!(!url.is_empty(), "s3rver did not start");
-        Self { _process: process, url: url.trim().to_owned() }
+        let mut line = String::new();
+        BufReader::new(process.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+        let (url, issuer_url) = line.trim().split_once(' ').expect("s3rver did not start");
+        let (url, issuer_url) = (url.to_owned(), issuer_url.to_owned());
+        Self { _process: process, url, issuer_url, token_file, ca_file }
     }
 
-    fn run(&self, key: &str, args: &[&str]) -> Output {
-        support::command()
-            .args(args)
-            .env("AWS_ENDPOINT_URL", &self.url)
-            .env("AWS_ACCESS_KEY_ID", key)
-            .env("AWS_SECRET_ACCESS_KEY", "S3RVER")
-            .env("AWS_ALLOW_HTTP", "true")
-            .output()
-            .unwrap()
+    /// Returns the environment variables for an access key, a web identity and container
+    /// credentials. Each set also trusts the store's CA, in one of the two possible ways.
+    fn environments(&self) -> [Vec<(&str, &str)>; 3] {
+        let private_ca = ("HELIOGRAPH_OUTBOUND__CA_FILE", &*self.ca_file);
+        [
+            [&ACCESS_KEY[..], &[private_ca]].concat(),
+            vec![
+                ("AWS_WEB_IDENTITY_TOKEN_FILE", &self.token_file),
+                ("AWS_ROLE_ARN", "backup"),
+                ("AWS_ENDPOINT_URL_STS", &self.issuer_url),
+                private_ca,
+            ],
+            vec![
+                ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", &self.token_file),
+                ("AWS_CONTAINER_CREDENTIALS_FULL_URI", &self.issuer_url),
+                ("SSL_CERT_FILE", &self.ca_file),
+            ],
+        ]
+    }
+
+    fn run(&self, environment: &[(&str, &str)], args: &[&str]) -> Output {
+        let mut command = support::command();
+        for (name, _) in ACCESS_KEY {
+            command.env_remove(name);
+        }
+        command.args(args).env("AWS_ENDPOINT_URL", &self.url).envs(environment.iter().copied());
+        command.output().unwrap()
+    }
+
+    /// Asserts that the backup command `args` explains a wrong access key and an untrusted CA.
+    fn assert_errors_are_explained(&self, args: &[&str]) {
+        let wrong_key = [&self.environments()[0][..], &[("AWS_ACCESS_KEY_ID", "other")]].concat();
+        for (environment, expected) in
+            [(&wrong_key[..], "InvalidAccessKeyId"), (&ACCESS_KEY[..], "set `outbound.ca-file`")]
+        {
+            let stderr = utf8(&self.run(environment, args).stderr);
+            assert!(stderr.contains(expected), "{stderr}");
+        }
     }
 }
+
+/// The environment variables with the test server's access key.
+const ACCESS_KEY: [(&str, &str); 2] =
+    [("AWS_ACCESS_KEY_ID", "S3RVER"), ("AWS_SECRET_ACCESS_KEY", "S3RVER")];
 
 #[test]
 #[ignore = "requires s3rver"]
@@ -270,16 +316,15 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
     let into = ["backup", "--data-dir", &from, "--into", "s3://backups/heliograph", "--keep", "2"];
     let with_keys = [&into[..], &["--keys", &keys]].concat();
 
-    let rejected = store.run("S3RVER", &into);
+    let rejected = store.run(&ACCESS_KEY, &into);
     let stderr = utf8(&rejected.stderr);
     assert!(stderr.contains("must be stored outside the bucket"), "{stderr}");
-    let rejected = store.run("somebody", &with_keys);
-    assert!(utf8(&rejected.stderr).contains("InvalidAccessKeyId"), "{}", utf8(&rejected.stderr));
+    store.assert_errors_are_explained(&with_keys);
     // Take a backup after each of three messages. Message `m10` is so large that its content is
     // stored outside the Raft log, so this also tests the backup of such content.
     for (number, id) in ["m1", "m2", "m10"].into_iter().enumerate() {
         eventually_blocking(secs(60), || send(&node, &alice, "bob", id).ok_or(()));
-        let output = store.run("S3RVER", &with_keys);
+        let output = store.run(&store.environments()[number], &with_keys);
         let output = (utf8(&output.stdout), utf8(&output.stderr));
         let count = ["1 message", "2 messages", "3 messages"][number];
         assert!(output.0.contains(&format!("{count} in s3://backups/")), "{output:?}");
@@ -303,10 +348,11 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
     support::init_tls(dir.path());
     let address = format!("127.0.0.1:{}", support::free_port());
     let client = format!("[client]\nlisten = \"{address}\"\ntls = \"off\"\n");
-    let config = support::configure_single_node(dir.path(), "", &client);
+    let sections = format!("{client}[outbound]\nca-file = {:?}\n", store.ca_file);
+    let config = support::configure_single_node(dir.path(), "", &sections);
     let restore = |from: &str, keys: &str| {
         let args = ["restore", "--from", from, "--keys", keys, "--config", &config];
-        store.run("S3RVER", &[&args[..], &["--output", "json"]].concat())
+        store.run(&ACCESS_KEY, &[&args[..], &["--output", "json"]].concat())
     };
     let stderr = utf8(&restore("s3://backups/heliograph", &keys).stderr);
     let (_, names) =
@@ -336,7 +382,8 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
         other => Err(other),
     });
     assert_eq!(fetch_pending(&node, "bob", &bob).len(), 3);
-    assert!(fs::read_dir(&keys).unwrap().count() <= 3);
+    // Two backups are kept, and each of the two failed uploads leaves an empty directory.
+    assert!(fs::read_dir(&keys).unwrap().count() <= 4);
 }
 
 /// Environment variable that names a release. If it is set, the test writes that release's backup

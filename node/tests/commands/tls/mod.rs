@@ -2,4 +2,5 @@
 
 mod acme;
 mod certificates;
+mod ipv6;
 mod proxies;

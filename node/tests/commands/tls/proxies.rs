@@ -17,6 +17,7 @@ use crate::{
 
 const NGINX_CONFIG: &str = include_str!("../../../../docs/guides/proxies/nginx.conf");
 const CADDY_CONFIG: &str = include_str!("../../../../docs/guides/proxies/Caddyfile");
+const HAPROXY_CONFIG: &str = include_str!("../../../../docs/guides/proxies/haproxy.cfg");
 
 /// A reverse proxy process on loopback that is stopped on drop.
 struct Proxy<'a> {
@@ -103,6 +104,28 @@ impl<'a> Proxy<'a> {
         let mut command = Command::new("caddy");
         let command = command.args(["run", "--adapter", "caddyfile", "--config"]).arg(config);
         Self::start("caddy", port, dir, command)
+    }
+
+    fn haproxy(dir: &'a Path, nodes: &[TlsNode]) -> Self {
+        let (port, config) = (support::free_port(), dir.join("haproxy.cfg"));
+        let bind = format!("127.0.0.1:{port}");
+        fs::write(&config, render_config(HAPROXY_CONFIG, nodes, &[(":::443 v4v6", &bind)]))
+            .unwrap();
+        Self::start("haproxy", port, dir, Command::new("haproxy").args(["-db", "-f"]).arg(config))
+    }
+
+    /// Registers a device from the IP address `source`, and returns the HTTP status.
+    fn register_from(&self, source: &str, device: &str) -> String {
+        let output = Command::new("curl")
+            .args(["-s", "-o", "/dev/null", "-w", "%{http_code}", "--noproxy", "*", "--cacert"])
+            .arg(self.dir.join("tls/client-ca.crt"))
+            .args(["--interface", source, "-H", "content-type: application/json", "-H"])
+            .arg(format!("x-mosa-timestamp: {}", support::unix_seconds()))
+            .arg("-d")
+            .arg(format!(r#"{{"device_id":"{device}","public_key":"{PUBLIC_KEY}"}}"#))
+            .arg(format!("https://127.0.0.1:{}/api/v1/auth/register", self.port))
+            .output();
+        support::utf8(&output.unwrap().stdout)
     }
 
     /// Sends a request through the proxy and returns the raw response.
@@ -202,6 +225,38 @@ fn rolling_restart_behind_documented_proxies_fails_no_request() {
             node.wait_until_ready();
         }
     });
+}
+
+#[test]
+#[ignore = "requires HAProxy and curl"]
+fn clients_behind_haproxy_have_separate_registration_limits() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = tls_cluster::start_with(dir.path(), 397, |config| {
+        let config = replace_all(config, &[("registrations-per-hour = 0\n", "")]);
+        format!("{config}[proxy-protocol]\ntrusted-networks = [\"127.0.0.1\"]\n")
+    });
+    for node in &nodes {
+        // The test's own requests would come from the load balancer's address.
+        let url = format!("https://127.0.0.1:{}/readyz", node.http);
+        eventually_blocking(secs(120), || {
+            let mut curl = Command::new("curl");
+            let output = curl.args(["-sfk", "--noproxy", "*", "--haproxy-protocol", &url]).output();
+            if output.unwrap().status.success() { Ok(()) } else { Err("not ready") }
+        });
+    }
+    let proxy = Proxy::haproxy(dir.path(), &nodes);
+    eventually_blocking(secs(30), || match proxy.get("/readyz", "") {
+        response if response.starts_with("HTTP/1.1 200") => Ok(()),
+        response => Err(response),
+    });
+    for number in 1..=11 {
+        assert_eq!(proxy.register_from(&format!("127.0.1.{number}"), &format!("a{number}")), "200");
+    }
+    let mut statuses =
+        (0..40).map(|number| proxy.register_from("127.0.2.1", &format!("b{number}")));
+    assert_eq!(statuses.find(|status| status != "200").as_deref(), Some("429"));
+    assert_eq!(proxy.register_from("127.0.2.2", "c"), "200");
+    assert!(nodes.iter().all(|node| !node.log().contains("PROXY protocol header")));
 }
 
 /// Runs `work` while sending messages through the proxies, and asserts that every message is

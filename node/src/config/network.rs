@@ -1,0 +1,50 @@
+//! The configuration sections for load balancers and outgoing requests.
+
+use std::path::PathBuf;
+
+use heliograph_server::Subnet;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use smart_default::SmartDefault;
+
+/// Settings for the PROXY protocol.
+#[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+pub(crate) struct ProxyProtocolSection {
+    /// The IP networks of the load balancers that send a PROXY protocol header, in version 1 or 2.
+    /// Any host in these networks can claim any client address. An empty list disables the
+    /// protocol.
+    pub(crate) trusted_networks: Vec<Subnet>,
+    /// The TCP listeners that are behind the load balancers, named after their sections.
+    #[default(vec![Listener::Client, Listener::Acme, Listener::Mesh, Listener::Mosaic])]
+    pub(crate) listeners: Vec<Listener>,
+    /// Whether the trusted networks may also connect without a header. While a load balancer sends
+    /// no header, its clients can then send their own and claim any address.
+    pub(crate) optional: bool,
+}
+
+/// A TCP listener that can be behind a load balancer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Listener {
+    /// The port for HTTP and WebSocket clients.
+    Client,
+    /// The port for ACME HTTP-01 challenges.
+    Acme,
+    /// The MQTT port.
+    Mesh,
+    /// The TCP port of Mosaic.
+    Mosaic,
+    /// The port of the admin API.
+    Admin,
+}
+
+/// Settings for outgoing requests.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+pub(crate) struct OutboundSection {
+    /// PEM file with private certificate authorities (CAs) to trust, in addition to the public CAs
+    /// and the system's trust store. A change takes effect after a restart. The environment variable
+    /// also applies to commands that read no configuration file, such as `heliograph backup`.
+    pub(crate) ca_file: Option<PathBuf>,
+}
