@@ -80,6 +80,24 @@ client:
   # Maximum number of concurrent client connections per node.
   maxConnections: 50000
 
+# The PROXY protocol, with which a layer-4 load balancer reports the clients' addresses. See
+# docs/guides/load-balancers.md.
+proxyProtocol:
+  # Networks of the load balancers that send the header. An empty list disables the protocol.
+  trustedNetworks: []
+  # The ports that are behind the load balancers. You can also add admin.
+  listeners: ["client", "acme", "mesh", "mosaic"]
+  # Whether the trusted networks may also connect without the header.
+  optional: false
+
+# Private certificate authorities (CAs) for outgoing requests, including backups and restores. See
+# docs/guides/private-ca.md.
+outbound:
+  # ConfigMap with the CA certificates in PEM format. Restart the pods after you change its content.
+  caConfigMapName: ""
+  # Key of the certificates in that ConfigMap.
+  caKey: ca.crt
+
 # Obtains and renews the nodes' HTTPS certificate from an ACME certificate authority (CA), such as
 # Let's Encrypt.
 acme:

@@ -64,6 +64,9 @@ Release 0.2 rejects unknown keys, so without this file that pod could not start.
 {{- $config = regexReplaceAll "\n    sender-size = .*\n\n    \\[mosaic.admission\\](\n    [a-z].*)*" $config "" -}}
 {{- $config = regexReplaceAll "\n    spam-filter = .*" $config "" -}}
 {{- $config = regexReplaceAll "\n\n    \\[\\[mesh.channels]](\n    [a-z].*)*" $config "" -}}
+{{- $config = regexReplaceAll "\n\n    \\[proxy-protocol](\n    [a-z].*)*" $config "" -}}
+{{- /* Release 0.2 cannot listen on [::] on a host without IPv6. */ -}}
+{{- $config = replace "listen = \"[::]:" "listen = \"0.0.0.0:" $config -}}
 {{- range $new, $old := dict
   "allowed-cidrs =" "watchers ="
   "allowed-private-networks =" "networks ="

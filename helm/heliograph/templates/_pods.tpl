@@ -84,3 +84,24 @@ app.kubernetes.io/instance: {{ (index . 0).Release.Name }}
           audience: {{ .Values.objectStore.tokenAudience | default "sts.amazonaws.com" | quote }}
 {{- end -}}
 {{- end -}}
+
+{{- /* The `env` entry that makes a container trust the private CAs in the volume below. */ -}}
+{{- define "heliograph.outboundCaEnv" -}}
+{{- if (.Values.outbound).caConfigMapName -}}
+- { name: HELIOGRAPH_OUTBOUND__CA_FILE, value: /outbound-ca/{{ .Values.outbound.caKey | default "ca.crt" }} }
+{{- end -}}
+{{- end -}}
+
+{{- /* The `volumeMounts` entry for the volume below. */ -}}
+{{- define "heliograph.outboundCaMount" -}}
+{{- if (.Values.outbound).caConfigMapName -}}
+- { name: outbound-ca, mountPath: /outbound-ca, readOnly: true }
+{{- end -}}
+{{- end -}}
+
+{{- /* The volume with the private CAs for outgoing requests. */ -}}
+{{- define "heliograph.outboundCaVolume" -}}
+{{- with (.Values.outbound).caConfigMapName -}}
+- { name: outbound-ca, configMap: { name: {{ . | quote }} } }
+{{- end -}}
+{{- end -}}

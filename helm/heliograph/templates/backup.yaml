@@ -49,6 +49,7 @@ spec:
                   value: {{ include "heliograph.adminUrls" $ }}
                 - { name: HELIOGRAPH_ADMIN_TOKEN_FILE, value: /admin/token }
                 - { name: HELIOGRAPH_ADMIN_CA_FILE, value: /tls/ca.crt }
+                {{- with include "heliograph.outboundCaEnv" $ }}{{ nindent 16 . }}{{ end }}
                 {{- with include "heliograph.objectStoreEnv" $ | trim }}{{ nindent 16 . }}{{ end }}
               {{- with .secretName }}
               envFrom:
@@ -63,8 +64,10 @@ spec:
                 - { name: scratch, mountPath: /scratch }
                 - { name: admin, mountPath: /admin, readOnly: true }
                 - { name: tls, mountPath: /tls, readOnly: true }
+                {{- with include "heliograph.outboundCaMount" $ }}{{ nindent 16 . }}{{ end }}
                 {{- with include "heliograph.objectStoreMount" $ }}{{ nindent 16 . }}{{ end }}
           volumes:
+            {{- with include "heliograph.outboundCaVolume" $ }}{{ nindent 12 . }}{{ end }}
             {{- with include "heliograph.objectStoreVolume" $ }}{{ nindent 12 . }}{{ end }}
             - name: keys
               persistentVolumeClaim: { claimName: {{ .keysClaimName | quote }} }

@@ -40,20 +40,20 @@ data:
     ]
 
     [peer]
-    listen = "0.0.0.0:7400"
+    listen = "[::]:7400"
     certificate-file = "/etc/heliograph/tls/node.crt"
     private-key-file = "/etc/heliograph/tls/node.key"
     ca-file = "/etc/heliograph/tls/cluster-ca.crt"
 
     [health]
-    listen = "0.0.0.0:7402"
+    listen = "[::]:7402"
 
     [metrics]
     # Behind a Service, external clients can appear to have a private address.
     allowed-cidrs = []
 
     [client]
-    listen = "0.0.0.0:8443"
+    listen = "[::]:8443"
     {{- if not .Values.acme.names }}
     certificate-file = "/etc/heliograph/client/tls.crt"
     private-key-file = "/etc/heliograph/client/tls.key"
@@ -71,6 +71,19 @@ data:
     {{- with .Values.client.trustedProxies }}
     trusted-proxies = {{ toJson . }}
     {{- end }}
+    {{- with .Values.proxyProtocol }}
+    {{- if .trustedNetworks }}
+
+    [proxy-protocol]
+    trusted-networks = {{ toJson .trustedNetworks }}
+    {{- if kindIs "slice" .listeners }}
+    listeners = {{ toJson .listeners }}
+    {{- end }}
+    {{- if .optional }}
+    optional = true
+    {{- end }}
+    {{- end }}
+    {{- end }}
     {{- if .Values.acme.names }}
 
     [acme]
@@ -82,7 +95,7 @@ data:
     directory = {{ . | quote }}
     {{- end }}
     {{- if .Values.acme.http }}
-    http-listen = "0.0.0.0:8080"
+    http-listen = "[::]:8080"
     {{- end }}
     {{- end }}
 
@@ -125,7 +138,7 @@ data:
     {{- if .Values.mosaic.enabled }}
 
     [mosaic]
-    listen = "0.0.0.0:1320"
+    listen = "[::]:1320"
     roles = {{ toJson .Values.mosaic.roles }}
     users = {{ .Values.mosaic.users | quote }}
     inbox = {{ .Values.mosaic.inbox | quote }}
@@ -147,7 +160,7 @@ data:
     {{- if .Values.mesh.enabled }}
 
     [mesh]
-    listen = "0.0.0.0:8883"
+    listen = "[::]:8883"
     channel = {{ .Values.mesh.channel | quote }}
     {{- if .Values.mesh.channelSecretName }}
     channel-key-file = "/etc/heliograph/mesh/channel-key"
@@ -211,7 +224,7 @@ data:
     [admin]
     token-file = "/etc/heliograph/admin/token"
     {{- if .Values.admin.service.enabled }}
-    listen = "0.0.0.0:7401"
+    listen = "[::]:7401"
     {{- end }}
     {{- end }}
 

@@ -128,6 +128,7 @@ spec:
             failureThreshold: 2
           {{- include "heliograph.nodeContainer" . | nindent 10 }}
       volumes:
+        {{- with include "heliograph.outboundCaVolume" . }}{{ nindent 8 . }}{{ end }}
         - name: config
           configMap:
             name: {{ $name }}
@@ -257,6 +258,7 @@ env:
   {{- end }}
   - { name: HELIOGRAPH_ADMIN_TOKEN_FILE, value: /etc/heliograph/admin/token }
   {{- end }}
+  {{- with include "heliograph.outboundCaEnv" . }}{{ nindent 2 . }}{{ end }}
   {{- if .usesObjectStore }}
   {{- with include "heliograph.objectStoreEnv" . | trim }}{{ nindent 2 . }}{{ end }}
   {{- end }}
@@ -266,6 +268,7 @@ env:
 resources:
   {{- toYaml .Values.resources | nindent 2 }}
 volumeMounts:
+  {{- with include "heliograph.outboundCaMount" . }}{{ nindent 2 . }}{{ end }}
   - { name: data, mountPath: /var/lib/heliograph }
   - { name: config, mountPath: /etc/heliograph/heliograph.toml, subPath: config.toml, readOnly: true }
   # Each pod mounts only its own files from the Secret. Kubernetes does not update subPath mounts, so

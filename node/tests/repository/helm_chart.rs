@@ -88,6 +88,8 @@ pub(crate) fn all_features_values() -> Value {
         "ingress": { "enabled": true, "className": "outside", "tlsSecretName": "relay" },
         "gateway": { "enabled": true, "name": "outside", "namespace": "gateways" },
         "networkPolicy": { "enabled": true, "healthNamespace": { "name": "monitoring" } },
+        "proxyProtocol": { "trustedNetworks": ["10.0.0.0/8"], "optional": true },
+        "outbound": { "caConfigMapName": "company", "caKey": "bundle.pem" },
         "joinSecretName": "join",
         "persistence": { "storageClass": "local" },
         "hostAntiAffinity": "preferred",
@@ -406,6 +408,9 @@ fn config_map_keeps_file_with_old_key_names() {
     let (_, legacy) = rendered.split_once("  heliograph.toml: |\n").unwrap();
     let legacy: toml::Table = legacy.split("\n---").next().unwrap().parse().unwrap();
     assert!(!legacy.contains_key("metrics"));
+    assert!(rendered.contains("[proxy-protocol]") && !legacy.contains_key("proxy-protocol"));
+    assert!(legacy["client"].get("trusted-networks").is_none());
+    assert!(rendered.contains(r#"listen = "[::]:7400""#) && !legacy.to_string().contains("[::]"));
     assert!(["admission", "sender-size"].iter().all(|key| legacy["mosaic"].get(key).is_none()));
     for (section, key) in [("health", "watchers"), ("mesh", "hops-max"), ("shutdown", "notice")] {
         assert!(legacy[section].get(key).is_some(), "{section}.{key}");

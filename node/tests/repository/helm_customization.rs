@@ -211,6 +211,22 @@ fn only_backup_and_restore_get_the_web_identity_token() {
 
 #[test]
 #[ignore = "requires helm"]
+fn nodes_backup_and_restore_trust_the_private_ca() {
+    let objects = render(&json!({}), &[]);
+    for name in ["heliograph", "backup", "restore"] {
+        let (pod, container) = pods(&objects)
+            .into_iter()
+            .find_map(|pod| Some((pod, containers(pod).find(|it| it["name"] == name)?)))
+            .unwrap();
+        assert_eq!(named(&pod["spec"]["volumes"], "outbound-ca")["configMap"]["name"], "company");
+        let dir = named(&container["volumeMounts"], "outbound-ca")["mountPath"].as_str().unwrap();
+        let variable = named(&container["env"], "HELIOGRAPH_OUTBOUND__CA_FILE");
+        assert_eq!(variable["value"], format!("{dir}/bundle.pem"), "{name}");
+    }
+}
+
+#[test]
+#[ignore = "requires helm"]
 fn chart_works_as_dependency_with_aliases() {
     let parent = tempfile::tempdir().unwrap();
     let dependencies = ["relayEU", "other", "unused"].map(|alias| {

@@ -140,6 +140,8 @@ fn rendered_config_passes_serve_check() {
         ("/push/enabled", json!(false)),
         ("/client/publicUrl", json!("https://relay.example.org")),
         ("/client/trustedProxies", json!(["10.0.0.0/8"])),
+        ("/proxyProtocol/trustedNetworks", json!(["10.0.0.0/8", "fd00::/8"])),
+        ("/proxyProtocol/optional", json!(true)),
         ("/operator/name", json!("The \"harbour\" club")),
         ("/operator/contact", json!("admin@example.org")),
         ("/operator/terms", json!("https://example.org/terms")),
