@@ -101,7 +101,7 @@ pub(crate) enum Command {
     Restore(RestoreArgs),
     /// Inspect and manage a running cluster
     Cluster(ClusterArgs),
-    /// Show the cluster status and refresh it continuously
+    /// Show a live dashboard of traffic, nodes, shards and problems
     Top(TopArgs),
     /// Manage client devices: invite them to register, ban them, or change their quotas
     Devices(DevicesArgs),

@@ -64,6 +64,11 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.status().await).await
     }
 
+    /// Makes later requests try the current first URL last.
+    pub(super) fn prefer_next_url(&mut self) {
+        self.clients.rotate_left(1);
+    }
+
     /// Applies `change` to a node: lets it join or rejoin, takes it out of service, returns it to
     /// service, or removes it from the cluster.
     pub(super) async fn change_node(

@@ -6,7 +6,7 @@
 //! - [`dead_letters`]: lists, retries and drops dead letters.
 //! - [`certificates`]: shows certificate expiry and configures automatic renewal.
 //! - [`audit`]: shows the audit log.
-//! - [`top`]: refreshes the status continuously.
+//! - [`top`]: the terminal dashboard.
 //! - [`wait_condition`], [`wait`]: implement `--wait`.
 //! - [`salvage`]: recovers messages from diverged replicas.
 //! - [`recover_quorum`]: recovers from a permanent loss of quorum, offline.
