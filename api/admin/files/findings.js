@@ -2,8 +2,10 @@
 
 import { actionButton } from "./actions.js";
 import { $, element, show, setText } from "./elements.js";
-import { capitalize } from "./format.js";
+import { capitalize, count } from "./format.js";
 
+// Further findings are collapsed. A large cluster can have one finding for each node.
+const MAX_OPEN_FINDINGS = 5;
 const ICONS = { healthy: "✓", info: "›", warning: "!", critical: "✕" };
 
 function renderStep({ instruction, command, action, isPrimary, link }, status) {
@@ -26,6 +28,12 @@ function renderFinding({ severity, label, text, steps }, status) {
 export function showVerdict({ severity, headline, findings }, status) {
   $("#verdict").dataset.severity = severity;
   setText($("#headline"), headline);
-  show($("#findings"), ...findings.map((finding) => renderFinding(finding, status)));
+  const items = findings.map((finding) => renderFinding(finding, status));
+  const rest = items.splice(MAX_OPEN_FINDINGS);
+  if (rest.length) {
+    const summary = element("summary", count(rest.length, "more finding"));
+    items.push(element("li", "", "", element("details", "", "", summary, element("ul", "", "", ...rest))));
+  }
+  show($("#findings"), ...items);
   document.title = `${ICONS[severity]} ${severity === "healthy" ? "Healthy" : capitalize(findings[0].label)} – Heliograph`;
 }

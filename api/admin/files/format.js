@@ -6,6 +6,11 @@ const DAY = 86_400;
 
 export const { format } = new Intl.NumberFormat("en");
 
+// Formats a number with at most three digits, such as "0.2", "950" or "12.3K".
+export const { format: compact } = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+
+export const formatLatency = (micros) => (micros < 1e6 ? `${compact(micros / 1e3)} ms` : `${compact(micros / 1e6)} s`);
+
 export const count = (number, singular, plural = `${singular}s`) =>
   `${format(number)} ${number === 1 ? singular : plural}`;
 

@@ -5,6 +5,7 @@ export const STATES = {
   leaderless: { symbol: "!", label: "no leader" },
   corrupt: { symbol: "✕", label: "a replica is corrupt" },
   down: { symbol: "–", label: "a replica is down" },
+  degraded: { symbol: "↓", label: "under-replicated" },
   moving: { symbol: "›", label: "replicas are moving" },
   healthy: { symbol: "", label: "healthy" },
 };
@@ -22,6 +23,7 @@ export function stateOf(group, moves) {
   if (group.leader === null) return "leaderless";
   if (group.damaged.length) return "corrupt";
   if (group.live.length < group.held.length) return "down";
+  if (group.unhealthy?.length || group.held.length < group.configured_voters) return "degraded";
   return moves.some((move) => move.group === group.id) ? "moving" : "healthy";
 }
 

@@ -7,10 +7,11 @@ import { watchDevices } from "./devices.js";
 import { $, setText } from "./elements.js";
 import { showVerdict } from "./findings.js";
 import { showMoves } from "./moves.js";
-import { showNodes } from "./nodes.js";
+import { showNodes, watchNodes } from "./nodes.js";
 import { request, token } from "./api.js";
 import { showSettings } from "./settings.js";
 import { highlightLedBy, showShards, watchShards } from "./shards.js";
+import { showTraffic, watchTraffic } from "./traffic.js";
 import { showDeadLetters } from "./dead-letters.js";
 import { verdict, errorVerdict } from "./verdict.js";
 import { formatDuration } from "./format.js";
@@ -43,6 +44,7 @@ function showAll(status, stuck, backup) {
   electionStartedAt = isElecting(status) ? (electionStartedAt ?? now) : null;
   const electionSeconds = electionStartedAt === null ? 0 : now - electionStartedAt;
   showVerdict(verdict(status, { stuck, backup, now, electionSeconds }), status);
+  showTraffic(status);
   showNodes(status, now, highlightLedBy);
   showShards(status);
   showMoves(status);
@@ -135,6 +137,8 @@ function takeTokenFromLink() {
 
 takeTokenFromLink();
 addEventListener("hashchange", () => takeTokenFromLink() && start());
+watchTraffic();
+watchNodes();
 watchShards();
 watchDevices();
 watchAudit();

@@ -1,18 +1,16 @@
-// Renders the nodes, grouped by zone, with their state and available actions.
+// Renders the node table. Each row opens to show the node's details and available actions.
 
 import { actionButton } from "./actions.js";
-import { $, button, element, show } from "./elements.js";
+import { $, button, element, setText, show } from "./elements.js";
 import { CERTIFICATES, isDue } from "./maintenance.js";
-import { capitalize, count, formatExpiry, formatDuration, size } from "./format.js";
+import { COLUMNS, compareText, filterRows, nodeRows, sortRows } from "./node-rows.js";
+import { capitalize, count, formatExpiry, size } from "./format.js";
 
-// With more nodes than this, the cards start collapsed.
+// With more nodes than this, the rows start closed and the table has a filter.
 const MAX_EXPANDED = 6;
+// The number of rows that are shown until the operator asks for all.
+const MAX_ROWS = 15;
 
-const STATE_LABELS = {
-  draining: "drained until you undrain it",
-  restarting: "drained until it is restarted",
-  leaving: "leaving",
-};
 const ACTIONS_BY_STATE = {
   invited: ["remove"],
   active: ["drain", "remove"],
@@ -21,76 +19,118 @@ const ACTIONS_BY_STATE = {
   leaving: ["undrain", "remove"],
 };
 
-// Returns a node's severity and a short description of its state.
-function describe({ state, liveness, ready, reason, silent_ms }, { groups }) {
-  if (state === "invited") return ["info", "invited, has not joined yet"];
-  const silent = silent_ms === null ? "never seen" : `no heartbeat for ${formatDuration(silent_ms / 1000)}`;
-  if (liveness !== "live") return [liveness === "gone" ? "critical" : "warning", `down: ${silent}`];
-  if (STATE_LABELS[state]) return ["info", STATE_LABELS[state]];
-  // A node without a quorum still reports itself as ready for a short time.
-  if (groups.every(({ leader }) => leader === null)) return ["warning", "running, waiting for a quorum"];
-  return ready ? ["healthy", "ready"] : ["warning", reason];
+// The arguments of the last call of `showNodes`.
+let last;
+let sort = { column: "state", isDescending: false };
+let showsAll = false;
+// Whether a row is open, for each node that the operator has opened or closed.
+const openRows = new Map();
+
+const refresh = () => showNodes(...last);
+
+function cellText(column, row) {
+  const value = COLUMNS[column].value(row) ?? null;
+  return value === null ? "–" : COLUMNS[column].format(value);
 }
 
-// Returns the largest number of entries by which one of the node's voters lags.
-function lagOf({ id }, { groups }) {
-  const replicas = groups.flatMap(({ followers }) => followers.filter(({ replica }) => replica.node === id));
-  return Math.max(0, ...replicas.map(({ behind_entries }) => behind_entries ?? 0));
+function cell(name, column, ...children) {
+  const created = element(name, "", COLUMNS[column].isNumber ? "number" : "", ...children);
+  created.dataset.column = column;
+  return created;
 }
 
-function renderDetails(node, lag, newest, now) {
-  const details = element("dl");
-  const add = (name, value, needsAttention) => {
-    if (value)
-      details.append(element("div", "", needsAttention ? "attention" : "", element("dt", name), element("dd", value)));
+function renderHeader(column) {
+  const { title, isDescending = false } = COLUMNS[column];
+  const isSorted = sort.column === column;
+  const sortByColumn = () => {
+    sort = { column, isDescending: isSorted ? !sort.isDescending : isDescending };
+    refresh();
   };
-  add("Address", node.address);
-  add("Free disk", node.disk_free_bytes !== null && size(node.disk_free_bytes));
-  add("Log", node.log_bytes !== null && size(node.log_bytes));
-  const isOld = node.version && node.version !== newest;
-  add("Version", node.version && (isOld ? `${node.version}, others have ${newest}` : node.version), isOld);
-  add("Lag", lag ? `up to ${count(lag, "entry", "entries")}` : node.ready && "none");
-  for (const cert of node.certificates) {
-    add(capitalize(CERTIFICATES[cert.kind].name), formatExpiry(cert.end, now), isDue(cert, now));
+  const header = cell("th", column, button(title, sortByColumn, ""));
+  header.scope = "col";
+  if (isSorted) header.ariaSort = sort.isDescending ? "descending" : "ascending";
+  return header;
+}
+
+function renderDetails(row, columns, now) {
+  const details = element("dl");
+  const add = (name, value, className) =>
+    details.append(element("div", "", className, element("dt", name), element("dd", value)));
+  // The style sheet shows these values only if the screen is too narrow for their columns.
+  for (const column of columns) {
+    add(COLUMNS[column].title, cellText(column, row));
+    details.lastChild.dataset.replaces = column;
+  }
+  add("Address", row.address);
+  add("Replicas", String(row.holds));
+  if (row.log_bytes !== null) add("Log", size(row.log_bytes));
+  for (const cert of row.certificates) {
+    add(capitalize(CERTIFICATES[cert.kind].name), formatExpiry(cert.end, now), isDue(cert, now) ? "attention" : "");
   }
   return details;
 }
 
-function render(node, status, newest, now, highlight) {
-  const [severity, stateText] = describe(node, status);
-  const title = element("b", `Node ${node.id}`);
-  const summary = element("summary", "", "", title, element("span", stateText, "state"));
-  summary.append(element("small", `leads ${node.leads} of ${count(node.holds, "group")}`));
+function renderActions(row, status, highlight) {
   // A node that is down leads no groups, so it cannot be drained.
-  const types = ACTIONS_BY_STATE[node.state].filter((type) => type !== "drain" || node.liveness === "live");
-  const buttons = element("p", "", "actions", ...types.map((type) => actionButton({ type, node: node.id }, status)));
-  if (node.leads) buttons.append(button("Show shards", () => highlight(node.id)));
-  const card = element("details", "", "node", summary, renderDetails(node, lagOf(node, status), newest, now), buttons);
-  card.id = `node-${node.id}`;
-  card.dataset.severity = severity;
-  card.open = status.nodes.length <= MAX_EXPANDED;
-  return card;
+  const types = ACTIONS_BY_STATE[row.state].filter((type) => type !== "drain" || row.liveness === "live");
+  const buttons = element("p", "", "actions", ...types.map((type) => actionButton({ type, node: row.id }, status)));
+  if (row.leads) buttons.append(button("Show shards", () => highlight(row.id)));
+  return buttons;
+}
+
+// `columns` are the columns after the node's name and state.
+function renderNode(row, columns, newest) {
+  const [status, now, highlight] = last;
+  const isOpen = openRows.get(row.id) ?? status.nodes.length <= MAX_EXPANDED;
+  const toggle = () => {
+    openRows.set(row.id, !isOpen);
+    refresh();
+  };
+  const name = button(`Node ${row.id}`, toggle, "");
+  name.ariaExpanded = isOpen;
+  const cells = [
+    Object.assign(cell("th", "node", name), { scope: "row" }),
+    cell("td", "state", row.stateText),
+    ...columns.map((column) => cell("td", column, cellText(column, row))),
+  ];
+  if (row.version && row.version !== newest)
+    Object.assign(cells.at(-1), { className: "attention", title: `Other nodes run ${newest}` });
+  const body = element("tbody", "", "", element("tr", "", "", ...cells));
+  if (isOpen) {
+    const content = element("div", "", "", renderDetails(row, columns, now), renderActions(row, status, highlight));
+    body.append(element("tr", "", "details", Object.assign(element("td", "", "", content), { colSpan: cells.length })));
+  }
+  body.id = `node-${row.id}`;
+  body.dataset.severity = row.severity;
+  return body;
 }
 
 // `highlight` marks the groups that a node leads on the shard map.
 export function showNodes(status, now, highlight) {
-  const { nodes } = status;
-  const versions = nodes.map(({ version }) => version).filter(Boolean);
-  const newest = versions.sort((a, b) => a.localeCompare(b, "en", { numeric: true })).at(-1);
-  const zones = Map.groupBy(nodes, ({ zone }) => zone);
-  const rendered = [...zones]
-    .sort(([a], [b]) => a.localeCompare(b))
-    .map(([zone, members]) => {
-      const cards = element(
-        "div",
-        "",
-        nodes.length > MAX_EXPANDED ? "many nodes" : "nodes",
-        ...members.map((node) => render(node, status, newest, now, highlight)),
-      );
-      const section = element("div", "", "", cards);
-      section.id = `zone-${zone}`;
-      if (zones.size > 1 || zone) section.prepend(element("h3", zone ? `Zone ${zone}` : "No zone"));
-      return section;
-    });
-  show($("#nodes > div"), ...rendered);
+  last = [status, now, highlight];
+  const all = nodeRows(status);
+  const filter = $("#node-filter");
+  filter.hidden = all.length <= MAX_EXPANDED && !filter.value;
+  const rows = sortRows(filterRows(all, filter.value), sort);
+
+  const versions = all.map(({ version }) => version).filter(Boolean);
+  const newest = versions.sort(compareText).at(-1);
+  const columns = Object.keys(COLUMNS).filter((column) => column !== "zone" || all.some(({ zone }) => zone));
+  const head = element("thead", "", "", element("tr", "", "", ...columns.map(renderHeader)));
+  const visible = showsAll ? rows : rows.slice(0, MAX_ROWS);
+  show($("#nodes table"), head, ...visible.map((row) => renderNode(row, columns.slice(2), newest)));
+
+  const problems = all.filter(({ severity }) => severity === "critical" || severity === "warning").length;
+  const total = `${count(all.length, "node")}${problems ? `, ${problems} with a problem` : ""}`;
+  setText($("#node-count"), filter.value ? `${total}. The filter matches ${rows.length}.` : `${total}.`);
+  $("#all-nodes").hidden = rows.length <= MAX_ROWS;
+  setText($("#all-nodes"), showsAll ? `Show only ${MAX_ROWS} nodes` : `Show all ${rows.length} nodes`);
+}
+
+export function watchNodes() {
+  $("#node-filter").oninput = refresh;
+  $("#all-nodes").onclick = () => {
+    showsAll = !showsAll;
+    refresh();
+  };
 }

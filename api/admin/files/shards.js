@@ -2,7 +2,7 @@
 
 import { $, element, show, setText } from "./elements.js";
 import { STATES, stateOf } from "./groups.js";
-import { capitalize, count, format, list } from "./format.js";
+import { capitalize, count, format, formatDuration, list, size } from "./format.js";
 
 // With more groups than this, including the metadata group, the cells are small and have no labels.
 const MAX_LARGE_CELLS = 65;
@@ -45,7 +45,10 @@ function renderReplicas(group) {
     const isCorrupt = group.damaged.includes(node);
     const role = group.leader === null ? "running" : node === group.leader ? "leader" : "follower";
     const lag = formatLag(group.followers.find(({ replica }) => replica.node === node));
-    return [node, isCorrupt ? "corrupt, will be re-seeded" : `${group.live.includes(node) ? role : "down"}${lag}`];
+    if (isCorrupt) return [node, "corrupt, will be re-seeded"];
+    if (!group.live.includes(node)) return [node, `down${lag}`];
+    const problem = group.unhealthy?.find((replica) => replica.node === node);
+    return [node, `${role}${lag}${problem ? `, ${problem.reason}` : ""}`];
   });
   const learners = group.learners.map((learner) => [learner.replica.node, `learner${formatLag(learner)}`]);
   const rendered = [...held, ...learners].map(([node, detail]) =>
@@ -54,12 +57,19 @@ function renderReplicas(group) {
   return element("ul", "", "", ...rendered);
 }
 
+function describeBacklog({ backlog }) {
+  if (!backlog) return "";
+  if (!backlog.messages) return " No messages are waiting.";
+  const age = formatDuration(backlog.oldest_age_seconds);
+  return ` Waiting: ${count(backlog.messages, "message")} (${size(backlog.bytes)}), the oldest for ${age}.`;
+}
+
 function renderSelected(group, state) {
   const { leader, term, commit_index } = group;
   const led =
     leader === null ? `No leader, term ${term}.` : `Led by node ${leader} in term ${group.acting_term ?? term}.`;
   const committed = commit_index === null ? "" : ` Committed up to entry ${format(commit_index)}.`;
-  const description = element("p", `${led}${committed}`);
+  const description = element("p", `${led}${committed}${describeBacklog(group)}`);
   return [element("h3", `${title(group)}: ${STATES[state].label}`), description, renderReplicas(group)];
 }
 
@@ -76,7 +86,7 @@ export function showShards(status = last) {
   setText(
     $("#led"),
     highlighted
-      ? `Node ${highlighted} leads ${led.length ? `${count(led.length, "group")}: ${led.join(", ")}` : "no groups"}.`
+      ? `Node ${highlighted} leads ${led.length ? `${count(led.length, "group")}: ${list(led)}` : "no groups"}.`
       : "",
   );
 

@@ -15,6 +15,8 @@ import { capitalize, list } from "./format.js";
 const SEVERITIES = ["critical", "warning", "info"];
 // Maximum number of findings that the summary mentions. All findings are listed below it.
 const MAX_SUMMARIZED = 2;
+// Maximum number of the cluster's own reasons that a finding quotes.
+const MAX_REASONS = 6;
 const MAINTENANCE_CHECKS = [deadLetters, certificates, backups];
 const CHECKS = [leaderless, down, corrupt, full, unready, ...MAINTENANCE_CHECKS, leaving, drained, upgrade, moving];
 
@@ -24,7 +26,9 @@ export function verdict(status, context) {
   const findings = CHECKS.flatMap((check) => check(status, context) ?? []);
   // The cluster decides whether it is healthy. Reasons that no finding explains are shown as given.
   if (status.reasons?.length && findings.every(({ severity }) => severity === "info") && !isPlanned(status)) {
-    const text = status.reasons.map((reason) => `${capitalize(reason)}.`).join(" ");
+    const sentences = status.reasons.map((reason) => `${capitalize(reason)}.`);
+    const omitted = sentences.splice(MAX_REASONS).length;
+    const text = `${sentences.join(" ")}${omitted ? ` And ${omitted} more.` : ""}`;
     const steps = [{ instruction: "Show the details:", command: "heliograph cluster status" }];
     findings.push({ severity: "warning", label: "the cluster is not healthy", text, steps });
   }

@@ -14,6 +14,8 @@ import { createRequire } from "node:module";
 import { resolve } from "node:path";
 import { pathToFileURL } from "node:url";
 
+import { checkLargeCluster } from "./console_large.mjs";
+
 const { chromium } = createRequire(import.meta.url)("playwright-core");
 const [, , folder, file, settings] = process.argv;
 const { verdict, errorVerdict } = await import(pathToFileURL(resolve(folder, "verdict.js")));
@@ -205,10 +207,13 @@ async function checkInBrowser() {
   await page.getByText("follower, up to date").nth(1).waitFor();
   assert.equal(await page.getByText("Peer certificate").count(), 3);
   await page.getByText("Cluster-wide client limits").click();
+  await page.getByText("Connected clients 0").waitFor();
+  await page.getByText("No messages are waiting.").waitFor();
   await screenshot(page, "healthy");
 
   await drain(page);
   await finishUpgrade(page);
+  await checkLargeCluster(page, screenshot);
   process.kill(nodes[2].pid, "SIGKILL");
   await page.getByText("Messages are accepted and delivered; node 3 is down.").waitFor();
   await page.getByText("systemctl start heliograph").waitFor();
