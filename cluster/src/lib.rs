@@ -132,6 +132,7 @@ pub use config::{
 pub use integrity::inspect::{ReplicaDigest, applied_index, group_name, replica_digests};
 pub use membership::leader_table::LeaderTable;
 pub use metadata::{
+    desired::Convergence,
     features::{Feature, SUPPORTED_FEATURES},
     group_placement::{Placement, Replica},
     member::{Member, MemberState},

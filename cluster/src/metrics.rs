@@ -49,6 +49,12 @@ pub(crate) const GROUPS_MOVING: &str = "heliograph_cluster_groups_moving";
 /// Nodes whose replicas are being replaced after a long outage. Only the metadata leader reports a
 /// value other than 0.
 pub(crate) const NODES_LOST: &str = "heliograph_cluster_lost_nodes";
+/// Differences between the desired state and the actual state, labeled by kind.
+pub(crate) const DESIRED_STATE_DIFFERENCES: &str = "heliograph_cluster_desired_state_differences";
+/// Nodes that the desired state lists.
+pub(crate) const DESIRED_NODES: &str = "heliograph_cluster_desired_nodes";
+/// Nodes that have joined the cluster.
+pub(crate) const MEMBER_NODES: &str = "heliograph_cluster_member_nodes";
 /// Name of the counter of changes that this node has made to the assignment of replicas to nodes,
 /// labeled by reason.
 pub(crate) const PLACEMENT_CHANGES_TOTAL: &str = "heliograph_cluster_placement_changes_total";
@@ -279,6 +285,13 @@ pub const GAUGES: &[(&str, &str)] = &[
         "Raft groups whose replicas are moving. Always 0 except on the metadata leader",
     ),
     (
+        DESIRED_STATE_DIFFERENCES,
+        "Nodes, Raft groups or settings that differ from the desired state, by kind. Always 0 \
+         except on the metadata leader",
+    ),
+    (DESIRED_NODES, "Nodes that the desired state lists. Always 0 except on the metadata leader"),
+    (MEMBER_NODES, "Nodes that have joined the cluster. Always 0 except on the metadata leader"),
+    (
         NODES_LOST,
         "Nodes that have been unreachable for so long that their replicas are being replaced. \
          Always 0 except on the metadata leader",
@@ -351,6 +364,11 @@ pub const LABELS: &[(&str, &str, &[&str])] = &[
         PLACEMENT_CHANGES_TOTAL,
         "reason",
         &["replace", "evacuate", "grow", "shrink", "zones", "balance", "leaders"],
+    ),
+    (
+        DESIRED_STATE_DIFFERENCES,
+        "kind",
+        &["joining-nodes", "leaving-nodes", "replicas", "zones", "settings"],
     ),
     (ALARMS, "kind", AlarmKind::NAMES),
     (REJECTED_TOTAL, "reason", REJECTION_REASONS),

@@ -3,6 +3,7 @@
 
 import { isElecting } from "./availability.js";
 import { watchAudit } from "./audit.js";
+import { showDesired } from "./desired.js";
 import { watchDevices } from "./devices.js";
 import { $, setText } from "./elements.js";
 import { showVerdict } from "./findings.js";
@@ -47,6 +48,7 @@ function showAll(status, stuck, backup) {
   showTraffic(status);
   showNodes(status, now, highlightLedBy);
   showShards(status);
+  showDesired(status);
   showMoves(status);
   if (stuck) showDeadLetters(stuck, status, now);
   showSettings(status);

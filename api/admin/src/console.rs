@@ -18,7 +18,7 @@ macro_rules! files {
 
 const FILES: &[(&str, &[u8])] = files! {
     "index.html" "style.css" "icon.svg" "main.js" "actions.js" "api.js" "audit.js" "availability.js"
-    "dead-letters.js" "devices.js" "elements.js" "findings.js" "format.js" "groups.js"
+    "dead-letters.js" "desired.js" "devices.js" "elements.js" "findings.js" "format.js" "groups.js"
     "maintenance.js" "moves.js" "node-state.js" "nodes.js" "settings.js" "shards.js" "verdict.js"
     "chart.js" "node-rows.js" "traffic.js"
 };

@@ -15,6 +15,7 @@ pub(super) fn to_problem(error: AdminError) -> Problem {
         AdminError::InvalidAddress => return field("address"),
         AdminError::InvalidZone => return field("zone"),
         AdminError::Setting(invalid) => return field(invalid.setting),
+        AdminError::DesiredState(_) => return field("desired"),
         AdminError::NotBootstrapped => codes::NOT_READY,
         AdminError::NoLeader
         | AdminError::OutcomeUnknown

@@ -57,6 +57,7 @@ mod ca;
 mod cluster;
 mod console;
 mod deadline;
+mod desired;
 mod error;
 mod last_backup;
 mod metrics;

@@ -15,7 +15,7 @@ use crate::{
     audit::{self, AUDIT, AuditLog},
     backup,
     ca::{self, CLUSTER_CA},
-    cluster, console,
+    cluster, console, desired,
     last_backup::{self, LAST_BACKUP},
 };
 
@@ -64,6 +64,7 @@ impl Frontend for AdminFrontend {
             .add("admin_authority", entities, routes!(ca::status, ca::store, ca::remove))
             .add("admin_last_backup", entities, routes!(last_backup::read, last_backup::record))
             .add("admin_status", admin, routes!(cluster::status))
+            .add("admin_apply", admin, routes!(desired::apply))
             .add("admin_invite", admin, routes!(cluster::invite))
             .add("admin_replace", admin, routes!(cluster::replace))
             .add("admin_drain", admin, routes!(cluster::drain))

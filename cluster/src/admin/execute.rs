@@ -2,7 +2,7 @@
 
 use heliograph_cluster_api::{
     Entropy, JoinToken,
-    admin::{AdminCommand, AdminError, AdminOutcome, DrainUntil},
+    admin::{AdminCommand, AdminError, AdminOutcome, DrainUntil, is_zone_name},
 };
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
@@ -22,8 +22,6 @@ use crate::{
 
 /// Maximum length of a node address: a DNS name, a colon and a port.
 const MAX_ADDRESS_BYTES: usize = 253 + 6;
-/// Maximum length of a zone name, which is a short label chosen by the operator.
-const MAX_ZONE_BYTES: usize = 64;
 
 /// Values that this node must fetch from other nodes before it can turn an operator's command into
 /// a command for the metadata group.
@@ -81,9 +79,18 @@ pub(super) async fn execute_command(
     }
     let entropy = process.env.entropy.as_ref();
     let (command, outcome) = to_metadata_command(command, &topology, inputs, entropy);
+    propose(metadata, &command, deadline).await.map(|()| outcome)
+}
+
+/// Proposes `command` to the metadata group, and retries while the group has no leader.
+pub(super) async fn propose(
+    metadata: &MetadataClient,
+    command: &MetadataCommand,
+    deadline: Instant,
+) -> Result<(), AdminError> {
     loop {
-        match metadata.propose(&command, deadline).await {
-            ProposeResult::Applied(MetadataOutcome::Done) => return Ok(outcome),
+        match metadata.propose(command, deadline).await {
+            ProposeResult::Applied(MetadataOutcome::Done) => return Ok(()),
             ProposeResult::Applied(rejection) => return Err(to_admin_error(rejection)),
             ProposeResult::NotApplied if Instant::now() + LEADER_RETRY_BACKOFF < deadline => {
                 tokio::time::sleep(LEADER_RETRY_BACKOFF).await;
@@ -157,7 +164,7 @@ fn validate_command(command: &AdminCommand) -> Result<(), AdminError> {
     {
         return Err(AdminError::InvalidAddress);
     }
-    if zone.len() > MAX_ZONE_BYTES || zone.chars().any(char::is_control) {
+    if !is_zone_name(zone) {
         return Err(AdminError::InvalidZone);
     }
     Ok(())

@@ -4,6 +4,7 @@
 //! - `client`, `wire`: send admin requests to a node or to the leader of a group.
 //! - `handler`: carries out the requests that arrive at this node.
 //! - `execute`: turns an operator's command into a metadata command and proposes it.
+//! - `desired`: applies a desired state, and reports the progress toward it.
 //! - `node_report`, `status`: each node's report, and the cluster status built from the reports.
 //! - `voter_health`, `health_reasons`: find unhealthy voters and explain a degraded cluster.
 //! - `backup`, `snapshots`: take consistent snapshots of all groups.
@@ -16,6 +17,7 @@ mod backup;
 mod client;
 mod controller_handle;
 mod dead_letters;
+mod desired;
 mod execute;
 mod feature_activation;
 mod handler;

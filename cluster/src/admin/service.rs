@@ -4,9 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::admin::{
-    AdminCommand, AdminError, AdminOutcome, BackupSnapshot, BlobChunkRef, ClockAction,
-    ClusterAdmin, ClusterStatus, DeadLetterAction, DeadLetterId, GroupStatus, NodeNumber,
-    PendingIssues, PendingSnapshot, SalvageAction, SalvageReport,
+    AdminCommand, AdminError, AdminOutcome, ApplyReport, BackupSnapshot, BlobChunkRef, ClockAction,
+    ClusterAdmin, ClusterStatus, DeadLetterAction, DeadLetterId, DesiredState, GroupStatus,
+    NodeNumber, PendingIssues, PendingSnapshot, SalvageAction, SalvageReport,
 };
 use heliograph_transport::{BoxFuture, Lane};
 use tokio::time::Instant;
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::{
     LEADER_RETRY_BACKOFF, backup,
     client::{AdminClient, REPORT_TIMEOUT},
-    dead_letters,
+    dead_letters, desired,
     execute::execute_command,
     handler::AdminHandler,
     leader_operations,
@@ -146,6 +146,15 @@ impl ClusterAdmin for AdminService {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<AdminOutcome, AdminError>> {
         Box::pin(execute_command(&self.process, &self.client, &self.metadata, command, deadline))
+    }
+
+    fn apply(
+        &self,
+        state: DesiredState,
+        dry_run: bool,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<ApplyReport, AdminError>> {
+        Box::pin(desired::apply(&self.client.membership, &self.metadata, state, dry_run, deadline))
     }
 
     fn rebalance(&self, deadline: Instant) -> BoxFuture<'_, Result<(), AdminError>> {

@@ -10,6 +10,7 @@ use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 
 use super::{
+    desired::desired_status,
     feature_activation,
     health_reasons::health_reasons,
     node_report::NodeObservation,
@@ -71,6 +72,7 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> ClusterStatus {
         progress: move_progress(inputs, &groups),
         traffic: total_traffic(responses.values().copied()),
         backlog: groups.iter().filter_map(|group| group.backlog).reduce(Backlog::merge),
+        desired: desired_status(inputs.topology, &nodes, &groups, &alarms),
         nodes,
         groups,
         moves,

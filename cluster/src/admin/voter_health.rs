@@ -7,6 +7,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
+use heliograph_cluster_api::admin::AlarmKind;
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;
@@ -126,6 +127,16 @@ impl VoterCheck {
         })
     }
 
+    /// Returns `true` if `node` is live and may hold a saved copy of a diverged replica. Such a copy
+    /// can contain messages that no other node has.
+    pub(crate) async fn has_messages_to_salvage(&self, node: NodeId) -> bool {
+        if !self.membership.detector.lock().is_live(node) {
+            return false;
+        }
+        let report = self.client.fetch_report(node, Instant::now() + REPORT_TIMEOUT).await;
+        report.is_none_or(|it| it.alarms.iter().any(|it| it.kind == AlarmKind::ReplicaDiverged))
+    }
+
     /// Checks which of the planned changes of Raft voters are safe to make now. Returns one value
     /// per change, which is `true` if the change is safe. Logs the reason when a change is
     /// postponed.
@@ -166,7 +177,7 @@ impl VoterCheck {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::admin::{Alarm, AlarmKind};
+    use heliograph_cluster_api::admin::Alarm;
 
     use super::*;
     use crate::admin::wire::GroupReport;

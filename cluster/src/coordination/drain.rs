@@ -128,14 +128,15 @@ impl Elections {
     ///
     /// If no voter qualifies and this node is draining, returns all other live voters. If this node
     /// is only low on disk space, returns no voters. The leadership would otherwise move endlessly
-    /// between nodes with full disks.
+    /// between nodes with full disks. The same holds if all voters are leaving the cluster, and
+    /// each transfer would then interrupt the move of the group's replicas.
     fn transfer_candidates(&self, group: &RaftGroup) -> Vec<NodeId> {
         let voters = group.raft.voter_ids().map(node_of);
         let others: Vec<NodeId> =
             voters.filter(|node| *node != self.membership.local_id()).collect();
         let eligible: Vec<NodeId> =
             others.iter().copied().filter(|node| self.membership.can_lead(*node)).collect();
-        if !eligible.is_empty() || !self.membership.is_draining() {
+        if !eligible.is_empty() || !self.membership.is_draining() || self.membership.is_leaving() {
             return eligible;
         }
         let detector = self.membership.detector.lock();

@@ -148,6 +148,12 @@ impl Membership {
         self.is_draining.load(Ordering::Relaxed) || self.is_drain_requested(self.local_id())
     }
 
+    /// Returns `true` if this node is being removed from the cluster, and is not shutting down.
+    pub(crate) fn is_leaving(&self) -> bool {
+        let state = self.topology().and_then(|it| Some(it.member(self.local_id())?.state));
+        state == Some(MemberState::Leaving) && !self.is_draining.load(Ordering::Relaxed)
+    }
+
     /// Returns `true` if the metadata requires `node` to give up its leaderships and clients.
     pub(crate) fn is_drain_requested(&self, node: NodeId) -> bool {
         let topology = self.topology();

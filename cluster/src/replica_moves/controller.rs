@@ -14,6 +14,7 @@ use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::desired_state::{self, Decommissioner};
 use crate::{
     admin::{ControllerHandle, VoterChange, VoterCheck},
     membership::Membership,
@@ -66,6 +67,7 @@ struct LeaderState {
     /// replica to move. Holds the topology version at that time, and whether moves for load
     /// balancing were allowed.
     idle_at: Option<(u64, bool)>,
+    decommissioner: Decommissioner,
 }
 
 impl Controller {
@@ -107,8 +109,10 @@ impl Controller {
             self.controller.publish(None);
             ::metrics::gauge!(metrics::GROUPS_MOVING).set(0.0);
             ::metrics::gauge!(metrics::NODES_LOST).set(0.0);
+            desired_state::publish_metrics(None);
             return;
         };
+        desired_state::publish_metrics(Some(&topology));
         let view = self.observe(&topology);
         let now = Instant::now();
         if self.leader_state.as_ref().is_none_or(|leader_state| leader_state.term != term) {
@@ -118,18 +122,24 @@ impl Controller {
         let Some(leader_state) = &mut self.leader_state else { return };
         leader_state.rebalance_requested |= self.controller.take_rebalance_request();
         leader_state.update(&view, now);
+        let decommissioner = &mut leader_state.decommissioner;
+        if decommissioner.run_once(&metadata, &self.voter_check, &topology, &view).await {
+            return;
+        }
         let limits = leader_state.limits(now);
         if leader_state.idle_at == Some((topology.version, limits.max_balancing > 0)) {
             leader_state.rebalance_requested = false;
             return;
         }
-        let (steps, remaining) = plan_steps(view, limits).await;
+        let awaits_third_node = desired_state::awaits_third_node(&topology, &view);
+        let (mut steps, remaining) = plan_steps(view, limits).await;
         let moving = leader_state.moving.len();
         leader_state.idle_at = None;
         if steps.is_empty() && moving == 0 {
             leader_state.idle_at = Some((topology.version, limits.max_balancing > 0));
             leader_state.rebalance_requested &= remaining > 0;
         }
+        steps.retain(|step| !(awaits_third_node && desired_state::adds_second_voter(step)));
         let steps = safe_steps(&self.voter_check, &topology, steps).await;
         let started = propose_steps(&self.process, &metadata, term, &topology, steps).await;
         leader_state.publish(&self.controller, started, remaining);
@@ -167,6 +177,7 @@ impl LeaderState {
             completed: 0,
             rebalance_requested: false,
             idle_at: None,
+            decommissioner: Decommissioner::default(),
         }
     }
 

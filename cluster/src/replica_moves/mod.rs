@@ -4,5 +4,6 @@
 //! group's leader then changes the Raft membership to match.
 
 pub(crate) mod controller;
+mod desired_state;
 mod membership_steps;
 pub(crate) mod reconciler;

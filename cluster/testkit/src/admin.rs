@@ -6,9 +6,9 @@ use bytes::Bytes;
 use heliograph_cluster_api::{
     BoxFuture,
     admin::{
-        AdminCommand, AdminError, AdminOutcome, BackupSnapshot, BlobChunkRef, ClockAction,
-        ClusterAdmin, ClusterStatus, DeadLetterAction, DeadLetterId, NodeNumber, PendingIssues,
-        PendingSnapshot, SalvageAction, SalvageReport,
+        AdminCommand, AdminError, AdminOutcome, ApplyReport, BackupSnapshot, BlobChunkRef,
+        ClockAction, ClusterAdmin, ClusterStatus, DeadLetterAction, DeadLetterId, DesiredState,
+        NodeNumber, PendingIssues, PendingSnapshot, SalvageAction, SalvageReport,
     },
 };
 use tokio::time::Instant;
@@ -31,6 +31,15 @@ impl ClusterAdmin for StubAdmin {
         _: AdminCommand,
         _: Instant,
     ) -> BoxFuture<'_, Result<AdminOutcome, AdminError>> {
+        not_bootstrapped()
+    }
+
+    fn apply(
+        &self,
+        _: DesiredState,
+        _: bool,
+        _: Instant,
+    ) -> BoxFuture<'_, Result<ApplyReport, AdminError>> {
         not_bootstrapped()
     }
 

@@ -12,6 +12,7 @@ mod bank;
 mod checker;
 mod clients;
 mod clocks;
+mod desired;
 mod faults;
 mod health;
 mod lifecycle;

@@ -5,6 +5,7 @@
 mod backup;
 mod blobs;
 mod clocks;
+mod desired;
 mod health;
 mod lifecycle;
 mod rollback;
@@ -275,6 +276,9 @@ impl World {
         });
         let mut config = Config::new(node_id(index), self.cluster_id, members.collect());
         config.shards = SHARDS;
+        if self.spec.zones.len() == 1 {
+            config.replicas = 1;
+        }
         config.replace_after = self.spec.replace_after;
         config.join_token = self.join_tokens.get(&index).cloned();
         // Save the applied state and take Raft snapshots often, so that even a short test includes
@@ -511,7 +515,8 @@ impl World {
             // moves to another node, the old node needs time to delete its copy.
             let replicas = self.replicas(shard);
             let applied: Vec<u64> = replicas.iter().map(ShardHandle::applied_index).collect();
-            if replicas.len() == REPLICAS && applied.iter().all(|index| *index == applied[0]) {
+            let expected = usize::from(self.topology().settings.replicas);
+            if replicas.len() == expected && applied.iter().all(|index| *index == applied[0]) {
                 let digests: Vec<_> =
                     replicas.iter().map(|replica| replica.digest().unwrap()).collect();
                 assert!(

@@ -62,6 +62,17 @@ groups:
           summary: A value in a node's configuration is not in effect in the cluster
           runbook: docs/runbooks/HeliographConfigDrift.md
           action: Run `heliograph doctor` on the node. It lists each value with its fix.
+      # A large change can take hours, so the alert fires only while no replica starts to move.
+      - alert: HeliographDesiredStateNotReached
+        expr: >-
+          sum by (namespace, job) (heliograph_cluster_desired_state_differences{kind!="settings"}) > 0
+          unless sum by (namespace, job) (increase(heliograph_cluster_placement_changes_total[10m])) > 0
+        for: 50m
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster is not converging on its desired state
+          runbook: docs/runbooks/HeliographDesiredStateNotReached.md
+          action: Run `heliograph cluster status`. It shows why the cluster waits.
       # A node in a crash loop may never run long enough for the alerts above to fire.
       - alert: HeliographNodeRestartLoop
         expr: changes(heliograph_node_start_time_seconds[1h]) > 5

@@ -4,7 +4,8 @@
 //! them with the cluster's metadata, which it also saves in its data directory for `doctor`.
 //!
 //! Only a key that is set explicitly, in the file or in the environment, can drift. A default that
-//! was changed with `cluster set` is not drift.
+//! was changed with `cluster set` is not drift. Neither is a key that the desired state sets,
+//! because `cluster apply` then decides its value.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,8 +14,8 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster::{ClusterSettings, MemberState, Topology};
-use heliograph_cluster_api::{Setting, settings::DEFINITIONS};
+use heliograph_cluster::{ClusterSettings, Convergence, MemberState, Topology};
+use heliograph_cluster_api::{Setting, admin::Comparison, settings::DEFINITIONS};
 use serde::{Deserialize, Serialize};
 
 use super::Config;
@@ -70,6 +71,12 @@ pub(crate) struct EffectiveConfig {
     removed: BTreeSet<u16>,
     /// The value that the cluster currently uses for each setting, by setting name.
     settings: BTreeMap<String, String>,
+    /// The configuration keys that the desired state overrides.
+    pub(crate) overridden: BTreeSet<String>,
+    /// The nodes whose zone the desired state sets.
+    zoned: BTreeSet<u16>,
+    /// The desired values that the cluster does not have, or `None` without a desired state.
+    pub(crate) differences: Option<Vec<Comparison>>,
 }
 
 impl EffectiveConfig {
@@ -90,6 +97,9 @@ impl EffectiveConfig {
             removed: configured.filter(|id| was_member(id) && !members.contains_key(id)).collect(),
             members,
             settings: setting_values(&topology.settings),
+            overridden: overridden_keys(topology),
+            zoned: topology.extensions.desired.zones.iter().flatten().map(|(id, _)| *id).collect(),
+            differences: differences(topology),
         }
     }
 
@@ -125,11 +135,12 @@ impl EffectiveConfig {
         let drift = self.immutable_drift(config).into_iter().chain(self.member_drift(config));
         let drift = drift.chain(self.setting_drift(config));
         let ignored = &config.cluster.ignore_drift;
+        let drift = drift.filter(|drift| !self.overridden.contains(drift.key));
         drift.filter(|drift| !ignored.iter().any(|key| key == drift.key)).collect()
     }
 
-    /// Lists the differences between `config` and the cluster for the values that are fixed when a
-    /// cluster is formed: the replica count, the shard count and the deduplication window.
+    /// Lists the differences between `config` and the cluster for the replica count, the shard count
+    /// and the deduplication window.
     fn immutable_drift(&self, config: &Config) -> Vec<Drift> {
         let (cluster, mut drift) = (&config.cluster, Vec::new());
         let is_explicit = |key| config.explicit_keys.contains(key);
@@ -138,8 +149,7 @@ impl EffectiveConfig {
                 key,
                 problem: format_difference(key, &configured, &effective),
                 fix: format!(
-                    "It cannot be changed in an existing cluster: set it back to {effective}\
-                     {alternative}."
+                    "The key applies only to a new cluster: set it back to {effective}{alternative}."
                 ),
             });
         };
@@ -148,9 +158,8 @@ impl EffectiveConfig {
         // operator may rely on the default.
         let has_fewer = self.replicas < cluster.replicas;
         if ![0, cluster.replicas].contains(&self.replicas) && (is_explicit(REPLICAS) || has_fewer) {
-            let restore = ", or move to a new cluster with `heliograph backup` and \
-                           `heliograph restore`";
-            add(REPLICAS, cluster.replicas.to_string(), self.replicas.to_string(), restore);
+            let apply = ", or change the replica count with `heliograph cluster apply`";
+            add(REPLICAS, cluster.replicas.to_string(), self.replicas.to_string(), apply);
         }
         if is_explicit(SHARDS) && self.shards != usize::from(cluster.shards) {
             add(SHARDS, cluster.shards.to_string(), self.shards.to_string(), "");
@@ -179,15 +188,13 @@ impl EffectiveConfig {
                         "Run {join} and start the node with the token, or remove it from the list."
                     ),
                 }),
+                Some(_) if self.zoned.contains(id) => None,
                 Some(effective) if !zone.is_empty() && zone != effective => Some(Drift {
                     key: ZONE,
                     problem: format!(
                         "`{MEMBERS}` puts node {id} in zone {zone:?}, but {effective:?} is in force."
                     ),
-                    fix: format!(
-                        "Set it back, or run `heliograph cluster remove {id} --wait` and then \
-                         {join} for a node with an empty disk."
-                    ),
+                    fix: "Set it back, or change the zone with `heliograph cluster apply`.".into(),
                 }),
                 Some(_) => None,
             }
@@ -214,6 +221,24 @@ impl EffectiveConfig {
     }
 }
 
+fn overridden_keys(topology: &Topology) -> BTreeSet<String> {
+    let desired = &topology.extensions.desired;
+    let keys = [desired.replicas.map(|_| REPLICAS), desired.nodes.as_ref().map(|_| MEMBERS)];
+    let settings = desired.settings.iter().flatten().map(|setting| setting.definition().key);
+    keys.into_iter().flatten().chain(settings).map(str::to_owned).collect()
+}
+
+fn differences(topology: &Topology) -> Option<Vec<Comparison>> {
+    let mut differences = Convergence::of(topology)?.comparisons;
+    differences.retain(|comparison| !comparison.is_equal());
+    // Do not save the values of settings, because some contain the addresses of clients.
+    for setting in differences.iter_mut().filter(|comparison| comparison.is_setting()) {
+        setting.desired.clear();
+        setting.actual.clear();
+    }
+    Some(differences)
+}
+
 fn format_difference(key: &str, configured: &str, effective: &str) -> String {
     format!("`{key}` is {configured}, but {effective} is in force.")
 }
@@ -223,15 +248,6 @@ fn format_difference(key: &str, configured: &str, effective: &str) -> String {
 /// A cluster formed by an older release may never have stored some settings. Those settings are
 /// left out, because each node then takes them from its own configuration file.
 fn setting_values(settings: &ClusterSettings) -> BTreeMap<String, String> {
-    let policy = &settings.runtime;
-    let is_stored = |setting: &Setting| match setting {
-        Setting::Registration(_) => policy.registration.is_some(),
-        Setting::TimestampSkewMs(_) => policy.timestamp_skew_ms.is_some(),
-        Setting::Acknowledgement(_) => policy.acknowledgement.is_some(),
-        Setting::StunUrls(_) => policy.stun_urls.is_some(),
-        Setting::TurnUrls(_) => policy.turn_urls.is_some(),
-        _ => true,
-    };
     let text = |setting: &Setting| match setting {
         // These lists contain IP addresses of clients, which must never be logged. Use a hash of
         // the list instead.
@@ -243,7 +259,7 @@ fn setting_values(settings: &ClusterSettings) -> BTreeMap<String, String> {
         }
         _ => setting.text(),
     };
-    let stored = settings.all().into_iter().filter(is_stored);
+    let stored = settings.all().into_iter().filter(|setting| settings.is_stored(setting));
     stored.map(|setting| (setting.name().to_owned(), text(&setting))).collect()
 }
 
@@ -363,6 +379,24 @@ mod tests {
         let members = (1..=3).map(|id| format!("{{ id = {id}, address = \"n{id}:7400\" }},"));
         let by_default = config(&format!("members = [{}]", members.collect::<String>()), "", &[]);
         assert_eq!(drifted_keys(&topology, &by_default), [REPLICAS, MEMBERS, MEMBERS]);
+    }
+
+    #[test]
+    fn keys_that_the_desired_state_sets_do_not_drift() {
+        let mut topology = bootstrapped_topology(&config(ONE_MEMBER, "", &[]));
+        topology.settings.replicas = 3;
+        let config = config(TWO_MEMBERS, "registration = \"closed\"", &[]);
+        assert_eq!(
+            drifted_keys(&topology, &config),
+            [REPLICAS, ZONE, MEMBERS, "client.registration"]
+        );
+        topology.extensions.desired = heliograph_cluster_api::admin::DesiredState {
+            replicas: Some(3),
+            nodes: Some([1].into()),
+            zones: Some([(1, String::new())].into()),
+            settings: Some(vec![Setting::Registration(RegistrationPolicy::Open)]),
+        };
+        assert_eq!(drift(&topology, &config), []);
     }
 
     #[test]

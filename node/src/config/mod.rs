@@ -234,7 +234,8 @@ pub(crate) struct ClusterSection {
     #[schemars(range(min = 1, max = 256))]
     pub(crate) shards: u16,
     /// Number of replicas of each shard. Use an odd number: 4 replicas tolerate only one failure,
-    /// the same as 3. Use 1 only for evaluation, because one failed disk then loses data.
+    /// the same as 3. With 1, one failed disk loses data. This key applies only to a new cluster.
+    /// Change the count later with `heliograph cluster apply`.
     #[serde(default = "default_replicas")]
     #[schemars(extend("enum" = [1, 3, 5]))]
     pub(crate) replicas: u8,

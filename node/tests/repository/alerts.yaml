@@ -286,6 +286,14 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 10m, exp_samples: []}
       - {expr: *firing, eval_time: 55m, exp_samples: [{labels: '{alertname="HeliographConfigDrift"}', value: 1}]}
+  # A scale-down makes progress for an hour and then stalls.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_cluster_desired_state_differences{kind="leaving-nodes"}', values: '2x140'}
+      - {series: 'heliograph_cluster_placement_changes_total{reason="evacuate"}', values: '0+1x60 60x80'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 100m, exp_samples: []}
+      - {expr: *firing, eval_time: 135m, exp_samples: [{labels: '{alertname="HeliographDesiredStateNotReached"}', value: 1}]}
   # A repair of blobs makes progress for an hour and then stalls.
   - interval: 1m
     input_series:

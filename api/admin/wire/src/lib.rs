@@ -7,7 +7,7 @@ use std::fmt;
 
 use heliograph_cluster_api::{
     Quota,
-    admin::{BackupSnapshot, DrainUntil, NodeNumber, SalvageAction},
+    admin::{BackupSnapshot, DesiredState, DrainUntil, NodeNumber, SalvageAction},
 };
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -63,6 +63,17 @@ impl CountOutcome {
     pub const fn done(count: u64) -> Self {
         Self { count, outcome: Completion::Done }
     }
+}
+
+/// A desired state to apply.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ApplyRequest {
+    /// The values that the cluster should have.
+    pub desired: DesiredState,
+    /// Whether to only validate the desired state and list its changes.
+    #[serde(default)]
+    pub dry_run: bool,
 }
 
 /// A node that may join the cluster.

@@ -9,14 +9,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_admin_wire::{
-    CountOutcome, DrainRequest, NodeInviteRequest, Outcome, QuotaRequest, SalvageRequest,
-    SnapshotChunkRequest,
+    ApplyRequest, CountOutcome, DrainRequest, NodeInviteRequest, Outcome, QuotaRequest,
+    SalvageRequest, SnapshotChunkRequest,
 };
 use heliograph_cluster_api::{
     ApiKey, Quota, Setting,
     admin::{
-        BackupSnapshot, BlobChunkRef, ClockAction, ClusterStatus, DeadLetterAction, DeadLetterId,
-        DrainUntil, NodeNumber, PendingIssues, PendingSnapshot, SalvageAction, SalvageReport,
+        ApplyReport, BackupSnapshot, BlobChunkRef, ClockAction, ClusterStatus, DeadLetterAction,
+        DeadLetterId, DesiredState, DrainUntil, NodeNumber, PendingIssues, PendingSnapshot,
+        SalvageAction, SalvageReport,
     },
 };
 use http::Method;
@@ -201,6 +202,22 @@ impl AdminClient {
     /// `unavailable` if none of the replicas that store the blob responds.
     pub async fn read_blob_chunk(&self, chunk: &BlobChunkRef) -> Result<Bytes, ClientError> {
         self.call_json(Method::POST, "/admin/v1/backup/blobs", chunk, Duration::ZERO).await
+    }
+
+    /// Declares the nodes, replica count, zones and settings that the cluster should have, and
+    /// returns the values that change. With `dry_run`, the cluster changes nothing.
+    /// [`ClusterStatus::desired`] shows the progress.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails, or if the desired state is invalid or unsafe.
+    /// The call is safe to retry.
+    pub async fn apply(
+        &self,
+        desired: &DesiredState,
+        dry_run: bool,
+    ) -> Result<ApplyReport, ClientError> {
+        let request = ApplyRequest { desired: desired.clone(), dry_run };
+        parse(&self.call_json(Method::POST, "/admin/v1/apply", &request, Duration::ZERO).await?)
     }
 
     /// Changes a cluster setting.

@@ -3,22 +3,249 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use super::NodeNumber;
-use crate::Setting;
+use crate::{Setting, SettingError};
+
+/// Maximum length of the node list. Every node stores the list and connects to every other node.
+pub const MAX_DESIRED_NODES: u16 = 1_000;
+/// Maximum length of a zone name, which is a short label chosen by the operator.
+const MAX_ZONE_BYTES: usize = 64;
 
 /// The nodes, replica count, zones and settings that a cluster should have. An absent field is left
 /// as it is.
 // The metadata group stores this type positionally, so append new fields at the end.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct DesiredState {
     /// The number of replicas of each shard: 1, 3 or 5.
+    #[schema(examples(3))]
     pub replicas: Option<u8>,
     /// The ids of all nodes. The cluster removes members that are not listed.
+    #[schema(value_type = Option<Vec<u16>>, examples(json!([1, 2, 3])))]
     pub nodes: Option<BTreeSet<NodeNumber>>,
     /// The zones of nodes, by node id. A node that is not listed keeps its zone.
+    #[schema(value_type = Option<BTreeMap<String, String>>, examples(json!({"1": "east"})))]
     pub zones: Option<BTreeMap<NodeNumber, String>>,
     /// Cluster settings. A setting that is not listed keeps its value.
     pub settings: Option<Vec<Setting>>,
+}
+
+/// The reason why a desired state is invalid or unsafe.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum DesiredStateError {
+    /// The replica count is not 1, 3 or 5.
+    #[error("`replicas` is {0}, but must be 1, 3 or 5")]
+    ReplicaCount(u8),
+    /// The node list is empty, is too long, or contains the id 0.
+    #[error("`nodes` must have 1 to {MAX_DESIRED_NODES} nodes, with ids from 1 to 65535")]
+    NodeList,
+    /// The cluster would have fewer nodes than replicas.
+    #[error(
+        "{replicas} replicas need at least {replicas} nodes, but the cluster would have {nodes}: \
+         list more nodes in `nodes`, or lower `replicas`"
+    )]
+    TooFewNodes {
+        /// The number of nodes that the cluster would have.
+        nodes: usize,
+        /// The replica count that the cluster would have.
+        replicas: u8,
+    },
+    /// A zone is assigned to a node that the cluster would not have.
+    #[error(
+        "`zones` contains node {0}, which is not in `nodes`: list the node, or remove its zone"
+    )]
+    ZoneOfUnlistedNode(NodeNumber),
+    /// A node's zone name is too long or contains control characters.
+    #[error("the zone of node {0} must have at most 64 bytes and no control characters")]
+    ZoneName(NodeNumber),
+    /// A setting is listed twice.
+    #[error("`settings` contains `{0}` twice: remove one of the values")]
+    DuplicateSetting(&'static str),
+    /// A setting's value is out of range.
+    #[error(transparent)]
+    Setting(#[from] SettingError),
+}
+
+impl DesiredState {
+    /// Checks the rules that do not depend on the state of a cluster.
+    ///
+    /// # Errors
+    /// Returns a [`DesiredStateError`] for the first invalid value.
+    pub fn validate(&self) -> Result<(), DesiredStateError> {
+        if let Some(replicas) = self.replicas.filter(|replicas| ![1, 3, 5].contains(replicas)) {
+            return Err(DesiredStateError::ReplicaCount(replicas));
+        }
+        if let Some(nodes) = &self.nodes
+            && (nodes.contains(&0) || !(1..=usize::from(MAX_DESIRED_NODES)).contains(&nodes.len()))
+        {
+            return Err(DesiredStateError::NodeList);
+        }
+        if let Some((node, _)) = self.zones.iter().flatten().find(|(_, zone)| !is_zone_name(zone)) {
+            return Err(DesiredStateError::ZoneName(*node));
+        }
+        let mut names = BTreeSet::new();
+        for setting in self.settings.iter().flatten() {
+            setting.validate()?;
+            if !names.insert(setting.name()) {
+                return Err(DesiredStateError::DuplicateSetting(setting.name()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Lists the values that differ from those in `current`. Ignores a replica count, node list or
+    /// setting that `current` does not have.
+    pub fn changes_from(&self, current: &Self) -> Vec<Comparison> {
+        let mut changes = Vec::new();
+        if let (Some(desired), Some(actual)) = (&self.nodes, &current.nodes) {
+            changes.push(Comparison::new("nodes", format_nodes(desired), format_nodes(actual)));
+        }
+        if let (Some(desired), Some(actual)) = (self.replicas, current.replicas) {
+            changes.push(Comparison::new("replicas", desired.to_string(), actual.to_string()));
+        }
+        for (node, desired) in self.zones.iter().flatten() {
+            let actual = current.zones.as_ref().and_then(|zones| zones.get(node));
+            let (desired, actual) = (format!("{desired:?}"), actual.map_or("", String::as_str));
+            changes.push(Comparison::new(format!("zones.{node}"), desired, format!("{actual:?}")));
+        }
+        changes.extend(self.compare_settings(current.settings.as_deref().unwrap_or_default()));
+        changes.retain(|change| !change.is_equal());
+        changes
+    }
+
+    /// Compares each desired setting with its value in `current`.
+    pub fn compare_settings(&self, current: &[Setting]) -> Vec<Comparison> {
+        let compare = |desired: &Setting| {
+            let name = desired.name();
+            let actual = current.iter().find(|actual| actual.name() == name)?;
+            Some(Comparison::new(format!("settings.{name}"), desired.text(), actual.text()))
+        };
+        self.settings.iter().flatten().filter_map(compare).collect()
+    }
+}
+
+/// Returns `true` if `zone` is a valid zone name. The empty name means no zone.
+pub fn is_zone_name(zone: &str) -> bool {
+    zone.len() <= MAX_ZONE_BYTES && !zone.chars().any(char::is_control)
+}
+
+/// Formats ascending node ids as ranges, such as `1-3, 5`.
+pub fn format_nodes<'a>(nodes: impl IntoIterator<Item = &'a NodeNumber>) -> String {
+    let mut ranges: Vec<(NodeNumber, NodeNumber)> = Vec::new();
+    for &node in nodes {
+        match ranges.last_mut() {
+            Some((_, last)) if last.checked_add(1) == Some(node) => *last = node,
+            _ => ranges.push((node, node)),
+        }
+    }
+    let format = |(first, last): (NodeNumber, NodeNumber)| {
+        if first == last { first.to_string() } else { format!("{first}-{last}") }
+    };
+    if ranges.is_empty() {
+        return "none".to_owned();
+    }
+    Vec::from_iter(ranges.into_iter().map(format)).join(", ")
+}
+
+/// A desired value beside the actual value, both as text for operators.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Comparison {
+    /// The key in the desired state, such as `nodes` or `settings.registration`.
+    pub key: String,
+    /// The desired value.
+    pub desired: String,
+    /// The value that the cluster has.
+    pub actual: String,
+}
+
+impl Comparison {
+    /// Creates a comparison.
+    pub fn new(key: impl Into<String>, desired: String, actual: String) -> Self {
+        Self { key: key.into(), desired, actual }
+    }
+
+    /// Returns `true` if the cluster has the desired value.
+    pub fn is_equal(&self) -> bool {
+        self.desired == self.actual
+    }
+
+    /// Returns `true` if the key names a cluster setting.
+    pub fn is_setting(&self) -> bool {
+        self.key.starts_with("settings.")
+    }
+}
+
+/// The result of applying a desired state, or of a dry run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ApplyReport {
+    /// The values that the request changes. `actual` is the value from before the request.
+    pub changes: Vec<Comparison>,
+    /// Whether the cluster has stored the desired state. It is `false` after a dry run, and while
+    /// an upgrade from release 0.2 is not finished.
+    pub stored: bool,
+    /// A status with at least this `topology_version` reflects the request.
+    pub topology_version: u64,
+}
+
+/// The cluster's progress toward its desired state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DesiredStatus {
+    /// The desired state that the cluster has stored.
+    pub state: DesiredState,
+    /// Whether the nodes, the replica count and the zones are as desired.
+    pub converged: bool,
+    /// Each desired value beside the actual value. A setting differs only if an operator has
+    /// changed it with `heliograph cluster set`.
+    pub comparisons: Vec<Comparison>,
+    /// Desired nodes that have not joined yet.
+    #[schema(value_type = Vec<u16>)]
+    pub joining: Vec<NodeNumber>,
+    /// Members that are not desired and have not been removed yet.
+    #[schema(value_type = Vec<u16>)]
+    pub leaving: Vec<NodeNumber>,
+    /// The reasons why the cluster has not converged yet.
+    pub waiting: Vec<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn state(json: Value) -> DesiredState {
+        serde_json::from_value(json).unwrap()
+    }
+
+    #[test]
+    fn invalid_values_are_rejected() {
+        use DesiredStateError as E;
+        let validate = |json| state(json).validate().err();
+        assert_eq!(validate(json!({})), None);
+        assert_eq!(validate(json!({"replicas": 2})), Some(E::ReplicaCount(2)));
+        for nodes in [vec![], vec![0, 1], (1..=1001).collect()] {
+            assert_eq!(validate(json!({ "nodes": nodes })), Some(E::NodeList));
+        }
+        assert_eq!(validate(json!({"zones": {"2": "a\n"}})), Some(E::ZoneName(2)));
+        let twice = json!({"settings": [{"files": true}, {"files": false}]});
+        assert_eq!(validate(twice), Some(E::DuplicateSetting("files")));
+    }
+
+    #[test]
+    fn changes_list_only_given_values_that_differ() {
+        let current = state(json!({"replicas": 3, "nodes": [1, 2, 3], "zones": {"1": "a"},
+            "settings": [{"files": true}, {"push": true}]}));
+        assert_eq!(current.changes_from(&current), []);
+        let desired = state(json!({"nodes": [1, 3, 4, 5], "zones": {"1": "a", "4": "b"},
+            "settings": [{"files": false}]}));
+        let changes = desired.changes_from(&current);
+        let lines = changes.iter().map(|it| format!("{}: {} > {}", it.key, it.actual, it.desired));
+        assert_eq!(
+            Vec::from_iter(lines),
+            ["nodes: 1-3 > 1, 3-5", r#"zones.4: "" > "b""#, "settings.files: on > off"]
+        );
+    }
 }

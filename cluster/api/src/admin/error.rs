@@ -1,6 +1,6 @@
 //! Errors of the admin interface.
 
-use super::{DeadLetterId, NodeNumber};
+use super::{DeadLetterId, DesiredStateError, NodeNumber};
 use crate::SettingError;
 
 /// An error from an administrative operation.
@@ -156,6 +156,16 @@ pub enum AdminError {
     /// A setting's value is out of range.
     #[error(transparent)]
     Setting(SettingError),
+    /// The desired state is invalid or unsafe. Nothing was changed.
+    #[error(transparent)]
+    DesiredState(DesiredStateError),
+    /// The desired state changes these keys, but the cluster cannot store a desired state until the
+    /// operator finishes the upgrade.
+    #[error(
+        "cannot change {0} during an upgrade: upgrade all nodes, run `heliograph cluster \
+         finish-upgrade`, then retry"
+    )]
+    ApplyBeforeUpgrade(std::sync::Arc<str>),
     /// The node id is 0, but ids start at 1.
     #[error("a node id must be a number from 1 to 65535")]
     NodeIdZero,

@@ -45,6 +45,15 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<AdminOutcome, AdminError>>;
 
+    /// Stores a desired state, which the cluster then converges on, and returns what it changes.
+    /// With `dry_run`, only validates the state and returns the changes. Safe to retry.
+    fn apply(
+        &self,
+        desired: DesiredState,
+        dry_run: bool,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<ApplyReport, AdminError>>;
+
     /// Starts to spread replicas and Raft leaders evenly over the nodes now. Without this call, the
     /// cluster does the same work gradually.
     ///

@@ -7,7 +7,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Alarm, Backlog, NodeNumber, RebalanceProgress, Traffic};
+use super::{Alarm, Backlog, DesiredStatus, NodeNumber, RebalanceProgress, Traffic};
 use crate::Setting;
 
 /// The status of the whole cluster.
@@ -44,6 +44,9 @@ pub struct ClusterStatus {
     /// The unfinished upgrade, if a node supports features that the cluster has not enabled.
     #[serde(default)]
     pub upgrade: Option<UpgradeStatus>,
+    /// The progress toward the desired state, or `None` if no desired state was applied.
+    #[serde(default)]
+    pub desired: Option<DesiredStatus>,
     /// The active alarms of all nodes that responded.
     #[serde(default)]
     pub alarms: Vec<Alarm>,

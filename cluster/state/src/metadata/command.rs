@@ -1,7 +1,7 @@
 //! Commands in the metadata group's log, and their outcomes.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use heliograph_cluster_api::{Quota, Setting};
+use heliograph_cluster_api::{Quota, Setting, admin::DesiredState};
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
@@ -162,6 +162,19 @@ pub enum MetadataCommand {
         /// The step to perform.
         step: SplitStep,
     },
+    /// Stores a desired state. Requires the feature `DesiredState`, as do the next two commands.
+    Apply(Box<DesiredState>),
+    /// Starts to move all replicas away from members that the desired state does not list. Has no
+    /// effect on a node that is wanted again.
+    StartLeaving {
+        /// The ids of the nodes.
+        nodes: Vec<NodeId>,
+    },
+    /// Removes a member if it is still leaving and has no replicas left.
+    FinishLeaving {
+        /// The node's id.
+        node: NodeId,
+    },
 }
 
 /// The result of applying a [`MetadataCommand`]. Append new variants at the end.
@@ -219,6 +232,8 @@ pub enum MetadataOutcome {
     BadSetting,
     /// The step of a shard split was rejected.
     SplitRejected(SplitRejection),
+    /// The desired state is invalid or unsafe.
+    BadDesiredState,
 }
 
 impl MetadataCommand {

@@ -73,6 +73,12 @@ impl Member {
         Self { state: MemberState::Invited, token_hash, ..Self::initial(id, address, zone) }
     }
 
+    /// Returns `true` if a quorum recovery has declared the node lost, so that it cannot rejoin
+    /// until it has been removed.
+    pub fn is_barred(&self) -> bool {
+        self.token_hash == Some([0; 32])
+    }
+
     /// Returns `true` if the node may lead groups.
     pub fn can_lead(&self) -> bool {
         self.state == MemberState::Active

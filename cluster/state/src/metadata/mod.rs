@@ -1,6 +1,9 @@
 //! The metadata group (Raft group 0), which stores members, shard placement and cluster settings.
 
 mod command;
+pub mod desired;
+#[cfg(test)]
+mod desired_tests;
 pub mod features;
 pub mod group_ids;
 pub mod group_placement;

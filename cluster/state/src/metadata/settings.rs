@@ -115,6 +115,19 @@ impl ClusterSettings {
         all
     }
 
+    /// Returns `false` if the cluster was formed by a release that did not store this setting. Each
+    /// node then uses the value from its configuration file.
+    pub fn is_stored(&self, setting: &Setting) -> bool {
+        match setting {
+            Setting::Registration(_) => self.runtime.registration.is_some(),
+            Setting::TimestampSkewMs(_) => self.runtime.timestamp_skew_ms.is_some(),
+            Setting::Acknowledgement(_) => self.runtime.acknowledgement.is_some(),
+            Setting::StunUrls(_) => self.runtime.stun_urls.is_some(),
+            Setting::TurnUrls(_) => self.runtime.turn_urls.is_some(),
+            _ => true,
+        }
+    }
+
     /// Exchanges the value in `setting` with the stored value. This is the only place that maps
     /// settings to fields. If no value is stored yet, `setting` keeps its value.
     fn swap(&mut self, setting: &mut Setting) {

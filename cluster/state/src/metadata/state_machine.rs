@@ -3,17 +3,20 @@
 //! The topology is stored in one row. With hundreds of nodes, it continues in further rows.
 
 use bytes::Bytes;
+use heliograph_cluster_api::Quota;
 use heliograph_storage::{Error, GroupId, MAX_VALUE_BYTES, RowsRead, RowsWrite};
 use heliograph_transport::NodeId;
 
 use super::{MetadataCommand, MetadataOutcome};
 use crate::metadata::{
+    desired,
     group_ids::{METADATA_GROUP, shard_of},
     group_placement::{Placement, Replica, ReseedError},
     member::{Member, MemberState},
     settings::{self, MAX_DEVICE_QUOTAS},
     topology::Topology,
 };
+use crate::model::MailboxKey;
 
 /// Key of the first topology row, which holds a version byte followed by MessagePack. Continuation
 /// rows append their number (`u8`) to this key.
@@ -65,6 +68,9 @@ impl MetadataStateMachine {
             self.topology = before;
             return outcome;
         }
+        if let (Some(topology), Some(before)) = (&mut self.topology, &before) {
+            desired::follow_members(topology, before);
+        }
         if let Some(topology) = &mut self.topology
             && before.as_ref() != Some(topology)
         {
@@ -111,20 +117,19 @@ impl MetadataStateMachine {
                 topology.settings.set(setting);
                 topology.settings.validate().map_err(|_| MetadataOutcome::BadSetting)
             }
-            C::SetQuota { mailbox, quota } => {
-                let quotas = &mut topology.settings.runtime.quotas;
-                if quota.is_empty() {
-                    quotas.remove(&mailbox);
-                } else {
-                    quotas.insert(mailbox, quota);
-                }
-                let is_valid =
-                    quotas.len() <= MAX_DEVICE_QUOTAS && settings::validate_quota(&quota).is_ok();
-                if is_valid { Ok(()) } else { Err(MetadataOutcome::BadSetting) }
-            }
+            C::SetQuota { mailbox, quota } => topology.set_quota(mailbox, quota),
             C::Split { parent, child, step } => topology
                 .apply_split_step(parent, child, step)
                 .map_err(MetadataOutcome::SplitRejected),
+            C::Apply(state) => {
+                desired::apply(topology, &state).map_err(|_| MetadataOutcome::BadDesiredState)
+            }
+            C::StartLeaving { nodes } => {
+                desired::start_leaving(topology, &nodes);
+                Ok(())
+            }
+            C::FinishLeaving { node } if !desired::is_removable(topology, node) => Ok(()),
+            C::FinishLeaving { node } => topology.remove(node),
             C::Restarted { node, boot_id } => {
                 let member = topology.member_mut(node)?;
                 if member.state == (MemberState::Restarting { boot_id }) {
@@ -375,6 +380,18 @@ impl Topology {
             }
         }
         Ok(())
+    }
+
+    fn set_quota(&mut self, mailbox: MailboxKey, quota: Quota) -> Result<(), MetadataOutcome> {
+        let quotas = &mut self.settings.runtime.quotas;
+        if quota.is_empty() {
+            quotas.remove(&mailbox);
+        } else {
+            quotas.insert(mailbox, quota);
+        }
+        let is_valid =
+            quotas.len() <= MAX_DEVICE_QUOTAS && settings::validate_quota(&quota).is_ok();
+        if is_valid { Ok(()) } else { Err(MetadataOutcome::BadSetting) }
     }
 
     fn set_address(&mut self, node: NodeId, address: String) -> Result<(), MetadataOutcome> {

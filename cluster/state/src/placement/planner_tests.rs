@@ -546,3 +546,17 @@ proptest! {
         prop_assert_eq!(count_remaining_moves(&view), 0);
     }
 }
+
+#[test]
+fn dead_leaving_nodes_are_evacuated_before_live_ones() {
+    let mut view = view(&[""; 7], &[&[1, 2, 3, 4, 5]]);
+    for id in [2, 3, 4, 5] {
+        view.set_status(id, PlacementStatus::Leaving);
+    }
+    view.nodes[3].is_live = false;
+    view.nodes[4].is_live = false;
+    let steps = plan(&view, PlannerLimits::BACKGROUND);
+    assert_eq!(ids(&steps[0]), [1, 2, 3, 5, 6]);
+    run_to_completion(&mut view);
+    assert!(same_nodes(&view.groups[0].voters, &[1, 6, 7].map(NodeId)), "{view:?}");
+}

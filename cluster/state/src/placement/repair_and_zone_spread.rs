@@ -25,9 +25,11 @@ impl PlannerState<'_> {
 
     fn needed_change(&self, group: &PlannerGroup) -> Option<Change> {
         let find_with = |status| {
-            let mut matching =
+            let matching =
                 group.target.iter().filter(move |node| self.nodes[**node].status == status);
-            matching.next().copied()
+            // Start with a node that is down. Removing a live replica first could leave too few
+            // live ones, and the group would then never finish moving.
+            matching.min_by_key(|node| self.nodes[**node].is_live).copied()
         };
         if let Some(lost) = find_with(PlacementStatus::Lost) {
             return self.plan_replacement(group, lost, MoveReason::Replace);

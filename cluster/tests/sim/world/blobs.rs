@@ -12,7 +12,7 @@ use heliograph_testkit::eventually;
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use tokio::time::Instant;
 
-use super::{MAILBOXES, REPLICAS, SETTLE_TIMEOUT, World};
+use super::{MAILBOXES, SETTLE_TIMEOUT, World};
 use crate::clients;
 
 /// The number of large messages that the test stores and no client reads. Reading a message would
@@ -73,6 +73,7 @@ impl World {
     /// and that no alarm about missing blobs is active.
     pub(crate) async fn check_blobs_repaired(&self, stored: &[BlobId]) {
         let copies = || self.blob_ids().into_iter().filter(|blob| stored.contains(blob)).count();
+        let replicas = usize::from(self.topology().settings.replicas);
         let has_alarm = || {
             let mut alarms = self.running.iter().flatten().map(|running| running.node.alarms());
             alarms.any(|alarms| {
@@ -81,7 +82,7 @@ impl World {
             })
         };
         eventually("all blobs are repaired", SETTLE_TIMEOUT, async || {
-            let is_repaired = !has_alarm() && copies() >= usize::from(UNREAD_MESSAGES) * REPLICAS;
+            let is_repaired = !has_alarm() && copies() >= usize::from(UNREAD_MESSAGES) * replicas;
             if is_repaired { Ok(()) } else { Err(copies()) }
         })
         .await;

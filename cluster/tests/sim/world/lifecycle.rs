@@ -22,7 +22,7 @@ impl World {
     }
 
     /// Returns the newest topology that any running node has.
-    fn topology(&self) -> Arc<Topology> {
+    pub(crate) fn topology(&self) -> Arc<Topology> {
         let topologies =
             self.running.iter().flatten().filter_map(|running| running.node.topology());
         topologies

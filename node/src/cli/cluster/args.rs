@@ -1,9 +1,9 @@
 //! Command-line arguments of `heliograph cluster`.
 
-use std::{path::PathBuf, str::FromStr};
+use std::{path::PathBuf, str::FromStr, time::Duration};
 
 use clap::{
-    Args, Subcommand,
+    Args, Subcommand, ValueEnum,
     builder::{PossibleValue, PossibleValuesParser},
 };
 use heliograph_cluster_api::{
@@ -28,6 +28,8 @@ pub(super) enum ClusterCommand {
     #[command(after_help = "Exits with 0 if the cluster is healthy, 10 if it is degraded and 11 \
         if it is unavailable.")]
     Status(StatusArgs),
+    /// Declare the nodes, replica count, zones and settings that the cluster should have
+    Apply(ApplyArgs),
     /// Allow a new node to join, and print its single-use join token
     Join(JoinArgs),
     /// Allow a node that lost its disk to rejoin, and print its single-use join token
@@ -110,6 +112,42 @@ pub(super) struct StatusArgs {
     /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
+}
+
+/// Arguments of `cluster apply`.
+#[derive(Debug, Args)]
+#[command(after_help = "The document can set `nodes` (a count or a list of ids), `replicas`, \
+    `[zones]` and `[settings]`. The cluster moves replicas and removes unlisted nodes in the \
+    background. See docs/reference/desired-state.md.")]
+pub(super) struct ApplyArgs {
+    /// TOML document with the desired state, or `-` for standard input
+    #[arg(long, short, value_name = "FILE")]
+    pub(super) file: PathBuf,
+    /// Validate the document and print the changes, but change nothing
+    #[arg(long, conflicts_with = "wait")]
+    pub(super) dry_run: bool,
+    /// Wait until the cluster reaches a goal; Ctrl-C stops waiting but does not cancel the change
+    #[arg(
+        long, value_enum, value_name = "GOAL", num_args = 0..=1, require_equals = true,
+        default_missing_value = "converged"
+    )]
+    pub(super) wait: Option<ApplyGoal>,
+    /// Maximum time for the whole command, such as 10m; until then, the command also retries while
+    /// the cluster is unreachable or still forming
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    pub(super) timeout: Option<Duration>,
+    /// Options for connecting to the admin API.
+    #[command(flatten)]
+    pub(super) admin: AdminArgs,
+}
+
+/// The state that `cluster apply --wait` waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum ApplyGoal {
+    /// The nodes, the replica count and the zones are as desired (the default)
+    Converged,
+    /// All unlisted nodes are removed, even if new nodes have not joined yet
+    Removed,
 }
 
 /// Arguments of `cluster join`.

@@ -13,8 +13,9 @@ use heliograph_client::{
 use heliograph_cluster_api::{
     Quota, Setting,
     admin::{
-        BackupSnapshot, BlobChunkRef, ClockAction, ClusterStatus, DeadLetterAction, DeadLetterId,
-        NodeNumber, PendingIssues, PendingSnapshot, SalvageAction, SalvageReport,
+        ApplyReport, BackupSnapshot, BlobChunkRef, ClockAction, ClusterStatus, DeadLetterAction,
+        DeadLetterId, DesiredState, NodeNumber, PendingIssues, PendingSnapshot, SalvageAction,
+        SalvageReport,
     },
 };
 use heliograph_mesh_wire::api::{
@@ -59,9 +60,31 @@ impl ClusterClient {
         Ok(Self { clients: urls.iter().map(client).collect::<Result<_, _>>()? })
     }
 
+    /// Makes the client try the URL with this index first. The index wraps around.
+    pub(super) fn starting_at(mut self, index: usize) -> Self {
+        let first = index.checked_rem(self.clients.len()).unwrap_or(0);
+        self.clients.rotate_left(first);
+        self
+    }
+
     /// Returns the cluster status.
     pub(crate) async fn status(&self) -> Result<ClusterStatus, ExitError> {
-        self.call(can_retry_idempotent, async |client| client.status().await).await
+        self.try_status().await.map_err(|error| self.remote_error(error))
+    }
+
+    /// Returns the cluster status, or an error from which the caller can decide whether to retry.
+    pub(super) async fn try_status(&self) -> Result<ClusterStatus, ClientError> {
+        self.try_call(can_retry_idempotent, async |client| client.status().await).await
+    }
+
+    /// Applies a desired state, or with `dry_run` only lists its changes.
+    pub(super) async fn apply(
+        &self,
+        desired: &DesiredState,
+        dry_run: bool,
+    ) -> Result<ApplyReport, ClientError> {
+        self.try_call(can_retry_idempotent, async |client| client.apply(desired, dry_run).await)
+            .await
     }
 
     /// Makes later requests try the current first URL last.
@@ -506,7 +529,8 @@ impl ClusterClient {
         Err(last_error.unwrap_or(ClientError::Timeout))
     }
 
-    fn remote_error(&self, error: ClientError) -> ExitError {
+    /// Converts the error of a request into an error that names the URLs.
+    pub(super) fn remote_error(&self, error: ClientError) -> ExitError {
         let urls: Vec<_> =
             self.clients.iter().map(|client| client.endpoint().to_string()).collect();
         let context = format!("request to {} failed", urls.join(", "));

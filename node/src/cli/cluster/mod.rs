@@ -3,6 +3,7 @@
 //! - [`args`]: command-line arguments.
 //! - [`client`]: the admin client, with failover between nodes.
 //! - [`render`]: formats the cluster status as text.
+//! - [`apply`], [`desired_document`]: apply a desired state from a TOML document.
 //! - [`dead_letters`]: lists, retries and drops dead letters.
 //! - [`certificates`]: shows certificate expiry and configures automatic renewal.
 //! - [`audit`]: shows the audit log.
@@ -11,11 +12,13 @@
 //! - [`salvage`]: recovers messages from diverged replicas.
 //! - [`recover_quorum`]: recovers from a permanent loss of quorum, offline.
 
+mod apply;
 mod args;
 mod audit;
 mod certificates;
 mod client;
 mod dead_letters;
+pub(crate) mod desired_document;
 mod endpoints;
 mod recover_quorum;
 mod render;
@@ -54,6 +57,7 @@ use crate::{
 pub(crate) fn run(args: &ClusterArgs) -> Result<(), ExitError> {
     match &args.command {
         ClusterCommand::Status(args) => block_on(show_status(&args.admin)),
+        ClusterCommand::Apply(args) => block_on(apply::run(args)),
         ClusterCommand::Recover(args) => recover_quorum::run(args),
         ClusterCommand::Rebalance(args) => block_on(rebalance(args)),
         ClusterCommand::FinishUpgrade(args) => block_on(finish_upgrade(&args.admin)),

@@ -8,8 +8,8 @@ use std::{
 use heliograph_cluster_api::{
     Setting,
     admin::{
-        CertificateKind, ClusterStatus, GroupStatus, Liveness, NodeNumber, NodeStatus,
-        ReplicaStatus, UpgradeStatus,
+        CertificateKind, ClusterStatus, Comparison, DesiredStatus, GroupStatus, Liveness,
+        NodeNumber, NodeStatus, ReplicaStatus, UpgradeStatus,
     },
 };
 use indicatif::HumanBytes;
@@ -60,6 +60,7 @@ pub(super) fn format_status(status: &ClusterStatus, now: u64) -> String {
     text += &format_certificates(&status.nodes, now);
     text.extend(status.upgrade.as_ref().map(format_upgrade));
     text.push('\n');
+    text.extend(status.desired.as_ref().map(format_desired));
     text += &format_groups(&status.groups);
     if !status.moves.is_empty() {
         text.push('\n');
@@ -69,6 +70,22 @@ pub(super) fn format_status(status: &ClusterStatus, now: u64) -> String {
         text += INCARNATION_LEGEND;
     }
     text
+}
+
+/// Formats the desired state beside the actual state. Lists a setting only if it differs.
+fn format_desired(desired: &DesiredStatus) -> String {
+    let shown = || desired.comparisons.iter().filter(|it| !(it.is_setting() && it.is_equal()));
+    let mut rows = vec![["KEY", "DESIRED", "ACTUAL"].map(str::to_owned).to_vec()];
+    rows.extend(shown().map(|it| vec![it.key.clone(), it.desired.clone(), it.actual.clone()]));
+    let mut text = if rows.len() > 1 { format_table(&rows) } else { String::new() };
+    text.extend(desired.waiting.iter().map(|reason| format!("waiting: {reason}\n")));
+    if shown().any(Comparison::is_setting) {
+        text +=
+            "`cluster set` has changed these settings; the next `cluster apply` restores them\n";
+    } else if desired.converged {
+        text += "the cluster has reached the desired state\n";
+    }
+    text + "\n"
 }
 
 /// Formats the cluster settings as a table of names, values and descriptions.

@@ -19,7 +19,7 @@ use crate::{
 /// would not help.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum time that `--wait` keeps polling the cluster status while all nodes are unreachable.
-const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The reason why a command with `--wait` stopped waiting before the change to the cluster was
 /// complete.
@@ -52,7 +52,7 @@ pub(super) async fn wait_for(
     }
 }
 
-async fn wait_for_interrupt(signals: &mut Signals) {
+pub(super) async fn wait_for_interrupt(signals: &mut Signals) {
     while signals.recv().await != SignalEvent::Shutdown {}
 }
 

@@ -9,7 +9,7 @@ mod system;
 use std::{fs, path::PathBuf};
 
 use clap::Args;
-use heliograph_cluster_api::admin::CertificateKind;
+use heliograph_cluster_api::admin::{CertificateKind, Comparison};
 use serde::Serialize;
 use serde_json::json;
 
@@ -181,10 +181,38 @@ fn check_drift(config: &Config) -> Vec<Finding> {
     // not joined a cluster.
     let Some(effective) = EffectiveConfig::load(&config.node.data_dir) else { return Vec::new() };
     let drift = effective.drift(config);
-    if drift.is_empty() {
-        return vec![Finding::ok(CHECK, "the configuration matches the cluster")];
+    let mut findings = Vec::from_iter(
+        drift.into_iter().map(|drift| Finding::warning(CHECK, drift.problem, drift.fix)),
+    );
+    if findings.is_empty() {
+        findings.push(Finding::ok(CHECK, "the configuration matches the cluster"));
     }
-    drift.into_iter().map(|drift| Finding::warning(CHECK, drift.problem, drift.fix)).collect()
+    findings.extend(check_desired_state(&effective));
+    findings
+}
+
+/// Checks whether the cluster had reached its desired state when the node last saw it.
+fn check_desired_state(effective: &EffectiveConfig) -> Vec<Finding> {
+    const CHECK: &str = "desired state";
+    let Some(differences) = &effective.differences else { return Vec::new() };
+    let warning = |difference: &Comparison| {
+        let Comparison { key, desired, actual } = difference;
+        if difference.is_setting() {
+            let message = format!("`cluster set` has changed `{key}`");
+            return Finding::warning(CHECK, message, "update the document, and apply it again");
+        }
+        let message = format!("{key}: desired {desired}, actual {actual}");
+        Finding::warning(CHECK, message, "`heliograph cluster status` shows why the cluster waits")
+    };
+    let mut findings = Vec::from_iter(differences.iter().map(warning));
+    if findings.is_empty() {
+        findings.push(Finding::ok(CHECK, "the cluster has reached the desired state"));
+    }
+    if !effective.overridden.is_empty() {
+        let keys = Vec::from_iter(effective.overridden.iter().map(String::as_str)).join(", ");
+        findings.push(Finding::ok(CHECK, format!("overrides these configuration keys: {keys}")));
+    }
+    findings
 }
 
 fn check_certificates(config: &Config) -> Vec<Finding> {

@@ -1,5 +1,6 @@
 //! Tests of the operator's tools: admin commands, the console and the runbooks.
 
+mod apply;
 mod cluster;
 mod config_drift;
 mod console;

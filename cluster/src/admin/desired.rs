@@ -1,0 +1,152 @@
+//! Applies a desired state, and explains why the cluster has not reached it yet.
+
+use heliograph_cluster_api::{
+    Feature,
+    admin::{
+        AdminError, Alarm, AlarmKind, ApplyReport, DesiredState, DesiredStatus, GroupStatus,
+        NodeNumber, NodeState, NodeStatus, format_nodes,
+    },
+};
+use heliograph_transport::NodeId;
+use tokio::time::{Instant, timeout_at};
+
+use super::execute::propose;
+use crate::{
+    coordination::metadata_client::MetadataClient,
+    membership::Membership,
+    metadata::{
+        MetadataCommand,
+        desired::{self, Convergence},
+        topology::Topology,
+    },
+};
+
+/// Validates `state` and, unless `dry_run` is set, stores it in the metadata group.
+pub(super) async fn apply(
+    membership: &Membership,
+    metadata: &MetadataClient,
+    state: DesiredState,
+    dry_run: bool,
+    deadline: Instant,
+) -> Result<ApplyReport, AdminError> {
+    let topology = membership.topology().ok_or(AdminError::NotBootstrapped)?;
+    desired::apply(&mut Topology::clone(&topology), &state).map_err(AdminError::DesiredState)?;
+    let is_supported = topology.has_feature(Feature::DesiredState);
+    let mut current = desired::current_state(&topology);
+    if !is_supported {
+        // The caller cannot wait for a removal in this case, so a leaving node must count too.
+        current.nodes = Some(topology.members.iter().map(|member| member.id.0).collect());
+        current.settings.get_or_insert_default().retain(|it| topology.settings.is_stored(it));
+    }
+    let changes = state.changes_from(&current);
+    if !is_supported && !changes.is_empty() {
+        let keys = Vec::from_iter(changes.iter().map(|change| change.key.as_str()));
+        return Err(AdminError::ApplyBeforeUpgrade(keys.join(", ").into()));
+    }
+    if dry_run || !is_supported {
+        return Ok(ApplyReport { changes, stored: false, topology_version: topology.version });
+    }
+    // Propose even if nothing seems to change, because the local topology may be outdated.
+    propose(metadata, &MetadataCommand::Apply(Box::new(state.clone())), deadline).await?;
+    let mut updates = membership.topology.subscribe();
+    let applied = updates.wait_for(|it| it.as_ref().is_some_and(|it| is_in_force(it, &state)));
+    if !matches!(timeout_at(deadline, applied).await, Ok(Ok(_))) {
+        return Err(AdminError::OutcomeUnknown);
+    }
+    let topology_version = membership.topology().map_or(0, |topology| topology.version);
+    Ok(ApplyReport { changes, stored: true, topology_version })
+}
+
+/// Returns `true` if applying `state` again would change nothing.
+fn is_in_force(topology: &Topology, state: &DesiredState) -> bool {
+    let mut applied = topology.clone();
+    desired::apply(&mut applied, state).is_ok() && applied == *topology
+}
+
+/// Returns the progress toward the desired state, or `None` if no desired state was applied.
+pub(super) fn desired_status(
+    topology: &Topology,
+    nodes: &[NodeStatus],
+    groups: &[GroupStatus],
+    alarms: &[Alarm],
+) -> Option<DesiredStatus> {
+    let convergence = Convergence::of(topology)?;
+    let mut waiting = Vec::new();
+    if !convergence.joining.is_empty() {
+        waiting.push(format!("{} must start and join", name_nodes(&convergence.joining)));
+    }
+    if convergence.needs_moves() {
+        waiting.extend(blockers(topology, nodes, groups));
+        let has_saved_copy = |alarm: &&Alarm| {
+            alarm.kind == AlarmKind::ReplicaDiverged && convergence.leaving.contains(&alarm.node)
+        };
+        waiting.extend(alarms.iter().filter(has_saved_copy).map(|Alarm { node, .. }| {
+            format!("node {node} has messages to recover: run `heliograph cluster salvage {node}`")
+        }));
+        waiting.dedup();
+        waiting.extend(remaining_moves(topology, &convergence));
+    }
+    Some(DesiredStatus {
+        state: topology.extensions.desired.clone(),
+        converged: convergence.is_converged(),
+        comparisons: convergence.comparisons,
+        joining: convergence.joining,
+        leaving: convergence.leaving,
+        waiting,
+    })
+}
+
+/// Describes the problems that keep replicas from moving.
+fn blockers(topology: &Topology, nodes: &[NodeStatus], groups: &[GroupStatus]) -> Vec<String> {
+    let is_staying = |node: &&NodeStatus| {
+        topology.wants_node(NodeId(node.id)) != Some(false)
+            && !matches!(node.state, NodeState::Invited | NodeState::Leaving)
+    };
+    let unready = nodes.iter().filter(is_staying).filter_map(|node| {
+        Some(format!("node {} is not ready: {}", node.id, node.reason.as_ref()?))
+    });
+    let mut blockers = Vec::from_iter(unready);
+    let (unwanted, replicas) = (desired::nodes_to_evacuate(topology), topology.settings.replicas);
+    let available = nodes.iter().filter(is_staying).filter(|node| node.ready).count();
+    if !unwanted.is_empty() && available < usize::from(replicas) {
+        blockers.push(format!(
+            "no node starts to leave until enough desired nodes are ready ({available} of \
+             {replicas})"
+        ));
+    }
+    let at_risk = groups.iter().find(|group| group.healthy().count() * 2 <= group.voters.len());
+    blockers.extend(at_risk.and_then(|group| {
+        let replica = group.unhealthy.first()?;
+        let (name, node, reason) = (&group.name, replica.node, &replica.reason);
+        Some(format!("{name} has no healthy majority: on node {node}, {reason}"))
+    }));
+    blockers
+}
+
+/// Describes the work that the placement controller has yet to do.
+fn remaining_moves(topology: &Topology, convergence: &Convergence) -> Vec<String> {
+    let count = |count: usize, noun: &str| match count {
+        1 => format!("1 {noun}"),
+        _ => format!("{count} {noun}s"),
+    };
+    let mut lines = Vec::new();
+    if !convergence.leaving.is_empty() {
+        let voters = topology.placements().flat_map(|(_, placement)| &placement.voters);
+        let hosted = voters.filter(|voter| convergence.leaving.contains(&voter.node.0)).count();
+        let (nodes, hosted) = (name_nodes(&convergence.leaving), count(hosted, "replica"));
+        lines.push(format!("{nodes} must leave ({hosted} left to move)"));
+    }
+    if convergence.resizing_groups > 0 {
+        let groups = count(convergence.resizing_groups, "group");
+        lines.push(format!("{groups} must reach the desired number of replicas"));
+    }
+    if convergence.unspread_groups > 0 {
+        let groups = count(convergence.unspread_groups, "group");
+        lines.push(format!("{groups} must be spread over the zones"));
+    }
+    lines
+}
+
+fn name_nodes(nodes: &[NodeNumber]) -> String {
+    format!("{} {}", if nodes.len() == 1 { "node" } else { "nodes" }, format_nodes(nodes))
+}

@@ -1,0 +1,234 @@
+//! The rules for changing the desired state, and its comparison with the actual state.
+//!
+//! Once a node list exists, it always says which members stay. A command that adds or removes a
+//! single node therefore also updates the list.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use heliograph_cluster_api::admin::{
+    Comparison, DesiredState, DesiredStateError, NodeNumber, format_nodes,
+};
+use heliograph_transport::NodeId;
+
+use super::{
+    group_placement::Placement,
+    member::{Member, MemberState},
+    topology::Topology,
+};
+
+/// Number of voters with which the metadata group counts as fully replicated, even if shards have
+/// five replicas.
+const MIN_METADATA_VOTERS: usize = 3;
+
+/// Returns the values in force, in the form of a desired state.
+pub fn current_state(topology: &Topology) -> DesiredState {
+    let mut zones: BTreeMap<_, _> =
+        topology.members.iter().map(|member| (member.id.0, member.zone.clone())).collect();
+    zones.extend(topology.extensions.desired.zones.clone().into_iter().flatten());
+    DesiredState {
+        replicas: Some(topology.settings.replicas),
+        nodes: Some(wanted_nodes(topology)),
+        zones: Some(zones),
+        settings: Some(topology.settings.all()),
+    }
+}
+
+/// Stores the values of `desired`, and puts its replica count, zones and settings in force. The
+/// placement controller then moves replicas and removes nodes.
+///
+/// # Errors
+/// Returns a [`DesiredStateError`] if the result would be invalid or unsafe. The caller must then
+/// discard `topology`, which may be partly changed.
+pub fn apply(topology: &mut Topology, desired: &DesiredState) -> Result<(), DesiredStateError> {
+    desired.validate()?;
+    let previous_size = (wanted_nodes(topology), topology.settings.replicas);
+    let DesiredState { replicas, nodes, zones, settings } = desired.clone();
+    topology.settings.replicas = replicas.unwrap_or(topology.settings.replicas);
+    for setting in settings.iter().flatten() {
+        topology.settings.set(setting.clone());
+    }
+    topology.settings.validate()?;
+    let stored = std::mem::take(&mut topology.extensions.desired);
+    topology.extensions.desired = DesiredState {
+        replicas: replicas.or(stored.replicas),
+        nodes: nodes.or(stored.nodes),
+        zones: zones.or(stored.zones),
+        settings: settings.or(stored.settings),
+    };
+    let size = (wanted_nodes(topology), topology.settings.replicas);
+    // A cluster may already have too few nodes, for example after a quorum recovery. That must not
+    // prevent other changes.
+    if size != previous_size && size.0.len() < usize::from(size.1) {
+        return Err(DesiredStateError::TooFewNodes { nodes: size.0.len(), replicas: size.1 });
+    }
+    if let Some((node, _)) = desired.zones.iter().flatten().find(|(id, _)| !size.0.contains(*id)) {
+        return Err(DesiredStateError::ZoneOfUnlistedNode(*node));
+    }
+    for member in &mut topology.members {
+        if member.state == MemberState::Leaving
+            && size.0.contains(&member.id.0)
+            && !member.is_barred()
+        {
+            member.state = MemberState::Active;
+        }
+    }
+    enforce_zones(topology);
+    Ok(())
+}
+
+/// Updates the desired state after a command has changed the members from `before`.
+pub(super) fn follow_members(topology: &mut Topology, before: &Topology) {
+    if let Some(nodes) = &mut topology.extensions.desired.nodes {
+        let (old, new) = (staying_nodes(&before.members), staying_nodes(&topology.members));
+        nodes.extend(new.difference(&old));
+        nodes.retain(|node| new.contains(node) || !old.contains(node));
+    }
+    enforce_zones(topology);
+}
+
+/// Starts to move the replicas away from each of `nodes` that is still unwanted.
+pub(super) fn start_leaving(topology: &mut Topology, nodes: &[NodeId]) {
+    let wanted = wanted_nodes(topology);
+    for member in &mut topology.members {
+        if nodes.contains(&member.id) && must_start_leaving(member, &wanted) {
+            member.state = MemberState::Leaving;
+        }
+    }
+}
+
+/// Returns the unwanted members whose replicas are not moving away yet.
+pub fn nodes_to_evacuate(topology: &Topology) -> Vec<NodeId> {
+    let wanted = wanted_nodes(topology);
+    let members = topology.members.iter().filter(|member| must_start_leaving(member, &wanted));
+    members.map(|member| member.id).collect()
+}
+
+fn must_start_leaving(member: &Member, wanted: &BTreeSet<NodeNumber>) -> bool {
+    !wanted.contains(&member.id.0)
+        && !matches!(member.state, MemberState::Leaving | MemberState::Invited)
+}
+
+/// Returns `true` if the placement controller may remove `node` from the list of members.
+pub fn is_removable(topology: &Topology, node: NodeId) -> bool {
+    let is_on_its_way_out = match (topology.member(node), topology.wants_node(node)) {
+        (Some(member), Some(is_wanted)) => {
+            member.state == MemberState::Leaving
+                || (member.state == MemberState::Invited && !is_wanted)
+        }
+        _ => false,
+    };
+    is_on_its_way_out && topology.placements().all(|(_, placement)| !placement.involves(node))
+}
+
+/// Returns the node list, or the members that are not leaving if no list was applied.
+fn wanted_nodes(topology: &Topology) -> BTreeSet<NodeNumber> {
+    topology.extensions.desired.nodes.clone().unwrap_or_else(|| staying_nodes(&topology.members))
+}
+
+fn staying_nodes(members: &[Member]) -> BTreeSet<NodeNumber> {
+    let staying = members.iter().filter(|member| member.state != MemberState::Leaving);
+    staying.map(|member| member.id.0).collect()
+}
+
+/// Gives members their desired zones, and forgets the desired zones of unwanted nodes.
+fn enforce_zones(topology: &mut Topology) {
+    let wanted = wanted_nodes(topology);
+    let Some(zones) = &mut topology.extensions.desired.zones else { return };
+    zones.retain(|node, _| wanted.contains(node));
+    for member in &mut topology.members {
+        if let Some(zone) = zones.get(&member.id.0) {
+            member.zone.clone_from(zone);
+        }
+    }
+}
+
+/// The difference between the desired state and the actual state.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Convergence {
+    /// Wanted nodes that have not joined, in ascending order.
+    pub joining: Vec<NodeNumber>,
+    /// Unwanted members, in ascending order.
+    pub leaving: Vec<NodeNumber>,
+    /// Number of Raft groups that do not have the desired number of voters.
+    pub resizing_groups: usize,
+    /// Number of Raft groups whose voters could be spread over the zones more evenly.
+    pub unspread_groups: usize,
+    /// Each desired value beside the actual value.
+    pub comparisons: Vec<Comparison>,
+}
+
+impl Convergence {
+    /// Compares the desired state with the actual state. Returns `None` if no desired state was
+    /// applied.
+    pub fn of(topology: &Topology) -> Option<Self> {
+        let desired = &topology.extensions.desired;
+        if *desired == DesiredState::default() {
+            return None;
+        }
+        let (mut convergence, wanted) = (Self::default(), wanted_nodes(topology));
+        if desired.nodes.is_some() {
+            convergence.compare_nodes(topology, &wanted);
+        }
+        if desired.replicas.is_some() {
+            convergence.compare_replicas(topology);
+        }
+        if desired.zones.as_ref().is_some_and(|zones| !zones.is_empty()) {
+            convergence.compare_zones(topology, &wanted);
+        }
+        convergence.comparisons.extend(desired.compare_settings(&topology.settings.all()));
+        Some(convergence)
+    }
+
+    /// Returns `true` if the nodes, the replica count and the zones are as desired.
+    pub fn is_converged(&self) -> bool {
+        self.joining.is_empty() && !self.needs_moves()
+    }
+
+    /// Returns `true` if replicas must still move, or members must still be removed.
+    pub fn needs_moves(&self) -> bool {
+        self.leaving.len() + self.resizing_groups + self.unspread_groups > 0
+    }
+
+    fn compare_nodes(&mut self, topology: &Topology, wanted: &BTreeSet<NodeNumber>) {
+        let members = topology.members.iter();
+        let counted = members.filter(|member| member.admitted || !wanted.contains(&member.id.0));
+        let actual: BTreeSet<_> = counted.map(|member| member.id.0).collect();
+        self.joining = wanted.difference(&actual).copied().collect();
+        self.leaving = actual.difference(wanted).copied().collect();
+        let comparison = Comparison::new("nodes", format_nodes(wanted), format_nodes(&actual));
+        self.comparisons.push(comparison);
+    }
+
+    fn compare_replicas(&mut self, topology: &Topology) {
+        let replicas = usize::from(topology.settings.replicas);
+        let counts = || topology.shards.iter().map(|placement| placement.voters.len());
+        let lacks_voters = topology.metadata.voters.len() < replicas.min(MIN_METADATA_VOTERS);
+        let is_resizing =
+            |shard: &&Placement| shard.voters.len() != replicas || shard.target.len() != replicas;
+        self.resizing_groups =
+            topology.shards.iter().filter(is_resizing).count() + usize::from(lacks_voters);
+        let (min, max) = (counts().min().unwrap_or(replicas), counts().max().unwrap_or(replicas));
+        let actual = if min == max { min.to_string() } else { format!("{min} to {max}") };
+        self.comparisons.push(Comparison::new("replicas", replicas.to_string(), actual));
+    }
+
+    fn compare_zones(&mut self, topology: &Topology, wanted: &BTreeSet<NodeNumber>) {
+        let members = topology.members.iter();
+        let hosts: Vec<_> =
+            members.filter(|member| member.admitted && wanted.contains(&member.id.0)).collect();
+        let can_improve = |placement: &Placement| {
+            let mut counts = BTreeMap::<&str, usize>::new();
+            for voter in placement.voters.iter().filter_map(|voter| topology.member(voter.node)) {
+                *counts.entry(&voter.zone).or_default() += 1;
+            }
+            let fullest = counts.values().copied().max().unwrap_or(0);
+            let mut others = hosts.iter().filter(|member| !placement.is_voter(member.id));
+            others.any(|member| counts.get(member.zone.as_str()).unwrap_or(&0) + 1 < fullest)
+        };
+        let groups = topology.placements().count();
+        self.unspread_groups = topology.placements().filter(|(_, it)| can_improve(it)).count();
+        let text = |count: usize| format!("{count} of {groups} groups spread");
+        let actual = text(groups - self.unspread_groups);
+        self.comparisons.push(Comparison::new("zones", text(groups), actual));
+    }
+}

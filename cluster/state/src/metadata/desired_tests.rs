@@ -1,0 +1,181 @@
+//! Tests for the commands that change the desired state.
+
+use heliograph_cluster_api::{Setting, admin::DesiredState};
+use heliograph_storage::MemoryRows;
+use heliograph_transport::NodeId;
+
+use super::{
+    MetadataCommand as C, MetadataOutcome as O, MetadataStateMachine,
+    desired::Convergence,
+    features::SUPPORTED_FEATURES,
+    group_placement::Placement,
+    member::{Member, MemberState},
+    settings::ClusterSettings,
+    topology::Topology,
+};
+
+/// A cluster of nodes 1 to 5, with all replicas on nodes 1 to 3.
+struct Cluster(MetadataStateMachine, MemoryRows);
+
+impl Cluster {
+    fn new() -> Self {
+        let member = |id| Member {
+            admitted: true,
+            ..Member::initial(NodeId(id), format!("n{id}:1"), String::new())
+        };
+        let placement = Placement::initial(&[1, 2, 3].map(NodeId));
+        let topology = Topology {
+            version: 1,
+            members: (1..=5).map(member).collect(),
+            metadata: placement.clone(),
+            shards: vec![placement],
+            settings: ClusterSettings { replicas: 3, ..ClusterSettings::default() },
+            features: SUPPORTED_FEATURES,
+            extensions: Default::default(),
+        };
+        let mut cluster = Self(MetadataStateMachine::default(), MemoryRows::default());
+        cluster.run(C::Bootstrap(Box::new(topology)));
+        cluster
+    }
+
+    fn try_run(&mut self, command: &C) -> O {
+        let outcome = self.0.apply(&mut self.1, C::decode(&command.encode()).unwrap());
+        assert_eq!(MetadataStateMachine::load(&self.1).unwrap().topology(), self.0.topology());
+        outcome
+    }
+
+    fn run(&mut self, command: C) {
+        assert_eq!(self.try_run(&command), O::Done, "{command:?}");
+    }
+
+    fn topology(&self) -> &Topology {
+        self.0.topology().unwrap()
+    }
+
+    fn state(&self, node: u16) -> Option<MemberState> {
+        self.topology().member(NodeId(node)).map(|member| member.state)
+    }
+
+    fn wanted(&self) -> Vec<u16> {
+        self.topology().extensions.desired.nodes.iter().flatten().copied().collect()
+    }
+}
+
+fn nodes(ids: &[u16]) -> DesiredState {
+    DesiredState { nodes: Some(ids.iter().copied().collect()), ..DesiredState::default() }
+}
+
+fn zones(zones: &[(u16, &str)], rest: DesiredState) -> DesiredState {
+    let zones = zones.iter().map(|(node, zone)| (*node, (*zone).to_owned()));
+    DesiredState { zones: Some(zones.collect()), ..rest }
+}
+
+fn settings(settings: &[Setting]) -> DesiredState {
+    DesiredState { settings: Some(settings.to_vec()), ..DesiredState::default() }
+}
+
+fn apply(desired: DesiredState) -> C {
+    C::Apply(Box::new(desired))
+}
+
+#[test]
+fn unsafe_document_changes_nothing() {
+    let mut cluster = Cluster::new();
+    let before = cluster.topology().clone();
+    let files_off = Some(vec![Setting::Files(false)]);
+    for desired in [
+        DesiredState { settings: files_off, ..nodes(&[1, 2]) },
+        DesiredState { replicas: Some(5), ..nodes(&[1, 2, 3, 4]) },
+        zones(&[(5, "a")], nodes(&[1, 2, 3])),
+        DesiredState { replicas: Some(5), ..settings(&[Setting::MaxTtlMs(60_000)]) },
+    ] {
+        assert_eq!(cluster.try_run(&apply(desired)), O::BadDesiredState);
+        assert_eq!(*cluster.topology(), before);
+    }
+}
+
+#[test]
+fn document_is_applied_as_a_whole_and_only_once() {
+    let mut cluster = Cluster::new();
+    // The first setting alone would be invalid, because it is below the current default TTL.
+    let ttls = settings(&[Setting::MaxTtlMs(120_000), Setting::DefaultTtlMs(60_000)]);
+    cluster.run(apply(DesiredState { replicas: Some(5), ..ttls.clone() }));
+    let applied = cluster.topology().clone();
+    assert_eq!((applied.settings.replicas, applied.settings.default_ttl_ms), (5, 60_000));
+    cluster.run(apply(ttls));
+    assert_eq!(*cluster.topology(), applied);
+    assert_eq!(applied.wants_node(NodeId(1)), None);
+}
+
+#[test]
+fn late_decommissioning_commands_spare_node_that_is_wanted_again() {
+    let mut cluster = Cluster::new();
+    let start = C::StartLeaving { nodes: [3, 4, 5].map(NodeId).into() };
+    cluster.run(apply(nodes(&[1, 2, 6])));
+    cluster.run(start.clone());
+    assert_eq!(cluster.state(4), Some(MemberState::Leaving));
+    cluster.run(apply(nodes(&[1, 2, 4])));
+    cluster.run(start);
+    for node in [3, 4, 5] {
+        cluster.run(C::FinishLeaving { node: NodeId(node) });
+    }
+    let states = [3, 4, 5].map(|node| cluster.state(node));
+    // Node 3 still has replicas.
+    assert_eq!(states, [Some(MemberState::Leaving), Some(MemberState::Active), None]);
+    assert_eq!(cluster.wanted(), [1, 2, 4]);
+}
+
+#[test]
+fn commands_for_single_nodes_update_the_node_list() {
+    let mut cluster = Cluster::new();
+    let set_state = |node, state| C::SetState { node: NodeId(node), state };
+    cluster.run(apply(nodes(&[1, 2, 3, 4, 5, 9])));
+    cluster.run(set_state(2, MemberState::Leaving));
+    cluster.run(set_state(4, MemberState::Leaving));
+    cluster.run(C::Remove { node: NodeId(4) });
+    assert_eq!(cluster.wanted(), [1, 3, 5, 9]);
+    cluster.run(set_state(2, MemberState::Active));
+    let (address, zone) = ("n6:1".to_owned(), String::new());
+    cluster.run(C::Invite { node: NodeId(6), address, zone, token_hash: None });
+    assert_eq!(cluster.wanted(), [1, 2, 3, 5, 6, 9]);
+}
+
+#[test]
+fn node_lost_in_quorum_recovery_keeps_leaving_when_wanted_again() {
+    let mut cluster = Cluster::new();
+    cluster.run(apply(nodes(&[1, 2, 3, 4, 5])));
+    cluster.run(C::Recover { removed: vec![NodeId(3), NodeId(5)], groups: Vec::new() });
+    assert_eq!(cluster.wanted(), [1, 2, 4]);
+    cluster.run(apply(nodes(&[1, 2, 3, 4, 5])));
+    assert_eq!(cluster.state(3), Some(MemberState::Leaving));
+}
+
+#[test]
+fn desired_zone_overrides_the_zone_of_a_joining_node() {
+    let mut cluster = Cluster::new();
+    cluster.run(apply(zones(&[(1, "a"), (6, "b")], nodes(&[1, 2, 3, 6]))));
+    let (address, zone) = ("n6:1".to_owned(), "other".to_owned());
+    cluster.run(C::Invite { node: NodeId(6), address, zone, token_hash: None });
+    let zone = |node| cluster.topology().member(NodeId(node)).unwrap().zone.as_str();
+    assert_eq!([1, 2, 6].map(zone), ["a", "", "b"]);
+}
+
+#[test]
+fn convergence_compares_desired_with_actual() {
+    let mut cluster = Cluster::new();
+    assert_eq!(Convergence::of(cluster.topology()), None);
+    let desired = DesiredState { replicas: Some(3), ..settings(&[Setting::Files(false)]) };
+    cluster.run(apply(desired));
+    cluster.run(C::Set { setting: Setting::Files(true) });
+    assert!(Convergence::of(cluster.topology()).unwrap().is_converged());
+    let desired = DesiredState { replicas: Some(5), ..nodes(&[1, 2, 3, 4, 6]) };
+    cluster.run(apply(zones(&[(1, "a"), (2, "a"), (3, "b"), (4, "c")], desired)));
+    let convergence = Convergence::of(cluster.topology()).unwrap();
+    assert_eq!((&convergence.joining[..], &convergence.leaving[..]), (&[6][..], &[5][..]));
+    assert_eq!((convergence.resizing_groups, convergence.unspread_groups), (1, 2));
+    let rows = convergence.comparisons.iter().map(|it| format!("{} / {}", it.desired, it.actual));
+    assert_eq!(
+        Vec::from_iter(rows),
+        ["1-4, 6 / 1-5", "5 / 3", "2 of 2 groups spread / 0 of 2 groups spread", "off / on"]
+    );
+}

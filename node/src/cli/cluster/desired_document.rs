@@ -1,0 +1,125 @@
+//! Reads the TOML document that `heliograph cluster apply` takes.
+
+use std::{collections::BTreeMap, fs, io, path::Path};
+
+use anyhow::{Context as _, bail};
+use heliograph_cluster_api::{
+    Setting,
+    admin::{DesiredState, DesiredStateError, MAX_DESIRED_NODES, NodeNumber},
+    settings::Definition,
+};
+use serde::Deserialize;
+use toml::Value;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Document {
+    replicas: Option<u8>,
+    nodes: Option<Nodes>,
+    zones: Option<BTreeMap<String, String>>,
+    settings: Option<toml::Table>,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "expected a number of nodes, or a list of ids such as [1, 2, 4]")]
+enum Nodes {
+    Count(NodeNumber),
+    Ids(Vec<NodeNumber>),
+}
+
+/// Reads and validates the document in a file. The path `-` means standard input.
+pub(crate) fn read(path: &Path) -> anyhow::Result<DesiredState> {
+    let (name, text) = match path.as_os_str() == "-" {
+        true => ("standard input".to_owned(), io::read_to_string(io::stdin())),
+        false => (path.display().to_string(), fs::read_to_string(path)),
+    };
+    let text = text.with_context(|| format!("cannot read {name}"))?;
+    parse(&text).with_context(|| format!("invalid desired state in {name}"))
+}
+
+/// Parses a document, and checks the rules that do not depend on the state of a cluster.
+pub(crate) fn parse(text: &str) -> anyhow::Result<DesiredState> {
+    let Document { replicas, nodes, zones, settings } = toml::from_str(text)?;
+    let nodes = match nodes {
+        Some(Nodes::Count(count)) if count > MAX_DESIRED_NODES => {
+            bail!(DesiredStateError::NodeList)
+        }
+        Some(Nodes::Count(count)) => Some((1..=count).collect()),
+        Some(Nodes::Ids(ids)) => {
+            // A repeated id is probably a typo, which would remove the node that was meant.
+            if let Some((_, id)) = ids.iter().enumerate().find(|(at, id)| ids[..*at].contains(id)) {
+                bail!("`nodes` contains node {id} twice");
+            }
+            Some(ids.into_iter().collect())
+        }
+        None => None,
+    };
+    let zones = zones.map(|zones| zones.into_iter().map(parse_zone).collect()).transpose()?;
+    let settings = settings.map(|all| all.into_iter().map(parse_setting).collect()).transpose()?;
+    let desired = DesiredState { replicas, nodes, zones, settings };
+    if desired == DesiredState::default() {
+        bail!("the document is empty: set `nodes`, `replicas`, `[zones]` or `[settings]`");
+    }
+    desired.validate()?;
+    Ok(desired)
+}
+
+fn parse_zone((node, zone): (String, String)) -> anyhow::Result<(NodeNumber, String)> {
+    let hint = "write each line as NODE = \"ZONE\", such as 1 = \"east\"";
+    let id = node.parse().ok();
+    Ok((id.with_context(|| format!("`{node}` in `[zones]` is not a node id: {hint}"))?, zone))
+}
+
+fn parse_setting((name, value): (String, Value)) -> anyhow::Result<Setting> {
+    let definition = Definition::find(&name).with_context(|| {
+        format!("unknown setting `{name}`: `heliograph cluster set --help` lists the settings")
+    })?;
+    let text = match value {
+        Value::String(text) => text,
+        value => serde_json::to_string(&value)?,
+    };
+    Ok(definition.parse(&text)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn document_accepts_a_count_or_a_list_and_native_values() {
+        let desired = parse(
+            "replicas = 3\nnodes = 3\n[zones]\n2 = 'east'\n[settings]\nfiles = false\n\
+             mailbox-size = '2MiB'\nsender-share = 30\nstun-urls = ['stun:a']",
+        );
+        let expected = DesiredState {
+            replicas: Some(3),
+            nodes: Some([1, 2, 3].into()),
+            zones: Some([(2, "east".to_owned())].into()),
+            settings: Some(vec![
+                Setting::Files(false),
+                Setting::MailboxBytes(2 << 20),
+                Setting::SenderShare(30),
+                Setting::StunUrls(vec!["stun:a".to_owned()]),
+            ]),
+        };
+        assert_eq!(desired.unwrap(), expected);
+        assert_eq!(parse("nodes = [4, 1]").unwrap().nodes, Some([1, 4].into()));
+    }
+
+    #[test]
+    fn mistakes_are_explained() {
+        for (text, expected) in [
+            ("", "the document is empty"),
+            ("node = 3", "unknown field `node`"),
+            ("nodes = 'all'", "a list of ids"),
+            ("nodes = 0", "must have 1 to 1000 nodes"),
+            ("nodes = [1, 2, 2]", "node 2 twice"),
+            ("[zones]\neast = '1'", "`east` in `[zones]` is not a node id"),
+            ("[settings]\nreplicas = 3", "unknown setting `replicas`"),
+            ("[settings]\nsender-share = 0", "from 1 to 100"),
+        ] {
+            let error = format!("{:#}", parse(text).unwrap_err());
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}
