@@ -46,9 +46,9 @@ token-file = "admin-token"
 id = 1
 data-dir = "."
 
-# A single server has no peers, so this port is closed to other machines.
+# Only nodes with a certificate from this server's CA can use the peer port. Keep the port closed in
+# your firewall until you add nodes (see docs/guides/grow-one-server.md).
 [peer]
-listen = "127.0.0.1:{DEFAULT_PEER_PORT}"
 certificate-file = "tls/node-1.crt"
 private-key-file = "tls/node-1.key"
 ca-file = "tls/cluster-ca.crt"
@@ -56,7 +56,6 @@ ca-file = "tls/cluster-ca.crt"
 [cluster]
 id = "{cluster_id}"
 replicas = 1
-members = [{{ id = 1, address = "127.0.0.1:{DEFAULT_PEER_PORT}" }}]
 "#
     );
     add_keys(text.lines().map(str::to_owned).collect(), domain, has_ipv6)
@@ -105,15 +104,28 @@ fn domain_keys(domain: &Domain, has_ipv6: bool) -> Vec<DomainKey> {
     let client =
         |key, value: &str| DomainKey { section: "client", key, value: format!("\"{value}\"") };
     let listen = |port| client("listen", &SocketAddr::new(address, port).to_string());
+    // The server accepts peers from the start, so that it can grow into a cluster without a restart.
+    let peer_listen = format!("\"{}\"", SocketAddr::new(address, DEFAULT_PEER_PORT));
+    let peer_address = match domain.ip() {
+        Some(ip) => SocketAddr::new(ip, DEFAULT_PEER_PORT).to_string(),
+        None => format!("{domain}:{DEFAULT_PEER_PORT}"),
+    };
+    let members = format!("[{{ id = 1, address = \"{peer_address}\" }}]");
+    let mut keys = vec![
+        DomainKey { section: "peer", key: "listen", value: peer_listen },
+        DomainKey { section: "cluster", key: "members", value: members },
+    ];
     if domain.is_public() {
         let names = DomainKey { section: "acme", key: "names", value: format!("[\"{domain}\"]") };
-        return vec![listen(PUBLIC_PORT), client("public-url", &domain.url(PUBLIC_PORT)), names];
+        keys.extend([listen(PUBLIC_PORT), client("public-url", &domain.url(PUBLIC_PORT)), names]);
+    } else {
+        keys.extend([
+            listen(PRIVATE_PORT),
+            client("certificate-file", "tls/node-1-https.crt"),
+            client("private-key-file", "tls/node-1-https.key"),
+        ]);
     }
-    vec![
-        listen(PRIVATE_PORT),
-        client("certificate-file", "tls/node-1-https.crt"),
-        client("private-key-file", "tls/node-1-https.key"),
-    ]
+    keys
 }
 
 #[cfg(test)]
@@ -169,6 +181,8 @@ mod tests {
         ] {
             let table: toml::Table = generate([1; 16], &domain(name), has_ipv6).parse().unwrap();
             assert_eq!(table["client"]["listen"].as_str(), Some(listen));
+            let (host, _) = listen.rsplit_once(':').unwrap();
+            assert_eq!(table["peer"]["listen"].as_str(), Some(format!("{host}:7400").as_str()));
         }
     }
 }
