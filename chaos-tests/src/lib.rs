@@ -13,6 +13,7 @@
 //! * [`mod@checker`] checks a history and returns a verdict.
 //! * [`scenario`] combines a cluster, a workload and the checkers for use in tests.
 //! * [`mod@run`] runs a fault profile for the `chaos` program, and [`report`] writes the results.
+//! * [`external`] tests a cluster that already exists, while its operator injects the faults.
 //! * [`namespace`] creates a private network namespace, and [`fd_limit`] raises the file descriptor
 //!   limit.
 //! * [`load`] measures throughput, latency and memory use for the `load` program.
@@ -52,6 +53,7 @@ mod binary;
 pub mod checker;
 pub mod clock;
 pub mod cluster;
+pub mod external;
 pub mod faults;
 pub mod fd_limit;
 pub mod history;

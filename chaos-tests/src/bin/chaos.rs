@@ -12,6 +12,7 @@ use clap::{Args, Parser, Subcommand};
 use heliograph_chaos_tests::{
     checker::{Validity, Verdict, check},
     cluster::{heliograph_binary, run_directory},
+    external::{CleanupArgs, ExternalArgs},
     history::History,
     namespace,
     report::{REPORT_FILE, RunMetadata, RunReport},
@@ -48,6 +49,10 @@ struct Cli {
 enum Command {
     /// Run a fault profile and check the history
     Run(RunArgs),
+    /// Send traffic to an existing cluster and check it, while you inject faults from outside
+    External(ExternalArgs),
+    /// Remove the test devices that a crashed `chaos external` left behind
+    Cleanup(CleanupArgs),
     /// Check a recorded history again
     #[command(alias = "judge")]
     Check {
@@ -130,7 +135,16 @@ struct CommonArgs {
 }
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = match Cli::try_parse() {
+        Ok(cli) => cli,
+        Err(help) if !help.use_stderr() => help.exit(),
+        // The usual exit status for wrong arguments is 2, which here means too little evidence.
+        Err(error) => {
+            // The exit status reports the failure even if the message cannot be printed.
+            let _ = error.print();
+            return ExitCode::from(EXIT_FAILURE);
+        }
+    };
     match execute(cli) {
         Ok(outcome) => ExitCode::from(outcome.exit_code()),
         Err(error) => {
@@ -144,6 +158,8 @@ fn execute(cli: Cli) -> Result<Validity> {
     match cli.command {
         Command::Profiles { name } => list_profiles(name.as_deref()),
         Command::Check { path, profile } => check_history(&path, &profile),
+        Command::External(args) => build_runtime()?.block_on(args.run()).map(Validity::from),
+        Command::Cleanup(args) => build_runtime()?.block_on(args.run()).map(|()| Validity::Valid),
         Command::Run(args) => {
             enter_namespace(&args.common);
             let config = build_run_config(&args.common, args.bin, args.upgrade_to)?;

@@ -265,6 +265,11 @@ impl LocalCluster {
         self.nodes.iter().map(|node| node.http).collect()
     }
 
+    /// Returns the token for the admin API.
+    pub fn admin_token(&self) -> &'static str {
+        ClusterLayout::admin_token()
+    }
+
     /// Returns the client endpoint of each node, including its TLS settings.
     pub fn endpoints(&self) -> Vec<ClientEndpoint> {
         self.nodes.iter().map(|node| self.endpoint(node)).collect()

@@ -52,6 +52,11 @@ impl MessageGenerator {
 
     /// Returns the Base64-encoded content of a message.
     pub fn content(&self, message: MessageNumber) -> String {
+        BASE64.encode(self.content_bytes(message))
+    }
+
+    /// Returns the content of a message.
+    pub fn content_bytes(&self, message: MessageNumber) -> Vec<u8> {
         let mut rng = SmallRng::seed_from_u64(message.0);
         let lengths = match is_blob(message) {
             true => BLOB_BYTES,
@@ -59,7 +64,7 @@ impl MessageGenerator {
         };
         let mut bytes = vec![0; rng.random_range(lengths)];
         rng.fill_bytes(&mut bytes);
-        BASE64.encode(bytes)
+        bytes
     }
 
     /// Returns the number of a test message that is large enough for the relay to store it outside

@@ -114,6 +114,19 @@ impl AdminClient {
         parse(&response)
     }
 
+    /// Deletes a device and frees its id. Returns how many of the messages and files that the
+    /// device had sent were deleted.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if the device is not registered, and with `conflict` during an unfinished upgrade
+    /// from release 0.2.
+    pub async fn delete_device(&self, device: &str) -> Result<BanOutcome, ClientError> {
+        let id = utf8_percent_encode(device, NON_ALPHANUMERIC);
+        let path = format!("/admin/v1/devices/by-id/{id}");
+        parse(&self.client.call_authenticated(Method::DELETE, &path, None, BAN_TIMEOUT).await?)
+    }
+
     /// Imports devices from another server. Each device is a pair of its id and its public key
     /// (Base64, hex or PEM). One request can hold at most 200 devices and 12 KiB.
     ///
