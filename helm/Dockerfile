@@ -2,8 +2,10 @@
 FROM rust:1-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN cargo build --profile dist --locked -p heliograph-node --no-default-features --features jemalloc \
- && strip target/dist/heliograph && .ci/image target/dist/heliograph /image
+RUN cargo build --profile dist --locked --no-default-features --features heliograph-node/jemalloc \
+      -p heliograph-node -p heliograph-chaos-tests --bin heliograph --bin chaos \
+ && strip target/dist/heliograph target/dist/chaos \
+ && .ci/image target/dist/heliograph /image target/dist/chaos
 
 FROM scratch
 COPY --from=build /image /

@@ -80,6 +80,13 @@ jobs:
       - run: .ci/dist
       - name: Test the release binary
         run: HELIOGRAPH_BIN=target/dist/heliograph .ci/smoke
+      - name: Test the chaos tool of the image
+        run: |
+          target/dist/heliograph dev --data-dir "$RUNNER_TEMP/cluster" >/dev/null &
+          node=$!
+          chroot target/package/image /usr/bin/chaos --version
+          target/package/image/usr/bin/chaos external --url http://127.0.0.1:8080 --duration 10s --out "$RUNNER_TEMP/chaos"
+          kill "$node"
       - name: Pack the root file system of the image
         run: tar --numeric-owner -C target/package/image -cf rootfs.tar .
       - uses: actions/upload-artifact@v4
