@@ -285,6 +285,23 @@ backup:
   # from anyone who can read the backups.
   keysClaimName: ""
 
+# A Job that checks for loss, duplicates, reordering and downtime while you inject faults. See
+# docs/guides/chaos-external.md.
+chaos:
+  # Installs the Job's template as a suspended CronJob. Requires admin.service.enabled.
+  enabled: false
+  # Time for which the test sends messages.
+  duration: 10m
+  # Longest time for which a mailbox may accept or deliver nothing.
+  maxDowntime: 30s
+  # Messages per second.
+  rate: 20
+  # Client URLs to test, such as that of your load balancer. If this is empty, the test uses the
+  # Service's full DNS name, which the client certificate must then cover.
+  urls: []
+  # Whether a public certificate authority signed the certificate of chaos.urls.
+  publicCa: false
+
 # Restores a backup into a new cluster during `helm install`. See docs/guides/kubernetes.md.
 restore:
   # Location of the backup: s3://bucket/folder/time, or a directory on the volume restore.claimName.
@@ -460,6 +477,8 @@ overrides:
   backupServiceAccount: {}
   # The backup CronJob.
   backupCronJob: {}
+  # The template of the chaos test Job.
+  chaosCronJob: {}
   # The pod of `helm test`.
   testPod: {}
   # The PodDisruptionBudget.

@@ -48,6 +48,11 @@ spec:
             matchLabels:
               {{- include "heliograph.jobLabels" (list . "backup") | nindent 14 }}
         {{- end }}
+        {{- if (.Values.chaos).enabled }}
+        - podSelector:
+            matchLabels:
+              {{- include "heliograph.jobLabels" (list . "chaos") | nindent 14 }}
+        {{- end }}
       ports:
         - { port: 7401, protocol: TCP }
     {{- end }}

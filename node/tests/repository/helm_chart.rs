@@ -82,6 +82,7 @@ pub(crate) fn all_features_values() -> Value {
             "secretName": "store",
             "keysClaimName": "backup-keys",
         },
+        "chaos": { "enabled": true },
         "restore": { "from": "s3://backups/relay/a", "secretName": "store", "keysSecretName": "k" },
         "zones": [{ "name": "east", "storageClass": "e" }, { "name": "west", "storageClass": "w" }],
         "service": { "type": "LoadBalancer", "port": 443, "annotations": { "a": "b" } },
@@ -111,6 +112,7 @@ fn with_certificate(mut values: Value, key: &str, value: Value) -> Value {
     values[key] = value;
     values["admin"]["service"] = json!({ "enabled": false });
     values["backup"] = json!({});
+    values["chaos"] = json!({});
     values["gateway"]["kind"] = json!("TLSRoute");
     // Skip the dashboards, which are large and do not depend on the certificate.
     values["dashboards"] = json!({ "enabled": false });
@@ -193,6 +195,7 @@ fn chart_rejects_invalid_values() {
         (json!({ "admin": { "service": { "enabled": true } } }), "requires admin.secretName"),
         (json!({ "admin": exposed_admin, "acme": names }), "set admin.service.enabled to false"),
         (json!({ "backup": { "schedule": "@daily" } }), "backup.keysClaimName"),
+        (json!({ "chaos": { "enabled": true } }), "requires admin.service.enabled"),
         (json!({ "ingress": { "enabled": true } }), "set it to the URL that clients use"),
         (json!({ "ingress": { "enabled": true }, "client": proxied }), "client.trustedProxies"),
         (json!({ "gateway": { "enabled": true }, "client": proxied }), "requires gateway.name"),
