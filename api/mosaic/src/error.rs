@@ -32,6 +32,13 @@ pub(crate) enum MosaicError {
     Txn(#[from] ChangeError<TxnError>),
 }
 
+impl MosaicError {
+    /// Returns `true` if an index could not be read because its shard was split.
+    pub(crate) fn is_index_split(&self) -> bool {
+        matches!(self, Self::Txn(ChangeError::Failed(EntityError::IndexSplit)))
+    }
+}
+
 impl From<MosaicError> for Problem {
     fn from(error: MosaicError) -> Self {
         match error {

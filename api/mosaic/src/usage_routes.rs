@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
     Cluster,
-    entities::{Entities, EntityId, RowRange, Transaction, TxnError, index},
+    entities::{Entities, EntityId, RowRange, Transaction, TxnError},
     model::Blob,
 };
 use heliograph_mosaic_wire::{
@@ -93,10 +93,10 @@ enum KindFilter {
 enum Scan {
     /// Scans the records of one author.
     Author(EntityId),
-    /// Scans the index of all records on one shard.
-    Records(EntityId),
-    /// Scans the index of all blobs on one shard, which has one entry for each owner of a blob.
-    Blobs(EntityId),
+    /// Scans the indexes of all records.
+    Records,
+    /// Scans the indexes of all blobs, which have one entry for each owner of a blob.
+    Blobs,
 }
 
 /// A stored record or blob that an operator can list or delete. A blob with several owners is a
@@ -239,7 +239,7 @@ impl UsageService {
             parse_cursor,
         )?;
         let (scan_index, from) = cursor.unwrap_or_default();
-        let scans = self.scans(selector)?;
+        let scans = Self::scans(selector);
         let Some(scan) = scans.get(scan_index) else { return Ok((Vec::new(), None)) };
         let keys = self.scan_keys(scan, selector.owner, from).await?;
         let next = match keys.get(PAGE_SIZE - 1) {
@@ -254,17 +254,17 @@ impl UsageService {
         Ok((items.into_iter().flatten().filter(|item| selector.selects(item)).collect(), next))
     }
 
-    fn scans(&self, selector: &Selector) -> Result<Vec<Scan>, MosaicError> {
+    fn scans(selector: &Selector) -> Vec<Scan> {
         let mut scans = Vec::new();
         match selector.owner {
             _ if selector.kind == Some(KindFilter::Blob) => {}
             Some(owner) => scans.push(Scan::Author(author_entity(&owner))),
-            None => scans.extend(self.entities.indexes(AUTHOR)?.into_iter().map(Scan::Records)),
+            None => scans.push(Scan::Records),
         }
         if selector.kind.is_none_or(|kind| kind == KindFilter::Blob) {
-            scans.extend(self.entities.indexes(BLOB)?.into_iter().map(Scan::Blobs));
+            scans.push(Scan::Blobs);
         }
-        Ok(scans)
+        scans
     }
 
     /// Returns the keys of one page of records or blobs, starting at `from`. Each key comes with
@@ -275,24 +275,26 @@ impl UsageService {
         owner: Option<PublicKey>,
         from: Vec<u8>,
     ) -> Result<Vec<(Bytes, EntityId)>, MosaicError> {
-        let (entity, kind, prefix) = match scan {
+        let page = |prefix: &[u8]| {
+            let from = Bytes::copy_from_slice(prefix.max(&from));
+            [RowRange { from, ..RowRange::with_prefix(prefix, PAGE_SIZE) }]
+        };
+        let (kind, range) = match scan {
             // Scan the rows with prefix `k`, which list the author's records by kind. There is one
             // such row for every record, and these rows do not contain the record's content.
-            Scan::Author(entity) => (entity, None, b"k".to_vec()),
-            Scan::Records(index) => (index, Some(AUTHOR), b"r".to_vec()),
-            Scan::Blobs(index) => (index, Some(BLOB), owner.map_or(vec![], |key| key.0.into())),
+            Scan::Author(author) => {
+                let range = page(b"k");
+                let read = |txn: &mut Transaction<'_>| txn.scan_ranges::<MarkerRow>(&range);
+                let markers = self.entities.read(author, self.timeout.deadline(), read).await?;
+                return Ok(markers.into_iter().map(|(key, _)| (key, author.clone())).collect());
+            }
+            Scan::Records => (AUTHOR, page(b"r")),
+            Scan::Blobs => (BLOB, page(&owner.map_or(vec![], |key| key.0.into()))),
         };
-        let mut range = [RowRange::with_prefix(&prefix, PAGE_SIZE)];
-        range[0].from = prefix.max(from).into();
-        let read = |txn: &mut Transaction<'_>| -> Result<Vec<_>, TxnError> {
-            let Some(kind) = kind else {
-                let markers = txn.scan_ranges::<MarkerRow>(&range)?.into_iter();
-                return Ok(markers.map(|(key, _)| (key, entity.clone())).collect());
-            };
-            let entries = index::entries(txn, &range)?.into_iter();
-            Ok(entries.map(|(key, entry)| (key, EntityId { kind, key: entry.entity })).collect())
-        };
-        Ok(self.entities.read(entity, self.timeout.deadline(), read).await?)
+        // Merge the indexes of all shards by key, so that a cursor stays valid after a split.
+        let mut keys = self.records.scan_indexes(kind, &range).await?;
+        keys.truncate(PAGE_SIZE);
+        Ok(keys)
     }
 
     /// Reads the owner, size and age of the record or blob that a key from `scan_keys` refers to.

@@ -200,9 +200,11 @@ impl RecordStore {
     > {
         let query = move |index| async move {
             let entries = |txn: &mut Transaction<'_>| index::entries(txn, ranges);
-            let entries = self.entities.read(&index, self.timeout.deadline(), entries).await?;
+            let entries =
+                self.entities.read_index(&index, self.timeout.deadline(), entries).await?;
             Ok(entries
                 .into_iter()
+                .flatten()
                 .map(|(key, entry)| (key, EntityId { kind, key: entry.entity }))
                 .collect())
         };

@@ -129,6 +129,15 @@ impl<'a> QueryPlan<'a> {
         }
     }
 
+    /// Replaces each index whose shard was split with the indexes of the resulting shards.
+    pub(crate) fn follow_splits(&mut self, entities: &Entities) -> Result<(), MosaicError> {
+        if !self.has_explicit_sources {
+            self.sources.retain(|source| source.kind != INDEX_KIND);
+            self.sources.extend(entities.indexes(AUTHOR)?);
+        }
+        Ok(())
+    }
+
     /// Returns `true` if the query should return the copy of this record that it found in `entity`.
     ///
     /// A query may find the same record under several authors, tags or shard indexes. To prevent
@@ -164,6 +173,7 @@ impl<'a> QueryPlan<'a> {
 }
 
 /// A query's read position and buffered records for one author, tag or shard index.
+#[derive(Clone)]
 struct SourceCursor {
     entity: EntityId,
     /// Sort key of the last record that was read. The next page of records starts after this key.
@@ -255,15 +265,7 @@ impl<'a> MergeCursor<'a> {
         &mut self,
         reader: &ReaderContext<'_>,
     ) -> Result<Option<(EntityId, RecordPosition, RecordRow)>, MosaicError> {
-        let page_size = (READ_AHEAD_RECORDS / self.cursors.len().max(1)).max(1);
-        let (handler, scan) = (self.handler, &self.plan.scan);
-        let mut fills = Vec::new();
-        for source in &mut self.cursors {
-            if source.needs_fill() {
-                fills.push(source.fill(handler, reader, scan, page_size));
-            }
-        }
-        if !try_join_all(fills).await?.is_empty() {
+        if self.fill_buffers(reader).await? {
             let buffered_bytes: usize = self.cursors.iter().map(SourceCursor::buffered_bytes).sum();
             self.reservation.try_resize(buffered_bytes + self.plan.matcher.heap_bytes())?;
         }
@@ -275,6 +277,40 @@ impl<'a> MergeCursor<'a> {
             let (position, row) = source.buffered.pop_front()?;
             Some((source.entity.clone(), position, row))
         }))
+    }
+
+    /// Refills all empty buffers. Returns `false` if there was nothing to read.
+    async fn fill_buffers(&mut self, reader: &ReaderContext<'_>) -> Result<bool, MosaicError> {
+        let (handler, scan, mut has_read) = (self.handler, &self.plan.scan, false);
+        while self.cursors.iter().any(SourceCursor::needs_fill) {
+            has_read = true;
+            let page_size = (READ_AHEAD_RECORDS / self.cursors.len()).max(1);
+            let mut fills = Vec::new();
+            for source in &mut self.cursors {
+                if source.needs_fill() {
+                    fills.push(source.fill(handler, reader, scan, page_size));
+                }
+            }
+            match try_join_all(fills).await {
+                Err(error) if error.is_index_split() => self.follow_splits()?,
+                result => drop(result?),
+            }
+        }
+        Ok(has_read)
+    }
+
+    /// Replaces the cursor of each index that was split with one cursor for each of its parts. A
+    /// cursor that has buffered records is replaced later, when it reads again.
+    fn follow_splits(&mut self) -> Result<(), MosaicError> {
+        for cursor in std::mem::take(&mut self.cursors) {
+            if cursor.entity.kind == INDEX_KIND && cursor.needs_fill() {
+                let parts = self.handler.entities.index_parts(&cursor.entity)?.into_iter();
+                self.cursors.extend(parts.map(|entity| SourceCursor { entity, ..cursor.clone() }));
+            } else {
+                self.cursors.push(cursor);
+            }
+        }
+        Ok(())
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::{StreamExt as _, future::try_join_all, stream::FuturesUnordered};
 use heliograph_cluster_api::{
     Cluster,
     entities::{Entities, EntityId, EntityWatch, Transaction, index::INDEX_KIND},
@@ -110,15 +110,14 @@ impl SubscriptionHandler {
     ) -> Result<Option<ResultCode>, MosaicError> {
         let Subscriber { client, writer, query_id, cancel } = *subscriber;
         let reader = client.reader();
-        let plan = QueryPlan::build(&self.queries, &reader, filter).await?;
+        let mut plan = QueryPlan::build(&self.queries, &reader, filter).await?;
         let Some(_permit) = self.watch_quota.try_acquire(client.addr, plan.sources.len()) else {
             return Ok(Some(ResultCode::TOO_FAST));
         };
         let _gauge = GaugeGuard::new(SUBSCRIPTIONS);
         let mut reservation = client.budget.reservation();
         reservation.try_resize(filter.bytes().len() + plan.matcher.heap_bytes())?;
-        let watches = plan.sources.iter().map(|entity| self.start_watch(entity.clone()));
-        let Ok(watches) = timeout(WATCH_SETUP_TIMEOUT, try_join_all(watches)).await else {
+        let Ok(watches) = timeout(WATCH_SETUP_TIMEOUT, self.start_watches(&mut plan)).await else {
             return Ok(Some(ResultCode::TEMPORARY_ERROR));
         };
         let watches = watches?;
@@ -147,12 +146,40 @@ impl SubscriptionHandler {
         // one of them, the child token is cancelled. The other futures then finish their current
         // writes and stop.
         let subscriber = Subscriber { cancel: &cancel.child_token(), ..*subscriber };
-        let results = join_all(
-            watches.into_iter().map(|cursor| self.stream_updates(&subscriber, &plan, cursor)),
-        )
-        .await;
-        results.into_iter().collect::<Result<(), _>>()?;
-        Ok(None)
+        let follow = |cursor| self.stream_updates(&subscriber, &plan, cursor);
+        let mut streams: FuturesUnordered<_> = watches.into_iter().map(follow).collect();
+        let mut result = Ok(None);
+        while let Some(ended) = streams.next().await {
+            match ended {
+                Ok(parts) => streams.extend(parts.into_iter().map(follow)),
+                Err(error) => result = result.and(Err(error)),
+            }
+        }
+        result
+    }
+
+    /// Starts a watch for each source of the plan. Updates the plan if a shard is split meanwhile.
+    async fn start_watches(
+        &self,
+        plan: &mut QueryPlan<'_>,
+    ) -> Result<Vec<WatchCursor>, MosaicError> {
+        loop {
+            let watches = plan.sources.iter().map(|entity| self.start_watch(entity.clone()));
+            match try_join_all(watches).await {
+                Err(error) if error.is_index_split() => plan.follow_splits(&self.entities)?,
+                result => return result,
+            }
+        }
+    }
+
+    /// Returns the cursors that replace the cursor of an index that was split. Each part of the
+    /// index has inherited its feed, with the same sequence numbers.
+    fn split_cursor(&self, cursor: &WatchCursor) -> Result<Vec<WatchCursor>, MosaicError> {
+        let to_cursor = |entity| {
+            let watch = self.entities.watch(&entity)?;
+            Ok(WatchCursor { entity, watch, next_seq: cursor.next_seq })
+        };
+        self.entities.index_parts(&cursor.entity)?.into_iter().map(to_cursor).collect()
     }
 
     async fn start_watch(&self, entity: EntityId) -> Result<WatchCursor, MosaicError> {
@@ -169,19 +196,28 @@ impl SubscriptionHandler {
     /// Sends the subscriber each new matching record from one author, tag or shard index. No record
     /// is missed when the Raft leader changes, because the read position is a sequence number that
     /// stays valid on the new leader.
+    ///
+    /// If the index is split, returns the cursors with which the caller must continue.
     async fn stream_updates(
         &self,
         subscriber: &Subscriber<'_>,
         plan: &QueryPlan<'_>,
         mut cursor: WatchCursor,
-    ) -> Result<(), MosaicError> {
+    ) -> Result<Vec<WatchCursor>, MosaicError> {
         let mut reservation = subscriber.client.budget.reservation();
-        let _cancel_on_drop = subscriber.cancel.clone().drop_guard();
+        let cancel_on_drop = subscriber.cancel.clone().drop_guard();
         while !subscriber.cancel.is_cancelled() {
             match self.send_new_records(subscriber, plan, &mut cursor, &mut reservation).await {
                 Err(error @ (MosaicError::Disconnected(_) | MosaicError::FilterTooBroad)) => {
                     return Err(error);
                 }
+                Err(error) if error.is_index_split() => match self.split_cursor(&cursor) {
+                    Ok(parts) => {
+                        cancel_on_drop.disarm();
+                        return Ok(parts);
+                    }
+                    Err(_) => sleep(RETRY_BACKOFF).await,
+                },
                 // After any other error, including a temporary lack of memory, wait and read again
                 // from the same position. The subscriber then misses no record.
                 Err(_) => sleep(RETRY_BACKOFF).await,
@@ -193,7 +229,7 @@ impl SubscriptionHandler {
                 },
             }
         }
-        Ok(())
+        Ok(Vec::new())
     }
 
     /// Sends the matching records that arrived since the last call. Returns `true` if more may be
