@@ -26,7 +26,7 @@ use super::{
     wire::{AdminRequest, AdminResponse},
 };
 use crate::{
-    blobs::{BlobReadError, BlobReader},
+    blobs::{BlobLocation, BlobReadError, BlobReader},
     metadata::group_ids::{METADATA_GROUP, group_of},
     shard::backup_barrier::BARRIER_TTL,
 };
@@ -172,7 +172,10 @@ pub(super) async fn read_blob_chunk(
 ) -> Result<Bytes, AdminError> {
     let id = hex::decode(&blob).ok().and_then(|id| id.try_into().ok());
     let Some(id) = id else { return Ok(Bytes::new()) };
-    match blobs.read_chunk((GroupId(group), BlobId(id), chunk), deadline, Some).await {
+    match blobs
+        .read_chunk((BlobLocation::Group(GroupId(group)), BlobId(id), chunk), deadline, Some)
+        .await
+    {
         Ok(chunk) => Ok(chunk),
         Err(BlobReadError::NotFound) => Ok(Bytes::new()),
         // Every copy of the blob is lost, so fail the backup. Leaving the blob out would hide the

@@ -6,7 +6,7 @@ use heliograph_storage::{
 
 use super::error::{RestoreError, corrupt_error, map_storage_error};
 use crate::machine::{
-    BlobOwner, Command, CommandBatch, ShardConfig, ShardStateMachine,
+    BlobOwner, Command, CommandBatch, Ownership, ShardConfig, ShardStateMachine,
     blobs::{blob_id, decode_entry, list_blobs, next_id, remove_missing},
 };
 
@@ -46,6 +46,7 @@ pub(crate) fn restore_blobs(
     (source, target): (Option<&dyn BlobStore>, &dyn BlobStore),
 ) -> Result<(), RestoreError> {
     let (mut next, mut restored, mut orphaned) = (blob_id(0, 0), 0, Vec::new());
+    let ownership = Ownership::read(rows).map_err(map_storage_error(group))?;
     loop {
         let page = list_blobs(rows, next, PAGE_SIZE).map_err(map_storage_error(group))?;
         let Some((last, _)) = page.last() else { break };
@@ -59,6 +60,8 @@ pub(crate) fn restore_blobs(
             if !is_in_backup {
                 for holder in &row.owners {
                     match *holder {
+                        // After a split, the other shard restores this message or entity.
+                        _ if !holder.is_owned(&ownership) => remove_missing(rows, blob),
                         BlobOwner::Message(mailbox, priority, seq) => {
                             orphaned.push((mailbox, (priority, seq)))
                         }

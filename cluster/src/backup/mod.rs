@@ -23,4 +23,4 @@ pub use blobs::ReferencedBlob;
 pub use error::RestoreError;
 pub use manifest::{BACKUP_FORMAT, Manifest, ManifestGroup};
 pub use restore::{RestoreSummary, restore, validate_restore};
-pub use stats::BackupStats;
+pub use stats::{BackupStats, ShardRowCounter};

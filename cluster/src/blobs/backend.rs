@@ -22,7 +22,8 @@ use tokio::{
 };
 
 use super::{
-    read::{BlobReadError, BlobReader},
+    RETRY_BACKOFF,
+    read::{BlobLocation, BlobReadError, BlobReader},
     replica_nodes,
     server::BlobServer,
     wire::{BlobCall, BlobRequest, BlobResponse},
@@ -32,7 +33,7 @@ use crate::{
     machine::blobs::commit_deadline_ms,
     membership::Membership,
     metadata::group_ids::group_of,
-    model::{Blob, CHUNK_BYTES, ShardId, UploadedBlob, chunk_count},
+    model::{Blob, CHUNK_BYTES, ShardId, Slot, UploadedBlob, chunk_count},
     raft::spawn_blocking,
 };
 
@@ -83,7 +84,7 @@ impl ClusterBlobs {
     ) -> Result<Option<UploadedBlob>, RelayError> {
         let permit = timeout_at(deadline, self.copy_permits.acquire()).await;
         let _permit = permit.ok().and_then(Result::ok).ok_or(RelayError::Overloaded)?;
-        match self.reader.read(from, blob, 0, deadline).await {
+        match self.reader.read(BlobLocation::Group(group_of(from)), blob, 0, deadline).await {
             Ok(content) => self.writer.write(to, &content, deadline).await.map(Some),
             // The source blob no longer exists. The message is still copied to the linked device,
             // with its content marked as missing.
@@ -97,7 +98,36 @@ impl ClusterBlobs {
     /// Returns the shard that stores the blobs of `owner`.
     fn shard(&self, owner: &EntityId) -> Result<ShardId, BlobError> {
         let topology = self.membership.topology().ok_or(BlobError::Unavailable)?;
-        Ok(topology.shard_of(topology.key_hasher().slot(&owner.key)))
+        Ok(topology.shard_of(self.slot(owner)?))
+    }
+
+    fn slot(&self, owner: &EntityId) -> Result<Slot, BlobError> {
+        let topology = self.membership.topology().ok_or(BlobError::Unavailable)?;
+        Ok(topology.key_hasher().slot(&owner.key))
+    }
+
+    /// Runs one step of an upload on the shard of `owner`. Repeats the step if it fails because of
+    /// a split: the new shard may have no replicas yet, and the old shard lacks the newer chunks.
+    async fn upload_step<T, F: Future<Output = Result<T, BlobError>>>(
+        &self,
+        owner: &EntityId,
+        deadline: Instant,
+        step: impl Fn(ShardId) -> F,
+    ) -> Result<T, BlobError> {
+        loop {
+            let topology = self.membership.topology().ok_or(BlobError::Unavailable)?;
+            let shard = topology.shard_of(self.slot(owner)?);
+            let result = step(shard).await;
+            let is_splitting = topology.is_being_created(shard) || self.shard(owner)? != shard;
+            match result {
+                Err(BlobError::Unavailable | BlobError::Incomplete)
+                    if is_splitting && Instant::now() + RETRY_BACKOFF < deadline =>
+                {
+                    tokio::time::sleep(RETRY_BACKOFF).await;
+                }
+                result => return result,
+            }
+        }
     }
 
     async fn put(
@@ -181,7 +211,7 @@ impl ClusterBlobs {
             root,
             replicas: replicas.into_iter().collect(),
             from_new_device: false,
-            child_shard: None,
+            child_shard: topology.parent_of(shard).map(|_| shard.0),
         })
     }
 }
@@ -204,7 +234,8 @@ impl BlobService for ClusterBlobs {
             if chunk.len() > CHUNK_BYTES {
                 return Err(BlobError::TooLarge);
             }
-            self.put(self.shard(owner)?, upload, index, chunk, deadline).await
+            let put = |shard| self.put(shard, upload, index, chunk.clone(), deadline);
+            self.upload_step(owner, deadline, put).await
         })
     }
 
@@ -215,9 +246,8 @@ impl BlobService for ClusterBlobs {
         bytes: u64,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<UploadedBlob, BlobError>> {
-        Box::pin(
-            async move { self.complete_upload(self.shard(owner)?, upload, bytes, deadline).await },
-        )
+        let complete = move |shard| self.complete_upload(shard, upload, bytes, deadline);
+        Box::pin(self.upload_step(owner, deadline, complete))
     }
 
     fn abort_upload<'a>(
@@ -246,7 +276,8 @@ impl BlobService for ClusterBlobs {
     ) -> BoxFuture<'a, Result<Bytes, BlobError>> {
         Box::pin(async move {
             let Some((index, part)) = blob.locate(&range) else { return Ok(Bytes::new()) };
-            match self.reader.read(self.shard(owner)?, blob, index, deadline).await {
+            let location = BlobLocation::Owner(self.slot(owner)?);
+            match self.reader.read(location, blob, index, deadline).await {
                 // Limit the range to the chunk's real length, which can be less than the size that
                 // the uploader declared.
                 Ok(chunk) => {

@@ -14,7 +14,7 @@ use super::wire::BlobResponse;
 use crate::{
     health::NodeHealth,
     machine::{
-        BlobRow, ReleasedBlob,
+        BlobRow, Ownership, ReleasedBlob,
         blobs::{self, commit_deadline_ms, is_referenced, list_blobs, next_id},
     },
     raft::{RaftGroup, spawn_blocking},
@@ -86,7 +86,10 @@ impl LocalBlobs {
             Err(is_absent) => is_absent,
         };
         match read_rows(group, |rows| blobs::read(rows, blob))? {
-            None => Some(BlobResponse::NotFound),
+            None => {
+                let slots = read_rows(group, |rows| Ownership::read(rows))?.slots();
+                Some(slots.map_or(BlobResponse::NotFound, BlobResponse::NotFoundIn))
+            }
             Some(row) if row.is_written_off() => Some(BlobResponse::WrittenOff),
             Some(_) => {
                 self.mark_suspect(group, blob);
@@ -131,6 +134,25 @@ impl LocalBlobs {
         let _blob_guard = group.state.blob_lock().await?;
         let (store, id) = (Arc::clone(&self.replicas.stores.blobs), group.id);
         spawn_blocking(move || store.put(id, blob, index, &chunk)).await.ok().map(drop)
+    }
+
+    /// Adds the chunks of a blob that the replica lacks, but that this node stores for one of the
+    /// groups in `sources`.
+    pub(super) async fn link_chunks(
+        &self,
+        group: &RaftGroup,
+        (blob, chunk_count): (BlobId, u32),
+        sources: Vec<GroupId>,
+    ) -> Option<()> {
+        let _permit = self.disk_permits.acquire().await.ok()?;
+        let _blob_guard = group.state.blob_lock().await?;
+        let (store, id) = (Arc::clone(&self.replicas.stores.blobs), group.id);
+        spawn_blocking(move || {
+            let chunks: Vec<_> = (0..chunk_count).map(|index| (blob, index)).collect();
+            let mut local = store.groups().into_iter().filter(|source| sources.contains(source));
+            local.try_for_each(|source| store.link(source, id, &chunks).map(drop)).ok()
+        })
+        .await
     }
 
     /// Returns `true` if this replica has all chunks of a blob. Reads only the chunk headers.

@@ -27,7 +27,7 @@ mod write;
 pub(crate) use self::{
     backend::ClusterBlobs,
     local::LocalBlobs,
-    read::{BlobReadError, BlobReader},
+    read::{BlobLocation, BlobReadError, BlobReader},
     repair::BlobRepairer,
     server::BlobServer,
     shard_time::ShardTimeEstimator,

@@ -18,7 +18,7 @@ use crate::{
     membership::Membership,
     metadata::group_ids::group_of,
     metrics,
-    model::{Blob, ShardId},
+    model::{Blob, Slot},
     raft::spawn_blocking,
 };
 
@@ -47,6 +47,29 @@ pub(crate) enum BlobReadError {
     Unavailable,
 }
 
+/// Where to read a blob.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum BlobLocation {
+    /// The replicas of one Raft group.
+    Group(GroupId),
+    /// The replicas of the shard that owns this slot, which can change during the read.
+    Owner(Slot),
+}
+
+impl BlobLocation {
+    /// Interprets a replica's response. Returns `None` if a split has moved the blob's owner to
+    /// another shard, so that the response says nothing about the blob.
+    fn interpret(self, response: BlobResponse) -> Option<BlobResponse> {
+        match (self, response) {
+            (Self::Owner(slot), BlobResponse::NotFoundIn(slots)) if !slots.contains(&slot.0) => {
+                None
+            }
+            (_, BlobResponse::NotFoundIn(_)) => Some(BlobResponse::NotFound),
+            (_, response) => Some(response),
+        }
+    }
+}
+
 /// Reads chunks from the local replica or from a peer.
 pub(crate) struct BlobReader {
     membership: Arc<Membership>,
@@ -71,13 +94,13 @@ impl BlobReader {
     /// Reads and decrypts one chunk of a blob.
     pub(crate) async fn read(
         &self,
-        shard: ShardId,
+        location: BlobLocation,
         blob: &Blob,
         index: u32,
         deadline: Instant,
     ) -> Result<Bytes, BlobReadError> {
         let key = BlobKey::new(blob.key);
-        let chunk_id = (group_of(shard), BlobId(blob.id), index);
+        let chunk_id = (location, BlobId(blob.id), index);
         let decrypt = move |ciphertext: Bytes| key.decrypt(index, &ciphertext).map(Bytes::from);
         self.read_chunk(chunk_id, deadline, decrypt).await
     }
@@ -86,7 +109,7 @@ impl BlobReader {
     /// deadline while replicas are unavailable.
     pub(crate) async fn read_chunk(
         &self,
-        (group, blob, index): (GroupId, BlobId, u32),
+        (location, blob, index): (BlobLocation, BlobId, u32),
         deadline: Instant,
         decrypt: impl Fn(Bytes) -> Option<Bytes> + Clone + Send + 'static,
     ) -> Result<Bytes, BlobReadError> {
@@ -94,14 +117,14 @@ impl BlobReader {
         let _permit = permit.ok().and_then(Result::ok).ok_or(BlobReadError::Unavailable)?;
         loop {
             match self
-                .find_chunk((group, blob, index), ATTEMPT_TIMEOUT, deadline, decrypt.clone())
+                .find_chunk((location, blob, index), ATTEMPT_TIMEOUT, deadline, decrypt.clone())
                 .await
             {
                 Err(BlobReadError::Unavailable) if Instant::now() + RETRY_BACKOFF < deadline => {
                     tokio::time::sleep(RETRY_BACKOFF).await;
                 }
                 Err(BlobReadError::Lost) => {
-                    self.report_lost_read(group);
+                    self.report_lost_read(self.group(location)?);
                     return Err(BlobReadError::Lost);
                 }
                 result => return result,
@@ -117,11 +140,12 @@ impl BlobReader {
     /// Replica B could then lose its copy before it is queried.
     pub(super) async fn find_chunk(
         &self,
-        (group, blob, index): (GroupId, BlobId, u32),
+        (location, blob, index): (BlobLocation, BlobId, u32),
         timeout: Duration,
         deadline: Instant,
         decrypt: impl Fn(Bytes) -> Option<Bytes> + Clone + Send + 'static,
     ) -> Result<Bytes, BlobReadError> {
+        let group = self.group(location)?;
         let call = BlobCall::new(BlobRequest::Get { group, blob, index });
         for _ in 0..2 {
             let mut responses = Vec::new();
@@ -132,7 +156,7 @@ impl BlobReader {
                     self.get_chunk(node, &call, (group, blob, index), attempt_deadline),
                 )
                 .await;
-                match result.ok().flatten() {
+                match result.ok().flatten().and_then(|response| location.interpret(response)) {
                     Some(BlobResponse::Chunk(ciphertext)) => {
                         let decrypt = decrypt.clone();
                         if let Some(chunk) = spawn_blocking(move || decrypt(ciphertext)).await {
@@ -152,6 +176,16 @@ impl BlobReader {
             }
         }
         Err(BlobReadError::Lost)
+    }
+
+    fn group(&self, location: BlobLocation) -> Result<GroupId, BlobReadError> {
+        match location {
+            BlobLocation::Group(group) => Ok(group),
+            BlobLocation::Owner(slot) => {
+                let topology = self.membership.topology().ok_or(BlobReadError::Unavailable)?;
+                Ok(group_of(topology.shard_of(slot)))
+            }
+        }
     }
 
     /// Requests a chunk from `node`, which may be this node.
@@ -210,6 +244,14 @@ fn classify(responses: &[Option<BlobResponse>]) -> BlobReadError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn blob_is_not_gone_if_a_split_has_moved_its_owner() {
+        let interpret = |location: BlobLocation| location.interpret(BlobResponse::NotFoundIn(0..9));
+        assert_eq!(interpret(BlobLocation::Owner(Slot(9))), None);
+        assert_eq!(interpret(BlobLocation::Owner(Slot(8))), Some(BlobResponse::NotFound));
+        assert_eq!(interpret(BlobLocation::Group(GroupId(1))), Some(BlobResponse::NotFound));
+    }
 
     #[test]
     fn blob_is_lost_or_gone_only_if_every_replica_agrees() {

@@ -21,14 +21,14 @@ use std::{
 };
 
 use heliograph_cluster_api::admin::{AlarmKind, Alarms};
-use heliograph_storage::BlobId;
+use heliograph_storage::{BlobId, GroupId};
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::Instant};
 
 use super::{
     local::{LocalBlobs, ReplicaKey, read_rows, replica_key},
-    read::{BlobReadError, BlobReader},
+    read::{BlobLocation, BlobReadError, BlobReader},
     replica_nodes,
     wire::{BlobCall, BlobRequest, BlobResponse},
 };
@@ -39,7 +39,7 @@ use crate::{
         blobs::{self, blob_id, commit_deadline_ms, is_referenced, list_blobs, next_id},
     },
     membership::Membership,
-    metadata::group_ids::METADATA_GROUP,
+    metadata::group_ids::{METADATA_GROUP, group_of, shard_of},
     metrics,
     process::Process,
     raft::{RaftGroup, spawn_blocking},
@@ -482,7 +482,11 @@ impl BlobRepairer {
                 continue;
             }
             let deadline = Instant::now() + FETCH_TIMEOUT * MAX_FETCH_ATTEMPTS;
-            match self.reader.find_chunk((id, blob, index), FETCH_TIMEOUT, deadline, Some).await {
+            match self
+                .reader
+                .find_chunk((BlobLocation::Group(id), blob, index), FETCH_TIMEOUT, deadline, Some)
+                .await
+            {
                 Ok(chunk) => self.local.store_chunk(group, (blob, index), chunk).await?,
                 Err(BlobReadError::Lost | BlobReadError::WrittenOff) => {
                     outcome = RepairOutcome::Lost
@@ -505,7 +509,7 @@ impl BlobRepairer {
         let _permit = self.fetch_permits.acquire().await.ok()?;
         let chunk_count = row.chunk_count();
         for index in 0..chunk_count {
-            if !self.fetch_chunk(group, (blob, index), node).await? {
+            if !self.fetch_chunk(group, (group.id, blob, index), node).await? {
                 return Some(false);
             }
         }
@@ -514,35 +518,47 @@ impl BlobRepairer {
 
     /// Completes the local copy of a blob that is still being uploaded, by fetching its missing
     /// chunks from the other replicas.
+    ///
+    /// If a split has moved the blob's owner to this shard during the upload, the earlier chunks
+    /// are on the replicas of the shard's ancestors.
     pub(super) async fn complete_upload(
         &self,
         group: &Arc<RaftGroup>,
         blob: BlobId,
         chunk_count: u32,
     ) -> Option<()> {
-        for index in 0..chunk_count {
+        let topology = self.membership.topology()?;
+        let lineage = std::iter::successors(shard_of(group.id), |shard| topology.parent_of(*shard));
+        let sources: Vec<_> = lineage.map(group_of).collect();
+        if let Some(ancestors) = sources.get(1..).filter(|ancestors| !ancestors.is_empty()) {
+            self.local.link_chunks(group, (blob, chunk_count), ancestors.to_vec()).await?;
+        }
+        'chunks: for index in 0..chunk_count {
             let (store, id) = (Arc::clone(&self.replicas.stores.blobs), group.id);
             if spawn_blocking(move || store.checksum(id, blob, index)).await.is_some() {
                 continue;
             }
-            for node in replica_nodes(&self.membership, group.id) {
-                if node != self.membership.local_id()
-                    && self.fetch_chunk(group, (blob, index), node).await?
-                {
-                    break;
+            for source in &sources {
+                for node in replica_nodes(&self.membership, *source) {
+                    if node != self.membership.local_id()
+                        && self.fetch_chunk(group, (*source, blob, index), node).await?
+                    {
+                        continue 'chunks;
+                    }
                 }
             }
         }
         Some(())
     }
 
+    /// Fetches a chunk from the replica of `source` on `node`, and stores it for `group`.
     async fn fetch_chunk(
         &self,
         group: &Arc<RaftGroup>,
-        (blob, index): (BlobId, u32),
+        (source, blob, index): (GroupId, BlobId, u32),
         node: NodeId,
     ) -> Option<bool> {
-        let call = BlobCall::new(BlobRequest::Get { group: group.id, blob, index });
+        let call = BlobCall::new(BlobRequest::Get { group: source, blob, index });
         let response =
             call.send(self.membership.network.as_ref(), node, Instant::now() + FETCH_TIMEOUT).await;
         let Some(BlobResponse::Chunk(chunk)) = response else { return Some(false) };

@@ -3,6 +3,8 @@
 //! A message is a version byte followed by positional MessagePack, sent over the bulk connection.
 //! All requests are idempotent.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use heliograph_storage::{BlobId, GroupId};
 use heliograph_transport::{Lane, Network, NodeId};
@@ -23,7 +25,7 @@ pub(crate) enum BlobRequest {
     /// or `LeaseExpired`.
     Put { group: GroupId, blob: BlobId, index: u32, chunk: Bytes },
     /// Reads one chunk of a blob. The response is the `BlobResponse` variant `Chunk`, `NotFound`,
-    /// `FileMissing` or `WrittenOff`.
+    /// `NotFoundIn`, `FileMissing` or `WrittenOff`.
     Get { group: GroupId, blob: BlobId, index: u32 },
     /// Requests the root checksum of a blob, which covers all its chunks. If `fetch_missing` is
     /// set, the replica first fetches the chunks that it lacks from other replicas. The response is
@@ -71,6 +73,9 @@ pub(crate) enum BlobResponse {
     FileMissing,
     /// The replica has no copy, and an operator has accepted the loss of the blob.
     WrittenOff,
+    /// Replaces `NotFound` in a shard that took part in a split. The blob may still exist in
+    /// another shard, unless its owner is in one of these slots.
+    NotFoundIn(Range<u16>),
 }
 
 /// Encodes a request, prefixed with the service tag and the version byte.

@@ -128,6 +128,7 @@ impl BlobWriter {
         content: &Bytes,
         deadline: Instant,
     ) -> Result<UploadedBlob, ChunkWriteError> {
+        let topology = self.membership.topology().ok_or(ChunkWriteError::NoQuorum)?;
         let (id, key) = self.generate_id_and_key(shard, UPLOAD_TTL);
         let (mut stored_on, mut checksums) = (None, Vec::new());
         for (index, offset) in (0_u32..).zip((0..content.len()).step_by(CHUNK_BYTES)) {
@@ -154,7 +155,7 @@ impl BlobWriter {
             root: compute_root_checksum(checksums),
             replicas: stored_on,
             from_new_device: false,
-            child_shard: None,
+            child_shard: topology.parent_of(shard).map(|_| shard.0),
         })
     }
 

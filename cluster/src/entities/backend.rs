@@ -7,21 +7,20 @@ use heliograph_cluster_api::{
     Env, RelayError,
     entities::{
         ChangeCause, CommitOutcome, EntityBackend, EntityError, EntityId, EntityKind,
-        EntityProposal, EntityView, EntityWatch, IdempotencyKey, RowRange, index,
+        EntityProposal, EntityView, EntityWatch, IdempotencyKey, RowRange, index::IndexId,
     },
 };
 use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
 
 use super::{
-    routing::{locate, route_proposal},
+    routing::{current_index, index_parts, is_split_index, locate, route_proposal},
     watch_client::WatchClient,
 };
 use crate::{
     Topology,
     machine::{EntityCommand, EntityOutcome, Outcome},
     metrics,
-    model::ShardId,
     relay::{
         router::{RequestClass, ShardRouter},
         wire::{RelayRequest, RelayResponse},
@@ -40,17 +39,35 @@ impl ClusterEntityBackend {
         self.router.topology().map_err(|_| EntityError::Unavailable)
     }
 
+    /// Sends a request to the leader of the entity's shard. Follows the entity to its new shard if
+    /// a split moves it.
     async fn call(
         &self,
-        shard: ShardId,
-        request: RelayRequest,
+        entity: &EntityId,
+        mut request: RelayRequest,
         deadline: Instant,
     ) -> Result<RelayResponse, EntityError> {
-        let routed = self.router.call_shard(shard, RequestClass::Normal, &request, deadline).await;
-        routed.map(|routed| routed.response).map_err(|error| match error {
-            RelayError::Overloaded => EntityError::Overloaded,
-            _ => EntityError::Unavailable,
-        })
+        let mut is_retry = false;
+        loop {
+            let topology = self.topology()?;
+            if is_split_index(entity, &topology) {
+                return Err(EntityError::IndexSplit);
+            }
+            let owner = topology.shard_of(locate(entity, &topology).slot);
+            if let RelayRequest::Entities { shard, .. } = &mut request {
+                *shard = owner;
+            }
+            match self.router.call_shard(owner, RequestClass::Normal, &request, deadline).await {
+                Ok(routed) => return Ok(routed.response),
+                // `Overloaded` promises that nothing was changed, but an earlier attempt may have
+                // been applied.
+                Err(RelayError::Overloaded) if !is_retry => return Err(EntityError::Overloaded),
+                Err(_) if self.topology()?.has_split_since(owner, topology.shard_count()) => {
+                    is_retry = true;
+                }
+                Err(_) => return Err(EntityError::Unavailable),
+            }
+        }
     }
 }
 
@@ -63,11 +80,9 @@ impl EntityBackend for ClusterEntityBackend {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<EntityView, EntityError>> {
         Box::pin(async move {
-            let topology = self.topology()?;
-            let entity = locate(entity, &topology);
-            let shard = topology.shard_of(entity.slot);
-            let request = RelayRequest::ReadEntity { entity, ranges, lock_for };
-            match self.call(shard, request, deadline).await? {
+            let address = locate(entity, &*self.topology()?);
+            let request = RelayRequest::ReadEntity { entity: address, ranges, lock_for };
+            match self.call(entity, request, deadline).await? {
                 RelayResponse::View(view) => Ok(view),
                 _ => Err(EntityError::Unavailable),
             }
@@ -82,10 +97,11 @@ impl EntityBackend for ClusterEntityBackend {
     ) -> BoxFuture<'a, Result<CommitOutcome, EntityError>> {
         Box::pin(async move {
             let topology = self.topology()?;
-            let (shard, change) = route_proposal(entity, proposal, &topology)?;
+            let change = route_proposal(entity, proposal, &topology)?;
+            let shard = topology.shard_of(change.entity.slot);
             let command = Box::new(EntityCommand::Change(change));
             let request = RelayRequest::Entities { shard, command };
-            let result = match self.call(shard, request, deadline).await {
+            let result = match self.call(entity, request, deadline).await {
                 Ok(RelayResponse::Done(Outcome::Entities(EntityOutcome::Change(result)))) => {
                     Ok(result)
                 }
@@ -100,13 +116,17 @@ impl EntityBackend for ClusterEntityBackend {
     }
 
     fn watch(&self, entity: &EntityId) -> Result<EntityWatch, EntityError> {
-        let topology = self.topology()?;
-        let entity = locate(entity, &topology);
-        self.watches.watch(topology.shard_of(entity.slot), entity)
+        self.watches.watch(locate(entity, &*self.topology()?))
     }
 
     fn indexes(&self, kind: EntityKind) -> Result<Vec<EntityId>, EntityError> {
-        Ok(self.topology()?.shards().map(|shard| index::entity_id(kind, shard.0)).collect())
+        let topology = self.topology()?;
+        Ok(topology.shards().map(|shard| current_index(kind, shard, &topology)).collect())
+    }
+
+    fn index_parts(&self, index: &EntityId) -> Result<Vec<EntityId>, EntityError> {
+        let topology = self.topology()?;
+        Ok(IndexId::parse(index).map(|index| index_parts(index, &topology)).unwrap_or_default())
     }
 
     fn features(&self) -> u64 {

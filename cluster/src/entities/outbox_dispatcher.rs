@@ -17,10 +17,10 @@ use tokio::time::Instant;
 
 use super::retry_queue::{DispatchJob, JobOutcome, RetryQueue};
 use crate::{
-    Fence, ShardHandle,
+    Fence, ShardHandle, Topology,
     blobs::ClusterBlobs,
     machine::{
-        Command, EntityAddress, EntityCommand, EntityOutcome, Outcome, RoutedMessage,
+        Command, EntityAddress, EntityCommand, EntityOutcome, Outcome, ReceiveScope, RoutedMessage,
         entities::queries::{self, OutboxBatch},
     },
     model::ShardId,
@@ -171,80 +171,102 @@ impl OutboxDispatcher {
     async fn send_outbox(&self, from: ShardId, to: ShardId) -> Result<(), JobError> {
         loop {
             let (handle, fence) = self.shards.require_leader(from)?;
-            let batch = handle
-                .read(|rows| queries::outbox_batch(rows, to, MAX_BATCH_MESSAGES, MAX_BATCH_BYTES));
-            let OutboxBatch { epoch, first_seq, mut messages, .. } =
-                batch.map_err(|_| JobError::Unavailable)?;
-            if messages.is_empty() {
+            let topology = self.router.topology().map_err(|_| JobError::Unavailable)?;
+            fork_outbox(&handle, to, &topology).await?;
+            let read = handle.read(|rows| {
+                let batch = queries::outbox_batch(rows, to, MAX_BATCH_MESSAGES, MAX_BATCH_BYTES)?;
+                Ok::<_, heliograph_storage::Error>((batch, queries::outbox_forks(rows)?))
+            });
+            let (mut batch, forks) = read.map_err(|_| JobError::Unavailable)?;
+            if batch.messages.is_empty() {
                 return Ok(());
+            }
+            // With an outdated shard map, a message that was queued after a fork could reach the
+            // parent before its split. The child would then inherit a cursor that is too high.
+            if forks.iter().any(|fork| fork.child.0 >= topology.shard_count()) {
+                return Err(JobError::Unavailable);
             }
             // Check whether a backup has paused this shard's messages to other shards. Check only
             // after reading the batch, because the batch must not contain messages that were queued
             // after the pause began.
             self.check_backup_barrier(fence)?;
-            self.copy_blob((from, to), &mut messages).await?;
-            let deadline = Instant::now() + STEP_TIMEOUT;
-            let last_sent = first_seq + messages.len() as u64 - 1;
-            let command = Box::new(EntityCommand::Receive {
-                from,
-                epoch,
-                first_seq,
-                messages,
-                scope: Default::default(),
-            });
-            let request = RelayRequest::Entities { shard: to, command };
-            let routed =
-                self.router.call_shard(to, RequestClass::Internal, &request, deadline).await;
-            let routed = routed.map_err(|_| JobError::Unavailable)?;
-            let last = match routed.response {
-                RelayResponse::Done(Outcome::Entities(EntityOutcome::Received { last_seq })) => {
-                    Some(last_seq)
-                }
-                RelayResponse::Done(Outcome::Entities(EntityOutcome::StaleEpoch)) => None,
-                _ => return Err(JobError::Unavailable),
-            };
-            if last.is_none_or(|last| last + 1 < first_seq) {
-                // Messages were lost: the receiving shard lacks messages that the sending shard has
-                // already deleted. This happens after one of the two shards was restored or
-                // recovered from a quorum loss. Restart the numbering of the messages (a new epoch)
-                // so that delivery can continue.
-                tracing::error!(
-                    from = from.0,
-                    to = to.0,
-                    "entity messages between shards were lost, restarting the message numbering \
-                     of the sending shard"
-                );
-                let epoch = EntityCommand::StartEpoch;
-                propose(&handle, epoch).await?;
-                return Err(JobError::Unavailable);
+            // Send a message with a blob alone, so that earlier messages do not wait for the blob
+            // to be copied.
+            if let Some(index) = batch.messages.iter().position(|message| message.blob().is_some())
+            {
+                batch.messages.truncate(index.max(1));
             }
-            if last.is_some_and(|last| last < last_sent) {
-                return Err(JobError::Unavailable);
+            let last_seq = batch.seq_offset + batch.first_seq + batch.messages.len() as u64 - 1;
+            for fork in topology.pending_forks(to, &forks) {
+                self.send_batch(&handle, fork.child, batch.clone(), &topology).await?;
             }
+            self.send_batch(&handle, to, batch, &topology).await?;
             // Do not delete sent messages from the outbox while a backup is starting. The receiving
             // shard's snapshot may not contain these messages, so the sending shard's snapshot must
             // keep them.
             self.check_backup_barrier(fence)?;
-            let sent = EntityCommand::TruncateOutbox { to, last_seq: last_sent };
-            propose(&handle, sent).await?;
+            propose(&handle, EntityCommand::TruncateOutbox { to, last_seq }).await?;
         }
     }
 
-    /// If the first message of a batch has large content (a blob), copies that content to the
-    /// replicas of the destination shard.
-    ///
-    /// Also shortens the batch so that a message with a blob is always sent alone. Earlier messages
-    /// then do not wait for the blob to be copied.
+    /// Sends a batch to one shard. Succeeds only if that shard has now received all of it.
+    async fn send_batch(
+        &self,
+        sender: &ShardHandle,
+        to: ShardId,
+        batch: OutboxBatch,
+        topology: &Topology,
+    ) -> Result<(), JobError> {
+        let OutboxBatch { epoch, first_seq, mut messages, inherited_from, .. } = batch;
+        if let Some(first) = messages.first_mut()
+            && topology.shard_of(first.slot()) == to
+        {
+            self.copy_blob((sender.id(), to), first).await?;
+        }
+        let last_sent = first_seq + messages.len() as u64 - 1;
+        let from = inherited_from.unwrap_or(sender.id());
+        let scope = ReceiveScope {
+            slots: topology.split_slots(to),
+            is_inherited: inherited_from.is_some(),
+        };
+        let command = Box::new(EntityCommand::Receive { from, epoch, first_seq, messages, scope });
+        let request = RelayRequest::Entities { shard: to, command };
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        let routed = self.router.call_shard(to, RequestClass::Internal, &request, deadline).await;
+        let last = match routed.map_err(|_| JobError::Unavailable)?.response {
+            RelayResponse::Done(Outcome::Entities(EntityOutcome::Received { last_seq })) => {
+                Some(last_seq)
+            }
+            RelayResponse::Done(Outcome::Entities(EntityOutcome::StaleEpoch)) => None,
+            _ => return Err(JobError::Unavailable),
+        };
+        if last.is_none_or(|last| last + 1 < first_seq) {
+            // Messages were lost: the receiving shard lacks messages that the sending shard has
+            // already deleted. This happens after one of the two shards was restored or recovered
+            // from a quorum loss. Restart the numbering of the messages (a new epoch) so that
+            // delivery can continue.
+            tracing::error!(
+                from = from.0,
+                to = to.0,
+                "entity messages between shards were lost, restarting the message numbering of \
+                 the sending shard"
+            );
+            propose(sender, EntityCommand::StartEpoch).await?;
+        }
+        match last.is_some_and(|last| last >= last_sent) {
+            true => Ok(()),
+            false => Err(JobError::Unavailable),
+        }
+    }
+
+    /// If a message has large content (a blob), copies that content to the replicas of the
+    /// destination shard.
     async fn copy_blob(
         &self,
         shards: (ShardId, ShardId),
-        messages: &mut Vec<RoutedMessage>,
+        message: &mut RoutedMessage,
     ) -> Result<(), JobError> {
-        let Some(index) = messages.iter().position(|message| message.blob().is_some()) else {
-            return Ok(());
-        };
-        messages.truncate(index.max(1));
-        let Some(RoutedMessage::LinkedCopy(copied)) = messages.first_mut() else { return Ok(()) };
+        let RoutedMessage::LinkedCopy(copied) = message else { return Ok(()) };
         let Some(uploaded) = &copied.message.blob else { return Ok(()) };
         let deadline = Instant::now() + BLOB_COPY_TIMEOUT;
         let copy = self.blobs.copy(shards, &uploaded.blob, deadline);
@@ -347,6 +369,27 @@ impl OutboxDispatcher {
         propose(shard, command).await?;
         Ok(())
     }
+}
+
+/// If shard `to` was split, gives its next child an outbox of its own. Does nothing while the
+/// outbox for `to` is too long to copy.
+async fn fork_outbox(
+    sender: &ShardHandle,
+    to: ShardId,
+    topology: &Topology,
+) -> Result<(), JobError> {
+    if !topology.has_split_since(to, 0) {
+        return Ok(());
+    }
+    let fork = sender.read(|rows| {
+        let is_short = queries::outbox_len(rows, to)? <= MAX_BATCH_MESSAGES as u64;
+        let pending = topology.pending_forks(to, &queries::outbox_forks(rows)?);
+        Ok::<_, heliograph_storage::Error>(pending.first().copied().filter(|_| is_short))
+    });
+    if let Some(fork) = fork.map_err(|_| JobError::Unavailable)? {
+        propose(sender, EntityCommand::ForkOutbox(fork)).await?;
+    }
+    Ok(())
 }
 
 /// Proposes an entity command to the shard. Skips the check of the shard's limits on queued

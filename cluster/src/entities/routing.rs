@@ -1,17 +1,20 @@
 //! Converts a proposed entity change to a command for a shard. The conversion determines the hash
-//! slot and the shard of the entity, and of each recipient of its messages.
+//! slot and the shard of the entity, and of each recipient of its messages. Also names the
+//! secondary indexes of the shards.
 
 use heliograph_cluster_api::{
     NewMessage,
     entities::{
-        ChangeSet, EntityError, EntityId, EntityProposal, MailboxMessage, OutboxMessage, index,
+        ChangeSet, EntityError, EntityId, EntityKind, EntityProposal, MailboxMessage,
+        OutboxMessage,
+        index::{self, IndexId},
     },
 };
 
 use crate::{
     Topology,
     machine::{EntityAddress, EntityChange, MessageOrigin, RoutedMessage},
-    model::{MAX_INLINE_CONTENT_BYTES, ShardId, Slot},
+    model::{MAX_INLINE_CONTENT_BYTES, ShardId},
     relay::enqueue::build_enqueue,
 };
 
@@ -25,52 +28,71 @@ pub(super) fn locate(entity: &EntityId, topology: &Topology) -> EntityAddress {
     EntityAddress { slot, id: entity.clone() }
 }
 
-/// Converts a proposal to an entity change, and returns the change with the shard that must apply
-/// it.
+/// Returns the id under which a shard's index for `kind` is currently read.
+pub(super) fn current_index(kind: EntityKind, shard: ShardId, topology: &Topology) -> EntityId {
+    let end_slot = topology.split_slots(shard).map(|slots| slots.end);
+    IndexId { kind, shard: shard.0, end_slot }.entity_id()
+}
+
+/// Returns `true` if `entity` is an index whose shard was split after the id was issued.
+pub(super) fn is_split_index(entity: &EntityId, topology: &Topology) -> bool {
+    IndexId::parse(entity)
+        .is_some_and(|index| current_index(index.kind, ShardId(index.shard), topology) != *entity)
+}
+
+/// Returns the current indexes that together hold the entries of `index`.
+pub(super) fn index_parts(index: IndexId, topology: &Topology) -> Vec<EntityId> {
+    let IndexId { kind, shard, end_slot } = index;
+    let first_slot = topology.first_slot(ShardId(shard)).0;
+    let is_part = |part: &ShardId| match end_slot {
+        Some(end_slot) => (first_slot..end_slot).contains(&topology.first_slot(*part).0),
+        None => topology.original_shard(*part).0 == shard,
+    };
+    topology.shards().filter(is_part).map(|part| current_index(kind, part, topology)).collect()
+}
+
+/// Converts a proposal to an entity change. The change names only initial shards, so it stays valid
+/// if a shard is split before the change is applied.
 pub(super) fn route_proposal(
     entity: &EntityId,
     proposal: EntityProposal,
     topology: &Topology,
-) -> Result<(ShardId, EntityChange), EntityError> {
+) -> Result<EntityChange, EntityError> {
     let entity = locate(entity, topology);
-    let local_shard = topology.shard_of(entity.slot);
+    let original_shard = topology.original_shard(topology.shard_of(entity.slot));
     let EntityProposal { cause, change, response } = proposal;
     let ChangeSet { read_version, rows, blobs, increments, timers, outbox, index } = change;
     let index = (!index.is_empty()).then(|| {
-        Box::new((locate(&index::entity_id(entity.id.kind, local_shard.0), topology), index))
+        Box::new((locate(&index::entity_id(entity.id.kind, original_shard.0), topology), index))
     });
     let messages = outbox.into_iter().map(|outgoing| {
-        let (slot, message) = route_message(&entity.id, outgoing, topology)?;
-        let shard = topology.shard_of(slot);
-        Ok(((shard != local_shard).then_some(shard), message))
+        let message = route_message(&entity.id, outgoing, topology)?;
+        Ok((topology.destination(entity.slot, message.slot()), message))
     });
     let messages = messages.collect::<Result<_, EntityError>>()?;
-    Ok((
-        local_shard,
-        EntityChange {
-            cause,
-            response,
-            read_version,
-            rows,
-            increments,
-            timers,
-            messages,
-            blobs,
-            index,
-            entity,
-        },
-    ))
+    Ok(EntityChange {
+        cause,
+        response,
+        read_version,
+        rows,
+        increments,
+        timers,
+        messages,
+        blobs,
+        index,
+        entity,
+    })
 }
 
 fn route_message(
     from: &EntityId,
     outgoing: OutboxMessage,
     topology: &Topology,
-) -> Result<(Slot, RoutedMessage), EntityError> {
+) -> Result<RoutedMessage, EntityError> {
     Ok(match outgoing {
         OutboxMessage::Entity(to, body) => {
             let to = locate(&to, topology);
-            (to.slot, RoutedMessage::Entity { to, from: from.clone(), body })
+            RoutedMessage::Entity { to, from: from.clone(), body }
         }
         OutboxMessage::Mailbox(notice) => {
             let MailboxMessage { recipient, sender, message_id, priority, ttl, content } = notice;
@@ -89,8 +111,7 @@ fn route_message(
                 metadata_bytes: 0,
                 receipt: None,
             };
-            let enqueue = build_enqueue(message, MessageOrigin::Entity, topology);
-            (enqueue.mailbox.slot(), RoutedMessage::Mailbox(enqueue))
+            RoutedMessage::Mailbox(build_enqueue(message, MessageOrigin::Entity, topology))
         }
     })
 }

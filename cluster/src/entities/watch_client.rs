@@ -1,7 +1,8 @@
 //! Client side of entity watches.
 //!
 //! One task per shard long-polls the shard's leader for changes and wakes this node's watchers. The
-//! leader side is in `relay::leader::entities`.
+//! leader side is in `relay::leader::entities`. When a shard is split, its task hands the watches of
+//! the moved entities to the task of the new shard.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -95,10 +96,12 @@ impl WatchClient {
     /// Watches an entity until the returned [`EntityWatch`] is dropped.
     pub(super) fn watch(
         self: &Arc<Self>,
-        shard: ShardId,
         entity: EntityAddress,
     ) -> Result<EntityWatch, EntityError> {
         let mut state = self.state.lock();
+        // Read the shard map while holding the lock, so that `follow_splits` misses no watch.
+        let topology = self.router.topology().map_err(|_| EntityError::Unavailable)?;
+        let shard = topology.shard_of(entity.slot);
         if state.count >= MAX_WATCHES {
             return Err(EntityError::Overloaded);
         }
@@ -121,7 +124,7 @@ impl WatchClient {
         shard_watches.watched.insert((entity.clone(), id), Arc::clone(&signal));
         drop(state);
         if is_new {
-            self.tasks.spawn_critical("entity-watch", Arc::clone(self).run_shard_watch(shard));
+            self.spawn_shard_watch(shard);
         }
         Ok(EntityWatch::new(
             WatchStream { client: Arc::clone(self), shard, entity, id, signal }.boxed(),
@@ -132,7 +135,13 @@ impl WatchClient {
     /// this node no longer watches any entity in the shard.
     async fn run_shard_watch(self: Arc<Self>, shard: ShardId) {
         let (mut lease, mut is_first, mut acked_seq) = (self.router.random(), true, 0);
+        let mut shard_count = 0;
         loop {
+            if self.follow_splits(shard, &mut shard_count) {
+                // Registering again also wakes the watchers of the shard's old indexes.
+                (lease, is_first, acked_seq) = (self.router.random(), true, 0);
+                self.reset_shard(shard);
+            }
             let Some((added, removed, notify)) = self.next_request(shard) else { return };
             let long_poll = added.is_empty() && removed.is_empty();
             let watch_request =
@@ -165,6 +174,42 @@ impl WatchClient {
                 }
             }
         }
+    }
+
+    /// If the shard was split since the cluster had `shard_count` shards, moves watches to the new
+    /// shards and returns `true`. Updates `shard_count`.
+    fn follow_splits(self: &Arc<Self>, shard: ShardId, shard_count: &mut u16) -> bool {
+        let mut state = self.state.lock();
+        let Ok(topology) = self.router.topology() else { return false };
+        if !topology.has_split_since(shard, std::mem::replace(shard_count, topology.shard_count()))
+        {
+            return false;
+        }
+        let Some(shard_watches) = state.shards.get_mut(&shard) else { return false };
+        let slots = topology.slots(shard);
+        let (kept, moved) = std::mem::take(&mut shard_watches.watched)
+            .into_iter()
+            .partition(|((entity, _), _)| slots.contains(&entity.slot.0));
+        shard_watches.watched = kept;
+        let mut new_shards = Vec::new();
+        for ((entity, id), signal) in moved {
+            let owner = topology.shard_of(entity.slot);
+            let target = state.shards.entry(owner).or_insert_with(|| {
+                new_shards.push(owner);
+                ShardWatches::default()
+            });
+            target.removed.remove(&entity);
+            target.added.insert(entity.clone());
+            target.watched.insert((entity, id), signal);
+            target.notify.notify_one();
+        }
+        drop(state);
+        new_shards.into_iter().for_each(|shard| self.spawn_shard_watch(shard));
+        true
+    }
+
+    fn spawn_shard_watch(self: &Arc<Self>, shard: ShardId) {
+        self.tasks.spawn_critical("entity-watch", Arc::clone(self).run_shard_watch(shard));
     }
 
     /// Returns the entities that the next request to the shard's leader must start and stop
@@ -222,6 +267,7 @@ impl WatchClient {
 /// A stream that yields an item when the watched entity changes.
 struct WatchStream {
     client: Arc<WatchClient>,
+    /// The entity's shard when the watch was created.
     shard: ShardId,
     entity: EntityAddress,
     id: u64,
@@ -245,8 +291,14 @@ impl Drop for WatchStream {
         let mut state = self.client.state.lock();
         state.count -= 1;
         ::metrics::gauge!(metrics::ENTITY_WATCHES).set(state.count as f64);
-        let Some(shard_watches) = state.shards.get_mut(&self.shard) else { return };
-        shard_watches.watched.remove(&(self.entity.clone(), self.id));
+        // A split moves a watch only to a shard with a higher id.
+        let key = (self.entity.clone(), self.id);
+        let mut candidates = state.shards.range_mut(self.shard..).map(|(_, watches)| watches);
+        let Some(shard_watches) = candidates.find(|watches| watches.watched.contains_key(&key))
+        else {
+            return;
+        };
+        shard_watches.watched.remove(&key);
         if shard_watches.signals(&self.entity).next().is_none() {
             shard_watches.added.remove(&self.entity);
             shard_watches.removed.insert(self.entity.clone());

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::checker::{IntegrityChecker, read_record, write_record};
 use crate::{
-    machine::{RowKind, row_kind},
+    machine::{Ownership, RowKind, row_kind},
     metadata::group_ids::{QUARANTINE_GROUPS, shard_of},
     raft::{
         GroupKind, GroupLog, Proposer, ReplicaState, ShardObserver, spawn_blocking, write_durably,
@@ -105,13 +105,16 @@ pub(super) async fn copy_replica(
 
     let state = replay_log(checker, observer, group).await?;
     let mut header = CopyHeader { group, incarnation, messages: 0, pages: 0, salvaged_pages: 0 };
+    let ownership = Ownership::read(&state.read()).map_err(io::Error::other)?;
     let mut from = Vec::new();
     loop {
         let rows = state.clone();
-        let page =
+        let mut page =
             spawn_blocking(move || scan_page(&rows, from)).await.map_err(io::Error::other)?;
         let Some((last, _)) = page.last() else { break };
         from = [last.as_ref(), &[0]].concat();
+        // A message that a split has moved away may have been acknowledged in its new shard.
+        page.retain(|(key, _)| ownership.owns_row(key));
         let messages = page.iter().filter(|(key, _)| row_kind(key) == Some(RowKind::Message));
         header.messages += shard_of(group).map_or(0, |_| messages.count() as u64);
         header.pages += 1;

@@ -58,8 +58,7 @@ fn build_receipt(
         receipt: None,
     };
     let notification = build_enqueue(notification, MessageOrigin::Receipt, topology);
-    let to = topology.shard_of(notification.mailbox.slot());
-    let shard = (to != topology.shard_of(mailbox.slot())).then_some(to);
+    let shard = topology.destination(mailbox.slot(), notification.mailbox.slot());
     Some(Box::new(machine::ReceiptCommand {
         shard,
         message: notification,

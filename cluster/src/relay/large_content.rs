@@ -16,9 +16,9 @@ use super::{
     wire::{RelayRequest, RelayResponse},
 };
 use crate::{
-    blobs::{BlobReadError, ClusterBlobs},
+    blobs::{BlobLocation, BlobReadError, ClusterBlobs},
     machine::{Enqueue, MessageOrigin, Outcome},
-    model::{MAX_CONTENT_BYTES, MAX_INLINE_CONTENT_BYTES, Message, ShardId},
+    model::{MAX_CONTENT_BYTES, MAX_INLINE_CONTENT_BYTES, MailboxKey, Message},
 };
 
 /// Moves large message contents to and from blob storage.
@@ -82,13 +82,13 @@ impl LargeContent {
     /// [`RelayError::Unavailable`] if a replica that may have the content does not respond in time.
     pub(crate) async fn load(
         &self,
-        shard: ShardId,
+        mailbox: &MailboxKey,
         message: &Message,
         deadline: Instant,
     ) -> Result<Option<Message>, RelayError> {
         let mut message = message.clone();
         let Some(blob) = &message.blob else { return Ok(Some(message)) };
-        match self.blobs.reader.read(shard, blob, 0, deadline).await {
+        match self.blobs.reader.read(BlobLocation::Owner(mailbox.slot()), blob, 0, deadline).await {
             Ok(content) => {
                 message.blob = None;
                 // A message that was copied for a linked device keeps a short prefix in

@@ -79,8 +79,7 @@ impl ContactsApi {
         let topology = self.router.topology()?;
         let hasher = topology.key_hasher();
         let (mailbox, other_mailbox) = (hasher.mailbox(&device), hasher.mailbox(&other));
-        let shard = topology.shard_of(other_mailbox.slot());
-        let shard = (shard != topology.shard_of(mailbox.slot())).then_some(shard);
+        let shard = topology.destination(mailbox.slot(), other_mailbox.slot());
         let link =
             LinkRow { id, device: other, mailbox: other_mailbox, shard, content_prefix, peer_data };
         self.send_link_command(LinkCommand::Add { mailbox, public_key, link }, deadline).await

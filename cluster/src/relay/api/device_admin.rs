@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::{
     machine::{Ban, UsageTotals, sender_hash},
-    model::{DeviceId, MailboxKey, SLOT_COUNT, Slot},
+    model::{DeviceId, MailboxKey, SLOT_COUNT, ShardId, Slot},
     relay::{
         router::{RequestClass, ShardRouter},
         wire::{RelayRequest, RelayResponse},
@@ -27,14 +27,18 @@ impl DeviceAdminApi {
         DeviceCursor(from): DeviceCursor,
         deadline: Instant,
     ) -> Result<DevicePage, RelayError> {
-        let topology = self.router.topology()?;
         let mut from = MailboxKey(from);
         loop {
+            let topology = self.router.topology()?;
             let shard = topology.shard_of(from.slot());
             let request = RelayRequest::Devices { from, is_single: false };
             let routed =
-                self.router.call_shard(shard, RequestClass::Normal, &request, deadline).await?;
-            let RelayResponse::Devices { devices, next } = routed.response else {
+                self.router.call_shard(shard, RequestClass::Normal, &request, deadline).await;
+            if self.router.topology()?.has_split_since(shard, topology.shard_count()) {
+                // The response may lack the devices that have moved to the new shard.
+                continue;
+            }
+            let RelayResponse::Devices { devices, next } = routed?.response else {
                 return Err(RelayError::Unavailable);
             };
             let mut remaining_slots = (from.slot().0..SLOT_COUNT).map(Slot);
@@ -74,14 +78,14 @@ impl DeviceAdminApi {
         devices: Vec<DeviceId>,
         deadline: Instant,
     ) -> Result<Vec<SenderUsage>, RelayError> {
-        let topology = self.router.topology()?;
+        // Without a topology, the list of shards would be empty and the totals wrongly zero.
+        self.router.topology()?;
         let mut totals = vec![UsageTotals::default(); devices.len()];
         let senders: Vec<u64> = devices.iter().map(|device| sender_hash(device.as_str())).collect();
-        for shard in topology.shards() {
+        for shard in self.growing_shards() {
             let request = RelayRequest::SenderUsage { shard, senders: senders.clone() };
-            let routed =
-                self.router.call_shard(shard, RequestClass::Normal, &request, deadline).await?;
-            let RelayResponse::SenderUsage(shard_usage) = routed.response else {
+            let response = self.call_shard(shard, &request, deadline).await?;
+            let RelayResponse::SenderUsage(shard_usage) = response else {
                 return Err(RelayError::Unavailable);
             };
             totals
@@ -108,13 +112,12 @@ impl DeviceAdminApi {
             _ => return Err(RelayError::Unavailable),
         }
         let mut dropped = 0;
-        for shard in topology.shards().filter(|_| is_banned) {
+        for shard in self.growing_shards().filter(|_| is_banned) {
             let mut from = Slot(0);
             loop {
                 let request = RelayRequest::PurgeSender { shard, sender: device.clone(), from };
-                let routed =
-                    self.router.call_shard(shard, RequestClass::Normal, &request, deadline).await?;
-                let RelayResponse::Purged(count, next) = routed.response else {
+                let response = self.call_shard(shard, &request, deadline).await?;
+                let RelayResponse::Purged(count, next) = response else {
                     return Err(RelayError::Unavailable);
                 };
                 dropped += u64::from(count);
@@ -125,5 +128,29 @@ impl DeviceAdminApi {
             }
         }
         Ok(dropped)
+    }
+
+    /// Returns the ids of all shards, including those that a split adds during the iteration.
+    fn growing_shards(&self) -> impl Iterator<Item = ShardId> {
+        let exists = |shard: &ShardId| {
+            self.router.topology().is_ok_and(|topology| shard.0 < topology.shard_count())
+        };
+        (0..u16::MAX).map(ShardId).take_while(exists)
+    }
+
+    /// Sends a request to a shard's leader. Sends it again if a split of the shard interrupts it.
+    async fn call_shard(
+        &self,
+        shard: ShardId,
+        request: &RelayRequest,
+        deadline: Instant,
+    ) -> Result<RelayResponse, RelayError> {
+        loop {
+            let shard_count = self.router.topology()?.shard_count();
+            match self.router.call_shard(shard, RequestClass::Normal, request, deadline).await {
+                Err(_) if self.router.topology()?.has_split_since(shard, shard_count) => {}
+                result => return result.map(|routed| routed.response),
+            }
+        }
     }
 }

@@ -170,14 +170,13 @@ impl MessagingApi {
         messages: Vec<Arc<Message>>,
         deadline: Instant,
     ) -> Result<Vec<Message>, RelayError> {
-        let shard = self.router.topology()?.shard_of(mailbox.slot());
         let mut loaded = Vec::with_capacity(messages.len());
         for message in messages {
             if message.blob.is_none() {
                 loaded.push(Arc::unwrap_or_clone(message));
                 continue;
             }
-            match Box::pin(self.large_content.load(shard, &message, deadline)).await {
+            match Box::pin(self.large_content.load(mailbox, &message, deadline)).await {
                 Ok(message) => loaded.extend(message),
                 // Return the messages that were loaded before the error.
                 Err(_) if !loaded.is_empty() => return Ok(loaded),

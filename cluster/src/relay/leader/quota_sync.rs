@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::led_shards::LedShards;
 use crate::{
     ShardHandle, Topology,
-    machine::{Command, Outcome, QuotaOverrides, ShardQuotas},
+    machine::{Command, Outcome, Ownership, QuotaOverrides, ShardQuotas},
     model::ShardId,
 };
 
@@ -51,10 +51,18 @@ async fn sync_shards(shards: &LedShards, topology: &Topology, synced: &mut Synce
     });
     let syncs = outdated.map(|(shard, desired)| async move {
         let is_synced = sync_quotas(&shard, topology, desired.1).await
+            && has_applied_splits(&shard, topology)
             && sync_overrides(&shard, &desired.2).await;
         is_synced.then_some((shard.id(), desired))
     });
     synced.extend(join_all(syncs).await.into_iter().flatten());
+}
+
+/// Returns `true` if the shard owns the slots that the shard map assigns to it. Until then, the
+/// shard must keep the overrides of all its mailboxes, so that its child inherits them.
+fn has_applied_splits(shard: &ShardHandle, topology: &Topology) -> bool {
+    let ownership = shard.read(|rows| Ownership::read(rows));
+    ownership.is_ok_and(|ownership| ownership.slots() == topology.split_slots(shard.id()))
 }
 
 /// Updates a shard's quotas if they differ from `desired`. Returns `true` if the shard is now up to

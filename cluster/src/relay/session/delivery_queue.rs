@@ -73,7 +73,7 @@ impl Pusher {
             };
             let message = match self
                 .large_content
-                .load(entry.shard_sessions.shard, &messages[index], Instant::now() + FETCH_TIMEOUT)
+                .load(&entry.mailbox, &messages[index], Instant::now() + FETCH_TIMEOUT)
                 .await
             {
                 Ok(Some(loaded)) => Arc::new(loaded),

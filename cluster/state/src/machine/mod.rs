@@ -56,7 +56,7 @@ pub use ownership::Ownership;
 pub use quota::{check::QuotaQuery, sender_usage::UsageTotals};
 pub use rows::{
     ApiKeyRow, DeviceRow, LinkRow, OwnershipProof,
-    layout::{RowKind, row_kind},
+    layout::{RowKind, row_kind, row_slot},
     senders::hash as sender_hash,
 };
 pub use shard::{ApplyResult, ShardStateMachine};

@@ -43,6 +43,11 @@ impl Ownership {
         source.get(&layout::ownership())?.map(|value| rows::decode(&value)).transpose().map(Self)
     }
 
+    /// Decodes a key-value pair as the ownership row. Returns `None` for any other row.
+    pub fn from_row(key: &[u8], value: &[u8]) -> Option<Self> {
+        (key == layout::ownership()).then(|| rows::decode(value).ok())?.map(|row| Self(Some(row)))
+    }
+
     /// Returns the shard's slots, or `None` if the shard never took part in a split.
     pub fn slots(&self) -> Option<Range<u16>> {
         self.0.as_ref().map(|row| row.slots.clone())
@@ -55,7 +60,7 @@ impl Ownership {
 
     /// Returns `false` if the key belongs to a device, API key or message of another shard.
     pub fn owns_row(&self, key: &[u8]) -> bool {
-        self.0.is_none() || layout::parse_slot(key).is_none_or(|slot| self.owns(slot))
+        self.0.is_none() || layout::row_slot(key).is_none_or(|slot| self.owns(slot))
     }
 
     pub(super) fn owns_entity(&self, key: &EntityKey) -> bool {

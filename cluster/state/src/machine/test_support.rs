@@ -7,9 +7,12 @@ use heliograph_storage::MemoryRows;
 
 use super::{
     ApplyResult, Command, CommandBatch, Enqueue, MergedRows, MessageOrigin, Outcome, Register,
-    RegistrationRules, SendOrder, ShardConfig, ShardStateMachine,
+    RegistrationRules, SendOrder, ShardConfig, ShardStateMachine, Split,
 };
-use crate::model::{Blob, DeviceId, MailboxKey, MessageId, Priority, UploadedBlob};
+use crate::model::{
+    Blob, DeviceId, MailboxKey, MessageId, Priority, RoutingHasher, SLOT_COUNT, ShardId, Slot,
+    UploadedBlob,
+};
 
 /// A shard state machine backed by in-memory rows.
 pub struct TestShard {
@@ -48,6 +51,30 @@ impl TestShard {
     pub fn reload(&mut self) {
         self.machine.flush(&mut self.rows).unwrap();
         self.machine = ShardStateMachine::load(&self.rows, self.config).unwrap();
+    }
+
+    /// Applies a split to this shard and to a copy of it. Returns the copy, which is the child.
+    pub fn split(&mut self, split: &Split) -> Self {
+        self.machine.flush(&mut self.rows).unwrap();
+        let mut child = Self { rows: self.rows.clone(), ..Self::new(self.config) };
+        child.machine = ShardStateMachine::load(&child.rows, self.config).unwrap();
+        child.machine.set_shard(split.child);
+        for shard in [&mut *self, &mut child] {
+            assert_eq!(shard.apply_one(Command::Split(split.clone())), Outcome::Split);
+        }
+        child
+    }
+
+    /// Splits a shard that has all slots. Returns the child, which gets mailboxes `0x80` and above.
+    pub fn split_in_half(&mut self) -> Self {
+        self.split(&Split {
+            parent: ShardId(0),
+            child: ShardId(1),
+            first_slot: Slot(0),
+            child_first_slot: Slot(SLOT_COUNT / 2),
+            end_slot: SLOT_COUNT,
+            hasher: RoutingHasher::new([0; 32]),
+        })
     }
 }
 

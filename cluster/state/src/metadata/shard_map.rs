@@ -10,7 +10,10 @@ use heliograph_cluster_api::Feature;
 use serde::{Deserialize, Serialize};
 
 use super::topology::Topology;
-use crate::model::{SLOT_COUNT, ShardId, Slot};
+use crate::{
+    machine::OutboxFork,
+    model::{SLOT_COUNT, ShardId, Slot},
+};
 
 /// Maximum number of shards. Each one is a Raft group with its own heartbeats and memtable, and 256
 /// are enough to keep 100 nodes evenly loaded.
@@ -123,6 +126,20 @@ impl Topology {
     pub fn split_slots(&self, shard: ShardId) -> Option<Range<u16>> {
         let is_split = self.origin(shard).is_some() || self.has_split_since(shard, 0);
         is_split.then(|| self.slots(shard))
+    }
+
+    /// Returns the splits of `to` and of its new children that are not among a sender's `forks`,
+    /// oldest first. The sender's outbox for `to` also holds the messages for those children.
+    pub fn pending_forks(&self, to: ShardId, forks: &[OutboxFork]) -> Vec<OutboxFork> {
+        let mut pending: Vec<OutboxFork> = Vec::new();
+        for (child, &ShardOrigin { parent, first_slot }) in self.origins() {
+            if (parent == to || pending.iter().any(|fork| fork.child == parent))
+                && forks.iter().all(|fork| fork.child != child)
+            {
+                pending.push(OutboxFork { parent, child, child_first_slot: first_slot });
+            }
+        }
+        pending
     }
 
     /// Returns `true` if `shard` has lost slots since the cluster had `shard_count` shards.

@@ -5,7 +5,9 @@ use std::{path::Path, time::Duration};
 use anyhow::Context as _;
 use bytes::Bytes;
 use heliograph_cluster::{
-    backup::{BACKUP_FORMAT, BackupStats, Manifest, ManifestGroup, ReferencedBlob},
+    backup::{
+        BACKUP_FORMAT, BackupStats, Manifest, ManifestGroup, ReferencedBlob, ShardRowCounter,
+    },
     group_name,
 };
 use heliograph_cluster_api::admin::{BackupSnapshot, BlobChunkRef, PendingSnapshot};
@@ -320,19 +322,19 @@ fn scan_snapshot(
     group: u32,
     name: &str,
 ) -> Result<(BackupStats, Vec<ReferencedBlob>), ExitError> {
-    let (mut stats, mut blobs) = (BackupStats::default(), Vec::new());
-    let Some(info) = store.current(GroupId(group)) else { return Ok((stats, blobs)) };
+    let (mut counter, mut blobs) = (ShardRowCounter::default(), Vec::new());
+    let Some(info) = store.current(GroupId(group)) else { return Ok((counter.finish(), blobs)) };
     // Skip the snapshot rows of Raft group 0. That group stores the cluster's metadata, so its rows
     // have a different format than the rows of shards.
     let is_shard = group > 0;
     store
         .for_each_row(&info, |key, value| {
             if is_shard {
-                stats.add_row(key, value);
+                counter.add_row(key, value);
                 blobs.extend(ReferencedBlob::from_row(key, value));
             }
         })
         .with_context(|| format!("cannot read back the snapshot of {name}"))
         .or_exit(ExitReason::DataDirectory)?;
-    Ok((stats, blobs))
+    Ok((counter.finish(), blobs))
 }

@@ -82,8 +82,13 @@ impl EntityLeader {
         // waiting for the entity's write lock.
         let (shard, _) = self.shards.require_slot_leader(entity.slot)?;
         let (now_ms, offsets) = (shard.now_ms(), shard.calendar().offsets());
-        let view = shard.read(|rows| queries::view(rows, entity, ranges, now_ms));
-        view.map(|view| RelayResponse::View(EntityView { offsets, ..view })).map_err(storage_error)
+        let view = shard.read(|rows| {
+            let is_owned = queries::owns(rows, entity)?;
+            is_owned.then(|| queries::view(rows, entity, ranges, now_ms)).transpose()
+        });
+        // Either the shard or the reader is behind on a split, and will soon catch up.
+        let view = view.map_err(storage_error)?.ok_or(LeaderError::NotReady)?;
+        Ok(RelayResponse::View(EntityView { offsets, ..view }))
     }
 
     async fn acquire_write_lock(
@@ -187,9 +192,10 @@ fn has_capacity(
             if !change.messages.is_empty() {
                 has_capacity &= counts.inbox_len < limits.max_outbox_messages;
             }
-            for to in change.messages.iter().filter_map(|(to, _)| *to) {
-                has_capacity =
-                    has_capacity && queries::outbox_len(rows, to)? < limits.max_outbox_messages;
+            for (original, message) in &change.messages {
+                if let Some(to) = queries::outbox_for(rows, *original, message.slot())? {
+                    has_capacity &= queries::outbox_len(rows, to)? < limits.max_outbox_messages;
+                }
             }
             match key {
                 Some(key) if !has_capacity => {

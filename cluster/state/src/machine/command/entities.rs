@@ -45,7 +45,7 @@ pub enum EntityCommand {
         first_seq: u64,
         /// The messages, with consecutive sequence numbers.
         messages: Vec<RoutedMessage>,
-        /// What the sender knows about splits.
+        /// The fields that matter only after a split.
         #[serde(default, skip_serializing_if = "ReceiveScope::is_default")]
         scope: ReceiveScope,
     },

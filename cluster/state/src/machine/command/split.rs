@@ -1,4 +1,4 @@
-//! The commands' types for shard splits. `docs/reference/rows.md` explains the rules.
+//! The arguments of the commands for shard splits. `docs/reference/rows.md` explains the rules.
 
 use std::ops::Range;
 

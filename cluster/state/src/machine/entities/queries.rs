@@ -26,8 +26,8 @@ use crate::{
 /// Approximate maximum number of bytes that one read of an entity's rows returns. Most entities are
 /// small enough for a single read.
 const MAX_VIEW_BYTES: usize = 64 * 1024;
-/// What an index entry of another shard counts toward [`MAX_VIEW_BYTES`]. One read then skips at
-/// most 4,096 such entries, which takes a few milliseconds.
+/// The size with which an index entry of another shard counts toward [`MAX_VIEW_BYTES`]. One read
+/// then skips at most 4,096 such entries, which takes a few milliseconds.
 const SKIPPED_ENTRY_BYTES: usize = 16;
 
 /// Counts of a shard's entity messages and idempotency keys.

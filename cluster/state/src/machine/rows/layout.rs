@@ -370,7 +370,7 @@ pub(crate) fn split_range() -> (Vec<u8>, Vec<u8>) {
 
 /// Returns the slot of the device, mailbox or entity that a row belongs to. For an entry of the
 /// expiry index, returns the slot of its message. Returns `None` for other shard-wide rows.
-pub(crate) fn parse_slot(key: &[u8]) -> Option<Slot> {
+pub fn row_slot(key: &[u8]) -> Option<Slot> {
     match (u16::from_be_bytes(*key.first_chunk()?), *key.get(2)?) {
         (SHARD_WIDE, EXPIRY) => parse_expiry(key).map(|(_, mailbox, ..)| mailbox.slot()),
         (SHARD_WIDE, _) => None,
