@@ -82,6 +82,7 @@ fn run(command: Command) -> Result<(), ExitError> {
             Ok(())
         }
         Command::Completions(args) => cli::generate::print_completions(&args),
+        Command::Kubernetes(command) => cli::kubernetes::run(&command),
         Command::Manual(args) => cli::generate::write_man_pages(&args),
         Command::StateDigest(args) => cli::state_digest::run(&args),
     }

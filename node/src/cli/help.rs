@@ -152,6 +152,8 @@ const EXAMPLES: &[&str] = &[
     "radio --name Echo --auto-reply 'Got it'",
     "config schema > heliograph.schema.json",
     "completions bash > /etc/bash_completion.d/heliograph",
+    "kubernetes apply --namespace relay --statefulset heliograph --revision 5f0c6e1d",
+    "kubernetes check-rollback --namespace relay --statefulset heliograph --pods 3",
     "manual man",
     "state-digest /var/lib/heliograph",
 ];

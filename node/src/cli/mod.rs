@@ -15,6 +15,7 @@ pub(crate) mod doctor;
 pub(crate) mod generate;
 mod help;
 pub(crate) mod init_tls;
+pub(crate) mod kubernetes;
 pub(crate) mod mesh;
 pub(crate) mod mosaic;
 pub(crate) mod one_server;
@@ -40,6 +41,7 @@ use crate::{
         doctor::DoctorArgs,
         generate::{CompletionsArgs, ConfigCommand, ManPagesArgs},
         init_tls::InitTlsArgs,
+        kubernetes::KubernetesCommand,
         mesh::MeshArgs,
         mosaic::MosaicArgs,
         radio::RadioArgs,
@@ -115,6 +117,9 @@ pub(crate) enum Command {
     Config(ConfigCommand),
     /// Print a shell completion script
     Completions(CompletionsArgs),
+    /// Run a step of the Helm chart inside a pod
+    #[command(subcommand, hide = true)]
+    Kubernetes(KubernetesCommand),
     /// Generate man pages for packaging
     #[command(hide = true)]
     Manual(ManPagesArgs),

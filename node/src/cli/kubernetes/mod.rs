@@ -1,0 +1,128 @@
+//! `heliograph kubernetes`: the commands that the Helm chart's Jobs run (ADR 29).
+//!
+//! - [`plan`]: the state that the chart's values ask for.
+//! - [`rollout`]: the steps that lead to that state.
+//! - [`api`]: the client for the Kubernetes API.
+
+mod api;
+mod plan;
+mod rollout;
+#[cfg(test)]
+mod tests;
+
+use std::{env, process::Stdio, time::Duration};
+
+use anyhow::{Context as _, anyhow, ensure};
+use clap::{Args, Subcommand};
+use tokio::{io::AsyncWriteExt as _, process::Command, time::timeout};
+
+use self::{
+    api::ApiServer,
+    plan::Plan,
+    rollout::{Cluster, ClusterStep, Rollout},
+};
+use crate::{
+    cli::{console::outln, runtime::block_on},
+    exit::{ExitError, ExitReason, OrExit as _},
+    signals::{SignalEvent, Signals},
+};
+
+/// The subcommands of `kubernetes`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum KubernetesCommand {
+    /// Bring the pods, the cluster and the volumes to the state that the chart's values describe
+    Apply {
+        #[command(flatten)]
+        target: Target,
+        /// Revision of the values for which this Job was created
+        #[arg(long, value_name = "HASH")]
+        revision: String,
+        /// Maximum time for all steps
+        #[arg(long, default_value = "24h", value_parser = humantime::parse_duration)]
+        timeout: Duration,
+    },
+    /// Fail if a rollback would stop the pods of nodes that were not decommissioned
+    CheckRollback {
+        #[command(flatten)]
+        target: Target,
+        /// Number of pods that the rollback would set
+        #[arg(long, value_name = "COUNT")]
+        pods: u64,
+    },
+}
+
+/// The StatefulSet of a Helm release.
+#[derive(Debug, Args)]
+pub(crate) struct Target {
+    /// Kubernetes namespace of the release
+    #[arg(long, value_name = "NAME")]
+    namespace: String,
+    /// Name of the release's StatefulSet
+    #[arg(long, value_name = "NAME")]
+    statefulset: String,
+}
+
+/// Runs `heliograph kubernetes`.
+pub(crate) fn run(command: &KubernetesCommand) -> Result<(), ExitError> {
+    block_on(async {
+        // The first process of a container ignores a signal for which it has no handler.
+        let mut signals = Signals::listen().context("cannot install signal handlers")?;
+        tokio::select! {
+            biased; // A Job that was deleted must not take another step.
+            () = async { while signals.recv().await != SignalEvent::Shutdown {} } => {
+                Err(ExitError::new(ExitReason::Interrupted, anyhow!("the Job was stopped")))
+            }
+            result = execute(command) => result,
+        }
+    })
+}
+
+async fn execute(command: &KubernetesCommand) -> Result<(), ExitError> {
+    let (KubernetesCommand::Apply { target, .. } | KubernetesCommand::CheckRollback { target, .. }) =
+        command;
+    let namespace = &ApiServer::in_cluster(&target.namespace).or_exit(ExitReason::Configuration)?;
+    let name = target.statefulset.as_str();
+    let result = match command {
+        KubernetesCommand::Apply { revision, timeout: limit, .. } => {
+            let cluster = &ClusterCommands { timeout: *limit };
+            let rollout = Rollout { namespace, cluster, name, revision };
+            timeout(*limit, rollout.run()).await.unwrap_or_else(|_| {
+                Err(anyhow!("timed out: `heliograph cluster status` shows what is missing"))
+            })
+        }
+        KubernetesCommand::CheckRollback { pods, .. } => {
+            rollout::check_rollback(namespace, name, *pods).await
+        }
+    };
+    result.or_exit(ExitReason::Remote)
+}
+
+/// Runs the `cluster` commands that an operator would run, so that the Job's log shows their
+/// output. They take the admin token and the CA from the environment.
+struct ClusterCommands {
+    timeout: Duration,
+}
+
+impl Cluster for ClusterCommands {
+    async fn run(&self, step: ClusterStep, plan: &Plan) -> anyhow::Result<()> {
+        let args: &[&str] = match step {
+            ClusterStep::Init => &["cluster", "init"],
+            ClusterStep::RemoveNodes => &["cluster", "apply", "--wait=removed"],
+            ClusterStep::Converge => &["cluster", "apply", "--wait"],
+        };
+        outln!("running heliograph {}", args.join(" "));
+        let mut child = Command::new(env::current_exe()?)
+            .args(args)
+            .args(["-f", "-", "--url", &plan.admin_urls])
+            .arg(format!("--timeout={}s", self.timeout.as_secs()))
+            .stdin(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .context("cannot start a process")?;
+        let mut stdin = child.stdin.take().context("the process has no standard input")?;
+        stdin.write_all(plan.desired_state.as_bytes()).await?;
+        drop(stdin);
+        ensure!(child.wait().await?.success(), "`{}` failed", args.join(" "));
+        Ok(())
+    }
+}

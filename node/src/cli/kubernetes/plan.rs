@@ -1,0 +1,77 @@
+//! The plan that the chart stores in the annotations of its StatefulSet.
+
+use anyhow::Context as _;
+use serde::Deserialize;
+use serde_json::Value;
+
+/// The annotation with all fields of a [`Plan`] except the desired state, as JSON.
+pub(super) const PLAN_ANNOTATION: &str = "heliograph/plan";
+/// The annotation with the document for `cluster apply`.
+pub(super) const STATE_ANNOTATION: &str = "heliograph/desired-state";
+
+/// The state that the chart's values ask for.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Plan {
+    /// A hash of the values. The Jobs that were rendered with this plan have it as a label.
+    pub(super) revision: String,
+    /// The number of pods, which is the highest wanted node id. It is 0 during a quorum recovery.
+    pub(super) pods: u64,
+    /// The minimum size of each node's volume, as a Kubernetes quantity.
+    pub(super) volume_size: String,
+    /// Comma-separated admin API URLs of nodes that stay in the cluster.
+    pub(super) admin_urls: String,
+    /// The document for `cluster apply`.
+    #[serde(skip)]
+    pub(super) desired_state: String,
+}
+
+/// The parts of the chart's StatefulSet that the Job needs.
+#[derive(Debug)]
+pub(super) struct StatefulSet {
+    pub(super) plan: Plan,
+    /// The number of pods that Kubernetes is told to run.
+    pub(super) replicas: u64,
+    /// The number of pods that exist, or `None` until Kubernetes has seen the latest change.
+    pub(super) existing_pods: Option<u64>,
+    pub(super) resource_version: Value,
+}
+
+impl StatefulSet {
+    pub(super) fn parse(object: &Value) -> anyhow::Result<Self> {
+        let (metadata, status) = (&object["metadata"], &object["status"]);
+        let annotation = |name| {
+            metadata["annotations"][name].as_str().with_context(|| {
+                format!("the StatefulSet has no annotation {name}: set `membership: automatic`")
+            })
+        };
+        let mut plan: Plan = serde_json::from_str(annotation(PLAN_ANNOTATION)?)
+            .with_context(|| format!("the annotation {PLAN_ANNOTATION} is invalid"))?;
+        annotation(STATE_ANNOTATION)?.clone_into(&mut plan.desired_state);
+        let is_current = status["observedGeneration"] == metadata["generation"];
+        Ok(Self {
+            plan,
+            replicas: replicas(object)?,
+            existing_pods: status["replicas"].as_u64().filter(|_| is_current),
+            resource_version: metadata["resourceVersion"].clone(),
+        })
+    }
+}
+
+/// Returns the number of pods that a StatefulSet is told to run.
+pub(super) fn replicas(stateful_set: &Value) -> anyhow::Result<u64> {
+    stateful_set["spec"]["replicas"].as_u64().context("the StatefulSet has no `spec.replicas`")
+}
+
+/// Converts a Kubernetes quantity, such as `50Gi` or `1.5T`, to a number of bytes.
+pub(super) fn parse_quantity(text: &str) -> anyhow::Result<f64> {
+    let decimal = ["k", "M", "G", "T", "P"].into_iter().zip(1..).map(|(unit, n)| (unit, 1e3, n));
+    let binary = ["Ki", "Mi", "Gi", "Ti", "Pi"].into_iter().zip(1..);
+    let binary = binary.map(|(unit, n)| (unit, 1024.0, n));
+    // Kubernetes stores a fractional number of bytes, such as 1.1Gi, in thousandths.
+    let mut units = decimal.chain(binary).chain([("m", 1e3, -1), ("", 1.0, 0)]);
+    let bytes = units.find_map(|(unit, base, exponent)| {
+        Some((text.strip_suffix(unit)?.parse::<f64>().ok()? * f64::powi(base, exponent)).round())
+    });
+    bytes.with_context(|| format!("{text:?} is not a size such as 50Gi"))
+}

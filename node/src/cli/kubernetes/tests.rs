@@ -1,0 +1,204 @@
+//! Tests of the Job's steps against a fake Kubernetes namespace and a fake cluster.
+
+use std::cell::RefCell;
+
+use anyhow::ensure;
+use http::Method;
+use serde_json::{Value, json};
+
+use super::{
+    api::Namespace,
+    plan::{PLAN_ANNOTATION, Plan, STATE_ANNOTATION, parse_quantity},
+    rollout::{Cluster, ClusterStep, Rollout, check_rollback},
+};
+
+/// A release whose plan has the revision `for-N` if it asks for N pods.
+#[derive(Default)]
+struct Release {
+    planned_pods: u64,
+    replicas: u64,
+    resource_version: u64,
+    /// The size of the claim of node 1, which is the only claim.
+    claim_size: Option<&'static str>,
+    /// The revisions of the Jobs that exist.
+    jobs: Vec<&'static str>,
+    /// The beginning of an event that fails.
+    failing: Option<&'static str>,
+    /// An event that never completes.
+    hanging: Option<&'static str>,
+    /// An event, and the number of pods in a plan that arrives just before that event takes effect.
+    upgrade: Option<(&'static str, u64)>,
+    /// The changes that were made, in order.
+    events: Vec<String>,
+}
+
+struct Fake(RefCell<Release>);
+
+impl Fake {
+    async fn run_job(release: Release) -> (anyhow::Result<()>, Vec<String>) {
+        let revision = &format!("for-{}", release.planned_pods);
+        let fake = &Self(RefCell::new(release));
+        let result = Rollout { namespace: fake, cluster: fake, name: "hg", revision }.run().await;
+        (result, fake.0.take().events)
+    }
+}
+
+impl Release {
+    fn new(replicas: u64, planned_pods: u64) -> Self {
+        Self { replicas, planned_pods, ..Self::default() }
+    }
+
+    fn begin(&mut self, event: &str) -> anyhow::Result<()> {
+        ensure!(self.failing.is_none_or(|failing| !event.starts_with(failing)), "rejected");
+        if let Some((_, pods)) = self.upgrade.take_if(|(trigger, _)| *trigger == event) {
+            self.planned_pods = pods;
+            self.resource_version += 1;
+        }
+        Ok(())
+    }
+
+    fn get(&self, resource: &str) -> Option<Value> {
+        let pods = self.planned_pods;
+        let plan = json!({
+            "revision": format!("for-{pods}"), "pods": pods, "volumeSize": "1Ti", "adminUrls": "",
+        });
+        let job = |name| json!({ "metadata": { "name": name, "labels": { "heliograph/revision": name } } });
+        match resource {
+            "statefulsets/hg" => Some(json!({
+                "metadata": {
+                    "resourceVersion": self.resource_version,
+                    "annotations": { PLAN_ANNOTATION: plan.to_string(), STATE_ANNOTATION: "" },
+                },
+                "spec": { "replicas": self.replicas },
+                "status": { "replicas": self.replicas },
+            })),
+            "jobs?labelSelector=heliograph/statefulset%3Dhg" => {
+                Some(json!({ "items": Vec::from_iter(self.jobs.iter().map(job)) }))
+            }
+            "persistentvolumeclaims/data-hg-1" => Some(json!({
+                "spec": { "resources": { "requests": { "storage": self.claim_size? } } },
+                "status": { "phase": "Bound" },
+            })),
+            _ => None,
+        }
+    }
+}
+
+impl Namespace for Fake {
+    async fn call(
+        &self,
+        _: Method,
+        resource: &str,
+        body: Option<Value>,
+    ) -> anyhow::Result<Option<Value>> {
+        let mut release = self.0.borrow_mut();
+        let Some(body) = body else { return Ok(release.get(resource)) };
+        let event = if let Some(replicas) = body["spec"]["replicas"].as_u64() {
+            let event = format!("scale {replicas}");
+            release.begin(&event)?;
+            let expected = body["metadata"]["resourceVersion"].as_u64();
+            if expected.is_some_and(|expected| expected != release.resource_version) {
+                return Ok(None);
+            }
+            release.replicas = replicas;
+            event
+        } else if let Some(job) = resource.strip_prefix("jobs/") {
+            release.jobs.retain(|other| *other != job);
+            format!("delete {job}")
+        } else {
+            release.begin("grow")?;
+            release.claim_size = Some("1Ti");
+            "grow".to_owned()
+        };
+        release.events.push(event);
+        Ok(Some(body))
+    }
+}
+
+impl Cluster for Fake {
+    async fn run(&self, step: ClusterStep, plan: &Plan) -> anyhow::Result<()> {
+        let event = format!("{step:?} {}", plan.pods);
+        self.0.borrow_mut().begin(&event)?;
+        if self.0.borrow().hanging == Some(&event) {
+            std::future::pending::<()>().await;
+        }
+        self.0.borrow_mut().events.push(event);
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pods_start_before_nodes_join_and_stop_after_nodes_are_removed() {
+    for (from, to, expected) in [
+        (1, 3, &["scale 3", "Init 3", "RemoveNodes 3", "Converge 3"][..]),
+        (7, 3, &["RemoveNodes 3", "scale 3", "Converge 3"]),
+        (3, 0, &["scale 0"]),
+    ] {
+        let (result, events) = Fake::run_job(Release::new(from, to)).await;
+        result.unwrap();
+        assert_eq!(events, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_removal_stops_no_pod() {
+    let release = Release { failing: Some("RemoveNodes"), ..Release::new(7, 3) };
+    let (result, events) = Fake::run_job(release).await;
+    assert!(result.is_err());
+    assert_eq!(events, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn outdated_job_follows_the_new_plan_and_stops_no_pod() {
+    for (trigger, hanging) in
+        [("RemoveNodes 3", None), ("RemoveNodes 3", Some("RemoveNodes 3")), ("scale 3", None)]
+    {
+        let upgrade = Some((trigger, 7));
+        let release = Release { upgrade, hanging, jobs: vec!["for-3"], ..Release::new(7, 3) };
+        let (result, mut events) = Fake::run_job(release).await;
+        result.unwrap();
+        events.retain(|event| event != "RemoveNodes 3");
+        assert_eq!(events, ["Init 7", "RemoveNodes 7", "Converge 7", "delete for-3"], "{trigger}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_deletes_earlier_jobs_first_and_keeps_itself() {
+    let release = Release { jobs: vec!["for-7", "for-3"], ..Release::new(3, 3) };
+    let (_, events) = Fake::run_job(release).await;
+    assert_eq!(events, ["delete for-7", "Init 3", "RemoveNodes 3", "Converge 3"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_smaller_volumes_grow() {
+    for (size, times) in [("50Gi", 1), ("1T", 1), ("1024Gi", 0), ("2Ti", 0)] {
+        let release = Release { claim_size: Some(size), ..Release::new(3, 3) };
+        let (result, events) = Fake::run_job(release).await;
+        result.unwrap();
+        assert_eq!(events.iter().filter(|event| *event == "grow").count(), times, "{size}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn volume_that_cannot_grow_fails_the_job_after_the_other_steps() {
+    let release = Release { claim_size: Some("1Gi"), failing: Some("grow"), ..Release::new(1, 3) };
+    let (result, events) = Fake::run_job(release).await;
+    assert!(result.unwrap_err().to_string().contains("allowVolumeExpansion"));
+    assert_eq!(events.last().unwrap(), "Converge 3");
+}
+
+#[tokio::test]
+async fn rollback_to_fewer_pods_is_rejected() {
+    let fake = Fake(RefCell::new(Release::new(5, 5)));
+    for (pods, is_allowed) in [(4, false), (5, true), (6, true)] {
+        assert_eq!(check_rollback(&fake, "hg", pods).await.is_ok(), is_allowed, "{pods}");
+    }
+}
+
+#[test]
+fn quantities_are_converted_to_bytes() {
+    for (text, bytes) in [("12", 12), ("1.5Ki", 1536), ("2G", 2_000_000_000), ("3000m", 3)] {
+        assert_eq!(parse_quantity(text).unwrap() as u64, bytes, "{text}");
+    }
+    assert!(parse_quantity("50GB").is_err());
+}
