@@ -1,6 +1,5 @@
-# Values marked "Initial" take effect only when the cluster is first formed. `helm upgrade` does not
-# change them in an existing cluster. Nodes report a value that is set here but not in force as
-# configuration drift, with the command that fixes it. See docs/guides/configuration.md.
+# Every install and upgrade applies these values to the cluster. With manual membership, values marked
+# "Initial" take effect only when the cluster is first formed. See docs/guides/kubernetes.md.
 #
 # docs/reference/chart-values.md is generated from the comments in this file.
 
@@ -27,46 +26,74 @@ image:
 # pods also use global.imagePullSecrets.
 imagePullSecrets: []
 
-# Number of nodes. Each node is a pod with its own volume. To add a node to a running cluster, you
-# also need a join token. Before you lower this number, run `heliograph cluster remove` for each
-# node that will go away. See docs/guides/kubernetes.md.
+# Number of nodes. Each node is a pod with its own volume. New nodes join by themselves, and surplus
+# nodes are decommissioned before their pods stop. See docs/guides/kubernetes.md.
 nodes: 3
-# Ids of the nodes that you removed with `heliograph cluster remove`, for example [4, 5]. List a
-# node here before you lower `nodes` to delete its pod.
+# Ids of nodes to decommission although `nodes` includes them, for example [2]. With manual
+# membership: the nodes that you removed with `heliograph cluster remove` before you lowered `nodes`.
 removedNodes: []
-# Secret with join tokens, which let a node with an empty disk join a running cluster. Each key is a
-# node id, and its value is that node's token. Create the Secret when you need the first token.
-joinSecretName: heliograph-join
-# Initial. Number of nodes that store each mailbox: 1 (for evaluation), 3 or 5. To change it,
-# restore a backup into a new cluster.
+# Initial. Number of nodes that store each mailbox: 1 (for evaluation), 3 or 5.
 replicas: 3
-# Initial. Number of shards that the mailboxes are spread over. It cannot be changed later.
-shards: 16
+# Number of shards that a new cluster starts with. Leave this unset, because shards split
+# automatically as the cluster grows.
+shards: null
 # Availability zones to spread replicas across. Example entry:
 # { name: eu-west-1a, storageClass: disks-1a }. The storage class must create volumes only in that
 # zone. The chart assigns nodes to the zones round-robin. A node cannot change its zone.
 zones: []
+# The zones of nodes whose volumes were created before you set `zones`, by node id. Example:
+# { "1": eu-west-1b, "2": eu-west-1a }.
+nodeZones: {}
+# Cluster settings, with the names and values of `heliograph cluster set`. Example:
+# { message-size: 32KiB }. A change restarts no pod. A setting that you delete here keeps its value.
+settings: {}
 
-# Required. The cluster id (32 hexadecimal digits) from the cluster.toml that `heliograph init-tls`
-# created.
+# Who adds and removes nodes: the chart (automatic), or you (manual). The default is automatic, but
+# it is manual if clusterId is set, as in chart 0.2. See docs/guides/kubernetes-manual.md.
+membership: ""
+# The cluster id, as 32 hexadecimal digits. By default, it is derived from the namespace and the
+# release's name. It cannot be changed later. If you set it, also set `membership`.
 clusterId: ""
+# Secret with join tokens, for manual membership only. Each key is a node id, and its value is that
+# node's token. Create the Secret when you need the first token.
+joinSecretName: heliograph-join
 
-# The certificates that nodes use for each other and for clients.
+# A ValidatingAdmissionPolicy that stops `kubectl scale` and edits from removing the nodes' pods.
+admissionPolicy:
+  # Creates the policy, which requires Kubernetes 1.30 and permission to create cluster-wide objects.
+  enabled: false
+
+# Recovery after a majority of the volumes was lost. See docs/guides/kubernetes.md.
+quorumRecovery:
+  # Ids of the nodes whose volumes survived, for example [1]. While this list is not empty, ALL NODES
+  # ARE STOPPED, and a Job prints the recovery plan.
+  survivors: []
+  # Applies the recovery plan. Messages that only the lost nodes had stored are lost.
+  loseData: false
+
+# The certificate authorities (CAs) with which nodes issue their own certificates.
 tls:
-  # Secret with the certificates and keys from `heliograph init-tls`. It needs cluster-ca.crt,
-  # client-ca.crt and four files for each node N: node-N.crt, node-N.key, node-N-https.crt and
-  # node-N-https.key. See docs/guides/kubernetes.md.
+  # Secret with cluster-ca.crt, cluster-ca.key, client-ca.crt and client-ca.key from
+  # `heliograph init-tls`. For manual membership, see docs/guides/kubernetes-manual.md.
   secretName: heliograph-tls
+  # Lets cert-manager create and renew the CA, instead of `heliograph init-tls`.
+  certManager:
+    # Creates a Certificate, which cert-manager stores in the Secret tls.secretName.
+    enabled: false
+    # The issuer of the CA, for example { kind: ClusterIssuer, name: company }. It must be able to
+    # issue an intermediate CA. By default, the CA is self-signed.
+    issuerRef: {}
+    # Lifetime of the CA certificate.
+    duration: 43800h
 
 # Settings for clients and their connections.
 client:
   # Initial. Which new devices may register: any (open, the default), those that prove their key
-  # (signed), invited ones (invite) or imported ones (closed). In an existing cluster, run
-  # `heliograph cluster set registration`.
+  # (signed), invited ones (invite) or imported ones (closed).
   registration: ""
   # Initial. How WebSocket clients confirm a message. With pong (the default), a WebSocket Pong
   # counts as confirmation. With explicit, the app must confirm. Use explicit if a proxy sends the
-  # Pongs. In an existing cluster, run `heliograph cluster set acknowledgement`.
+  # Pongs.
   acknowledgement: ""
   # Public URL of the cluster, for example https://relay.example.org.
   publicUrl: ""
@@ -128,8 +155,7 @@ operator:
 
 # Push notifications, which wake sleeping devices.
 push:
-  # Initial. Whether the cluster sends push notifications. The default, null, means true. In an
-  # existing cluster, run `heliograph cluster set push`.
+  # Initial. Whether the cluster sends push notifications. The default, null, means true.
   enabled: null
   # Contact email address for push services. Defaults to client.publicUrl.
   contact: ""
@@ -139,11 +165,9 @@ push:
 
 # STUN and TURN servers that let calls traverse NAT.
 calls:
-  # Initial. STUN servers, such as [stun:turn.example.org:3478]. In an existing cluster, run
-  # `heliograph cluster set stun-urls`.
+  # Initial. STUN servers, such as [stun:turn.example.org:3478].
   stunUrls: null
-  # Initial. TURN servers, such as [turn:turn.example.org:3478]. In an existing cluster, run
-  # `heliograph cluster set turn-urls`.
+  # Initial. TURN servers, such as [turn:turn.example.org:3478].
   turnUrls: null
   # Secret with the TURN servers' shared secret, under the key `turn-secret`. Required if
   # calls.turnUrls is set.
@@ -255,13 +279,13 @@ mosaic:
 
 # The admin API, used by the web console and by commands such as `heliograph cluster status`.
 admin:
-  # Secret whose key `token` holds the admin token, at least 32 characters long. The admin API is
-  # disabled if this is empty.
+  # Secret whose key `token` holds the admin token, at least 32 characters long. Required with
+  # automatic membership. Otherwise, the admin API is disabled if this is empty.
   secretName: ""
   # The Service for the admin API.
   service:
-    # Exposes the admin API to other pods over HTTPS. If false, the API listens on loopback without
-    # TLS, and you reach it with `kubectl exec` or `kubectl port-forward`.
+    # Creates the Service, which uses HTTPS. Without it, use `kubectl exec` or
+    # `kubectl port-forward`. With manual membership, the API then listens only on loopback.
     enabled: false
     # Port of the Service.
     port: 7401
@@ -269,8 +293,8 @@ admin:
 # Scheduled backups of the running cluster. See docs/guides/backup.md.
 backup:
   # Cron schedule of the backups, usually in UTC, for example "30 2 * * *". An empty value disables
-  # backups. Backups need admin.service.enabled to be true. If you set client.tlsSecretName, that
-  # Secret needs a `ca.crt` and a certificate that covers the pods' DNS names.
+  # backups. With manual membership, backups need admin.service.enabled, and the Secret
+  # client.tlsSecretName needs a `ca.crt` and a certificate that covers the pods' DNS names.
   schedule: ""
   # Object store location for the backups, for example s3://bucket/folder.
   destination: ""
@@ -404,9 +428,12 @@ openshift: null
 
 # The nodes' data volumes. They are kept when a pod is deleted or the release is uninstalled.
 persistence:
-  # Size of each node's volume. A change affects only new volumes. To expand a volume, see
+  # Size of each node's volume. If you increase it, the chart expands the existing volumes. See
   # docs/guides/kubernetes.md.
   size: 50Gi
+  # The size that the release was installed with. Set it before you change persistence.size with a
+  # tool that only renders the chart, such as Argo CD. Helm and Flux do not need it.
+  initialSize: ""
   # Storage class. Defaults to the Kubernetes cluster's default class. Local disks work best,
   # because Heliograph replicates the data itself.
   storageClass: ""
@@ -438,8 +465,7 @@ priorityClassName: ""
 # Additional annotations of the pods.
 podAnnotations: {}
 # Additional environment variables for the nodes. They can set any configuration key, for example
-# { name: HELIOGRAPH_LIMITS__MAILBOX_SIZE, value: 128MiB }. The `HELIOGRAPH_LIMITS__` variables take
-# effect only when the cluster is first created.
+# { name: HELIOGRAPH_CLUSTER__REPLACE_AFTER, value: 30m }. For limits, use `settings` instead.
 extraEnv: []
 
 # Labels for all objects and pods.
@@ -479,6 +505,14 @@ overrides:
   backupCronJob: {}
   # The template of the chaos test Job.
   chaosCronJob: {}
+  # The Job that applies the values.
+  applyJob: {}
+  # The ServiceAccount of the Job that applies the values.
+  applyServiceAccount: {}
+  # The Job that recovers from a lost quorum.
+  recoverJob: {}
+  # The Certificate for cert-manager.
+  certificate: {}
   # The pod of `helm test`.
   testPod: {}
   # The PodDisruptionBudget.

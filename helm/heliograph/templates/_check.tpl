@@ -1,7 +1,8 @@
 {{- /* Rejects values that the nodes would reject or that would fail silently later. */ -}}
 {{- define "heliograph.validateValues" -}}
 {{- $values := include "heliograph.values" . | fromJson -}}
-{{- if not (regexMatch "^[0-9a-f]{32}$" $values.clusterId) -}}
+{{- $isAutomatic := include "heliograph.isAutomatic" . -}}
+{{- if not (regexMatch "^[0-9a-f]{32}$" (ternary $values.clusterId (include "heliograph.clusterId" .) (empty $isAutomatic))) -}}
 {{- fail "clusterId must be 32 hexadecimal digits: copy the id from the cluster.toml that `heliograph init-tls` created" -}}
 {{- end -}}
 {{- if not (has (int $values.replicas) (list 1 3 5)) -}}
@@ -10,36 +11,21 @@
 {{- if lt (int $values.nodes) (int $values.replicas) -}}
 {{- fail (printf "nodes is %d, but replicas is %d, and each replica needs its own node: increase nodes or decrease replicas" (int $values.nodes) (int $values.replicas)) -}}
 {{- end -}}
-{{- $removed := list -}}
-{{- range $values.removedNodes -}}
-{{- /* A stale entry would allow a later scale-down without removing the node first. */ -}}
-{{- if le (int .) (int $values.nodes) -}}
-{{- fail (printf "node %d is listed in removedNodes, but nodes includes it: delete it from removedNodes (to clear the list, use --set-json 'removedNodes=[]')" (int .)) -}}
-{{- end -}}
-{{- $removed = append $removed (int .) -}}
-{{- end -}}
-{{- /* The lookup finds nothing without access to a cluster, as in `helm template`. */ -}}
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "heliograph.fullname" .) -}}
-{{- range untilStep (int .spec.replicas) (int $values.nodes) -1 -}}
-{{- if not (has . $removed) -}}
-{{- fail (printf "nodes is %d, which would stop node %d while it may still hold replicas: first run `heliograph cluster remove %d --wait`, then add the node to removedNodes" (int $values.nodes) . .) -}}
-{{- end -}}
-{{- end -}}
-{{- end -}}
+{{- include "heliograph.validateMembership" . -}}
 {{- if and $values.client.tlsSecretName $values.acme.names -}}
 {{- fail "client.tlsSecretName and acme.names both provide the client certificate: set only one of them" -}}
 {{- end -}}
 {{- if and $values.admin.service.enabled (not $values.admin.secretName) -}}
 {{- fail "admin.service.enabled requires admin.secretName: set it to a Secret with the admin token in the key `token`" -}}
 {{- end -}}
-{{- if and $values.admin.service.enabled $values.acme.names -}}
+{{- if and $values.admin.service.enabled $values.acme.names (not $isAutomatic) -}}
 {{- fail "admin.service.enabled cannot be combined with acme.names, because the CLI could not verify the admin API's certificate: set admin.service.enabled to false, and use `kubectl exec` or `kubectl port-forward`" -}}
 {{- end -}}
 {{- if $values.backup.schedule -}}
 {{- if not (and $values.backup.destination $values.backup.keysClaimName) -}}
 {{- fail "backup.schedule requires backup.destination (s3://bucket/folder) and backup.keysClaimName (a volume for the encryption keys)" -}}
 {{- end -}}
-{{- if not $values.admin.service.enabled -}}
+{{- if not (include "heliograph.isAdminExposed" .) -}}
 {{- fail "backup.schedule requires admin.service.enabled: the backup job downloads the data from the admin API" -}}
 {{- end -}}
 {{- end -}}

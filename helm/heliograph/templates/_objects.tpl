@@ -43,6 +43,8 @@ example, the Service `heliograph-peers` has the key `peersService`.
 {{- include "heliograph.merge" (list . $overrides.allPods) -}}
 {{- end -}}
 {{- $suffix := $object.metadata.name | trimPrefix (include "heliograph.fullname" $root) | trimPrefix "-" -}}
+{{- /* The name of an object that belongs to one revision ends with a hash. */ -}}
+{{- if dig "metadata" "labels" "heliograph/revision" "" $object }}{{ $suffix = index $object.metadata.labels "app.kubernetes.io/component" }}{{ end -}}
 {{- $key := print (camelcase $suffix) $object.kind | untitle -}}
 {{- /* With zones, the chart creates the claims. Without zones, the StatefulSet creates them. */ -}}
 {{- if eq $object.kind "PersistentVolumeClaim" }}{{ $key = "volumeClaims" }}{{ end -}}

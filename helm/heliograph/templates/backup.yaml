@@ -77,9 +77,7 @@ spec:
               secret: { secretName: {{ $.Values.admin.secretName | quote }}, defaultMode: 0440 }
             - name: tls
               secret:
-                secretName: {{ $.Values.client.tlsSecretName | default $.Values.tls.secretName | quote }}
-                defaultMode: 0440
-                items: [{ key: {{ ternary "ca.crt" "client-ca.crt" (not (empty $.Values.client.tlsSecretName)) }}, path: ca.crt }]
+                {{- include "heliograph.adminCaSecret" $ | nindent 16 }}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -88,7 +86,7 @@ spec:
 {{- define "heliograph.adminUrls" -}}
 {{- $root := . -}}
 {{- $urls := list -}}
-{{- range $node := untilStep 1 (int (add1 (int .Values.nodes))) 1 -}}
+{{- range $node := include "heliograph.nodeIds" . | splitList "," -}}
 {{- $urls = append $urls (printf "https://%s-%d.%s:7401" (include "heliograph.fullname" $root) (int $node) (include "heliograph.peerDomain" $root)) -}}
 {{- end -}}
 {{- join "," $urls | quote -}}

@@ -4,6 +4,7 @@
 {{- /* All pods of a StatefulSet share one template, so only a pod's claim can pin it to a zone. */ -}}
 {{- if .Values.zones }}
 {{- range $node := untilStep 1 (int (add1 (int .Values.nodes))) 1 }}
+{{- if not (hasKey ($.Values.nodeZones | default dict) (toString $node)) }}
 {{- $name := printf "data-%s-%d" (include "heliograph.fullname" $) $node }}
 {{- $zone := include "heliograph.nodeZone" (list $ $node) | fromJson }}
 {{- $size := $.Values.persistence.size }}
@@ -11,7 +12,7 @@
 {{- /* Keep the size of an existing claim, because it may have been expanded. */ -}}
 {{- $size = .spec.resources.requests.storage }}
 {{- if ne (toString .spec.storageClassName) $zone.storageClass }}
-{{- fail (printf "zones assigns node %d to %s, but its claim %s does not use the storage class %s: a node cannot change its zone, so restore the previous zones" $node $zone.name $name $zone.storageClass) }}
+{{- fail (printf "zones assigns node %d to %s, but its claim %s does not use the storage class %s: a node cannot change its zone, so restore the previous zones (if the volume is older than the zones, list the node in nodeZones)" $node $zone.name $name $zone.storageClass) }}
 {{- end }}
 {{- end }}
 ---
@@ -30,6 +31,7 @@ spec:
   resources:
     requests:
       storage: {{ $size }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -2,7 +2,6 @@
 
 {{- define "heliograph.configMap" -}}
 {{- include "heliograph.validateValues" . -}}
-{{- $config := include "heliograph.config" . -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -10,17 +9,48 @@ metadata:
   labels:
     {{- include "heliograph.labels" . | nindent 4 }}
 data:
-  # All pods share this file. Each pod gets its node id from HELIOGRAPH_NODE__ID.
+  {{- if include "heliograph.isAutomatic" . }}
+  # All pods share this file. It depends neither on the cluster's size nor on its settings.
+  automatic.toml: |
+    {{- include "heliograph.config" . }}
+  {{- end }}
+  {{- /* A release with a clusterId has pods with manual membership, or may be replacing them. */}}
+  {{- if .Values.clusterId }}
+  {{- $config := include "heliograph.manualConfig" . }}
+  # All pods with manual membership share this file. Each gets its id from HELIOGRAPH_NODE__ID.
   config.toml: |
     {{- $config }}
   # The same configuration for pods that still run release 0.2 during a rolling upgrade.
   heliograph.toml: |
     {{- include "heliograph.legacyConfig" $config }}
+  {{- end }}
 {{- end }}
 
 {{- /* The nodes' configuration file, indented for the ConfigMap. */ -}}
 {{- define "heliograph.config" -}}
+{{- include (ternary "heliograph.manualConfig" "heliograph.automaticConfig" (empty (include "heliograph.isAutomatic" .))) . -}}
+{{- end -}}
+
+{{- define "heliograph.manualConfig" -}}
 {{- $values := include "heliograph.values" . | fromJson -}}
+{{- $_ := set $values "automatic" dict -}}
+{{- include "heliograph.configBody" (dict "Values" $values "Chart" .Chart "Release" .Release) -}}
+{{- end -}}
+
+{{- define "heliograph.automaticConfig" -}}
+{{- $values := include "heliograph.values" . | fromJson -}}
+{{- $names := list -}}
+{{- range $service := list (include "heliograph.fullname" .) (print (include "heliograph.fullname" .) "-admin") -}}
+{{- $host := printf "%s.%s.svc" $service $.Release.Namespace -}}
+{{- $names = concat $names (list $service $host (printf "%s.%s" $host $.Values.clusterDomain)) -}}
+{{- end -}}
+{{- if .Values.client.publicUrl }}{{ $names = append $names (include "heliograph.publicHost" .) }}{{ end -}}
+{{- $_ := set $values "automatic" (dict "certificateNames" (append $names "localhost" | uniq)) -}}
+{{- $_ := set $values.admin.service "enabled" true -}}
+{{- /* The Job applies the cluster settings. In this file, a change would restart the pods. */ -}}
+{{- $_ := unset (unset $values.client "registration") "acknowledgement" -}}
+{{- $_ := unset (unset $values.calls "stunUrls") "turnUrls" -}}
+{{- $_ := unset $values.push "enabled" -}}
 {{- include "heliograph.configBody" (dict "Values" $values "Chart" .Chart "Release" .Release) -}}
 {{- end -}}
 
@@ -30,20 +60,36 @@ data:
     data-dir = "/var/lib/heliograph"
 
     [cluster]
-    id = {{ .Values.clusterId | quote }}
-    shards = {{ int .Values.shards }}
+    id = {{ include "heliograph.clusterId" . | quote }}
+    {{- with .Values.shards }}
+    shards = {{ int . }}
+    {{- end }}
+    {{- if .Values.automatic }}
+    seeds = ["{{ include "heliograph.peerDomain" . }}:7400"]
+    {{- end }}
+    {{- /* A restore needs the list of nodes, because it places the replicas. */}}
+    {{- if or (not .Values.automatic) .Values.restore.from }}
     replicas = {{ int .Values.replicas }}
     members = [
     {{- range $i := untilStep 1 (int (add1 (int .Values.nodes))) 1 }}
       { id = {{ $i }}, address = "{{ $name }}-{{ $i }}.{{ include "heliograph.peerDomain" $ }}:7400"{{ if $.Values.zones }}, zone = {{ (include "heliograph.nodeZone" (list $ $i) | fromJson).name | quote }}{{ end }} },
     {{- end }}
     ]
+    {{- end }}
 
     [peer]
     listen = "[::]:7400"
+    {{- if .Values.automatic }}
+    issuer-certificate-file = "/etc/heliograph/tls/cluster-ca.crt"
+    issuer-key-file = "/etc/heliograph/tls/cluster-ca.key"
+    {{- end }}
+    {{- if not .Values.automatic }}
     certificate-file = "/etc/heliograph/tls/node.crt"
     private-key-file = "/etc/heliograph/tls/node.key"
+    {{- end }}
+    {{- if not (.Values.tls.certManager).enabled }}
     ca-file = "/etc/heliograph/tls/cluster-ca.crt"
+    {{- end }}
 
     [health]
     listen = "[::]:7402"
@@ -54,7 +100,12 @@ data:
 
     [client]
     listen = "[::]:8443"
-    {{- if not .Values.acme.names }}
+    {{- with .Values.automatic }}
+    issuer-certificate-file = "/etc/heliograph/tls/client-ca.crt"
+    issuer-key-file = "/etc/heliograph/tls/client-ca.key"
+    certificate-names = {{ toJson .certificateNames }}
+    {{- end }}
+    {{- if or .Values.client.tlsSecretName (not (or .Values.automatic .Values.acme.names)) }}
     certificate-file = "/etc/heliograph/client/tls.crt"
     private-key-file = "/etc/heliograph/client/tls.key"
     {{- end }}

@@ -40,9 +40,16 @@ spec:
         {{- include "heliograph.namespacePeer" .Values.networkPolicy.healthNamespace | nindent 8 }}
       ports:
         - { port: 7402, protocol: TCP }
-    {{- if .Values.admin.service.enabled }}
+    {{- if include "heliograph.isAdminExposed" . }}
     - from:
+        {{- if .Values.admin.service.enabled }}
         {{- include "heliograph.namespacePeer" .Values.networkPolicy.adminNamespace | nindent 8 }}
+        {{- end }}
+        {{- if include "heliograph.isAutomatic" . }}
+        - podSelector:
+            matchLabels:
+              {{- include "heliograph.jobLabels" (list . "apply") | nindent 14 }}
+        {{- end }}
         {{- if .Values.backup.schedule }}
         - podSelector:
             matchLabels:

@@ -3,14 +3,21 @@
 {{- define "heliograph.statefulSet" -}}
 {{- $name := include "heliograph.fullname" . -}}
 {{- $values := include "heliograph.values" . | fromJson -}}
+{{- $isAutomatic := include "heliograph.isAutomatic" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels:
     {{- include "heliograph.labels" . | nindent 4 }}
+  {{- if $isAutomatic }}
+  annotations:
+    {{- include "heliograph.planAnnotations" . | nindent 4 }}
+  {{- end }}
 spec:
-  replicas: {{ int .Values.nodes }}
+  {{- with include "heliograph.statefulSetReplicas" . }}
+  replicas: {{ . }}
+  {{- end }}
   # A pod's ordinal is its node id, and node ids start at 1.
   ordinals:
     start: 1
@@ -19,7 +26,7 @@ spec:
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
-  # The cluster rejects a node that restarts with an empty disk.
+  # A volume may hold the only copy of some data, so only an operator deletes it.
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
     whenScaled: Retain
@@ -93,7 +100,7 @@ spec:
             - { name: health, containerPort: 7402, protocol: TCP }
             - { name: peers-quic, containerPort: 7400, protocol: UDP }
             - { name: peers-tripwire, containerPort: 7400, protocol: TCP }
-            {{- if .Values.admin.service.enabled }}
+            {{- if include "heliograph.isAdminExposed" . }}
             - { name: admin, containerPort: 7401, protocol: TCP }
             {{- end }}
             {{- if and .Values.acme.names .Values.acme.http }}
@@ -136,7 +143,13 @@ spec:
           secret:
             secretName: {{ .Values.tls.secretName }}
             defaultMode: 0440
-        {{- with .Values.joinSecretName }}
+            {{- if $isAutomatic }}
+            items:
+              {{- range list "cluster-ca.crt" "cluster-ca.key" "client-ca.crt" "client-ca.key" }}
+              - { key: {{ include "heliograph.tlsKey" (list $ .) }}, path: {{ . }} }
+              {{- end }}
+            {{- end }}
+        {{- with and (not $isAutomatic) .Values.joinSecretName }}
         - name: join
           secret:
             secretName: {{ . }}
@@ -228,7 +241,7 @@ spec:
         {{- end }}
         resources:
           requests:
-            storage: {{ .Values.persistence.size }}
+            storage: {{ include "heliograph.claimTemplateSize" . }}
 {{- end }}
 
 {{- /*
@@ -237,20 +250,26 @@ that the caller can append mounts. `usesObjectStore` in the context adds the sto
 */ -}}
 {{- define "heliograph.nodeContainer" -}}
 {{- $name := include "heliograph.fullname" . -}}
+{{- $isAutomatic := include "heliograph.isAutomatic" . -}}
 {{ include "heliograph.container" . }}
 env:
   - name: HELIOGRAPH_NODE__ID
     valueFrom:
       fieldRef:
         fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
-  {{- if .Values.joinSecretName }}
+  {{- if $isAutomatic }}
+  - name: HELIOGRAPH_NODE__ADDRESS
+    value: {{ $name }}-$(HELIOGRAPH_NODE__ID).{{ include "heliograph.peerDomain" . }}:7400
+  - { name: HELIOGRAPH_ADMIN_CA_FILE, value: /etc/heliograph/tls/client-ca.crt }
+  {{- end }}
+  {{- if and .Values.joinSecretName (not $isAutomatic) }}
   # Only a node with an empty disk reads the join token.
   - { name: HELIOGRAPH_NODE__JOIN_TOKEN_FILE, value: /etc/heliograph/join/$(HELIOGRAPH_NODE__ID) }
   {{- end }}
   {{- if .Values.admin.secretName }}
   # Defaults for CLI commands in the pod. An exposed admin API uses HTTPS, so its URL must contain a
   # name that the certificate is valid for.
-  {{- if .Values.admin.service.enabled }}
+  {{- if include "heliograph.isAdminExposed" . }}
   - name: HELIOGRAPH_ADMIN_URL
     value: https://{{ $name }}-$(HELIOGRAPH_NODE__ID).{{ include "heliograph.peerDomain" . }}:7401
   {{- else }}
@@ -270,23 +289,28 @@ resources:
 volumeMounts:
   {{- with include "heliograph.outboundCaMount" . }}{{ nindent 2 . }}{{ end }}
   - { name: data, mountPath: /var/lib/heliograph }
+  {{- if $isAutomatic }}
+  - { name: config, mountPath: /etc/heliograph/heliograph.toml, subPath: automatic.toml, readOnly: true }
+  - { name: tls, mountPath: /etc/heliograph/tls, readOnly: true }
+  {{- else }}
   - { name: config, mountPath: /etc/heliograph/heliograph.toml, subPath: config.toml, readOnly: true }
   # Each pod mounts only its own files from the Secret. Kubernetes does not update subPath mounts, so
   # after `init-tls --renew`, update the Secret and restart the pods. SIGHUP is not enough.
   - { name: tls, mountPath: /etc/heliograph/tls/cluster-ca.crt, subPath: cluster-ca.crt, readOnly: true }
   - { name: tls, mountPath: /etc/heliograph/tls/node.crt, subPathExpr: node-$(HELIOGRAPH_NODE__ID).crt, readOnly: true }
   - { name: tls, mountPath: /etc/heliograph/tls/node.key, subPathExpr: node-$(HELIOGRAPH_NODE__ID).key, readOnly: true }
+  {{- end }}
   {{- if .Values.client.tlsSecretName }}
   - { name: client, mountPath: /etc/heliograph/client, readOnly: true }
-  {{- else if not .Values.acme.names }}
+  {{- else if not (or $isAutomatic .Values.acme.names) }}
   - { name: tls, mountPath: /etc/heliograph/client/tls.crt, subPathExpr: node-$(HELIOGRAPH_NODE__ID)-https.crt, readOnly: true }
   - { name: tls, mountPath: /etc/heliograph/client/tls.key, subPathExpr: node-$(HELIOGRAPH_NODE__ID)-https.key, readOnly: true }
   {{- end }}
-  {{- if and .Values.admin.service.enabled (not .Values.client.tlsSecretName) }}
+  {{- if and .Values.admin.service.enabled (not (or $isAutomatic .Values.client.tlsSecretName)) }}
   # CLI commands in the pod use this CA to verify the node's certificate.
   - { name: tls, mountPath: /etc/heliograph/client/ca.crt, subPath: client-ca.crt, readOnly: true }
   {{- end }}
-  {{- if .Values.joinSecretName }}
+  {{- if and .Values.joinSecretName (not $isAutomatic) }}
   - { name: join, mountPath: /etc/heliograph/join, readOnly: true }
   {{- end }}
   {{- if .Values.calls.turnSecretName }}

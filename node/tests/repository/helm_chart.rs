@@ -22,7 +22,8 @@ const PYTHON_PACKAGES_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../targe
 /// supports.
 const KUBERNETES_VERSIONS: [&str; 2] = ["1.28", "1.37"];
 /// API groups of custom resources, for which the validator has no schema.
-const CRD_API_GROUPS: [&str; 2] = ["gateway.networking.k8s.io/", "monitoring.coreos.com/"];
+const CRD_API_GROUPS: [&str; 3] =
+    ["gateway.networking.k8s.io/", "monitoring.coreos.com/", "cert-manager.io/"];
 
 /// Runs a program with the test's Python packages available.
 pub(crate) fn run(program: &str, args: &[&str]) -> Output {
@@ -106,6 +107,20 @@ pub(crate) fn all_features_values() -> Value {
     })
 }
 
+/// Returns chart values that enable all features of automatic membership, except the admission
+/// policy, which needs a newer Kubernetes version than the rest of the chart.
+pub(crate) fn automatic_values() -> Value {
+    json!({
+        "membership": "automatic",
+        "admin": { "secretName": "admin" },
+        "nodeZones": { "1": "east" },
+        "settings": { "message-size": "32KiB" },
+        "quorumRecovery": { "survivors": [1, 3], "loseData": true },
+        "tls": { "certManager": { "enabled": true } },
+        "networkPolicy": { "enabled": true },
+    })
+}
+
 /// Returns `values` with `key` set to another source of the client certificate, and with
 /// conflicting features disabled.
 fn with_certificate(mut values: Value, key: &str, value: Value) -> Value {
@@ -148,6 +163,7 @@ fn rendered_manifests_pass_kubernetes_validation() {
     let all_values = [
         json!({}),
         all_features_values(),
+        automatic_values(),
         with_certificate(all_features_values(), "acme", acme),
         with_certificate(all_features_values(), "client", client),
     ];
@@ -202,6 +218,8 @@ fn chart_rejects_invalid_values() {
         (json!({ "restore": { "from": "s3://a/b" } }), "requires restore.keysSecretName"),
         (json!({ "restore": { "from": "a", "keysSecretName": "k" } }), "restore.claimName"),
         (json!({ "zones": [{ "name": "east" }] }), "storageClass is required"),
+        (json!({ "membership": "automatic" }), "admin.secretName is required"),
+        (json!({ "settings": { "files": false } }), "settings requires automatic membership"),
         (json!({ "colour": "red" }), "colour is not allowed"),
         (json!({ "admin": { "service": { "colour": "red" } } }), "colour is not allowed"),
     ] {
@@ -210,7 +228,8 @@ fn chart_rejects_invalid_values() {
     }
     for id in ["", "ab", "the id of the cluster, as it is read"] {
         let id = format!("clusterId={id}");
-        let output = run("helm", &["template", CHART_DIR, "--set-literal", &id]);
+        let output =
+            run("helm", &["template", CHART_DIR, "--set=membership=manual", "--set-literal", &id]);
         assert!(
             combined_output(&output).contains("copy the id from the cluster.toml"),
             "{}",
@@ -247,8 +266,11 @@ fn chart_rejects_restore_on_upgrade() {
     );
 }
 
-/// Starts a fake Kubernetes API server that reports a StatefulSet with 5 replicas. Returns its URL.
-fn start_fake_api_server() -> String {
+/// Starts a fake Kubernetes API server that reports `stateful_set` as `relay/heliograph`. Returns
+/// its URL.
+pub(crate) fn start_fake_api_server(mut stateful_set: Value) -> String {
+    stateful_set["apiVersion"] = json!("apps/v1");
+    stateful_set["kind"] = json!("StatefulSet");
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
     thread::spawn(move || {
@@ -260,7 +282,7 @@ fn start_fake_api_server() -> String {
                     "resources": [{ "name": "statefulsets", "kind": "StatefulSet", "namespaced": true }],
                 }),
                 Some("/apis/apps/v1/namespaces/relay/statefulsets/heliograph") => {
-                    json!({ "apiVersion": "apps/v1", "kind": "StatefulSet", "spec": { "replicas": 5 } })
+                    stateful_set.clone()
                 }
                 _ => json!({}),
             };
@@ -274,7 +296,7 @@ fn start_fake_api_server() -> String {
 #[test]
 #[ignore = "requires helm"]
 fn chart_rejects_scale_down_without_removed_nodes() {
-    let kubernetes = start_fake_api_server();
+    let kubernetes = start_fake_api_server(json!({ "spec": { "replicas": 5 } }));
     let server_args =
         ["--dry-run=server", "--kubeconfig=/dev/null", "--kube-apiserver", &kubernetes];
     for (values, error) in [

@@ -4,13 +4,13 @@ use std::{fs, os::unix::fs::symlink};
 
 use serde_json::{Value, json};
 
-use crate::helm_chart::{CHART_DIR, all_features_values, combined_output, run};
+use crate::helm_chart::{CHART_DIR, all_features_values, automatic_values, combined_output, run};
 
 const YAML_TO_JSON: &str = "import json, sys, yaml
 json.dump([it for it in yaml.load_all(open(sys.argv[1]), yaml.CSafeLoader) if it], sys.stdout)";
 
 /// Renders the chart in `chart_dir` as the release `heliograph`, and returns its objects.
-fn render_objects(chart_dir: &str, values: &Value, flags: &[&str]) -> Vec<Value> {
+pub(crate) fn render_objects(chart_dir: &str, values: &Value, flags: &[&str]) -> Vec<Value> {
     let file = tempfile::NamedTempFile::new().unwrap();
     let path = file.path().to_str().unwrap();
     fs::write(path, values.to_string()).unwrap();
@@ -31,17 +31,17 @@ fn render(changes: &Value, flags: &[&str]) -> Vec<Value> {
     render_objects(CHART_DIR, &values, flags)
 }
 
-fn find<'a>(objects: &'a [Value], kind: &str, name: &str) -> &'a Value {
+pub(crate) fn find<'a>(objects: &'a [Value], kind: &str, name: &str) -> &'a Value {
     let found = objects.iter().find(|it| it["kind"] == kind && it["metadata"]["name"] == name);
     found.unwrap_or_else(|| panic!("the chart has no {kind} named {name}"))
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
 /// Returns the item of `list` that is called `name`, or null.
-fn named<'a>(list: &'a Value, name: &str) -> &'a Value {
+pub(crate) fn named<'a>(list: &'a Value, name: &str) -> &'a Value {
     items(list).find(|item| item["name"] == name).unwrap_or(&Value::Null)
 }
 
@@ -102,7 +102,10 @@ fn every_override_reaches_an_object() {
     let keys = schema["properties"]["overrides"]["properties"].as_object().unwrap().keys();
     let overrides: Value =
         keys.clone().map(|key| (key, json!({ "patched": { key: 1 } }))).collect();
-    let objects = render(&json!({ "overrides": overrides }), &[]);
+    let mut objects = render(&json!({ "overrides": overrides }), &[]);
+    let mut automatic = automatic_values();
+    automatic["overrides"] = overrides;
+    objects.extend(render_objects(CHART_DIR, &automatic, &[]));
     for key in keys.filter(|key| !key.starts_with("all")) {
         assert!(objects.iter().any(|object| object["patched"][key] == 1), "{key}");
     }

@@ -16,9 +16,10 @@ UPDATE_EXPECT=1 cargo test -p heliograph-node --test repository helm_reference -
 This page is for operators who [run Heliograph on Kubernetes](../guides/kubernetes.md). It lists
 every value of the Helm chart, with its type and its default.
 
-A value that is marked **Initial** takes effect only when the cluster is first created. If you
-change such a value later, the cluster keeps the old value and raises the
-[`config-drift` alarm](../guides/configuration.md#configuration-drift).
+Every install and upgrade applies the values to the cluster. The exception is
+[manual membership](../guides/kubernetes-manual.md), with which a value that is marked **Initial**
+takes effect only when the cluster is first created. If you change such a value later, the cluster
+raises the [`config-drift` alarm](../guides/configuration.md#configuration-drift).
 ";
 
 /// One key of `values.yaml`.

@@ -83,6 +83,13 @@ fn evaluate(path: &str, dot: &Value) -> Value {
     if let Some(path) = path.strip_prefix("not ") {
         return Value::Bool(!is_truthy(&evaluate(path, dot)));
     }
+    // Only the last operand may contain spaces.
+    if let Some((first, last)) = path.strip_prefix("or ").and_then(|rest| rest.split_once(' ')) {
+        return Value::Bool([first, last].iter().any(|path| is_truthy(&evaluate(path, dot))));
+    }
+    if let Some((inner, field)) = path.strip_prefix('(').and_then(|rest| rest.rsplit_once(')')) {
+        return evaluate(&format!("{inner}{field}"), dot);
+    }
     if let Some(path) = path.strip_prefix("kindIs \"bool\" ") {
         return Value::Bool(evaluate(path, dot).is_boolean());
     }

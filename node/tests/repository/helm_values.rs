@@ -124,7 +124,10 @@ fn assert_config_valid(dir: &TempDir, values: &Value) {
     // Remove the final `{{- end }}`, which closes the `define` block around this part of the
     // template.
     let template = template.strip_suffix("{{- end }}\n").unwrap();
-    let sections = render(template, values).replace("/etc/heliograph/", "");
+    // The chart adds this value, which is empty for manual membership.
+    let mut values = values.clone();
+    values["automatic"] = json!({});
+    let sections = render(template, &values).replace("/etc/heliograph/", "");
     let config = format!("{cluster_toml}\n[node]\nid = 1\ndata-dir = \"data\"\n{sections}");
     fs::write(dir.path().join("heliograph.toml"), config).unwrap();
     heliograph(dir.path(), &["serve", "--check", "--config", "heliograph.toml"]);

@@ -9,6 +9,7 @@ mod error_reference;
 mod feature_unification;
 mod helm_chart;
 mod helm_customization;
+mod helm_membership;
 mod helm_reference;
 mod helm_template;
 mod helm_values;

@@ -5,9 +5,10 @@
 The test connects to each pod by name and registers a device. It is omitted if the certificate does
 not cover the pod names, or if registration is restricted.
 */ -}}
-{{- if not (or .Values.client.tlsSecretName .Values.acme.names (has .Values.client.registration (list "invite" "closed"))) -}}
+{{- if not (or .Values.client.tlsSecretName .Values.acme.names (has (include "heliograph.settings" . | fromJson).registration (list "invite" "closed"))) -}}
 {{- $name := include "heliograph.fullname" . -}}
-# `helm test` sends a message through each node, and receives all of them through node 1.
+{{- $nodes := include "heliograph.nodeIds" . | splitList "," -}}
+# `helm test` sends a message through each node, and receives all of them through one node.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -24,14 +25,14 @@ spec:
   {{- include "heliograph.podSpec" . | nindent 2 }}
   # The image has no shell, so each command runs in its own container, in this order.
   initContainers:
-    {{- range $node := untilStep 1 (int (add1 (int .Values.nodes))) 1 }}
+    {{- range $node := $nodes }}
     - name: send-{{ $node }}
       args: ["send", {{ include "heliograph.testClientArgs" (list $ $node) }}, "--to", "test-$(POD)", "--unencrypted", "--text", "through node {{ $node }}"]
       {{- include "heliograph.testContainer" $ | nindent 6 }}
     {{- end }}
   containers:
     - name: receive
-      args: ["receive", {{ include "heliograph.testClientArgs" (list $ 1) }}, "--ack", "--wait", "10s"]
+      args: ["receive", {{ include "heliograph.testClientArgs" (list $ (first $nodes)) }}, "--ack", "--wait", "10s"]
       {{- include "heliograph.testContainer" . | nindent 6 }}
   volumes:
     - name: keys
@@ -40,7 +41,7 @@ spec:
       secret:
         secretName: {{ .Values.tls.secretName }}
         defaultMode: 0440
-        items: [{ key: client-ca.crt, path: client-ca.crt }]
+        items: [{ key: {{ include "heliograph.tlsKey" (list . "client-ca.crt") }}, path: client-ca.crt }]
         # If the Secret is missing, the command fails with an error instead of the pod waiting forever.
         optional: true
 {{- end }}

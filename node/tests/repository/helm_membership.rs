@@ -1,0 +1,137 @@
+//! Tests what the chart renders for automatic membership. `.ci/kubernetes` tests how it behaves.
+
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::{
+    helm_chart::{CHART_DIR, automatic_values, combined_output, start_fake_api_server},
+    helm_customization::{find, items, named, render_objects},
+};
+
+/// Renders the chart with the only value that it requires, and with `values`.
+fn render(values: &Value, flags: &[&str]) -> Vec<Value> {
+    let required = ["--namespace=relay", "--set=admin.secretName=admin"];
+    render_objects(CHART_DIR, values, &[&required, flags].concat())
+}
+
+/// Renders the chart as Helm does in an upgrade of `stateful_set`.
+fn render_upgrade(values: &Value, stateful_set: Value) -> Vec<Value> {
+    let url = start_fake_api_server(stateful_set);
+    render(values, &["--dry-run=server", "--kubeconfig=/dev/null", "--kube-apiserver", &url])
+}
+
+fn stateful_set(objects: &[Value]) -> &Value {
+    find(objects, "StatefulSet", "heliograph")
+}
+
+fn annotation<'a>(objects: &'a [Value], name: &str) -> &'a str {
+    stateful_set(objects)["metadata"]["annotations"][name].as_str().unwrap()
+}
+
+fn jobs(objects: &[Value]) -> Vec<&Value> {
+    objects.iter().filter(|object| object["kind"] == "Job").collect()
+}
+
+fn changed_values() -> Value {
+    json!({
+        "nodes": 8,
+        "removedNodes": [2, 8],
+        "replicas": 5,
+        "zones": [{ "name": "east", "storageClass": "e" }, { "name": "west", "storageClass": "w" }],
+        "nodeZones": { "1": "north" },
+        "settings": { "message-size": "32KiB", "requests-burst": 1_000_000 },
+        "client": { "registration": "invite", "acknowledgement": "explicit" },
+        "push": { "enabled": false },
+        "calls": { "stunUrls": ["stun:a.example:3478"] },
+        "persistence": { "initialSize": "50Gi", "size": "1Ti" },
+    })
+}
+
+#[test]
+#[ignore = "requires helm"]
+fn size_and_settings_change_the_job_but_not_the_pods() {
+    let (before, after) = (render(&json!({}), &[]), render(&changed_values(), &[]));
+    assert_eq!(stateful_set(&before)["spec"], stateful_set(&after)["spec"]);
+    assert!(stateful_set(&after)["spec"].get("replicas").is_none());
+    assert_ne!(jobs(&before)[0]["metadata"]["name"], jobs(&after)[0]["metadata"]["name"]);
+    assert!(jobs(&after)[0]["metadata"]["annotations"].is_null(), "the Job must not be a hook");
+    assert_eq!(render(&json!({}), &[]), before, "the same values must give the same objects");
+}
+
+#[test]
+#[ignore = "requires helm"]
+fn plan_contains_the_values() {
+    let objects = render(&changed_values(), &[]);
+    let state: Value = toml::from_str(annotation(&objects, "heliograph/desired-state")).unwrap();
+    let expected = json!({
+        "replicas": 5,
+        "nodes": [1, 3, 4, 5, 6, 7],
+        "zones": { "1": "north", "3": "east", "4": "west", "5": "east", "6": "west", "7": "east" },
+        "settings": {
+            "message-size": "32KiB",
+            "requests-burst": 1_000_000,
+            "registration": "invite",
+            "acknowledgement": "explicit",
+            "push": false,
+            "stun-urls": ["stun:a.example:3478"],
+        },
+    });
+    assert_eq!(state, expected);
+    let plan: Value = serde_json::from_str(annotation(&objects, "heliograph/plan")).unwrap();
+    assert_eq!((&plan["pods"], &plan["volumeSize"]), (&json!(7), &json!("1Ti")));
+    assert_eq!(plan["revision"], jobs(&objects)[0]["metadata"]["labels"]["heliograph/revision"]);
+    assert!(!plan["adminUrls"].as_str().unwrap().contains("heliograph-2."));
+    assert!(objects.iter().all(|object| object["metadata"]["name"] != "data-heliograph-1"));
+}
+
+#[test]
+#[ignore = "requires helm"]
+fn upgrade_never_lowers_replicas_or_changes_the_claim_template() {
+    let resources = json!({ "requests": { "storage": "7Gi" } });
+    let claim = json!({ "metadata": { "name": "data" }, "spec": { "resources": resources } });
+    let manual = json!({ "spec": { "replicas": 5, "volumeClaimTemplates": [claim] } });
+    let mut automatic = manual.clone();
+    automatic["metadata"] = json!({ "annotations": { "heliograph/replicas-owner": "job" } });
+    for (live, nodes, replicas) in
+        [(&manual, 3, json!(5)), (&manual, 6, json!(6)), (&automatic, 3, Value::Null)]
+    {
+        let values =
+            json!({ "membership": "automatic", "clusterId": "ab".repeat(16), "nodes": nodes });
+        let objects = render_upgrade(&values, live.clone());
+        let spec = &stateful_set(&objects)["spec"];
+        assert_eq!(spec["replicas"], replicas);
+        assert_eq!(spec["volumeClaimTemplates"][0]["spec"]["resources"], resources);
+        let has_hook = objects.iter().any(|it| it["metadata"]["name"] == "heliograph-rollback");
+        assert_eq!(has_hook, !replicas.is_null());
+    }
+}
+
+#[test]
+#[ignore = "requires helm"]
+fn job_may_change_only_named_objects_and_no_pod_template() {
+    let objects = render(&json!({}), &[]);
+    let role = objects.iter().find(|object| object["kind"] == "Role").unwrap();
+    for rule in items(&role["rules"]) {
+        assert!(rule["resourceNames"].is_array() || rule["verbs"] == json!(["list"]), "{rule}");
+        assert!(rule["resources"] != json!(["statefulsets"]) || rule["verbs"] == json!(["get"]));
+    }
+}
+
+#[test]
+#[ignore = "requires helm"]
+fn job_commands_are_accepted_by_cli() {
+    let mut values = automatic_values();
+    values["clusterId"] = json!("ab".repeat(16));
+    let objects = render_upgrade(&values, json!({ "spec": { "replicas": 3 } }));
+    for (name, expected_error) in
+        [("apply", "in a pod"), ("check", "in a pod"), ("recover", "/nodes/1")]
+    {
+        let containers = jobs(&objects).into_iter().map(|job| &job["spec"]["template"]["spec"]);
+        let mut args = containers.map(|pod| &named(&pod["containers"], name)["args"]);
+        let args = items(args.find(|args| args.is_array()).unwrap()).filter_map(Value::as_str);
+        let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
+        let output = command.args(args).env_remove("KUBERNETES_SERVICE_HOST").output().unwrap();
+        assert!(combined_output(&output).contains(expected_error), "{}", combined_output(&output));
+    }
+}
