@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result};
 use clap::{Args, Parser, Subcommand};
 use heliograph_chaos_tests::{
     checker::{Validity, Verdict, check},
-    cluster::{heliograph_binary, run_directory},
+    cluster::{heliograph_binary, pods, run_directory},
     external::{CleanupArgs, ExternalArgs},
     history::History,
     namespace,
@@ -90,6 +90,20 @@ enum Command {
         /// Directory in which to create the run's output directory
         #[arg(long, value_name = "DIR")]
         out: Option<PathBuf>,
+    },
+    /// Run the pods of a test control plane until interrupted, in place of its kubelets.
+    /// .ci/kubernetes starts this command
+    #[command(hide = true)]
+    Kubelet {
+        /// Kubeconfig of the test control plane. Never use a production cluster
+        #[arg(long, value_name = "FILE")]
+        kubeconfig: PathBuf,
+        /// Directory for the pods' volumes and logs
+        #[arg(long, value_name = "DIR")]
+        dir: PathBuf,
+        /// An image tag, and the node binary that the image contains. Repeat for each image
+        #[arg(long, value_name = "TAG=FILE", required = true)]
+        image: Vec<String>,
     },
     /// List the built-in profiles, or print one as TOML
     Profiles {
@@ -171,6 +185,10 @@ fn execute(cli: Cli) -> Result<Validity> {
             namespace::enter_with_mounts()?;
             let binary = bin.map_or_else(heliograph_binary, Ok)?;
             build_runtime()?.block_on(run_chart(&binary, kubeconfig.as_deref(), out.as_deref()))
+        }
+        Command::Kubelet { kubeconfig, dir, image } => {
+            namespace::enter_with_mounts()?;
+            match build_runtime()?.block_on(pods::hosts::run(&kubeconfig, &dir, &image))? {}
         }
         Command::InjectedBugs { bin, only, common } => {
             enter_namespace(&common);

@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::manifest::PodSecurityContext;
+use super::manifest::{Container, PodSecurityContext, expand_vars};
 use crate::cluster::{READY_TIMEOUT, process::Process, run_checked};
 
 /// The shell script that sets up a container's mounts and then executes the container's command.
@@ -60,10 +60,65 @@ pub(super) struct BindMount {
     pub(super) is_writable: bool,
 }
 
+/// The resources that all containers of a pod share.
+pub(super) struct Sandbox<'a> {
+    pub(super) netns: &'a str,
+    pub(super) hosts_file: &'a Path,
+    /// The directory of each volume, by volume name.
+    pub(super) volumes: &'a BTreeMap<String, PathBuf>,
+    pub(super) security_context: PodSecurityContext,
+}
+
+impl Sandbox<'_> {
+    /// Creates a container's root file system from `image`, in the new directory `dir`.
+    pub(super) fn prepare(
+        &self,
+        container: &Container,
+        environment: BTreeMap<String, String>,
+        image: &Path,
+        dir: &Path,
+    ) -> Result<ContainerInstance> {
+        let root = dir.join("root");
+        fs::create_dir_all(dir)?;
+        // Copy the container image with hard links. This is safe because the image's files are
+        // never modified.
+        run_checked(Command::new("cp").args(["-al"]).arg(image).arg(&root))?;
+        let mut mounts = vec![BindMount {
+            source: self.hosts_file.to_owned(),
+            target: "/etc/hosts".to_owned(),
+            is_writable: false,
+        }];
+        for mount in &container.volume_mounts {
+            let volume = self.volumes.get(&mount.name);
+            let volume = volume.with_context(|| format!("volume {} does not exist", mount.name))?;
+            let source = mount
+                .resolve_sub_path(&environment)
+                .map_or(volume.clone(), |file| volume.join(file));
+            ensure!(source.exists(), "volume {} does not contain {}", mount.name, source.display());
+            mounts.push(BindMount {
+                source,
+                target: mount.mount_path.clone(),
+                is_writable: !mount.read_only,
+            });
+        }
+        let instance = ContainerInstance {
+            netns: self.netns.to_owned(),
+            root,
+            mounts,
+            args: container.args.iter().map(|arg| expand_vars(arg, &environment)).collect(),
+            environment,
+            security_context: self.security_context,
+            log: dir.join("log"),
+        };
+        instance.create_mount_points()?;
+        Ok(instance)
+    }
+}
+
 impl ContainerInstance {
     /// Creates the mount points in advance, because the root file system is read-only once the
     /// container runs.
-    pub(super) fn create_mount_points(&self) -> Result<()> {
+    fn create_mount_points(&self) -> Result<()> {
         for BindMount { source, target, .. } in &self.mounts {
             let target = self.root.join(target.trim_start_matches('/'));
             if source.is_dir() {

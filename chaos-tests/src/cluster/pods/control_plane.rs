@@ -60,11 +60,11 @@ impl ControlPlane {
         run_with_input(&mut self.command("kubectl", args)?, input.as_bytes())
     }
 
-    fn get(&self, resource: &str) -> Result<Value> {
+    pub(super) fn get(&self, resource: &str) -> Result<Value> {
         Ok(serde_json::from_slice(&self.kubectl(&["get", resource, "--output=json"], "")?)?)
     }
 
-    fn patch_pod_status(&self, pod: &str, phase: &str, is_ready: bool) -> Result<()> {
+    pub(super) fn patch_pod_status(&self, pod: &str, phase: &str, is_ready: bool) -> Result<()> {
         let ready = json!({ "type": "Ready", "status": if is_ready { "True" } else { "False" } });
         let status = json!({ "status": { "phase": phase, "conditions": [ready] } }).to_string();
         self.kubectl(&["patch", "pod", pod, "--subresource=status", "-p", &status], "").map(drop)
@@ -231,6 +231,6 @@ impl PodCluster {
     }
 }
 
-fn expect_str(value: &Value) -> Result<&str> {
+pub(super) fn expect_str(value: &Value) -> Result<&str> {
     value.as_str().with_context(|| format!("expected a string, found {value}"))
 }

@@ -112,6 +112,8 @@ pub(super) struct PodSecurityContext {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Container {
     pub(super) name: String,
+    #[serde(default)]
+    pub(super) image: String,
     pub(super) args: Vec<String>,
     #[serde(default)]
     env: Vec<EnvVar>,
@@ -122,6 +124,7 @@ pub(super) struct Container {
     pub(super) readiness_probe: Option<Probe>,
     #[serde(default)]
     pub(super) lifecycle: Lifecycle,
+    #[serde(default)]
     pub(super) volume_mounts: Vec<VolumeMount>,
 }
 

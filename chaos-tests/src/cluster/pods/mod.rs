@@ -10,35 +10,36 @@
 
 mod container;
 mod control_plane;
+pub mod hosts;
 mod ingress;
 mod manifest;
 mod network;
 mod pod;
 mod test_hook;
+mod volumes;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     net::SocketAddr,
     path::{Path, PathBuf},
-    process::Command,
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, timeout};
 
 pub use self::manifest::HelmRelease;
 use self::{
-    container::{BindMount, ContainerInstance},
+    container::{ContainerInstance, Sandbox},
     control_plane::ControlPlane,
     ingress::Ingress,
-    manifest::{CHART_DIR, PodSpec, Volume, expand_vars},
+    manifest::{CHART_DIR, PodSpec, Volume},
     network::{GATEWAY, PodNetwork},
     pod::{Endpoints, Pod},
 };
-use super::{READY_TIMEOUT, run_checked};
+use super::READY_TIMEOUT;
 use crate::history::{Fault, NEMESIS_PROCESS, Operation, Phase, Recorder};
 
 /// The name of the Helm release. It is installed in the Kubernetes namespace `NAMESPACE`.
@@ -350,41 +351,14 @@ impl PodCluster {
         // Include the name of the pod's network namespace in the path. That name is never reused,
         // so each container gets a new directory.
         let dir = self.dir.join(netns).join(&container.name);
-        let root = dir.join("root");
-        fs::create_dir_all(&dir)?;
-        // Copy the container image with hard links. This is safe because the image's files are
-        // never modified.
-        run_checked(Command::new("cp").args(["-al"]).arg(self.dir.join("image")).arg(&root))?;
         let volumes = self.prepare_volumes(spec, ordinal, &self.dir.join(uid))?;
-        let mut mounts = vec![BindMount {
-            source: self.network.hosts_file().to_owned(),
-            target: "/etc/hosts".to_owned(),
-            is_writable: false,
-        }];
-        for mount in &container.volume_mounts {
-            let volume = volumes.get(&mount.name);
-            let volume = volume.with_context(|| format!("volume {} does not exist", mount.name))?;
-            let source = mount
-                .resolve_sub_path(&environment)
-                .map_or(volume.clone(), |file| volume.join(file));
-            ensure!(source.exists(), "volume {} does not contain {}", mount.name, source.display());
-            mounts.push(BindMount {
-                source,
-                target: mount.mount_path.clone(),
-                is_writable: !mount.read_only,
-            });
-        }
-        let instance = ContainerInstance {
-            netns: netns.to_owned(),
-            root,
-            mounts,
-            args: container.args.iter().map(|arg| expand_vars(arg, &environment)).collect(),
-            environment,
+        let sandbox = Sandbox {
+            netns,
+            hosts_file: self.network.hosts_file(),
+            volumes: &volumes,
             security_context: spec.security_context,
-            log: dir.join("log"),
         };
-        instance.create_mount_points()?;
-        Ok(instance)
+        sandbox.prepare(container, environment, &self.dir.join("image"), &dir)
     }
 
     /// Creates a pod's volumes and returns their directories by volume name.

@@ -80,6 +80,12 @@ impl PodNetwork {
         Ok((netns, address))
     }
 
+    /// Makes `name` resolve to this program's address.
+    pub(super) fn add_gateway_name(&mut self, name: &str) -> Result<()> {
+        self.host_entries.insert(name.to_owned(), GATEWAY);
+        self.write_hosts_file()
+    }
+
     /// Deletes a pod's network namespace and its entry in the hosts file.
     pub(super) fn detach(&mut self, netns: &str, name: &str) -> Result<()> {
         self.host_entries.remove(name);
