@@ -312,7 +312,8 @@ backup:
 # A Job that checks for loss, duplicates, reordering and downtime while you inject faults. See
 # docs/guides/chaos-external.md.
 chaos:
-  # Installs the Job's template as a suspended CronJob. Requires admin.service.enabled.
+  # Installs the Job's template as a suspended CronJob. With manual membership, it requires
+  # admin.service.enabled.
   enabled: false
   # Time for which the test sends messages.
   duration: 10m

@@ -3,10 +3,12 @@
 {{- define "heliograph.chaos" -}}
 {{- with .Values.chaos }}
 {{- if .enabled }}
-{{- if not $.Values.admin.service.enabled }}
+{{- if not (include "heliograph.isAdminExposed" $) }}
 {{- fail "chaos.enabled requires admin.service.enabled: the test records cluster events and deletes its devices through the admin API" }}
 {{- end }}
 {{- $name := include "heliograph.fullname" $ }}
+{{- /* With automatic membership, the admin API never uses the certificate in client.tlsSecretName. */}}
+{{- $clientSecret := and (not .publicCa) (include "heliograph.isAutomatic" $) $.Values.client.tlsSecretName }}
 {{- $service := printf "https://%s.%s.svc.%s:%d" $name $.Release.Namespace $.Values.clusterDomain (int $.Values.service.port) }}
 # The template of a chaos test. Start a test with `kubectl create job NAME --from=cronjob/{{ $name }}-chaos`.
 # Such a Job is not part of the release, so it keeps running during the upgrade that it tests.
@@ -45,7 +47,7 @@ spec:
                 - external
                 - {{ print "--url=" (join "," (.urls | default (list $service))) | quote }}
                 {{- if not .publicCa }}
-                - --ca-file=/tls/ca.crt
+                - --ca-file=/{{ if $clientSecret }}client{{ else }}tls{{ end }}/ca.crt
                 {{- end }}
                 - --admin-url
                 - {{ include "heliograph.adminUrls" $ }}
@@ -63,16 +65,21 @@ spec:
                 - { name: scratch, mountPath: /scratch }
                 - { name: admin, mountPath: /admin, readOnly: true }
                 - { name: tls, mountPath: /tls, readOnly: true }
+                {{- if $clientSecret }}
+                - { name: client, mountPath: /client, readOnly: true }
+                {{- end }}
           volumes:
+            {{- with $clientSecret }}
+            - name: client
+              secret: { secretName: {{ . | quote }}, defaultMode: 0440, items: [{ key: ca.crt, path: ca.crt }] }
+            {{- end }}
             - name: scratch
               emptyDir: {}
             - name: admin
               secret: { secretName: {{ $.Values.admin.secretName | quote }}, defaultMode: 0440 }
             - name: tls
               secret:
-                secretName: {{ $.Values.client.tlsSecretName | default $.Values.tls.secretName | quote }}
-                defaultMode: 0440
-                items: [{ key: {{ ternary "ca.crt" "client-ca.crt" (not (empty $.Values.client.tlsSecretName)) }}, path: ca.crt }]
+                {{- include "heliograph.adminCaSecret" $ | nindent 16 }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -118,6 +118,8 @@ pub(crate) fn automatic_values() -> Value {
         "quorumRecovery": { "survivors": [1, 3], "loseData": true },
         "tls": { "certManager": { "enabled": true } },
         "networkPolicy": { "enabled": true },
+        "client": { "tlsSecretName": "relay" },
+        "chaos": { "enabled": true },
     })
 }
 
