@@ -37,11 +37,11 @@ mod tests {
     use super::*;
     use crate::{
         machine::{
-            Command, Enqueue, MessageCounts, Outcome, ShardConfig,
+            Command, Enqueue, MessageCounts, Outcome, ShardConfig, Split,
             rows::{self, MessageRow, layout},
             test_support::{TestShard, mailbox, message},
         },
-        model::{MailboxKey, Priority},
+        model::{MailboxKey, Priority, RoutingHasher, SLOT_COUNT, ShardId, Slot},
     };
 
     const NORMAL: Priority = Priority::Normal;
@@ -103,6 +103,31 @@ mod tests {
         assert_eq!(scan_to_end(&mut shard).oldest_ms, Some(30_000));
         shard.apply_one(acknowledge(3));
         assert_eq!(shard.machine.backlog(), Some(ShardBacklog::default()));
+    }
+
+    #[test]
+    fn split_shards_count_only_their_own_messages_before_cleanup() {
+        for (id, messages, oldest_ms) in [(0, 1, 10_000), (1, 2, 20_000)] {
+            let mut shard = TestShard::new(ShardConfig::default());
+            shard.machine.set_shard(ShardId(id));
+            scan_to_end(&mut shard);
+            for (time_ms, to) in [(10_000, 1), (20_000, 200), (30_000, 201)] {
+                shard.apply(time_ms, vec![Command::Enqueue(message(to, "alice", "id", "text"))]);
+            }
+            let split = Split {
+                parent: ShardId(0),
+                child: ShardId(1),
+                first_slot: Slot(0),
+                child_first_slot: Slot(SLOT_COUNT / 2),
+                end_slot: SLOT_COUNT,
+                hasher: RoutingHasher::new([0; 32]),
+            };
+            shard.apply_one(Command::Split(split));
+            let backlog = shard.machine.backlog().unwrap();
+            assert_eq!((backlog.messages, backlog.oldest_ms), (messages, Some(oldest_ms)));
+            shard.reload();
+            assert_eq!(scan_to_end(&mut shard), backlog);
+        }
     }
 
     #[test]
