@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    io::{Write as _, stderr, stdout},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -29,6 +30,14 @@ use crate::clock::unix_seconds;
 const TERMINAL_INTERVAL: Duration = Duration::from_millis(200);
 /// The time between two progress lines in a log.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Prints a line and ignores errors. Ctrl-C also ends the reader of a pipe, such as `tee`, and the
+/// test must still remove its devices after that.
+macro_rules! show {
+    ($stream:expr, $($format:tt)*) => {{
+        let _ = writeln!($stream, $($format)*);
+    }};
+}
 
 /// The options that select the cluster.
 #[derive(Debug, Args)]
@@ -148,17 +157,19 @@ impl ExternalArgs {
         // An interruption removes the devices that `dir` lists, so they must belong to this run.
         ensure_unused(&dir)?;
         let mut signals = StopSignals::new()?;
-        eprintln!("Connecting to the cluster and registering the test devices.");
+        show!(stderr(), "Connecting to the cluster and registering the test devices.");
         let run = tokio::select! {
             run = ExternalRun::start(&target, options, &dir) => run?,
             () = signals.next() => {
                 if let Ok(devices) = TestDevices::load(&dir) {
-                    eprintln!("{}", devices.remove(&target, Instant::now()).await.detail);
+                    let cleanup = devices.remove(&target, Instant::now()).await;
+                    show!(stderr(), "{}", cleanup.detail);
                 }
                 bail!("interrupted before the test started");
             }
         };
-        eprintln!(
+        show!(
+            stderr(),
             "Run {} has started. Inject faults now, and press Ctrl-C to finish.\n\
              To mark a fault on the timeline, append a line to {}.",
             run.id(),
@@ -171,7 +182,10 @@ impl ExternalArgs {
             () = show_progress(&run, &bar) => {}
         }
         bar.finish_and_clear();
-        eprintln!("Reading all mailboxes and removing the test devices. Ctrl-C skips the reading.");
+        show!(
+            stderr(),
+            "Reading all mailboxes and removing the test devices. Ctrl-C skips the reading."
+        );
         let skip_wait = CancellationToken::new();
         let report = tokio::select! {
             report = run.finish(&skip_wait) => report?,
@@ -182,9 +196,9 @@ impl ExternalArgs {
         if self.print_reports {
             print_reports(&dir)?;
         } else {
-            println!("Report: {}", dir.join(HTML_FILE).display());
+            show!(stdout(), "Report: {}", dir.join(HTML_FILE).display());
         }
-        println!("{report}");
+        show!(stdout(), "{report}");
         Ok(report.verdict)
     }
 }
@@ -205,14 +219,15 @@ impl CleanupArgs {
         }
         let cleanup = devices.remove(&target, Instant::now() + SETUP_TIMEOUT).await;
         ensure!(cleanup.state != CleanupState::Incomplete, cleanup.detail);
-        println!("{}", cleanup.detail);
+        show!(stdout(), "{}", cleanup.detail);
         Ok(())
     }
 }
 
 fn print_reports(dir: &Path) -> Result<()> {
     for name in [HTML_FILE, JSON_FILE] {
-        print!("{name}: {}", fs::read_to_string(dir.join(name))?);
+        let content = fs::read_to_string(dir.join(name))?;
+        show!(stdout(), "{name}: {}", content.trim_end());
     }
     Ok(())
 }
@@ -236,7 +251,7 @@ async fn show_progress(run: &ExternalRun, bar: &ProgressBar) {
         let line =
             format!("{accepted} accepted, {delivered} delivered, {violations} violations, {stall}");
         match bar.is_hidden() {
-            true => eprintln!("{:>5} s  {line}", bar.elapsed().as_secs()),
+            true => show!(stderr(), "{:>5} s  {line}", bar.elapsed().as_secs()),
             false => bar.set_message(line),
         }
     }

@@ -112,12 +112,18 @@ pub(super) async fn retry<C: Clone, T, F: Future<Output = Result<T, ClientError>
                 Ok(response) => return Ok(response),
                 Err(error) if !error.is_retryable() => return Err(error),
                 // A node's own response explains more than a later node that is down.
-                Err(_) if matches!(last_error, ClientError::Rejected(_)) => {}
+                Err(_)
+                    if matches!(
+                        last_error,
+                        ClientError::Rejected(_) | ClientError::Certificate(_)
+                    ) => {}
                 Err(error) => last_error = error,
             }
         }
         let delay = last_error.retry_after().unwrap_or(RETRY_DELAY);
-        if delay >= deadline.saturating_duration_since(Instant::now()) {
+        // Waiting does not repair a certificate.
+        let is_untrusted = matches!(last_error, ClientError::Certificate(_));
+        if is_untrusted || delay >= deadline.saturating_duration_since(Instant::now()) {
             return Err(last_error);
         }
         sleep(delay).await;

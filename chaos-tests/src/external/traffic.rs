@@ -63,8 +63,10 @@ impl Shared {
     }
 
     fn message(&self, mailbox: u32, number: u32) -> OutgoingMessage {
+        // Every 40th message is large. The offset keeps the devices from all sending theirs at once.
+        let content_number = message_number(mailbox, number.wrapping_add(mailbox));
+        let mut content = self.generator.content_bytes(content_number);
         let number = message_number(mailbox, number);
-        let mut content = self.generator.content_bytes(number);
         content.truncate(self.max_content_bytes);
         let (id, priority) = (self.generator.message_id(number), self.generator.priority(number));
         OutgoingMessage {
