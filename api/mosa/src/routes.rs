@@ -178,7 +178,11 @@ fn add_admin_routes(routes: &mut Routes<'_>, services: &Services) {
         .add("admin_invitations", invites, routes!(invitations::routes::create_invitation))
         .add("admin_invitation", invites, routes!(invitations::routes::revoke_invitation))
         .add("admin_devices", device_admin, routes!(admin::devices::list_devices))
-        .add("admin_device", device_admin, routes!(admin::devices::get_device))
+        .add(
+            "admin_device",
+            device_admin,
+            routes!(admin::devices::get_device, admin::devices::delete_device),
+        )
         .add("admin_ban", device_admin, routes!(admin::devices::ban_device))
         .add("admin_import", imports, routes!(admin::import::import_devices))
         .add("admin_waiting", takeovers, routes!(takeover_requests::routes::list_takeover_requests))

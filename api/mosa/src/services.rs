@@ -96,7 +96,7 @@ impl Services {
             downloads: DownloadService::new(cluster, config, &links, store).into(),
             sse: SseService::new(cluster, config, &urls, drain).into(),
             sockets: SocketService::new(cluster, config, &auth, &bandwidth, &urls, &builder).into(),
-            device_admin: DeviceAdminService::new(cluster, config, &sent).into(),
+            device_admin: DeviceAdminService::new(cluster, config, &sent, &push).into(),
             imports: ImportService::new(cluster, config).into(),
             authorizer: auth,
             challenges,

@@ -46,6 +46,8 @@ pub enum Feature {
     ShardSplits,
     /// The cluster stores named admin tokens with roles, and audit records name their actor.
     OperatorIdentity,
+    /// An operator can delete a device, which frees its id.
+    DeviceDeletion,
 }
 
 impl Feature {
@@ -68,6 +70,7 @@ impl Feature {
             Self::AutomaticMembership => 1 << 29,
             Self::ShardSplits => 1 << 30,
             Self::OperatorIdentity => 1 << 31,
+            Self::DeviceDeletion => 1 << 32,
         }
     }
 }
@@ -83,6 +86,7 @@ pub const SUPPORTED_FEATURES: u64 = BASELINE_FEATURES
     | Feature::AutomaticMembership.bit()
     | Feature::ClockJumps.bit()
     | Feature::DesiredState.bit()
+    | Feature::DeviceDeletion.bit()
     | Feature::LostBlobs.bit()
     | Feature::MeshRevision2.bit()
     | Feature::MosaRevision2.bit()

@@ -872,6 +872,7 @@ pub(crate) mod tests {
                 mailbox: mailbox(),
                 device: DeviceId::new("d").unwrap(),
                 is_banned: true,
+                deletes_device: false,
             })),
             RelayRequest::Rotate(Box::new(rotate())),
             RelayRequest::PurgeSender {

@@ -108,7 +108,7 @@ fn batches() -> Vec<CommandBatch> {
     });
     let mut senders = contacts.to_vec();
     senders.extend([
-        Command::Ban(Ban { mailbox, device, is_banned: true }.into()),
+        Command::Ban(Ban { mailbox, device, is_banned: true, deletes_device: false }.into()),
         Command::RotateKey(relay::rotate().into()),
         Command::Cancel { mailbox, position: (Priority::High, 7) },
     ]);

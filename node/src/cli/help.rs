@@ -75,6 +75,7 @@ const EXAMPLES: &[&str] = &[
     "devices quota alice --reset",
     "devices ban mallory",
     "devices unban mallory",
+    "devices delete mallory",
     "devices import devices.csv",
     "mesh gateway add '!a1b2c3d4'",
     "mesh gateway list",

@@ -1,11 +1,12 @@
-//! Admin endpoints that list, inspect and ban devices.
+//! Admin endpoints that list, inspect, ban and delete devices.
 
 use std::{sync::Arc, time::Duration};
 
 use axum::extract::{RawQuery, State};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
-    Cluster, DeviceCursor, DeviceInfo, Relay, SenderUsage, model::DeviceId,
+    Cluster, DeviceCursor, DeviceInfo, Feature, Relay, SenderUsage, entities::Entities,
+    model::DeviceId,
 };
 use heliograph_mosa_wire::admin::{AdminDeviceInfo, BanOutcome, BanRequest, DeviceList};
 use heliograph_server::{Json, Problem};
@@ -14,6 +15,7 @@ use tokio::time::Instant;
 use crate::{
     codes,
     config::MosaConfig,
+    devices::push::PushService,
     files::SentFiles,
     request_checks::LastParam,
     timeout::RequestTimeout,
@@ -26,19 +28,28 @@ const BAN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of concurrent file usage lookups when listing devices.
 const USAGE_LOOKUP_CONCURRENCY: usize = 16;
 
-/// Lists, inspects and bans devices.
+/// Lists, inspects, bans and deletes devices.
 pub(crate) struct DeviceAdminService {
     relay: Arc<dyn Relay>,
     timeout: RequestTimeout,
     sent_files: Arc<SentFiles>,
+    entities: Entities,
+    push: Arc<PushService>,
 }
 
 impl DeviceAdminService {
-    pub(crate) fn new(cluster: &Cluster, config: &MosaConfig, sent_files: &Arc<SentFiles>) -> Self {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaConfig,
+        sent_files: &Arc<SentFiles>,
+        push: &Arc<PushService>,
+    ) -> Self {
         Self {
             relay: Arc::clone(&cluster.relay),
             timeout: RequestTimeout(config.request_timeout),
             sent_files: Arc::clone(sent_files),
+            entities: cluster.entities.clone(),
+            push: Arc::clone(push),
         }
     }
 
@@ -169,5 +180,41 @@ pub(crate) async fn ban_device(
     let dropped = service.relay.set_banned(&device, banned, deadline).await?;
     let files = service.sent_files.ban_files(&device, banned, deadline).await?;
     tracing::info!(banned, dropped, files, "device ban status updated");
+    Ok(Json(BanOutcome { outcome: "done".into(), messages: dropped, files: files as u64 }))
+}
+
+/// Delete a device and free its id.
+///
+/// Like a ban, this revokes the API keys of the device, and deletes the messages and files that it
+/// has sent. Any device may then register the id. If the request fails, the device may stay banned
+/// until the request is repeated.
+#[utoipa::path(
+    delete, path = "/admin/v1/devices/by-id/{device}", tag = "Devices",
+    params(("device" = DeviceId, Path, description = "The id of the device")),
+    responses(
+        (status = 200, body = BanOutcome, description = "The device is deleted"),
+        codes::VALIDATION_FAILED, codes::NOT_FOUND, codes::CONFLICT, codes::UNAVAILABLE,
+    ),
+)]
+pub(crate) async fn delete_device(
+    State(service): State<Arc<DeviceAdminService>>,
+    device: LastParam,
+) -> Result<Json<BanOutcome>, Problem> {
+    let device = device.device_id("device")?;
+    service.require_device(&device).await?;
+    if !service.entities.has_feature(Feature::DeviceDeletion) {
+        let detail = "Devices cannot be deleted until the upgrade is finished. Run `heliograph \
+                      cluster finish-upgrade`, or ban the device.";
+        return Err(Problem::from(codes::CONFLICT).detail(detail));
+    }
+    let deadline = Instant::now() + BAN_TIMEOUT;
+    // The ban keeps the device from storing anything new while its data is deleted.
+    let dropped = service.relay.set_banned(&device, true, deadline).await?;
+    let files = service.sent_files.ban_files(&device, true, deadline).await?;
+    service.push.disable_push(&device).await?;
+    // Allow the id's next owner to send files.
+    service.sent_files.ban_files(&device, false, deadline).await?;
+    service.relay.delete_banned(&device, deadline).await?;
+    tracing::info!(dropped, files, "device deleted");
     Ok(Json(BanOutcome { outcome: "done".into(), messages: dropped, files: files as u64 }))
 }

@@ -1,13 +1,14 @@
 //! Tests for the admin API that lists, bans and imports devices.
 
-use heliograph_cluster_api::ApiKey;
+use heliograph_cluster_api::{ApiKey, Feature};
 use serde_json::json;
 
 use super::{
     socket::message,
     support::{
-        TestServer,
-        http::{get, post},
+        TestConfig, TestServer,
+        http::{get, post, request},
+        test_config,
         ws::WsClient,
     },
 };
@@ -48,6 +49,24 @@ async fn device_list_hides_ids_unless_requested() {
     // The admin API is not served on the client port.
     assert_eq!(get("/admin/v1/devices").send(server.address).await.status, 404);
     drop(alice);
+}
+
+#[tokio::test]
+async fn deletion_frees_device_id_but_changes_nothing_until_upgrade_is_finished() {
+    for (disabled_features, deleted, registered) in
+        [(0, 200, 200), (Feature::DeviceDeletion.bit(), 409, 409)]
+    {
+        let server = TestServer::start_with(TestConfig { disabled_features, ..test_config() });
+        let register = async |key: &str| {
+            let body = json!({ "device_id": "bob", "public_key": key.repeat(32) });
+            post("/api/v1/auth/register", &body).send(server.address).await.status
+        };
+        assert_eq!(register("07").await, 200);
+        let delete = request("DELETE", "/admin/v1/devices/by-id/bob");
+        assert_eq!(delete.send(server.admin_addr()).await.status, deleted);
+        // A ban would cause status 403.
+        assert_eq!(register("08").await, registered);
+    }
 }
 
 #[tokio::test]

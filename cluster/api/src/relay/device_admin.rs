@@ -40,6 +40,16 @@ pub trait DeviceAdmin: Send + Sync + 'static {
         is_banned: bool,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<u64, RelayError>>;
+
+    /// Deletes a banned device and its contacts, which frees its id. Has no effect on a device that
+    /// is not banned, so a delayed retry cannot delete the id's next owner.
+    ///
+    /// Fails with [`RelayError::Unavailable`] unless [`crate::Feature::DeviceDeletion`] is enabled.
+    fn delete_banned(
+        &self,
+        device: &DeviceId,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RelayError>>;
 }
 
 /// The information about a device that operators can see.

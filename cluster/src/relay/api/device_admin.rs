@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::{DeviceCursor, DeviceInfo, DevicePage, RelayError, SenderUsage};
+use heliograph_cluster_api::{
+    DeviceCursor, DeviceInfo, DevicePage, Feature, RelayError, SenderUsage,
+};
 use tokio::time::Instant;
 
 use crate::{
@@ -97,6 +99,24 @@ impl DeviceAdminApi {
         Ok(totals.into_iter().map(to_stored).collect())
     }
 
+    pub(super) async fn delete_banned_device(
+        &self,
+        device: DeviceId,
+        deadline: Instant,
+    ) -> Result<(), RelayError> {
+        let topology = self.router.topology()?;
+        if !topology.has_feature(Feature::DeviceDeletion) {
+            return Err(RelayError::Unavailable);
+        }
+        let mailbox = topology.key_hasher().mailbox(&device);
+        let ban = Ban { mailbox, device, is_banned: false, deletes_device: true };
+        let request = RelayRequest::Ban(Box::new(ban));
+        match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
+            RelayResponse::Revoked => Ok(()),
+            _ => Err(RelayError::Unavailable),
+        }
+    }
+
     pub(super) async fn ban_device(
         &self,
         device: DeviceId,
@@ -105,7 +125,7 @@ impl DeviceAdminApi {
     ) -> Result<u64, RelayError> {
         let topology = self.router.topology()?;
         let mailbox = topology.key_hasher().mailbox(&device);
-        let ban = Ban { mailbox, device: device.clone(), is_banned };
+        let ban = Ban { mailbox, device: device.clone(), is_banned, deletes_device: false };
         let request = RelayRequest::Ban(Box::new(ban));
         match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
             RelayResponse::Revoked => {}

@@ -337,6 +337,14 @@ impl DeviceAdmin for RelayHandle {
     ) -> BoxFuture<'_, Result<u64, RelayError>> {
         Box::pin(self.device_admin.ban_device(device.clone(), is_banned, deadline))
     }
+
+    fn delete_banned(
+        &self,
+        device: &DeviceId,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RelayError>> {
+        Box::pin(self.device_admin.delete_banned_device(device.clone(), deadline))
+    }
 }
 
 impl NodeInfo for RelayHandle {

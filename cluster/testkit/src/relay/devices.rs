@@ -240,6 +240,12 @@ impl Devices {
         };
     }
 
+    pub(super) fn delete_banned(&mut self, id: &DeviceId) {
+        if self.all.get(id).is_some_and(|device| device.is_banned) {
+            self.all.remove(id);
+        }
+    }
+
     pub(super) fn lift_ban(&mut self, id: &DeviceId) {
         let Some(device) = self.all.get_mut(id).filter(|device| device.is_banned) else { return };
         device.is_banned = false;

@@ -896,6 +896,13 @@ impl DeviceAdmin for InMemoryRelay {
             Ok(state.mailboxes.values_mut().map(delete).sum())
         })
     }
+
+    fn delete_banned(&self, device: &DeviceId, _: Instant) -> Reply<'_, ()> {
+        self.call(|state| {
+            state.devices.delete_banned(device);
+            Ok(())
+        })
+    }
 }
 
 impl NodeInfo for InMemoryRelay {

@@ -17,6 +17,7 @@ contract!(
     listing_returns_each_device_once,
     ban_revokes_keys_and_deletes_sent_messages,
     lifting_ban_keeps_owner_or_frees_id,
+    deletion_frees_id_of_banned_device_only,
     idle_node_reports_default_settings,
 );
 
@@ -97,6 +98,18 @@ async fn lifting_ban_keeps_owner_or_frees_id(services: &Services) {
     assert_eq!(services.register("carol", OWNER, Proof::None).await, Err(RelayError::DeviceTaken));
     services.register("carol", OWNER, Proof::Signature).await.unwrap();
     services.register("unregistered", STRANGER, Proof::None).await.unwrap();
+}
+
+async fn deletion_frees_id_of_banned_device_only(services: &Services) {
+    let bob = services.sign_up("bob").await;
+    services.relay.delete_banned(&bob.device, deadline()).await.unwrap();
+    assert!(services.is_valid(&bob).await, "a device that is not banned should stay");
+
+    services.set_banned("bob", true).await;
+    services.relay.delete_banned(&bob.device, deadline()).await.unwrap();
+    assert_eq!(services.info("bob").await, None);
+    services.register("bob", STRANGER, Proof::None).await.unwrap();
+    assert!(!services.is_valid(&bob).await);
 }
 
 async fn idle_node_reports_default_settings(services: &Services) {

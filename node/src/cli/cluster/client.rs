@@ -323,6 +323,11 @@ impl ClusterClient {
         self.call(was_not_executed, async |client| client.set_banned(device, is_banned).await).await
     }
 
+    /// Deletes a device and frees its id.
+    pub(crate) async fn delete_device(&self, device: &str) -> Result<BanOutcome, ExitError> {
+        self.call(was_not_executed, async |client| client.delete_device(device).await).await
+    }
+
     /// Overrides the default quota for a device.
     pub(crate) async fn set_quota(&self, device: &str, quota: Quota) -> Result<(), ExitError> {
         self.call(can_retry_idempotent, async |client| client.set_quota(device, quota).await).await

@@ -40,6 +40,7 @@ pub(crate) fn run(args: &DevicesArgs) -> Result<(), ExitError> {
         DevicesCommand::Quota(args) => block_on(set_quota(args)),
         DevicesCommand::Ban(args) => block_on(set_banned(args, true)),
         DevicesCommand::Unban(args) => block_on(set_banned(args, false)),
+        DevicesCommand::Delete(args) => block_on(delete_device(args)),
         DevicesCommand::Import(args) => block_on(import::run(args)),
     }
 }
@@ -240,6 +241,18 @@ async fn set_banned(args: &DeviceArgs, is_banned: bool) -> Result<(), ExitError>
     };
     match args.admin.output {
         OutputFormat::Text => outln!("done: {summary}"),
+        OutputFormat::Json => outln!("{}", json!(outcome)),
+    }
+    Ok(())
+}
+
+async fn delete_device(args: &DeviceArgs) -> Result<(), ExitError> {
+    let outcome = ClusterClient::from_args(&args.admin)?.delete_device(&args.device).await?;
+    let (messages, files) = (plural(outcome.messages, "message"), plural(outcome.files, "file"));
+    match args.admin.output {
+        OutputFormat::Text => {
+            outln!("done: deleted the device, and {messages} and {files} that it sent");
+        }
         OutputFormat::Json => outln!("{}", json!(outcome)),
     }
     Ok(())

@@ -134,7 +134,7 @@ fn operator_releases_device_id_to_new_key() {
 }
 
 #[test]
-fn operator_lists_bans_and_unbans_devices() {
+fn operator_lists_bans_unbans_and_deletes_devices() {
     let node = AdminNode::start("");
     let url = format!("http://127.0.0.1:{}", node.http);
     let send = |device: &str| {
@@ -159,6 +159,10 @@ fn operator_lists_bans_and_unbans_devices() {
     assert!(utf8(&node.devices(&["show", "mallory"]).stdout).contains("banned"));
     assert!(node.devices(&["unban", "mallory"]).status.success());
     assert!(send("mallory").status.success() && send("alice").status.success());
+    let deleted = utf8(&node.devices(&["delete", "mallory"]).stdout);
+    assert!(deleted.contains("1 message and 0 files"), "{deleted}");
+    fs::remove_file(node.dir.path().join("mallory.key")).unwrap();
+    assert!(send("mallory").status.success(), "another key should get the deleted device's id");
     assert!(utf8(&node.devices(&["show", "nobody"]).stderr).contains("not_found"));
 }
 

@@ -8,7 +8,8 @@ pub mod ws;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    ContactChange, ContactState, Contacts as _, RegistrationPolicy, entities::HandlerRegistry,
+    Cluster, ContactChange, ContactState, Contacts as _, RegistrationPolicy,
+    entities::{Entities, HandlerRegistry},
     model::DeviceId,
 };
 use heliograph_mosa::MosaFrontend;
@@ -20,7 +21,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-pub use heliograph_testkit::InMemoryRelay;
+pub use heliograph_testkit::{InMemoryEntities, InMemoryRelay, with_lost_responses};
 
 /// Maximum time that any step of a test may take.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -37,12 +38,14 @@ pub struct TestServer {
 pub struct TestConfig {
     pub port: ListenerConfig,
     pub mosa: heliograph_mosa::MosaConfig,
+    /// The mask of the features that the cluster has not enabled.
+    pub disabled_features: u64,
 }
 
 /// Returns a configuration that serves plaintext on a free loopback port.
 pub fn test_config() -> TestConfig {
     let port = ListenerConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
-    TestConfig { port, mosa: heliograph_mosa::MosaConfig::default() }
+    TestConfig { port, mosa: heliograph_mosa::MosaConfig::default(), disabled_features: 0 }
 }
 
 /// A frontend that allows all requests on the admin port. In production, the admin frontend
@@ -75,12 +78,12 @@ pub fn open_server(
             .unwrap();
     let admin = ListenerConfig::internal("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
     let ports = ServerConfig { client: config.port, admin: Some(admin), health: None };
-    Server::start(
-        ports,
-        heliograph_testkit::cluster_with(Arc::clone(relay), handlers),
-        frontends,
-        shutdown,
-    )
+    let entities = InMemoryEntities::new(handlers).without_features(config.disabled_features);
+    let cluster = Cluster {
+        entities: with_lost_responses(&Entities::new(Arc::new(entities))),
+        ..heliograph_testkit::cluster_with(Arc::clone(relay), HandlerRegistry::default())
+    };
+    Server::start(ports, cluster, frontends, shutdown)
 }
 
 impl TestServer {

@@ -367,6 +367,10 @@ pub struct Ban {
     pub device: DeviceId,
     /// `true` to ban the device, or `false` to lift the ban.
     pub is_banned: bool,
+    /// Whether lifting the ban also deletes the device and its contacts. Requires the feature
+    /// `DeviceDeletion`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub deletes_device: bool,
 }
 
 /// Arguments of [`Command::RotateKey`].

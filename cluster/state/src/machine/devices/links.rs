@@ -158,7 +158,10 @@ mod tests {
     #[test]
     fn unlink_release_ban_and_revocation_stop_copies() {
         let ban = |is_banned| {
-            Command::Ban(Ban { mailbox: mailbox(1), device: device(1), is_banned }.into())
+            Command::Ban(
+                Ban { mailbox: mailbox(1), device: device(1), is_banned, deletes_device: false }
+                    .into(),
+            )
         };
         let release = ReleaseDevice {
             mailbox: mailbox(1),

@@ -193,7 +193,11 @@ mod tests {
     #[test]
     fn ban_and_release_invalidate_recovery_codes() {
         let (mailbox, id) = (mailbox(1), register(1, 0, 0).device);
-        let ban = |is_banned| Command::Ban(Ban { mailbox, device: id.clone(), is_banned }.into());
+        let ban = |is_banned| {
+            Command::Ban(
+                Ban { mailbox, device: id.clone(), is_banned, deletes_device: false }.into(),
+            )
+        };
         let mut banned = shard();
         banned.apply_one(ban(true));
         assert_eq!(banned.apply_one(recover(PAPER_CODE, 8, 2)), Outcome::Banned);

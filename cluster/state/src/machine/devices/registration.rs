@@ -190,7 +190,7 @@ fn reserved_device_row(device: &DeviceId, public_key: [u8; 32], now_ms: u64) -> 
 /// Bans a device and revokes its API keys, or lifts the ban.
 pub(crate) fn ban<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
-    Ban { mailbox, device, is_banned }: &Ban,
+    Ban { mailbox, device, is_banned, deletes_device }: &Ban,
     now_ms: u64,
 ) -> Result<Outcome, storage::Error> {
     let existing = rows::read_device(ctx.rows, mailbox)?;
@@ -198,6 +198,12 @@ pub(crate) fn ban<R: RowsWrite + ?Sized>(
         existing.as_ref().is_some_and(|existing| existing.ownership == OwnershipProof::Banned);
     let none_revoked = Outcome::KeysRevoked { key_ids: Vec::new() };
     if was_banned == *is_banned {
+        return Ok(none_revoked);
+    }
+    if was_banned && *deletes_device {
+        // The ban has already removed the device's API keys, recovery codes and links.
+        contacts::clear_contacts(ctx.rows, &mut ctx.mailboxes, mailbox)?;
+        ctx.rows.delete(&layout::device(mailbox));
         return Ok(none_revoked);
     }
     if !is_banned {
