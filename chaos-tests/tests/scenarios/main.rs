@@ -11,6 +11,7 @@ mod disk_full;
 mod disk_rollback;
 mod disk_stall;
 mod durability;
+mod external;
 mod kill;
 mod load_generator;
 mod log_truncation;
