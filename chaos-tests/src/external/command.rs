@@ -235,7 +235,7 @@ fn print_reports(dir: &Path) -> Result<()> {
 /// Shows the run's progress in one line on a terminal, or otherwise in a new line at each interval.
 /// Never returns.
 async fn show_progress(run: &ExternalRun, bar: &ProgressBar) {
-    let style = ProgressStyle::with_template("{elapsed_precise} {spinner} {wide_msg}");
+    let style = ProgressStyle::with_template("{elapsed_precise} {wide_msg}");
     bar.set_style(style.expect("the progress bar template is valid"));
     let mut tick = interval(if bar.is_hidden() { LOG_INTERVAL } else { TERMINAL_INTERVAL });
     // The first tick is immediate, and there is nothing to show yet.
