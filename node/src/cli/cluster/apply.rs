@@ -32,6 +32,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 enum ApplyError {
     #[error("interrupted: `heliograph cluster status` shows whether the cluster is still changing")]
     Interrupted,
+    #[error("nothing was changed: {0}")]
+    Rejected(String),
     #[error("timed out: {0}")]
     TimedOut(String),
     #[error("another command has changed the desired state: see `heliograph cluster audit`")]
@@ -99,6 +101,10 @@ impl<'a> Applier<'a> {
                         Ok(status) => return compare_with_old_release(desired, &status),
                         Err(error) => error,
                     }
+                }
+                Err(ClientError::Rejected(rejection)) if !rejection.fields.is_empty() => {
+                    let reason = rejection.fields[0].1.clone();
+                    return Err(ExitError::new(ExitReason::Remote, ApplyError::Rejected(reason)));
                 }
                 Err(error) => error,
             };
