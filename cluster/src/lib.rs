@@ -115,6 +115,7 @@ mod replica_moves;
 mod replicas;
 mod rpc;
 mod shard;
+mod splits;
 #[cfg(test)]
 mod tests;
 mod ticks;
@@ -127,7 +128,8 @@ use heliograph_cluster_state::{metadata, placement};
 pub use heliograph_transport::NodeId;
 
 pub use config::{
-    CheckpointConfig, Config, ConfigError, InitialMember, RaftConfig, ScrubConfig, Stores,
+    CheckpointConfig, Config, ConfigError, InitialMember, RaftConfig, ScrubConfig, SplitConfig,
+    Stores,
 };
 pub use integrity::inspect::{ReplicaDigest, applied_index, group_name, replica_digests};
 pub use membership::leader_table::LeaderTable;

@@ -9,8 +9,8 @@
 //! 2. Every leader freezes its group's state, which fixes the contents of the snapshot.
 //! 3. Every shard leader resumes its outbox and reports whether it stayed paused the whole time.
 //!
-//! The steps are repeated if a leader changed, or if a slow disk made the pause expire. The
-//! snapshots are written to disk afterward, while the shards send messages again.
+//! The steps are repeated if a leader changed, a shard was split, or a slow disk made the pause
+//! expire. The snapshots are written to disk afterward, while the shards send messages again.
 
 use std::time::Duration;
 
@@ -22,12 +22,15 @@ use heliograph_transport::{Lane, NodeId};
 use tokio::time::Instant;
 
 use super::{
+    LEADER_RETRY_BACKOFF,
     client::AdminClient,
     wire::{AdminRequest, AdminResponse},
 };
 use crate::{
+    Feature,
     blobs::{BlobLocation, BlobReadError, BlobReader},
     metadata::group_ids::{METADATA_GROUP, group_of},
+    model::ShardId,
     shard::backup_barrier::BARRIER_TTL,
 };
 
@@ -41,11 +44,11 @@ pub(super) async fn start_backup(
     client: &AdminClient,
     deadline: Instant,
 ) -> Result<Vec<PendingSnapshot>, AdminError> {
-    let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
-    let shards: Vec<GroupId> = topology.shards().map(group_of).collect();
-    let groups: Vec<GroupId> =
-        std::iter::once(METADATA_GROUP).chain(shards.iter().copied()).collect();
     for _ in 0..MAX_CUT_ATTEMPTS {
+        let shard_count = stable_shard_count(client, deadline).await?;
+        let shards: Vec<GroupId> = (0..shard_count).map(ShardId).map(group_of).collect();
+        let groups: Vec<GroupId> =
+            std::iter::once(METADATA_GROUP).chain(shards.iter().copied()).collect();
         wait_until_idle(client, &groups, deadline).await?;
         let paused =
             call_leaders(client, &shards, |group| AdminRequest::PauseOutbox { group }, deadline)
@@ -76,6 +79,7 @@ pub(super) async fn start_backup(
         if resumed.is_ok_and(|responses| {
             responses.iter().all(|response| *response == AdminResponse::OutboxResumed(true))
         }) && let Ok(frozen) = frozen
+            && stable_shard_count(client, deadline).await? == shard_count
         {
             let cuts = frozen.into_iter().map(|response| match response {
                 AdminResponse::Frozen(cut) => Ok(cut),
@@ -84,9 +88,29 @@ pub(super) async fn start_backup(
             return cuts.collect();
         }
         tracing::info!(
-            "could not start the backup snapshots because of a leader change or a timeout, \
+            "could not start the backup snapshots because of a leader change, a shard split or a timeout, \
              retrying"
         );
+    }
+    Err(AdminError::NoConsistentCut)
+}
+
+/// Waits until no split is creating a shard, and returns the number of shards.
+///
+/// The number comes from the metadata leader. If it is the same before and after a cut, the cut
+/// does not mix shards from before and after a split.
+async fn stable_shard_count(client: &AdminClient, deadline: Instant) -> Result<u16, AdminError> {
+    while Instant::now() < deadline {
+        let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
+        if !topology.has_feature(Feature::ShardSplits) {
+            return Ok(topology.shard_count());
+        }
+        let responses =
+            call_leaders(client, &[METADATA_GROUP], |_| AdminRequest::ShardCount, deadline).await?;
+        if let [AdminResponse::ShardCount(Some(count))] = responses[..] {
+            return Ok(count);
+        }
+        tokio::time::sleep(LEADER_RETRY_BACKOFF).await;
     }
     Err(AdminError::NoConsistentCut)
 }

@@ -14,9 +14,11 @@ use super::{
 };
 use crate::{
     coordination::metadata_client::{MetadataClient, ProposeResult},
+    metadata::shard_map::{SplitRejection, SplitStep},
     metadata::{
         MetadataCommand, MetadataOutcome, member::MemberState, settings, topology::Topology,
     },
+    model::ShardId,
     process::Process,
 };
 
@@ -183,6 +185,17 @@ fn to_admin_error(outcome: MetadataOutcome) -> AdminError {
         // This node validated the settings before it proposed the command. `BadSetting` can
         // therefore only mean that too many devices have an individual quota.
         O::BadSetting => AdminError::TooManyQuotas,
+        O::SplitRejected(rejection) => AdminError::CannotSplit(match rejection {
+            SplitRejection::Disabled => {
+                "the upgrade is not finished: run `heliograph cluster finish-upgrade`"
+            }
+            SplitRejection::UnknownShard => {
+                "it does not exist: check the cluster status for valid shard numbers"
+            }
+            SplitRejection::Conflict => "another split is in progress: retry when it has finished",
+            SplitRejection::Moving => "its replicas are moving: retry when the move has finished",
+            SplitRejection::Limit => "the cluster has 256 shards, or the shard has only one slot",
+        }),
         _ => AdminError::Conflict,
     }
 }
@@ -223,6 +236,13 @@ fn to_metadata_command(
         }
         AdminCommand::FinishUpgrade => {
             (MetadataCommand::ActivateFeatures { features }, AdminOutcome::Done)
+        }
+        AdminCommand::Split { shard } => {
+            let (parent, child) = (ShardId(shard), ShardId(topology.shard_count()));
+            (
+                MetadataCommand::Split { parent, child, step: SplitStep::Begin },
+                AdminOutcome::Started,
+            )
         }
         AdminCommand::Undrain { node } => (state(node, MemberState::Active), AdminOutcome::Done),
         AdminCommand::Remove { node } if can_deregister(topology, NodeId(node)) => {

@@ -82,6 +82,7 @@ impl AdminHandler {
             // A `Status` request never reaches this function. Only peers send it, and
             // `AdminService::handle_rpc` responds to it directly.
             AdminRequest::Status => return None,
+            AdminRequest::ShardCount => self.shard_count(),
             AdminRequest::Rebalance => self.rebalance(),
             AdminRequest::WaitUntilIdle { group } => self.snapshots.wait_until_idle(group).await,
             AdminRequest::PauseOutbox { group } => {
@@ -108,6 +109,16 @@ impl AdminHandler {
                 self.resolve_dead_letters(shard, number, action, deadline).await?
             }
         })
+    }
+
+    /// Returns the number of shards if this node leads the metadata group.
+    fn shard_count(&self) -> AdminResponse {
+        let term = self.replicas.group(METADATA_GROUP).and_then(|meta| meta.leased_term());
+        let Some(topology) = term.and(self.membership.topology()) else {
+            return AdminResponse::NotLeader;
+        };
+        let is_stable = topology.splitting().is_none_or(|split| !split.is_committed);
+        AdminResponse::ShardCount(is_stable.then_some(topology.shard_count()))
     }
 
     /// Starts a rebalance if this node leads the metadata group.

@@ -4,7 +4,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use heliograph_cluster_api::admin::{
     Backlog, ClusterHealth, ClusterStatus, GroupStatus, Liveness, MoveStatus, NodeState,
-    NodeStatus, RebalanceProgress, ReplicaLag, ReplicaStatus, Traffic, UnhealthyReplica,
+    NodeStatus, RebalanceProgress, ReplicaLag, ReplicaStatus, SplitStatus, Traffic,
+    UnhealthyReplica,
 };
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
@@ -80,6 +81,10 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> ClusterStatus {
         upgrade: feature_activation::pending_upgrade(inputs.topology, &inputs.observations),
         alarms,
         reasons,
+        split: inputs
+            .topology
+            .splitting()
+            .map(|split| SplitStatus { shard: split.parent.0, new_shard: split.child.0 }),
     }
 }
 

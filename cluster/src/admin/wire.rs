@@ -96,6 +96,9 @@ pub(crate) enum AdminRequest {
     /// Requests the status of the whole cluster. A node that runs Heliograph 0.2 rejects this
     /// request.
     Status,
+    /// Requests the current number of shards. Sent to the leader of the metadata group, and only if
+    /// `Feature::ShardSplits` is enabled.
+    ShardCount,
 }
 
 /// The response to an [`AdminRequest`].
@@ -149,6 +152,8 @@ pub(crate) enum AdminResponse {
     Resolved(u64),
     /// The response to [`AdminRequest::Status`].
     Status(Box<ClusterStatus>),
+    /// The number of shards, or `None` while a split is creating a shard.
+    ShardCount(Option<u16>),
 }
 
 /// One node's issues that need an operator.

@@ -172,6 +172,8 @@ impl RestorePlan {
         let mut extensions = old.extensions.clone();
         // The desired state describes the nodes of the original cluster.
         extensions.desired = Default::default();
+        // A backup can contain only a split that is still being prepared, which is abandoned.
+        extensions.pending_split = None;
         let topology = Topology {
             version: old.version + 1,
             members: members.iter().map(to_member).collect(),

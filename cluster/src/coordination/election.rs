@@ -30,6 +30,9 @@ const DELAY_PER_RANK: Duration = Duration::from_millis(150);
 /// Maximum number of elections that a follower starts early. After these attempts, the follower
 /// waits for Raft's normal election timeout.
 const MAX_CAMPAIGNS: u32 = 4;
+/// Maximum number of attempts to elect the first leader of a new shard. Together they take 1.8 s,
+/// after which Raft's normal election timeout applies.
+const MAX_SPLIT_CAMPAIGNS: u32 = 15;
 /// Time that followers wait after startup for an existing leader before they campaign.
 ///
 /// It exceeds `LEADER_LEASE_TTL` (1 s), so any lease that this node confirmed before restarting has
@@ -132,6 +135,26 @@ impl Elections {
                 group.trigger_election().await;
             }
             delay = DELAY_PER_RANK * 2;
+        }
+    }
+
+    /// Elects the first leader of a shard that a split has just created. Writes to the shard wait
+    /// for this election.
+    ///
+    /// The other replicas start at about the same time. An attempt that comes too early fails in
+    /// the pre-vote, which changes no state, and is repeated.
+    pub(crate) async fn campaign_after_split(self: Arc<Self>, group: Arc<RaftGroup>) {
+        let (Some(rank), term) = (self.rank(&group, None), group.log.term()) else { return };
+        tokio::time::sleep(DELAY_PER_RANK * 2 * rank).await;
+        for attempt in 1..=MAX_SPLIT_CAMPAIGNS {
+            if group.log.term() != term
+                || group.is_stopped()
+                || self.process.stopping.is_cancelled()
+            {
+                return;
+            }
+            group.trigger_election().await;
+            tokio::time::sleep(FIRST_CAMPAIGN_DELAY * attempt).await;
         }
     }
 

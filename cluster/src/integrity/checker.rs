@@ -66,7 +66,7 @@ pub(crate) struct IntegrityChecker {
     pub(super) process: Arc<Process>,
     pub(super) membership: Arc<Membership>,
     pub(super) replicas: Arc<Replicas>,
-    pub(super) health: Arc<NodeHealth>,
+    pub(crate) health: Arc<NodeHealth>,
     /// Whether this node saves the data that detects disk rollbacks: its counters, and the
     /// summaries of applied log entries. Saving must stay off while a downgrade is possible,
     /// because Heliograph 0.2.0 cannot read this data.

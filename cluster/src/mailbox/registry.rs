@@ -101,6 +101,15 @@ impl MailboxRegistry {
         self.handles.read().get(mailbox).cloned()
     }
 
+    /// Returns the handles of a shard's mailboxes, in the order of their keys.
+    pub(crate) fn of_shard(&self, shard: ShardId) -> Vec<Arc<MailboxHandle>> {
+        let mailboxes = self.handles.read();
+        let handles = mailboxes.values().filter(|handle| handle.fence.shard == shard);
+        let mut handles: Vec<_> = handles.cloned().collect();
+        handles.sort_unstable_by_key(|handle| handle.mailbox);
+        handles
+    }
+
     /// Returns the handle of the mailbox that the given actor serves.
     pub(crate) fn get_by_actor(&self, actor: ActorId) -> Option<Arc<MailboxHandle>> {
         let mailboxes = self.handles.read();

@@ -199,6 +199,7 @@ impl Membership {
                     > voters.len() / 2
             })
         };
-        topology.shards().filter(|shard| !has_leader(shard)).count()
+        let established = topology.shards().filter(|shard| !topology.is_being_created(*shard));
+        established.filter(|shard| !has_leader(shard)).count()
     }
 }

@@ -35,7 +35,7 @@ use crate::{
     model::ShardId,
     node::local_replica::{LocalReplicaState, ReplicaAction},
     process::{NodeFailure, Process},
-    raft::{GroupKind, GroupLog, RaftGroup, ShardObserver, raft_id},
+    raft::{GroupLog, RaftGroup, ShardObserver, raft_id},
     replicas::{QuarantineReason, ReplicaRequest, Replicas},
     shard::{
         actor::{RaftShard, ShardActor, ShardArguments, ShardMessage},
@@ -43,6 +43,7 @@ use crate::{
         inbox::ShardInbox,
         time::ShardTime,
     },
+    splits::{ForkSlot, Forker, StateOpener as _},
     ticks::send_ticks,
 };
 
@@ -63,6 +64,7 @@ pub(super) struct NodeState {
     replicas: Arc<Replicas>,
     health: Arc<NodeHealth>,
     opener: Arc<ReplicaOpener>,
+    forker: Arc<Forker>,
     checker: Arc<IntegrityChecker>,
     bootstrap: Arc<Bootstrap>,
     elections: Arc<Elections>,
@@ -87,14 +89,8 @@ impl Actor for NodeActor {
             membership: Arc::clone(&node.membership),
             replicas: Arc::clone(&node.replicas),
             health: Arc::clone(&node.health),
-            opener: ReplicaOpener::new(
-                &node.membership,
-                &node.replicas,
-                &node.health,
-                &node.checker,
-                &node.reverted,
-                &node.process,
-            ),
+            opener: Arc::clone(&node.opener),
+            forker: Arc::clone(&node.forker),
             checker: Arc::clone(&node.checker),
             bootstrap: Arc::clone(&node.bootstrap),
             elections: Arc::clone(&node.elections),
@@ -190,16 +186,23 @@ impl NodeState {
         let mut starts = Vec::new();
         let groups = topology.shards().map(|shard| (group_of(shard), Some(shard)));
         for (group, shard) in std::iter::once((METADATA_GROUP, None)).chain(groups) {
+            // Skip a group whose replica a split is creating at this moment.
+            let Some(mut slot) = self.forker.try_lock(group) else { continue };
             let local_replica = self.local_replica(&topology, group, is_current);
             match (local_replica.next_action(), shard) {
                 (ReplicaAction::Wait, _) => {}
                 (ReplicaAction::Start(incarnation), Some(shard)) => {
-                    starts.push((shard, incarnation))
+                    if local_replica.stored.is_some()
+                        || self.clear_fork(&topology, shard, &mut slot).await
+                    {
+                        starts.push((shard, incarnation, slot));
+                    }
                 }
                 (ReplicaAction::Start(incarnation), None) => {
                     self.start_metadata_replica(myself, incarnation).await?
                 }
                 (ReplicaAction::Drop, _) => {
+                    slot.take_complete();
                     self.stop_replica(myself, group).await;
                     self.drop_unless_diverged(group, &local_replica).await;
                 }
@@ -208,27 +211,53 @@ impl NodeState {
         self.start_shards(myself, &topology, starts).await
     }
 
+    /// Prepares the start of an empty replica, by deleting what an incomplete split has left
+    /// behind. Returns `false` if the replica must not be started now.
+    async fn clear_fork(
+        &mut self,
+        topology: &Topology,
+        shard: ShardId,
+        slot: &mut ForkSlot,
+    ) -> bool {
+        if self.forker.will_fork(topology, shard) {
+            return false;
+        }
+        slot.take_complete();
+        let group = group_of(shard);
+        !GroupLog::holds_incomplete_fork(self.replicas.stores.log.as_ref(), group)
+            || self.drop_data(group).await
+    }
+
     /// Starts the given shard replicas. Each replica loads its rows sequentially, so several are
     /// opened concurrently to overlap disk waits.
     async fn start_shards(
         &mut self,
         myself: &ActorRef<ReplicaRequest>,
         topology: &Topology,
-        starts: Vec<(ShardId, u32)>,
+        starts: Vec<(ShardId, u32, ForkSlot)>,
     ) -> Result<(), NodeFailure> {
-        let (opener, observer) = (Arc::clone(&self.opener), Arc::clone(&self.observer));
-        let shard_config = topology.settings.shard_config;
+        let (opener, forker) = (&Arc::clone(&self.opener), &Arc::downgrade(&self.forker));
         let mut opening = stream::iter(starts)
-            .map(|(shard, incarnation)| {
-                let observer = Arc::clone(&observer);
-                let kind = GroupKind::Shard { shard, limits: shard_config, observer };
-                let opened = opener.start_group(group_of(shard), kind, incarnation);
-                async move { (shard, incarnation, opened.await) }
+            .map(|(shard, incarnation, mut slot)| async move {
+                let fork = slot.take_complete();
+                let is_fork = fork.is_some();
+                let state = match fork {
+                    Some(state) => Ok(state),
+                    None => opener.open_shard(shard, incarnation).await,
+                };
+                let state = state.inspect(|state| state.set_split_hook(forker.clone()));
+                (shard, incarnation, is_fork, opener.start_group(group_of(shard), state).await)
             })
             .buffer_unordered(MAX_CONCURRENT_OPENS);
-        while let Some((shard, incarnation, opened)) = opening.next().await {
+        while let Some((shard, incarnation, is_fork, opened)) = opening.next().await {
             match opened {
-                Ok(group) => self.run_shard(myself, topology, shard, group).await?,
+                Ok(group) => {
+                    self.run_shard(myself, topology, shard, Arc::clone(&group)).await?;
+                    if is_fork {
+                        let campaign = Arc::clone(&self.elections).campaign_after_split(group);
+                        self.process.tasks.spawn("election", campaign);
+                    }
+                }
                 Err(OpenError::Corrupt(reason)) => {
                     self.reseed(group_of(shard), incarnation, &reason);
                 }
@@ -280,8 +309,7 @@ impl NodeState {
 
     /// Opens the local replica of the metadata group from the data on disk.
     async fn open_metadata_replica(&self, incarnation: u32) -> Result<(), NodeFailure> {
-        let kind = GroupKind::Meta(self.membership.topology.clone());
-        let metadata = match self.opener.start_group(METADATA_GROUP, kind, incarnation).await {
+        let metadata = match self.opener.start_metadata(incarnation).await {
             Ok(metadata) => metadata,
             Err(OpenError::Corrupt(reason)) => {
                 self.reseed(METADATA_GROUP, incarnation, &reason);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use heliograph_cluster_api::entities::Entities;
 use heliograph_transport::Network;
 
+use super::opener::ReplicaOpener;
 use crate::{
     admin::{
         AdminClient, AdminHandler, AdminService, BackupSnapshots, ControllerHandle, NodeReporter,
@@ -28,6 +29,7 @@ use crate::{
     readiness::Readiness,
     relay::RelayService,
     replicas::Replicas,
+    splits::Forker,
 };
 
 /// All components of a node. Only the code in `node` that starts them sees this type, and each
@@ -43,6 +45,8 @@ pub(super) struct Components {
     pub(super) elections: Arc<Elections>,
     pub(super) heartbeats: Arc<Heartbeats>,
     pub(super) fail_safe: Arc<FailSafe>,
+    pub(super) opener: Arc<ReplicaOpener>,
+    pub(super) forker: Arc<Forker>,
     pub(super) reverted: Arc<RevertedReplicas>,
     pub(super) local_blobs: Arc<LocalBlobs>,
     pub(super) blob_repairer: Arc<BlobRepairer>,
@@ -87,6 +91,8 @@ impl Components {
         let salvager = Salvager::new(&membership, &replicas, &checker, &shard_time, &relay);
 
         let (controller, reverted) = (Arc::default(), Arc::default());
+        let opener =
+            ReplicaOpener::new(&process, &membership, &replicas, &checker, &reverted, &relay);
         let reporter =
             NodeReporter::new(&process, &membership, &replicas, &health, &readiness, &controller);
         let snapshots = BackupSnapshots::new(&membership, &replicas, &barrier, &process.tasks);
@@ -107,6 +113,8 @@ impl Components {
             voter_check: VoterCheck::new(&membership, &client),
             bootstrap: Bootstrap::new(&process, &membership, &replicas, &metadata),
             fail_safe: FailSafe::new(&process, &replicas, &health, &heartbeats),
+            forker: Forker::new(&process, &membership, &replicas, &health, opener.clone()),
+            opener,
             blob_repairer: repairer,
             process,
             membership,

@@ -41,6 +41,7 @@ use crate::{
     },
     replicas::{ReplicaRequest, Replicas},
     shard::local_shards::LocalShards,
+    splits::SplitCoordinator,
 };
 
 const NODE_ACTOR: &str = "node-actor";
@@ -339,6 +340,9 @@ fn spawn_loops(node: &Arc<Components>) {
     let reconciler =
         Reconciler::new(membership, replicas, &node.reverted, metadata, &executor, tasks);
     tasks.spawn_permanent("reconciler", reconciler.run());
+    let splits = SplitCoordinator::new(process, membership, replicas, metadata, &node.forker);
+    tasks.spawn_permanent("split-coordinator", splits.run());
+    tasks.spawn_permanent("forker", Arc::clone(&node.forker).run());
     let scrubber = Scrubber::new(process, replicas, health, &node.local_blobs, fail_safe);
     tasks.spawn_permanent("scrubber", scrubber.run());
     tasks.spawn_permanent("disk-watchdog", DiskWatchdog::new(replicas, health, heartbeats).run());

@@ -4,18 +4,23 @@ use std::{io, sync::Arc};
 
 use heliograph_storage::{GroupId, GroupState};
 use heliograph_tasks::Supervisor;
+use heliograph_transport::BoxFuture;
 use tokio::sync::Semaphore;
 
 use crate::{
     health::NodeHealth,
     integrity::IntegrityChecker,
     membership::Membership,
+    metadata::group_ids::{METADATA_GROUP, group_of},
+    model::ShardId,
     process::{NodeFailure, Process},
     raft::{
         GroupKind, GroupLog, GroupNetworkFactory, RaftGroup, ReplicaIntegrity, ReplicaState,
-        RevertedReplicas, WriteStall, raft_id, spawn_blocking,
+        RevertedReplicas, ShardObserver, WriteStall, raft_id, spawn_blocking,
     },
+    relay::RelayService,
     replicas::Replicas,
+    splits::StateOpener,
     traces::Tracer,
 };
 
@@ -37,6 +42,7 @@ pub(crate) struct ReplicaOpener {
     health: Arc<NodeHealth>,
     checker: Arc<IntegrityChecker>,
     reverted: Arc<RevertedReplicas>,
+    observer: Arc<dyn ShardObserver>,
     tracer: Option<Tracer>,
     raft_config: Arc<openraft::Config>,
     /// Limits the number of snapshots that are sent to peers concurrently.
@@ -48,20 +54,21 @@ pub(crate) struct ReplicaOpener {
 
 impl ReplicaOpener {
     pub(crate) fn new(
+        process: &Process,
         membership: &Arc<Membership>,
         replicas: &Arc<Replicas>,
-        health: &Arc<NodeHealth>,
         checker: &Arc<IntegrityChecker>,
         reverted: &Arc<RevertedReplicas>,
-        process: &Process,
+        relay: &Arc<RelayService>,
     ) -> Arc<Self> {
         let config = &process.config;
         Arc::new(Self {
             membership: Arc::clone(membership),
             replicas: Arc::clone(replicas),
-            health: Arc::clone(health),
+            health: Arc::clone(&checker.health),
             checker: Arc::clone(checker),
             reverted: Arc::clone(reverted),
+            observer: relay.clone(),
             tracer: config.tracer.clone(),
             raft_config: config.raft_config(),
             snapshot_permits: Arc::new(Semaphore::new(config.raft.max_concurrent_snapshots)),
@@ -70,14 +77,24 @@ impl ReplicaOpener {
         })
     }
 
-    /// Opens a group's stored state, which may be empty, and starts its Raft instance.
+    /// Opens the stored state of the metadata group, which may be empty, and starts its Raft
+    /// instance.
+    pub(crate) async fn start_metadata(
+        &self,
+        incarnation: u32,
+    ) -> Result<Arc<RaftGroup>, OpenError> {
+        let kind = GroupKind::Meta(self.membership.topology.clone());
+        self.start_group(METADATA_GROUP, self.open_state(METADATA_GROUP, kind, incarnation).await)
+            .await
+    }
+
+    /// Starts the Raft instance of a group with the result of opening its state.
     pub(crate) async fn start_group(
         &self,
         id: GroupId,
-        kind: GroupKind,
-        incarnation: u32,
+        state: Result<Arc<ReplicaState>, io::Error>,
     ) -> Result<Arc<RaftGroup>, OpenError> {
-        let opened = self.open_group(id, kind, incarnation).await;
+        let opened = async { self.start_raft(id, state?).await }.await;
         let group = opened.map_err(|error| self.classify_open_error(id, &error))?;
         let previous = self.replicas.groups.write().insert(id, Arc::clone(&group));
         assert!(
@@ -88,12 +105,12 @@ impl ReplicaOpener {
         Ok(group)
     }
 
-    async fn open_group(
+    async fn open_state(
         &self,
         id: GroupId,
         kind: GroupKind,
         incarnation: u32,
-    ) -> Result<Arc<RaftGroup>, io::Error> {
+    ) -> Result<Arc<ReplicaState>, io::Error> {
         if let Some(corruption) = self.replicas.stores.log.corruption(id) {
             return Err(io::Error::other(corruption));
         }
@@ -108,8 +125,7 @@ impl ReplicaOpener {
             spawn_blocking(move || GroupState::open(rows, id)).await.map_err(io::Error::other)?;
         let write_stall = Arc::clone(&self.write_stall);
         let replica_state =
-            ReplicaState::open(kind, state, id, Arc::clone(&snapshots), log.clone(), write_stall)
-                .await?;
+            ReplicaState::open(kind, state, id, snapshots, log, write_stall).await?;
         let integrity = replica_state.integrity();
         if let ReplicaIntegrity::Corrupt(reason) = integrity {
             return Err(io::Error::other(reason));
@@ -121,10 +137,20 @@ impl ReplicaOpener {
             // contains all purged log entries.
             replica_state.write_snapshot().await?;
         }
+        Ok(replica_state)
+    }
+
+    async fn start_raft(
+        &self,
+        id: GroupId,
+        replica_state: Arc<ReplicaState>,
+    ) -> Result<Arc<RaftGroup>, io::Error> {
+        let log = replica_state.log().clone();
+        let incarnation = log.incarnation();
         let network = GroupNetworkFactory {
             network: Arc::clone(&self.membership.network),
             group: id,
-            snapshots,
+            snapshots: Arc::clone(&self.replicas.stores.snapshots),
             snapshot_permits: Arc::clone(&self.snapshot_permits),
             follower_acks: Arc::default(),
             reverted: Arc::clone(&self.reverted),
@@ -145,5 +171,21 @@ impl ReplicaOpener {
             true => OpenError::Corrupt(reason),
             false => NodeFailure::GroupUnusable { group: id.0, reason }.into(),
         }
+    }
+}
+
+impl StateOpener for ReplicaOpener {
+    fn open_shard(
+        &self,
+        shard: ShardId,
+        incarnation: u32,
+    ) -> BoxFuture<'_, Result<Arc<ReplicaState>, io::Error>> {
+        Box::pin(async move {
+            let topology = self.membership.topology();
+            let topology = topology.ok_or_else(|| io::Error::other("the metadata is missing"))?;
+            let (limits, observer) = (topology.settings.shard_config, Arc::clone(&self.observer));
+            let kind = GroupKind::Shard { shard, limits, observer };
+            self.open_state(group_of(shard), kind, incarnation).await
+        })
     }
 }

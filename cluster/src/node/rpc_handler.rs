@@ -63,6 +63,9 @@ impl Handler for RpcHandler {
                     (Arc::clone(&self.node.checker), Arc::clone(&self.node.salvager));
                 Box::pin(integrity::handle_rpc(checker, salvager, from, body, deadline))
             }
+            Some((service_tag::SPLITS, body)) => {
+                Box::pin(std::future::ready(self.node.forker.handle_rpc(&body)))
+            }
             _ => Box::pin(std::future::ready(None)),
         }
     }

@@ -70,7 +70,11 @@ pub async fn survey(survivors: &[Survivor]) -> Result<Survey, RecoveryError> {
     let mut groups: BTreeMap<GroupId, Vec<ReplicaReport>> = BTreeMap::new();
     for survivor in survivors {
         let stored = survivor.stores.log.groups().into_iter();
-        for group in stored.filter(|group| !is_reserved(*group)) {
+        let is_replica = |group: &GroupId| {
+            !is_reserved(*group)
+                && !GroupLog::holds_incomplete_fork(survivor.stores.log.as_ref(), *group)
+        };
+        for group in stored.filter(is_replica) {
             if let Some(report) = inspect_replica(survivor, group).await? {
                 groups.entry(group).or_default().push(report);
             }

@@ -201,7 +201,7 @@ impl GroupLog {
     }
 
     /// Returns the incarnation (generation number) of the replica that wrote the log of `group`, or
-    /// `None` if the log was never written.
+    /// `None` if no replica has written the log.
     pub(crate) fn stored_incarnation(
         store: &dyn LogStore,
         group: GroupId,
@@ -209,8 +209,52 @@ impl GroupLog {
         let state = store.group(group);
         match state.vote {
             Some(bytes) => Ok(Some(decode_record(&bytes)?.1)),
+            None if state.purged.is_some() => Ok(None),
             None => Ok(state.last.map(|_| 0)),
         }
+    }
+
+    /// Returns `true` if the log of `group` is a copy for a shard split that was not completed.
+    /// Such a log starts after a snapshot and has no vote.
+    pub(crate) fn holds_incomplete_fork(store: &dyn LogStore, group: GroupId) -> bool {
+        let state = store.group(group);
+        state.vote.is_none() && state.purged.is_some() && store.corruption(group).is_none()
+    }
+
+    /// Returns `true` if this log is a copy for a shard split that was not completed.
+    pub(crate) fn is_incomplete_fork(&self) -> bool {
+        Self::holds_incomplete_fork(self.store.as_ref(), self.group)
+    }
+
+    /// Appends the entries of `source` that follow this log's last entry, up to and including index
+    /// `last`, and returns them. Copies at least one entry and at most `MAX_READ_BYTES`. Does not
+    /// wait for the disk.
+    pub(super) async fn copy_from(
+        &self,
+        source: &Self,
+        last: u64,
+    ) -> Result<Vec<Entry>, io::Error> {
+        let next = self.last_index().map_or(0, |index| index + 1);
+        let entries = source.store.read(source.group, next..last + 1, MAX_READ_BYTES).await;
+        let entries = entries.map_err(io_error)?;
+        if entries.first().is_none_or(|entry| entry.position.index != next) {
+            return Err(io::Error::other("the log no longer contains the entries to copy"));
+        }
+        // Ignore the result of this write. If it fails, the next write fails too.
+        self.store.append(self.group, entries.clone(), Box::new(drop));
+        entries.into_iter().map(decode_entry).collect()
+    }
+
+    /// Turns a copied log into the log of a replica, by writing a vote after its entries. The vote
+    /// is for no replica, so the group's first leader has a higher term than the copied entries.
+    pub(crate) async fn complete_fork(&self) -> Result<(), io::Error> {
+        let term = self.state().last.map_or(0, |last| last.term);
+        self.clone().save_vote(&Vote::new(term, 0)).await
+    }
+
+    /// Returns the incarnation (generation number) of the replica that owns this log.
+    pub(crate) fn incarnation(&self) -> u32 {
+        self.incarnation
     }
 
     /// Returns the number of payload bytes appended since the log was opened.

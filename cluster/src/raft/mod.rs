@@ -20,6 +20,7 @@ mod rpc;
 mod runtime;
 #[cfg(test)]
 pub(crate) mod samples_tests;
+mod split_entry;
 mod state_machine;
 #[cfg(test)]
 mod storage_suite_tests;
@@ -40,6 +41,7 @@ pub(crate) use self::{
     rollback_gate::{ReplicaGate, RollbackGate, supports_progress_counters},
     rpc::{RpcKind, decode_header, peek_vote},
     runtime::{HEARTBEAT_LEAD_TIME, MIN_HEARTBEAT_INTERVAL, seed_thread_rng},
+    split_entry::{SplitHook, encode_split},
     types::{
         EntryData, EntryResponse, Payload, forced_membership, incarnation_of, node_of, raft_id,
     },

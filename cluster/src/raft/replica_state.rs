@@ -3,8 +3,9 @@
 use std::{
     collections::VecDeque,
     io,
+    ops::Range,
     sync::{
-        Arc,
+        Arc, OnceLock, Weak,
         atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
@@ -25,6 +26,7 @@ use super::{
     log_store::GroupLog,
     replica_integrity::{ReplicaIntegrity, check_integrity},
     roles_and_events::{ShardObserver, ShardUsage},
+    split_entry::{SplitHook, decode_split},
     types::{Entry, EntryResponse, SnapshotMeta, StoredMembership},
     write_stall::WriteStall,
 };
@@ -34,7 +36,7 @@ use crate::{
         UsageTotals,
     },
     metadata::{MetadataCommand, MetadataStateMachine, topology::Topology},
-    model::ShardId,
+    model::{ShardId, Slot},
     watch,
 };
 
@@ -111,6 +113,11 @@ pub(crate) struct ReplicaState {
     snapshot_installs: AtomicU64,
     /// The applied index and the digest of the latest checkpoints, oldest first.
     digests: Mutex<VecDeque<(u64, u128)>>,
+    /// A copy of the slots that the shard owns, which can be read while an entry is being applied.
+    owned_slots: Mutex<Option<Range<u16>>>,
+    /// The number of commands applied since the replica was opened.
+    applied_commands: AtomicU64,
+    split_hook: OnceLock<Weak<dyn SplitHook<Self>>>,
 }
 
 impl std::fmt::Debug for ReplicaState {
@@ -131,6 +138,9 @@ const DIGEST_PERIOD_MS: u64 = 5 * 60 * 1000;
 /// Offset between the times at which consecutive shards write the periodic checkpoint that is used
 /// to compare replicas. The offset keeps the shards from all writing at once.
 const DIGEST_STAGGER_MS: u64 = 1100;
+/// Interval for polling until a running checkpoint ends or a received snapshot is installed. Both
+/// take tens of milliseconds.
+const SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 fn load_machine(
     kind: &GroupKind,
@@ -139,7 +149,11 @@ fn load_machine(
 ) -> Result<Machine, Error> {
     let mut machine = match kind {
         GroupKind::Meta(_) => Machine::Meta(MetadataStateMachine::load(rows)?),
-        GroupKind::Shard { limits, .. } => Machine::Shard(ShardStateMachine::load(rows, *limits)?),
+        GroupKind::Shard { shard, limits, .. } => {
+            let mut machine = ShardStateMachine::load(rows, *limits)?;
+            machine.set_shard(*shard);
+            Machine::Shard(machine)
+        }
     };
     machine.set_voters(applied);
     Ok(machine)
@@ -210,6 +224,9 @@ impl ReplicaState {
             released_blobs: Mutex::default(),
             snapshot_installs: AtomicU64::new(0),
             digests: Mutex::default(),
+            owned_slots: Mutex::default(),
+            applied_commands: AtomicU64::new(0),
+            split_hook: OnceLock::new(),
         };
         this.publish(&this.inner.lock());
         this.record_digest(this.store.durable_digest());
@@ -329,7 +346,62 @@ impl ReplicaState {
         Arc::clone(&self.calendar.lock())
     }
 
-    fn publish_time(&self, machine: &ShardStateMachine) {
+    /// Returns the slots that the shard owns, or `None` if it has never taken part in a split.
+    pub(crate) fn owned_slots(&self) -> Option<Range<u16>> {
+        self.owned_slots.lock().clone()
+    }
+
+    /// Returns `false` if a split that this replica has applied gave `slot` to another shard.
+    pub(crate) fn owns(&self, slot: Slot) -> bool {
+        self.owned_slots().is_none_or(|slots| slots.contains(&slot.0))
+    }
+
+    /// Returns `true` if the shard still stores rows that a split gave to another shard.
+    pub(crate) fn needs_cleanup(&self) -> bool {
+        matches!(&self.inner.lock().machine, Machine::Shard(machine) if machine.needs_cleanup())
+    }
+
+    /// Returns the number of commands applied since the replica was opened.
+    pub(crate) fn applied_commands(&self) -> u64 {
+        self.applied_commands.load(Ordering::Relaxed)
+    }
+
+    /// Returns the replica's log.
+    pub(crate) fn log(&self) -> &GroupLog {
+        &self.log
+    }
+
+    /// Sets the hook that runs before this replica applies a split of its shard.
+    pub(crate) fn set_split_hook(&self, hook: Weak<dyn SplitHook<Self>>) {
+        self.split_hook.get_or_init(|| hook);
+    }
+
+    /// Runs the split hook if `entry` takes slots away from this shard.
+    pub(super) async fn run_split_hook(self: &Arc<Self>, entry: &Entry) -> Result<(), io::Error> {
+        if let (EntryPayload::Normal(data), GroupKind::Shard { shard, .. }) =
+            (&entry.payload, &self.kind)
+            && let Some(split) = decode_split(&data.0)
+            && split.parent == *shard
+            && self.owns(split.child_first_slot)
+        {
+            let hook = self.split_hook.get().and_then(Weak::upgrade).ok_or_else(retired_error)?;
+            hook.before_split(self, &split, entry.log_id.index).await?;
+        }
+        Ok(())
+    }
+
+    /// Copies the next committed entries from `source` to this replica's log and applies them,
+    /// ending at index `last` or earlier. Raft must not be running for this replica.
+    pub(crate) async fn replay_from(&self, source: &GroupLog, last: u64) -> Result<(), io::Error> {
+        for entry in self.log.copy_from(source, last).await? {
+            self.apply(entry, Proposer::Remote)?;
+        }
+        Ok(())
+    }
+
+    /// Publishes the shard's clock and slots.
+    fn publish_shard(&self, machine: &ShardStateMachine) {
+        *self.owned_slots.lock() = machine.owned_slots();
         self.time_ms.store(machine.time_ms(), Ordering::Relaxed);
         *self.calendar.lock() = Arc::clone(machine.calendar());
     }
@@ -374,6 +446,7 @@ impl ReplicaState {
     ) -> Result<EntryResponse, io::Error> {
         let term = *entry.log_id.leader_id;
         let mut effects = Vec::new();
+        let slots_before = self.owned_slots();
         let mut inner = self.inner.lock();
         let response = match &entry.payload {
             EntryPayload::Blank => EntryResponse::None,
@@ -404,6 +477,12 @@ impl ReplicaState {
             && !effects.is_empty()
         {
             observer.on_applied(*shard, term, effects);
+        }
+        if let GroupKind::Shard { shard, observer, .. } = &self.kind
+            && let Some(slots) = self.owned_slots()
+            && slots_before.as_ref() != Some(&slots)
+        {
+            observer.on_split(*shard, slots);
         }
         self.applied_term.send_if_modified(|previous| std::mem::replace(previous, term) != term);
         Ok(response)
@@ -436,7 +515,8 @@ impl ReplicaState {
                 if let Some(tracer) = self.log.append_tracer() {
                     tracer.on_applied(index, &batch.commands);
                 }
-                self.publish_time(machine);
+                self.publish_shard(machine);
+                self.applied_commands.fetch_add(batch.commands.len() as u64, Ordering::Relaxed);
                 self.queue_released(machine.take_released_blobs());
                 if let (Proposer::Local, GroupKind::Shard { observer, .. }) = (proposer, &self.kind)
                 {
@@ -481,7 +561,7 @@ impl ReplicaState {
                 topology.send_replace(machine.topology().cloned().map(Arc::new));
             }
             (Machine::Shard(machine), _) => {
-                self.publish_time(machine);
+                self.publish_shard(machine);
             }
             (Machine::Meta(_), GroupKind::Shard { .. }) => {
                 unreachable!("load_machine creates the state machine that matches the group kind")
@@ -591,6 +671,29 @@ impl ReplicaState {
         self.write_snapshot_with(|_| std::future::ready(())).await
     }
 
+    /// Returns `true` if a snapshot from the leader is stored but not installed yet.
+    pub(crate) fn has_uninstalled_snapshot(&self) -> Result<bool, io::Error> {
+        Ok(self.current_snapshot()?.and_then(|(meta, _)| meta.last_log_id) > self.applied().log_id)
+    }
+
+    /// Writes a snapshot of the current state, or returns `None` if a snapshot from the leader is
+    /// waiting to be installed. Unlike `write_snapshot`, this is safe to call while applying
+    /// entries, which blocks that installation.
+    pub(crate) async fn try_write_snapshot(
+        &self,
+    ) -> Result<Option<(SnapshotMeta, SnapshotInfo)>, io::Error> {
+        loop {
+            let _guard = self.write_lock().await.ok_or_else(retired_error)?;
+            if self.has_uninstalled_snapshot()? {
+                return Ok(None);
+            }
+            if let Some(frozen) = self.freeze().map_err(io::Error::other)? {
+                return self.write_frozen(frozen).await.map(Some);
+            }
+            tokio::time::sleep(SNAPSHOT_POLL_INTERVAL).await;
+        }
+    }
+
     /// Writes a snapshot, and calls `on_frozen` as soon as the snapshot's contents are captured.
     /// Its argument is the encoded last applied log id and membership.
     ///
@@ -600,24 +703,28 @@ impl ReplicaState {
         &self,
         on_frozen: impl FnOnce(Bytes) -> F,
     ) -> Result<(SnapshotMeta, SnapshotInfo), io::Error> {
-        /// Interval for polling until a running checkpoint ends or a received snapshot is
-        /// installed. Both take tens of milliseconds.
-        const POLL_INTERVAL: Duration = Duration::from_millis(20);
         let (_guard, frozen) = loop {
             let guard = self.write_lock().await.ok_or_else(retired_error)?;
             // If a newer snapshot from the leader is stored but not installed yet, wait for its
             // installation. Overwriting that snapshot would lose entries, because the log is purged
             // up to it before it is installed.
-            let current = self.current_snapshot()?.and_then(|(meta, _)| meta.last_log_id);
-            if current <= self.applied().log_id
+            if !self.has_uninstalled_snapshot()?
                 && let Some(frozen) = self.freeze().map_err(io::Error::other)?
             {
                 break (guard, frozen);
             }
             drop(guard);
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(SNAPSHOT_POLL_INTERVAL).await;
         };
         let _permit = on_frozen(self.store.applied().unwrap_or_default()).await;
+        self.write_frozen(frozen).await
+    }
+
+    /// Writes a snapshot that includes the captured changes. The caller must hold the write lock.
+    async fn write_frozen(
+        &self,
+        frozen: PendingCheckpoint,
+    ) -> Result<(SnapshotMeta, SnapshotInfo), io::Error> {
         self.log.flush().await.map_err(io::Error::other)?;
         let (store, snapshots) = (self.store.clone(), Arc::clone(&self.snapshots));
         let result = spawn_blocking(move || snapshots.write(&store, frozen)).await;

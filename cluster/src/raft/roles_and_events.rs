@@ -1,5 +1,7 @@
 //! A replica's role, the errors of a proposal, and the events that a shard replica reports.
 
+use std::ops::Range;
+
 use heliograph_transport::NodeId;
 
 use crate::{
@@ -72,6 +74,8 @@ pub trait ShardObserver: Send + Sync + 'static {
     /// Called after an entry that this replica proposed has been applied, with the number of
     /// messages that the entry added and removed. At most one replica reports each entry.
     fn on_messages_counted(&self, _counts: MessageCounts) {}
+    /// Called after the local replica has applied a split. `slots` are the slots that it keeps.
+    fn on_split(&self, _shard: ShardId, _slots: Range<u16>) {}
     /// Called when the local replica observes a leadership change.
     fn on_leadership_change(&self, shard: ShardId, leadership: &Leadership);
 }

@@ -42,6 +42,7 @@ impl RaftStateMachine<TypeConfig> for GroupStateMachine {
                 Some(_) => Proposer::Local,
                 None => Proposer::Remote,
             };
+            self.0.run_split_hook(&entry).await?;
             let period = self.0.digest_period();
             let response = self.0.apply(entry, proposer)?;
             if let Some(responder) = responder {

@@ -16,7 +16,7 @@ use crate::{
     health::NodeHealth,
     membership::Membership,
     metadata::{
-        group_ids::{METADATA_GROUP, group_of},
+        group_ids::{METADATA_GROUP, group_of, shard_of},
         member::MemberState,
         topology::Topology,
     },
@@ -183,7 +183,8 @@ impl Readiness {
         let node = NodeCondition { disk_failed, sync_pending: false, alarms: &alarms };
         let voting = topology
             .placements()
-            .filter(|(_, placement)| placement.is_voter(self.membership.local_id()));
+            .filter(|(_, placement)| placement.is_voter(self.membership.local_id()))
+            .filter(|(group, _)| shard_of(*group).is_none_or(|it| !topology.is_being_created(it)));
         let problems = voting.filter_map(|(group, _)| {
             let is_corrupt = self.replicas.corrupt.lock().contains_key(&group);
             let has_caught_up = self.replicas.group(group).map(|replica| replica.has_caught_up());

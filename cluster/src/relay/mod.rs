@@ -27,6 +27,7 @@ pub(crate) mod traces;
 pub(crate) mod wire;
 
 use std::{
+    ops::Range,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -53,7 +54,7 @@ use self::{
     router::ShardRouter,
     session::manager::SessionManager,
     traces::MessageTracer,
-    wire::{RelayNotice, RelayRequest},
+    wire::RelayNotice,
 };
 use crate::{
     blobs::ClusterBlobs,
@@ -117,7 +118,7 @@ impl RelayService {
         let ephemeral =
             Arc::new(EphemeralRouter::new(Arc::clone(&router), Arc::clone(&sessions.index)));
         service.spawn_tasks(tasks, health);
-        sessions.spawn_tasks(&membership.leaders);
+        sessions.spawn_tasks(membership);
         let handle = Arc::new(RelayHandle {
             auth: AuthApi {
                 router: Arc::clone(&router),
@@ -217,8 +218,8 @@ impl RelayService {
         deadline: Instant,
     ) -> BoxFuture<'static, Option<Bytes>> {
         Box::pin(async move {
-            let request: RelayRequest = wire::decode(&request)?;
-            let response = self.service.handle(from, request, deadline).await;
+            let (route, request) = wire::decode_request(&request)?;
+            let response = self.service.handle_routed(from, route, request, deadline).await;
             Some(wire::encode_response(&response))
         })
     }
@@ -261,6 +262,10 @@ impl ShardObserver for RelayService {
 
     fn on_messages_counted(&self, counts: MessageCounts) {
         self.sessions.traffic.record_applied(counts);
+    }
+
+    fn on_split(&self, shard: ShardId, slots: Range<u16>) {
+        self.service.on_split(shard, slots);
     }
 
     fn on_leadership_change(&self, shard: ShardId, leadership: &Leadership) {

@@ -33,6 +33,9 @@ pub(crate) const MAX_RECEIVE_WAIT: Duration = Duration::from_secs(10);
 pub(crate) const MAX_ACK_ITEMS: usize = 1000;
 /// Protocol version, written before each encoded message.
 const VERSION: u8 = 1;
+/// First byte of a request that starts with a [`Route`]. The route's two numbers follow as
+/// big-endian `u16`, and then the request with its own version byte.
+const ROUTED: u8 = 2;
 /// Initial buffer size for encoding a request. Most requests fit without reallocation.
 const REQUEST_BUFFER_BYTES: usize = 256;
 /// Initial buffer size for encoding a response. Most responses are short confirmations.
@@ -401,6 +404,9 @@ pub(crate) enum LeaderError {
     Unknown,
     /// The node's storage failed, so the node did not apply the request.
     Storage,
+    /// A split has changed the shard's slots, and the sender or the receiver does not know the
+    /// split yet. The request was not applied.
+    WrongShard,
 }
 
 /// The response to a [`RelayRequest`].
@@ -618,6 +624,37 @@ pub(crate) fn encode_outgoing(message: &impl Serialize, content_bytes: usize) ->
         VERSION,
         message,
     )
+}
+
+/// The shard to which the sender addressed a request, and the version of the sender's shard map.
+/// Requests carry a route once `Feature::ShardSplits` is enabled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Route {
+    pub(crate) shard: ShardId,
+    /// The number of shards that the sender knows.
+    pub(crate) shard_count: u16,
+}
+
+/// Encodes a request with its route, prefixed with the relay's service tag.
+pub(crate) fn encode_request(route: Option<Route>, request: &RelayRequest) -> Bytes {
+    let content_bytes = match request {
+        RelayRequest::Enqueue(enqueue) => enqueue.content.len(),
+        _ => 0,
+    };
+    let mut buffer = PeerClient::buffer(REQUEST_BUFFER_BYTES + content_bytes);
+    if let Some(Route { shard, shard_count }) = route {
+        buffer.push(ROUTED);
+        buffer.extend([shard.0.to_be_bytes(), shard_count.to_be_bytes()].as_flattened());
+    }
+    service_tag::encode_into(buffer, VERSION, request)
+}
+
+/// Decodes the output of [`encode_request`] without its service tag. Returns `None` if the bytes
+/// are malformed or from an unknown version.
+pub(crate) fn decode_request(bytes: &[u8]) -> Option<(Option<Route>, RelayRequest)> {
+    let [ROUTED, a, b, c, d, request @ ..] = bytes else { return Some((None, decode(bytes)?)) };
+    let (shard, shard_count) = (u16::from_be_bytes([*a, *b]), u16::from_be_bytes([*c, *d]));
+    Some((Some(Route { shard: ShardId(shard), shard_count }), decode(request)?))
 }
 
 /// Encodes a response.

@@ -18,7 +18,11 @@ use super::desired_state::{self, Decommissioner};
 use crate::{
     admin::{ControllerHandle, VoterChange, VoterCheck},
     membership::Membership,
-    metadata::{MetadataCommand, MetadataOutcome, group_ids::METADATA_GROUP, topology::Topology},
+    metadata::{
+        MetadataCommand, MetadataOutcome,
+        group_ids::{METADATA_GROUP, group_of},
+        topology::Topology,
+    },
     metrics,
     placement::{self, ClusterView, NodeLiveness, PlacementStatus, PlacementStep, PlannerLimits},
     process::Process,
@@ -249,8 +253,11 @@ async fn plan_steps(view: ClusterView, limits: PlannerLimits) -> (Vec<PlacementS
 async fn safe_steps(
     voter_check: &VoterCheck,
     topology: &Topology,
-    steps: Vec<PlacementStep>,
+    mut steps: Vec<PlacementStep>,
 ) -> Vec<PlacementStep> {
+    // Moving a shard would cancel its split. The split is canceled anyway if a replica fails.
+    let splitting = topology.splitting().map(|split| group_of(split.parent));
+    steps.retain(|step| Some(step.group) != splitting);
     let mut changes = Vec::new();
     for step in &steps {
         let placement = topology.placement_of(step.group);

@@ -18,7 +18,9 @@ use crate::{
     coordination::metadata_client::{MetadataClient, ProposeResult},
     membership::Membership,
     metadata::{
-        MetadataCommand, MetadataOutcome, group_ids::METADATA_GROUP, group_placement::Placement,
+        MetadataCommand, MetadataOutcome,
+        group_ids::{METADATA_GROUP, group_of},
+        group_placement::Placement,
     },
     raft::{RaftGroup, RevertedReplicas, Role, incarnation_of, node_of},
     replica_moves::membership_steps::{self, ObservedMembership, ReconcileStep},
@@ -98,6 +100,14 @@ impl Reconciler {
                 continue;
             }
             let Some(desired) = topology.placement_of(group.id) else { continue };
+            // The child of a split inherits the parent's membership at the `Split` entry, which must
+            // therefore still match the placement that the child was given.
+            if topology
+                .splitting()
+                .is_some_and(|it| it.is_committed && group_of(it.parent) == group.id)
+            {
+                continue;
+            }
             let step = membership_steps::next_step(desired, &observe_membership(&group));
             // Limit the number of shards that copy data to new replicas at the same time. Copies
             // that have already started count toward the limit. Groups are visited in a fixed

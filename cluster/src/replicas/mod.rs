@@ -18,6 +18,7 @@ use crate::{
     config::Stores,
     membership::Membership,
     metadata::group_ids::shard_of,
+    model::ShardId,
     process::NodeFailure,
     raft::{RaftGroup, spawn_blocking, write_durably},
     shard::local_shards::LocalShards,
@@ -105,10 +106,14 @@ impl Replicas {
         })
     }
 
-    /// Returns `true` if all shard replicas assigned to this node are open.
+    /// Returns `true` if all shard replicas assigned to this node are open. A shard that a
+    /// split is creating does not count, or each split would make its nodes briefly not ready.
     pub(crate) fn has_opened_shards(&self, membership: &Membership) -> bool {
         let Some(topology) = membership.topology() else { return false };
-        topology.shards_of(membership.local_id()).count() == self.shards.all().len()
+        let is_established = |shard: &ShardId| !topology.is_being_created(*shard);
+        let open = self.shards.all().into_iter().map(|handle| handle.id());
+        topology.shards_of(membership.local_id()).filter(is_established).count()
+            == open.filter(is_established).count()
     }
 
     /// Returns `true` if all stores still accept writes.

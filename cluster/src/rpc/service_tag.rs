@@ -16,6 +16,8 @@ pub(crate) const ADMIN: u8 = 4;
 pub(crate) const BLOBS: u8 = 5;
 /// Service tag for disk rollback and replica divergence checks.
 pub(crate) const INTEGRITY: u8 = 6;
+/// Service tag for the progress of shard splits.
+pub(crate) const SPLITS: u8 = 7;
 
 /// Splits a payload into its service tag and body. Returns `None` if the payload is empty.
 pub(crate) fn split(mut payload: Bytes) -> Option<(u8, Bytes)> {

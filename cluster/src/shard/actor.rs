@@ -3,7 +3,7 @@
 //! At most one entry is in flight. Commands that arrive meanwhile go into the next entry, which may
 //! wait briefly for more (`docs/adr/0005-group-commit.md`).
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{AttributeValue, TraceStage};
 use heliograph_storage::RowsRead;
@@ -486,6 +486,10 @@ impl ShardBackend for RaftShard {
 
     fn calendar(&self) -> Arc<Calendar> {
         self.group.state.calendar()
+    }
+
+    fn owned_slots(&self) -> Option<Range<u16>> {
+        self.group.state.owned_slots()
     }
 
     fn applied_index(&self) -> u64 {

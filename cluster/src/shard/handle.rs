@@ -1,6 +1,6 @@
 //! The interface to a local shard replica.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, ops::Range, sync::Arc};
 
 use heliograph_storage::RowsRead;
 use heliograph_transport::BoxFuture;
@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::{
     machine::{Calendar, Command, Outcome, RemovalReason, UsageTotals},
-    model::ShardId,
+    model::{ShardId, Slot},
     raft::{Leadership, ProposeError, ShardUsage},
     watch,
 };
@@ -52,6 +52,10 @@ pub trait ShardBackend: Send + Sync + 'static {
     /// can differ after a jump of the wall clock.
     fn calendar(&self) -> Arc<Calendar> {
         Arc::default()
+    }
+    /// Returns the slots that the shard owns, or `None` if it has never taken part in a split.
+    fn owned_slots(&self) -> Option<Range<u16>> {
+        None
     }
     /// Returns the index of the last applied log entry.
     fn applied_index(&self) -> u64;
@@ -146,6 +150,17 @@ impl ShardHandle {
     /// can differ after a jump of the wall clock.
     pub fn calendar(&self) -> Arc<Calendar> {
         self.0.calendar()
+    }
+
+    /// Returns the slots that the shard owns, or `None` if it has never taken part in a split.
+    pub fn owned_slots(&self) -> Option<Range<u16>> {
+        self.0.owned_slots()
+    }
+
+    /// Returns `false` if a split that this replica has applied gave `slot` to another shard. The
+    /// node's topology may not show that split yet.
+    pub fn owns(&self, slot: Slot) -> bool {
+        self.0.owned_slots().is_none_or(|slots| slots.contains(&slot.0))
     }
 
     /// Returns the index of the last applied log entry.

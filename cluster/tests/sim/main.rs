@@ -18,6 +18,7 @@ mod health;
 mod lifecycle;
 mod rollback;
 mod seeds;
+mod splits;
 mod world;
 
 use std::{

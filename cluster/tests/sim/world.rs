@@ -9,6 +9,7 @@ mod desired;
 mod health;
 mod lifecycle;
 mod rollback;
+mod splits;
 mod workload;
 
 use std::{
@@ -50,7 +51,7 @@ use crate::{
 
 /// The default number of nodes in a simulated cluster.
 pub(crate) const NODES: usize = 3;
-/// The number of shards. Four shards give a node more than one leadership and are still quick to
+/// The initial number of shards. Four shards give a node more than one leadership and are still quick to
 /// simulate.
 const SHARDS: u16 = 4;
 /// The number of replicas per shard.
@@ -71,16 +72,24 @@ pub(crate) struct ClusterSpec {
     pub(crate) zones: &'static [&'static str],
     /// Time after which an unreachable node's replicas are re-created on other nodes.
     pub(crate) replace_after: Duration,
+    /// Whether shards are split while the cluster has more nodes than shards.
+    pub(crate) splits_automatically: bool,
 }
 
 impl ClusterSpec {
     /// Three nodes whose replicas never move.
-    pub(crate) const THREE_NODES: Self =
-        Self { zones: &["", "", ""], replace_after: Duration::from_secs(600) };
+    pub(crate) const THREE_NODES: Self = Self {
+        zones: &["", "", ""],
+        replace_after: Duration::from_secs(600),
+        splits_automatically: false,
+    };
     /// A cluster of five nodes in three zones. If any one node is lost, its replicas can be
     /// re-created on the other nodes.
-    pub(crate) const FIVE_NODES: Self =
-        Self { zones: &["a", "b", "c", "a", "b"], replace_after: Duration::from_secs(10) };
+    pub(crate) const FIVE_NODES: Self = Self {
+        zones: &["a", "b", "c", "a", "b"],
+        replace_after: Duration::from_secs(10),
+        splits_automatically: false,
+    };
 }
 
 /// The software release that a node runs.
@@ -279,6 +288,7 @@ impl World {
         if self.spec.zones.len() == 1 {
             config.replicas = 1;
         }
+        config.split.is_automatic = self.spec.splits_automatically;
         config.replace_after = self.spec.replace_after;
         config.join_token = self.join_tokens.get(&index).cloned();
         // Save the applied state and take Raft snapshots often, so that even a short test includes
@@ -419,7 +429,7 @@ impl World {
                 (0..self.node_count()).map(|index| self.leader_count(index)).collect();
             let (min, max) =
                 (leader_counts.iter().min().unwrap(), leader_counts.iter().max().unwrap());
-            let all_led = leader_counts.iter().sum::<usize>() == usize::from(SHARDS);
+            let all_led = leader_counts.iter().sum::<usize>() == usize::from(self.shard_count());
             if all_led && max - min <= 1 { Ok(()) } else { Err(leader_counts) }
         })
         .await;
@@ -446,7 +456,7 @@ impl World {
         let start = Instant::now();
         eventually("every shard has a leader", SETTLE_TIMEOUT, async || {
             (0..self.node_count()).map(|index| self.leader_count(index)).sum::<usize>()
-                >= usize::from(SHARDS)
+                >= usize::from(self.shard_count())
         })
         .await;
         start.elapsed()
@@ -477,7 +487,7 @@ impl World {
             .node;
         let transfers = self.transfers.borrow().clone();
         bank::check(&node.entities(), node.relay().as_ref(), &transfers, SETTLE_TIMEOUT).await;
-        for shard in (0..SHARDS).map(ShardId) {
+        for shard in (0..self.shard_count()).map(ShardId) {
             self.check_replicas(shard).await;
         }
     }
@@ -540,7 +550,7 @@ impl World {
     pub(crate) async fn check_leases_exclusive(&self, duration: Duration) {
         let end = Instant::now() + duration;
         while Instant::now() < end {
-            for shard in (0..SHARDS).map(ShardId) {
+            for shard in (0..self.shard_count()).map(ShardId) {
                 let replicas = self.replicas(shard);
                 let lease_holders =
                     replicas.iter().filter(|replica| replica.fence().is_some()).count();
@@ -556,7 +566,7 @@ impl World {
 
     /// Checks that each shard has at most one leader per term.
     pub(crate) fn check_one_leader_per_term(&self) {
-        for shard in (0..SHARDS).map(ShardId) {
+        for shard in (0..self.shard_count()).map(ShardId) {
             let mut leaders = std::collections::BTreeMap::new();
             for (index, running) in self.running.iter().enumerate() {
                 let Some(handle) =

@@ -58,6 +58,11 @@ pub enum AdminCommand {
     /// Permanently enables the new formats and behaviors that all nodes support. Afterward, nodes
     /// cannot be downgraded to the previous release.
     FinishUpgrade,
+    /// Starts to move the upper half of a shard's data to a new shard.
+    Split {
+        /// The number of the shard to split.
+        shard: u16,
+    },
 }
 
 /// Determines when a node's drain ends. A drained node may not lead Raft groups until then.
@@ -116,7 +121,9 @@ impl AdminCommand {
             | Self::Drain { node, .. }
             | Self::Undrain { node }
             | Self::Remove { node } => Some(*node),
-            Self::Set { .. } | Self::SetQuota { .. } | Self::FinishUpgrade => None,
+            Self::Set { .. } | Self::SetQuota { .. } | Self::Split { .. } | Self::FinishUpgrade => {
+                None
+            }
         }
     }
 
@@ -130,6 +137,7 @@ impl AdminCommand {
             Self::Remove { .. } => "remove",
             Self::Set { .. } => "set",
             Self::SetQuota { .. } => "grant",
+            Self::Split { .. } => "split",
             Self::FinishUpgrade => "finish-upgrade",
         }
     }

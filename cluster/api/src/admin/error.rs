@@ -175,6 +175,9 @@ pub enum AdminError {
     /// The zone name is too long or contains control characters.
     #[error("a zone name must have at most 64 bytes and no control characters")]
     InvalidZone,
+    /// The shard cannot be split now. Contains the reason and what to do.
+    #[error("cannot split the shard, because {0}")]
+    CannotSplit(&'static str),
 }
 
 impl AdminError {

@@ -53,6 +53,18 @@ pub struct ClusterStatus {
     /// The reasons why the cluster is not healthy. Empty if it is healthy.
     #[serde(default)]
     pub reasons: Vec<String>,
+    /// The shard split that is in progress, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub split: Option<SplitStatus>,
+}
+
+/// A shard split that is in progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SplitStatus {
+    /// The number of the shard that is being split.
+    pub shard: u16,
+    /// The number of the new shard. It is listed in `groups` once the replicas have prepared it.
+    pub new_shard: u16,
 }
 
 /// An upgrade that the operator has not finished yet. Nodes can still be downgraded to the previous

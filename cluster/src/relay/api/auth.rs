@@ -196,19 +196,20 @@ impl AuthApi {
         let topology = self.router.topology()?;
         let keys = &self.keys;
         if let Some((record, shard, grant)) = keys.get(slot, key_id)
+            && shard == topology.shard_of(slot)
             && self.leases.is_grant_valid(shard, grant)
         {
             ::metrics::counter!(metrics::KEY_HITS_TOTAL).increment(1);
             return Ok(record);
         }
         ::metrics::counter!(metrics::KEY_MISSES_TOTAL).increment(1);
-        let shard = topology.shard_of(slot);
         for _ in 0..MAX_AUTHENTICATE_ATTEMPTS {
             let epoch = keys.revocation_epoch(slot);
             let boot_id = self.boot_id;
             let request = RelayRequest::Authenticate { boot_id, slot, key_id };
             let routed =
-                self.router.call_shard(shard, RequestClass::Normal, &request, deadline).await?;
+                self.router.call_slot(slot, RequestClass::Normal, &request, deadline).await?;
+            let shard = routed.shard;
             let RelayResponse::Key { lease, term, key: record } = routed.response else {
                 return Err(RelayError::Unavailable);
             };

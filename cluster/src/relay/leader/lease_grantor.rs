@@ -17,7 +17,7 @@ use super::{
 use crate::{
     Fence, Role,
     model::ShardId,
-    relay::wire::{LeaderError, RelayResponse},
+    relay::wire::{LeaderError, RelayResponse, Route},
 };
 
 /// Time after an election for which the new leader delays confirming that an API key is revoked.
@@ -109,10 +109,13 @@ impl LeaseGrantor {
         lease
     }
 
+    /// Renews the lease of a node that knows `shard_count` shards. The lease no longer covers a
+    /// shard that has been split since, because the child's leader does not know the lease.
     pub(super) fn renew(
         &self,
         from: NodeId,
         lease: u64,
+        shard_count: u16,
         shards: &[(ShardId, u64)],
         received: &[(u64, u64)],
     ) -> RelayResponse {
@@ -121,7 +124,9 @@ impl LeaseGrantor {
         let is_lost = |shard: ShardId, term: u64| match self.shards.replicas.get(shard) {
             Some(handle) => {
                 let leadership = *handle.leadership().borrow();
-                leadership.term != term || leadership.role != Role::Leader
+                leadership.term != term
+                    || leadership.role != Role::Leader
+                    || !self.shards.is_current(Route { shard, shard_count })
             }
             None => true,
         };

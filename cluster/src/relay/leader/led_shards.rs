@@ -8,8 +8,8 @@ use tokio::time::Instant;
 use crate::{
     Fence, LeaderTable, LocalShards, ProposeError, Role, ShardHandle, Topology,
     machine::{Command, Outcome},
-    model::{ShardId, Slot},
-    relay::wire::{LeaderError, RelayResponse},
+    model::{SLOT_COUNT, ShardId, Slot},
+    relay::wire::{LeaderError, RelayResponse, Route},
     watch,
 };
 
@@ -39,7 +39,24 @@ impl LedShards {
         &self,
         slot: Slot,
     ) -> Result<(ShardHandle, Fence), LeaderError> {
-        self.require_leader(self.shard_of(slot)?)
+        let (handle, fence) = self.require_leader(self.shard_of(slot)?)?;
+        if handle.owns(slot) { Ok((handle, fence)) } else { Err(LeaderError::WrongShard) }
+    }
+
+    /// Returns `false` if this node and the sender of a request disagree about the slots of the
+    /// addressed shard, because one of them has not seen a split yet.
+    pub(super) fn is_current(&self, Route { shard, shard_count }: Route) -> bool {
+        let Some(topology) = self.topology() else { return true };
+        if topology.placement(shard).is_none() || topology.has_split_since(shard, shard_count) {
+            return false;
+        }
+        // The shard's replica may have applied a split that the local metadata does not show yet. A
+        // sender with a newer shard map addresses only the slots that the shard has kept.
+        let Some(handle) = self.replicas.get(shard) else { return true };
+        let Some(owned) = handle.owned_slots() else { return true };
+        shard_count > topology.shard_count()
+            || owned.end == SLOT_COUNT
+            || topology.shard_of(Slot(owned.end)) != shard
     }
 
     pub(crate) fn require_leader(
@@ -81,12 +98,13 @@ pub(crate) async fn propose_to(
     command: Command,
     deadline: Instant,
 ) -> Result<Outcome, LeaderError> {
-    handle.propose(command, deadline).await.map_err(|error| match error {
+    let outcome = handle.propose(command, deadline).await.map_err(|error| match error {
         ProposeError::NotLeader { .. } => not_leader(handle),
         ProposeError::Overloaded => LeaderError::Overloaded,
         ProposeError::Storage => LeaderError::Storage,
         ProposeError::Unknown => LeaderError::Unknown,
-    })
+    })?;
+    if outcome == Outcome::WrongShard { Err(LeaderError::WrongShard) } else { Ok(outcome) }
 }
 
 fn not_leader(handle: &ShardHandle) -> LeaderError {

@@ -1,7 +1,10 @@
 //! Passes events to the mailbox actors, and passes the actors' messages to the nodes whose
 //! connections are subscribed.
 
-use std::sync::{Arc, Weak};
+use std::{
+    ops::Range,
+    sync::{Arc, Weak},
+};
 
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;
@@ -19,7 +22,7 @@ use crate::{
         handle::{MailboxHandle, MailboxHost, PassivatedMailbox, TrySendError},
         registry::{MailboxRegistry, MailboxWatcher},
     },
-    model::{DeviceId, MailboxKey, MessageId},
+    model::{DeviceId, MailboxKey, MessageId, ShardId},
     relay::{
         fingerprint,
         wire::{Deliver, DeliveryPayload, LeaderError, RelayNotice},
@@ -97,6 +100,25 @@ impl Mailboxes {
         handle.close();
         let leased = self.leases.lock().on_mailbox_stopped(&handle.mailbox);
         self.notifier.notify_unsubscribed(leased);
+    }
+
+    /// Stops the actors and ends the subscriptions of the mailboxes that a split has moved out of
+    /// `shard`. `slots` are the slots that the shard keeps.
+    pub(super) fn close_moved(&self, shard: ShardId, slots: &Range<u16>) {
+        for handle in self.registry.of_shard(shard) {
+            if slots.contains(&handle.mailbox.slot().0) {
+                continue;
+            }
+            self.registry.remove(&handle);
+            handle.close();
+            let mut leases = self.leases.lock();
+            let leased = leases.on_mailbox_stopped(&handle.mailbox);
+            for subscription in &leased {
+                leases.remove_subscription(subscription.id);
+            }
+            drop(leases);
+            self.notifier.notify_unsubscribed(leased);
+        }
     }
 
     /// Notifies a mailbox's actor that an applied Raft entry has changed the mailbox. Does nothing

@@ -6,7 +6,7 @@
 //! leases. Other nodes learn of that from a new Raft term, a lease renewal or a notice. They then
 //! resubscribe at the next leader.
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 use heliograph_cluster_api::Env;
 use heliograph_tasks::Supervisor;
@@ -39,7 +39,7 @@ use crate::{
     machine::{Command, Effect},
     mailbox::event::MailboxEvent,
     model::ShardId,
-    relay::wire::{RelayRequest, RelayResponse},
+    relay::wire::{LeaderError, RelayRequest, RelayResponse, Route},
 };
 
 /// Interval at which a leader removes the leases that other nodes did not renew. This is 25% of a
@@ -132,6 +132,34 @@ impl ShardService {
         self.mailboxes.registry.stop();
     }
 
+    /// Handles a request like [`Self::handle`], but rejects it if its route is out of date.
+    pub(crate) async fn handle_routed(
+        &self,
+        from: NodeId,
+        route: Option<Route>,
+        request: RelayRequest,
+        deadline: Instant,
+    ) -> RelayResponse {
+        if let RelayRequest::Renew { lease, shards, received } = &request {
+            // A renewal covers several shards. A sender without a route knows no split.
+            let shard_count = route.map_or(0, |route| route.shard_count);
+            return self.grantor.renew(from, *lease, shard_count, shards, received);
+        }
+        let is_stale = || route.is_some_and(|route| !self.shards.is_current(route));
+        if is_stale() {
+            return RelayResponse::Failed(LeaderError::WrongShard);
+        }
+        match self.handle(from, request, deadline).await {
+            response @ (RelayResponse::Done(_) | RelayResponse::Failed(LeaderError::Unknown)) => {
+                response
+            }
+            // The shard was split meanwhile, so a lease or a redirect in the response may belong to
+            // another shard than the sender assumes.
+            _ if is_stale() => RelayResponse::Failed(LeaderError::Unknown),
+            response => response,
+        }
+    }
+
     /// Handles a request from node `from`, which may be this node.
     #[expect(clippy::too_many_lines, reason = "one match arm for each request type")]
     pub(crate) async fn handle(
@@ -199,7 +227,7 @@ impl ShardService {
                 Box::pin(self.subscriptions.update(from, shard, entries, closed, deadline)).await
             }
             RelayRequest::Renew { lease, shards, received } => {
-                Ok(self.grantor.renew(from, lease, &shards, &received))
+                Ok(self.grantor.renew(from, lease, 0, &shards, &received))
             }
             RelayRequest::DropKeys { mailbox, key_id } => {
                 Ok(self.key_holders.notify_local_sessions(&mailbox, KeyEvent::Revoked(key_id)))
@@ -286,6 +314,11 @@ impl ShardObserver for ShardService {
             };
             self.mailboxes.on_applied(&mailbox, event);
         }
+    }
+
+    fn on_split(&self, shard: ShardId, slots: Range<u16>) {
+        self.mailboxes.close_moved(shard, &slots);
+        self.entities.watch_registry.remove_shard(shard, None);
     }
 
     fn on_leadership_change(&self, shard: ShardId, leadership: &Leadership) {

@@ -19,13 +19,13 @@ use tokio::{
 use self::retry_order::{RouteFailure, RoutePlan, RouteStep};
 use super::{
     leader::request_dispatch::ShardService,
-    wire::{self, LeaderError, RelayNotice, RelayRequest, RelayResponse},
+    wire::{self, LeaderError, RelayNotice, RelayRequest, RelayResponse, Route},
 };
 use crate::{
     LeaderTable, Topology,
     membership::Membership,
     metrics,
-    model::{MailboxKey, ShardId},
+    model::{MailboxKey, ShardId, Slot},
     rpc::peer_client::PeerClient,
     watch,
 };
@@ -57,11 +57,22 @@ pub(crate) enum RequestClass {
 #[derive(Debug)]
 pub(crate) struct RoutedResponse {
     pub(crate) response: RelayResponse,
+    /// The shard that responded.
+    pub(crate) shard: ShardId,
     /// The node that responded.
     pub(crate) node: NodeId,
     /// The time at which the request was sent. If the request was retried, this is the time of the
     /// attempt that succeeded.
     pub(crate) sent_at: Instant,
+}
+
+/// The destination of a request.
+#[derive(Clone, Copy)]
+enum Target {
+    /// The shard that owns the slot at the time of each attempt.
+    Slot(Slot),
+    /// One shard, as long as it is not split.
+    Shard(ShardId),
 }
 
 /// Sends relay requests to shard leaders, with retries and concurrency limits.
@@ -109,11 +120,23 @@ impl ShardRouter {
         request: &RelayRequest,
         deadline: Instant,
     ) -> Result<RoutedResponse, RelayError> {
-        let shard = self.topology()?.shard_of(mailbox.slot());
-        self.call_shard(shard, class, request, deadline).await
+        self.call_target(Target::Slot(mailbox.slot()), class, request, deadline).await
     }
 
-    /// Sends a request to a shard's leader, retrying until the deadline.
+    /// Sends a request to the leader of the shard that owns `slot`, retrying until the deadline.
+    /// The request follows the slot if a split moves it.
+    pub(crate) async fn call_slot(
+        &self,
+        slot: Slot,
+        class: RequestClass,
+        request: &RelayRequest,
+        deadline: Instant,
+    ) -> Result<RoutedResponse, RelayError> {
+        self.call_target(Target::Slot(slot), class, request, deadline).await
+    }
+
+    /// Sends a request to a shard's leader, retrying until the deadline. Fails with `Unavailable`
+    /// if the shard is split meanwhile, so that the caller can choose the shard again.
     pub(crate) async fn call_shard(
         &self,
         shard: ShardId,
@@ -121,8 +144,36 @@ impl ShardRouter {
         request: &RelayRequest,
         deadline: Instant,
     ) -> Result<RoutedResponse, RelayError> {
+        self.call_target(Target::Shard(shard), class, request, deadline).await
+    }
+
+    async fn call_target(
+        &self,
+        target: Target,
+        class: RequestClass,
+        request: &RelayRequest,
+        deadline: Instant,
+    ) -> Result<RoutedResponse, RelayError> {
         let _permit = self.acquire_permit(class)?;
-        let call = self.call_with_retries(shard, request, deadline);
+        let call = async {
+            // Set once an attempt has an unknown outcome, because the request may then have been
+            // applied.
+            let mut maybe_applied = false;
+            loop {
+                let topology = self.topology()?;
+                let shard = match target {
+                    Target::Slot(slot) => topology.shard_of(slot),
+                    Target::Shard(shard) => shard,
+                };
+                let call =
+                    self.call_with_retries(&topology, shard, request, &mut maybe_applied, deadline);
+                match (call.await?, target) {
+                    (Some(response), _) => return Ok(response),
+                    (None, Target::Slot(_)) => {}
+                    (None, Target::Shard(_)) => return Err(RelayError::Unavailable),
+                }
+            }
+        };
         tokio::time::timeout_at(deadline, call).await.unwrap_or(Err(RelayError::Unavailable))
     }
 
@@ -135,10 +186,11 @@ impl ShardRouter {
         request: RelayRequest,
         deadline: Instant,
     ) -> Result<RelayResponse, CallError> {
+        let route = self.topology().ok().and_then(|topology| route(&topology, shard));
         if node == self.local {
-            return Ok(self.service.handle(node, request, deadline).await);
+            return Ok(self.service.handle_routed(node, route, request, deadline).await);
         }
-        let payload = wire::encode_outgoing(&request, 0);
+        let payload = wire::encode_request(route, &request);
         let response = self.peers.call(node, shard, payload, deadline).await?;
         wire::decode(&response).ok_or(CallError::Rejected(node))
     }
@@ -188,45 +240,49 @@ impl ShardRouter {
         Ok(Some(Permit { _permit: permit }))
     }
 
+    /// Sends a request to the leader of `shard` until a leader responds. Returns `None` if the shard
+    /// has been split since `topology`.
     async fn call_with_retries(
         &self,
+        topology: &Topology,
         shard: ShardId,
         request: &RelayRequest,
+        maybe_applied: &mut bool,
         deadline: Instant,
-    ) -> Result<RoutedResponse, RelayError> {
-        let topology = self.topology()?;
+    ) -> Result<Option<RoutedResponse>, RelayError> {
         let mut plan = RoutePlan::new(topology.replicas(shard), self.leader(shard));
-        let mut payload = None;
-        // Set once an attempt has an unknown outcome, because the request may then have been
-        // applied.
-        let mut maybe_applied = false;
+        let (route, mut payload) = (route(topology, shard), None);
         loop {
             let node = match plan.next_step(self.leader(shard)) {
                 RouteStep::Try(node) => node,
                 RouteStep::Backoff(round) => {
                     let leader = self.leader(shard);
-                    self.backoff(shard, leader, round).await;
+                    tokio::select! {
+                        biased; // Stop at once if the shard has been split.
+                        () = self.wait_for_split(shard, topology.shard_count()) => return Ok(None),
+                        () = self.backoff(shard, leader, round) => {}
+                    }
                     plan.on_leader_hint(self.leader(shard));
                     continue;
                 }
             };
             let sent_at = Instant::now();
-            let attempt = self.attempt(node, shard, request, &mut payload, deadline).await;
+            let attempt = self.attempt(node, (shard, route), request, &mut payload, deadline).await;
             let route_failure = match attempt {
                 AttemptResult::Response(RelayResponse::Failed(LeaderError::Overloaded))
                 | AttemptResult::Overloaded => {
                     let overloaded = RelayError::Overloaded;
-                    return Err(if maybe_applied { RelayError::Unavailable } else { overloaded });
+                    return Err(if *maybe_applied { RelayError::Unavailable } else { overloaded });
                 }
                 AttemptResult::Response(RelayResponse::Failed(error)) => {
-                    maybe_applied |= error == LeaderError::Unknown;
+                    *maybe_applied |= error == LeaderError::Unknown;
                     self.classify_error(shard, node, error)
                 }
                 AttemptResult::Response(response) => {
-                    return Ok(RoutedResponse { response, node, sent_at });
+                    return Ok(Some(RoutedResponse { response, shard, node, sent_at }));
                 }
                 AttemptResult::NoResponse => {
-                    maybe_applied = true;
+                    *maybe_applied = true;
                     RouteFailure::Unreachable
                 }
             };
@@ -247,9 +303,10 @@ impl ShardRouter {
                 self.leaders.invalidate(shard, node);
                 RouteFailure::NotLeader(None)
             }
-            LeaderError::NotReady | LeaderError::Unknown | LeaderError::Overloaded => {
-                RouteFailure::NotReady
-            }
+            LeaderError::WrongShard
+            | LeaderError::NotReady
+            | LeaderError::Unknown
+            | LeaderError::Overloaded => RouteFailure::NotReady,
             // Treat a storage failure like an unreachable node, because that leader steps down and
             // the other replicas elect a new leader.
             LeaderError::Storage => RouteFailure::Unreachable,
@@ -259,7 +316,7 @@ impl ShardRouter {
     async fn attempt(
         &self,
         node: NodeId,
-        shard: ShardId,
+        (shard, route): (ShardId, Option<Route>),
         request: &RelayRequest,
         payload: &mut Option<Bytes>,
         deadline: Instant,
@@ -269,19 +326,13 @@ impl ShardRouter {
                 biased; // Use a response that has arrived, even if the leader has since changed.
                 // Box the local handler's future. It is large, and would otherwise also enlarge the
                 // requests that go to other nodes, which are the majority.
-                response = Box::pin(self.service.handle(node, request.clone(), deadline)) => {
+                response = Box::pin(self.service.handle_routed(node, route, request.clone(), deadline)) => {
                     AttemptResult::Response(response)
                 }
                 () = self.wait_for_new_leader(shard, node) => AttemptResult::NoResponse,
             };
         }
-        let payload = payload.get_or_insert_with(|| {
-            let content_bytes = match request {
-                RelayRequest::Enqueue(enqueue) => enqueue.content.len(),
-                _ => 0,
-            };
-            wire::encode_outgoing(request, content_bytes)
-        });
+        let payload = payload.get_or_insert_with(|| wire::encode_request(route, request));
         let result = tokio::select! {
             biased; // Use a response that has arrived, even if the leader has since changed.
             result = self.peers.call(node, shard, payload.clone(), deadline) => result,
@@ -311,6 +362,17 @@ impl ShardRouter {
         }
     }
 
+    /// Waits until `shard` has been split since the cluster had `shard_count` shards.
+    async fn wait_for_split(&self, shard: ShardId, shard_count: u16) {
+        let mut changes = self.topology.clone();
+        let is_split = |topology: &Option<Arc<Topology>>| {
+            topology.as_ref().is_some_and(|topology| topology.has_split_since(shard, shard_count))
+        };
+        if changes.wait_for(is_split).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+
     /// Sleeps for the backoff delay of `round`. Returns early if this node learns that a
     /// node other than `current` leads the shard.
     async fn backoff(&self, shard: ShardId, current: Option<NodeId>, round: usize) {
@@ -333,6 +395,12 @@ impl ShardRouter {
     fn leader(&self, shard: ShardId) -> Option<NodeId> {
         self.leaders.leader(shard).map(|(node, _)| node)
     }
+}
+
+/// Returns the route for a request to `shard`, or `None` while peers may not understand routes.
+fn route(topology: &Topology, shard: ShardId) -> Option<Route> {
+    let route = Route { shard, shard_count: topology.shard_count() };
+    topology.has_feature(Feature::ShardSplits).then_some(route)
 }
 
 /// A permit that counts one request against the node's limit on concurrent requests. Dropping the

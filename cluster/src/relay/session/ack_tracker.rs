@@ -162,6 +162,12 @@ impl SessionState {
         self.is_attached = false;
     }
 
+    /// Ends the current subscription, so that late deliveries and responses for it are ignored.
+    pub(crate) fn abandon_subscription(&mut self) {
+        self.generation += 1;
+        self.detach();
+    }
+
     pub(crate) fn generation(&self) -> u32 {
         self.generation
     }

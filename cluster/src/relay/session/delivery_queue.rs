@@ -68,7 +68,8 @@ impl Pusher {
                 return Ok(());
             }
             // Limit concurrent fetches so that slow clients cannot keep many blobs in memory.
-            let Ok(_permit) = entry.shard_sessions.fetch_permits.acquire().await else {
+            let sessions = entry.shard_sessions();
+            let Ok(_permit) = sessions.fetch_permits.acquire().await else {
                 return Ok(());
             };
             let message = match self

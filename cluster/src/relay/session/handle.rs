@@ -89,7 +89,7 @@ impl Session for SessionHandle {
         }
         let (count, has_update) = self.entry.with_state(|state| state.acknowledge(items));
         if has_update {
-            self.entry.shard_sessions.mark_dirty(self.entry.id);
+            self.entry.shard_sessions().mark_dirty(self.entry.id);
         }
         count
     }
@@ -97,7 +97,7 @@ impl Session for SessionHandle {
     fn retain(&self, items: &[(Priority, u64)]) {
         let is_revoked = self.entry.is_revoked.load(Ordering::Relaxed);
         if !is_revoked && self.entry.with_state(|state| state.retain(items)) {
-            self.entry.shard_sessions.mark_dirty(self.entry.id);
+            self.entry.shard_sessions().mark_dirty(self.entry.id);
         }
     }
 
@@ -112,7 +112,7 @@ impl Session for SessionHandle {
         let entry = Arc::clone(&self.entry);
         self.manager.tasks.spawn_critical("resume-delivery", async move {
             tokio::time::sleep(delay).await;
-            entry.shard_sessions.detach(entry.id);
+            entry.shard_sessions().detach(entry.id);
         });
     }
 

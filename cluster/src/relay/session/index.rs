@@ -57,6 +57,10 @@ impl SessionIndex {
         self.entries.read().by_id.get(&session_id).cloned()
     }
 
+    pub(super) fn all(&self) -> Vec<Arc<SessionEntry>> {
+        self.entries.read().by_id.values().cloned().collect()
+    }
+
     pub(super) fn sessions_for_mailbox(&self, mailbox: &MailboxKey) -> Vec<Arc<SessionEntry>> {
         let index = self.entries.read();
         let ids = index.by_mailbox.range((*mailbox, 0)..=(*mailbox, u64::MAX));
@@ -72,7 +76,7 @@ impl SessionIndex {
             return;
         }
         self.unregister(entry);
-        entry.shard_sessions.remove(entry.id);
+        entry.leave_shard();
         if entry.sink.push(Push::Close(reason)).is_err() {
             // The connection's queue is full, so it cannot be told to close now. Remember the
             // session and try again later.
@@ -85,8 +89,7 @@ impl SessionIndex {
 
     /// Closes all sessions with the given reason.
     pub(crate) fn close_all(&self, reason: CloseReason) {
-        let entries: Vec<_> = self.entries.read().by_id.values().cloned().collect();
-        for entry in entries {
+        for entry in self.all() {
             self.close(&entry, reason);
         }
     }

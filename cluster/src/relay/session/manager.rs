@@ -29,7 +29,9 @@ use super::{
     shard_subscriber::ShardSubscriber,
 };
 use crate::{
-    LeaderTable, metrics,
+    Topology,
+    membership::Membership,
+    metrics,
     model::{MailboxKey, Priority, ShardId},
     process::Process,
     relay::{
@@ -42,6 +44,7 @@ use crate::{
         wire::{Deliver, MAX_ACK_ITEMS, RelayNotice, RelayRequest},
     },
     traffic::TrafficCounters,
+    watch,
 };
 
 /// Maximum time spent committing a closed connection's remaining acknowledgements.
@@ -102,11 +105,34 @@ impl SessionManager {
     }
 
     /// Starts the tasks that keep the sessions subscribed.
-    pub(crate) fn spawn_tasks(&self, leaders: &Arc<LeaderTable>) {
+    pub(crate) fn spawn_tasks(self: &Arc<Self>, membership: &Membership) {
         let renewal = Arc::clone(&self.leases).run_lease_renewal(Arc::clone(&self.index));
         self.tasks.spawn_permanent("lease-renewal", renewal);
-        let watch = Arc::clone(&self.leases).watch_leaders(Arc::clone(leaders));
+        let watch = Arc::clone(&self.leases).watch_leaders(Arc::clone(&membership.leaders));
         self.tasks.spawn_permanent("leader-watch", watch);
+        let follow = Arc::clone(self).follow_splits(membership.topology.subscribe());
+        self.tasks.spawn_permanent("split-watch", follow);
+    }
+
+    /// Moves sessions to their new shard after each split, until the future is dropped.
+    async fn follow_splits(self: Arc<Self>, mut changes: watch::Receiver<Option<Arc<Topology>>>) {
+        let mut shard_count = 0;
+        while changes.changed().await.is_ok() {
+            let Ok(topology) = self.router.topology() else { continue };
+            if std::mem::replace(&mut shard_count, topology.shard_count()) != shard_count {
+                self.index.all().iter().for_each(|entry| self.move_if_split(entry));
+            }
+        }
+        std::future::pending().await
+    }
+
+    fn move_if_split(&self, entry: &SessionEntry) {
+        // Repeat the check after a move, because a concurrent call may have used a newer topology.
+        while let Ok(topology) = self.router.topology()
+            && let shard = topology.shard_of(entry.mailbox.slot())
+            && shard != entry.shard_sessions().shard
+            && entry.move_to(&self.shard_sessions(shard))
+        {}
     }
 
     /// Creates a session and subscribes it to the device's mailbox. Returns `None` if the cluster
@@ -132,7 +158,7 @@ impl SessionManager {
             connected_ms,
             device,
             sink,
-            shard_sessions: Arc::clone(&shard_sessions),
+            shard_sessions: Mutex::new(Arc::clone(&shard_sessions)),
             state: Mutex::new(SessionState::with_received(received)),
             push_queue: Mutex::default(),
             is_closed: false.into(),
@@ -141,6 +167,7 @@ impl SessionManager {
         });
         self.index.register(&entry);
         shard_sessions.add(Arc::clone(&entry));
+        self.move_if_split(&entry);
         Some(entry)
     }
 
@@ -182,11 +209,11 @@ impl SessionManager {
         });
         let Some((order, pushed)) = result else { return };
         match order {
-            DeliveryOrder::InOrder => entry.shard_sessions.mark_received(entry.id),
+            DeliveryOrder::InOrder => entry.shard_sessions().mark_received(entry.id),
             DeliveryOrder::Stale => {}
             DeliveryOrder::Gap => {
                 ::metrics::counter!(metrics::DELIVERY_GAPS_TOTAL).increment(1);
-                entry.shard_sessions.detach(entry.id);
+                entry.shard_sessions().detach(entry.id);
             }
         }
         if pushed.is_err() {
@@ -211,7 +238,7 @@ impl SessionManager {
             Vec::new()
         };
         if positions.is_empty() && retained.is_empty() {
-            entry.shard_sessions.remove(entry.id);
+            entry.leave_shard();
             return;
         }
         let (router, entry) = (Arc::clone(&self.router), Arc::clone(entry));
@@ -230,7 +257,7 @@ impl SessionManager {
                 let request = RelayRequest::Retain { mailbox, items: items.to_vec() };
                 let _ = router.call(&mailbox, RequestClass::Normal, &request, deadline).await;
             }
-            entry.shard_sessions.remove(entry.id);
+            entry.leave_shard();
         });
     }
 }
@@ -249,7 +276,7 @@ impl NoticeSink for SessionManager {
                     if let Some(entry) = self.index.get(session_id)
                         && entry.generation() == generation
                     {
-                        entry.shard_sessions.detach(session_id);
+                        entry.shard_sessions().detach(session_id);
                     }
                 }
             }

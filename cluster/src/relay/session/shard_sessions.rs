@@ -60,7 +60,9 @@ pub(crate) struct SessionEntry {
     /// The connection's device id. Set only if message tracing is enabled.
     pub(crate) device: Option<Box<DeviceId>>,
     pub(crate) sink: Arc<dyn PushSink>,
-    pub(crate) shard_sessions: Arc<ShardSessions>,
+    /// The sessions of the shard that stores the mailbox. A split can change that shard. Lock this
+    /// before the state of a `ShardSessions`.
+    pub(crate) shard_sessions: Mutex<Arc<ShardSessions>>,
     pub(crate) state: Mutex<SessionState>,
     /// Pushes that must wait until the content of a large message has been fetched. `None` if no
     /// fetch is in progress.
@@ -97,6 +99,28 @@ impl SessionEntry {
         })
     }
 
+    /// Returns the sessions of the shard that stores this session's mailbox.
+    pub(crate) fn shard_sessions(&self) -> Arc<ShardSessions> {
+        Arc::clone(&self.shard_sessions.lock())
+    }
+
+    /// Ends the session's mailbox subscription.
+    pub(crate) fn leave_shard(&self) {
+        self.shard_sessions.lock().remove(self.id);
+    }
+
+    /// Subscribes the session at another shard, to which a split has moved its mailbox. The
+    /// connection stays open, as it does when a leader changes. Returns `false` if the session has
+    /// no subscription to move.
+    pub(super) fn move_to(&self, target: &Arc<ShardSessions>) -> bool {
+        let mut current = self.shard_sessions.lock();
+        let Some(session) = current.state.lock().take(self.id) else { return false };
+        self.with_state(SessionState::abandon_subscription);
+        target.add(session);
+        *current = Arc::clone(target);
+        true
+    }
+
     /// Returns `true` if the connection is closing or closed.
     pub(crate) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Relaxed)
@@ -106,7 +130,7 @@ impl SessionEntry {
     /// against the connection's flow control limit.
     pub(crate) fn on_written(&self, items: &[MessagePosition]) {
         if self.with_state(|state| state.written(items)) {
-            self.shard_sessions.mark_dirty(self.id);
+            self.shard_sessions().mark_dirty(self.id);
         }
     }
 
@@ -160,6 +184,13 @@ struct State {
 }
 
 impl State {
+    fn take(&mut self, session_id: u64) -> Option<Arc<SessionEntry>> {
+        self.dirty.remove(&session_id);
+        self.received.remove(&session_id);
+        self.detached.remove(&session_id);
+        self.sessions.remove(&session_id)
+    }
+
     fn detach(&mut self, session_id: u64) {
         let Some(session) = self.sessions.get(&session_id) else { return };
         session.with_state(|session_state| session_state.detach());
@@ -207,12 +238,9 @@ impl ShardSessions {
     }
 
     /// Removes a session and schedules a report of its closure to the leader.
-    pub(crate) fn remove(&self, session_id: u64) {
+    fn remove(&self, session_id: u64) {
         let mut state = self.state.lock();
-        state.sessions.remove(&session_id);
-        state.dirty.remove(&session_id);
-        state.received.remove(&session_id);
-        state.detached.remove(&session_id);
+        state.take(session_id);
         state.closed.insert(session_id);
         if state.closed.len() > MAX_CLOSED_SESSIONS {
             // Too many closed sessions are waiting to be reported, so forget one. This is safe: the
@@ -503,7 +531,7 @@ mod tests {
             connected_ms: 0,
             device: None,
             sink: Arc::clone(&sink) as _,
-            shard_sessions: Arc::new(ShardSessions::new(ShardId(1))),
+            shard_sessions: Mutex::new(Arc::new(ShardSessions::new(ShardId(1)))),
             state: Mutex::default(),
             push_queue: Mutex::default(),
             is_closed: false.into(),

@@ -81,6 +81,7 @@ impl ShardSubscriber {
             response: RelayResponse::Subscribed { lease, term, results },
             node,
             sent_at,
+            ..
         }) = routed
         else {
             // The subscribe request failed. The sessions are still marked as unsubscribed, so the

@@ -9,7 +9,7 @@ use std::ops::Range;
 use heliograph_cluster_api::Feature;
 use serde::{Deserialize, Serialize};
 
-use super::topology::Topology;
+use super::topology::{PendingSplit, ShardOrigin, Topology};
 use crate::{
     machine::OutboxFork,
     model::{SLOT_COUNT, ShardId, Slot},
@@ -18,27 +18,6 @@ use crate::{
 /// Maximum number of shards. Each one is a Raft group with its own heartbeats and memtable, and 256
 /// are enough to keep 100 nodes evenly loaded.
 pub const MAX_SHARDS: u16 = 256;
-
-/// The record of how a shard was split off from another shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ShardOrigin {
-    /// The shard that owned the slots before the split.
-    pub parent: ShardId,
-    /// The first slot of the new shard.
-    pub first_slot: Slot,
-}
-
-/// A split that has not finished yet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PendingSplit {
-    /// The shard that is split. It keeps the lower half of its slots.
-    pub parent: ShardId,
-    /// The new shard.
-    pub child: ShardId,
-    /// Whether the shard map contains the child. Until then, the parent's replicas prepare their
-    /// copies, and the split can be canceled.
-    pub is_committed: bool,
-}
 
 /// One step of a split. Every step is idempotent. Append new variants at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

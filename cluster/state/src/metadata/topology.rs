@@ -10,11 +10,10 @@ use super::{
     group_placement::{Placement, Replica},
     member::Member,
     settings::ClusterSettings,
-    shard_map::{PendingSplit, ShardOrigin},
 };
 use crate::{
     machine::QuotaOverrides,
-    model::{MailboxKey, RoutingHasher, ShardId},
+    model::{MailboxKey, RoutingHasher, ShardId, Slot},
 };
 
 /// The complete state of the metadata group: members, placement and settings.
@@ -55,6 +54,27 @@ pub struct Extensions {
     /// The state that operators have declared with `heliograph cluster apply`. Requires
     /// [`Feature::DesiredState`].
     pub desired: DesiredState,
+}
+
+/// The record of how a shard was split off from another shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardOrigin {
+    /// The shard that owned the slots before the split.
+    pub parent: ShardId,
+    /// The first slot of the new shard.
+    pub first_slot: Slot,
+}
+
+/// A split that has not finished yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingSplit {
+    /// The shard that is split. It keeps the lower half of its slots.
+    pub parent: ShardId,
+    /// The new shard.
+    pub child: ShardId,
+    /// Whether the shard map contains the child. Until then, the parent's replicas prepare their
+    /// copies, and the split can be canceled.
+    pub is_committed: bool,
 }
 
 impl Extensions {

@@ -270,11 +270,17 @@ impl Cluster {
         self.running[index].as_ref().expect("the node should be running").node.relay()
     }
 
+    pub(crate) fn running_nodes(&self) -> impl Iterator<Item = &Node> {
+        self.running.iter().flatten().map(|running| &running.node)
+    }
+
+    /// Returns the topology of the first running node that has one.
+    pub(crate) fn topology(&self) -> Arc<Topology> {
+        self.running_nodes().find_map(Node::topology).expect("the cluster should be bootstrapped")
+    }
+
     pub(crate) fn shard_of(&self, device: &DeviceId) -> ShardId {
-        let mut topologies =
-            self.running.iter().flatten().filter_map(|running| running.node.topology());
-        let topology: Arc<Topology> =
-            topologies.next().expect("the cluster should be bootstrapped");
+        let topology = self.topology();
         topology.shard_of(topology.key_hasher().mailbox(device).slot())
     }
 

@@ -4,4 +4,5 @@ pub(crate) mod bulk_faults;
 pub(crate) mod cluster;
 pub(crate) mod device;
 mod slow_log;
+mod splits;
 pub(crate) mod wake_ups;

@@ -1,0 +1,288 @@
+//! Starts and completes the splits of the shards that this node leads.
+//!
+//! Each decision depends only on the metadata, the shard's state and the replicas' progress, so a
+//! new leader can continue an unfinished split.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use heliograph_transport::{Lane, NodeId};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{
+    forker::Forker,
+    policy::{Advice, ShardSample, ShardWatch},
+    wire::{self, ForkProgress, ProgressRequest},
+};
+use crate::{
+    coordination::metadata_client::{MetadataClient, ProposeResult},
+    machine::{Command, Split},
+    membership::Membership,
+    metadata::{
+        MetadataCommand, MetadataOutcome,
+        group_ids::group_of,
+        shard_map::SplitStep,
+        topology::{PendingSplit, Topology},
+    },
+    model::ShardId,
+    process::Process,
+    raft::{RaftGroup, encode_split},
+    replicas::Replicas,
+};
+
+/// Interval at which the leader checks whether its shards should be split.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which the leader continues a split or the cleanup after a split.
+const ACTIVE_INTERVAL: Duration = Duration::from_millis(50);
+/// Timeout for one proposal or request. The next round tries again.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time after which a split is canceled if a replica has not prepared its copy. At 10 MiB/s, this
+/// is enough to rewrite a shard of the default maximum size three times.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// Time for which a split waits for the last replicas of the child, once a majority is running. A
+/// replica that misses the split gets the child's data over the network.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time from the child's election to the end of the split. Within two heartbeats, all nodes learn
+/// the child's leader. Until then, they must not report a shard without a leader.
+const ANNOUNCE_DELAY: Duration = Duration::from_secs(1);
+/// Time for which this node starts no automatic split after it has canceled a split.
+const CANCEL_BACKOFF: Duration = Duration::from_secs(30);
+/// Maximum number of rows that one cleanup command deletes. This keeps applying it under 10 ms.
+const CLEANUP_BATCH_ROWS: u32 = 1024;
+
+/// The task that splits the shards that this node leads.
+pub(crate) struct SplitCoordinator {
+    process: Arc<Process>,
+    membership: Arc<Membership>,
+    replicas: Arc<Replicas>,
+    metadata: Arc<MetadataClient>,
+    forker: Arc<Forker>,
+    watches: BTreeMap<ShardId, ShardWatch>,
+    /// The split that this node is coordinating, and the time since which it is in that state.
+    current: Option<(PendingSplit, Instant)>,
+    /// The earliest time for the next automatic split.
+    next_split_at: Instant,
+}
+
+impl SplitCoordinator {
+    pub(crate) fn new(
+        process: &Arc<Process>,
+        membership: &Arc<Membership>,
+        replicas: &Arc<Replicas>,
+        metadata: &Arc<MetadataClient>,
+        forker: &Arc<Forker>,
+    ) -> Self {
+        Self {
+            process: Arc::clone(process),
+            membership: Arc::clone(membership),
+            replicas: Arc::clone(replicas),
+            metadata: Arc::clone(metadata),
+            forker: Arc::clone(forker),
+            watches: BTreeMap::new(),
+            current: None,
+            next_split_at: Instant::now(),
+        }
+    }
+
+    /// Runs the coordinator. Never returns.
+    pub(crate) async fn run(mut self) {
+        let mut changes = self.membership.topology.subscribe();
+        loop {
+            changes.borrow_and_update();
+            let is_active = match self.membership.topology() {
+                Some(topology) => self.tick(&topology).await,
+                None => false,
+            };
+            // Start the next round after a change of the topology or after the interval.
+            let interval = if is_active { ACTIVE_INTERVAL } else { IDLE_INTERVAL };
+            let _ = timeout(interval, changes.changed()).await;
+        }
+    }
+
+    /// Performs the next step for each shard that this node leads. Returns `true` if more steps
+    /// follow.
+    async fn tick(&mut self, topology: &Topology) -> bool {
+        let split = topology.splitting().copied();
+        self.current.take_if(|(current, _)| Some(*current) != split);
+        let mut is_active = split.is_some();
+        for shard in topology.shards() {
+            let group = self.replicas.group(group_of(shard));
+            let Some(group) = group.filter(|group| group.leased_term().is_some()) else {
+                self.watches.remove(&shard);
+                continue;
+            };
+            let split = split.filter(|split| shard == split.parent || shard == split.child);
+            if split.is_some() || group.state.needs_cleanup() {
+                self.watches.remove(&shard);
+            }
+            // The parent keeps the child's rows until the split has finished, because they are
+            // only then known to be on a majority of the child's replicas.
+            if split.is_none_or(|split| !split.is_committed) && group.state.needs_cleanup() {
+                is_active = true;
+                self.propose(shard, Command::CleanUpSplit { limit: CLEANUP_BATCH_ROWS }).await;
+            } else if let Some(split) = split {
+                if shard == split.parent {
+                    self.continue_split(topology, split, &group).await;
+                }
+            } else {
+                self.split_if_advised(topology, shard, &group).await;
+            }
+        }
+        is_active
+    }
+
+    async fn split_if_advised(&mut self, topology: &Topology, shard: ShardId, group: &RaftGroup) {
+        let (sample, now) = (sample(group), Instant::now());
+        let watch = self.watches.entry(shard).or_insert_with(|| ShardWatch::new(sample, now));
+        match watch.advise(&self.process.config.split, (topology, shard), sample, now) {
+            Advice::Measure => group.trigger_snapshot().await,
+            Advice::Split(reason)
+                if now >= self.next_split_at && self.is_sound(topology, shard) =>
+            {
+                let child = ShardId(topology.shard_count());
+                let split = PendingSplit { parent: shard, child, is_committed: false };
+                if self.propose_step(split, SplitStep::Begin).await {
+                    tracing::info!(shard = shard.0, reason, "splitting shard automatically");
+                }
+            }
+            Advice::Split(_) | Advice::Keep => {}
+        }
+    }
+
+    /// Returns `true` if the shard's replicas are not moving, and are all on live nodes that have
+    /// disk space.
+    fn is_sound(&self, topology: &Topology, shard: ShardId) -> bool {
+        let is_usable = |node: &NodeId| {
+            *node == self.membership.local_id()
+                || !self.membership.peer_table.is_low_on_space(*node)
+                    && self.membership.detector.lock().is_live(*node)
+        };
+        topology.placement(shard).is_some_and(|placement| placement.is_settled())
+            && topology.replicas(shard).iter().all(is_usable)
+    }
+
+    async fn continue_split(
+        &mut self,
+        topology: &Topology,
+        split: PendingSplit,
+        parent: &RaftGroup,
+    ) {
+        let elapsed = self.current.get_or_insert_with(|| (split, Instant::now())).1.elapsed();
+        if !split.is_committed {
+            self.commit_if_prepared(topology, split, elapsed).await;
+        } else if parent.state.owns(topology.first_slot(split.child)) {
+            self.divide_slots(topology, split, parent).await;
+        } else {
+            self.finish_if_running(topology, split, elapsed).await;
+        }
+    }
+
+    async fn commit_if_prepared(
+        &mut self,
+        topology: &Topology,
+        split: PendingSplit,
+        elapsed: Duration,
+    ) {
+        if !self.is_sound(topology, split.parent) || elapsed > PREPARE_TIMEOUT {
+            self.next_split_at = Instant::now() + CANCEL_BACKOFF;
+            if self.propose_step(split, SplitStep::Cancel).await {
+                tracing::warn!(
+                    shard = split.parent.0,
+                    "shard split canceled, because a replica is down, moving, low on disk space or too slow"
+                );
+            }
+            return;
+        }
+        let Some(placement) = topology.placement(split.parent) else { return };
+        let progress = self.collect_progress(split, topology.replicas(split.parent)).await;
+        if progress.iter().all(|progress| *progress == ForkProgress::Prepared) {
+            let commit = SplitStep::Commit { placement_version: placement.version };
+            if self.propose_step(split, commit).await {
+                // Writes to the moving slots wait until all nodes have the new shard map. Followers
+                // apply an entry when they receive the next one, so send another one at once.
+                let (metadata, command) = (Arc::clone(&self.metadata), step_command(split, commit));
+                self.process.tasks.spawn("announce-split", async move {
+                    metadata.propose(&command, Instant::now() + REQUEST_TIMEOUT).await
+                });
+            }
+        }
+    }
+
+    /// Proposes the parent's `Split` entry.
+    async fn divide_slots(&self, topology: &Topology, split: PendingSplit, parent: &RaftGroup) {
+        let entry = encode_split(Split {
+            parent: split.parent,
+            child: split.child,
+            first_slot: topology.first_slot(split.parent),
+            child_first_slot: topology.first_slot(split.child),
+            end_slot: topology.slots(split.child).end,
+            hasher: topology.key_hasher(),
+        });
+        // Bypass the shard actor, because the command must be alone in its entry.
+        if matches!(timeout(REQUEST_TIMEOUT, parent.propose(entry)).await, Ok(Ok(_))) {
+            // Make the followers apply the split at once, because the child needs their votes.
+            self.propose(split.parent, Command::Expire { limit: 0 }).await;
+        }
+    }
+
+    async fn finish_if_running(&self, topology: &Topology, split: PendingSplit, elapsed: Duration) {
+        let progress = self.collect_progress(split, topology.replicas(split.child)).await;
+        let running = progress.iter().filter(|it| **it == ForkProgress::Running).count();
+        if running == progress.len() || running > progress.len() / 2 && elapsed > STRAGGLER_TIMEOUT
+        {
+            sleep(ANNOUNCE_DELAY).await;
+            if self.propose_step(split, SplitStep::Finish).await {
+                tracing::info!(
+                    parent = split.parent.0,
+                    child = split.child.0,
+                    "shard split finished"
+                );
+            }
+        }
+    }
+
+    async fn collect_progress(&self, split: PendingSplit, nodes: Vec<NodeId>) -> Vec<ForkProgress> {
+        let request = ProgressRequest { parent: split.parent, child: split.child };
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let calls = nodes.into_iter().map(|node| async move {
+            if node == self.membership.local_id() {
+                return self.forker.progress(request);
+            }
+            let payload = wire::encode_request(request);
+            let response =
+                self.membership.network.call(node, Lane::Urgent, payload, deadline).await;
+            response.ok().and_then(|body| wire::decode(&body)).unwrap_or(ForkProgress::Pending)
+        });
+        join_all(calls).await
+    }
+
+    /// Proposes a step to the metadata group. Returns `true` if the step has taken effect.
+    async fn propose_step(&self, split: PendingSplit, step: SplitStep) -> bool {
+        let (command, deadline) = (step_command(split, step), Instant::now() + REQUEST_TIMEOUT);
+        let result = timeout(REQUEST_TIMEOUT, self.metadata.propose(&command, deadline)).await;
+        result == Ok(ProposeResult::Applied(MetadataOutcome::Done))
+    }
+
+    async fn propose(&self, shard: ShardId, command: Command) {
+        let Some(handle) = self.replicas.shards.get(shard) else { return };
+        // Ignore a failure, because the next round proposes the command again if it is needed.
+        let _ = handle.propose(command, Instant::now() + REQUEST_TIMEOUT).await;
+    }
+}
+
+fn step_command(
+    PendingSplit { parent, child, .. }: PendingSplit,
+    step: SplitStep,
+) -> MetadataCommand {
+    MetadataCommand::Split { parent, child, step }
+}
+
+fn sample(group: &RaftGroup) -> ShardSample {
+    let snapshot = group.state.current_snapshot().ok().flatten();
+    ShardSample {
+        applied_index: group.state.applied().index(),
+        applied_commands: group.state.applied_commands(),
+        snapshot_index: snapshot.and_then(|(meta, _)| meta.last_log_id).map_or(0, |id| id.index),
+        snapshot_bytes: group.state.snapshot_bytes(),
+    }
+}

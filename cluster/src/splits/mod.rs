@@ -1,0 +1,20 @@
+//! Online shard splits. `docs/adr/0026-shard-splits.md` explains the design.
+//!
+//! A split forks a Raft group. Each replica of the parent shard makes a local copy of itself, which
+//! follows the parent's log up to the entry that divides the slots. From that entry on, the copy is
+//! a replica of the child shard. No data crosses the network.
+//!
+//! - `policy` decides when a shard is split automatically.
+//! - `coordinator` runs on the parent's leader and takes a split through its steps.
+//! - `forker` makes the local copy on each of the parent's replicas.
+//! - `wire` is the request with which the coordinator asks the replicas for their progress.
+
+mod coordinator;
+mod forker;
+mod policy;
+mod wire;
+
+pub(crate) use self::{
+    coordinator::SplitCoordinator,
+    forker::{ForkSlot, Forker, StateOpener},
+};
