@@ -263,6 +263,24 @@ pub(crate) async fn rebalance(State(admin): Admin) -> Result<Json<Outcome>, Prob
     Ok(Json(Outcome::STARTED))
 }
 
+/// Split a shard.
+///
+/// The upper half of the shard's data moves to a new shard. Shards cannot be merged again.
+#[utoipa::path(
+    post, path = "/admin/v1/shards/{shard}/split", operation_id = "splitShard", tag = "cluster",
+    params(("shard" = u16, Path, description = "The shard's number", maximum = 255, example = 0)),
+    responses(
+        (status = 200, description = "The split has started", body = Outcome),
+        codes::NOT_FOUND, ChangeProblems,
+    ),
+)]
+pub(crate) async fn split_shard(
+    State(admin): Admin,
+    Path(shard): Path<String>,
+) -> Result<Json<Outcome>, Problem> {
+    execute(&*admin, AdminCommand::Split { shard: parse_number(&shard)? }).await
+}
+
 /// Finish an upgrade.
 ///
 /// Afterward, no node can be downgraded to the previous release.

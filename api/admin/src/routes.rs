@@ -78,6 +78,7 @@ impl Frontend for AdminFrontend {
             .add("admin_clock_confirm", admin, routes!(cluster::confirm_clock))
             .add("admin_clock_reset", admin, routes!(cluster::reset_clock))
             .add("admin_rebalance", admin, routes!(cluster::rebalance))
+            .add("admin_split", admin, routes!(cluster::split_shard))
             .add("admin_finish_upgrade", admin, routes!(cluster::finish_upgrade))
             .add("admin_settings", admin, routes!(cluster::update_setting))
             .add("admin_quota", admin, routes!(cluster::set_quota))

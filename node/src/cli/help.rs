@@ -60,6 +60,7 @@ const EXAMPLES: &[&str] = &[
     "cluster clock reset",
     "cluster audit",
     "cluster rebalance --wait",
+    "cluster split 0 --wait",
     "cluster finish-upgrade",
     "cluster recover --data-dir /mnt/node-1 --data-dir /mnt/node-4",
     "top",

@@ -161,8 +161,10 @@ impl EffectiveConfig {
             let apply = ", or change the replica count with `heliograph cluster apply`";
             add(REPLICAS, cluster.replicas.to_string(), self.replicas.to_string(), apply);
         }
-        if is_explicit(SHARDS) && self.shards != usize::from(cluster.shards) {
-            add(SHARDS, cluster.shards.to_string(), self.shards.to_string(), "");
+        // More shards than configured are the normal result of splits.
+        if is_explicit(SHARDS) && self.shards < usize::from(cluster.shards) {
+            let split = ", or add shards with `heliograph cluster split`";
+            add(SHARDS, cluster.shards.to_string(), self.shards.to_string(), split);
         }
         let windows =
             [config.initial_settings().shard_config.dedup_window_ms, self.dedup_window_ms];

@@ -28,7 +28,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster::ClusterSettings;
+use heliograph_cluster::{ClusterSettings, SplitConfig};
 pub(crate) use heliograph_cluster_api::Size;
 use heliograph_cluster_api::{Setting, settings::DEFAULT_DEDUP_WINDOW_MS};
 use heliograph_server::{ListenerLimits, MIN_MEMORY_BYTES, ProxyProtocolConfig, Subnet};
@@ -229,7 +229,8 @@ pub(crate) struct ClusterSection {
     /// The initial nodes of the cluster. A node that joins later contacts these nodes to find the
     /// cluster.
     pub(crate) members: Vec<MemberSection>,
-    /// Number of shards. Cannot be changed after the cluster is formed.
+    /// Number of shards with which a new cluster starts. You need not set it, because the cluster
+    /// splits shards as it grows.
     #[serde(default = "default_shards")]
     #[schemars(range(min = 1, max = 256))]
     pub(crate) shards: u16,
@@ -244,14 +245,38 @@ pub(crate) struct ClusterSection {
     #[serde(default = "default_replace_after", with = "humantime_serde")]
     #[schemars(with = "DurationText", extend("x-minimum" = "10s"))]
     pub(crate) replace_after: Duration,
+    /// The conditions under which shards are split automatically.
+    #[serde(default)]
+    pub(crate) split: SplitSection,
     /// Configuration keys whose values may differ from the cluster's current settings without
     /// raising the `config-drift` alarm.
     #[serde(default)]
     pub(crate) ignore_drift: Vec<String>,
 }
 
+/// The `[cluster.split]` section: the conditions under which shards are split automatically.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+pub(crate) struct SplitSection {
+    /// Whether shards are split automatically. If so, they are also split while the cluster has
+    /// more nodes than shards.
+    #[default(true)]
+    pub(crate) automatic: bool,
+    /// Size of a shard's data above which the shard is split. Files do not count.
+    // Splits cannot be undone, so a forgotten unit must not split every shard.
+    #[default(Size(SplitConfig::default().max_shard_bytes))]
+    #[schemars(extend("x-minimum" = "1MiB"))]
+    pub(crate) max_size: Size,
+    /// Number of commands per second above which a shard is split, averaged over 5 minutes. A
+    /// message takes about two commands.
+    #[default(SplitConfig::default().max_commands_per_second)]
+    #[schemars(range(min = 100))]
+    pub(crate) max_rate: u64,
+}
+
+/// Three shards give each node of the smallest replicated cluster one shard to lead.
 fn default_shards() -> u16 {
-    16
+    3
 }
 
 /// Three replicas tolerate the loss of one node.

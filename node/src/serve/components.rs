@@ -272,6 +272,9 @@ pub(crate) fn cluster_config(config: &Config) -> Result<cluster::Config, ExitErr
     let members = members.collect();
     let mut cluster = cluster::Config::new(NodeId(config.node.id), cluster_id, members);
     cluster.shards = config.cluster.shards;
+    cluster.split.is_automatic = config.cluster.split.automatic;
+    cluster.split.max_shard_bytes = config.cluster.split.max_size.bytes();
+    cluster.split.max_commands_per_second = config.cluster.split.max_rate;
     cluster.replicas = config.cluster.replicas;
     cluster.settings = config.initial_settings();
     cluster.join_token = load_join_token(config)?;

@@ -79,11 +79,15 @@ pub(crate) fn max_client_connections(config: &Config) -> Result<u64, ExitError> 
         .map_err(|error| ExitError::new(ExitReason::Configuration, error))
 }
 
+/// Number of shard replicas for which a node reserves file descriptors, even if the cluster starts
+/// with fewer shards. Automatic splits rarely lead to more replicas per node.
+const EXPECTED_LOCAL_SHARDS: u16 = 16;
+
 /// Returns the maximum number of file descriptors that the node needs apart from client
 /// connections.
 fn reserved_descriptors(config: &Config) -> u64 {
     // There is one Raft group per shard, and one more for the cluster's metadata.
-    let groups = usize::from(config.cluster.shards) + 1;
+    let groups = usize::from(config.cluster.shards.max(EXPECTED_LOCAL_SHARDS)) + 1;
     let storage = heliograph_storage::max_file_descriptors(groups);
     let peers = transport::quic::max_file_descriptors(config.cluster.members.len());
     let frontends = server::reserved_file_descriptors() + outgoing::max_file_descriptors();

@@ -254,6 +254,16 @@ impl AdminClient {
         self.client.call_authenticated(Method::POST, path, None, Duration::ZERO).await.map(drop)
     }
 
+    /// Starts to move half of a shard's data to a new shard. The cluster status shows the progress.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. Check the cluster status
+    /// before a retry, which could split the shard a second time.
+    pub async fn split_shard(&self, shard: u16) -> Result<(), ClientError> {
+        let path = format!("/admin/v1/shards/{shard}/split");
+        self.client.call_authenticated(Method::POST, &path, None, Duration::ZERO).await.map(drop)
+    }
+
     /// Sets the date that each shard uses for expiring data to the wall clock time. Shards do not
     /// follow a large jump of the wall clock by themselves. `action` selects whether dates move
     /// forward or back. Returns the number of shards whose date changed.

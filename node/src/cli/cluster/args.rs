@@ -60,6 +60,8 @@ pub(super) enum ClusterCommand {
     Audit(StatusArgs),
     /// Rebalance replicas and leaders now, without waiting for gradual automatic rebalancing
     Rebalance(RebalanceArgs),
+    /// Move half of a shard's data to a new shard; shards cannot be merged again
+    Split(SplitArgs),
     /// Enable the features of a new release after all nodes were upgraded; nodes can then no longer
     /// be downgraded
     FinishUpgrade(StatusArgs),
@@ -338,6 +340,19 @@ pub(super) struct SalvageArgs {
 /// Arguments of `cluster rebalance`.
 #[derive(Debug, Args)]
 pub(super) struct RebalanceArgs {
+    /// Wait for the operation to finish; Ctrl-C stops waiting but does not cancel the operation
+    #[arg(long)]
+    pub(super) wait: bool,
+    /// Options for connecting to the admin API.
+    #[command(flatten)]
+    pub(super) admin: AdminArgs,
+}
+
+/// Arguments of `cluster split`.
+#[derive(Debug, Args)]
+pub(super) struct SplitArgs {
+    /// Number of the shard, starting at 0
+    pub(super) shard: u16,
     /// Wait for the operation to finish; Ctrl-C stops waiting but does not cancel the operation
     #[arg(long)]
     pub(super) wait: bool,

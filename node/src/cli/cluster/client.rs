@@ -416,6 +416,11 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.rebalance().await).await
     }
 
+    /// Starts to move half of a shard's data to a new shard.
+    pub(super) async fn split_shard(&self, shard: u16) -> Result<(), ExitError> {
+        self.call(was_not_executed, async |client| client.split_shard(shard).await).await
+    }
+
     /// Sets the date that each shard uses for expiring data to the wall clock time, after the wall
     /// clock has jumped. Returns the number of shards whose date changed.
     pub(super) async fn adjust_clock(&self, action: ClockAction) -> Result<u64, ExitError> {

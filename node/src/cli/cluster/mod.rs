@@ -40,7 +40,9 @@ pub(crate) use self::{
     client::ClusterClient,
 };
 use self::{
-    args::{ClockCommand, ClusterCommand, JoinArgs, NodeChangeArgs, RebalanceArgs, SetArgs},
+    args::{
+        ClockCommand, ClusterCommand, JoinArgs, NodeChangeArgs, RebalanceArgs, SetArgs, SplitArgs,
+    },
     wait_condition::WaitCondition,
 };
 use crate::{
@@ -59,6 +61,7 @@ pub(crate) fn run(args: &ClusterArgs) -> Result<(), ExitError> {
         ClusterCommand::Status(args) => block_on(show_status(&args.admin)),
         ClusterCommand::Apply(args) => block_on(apply::run(args)),
         ClusterCommand::Recover(args) => recover_quorum::run(args),
+        ClusterCommand::Split(args) => block_on(split(args)),
         ClusterCommand::Rebalance(args) => block_on(rebalance(args)),
         ClusterCommand::FinishUpgrade(args) => block_on(finish_upgrade(&args.admin)),
         ClusterCommand::Set(args) => block_on(update_setting(args)),
@@ -218,6 +221,32 @@ async fn rebalance(args: &RebalanceArgs) -> Result<(), ExitError> {
         print_goal_reached(args.admin.output, WaitCondition::Balanced, &status)?;
     }
     Ok(())
+}
+
+async fn split(args: &SplitArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(&args.admin)?;
+    let mut signals = Signals::listen().context("cannot install signal handlers")?;
+    let before = client.status().await?;
+    client.split_shard(args.shard).await?;
+    match args.admin.output {
+        OutputFormat::Text => outln!("splitting shard {}", args.shard),
+        OutputFormat::Json => outln!("{}", json!(Outcome::STARTED)),
+    }
+    if !args.wait {
+        return Ok(());
+    }
+    let goal =
+        WaitCondition::SplitEnded { shard: args.shard, after_version: before.topology_version };
+    let status = wait::wait_for(&client, goal, &mut signals).await?;
+    if status.groups.len() == before.groups.len() {
+        return Err(anyhow::anyhow!(
+            "the split was canceled, because a replica of shard {} is down, low on disk space or \
+             too slow: check `heliograph cluster status`, then retry",
+            args.shard
+        )
+        .into());
+    }
+    print_goal_reached(args.admin.output, goal, &status)
 }
 
 fn print_goal_reached(

@@ -62,6 +62,15 @@ pub(super) fn format_status(status: &ClusterStatus, now: u64) -> String {
     text.push('\n');
     text.extend(status.desired.as_ref().map(format_desired));
     text += &format_groups(&status.groups);
+    if let Some(split) = status.split {
+        let is_listed = status.groups.len() > usize::from(split.new_shard) + 1;
+        let phase = if is_listed { "switching" } else { "preparing" };
+        let _ = writeln!(
+            text,
+            "\nsplitting shard {} to create shard {}: {phase}",
+            split.shard, split.new_shard
+        );
+    }
     if !status.moves.is_empty() {
         text.push('\n');
         text += &format_moves(status);

@@ -20,6 +20,9 @@ pub(super) enum WaitCondition {
     Removed(NodeNumber),
     /// The cluster is not moving any replica to another node, and has no such move planned.
     Balanced,
+    /// A split has finished or was canceled. `after_version` is the version of the cluster's
+    /// metadata from before the split began.
+    SplitEnded { shard: u16, after_version: u64 },
 }
 
 /// The amount of work that the cluster must still do before a [`WaitCondition`] is met. It is shown
@@ -69,6 +72,10 @@ impl WaitCondition {
                     status.progress.map_or(1, |progress| progress.in_progress + progress.remaining);
                 (count.into(), "moves")
             }
+            Self::SplitEnded { shard, after_version } => {
+                let is_splitting = status.split.is_some_and(|split| split.shard == shard);
+                (u64::from(is_splitting || status.topology_version <= after_version), "split")
+            }
             Self::Removed(id) => {
                 let replica_count =
                     status.groups.iter().filter(|group| has_replica_on(group, id)).count() as u64;
@@ -98,6 +105,10 @@ impl WaitCondition {
                 format!("node {id} has rejoined, and every group has all its replicas")
             }
             Self::Removed(id) => format!("node {id} was removed from the cluster"),
+            Self::SplitEnded { shard, .. } => {
+                let shards = status.groups.len().saturating_sub(1);
+                format!("shard {shard} was split, and the cluster has {shards} shards")
+            }
             Self::Balanced => "replicas and leaders are balanced".to_owned(),
         }
     }
@@ -108,7 +119,10 @@ impl WaitCondition {
         match self {
             Self::SafeToStop(id) => stop_blocker(status, id),
             Self::Removed(id) => removal_blocker(status, id),
-            Self::FullyReplicated(_) | Self::Active(_) | Self::Balanced => None,
+            Self::FullyReplicated(_)
+            | Self::Active(_)
+            | Self::Balanced
+            | Self::SplitEnded { .. } => None,
         }
     }
 
