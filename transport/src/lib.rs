@@ -72,8 +72,8 @@ mod tripwire;
 
 pub use identity::{Identity, IdentityError};
 pub use network::{
-    BoxFuture, CallError, Handler, Lane, MAX_FRAME_BYTES, Network, NodeId, NotifyError, PeerEvent,
-    SHARED_LANES,
+    BoxFuture, CallError, GuestCallError, Handler, Lane, MAX_FRAME_BYTES, MAX_GUEST_BYTES, Network,
+    NodeId, NotifyError, PeerEvent, SHARED_LANES,
 };
 pub use protocol::{Capabilities, MAX_PROTOCOL, MIN_PROTOCOL, PeerInfo, ProtocolRange};
 pub use quic::{BindError, QuicConfig, QuicLimits, QuicNetwork};

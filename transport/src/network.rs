@@ -1,6 +1,11 @@
 //! The [`Network`] and [`Handler`] traits, and the types that they use.
 
-use std::{fmt, future::Future, pin::Pin, sync::Arc};
+use std::{
+    fmt,
+    future::{Future, ready},
+    pin::Pin,
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -14,10 +19,15 @@ use crate::protocol::PeerInfo;
 /// a peer can make a node allocate.
 pub const MAX_FRAME_BYTES: usize = 4 * 1024 * 1024;
 
+/// Maximum payload of a guest call or its response, in bytes. See [`Network::call_as_guest`].
+///
+/// 512 KiB holds the addresses and zones of 1,000 nodes.
+pub const MAX_GUEST_BYTES: usize = 512 * 1024;
+
 /// A boxed future that can move between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// A node's id. The operator assigns it, the cluster CA certifies it, and it is never reused.
+/// A node's id. The operator assigns it, and the cluster CA certifies it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct NodeId(pub u16);
@@ -130,6 +140,20 @@ impl CallError {
     }
 }
 
+/// The reason that [`Network::call_as_guest`] got no response. The node may have processed the
+/// request.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum GuestCallError {
+    /// The node is down, overloaded or unreachable, or it declined the request.
+    #[error("no response")]
+    NoResponse,
+    /// The TLS handshake failed, because the two nodes have different CAs or cluster ids, or
+    /// because the node runs a release that does not accept guest calls.
+    #[error("the TLS handshake failed: {0}")]
+    Rejected(Arc<str>),
+}
+
 /// The reason that a notification was not sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -184,6 +208,17 @@ pub trait Handler: Send + Sync + 'static {
 
     /// Handles a change in a peer's connection state.
     fn on_peer_event(&self, event: PeerEvent);
+
+    /// Handles a request from [`Network::call_as_guest`]. TLS has authenticated `from`, but it may
+    /// not be a peer, and another process may be connected under the same id. The default declines
+    /// the request.
+    fn guest_call(
+        self: Arc<Self>,
+        _from: NodeId,
+        _request: Bytes,
+    ) -> BoxFuture<'static, Option<Bytes>> {
+        Box::pin(ready(None))
+    }
 }
 
 /// The interface through which a node sends requests and one-way notifications to the other nodes
@@ -221,6 +256,26 @@ pub trait Network: Send + Sync + 'static {
     /// Sends a one-way notification to the node `to`. Notifications may be lost, but those sent on
     /// the same lane (stream) are never reordered.
     fn notify(&self, to: NodeId, lane: Lane, payload: Bytes) -> Result<(), NotifyError>;
+
+    /// Returns the address of every node that the `host:port` name `name` stands for. The list is
+    /// empty if the name does not exist. The default knows no names.
+    fn resolve(&self, _name: &str) -> BoxFuture<'static, Vec<String>> {
+        Box::pin(ready(Vec::new()))
+    }
+
+    /// Sends one request over a temporary connection to whichever node of the cluster listens at
+    /// `address`. Returns that node's id and its response.
+    ///
+    /// The two nodes need not be peers, and the call never affects their peer connections. A node
+    /// uses guest calls to ask for admission to the cluster. The default reaches no node.
+    fn call_as_guest(
+        &self,
+        _address: &str,
+        _request: Bytes,
+        _deadline: Instant,
+    ) -> BoxFuture<'static, Result<(NodeId, Bytes), GuestCallError>> {
+        Box::pin(ready(Err(GuestCallError::NoResponse)))
+    }
 
     /// Closes all connections. Calls in flight fail with [`CallError::ConnectionLost`].
     fn shutdown(&self) -> BoxFuture<'static, ()>;

@@ -123,15 +123,23 @@ pub(super) async fn request_dial_back(
     }
 }
 
-/// Performs the handshake for an incoming connection, and returns the peer and the connection.
+/// Performs the TLS handshake for an incoming connection.
+pub(super) async fn accept_tls(
+    incoming: Incoming,
+    deadline: Instant,
+) -> Result<Connection, HandshakeError> {
+    with_deadline(deadline, async { Ok(incoming.accept()?.await?) }).await
+}
+
+/// Completes the handshake for an incoming peer connection, and returns the peer and the
+/// connection.
 pub(super) async fn accept(
     shared: &Shared,
-    incoming: Incoming,
+    connection: &Connection,
+    deadline: Instant,
 ) -> Result<(Arc<Peer>, Established), HandshakeError> {
-    let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-    let connection = with_deadline(deadline, async { Ok(incoming.accept()?.await?) }).await?;
-    let handshake = server_handshake(shared, &connection);
-    close_on_error(shared, &connection, with_deadline(deadline, handshake).await)
+    let handshake = server_handshake(shared, connection);
+    close_on_error(shared, connection, with_deadline(deadline, handshake).await)
 }
 
 async fn with_deadline<T>(
@@ -167,7 +175,7 @@ fn close_on_error<T>(
 
 /// Connects from the socket at `local` to the first usable one of a peer's `addresses`. If the peer
 /// does not respond there soon, also tries its first address in the other IP family.
-async fn connect_either_family<T, F: Future<Output = Result<T, HandshakeError>>>(
+pub(super) async fn connect_either_family<T, F: Future<Output = Result<T, HandshakeError>>>(
     local: SocketAddr,
     addresses: impl Iterator<Item = SocketAddr>,
     connect: impl Fn(SocketAddr) -> F,
@@ -294,7 +302,10 @@ async fn server_handshake(
 }
 
 /// Returns the node id in the peer's certificate. rustls has already verified the chain.
-fn authenticated_node(shared: &Shared, connection: &Connection) -> Result<NodeId, HandshakeError> {
+pub(super) fn authenticated_node(
+    shared: &Shared,
+    connection: &Connection,
+) -> Result<NodeId, HandshakeError> {
     let identity = connection.peer_identity().ok_or(CloseCode::IdentityMismatch)?;
     let chain = identity
         .downcast::<Vec<CertificateDer<'static>>>()

@@ -8,10 +8,12 @@
 //! - `link`: one established connection.
 //! - `handshake`: establishes connections.
 //! - `hello`: the first frame on a connection.
+//! - `guest`: single requests between nodes that are not peers.
 //!
 //! The protocol is specified in `docs/reference/node-protocol.md`.
 
 mod config;
+mod guest;
 mod handshake;
 mod hello;
 mod link;
@@ -29,7 +31,7 @@ use parking_lot::{Mutex, RwLock};
 use quinn::{ClientConfig, Endpoint, Incoming, VarInt};
 use rand::rngs::StdRng;
 use tokio::{
-    sync::{Semaphore, watch},
+    sync::{OwnedSemaphorePermit, Semaphore, watch},
     time::{Duration, Instant, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -51,7 +53,10 @@ use crate::{
     close_code::CloseCode,
     identity::Identity,
     metrics::Metrics,
-    network::{BoxFuture, CallError, Handler, Lane, MAX_FRAME_BYTES, Network, NodeId, NotifyError},
+    network::{
+        BoxFuture, CallError, GuestCallError, Handler, Lane, MAX_FRAME_BYTES, Network, NodeId,
+        NotifyError,
+    },
     protocol::{Capabilities, PeerInfo},
     tripwire::{self, Token},
 };
@@ -95,6 +100,10 @@ pub(crate) struct Shared {
     endpoint: Endpoint,
     /// QUIC and TLS configuration for outgoing connections.
     client_config: RwLock<ClientConfig>,
+    /// QUIC and TLS configuration for outgoing guest calls.
+    guest_config: RwLock<ClientConfig>,
+    /// Limits the number of guest calls that are served at the same time.
+    guest_permits: Semaphore,
     tripwires: Arc<tripwire::Listener>,
     peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
     handler: watch::Sender<Option<Arc<dyn Handler>>>,
@@ -117,6 +126,7 @@ impl QuicNetwork {
         config.identity.verify_node(config.node, config.cluster_id)?;
         let QuicConfig { identity, limits, .. } = &config;
         let settings = tls::build_configs(identity, limits)?;
+        let guest_config = tls::any_node_client(identity, config.cluster_id, tls::GUEST_ALPN)?;
         let (udp, tripwires, local_addr) = socket::bind(config.listen, &config.limits)?;
         let endpoint = Endpoint::new(
             settings.endpoint,
@@ -138,6 +148,8 @@ impl QuicNetwork {
             local_addr,
             endpoint,
             client_config: RwLock::new(settings.client),
+            guest_config: RwLock::new(guest_config),
+            guest_permits: Semaphore::new(guest::MAX_CONCURRENT_CALLS),
             tripwires: Arc::new(tripwires),
             peers: RwLock::default(),
             handler: watch::Sender::new(None),
@@ -163,6 +175,8 @@ impl QuicNetwork {
         let shared = &self.shared;
         identity.verify_node(shared.node, shared.cluster_id)?;
         let settings = tls::build_configs(identity, &shared.limits)?;
+        let guest_config = tls::any_node_client(identity, shared.cluster_id, tls::GUEST_ALPN)?;
+        *shared.guest_config.write() = guest_config;
         *shared.client_config.write() = settings.client;
         shared.endpoint.set_server_config(Some(settings.server));
         Ok(())
@@ -263,6 +277,19 @@ impl Network for QuicNetwork {
             self.shared.metrics.notifications_dropped.increment(1);
         }
         sent
+    }
+
+    fn resolve(&self, name: &str) -> BoxFuture<'static, Vec<String>> {
+        Box::pin(guest::resolve(Arc::clone(&self.shared), name.to_owned()))
+    }
+
+    fn call_as_guest(
+        &self,
+        address: &str,
+        request: Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<(NodeId, Bytes), GuestCallError>> {
+        Box::pin(guest::call(Arc::clone(&self.shared), address.to_owned(), request, deadline))
     }
 
     fn shutdown(&self) -> BoxFuture<'static, ()> {
@@ -392,14 +419,23 @@ async fn accept_loop(shared: Arc<Shared>) {
         }
         let task_shared = Arc::clone(&shared);
         shared.tasks.spawn("peer-handshake", async move {
-            accept_connection(&task_shared, incoming).await;
-            drop(permit);
+            accept_connection(&task_shared, incoming, permit).await;
         });
     }
 }
 
-async fn accept_connection(shared: &Shared, incoming: Incoming) {
-    match handshake::accept(shared, incoming).await {
+async fn accept_connection(shared: &Shared, incoming: Incoming, permit: OwnedSemaphorePermit) {
+    let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
+    let result = match handshake::accept_tls(incoming, deadline).await {
+        Ok(connection) if guest::is_guest_call(&connection) => {
+            // Guest calls have their own limit, so that they never keep peers from connecting.
+            drop(permit);
+            return guest::serve(shared, connection).await;
+        }
+        Ok(connection) => handshake::accept(shared, &connection, deadline).await,
+        Err(error) => Err(error),
+    };
+    match result {
         Ok((peer, established)) => peer.send(PeerCommand::LinkUp(established)).await,
         // Log a warning, because an operator should investigate when a peer is rejected even though
         // the cluster CA signed its certificate.

@@ -39,17 +39,21 @@ pub enum ProbeError {
     Rejected(ConnectionError),
 }
 
-/// Performs a mutual TLS handshake with the node `peer` at `address`.
+/// Performs a mutual TLS handshake with the node `peer` at `address`. If `peer` is `None`, any node
+/// of the cluster is accepted.
 ///
 /// # Errors
 /// Returns a [`ProbeError`] unless both sides accepted each other's certificate within 3 s.
 pub async fn probe(
     identity: &Identity,
     cluster_id: [u8; 16],
-    peer: NodeId,
+    peer: impl Into<Option<NodeId>>,
     address: SocketAddr,
 ) -> Result<(), ProbeError> {
-    let client = tls::build_configs(identity, &QuicLimits::default())?.client;
+    let (client, peer) = match peer.into() {
+        Some(peer) => (tls::build_configs(identity, &QuicLimits::default())?.client, peer),
+        None => (tls::any_node_client(identity, cluster_id, tls::ALPN)?, NodeId(0)),
+    };
     let local = match address {
         SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
         SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),

@@ -9,19 +9,26 @@ use quinn::{
     crypto::rustls::{QuicClientConfig, QuicServerConfig},
 };
 use rustls::{
-    RootCertStore,
-    client::{Resumption, WebPkiServerVerifier},
+    CertificateError, DigitallySignedStruct, RootCertStore, SignatureScheme,
+    client::{
+        Resumption, WebPkiServerVerifier,
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    },
     crypto::CryptoProvider,
     server::{NoServerSessionStorage, WebPkiClientVerifier},
     version::TLS13,
 };
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::{BindError, QuicLimits, hello::LinkKind, link};
-use crate::identity::Identity;
+use crate::identity::{Identity, node_dns_name, node_id_from_certificate};
 
 /// The ALPN protocol name. Future versions of the node-to-node protocol need no new name, because
 /// the handshake frame negotiates them. QUIC fails the TLS handshake if the peer does not offer it.
-const ALPN: &[u8] = b"heliograph/2";
+pub(super) const ALPN: &[u8] = b"heliograph/2";
+
+/// The ALPN protocol name of a guest call.
+pub(super) const GUEST_ALPN: &[u8] = b"heliograph-guest/1";
 
 /// Maximum UDP payload size in bytes. Path MTU discovery may choose a smaller size.
 ///
@@ -85,15 +92,11 @@ pub(super) fn build_configs(
     limits: &QuicLimits,
 ) -> Result<EndpointConfigs, BindError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mut roots = RootCertStore::empty();
-    for root in &identity.roots {
-        roots.add(root.clone())?;
-    }
-    let roots = Arc::new(roots);
+    let roots = root_store(identity)?;
     let transport = Arc::new(transport_config(limits)?);
 
     let mut server = server_crypto(identity, Arc::clone(&roots), Arc::clone(&provider))?;
-    server.alpn_protocols = vec![ALPN.to_vec()];
+    server.alpn_protocols = vec![ALPN.to_vec(), GUEST_ALPN.to_vec()];
     let server = QuicServerConfig::try_from(server).map_err(|_| BindError::CipherSuite)?;
     let mut server = ServerConfig::with_crypto(Arc::new(server));
     server.transport_config(Arc::clone(&transport));
@@ -111,6 +114,81 @@ pub(super) fn build_configs(
         .max_udp_payload_size(MAX_UDP_PAYLOAD_BYTES)
         .expect("MAX_UDP_PAYLOAD_BYTES is within the range that QUIC allows");
     Ok(EndpointConfigs { endpoint, server, client })
+}
+
+/// Builds the configuration for connections that accept any node of the cluster, for an address
+/// whose node id is not known.
+pub(super) fn any_node_client(
+    identity: &Identity,
+    cluster_id: [u8; 16],
+    alpn: &[u8],
+) -> Result<ClientConfig, BindError> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let roots = root_store(identity)?;
+    let inner =
+        WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
+    let verifier = AnyNodeVerifier { inner: inner.build()?, cluster_id };
+    let mut client = client_crypto(identity, roots, provider)?;
+    client.dangerous().set_certificate_verifier(Arc::new(verifier));
+    client.alpn_protocols = vec![alpn.to_vec()];
+    let client = QuicClientConfig::try_from(client).map_err(|_| BindError::CipherSuite)?;
+    let mut client = ClientConfig::new(Arc::new(client));
+    client.transport_config(Arc::new(transport_config(&QuicLimits::default())?));
+    Ok(client)
+}
+
+/// Verifies a server certificate as usual, but for the node name that the certificate contains.
+#[derive(Debug)]
+struct AnyNodeVerifier {
+    inner: Arc<WebPkiServerVerifier>,
+    cluster_id: [u8; 16],
+}
+
+impl ServerCertVerifier for AnyNodeVerifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        _server_name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let name = node_id_from_certificate(end_entity, self.cluster_id)
+            .ok()
+            .and_then(|node| ServerName::try_from(node_dns_name(node, self.cluster_id)).ok())
+            .ok_or(CertificateError::NotValidForName)?;
+        self.inner.verify_server_cert(end_entity, intermediates, &name, ocsp_response, now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.inner.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.inner.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.inner.supported_verify_schemes()
+    }
+}
+
+fn root_store(identity: &Identity) -> Result<Arc<RootCertStore>, BindError> {
+    let mut roots = RootCertStore::empty();
+    for root in &identity.roots {
+        roots.add(root.clone())?;
+    }
+    Ok(Arc::new(roots))
 }
 
 fn server_crypto(

@@ -19,6 +19,7 @@
 
 mod connect;
 mod event_loop;
+mod guest;
 mod network;
 mod state;
 mod traffic;
@@ -139,6 +140,17 @@ impl SimFabric {
     pub fn start_node_with(&self, id: NodeId, capabilities: Capabilities) -> Arc<SimNetwork> {
         let generation = self.inner.update(|state| state.start_node(id, capabilities));
         Arc::new(SimNetwork::new(id, generation, Arc::clone(&self.inner)))
+    }
+
+    /// Starts a second process with the id of a running node. It can only make guest calls, because
+    /// peers reject a second connection for one id.
+    pub fn start_duplicate(&self, id: NodeId) -> Arc<SimNetwork> {
+        Arc::new(SimNetwork::new(id, guest::DUPLICATE_GENERATION, Arc::clone(&self.inner)))
+    }
+
+    /// Makes `address` resolve to node `id`, so that the node can receive guest calls.
+    pub fn set_address(&self, id: NodeId, address: String) {
+        self.inner.state.lock().addresses.insert(address, id);
     }
 
     /// Kills node `id` as `kill -9` would. The node's calls and handlers stop, its peers detect the

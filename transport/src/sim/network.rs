@@ -6,11 +6,14 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    Inner,
+    Inner, guest,
     state::{Packet, Reply, SendError},
 };
 use crate::{
-    network::{BoxFuture, CallError, Handler, Lane, MAX_FRAME_BYTES, Network, NodeId, NotifyError},
+    network::{
+        BoxFuture, CallError, GuestCallError, Handler, Lane, MAX_FRAME_BYTES, Network, NodeId,
+        NotifyError,
+    },
     protocol::PeerInfo,
 };
 
@@ -99,6 +102,21 @@ impl Network for SimNetwork {
             SendError::NotConnected => NotifyError::NotConnected(to),
             SendError::Full => NotifyError::Overloaded(to),
         })
+    }
+
+    fn resolve(&self, name: &str) -> BoxFuture<'static, Vec<String>> {
+        let exists = self.inner.state.lock().addresses.contains_key(name);
+        Box::pin(ready(Vec::from_iter(exists.then(|| name.to_owned()))))
+    }
+
+    fn call_as_guest(
+        &self,
+        address: &str,
+        request: Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<(NodeId, Bytes), GuestCallError>> {
+        let (inner, caller) = (Arc::clone(&self.inner), (self.id, self.generation));
+        Box::pin(guest::call(inner, caller, address.to_owned(), request, deadline))
     }
 
     fn shutdown(&self) -> BoxFuture<'static, ()> {

@@ -141,6 +141,8 @@ pub(crate) struct State {
     pub(crate) dead_handlers: Vec<Arc<dyn Handler>>,
     pub(super) rng: StdRng,
     pub(super) nodes: BTreeMap<NodeId, Node>,
+    /// The node that listens at each address, for guest calls.
+    pub(super) addresses: BTreeMap<String, NodeId>,
     pub(super) connections: BTreeMap<(NodeId, NodeId), ConnectionHalf>,
     pub(super) streams: BTreeMap<StreamKey, VecDeque<InFlight>>,
     /// Blocked (sender, receiver) paths and the time at which each was blocked.
@@ -166,6 +168,7 @@ impl State {
             dead_handlers: Vec::new(),
             rng: StdRng::seed_from_u64(seed),
             nodes: BTreeMap::new(),
+            addresses: BTreeMap::new(),
             connections: BTreeMap::new(),
             streams: BTreeMap::new(),
             blocked: BTreeMap::new(),
@@ -251,7 +254,7 @@ impl State {
         }
     }
 
-    fn live_node(&mut self, id: NodeId, generation: u64) -> Option<&mut Node> {
+    pub(super) fn live_node(&mut self, id: NodeId, generation: u64) -> Option<&mut Node> {
         self.nodes.get_mut(&id).filter(|node| node.generation == generation)
     }
 

@@ -3,6 +3,7 @@
 #![allow(missing_docs, clippy::unwrap_used, reason = "test helpers may panic and need no docs")]
 
 mod contract;
+mod guest;
 mod protocol_violations;
 mod quic;
 mod sim;
