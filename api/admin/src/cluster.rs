@@ -10,7 +10,7 @@ use heliograph_cluster_api::{
     Setting,
     admin::{
         AdminCommand, AdminOutcome, ClockAction, ClusterAdmin, ClusterStatus, DeadLetterAction,
-        DeadLetterId, PendingIssues, SalvageReport,
+        DeadLetterId, DesiredState, PendingIssues, SalvageReport,
     },
     model::DeviceId,
 };
@@ -51,6 +51,26 @@ impl<S: Send + Sync> FromRequestParts<S> for NodeParam {
 )]
 pub(crate) async fn status(State(admin): Admin) -> Result<Json<ClusterStatus>, Problem> {
     admin.status(deadline()).await.map(Json).map_err(to_problem)
+}
+
+/// Create the cluster from nodes that have seed addresses.
+///
+/// The cluster is created only if all listed nodes and all seeds respond and are not part of a
+/// cluster. Repeat the request until the outcome is `done`, which means that a cluster exists. An
+/// existing cluster is never changed.
+#[utoipa::path(
+    post, path = "/admin/v1/init", operation_id = "initCluster", tag = "cluster",
+    request_body = DesiredState,
+    responses(
+        (status = 200, description = "The cluster is forming or exists", body = Outcome),
+        codes::BAD_JSON, codes::VALIDATION_FAILED, ChangeProblems,
+    ),
+)]
+pub(crate) async fn init(
+    State(admin): Admin,
+    Json(initial): Json<DesiredState>,
+) -> Result<Json<Outcome>, Problem> {
+    execute(&*admin, AdminCommand::Init { initial }).await
 }
 
 /// Allow a new node to join.

@@ -13,10 +13,11 @@ pub(super) fn to_problem(error: AdminError) -> Problem {
     };
     let code = match &error {
         AdminError::InvalidAddress => return field("address"),
+        AdminError::InitWithoutNodes => return field("nodes"),
         AdminError::InvalidZone => return field("zone"),
         AdminError::Setting(invalid) => return field(invalid.setting),
         AdminError::DesiredState(_) => return field("desired"),
-        AdminError::NotBootstrapped => codes::NOT_READY,
+        AdminError::NotBootstrapped | AdminError::InitBlocked(_) => codes::NOT_READY,
         AdminError::NoLeader
         | AdminError::OutcomeUnknown
         | AdminError::GroupWithoutLeader(_)

@@ -65,6 +65,7 @@ impl Frontend for AdminFrontend {
             .add("admin_last_backup", entities, routes!(last_backup::read, last_backup::record))
             .add("admin_status", admin, routes!(cluster::status))
             .add("admin_apply", admin, routes!(desired::apply))
+            .add("admin_init", admin, routes!(cluster::init))
             .add("admin_invite", admin, routes!(cluster::invite))
             .add("admin_replace", admin, routes!(cluster::replace))
             .add("admin_drain", admin, routes!(cluster::drain))

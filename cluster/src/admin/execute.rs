@@ -150,7 +150,7 @@ async fn fetch_boot_id(
     report.map(|report| report.boot_id).ok_or(AdminError::NodeUnreachable(node.0))
 }
 
-fn validate_command(command: &AdminCommand) -> Result<(), AdminError> {
+pub(super) fn validate_command(command: &AdminCommand) -> Result<(), AdminError> {
     let AdminCommand::Invite { node, address, zone } = command else { return Ok(()) };
     let host_and_port = address
         .rsplit_once(':')
@@ -181,6 +181,7 @@ fn to_admin_error(outcome: MetadataOutcome) -> AdminError {
         O::AddressTaken(node) => AdminError::AddressTaken(node.0),
         O::WouldLoseMajority(group) => AdminError::WouldLoseQuorum(group.0),
         O::StillHostsReplica(group) => AdminError::StillHasReplica(group.0),
+        O::RemovedByRecovery(node) => AdminError::RemovedByRecovery(node.0),
         O::BadState => AdminError::NotJoined,
         // This node validated the settings before it proposed the command. `BadSetting` can
         // therefore only mean that too many devices have an individual quota.
@@ -244,6 +245,7 @@ fn to_metadata_command(
                 AdminOutcome::Started,
             )
         }
+        AdminCommand::Init { .. } => unreachable!("the admin service handles this command"),
         AdminCommand::Undrain { node } => (state(node, MemberState::Active), AdminOutcome::Done),
         AdminCommand::Remove { node } if can_deregister(topology, NodeId(node)) => {
             (MetadataCommand::Remove { node: NodeId(node) }, AdminOutcome::Done)

@@ -5,6 +5,7 @@
 //! - `handler`: carries out the requests that arrive at this node.
 //! - `execute`: turns an operator's command into a metadata command and proposes it.
 //! - `desired`: applies a desired state, and reports the progress toward it.
+//! - `admission`, `admission_rules`: admit nodes that ask to join without a token.
 //! - `node_report`, `status`: each node's report, and the cluster status built from the reports.
 //! - `voter_health`, `health_reasons`: find unhealthy voters and explain a degraded cluster.
 //! - `backup`, `snapshots`: take consistent snapshots of all groups.
@@ -13,6 +14,8 @@
 //! - `controller_handle`: passes a rebalance request to the placement controller.
 //! - `feature_activation`: decides whether an upgrade can be finished, which enables new features.
 
+mod admission;
+mod admission_rules;
 mod backup;
 mod client;
 mod controller_handle;
@@ -33,6 +36,7 @@ mod wire;
 use std::time::Duration;
 
 pub(crate) use self::{
+    admission::Admission,
     client::AdminClient,
     controller_handle::ControllerHandle,
     handler::AdminHandler,

@@ -22,8 +22,11 @@ use super::{
     wire::{self, AdminRequest, AdminResponse},
 };
 use crate::{
-    blobs::BlobReader, coordination::metadata_client::MetadataClient, health::NodeHealth,
-    integrity::Salvager, process::Process,
+    blobs::BlobReader,
+    coordination::{cluster_init::initialize, metadata_client::MetadataClient},
+    health::NodeHealth,
+    integrity::Salvager,
+    process::Process,
 };
 
 /// Maximum time that a status request waits for a leaderless group to get a new leader. Drains and
@@ -104,6 +107,10 @@ impl AdminService {
 
     async fn collect_status(&self, deadline: Instant) -> Result<ClusterStatus, AdminError> {
         let membership = &self.client.membership;
+        // The metadata of a removed node no longer describes the cluster.
+        if membership.wait_reason().is_some() {
+            return Err(AdminError::NotBootstrapped);
+        }
         let retry_deadline = deadline.min(Instant::now() + LEADER_TRANSFER_TIMEOUT);
         loop {
             let topology = membership.topology().ok_or(AdminError::NotBootstrapped)?;
@@ -145,6 +152,9 @@ impl ClusterAdmin for AdminService {
         command: AdminCommand,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<AdminOutcome, AdminError>> {
+        if let AdminCommand::Init { initial } = command {
+            return Box::pin(initialize(&self.process, &self.client.membership, initial));
+        }
         Box::pin(execute_command(&self.process, &self.client, &self.metadata, command, deadline))
     }
 

@@ -174,6 +174,7 @@ impl RestorePlan {
         extensions.desired = Default::default();
         // A backup can contain only a split that is still being prepared, which is abandoned.
         extensions.pending_split = None;
+        extensions.removed.clear();
         let topology = Topology {
             version: old.version + 1,
             members: members.iter().map(to_member).collect(),

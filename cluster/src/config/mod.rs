@@ -176,7 +176,17 @@ pub struct Config {
     /// The cluster's id, which is chosen once and is the same on every node.
     pub cluster_id: [u8; 16],
     /// The initial members of the cluster. A node that is not in this list contacts them to join.
+    /// If the list is empty, the node never creates a cluster without an operator's command.
     pub members: Vec<InitialMember>,
+    /// The `host:port` names at which this node asks for admission without a join token.
+    pub seeds: Vec<String>,
+    /// The address at which peers reach this node. A new node needs it to join without a token.
+    pub address: Option<String>,
+    /// The availability zone with which this node joins without a token. May be empty.
+    pub zone: String,
+    /// Whether a member that returns with an empty disk is replaced without an operator, if that is
+    /// safe. Both that node and the metadata leader must allow it.
+    pub replace_lost_disks: bool,
     /// Number of shards to create at bootstrap (1 to 256).
     pub shards: u16,
     /// Number of replicas per shard (1, 3 or 5).
@@ -228,6 +238,10 @@ impl Config {
             node,
             cluster_id,
             members,
+            seeds: Vec::new(),
+            address: None,
+            zone: String::new(),
+            replace_lost_disks: true,
             shards: 16,
             replicas: 3,
             settings: ClusterSettings::default(),
@@ -286,7 +300,7 @@ impl Config {
     pub fn validate(&self) -> Result<(), ConfigError> {
         let ids: std::collections::BTreeSet<_> =
             self.members.iter().map(|member| member.id).collect();
-        if self.members.is_empty() {
+        if self.members.is_empty() && self.seeds.is_empty() {
             return Err(ConfigError::NoMembers);
         }
         if ids.len() != self.members.len() {
@@ -319,8 +333,8 @@ impl Config {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// The list of initial members is empty.
-    #[error("members must list the initial nodes of the cluster")]
+    /// There are neither initial members nor seeds.
+    #[error("members must list the initial nodes of the cluster, unless seeds are set")]
     NoMembers,
     /// The list of initial members contains a node id twice.
     #[error("members lists a node id twice: give each initial node its own id")]

@@ -1,6 +1,6 @@
 //! Bootstraps a new cluster, or joins or rejoins an existing one.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::metadata_client::{MetadataClient, ProposeResult};
 use crate::{
-    config::Config,
+    config::{Config, InitialMember},
     membership::Membership,
     metadata::{
         MetadataCommand, MetadataOutcome, group_ids::METADATA_GROUP, group_placement::Placement,
@@ -19,7 +19,10 @@ use crate::{
     process::{JoinRejection, NodeFailure, Process},
     raft::{EntryResponse, RaftGroup, Role, raft_id},
     replicas::{ReplicaRequest, Replicas},
-    rpc::node_wire::{NodeRequest, NodeResponse, ProbeResult},
+    rpc::{
+        join_wire::WaitReason,
+        node_wire::{NodeRequest, NodeResponse, ProbeResult},
+    },
 };
 
 /// Number of startup rounds between two join requests, while this node waits for its metadata
@@ -89,7 +92,7 @@ impl Bootstrap {
                 (None, metadata) => self.bootstrap_or_join(metadata.as_deref()).await?,
             }
             rounds += 1;
-            if rounds.is_multiple_of(50) {
+            if rounds.is_multiple_of(50) && self.membership.wait_reason().is_none() {
                 match self.membership.is_initial_member() {
                     true => {
                         tracing::info!(
@@ -121,11 +124,12 @@ impl Bootstrap {
     /// The local metadata replica starts only after these queries. Otherwise a member that lost its
     /// disk would reuse its old Raft id, and could vote twice in one term.
     async fn bootstrap_or_join(&self, metadata: Option<&RaftGroup>) -> Result<(), NodeFailure> {
-        if !self.membership.is_initial_member() {
+        let members = self.membership.initial_members();
+        if members.iter().all(|member| member.id != self.membership.local_id()) {
             return self.join().await;
         }
         let (mut all_empty, mut all_unformed) = (true, true);
-        for member in &self.process.config.members {
+        for member in &members {
             if member.id == self.membership.local_id() {
                 continue;
             }
@@ -148,7 +152,7 @@ impl Bootstrap {
             }
             return Ok(());
         };
-        let lowest = self.process.config.members.iter().map(|member| member.id).min();
+        let lowest = members.iter().map(|member| member.id).min();
         // Check again that the metadata log is empty, because entries may have arrived while the
         // other members were queried.
         if !all_empty
@@ -158,7 +162,7 @@ impl Bootstrap {
             return Ok(());
         }
         tracing::info!("all initial members are empty, bootstrapping the cluster");
-        let voters = self.process.config.members.iter().map(|member| raft_id(member.id, 0));
+        let voters = members.iter().map(|member| raft_id(member.id, 0));
         initialize(metadata, voters.collect()).await;
         Ok(())
     }
@@ -167,8 +171,15 @@ impl Bootstrap {
         if metadata.current_leadership().role != Role::Leader {
             return;
         }
-        let Some(features) = self.common_features() else { return };
-        let command = MetadataCommand::Bootstrap(Box::new(self.initial_topology(features)));
+        // After a restart, a node with seeds knows the members only when `cluster init` is repeated.
+        let members = self.membership.initial_members();
+        let voters: BTreeSet<_> = metadata.raft.voter_ids().collect();
+        if voters != members.iter().map(|member| raft_id(member.id, 0)).collect() {
+            return;
+        }
+        let Some(features) = self.common_features(&members) else { return };
+        let topology = self.initial_topology(&members, features);
+        let command = MetadataCommand::Bootstrap(Box::new(topology));
         match metadata.propose(command.encode()).await {
             Ok(EntryResponse::Meta(MetadataOutcome::Done)) => {
                 tracing::info!("cluster bootstrapped")
@@ -182,29 +193,31 @@ impl Bootstrap {
     /// connected.
     ///
     /// They are part of the first topology, so that no node serves clients without them.
-    fn common_features(&self) -> Option<u64> {
+    fn common_features(&self, members: &[InitialMember]) -> Option<u64> {
         let config = &self.process.config;
-        let mut peers =
-            config.members.iter().filter(|member| member.id != self.membership.local_id());
+        let mut peers = members.iter().filter(|member| member.id != self.membership.local_id());
         peers.try_fold(config.features, |common, peer| {
             Some(common & self.membership.network.peer_info(peer.id)?.capabilities.features)
         })
     }
 
-    fn initial_topology(&self, features: u64) -> Topology {
+    fn initial_topology(&self, members: &[InitialMember], features: u64) -> Topology {
         let config = &self.process.config;
-        let zoned = config.members.iter().map(|member| (member.id, member.zone.clone()));
+        let zoned = members.iter().map(|member| (member.id, member.zone.clone()));
         let mut zoned: Vec<(NodeId, String)> = zoned.collect();
         zoned.sort_unstable();
         let nodes: Vec<NodeId> = zoned.iter().map(|(id, _)| *id).collect();
         let mut settings = ClusterSettings { replicas: config.replicas, ..config.settings.clone() };
+        if let Some(initial) = self.membership.initial_cluster() {
+            settings.replicas = initial.replicas;
+            initial.settings.into_iter().for_each(|setting| settings.set(setting));
+        }
         self.process.env.entropy.fill(&mut settings.routing_key);
         self.process.env.entropy.fill(&mut settings.secret_key);
-        let members = config
-            .members
+        let members = members
             .iter()
             .map(|member| Member::initial(member.id, member.address.clone(), member.zone.clone()));
-        let shards = placement::initial_placement(&zoned, config.shards, config.replicas);
+        let shards = placement::initial_placement(&zoned, config.shards, settings.replicas);
         Topology {
             version: 1,
             members: members.collect(),
@@ -220,6 +233,7 @@ impl Bootstrap {
     /// leader's response contains the incarnation (generation number) that the replica must use.
     async fn join(&self) -> Result<(), NodeFailure> {
         let config = &self.process.config;
+        let has_seeds = !config.seeds.is_empty();
         let request = NodeRequest::Join {
             storage_id: self.process.storage_id,
             token: config.join_token.clone(),
@@ -238,6 +252,12 @@ impl Bootstrap {
                 Ok(())
             }
             Ok(NodeResponse::Outcome(outcome)) => match join_failure(config, &outcome) {
+                // With seeds, the node waits until the cluster replaces it or wants it.
+                Some(NodeFailure::DiskLost) if has_seeds && config.replace_lost_disks => {
+                    self.membership.set_wait_reason(Some(WaitReason::DiskLost));
+                    Ok(())
+                }
+                Some(NodeFailure::JoinRejected(JoinRejection::NotInvited)) if has_seeds => Ok(()),
                 Some(failure) => Err(failure),
                 None => Ok(()),
             },
@@ -323,7 +343,7 @@ impl Bootstrap {
 }
 
 /// Sets the initial Raft membership of an uninitialized group.
-pub(crate) async fn initialize(group: &RaftGroup, voters: std::collections::BTreeSet<u64>) {
+pub(crate) async fn initialize(group: &RaftGroup, voters: BTreeSet<u64>) {
     if let Err(error) = group.raft.initialize(voters).await {
         // The group was initialized in the meantime, which is harmless.
         tracing::debug!(group = group.id.0, %error, "Raft group is already initialized");

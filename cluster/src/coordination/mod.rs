@@ -1,6 +1,7 @@
 //! The protocols by which nodes join the cluster and keep every group led.
 //!
 //! - `bootstrap`: bootstraps a new cluster, or joins an existing one.
+//! - `seed_client`, `cluster_init`: find or create a cluster through seed addresses.
 //! - `metadata_client`: sends requests to the leader of the metadata group.
 //! - `heartbeat`: exchanges heartbeats and runs the failure detector.
 //! - `election`, `drain`: replace a failed leader, and hand leaderships to other nodes.
@@ -8,9 +9,11 @@
 //!   stalls.
 
 pub(crate) mod bootstrap;
+pub(crate) mod cluster_init;
 pub(crate) mod disk_fail_safe;
 pub(crate) mod disk_watchdog;
 pub(crate) mod drain;
 pub(crate) mod election;
 pub(crate) mod heartbeat;
 pub(crate) mod metadata_client;
+pub(crate) mod seed_client;

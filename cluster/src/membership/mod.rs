@@ -21,11 +21,13 @@ use tokio::time::Instant;
 
 use self::{failure_detector::FailureDetector, leader_table::LeaderTable, peer_table::PeerTable};
 use crate::{
+    config::InitialMember,
     metadata::{
         features::Feature, group_placement::Placement, member::MemberState, topology::Topology,
     },
     model::ShardId,
     process::Process,
+    rpc::join_wire::{InitialCluster, WaitReason},
     watch,
 };
 
@@ -50,6 +52,10 @@ pub(crate) struct Membership {
     /// Peer addresses learned from redirects while joining. The local metadata may be too old to
     /// contain these peers.
     discovered_peers: Mutex<BTreeMap<NodeId, String>>,
+    /// The cluster that an operator has asked this node to create.
+    initial_cluster: Mutex<Option<InitialCluster>>,
+    /// The reason why this node cannot join the cluster.
+    wait_reason: Mutex<Option<WaitReason>>,
     /// Whether this process has started to drain, for example to shut down.
     is_draining: AtomicBool,
 }
@@ -66,6 +72,8 @@ impl Membership {
             peer_table: PeerTable::default(),
             peer_metadata_versions: Mutex::default(),
             discovered_peers: Mutex::default(),
+            initial_cluster: Mutex::default(),
+            wait_reason: Mutex::default(),
             is_draining: AtomicBool::new(false),
         })
     }
@@ -84,15 +92,13 @@ impl Membership {
     }
 
     /// Returns all peers and their addresses, from the configuration, the topology and join
-    /// redirects.
+    /// redirects. A node that the cluster has refused has no peers.
     pub(crate) fn peers(&self) -> Vec<(NodeId, String)> {
-        let mut peers: BTreeMap<NodeId, String> = self
-            .process
-            .config
-            .members
-            .iter()
-            .map(|member| (member.id, member.address.clone()))
-            .collect();
+        if self.wait_reason().is_some_and(WaitReason::is_refusal) {
+            return Vec::new();
+        }
+        let initial = self.initial_members().into_iter();
+        let mut peers: BTreeMap<_, _> = initial.map(|it| (it.id, it.address)).collect();
         if let Some(topology) = self.topology() {
             for member in &topology.members {
                 peers.entry(member.id).or_insert_with(|| member.address.clone());
@@ -125,16 +131,55 @@ impl Membership {
         }
     }
 
-    /// Returns `true` if the configuration lists this node as an initial member.
+    /// Returns the reason why this node cannot join the cluster, if there is one.
+    pub(crate) fn wait_reason(&self) -> Option<WaitReason> {
+        *self.wait_reason.lock()
+    }
+
+    /// Records why this node cannot join the cluster, and connects or disconnects its peers.
+    pub(crate) fn set_wait_reason(&self, reason: Option<WaitReason>) {
+        if std::mem::replace(&mut *self.wait_reason.lock(), reason) == reason {
+            return;
+        }
+        if let Some(reason) = reason {
+            tracing::warn!(reason = reason.describe(), "waiting to join the cluster");
+        }
+        self.network.set_peers(self.peers());
+    }
+
+    /// Makes this node take part in creating `initial`, unless its configuration lists the members.
+    pub(crate) fn set_initial_cluster(&self, initial: InitialCluster) {
+        if self.process.config.members.is_empty() {
+            *self.initial_cluster.lock() = Some(initial);
+            self.set_wait_reason(None);
+            self.network.set_peers(self.peers());
+        }
+    }
+
+    /// Returns the cluster that an operator has asked this node to create, until a cluster exists.
+    pub(crate) fn initial_cluster(&self) -> Option<InitialCluster> {
+        self.topology().is_none().then(|| self.initial_cluster.lock().clone())?
+    }
+
+    /// Returns the nodes that create the cluster, according to the operator or the configuration.
+    pub(crate) fn initial_members(&self) -> Vec<InitialMember> {
+        let Some(initial) = self.initial_cluster() else {
+            return self.process.config.members.clone();
+        };
+        let members = initial.members.into_iter();
+        members.map(|it| InitialMember { id: it.id, address: it.address, zone: it.zone }).collect()
+    }
+
+    /// Returns `true` if this node is one of the initial members.
     pub(crate) fn is_initial_member(&self) -> bool {
-        self.process.config.members.iter().any(|member| member.id == self.local_id())
+        self.initial_members().iter().any(|member| member.id == self.local_id())
     }
 
     /// Returns the number of nodes in the cluster.
     pub(crate) fn node_count(&self) -> usize {
         match self.topology() {
             Some(topology) => topology.members.len(),
-            None => self.process.config.members.len(),
+            None => self.initial_members().len().max(1),
         }
     }
 

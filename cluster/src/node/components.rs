@@ -8,8 +8,8 @@ use heliograph_transport::Network;
 use super::opener::ReplicaOpener;
 use crate::{
     admin::{
-        AdminClient, AdminHandler, AdminService, BackupSnapshots, ControllerHandle, NodeReporter,
-        VoterCheck,
+        AdminClient, AdminHandler, AdminService, Admission, BackupSnapshots, ControllerHandle,
+        NodeReporter, VoterCheck,
     },
     blobs::{
         BlobReader, BlobRepairer, BlobServer, BlobWriter, ClusterBlobs, LocalBlobs,
@@ -59,6 +59,7 @@ pub(super) struct Components {
     pub(super) controller: Arc<ControllerHandle>,
     pub(super) voter_check: Arc<VoterCheck>,
     pub(super) admin: Arc<AdminService>,
+    pub(super) admission: Arc<Admission>,
 }
 
 impl Components {
@@ -110,6 +111,7 @@ impl Components {
             admin: AdminService::new(
                 &process, &health, &client, &handler, &metadata, &reader, &salvager,
             ),
+            admission: Admission::new(&process, &replicas, &health, &client),
             voter_check: VoterCheck::new(&membership, &client),
             bootstrap: Bootstrap::new(&process, &membership, &replicas, &metadata),
             fail_safe: FailSafe::new(&process, &replicas, &health, &heartbeats),

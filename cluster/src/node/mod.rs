@@ -26,7 +26,7 @@ use tokio::{sync::oneshot, time::Instant};
 use self::components::Components;
 use crate::{
     config::{Config, ConfigError, Stores},
-    coordination::{disk_watchdog::DiskWatchdog, drain},
+    coordination::{disk_watchdog::DiskWatchdog, drain, seed_client::SeedClient},
     integrity,
     maintenance::{checkpointer::Checkpointer, key_rotation::KeyRotator, scrubber::Scrubber},
     membership::Membership,
@@ -40,6 +40,7 @@ use crate::{
         reconciler::{Reconciler, StepExecutor},
     },
     replicas::{ReplicaRequest, Replicas},
+    rpc::join_wire::WaitReason,
     shard::local_shards::LocalShards,
     splits::SplitCoordinator,
 };
@@ -189,6 +190,11 @@ impl Node {
     /// Returns the reason why this node is not ready, or `None` if it is ready.
     pub fn not_ready_reason(&self) -> Option<&'static str> {
         self.components.readiness.not_ready_reason()
+    }
+
+    /// Returns the reason why this node cannot join the cluster, together with the remedy.
+    pub fn join_blocked_reason(&self) -> Option<&'static str> {
+        self.components.membership.wait_reason().map(WaitReason::describe)
     }
 
     /// Waits for a fatal node failure, after which the process should exit.
@@ -347,6 +353,10 @@ fn spawn_loops(node: &Arc<Components>) {
     tasks.spawn_permanent("scrubber", scrubber.run());
     tasks.spawn_permanent("disk-watchdog", DiskWatchdog::new(replicas, health, heartbeats).run());
     tasks.spawn_permanent("integrity-monitor", integrity::run_monitor(Arc::clone(checker)));
+    tasks.spawn_permanent("admission-alarm", Arc::clone(&node.admission).run_alarm());
+    if !process.config.seeds.is_empty() {
+        tasks.spawn_permanent("seed-client", SeedClient::new(process, membership, replicas).run());
+    }
     tasks.spawn_restarting("compare-digests", Arc::clone(checker), integrity::compare_periodically);
     tasks.spawn_restarting("health-monitor", Arc::clone(&node.readiness), monitor::run);
     tasks.spawn_restarting("traffic-monitor", Arc::clone(node), traffic_monitor::run);

@@ -70,6 +70,14 @@ impl Handler for RpcHandler {
         }
     }
 
+    fn guest_call(
+        self: Arc<Self>,
+        from: NodeId,
+        request: Bytes,
+    ) -> BoxFuture<'static, Option<Bytes>> {
+        Box::pin(Arc::clone(&self.node.admission).handle_call(from, request))
+    }
+
     fn notify(&self, from: NodeId, _lane: Lane, payload: Bytes) {
         match service_tag::split(payload) {
             Some((service_tag::NODE, body)) => {

@@ -50,6 +50,10 @@ pub enum NodeFailure {
          directory, or get a join token with `heliograph cluster replace`"
     )]
     DiskLost,
+    /// The node was removed from the cluster and is wanted again. The caller must erase the node's
+    /// data, and then start the node again.
+    #[error("this node's data is from before its removal, and must be erased before it rejoins")]
+    DataObsolete,
     /// The cluster has enabled features that this older release does not support.
     #[error(
         "the cluster has enabled features {missing:#x}, which this release does not support: \

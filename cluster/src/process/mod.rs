@@ -63,7 +63,9 @@ impl Process {
             if current.is_some() {
                 return false;
             }
-            tracing::error!(%failure, "fatal node failure");
+            if failure != NodeFailure::DataObsolete {
+                tracing::error!(%failure, "fatal node failure");
+            }
             *current = Some(failure);
             true
         });

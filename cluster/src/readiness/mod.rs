@@ -94,6 +94,9 @@ impl Readiness {
     /// fewer checks. In particular, it does not check whether the replicas have caught up with
     /// their leaders.
     fn base_not_ready_reason(&self) -> Option<&'static str> {
+        if let Some(reason) = self.membership.wait_reason() {
+            return Some(reason.describe());
+        }
         // Check for corrupt replicas first, because the checks below need a working metadata
         // replica.
         if !self.replicas.corrupt.lock().is_empty() {

@@ -15,6 +15,7 @@ mod clocks;
 mod desired;
 mod faults;
 mod health;
+mod joining;
 mod lifecycle;
 mod rollback;
 mod seeds;

@@ -7,10 +7,13 @@ mod blobs;
 mod clocks;
 mod desired;
 mod health;
+mod joining;
 mod lifecycle;
 mod rollback;
 mod splits;
 mod workload;
+
+pub(crate) use self::joining::{add_seeds, use_only_seeds};
 
 use std::{
     cell::{Cell, RefCell},
@@ -178,6 +181,8 @@ pub(crate) struct World {
     old_release_nodes: BTreeSet<usize>,
     /// The join token issued to each node.
     join_tokens: BTreeMap<usize, JoinToken>,
+    /// Changes the configuration of each node that starts.
+    pub(crate) configure: fn(&mut Config),
 }
 
 /// Creates an empty disk.
@@ -241,6 +246,7 @@ impl World {
             boot_count: 0,
             old_release_nodes: BTreeSet::new(),
             join_tokens: BTreeMap::new(),
+            configure: |_| {},
         }
     }
 
@@ -252,12 +258,16 @@ impl World {
             world.start_node(index).await;
         }
         world.wait_until_ready().await;
-        for mailbox in 0..MAILBOXES {
-            let relay = world.relays.borrow()[mailbox % node_count].clone();
-            let principal = clients::register(relay.unwrap().as_ref(), mailbox).await;
-            world.principals.push(principal);
-        }
+        world.register_devices().await;
         world
+    }
+
+    async fn register_devices(&mut self) {
+        for mailbox in 0..MAILBOXES {
+            let relay = self.relays.borrow()[mailbox % self.node_count()].clone();
+            let principal = clients::register(relay.unwrap().as_ref(), mailbox).await;
+            self.principals.push(principal);
+        }
     }
 
     pub(crate) fn node_count(&self) -> usize {
@@ -299,6 +309,7 @@ impl World {
         // faults.
         config.key_rotation_interval = Duration::from_secs(6);
         config.clock_jump_confirm_delay = crate::clocks::JUMP_HOLD;
+        (self.configure)(&mut config);
         config
     }
 
@@ -343,6 +354,7 @@ impl World {
         config.entity_handlers =
             HandlerRegistry::new([Arc::new(AccountHandler) as Arc<dyn EntityHandler>]).unwrap();
         let network = self.fabric.start_node_with(node_id(index), announcement);
+        self.fabric.set_address(node_id(index), format!("node-{index}:1"));
         let started = Node::start(config, stores, network, env).await;
         let node = started.unwrap_or_else(|error| panic!("node {index} failed to start: {error}"));
         self.relays.borrow_mut()[index] = Some(node.relay());

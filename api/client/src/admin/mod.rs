@@ -278,6 +278,16 @@ impl AdminClient {
         parse(&response).map(|CountOutcome { count, .. }| count)
     }
 
+    /// Creates the cluster from nodes that have seed addresses. Repeat the call until it returns
+    /// [`Outcome::DONE`], which means that a cluster exists.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if `initial` is invalid, or while a node does not respond. The call
+    /// is safe to retry.
+    pub async fn init(&self, initial: &DesiredState) -> Result<Outcome, ClientError> {
+        parse(&self.call_json(Method::POST, "/admin/v1/init", initial, Duration::ZERO).await?)
+    }
+
     /// Finalizes an upgrade. Afterward, no node can be downgraded to the previous release.
     ///
     /// # Errors

@@ -38,6 +38,8 @@ pub enum AlarmKind {
     ConfigDrift,
     /// The Mosaic frontend has used all of the disk space that it is allowed to use.
     MosaicStorageFull,
+    /// A node cannot join the cluster until an operator acts, for example after it lost its disk.
+    NodeBlocked,
     /// An alarm kind that was added in a newer release, so this release does not know it.
     #[serde(other)]
     Unknown,
@@ -56,6 +58,7 @@ impl AlarmKind {
         "certificate-missing",
         "config-drift",
         "mosaic-storage-full",
+        "node-blocked",
     ];
 
     /// Returns the name that status, logs and the metric's `kind` label use.

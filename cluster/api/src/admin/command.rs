@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::NodeNumber;
+use super::{DesiredState, NodeNumber};
 use crate::{JoinToken, Quota, Setting, model::DeviceId};
 
 /// A change to the cluster, requested by an operator.
@@ -11,7 +11,7 @@ use crate::{JoinToken, Quota, Setting, model::DeviceId};
 pub enum AdminCommand {
     /// Allows a new node to join and creates its single-use join token.
     Invite {
-        /// The new node's id. No other node may ever have used it.
+        /// The new node's id, which no member may have.
         node: NodeNumber,
         /// The `host:port` address at which peers reach the node.
         address: String,
@@ -62,6 +62,12 @@ pub enum AdminCommand {
     Split {
         /// The number of the shard to split.
         shard: u16,
+    },
+    /// Creates the cluster from nodes that have seed addresses and empty disks. Repeat the command
+    /// until its outcome is [`AdminOutcome::Done`], which means that the cluster exists.
+    Init {
+        /// The initial nodes, and optionally their zones, the replica count and the settings.
+        initial: DesiredState,
     },
 }
 
@@ -121,15 +127,18 @@ impl AdminCommand {
             | Self::Drain { node, .. }
             | Self::Undrain { node }
             | Self::Remove { node } => Some(*node),
-            Self::Set { .. } | Self::SetQuota { .. } | Self::Split { .. } | Self::FinishUpgrade => {
-                None
-            }
+            Self::Set { .. }
+            | Self::SetQuota { .. }
+            | Self::Split { .. }
+            | Self::Init { .. }
+            | Self::FinishUpgrade => None,
         }
     }
 
     /// Returns the command's name for use in logs.
     pub fn name(&self) -> &'static str {
         match self {
+            Self::Init { .. } => "init",
             Self::Invite { .. } => "invite",
             Self::Replace { .. } => "replace",
             Self::Drain { .. } => "drain",

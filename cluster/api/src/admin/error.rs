@@ -8,10 +8,7 @@ use crate::SettingError;
 #[non_exhaustive]
 pub enum AdminError {
     /// The cluster is not bootstrapped yet, or this node has not joined it.
-    #[error(
-        "this node is not part of a cluster yet: start all initial members, or wait until the \
-         node has joined"
-    )]
+    #[error("this node is not part of a cluster yet: its log says what it is waiting for")]
     NotBootstrapped,
     /// The metadata group has no leader. Nothing was changed.
     #[error(
@@ -28,6 +25,18 @@ pub enum AdminError {
     /// The cluster has no node with this id.
     #[error("the cluster has no node {0}: check the cluster status for valid node ids")]
     UnknownNode(NodeNumber),
+    /// Quorum recovery has declared the node lost, so its id cannot get a join token.
+    #[error(
+        "quorum recovery removed node {0}, and its old disk must not rejoin: use a new node id, or \
+         add the id with `heliograph cluster apply` and start the node with an empty disk"
+    )]
+    RemovedByRecovery(NodeNumber),
+    /// The document for a new cluster does not say which nodes it has.
+    #[error("a new cluster needs a list of nodes: set `nodes` to a count or a list of ids")]
+    InitWithoutNodes,
+    /// The cluster is not created, because a node does not respond or is not empty.
+    #[error("cannot create the cluster yet: {0}")]
+    InitBlocked(std::sync::Arc<str>),
     /// The node has already joined the cluster.
     #[error(
         "this node has joined already: use `replace` to rejoin it with an empty disk, or \
@@ -186,6 +195,7 @@ impl AdminError {
         matches!(
             self,
             Self::NotBootstrapped
+                | Self::InitBlocked(_)
                 | Self::NoLeader
                 | Self::OutcomeUnknown
                 | Self::NodeUnreachable(_)

@@ -175,6 +175,26 @@ pub enum MetadataCommand {
         /// The node's id.
         node: NodeId,
     },
+    /// Admits a node with an empty disk without a join token. The command is idempotent.
+    Enroll(Enrollment),
+}
+
+/// A node with an empty disk that [`MetadataCommand::Enroll`] admits.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Enrollment {
+    /// The node's id.
+    pub node: NodeId,
+    /// The address at which peers reach the node.
+    pub address: String,
+    /// The node's availability zone. If it is empty, a member keeps its zone.
+    pub zone: String,
+    /// The id of the node's empty data directory.
+    #[serde(with = "serde_bytes")]
+    pub storage_id: [u8; 16],
+    /// The id of the data directory that the node has lost, or `None` if it had none. The command
+    /// is rejected if the node has been admitted with another directory in the meantime.
+    #[serde(with = "serde_bytes")]
+    pub replaces: Option<[u8; 16]>,
 }
 
 /// The result of applying a [`MetadataCommand`]. Append new variants at the end.
@@ -234,6 +254,10 @@ pub enum MetadataOutcome {
     SplitRejected(SplitRejection),
     /// The desired state is invalid or unsafe.
     BadDesiredState,
+    /// The desired state does not include the node.
+    NotWanted,
+    /// Quorum recovery has declared this node lost, so it cannot get a join token.
+    RemovedByRecovery(NodeId),
 }
 
 impl MetadataCommand {

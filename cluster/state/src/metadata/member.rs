@@ -3,6 +3,19 @@
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
 
+/// The token hash of a member that quorum recovery has declared lost. No real token has this hash.
+pub(super) const LOST_TOKEN_HASH: [u8; 32] = [0; 32];
+
+/// The way in which a former member left the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Removal {
+    /// All replicas moved to other nodes, so the data directory with this id holds nothing that the
+    /// cluster needs.
+    Decommissioned(#[serde(with = "serde_bytes")] [u8; 16]),
+    /// Quorum recovery declared the node lost. Its disk may hold messages that the cluster lacks.
+    Lost,
+}
+
 /// The lifecycle state of a cluster member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberState {
@@ -76,7 +89,7 @@ impl Member {
     /// Returns `true` if a quorum recovery has declared the node lost, so that it cannot rejoin
     /// until it has been removed.
     pub fn is_barred(&self) -> bool {
-        self.token_hash == Some([0; 32])
+        self.token_hash == Some(LOST_TOKEN_HASH)
     }
 
     /// Returns `true` if the node may lead groups.

@@ -4,6 +4,9 @@ mod command;
 pub mod desired;
 #[cfg(test)]
 mod desired_tests;
+mod enrollment;
+#[cfg(test)]
+mod enrollment_tests;
 pub mod features;
 pub mod group_ids;
 pub mod group_placement;
@@ -15,5 +18,5 @@ mod state_machine;
 mod state_machine_tests;
 pub mod topology;
 
-pub use command::{MetadataCommand, MetadataOutcome};
+pub use command::{Enrollment, MetadataCommand, MetadataOutcome};
 pub use state_machine::MetadataStateMachine;

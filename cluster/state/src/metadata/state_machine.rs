@@ -12,7 +12,7 @@ use crate::metadata::{
     desired,
     group_ids::{METADATA_GROUP, shard_of},
     group_placement::{Placement, Replica, ReseedError},
-    member::{Member, MemberState},
+    member::{LOST_TOKEN_HASH, Member, MemberState},
     settings::{self, MAX_DEVICE_QUOTAS},
     topology::Topology,
 };
@@ -104,6 +104,7 @@ impl MetadataStateMachine {
             C::SetState { node, state } => topology.set_state(node, state),
             C::Remove { node } => topology.remove(node),
             C::Recover { removed, groups } => topology.recover(&removed, groups),
+            C::Enroll(enrollment) => topology.enroll(enrollment),
             C::SetAddress { node, address } => topology.set_address(node, address),
             C::SetZone { node, zone } => {
                 topology.member_mut(node)?.zone = zone;
@@ -172,12 +173,16 @@ fn encode(topology: &Topology) -> Bytes {
 /// The handlers for metadata commands. A handler that fails may leave the topology partly changed,
 /// so the state machine then restores the previous topology.
 impl Topology {
-    fn member_mut(&mut self, node: NodeId) -> Result<&mut Member, MetadataOutcome> {
+    pub(super) fn member_mut(&mut self, node: NodeId) -> Result<&mut Member, MetadataOutcome> {
         let member = self.members.iter_mut().find(|member| member.id == node);
         member.ok_or(MetadataOutcome::UnknownNode(node))
     }
 
-    fn check_address_unused(&self, node: NodeId, address: &str) -> Result<(), MetadataOutcome> {
+    pub(super) fn check_address_unused(
+        &self,
+        node: NodeId,
+        address: &str,
+    ) -> Result<(), MetadataOutcome> {
         let mut others = self.members.iter().filter(|member| member.id != node);
         match others.find(|member| member.address == address) {
             Some(other) => Err(MetadataOutcome::AddressTaken(other.id)),
@@ -186,6 +191,7 @@ impl Topology {
     }
 
     fn invite(&mut self, invited: Member) -> Result<(), MetadataOutcome> {
+        self.check_not_lost(invited.id)?;
         self.check_address_unused(invited.id, &invited.address)?;
         match self.members.iter_mut().find(|member| member.id == invited.id) {
             Some(member) if member.state != MemberState::Invited => {
@@ -202,13 +208,16 @@ impl Topology {
         }
     }
 
-    fn admit(
+    pub(super) fn admit(
         &mut self,
         node: NodeId,
         incarnation: u32,
         storage_id: Option<[u8; 16]>,
         token_hash: Option<[u8; 32]>,
     ) -> Result<(), MetadataOutcome> {
+        if storage_id.is_some_and(|id| self.was_decommissioned(node, id)) {
+            return Err(MetadataOutcome::StorageIdMismatch);
+        }
         let member = self.member_mut(node)?;
         if member.incarnation != incarnation {
             return Err(MetadataOutcome::IncarnationMismatch(member.incarnation));
@@ -237,6 +246,7 @@ impl Topology {
         // Every member needs a replica of the metadata group. Add the node as a learner, unless it
         // already has a replica.
         self.metadata.add_learner(node);
+        self.extensions.removed.remove(&node);
         Ok(())
     }
 
@@ -308,11 +318,12 @@ impl Topology {
         reseed_replica(placement, group, node)
     }
 
-    fn replace(
+    pub(super) fn replace(
         &mut self,
         node: NodeId,
         token_hash: Option<[u8; 32]>,
     ) -> Result<(), MetadataOutcome> {
+        self.check_not_lost(node)?;
         let member = self.member_mut(node)?;
         member.token_hash = token_hash;
         if !member.admitted {
@@ -347,6 +358,7 @@ impl Topology {
             return Err(MetadataOutcome::StillHostsReplica(group));
         }
         self.metadata.remove_learner(node);
+        self.record_removal(node);
         self.members.retain(|member| member.id != node);
         Ok(())
     }
@@ -365,6 +377,10 @@ impl Topology {
             self.placement_mut(group)?.force_voters(voters);
         }
         for node in removed {
+            // Prevent the lost node from joining again, by requiring a token that does not exist.
+            if let Ok(member) = self.member_mut(*node) {
+                member.token_hash = Some(LOST_TOKEN_HASH);
+            }
             match self.remove(*node) {
                 Ok(()) | Err(MetadataOutcome::UnknownNode(_)) => {}
                 Err(_) => {
@@ -373,9 +389,6 @@ impl Topology {
                     member.incarnation += 1;
                     member.admitted = false;
                     member.storage_id = None;
-                    // Prevent the lost node from joining again. To do so, require a join token
-                    // whose hash is all zeros, which no real token has.
-                    member.token_hash = Some([0; 32]);
                 }
             }
         }

@@ -1,5 +1,7 @@
 //! The cluster topology: members, the shard map and settings.
 
+use std::collections::BTreeMap;
+
 use heliograph_cluster_api::{Feature, Quota, Setting, admin::DesiredState};
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
@@ -8,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     group_ids::{METADATA_GROUP, group_of, shard_of},
     group_placement::{Placement, Replica},
-    member::Member,
+    member::{Member, Removal},
     settings::ClusterSettings,
 };
 use crate::{
@@ -54,6 +56,9 @@ pub struct Extensions {
     /// The state that operators have declared with `heliograph cluster apply`. Requires
     /// [`Feature::DesiredState`].
     pub desired: DesiredState,
+    /// The former members whose ids are not in use again. Requires
+    /// [`Feature::AutomaticMembership`].
+    pub removed: BTreeMap<NodeId, Removal>,
 }
 
 /// The record of how a shard was split off from another shard.

@@ -1,0 +1,276 @@
+//! Serves the guest calls with which nodes create or join the cluster.
+//!
+//! Any node responds, but only the metadata leader admits a node or declares its data obsolete. A
+//! node that refuses an applicant for a reason that needs an operator raises the alarm
+//! `node-blocked`.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use heliograph_cluster_api::admin::{AdminCommand, AlarmKind};
+use heliograph_transport::NodeId;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use super::{
+    admission_rules::{Decision, check_replacement, decide},
+    client::{AdminClient, REPORT_TIMEOUT},
+    execute::validate_command,
+};
+use crate::{
+    coordination::seed_client::disk_content,
+    health::NodeHealth,
+    membership::Membership,
+    metadata::{
+        Enrollment, MetadataCommand, MetadataOutcome, features::Feature, group_ids::METADATA_GROUP,
+        topology::Topology,
+    },
+    process::Process,
+    raft::{EntryResponse, RaftGroup},
+    replicas::Replicas,
+    rpc::{
+        join_wire::{Applicant, Candidate, DiskContent, JoinRequest, JoinResponse, WaitReason},
+        node_wire, service_tag,
+    },
+};
+
+/// Maximum number of waiting nodes to remember. It is the largest supported cluster size.
+const MAX_APPLICANTS: usize = 1_000;
+/// Maximum number of blocked nodes that the alarm describes.
+const MAX_LISTED_NODES: usize = 5;
+/// Time after its last request at which a node no longer counts as blocked. A blocked node asks at
+/// least every 5 s, unless its requests time out.
+const BLOCKED_TTL: Duration = Duration::from_secs(15);
+/// Interval at which the alarm is updated.
+const ALARM_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Responds to the nodes that are not working members.
+pub(crate) struct Admission {
+    process: Arc<Process>,
+    membership: Arc<Membership>,
+    replicas: Arc<Replicas>,
+    health: Arc<NodeHealth>,
+    client: Arc<AdminClient>,
+    /// The nodes that have asked while this node knew no cluster.
+    candidates: Mutex<BTreeMap<NodeId, Candidate>>,
+    /// The nodes that need an operator, each with the time of its last request.
+    blocked: Mutex<BTreeMap<NodeId, (WaitReason, Instant)>>,
+}
+
+impl Admission {
+    pub(crate) fn new(
+        process: &Arc<Process>,
+        replicas: &Arc<Replicas>,
+        health: &Arc<NodeHealth>,
+        client: &Arc<AdminClient>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            process: Arc::clone(process),
+            membership: Arc::clone(&client.membership),
+            replicas: Arc::clone(replicas),
+            health: Arc::clone(health),
+            client: Arc::clone(client),
+            candidates: Mutex::default(),
+            blocked: Mutex::default(),
+        })
+    }
+
+    /// Handles a guest call. Returns `None` if the request cannot be decoded.
+    pub(crate) async fn handle_call(self: Arc<Self>, from: NodeId, call: Bytes) -> Option<Bytes> {
+        let (_, body) = service_tag::split(call).filter(|(tag, _)| *tag == service_tag::NODE)?;
+        let response = match (node_wire::decode(&body)?, self.membership.topology()) {
+            (request, None) => self.respond_without_cluster(from, request),
+            (JoinRequest::Join(applicant), Some(topology)) => {
+                let response = self.respond(&topology, from, &applicant).await;
+                self.track_blocked(from, &applicant, &response);
+                response
+            }
+            (_, Some(_)) => JoinResponse::InCluster,
+        };
+        // Responses have no service tag, so strip the first byte.
+        Some(node_wire::encode(&response).slice(1..))
+    }
+
+    fn respond_without_cluster(&self, from: NodeId, request: JoinRequest) -> JoinResponse {
+        let (config, mut candidates) = (&self.process.config, self.candidates.lock());
+        let is_refused = self.membership.wait_reason().is_some_and(WaitReason::is_refusal);
+        match request {
+            // The cluster that has refused this node exists, even if it is unreachable now.
+            JoinRequest::Status | JoinRequest::Init(_) if is_refused => {
+                return JoinResponse::InCluster;
+            }
+            JoinRequest::Init(initial) => self.membership.set_initial_cluster(initial),
+            JoinRequest::Join(Applicant { address: Some(address), zone, disk, .. })
+                if is_valid(from, &address, &zone)
+                    && (candidates.len() < MAX_APPLICANTS || candidates.contains_key(&from)) =>
+            {
+                let has_data = disk != DiskContent::Empty;
+                candidates.insert(from, Candidate { id: from, address, zone, has_data });
+            }
+            JoinRequest::Status | JoinRequest::Join(_) => {}
+        }
+        let own = config.address.clone().map(|address| Candidate {
+            id: config.node,
+            address,
+            zone: config.zone.clone(),
+            has_data: disk_content(&self.membership, &self.replicas) != DiskContent::Empty,
+        });
+        let others = candidates.values().filter(|candidate| candidate.id != config.node).cloned();
+        JoinResponse::NoCluster(others.chain(own).collect())
+    }
+
+    async fn respond(
+        &self,
+        topology: &Topology,
+        node: NodeId,
+        applicant: &Applicant,
+    ) -> JoinResponse {
+        let metadata = self.replicas.group(METADATA_GROUP);
+        let Some(metadata) =
+            metadata.filter(|it| it.leased_term().is_some() && it.has_active_leader())
+        else {
+            return self.respond_as_follower(topology, node, applicant);
+        };
+        // Read the topology again, because it is known to be current only after the check above.
+        let Some(topology) = self.membership.topology() else {
+            return JoinResponse::Wait(WaitReason::NoLeader);
+        };
+        let result = match decide(&topology, node, applicant) {
+            Decision::Connect => Ok(()),
+            Decision::Enroll => enroll(&metadata, &topology, node, applicant).await,
+            Decision::Replace => self.replace(&metadata, &topology, node, applicant).await,
+            Decision::Erase => return JoinResponse::Erase,
+            Decision::Wait(reason) => Err(reason),
+        };
+        result.map_or_else(JoinResponse::Wait, |()| peers(&topology))
+    }
+
+    /// Redirects to the leader if possible. Otherwise gives only responses that are harmless if the
+    /// local topology is outdated.
+    fn respond_as_follower(
+        &self,
+        topology: &Topology,
+        node: NodeId,
+        applicant: &Applicant,
+    ) -> JoinResponse {
+        let is_own_request =
+            node == self.membership.local_id() && applicant.boot_id == self.process.boot_id;
+        if is_own_request || self.membership.wait_reason().is_some() {
+            return JoinResponse::Wait(WaitReason::NoLeader);
+        }
+        let leader =
+            self.replicas.group(METADATA_GROUP).and_then(|it| it.current_leadership().leader);
+        let leader = leader
+            .filter(|leader| self.membership.network.is_connected(*leader))
+            .and_then(|leader| topology.member(leader));
+        // Until the feature is enabled, the leader may run a release without guest calls.
+        let can_redirect = leader.is_some() && topology.has_feature(Feature::AutomaticMembership);
+        match (decide(topology, node, applicant), leader) {
+            (Decision::Connect, _) if !can_redirect => peers(topology),
+            (Decision::Wait(reason @ WaitReason::UpgradeUnfinished), _) => {
+                JoinResponse::Wait(reason)
+            }
+            (_, Some(leader)) => JoinResponse::Redirect(leader.address.clone()),
+            (Decision::Replace, None) if applicant.has_waited => {
+                JoinResponse::Wait(WaitReason::DiskLostWithoutMajority)
+            }
+            (Decision::Replace, None) => JoinResponse::Wait(WaitReason::DiskLost),
+            (_, None) => JoinResponse::Wait(WaitReason::NoLeader),
+        }
+    }
+
+    async fn replace(
+        &self,
+        metadata: &RaftGroup,
+        topology: &Topology,
+        node: NodeId,
+        applicant: &Applicant,
+    ) -> Result<(), WaitReason> {
+        let observed = self.client.observe_members(topology, Instant::now() + REPORT_TIMEOUT).await;
+        let reports = observed.iter().filter_map(|(node, it)| Some((*node, it.report.as_ref()?)));
+        let checked = check_replacement(topology, node, applicant, &reports.collect());
+        let is_enabled = applicant.allows_replacement && self.process.config.replace_lost_disks;
+        if !is_enabled && checked != Err(WaitReason::DuplicateId) {
+            return Err(WaitReason::ReplacementDisabled);
+        }
+        checked?;
+        enroll(metadata, topology, node, applicant).await?;
+        tracing::warn!(%node, "node lost its disk and was replaced, re-seeding its replicas");
+        Ok(())
+    }
+
+    fn track_blocked(&self, node: NodeId, applicant: &Applicant, response: &JoinResponse) {
+        let mut blocked = self.blocked.lock();
+        let has_room = blocked.len() < MAX_APPLICANTS || blocked.contains_key(&node);
+        match response {
+            JoinResponse::Wait(reason) if reason.needs_operator() && has_room => {
+                blocked.insert(node, (*reason, Instant::now()));
+            }
+            // A member that has data is not the process that was blocked.
+            JoinResponse::Peers(_) if applicant.disk == DiskContent::Empty => {
+                blocked.remove(&node);
+            }
+            _ => {}
+        }
+    }
+
+    /// Keeps the alarm `node-blocked` raised while any blocked node keeps asking. Never returns.
+    pub(crate) async fn run_alarm(self: Arc<Self>) {
+        loop {
+            sleep(ALARM_INTERVAL).await;
+            let mut blocked = self.blocked.lock();
+            blocked.retain(|_, (_, asked_at)| asked_at.elapsed() < BLOCKED_TTL);
+            let describe = |(node, (reason, _)): (&NodeId, &(WaitReason, Instant))| {
+                format!("Node {node} cannot join, because {}.", reason.describe())
+            };
+            let details: Vec<_> = blocked.iter().take(MAX_LISTED_NODES).map(describe).collect();
+            match details.is_empty() {
+                true => self.health.alarms.clear(AlarmKind::NodeBlocked, None),
+                false => self.health.alarms.raise(AlarmKind::NodeBlocked, None, details.join(" ")),
+            }
+        }
+    }
+}
+
+/// Admits the applicant as a member.
+async fn enroll(
+    metadata: &RaftGroup,
+    topology: &Topology,
+    node: NodeId,
+    applicant: &Applicant,
+) -> Result<(), WaitReason> {
+    let member = topology.member(node);
+    let address = applicant.address.clone().or_else(|| Some(member?.address.clone()));
+    let address = address.filter(|address| is_valid(node, address, &applicant.zone));
+    let command = MetadataCommand::Enroll(Enrollment {
+        node,
+        address: address.ok_or(WaitReason::BadAddress)?,
+        zone: applicant.zone.clone(),
+        storage_id: applicant.storage_id,
+        replaces: member.and_then(|member| member.storage_id),
+    });
+    let Ok(EntryResponse::Meta(outcome)) = metadata.propose(command.encode()).await else {
+        return Err(WaitReason::NoLeader);
+    };
+    match outcome {
+        MetadataOutcome::Done => {
+            tracing::info!(%node, "node admitted without a join token");
+            Ok(())
+        }
+        MetadataOutcome::AddressTaken(_) => Err(WaitReason::BadAddress),
+        MetadataOutcome::NotWanted => Err(WaitReason::NotWanted),
+        MetadataOutcome::WouldLoseMajority(_) => Err(WaitReason::DiskLostWithoutMajority),
+        // A replica is still moving away from the node, or another process was admitted first.
+        _ => Err(WaitReason::DiskLost),
+    }
+}
+
+fn is_valid(node: NodeId, address: &str, zone: &str) -> bool {
+    let (address, zone) = (address.to_owned(), zone.to_owned());
+    validate_command(&AdminCommand::Invite { node: node.0, address, zone }).is_ok()
+}
+
+fn peers(topology: &Topology) -> JoinResponse {
+    let members = topology.members.iter();
+    JoinResponse::Peers(members.map(|member| (member.id, member.address.clone())).collect())
+}

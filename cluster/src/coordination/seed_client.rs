@@ -1,0 +1,266 @@
+//! Asks the cluster, through the seed addresses, what this node is to do while it is not a working
+//! member.
+//!
+//! The same request serves a new node, a node that lost its disk and a node that was removed. A node
+//! that the cluster refuses disconnects from all peers. Its old replicas therefore cannot vote, and
+//! it cannot occupy the connections of another process with the same id.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use heliograph_transport::{GuestCallError, Network, NodeId};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::{
+    membership::Membership,
+    metadata::{
+        group_ids::{METADATA_GROUP, is_reserved},
+        member::MemberState,
+    },
+    process::{NodeFailure, Process},
+    replicas::Replicas,
+    rpc::{
+        join_wire::{Applicant, DiskContent, JoinRequest, JoinResponse, WaitReason},
+        node_wire,
+    },
+};
+
+/// Average time between two requests of a node without data. Each request costs a TLS handshake.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of intervals for which a member must be out of touch before it asks the seeds. An election
+/// or an ordinary restart takes less time.
+const MEMBER_POLL_INTERVALS: u32 = 3;
+/// Maximum number of seeds to try in one round. With random choices, a node finds one of 3 members
+/// among 30 addresses within a few rounds.
+const MAX_SEEDS_PER_ROUND: usize = 4;
+/// Timeout for a join request. The leader may query all members and then commit an entry.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
+/// Timeout for resolving a name. A resolver normally retries a lost query after 5 s.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(6);
+/// Time for which a node with an empty disk waits before it may replace a member. If the member is
+/// only restarting, it normally returns sooner.
+const REPLACEMENT_DELAY: Duration = Duration::from_secs(10);
+
+/// The task that contacts the seeds.
+pub(crate) struct SeedClient {
+    process: Arc<Process>,
+    membership: Arc<Membership>,
+    replicas: Arc<Replicas>,
+    rng: SmallRng,
+    /// The address that gave the last decision. It is asked first.
+    preferred: Option<String>,
+    /// The earliest time at which this process may replace a member with the same id.
+    may_replace_at: Instant,
+}
+
+impl SeedClient {
+    pub(crate) fn new(
+        process: &Arc<Process>,
+        membership: &Arc<Membership>,
+        replicas: &Arc<Replicas>,
+    ) -> Self {
+        Self {
+            process: Arc::clone(process),
+            membership: Arc::clone(membership),
+            replicas: Arc::clone(replicas),
+            rng: SmallRng::seed_from_u64(process.env.random_u64()),
+            preferred: None,
+            may_replace_at: Instant::now() + REPLACEMENT_DELAY,
+        }
+    }
+
+    /// Contacts the seeds whenever this node is out of touch with the cluster. Never returns.
+    pub(crate) async fn run(mut self) {
+        let mut out_of_touch = 0_u32;
+        loop {
+            sleep(POLL_INTERVAL.mul_f64(self.rng.random_range(0.5..1.5))).await;
+            if self.is_in_touch() {
+                out_of_touch = 0;
+                self.membership.set_wait_reason(None);
+                self.membership.clear_discovered_peers();
+            } else {
+                out_of_touch = out_of_touch.wrapping_add(1);
+                let is_due = self.membership.topology().is_none()
+                    || out_of_touch.is_multiple_of(MEMBER_POLL_INTERVALS);
+                if is_due && !self.process.stopping.is_cancelled() {
+                    let response = self.ask_seeds().await;
+                    self.on_response(response);
+                }
+            }
+        }
+    }
+
+    /// Returns `true` if this node follows a live metadata leader and is not leaving. The cluster
+    /// stops replicating to a removed node, so such a node must ask to learn of its removal.
+    fn is_in_touch(&self) -> bool {
+        let (membership, local) = (&self.membership, self.membership.local_id());
+        let (Some(topology), Some(metadata)) =
+            (membership.topology(), self.replicas.group(METADATA_GROUP))
+        else {
+            return false;
+        };
+        let is_live = |node| node == local || membership.detector.lock().is_live(node);
+        let newest = membership.peer_metadata_versions.lock().values().copied().max();
+        topology.member(local).is_some_and(|it| it.admitted && it.state != MemberState::Leaving)
+            && !membership.wait_reason().is_some_and(WaitReason::is_refusal)
+            && metadata.has_caught_up()
+            && metadata.current_leadership().leader.is_some_and(is_live)
+            && newest.is_none_or(|newest| newest <= topology.version)
+    }
+
+    /// Returns the first decision that a seed gives, or else the most useful other response.
+    async fn ask_seeds(&mut self) -> JoinResponse {
+        let request = JoinRequest::Join(self.applicant());
+        let network = Arc::clone(&self.membership.network);
+        let mut addresses = resolve_seeds(network.as_ref(), &self.process.config.seeds).await;
+        if let Some(topology) = self.membership.topology() {
+            addresses.extend(topology.members.iter().map(|member| member.address.clone()));
+        }
+        let mut addresses = Vec::from_iter(addresses);
+        addresses.shuffle(&mut self.rng);
+        addresses.truncate(MAX_SEEDS_PER_ROUND);
+        let (mut reason, mut candidates) = (WaitReason::NoSeed, Vec::new());
+        for mut address in self.preferred.take().into_iter().chain(addresses) {
+            let deadline = Instant::now() + JOIN_TIMEOUT;
+            let mut result = call(network.as_ref(), &address, &request, deadline).await;
+            if let Ok((_, JoinResponse::Redirect(leader))) = &result {
+                (address, reason) = (leader.clone(), WaitReason::NoLeader);
+                result = call(network.as_ref(), &address, &request, deadline).await;
+            }
+            match result.map(|(_, response)| response) {
+                Ok(JoinResponse::NoCluster(known)) => candidates.extend(known),
+                Ok(JoinResponse::Redirect(_) | JoinResponse::Wait(WaitReason::NoLeader)) => {
+                    reason = WaitReason::NoLeader;
+                }
+                Ok(decision) => {
+                    self.preferred = Some(address);
+                    return decision;
+                }
+                Err(GuestCallError::Rejected(error)) if reason == WaitReason::NoSeed => {
+                    tracing::debug!(address, %error, "seed rejected the TLS handshake");
+                    reason = WaitReason::CertificateRejected;
+                }
+                Err(_) => {}
+            }
+        }
+        match reason == WaitReason::NoSeed && !candidates.is_empty() {
+            true => JoinResponse::NoCluster(candidates),
+            false => JoinResponse::Wait(reason),
+        }
+    }
+
+    fn applicant(&self) -> Applicant {
+        let config = &self.process.config;
+        Applicant {
+            address: config.address.clone(),
+            zone: config.zone.clone(),
+            storage_id: self.process.storage_id,
+            disk: disk_content(&self.membership, &self.replicas),
+            boot_id: self.process.boot_id,
+            features: config.features,
+            has_token: config.join_token.is_some(),
+            allows_replacement: config.replace_lost_disks,
+            has_waited: Instant::now() >= self.may_replace_at,
+        }
+    }
+
+    fn on_response(&mut self, response: JoinResponse) {
+        let (membership, current) = (&self.membership, self.membership.wait_reason());
+        match response {
+            // Only a node with outdated metadata can still regard this node as a member.
+            JoinResponse::Peers(_) if current.is_some_and(WaitReason::is_data_obsolete) => {}
+            JoinResponse::Peers(peers) => {
+                membership.set_wait_reason(None);
+                for (node, address) in peers {
+                    membership.add_discovered_peer(node, address);
+                }
+            }
+            JoinResponse::Erase if self.would_bootstrap_when_empty() => {
+                membership.set_wait_reason(Some(WaitReason::UnknownData));
+            }
+            JoinResponse::Erase => self.process.fail(NodeFailure::DataObsolete),
+            JoinResponse::Wait(reason) if reason.is_refusal() => {
+                if reason == WaitReason::DuplicateId {
+                    // The member is running, so its next restart must not let this process evict it.
+                    self.may_replace_at = Instant::now() + self.process.config.replace_after;
+                }
+                let is_still_duplicate = reason == WaitReason::DiskLost
+                    && current == Some(WaitReason::DuplicateId)
+                    && Instant::now() < self.may_replace_at;
+                if !is_still_duplicate {
+                    membership.set_wait_reason(Some(reason));
+                }
+            }
+            JoinResponse::Wait(reason) => self.on_no_decision(reason),
+            JoinResponse::NoCluster(candidates) => {
+                // Nodes that restart before they have saved a topology know no peers, but they need
+                // each other to elect a metadata leader.
+                if disk_content(membership, &self.replicas) != DiskContent::Empty {
+                    for candidate in candidates.into_iter().filter(|it| it.has_data) {
+                        membership.add_discovered_peer(candidate.id, candidate.address);
+                    }
+                }
+                self.on_no_decision(WaitReason::NoCluster);
+            }
+            JoinResponse::InCluster | JoinResponse::Redirect(_) => {}
+        }
+    }
+
+    /// Reports `reason`, unless the node has a refusal to report, or has peers to wait for.
+    fn on_no_decision(&self, reason: WaitReason) {
+        let membership = &self.membership;
+        if !membership.wait_reason().is_some_and(WaitReason::is_refusal) {
+            let is_alone = membership.topology().is_none()
+                && !membership.is_initial_member()
+                && membership.peers().is_empty();
+            membership.set_wait_reason(is_alone.then_some(reason));
+        }
+    }
+
+    /// Returns `true` if this node is the only initial member in its configuration. With an empty
+    /// disk, it would create a second cluster.
+    fn would_bootstrap_when_empty(&self) -> bool {
+        matches!(&self.process.config.members[..], [only] if only.id == self.membership.local_id())
+    }
+}
+
+/// Returns what this node's disk holds.
+pub(crate) fn disk_content(membership: &Membership, replicas: &Replicas) -> DiskContent {
+    let mut groups = replicas.stores.log.groups().into_iter();
+    let has_shards = groups.any(|group| group != METADATA_GROUP && !is_reserved(group));
+    if has_shards || !replicas.corrupt.lock().is_empty() {
+        return DiskContent::Replicas;
+    }
+    if let Some(topology) = membership.topology() {
+        let member = topology.member(membership.local_id());
+        return match member.is_none_or(|member| member.state == MemberState::Leaving) {
+            true => DiskContent::Decommissioned,
+            false => DiskContent::Replicas,
+        };
+    }
+    match replicas.group(METADATA_GROUP).is_none_or(|group| group.log.is_uninitialized()) {
+        true => DiskContent::Empty,
+        false => DiskContent::Replicas,
+    }
+}
+
+/// Returns the addresses of all `seeds`. A name that cannot be resolved in time is returned as it
+/// is, because it may stand for running nodes.
+pub(super) async fn resolve_seeds(network: &dyn Network, seeds: &[String]) -> BTreeSet<String> {
+    let lookups = seeds.iter().map(|seed| async move {
+        timeout(RESOLVE_TIMEOUT, network.resolve(seed)).await.unwrap_or_else(|_| vec![seed.clone()])
+    });
+    join_all(lookups).await.into_iter().flatten().collect()
+}
+
+/// Sends `request` to the node at `address`, and returns that node's id and response.
+pub(super) async fn call(
+    network: &dyn Network,
+    address: &str,
+    request: &JoinRequest,
+    deadline: Instant,
+) -> Result<(NodeId, JoinResponse), GuestCallError> {
+    let (node, body) = network.call_as_guest(address, node_wire::encode(request), deadline).await?;
+    Ok((node, node_wire::decode(&body).ok_or(GuestCallError::NoResponse)?))
+}

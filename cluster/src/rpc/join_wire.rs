@@ -1,0 +1,190 @@
+//! Wire format of the guest calls with which nodes create or join a cluster. The encoding is that
+//! of `node_wire`.
+
+use heliograph_cluster_api::Setting;
+use heliograph_transport::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// A request from a node that may not be a member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum JoinRequest {
+    /// Asks whether the receiver is part of a cluster.
+    Status,
+    /// Tells a node without a cluster to create one with the given nodes.
+    Init(InitialCluster),
+    /// Asks for admission to the cluster.
+    Join(Applicant),
+}
+
+/// The response to a [`JoinRequest`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum JoinResponse {
+    /// The receiver knows no cluster. Lists the receiver, and the nodes that have contacted it.
+    NoCluster(Vec<Candidate>),
+    /// The receiver is or was part of a cluster. The response to `Status` and `Init`.
+    InCluster,
+    /// The metadata leader, which listens at this address, must decide.
+    Redirect(String),
+    /// The applicant is a member or has a join token, and may connect to these peers.
+    Peers(Vec<(NodeId, String)>),
+    /// The applicant is wanted, but must first erase the data of its earlier membership.
+    Erase,
+    /// The applicant cannot join at the moment.
+    Wait(WaitReason),
+}
+
+/// A node that waits for a cluster to be created.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Candidate {
+    pub(crate) id: NodeId,
+    pub(crate) address: String,
+    pub(crate) zone: String,
+    /// Whether the node's disk holds Raft data, although the node knows no topology.
+    pub(crate) has_data: bool,
+}
+
+/// The cluster that `heliograph cluster init` creates.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct InitialCluster {
+    pub(crate) members: Vec<Candidate>,
+    pub(crate) replicas: u8,
+    /// Settings that take precedence over those in the nodes' configuration.
+    pub(crate) settings: Vec<Setting>,
+}
+
+/// A process that asks for admission. Its certificate provides the node id.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Applicant {
+    /// The address at which peers reach the node, if its configuration has one.
+    pub(crate) address: Option<String>,
+    pub(crate) zone: String,
+    #[serde(with = "serde_bytes")]
+    pub(crate) storage_id: [u8; 16],
+    pub(crate) disk: DiskContent,
+    pub(crate) boot_id: u64,
+    /// The features that the process supports.
+    pub(crate) features: u64,
+    pub(crate) has_token: bool,
+    /// Whether the node's configuration allows the automatic replacement of a lost disk.
+    pub(crate) allows_replacement: bool,
+    /// Whether the process has waited long enough for another process with its id to appear.
+    pub(crate) has_waited: bool,
+}
+
+/// The data on an applicant's disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum DiskContent {
+    /// The disk has no replica.
+    Empty,
+    /// The disk has only a metadata replica, according to which the node was being removed.
+    Decommissioned,
+    /// The disk has other replicas.
+    Replicas,
+}
+
+/// The reason why a node is not a working member of a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum WaitReason {
+    NoSeed,
+    CertificateRejected,
+    NoCluster,
+    NoLeader,
+    NotWanted,
+    TokenRequired,
+    UpgradeUnfinished,
+    OlderRelease,
+    BadAddress,
+    DiskLost,
+    DiskLostWithoutMajority,
+    ReplacementDisabled,
+    DuplicateId,
+    Removed,
+    Superseded,
+    UnknownData,
+}
+
+impl WaitReason {
+    /// Returns the reason and the remedy, for the node's readiness check and log.
+    pub(crate) fn describe(self) -> &'static str {
+        match self {
+            Self::NoSeed => {
+                "no node in `cluster.seeds` responds: check the addresses, DNS and the UDP port"
+            }
+            Self::CertificateRejected => {
+                "the TLS handshake with the seeds fails: check that all nodes have the same CA and \
+                 `cluster.id`, and run this release"
+            }
+            Self::NoCluster => {
+                "no reachable node is part of a cluster: start the existing members, or create a \
+                 new cluster with `heliograph cluster init`"
+            }
+            Self::NoLeader => {
+                "the cluster cannot admit the node without a metadata leader: start the missing \
+                 members"
+            }
+            Self::NotWanted => {
+                "the cluster does not want the node yet: add its id to `nodes` with `heliograph \
+                 cluster apply`"
+            }
+            Self::TokenRequired => {
+                "the node needs the join token that an operator created for it: set \
+                 `node.join-token-file` and restart the node"
+            }
+            Self::UpgradeUnfinished => {
+                "the node needs a join token until the upgrade is finished: run `heliograph cluster \
+                 finish-upgrade`, or get a token with `heliograph cluster join` or `replace`"
+            }
+            Self::OlderRelease => {
+                "the cluster uses features that the node's release lacks: upgrade the node"
+            }
+            Self::BadAddress => {
+                "the node's address or zone is missing, invalid or used by another member: check \
+                 `node.address` and `node.zone`"
+            }
+            Self::DiskLost => {
+                "the node's disk is empty, but it is already a cluster member: it is replaced as \
+                 soon as its previous process is known to be gone"
+            }
+            Self::DiskLostWithoutMajority => {
+                "the node's disk is empty, and a Raft group has no healthy majority without it: \
+                 bring back the other nodes or the old disk, or else see docs/guides/lost-quorum.md"
+            }
+            Self::ReplacementDisabled => {
+                "the node's disk is empty, and `cluster.replace-lost-disks` is false: restore the \
+                 data directory, or run `heliograph cluster replace`"
+            }
+            Self::DuplicateId => {
+                "another process is running as a member with the same node id: stop the new \
+                 process, or correct its `node.id`"
+            }
+            Self::Removed => {
+                "the node was removed from the cluster: stop it, or add its id to `nodes` with \
+                 `heliograph cluster apply`"
+            }
+            Self::Superseded => {
+                "the cluster has replaced the node's data directory: stop the process, or empty the \
+                 directory if the node's newer disk is gone"
+            }
+            Self::UnknownData => {
+                "the node has old data that may contain the only copy of messages: save the data \
+                 directory if you need it, empty it, and restart the node"
+            }
+        }
+    }
+
+    /// Returns `true` if the cluster has refused the node. Otherwise the node has only failed to get
+    /// a decision.
+    pub(crate) fn is_refusal(self) -> bool {
+        !matches!(self, Self::NoSeed | Self::CertificateRejected | Self::NoCluster | Self::NoLeader)
+    }
+
+    /// Returns `true` if the node's data can never be used in the cluster again.
+    pub(crate) fn is_data_obsolete(self) -> bool {
+        matches!(self, Self::Removed | Self::Superseded | Self::UnknownData)
+    }
+
+    /// Returns `true` if the reason is not a normal step of scaling or of replacing a disk.
+    pub(crate) fn needs_operator(self) -> bool {
+        self.is_refusal() && !matches!(self, Self::NotWanted | Self::DiskLost | Self::Removed)
+    }
+}

@@ -1,0 +1,204 @@
+//! Tests that nodes join and replace lost disks without an operator, and that this automation never
+//! makes a failure worse.
+
+use heliograph_cluster::NodeFailure;
+use heliograph_cluster_api::admin::{AdminError, AdminOutcome, DesiredState};
+use heliograph_testkit::{eventually, secs};
+use tokio::time::sleep;
+
+use crate::{
+    for_each_seed,
+    seeds::seeds_or,
+    simulate,
+    world::{World, add_seeds, node_id, use_only_seeds},
+};
+
+/// Runs `scenario` with one seed by default. The nightly CI job runs more seeds.
+fn run<F: Future<Output = ()>>(scenario: impl Fn(u64) -> F + Sync) {
+    for_each_seed(seeds_or([0]), |seed| simulate(seed, &scenario));
+}
+
+fn nodes(count: u16) -> DesiredState {
+    DesiredState { nodes: Some((1..=count).collect()), ..DesiredState::default() }
+}
+
+/// Sends messages for a short time, and leaves the checks of their delivery to [`finish`].
+async fn send_messages(world: &mut World) {
+    world.with_traffic(secs(2), async |_| sleep(secs(2)).await).await;
+}
+
+async fn finish(world: &mut World) {
+    world.wait_until_ready().await;
+    world.wait_until_replicated().await;
+    world.heal_and_settle().await;
+    world.check().await;
+}
+
+#[test]
+fn sim_nodes_with_seeds_form_a_cluster_only_on_command_and_survive_a_power_cut() {
+    run(|seed| async move {
+        let mut world = World::start_waiting(seed, 5).await;
+        world.wait_for_reason(0, "cluster init").await;
+        world.crash(3);
+        let result = world.try_init(0, 5).await;
+        assert!(matches!(result, Err(AdminError::InitBlocked(_))), "seed {seed}: {result:?}");
+        world.start_node(3).await;
+        world.init().await;
+        assert_eq!(world.topology().members.len(), 5);
+        (0..5).for_each(|index| world.crash(index));
+        for index in 0..5 {
+            world.start_node(index).await;
+        }
+        world.wait_until_ready().await;
+    });
+}
+
+#[test]
+fn sim_first_node_with_empty_disk_never_creates_a_second_cluster() {
+    run(|seed| async move {
+        let mut world = World::start_with_seeds(seed, 1).await;
+        world.start_new_node().await;
+        world.start_new_node().await;
+        world.apply(&DesiredState { replicas: Some(3), ..nodes(3) }).await;
+        world.wait_until_ready().await;
+        world.wait_until_replicated().await;
+        send_messages(&mut world).await;
+        world.fabric.isolate(node_id(0));
+        world.lose_disks(&[0]).await;
+        for count in [1, 3] {
+            let result = world.try_init(0, count).await;
+            assert!(matches!(result, Err(AdminError::InitBlocked(_))), "seed {seed}: {result:?}");
+        }
+        sleep(secs(15)).await;
+        assert!(world.node(0).topology().is_none());
+        world.fabric.heal();
+        assert_eq!(world.try_init(0, 1).await, Ok(AdminOutcome::Done));
+        finish(&mut world).await;
+    });
+}
+
+#[test]
+fn sim_lost_disk_of_configured_member_is_replaced_unless_disabled() {
+    run(|seed| async move {
+        let mut world = World::start(seed).await;
+        send_messages(&mut world).await;
+        let old = world.storage_id(1);
+        world.configure = |config| {
+            use_only_seeds(config);
+            config.replace_lost_disks = false;
+        };
+        world.lose_disks(&[1]).await;
+        sleep(secs(15)).await;
+        world.wait_for_reason(1, "`cluster.replace-lost-disks` is false").await;
+        assert!(world.has_blocked_alarm() && world.storage_id(1) == old);
+        world.configure = add_seeds;
+        world.lose_disks(&[1]).await;
+        finish(&mut world).await;
+        assert!(!world.has_blocked_alarm());
+    });
+}
+
+#[test]
+fn sim_two_lost_disks_in_one_group_are_not_replaced() {
+    // With three nodes the metadata group loses its quorum, and with five nodes only a shard does.
+    for count in [3, 5] {
+        run(|seed| async move {
+            let mut world = World::start_with_seeds(seed, count).await;
+            let voters = world.topology().shards[0].voter_nodes();
+            let lost = [voters[0], voters[1]].map(|node| usize::from(node.0) - 1);
+            let old = lost.map(|index| world.storage_id(index));
+            world.lose_disks(&lost).await;
+            sleep(secs(20)).await;
+            for index in lost {
+                world.wait_for_reason(index, "no healthy majority").await;
+                assert!(world.node(index).topology().is_none());
+            }
+            assert_eq!(lost.map(|index| world.storage_id(index)), old);
+            assert!(world.has_blocked_alarm());
+        });
+    }
+}
+
+#[test]
+fn sim_disk_lost_during_partition_is_replaced_only_after_it_heals() {
+    run(|seed| async move {
+        let mut world = World::start_with_seeds(seed, 5).await;
+        send_messages(&mut world).await;
+        let voters = world.topology().shards[0].voter_nodes();
+        let lost = usize::from(voters[0].0) - 1;
+        let old = world.storage_id(lost);
+        world.fabric.isolate(voters[1]);
+        world.lose_disks(&[lost]).await;
+        sleep(secs(20)).await;
+        world.wait_for_reason(lost, "no healthy majority").await;
+        assert_eq!(world.storage_id(lost), old);
+        world.fabric.heal();
+        finish(&mut world).await;
+    });
+}
+
+#[test]
+fn sim_second_process_does_not_evict_a_member_even_during_its_restart() {
+    run(|seed| async move {
+        let mut world = World::start_with_seeds(seed, 3).await;
+        let (old, duplicate) = (world.storage_id(1), world.start_duplicate(1).await);
+        eventually("the alarm is raised", secs(30), async || world.has_blocked_alarm()).await;
+        world.crash(1);
+        sleep(secs(20)).await;
+        world.start_node(1).await;
+        world.wait_until_ready().await;
+        assert_eq!(world.storage_id(1), old);
+        assert!(duplicate.not_ready_reason().unwrap().contains("same node id"));
+    });
+}
+
+#[test]
+fn sim_node_joins_only_while_wanted_and_erases_old_data_to_rejoin() {
+    run(|seed| async move {
+        let mut world = World::start_with_seeds(seed, 3).await;
+        let index = world.start_new_node().await;
+        world.wait_for_reason(index, "does not want").await;
+        world.apply(&nodes(3)).await;
+        sleep(secs(3)).await;
+        assert_eq!(world.topology().member(node_id(index)), None);
+
+        world.apply(&nodes(4)).await;
+        world.wait_until_ready().await;
+        eventually("a replica moves", secs(60), async || world.has_replicas(index)).await;
+        send_messages(&mut world).await;
+        world.wait_until_replicated().await;
+        // Remove the node while it is down, so that its disk still has voting replicas.
+        world.crash(index);
+        world.apply(&nodes(3)).await;
+        eventually("the node is removed", secs(120), async || {
+            world.topology().member(node_id(index)).is_none()
+        })
+        .await;
+        world.start_node(index).await;
+        world.wait_for_reason(index, "was removed").await;
+        assert!(!world.has_blocked_alarm());
+
+        world.apply(&nodes(4)).await;
+        assert_eq!(world.wait_for_failure(index).await, NodeFailure::DataObsolete);
+        assert_eq!(world.topology().member(node_id(index)), None);
+        world.lose_disks(&[index]).await;
+        finish(&mut world).await;
+
+        // A node that keeps running through its removal must also learn of it.
+        world.apply(&nodes(3)).await;
+        world.wait_for_reason(index, "was removed").await;
+    });
+}
+
+#[test]
+fn sim_lost_disk_is_not_replaced_before_the_upgrade_is_finished() {
+    run(|seed| async move {
+        let mut world = World::start_with_old_nodes(seed, [2].into()).await;
+        world.configure = use_only_seeds;
+        world.lose_disks(&[1]).await;
+        world.wait_for_reason(1, "finish-upgrade").await;
+        world.replace_node(1).await;
+        world.lose_disks(&[1]).await;
+        world.wait_until_ready().await;
+    });
+}

@@ -1,0 +1,134 @@
+//! Nodes that find, create and join the simulated cluster through seed addresses.
+
+use std::{sync::Arc, time::Duration};
+
+use heliograph_cluster::{Config, Node, Stores};
+use heliograph_cluster_api::{
+    Env,
+    admin::{AdminCommand, AdminError, AdminOutcome, AlarmKind, DesiredState},
+};
+use heliograph_storage::{Keyring, MemoryBlobStore, MemoryLog, MemorySnapshots, MemoryStore};
+use heliograph_testkit::eventually;
+use parking_lot::Mutex;
+use rand::{SeedableRng as _, rngs::SmallRng};
+use tokio::{sync::Notify, time::Instant};
+
+use super::{
+    ClusterSpec, SETTLE_TIMEOUT, SimClock, SimEntropy, World, empty_disk, node_id, run_disk_sync,
+};
+
+/// Gives a node seeds in addition to its initial members, as the binary does.
+pub(crate) fn add_seeds(config: &mut Config) {
+    config.seeds = (0..3).map(|index| format!("node-{index}:1")).collect();
+    config.address = Some(format!("node-{}:1", config.node.0 - 1));
+}
+
+/// Gives a node a configuration that does not depend on the cluster's size.
+pub(crate) fn use_only_seeds(config: &mut Config) {
+    add_seeds(config);
+    config.members.clear();
+}
+
+impl World {
+    /// Starts nodes that have only seeds, without creating a cluster.
+    pub(crate) async fn start_waiting(seed: u64, nodes: usize) -> Self {
+        let spec = ClusterSpec { zones: &[""; 5][..nodes], ..ClusterSpec::THREE_NODES };
+        let mut world = Self::new(seed, spec, [7; 16]);
+        world.configure = use_only_seeds;
+        for index in 0..nodes {
+            world.start_node(index).await;
+        }
+        world
+    }
+
+    /// Creates a cluster of nodes that have only seeds, and waits until it is ready.
+    pub(crate) async fn start_with_seeds(seed: u64, nodes: usize) -> Self {
+        let mut world = Self::start_waiting(seed, nodes).await;
+        world.init().await;
+        world
+    }
+
+    /// Runs `cluster init` for all nodes on the last node, and waits until they are ready.
+    pub(crate) async fn init(&mut self) {
+        let (last, nodes) = (self.node_count() - 1, u16::try_from(self.node_count()).unwrap());
+        eventually("the cluster exists", SETTLE_TIMEOUT, async || {
+            self.try_init(last, nodes).await == Ok(AdminOutcome::Done)
+        })
+        .await;
+        self.wait_until_ready().await;
+        self.register_devices().await;
+    }
+
+    /// Asks one node, once, to create a cluster of the nodes 1 to `nodes`.
+    pub(crate) async fn try_init(
+        &self,
+        index: usize,
+        nodes: u16,
+    ) -> Result<AdminOutcome, AdminError> {
+        let initial =
+            DesiredState { nodes: Some((1..=nodes).collect()), ..DesiredState::default() };
+        let deadline = Instant::now() + Duration::from_secs(10);
+        self.node(index).admin().execute(AdminCommand::Init { initial }, deadline).await
+    }
+
+    /// Starts one more node with an empty disk and without a join token. Returns its index.
+    pub(crate) async fn start_new_node(&mut self) -> usize {
+        let index = self.node_count();
+        self.disks.push(empty_disk());
+        self.running.push(None);
+        self.relays.borrow_mut().push(None);
+        self.entity_clients.borrow_mut().push(None);
+        self.start_node(index).await;
+        index
+    }
+
+    /// Crashes the nodes at the same time, and restarts them with empty disks.
+    pub(crate) async fn lose_disks(&mut self, indexes: &[usize]) {
+        for &index in indexes {
+            self.crash(index);
+            self.wipe_disk(index);
+        }
+        for &index in indexes {
+            self.start_node(index).await;
+        }
+    }
+
+    /// Starts a second process with the id of a running node and an empty disk.
+    pub(crate) async fn start_duplicate(&self, index: usize) -> Node {
+        let (disk, queued) = (empty_disk(), Arc::new(Notify::new()));
+        let (wake, rng) = (Arc::clone(&queued), SmallRng::seed_from_u64(!self.seed));
+        let log = Arc::new(MemoryLog::new(disk.log, Box::new(move || wake.notify_one())));
+        let stalled_until = Arc::new(Mutex::new(Instant::now()));
+        tokio::spawn(run_disk_sync(Arc::clone(&log), queued, stalled_until, rng.clone()));
+        let stores = Stores {
+            log,
+            state: Arc::new(MemoryStore::open(&disk.state)),
+            snapshots: Arc::new(MemorySnapshots::open(&disk.snapshots).unwrap()),
+            blobs: Arc::new(MemoryBlobStore::open(&disk.blobs)),
+            keys: Keyring::unencrypted(),
+        };
+        let clock = SimClock { origin: self.origin, skew_ms: 0, jump_ms: Arc::default() };
+        let env = Env { clock: Arc::new(clock), entropy: Arc::new(SimEntropy(Mutex::new(rng))) };
+        let network = self.fabric.start_duplicate(node_id(index));
+        Node::start(self.config(index), stores, network, env).await.unwrap()
+    }
+
+    /// Waits until the node is not ready for a reason that contains `text`.
+    pub(crate) async fn wait_for_reason(&self, index: usize, text: &str) {
+        eventually(text, SETTLE_TIMEOUT, async || match self.node(index).not_ready_reason() {
+            Some(reason) if reason.contains(text) => Ok(()),
+            other => Err((self.seed, other)),
+        })
+        .await;
+    }
+
+    /// Returns `true` if any running node has raised the alarm `node-blocked`.
+    pub(crate) fn has_blocked_alarm(&self) -> bool {
+        self.running.iter().flatten().any(|it| it.node.alarms().is_active(AlarmKind::NodeBlocked))
+    }
+
+    /// Returns the id of the data directory with which the cluster has admitted the node.
+    pub(crate) fn storage_id(&self, index: usize) -> Option<[u8; 16]> {
+        self.topology().member(node_id(index))?.storage_id
+    }
+}
