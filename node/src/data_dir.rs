@@ -27,6 +27,9 @@ pub(crate) const KEYS_DIR: &str = "keys";
 /// The name of a file that exists in the data directory only while a backup is being restored into
 /// it.
 const RESTORE_MARKER_FILE: &str = "restoring";
+/// The name of a file that exists while the node's data is being erased. An interrupted erasure
+/// continues at the next start.
+const ERASE_MARKER_FILE: &str = "erasing";
 /// Name of the file that records which node and cluster own the directory.
 const IDENTITY_FILE: &str = "identity.json";
 
@@ -166,7 +169,43 @@ impl DataDir {
             }
             None => write_identity(path, owner)?,
         };
-        Ok(Self { path: path.to_owned(), incarnation, _lock: lock })
+        let dir = Self { path: path.to_owned(), incarnation, _lock: lock };
+        if path.join(ERASE_MARKER_FILE).exists() {
+            dir.erase().map_err(io_error(path))?;
+        }
+        Ok(dir)
+    }
+
+    /// Makes the next [`DataDir::open`] delete the node's stores.
+    ///
+    /// # Errors
+    /// Fails if the marker file cannot be written.
+    pub(crate) fn erase_at_next_start(&self) -> Result<(), DataDirError> {
+        let path = self.path.join(ERASE_MARKER_FILE);
+        fs_util::write_atomic(&path, b"", FileMode::Public).map_err(io_error(&path))
+    }
+
+    /// Empties the directories of the stores, which may be mount points, and then removes the marker.
+    fn erase(&self) -> io::Result<()> {
+        let stores = [
+            self.log_dir(),
+            self.state_dir(),
+            self.snapshots_dir(),
+            self.blobs_dir(),
+            self.keys_dir(),
+        ];
+        for dir in stores.iter().filter(|dir| dir.exists()) {
+            for entry in std::fs::read_dir(dir)? {
+                let entry = entry?;
+                match entry.file_type()?.is_dir() {
+                    true => std::fs::remove_dir_all(entry.path())?,
+                    false => std::fs::remove_file(entry.path())?,
+                }
+            }
+            File::open(dir)?.sync_all()?;
+        }
+        std::fs::remove_file(self.path.join(ERASE_MARKER_FILE))?;
+        File::open(&self.path)?.sync_all()
     }
 
     /// Returns `true` if `path` is already a node's data directory, which means that it contains
@@ -386,6 +425,23 @@ mod tests {
         assert!(matches!(error, DataDirError::NotEmpty(_)), "{error}");
         drop(data_dir);
         DataDir::open(dir.path(), OWNER).unwrap();
+    }
+
+    #[test]
+    fn requested_erasure_deletes_only_the_stores_and_only_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::open(dir.path(), OWNER).unwrap();
+        let (segment, config) =
+            (data_dir.log_dir().join("a/b"), dir.path().join("heliograph.toml"));
+        std::fs::create_dir_all(&segment).unwrap();
+        std::fs::write(&config, "").unwrap();
+        data_dir.erase_at_next_start().unwrap();
+        drop(data_dir);
+        drop(DataDir::open(dir.path(), OWNER).unwrap());
+        assert!(!segment.exists() && config.exists());
+        std::fs::create_dir_all(&segment).unwrap();
+        drop(DataDir::open(dir.path(), OWNER).unwrap());
+        assert!(segment.exists());
     }
 
     #[test]

@@ -126,7 +126,8 @@ pub(crate) fn build_acme(config: &Config) -> Result<Option<AcmeFrontend>, ExitEr
             .unwrap_or_default(),
         http_listen: acme.http_listen,
         public_url: config.client.public_url.clone().filter(|url| url.starts_with("https:")),
-        is_only_node: matches!(&config.cluster.members[..], [only] if only.id == config.node.id),
+        is_only_node: config.cluster.seeds.is_empty()
+            && matches!(&config.cluster.members[..], [only] if only.id == config.node.id),
     };
     AcmeFrontend::new(acme).context("`acme.ca-file`").or_exit(ExitReason::Configuration).map(Some)
 }
@@ -136,7 +137,10 @@ pub(crate) fn build_acme(config: &Config) -> Result<Option<AcmeFrontend>, ExitEr
 fn certificate_hosts(config: &Config) -> Vec<String> {
     let pem = config.client.certificate_file.as_ref().and_then(|path| fs::read(path).ok());
     let hosts = pem.and_then(|pem| certificate::hosts(&pem).ok());
-    hosts.unwrap_or_else(|| config.acme.names.clone())
+    hosts.unwrap_or_else(|| match config.acme.names.is_empty() && config.https_issuer().is_some() {
+        true => config.https_names(),
+        false => config.acme.names.clone(),
+    })
 }
 
 fn build_mosa(config: &Config) -> Result<MosaFrontend, ExitError> {

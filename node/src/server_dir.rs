@@ -82,7 +82,7 @@ impl ServerDir {
     /// certificate is not the one that `serve --domain` creates.
     pub(crate) fn of(config: &Config) -> Option<Self> {
         let dir = Self::new(&config.node.data_dir);
-        let is_own = config.peer.certificate_file == dir.tls_dir().join("node-1.crt");
+        let is_own = config.peer.certificate_file == Some(dir.tls_dir().join("node-1.crt"));
         (is_own && dir.has_config()).then_some(dir)
     }
 

@@ -156,7 +156,8 @@ impl EffectiveConfig {
         // Normally a difference is reported only for a key that is set explicitly. If the cluster
         // has fewer replicas than the default, report it even if the key is not set, because the
         // operator may rely on the default.
-        let has_fewer = self.replicas < cluster.replicas;
+        // With seeds, the count comes from `cluster init` instead.
+        let has_fewer = self.replicas < cluster.replicas && cluster.seeds.is_empty();
         if ![0, cluster.replicas].contains(&self.replicas) && (is_explicit(REPLICAS) || has_fewer) {
             let apply = ", or change the replica count with `heliograph cluster apply`";
             add(REPLICAS, cluster.replicas.to_string(), self.replicas.to_string(), apply);
@@ -177,7 +178,7 @@ impl EffectiveConfig {
     }
 
     fn member_drift(&self, config: &Config) -> Vec<Drift> {
-        let configured = config.cluster.members.iter();
+        let configured = config.cluster.members.iter().filter(|_| config.cluster.seeds.is_empty());
         let drift = configured.filter(|member| !self.removed.contains(&member.id));
         let drift = drift.filter_map(|super::MemberSection { id, address, zone }| {
             let flag = if zone.is_empty() { String::new() } else { format!(" --zone {zone:?}") };

@@ -24,7 +24,7 @@ mod validate;
 use std::{
     collections::BTreeSet,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -47,7 +47,7 @@ pub(crate) use self::{
     schema::SCHEMA,
     storage::StorageSection,
     telemetry::{LogFormat, LogSection, TracesSection, parse_log_filter},
-    validate::{is_host, without_brackets},
+    validate::{is_address, is_host, without_brackets},
 };
 
 /// Default port for connections between nodes.
@@ -149,6 +149,38 @@ impl Config {
         settings
     }
 
+    /// Returns the address at which other nodes reach this node, and its zone.
+    pub(crate) fn own_address_and_zone(&self) -> (Option<String>, String) {
+        let member = self.cluster.members.iter().find(|member| member.id == self.node.id);
+        let zone =
+            member.filter(|_| self.node.zone.is_empty()).map_or(&self.node.zone, |it| &it.zone);
+        (self.node.address.clone().or_else(|| Some(member?.address.clone())), zone.clone())
+    }
+
+    /// Returns the CA with which the node issues its own peer certificate, if there is one.
+    pub(crate) fn peer_issuer(&self) -> Option<IssuerFiles<'_>> {
+        let certificate = self.peer.issuer_certificate_file.as_deref()?;
+        Some(IssuerFiles { certificate, key: self.peer.issuer_key_file.as_deref()? })
+    }
+
+    /// Returns the CA with which the node issues its own HTTPS certificate, if there is one.
+    pub(crate) fn https_issuer(&self) -> Option<IssuerFiles<'_>> {
+        let client = &self.client;
+        let files =
+            client.issuer_certificate_file.as_deref().zip(client.issuer_key_file.as_deref());
+        files.map(|(certificate, key)| IssuerFiles { certificate, key }).or(self.peer_issuer())
+    }
+
+    /// Returns the host names for the HTTPS certificate that the node issues itself.
+    pub(crate) fn https_names(&self) -> Vec<String> {
+        let address = self.own_address_and_zone().0;
+        let host = address.as_deref().and_then(|address| address.rsplit_once(':'));
+        let host = host.map(|(host, _)| without_brackets(host).to_owned());
+        let mut names = self.client.certificate_names.clone();
+        names.extend(host.filter(|host| !self.client.certificate_names.contains(host)));
+        names
+    }
+
     /// Returns each address on which the node listens, with its configuration key.
     pub(crate) fn listen_addresses(&self) -> Vec<(&'static str, SocketAddr)> {
         let addresses = [
@@ -197,14 +229,31 @@ impl Config {
     }
 }
 
+/// The files of a CA with which a node issues its own certificate.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct IssuerFiles<'a> {
+    /// The CA's certificate, which may be followed by the certificates of the CAs above it.
+    pub(crate) certificate: &'a Path,
+    /// The CA's private key.
+    pub(crate) key: &'a Path,
+}
+
 /// The `[node]` section: this node's id, data directory and number of threads.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct NodeSection {
-    /// The id of this node in the cluster. Give each new node an id that the cluster has never
-    /// used.
+    /// The id of this node in the cluster. No two nodes may have the same id.
     #[schemars(range(min = 1))]
     pub(crate) id: u16,
+    /// The address at which other nodes reach this node, as `host:port`. Required if
+    /// `cluster.seeds` is set. The cluster records it when the node joins.
+    #[serde(default)]
+    #[schemars(extend("x-allowed" = "host:port, such as relay-1.example.org:7400"))]
+    pub(crate) address: Option<String>,
+    /// The node's failure domain, such as a room or availability zone. The cluster records it when
+    /// the node joins without a token. A zone from `heliograph cluster apply` takes precedence.
+    #[serde(default)]
+    pub(crate) zone: String,
     /// The data directory. Only one process can use it at a time.
     pub(crate) data_dir: PathBuf,
     /// File with the single-use token for joining the cluster, or for rejoining with an empty disk.
@@ -226,8 +275,16 @@ pub(crate) struct ClusterSection {
     /// The cluster id, from the `cluster.toml` that `heliograph init-tls` created.
     #[schemars(extend("x-allowed" = "32 hexadecimal digits, copied from cluster.toml"))]
     pub(crate) id: String,
-    /// The initial nodes of the cluster. A node that joins later contacts these nodes to find the
-    /// cluster.
+    /// The `host:port` addresses at which a node looks for the cluster. List at least three nodes,
+    /// or one DNS name that resolves to all nodes. The list need not change when the cluster grows.
+    /// Nodes with seeds form a new cluster only when you run `heliograph cluster init`.
+    #[serde(default)]
+    #[schemars(extend("x-allowed" = "a list of host:port, such as relay-1.example.org:7400"))]
+    pub(crate) seeds: Vec<String>,
+    /// The initial nodes of the cluster, as an alternative to `cluster.seeds`. They form a new
+    /// cluster as soon as all of them are running with empty disks. If `cluster.seeds` is set, only
+    /// `heliograph restore` reads this list.
+    #[serde(default)]
     pub(crate) members: Vec<MemberSection>,
     /// Number of shards with which a new cluster starts. You need not set it, because the cluster
     /// splits shards as it grows.
@@ -248,6 +305,10 @@ pub(crate) struct ClusterSection {
     /// The conditions under which shards are split automatically.
     #[serde(default)]
     pub(crate) split: SplitSection,
+    /// Whether a member that returns with an empty disk rejoins without an operator. The cluster
+    /// replaces the disk only if every Raft group has a healthy majority without it.
+    #[serde(default = "default_replace_lost_disks")]
+    pub(crate) replace_lost_disks: bool,
     /// Configuration keys whose values may differ from the cluster's current settings without
     /// raising the `config-drift` alarm.
     #[serde(default)]
@@ -277,6 +338,10 @@ pub(crate) struct SplitSection {
 /// Three shards give each node of the smallest replicated cluster one shard to lead.
 fn default_shards() -> u16 {
     3
+}
+
+fn default_replace_lost_disks() -> bool {
+    true
 }
 
 /// Three replicas tolerate the loss of one node.
@@ -315,13 +380,25 @@ pub(crate) struct PeerSection {
     /// as well as IPv4, set it to `[::]:7400`.
     #[serde(default = "default_peer_listen")]
     pub(crate) listen: SocketAddr,
-    /// PEM file with the node's certificate.
-    pub(crate) certificate_file: PathBuf,
-    /// PEM file with the node's private key. Should be readable only by its owner.
-    pub(crate) private_key_file: PathBuf,
+    /// PEM file with the node's certificate. Required unless `peer.issuer-key-file` is set.
+    #[serde(default)]
+    pub(crate) certificate_file: Option<PathBuf>,
+    /// PEM file with the node's private key. Should be readable only by its owner. Required unless
+    /// `peer.issuer-key-file` is set.
+    #[serde(default)]
+    pub(crate) private_key_file: Option<PathBuf>,
     /// PEM file with the CA that signs node certificates. While you replace the CA, the file must
-    /// contain both the old and the new CA.
-    pub(crate) ca_file: PathBuf,
+    /// contain both the old and the new CA. Required unless `peer.issuer-key-file` is set.
+    #[serde(default)]
+    pub(crate) ca_file: Option<PathBuf>,
+    /// PEM file with the certificate of a CA with which the node issues and renews its own
+    /// certificate. The node trusts the first certificate in the file, but not the CAs above it.
+    /// See [Certificates](../guides/certificates.md#let-nodes-issue-their-own-certificates).
+    #[serde(default)]
+    pub(crate) issuer_certificate_file: Option<PathBuf>,
+    /// PEM file with the RSA, ECDSA or Ed25519 private key for `peer.issuer-certificate-file`.
+    #[serde(default)]
+    pub(crate) issuer_key_file: Option<PathBuf>,
 }
 
 fn default_peer_listen() -> SocketAddr {
@@ -339,11 +416,22 @@ pub(crate) struct ClientSection {
     /// Whether the client listener uses TLS. It can be `off` only if `client.listen` is a loopback
     /// address.
     pub(crate) tls: ClientTls,
-    /// PEM file with the server certificate and its chain. Required for TLS, unless `acme.names` is
-    /// set.
+    /// PEM file with the server certificate and its chain. Required for TLS, unless `acme.names` or
+    /// an issuer is set.
     pub(crate) certificate_file: Option<PathBuf>,
-    /// PEM file with the server's private key. Required for TLS, unless `acme.names` is set.
+    /// PEM file with the server's private key. Required for TLS, unless `acme.names` or an issuer
+    /// is set.
     pub(crate) private_key_file: Option<PathBuf>,
+    /// PEM file with the certificate of a CA with which the node issues its own HTTPS certificate.
+    /// Defaults to `peer.issuer-certificate-file`. The admin API then uses that HTTPS certificate,
+    /// and so does the client listener if it has no other.
+    pub(crate) issuer_certificate_file: Option<PathBuf>,
+    /// PEM file with the private key for `client.issuer-certificate-file`.
+    pub(crate) issuer_key_file: Option<PathBuf>,
+    /// Host names for the HTTPS certificate that the node issues itself, in addition to the host
+    /// of its own address.
+    #[schemars(extend("x-allowed" = "DNS names or IP addresses, such as relay.example.org"))]
+    pub(crate) certificate_names: Vec<String>,
     /// Fixed texts that a client may sign to register, instead of signing a challenge from the
     /// server. The texts can contain `{device_id}`, `{public_key}` and `{timestamp}`. This is less
     /// secure: an attacker who sees the signature can reuse it on another cluster.
@@ -403,8 +491,8 @@ pub(crate) enum ClientTls {
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct AdminSection {
     /// The listen address of the admin API. The API uses plain HTTP on a loopback address. On any
-    /// other address it uses HTTPS with `client.certificate-file`, or else with the node's own
-    /// certificate.
+    /// other address it uses HTTPS with the certificate that the node issues itself, with
+    /// `client.certificate-file`, or else with the node's peer certificate.
     #[default((Ipv4Addr::LOCALHOST, 7401).into())]
     pub(crate) listen: SocketAddr,
     /// File with the admin token: one line of at least 32 characters. The admin API is disabled if

@@ -471,6 +471,9 @@ fn invalid_values_are_rejected_with_fix() {
             "`node.join-token-file` is set to t, which is not a readable file",
         ),
         (edit("id = 2\n", "id = 0\n"), "`node.id` must be from 1 to 65535"),
+        (edit(NODE, &format!("seeds = [\"a\"]\n{NODE}")), "`a`: `cluster.seeds` must be a list of"),
+        (edit(NODE, &format!("seeds = [\"a:1\"]\n{NODE}")), "`node.address` is missing"),
+        (edit("ca-file", "issuer-key-file"), "`peer.issuer-certificate-file` is missing"),
         (edit("id = 3,", "id = 1,"), "lists node 1 twice"),
         (edit("[fd00::3]", "a.example"), "lists the address a.example:7400 twice"),
         (

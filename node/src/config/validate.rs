@@ -38,12 +38,27 @@ pub(super) enum ValidationError {
     /// joined before, and has no token for joining.
     #[error(
         "`node.id` is {id}, which is not in `cluster.members`; to join the cluster, set \
-         `node.join-token-file` to a file with the token printed by `heliograph cluster join`"
+         `node.join-token-file` to a file with the token printed by `heliograph cluster join`, \
+         or set `cluster.seeds`"
     )]
     NotMember {
         /// The value of `node.id`, which is missing from `cluster.members`.
         id: u16,
     },
+    /// A key is missing that another key, or the lack of another key, makes necessary.
+    #[error("`{key}` is missing; it is required {condition}")]
+    MissingKey {
+        /// The missing configuration key.
+        key: &'static str,
+        /// The situation in which the key is required.
+        condition: &'static str,
+    },
+    /// The node has both a fixed certificate and a CA with which to issue one.
+    #[error(
+        "`peer.issuer-key-file` cannot be combined with `peer.certificate-file` or \
+         `peer.private-key-file`; remove one of them"
+    )]
+    IssuerConflict,
     /// `cluster.members` lists fewer nodes than the number of replicas in `cluster.replicas`.
     #[error(
         "`cluster.replicas` is {replicas}, but `cluster.members` lists only {members} nodes; \
@@ -130,9 +145,19 @@ fn require(key: &str, value: &str, is_valid: bool) -> Result<(), ValidationError
     if is_valid { Ok(()) } else { Err(ValidationError::Value(key.error(value.to_owned()))) }
 }
 
+/// Unless `is_present`, returns an error that says under which `condition` the `key` is required.
+fn require_key(
+    key: &'static str,
+    condition: &'static str,
+    is_present: bool,
+) -> Result<(), ValidationError> {
+    if is_present { Ok(()) } else { Err(ValidationError::MissingKey { key, condition }) }
+}
+
 /// Validates the whole configuration and returns the first error.
 pub(super) fn validate(config: &Config) -> Result<(), ValidationError> {
     validate_cluster(config)?;
+    validate_certificates(config)?;
     validate_client(config)?;
     validate_settings(config)?;
     validate_mosaic(config)?;
@@ -160,6 +185,14 @@ fn validate_cluster(config: &Config) -> Result<(), ValidationError> {
             return Err(ValidationError::DuplicateAddress { address: member.address.clone() });
         }
     }
+    if let Some(address) = &config.node.address {
+        require("node.address", address, is_address(address))?;
+    }
+    cluster.seeds.iter().try_for_each(|seed| require("cluster.seeds", seed, is_address(seed)))?;
+    if !cluster.seeds.is_empty() {
+        return require_key("node.address", "with `cluster.seeds`", config.node.address.is_some());
+    }
+    require_key("cluster.seeds", "unless `cluster.members` is set", !ids.is_empty())?;
     let has_join_token = config.node.join_token_file.is_some();
     if !ids.contains(&config.node.id)
         && !has_join_token
@@ -174,6 +207,35 @@ fn validate_cluster(config: &Config) -> Result<(), ValidationError> {
         });
     }
     Ok(())
+}
+
+fn validate_certificates(config: &Config) -> Result<(), ValidationError> {
+    let (peer, client) = (&config.peer, &config.client);
+    for (key, value, partner) in [
+        ("peer.issuer-key-file", &peer.issuer_key_file, &peer.issuer_certificate_file),
+        ("peer.issuer-certificate-file", &peer.issuer_certificate_file, &peer.issuer_key_file),
+        ("client.issuer-key-file", &client.issuer_key_file, &client.issuer_certificate_file),
+        (
+            "client.issuer-certificate-file",
+            &client.issuer_certificate_file,
+            &client.issuer_key_file,
+        ),
+    ] {
+        require_key(key, "to issue certificates", value.is_some() || partner.is_none())?;
+    }
+    for name in &client.certificate_names {
+        require("client.certificate-names", name, is_host(name))?;
+    }
+    let has_names = config.https_issuer().is_none() || !config.https_names().is_empty();
+    require_key("node.address", "to issue an HTTPS certificate", has_names)?;
+    if config.peer_issuer().is_some() {
+        let has_conflict = peer.certificate_file.is_some() || peer.private_key_file.is_some();
+        return if has_conflict { Err(ValidationError::IssuerConflict) } else { Ok(()) };
+    }
+    let condition = "unless `peer.issuer-key-file` is set";
+    require_key("peer.certificate-file", condition, peer.certificate_file.is_some())?;
+    require_key("peer.private-key-file", condition, peer.private_key_file.is_some())?;
+    require_key("peer.ca-file", condition, peer.ca_file.is_some())
 }
 
 /// Returns `true` if `text` is a DNS name or an IP address.
@@ -195,7 +257,8 @@ pub(crate) fn without_brackets(host: &str) -> &str {
     inner.filter(|inner| inner.parse::<std::net::Ipv6Addr>().is_ok()).unwrap_or(host)
 }
 
-fn is_address(text: &str) -> bool {
+/// Returns `true` if `text` has the form `host:port`.
+pub(crate) fn is_address(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
     let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     let host = match bracketed {
@@ -213,6 +276,13 @@ fn validate_client(config: &Config) -> Result<(), ValidationError> {
         }
         _ if !config.acme.names.is_empty() => validate_acme(config),
         ClientTls::Off => Ok(()),
+        ClientTls::Required
+            if config.https_issuer().is_some()
+                && client.certificate_file.is_none()
+                && client.private_key_file.is_none() =>
+        {
+            Ok(())
+        }
         ClientTls::Required if client.certificate_file.is_none() => {
             Err(ValidationError::MissingCertificate { key: "client.certificate-file" })
         }
@@ -273,9 +343,11 @@ fn validate_acme(config: &Config) -> Result<(), ValidationError> {
 }
 
 fn validate_files(config: &Config) -> Result<(), ValidationError> {
-    // Initial members and nodes that have already joined do not need a join token.
+    // Initial members, nodes with seeds and nodes that have already joined do not need a join token.
     let is_member = config.cluster.members.iter().any(|member| member.id == config.node.id);
-    let needs_token = !is_member && !DataDir::is_initialized(&config.node.data_dir);
+    let needs_token = !is_member
+        && config.cluster.seeds.is_empty()
+        && !DataDir::is_initialized(&config.node.data_dir);
     // The Meshtastic frontend reports its own files, and only if it is enabled.
     let keys =
         KEYS.iter().filter(|key| key.name.ends_with("-file") && !key.name.starts_with("mesh."));

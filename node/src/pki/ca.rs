@@ -7,7 +7,7 @@ use rcgen::{
     Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
 
-use super::certificate;
+use super::{ca_key::CaKey, certificate};
 use crate::clock::SECS_PER_DAY;
 
 /// Lifetime of a CA, in days. It is long because replacing a CA affects every node.
@@ -48,7 +48,7 @@ impl From<Duration> for Validity {
 
 /// A certificate authority.
 pub(crate) struct CertificateAuthority {
-    issuer: Issuer<'static, KeyPair>,
+    issuer: Issuer<'static, CaKey>,
     /// The time at which the CA expires, as time since the Unix epoch. No certificate that the CA
     /// signs is valid beyond this time.
     not_after: Duration,
@@ -76,7 +76,7 @@ impl CertificateAuthority {
     /// Loads an existing CA from its PEM certificate and key. The PEM text may also contain older
     /// CAs, so only its first certificate is used.
     pub(crate) fn load(pair: &CertifiedKeyPem) -> Result<Self, rcgen::Error> {
-        let key = KeyPair::from_pem(&pair.key)?;
+        let key = CaKey::load(&pair.certificate, &pair.key)?;
         let not_after = certificate::earliest_expiry(
             certificate::first_pem_certificate(&pair.certificate).as_bytes(),
         );

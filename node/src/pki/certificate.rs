@@ -1,9 +1,12 @@
 //! Reads validity periods and host names from X.509 certificates.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, sync::Arc};
 
-use rustls_pki_types::{CertificateDer, pem::PemObject as _};
+use rustls::{RootCertStore, crypto::ring::default_provider, server::WebPkiClientVerifier};
+use rustls_pki_types::{CertificateDer, UnixTime, pem::PemObject as _};
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
+
+use crate::clock;
 
 /// Number of days before a certificate expires at which warnings start. This gives an operator
 /// enough time to renew the certificate manually, even during holidays.
@@ -61,4 +64,22 @@ pub(crate) fn hosts(pem: &[u8]) -> Result<Vec<String>, ParseCertificateError> {
         _ => None,
     };
     Ok(names.filter_map(host).collect())
+}
+
+/// Returns `true` if `certificate` is currently valid and signed by a CA in `roots`. Both are PEM.
+pub(crate) fn is_trusted(certificate: &[u8], roots: &[u8]) -> bool {
+    let verify = || {
+        let mut store = RootCertStore::empty();
+        for root in CertificateDer::pem_slice_iter(roots) {
+            store.add(root.ok()?).ok()?;
+        }
+        let verifier = WebPkiClientVerifier::builder_with_provider(
+            Arc::new(store),
+            Arc::new(default_provider()),
+        );
+        let certificate = CertificateDer::from_pem_slice(certificate).ok()?;
+        let now = UnixTime::since_unix_epoch(clock::since_epoch());
+        verifier.build().ok()?.verify_client_cert(&certificate, &[], now).ok()
+    };
+    verify().is_some()
 }

@@ -6,6 +6,7 @@
 //! a node.
 
 pub(crate) mod ca;
+mod ca_key;
 pub(crate) mod certificate;
 pub(crate) mod cluster_file;
 mod node_spec;

@@ -14,7 +14,7 @@ use heliograph_transport::QuicNetwork;
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 
-use super::{certificate_renewal, components};
+use super::{certificate_renewal, components, self_issued};
 use crate::{
     clock::{self, SECS_PER_DAY},
     config::{ClientTls, Config},
@@ -39,12 +39,18 @@ const NOT_ISSUED_MESSAGE: &str = "The node has no certificate from the ACME cert
 const EXPIRED_MESSAGE: &str = "The client certificate has expired, so clients cannot connect. Check the \
     node's clock and renew the certificate: see docs/guides/certificates.md.";
 
-/// Returns the kind and path of each certificate file that the node uses.
+/// Returns the kind and path of each certificate file that the node uses. A self-issued certificate
+/// is represented by its CA, because it is renewed until the CA expires.
 pub(crate) fn certificate_files(config: &Config) -> Vec<(Kind, PathBuf)> {
-    let [peer_certificate, _] = certificate_renewal::peer_certificate_files(config);
-    let mut files = vec![(Kind::Peer, peer_certificate), (Kind::Ca, config.peer.ca_file.clone())];
+    let peer = certificate_renewal::peer_certificate_files(config);
+    let mut files = Vec::from_iter(peer.map(|[certificate, _]| (Kind::Peer, certificate)));
+    let ca = config.peer.issuer_certificate_file.as_ref().or(config.peer.ca_file.as_ref());
+    files.extend(ca.map(|path| (Kind::Ca, path.clone())));
     if config.client.tls == ClientTls::Required {
-        files.extend(config.client.certificate_file.clone().map(|path| (Kind::Client, path)));
+        let issuer = config.client.issuer_certificate_file.clone();
+        let issuer = issuer.filter(|_| config.acme.names.is_empty());
+        let client = config.client.certificate_file.clone().or(issuer);
+        files.extend(client.map(|path| (Kind::Client, path)));
     }
     files
 }
@@ -109,6 +115,7 @@ impl CertificateMonitor {
         let identity = components::load_identity(config)?;
         let result = network.renew_identity(&identity).context("`peer.certificate-file`");
         result.or_exit(ExitReason::Configuration)?;
+        self_issued::renew_https(config).or_exit(ExitReason::Configuration)?;
         let result = server.reload_tls(
             &components::client_security(config, self.acme.as_ref()),
             &components::admin_security(config, self.acme.as_ref()),

@@ -4,15 +4,12 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    sync::Arc,
     time::{Duration, SystemTime},
 };
 
 use anyhow::{Context as _, ensure};
 use heliograph_cluster_api::entities::Entities;
 use heliograph_transport::{NodeId, identity::node_dns_name};
-use rustls::{RootCertStore, crypto::ring::default_provider, server::WebPkiClientVerifier};
-use rustls_pki_types::{CertificateDer, UnixTime, pem::PemObject as _};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
@@ -22,7 +19,7 @@ use crate::{
     fs_util::{self, FileMode},
     pki::{
         ca::{self, CertifiedKeyPem, LEAF_VALIDITY_DAYS, RENEWAL_WINDOW_SECS, Validity},
-        certificate,
+        certificate::{self, is_trusted},
         cluster_file::ClusterFile,
     },
     server_dir::ServerDir,
@@ -39,26 +36,31 @@ const WATCH_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Timeout for reading the stored CA from the cluster.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the paths of the node's certificate and private key.
+/// Returns the paths of the node's certificate and private key, or `None` if the node issues its own
+/// certificate.
 ///
 /// Prefers the automatically renewed certificate if it is trusted and expires later than the
 /// configured one.
-pub(super) fn peer_certificate_files(config: &Config) -> [PathBuf; 2] {
+pub(super) fn peer_certificate_files(config: &Config) -> Option<[PathBuf; 2]> {
     let peer = &config.peer;
+    let configured = [peer.certificate_file.clone()?, peer.private_key_file.clone()?];
     let renewed_path = config.node.data_dir.join(RENEWED_CERT_FILE);
     let prefers_renewed = || {
         let (renewed_pem, configured_pem) =
-            (fs::read(&renewed_path).ok()?, fs::read(&peer.certificate_file).ok()?);
+            (fs::read(&renewed_path).ok()?, fs::read(&configured[0]).ok()?);
         let expiries = (
             certificate::earliest_expiry(&renewed_pem).ok()?,
             certificate::earliest_expiry(&configured_pem).ok()?,
         );
-        Some(expiries.0 > expiries.1 && is_trusted(&renewed_pem, &fs::read(&peer.ca_file).ok()?))
+        Some(
+            expiries.0 > expiries.1
+                && is_trusted(&renewed_pem, &fs::read(peer.ca_file.as_ref()?).ok()?),
+        )
     };
-    match prefers_renewed() {
+    Some(match prefers_renewed() {
         Some(true) => [renewed_path.clone(), renewed_path],
-        _ => [peer.certificate_file.clone(), peer.private_key_file.clone()],
-    }
+        _ => configured,
+    })
 }
 
 /// Waits until the certificates must be reloaded, because the node renewed its certificate or the
@@ -78,8 +80,8 @@ pub(super) async fn wait_for_change(config: &Config, entities: &Entities) {
         if renew_with_local_ca(config) || certificate_mtimes(config) != initial_mtimes {
             return;
         }
-        let (current, _) = &initial_mtimes[0];
-        match renew_if_due(config, current, entities).await {
+        let Some([current, _]) = peer_certificate_files(config) else { continue };
+        match renew_if_due(config, &current, entities).await {
             Ok(true) => return,
             Ok(false) => {}
             Err(error) => {
@@ -106,12 +108,11 @@ pub(super) fn renew_with_local_ca(config: &Config) -> bool {
     }
 }
 
-/// Returns the paths of the node's certificate and key files, each with its modification time. The
-/// first entry is the certificate for connections between nodes.
+/// Returns the paths of the node's certificate and key files, each with its modification time.
 fn certificate_mtimes(config: &Config) -> Vec<(PathBuf, Option<SystemTime>)> {
-    let [certificate, key] = peer_certificate_files(config);
     let client = [&config.client.certificate_file, &config.client.private_key_file];
-    let files = [certificate, key, config.peer.ca_file.clone()].into_iter();
+    let files =
+        peer_certificate_files(config).into_iter().flatten().chain(config.peer.ca_file.clone());
     let files = files.chain(client.into_iter().flatten().cloned());
     let mtime = |path: &PathBuf| fs::metadata(path).and_then(|file| file.modified()).ok();
     files.map(|path| (path.clone(), mtime(&path))).collect()
@@ -155,8 +156,9 @@ async fn renew_if_due(
         return Ok(false);
     }
     let bundle = signed.certificate + &signed.key;
+    let roots = fs::read(config.peer.ca_file.as_ref().context("`peer.ca-file` is not set")?)?;
     ensure!(
-        is_trusted(bundle.as_bytes(), &fs::read(&config.peer.ca_file)?),
+        is_trusted(bundle.as_bytes(), &roots),
         "`peer.ca-file` does not contain the CA that is stored in the cluster"
     );
     fs_util::write_atomic(
@@ -166,22 +168,4 @@ async fn renew_if_due(
     )?;
     tracing::info!("renewed node certificate");
     Ok(true)
-}
-
-/// Returns `true` if `certificate` is currently valid and signed by a CA in `roots`. Both are PEM.
-fn is_trusted(certificate: &[u8], roots: &[u8]) -> bool {
-    let verify = || {
-        let mut store = RootCertStore::empty();
-        for root in CertificateDer::pem_slice_iter(roots) {
-            store.add(root.ok()?).ok()?;
-        }
-        let verifier = WebPkiClientVerifier::builder_with_provider(
-            Arc::new(store),
-            Arc::new(default_provider()),
-        );
-        let certificate = CertificateDer::from_pem_slice(certificate).ok()?;
-        let now = UnixTime::since_unix_epoch(clock::since_epoch());
-        verifier.build().ok()?.verify_client_cert(&certificate, &[], now).ok()
-    };
-    verify().is_some()
 }

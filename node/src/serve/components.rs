@@ -26,7 +26,7 @@ use heliograph_transport::{
     quic::{BindError, QuicConfig, QuicLimits, QuicNetwork},
 };
 
-use super::certificate_renewal;
+use super::{certificate_renewal, self_issued};
 use crate::{
     config::{ClientTls, Config, StorageSection},
     data_dir::{DataDir, DataDirOwner},
@@ -39,6 +39,7 @@ use crate::{
 /// Validates the files that the configuration references, without starting the node.
 pub(crate) fn validate_files(config: &Config) -> Result<(), ExitError> {
     load_identity(config)?;
+    self_issued::issue_https(config).or_exit(ExitReason::Configuration)?;
     load_join_token(config)?;
     frontends::validate_config(config)
 }
@@ -51,11 +52,18 @@ pub(crate) fn load_identity(config: &Config) -> Result<Identity, ExitError> {
             .with_context(|| format!("`{key}`: cannot read {}", path.display()))
             .or_exit(ExitReason::Configuration)
     };
-    let peer = &config.peer;
-    let [chain, key] = certificate_renewal::peer_certificate_files(config);
+    if let Some(issuer) = config.peer_issuer() {
+        let identity = self_issued::peer_identity(config, issuer);
+        return identity
+            .context("`peer.issuer-certificate-file`")
+            .or_exit(ExitReason::Configuration);
+    }
+    let ([chain, key], roots) = certificate_renewal::peer_certificate_files(config)
+        .zip(config.peer.ca_file.as_ref())
+        .expect("the configuration was validated when it was loaded");
     let chain = read("peer.certificate-file", &chain)?;
     let key = read("peer.private-key-file", &key)?;
-    let roots = read("peer.ca-file", &peer.ca_file)?;
+    let roots = read("peer.ca-file", roots)?;
     let cluster_file = ClusterFile::from(config);
     Identity::from_pem(&chain, &key, &roots)
         .and_then(|identity| {
@@ -277,6 +285,13 @@ pub(crate) fn cluster_config(config: &Config) -> Result<cluster::Config, ExitErr
     cluster.split.max_commands_per_second = config.cluster.split.max_rate;
     cluster.replicas = config.cluster.replicas;
     cluster.settings = config.initial_settings();
+    // The initial members serve as seeds if the configuration has no others.
+    cluster.seeds = match config.cluster.seeds.is_empty() {
+        true => cluster.members.iter().map(|member| member.address.clone()).collect(),
+        false => config.cluster.seeds.clone(),
+    };
+    (cluster.address, cluster.zone) = config.own_address_and_zone();
+    cluster.replace_lost_disks = config.cluster.replace_lost_disks;
     cluster.join_token = load_join_token(config)?;
     cluster.replace_after = config.cluster.replace_after;
     cluster.client_url.clone_from(&config.client.websocket_url);
@@ -287,6 +302,16 @@ pub(crate) fn cluster_config(config: &Config) -> Result<cluster::Config, ExitErr
     cluster.checkpoint.max_age = config.storage.checkpoint_age;
     cluster.checkpoint.max_snapshot_age = config.storage.snapshot_age;
     cluster.checkpoint.snapshot_log_bytes = config.storage.snapshot_log_size.bytes();
+    Ok(cluster)
+}
+
+/// Builds the configuration like [`cluster_config`], but ignores the initial members if there are
+/// seeds. Such a node must never create a cluster by itself.
+pub(super) fn serving_cluster_config(config: &Config) -> Result<cluster::Config, ExitError> {
+    let mut cluster = cluster_config(config)?;
+    if !config.cluster.seeds.is_empty() {
+        cluster.members.clear();
+    }
     Ok(cluster)
 }
 
@@ -319,14 +344,15 @@ pub(super) fn server_config(config: &Config, acme: Option<&AcmeFrontend>) -> ser
 /// Returns the TLS settings of the admin API. TLS is disabled only if the API listens on a loopback
 /// address, or if `admin.allow-plaintext` is set.
 pub(super) fn admin_security(config: &Config, acme: Option<&AcmeFrontend>) -> Security {
-    match client_security(config, acme) {
+    match self_issued_security(config).unwrap_or_else(|| client_security(config, acme)) {
         _ if config.admin.is_plaintext() => Security::Plaintext,
         // The admin API needs a TLS certificate, but cannot share the certificate for clients:
         // either clients use no TLS, or ACME may not have issued it yet. Use the certificate for
         // connections between nodes, which is always available.
         Security::Plaintext | Security::Acme(_) => {
-            let [certificate, key] =
-                certificate_renewal::peer_certificate_files(config).map(PemSource::File);
+            let [certificate, key] = certificate_renewal::peer_certificate_files(config)
+                .expect("a node without an issuer has certificate files")
+                .map(PemSource::File);
             Security::Tls(TlsConfig { certificate, key })
         }
         tls => tls,
@@ -378,11 +404,16 @@ pub(super) fn client_security(config: &Config, acme: Option<&AcmeFrontend>) -> S
             certificate: PemSource::File(certificate.clone()),
             key: PemSource::File(key.clone()),
         }),
-        (ClientTls::Required, ..) => {
-            unreachable!("the configuration was validated when it was loaded")
-        }
+        (ClientTls::Required, ..) => self_issued_security(config)
+            .expect("the configuration was validated when it was loaded"),
         (ClientTls::Off, ..) => Security::Plaintext,
     }
+}
+
+/// Returns the TLS settings for the HTTPS certificate that the node issues itself, if it does so.
+fn self_issued_security(config: &Config) -> Option<Security> {
+    let file = PemSource::File(self_issued::https_file(config)?);
+    Some(Security::Tls(TlsConfig { certificate: file.clone(), key: file }))
 }
 
 #[cfg(test)]

@@ -179,8 +179,7 @@ pub(super) fn reexec(restarts: u32) -> ExitError {
         .args(arguments)
         .env(RESTART_COUNT_ENV, restarts.saturating_add(1).to_string())
         .exec();
-    let error =
-        anyhow::Error::new(error).context("cannot restart the process after the disk recovered");
+    let error = anyhow::Error::new(error).context("cannot restart the process");
     ExitError::new(ExitReason::RuntimeFailure, error)
 }
 

@@ -17,6 +17,8 @@ use super::{
     certificate_renewal, components,
     disk_recovery::{self, DiskProbe},
     host::LocalHost,
+    join_status,
+    self_issued::{self, IssuerWatch},
     startup_events::{self, Observer},
     systemd,
 };
@@ -54,6 +56,7 @@ struct RunningNode {
     entities: Entities,
     network: Arc<QuicNetwork>,
     certificates: Arc<CertificateMonitor>,
+    issuers: IssuerWatch,
     server: Server,
     /// The token that tells the server and the background tasks to stop. It is canceled when the
     /// node shuts down.
@@ -61,7 +64,7 @@ struct RunningNode {
     /// The task that sends message traces to the OpenTelemetry collector, if tracing is enabled.
     trace_exporter: Option<Supervisor>,
     /// Keeps the data directory locked while any component may write to it.
-    _data_dir: Arc<DataDir>,
+    data_dir: Arc<DataDir>,
 }
 
 /// Maximum time to wait for pending traces to be exported during shutdown.
@@ -86,7 +89,7 @@ pub(super) enum ExitAction {
     /// The process exits without restarting.
     Exit,
     /// The process restarts itself with `exec`, because its data in memory may not match the disk
-    /// after a disk error.
+    /// after a disk error, or because it must erase its data.
     Reexec {
         /// How many times in a row the node has already restarted after a disk failure.
         restarts: u32,
@@ -112,6 +115,8 @@ pub(super) async fn run(
         biased; // Never report that the node is serving after it was told to stop.
         cause = serve(&running, config, &mut signals, parent.as_ref(), reload_log_level) => cause,
         never = startup_events::report(&running.node, acme, config, observer) => match never {},
+        never = join_status::watch(&running.node, &config.node.data_dir) => match never {},
+        never = running.renew_self_issued(config) => match never {},
     };
     match cause {
         StopCause::ShutdownRequested => {
@@ -151,6 +156,11 @@ pub(super) async fn run(
             if close.await.is_err() {
                 tracing::warn!("timed out stopping the node");
             }
+            if failure == NodeFailure::DataObsolete {
+                tracing::warn!("removed node is wanted again, restarting to erase its old data");
+                running.data_dir.erase_at_next_start().or_exit(ExitReason::DataDirectory)?;
+                return Ok(ExitAction::Reexec { restarts: 0 });
+            }
             Err(map_node_failure(failure))
         }
     }
@@ -176,15 +186,17 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
     let data_dir = Arc::new(data_dir);
     // The certificates may have expired while the server was switched off.
     certificate_renewal::renew_with_local_ca(config);
+    let issuers = IssuerWatch::new(config);
     let network = components::bind_network(config, &data_dir)?;
     let (owned_config, dir) = (config.storage.clone(), Arc::clone(&data_dir));
     let stores = disk_recovery::open_when_healthy(config, move || {
         components::open_stores(&owned_config, &dir)
     })
     .await?;
+    self_issued::renew_https(config).or_exit(ExitReason::Configuration)?;
     let certificates = Arc::new(CertificateMonitor::new(acme.clone()));
     certificates.read(config).or_exit(ExitReason::Configuration)?;
-    let mut cluster = components::cluster_config(config)?;
+    let mut cluster = components::serving_cluster_config(config)?;
     cluster.entity_handlers = frontends::entity_handlers(&frontends)?;
     cluster.host = Arc::new(LocalHost::new(&config.node.data_dir, Arc::clone(&certificates)));
     let shutdown = CancellationToken::new();
@@ -209,12 +221,8 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
         admin: node.admin(),
         env: Env::system(),
     };
-    let server = Server::start(
-        components::server_config(config, acme.as_ref()),
-        cluster,
-        frontends,
-        shutdown.clone(),
-    );
+    let server_config = components::server_config(config, acme.as_ref());
+    let server = Server::start(server_config, cluster, frontends, shutdown.clone());
     let server = server.map_err(|error| map_server_error(error, config))?;
     let entities = node.entities();
     Ok(RunningNode {
@@ -222,10 +230,11 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
         entities,
         network,
         certificates,
+        issuers,
         server,
         shutdown,
         trace_exporter,
-        _data_dir: data_dir,
+        data_dir,
     })
 }
 
@@ -342,6 +351,14 @@ impl RunningNode {
             Err(failure) => {
                 tracing::error!(%failure, "failed to reload certificate, keeping the previous one")
             }
+        }
+    }
+
+    /// Issues new certificates whenever that is due, if the node has a CA.
+    async fn renew_self_issued(&self, config: &Config) -> std::convert::Infallible {
+        loop {
+            self.issuers.wait_until_due().await;
+            self.reload_certificates(config);
         }
     }
 

@@ -9,8 +9,10 @@
 //! - [`domain`]: the value of `--domain`.
 //! - [`drift`]: reports configured values that the cluster does not use.
 //! - [`host`]: host information for the cluster status.
+//! - [`join_status`]: tells `doctor` why the node cannot join.
 //! - [`parent_watch`]: shuts down when the parent process exits.
 //! - [`resource_limits`]: fits client limits to the available file descriptors and memory.
+//! - [`self_issued`]: the certificates that the node issues to itself.
 //! - [`startup_events`]: reports the steps of startup that an operator waits for.
 //! - [`systemd`]: status notifications for systemd.
 
@@ -22,9 +24,13 @@ mod disk_recovery;
 mod domain;
 mod drift;
 mod host;
+mod join_status;
 mod lifecycle;
 mod parent_watch;
 mod resource_limits;
+mod self_issued;
+#[cfg(test)]
+mod self_issued_tests;
 mod startup_events;
 mod systemd;
 
@@ -35,6 +41,7 @@ pub(crate) use components::{
     open_stores, validate_files,
 };
 pub(crate) use domain::Domain;
+pub(crate) use join_status::join_blocked_reason;
 pub(crate) use resource_limits::max_client_connections;
 pub(crate) use startup_events::StartupEvent;
 

@@ -83,13 +83,19 @@ pub(crate) fn max_client_connections(config: &Config) -> Result<u64, ExitError> 
 /// with fewer shards. Automatic splits rarely lead to more replicas per node.
 const EXPECTED_LOCAL_SHARDS: u16 = 16;
 
+/// The cluster size to plan for if the configuration does not list the members. It is larger than
+/// any cluster that has been tested.
+const NODES_WITH_SEEDS: usize = 100;
+
 /// Returns the maximum number of file descriptors that the node needs apart from client
 /// connections.
 fn reserved_descriptors(config: &Config) -> u64 {
     // There is one Raft group per shard, and one more for the cluster's metadata.
     let groups = usize::from(config.cluster.shards.max(EXPECTED_LOCAL_SHARDS)) + 1;
     let storage = heliograph_storage::max_file_descriptors(groups);
-    let peers = transport::quic::max_file_descriptors(config.cluster.members.len());
+    let has_seeds = !config.cluster.seeds.is_empty();
+    let nodes = if has_seeds { NODES_WITH_SEEDS } else { config.cluster.members.len() };
+    let peers = transport::quic::max_file_descriptors(nodes);
     let frontends = server::reserved_file_descriptors() + outgoing::max_file_descriptors();
     BASE_DESCRIPTORS + (storage + peers + frontends) as u64
 }

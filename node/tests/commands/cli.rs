@@ -71,6 +71,29 @@ fn init_tls_add_node_issues_new_certificate() {
     assert!(output.status.success());
     assert!(stdout.contains("heliograph cluster join 2 --address b:7400"), "{stdout}");
     assert!(dir.path().join("tls/node-2.key").exists());
+    // Node 1 may have been removed, so the new node must not list it as a member.
+    let config = dir.path().join("tls/node-2.toml");
+    let text = std::fs::read_to_string(&config).unwrap();
+    assert!(
+        text.contains(r#"seeds = ["a:7400", "b:7400"]"#) && !text.contains("members"),
+        "{text}"
+    );
+    let output = heliograph(&["serve", "--check", "--config", &path_string(&config)]);
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn init_tls_with_seeds_writes_one_configuration_for_any_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let tls = path_string(&dir.path().join("tls"));
+    assert!(
+        heliograph(&["init-tls", "--dir", &tls, "--seed", "a", "--seed", "b:1"]).status.success()
+    );
+    let mut serve = crate::support::command();
+    serve.args(["serve", "--check", "--config", &format!("{tls}/heliograph.toml")]);
+    serve.env("HELIOGRAPH_NODE__ID", "30").env("HELIOGRAPH_NODE__ADDRESS", "c:7400");
+    let output = serve.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
 }
 
 #[test]

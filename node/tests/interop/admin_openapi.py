@@ -36,6 +36,7 @@ call("recordBackup", body={"begun_ms": 1})
 call("recordBackup", 400, body={"unknown": 1})
 call("storeCa", 400, body={})
 call("deleteCa")
+call("initCluster", body={"nodes": [1]})
 call("setDeviceQuota", body={"device": "alice", "quota": {"rate": 65536}})
 desired = {"replicas": 1, "nodes": [1], "zones": {"1": "east"}, "settings": [{"files": True}]}
 call("applyDesiredState", body={"desired": desired})

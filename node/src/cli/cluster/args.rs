@@ -30,6 +30,8 @@ pub(super) enum ClusterCommand {
     Status(StatusArgs),
     /// Declare the nodes, replica count, zones and settings that the cluster should have
     Apply(ApplyArgs),
+    /// Create a new cluster from running nodes that have `cluster.seeds`
+    Init(InitArgs),
     /// Allow a new node to join, and print its single-use join token
     Join(JoinArgs),
     /// Allow a node that lost its disk to rejoin, and print its single-use join token
@@ -152,10 +154,26 @@ pub(super) enum ApplyGoal {
     Removed,
 }
 
+/// Arguments of `cluster init`.
+#[derive(Debug, Args)]
+#[command(after_help = "Waits until all listed nodes and all seeds respond. Changes nothing and \
+    exits with 0 if any of them is already part of a cluster.")]
+pub(super) struct InitArgs {
+    /// TOML document as for `cluster apply`, or `-` for standard input; `nodes` is required
+    #[arg(long, short, value_name = "FILE")]
+    pub(super) file: PathBuf,
+    /// Maximum time to wait for the nodes
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = humantime::parse_duration)]
+    pub(super) timeout: Duration,
+    /// Options for connecting to the admin API.
+    #[command(flatten)]
+    pub(super) admin: AdminArgs,
+}
+
 /// Arguments of `cluster join`.
 #[derive(Debug, Args)]
 pub(super) struct JoinArgs {
-    /// Id of the new node, which must never have been used in this cluster
+    /// Id of the new node, which no member may have
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) node: u16,
     /// Address at which other nodes can reach the new node

@@ -102,6 +102,11 @@ impl ClusterClient {
         self.call(was_not_executed, async |client| client.change_node(node, change).await).await
     }
 
+    /// Starts to create the cluster, unless it exists.
+    pub(super) async fn init(&self, initial: &DesiredState) -> Result<Outcome, ClientError> {
+        self.try_call(can_retry_idempotent, async |client| client.init(initial).await).await
+    }
+
     /// Changes a cluster setting.
     pub(super) async fn update_setting(&self, setting: Setting) -> Result<(), ExitError> {
         self.call(can_retry_idempotent, async |client| client.update_setting(setting.clone()).await)

@@ -2,6 +2,7 @@
 //!
 //! - [`args`]: command-line arguments.
 //! - [`client`]: the admin client, with failover between nodes.
+//! - [`init`]: creates a cluster from nodes that have seeds.
 //! - [`render`]: formats the cluster status as text.
 //! - [`apply`], [`desired_document`]: apply a desired state from a TOML document.
 //! - [`dead_letters`]: lists, retries and drops dead letters.
@@ -20,6 +21,7 @@ mod client;
 mod dead_letters;
 pub(crate) mod desired_document;
 mod endpoints;
+mod init;
 mod recover_quorum;
 mod render;
 mod salvage;
@@ -72,6 +74,7 @@ pub(crate) fn run(args: &ClusterArgs) -> Result<(), ExitError> {
         ClusterCommand::Certificates(args) => block_on(certificates::run(args)),
         ClusterCommand::Clock(command) => block_on(adjust_clock(command)),
         ClusterCommand::Audit(args) => block_on(audit::run(args)),
+        ClusterCommand::Init(args) => block_on(init::run(args)),
         ClusterCommand::Join(args) => block_on(join(args)),
         ClusterCommand::Replace(args) => block_on(change_node(
             args,

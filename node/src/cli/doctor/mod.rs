@@ -123,6 +123,7 @@ pub(crate) fn run(args: &DoctorArgs) -> Result<(), ExitError> {
                 report(Finding::warning("configuration", deprecation.to_string(), advice));
             }
             check_drift(&config).into_iter().for_each(&mut report);
+            check_membership(&config).into_iter().for_each(&mut report);
             check_certificates(&config).into_iter().for_each(&mut report);
             system::run_checks(&config).into_iter().for_each(&mut report);
             network::run_checks(&config, report);
@@ -213,6 +214,13 @@ fn check_desired_state(effective: &EffectiveConfig) -> Vec<Finding> {
         findings.push(Finding::ok(CHECK, format!("overrides these configuration keys: {keys}")));
     }
     findings
+}
+
+/// Reports why the node cannot join the cluster, as the node last saved it in its data directory.
+fn check_membership(config: &Config) -> Option<Finding> {
+    let reason = serve::join_blocked_reason(&config.node.data_dir)?;
+    let (problem, advice) = reason.split_once(": ")?;
+    Some(Finding::error("membership", problem, advice))
 }
 
 fn check_certificates(config: &Config) -> Vec<Finding> {

@@ -44,9 +44,12 @@ pub(super) fn run_checks(config: &Config, mut report: impl FnMut(Finding)) {
     // because the configuration check has already reported the error.
     let Ok(identity) = serve::load_identity(config) else { return };
     let cluster_id = ClusterFile::from(config).cluster_id;
-    let members = &config.cluster.members;
-    let peers = members.iter().filter(|member| member.id != config.node.id);
-    let probes = peers.map(|peer| probe_peer(&identity, cluster_id, peer.id, &peer.address));
+    let (members, seeds) = (&config.cluster.members, &config.cluster.seeds);
+    let peers = members.iter().filter(|member| seeds.is_empty() && member.id != config.node.id);
+    let peers = peers.map(|peer| (Some(peer.id), &peer.address));
+    let other_seeds = seeds.iter().filter(|seed| Some(*seed) != config.node.address.as_ref());
+    let peers = peers.chain(other_seeds.map(|seed| (None, seed)));
+    let probes = peers.map(|(id, address)| probe_peer(&identity, cluster_id, id, address));
     let findings = match block_on(async { Ok(join_all(probes).await) }) {
         Ok(findings) => findings,
         Err(failure) => {
@@ -57,7 +60,7 @@ pub(super) fn run_checks(config: &Config, mut report: impl FnMut(Finding)) {
     findings.into_iter().for_each(&mut report);
     // Report a lost quorum only if this node is running. Before a cluster's first start, it is
     // normal that the other nodes are down.
-    if is_running && failed * 2 >= members.len() {
+    if is_running && seeds.is_empty() && failed * 2 >= members.len() {
         report(Finding::error(
             QUORUM_CHECK,
             format!("{failed} of the {} nodes in `cluster.members` are unreachable", members.len()),
@@ -127,26 +130,32 @@ fn check_port_free(key: &str, address: SocketAddr) -> Finding {
 
 /// Checks that another node is reachable over both QUIC and TCP. Nodes send all their data over
 /// QUIC. They also keep an idle TCP connection open, only to detect quickly when the other node
-/// crashes.
-async fn probe_peer(identity: &Identity, cluster_id: [u8; 16], node: u16, name: &str) -> Finding {
+/// crashes. `id` is `None` for a seed, which may be any node.
+async fn probe_peer(
+    identity: &Identity,
+    cluster_id: [u8; 16],
+    id: Option<u16>,
+    name: &str,
+) -> Finding {
+    let node = id.map_or("seed".to_owned(), |id| format!("node {id}"));
     let addresses = match tokio::net::lookup_host(name).await {
         Ok(addresses) => addresses,
         Err(error) => {
-            let message = format!("node {node}: cannot resolve {name}: {error}");
+            let message = format!("{node}: cannot resolve {name}: {error}");
             return Finding::error(PEER_CHECK, message, "add the host name to DNS or /etc/hosts");
         }
     };
     let mut failure = ProbeError::Timeout;
     for address in addresses {
-        match probe(identity, cluster_id, NodeId(node), address).await {
-            Ok(()) => return probe_tripwire(node, address).await,
+        match probe(identity, cluster_id, id.map(NodeId), address).await {
+            Ok(()) => return probe_tripwire(&node, address).await,
             // If the peer rejected the handshake at an earlier address, keep that error. It is more
             // informative than a timeout at another address of the same host.
             Err(_) if matches!(failure, ProbeError::Rejected(_)) => {}
             Err(error) => failure = error,
         }
     }
-    let message = format!("node {node}: the QUIC handshake with {name} failed: {failure}");
+    let message = format!("{node}: the QUIC handshake with {name} failed: {failure}");
     if matches!(failure, ProbeError::Rejected(_)) {
         let advice = "check the address, and that both nodes have certificates from the same CA";
         return Finding::error(PEER_CHECK, message, advice);
@@ -158,8 +167,8 @@ async fn probe_peer(identity: &Identity, cluster_id: [u8; 16], node: u16, name: 
     )
 }
 
-async fn probe_tripwire(node: u16, address: SocketAddr) -> Finding {
-    let message = format!("node {node} completed a QUIC handshake at {address}");
+async fn probe_tripwire(node: &str, address: SocketAddr) -> Finding {
+    let message = format!("{node} completed a QUIC handshake at {address}");
     match tokio::time::timeout(CONNECT_TIMEOUT, tokio::net::TcpStream::connect(address)).await {
         Ok(Ok(_)) => Finding::ok(PEER_CHECK, message),
         _ => Finding::warning(

@@ -31,6 +31,11 @@ use crate::{
 
 /// The file that holds the cluster id and the initial members.
 pub(crate) const CLUSTER_FILE: &str = "cluster.toml";
+/// The configuration file that all nodes share if the cluster has seeds.
+const SHARED_CONFIG_FILE: &str = "heliograph.toml";
+/// The CAs that nodes with a shared configuration trust. It is a separate file, because all nodes must
+/// trust a new CA before any node issues a certificate with it.
+const TRUSTED_CAS_FILE: &str = "trusted-cas.crt";
 /// The file that holds the token for the admin API.
 const ADMIN_TOKEN_FILE: &str = "admin-token";
 /// The file name, without `.crt` or `.key`, of the CA that signs the certificates for connections
@@ -112,11 +117,17 @@ fn execute(args: &InitTlsArgs) -> Result<(), InitTlsError> {
             .expect("the operating system's random number generator is available");
         let token = hex::encode(token) + "\n";
         create_file(&dir.join(ADMIN_TOKEN_FILE), token.as_bytes(), FileMode::Private)?;
-        write_node_configs(dir, &args.node)?;
-        print_created(dir, &args.node, validity.days);
+        if args.seed.is_empty() {
+            write_node_configs(dir, &read_cluster_file(dir)?, &args.node)?;
+            print_created(dir, &args.node, validity.days);
+        } else {
+            let cluster = ClusterFile::with_seeds(cluster_id, args.seed.clone());
+            write_shared_config(dir, &cluster, &args.cluster_name)?;
+            print_created_shared(dir);
+        }
     } else {
         add_nodes(dir, &args.add_node, validity)?;
-        write_node_configs(dir, &args.add_node)?;
+        write_node_configs(dir, &cluster_for_added_nodes(dir)?, &args.add_node)?;
         print_added(dir, &args.add_node);
     }
     Ok(())
@@ -152,13 +163,45 @@ pub(crate) fn create(
 
 /// Writes a `node-ID.toml` configuration file to `dir` for each of `nodes`. The nodes' certificates
 /// are in the same directory.
-fn write_node_configs(dir: &Path, nodes: &[NodeSpec]) -> Result<(), InitTlsError> {
-    let (cluster, has_admin_token) = (read_cluster_file(dir)?, dir.join(ADMIN_TOKEN_FILE).exists());
-    for NodeSpec { id, .. } in nodes {
-        let text = cluster.node_config(*id, has_admin_token);
-        create_file(&dir.join(format!("node-{id}.toml")), text.as_bytes(), FileMode::Public)?;
+fn write_node_configs(
+    dir: &Path,
+    cluster: &ClusterFile,
+    nodes: &[NodeSpec],
+) -> Result<(), InitTlsError> {
+    let has_admin_token = dir.join(ADMIN_TOKEN_FILE).exists();
+    for node in nodes {
+        let text = cluster.node_config(node, has_admin_token);
+        create_file(
+            &dir.join(format!("node-{}.toml", node.id)),
+            text.as_bytes(),
+            FileMode::Public,
+        )?;
     }
     Ok(())
+}
+
+/// Writes the configuration that all nodes share, and records its seeds in `cluster.toml`.
+fn write_shared_config(dir: &Path, cluster: &ClusterFile, name: &str) -> Result<(), InitTlsError> {
+    let path = dir.join(CLUSTER_FILE);
+    fs_util::write_atomic(&path, cluster.to_toml(name).as_bytes(), FileMode::Public)
+        .map_err(io_error(&path))?;
+    let ca = read_file(&dir.join(format!("{CLUSTER_CA}.crt")))?;
+    create_file(&dir.join(TRUSTED_CAS_FILE), ca.as_bytes(), FileMode::Public)?;
+    create_file(&dir.join(SHARED_CONFIG_FILE), cluster.shared_config().as_bytes(), FileMode::Public)
+}
+
+/// Returns the `[cluster]` section for nodes that are added later.
+///
+/// The section has seeds instead of members, because `dir` does not show which nodes have been
+/// removed. A seed that no longer exists is harmless.
+fn cluster_for_added_nodes(dir: &Path) -> Result<ClusterFile, InitTlsError> {
+    let ClusterFile { cluster_id, members, seeds } = read_cluster_file(dir)?;
+    let mut seeds = BTreeSet::from_iter(seeds);
+    for node in renewal::list_nodes(dir)? {
+        let member = members.iter().find(|(id, _)| *id == node.id);
+        seeds.insert(member.map_or_else(|| peer_address(&node), |(_, address)| address.clone()));
+    }
+    Ok(ClusterFile::with_seeds(cluster_id, Vec::from_iter(seeds)))
 }
 
 /// Issues certificates for new `nodes`, using the CAs in `dir`.
@@ -318,6 +361,23 @@ fn print_created(dir: &Path, nodes: &[NodeSpec], days: u64) {
              disk (`replicas = 1`)."
         );
     }
+}
+
+fn print_created_shared(dir: &Path) {
+    outln!("Created in {}:", dir.display());
+    outln!("  heliograph.toml          configuration of every node");
+    outln!("  cluster.toml             cluster id and seeds, for later runs of init-tls");
+    outln!("  cluster-ca.crt, .key     CA with which each node issues its peer certificate");
+    outln!("  trusted-cas.crt          CAs whose peer certificates the nodes accept");
+    outln!("  client-ca.crt, .key      CA for HTTPS certificates; clients must trust the .crt");
+    outln!("  admin-token              token for the admin API");
+    outln!("\nNext steps:");
+    outln!("  1. copy these files to every node; anyone who can read them controls the cluster");
+    outln!("  2. start each node with its own id and address:");
+    outln!("     HELIOGRAPH_NODE__ID=1 HELIOGRAPH_NODE__ADDRESS=HOST:7400 \\");
+    outln!("       heliograph serve --config heliograph.toml");
+    outln!("  3. on one node, create the cluster once (shown for nodes 1 to 3):");
+    outln!("     echo 'nodes = 3' | heliograph cluster init -f - --token-file admin-token");
 }
 
 fn print_added(dir: &Path, nodes: &[NodeSpec]) {

@@ -22,15 +22,19 @@ use crate::{
 /// Renews the certificates of every node that has a certificate in `dir`. The host names stay the
 /// same. Returns the ids of those nodes.
 pub(crate) fn renew(dir: &Path, validity: Validity) -> Result<Vec<u16>, InitTlsError> {
-    let ids = list_node_ids(dir)?;
+    let nodes = list_nodes(dir)?;
+    sign_with_existing_cas(dir, &nodes, validity, replace_pair)?;
+    Ok(nodes.iter().map(|node| node.id).collect())
+}
+
+/// Returns the id and host names of every node that has a certificate in `dir`.
+pub(super) fn list_nodes(dir: &Path) -> Result<Vec<NodeSpec>, InitTlsError> {
     let spec = |id: &u16| {
         let [_, https] = node_file_stems(*id);
         let hosts = certificate::hosts(read_file(&dir.join(format!("{https}.crt")))?.as_bytes())?;
         Ok(NodeSpec { id: *id, hosts })
     };
-    let specs = ids.iter().map(spec).collect::<Result<Vec<_>, InitTlsError>>()?;
-    sign_with_existing_cas(dir, &specs, validity, replace_pair)?;
-    Ok(ids)
+    list_node_ids(dir)?.iter().map(spec).collect()
 }
 
 /// Creates a new cluster CA and client CA, and prepends each to its existing certificate file.

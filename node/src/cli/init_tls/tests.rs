@@ -253,7 +253,10 @@ fn cluster_file_lists_id_and_member_addresses() {
     init_pki(dir.path());
     let text = fs::read_to_string(dir.path().join("cluster.toml")).unwrap();
     let members = vec![(1, "localhost:7400".to_owned()), (2, "[::1]:7400".to_owned())];
-    assert_eq!(ClusterFile::parse(&text).unwrap(), ClusterFile { cluster_id: CLUSTER_ID, members });
+    assert_eq!(
+        ClusterFile::parse(&text).unwrap(),
+        ClusterFile { cluster_id: CLUSTER_ID, members, seeds: Vec::new() }
+    );
     ClusterFile::parse("[cluster]\nid = \"00\"\nmembers = []").unwrap_err();
     ClusterFile::parse("").unwrap_err();
 }

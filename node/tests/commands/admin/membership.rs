@@ -128,6 +128,9 @@ fn pending_ids(node: &HttpClient, key: &str) -> Vec<String> {
     messages.map(|message| message["message_id"].as_str().unwrap().to_owned()).collect()
 }
 
+/// Turns off the automatic replacement of lost disks.
+const MANUAL: [(&str, &str); 1] = [("HELIOGRAPH_CLUSTER__REPLACE_LOST_DISKS", "false")];
+
 #[test]
 fn messages_survive_node_join_replacement_and_removal() {
     let dir = tempfile::tempdir().unwrap();
@@ -186,12 +189,12 @@ fn messages_survive_node_join_replacement_and_removal() {
     send(&fourth, &alice, 4);
     assert_eq!(pending_ids(&fourth, &bob), ["m0", "m1", "m2", "m3", "m4"]);
 
-    // Delete node 1's data directory to simulate a lost disk. The node must not rejoin the cluster
-    // until it has a join token from `heliograph cluster replace`.
+    // Delete node 1's data directory to simulate a lost disk. Without automatic replacement, the
+    // node must not rejoin until it has a join token from `heliograph cluster replace`.
     kill_and_wait(nodes[0].pid);
     fs::remove_dir_all(&nodes[0].data_dir).unwrap();
     let log = dir.path().join("log-1");
-    let (code, output) = NodeProcess::start(&log, &nodes[0].config, &[]).wait_for_exit();
+    let (code, output) = NodeProcess::start(&log, &nodes[0].config, &MANUAL).wait_for_exit();
     assert_eq!(code, Some(6), "{output}");
     assert!(output.contains("disk is empty, but it is already a cluster member"), "{output}");
     // Replacing the wrong node would leave some groups with one running replica out of three.
