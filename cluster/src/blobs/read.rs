@@ -47,7 +47,7 @@ pub(crate) enum BlobReadError {
     Unavailable,
 }
 
-/// Where to read a blob.
+/// The replicas from which a blob is read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum BlobLocation {
     /// The replicas of one Raft group.

@@ -14,6 +14,7 @@ mod paging;
 mod pipelining;
 mod private_messages;
 mod rate_limit;
+mod splits;
 mod storage;
 mod subkeys;
 mod submit;
@@ -32,7 +33,11 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster_api::{Cluster, Env, admin::Alarms, entities::HandlerRegistry};
+use heliograph_cluster_api::{
+    Cluster, Env,
+    admin::Alarms,
+    entities::{Entities, HandlerRegistry},
+};
 use heliograph_mosaic::{InProcessServer, MosaicConfig, MosaicFrontend};
 use heliograph_mosaic_client::{MessageStream, MosaicConnection};
 use heliograph_mosaic_wire::{
@@ -84,6 +89,14 @@ impl TestNode {
     }
 
     pub(crate) async fn start_with(configure: impl FnOnce(MosaicConfig) -> MosaicConfig) -> Self {
+        Self::start_with_entities(configure, |entities| entities).await
+    }
+
+    /// Starts a node whose frontend uses the entities that `wrap` returns.
+    pub(crate) async fn start_with_entities(
+        configure: impl FnOnce(MosaicConfig) -> MosaicConfig,
+        wrap: impl FnOnce(Entities) -> Entities,
+    ) -> Self {
         let address = free_address();
         let frontend: Box<dyn Frontend> =
             Box::new(MosaicFrontend(configure(MosaicConfig::new(address))));
@@ -92,6 +105,7 @@ impl TestNode {
             Arc::clone(&relay),
             HandlerRegistry::new(frontend.entity_handlers()).unwrap(),
         );
+        let cluster = Cluster { entities: wrap(cluster.entities.clone()), ..cluster };
         let alarms = cluster.alarms.clone();
         let port = || {
             let mut port = ListenerConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plaintext);

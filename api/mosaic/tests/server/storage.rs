@@ -47,7 +47,7 @@ async fn store(
 
 /// Sends a usage or prune request and fetches all pages of its response. Returns the number of
 /// items and their total bytes, per owner and kind.
-async fn scan(node: &TestNode, request: &str) -> BTreeMap<(String, String), (u64, u64)> {
+pub(crate) async fn scan(node: &TestNode, request: &str) -> BTreeMap<(String, String), (u64, u64)> {
     let (mut totals, mut cursor) = (BTreeMap::<_, (u64, u64)>::new(), String::new());
     for _ in 0..100 {
         let response = node.admin_request(&format!("{request}{cursor}"), "").await;
