@@ -197,6 +197,8 @@ impl Hosts {
             let mut environment = container.environment(ordinal, uid)?;
             environment.insert("KUBERNETES_SERVICE_HOST".to_owned(), GATEWAY.to_string());
             environment.insert("KUBERNETES_SERVICE_PORT".to_owned(), API_SERVER_PORT.to_string());
+            // Makes the C library return all addresses of a name in the hosts file, as DNS does.
+            environment.insert("RESOLV_MULTI".to_owned(), "on".to_owned());
             let (_, tag) = container.image.rsplit_once(':').context("the image has no tag")?;
             let image = self.dir.join("images").join(tag);
             let root = dir.join(&netns).join(&container.name);

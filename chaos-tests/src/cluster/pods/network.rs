@@ -100,6 +100,10 @@ impl PodNetwork {
         let mut text = String::from("127.0.0.1 localhost\n");
         for (name, address) in &self.host_entries {
             text += &format!("{address} {name}\n");
+            // The name of a headless Service resolves to the addresses of all its pods.
+            if let Some((_, service)) = name.split_once('.').filter(|_| *address != GATEWAY) {
+                text += &format!("{address} {service}\n");
+            }
         }
         self.hosts_file.write_all_at(text.as_bytes(), 0)?;
         Ok(self.hosts_file.set_len(text.len() as u64)?)

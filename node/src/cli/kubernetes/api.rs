@@ -9,6 +9,8 @@ use http::{Method, Request, StatusCode, header};
 use http_body_util::Full;
 use serde_json::Value;
 
+use crate::cli::console::outln;
+
 /// The directory in which Kubernetes mounts the credentials of a pod's service account.
 const CREDENTIALS_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// Limits of one request. etcd limits an object to 1.5 MiB, and the only list has a few Jobs.
@@ -90,7 +92,7 @@ impl Namespace for ApiServer {
         body: Option<Value>,
     ) -> anyhow::Result<Option<Value>> {
         let mut problem = String::new();
-        for _ in 0..MAX_ATTEMPTS {
+        for attempt in 0..MAX_ATTEMPTS {
             let request = self.request(&method, resource, body.as_ref())?;
             match self.client.send(request, LIMITS).await {
                 Ok(response) => {
@@ -108,6 +110,9 @@ impl Namespace for ApiServer {
                     }
                 }
                 Err(error) => problem = error.to_string(),
+            }
+            if attempt == 0 {
+                outln!("waiting for the Kubernetes API: {problem}");
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
