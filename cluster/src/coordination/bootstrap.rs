@@ -8,6 +8,7 @@ use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use tokio::time::Instant;
 
 use super::metadata_client::{MetadataClient, ProposeResult};
+use super::own_address;
 use crate::{
     config::{Config, InitialMember},
     membership::Membership,
@@ -72,6 +73,10 @@ impl Bootstrap {
                     Some(member) if member.admitted => {
                         if metadata.is_some_and(|metadata| metadata.is_up_to_date()) {
                             self.membership.clear_discovered_peers();
+                            if let Some(address) = &self.process.config.address {
+                                own_address::update(address, &self.membership, &self.metadata)
+                                    .await;
+                            }
                             return Ok(());
                         }
                         // The local metadata replica is not catching up. The cluster may have

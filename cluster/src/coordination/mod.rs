@@ -16,4 +16,5 @@ pub(crate) mod drain;
 pub(crate) mod election;
 pub(crate) mod heartbeat;
 pub(crate) mod metadata_client;
+mod own_address;
 pub(crate) mod seed_client;
