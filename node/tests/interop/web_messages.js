@@ -202,6 +202,15 @@ async function testKeyChange(page) {
   await dialog.waitFor({ state: "hidden" });
 }
 
+// Creates an account. Fails with the page's own error message if the page shows one.
+async function signUp(page, name) {
+  const [form, error] = [page.locator("#sign-up"), page.locator("#welcome-error")];
+  await form.getByLabel("Your name").fill(name);
+  await form.getByRole("button", { name: "Create account" }).click();
+  await page.locator("#mailbox:visible, #welcome-error:not(:empty)").waitFor({ timeout: 60_000 });
+  assert.equal(await error.textContent(), "");
+}
+
 // Checks how messages to a radio that is out of range are shown. Their states are mocked.
 async function testDeliveryStates(browser) {
   const page = await openMessagingPage(browser, 360, "block");
@@ -222,10 +231,13 @@ async function testDeliveryStates(browser) {
     message("First", ["TRANSMITTED"], { is_waiting_for_radio: true }),
     message("Second", ["QUEUED"], { is_waiting_for_radio: true }),
   ];
-  await page.route("**/messages/changes?*", (route) => route.fulfill({ json: { messages, after: 0 } }), { times: 1 });
+  // The first poll returns the messages, also if the page repeats it. Later polls get no response.
+  await page.route("**/messages/changes?*", (route) => {
+    if (new URL(route.request().url()).searchParams.get("after") === "0")
+      route.fulfill({ json: { messages, after: 1 } });
+  });
   await page.route(`**/nodes/${node_id}`, (route) => route.fulfill({ json: { node_id } }));
-  await page.getByLabel("Your name").first().fill("Ben");
-  await page.keyboard.press("Enter");
+  await signUp(page, "Ben");
   await page.getByRole("link", { name: node_id }).click();
   for (const [text, label, notes] of [
     ["Late", "Delivered late", /Refunded/],
