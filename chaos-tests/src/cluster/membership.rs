@@ -112,7 +112,7 @@ impl LocalCluster {
     }
 
     /// Polls the cluster status until it satisfies `predicate`.
-    async fn wait_for_status(
+    pub(super) async fn wait_for_status(
         &mut self,
         timeout: Duration,
         predicate: impl Fn(&StatusSummary) -> bool,
@@ -133,7 +133,11 @@ impl LocalCluster {
     }
 
     /// Sends an admin POST request, trying each running node in turn until one succeeds.
-    async fn admin_post(&mut self, path: &str, body: &Value) -> Result<JsonResponse, WireError> {
+    pub(super) async fn admin_post(
+        &mut self,
+        path: &str,
+        body: &Value,
+    ) -> Result<JsonResponse, WireError> {
         let path = format!("/admin/v1/{path}");
         let deadline = Instant::now() + ADMIN_REQUEST_TIMEOUT;
         loop {

@@ -17,6 +17,7 @@ mod ports;
 mod process;
 mod replicas;
 mod rollback;
+mod splits;
 mod status;
 
 pub use self::{

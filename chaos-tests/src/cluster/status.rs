@@ -31,6 +31,10 @@ pub struct StatusSummary {
     pub pending_moves: u32,
     /// The distinct sets of voters among all groups.
     pub voters: Vec<Vec<u16>>,
+    /// The number of shards.
+    pub shards: u64,
+    /// Whether a shard split is in progress.
+    pub is_splitting: bool,
 }
 
 /// Returns a client for the admin API at `admin`, authenticated with the admin token.
@@ -73,6 +77,8 @@ impl StatusSummary {
         let voters: BTreeSet<_> = voters.collect();
         Some(Self {
             voters: voters.into_iter().map(Vec::from_iter).collect(),
+            shards: status["groups"].as_array()?.len().checked_sub(1)? as u64,
+            is_splitting: status["split"].is_object(),
             pending_moves: in_progress + queued,
             reported_by: number(&status["answered_by"])?,
             nodes,
@@ -90,7 +96,7 @@ impl StatusSummary {
     /// replica moves.
     pub fn is_converged(&self, members: &[u16]) -> bool {
         let ids: Vec<u16> = self.nodes.iter().map(|roles| roles.node).collect();
-        self.health == "healthy" && self.pending_moves == 0 && ids == members
+        self.health == "healthy" && self.pending_moves == 0 && !self.is_splitting && ids == members
     }
 
     /// Returns the leader of the metadata group, if there is one.

@@ -163,6 +163,13 @@ pub enum Fault {
     /// Makes the certificates of all nodes due for renewal and waits until each node has renewed
     /// its own.
     Renew,
+    /// Splits a shard, and waits until the split reaches a given phase.
+    Split {
+        /// The phase in which the next fault is injected.
+        until: SplitPhase,
+        /// The seed for choosing the shard.
+        seed: u64,
+    },
     /// Backs up the running cluster.
     Backup,
     /// Kills all nodes and restores their disks from the last backup, as a new cluster.
@@ -185,6 +192,18 @@ pub enum Fault {
         /// The number of clients.
         clients: u32,
     },
+}
+
+/// A phase of a shard split.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SplitPhase {
+    /// The replicas are copying the shard.
+    Preparing,
+    /// The new shard is taking over its half.
+    Switching,
+    /// The split has finished, and both shards delete the other half.
+    Finished,
 }
 
 /// Selects one of the two builds in an upgrade test.
@@ -242,6 +261,7 @@ impl Fault {
             Self::Drain { .. } => "drain",
             Self::Rollback { .. } => "rollback",
             Self::Renew => "renew",
+            Self::Split { .. } => "split",
             Self::Backup => "backup",
             Self::Restore { .. } => "restore",
             Self::Overload { .. } => "overload",
@@ -278,6 +298,7 @@ impl Fault {
                 | Self::Drain { .. }
                 | Self::Rollback { .. }
                 | Self::Renew
+                | Self::Split { .. }
                 | Self::Join { .. }
                 | Self::LoseBlobs { .. }
                 | Self::Leave { .. }
@@ -321,6 +342,7 @@ impl Fault {
             | Self::Links { .. }
             | Self::ResetLinks
             | Self::Renew
+            | Self::Split { .. }
             | Self::Backup
             | Self::Overload { .. }
             | Self::StopLoad
@@ -362,6 +384,7 @@ impl Fault {
             | Self::Links { .. }
             | Self::ResetLinks
             | Self::Renew
+| Self::Split { .. }
             | Self::Backup
             | Self::Clock { .. }
             | Self::Strobe { .. }

@@ -20,7 +20,7 @@ pub use self::{
     clock::FaultyClock,
     corruption::CorruptionKind,
     disk::FaultyDisk,
-    fault::{Build, Fault, QuorumEffect},
+    fault::{Build, Fault, QuorumEffect, SplitPhase},
     impairment::{DatagramPlan, Impairment},
     power_cut::{PowerCutReport, UnsyncedWrites},
     proxy::{LinkProxies, LinkStats},

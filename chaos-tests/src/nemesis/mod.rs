@@ -168,6 +168,10 @@ impl Nemesis {
                 );
                 return Ok(InjectionResult::Installed(Some(reason)));
             }
+            Fault::Split { until, seed } => {
+                let shard = cluster.split_shard(*seed, *until).await?;
+                return Ok(InjectionResult::Installed(Some(format!("shard {shard}"))));
+            }
             Fault::Rollback { node } => cluster.roll_back(*node).await?,
             Fault::Backup => cluster.back_up().await?,
             Fault::Restore { .. } => cluster.restore().await?,

@@ -22,7 +22,7 @@ const REPLICATION_FACTOR: u16 = 3;
 const PARKED_BLOBS: u32 = 8;
 
 /// The name and TOML text of each built-in profile.
-pub const BUILT_IN_PROFILES: [(&str, &str); 11] = [
+pub const BUILT_IN_PROFILES: [(&str, &str); 12] = [
     ("smoke", include_str!("../../profiles/smoke.toml")),
     ("standard", include_str!("../../profiles/standard.toml")),
     ("disk", include_str!("../../profiles/disk.toml")),
@@ -30,6 +30,7 @@ pub const BUILT_IN_PROFILES: [(&str, &str); 11] = [
     ("network", include_str!("../../profiles/network.toml")),
     ("clocks", include_str!("../../profiles/clocks.toml")),
     ("membership", include_str!("../../profiles/membership.toml")),
+    ("splits", include_str!("../../profiles/splits.toml")),
     ("storm", include_str!("../../profiles/storm.toml")),
     ("upgrade", include_str!("../../profiles/upgrade.toml")),
     ("production", include_str!("../../profiles/production.toml")),
@@ -271,6 +272,11 @@ pub enum FaultSpec {
     /// Gives all nodes certificates that expire soon, and waits for the cluster to renew them
     /// automatically.
     Renew {},
+    /// Splits a randomly chosen shard.
+    Split {
+        /// The phase of the split in which the step's next fault is injected.
+        until: crate::faults::SplitPhase,
+    },
     /// Backs up the cluster, destroys it a little later and restores it from the backup.
     Restore {},
 }
@@ -494,6 +500,7 @@ impl FaultSpec {
             Self::Drain { .. } => "drain",
             Self::Rollback { .. } => "rollback",
             Self::Renew {} => "renew",
+            Self::Split { .. } => "split",
             Self::Restore {} => "restore",
         }
     }

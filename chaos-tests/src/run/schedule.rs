@@ -133,6 +133,9 @@ pub(super) fn resolve_faults(
         FaultSpec::Rollback { target } => {
             return choose(*target, rng).into_iter().map(|node| Fault::Rollback { node }).collect();
         }
+        FaultSpec::Split { until } => {
+            return vec![Fault::Split { until: *until, seed: rng.random() }];
+        }
         FaultSpec::Renew {} => return vec![Fault::Renew],
         FaultSpec::LoseBlobs { target } => {
             let nodes = choose(*target, rng).into_iter();

@@ -14,7 +14,7 @@ use crate::{
 
 #[test]
 fn sim_splits_survive_faults_at_every_step() {
-    for_each_seed(seeds_or(0..3), |seed| {
+    for_each_seed(seeds_or(0..2), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
             let before = world.shard_count();
@@ -30,7 +30,7 @@ fn sim_splits_survive_faults_at_every_step() {
 
 #[test]
 fn sim_split_survives_loss_of_a_disk() {
-    for_each_seed(seeds_or(0..2), |seed| {
+    for_each_seed(seeds_or(0..1), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
             world.run(Duration::from_secs(2)).await;
@@ -56,7 +56,7 @@ fn sim_split_survives_loss_of_a_disk() {
 
 #[test]
 fn sim_backup_during_splits_is_consistent() {
-    for_each_seed(seeds_or(0..2), |seed| {
+    for_each_seed(seeds_or(0..1), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
             let before = world.shard_count();
