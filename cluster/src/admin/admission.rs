@@ -93,10 +93,9 @@ impl Admission {
 
     fn respond_without_cluster(&self, from: NodeId, request: JoinRequest) -> JoinResponse {
         let (config, mut candidates) = (&self.process.config, self.candidates.lock());
-        let is_refused = self.membership.wait_reason().is_some_and(WaitReason::is_refusal);
         match request {
             // The cluster that has refused this node exists, even if it is unreachable now.
-            JoinRequest::Status | JoinRequest::Init(_) if is_refused => {
+            JoinRequest::Status | JoinRequest::Init(_) if self.membership.is_refused() => {
                 return JoinResponse::InCluster;
             }
             JoinRequest::Init(initial) => self.membership.set_initial_cluster(initial),

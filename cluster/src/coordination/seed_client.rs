@@ -103,7 +103,7 @@ impl SeedClient {
         let is_live = |node| node == local || membership.detector.lock().is_live(node);
         let newest = membership.peer_metadata_versions.lock().values().copied().max();
         topology.member(local).is_some_and(|it| it.admitted && it.state != MemberState::Leaving)
-            && !membership.wait_reason().is_some_and(WaitReason::is_refusal)
+            && !membership.is_refused()
             && metadata.has_caught_up()
             && metadata.current_leadership().leader.is_some_and(is_live)
             && newest.is_none_or(|newest| newest <= topology.version)
@@ -210,7 +210,7 @@ impl SeedClient {
     /// Reports `reason`, unless the node has a refusal to report, or has peers to wait for.
     fn on_no_decision(&self, reason: WaitReason) {
         let membership = &self.membership;
-        if !membership.wait_reason().is_some_and(WaitReason::is_refusal) {
+        if !membership.is_refused() {
             let is_alone = membership.topology().is_none()
                 && !membership.is_initial_member()
                 && membership.peers().is_empty();

@@ -94,7 +94,7 @@ impl Membership {
     /// Returns all peers and their addresses, from the configuration, the topology and join
     /// redirects. A node that the cluster has refused has no peers.
     pub(crate) fn peers(&self) -> Vec<(NodeId, String)> {
-        if self.wait_reason().is_some_and(WaitReason::is_refusal) {
+        if self.is_refused() {
             return Vec::new();
         }
         let initial = self.initial_members().into_iter();
@@ -134,6 +134,12 @@ impl Membership {
     /// Returns the reason why this node cannot join the cluster, if there is one.
     pub(crate) fn wait_reason(&self) -> Option<WaitReason> {
         *self.wait_reason.lock()
+    }
+
+    /// Returns `true` if the cluster has refused this node. The node is then disconnected, and knows
+    /// nothing about the cluster's health.
+    pub(crate) fn is_refused(&self) -> bool {
+        self.wait_reason().is_some_and(WaitReason::is_refusal)
     }
 
     /// Records why this node cannot join the cluster, and connects or disconnects its peers.
@@ -225,7 +231,7 @@ impl Membership {
     /// Returns the number of shards without a known, reachable leader. A node that is cut off from
     /// the majority cannot serve those shards.
     pub(crate) fn shards_without_leader(&self) -> usize {
-        let Some(topology) = self.topology() else { return 0 };
+        let Some(topology) = self.topology().filter(|_| !self.is_refused()) else { return 0 };
         let (detector, now) = (self.detector.lock(), Instant::now());
         let is_reachable = |node: &NodeId| {
             detector

@@ -32,7 +32,9 @@ impl QuorumStatus {
     /// Computes the quorum as it would be without the node `excluded`.
     fn compute(membership: &Membership, health: &NodeHealth, excluded: Option<NodeId>) -> Self {
         let mut quorum = Self::default();
-        let Some(topology) = membership.topology() else { return quorum };
+        let Some(topology) = membership.topology().filter(|_| !membership.is_refused()) else {
+            return quorum;
+        };
         let is_disk_operational = health.disk.is_operational();
         let detector = membership.detector.lock();
         let is_available = |node: NodeId| match node == membership.local_id() {

@@ -2,7 +2,7 @@
 //! makes a failure worse.
 
 use heliograph_cluster::NodeFailure;
-use heliograph_cluster_api::admin::{AdminError, AdminOutcome, DesiredState};
+use heliograph_cluster_api::admin::{AdminError, AdminOutcome, AlarmKind, DesiredState};
 use heliograph_testkit::{eventually, secs};
 use tokio::time::sleep;
 
@@ -184,9 +184,12 @@ fn sim_node_joins_only_while_wanted_and_erases_old_data_to_rejoin() {
         world.lose_disks(&[index]).await;
         finish(&mut world).await;
 
-        // A node that keeps running through its removal must also learn of it.
+        // A node that keeps running through its removal must also learn of it, and must not report
+        // its own isolation as an outage.
         world.apply(&nodes(3)).await;
         world.wait_for_reason(index, "was removed").await;
+        sleep(secs(8)).await;
+        assert!(!world.node(index).alarms().is_active(AlarmKind::QuorumLost));
     });
 }
 

@@ -437,6 +437,12 @@ async fn accept_connection(shared: &Shared, incoming: Incoming, permit: OwnedSem
     };
     match result {
         Ok((peer, established)) => peer.send(PeerCommand::LinkUp(established)).await,
+        // A node that waits to join has no peers yet, but the members may already dial it.
+        Err(HandshakeError::Rejected(CloseCode::NotAPeer | CloseCode::WrongDirection))
+            if shared.peers.read().is_empty() =>
+        {
+            tracing::debug!("rejected peer connection before joining");
+        }
         // Log a warning, because an operator should investigate when a peer is rejected even though
         // the cluster CA signed its certificate.
         Err(HandshakeError::Rejected(code)) => {
