@@ -87,7 +87,7 @@ fn minimal_file_uses_documented_defaults() {
         config.node.data_dir.is_absolute(),
         "paths should be resolved against the file's directory"
     );
-    assert_eq!((config.cluster.shards, config.cluster.replicas), (16, 3));
+    assert_eq!((config.cluster.shards, config.cluster.replicas), (3, 3));
     assert_eq!(config.cluster.replace_after, Duration::from_secs(600));
     assert_eq!(config.client.listen.to_string(), "0.0.0.0:8443");
     assert_eq!(config.initial_settings().runtime.registration, Some(RegistrationPolicy::Open));
@@ -420,6 +420,7 @@ fn documented_node_values_are_accepted_from_file_and_environment() {
     // These values are allowed, but they conflict with other keys of the minimal configuration.
     let conflicts = [
         ("node.id", json!(65_535)),
+        ("cluster.members", json!([])),
         ("cluster.replicas", json!(5)),
         ("client.tls", json!("off")),
         ("mosaic.inbox", json!("moderated")),

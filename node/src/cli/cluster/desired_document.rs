@@ -72,7 +72,7 @@ fn parse_zone((node, zone): (String, String)) -> anyhow::Result<(NodeNumber, Str
 
 fn parse_setting((name, value): (String, Value)) -> anyhow::Result<Setting> {
     let definition = Definition::find(&name).with_context(|| {
-        format!("unknown setting `{name}`: `heliograph cluster set --help` lists the settings")
+        format!("unknown setting `{name}`: `heliograph cluster settings` lists the settings")
     })?;
     let text = match value {
         Value::String(text) => text,

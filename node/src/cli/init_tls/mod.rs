@@ -384,8 +384,9 @@ fn print_added(dir: &Path, nodes: &[NodeSpec]) {
     outln!("Created in {}:", dir.display());
     print_nodes(nodes);
     outln!(
-        "\nNext, run this as root on a current member. From another machine, add --url and \
-         --token-file.\nThe current members need no configuration change."
+        "\nNext, start each new node and add its id to `nodes` with `heliograph cluster apply`.\n\
+         The current members need no configuration change. To use a join token instead, run this\n\
+         as root on a current member:"
     );
     for node in nodes {
         outln!(
