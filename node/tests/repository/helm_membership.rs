@@ -1,6 +1,6 @@
 //! Tests what the chart renders for automatic membership. `.ci/kubernetes` tests how it behaves.
 
-use std::process::Command;
+use std::{fs, process::Command};
 
 use serde_json::{Value, json};
 
@@ -133,5 +133,32 @@ fn job_commands_are_accepted_by_cli() {
         let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
         let output = command.args(args).env_remove("KUBERNETES_SERVICE_HOST").output().unwrap();
         assert!(combined_output(&output).contains(expected_error), "{}", combined_output(&output));
+    }
+}
+
+#[test]
+#[ignore = "requires helm"]
+fn rendered_config_passes_serve_check() {
+    let dir = tempfile::tempdir().unwrap();
+    let heliograph = |args: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
+        command.env("HELIOGRAPH_NODE__ID", "4").env("HELIOGRAPH_NODE__ADDRESS", "a.example:7400");
+        let output = command.args(args).current_dir(&dir).output().unwrap();
+        assert!(output.status.success(), "{}", combined_output(&output));
+    };
+    heliograph(&["init-tls", "--dir", "tls", "--seed", "a.example"]);
+    fs::create_dir(dir.path().join("admin")).unwrap();
+    fs::copy(dir.path().join("tls/admin-token"), dir.path().join("admin/token")).unwrap();
+    let acme = json!({
+        "acme": { "names": ["relay.example.org"] },
+        "client": { "publicUrl": "https://relay.example.org" },
+        "tls": { "certManager": { "enabled": true } },
+    });
+    for values in [json!({}), acme] {
+        let objects = render(&values, &[]);
+        let config = find(&objects, "ConfigMap", "heliograph")["data"]["automatic.toml"].as_str();
+        let config = config.unwrap().replace("/etc/heliograph/", "").replace("/var/lib/", "");
+        fs::write(dir.path().join("node.toml"), config).unwrap();
+        heliograph(&["serve", "--check", "--config", "node.toml"]);
     }
 }
