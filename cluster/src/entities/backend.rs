@@ -57,7 +57,8 @@ impl ClusterEntityBackend {
             if let RelayRequest::Entities { shard, .. } = &mut request {
                 *shard = owner;
             }
-            match self.router.call_shard(owner, RequestClass::Normal, &request, deadline).await {
+            let class = RequestClass::Normal;
+            match self.router.call_shard_in(&topology, owner, class, &request, deadline).await {
                 Ok(routed) => return Ok(routed.response),
                 // `Overloaded` promises that nothing was changed, but an earlier attempt may have
                 // been applied.

@@ -232,7 +232,10 @@ impl OutboxDispatcher {
         let command = Box::new(EntityCommand::Receive { from, epoch, first_seq, messages, scope });
         let request = RelayRequest::Entities { shard: to, command };
         let deadline = Instant::now() + STEP_TIMEOUT;
-        let routed = self.router.call_shard(to, RequestClass::Internal, &request, deadline).await;
+        let routed = self
+            .router
+            .call_shard_in(topology, to, RequestClass::Internal, &request, deadline)
+            .await;
         let last = match routed.map_err(|_| JobError::Unavailable)?.response {
             RelayResponse::Done(Outcome::Entities(EntityOutcome::Received { last_seq })) => {
                 Some(last_seq)

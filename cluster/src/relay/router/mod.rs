@@ -71,8 +71,8 @@ pub(crate) struct RoutedResponse {
 enum Target {
     /// The shard that owns the slot at the time of each attempt.
     Slot(Slot),
-    /// One shard, as long as it is not split.
-    Shard(ShardId),
+    /// One shard, unless it has been split since the cluster had this number of shards.
+    Shard(ShardId, u16),
 }
 
 /// Sends relay requests to shard leaders, with retries and concurrency limits.
@@ -144,7 +144,21 @@ impl ShardRouter {
         request: &RelayRequest,
         deadline: Instant,
     ) -> Result<RoutedResponse, RelayError> {
-        self.call_target(Target::Shard(shard), class, request, deadline).await
+        self.call_shard_in(&*self.topology()?, shard, class, request, deadline).await
+    }
+
+    /// Like [`Self::call_shard`], for a request that depends on the shard's slots in `topology`.
+    /// Also fails if the shard has been split between that topology and this call.
+    pub(crate) async fn call_shard_in(
+        &self,
+        topology: &Topology,
+        shard: ShardId,
+        class: RequestClass,
+        request: &RelayRequest,
+        deadline: Instant,
+    ) -> Result<RoutedResponse, RelayError> {
+        let target = Target::Shard(shard, topology.shard_count());
+        self.call_target(target, class, request, deadline).await
     }
 
     async fn call_target(
@@ -163,14 +177,15 @@ impl ShardRouter {
                 let topology = self.topology()?;
                 let shard = match target {
                     Target::Slot(slot) => topology.shard_of(slot),
-                    Target::Shard(shard) => shard,
+                    Target::Shard(shard, count) if !topology.has_split_since(shard, count) => shard,
+                    Target::Shard(..) => return Err(RelayError::Unavailable),
                 };
                 let call =
                     self.call_with_retries(&topology, shard, request, &mut maybe_applied, deadline);
                 match (call.await?, target) {
                     (Some(response), _) => return Ok(response),
                     (None, Target::Slot(_)) => {}
-                    (None, Target::Shard(_)) => return Err(RelayError::Unavailable),
+                    (None, Target::Shard(..)) => return Err(RelayError::Unavailable),
                 }
             }
         };
