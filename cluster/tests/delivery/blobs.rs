@@ -193,7 +193,12 @@ fn sim_replica_repairs_missing_and_corrupt_chunks() {
 
 /// Reads all of a blob's content through `node`, one chunk at a time, as the protocol servers do. A
 /// blob is large data that is stored outside the Raft log.
-async fn read_blob(cluster: &Cluster, node: usize, holder: &EntityId, blob: &Blob) -> Vec<u8> {
+pub(crate) async fn read_blob(
+    cluster: &Cluster,
+    node: usize,
+    holder: &EntityId,
+    blob: &Blob,
+) -> Vec<u8> {
     let mut content = Vec::new();
     loop {
         let range = content.len() as u64..u64::MAX;

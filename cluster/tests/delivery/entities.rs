@@ -27,6 +27,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::{
     simulate,
+    split_data::CounterHandler,
     support::{
         cluster::{Cluster, NODES, TEST_TIMEOUT, deadline},
         device::Device,
@@ -61,7 +62,11 @@ impl EntityHandler for ListHandler {
 }
 
 pub(crate) fn handlers() -> HandlerRegistry {
-    HandlerRegistry::new([Arc::new(ListHandler) as Arc<dyn EntityHandler>]).unwrap()
+    HandlerRegistry::new([
+        Arc::new(ListHandler) as Arc<dyn EntityHandler>,
+        Arc::new(CounterHandler),
+    ])
+    .unwrap()
 }
 
 pub(crate) fn list(name: &str) -> EntityId {

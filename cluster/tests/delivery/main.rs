@@ -27,6 +27,7 @@ mod seeds;
 mod senders;
 mod sleeping_phones;
 mod snapshots;
+mod split_data;
 mod splits;
 mod support;
 mod traces;

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Registers 6 devices and links them in pairs. Some pairs share a shard and some do not.
-async fn register_linked_pairs(cluster: &Cluster) -> Vec<Device> {
+pub(crate) async fn register_linked_pairs(cluster: &Cluster) -> Vec<Device> {
     let mut phones = Vec::new();
     for number in 0..6 {
         phones.push(Device::register(cluster, 0, &format!("phone-{number}")).await);

@@ -14,7 +14,7 @@ use crate::{
 
 impl Device {
     /// Sends a message and requests a receipt for it.
-    async fn send_with_receipt(
+    pub(crate) async fn send_with_receipt(
         &self,
         cluster: &Cluster,
         to: &Self,
