@@ -192,6 +192,7 @@ impl Observations {
     fn record_stall(&mut self, mailbox: u32, since: Duration, at: Duration, verb: &str) {
         let stall = at.saturating_sub(since);
         self.downtime.record(mailbox, since, at);
+        self.events.record_stall(since, at);
         let sample = self.samples.at(at);
         sample.longest_stall_ms = sample.longest_stall_ms.max(millis(stall));
         if stall > self.max_downtime {
@@ -263,7 +264,7 @@ impl Observations {
             missing_evidence,
             messages: self.counts,
             accept_latency: self.accept_latency.summary(),
-            events: self.events.events(&self.downtime.outages),
+            events: self.events.events(),
             omitted_events: self.events.omitted,
             downtime: self.downtime.clone(),
             errors: self.errors.clone(),

@@ -69,7 +69,7 @@ pub struct Event {
     pub source: EventSource,
     /// The description of the event.
     pub text: String,
-    /// For a mark, the longest stall of the outages until the next mark, in milliseconds.
+    /// For a mark, the longest stall until the next mark, in milliseconds, or 0 without an outage.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub longest_stall_ms: Option<u64>,
 }
@@ -183,20 +183,27 @@ impl EventLog {
             self.omitted += 1;
         }
         let text = text.chars().filter(|c| !c.is_control()).take(MAX_EVENT_CHARS).collect();
-        events.push_back(Event { at_ms: millis(at), source, text, longest_stall_ms: None });
+        let longest_stall_ms = (source == EventSource::Mark).then_some(0);
+        events.push_back(Event { at_ms: millis(at), source, text, longest_stall_ms });
     }
 
-    /// Returns all events in chronological order, each mark with the longest stall that followed.
-    pub(super) fn events(&self, outages: &[Outage]) -> Vec<Event> {
-        let ends = self.marks.iter().skip(1).map(|next| next.at_ms).chain([u64::MAX]);
-        let marks = self.marks.iter().zip(ends).map(|(mark, end_ms)| {
-            let during = outages.iter().filter(|outage| {
-                outage.end_ms > mark.at_ms && outage.start_ms + MAX_MARK_DELAY_MS < end_ms
-            });
-            let longest = during.map(|outage| outage.longest_stall_ms).max().unwrap_or(0);
-            Event { longest_stall_ms: Some(longest), ..mark.clone() }
-        });
-        let mut events: Vec<_> = marks.chain(self.cluster.iter().cloned()).collect();
+    /// Counts a stall that has just ended for each mark whose period it overlaps.
+    pub(super) fn record_stall(&mut self, start: Duration, end: Duration) {
+        let stall = end.saturating_sub(start);
+        if stall < MIN_OUTAGE {
+            return;
+        }
+        for mark in self.marks.iter_mut().rev() {
+            mark.longest_stall_ms = mark.longest_stall_ms.max(Some(millis(stall)));
+            if mark.at_ms <= millis(start) + MAX_MARK_DELAY_MS {
+                break;
+            }
+        }
+    }
+
+    /// Returns all events in chronological order.
+    pub(super) fn events(&self) -> Vec<Event> {
+        let mut events: Vec<_> = self.marks.iter().chain(&self.cluster).cloned().collect();
         events.sort_by_key(|event| event.at_ms);
         events
     }
@@ -211,8 +218,8 @@ mod tests {
     }
 
     #[test]
-    fn overlapping_stalls_form_one_outage_and_count_for_their_mark() {
-        let (mut downtime, mut log) = (Downtime::default(), EventLog::default());
+    fn overlapping_stalls_form_one_outage() {
+        let mut downtime = Downtime::default();
         for (mailbox, start, end) in [(0, 1, 1), (1, 11, 12), (2, 13, 15), (3, 10, 16), (1, 30, 32)]
         {
             downtime.record(mailbox, secs(start), secs(end));
@@ -220,12 +227,18 @@ mod tests {
         assert_eq!((downtime.longest_ms, downtime.total_ms), (6_000, 8_000));
         let mailboxes: Vec<_> = downtime.outages.iter().map(|o| o.mailboxes.len()).collect();
         assert_eq!(mailboxes, [3, 1]);
-        for at_ms in [0, 10_100, 20_000] {
-            log.record(Duration::from_millis(at_ms), EventSource::Mark, "fault");
+    }
+
+    #[test]
+    fn stall_counts_for_each_mark_that_it_overlaps() {
+        let mut log = EventLog::default();
+        let stalls = [(0, 0, 0), (10_100, 10, 16), (20_000, 15, 22), (30_000, 30, 32)];
+        for (mark_ms, start, end) in stalls {
+            log.record(Duration::from_millis(mark_ms), EventSource::Mark, "fault");
+            log.record_stall(secs(start), secs(end));
         }
-        let stalls: Vec<_> =
-            log.events(&downtime.outages).iter().map(|mark| mark.longest_stall_ms).collect();
-        assert_eq!(stalls, [Some(0), Some(6_000), Some(2_000)]);
+        let stalls: Vec<_> = log.events().iter().map(|mark| mark.longest_stall_ms).collect();
+        assert_eq!(stalls, [0, 7_000, 7_000, 2_000].map(Some));
     }
 
     #[test]
@@ -243,7 +256,7 @@ mod tests {
         assert_eq!(samples.samples.iter().map(|sample| sample.accepted).sum::<u64>(), 2_016);
         assert_eq!((downtime.outages.len(), downtime.total_ms), (MAX_OUTAGES, 4_082_000));
         assert_eq!(downtime.outages[0].longest_stall_ms, 50_000);
-        let events = log.events(&[]);
+        let events = log.events();
         assert_eq!((events.len(), events[0].text.as_str()), (MAX_EVENTS + 1, "start"));
     }
 }
