@@ -8,7 +8,7 @@ use std::{
 use anyhow::Context as _;
 use heliograph_acme as acme;
 pub(crate) use heliograph_acme::{AcmeFrontend, CertificateState, OrderFailure};
-use heliograph_admin::{self as admin, AdminFrontend, AdminToken};
+use heliograph_admin::{self as admin, AdminFrontend, AdminToken, AuditOutput, OidcConfig};
 pub(crate) use heliograph_admin::{ClusterCa, METRICS};
 use heliograph_cluster_api::entities::HandlerRegistry;
 use heliograph_mesh::{self as mesh, BillingConfig, ExternalIssuer, IssuerKeys, MeshFrontend};
@@ -23,7 +23,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use zeroize::Zeroizing;
 
 use crate::{
-    config::{BillingSection, ChannelSection, Config, IssuerSection, MosaicSection},
+    config::{BillingSection, ChannelSection, Config, IssuerSection, MosaicSection, OidcSection},
     exit::{ExitError, ExitReason, OrExit as _},
     pki::certificate,
 };
@@ -35,18 +35,21 @@ pub(crate) const LONG_DURATION_HISTOGRAMS: &[&str] = mesh::LONG_DURATION_HISTOGR
 /// Builds all frontends (the servers for the individual protocols) that the configuration enables.
 ///
 /// `recorder` provides the metrics. `acme` obtains TLS certificates. `security` returns the TLS
-/// settings for the ports that clients connect to.
+/// settings for the ports that clients connect to. `write_audit_line` outputs audit records.
 pub(crate) fn build(
     config: &Config,
     recorder: PrometheusHandle,
     acme: Option<AcmeFrontend>,
     security: impl Fn() -> Security,
+    write_audit_line: fn(&str),
 ) -> Result<Vec<Box<dyn Frontend>>, ExitError> {
     let health = HealthFrontend::new(recorder, config.metrics.allowed_cidrs.clone());
     let mut frontends: Vec<Box<dyn Frontend>> =
         vec![Box::new(health), Box::new(build_mosa(config)?), Box::new(build_web_app(config)?)];
     if let Some(token) = load_admin_token(config)? {
-        frontends.push(Box::new(AdminFrontend::new(token)));
+        let output = AuditOutput { node: config.node.id, write_line: write_audit_line };
+        let admin = AdminFrontend::new(token).with_oidc(load_oidc(&config.admin.oidc)?);
+        frontends.push(Box::new(admin.with_audit_output(output)));
     }
     if let Some(acme) = acme {
         frontends.push(Box::new(acme));
@@ -106,6 +109,7 @@ pub(crate) fn validate_config(config: &Config) -> Result<(), ExitError> {
     build_acme(config)?;
     mesh_config(config)?.map(build_mesh).transpose()?;
     load_admission_webhook(config)?;
+    load_oidc(&config.admin.oidc)?;
     load_admin_token(config).map(drop)
 }
 
@@ -307,6 +311,50 @@ fn load_admin_token(config: &Config) -> Result<Option<AdminToken>, ExitError> {
         .with_context(|| format!("`{key}`: {}", path.display()))
         .or_exit(ExitReason::Configuration)
         .map(Some)
+}
+
+/// Loads the settings of the console's single sign-on. Returns `None` if it is disabled.
+fn load_oidc(section: &OidcSection) -> Result<Option<OidcConfig>, ExitError> {
+    let section = section.clone();
+    let Some(issuer) = section.issuer else { return Ok(None) };
+    let invalid =
+        |message: String| Err(anyhow::anyhow!(message)).or_exit(ExitReason::Configuration);
+    let (Some(client_id), Some(console_url)) = (section.client_id, section.console_url) else {
+        return invalid(
+            "`admin.oidc.issuer` requires `admin.oidc.client-id` and `admin.oidc.console-url`"
+                .into(),
+        );
+    };
+    for (key, url) in [("issuer", &issuer), ("console-url", &console_url)] {
+        if !OidcConfig::is_valid_url(url) {
+            return invalid(format!(
+                "invalid value `{url}`: `admin.oidc.{key}` must be a URL without a query that begins \
+                 with https://, or with http:// on a loopback address"
+            ));
+        }
+    }
+    if [&section.admins, &section.operators, &section.viewers].iter().all(|it| it.is_empty()) {
+        return invalid(
+            "no user could sign in: set `admin.oidc.admins`, `admin.oidc.operators` or \
+             `admin.oidc.viewers`"
+                .into(),
+        );
+    }
+    let read = |path: PathBuf| read_config_file("admin.oidc.client-secret-file", &path);
+    let secret = section.client_secret_file.map(read).transpose()?.map(Zeroizing::new);
+    Ok(Some(OidcConfig {
+        issuer,
+        client_id,
+        client_secret: secret.map(|secret| secret.trim().to_owned().into()),
+        console_url,
+        scopes: section.scopes,
+        name_claim: section.name_claim,
+        role_claim: section.role_claim,
+        admins: section.admins,
+        operators: section.operators,
+        viewers: section.viewers,
+        session_lifetime: section.session_lifetime,
+    }))
 }
 
 /// Reads the file at `path`. Errors name the configuration key `key`.

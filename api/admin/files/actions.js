@@ -4,16 +4,19 @@ import { $, button, setText } from "./elements.js";
 import { canMoveFrom, groupsDependingOn } from "./groups.js";
 import { request } from "./api.js";
 import { capitalize, count } from "./format.js";
+import { restrict } from "./session.js";
 
 // How long the success message stays visible.
 const TOAST_MS = 8000;
 
-// The dialog text and the request path of each action. `warning` describes a risk.
+// The dialog text and the request path of each action. `warning` describes a risk. The
+// default `role` is admin, and the default `method` is POST.
 const ACTIONS = {
   drain: ({ node }, { groups }) => {
     const needed = groupsDependingOn(node, groups).length;
     return {
       label: "Drain",
+      role: "operator",
       title: `Drain node ${node}?`,
       description:
         "Leadership moves to other nodes, and the node's clients reconnect to them. " +
@@ -26,6 +29,7 @@ const ACTIONS = {
   },
   undrain: ({ node }) => ({
     label: "Undrain",
+    role: "operator",
     title: `Undrain node ${node}?`,
     description: "The node will lead shards and serve clients again. It keeps its current replicas.",
     path: `nodes/${node}/undrain`,
@@ -51,6 +55,7 @@ const ACTIONS = {
   },
   rebalance: () => ({
     label: "Rebalance",
+    role: "operator",
     title: "Rebalance replicas and leaders now?",
     description:
       "The cluster normally rebalances slowly. This moves 16 shards at a time and increases disk and network load.",
@@ -69,6 +74,7 @@ const ACTIONS = {
   }),
   repeat: ({ message }) => ({
     label: "Retry",
+    role: "operator",
     title: message === "all" ? "Retry all dead letters?" : `Retry message ${message}?`,
     description: "Retry after you have fixed the cause. A message that fails again returns to this list.",
     path: `stuck/${message}/repeat`,
@@ -83,20 +89,41 @@ const ACTIONS = {
     command: `heliograph cluster dead-letters drop ${message}`,
     successMessage: `Message ${message} was dropped.`,
   }),
+  revokeToken: ({ name }) => ({
+    label: "Revoke",
+    title: `Revoke token ${name}?`,
+    description: "The token stops working on all nodes. This cannot be undone.",
+    method: "DELETE",
+    path: `tokens/${encodeURIComponent(name)}`,
+    command: `heliograph cluster tokens revoke ${name}`,
+    successMessage: `Token ${name} was revoked.`,
+  }),
+  endSessions: () => ({
+    label: "End sessions",
+    title: "End all sessions?",
+    description: "Every user of single sign-on must sign in again. Tokens keep working.",
+    method: "DELETE",
+    path: "sessions",
+    command: "heliograph cluster tokens end-sessions",
+    successMessage: "All sessions have ended.",
+  }),
 };
 
 // Returns a button for `action`, which is { type, node } or { type, message }. `status` is the
 // latest cluster status.
 export function actionButton(action, status, className) {
-  const { label, title } = ACTIONS[action.type](action, status);
+  const { label, title, role = "admin" } = ACTIONS[action.type](action, status);
   const created = button(label, () => confirm(action, status), className);
   created.ariaLabel = title.replace(/\?$/, "");
-  return created;
+  return restrict(created, role);
 }
 
 export function confirm(action, status) {
   const dialog = $("#confirm");
-  const { label, title, description, warning, path, command, successMessage } = ACTIONS[action.type](action, status);
+  const { label, title, description, warning, method, path, command, successMessage } = ACTIONS[action.type](
+    action,
+    status,
+  );
   const [submitButton, errorText] = [$(".submit", dialog), $(".error", dialog)];
   $("h2", dialog).textContent = title;
   $(".description", dialog).textContent = description;
@@ -109,7 +136,7 @@ export function confirm(action, status) {
     submitButton.disabled = true;
     errorText.textContent = "";
     try {
-      await request(path, "POST");
+      await request(path, method ?? "POST");
       // The dialog may have been reopened for another action in the meantime.
       if (submitButton.onclick === submit) dialog.close();
       showToast(successMessage);
@@ -124,7 +151,7 @@ export function confirm(action, status) {
   dialog.showModal();
 }
 
-function showToast(text) {
+export function showToast(text) {
   const container = $("#toast");
   setText(container, text);
   clearTimeout(showToast.timer);

@@ -1,11 +1,11 @@
-// Sends requests with the admin token to the node that served this page.
+// Sends requests to the node that served this page, with a token or else the session cookie.
 
 const STORAGE_KEY = "heliograph-admin-token";
 // The default timeout is longer than any admin operation. Polled endpoints use a shorter one, which
 // still allows for unreachable peers.
 const TIMEOUT_MS = 12_000;
 const POLL_TIMEOUT_MS = 6000;
-const POLLED_PATHS = ["status", "stuck", "backup"];
+const POLLED_PATHS = ["status", "stuck", "backup", "whoami"];
 
 // A failed request, with an error code and a message for the operator.
 export class ApiError extends Error {
@@ -26,14 +26,15 @@ export const token = {
 };
 
 // Requests `path` under /admin/v1 and returns the JSON body. Throws an ApiError on failure.
-export async function request(path, method = "GET", bearer = token.get()) {
+export async function request(path, method = "GET", bearer = token.get(), json = undefined) {
   // A value that cannot be sent in a header cannot be a valid token.
-  if (!/^[\x21-\x7e]+$/.test(bearer ?? "")) throw new ApiError("token_invalid");
-  const headers = { Authorization: `Bearer ${bearer}` };
+  if (bearer !== null && !/^[\x21-\x7e]+$/.test(bearer)) throw new ApiError("token_invalid");
+  // The node accepts the session cookie only with a header that other sites cannot send.
+  const headers = bearer === null ? { "X-Heliograph-Console": "1" } : { Authorization: `Bearer ${bearer}` };
   const signal = AbortSignal.timeout(POLLED_PATHS.includes(path) ? POLL_TIMEOUT_MS : TIMEOUT_MS);
   let response, body;
   try {
-    response = await fetch(`admin/v1/${path}`, { method, headers, signal });
+    response = await fetch(`admin/v1/${path}`, { method, headers, signal, body: JSON.stringify(json) });
     body = await response.json();
   } catch {
     const hint =

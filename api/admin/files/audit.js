@@ -1,31 +1,60 @@
 // Renders the audit log, which is loaded when the operator opens its section.
 
-import { $, element, show } from "./elements.js";
+import { $, button, element, show } from "./elements.js";
 import { request } from "./api.js";
+import { capitalize, count } from "./format.js";
 
-const MAX_ROWS = 100;
+const PAGE_ROWS = 50;
+const RESULTS = { failure: "failed", denied: "denied", unknown: "outcome unknown" };
 
-function render({ time, action, node, status }) {
-  const when = new Date(time * 1000).toLocaleString(undefined, { dateStyle: "medium", timeStyle: "short" });
-  const target = node === null ? "" : ` node ${node}`;
-  const outcome =
-    status === null ? ", outcome unknown (the client disconnected)" : status < 300 ? "" : `, rejected (${status})`;
-  return element("li", "", "", element("b", `${action.replaceAll("_", " ")}${target}`), ` ${when}${outcome}`);
+// Increases with each request, so that responses to earlier requests are ignored.
+let generation = 0;
+
+const formatValue = (value) => (value === null ? "none" : typeof value === "string" ? value : JSON.stringify(value));
+
+function render(entry) {
+  const { time, actor, role, source, action, target, identity, old, result, reason, status, suppressed } = entry;
+  const name = capitalize(action.replaceAll(/[-_]/g, " "));
+  const targets = [target, identity].filter(Boolean).map((text) => ` · ${text}`);
+  const what = element("p", "", "", element("b", name), `${targets.join("")} `);
+  if (RESULTS[result]) {
+    const cause = reason?.replaceAll("_", " ") ?? (status === null ? "the client disconnected" : `HTTP ${status}`);
+    what.append(element("span", `${RESULTS[result]} (${cause})`, "error"));
+  }
+  const row = element("li", "", "", what);
+  if (old !== null || entry.new !== null) {
+    row.append(element("p", `${old === null ? "" : `${formatValue(old)} → `}${formatValue(entry.new)}`, "change"));
+  }
+  const facts = [
+    new Date(time * 1000).toLocaleString(undefined, { dateStyle: "medium", timeStyle: "medium" }),
+    actor && (role ? `${actor} (${role})` : actor),
+    source && `from ${source}`,
+    suppressed && `${count(suppressed, "more attempt")} not recorded`,
+  ];
+  row.append(element("small", facts.filter(Boolean).join(" · ")));
+  return row;
 }
 
-async function load() {
-  const container = $("#audit div");
+// Shows `shown`, followed by the next page of older entries.
+async function load(shown = []) {
+  const [container, ownGeneration] = [$("#audit-entries"), ++generation];
+  const query = new URLSearchParams({ limit: PAGE_ROWS });
+  if ($("#audit select").value) query.set("category", $("#audit select").value);
+  if (shown.length) query.set("before", shown.at(-1).position);
   try {
-    const { entries } = await request("audit");
-    if (!entries.length) return show(container, element("p", "No entries yet."));
-    return show(container, element("ul", "", "rows", ...entries.slice(0, MAX_ROWS).map(render)));
+    const { entries } = await request(`audit?${query}`);
+    if (ownGeneration !== generation) return;
+    const all = [...shown, ...entries];
+    const list = all.length ? element("ul", "", "", ...all.map(render)) : element("p", "No entries yet.");
+    show(container, list, ...(entries.length === PAGE_ROWS ? [button("Show older entries", () => load(all))] : []));
   } catch (error) {
-    return show(container, element("p", error.message, "error"));
+    if (ownGeneration === generation) show(container, element("p", error.message, "error"));
   }
 }
 
 export function watchAudit() {
   const details = $("#audit details");
   details.ontoggle = () => details.open && load();
+  $("#audit select").onchange = () => load();
   addEventListener("changed", () => details.open && load());
 }

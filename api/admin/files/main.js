@@ -1,6 +1,7 @@
 // Entry point of the operator console. Signs in, then polls the node that served the page for the
 // cluster status while the tab is visible.
 
+import { showToast } from "./actions.js";
 import { isElecting } from "./availability.js";
 import { watchAudit } from "./audit.js";
 import { showDesired } from "./desired.js";
@@ -10,10 +11,12 @@ import { showVerdict } from "./findings.js";
 import { showMoves } from "./moves.js";
 import { showNodes, watchNodes } from "./nodes.js";
 import { request, token } from "./api.js";
+import { forgetCaller, loadCaller, may, offerSignOn, restrict, takeSignOnError } from "./session.js";
 import { showSettings } from "./settings.js";
 import { highlightLedBy, showShards, watchShards } from "./shards.js";
 import { showTraffic, watchTraffic } from "./traffic.js";
 import { showDeadLetters } from "./dead-letters.js";
+import { watchTokens } from "./tokens.js";
 import { verdict, errorVerdict } from "./verdict.js";
 import { formatDuration } from "./format.js";
 
@@ -52,7 +55,9 @@ function showAll(status, stuck, backup) {
   showMoves(status);
   if (stuck) showDeadLetters(stuck, status, now);
   showSettings(status);
-  for (const section of document.querySelectorAll("#console > section")) section.hidden = false;
+  for (const section of document.querySelectorAll("#console > section"))
+    section.hidden = !may(section.dataset.role ?? "viewer");
+  for (const button of document.querySelectorAll("button[data-role]")) restrict(button, button.dataset.role);
 }
 
 async function refresh() {
@@ -61,13 +66,13 @@ async function refresh() {
   try {
     // The status is shown even if these optional requests fail.
     const optional = ["stuck", "backup"].map((path) => request(path).catch(() => null));
-    const [status, stuck, backup] = await Promise.all([request("status"), ...optional]);
+    const [status, stuck, backup] = await Promise.all([request("status"), ...optional, loadCaller()]);
     if (ownGeneration !== generation) return;
     [last, receivedAt, lastError] = [status, Date.now(), null];
     showAll(status, stuck, backup);
   } catch (error) {
     if (ownGeneration !== generation) return;
-    if (error.isAuthError) return signOut("The token is no longer valid.");
+    if (error.isAuthError) return signOut(token.get() ? "The token is no longer valid." : "Your session has ended.");
     lastError = error;
     showVerdict(errorVerdict(lastError, last), last);
   }
@@ -97,10 +102,7 @@ function signIn(message = "") {
     button.disabled = true;
     const candidate = input.value.trim();
     try {
-      await request("stuck", "GET", candidate).catch((error) => {
-        // Any other error means that the token is valid but the cluster has a problem.
-        if (error.isAuthError || ["silent", "rate_limited"].includes(error.code)) throw error;
-      });
+      await request("whoami", "GET", candidate);
       token.set(candidate);
       input.value = "";
       start();
@@ -121,7 +123,25 @@ function signOut(message) {
   location.reload();
 }
 
+// Ends the session in the cluster, because deleting only the cookie would leave a copy of it valid.
+async function endSession() {
+  try {
+    if (!token.get()) await request("session", "DELETE");
+  } catch (error) {
+    if (!error.isAuthError) return showToast(`You are still signed in. ${error.message}`);
+  }
+  signOut();
+}
+
+// Returns true if the browser has a session cookie that the node accepts.
+const hasSession = () =>
+  request("whoami").then(
+    () => true,
+    () => false,
+  );
+
 function start() {
+  forgetCaller();
   $("#sign-in").hidden = true;
   $("#console").hidden = $("#sign-out").hidden = false;
   refresh();
@@ -144,14 +164,14 @@ watchNodes();
 watchShards();
 watchDevices();
 watchAudit();
-$("#sign-out").onclick = () => signOut();
+watchTokens();
+$("#sign-out").onclick = endSession;
 addEventListener("changed", refresh);
 document.addEventListener("visibilitychange", () => {
-  if (!document.hidden && token.get()) refresh();
+  if (!document.hidden && !$("#console").hidden) refresh();
 });
 setInterval(showAge, 1000);
-if (token.get()) start();
-else {
-  signIn(sessionStorage.getItem("sign-out-reason") ?? "");
-  sessionStorage.removeItem("sign-out-reason");
-}
+const signInMessage = takeSignOnError() ?? sessionStorage.getItem("sign-out-reason") ?? "";
+sessionStorage.removeItem("sign-out-reason");
+if (token.get() || ((await offerSignOn()) && (await hasSession()))) start();
+else if ($("#console").hidden) signIn(signInMessage);

@@ -24,6 +24,7 @@ pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Together, the snapshots form one consistent backup. The metadata group is first.
 #[utoipa::path(
     post, path = "/admin/v1/backup/cut", operation_id = "startBackup", tag = "backup",
+    security(("admin_token" = ["backup"])),
     responses(
         (status = 200, description = "One entry per group", body = Vec<PendingSnapshot>),
         codes::STORAGE_FAILED, ChangeProblems,
@@ -43,6 +44,7 @@ pub(crate) async fn start_backup(
 /// Send one entry of the response to `POST /admin/v1/backup/cut` without modifying it.
 #[utoipa::path(
     post, path = "/admin/v1/backup/copies", operation_id = "waitForSnapshot", tag = "backup",
+    security(("admin_token" = ["backup"])),
     request_body = PendingSnapshot,
     responses(
         (status = 200, description = "The finished snapshot", body = BackupSnapshot),
@@ -71,6 +73,7 @@ pub(crate) async fn wait_for_snapshot(
 /// The chunk is empty at the end of the snapshot.
 #[utoipa::path(
     post, path = "/admin/v1/backup/pieces", operation_id = "readSnapshotChunk", tag = "backup",
+    security(("admin_token" = ["backup"])),
     request_body = SnapshotChunkRequest,
     responses(
         (status = 200, description = "The chunk", content_type = "application/octet-stream"),
@@ -90,6 +93,7 @@ pub(crate) async fn read_snapshot_chunk(
 /// The chunk is empty if the blob no longer exists.
 #[utoipa::path(
     post, path = "/admin/v1/backup/blobs", operation_id = "readBlobChunk", tag = "backup",
+    security(("admin_token" = ["backup"])),
     request_body = BlobChunkRef,
     responses(
         (status = 200, description = "The chunk", content_type = "application/octet-stream"),

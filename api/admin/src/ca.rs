@@ -53,6 +53,7 @@ impl ClusterCa {
 /// Check whether the cluster stores its CA.
 #[utoipa::path(
     get, path = "/admin/v1/authority", operation_id = "getCaStatus", tag = "certificates",
+    security(("admin_token" = ["viewer"])),
     responses(
         (status = 200, description = "The state of the CA", body = CaStatus),
         ClusterProblems,

@@ -7,18 +7,19 @@ use heliograph_admin_wire::{
     CountOutcome, DrainRequest, NodeInviteRequest, Outcome, QuotaRequest, SalvageRequest,
 };
 use heliograph_cluster_api::{
-    Setting,
+    Cluster, Setting,
     admin::{
         AdminCommand, AdminOutcome, ClockAction, ClusterAdmin, ClusterStatus, DeadLetterAction,
-        DeadLetterId, DesiredState, PendingIssues, SalvageReport,
+        DeadLetterId, DesiredState, DrainUntil, NodeState, PendingIssues, SalvageReport,
     },
     model::DeviceId,
 };
-use heliograph_server::{Json, Path, Problem, codes};
+use heliograph_server::{AuditDetails, Json, Path, Problem, codes};
 use http::request::Parts;
 use tokio::time::Instant;
 
 use crate::{
+    audit::values,
     backup::SNAPSHOT_TIMEOUT,
     deadline::deadline,
     error::{ChangeProblems, ClusterProblems, to_problem},
@@ -47,6 +48,7 @@ impl<S: Send + Sync> FromRequestParts<S> for NodeParam {
 /// Get the status of the nodes and Raft groups.
 #[utoipa::path(
     get, path = "/admin/v1/status", operation_id = "getClusterStatus", tag = "cluster",
+    security(("admin_token" = ["viewer"])),
     responses((status = 200, description = "The status", body = ClusterStatus), ClusterProblems),
 )]
 pub(crate) async fn status(State(admin): Admin) -> Result<Json<ClusterStatus>, Problem> {
@@ -68,8 +70,10 @@ pub(crate) async fn status(State(admin): Admin) -> Result<Json<ClusterStatus>, P
 )]
 pub(crate) async fn init(
     State(admin): Admin,
+    audit: AuditDetails,
     Json(initial): Json<DesiredState>,
 ) -> Result<Json<Outcome>, Problem> {
+    values::desired_state(&audit, &initial, false);
     execute(&*admin, AdminCommand::Init { initial }).await
 }
 
@@ -87,8 +91,11 @@ pub(crate) async fn init(
 pub(crate) async fn invite(
     State(admin): Admin,
     NodeParam(node): NodeParam,
-    Json(NodeInviteRequest { address, zone }): Json<NodeInviteRequest>,
+    audit: AuditDetails,
+    Json(request): Json<NodeInviteRequest>,
 ) -> Result<Json<Outcome>, Problem> {
+    audit.new_value(&request);
+    let NodeInviteRequest { address, zone } = request;
     execute(&*admin, AdminCommand::Invite { node, address, zone }).await
 }
 
@@ -115,6 +122,7 @@ pub(crate) async fn replace(
 /// The node keeps its replicas.
 #[utoipa::path(
     post, path = "/admin/v1/nodes/{node}/drain", operation_id = "drainNode", tag = "nodes",
+    security(("admin_token" = ["operator"])),
     params(NodeParam), request_body = Option<DrainRequest>,
     responses(
         (status = 200, description = "The change was accepted", body = Outcome),
@@ -124,15 +132,22 @@ pub(crate) async fn replace(
 pub(crate) async fn drain(
     State(admin): Admin,
     NodeParam(node): NodeParam,
+    audit: AuditDetails,
     request: Option<Json<Option<DrainRequest>>>,
 ) -> Result<Json<Outcome>, Problem> {
     let DrainRequest { until } = request.and_then(|Json(request)| request).unwrap_or_default();
+    let state = match until {
+        DrainUntil::Restart => NodeState::Restarting,
+        DrainUntil::Undrain => NodeState::Draining,
+    };
+    values::node_state(&*admin, &audit, node, state).await;
     execute(&*admin, AdminCommand::Drain { node, until }).await
 }
 
 /// Return a drained node to service.
 #[utoipa::path(
     post, path = "/admin/v1/nodes/{node}/undrain", operation_id = "undrainNode", tag = "nodes",
+    security(("admin_token" = ["operator"])),
     params(NodeParam),
     responses(
         (status = 200, description = "The change was accepted", body = Outcome),
@@ -142,7 +157,9 @@ pub(crate) async fn drain(
 pub(crate) async fn undrain(
     State(admin): Admin,
     NodeParam(node): NodeParam,
+    audit: AuditDetails,
 ) -> Result<Json<Outcome>, Problem> {
+    values::node_state(&*admin, &audit, node, NodeState::Active).await;
     execute(&*admin, AdminCommand::Undrain { node }).await
 }
 
@@ -160,7 +177,9 @@ pub(crate) async fn undrain(
 pub(crate) async fn remove(
     State(admin): Admin,
     NodeParam(node): NodeParam,
+    audit: AuditDetails,
 ) -> Result<Json<Outcome>, Problem> {
+    values::node_state(&*admin, &audit, node, NodeState::Leaving).await;
     execute(&*admin, AdminCommand::Remove { node }).await
 }
 
@@ -176,8 +195,10 @@ pub(crate) async fn remove(
 pub(crate) async fn salvage(
     State(admin): Admin,
     NodeParam(node): NodeParam,
+    audit: AuditDetails,
     Json(SalvageRequest { action }): Json<SalvageRequest>,
 ) -> Result<Json<SalvageReport>, Problem> {
+    audit.new_value(action);
     let deadline = Instant::now() + SNAPSHOT_TIMEOUT;
     let report = admin.salvage(node, action, deadline).await.map_err(to_problem)?;
     tracing::info!(node, ?action, ?report, "salvage finished");
@@ -187,6 +208,7 @@ pub(crate) async fn salvage(
 /// List dead letters and other issues that need an operator.
 #[utoipa::path(
     get, path = "/admin/v1/stuck", operation_id = "listPendingIssues", tag = "cluster",
+    security(("admin_token" = ["viewer"])),
     responses((status = 200, description = "The issues", body = PendingIssues), ClusterProblems),
 )]
 pub(crate) async fn pending_issues(State(admin): Admin) -> Result<Json<PendingIssues>, Problem> {
@@ -196,6 +218,7 @@ pub(crate) async fn pending_issues(State(admin): Admin) -> Result<Json<PendingIs
 /// Retry one dead letter or all of them.
 #[utoipa::path(
     post, path = "/admin/v1/stuck/{message}/repeat",
+    security(("admin_token" = ["operator"])),
     operation_id = "retryDeadLetters", tag = "cluster",
     params(("message" = String, Path, description = "An id, or `all`", example = "3-17")),
     responses(
@@ -206,9 +229,11 @@ pub(crate) async fn pending_issues(State(admin): Admin) -> Result<Json<PendingIs
 pub(crate) async fn retry_dead_letter(
     State(admin): Admin,
     Path(message): Path<String>,
+    audit: AuditDetails,
 ) -> Result<Json<CountOutcome>, Problem> {
-    let message = (message != "all").then(|| parse_number(&message)).transpose()?;
-    resolve_dead_letters(&*admin, message, DeadLetterAction::Retry).await
+    let id = (message != "all").then(|| parse_number(&message)).transpose()?;
+    audit.target(format_args!("dead letter {message}"));
+    resolve_dead_letters(&*admin, id, DeadLetterAction::Retry).await
 }
 
 /// Delete a dead letter.
@@ -223,8 +248,11 @@ pub(crate) async fn retry_dead_letter(
 pub(crate) async fn drop_dead_letter(
     State(admin): Admin,
     Path(message): Path<String>,
+    audit: AuditDetails,
 ) -> Result<Json<CountOutcome>, Problem> {
-    resolve_dead_letters(&*admin, Some(parse_number(&message)?), DeadLetterAction::Drop).await
+    let id = parse_number(&message)?;
+    audit.target(format_args!("dead letter {message}"));
+    resolve_dead_letters(&*admin, Some(id), DeadLetterAction::Drop).await
 }
 
 /// Stop repairing blobs that every replica has lost.
@@ -272,6 +300,7 @@ pub(crate) async fn reset_clock(State(admin): Admin) -> Result<Json<CountOutcome
 /// Distribute replicas and leaders evenly over the nodes.
 #[utoipa::path(
     post, path = "/admin/v1/rebalance", operation_id = "rebalance", tag = "cluster",
+    security(("admin_token" = ["operator"])),
     responses(
         (status = 200, description = "The change was accepted", body = Outcome),
         ChangeProblems,
@@ -297,8 +326,11 @@ pub(crate) async fn rebalance(State(admin): Admin) -> Result<Json<Outcome>, Prob
 pub(crate) async fn split_shard(
     State(admin): Admin,
     Path(shard): Path<String>,
+    audit: AuditDetails,
 ) -> Result<Json<Outcome>, Problem> {
-    execute(&*admin, AdminCommand::Split { shard: parse_number(&shard)? }).await
+    let shard = parse_number(&shard)?;
+    audit.target(format_args!("shard {shard}"));
+    execute(&*admin, AdminCommand::Split { shard }).await
 }
 
 /// Finish an upgrade.
@@ -326,14 +358,17 @@ pub(crate) async fn finish_upgrade(State(admin): Admin) -> Result<Json<Outcome>,
 )]
 pub(crate) async fn update_setting(
     State(admin): Admin,
+    audit: AuditDetails,
     Json(setting): Json<Setting>,
 ) -> Result<Json<Outcome>, Problem> {
+    values::setting(&*admin, &audit, &setting).await;
     execute(&*admin, AdminCommand::Set { setting }).await
 }
 
 /// Set the quotas of one device.
 #[utoipa::path(
     post, path = "/admin/v1/devices/quota", operation_id = "setDeviceQuota", tag = "devices",
+    security(("admin_token" = ["operator"])),
     request_body = QuotaRequest,
     responses(
         (status = 200, description = "The change was accepted", body = Outcome),
@@ -341,13 +376,16 @@ pub(crate) async fn update_setting(
     ),
 )]
 pub(crate) async fn set_quota(
-    State(admin): Admin,
+    State(cluster): State<Cluster>,
+    audit: AuditDetails,
     Json(QuotaRequest { device, quota }): Json<QuotaRequest>,
 ) -> Result<Json<Outcome>, Problem> {
     let device = DeviceId::new(&device).map_err(|error| {
         Problem::from(codes::BAD_JSON).detail(format!("Invalid device: {error}."))
     })?;
-    execute(&*admin, AdminCommand::SetQuota { device, quota }).await
+    audit.identity(device.as_str());
+    audit.change(cluster.relay.quota(&device), quota);
+    execute(&*cluster.admin, AdminCommand::SetQuota { device, quota }).await
 }
 
 async fn resolve_dead_letters(

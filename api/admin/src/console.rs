@@ -1,7 +1,7 @@
 //! The web console on the admin port, which shows cluster health and suggests fixes.
 //!
 //! The console is a set of static files embedded in the binary. It calls the same API as
-//! `heliograph cluster`, with a token that the user enters.
+//! `heliograph cluster`, with a token that the user enters or with a single sign-on session.
 
 use bytes::Bytes;
 use heliograph_cluster_api::settings::{Allowed, DEFINITIONS};
@@ -21,6 +21,7 @@ const FILES: &[(&str, &[u8])] = files! {
     "dead-letters.js" "desired.js" "devices.js" "elements.js" "findings.js" "format.js" "groups.js"
     "maintenance.js" "moves.js" "node-state.js" "nodes.js" "settings.js" "shards.js" "verdict.js"
     "chart.js" "node-rows.js" "traffic.js"
+    "session.js" "tokens.js"
 };
 
 /// Serves the console's static files. They contain no secrets, so no token is required.

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use axum::extract::State;
 use heliograph_admin_wire::ApplyRequest;
 use heliograph_cluster_api::admin::{ApplyReport, ClusterAdmin};
-use heliograph_server::{Json, Problem, codes};
+use heliograph_server::{AuditDetails, Json, Problem, codes};
 
 use crate::{
+    audit::values,
     deadline::deadline,
     error::{ChangeProblems, to_problem},
 };
@@ -26,9 +27,12 @@ use crate::{
 )]
 pub(crate) async fn apply(
     State(admin): State<Arc<dyn ClusterAdmin>>,
+    audit: AuditDetails,
     Json(ApplyRequest { desired, dry_run }): Json<ApplyRequest>,
 ) -> Result<Json<ApplyReport>, Problem> {
+    values::desired_state(&audit, &desired, dry_run);
     let report = admin.apply(desired, dry_run, deadline()).await.map_err(to_problem)?;
+    values::applied_changes(&audit, &report.changes);
     if report.stored {
         // Log no values, because some settings contain the addresses of clients.
         let changed = Vec::from_iter(report.changes.iter().map(|change| &change.key));

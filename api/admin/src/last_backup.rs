@@ -42,6 +42,7 @@ fn last_backup(txn: &mut Transaction<'_>) -> Result<Option<BackupRow>, TxnError>
 /// `heliograph backup` sends this request automatically.
 #[utoipa::path(
     post, path = "/admin/v1/backup", operation_id = "recordBackup", tag = "backup",
+    security(("admin_token" = ["backup"])),
     request_body = CompletedBackup,
     responses(
         (status = 200, description = "The change was accepted", body = Outcome),
@@ -63,6 +64,7 @@ pub(crate) async fn record(
 /// Get the most recent backup.
 #[utoipa::path(
     get, path = "/admin/v1/backup", operation_id = "getLastBackup", tag = "backup",
+    security(("admin_token" = ["viewer"])),
     responses((status = 200, description = "The last backup", body = LastBackup), ClusterProblems),
 )]
 pub(crate) async fn read(State(entities): State<Entities>) -> Result<Json<LastBackup>, Problem> {

@@ -1,12 +1,15 @@
 //! The admin API: JSON over HTTP on a separate port, authenticated by a bearer token.
 //!
-//! - `routes`: routes, authentication and rate limits.
+//! - `routes`: the list of routes.
+//! - `authorizer`: authentication, roles and rate limits.
+//! - `credentials` and `identity_routes`: named tokens and console sessions.
+//! - `oidc` and `cookies`: single sign-on for the console.
 //! - `cluster`: the cluster's status and the changes to it.
 //! - `console`: the web console, served on the same port.
 //! - `backup` and `last_backup`: backup endpoints and the time of the last backup.
 //! - `audit`: the audit log.
 //! - [`ClusterCa`]: the CA that nodes use to renew their certificates.
-//! - [`AdminToken`]: the token that operators authenticate with.
+//! - [`AdminToken`]: the token from `admin.token-file`, which works without a quorum.
 //!
 //! The endpoints are documented in `docs/reference/admin-http.md`, and in the OpenAPI document that
 //! the admin port serves at `/openapi.json`.
@@ -52,19 +55,26 @@
 //! ```
 
 mod audit;
+mod authorizer;
 mod backup;
 mod ca;
 mod cluster;
 mod console;
+mod cookies;
+mod credentials;
 mod deadline;
 mod desired;
 mod error;
+mod identity_routes;
 mod last_backup;
 mod metrics;
+mod oidc;
 mod routes;
 mod token;
 
+pub use audit::AuditOutput;
 pub use ca::ClusterCa;
 pub use metrics::METRICS;
+pub use oidc::OidcConfig;
 pub use routes::{AdminFrontend, entity_handlers};
 pub use token::{AdminToken, AdminTokenError};

@@ -66,7 +66,10 @@ pub use device_link::{LinkCode, ParseLinkCodeError};
 pub use endpoint::{Endpoint, EndpointError};
 pub use error::{ApiError, ClientError};
 pub use files::FileUpload;
-pub use heliograph_admin_wire::{AuditEntry, Completion, CountOutcome, Outcome};
+pub use heliograph_admin_wire::{
+    AuditCategory, AuditEntry, AuditQuery, AuditResult, Caller, Completion, CountOutcome,
+    CreatedToken, Outcome, Role, TokenInfo, TokenRequest,
+};
 pub use mesh_user::{MeshUser, RadioMessage};
 pub use rest::{Client, ClientConfig};
 pub use retry::{retry_with_failover, send_until_accepted};

@@ -169,6 +169,7 @@ pub(crate) struct AddParams {
 /// List the users that were added to the Mosaic server
 #[utoipa::path(
     get, path = "/admin/v1/mosaic/users", tag = TAG, params(ListParams),
+    security(("admin_token" = ["operator"])),
     responses((status = 200, description = "One page.", body = MosaicUserPage), AdminProblems),
 )]
 pub(crate) async fn list_mosaic_users(
@@ -200,6 +201,7 @@ pub(crate) async fn list_mosaic_users(
 /// user was already added, only the expiry time changes.
 #[utoipa::path(
     put, path = "/admin/v1/mosaic/users/{key}", tag = TAG, params(UserPath, AddParams),
+    security(("admin_token" = ["operator"])),
     responses((status = 200, description = "The user is added.", body = MosaicOutcome), AdminProblems),
 )]
 pub(crate) async fn add_mosaic_user(
@@ -236,6 +238,7 @@ pub(crate) async fn add_mosaic_user(
 /// data is kept.
 #[utoipa::path(
     delete, path = "/admin/v1/mosaic/users/{key}", tag = TAG, params(UserPath),
+    security(("admin_token" = ["operator"])),
     responses((status = 200, description = "The user is removed.", body = MosaicOutcome), AdminProblems),
 )]
 pub(crate) async fn remove_mosaic_user(

@@ -314,6 +314,7 @@ impl UsageService {
 /// Repeat it with the same conditions and the new cursor until `next` is null.
 #[utoipa::path(
     get, path = "/admin/v1/mosaic/usage", tag = TAG, params(SelectorParams),
+    security(("admin_token" = ["operator"])),
     responses((status = 200, description = "One page.", body = MosaicUsagePage), AdminProblems),
 )]
 pub(crate) async fn get_mosaic_usage(

@@ -17,6 +17,8 @@ crate::codes! {
     ADDRESS_NOT_ALLOWED = 403 "address_not_allowed", "Metrics are restricted to monitoring networks",
         "Connect from a network listed in the setting `metrics.allowed-cidrs`, or read the \
          metrics from the node's separate port for health checks.";
+    /// The caller's role does not allow this request to the admin API.
+    ACCESS_DENIED = 403 "access_denied", "Your role does not allow this request", "Use a token with the role that the admin API reference names for this endpoint.";
     /// An operator has banned the device.
     DEVICE_BANNED = 403 "device_banned", "The device is banned", "Contact the operator of this relay.";
     /// An operator has banned the client's IP address.

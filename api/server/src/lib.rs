@@ -92,13 +92,14 @@ pub use heliograph_cluster_api::{ParseSubnetError, Subnet};
 #[doc(hidden)]
 pub use http::openapi::{Responses, problem_responses};
 pub use http::{
+    audit::{AuditDetails, AuditEvent, AuditFields},
     bearer::{BearerToken, bearer_token},
     client::ClientContext,
     extract::{IdempotencyHeader, Json, Path, Query},
     html::{page_response, preferred_language},
     json_numbers::exact_integer,
     request_body::{RequestBody, check_content_length, has_body},
-    routes::{AuditEvent, DuplicateRegistration, Routes},
+    routes::{DuplicateRegistration, GuardFuture, Operation, Routes},
     upgrade::UpgradeRequest,
 };
 pub use limits::{

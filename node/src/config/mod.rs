@@ -12,6 +12,7 @@ mod location;
 mod mesh;
 mod mosaic;
 mod network;
+mod oidc;
 #[cfg(test)]
 mod reference;
 mod schema;
@@ -44,6 +45,7 @@ pub(crate) use self::{
     load::load,
     mesh::{BillingSection, ChannelSection, IssuerSection, MeshSection},
     mosaic::MosaicSection,
+    oidc::OidcSection,
     schema::SCHEMA,
     storage::StorageSection,
     telemetry::{LogFormat, LogSection, TracesSection, parse_log_filter},
@@ -496,13 +498,20 @@ pub(crate) struct AdminSection {
     /// `client.certificate-file`, or else with the node's peer certificate.
     #[default((Ipv4Addr::LOCALHOST, 7401).into())]
     pub(crate) listen: SocketAddr,
-    /// File with the admin token: one line of at least 32 characters. The admin API is disabled if
-    /// unset.
+    /// File with the admin token: one line of at least 32 characters. This token has the role
+    /// `admin` and works without a quorum. The admin API is disabled if unset.
     pub(crate) token_file: Option<PathBuf>,
     /// Whether the admin API uses plain HTTP even if `admin.listen` is not a loopback address.
     /// Enable it only in a container, and publish the container's admin port only on the host's
     /// loopback address.
     pub(crate) allow_plaintext: bool,
+    /// Networks of the proxies in front of the admin API. For their requests, the audit log and the
+    /// rate limits use the client address from the `Forwarded` or `X-Forwarded-For` header.
+    #[default(Subnet::LOOPBACK.to_vec())]
+    pub(crate) trusted_proxies: Vec<Subnet>,
+    /// Settings for [single sign-on](../guides/access.md#set-up-single-sign-on) to the console. They
+    /// must be the same on every node.
+    pub(crate) oidc: OidcSection,
 }
 
 impl AdminSection {

@@ -332,6 +332,7 @@ pub(super) fn server_config(config: &Config, acme: Option<&AcmeFrontend>) -> ser
     client_listener.proxy_protocol = config.proxy_protocol_config();
     let admin_listener = config.admin.token_file.as_ref().map(|_| ListenerConfig {
         proxy_protocol: config.proxy_protocol_config(),
+        trusted_proxies: config.admin.trusted_proxies.clone(),
         ..ListenerConfig::internal(config.admin.listen, admin_security(config, acme))
     });
     server::ServerConfig {

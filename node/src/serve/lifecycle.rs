@@ -176,9 +176,9 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
     // Opening the stores can be slow. First run the quick steps that often fail, such as building
     // the frontends and binding the peer port, so that their errors appear early.
     let acme = frontends::build_acme(config)?;
-    let frontends = frontends::build(config, recorder.clone(), acme.clone(), || {
-        components::client_security(config, acme.as_ref())
-    })?;
+    let security = || components::client_security(config, acme.as_ref());
+    let audit = telemetry::write_audit_line;
+    let frontends = frontends::build(config, recorder.clone(), acme.clone(), security, audit)?;
     let owned_config = config.clone();
     let data_dir =
         disk_recovery::open_when_healthy(config, move || components::open_data_dir(&owned_config))

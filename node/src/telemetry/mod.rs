@@ -4,7 +4,11 @@ mod log_writer;
 pub(crate) mod metrics;
 pub(crate) mod traces;
 
-use std::{io::IsTerminal as _, time::Duration};
+use std::{
+    io::{IsTerminal as _, Write as _},
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use tracing_subscriber::{
@@ -47,6 +51,10 @@ const SIZE_BUCKETS: [f64; 10] = [
 const COUNT_BUCKETS: [f64; 11] =
     [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1_024.0];
 
+/// The writer of standard error, which log lines and audit records share.
+static STDERR: LazyLock<Arc<log_writer::LogWriter>> =
+    LazyLock::new(|| log_writer::LogWriter::spawn(std::io::stderr()));
+
 /// A handle for changing the log filter at run time.
 pub(crate) struct LogLevelHandle(reload::Handle<Targets, Registry>);
 
@@ -66,14 +74,19 @@ pub(crate) fn init_logging(config: &LogSection) -> LogLevelHandle {
     let filter = parse_log_filter(&config.level)
         .expect("the configuration was validated when it was loaded");
     let (filter, handle) = reload::Layer::new(filter);
-    let layer = tracing_subscriber::fmt::layer()
-        .with_writer(log_writer::LogWriter::spawn(std::io::stderr()));
+    let layer = tracing_subscriber::fmt::layer().with_writer(Arc::clone(&STDERR));
     let layer = match config.format {
         LogFormat::Json => layer.json().boxed(),
         LogFormat::Text => layer.with_ansi(std::io::stderr().is_terminal()).boxed(),
     };
     tracing_subscriber::registry().with(layer.with_filter(filter)).init();
     LogLevelHandle(handle)
+}
+
+/// Writes an audit record to standard error, regardless of the log level and the log format.
+pub(crate) fn write_audit_line(line: &str) {
+    // The writer only queues the line, which cannot fail.
+    let _ = (&**STDERR).write_all(format!("{line}\n").as_bytes());
 }
 
 /// Installs the global metrics recorder.

@@ -64,7 +64,15 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("heliograph-acme", &["heliograph-cluster-api", "heliograph-egress", "heliograph-server"]),
-    ("heliograph-admin", &["heliograph-admin-wire", "heliograph-cluster-api", "heliograph-server"]),
+    (
+        "heliograph-admin",
+        &[
+            "heliograph-admin-wire",
+            "heliograph-cluster-api",
+            "heliograph-egress",
+            "heliograph-server",
+        ],
+    ),
     ("heliograph-admin-wire", &["heliograph-cluster-api"]),
     (
         "heliograph-mesh",

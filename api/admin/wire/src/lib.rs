@@ -3,14 +3,22 @@
 //! Types that the cluster itself produces, such as its status, are in
 //! [`heliograph_cluster_api::admin`]. Each frontend defines the types of its own admin routes.
 
+mod audit;
+mod identity;
+
 use std::fmt;
 
 use heliograph_cluster_api::{
     Quota,
-    admin::{BackupSnapshot, DesiredState, DrainUntil, NodeNumber, SalvageAction},
+    admin::{BackupSnapshot, DesiredState, DrainUntil, SalvageAction},
 };
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
+
+pub use self::{
+    audit::{AuditCategory, AuditEntries, AuditEntry, AuditQuery, AuditResult},
+    identity::{Caller, CreatedToken, ParseRoleError, Role, TokenInfo, TokenList, TokenRequest},
+};
 
 /// Whether an accepted change is complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -162,28 +170,4 @@ pub struct CaStatus {
     /// `true` if the CA is stored, so that nodes renew their own certificates.
     #[serde(rename = "is_kept")]
     pub is_stored: bool,
-}
-
-/// The most recent changes that operators requested.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct AuditEntries {
-    /// At most 500 entries, newest first.
-    pub entries: Vec<AuditEntry>,
-}
-
-/// An operator request recorded in the audit log.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct AuditEntry {
-    /// The time of the request, in Unix seconds.
-    #[schema(examples(1_798_761_600))]
-    pub time: u64,
-    /// The short name of the requested operation.
-    #[schema(examples("drain"))]
-    pub action: String,
-    /// The node that the request acted on, if it acted on one node.
-    #[schema(value_type = Option<u16>)]
-    pub node: Option<NodeNumber>,
-    /// The HTTP status of the response, or null if the client disconnected first.
-    #[schema(examples(200))]
-    pub status: Option<u16>,
 }

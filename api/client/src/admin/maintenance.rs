@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use heliograph_admin_wire::{AuditEntries, AuditEntry, CaRequest, CaStatus, CompletedBackup};
+use heliograph_admin_wire::{
+    AuditEntries, AuditEntry, AuditQuery, AuditResult, CaRequest, CaStatus, CompletedBackup,
+};
 use http::Method;
 
 use crate::{AdminClient, ClientError, rest::parse};
@@ -52,14 +54,26 @@ impl AdminClient {
         self.call_json(Method::POST, "/admin/v1/backup", &request, Duration::ZERO).await.map(drop)
     }
 
-    /// Returns recent audit log entries, newest first.
+    /// Returns the newest audit log entries that match `query`, newest first.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
-    pub async fn audit_log(&self) -> Result<Vec<AuditEntry>, ClientError> {
-        let path = "/admin/v1/audit";
+    pub async fn audit_log(&self, query: AuditQuery) -> Result<Vec<AuditEntry>, ClientError> {
+        let parameters = [
+            query.category.map(|category| format!("category={}", category.name())),
+            query.before.map(|before| format!("before={before}")),
+            query.limit.map(|limit| format!("limit={limit}")),
+        ];
+        let parameters: Vec<_> = parameters.into_iter().flatten().collect();
+        let path = format!("/admin/v1/audit?{}", parameters.join("&"));
         let response =
-            self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?;
-        parse(&response).map(|AuditEntries { entries }| entries)
+            self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?;
+        let AuditEntries { mut entries } = parse(&response)?;
+        // A node of release 0.2 reports only the status.
+        for entry in entries.iter_mut().filter(|entry| entry.position == 0) {
+            entry.result = AuditResult::of_status(entry.status);
+            entry.target = entry.node.map(|node| format!("node {node}"));
+        }
+        Ok(entries)
     }
 }

@@ -1,6 +1,7 @@
 //! Client for a node's admin API.
 
 mod devices;
+mod identity;
 pub(crate) mod maintenance;
 mod mesh;
 pub(crate) mod mosaic;
@@ -66,8 +67,8 @@ pub enum NodeChange {
 }
 
 impl AdminClient {
-    /// Creates a client for the admin API at `url`, such as `http://127.0.0.1:7401`. `token` is the
-    /// content of the node's `admin.token-file`.
+    /// Creates a client for the admin API at `url`, such as `http://127.0.0.1:7401`. `token` is a
+    /// named token, or the content of the node's `admin.token-file`.
     ///
     /// # Errors
     /// Returns an error if the URL or the root certificates are invalid.

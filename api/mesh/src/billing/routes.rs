@@ -314,6 +314,7 @@ pub(crate) async fn on_btcpay_webhook(
 /// Lists the orders whose payment is incomplete or too high.
 #[utoipa::path(
     get, path = "/admin/v1/mesh/orders", tag = "Mesh", operation_id = "mesh_list_orders",
+    security(("admin_token" = ["operator"])),
     responses((status = 200, description = "The orders", body = OrderList), codes::UNAVAILABLE),
 )]
 pub(crate) async fn list_orders(

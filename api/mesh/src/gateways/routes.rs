@@ -17,7 +17,7 @@ use heliograph_mesh_wire::{
         NodeIdRequest, Outcome,
     },
 };
-use heliograph_server::{Json, Problem};
+use heliograph_server::{AuditDetails, Json, Problem};
 
 use super::{diagnosis::GatewayFacts, jobs_and_neighbors, link_reports};
 use crate::{
@@ -93,9 +93,11 @@ impl GatewayService {
 )]
 pub(crate) async fn add_gateway(
     State(service): State<Arc<GatewayService>>,
+    audit: AuditDetails,
     Json(NodeIdRequest { node_id }): Json<NodeIdRequest>,
 ) -> Result<Json<GatewayCredentials>, Problem> {
     let number = parse_node_id("node_id", &node_id)?;
+    audit.identity(&node_id);
     let mut password = [0; PASSWORD_BYTES];
     service.cluster.env.entropy.fill(&mut password);
     let password = hex::encode(password);
@@ -148,6 +150,7 @@ pub(crate) async fn remove_gateway(
 /// A paused gateway still receives packets.
 #[utoipa::path(
     put, path = "/admin/v1/mesh/gateways/{node_id}/pause", tag = "Mesh",
+    security(("admin_token" = ["operator"])),
     operation_id = "mesh_pause_gateway",
     params(NodePath),
     request_body = GatewayPauseRequest,
@@ -159,8 +162,10 @@ pub(crate) async fn remove_gateway(
 pub(crate) async fn set_gateway_paused(
     State(service): State<Arc<GatewayService>>,
     NodePath(number): NodePath,
+    audit: AuditDetails,
     Json(GatewayPauseRequest { is_paused }): Json<GatewayPauseRequest>,
 ) -> Result<Json<Outcome>, Problem> {
+    audit.new_value(if is_paused { "paused" } else { "active" });
     let pause = |txn: &mut Transaction<'_>| jobs_and_neighbors::set_paused(txn, is_paused);
     service.cluster.transact(&gateway_entity(number), pause).await?;
     tracing::info!(is_paused, "gateway pause state changed");
@@ -170,6 +175,7 @@ pub(crate) async fn set_gateway_paused(
 /// Lists the gateways that have a password or have logged in.
 #[utoipa::path(
     get, path = "/admin/v1/mesh/gateways", tag = "Mesh", operation_id = "mesh_list_gateways",
+    security(("admin_token" = ["viewer"])),
     responses((status = 200, description = "The gateways", body = GatewayList), codes::UNAVAILABLE),
 )]
 pub(crate) async fn list_gateways(
@@ -189,6 +195,7 @@ pub(crate) async fn list_gateways(
 /// Returns the status of one gateway, with a diagnosis.
 #[utoipa::path(
     get, path = "/admin/v1/mesh/gateways/{node_id}", tag = "Mesh",
+    security(("admin_token" = ["viewer"])),
     operation_id = "mesh_get_gateway",
     params(NodePath),
     responses(

@@ -335,6 +335,7 @@ pub(crate) async fn delete_message(
 /// Returns the delivery status of an account's message, without its content.
 #[utoipa::path(
     get, path = "/admin/v1/mesh/accounts/{account}/messages/{message_id}", tag = "Mesh",
+    security(("admin_token" = ["operator"])),
     operation_id = "mesh_get_message_status",
     params(
         ("account", description = "The account id, or the `sub` claim of an external token"),

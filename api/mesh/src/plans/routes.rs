@@ -11,7 +11,7 @@ use heliograph_mesh_wire::{
         PlanMember, PlanMemberList, RefundRequest,
     },
 };
-use heliograph_server::{IdempotencyHeader, Json, Path, Problem};
+use heliograph_server::{AuditDetails, IdempotencyHeader, Json, Path, Problem};
 
 use super::{
     catalog::PlanCatalog,
@@ -165,8 +165,10 @@ pub(crate) async fn remove_member(
 pub(crate) async fn grant_plan(
     State(service): State<Arc<PlanService>>,
     idempotency: IdempotencyHeader,
+    audit: AuditDetails,
     Json(GrantRequest { account, plan, months }): Json<GrantRequest>,
 ) -> Result<Json<GrantResponse>, Problem> {
+    audit.identity(&account);
     let account_name = service.accounts.resolve_account_or_subject(&account).await?;
     if service.plans.by_name(&plan).is_none() {
         let names: Vec<_> = service.plans.0.iter().map(|plan| plan.name.as_str()).collect();
@@ -183,6 +185,7 @@ pub(crate) async fn grant_plan(
             format!("must be 1 to {MAX_GRANT_MONTHS}"),
         ));
     }
+    audit.new_value(serde_json::json!({ "plan": plan, "months": months }));
     let apply = |txn: &mut Transaction<'_>| grants::grant_plan(txn, &plan, months);
     // Use the request's idempotency key, so that a retry of the request does not grant the plan
     // twice.
@@ -200,6 +203,7 @@ pub(crate) async fn grant_plan(
 /// Adds messages back to an account's quota for the current period.
 #[utoipa::path(
     post, path = "/admin/v1/mesh/refunds", tag = "Mesh", operation_id = "mesh_refund_messages",
+    security(("admin_token" = ["operator"])),
     params(IdempotencyHeader),
     request_body = RefundRequest,
     responses(
@@ -210,8 +214,11 @@ pub(crate) async fn grant_plan(
 pub(crate) async fn refund_messages(
     State(service): State<Arc<PlanService>>,
     idempotency: IdempotencyHeader,
+    audit: AuditDetails,
     Json(RefundRequest { account, messages }): Json<RefundRequest>,
 ) -> Result<Json<Outcome>, Problem> {
+    audit.identity(&account);
+    audit.new_value(serde_json::json!({ "messages": messages }));
     let account_name = service.accounts.resolve_account_or_subject(&account).await?;
     let apply = |txn: &mut Transaction<'_>| quota::refund_messages(txn, messages);
     let (idempotency_key, deadline) =

@@ -122,6 +122,7 @@ pub(crate) async fn list_webhooks(
 /// Lists the failing and disabled webhooks of all accounts.
 #[utoipa::path(
     get, path = "/admin/v1/mesh/webhooks", tag = "Mesh",
+    security(("admin_token" = ["operator"])),
     operation_id = "mesh_list_failing_webhooks",
     responses(
         (status = 200, description = "The webhooks", body = FailingWebhookList),

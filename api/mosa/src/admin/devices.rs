@@ -9,7 +9,7 @@ use heliograph_cluster_api::{
     model::DeviceId,
 };
 use heliograph_mosa_wire::admin::{AdminDeviceInfo, BanOutcome, BanRequest, DeviceList};
-use heliograph_server::{Json, Problem};
+use heliograph_server::{AuditDetails, Json, Problem};
 use tokio::time::Instant;
 
 use crate::{
@@ -106,6 +106,7 @@ impl DeviceAdminService {
 /// List registered devices by pseudonym.
 #[utoipa::path(
     get, path = "/admin/v1/devices", tag = "Devices",
+    security(("admin_token" = ["operator"])),
     params(
         ("names" = Option<bool>, Query, description = "Whether to include the device ids"),
         ("after" = Option<String>, Query, description = "The `next` value of the previous page"),
@@ -146,6 +147,7 @@ pub(crate) async fn list_devices(
 /// Get the state and storage usage of one device.
 #[utoipa::path(
     get, path = "/admin/v1/devices/by-id/{device}", tag = "Devices",
+    security(("admin_token" = ["operator"])),
     params(("device" = DeviceId, Path, description = "The id of the device")),
     responses(
         (status = 200, body = AdminDeviceInfo, description = "The device"),
@@ -165,6 +167,7 @@ pub(crate) async fn get_device(
 /// A ban revokes the API keys of the device, and deletes the messages and files that it has sent.
 #[utoipa::path(
     post, path = "/admin/v1/devices/ban", tag = "Devices",
+    security(("admin_token" = ["operator"])),
     responses(
         (status = 200, body = BanOutcome, description = "The change is in effect"),
         codes::BAD_JSON, codes::NOT_FOUND, codes::UNAVAILABLE,
@@ -172,10 +175,13 @@ pub(crate) async fn get_device(
 )]
 pub(crate) async fn ban_device(
     State(service): State<Arc<DeviceAdminService>>,
+    audit: AuditDetails,
     Json(request): Json<BanRequest>,
 ) -> Result<Json<BanOutcome>, Problem> {
     let (device, banned) = (parse_admin_device(&request.device)?, request.banned);
-    service.require_device(&device).await?;
+    audit.identity(device.as_str());
+    let state = |is_banned| if is_banned { "banned" } else { "allowed" };
+    audit.change(state(service.require_device(&device).await?.is_banned), state(banned));
     let deadline = Instant::now() + BAN_TIMEOUT;
     let dropped = service.relay.set_banned(&device, banned, deadline).await?;
     let files = service.sent_files.ban_files(&device, banned, deadline).await?;

@@ -9,7 +9,7 @@ use axum::extract::State;
 use futures_util::{StreamExt as _, stream};
 use heliograph_cluster_api::{Auth, Cluster, RelayError, model::DeviceId};
 use heliograph_mosa_wire::admin::{ImportOutcome, ImportRequest, ImportedDevice, RejectedImport};
-use heliograph_server::{Json, Problem};
+use heliograph_server::{AuditDetails, Json, Problem};
 
 use crate::{
     auth::{
@@ -100,9 +100,11 @@ impl ImportService {
 )]
 pub(crate) async fn import_devices(
     State(service): State<Arc<ImportService>>,
+    audit: AuditDetails,
     Json(request): Json<ImportRequest>,
 ) -> Result<Json<ImportOutcome>, Problem> {
     let (service, devices) = (&*service, request.devices);
+    audit.new_value(serde_json::json!({ "devices": devices.len() }));
     if devices.len() > MAX_IMPORT_DEVICES {
         let detail = format!("must contain at most {MAX_IMPORT_DEVICES} devices per request");
         return Err(vec![field_error("devices", "too_many", detail)].into());

@@ -120,6 +120,7 @@ impl ApprovalQueue {
 /// Replies need approval only if `mosaic.inbox` is `moderated`.
 #[utoipa::path(
     get, path = "/admin/v1/mosaic/unapproved", tag = TAG,
+    security(("admin_token" = ["operator"])),
     responses((status = 200, description = "The queue.", body = UnapprovedRecords), codes::UNAVAILABLE),
 )]
 pub(crate) async fn list_unapproved_mosaic_records(
@@ -150,6 +151,7 @@ pub(crate) async fn list_unapproved_mosaic_records(
 /// Make a Mosaic reply public
 #[utoipa::path(
     post, path = "/admin/v1/mosaic/unapproved/{key}/approve", tag = TAG, params(TargetPath),
+    security(("admin_token" = ["operator"])),
     responses((status = 200, description = "Approved.", body = MosaicOutcome), DecisionProblems),
 )]
 pub(crate) async fn approve_mosaic_record(
@@ -164,6 +166,7 @@ pub(crate) async fn approve_mosaic_record(
 /// Only its author and the users that it notifies can read it.
 #[utoipa::path(
     post, path = "/admin/v1/mosaic/unapproved/{key}/decline", tag = TAG, params(TargetPath),
+    security(("admin_token" = ["operator"])),
     responses((status = 200, description = "Declined.", body = MosaicOutcome), DecisionProblems),
 )]
 pub(crate) async fn decline_mosaic_record(

@@ -11,7 +11,7 @@ use heliograph_mosaic_wire::{
         MosaicOutcome,
     },
 };
-use heliograph_server::{FieldError, Json, Problem, Query, codes};
+use heliograph_server::{AuditDetails, FieldError, Json, Problem, Query, codes};
 use serde::Deserialize;
 use tokio::time::sleep;
 use utoipa::IntoParams;
@@ -169,14 +169,17 @@ impl ModerationService {
 /// stored data is also deleted permanently, which can take several minutes.
 #[utoipa::path(
     put, path = "/admin/v1/mosaic/hidden/{key}", tag = TAG, params(TargetPath),
+    security(("admin_token" = ["operator"])),
     request_body = HideRequest,
     responses((status = 200, description = "The data is hidden.", body = MosaicOutcome), AdminProblems, codes::BAD_JSON),
 )]
 pub(crate) async fn hide_mosaic_data(
     State(service): State<Arc<ModerationService>>,
     target: ModerationTarget,
+    audit: AuditDetails,
     Json(HideRequest { reason, remove }): Json<HideRequest>,
 ) -> Result<Json<MosaicOutcome>, Problem> {
+    audit.new_value(if remove { "removed" } else { "hidden" });
     if reason.is_empty() || reason.chars().count() > MAX_REASON_CHARS {
         let detail = format!("must have 1 to {MAX_REASON_CHARS} characters").into();
         return Err(vec![FieldError { field: "reason", code: "invalid", detail }].into());
@@ -211,6 +214,7 @@ pub(crate) async fn hide_mosaic_data(
 /// Data that was deleted is not restored.
 #[utoipa::path(
     delete, path = "/admin/v1/mosaic/hidden/{key}", tag = TAG, params(TargetPath),
+    security(("admin_token" = ["operator"])),
     responses((status = 200, description = "The data is not hidden.", body = MosaicOutcome), AdminProblems),
 )]
 pub(crate) async fn unhide_mosaic_data(
@@ -228,6 +232,7 @@ pub(crate) async fn unhide_mosaic_data(
 /// List the hidden Mosaic users, records, kinds and blobs
 #[utoipa::path(
     get, path = "/admin/v1/mosaic/hidden", tag = TAG, params(BlocklistParams),
+    security(("admin_token" = ["operator"])),
     responses((status = 200, description = "One page.", body = MosaicBlocklist), AdminProblems),
 )]
 pub(crate) async fn list_hidden_mosaic_data(
@@ -256,6 +261,7 @@ pub(crate) async fn list_hidden_mosaic_data(
 /// List the actions of Mosaic moderators
 #[utoipa::path(
     get, path = "/admin/v1/mosaic/log", tag = TAG, params(LogParams),
+    security(("admin_token" = ["operator"])),
     responses((status = 200, description = "One page.", body = ModerationLogPage), AdminProblems),
 )]
 pub(crate) async fn list_mosaic_moderation_log(

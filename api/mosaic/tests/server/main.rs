@@ -68,7 +68,7 @@ impl Frontend for NoAdminAuth {
     }
 
     fn register(self: Box<Self>, _: &FrontendContext, builder: &mut ServerBuilder<'_>) {
-        builder.routes(Port::Admin).guard(&Arc::new(()), |(), _| Ok(()));
+        builder.routes(Port::Admin).guard(&Arc::new(()), |_, _, _| Box::pin(async { Ok(()) }));
     }
 }
 

@@ -79,6 +79,11 @@ impl ClientContext {
         self.0.listener.client_addr_for_ip(address).with_ambiguous(is_ambiguous)
     }
 
+    /// Returns the client's exact IP address, from the same source as [`ClientContext::addr`].
+    pub(crate) fn ip(&self) -> IpAddr {
+        self.0.rate_limit_ip.0
+    }
+
     /// Returns the scheme and host that the client used, for building URLs in responses.
     pub fn origin(&self) -> &Origin {
         &self.0.origin

@@ -21,8 +21,9 @@ use tower_http::cors::{AllowHeaders, Any, CorsLayer};
 use crate::{
     ConnectionContext, Problem, Scheme, codes,
     http::{
+        audit::{AuditDetails, AuditEvent, AuditFields, truncate_name},
         client::ClientContext,
-        routes::{AuditEvent, AuditSink, PortRoutes, Resource},
+        routes::{AuditSink, Operation, PortRoutes, Resource},
         standard_headers::{self, Preconditions},
         upgrade::{self, PendingUpgrade, UpgradeRequest},
     },
@@ -38,6 +39,9 @@ const EXPOSED_HEADERS: &str = "Retry-After, RateLimit, RateLimit-Policy, WWW-Aut
                                Accept-Ranges, Content-Disposition, Content-Range, ETag";
 /// Time for which a browser may cache a CORS preflight response. No browser allows more.
 const PREFLIGHT_MAX_AGE: Duration = Duration::from_secs(24 * 60 * 60);
+/// Stands for a method that a path does not declare. The router could still have a handler for it,
+/// so the guard must treat it like any operation without a role.
+static UNDECLARED: Operation = Operation { id: String::new(), role: None };
 
 /// The HTTP service of one listener.
 pub(crate) struct Dispatcher {
@@ -122,12 +126,13 @@ fn collapse_slashes(request: &mut Request) {
 /// Sends an audit event when dropped, so that canceled requests are recorded too.
 struct AuditGuard<'a> {
     sink: &'a AuditSink,
-    event: AuditEvent,
+    event: AuditEvent<'a>,
+    details: AuditDetails,
 }
 
 impl Drop for AuditGuard<'_> {
     fn drop(&mut self) {
-        (self.sink)(self.event);
+        (self.sink)(AuditEvent { fields: self.details.take(), ..self.event.clone() });
     }
 }
 
@@ -138,8 +143,9 @@ async fn around(State(policy): State<Arc<Policy>>, request: Request, next: Next)
     let client = ClientContext::of(&parts.extensions).clone();
     let path = parts.extensions.get::<MatchedPath>();
     let resource = path.and_then(|path| policy.routes.resources.get(path.as_str()));
-    let mut audit_guard = policy.audit_guard(resource, &mut parts).await;
-    let mut response = match policy.admit(resource, &parts, &client) {
+    let mut audit_guard = policy.audit_guard(resource, &mut parts, &client).await;
+    let authorized = policy.authorize(resource, &mut parts).await;
+    let mut response = match authorized.and_then(|()| policy.admit(resource, &parts, &client)) {
         Err(problem) => policy.reject(problem),
         // A path can serve both a web page and WebSocket upgrades.
         Ok((resource, permit))
@@ -215,36 +221,51 @@ impl Policy {
         (self.cors_enabled.then_some(cors_headers), problem).into_response()
     }
 
-    /// Returns an audit guard if the request can change state. Public routes never change state and
-    /// are not audited.
-    async fn audit_guard(
+    /// Returns an audit guard if the port has an audit log. The guard is boxed, so that it does not
+    /// enlarge the futures of the other ports.
+    async fn audit_guard<'a>(
+        &'a self,
+        resource: Option<&'a Resource>,
+        parts: &mut Parts,
+        client: &ClientContext,
+    ) -> Option<Box<AuditGuard<'a>>> {
+        let sink = self.routes.audit_sink.as_ref()?;
+        let params = parts.extract::<RawPathParams>().await.ok();
+        let params = params.iter().flatten();
+        let event = AuditEvent {
+            operation: resource.and_then(|resource| resource.operation(&parts.method)),
+            is_change: !parts.method.is_safe(),
+            source: client.ip().to_canonical(),
+            peer: client.peer_ip().to_canonical(),
+            params: params.map(|(name, value)| (name.to_owned(), truncate_name(value))).collect(),
+            status: None,
+            fields: AuditFields::default(),
+        };
+        let details = AuditDetails::default();
+        parts.extensions.insert(details.clone());
+        Some(Box::new(AuditGuard { sink, event, details }))
+    }
+
+    /// Runs the port's guard, unless the route is public.
+    async fn authorize(
         &self,
         resource: Option<&Resource>,
         parts: &mut Parts,
-    ) -> Option<AuditGuard<'_>> {
-        let (sink, resource) = (self.routes.audit_sink.as_ref()?, resource?);
-        if resource.is_public || parts.method.is_safe() || !resource.methods.contains(&parts.method)
-        {
-            return None;
-        }
-        let params = parts.extract::<RawPathParams>().await.ok();
-        let node = params.iter().flatten().find(|(name, _)| *name == "node");
-        let node = node.and_then(|(_, node)| node.parse().ok());
-        Some(AuditGuard { sink, event: AuditEvent { route: resource.name, node, status: None } })
+    ) -> Result<(), Problem> {
+        let is_public = resource.is_some_and(|resource| resource.is_public);
+        let Some(guard) = self.routes.guard.as_ref().filter(|_| !is_public) else { return Ok(()) };
+        let operation =
+            resource.map(|resource| resource.operation(&parts.method).unwrap_or(&UNDECLARED));
+        guard(parts, operation).await
     }
 
-    /// Checks the port's guard, the path, the bans and limits for the client's address, and the
-    /// standard headers.
+    /// Checks the path, the bans and limits for the client's address, and the standard headers.
     fn admit<'a>(
         &self,
         resource: Option<&'a Resource>,
         parts: &Parts,
         client: &ClientContext,
     ) -> Result<(&'a Resource, Option<ConnectionPermit>), Problem> {
-        let is_public = resource.is_some_and(|resource| resource.is_public);
-        if let Some(guard) = self.routes.guard.as_ref().filter(|_| !is_public) {
-            guard(parts)?;
-        }
         let resource = resource.ok_or(codes::NOT_FOUND)?;
         // Do not apply bans and per-address limits to health probes. A proxy's health check must
         // succeed even if the clients behind the proxy exceed their limits.

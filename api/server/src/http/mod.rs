@@ -1,5 +1,6 @@
 //! HTTP on top of axum: route registration, extractors, OpenAPI documents and WebSocket upgrades.
 
+pub(crate) mod audit;
 pub(crate) mod bearer;
 pub(crate) mod client;
 pub(crate) mod date;

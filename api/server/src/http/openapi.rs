@@ -27,8 +27,15 @@ const COMMON_PROBLEMS: &[ProblemCode] = &[
 /// Problems that the server can return for any operation that has a request body.
 const BODY_PROBLEMS: &[ProblemCode] = &[codes::REQUEST_TIMEOUT, codes::BODY_TOO_LARGE];
 /// Problems that the guard of the admin port can return.
-const GUARD_PROBLEMS: &[ProblemCode] =
-    &[codes::TOKEN_MISSING, codes::TOKEN_INVALID, codes::RATE_LIMITED];
+const GUARD_PROBLEMS: &[ProblemCode] = &[
+    codes::TOKEN_MISSING,
+    codes::TOKEN_INVALID,
+    codes::ACCESS_DENIED,
+    codes::RATE_LIMITED,
+    codes::NOT_READY,
+];
+/// The name of the admin port's security scheme.
+const ADMIN_SCHEME: &str = "admin_token";
 
 /// An OpenAPI document under construction.
 #[derive(Default)]
@@ -63,14 +70,15 @@ impl Document {
         self.render("Heliograph", description, &[codes::ADDRESS_BANNED])
     }
 
-    /// Serializes the document of the admin port, where every operation requires the admin token.
+    /// Serializes the document of the admin port, where every operation requires a token.
     pub(crate) fn render_admin(mut self) -> Bytes {
-        let scheme = HttpBuilder::new()
-            .scheme(HttpAuthScheme::Bearer)
-            .description(Some("The token from the node's `admin.token-file`."));
+        let scheme = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).description(Some(
+            "A named token, or the token from the node's `admin.token-file`. Each operation names \
+             the lowest role that may call it: `viewer`, `operator`, `backup` or `admin`.",
+        ));
         let scheme = utoipa::openapi::security::SecurityScheme::Http(scheme.build());
-        self.api.components.get_or_insert_default().add_security_scheme("admin_token", scheme);
-        self.api.security = Some(vec![SecurityRequirement::new("admin_token", [""; 0])]);
+        self.api.components.get_or_insert_default().add_security_scheme(ADMIN_SCHEME, scheme);
+        self.api.security = Some(vec![SecurityRequirement::new(ADMIN_SCHEME, ["admin"])]);
         let description = "The admin API of Heliograph. Any node can serve any request.";
         self.render("Heliograph admin API", description, GUARD_PROBLEMS)
     }
@@ -107,6 +115,11 @@ pub(crate) fn operations(item: &mut PathItem) -> impl Iterator<Item = (Method, &
         (Method::DELETE, &mut item.delete),
     ];
     operations.into_iter().filter_map(|(method, operation)| Some((method, operation.as_mut()?)))
+}
+
+/// Returns the role in the security requirement of an admin operation, if it declares one.
+pub(crate) fn required_role(operation: &Operation) -> Option<String> {
+    serde_json::json!(operation.security)[0][ADMIN_SCHEME][0].as_str().map(str::to_owned)
 }
 
 /// The responses of one OpenAPI operation.

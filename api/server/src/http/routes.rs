@@ -3,6 +3,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use axum::{Router, handler::Handler, routing::get};
+use futures_util::future::BoxFuture;
 use heliograph_websocket as websocket;
 use http::{HeaderValue, Method, request::Parts};
 use utoipa::openapi::OpenApi;
@@ -11,6 +12,7 @@ use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 use crate::{
     CpuBudget, Problem,
     http::{
+        audit::AuditEvent,
         openapi::{self, Document},
         upgrade::{self, AcceptFn, SubProtocol, UpgradeRequest},
     },
@@ -26,19 +28,20 @@ pub struct DuplicateRegistration {
     pub frontend: &'static str,
 }
 
-/// A state-changing request and its outcome, for the audit log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AuditEvent {
-    /// The route name, as used in metrics.
-    pub route: &'static str,
-    /// The value of the `{node}` path parameter, if the route has one.
-    pub node: Option<u16>,
-    /// The response status, or `None` if the client disconnected first and the outcome is unknown.
-    pub status: Option<u16>,
+/// One method of one path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Operation {
+    /// The OpenAPI operation id, or the route name of a page.
+    pub id: String,
+    /// The role that the operation declares with `security(("admin_token" = ["ROLE"]))`.
+    pub role: Option<String>,
 }
 
-type Guard = Box<dyn Fn(&Parts) -> Result<(), Problem> + Send + Sync>;
-pub(crate) type AuditSink = Box<dyn Fn(AuditEvent) + Send + Sync>;
+/// The result of a port's guard.
+pub type GuardFuture<'a> = BoxFuture<'a, Result<(), Problem>>;
+type Guard =
+    Box<dyn for<'a> Fn(&'a mut Parts, Option<&'a Operation>) -> GuardFuture<'a> + Send + Sync>;
+pub(crate) type AuditSink = Box<dyn Fn(AuditEvent<'_>) + Send + Sync>;
 
 /// Everything that the frontends registered for one port.
 #[derive(Default)]
@@ -54,9 +57,11 @@ pub(crate) struct PortRoutes {
 /// The properties of one path that the server needs before it calls a handler.
 #[derive(Default)]
 pub(crate) struct Resource {
-    /// The `route` label in metrics and in the audit log.
+    /// The `route` label in metrics.
     pub(crate) name: &'static str,
     pub(crate) methods: Vec<Method>,
+    /// The operation of each method.
+    operations: HashMap<Method, Operation>,
     /// WebSocket subprotocols. The first is the default for clients that request none.
     pub(crate) protocols: Vec<SubProtocol>,
     pub(crate) cpu: CpuBudget,
@@ -65,6 +70,11 @@ pub(crate) struct Resource {
 }
 
 impl Resource {
+    /// Returns the operation that handles `method`, if any.
+    pub(crate) fn operation(&self, method: &Method) -> Option<&Operation> {
+        self.operations.get(if method == Method::HEAD { &Method::GET } else { method })
+    }
+
     /// Returns the supported methods as an `Allow` header value.
     pub(crate) fn allow_header(&self) -> HeaderValue {
         let mut names: Vec<&str> = self.methods.iter().map(Method::as_str).collect();
@@ -96,8 +106,8 @@ impl PortRoutes {
 
 /// A builder that adds one frontend's HTTP routes to one port.
 ///
-/// Each method takes a `name`, which becomes the `route` label in metrics and in the audit log. A
-/// path has one name: the first that was registered for it.
+/// Each method takes a `name`, which becomes the `route` label in metrics. A path has one name: the
+/// first that was registered for it.
 pub struct Routes<'a> {
     pub(crate) port: &'a mut PortRoutes,
     pub(crate) frontend: &'static str,
@@ -118,7 +128,11 @@ impl Routes<'_> {
         let (router, mut api) = router.split_for_parts();
         let mut operations = Vec::new();
         for (path, item) in &mut api.paths.paths {
-            operations.extend(openapi::operations(item).map(|(method, _)| (method, path.clone())));
+            for (method, operation) in openapi::operations(item) {
+                let id = operation.operation_id.clone().unwrap_or_else(|| name.to_owned());
+                let role = openapi::required_role(operation);
+                operations.push((method, path.clone(), Operation { id, role }));
+            }
         }
         self.insert(name, &operations, router).describe(api)
     }
@@ -144,7 +158,8 @@ impl Routes<'_> {
         handler: impl Handler<T, S>,
     ) -> &mut Self {
         let router = Router::new().route(path, get(handler)).with_state(state.clone());
-        self.insert(name, &[(Method::GET, path.to_owned())], router)
+        let operation = Operation { id: name.to_owned(), role: None };
+        self.insert(name, &[(Method::GET, path.to_owned(), operation)], router)
     }
 
     /// Adds tags, security schemes and other components to the port's OpenAPI document.
@@ -172,7 +187,9 @@ impl Routes<'_> {
         let accept: AcceptFn = Arc::new(move |upgrade| accept(&state, upgrade));
         let added = SubProtocol { name: protocol, config, accept, cpu: self.cpu.clone() };
         for path in self.with_alias(path) {
-            let protocols = &mut self.resource(&path, "websocket").protocols;
+            let Resource { operations, protocols, .. } = self.resource(&path, "websocket");
+            let handshake = Operation { id: "websocket".to_owned(), role: None };
+            operations.entry(Method::GET).or_insert(handshake);
             if protocols.iter().any(|existing| existing.name == protocol) {
                 self.record_conflict(format!("the WebSocket sub-protocol `{protocol}` of {path}"));
             } else {
@@ -204,28 +221,34 @@ impl Routes<'_> {
     }
 
     /// Sets the guard that authorizes every request on this port, except for [public](Self::public)
-    /// routes.
+    /// routes. The guard gets no operation if the path does not exist.
     pub fn guard<D: Send + Sync + 'static>(
         &mut self,
         state: &Arc<D>,
-        check: impl Fn(&D, &Parts) -> Result<(), Problem> + Send + Sync + 'static,
+        check: impl for<'a> Fn(Arc<D>, &'a mut Parts, Option<&'a Operation>) -> GuardFuture<'a>
+        + Send
+        + Sync
+        + 'static,
     ) -> &mut Self {
         let state = Arc::clone(state);
-        if self.port.guard.replace(Box::new(move |parts| check(&state, parts))).is_some() {
+        let guard: Guard =
+            Box::new(move |parts, operation| check(Arc::clone(&state), parts, operation));
+        if self.port.guard.replace(guard).is_some() {
             self.record_conflict("the port's authentication guard".to_owned());
         }
         self
     }
 
-    /// Calls `record` for every state-changing request on this port, regardless of which frontend
+    /// Calls `record` at the end of every request on this port, regardless of which frontend
     /// handles it.
     pub fn audit<D: Send + Sync + 'static>(
         &mut self,
         state: &Arc<D>,
-        record: impl Fn(&D, AuditEvent) + Send + Sync + 'static,
+        record: impl Fn(&D, AuditEvent<'_>) + Send + Sync + 'static,
     ) -> &mut Self {
         let state = Arc::clone(state);
-        if self.port.audit_sink.replace(Box::new(move |event| record(&state, event))).is_some() {
+        let sink: AuditSink = Box::new(move |event| record(&state, event));
+        if self.port.audit_sink.replace(sink).is_some() {
             self.record_conflict("the port's audit sink".to_owned());
         }
         self
@@ -235,10 +258,10 @@ impl Routes<'_> {
     fn insert(
         &mut self,
         name: &'static str,
-        operations: &[(Method, String)],
+        operations: &[(Method, String, Operation)],
         mut router: Router,
     ) -> &mut Self {
-        for (method, path) in operations {
+        for (method, path, operation) in operations {
             for path in self.with_alias(path) {
                 let cpu = self.cpu.clone();
                 let resource = self.resource(&path, name);
@@ -248,6 +271,7 @@ impl Routes<'_> {
                     return self;
                 }
                 resource.methods.push(method.clone());
+                resource.operations.insert(method.clone(), operation.clone());
                 resource.cpu = cpu;
             }
         }

@@ -4,8 +4,9 @@ use std::{path::PathBuf, str::FromStr, time::Duration};
 
 use clap::{
     Args, Subcommand, ValueEnum,
-    builder::{PossibleValue, PossibleValuesParser},
+    builder::{PossibleValue, PossibleValuesParser, TypedValueParser as _, ValueParser},
 };
+use heliograph_client::{AuditCategory, Role};
 use heliograph_cluster_api::{
     admin::{DeadLetterId, ParseDeadLetterIdError},
     settings::{DEFINITIONS, Definition},
@@ -58,8 +59,13 @@ pub(super) enum ClusterCommand {
     /// clock has jumped
     #[command(subcommand)]
     Clock(ClockCommand),
-    /// Show the audit log of recent operator actions
-    Audit(StatusArgs),
+    /// Create, list or revoke named tokens for the admin API
+    #[command(subcommand)]
+    Tokens(TokensCommand),
+    /// Show the name and the role of your admin token
+    Whoami(StatusArgs),
+    /// Show the audit log of changes, sign-ins and denied requests, newest first
+    Audit(AuditArgs),
     /// Rebalance replicas and leaders now, without waiting for gradual automatic rebalancing
     Rebalance(RebalanceArgs),
     /// Move half of a shard's data to a new shard; shards cannot be merged again
@@ -95,7 +101,7 @@ pub(crate) struct AdminArgs {
     /// `http://127.0.0.1:7401`)
     #[arg(long, value_name = "URL", value_delimiter = ',', env = "HELIOGRAPH_ADMIN_URL")]
     pub(crate) url: Vec<String>,
-    /// File that contains the admin token, as set in the nodes' `admin.token-file`
+    /// File that contains a named token, or the token from the nodes' `admin.token-file`
     #[arg(long, value_name = "FILE", env = "HELIOGRAPH_ADMIN_TOKEN_FILE")]
     pub(crate) token_file: Option<PathBuf>,
     /// CA certificate (PEM) for verifying the nodes' TLS certificates, such as the client-ca.crt
@@ -215,6 +221,72 @@ pub(super) struct DrainArgs {
     /// The id of the node to take out of service, and the options for connecting to the admin API.
     #[command(flatten)]
     pub(super) change: NodeChangeArgs,
+}
+
+/// The subcommands of `cluster tokens`.
+#[derive(Debug, Subcommand)]
+pub(super) enum TokensCommand {
+    /// Create a named token and print it; the token is shown only once
+    Create(CreateTokenArgs),
+    /// List the named tokens
+    List(StatusArgs),
+    /// Revoke a named token on all nodes
+    Revoke {
+        /// Name of the token, as shown by `tokens list`
+        #[arg(value_name = "NAME")]
+        name: String,
+        /// Options for connecting to the admin API.
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+    /// End all single sign-on sessions of the console, so that every user must sign in again
+    EndSessions(StatusArgs),
+}
+
+/// Arguments of `cluster tokens create`.
+#[derive(Debug, Args)]
+#[command(after_help = "A viewer reads the cluster's status. An operator also drains nodes, \
+    moderates users and reads the audit log. The role backup reads the status and takes backups. \
+    An admin can do everything. See docs/guides/access.md.")]
+pub(super) struct CreateTokenArgs {
+    /// Name of the token in the audit log: lowercase letters, digits and `._@-`
+    #[arg(value_name = "NAME")]
+    pub(super) name: String,
+    /// Role of the token
+    #[arg(long, value_name = "ROLE", value_parser = one_of(Role::ALL, Role::name))]
+    pub(super) role: Role,
+    /// Time until the token expires, such as 90days [default: never]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    pub(super) ttl: Option<Duration>,
+    /// Options for connecting to the admin API.
+    #[command(flatten)]
+    pub(super) admin: AdminArgs,
+}
+
+/// Arguments of `cluster audit`.
+#[derive(Debug, Args)]
+pub(super) struct AuditArgs {
+    /// Show only the entries of one category
+    #[arg(long, value_name = "CATEGORY")]
+    #[arg(value_parser = one_of(AuditCategory::ALL, AuditCategory::name))]
+    pub(super) category: Option<AuditCategory>,
+    /// Maximum number of entries
+    #[arg(long, value_name = "COUNT", default_value_t = 500)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+    pub(super) limit: u16,
+    /// Options for connecting to the admin API.
+    #[command(flatten)]
+    pub(super) admin: AdminArgs,
+}
+
+/// Returns a parser that accepts the name of one of `values`.
+fn one_of<T: Copy + Send + Sync + 'static, const N: usize>(
+    values: [T; N],
+    name: fn(T) -> &'static str,
+) -> ValueParser {
+    let find = move |text: String| values.into_iter().find(|value| name(*value) == text);
+    let parser = PossibleValuesParser::new(values.map(name));
+    parser.map(move |text| find(text).expect("clap has validated the name")).into()
 }
 
 /// Arguments of `cluster certificates`.

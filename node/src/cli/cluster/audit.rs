@@ -1,30 +1,44 @@
-//! `heliograph cluster audit`: shows recent operator actions.
+//! `heliograph cluster audit`: shows recent changes, sign-ins and denied requests.
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::Context as _;
+use heliograph_client::{AuditEntry, AuditQuery};
+use serde_json::Value;
 
-use super::{args::StatusArgs, client::ClusterClient, render::format_table};
+use super::{args::AuditArgs, client::ClusterClient, render::format_table};
 use crate::{
-    cli::console::{OutputFormat, outln},
+    cli::console::{OutputFormat, outln, sanitize},
     exit::ExitError,
 };
 
+/// Maximum length of an old or new value in the table. The JSON output has the whole value.
+const MAX_VALUE_CHARS: usize = 60;
+/// Number of entries in a full page of the admin API.
+const PAGE_ENTRIES: usize = 500;
+
 /// Prints the audit log, newest entry first.
-pub(super) async fn run(args: &StatusArgs) -> Result<(), ExitError> {
-    let entries = ClusterClient::from_args(&args.admin)?.audit_log().await?;
+pub(super) async fn run(args: &AuditArgs) -> Result<(), ExitError> {
+    let (client, limit) = (ClusterClient::from_args(&args.admin)?, usize::from(args.limit));
+    let mut query = AuditQuery { category: args.category, before: None, limit: Some(args.limit) };
+    let mut entries = Vec::new();
+    while entries.len() < limit {
+        let page = client.audit_log(query).await?;
+        // Release 0.2 has no positions, and returns its whole log at once.
+        query.before = page.get(PAGE_ENTRIES - 1).map(|last| last.position).filter(|it| *it > 0);
+        entries.extend(page);
+        if query.before.is_none() {
+            break;
+        }
+    }
+    entries.truncate(limit);
     match args.admin.output {
         OutputFormat::Text if entries.is_empty() => outln!("the audit log is empty"),
         OutputFormat::Text => {
-            let mut rows =
-                vec![["TIME", "ACTION", "NODE", "HTTP STATUS"].map(str::to_owned).to_vec()];
-            rows.extend(entries.iter().map(|entry| {
-                let time =
-                    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(entry.time));
-                let node = entry.node.map_or("-".into(), |node| node.to_string());
-                let status = entry.status.map_or("unknown".into(), |status| status.to_string());
-                vec![time.to_string(), entry.action.clone(), node, status]
-            }));
+            let header =
+                ["TIME", "ACTOR", "ROLE", "SOURCE", "ACTION", "TARGET", "RESULT", "DETAILS"];
+            let mut rows = vec![header.map(str::to_owned).to_vec()];
+            rows.extend(entries.iter().map(row));
             outln!("{}", format_table(&rows).trim_end());
         }
         OutputFormat::Json => {
@@ -32,4 +46,43 @@ pub(super) async fn run(args: &StatusArgs) -> Result<(), ExitError> {
         }
     }
     Ok(())
+}
+
+fn row(entry: &AuditEntry) -> Vec<String> {
+    let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(entry.time));
+    let cell = |text: Option<&str>| sanitize(text.unwrap_or("-"));
+    let change = match (&entry.old, &entry.new) {
+        (None, None) => None,
+        (None, new) => Some(format_value(new.as_ref())),
+        (old, new) => {
+            Some(format!("{} -> {}", format_value(old.as_ref()), format_value(new.as_ref())))
+        }
+    };
+    let target = Vec::from_iter(entry.target.iter().chain(&entry.identity).cloned());
+    let details = [
+        change,
+        entry.reason.clone(),
+        entry.status.filter(|status| *status >= 400).map(|status| format!("HTTP {status}")),
+        (entry.suppressed > 0).then(|| format!("{} more not recorded", entry.suppressed)),
+    ];
+    vec![
+        time.to_string(),
+        cell(entry.actor.as_deref()),
+        cell(entry.role.map(|role| role.name())),
+        cell(entry.source.as_deref()),
+        entry.action.clone(),
+        if target.is_empty() { cell(None) } else { sanitize(&target.join(" ")) },
+        entry.result.name().to_owned(),
+        sanitize(&details.into_iter().flatten().collect::<Vec<_>>().join(", ")),
+    ]
+}
+
+fn format_value(value: Option<&Value>) -> String {
+    let text = match value {
+        None => "none".to_owned(),
+        Some(Value::String(text)) => text.clone(),
+        Some(value) => value.to_string(),
+    };
+    let is_long = text.chars().count() > MAX_VALUE_CHARS;
+    format!("{text:.MAX_VALUE_CHARS$}{}", if is_long { "…" } else { "" })
 }

@@ -6,9 +6,10 @@ use std::{fs, future::Future, path::Path, time::Duration};
 use anyhow::Context as _;
 use bytes::Bytes;
 use heliograph_client::{
-    AdminClient, AdminDeviceInfo, AuditEntry, BanOutcome, BlocklistEntry, ClientConfig,
-    ClientError, DeviceList, ImportOutcome, Invitation, ModerationLogEntry, MosaicSelector,
-    MosaicUsagePage, MosaicUserPage, NodeChange, Outcome, TakeoverRequest, UnapprovedRecord,
+    AdminClient, AdminDeviceInfo, AuditEntry, AuditQuery, BanOutcome, BlocklistEntry, Caller,
+    ClientConfig, ClientError, CreatedToken, DeviceList, ImportOutcome, Invitation,
+    ModerationLogEntry, MosaicSelector, MosaicUsagePage, MosaicUserPage, NodeChange, Outcome,
+    TakeoverRequest, TokenInfo, TokenRequest, UnapprovedRecord,
 };
 use heliograph_cluster_api::{
     Quota, Setting,
@@ -405,9 +406,34 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.record_backup(started_ms).await).await
     }
 
-    /// Returns the audit log of recent operator actions.
-    pub(super) async fn audit_log(&self) -> Result<Vec<AuditEntry>, ExitError> {
-        self.call(can_retry_idempotent, async |client| client.audit_log().await).await
+    /// Returns one page of the audit log.
+    pub(super) async fn audit_log(&self, query: AuditQuery) -> Result<Vec<AuditEntry>, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.audit_log(query).await).await
+    }
+
+    /// Returns the name and the role of the client's token.
+    pub(super) async fn whoami(&self) -> Result<Caller, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.whoami().await).await
+    }
+
+    /// Creates a named token.
+    pub(super) async fn create_token(&self, new: &TokenRequest) -> Result<CreatedToken, ExitError> {
+        self.call(was_not_executed, async |client| client.create_token(new).await).await
+    }
+
+    /// Lists the named tokens.
+    pub(super) async fn tokens(&self) -> Result<Vec<TokenInfo>, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.tokens().await).await
+    }
+
+    /// Revokes a named token.
+    pub(super) async fn revoke_token(&self, name: &str) -> Result<(), ExitError> {
+        self.call(was_not_executed, async |client| client.revoke_token(name).await).await
+    }
+
+    /// Ends all console sessions, and returns their number.
+    pub(super) async fn end_sessions(&self) -> Result<u64, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.end_sessions().await).await
     }
 
     /// Marks one batch of blobs (large messages and files) that no replica has as permanently lost.

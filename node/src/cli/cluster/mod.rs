@@ -7,12 +7,14 @@
 //! - [`apply`], [`desired_document`]: apply a desired state from a TOML document.
 //! - [`dead_letters`]: lists, retries and drops dead letters.
 //! - [`certificates`]: shows certificate expiry and configures automatic renewal.
+//! - [`access`]: manages named tokens.
 //! - [`audit`]: shows the audit log.
 //! - [`top`]: the terminal dashboard.
 //! - [`wait_condition`], [`wait`]: implement `--wait`.
 //! - [`salvage`]: recovers messages from diverged replicas.
 //! - [`recover_quorum`]: recovers from a permanent loss of quorum, offline.
 
+mod access;
 mod apply;
 mod args;
 mod audit;
@@ -73,6 +75,8 @@ pub(crate) fn run(args: &ClusterArgs) -> Result<(), ExitError> {
         ClusterCommand::Salvage(args) => block_on(salvage::run(args)),
         ClusterCommand::Certificates(args) => block_on(certificates::run(args)),
         ClusterCommand::Clock(command) => block_on(adjust_clock(command)),
+        ClusterCommand::Tokens(command) => block_on(access::run(command)),
+        ClusterCommand::Whoami(args) => block_on(access::whoami(&args.admin)),
         ClusterCommand::Audit(args) => block_on(audit::run(args)),
         ClusterCommand::Init(args) => block_on(init::run(args)),
         ClusterCommand::Join(args) => block_on(join(args)),

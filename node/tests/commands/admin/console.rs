@@ -27,3 +27,33 @@ fn console_shows_problems_and_remedies_in_browser() {
     let output = run_script("node", "console.mjs", &args, Path::new(""));
     assert_eq!(output, "console checks passed");
 }
+
+/// The script runs the identity provider, and a load balancer that sends each request to the next
+/// node.
+#[test]
+#[ignore = "takes a minute and requires Chromium, Playwright and oidc-provider"]
+fn nightly_single_sign_on_works_across_nodes_with_independent_provider() {
+    let dir = tempfile::tempdir().unwrap();
+    let secret_file = dir.path().join("client-secret");
+    std::fs::write(&secret_file, "the-client-secret\n").unwrap();
+    // The hosts differ, so that the browser treats the provider as another site.
+    let issuer = format!("http://localhost:{}", support::free_port());
+    let console = format!("http://127.0.0.1:{}", support::free_port());
+    let settings = [
+        ("HELIOGRAPH_ADMIN__OIDC__ISSUER", issuer.as_str()),
+        ("HELIOGRAPH_ADMIN__OIDC__CONSOLE_URL", console.as_str()),
+        ("HELIOGRAPH_ADMIN__OIDC__CLIENT_ID", "heliograph"),
+        ("HELIOGRAPH_ADMIN__OIDC__CLIENT_SECRET_FILE", secret_file.to_str().unwrap()),
+        ("HELIOGRAPH_ADMIN__OIDC__SCOPES", r#"["email", "groups"]"#),
+        ("HELIOGRAPH_ADMIN__OIDC__ADMINS", r#"["sre"]"#),
+        ("HELIOGRAPH_ADMIN__OIDC__OPERATORS", r#"["support"]"#),
+        ("HELIOGRAPH_ADMIN__OIDC__VIEWERS", r#"["staff"]"#),
+    ];
+    let data_dir = dir.path().join("data");
+    let mut dev = DevCluster::start_with_env(&data_dir, 3, &settings);
+    dev.wait_until_ready();
+    let cluster = data_dir.join("cluster.json");
+    let args = [cluster.to_str().unwrap(), &issuer, &console];
+    let output = run_script("node", "single_sign_on.mjs", &args, Path::new(""));
+    assert!(output.ends_with("sign-on checks passed"), "{output}");
+}

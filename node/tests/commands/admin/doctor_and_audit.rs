@@ -42,7 +42,7 @@ fn doctor_reports_port_conflict_and_missing_key_file() {
 }
 
 #[test]
-fn audit_log_records_only_authenticated_admin_requests() {
+fn audit_log_records_canceled_requests_and_keeps_strangers_apart() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 3);
     let nodes = dev.wait_until_ready();
@@ -50,7 +50,7 @@ fn audit_log_records_only_authenticated_admin_requests() {
     let token = fs::read_to_string(dir.path().join("admin-token")).unwrap();
     let token = token.trim();
     let audit = || {
-        let (_, response) = admin_client.get("/admin/v1/audit", token).unwrap();
+        let (_, response) = admin_client.get("/admin/v1/audit?category=change", token).unwrap();
         response["entries"].as_array().unwrap().clone()
     };
     // The console's static files are public. All other requests need the admin token.
@@ -84,7 +84,11 @@ fn audit_log_records_only_authenticated_admin_requests() {
         entries => Err(entries),
     });
     let drain = &entries[0];
-    assert_eq!((&drain["action"], &drain["node"]), (&"drain".into(), &3.into()), "{entries:?}");
+    assert_eq!(
+        (&drain["action"], &drain["node"]),
+        (&"drain-node".into(), &3.into()),
+        "{entries:?}"
+    );
     assert_eq!(entries.last().unwrap()["action"], "rebalance");
     let data_dir = dir.path().to_str().unwrap();
     let listed = utf8(&heliograph(&["cluster", "audit", "--data-dir", data_dir]).stdout);

@@ -7,5 +7,6 @@ mod console;
 mod devices;
 mod doctor_and_audit;
 mod membership;
+mod roles;
 mod runbooks;
 mod settings;

@@ -10,7 +10,7 @@ use heliograph_cluster_api::{
 use heliograph_mosa_wire::admin::{
     CreatedInvitation, Done, Invitation, InvitationList, NewInvitation,
 };
-use heliograph_server::{Json, Path, Problem};
+use heliograph_server::{AuditDetails, Json, Path, Problem};
 
 use super::{
     lifecycle,
@@ -69,6 +69,7 @@ impl InvitationService {
 /// The token appears only in this response.
 #[utoipa::path(
     post, path = "/admin/v1/invitations", tag = "Devices",
+    security(("admin_token" = ["operator"])),
     responses(
         (status = 200, body = CreatedInvitation, description = "The new invitation"),
         codes::BAD_JSON, codes::VALIDATION_FAILED, codes::UNAVAILABLE,
@@ -76,9 +77,11 @@ impl InvitationService {
 )]
 pub(crate) async fn create_invitation(
     State(service): State<Arc<InvitationService>>,
+    audit: AuditDetails,
     Json(request): Json<NewInvitation>,
 ) -> Result<Json<CreatedInvitation>, Problem> {
     let NewInvitation { devices, seconds, note } = request;
+    audit.new_value(serde_json::json!({ "devices": devices, "seconds": seconds }));
     let out_of_range =
         |name, detail: String| Problem::from(vec![field_error(name, "out_of_range", detail)]);
     if !(1..=MAX_DEVICES).contains(&devices) {
@@ -121,6 +124,7 @@ pub(crate) async fn create_invitation(
 /// The list is updated asynchronously and may lag by a few milliseconds.
 #[utoipa::path(
     get, path = "/admin/v1/invitations", tag = "Devices",
+    security(("admin_token" = ["operator"])),
     responses(
         (status = 200, body = InvitationList, description = "The current invitations"),
         codes::UNAVAILABLE,
@@ -142,6 +146,7 @@ pub(crate) async fn list_invitations(
 /// Devices that already used the invitation stay registered.
 #[utoipa::path(
     delete, path = "/admin/v1/invitations/{id}", tag = "Devices",
+    security(("admin_token" = ["operator"])),
     params(("id" = String, Path, description = "The id of the invitation")),
     responses(
         (status = 200, body = Done, description = "The invitation is revoked"),

@@ -8,7 +8,9 @@ use heliograph_cluster_api::{
     entities::{Entities, Transaction},
 };
 use heliograph_mosa_wire::admin::{self, Done, TakeoverApproval, TakeoverList};
-use heliograph_server::{ClientAddr, ClientContext, Json, Problem, Rate, RateLimiter};
+use heliograph_server::{
+    AuditDetails, ClientAddr, ClientContext, Json, Problem, Rate, RateLimiter,
+};
 use metrics::gauge;
 use tokio::time::Instant;
 
@@ -113,9 +115,11 @@ impl TakeoverService {
 )]
 pub(crate) async fn approve_takeover(
     State(service): State<Arc<TakeoverService>>,
+    audit: AuditDetails,
     Json(approval): Json<TakeoverApproval>,
 ) -> Result<Json<Done>, Problem> {
     let device = parse_admin_device(&approval.device)?;
+    audit.identity(device.as_str());
     let code: String = approval.code.chars().filter(char::is_ascii_digit).collect();
     let find = |txn: &mut Transaction<'_>| txn.get::<TakeoverRequest>(&code);
     let Some(request) =
@@ -155,6 +159,7 @@ pub(crate) async fn approve_takeover(
 /// List the pending requests to take over a device id.
 #[utoipa::path(
     get, path = "/admin/v1/devices/waiting", tag = "Devices",
+    security(("admin_token" = ["operator"])),
     responses(
         (status = 200, body = TakeoverList, description = "The pending requests"),
         codes::UNAVAILABLE,

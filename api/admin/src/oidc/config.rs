@@ -1,0 +1,164 @@
+//! The settings of single sign-on, and the mapping from a user's claims to a role.
+
+use std::time::Duration;
+
+use heliograph_admin_wire::Role;
+use http::Uri;
+use serde_json::Value;
+use zeroize::Zeroizing;
+
+/// Maximum length of a user's name or id in a session and in the audit log.
+const MAX_NAME_CHARS: usize = 255;
+
+/// The settings for signing in to the console with OpenID Connect.
+#[derive(Clone)]
+pub struct OidcConfig {
+    /// The identity provider's issuer URL.
+    pub issuer: String,
+    /// The client id that the identity provider assigned to the console.
+    pub client_id: String,
+    /// The client secret, or `None` for a public client.
+    pub client_secret: Option<Zeroizing<String>>,
+    /// The URL at which browsers reach the console.
+    pub console_url: String,
+    /// The scopes to request in addition to `openid`.
+    pub scopes: Vec<String>,
+    /// The claim that names the user in the audit log.
+    pub name_claim: String,
+    /// The claim whose values select the role.
+    pub role_claim: String,
+    /// The values of `role_claim` that grant the role `admin`.
+    pub admins: Vec<String>,
+    /// The values of `role_claim` that grant the role `operator`.
+    pub operators: Vec<String>,
+    /// The values of `role_claim` that grant the role `viewer`.
+    pub viewers: Vec<String>,
+    /// The time after which a user must sign in again.
+    pub session_lifetime: Duration,
+}
+
+impl OidcConfig {
+    /// Returns `true` if `url` may be the issuer or the console's URL. It must use HTTPS unless its
+    /// host is a loopback address, and must have no query or fragment.
+    pub fn is_valid_url(url: &str) -> bool {
+        openidconnect::url::Url::parse(url).is_ok()
+            && url.is_ascii()
+            && !url.contains(['?', '#'])
+            && url.parse().is_ok_and(|uri| is_confidential(&uri))
+    }
+
+    /// Returns the URL of `path` on the console's origin.
+    pub(super) fn url(&self, path: &str) -> String {
+        format!("{}/{path}", self.console_url.trim_end_matches('/'))
+    }
+
+    /// Returns the highest role that the claims grant, if any.
+    pub(super) fn role(&self, claims: &Value) -> Option<Role> {
+        // Some providers let users enter any address.
+        if self.role_claim == "email" && claims["email_verified"] != true {
+            return None;
+        }
+        let values = match claim(claims, &self.role_claim) {
+            Value::Array(values) => &values[..],
+            value => std::slice::from_ref(value),
+        };
+        let grants = |granting: &[String]| granting.iter().any(|it| values.iter().any(|v| v == it));
+        let roles = [
+            (Role::Admin, &self.admins),
+            (Role::Operator, &self.operators),
+            (Role::Viewer, &self.viewers),
+        ];
+        roles.into_iter().find(|(_, granting)| grants(granting)).map(|(role, _)| role)
+    }
+
+    /// Returns the user's name, and the identity provider's permanent id for the user.
+    pub(super) fn user(&self, claims: &Value) -> (String, String) {
+        let text = |name: &str| -> Option<String> {
+            let printable = claim(claims, name).as_str()?.chars().filter(|c| !c.is_control());
+            Some(printable.take(MAX_NAME_CHARS).collect())
+        };
+        let subject = text("sub").unwrap_or_default();
+        let is_unverified = self.name_claim == "email" && claims["email_verified"] == false;
+        let name = text(&self.name_claim).filter(|name| !name.is_empty() && !is_unverified);
+        (name.unwrap_or_else(|| subject.clone()), subject)
+    }
+
+    /// Returns `true` if `claims` has the claims for the name and the role.
+    pub(super) fn has_all_claims(&self, claims: &Value) -> bool {
+        [&self.name_claim, &self.role_claim].iter().all(|name| !claim(claims, name).is_null())
+    }
+}
+
+/// Returns `true` if requests to `uri` are encrypted or do not leave the machine.
+pub(super) fn is_confidential(uri: &Uri) -> bool {
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    let is_loopback =
+        host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
+    uri.scheme_str() == Some("https") || (uri.scheme_str() == Some("http") && is_loopback)
+}
+
+/// Returns the claim with this name, or else the nested claim at this path, such as
+/// `realm_access.roles`. Returns null if neither exists.
+fn claim<'a>(claims: &'a Value, name: &str) -> &'a Value {
+    claims.get(name).unwrap_or_else(|| name.split('.').fold(claims, |value, key| &value[key]))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn config(role_claim: &str) -> OidcConfig {
+        OidcConfig {
+            issuer: String::new(),
+            client_id: String::new(),
+            client_secret: None,
+            console_url: String::new(),
+            scopes: Vec::new(),
+            name_claim: "email".into(),
+            role_claim: role_claim.into(),
+            admins: vec!["sre".into(), "ada@example.org".into()],
+            operators: vec!["support".into()],
+            viewers: vec!["staff".into()],
+            session_lifetime: Duration::ZERO,
+        }
+    }
+
+    #[test]
+    fn highest_matching_role_wins_and_default_is_deny() {
+        for (claim, claims, expected) in [
+            ("groups", json!({ "groups": ["staff", "support"] }), Some(Role::Operator)),
+            ("groups", json!({ "groups": "sre" }), Some(Role::Admin)),
+            ("groups", json!({ "groups": ["SRE", "sre-friends", ["sre"]] }), None),
+            ("groups", json!({ "roles": ["sre"] }), None),
+            ("realm.roles", json!({ "realm": { "roles": ["staff"] } }), Some(Role::Viewer)),
+            ("https://a.example/g", json!({ "https://a.example/g": ["sre"] }), Some(Role::Admin)),
+            ("email", json!({ "email": "ada@example.org" }), None),
+            (
+                "email",
+                json!({ "email": "ada@example.org", "email_verified": true }),
+                Some(Role::Admin),
+            ),
+        ] {
+            assert_eq!(config(claim).role(&claims), expected, "{claims}");
+        }
+    }
+
+    #[test]
+    fn unverified_email_does_not_name_user() {
+        let name = |claims| config("groups").user(&claims).0;
+        assert_eq!(name(json!({ "sub": "7", "email": "ada@a\n" })), "ada@a");
+        assert_eq!(name(json!({ "sub": "7", "email": "ada@a", "email_verified": false })), "7");
+    }
+
+    #[test]
+    fn plain_http_is_allowed_only_on_loopback() {
+        for url in ["https://10.0.0.1/realms/a", "http://localhost:7401/", "http://[::1]:1"] {
+            assert!(OidcConfig::is_valid_url(url), "{url}");
+        }
+        for url in ["http://10.0.0.1", "http://localhost.a.example", "https://a?b", "a.example"] {
+            assert!(!OidcConfig::is_valid_url(url), "{url}");
+        }
+    }
+}
