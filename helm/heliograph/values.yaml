@@ -289,6 +289,34 @@ admin:
     enabled: false
     # Port of the Service.
     port: 7401
+  # Networks of the proxies in front of the admin API. The audit log then shows the client address
+  # that such a proxy reports. If this is empty, only loopback addresses are trusted.
+  trustedProxies: []
+  # Single sign-on to the console with OpenID Connect. See docs/guides/access.md.
+  oidc:
+    # Issuer URL of the identity provider. Single sign-on is disabled if this is empty.
+    issuer: ""
+    # Client id that the identity provider assigned to the console.
+    clientId: ""
+    # Secret whose key `client-secret` holds the client secret. Leave this empty for a public client.
+    secretName: ""
+    # URL at which browsers reach the console, or http://127.0.0.1:7401 with `kubectl port-forward`.
+    # Register this URL, followed by /oidc/callback, as the client's redirect URI.
+    consoleUrl: ""
+    # Scopes to request in addition to `openid`. Dex and Okta also need `groups`.
+    scopes: [email, profile]
+    # Claim that names the user in the audit log.
+    nameClaim: email
+    # Claim whose values select the user's role.
+    roleClaim: groups
+    # Values of the role claim that grant the role admin.
+    admins: []
+    # Values of the role claim that grant the role operator.
+    operators: []
+    # Values of the role claim that grant the role viewer. All other users cannot sign in.
+    viewers: []
+    # Time after which a user must sign in again.
+    sessionLifetime: 8h
 
 # Scheduled backups of the running cluster. See docs/guides/backup.md.
 backup:
@@ -303,6 +331,9 @@ backup:
   # Secret with the object store's credentials: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Also
   # add either AWS_REGION or AWS_ENDPOINT_URL. Leave this empty to use workload identity.
   secretName: ""
+  # Secret whose key `token` holds a named token with the role backup. If this is empty, the job
+  # uses the admin token. See docs/guides/access.md.
+  tokenSecretName: ""
   # Name of an existing ServiceAccount for the backup job. If this is empty, the chart creates one.
   serviceAccountName: ""
   # PersistentVolumeClaim that stores the encryption keys of the backups. Keep this volume private

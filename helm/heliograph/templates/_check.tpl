@@ -49,6 +49,10 @@
 {{- if and $values.mesh.billing.url (not $values.mesh.billing.secretName) -}}
 {{- fail "mesh.billing.url requires mesh.billing.secretName: set it to a Secret with the keys `api-key` and `webhook-secret`" -}}
 {{- end -}}
+{{- $oidc := $values.admin.oidc | default dict -}}
+{{- if and $oidc.issuer (not (and $oidc.clientId $oidc.consoleUrl (or $oidc.admins $oidc.operators $oidc.viewers))) -}}
+{{- fail "admin.oidc.issuer requires admin.oidc.clientId, admin.oidc.consoleUrl and at least one of admin.oidc.admins, operators and viewers" -}}
+{{- end -}}
 {{- if and $values.mosaic.admission.url (not $values.mosaic.admission.secretName) -}}
 {{- fail "mosaic.admission.url requires mosaic.admission.secretName: set it to a Secret with the key `webhook-secret`" -}}
 {{- end -}}

@@ -67,6 +67,8 @@ Release 0.2 rejects unknown keys, so without this file that pod could not start.
 {{- $config = regexReplaceAll "\n\n    \\[proxy-protocol](\n    [a-z].*)*" $config "" -}}
 {{- /* Release 0.2 cannot listen on [::] on a host without IPv6. */ -}}
 {{- $config = replace "listen = \"[::]:" "listen = \"0.0.0.0:" $config -}}
+{{- $config = regexReplaceAll "\\[admin]\n    trusted-proxies = .*" $config "[admin]" -}}
+{{- $config = regexReplaceAll "\n\n    \\[admin.oidc](\n    [a-z].*)*" $config "" -}}
 {{- range $new, $old := dict
   "allowed-cidrs =" "watchers ="
   "allowed-private-networks =" "networks ="

@@ -74,7 +74,7 @@ spec:
             - name: scratch
               emptyDir: {}
             - name: admin
-              secret: { secretName: {{ $.Values.admin.secretName | quote }}, defaultMode: 0440 }
+              secret: { secretName: {{ .tokenSecretName | default $.Values.admin.secretName | quote }}, defaultMode: 0440 }
             - name: tls
               secret:
                 {{- include "heliograph.adminCaSecret" $ | nindent 16 }}

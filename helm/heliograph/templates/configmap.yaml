@@ -273,9 +273,45 @@ data:
     {{- if .Values.admin.secretName }}
 
     [admin]
+    {{- with .Values.admin.trustedProxies }}
+    trusted-proxies = {{ toJson . }}
+    {{- end }}
     token-file = "/etc/heliograph/admin/token"
     {{- if .Values.admin.service.enabled }}
     listen = "[::]:7401"
+    {{- end }}
+    {{- with .Values.admin.oidc }}
+    {{- if .issuer }}
+
+    [admin.oidc]
+    issuer = {{ .issuer | quote }}
+    client-id = {{ .clientId | quote }}
+    console-url = {{ .consoleUrl | quote }}
+    {{- if .secretName }}
+    client-secret-file = "/etc/heliograph/oidc/client-secret"
+    {{- end }}
+    {{- with .scopes }}
+    scopes = {{ toJson . }}
+    {{- end }}
+    {{- with .nameClaim }}
+    name-claim = {{ toJson . }}
+    {{- end }}
+    {{- with .roleClaim }}
+    role-claim = {{ toJson . }}
+    {{- end }}
+    {{- with .admins }}
+    admins = {{ toJson . }}
+    {{- end }}
+    {{- with .operators }}
+    operators = {{ toJson . }}
+    {{- end }}
+    {{- with .viewers }}
+    viewers = {{ toJson . }}
+    {{- end }}
+    {{- with .sessionLifetime }}
+    session-lifetime = {{ toJson . }}
+    {{- end }}
+    {{- end }}
     {{- end }}
     {{- end }}
 

@@ -175,6 +175,12 @@ spec:
             secretName: {{ . }}
             defaultMode: 0440
         {{- end }}
+        {{- with (.Values.admin.oidc).secretName }}
+        - name: oidc
+          secret:
+            secretName: {{ . }}
+            defaultMode: 0440
+        {{- end }}
         {{- with .Values.admin.secretName }}
         - name: admin
           secret:
@@ -315,6 +321,9 @@ volumeMounts:
   {{- end }}
   {{- if .Values.calls.turnSecretName }}
   - { name: calls, mountPath: /etc/heliograph/calls, readOnly: true }
+  {{- end }}
+  {{- if (.Values.admin.oidc).secretName }}
+  - { name: oidc, mountPath: /etc/heliograph/oidc, readOnly: true }
   {{- end }}
   {{- if .Values.mosaic.admission.secretName }}
   - { name: mosaic, mountPath: /etc/heliograph/mosaic, readOnly: true }

@@ -76,8 +76,20 @@ pub(crate) fn all_features_values() -> Value {
             "enabled": true,
             "admission": { "url": "http://spam-filter:8000", "secretName": "spam-filter" },
         },
-        "admin": { "secretName": "admin", "service": { "enabled": true } },
+        "admin": {
+            "secretName": "admin",
+            "service": { "enabled": true },
+            "trustedProxies": ["10.0.0.0/8"],
+            "oidc": {
+                "issuer": "https://login.example.org",
+                "clientId": "heliograph",
+                "secretName": "oidc",
+                "consoleUrl": "https://console.example.org",
+                "admins": ["sre"],
+            },
+        },
         "backup": {
+            "tokenSecretName": "backup-token",
             "schedule": "30 2 * * *",
             "destination": "s3://backups/relay",
             "secretName": "store",
@@ -212,6 +224,7 @@ fn chart_rejects_invalid_values() {
         (json!({ "client": with_tls_secret, "acme": names }), "set only one of them"),
         (json!({ "admin": { "service": { "enabled": true } } }), "requires admin.secretName"),
         (json!({ "admin": exposed_admin, "acme": names }), "set admin.service.enabled to false"),
+        (json!({ "admin": { "oidc": { "issuer": "https://a" } } }), "admin.oidc.clientId"),
         (json!({ "backup": { "schedule": "@daily" } }), "backup.keysClaimName"),
         (json!({ "chaos": { "enabled": true } }), "requires admin.service.enabled"),
         (json!({ "ingress": { "enabled": true } }), "set it to the URL that clients use"),
@@ -438,6 +451,7 @@ fn config_map_keeps_file_with_old_key_names() {
     assert!(rendered.contains("[proxy-protocol]") && !legacy.contains_key("proxy-protocol"));
     assert!(legacy["client"].get("trusted-networks").is_none());
     assert!(rendered.contains(r#"listen = "[::]:7400""#) && !legacy.to_string().contains("[::]"));
+    assert!(["oidc", "trusted-proxies"].iter().all(|key| legacy["admin"].get(key).is_none()));
     assert!(["admission", "sender-size"].iter().all(|key| legacy["mosaic"].get(key).is_none()));
     for (section, key) in [("health", "watchers"), ("mesh", "hops-max"), ("shutdown", "notice")] {
         assert!(legacy[section].get(key).is_some(), "{section}.{key}");

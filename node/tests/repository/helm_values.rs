@@ -107,6 +107,7 @@ fn create_mounts() -> TempDir {
         ("mesh/btcpay/webhook-secret", "secret"),
         ("mesh/issuers/school", "0123456789abcdef0123456789abcdef"),
         ("mosaic/webhook-secret", "0123456789abcdef0123456789abcdef"),
+        ("oidc/client-secret", "secret"),
         ("admin/token", "0123456789abcdef0123456789abcdef"),
     ] {
         let path = dir.path().join(path);
@@ -168,6 +169,12 @@ fn rendered_config_passes_serve_check() {
         ("/mosaic/admission/url", json!("http://spam-filter:8000/admit")),
         ("/admin/secretName", json!("admin")),
         ("/admin/service/enabled", json!(true)),
+        ("/admin/trustedProxies", json!(["10.0.0.0/8"])),
+        ("/admin/oidc/issuer", json!("https://login.example.org")),
+        ("/admin/oidc/clientId", json!("heliograph")),
+        ("/admin/oidc/secretName", json!("oidc")),
+        ("/admin/oidc/consoleUrl", json!("https://console.example.org")),
+        ("/admin/oidc/admins", json!(["sre"])),
     ] {
         *values.pointer_mut(key).unwrap() = value;
     }
