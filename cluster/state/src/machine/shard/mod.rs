@@ -17,6 +17,8 @@ mod linked_copies;
 mod model_tests;
 mod pong_retention;
 mod split;
+#[cfg(test)]
+mod split_model_tests;
 mod statistics;
 
 use std::collections::BTreeSet;

@@ -220,3 +220,139 @@ impl ShardStateMachine {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use heliograph_cluster_api::{
+        admin::ClockAction,
+        entities::{
+            EntityKind,
+            index::{self, IndexId},
+        },
+    };
+
+    use super::*;
+    use crate::{
+        machine::{
+            ClockCommand, Enqueue, EntityAddress, OutboxFork, RoutedMessage, ShardConfig,
+            entities::queries as entity_queries,
+            queries,
+            test_support::{TestShard, mailbox, message, with_blob},
+        },
+        model::Slot,
+    };
+
+    /// Mailboxes in the lower and in the upper half of the slots.
+    const LOWER: u8 = 0x10;
+    const UPPER: u8 = 0x90;
+
+    fn shard_with_messages(count: u32) -> TestShard {
+        let mut shard = TestShard::new(ShardConfig::default());
+        for (id, to) in (0..count).flat_map(|id| [(id, LOWER), (id, UPPER)]) {
+            shard.apply_one(Command::Enqueue(message(to, "a", &id.to_string(), "x")));
+        }
+        shard
+    }
+
+    #[test]
+    fn repeated_split_changes_nothing() {
+        let mut parent = shard_with_messages(2);
+        let mut child = parent.split_in_half();
+        for (shard, slots) in [(&mut parent, 0..2048), (&mut child, 2048..4096)] {
+            shard.apply_one(Command::CleanUpSplit { limit: 999 });
+            let digest = queries::digest(&shard.merged_rows()).unwrap();
+            shard.split_in_half();
+            assert_eq!(queries::digest(&shard.merged_rows()).unwrap(), digest);
+            shard.reload();
+            assert_eq!(shard.machine.owned_slots(), Some(slots));
+            assert!(!shard.machine.needs_cleanup());
+        }
+    }
+
+    #[test]
+    fn cleanup_is_bounded_and_does_not_depend_on_flushes() {
+        let [mut cached, mut flushed] = [(); 2].map(|()| shard_with_messages(20).split_in_half());
+        let mut steps = 0;
+        while cached.machine.needs_cleanup() {
+            steps += 1;
+            for shard in [&mut cached, &mut flushed] {
+                shard.apply_one(Command::Enqueue(message(UPPER, "b", &format!("b{steps}"), "x")));
+            }
+            flushed.reload();
+            let before = flushed.rows.len();
+            let digests = [&mut cached, &mut flushed].map(|shard| {
+                shard.apply_one(Command::CleanUpSplit { limit: 5 });
+                queries::digest(&shard.merged_rows()).unwrap()
+            });
+            assert_eq!(digests[0], digests[1]);
+            assert!(flushed.rows.len() + 5 >= before && steps < 100);
+        }
+        let counts = queries::mailbox_counts(&cached.merged_rows(), &mailbox(LOWER)).unwrap();
+        assert_eq!(counts.bytes, 0);
+    }
+
+    #[test]
+    fn child_rejects_blob_that_was_uploaded_to_its_parent() {
+        let mut parent = shard_with_messages(0);
+        let mut child = parent.split_in_half();
+        for (shard, to, own, other) in
+            [(&mut parent, LOWER, None, Some(1)), (&mut child, UPPER, Some(1), None)]
+        {
+            let mut send = |child_shard| {
+                let mut enqueue = with_blob(message(to, "a", "1", "x"), 50, 1);
+                enqueue.blob.as_mut().unwrap().child_shard = child_shard;
+                shard.apply_one(Command::Enqueue(enqueue))
+            };
+            assert_eq!(send(other), Outcome::NotUploaded);
+            assert!(matches!(send(own), Outcome::Enqueued { .. }));
+        }
+    }
+
+    #[test]
+    fn index_id_from_before_the_split_is_not_served() {
+        let mut parent = shard_with_messages(0);
+        let old = EntityAddress { slot: Slot(0), id: index::entity_id(EntityKind(1), 0) };
+        let id = IndexId { kind: EntityKind(1), shard: 0, end_slot: Some(2048) }.entity_id();
+        let new = EntityAddress { slot: Slot(0), id };
+        let served = |shard: &TestShard| {
+            [&old, &new].map(|index| entity_queries::owns(&shard.rows, index).unwrap())
+        };
+        assert_eq!(served(&parent), [true, false]);
+        parent.split_in_half();
+        assert_eq!(served(&parent), [false, true]);
+    }
+
+    #[test]
+    fn confirmed_clock_jump_expires_only_owned_messages() {
+        let mut parent = shard_with_messages(1);
+        parent.split_in_half();
+        for action in [None, Some(ClockAction::Confirm)] {
+            parent.apply_one(Command::Clock(ClockCommand { wall_ms: 1 << 40, action }));
+        }
+        parent.apply_one(Command::Expire { limit: 9 });
+        let has_message =
+            |to| queries::mailbox_counts(&parent.merged_rows(), &mailbox(to)).unwrap().bytes > 0;
+        assert_eq!([LOWER, UPPER].map(has_message), [false, true]);
+    }
+
+    #[test]
+    fn long_outbox_is_not_forked() {
+        let mut shard = shard_with_messages(0);
+        let (parent, child) = (ShardId(1), ShardId(2));
+        let enqueue = Enqueue { content: vec![0; 32 * 1024].into(), ..message(0xff, "a", "1", "") };
+        for _ in 0..40 {
+            let message = RoutedMessage::Mailbox(enqueue.clone());
+            entities::route(&mut shard.rows, Some(parent), &message).unwrap();
+        }
+        let fork = OutboxFork { parent, child, child_first_slot: Slot(3072) };
+        for (last_seq, outbox, copied) in [(1, parent, 0), (30, child, 10)] {
+            let truncate = EntityCommand::TruncateOutbox { to: parent, last_seq };
+            for command in [truncate, EntityCommand::ForkOutbox(fork)] {
+                shard.apply_one(Command::Entities(Box::new(command)));
+            }
+            let chosen = entity_queries::outbox_for(&shard.rows, Some(parent), Slot(4000)).unwrap();
+            assert_eq!(chosen, Some(outbox));
+            assert_eq!(entity_queries::outbox_len(&shard.rows, child).unwrap(), copied);
+        }
+    }
+}
