@@ -112,8 +112,8 @@ async fn transact(
 }
 
 #[test]
-#[ignore = "takes 8 s per seed"]
-fn nightly_entity_messages_stay_in_order_across_splits() {
+#[ignore = "takes about 17 s; run by .ci/night"]
+fn nightly_sim_entity_messages_stay_in_order_across_splits() {
     for seed in seeds_or(0..2) {
         simulate(seed, |seed| async move {
             let mut cluster = Cluster::start(seed).await;
