@@ -29,7 +29,7 @@ use super::{
 use crate::{
     Feature,
     blobs::{BlobLocation, BlobReadError, BlobReader},
-    metadata::group_ids::{METADATA_GROUP, group_of},
+    metadata::group_ids::{METADATA_GROUP, group_of, shard_of},
     model::ShardId,
     shard::backup_barrier::BARRIER_TTL,
 };
@@ -189,19 +189,46 @@ pub(super) async fn read_snapshot_chunk(
 }
 
 /// Reads a blob chunk from any replica. The chunk is empty if the blob is no longer referenced.
+///
+/// A split after the backup's snapshots may have moved the blob to a shard that descends from
+/// `group`. Those shards are searched too, because a restore treats the message of a missing blob as
+/// acknowledged.
 pub(super) async fn read_blob_chunk(
+    client: &AdminClient,
     blobs: &BlobReader,
     BlobChunkRef { group, blob, chunk }: BlobChunkRef,
     deadline: Instant,
 ) -> Result<Bytes, AdminError> {
     let id = hex::decode(&blob).ok().and_then(|id| id.try_into().ok());
-    let Some(id) = id else { return Ok(Bytes::new()) };
-    match blobs
-        .read_chunk((BlobLocation::Group(GroupId(group)), BlobId(id), chunk), deadline, Some)
-        .await
-    {
-        Ok(chunk) => Ok(chunk),
-        Err(BlobReadError::NotFound) => Ok(Bytes::new()),
+    let (Some(id), Some(first)) = (id, shard_of(GroupId(group))) else { return Ok(Bytes::new()) };
+    let mut searched = Vec::new();
+    let mut next = Some(first);
+    while let Some(shard) = next {
+        if let Some(bytes) = read_from_shard(blobs, (shard, BlobId(id), chunk), deadline).await? {
+            return Ok(bytes);
+        }
+        searched.push(shard);
+        let shard_count = stable_shard_count(client, deadline).await?;
+        let topology = client.membership.topology().filter(|it| it.shard_count() >= shard_count);
+        let topology = topology.ok_or(AdminError::BlobUnavailable(group))?;
+        // A child always has a higher id than its parent.
+        next = topology.shards().find(|child| {
+            *child > shard && topology.parent_of(*child).is_some_and(|it| searched.contains(&it))
+        });
+    }
+    Ok(Bytes::new())
+}
+
+/// Reads a blob chunk from one shard. Returns `None` if the shard does not reference the blob.
+async fn read_from_shard(
+    blobs: &BlobReader,
+    (shard, blob, chunk): (ShardId, BlobId, u32),
+    deadline: Instant,
+) -> Result<Option<Bytes>, AdminError> {
+    let (location, group) = (BlobLocation::Group(group_of(shard)), group_of(shard).0);
+    match blobs.read_chunk((location, blob, chunk), deadline, Some).await {
+        Ok(chunk) => Ok(Some(chunk)),
+        Err(BlobReadError::NotFound) => Ok(None),
         // Every copy of the blob is lost, so fail the backup. Leaving the blob out would hide the
         // loss: a restore assumes that a message without its blob was acknowledged.
         Err(BlobReadError::Lost) => Err(AdminError::BlobLost(group)),

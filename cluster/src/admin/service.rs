@@ -237,6 +237,6 @@ impl ClusterAdmin for AdminService {
         chunk: BlobChunkRef,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Bytes, AdminError>> {
-        Box::pin(backup::read_blob_chunk(&self.blobs, chunk, deadline))
+        Box::pin(backup::read_blob_chunk(&self.client, &self.blobs, chunk, deadline))
     }
 }

@@ -50,6 +50,13 @@ impl BlobServer {
         self.wait_until_complete(group, voters, index, deadline).await.then_some(pause_guard)
     }
 
+    /// Returns `true` if a majority of the group's current voters has the files of all its blobs.
+    pub(crate) async fn is_complete_on_majority(&self, group: &RaftGroup) -> bool {
+        let (voters, deadline) =
+            (group.raft.voter_ids().collect(), Instant::now() + COMPLETENESS_TIMEOUT);
+        self.have_all_blobs(group, &voters, 0, deadline).await
+    }
+
     /// Polls [`Self::have_all_blobs`] until it returns `true` or the deadline passes.
     async fn wait_until_complete(
         &self,

@@ -74,7 +74,7 @@ pub(crate) struct IntegrityChecker {
     /// The groups for which this node is currently saving a copy of a diverged replica. The data of
     /// such a replica must not be deleted until the copy is complete.
     pub(crate) copying: Mutex<BTreeSet<GroupId>>,
-    pub(super) gate: Arc<RollbackGate>,
+    pub(crate) gate: Arc<RollbackGate>,
     pub(super) counters: Mutex<ProgressCounters>,
     /// The groups whose local replica differs from a peer's replica, with no majority to decide
     /// which is correct. Each value is the time at which the group's alarm expires.

@@ -17,9 +17,14 @@ use super::{
     wire::{self, CHECK_TIMEOUT, IntegrityRequest, IntegrityResponse},
 };
 use crate::{
-    metadata::group_ids::{LOCAL_COUNTER_GROUP, PEER_COUNTERS_GROUP, is_reserved},
+    metadata::{
+        group_ids::{
+            LOCAL_COUNTER_GROUP, METADATA_GROUP, PEER_COUNTERS_GROUP, is_reserved, shard_of,
+        },
+        group_placement::Replica,
+    },
     metrics,
-    raft::{GroupLog, RaftGroup, supports_progress_counters, write_durably},
+    raft::{GroupLog, RaftGroup, RollbackGate, supports_progress_counters, write_durably},
     replicas::{QuarantineReason, ReplicaRequest},
 };
 
@@ -105,6 +110,7 @@ fn mark_rolled_back(checker: &IntegrityChecker, highest: u64) {
             checker.gate.rolled_back.write().insert(group, incarnation);
         }
     }
+    checker.gate.rolled_back.write().insert(RollbackGate::FORGOTTEN_REPLICAS, 0);
     // Enable rollback detection even if the local metadata does not show
     // `Feature::RollbackDetection`, because that metadata was rolled back too. A peer remembered
     // this node's counter, which proves that the feature is enabled.
@@ -116,7 +122,9 @@ fn mark_rolled_back(checker: &IntegrityChecker, highest: u64) {
 /// Requests a re-seed of each replica that is marked as rolled back. Removes the mark from replicas
 /// whose data has already been deleted.
 pub(super) fn reseed_rolled_back(checker: &IntegrityChecker) {
-    let rolled_back = checker.gate.rolled_back.read().clone();
+    mark_forgotten_replicas(checker);
+    let mut rolled_back = checker.gate.rolled_back.read().clone();
+    rolled_back.remove(&RollbackGate::FORGOTTEN_REPLICAS);
     for (id, incarnation) in rolled_back {
         let is_on_disk =
             stored_incarnation(checker.replicas.stores.log.as_ref(), id) == Some(incarnation);
@@ -137,11 +145,42 @@ pub(super) fn reseed_rolled_back(checker: &IntegrityChecker) {
                 ));
                 continue;
             }
-            None if is_on_disk => continue,
+            None if is_on_disk || assigned_shard_incarnation(checker, id) == Some(incarnation) => {
+                continue;
+            }
             None => {}
         }
         checker.gate.rolled_back.write().remove(&id);
     }
+}
+
+/// Marks the replicas that a split or a move created on this node after the point in time to which
+/// the disk was rolled back. Does nothing until the local metadata is up to date.
+fn mark_forgotten_replicas(checker: &IntegrityChecker) {
+    let metadata = checker.replicas.group(METADATA_GROUP);
+    let is_current = metadata.is_some_and(|it| !it.gate.is_rolled_back() && it.is_up_to_date());
+    let topology = checker.membership.topology().filter(|_| is_current);
+    let Some(topology) = topology.filter(|_| checker.gate.may_have_forgotten_replicas()) else {
+        return;
+    };
+    let (local, log) = (checker.membership.local_id(), checker.replicas.stores.log.as_ref());
+    let mut rolled_back = checker.gate.rolled_back.write();
+    for (group, placement) in topology.placements().skip(1) {
+        if let Some(Replica { incarnation, .. }) = placement.replica_of(local)
+            && !placement.reseeding.contains(&local)
+            && stored_incarnation(log, group) != Some(incarnation)
+        {
+            rolled_back.insert(group, incarnation);
+        }
+    }
+    rolled_back.remove(&RollbackGate::FORGOTTEN_REPLICAS);
+}
+
+/// Returns the incarnation of the replica that this node should have of a shard's group.
+fn assigned_shard_incarnation(checker: &IntegrityChecker, group: GroupId) -> Option<u32> {
+    let replica =
+        checker.membership.topology()?.replica_of(checker.membership.local_id(), shard_of(group)?);
+    replica.map(|replica| replica.incarnation)
 }
 
 /// Returns `true` if the group needs this replica's vote to form a majority. Such a replica cannot

@@ -219,7 +219,8 @@ impl NodeState {
         shard: ShardId,
         slot: &mut ForkSlot,
     ) -> bool {
-        if self.forker.will_fork(topology, shard) {
+        if self.forker.will_fork(topology, shard) || self.checker.gate.may_have_forgotten_replicas()
+        {
             return false;
         }
         slot.take_complete();

@@ -346,7 +346,14 @@ fn spawn_loops(node: &Arc<Components>) {
     let reconciler =
         Reconciler::new(membership, replicas, &node.reverted, metadata, &executor, tasks);
     tasks.spawn_permanent("reconciler", reconciler.run());
-    let splits = SplitCoordinator::new(process, membership, replicas, metadata, &node.forker);
+    let splits = SplitCoordinator::new(
+        process,
+        membership,
+        replicas,
+        metadata,
+        &node.forker,
+        &node.blob_server,
+    );
     tasks.spawn_permanent("split-coordinator", splits.run());
     tasks.spawn_permanent("forker", Arc::clone(&node.forker).run());
     let scrubber = Scrubber::new(process, replicas, health, &node.local_blobs, fail_safe);

@@ -10,7 +10,7 @@ use heliograph_storage::GroupId;
 use heliograph_transport::{Network, NodeId};
 use parking_lot::RwLock;
 
-use crate::metadata::features::Feature;
+use crate::metadata::{features::Feature, group_ids::LOCAL_COUNTER_GROUP};
 
 /// Records which peers have checked this node for a disk rollback, and which local replicas were
 /// rolled back. This decides which Raft RPCs are allowed.
@@ -21,6 +21,18 @@ pub(crate) struct RollbackGate {
     /// The local replicas that were rolled back to an older disk state and must be re-seeded. Maps
     /// each group to its replica's incarnation (generation number).
     pub(crate) rolled_back: RwLock<BTreeMap<GroupId, u32>>,
+}
+
+impl RollbackGate {
+    /// The key in `rolled_back` that stands for replicas of which the restored disk has no trace,
+    /// because they were created later. It is replaced by those replicas once the metadata is known.
+    pub(crate) const FORGOTTEN_REPLICAS: GroupId = LOCAL_COUNTER_GROUP;
+
+    /// Returns `true` if this node may have had replicas that it no longer knows of. It must not
+    /// start an empty replica, which could reuse a Raft id that has already voted.
+    pub(crate) fn may_have_forgotten_replicas(&self) -> bool {
+        self.rolled_back.read().contains_key(&Self::FORGOTTEN_REPLICAS)
+    }
 }
 
 /// Decides whether one local replica may exchange Raft RPCs, using the disk rollback checks

@@ -256,8 +256,9 @@ async fn safe_steps(
     mut steps: Vec<PlacementStep>,
 ) -> Vec<PlacementStep> {
     // Moving a shard would cancel its split. The split is canceled anyway if a replica fails.
-    let splitting = topology.splitting().map(|split| group_of(split.parent));
-    steps.retain(|step| Some(step.group) != splitting);
+    if let Some(split) = topology.splitting() {
+        steps.retain(|step| ![split.parent, split.child].map(group_of).contains(&step.group));
+    }
     let mut changes = Vec::new();
     for step in &steps {
         let placement = topology.placement_of(step.group);

@@ -15,6 +15,7 @@ use super::{
     wire::{self, ForkProgress, ProgressRequest},
 };
 use crate::{
+    blobs::BlobServer,
     coordination::metadata_client::{MetadataClient, ProposeResult},
     machine::{Command, Split},
     membership::Membership,
@@ -57,6 +58,7 @@ pub(crate) struct SplitCoordinator {
     replicas: Arc<Replicas>,
     metadata: Arc<MetadataClient>,
     forker: Arc<Forker>,
+    blob_server: Arc<BlobServer>,
     watches: BTreeMap<ShardId, ShardWatch>,
     /// The split that this node is coordinating, and the time since which it is in that state.
     current: Option<(PendingSplit, Instant)>,
@@ -71,6 +73,7 @@ impl SplitCoordinator {
         replicas: &Arc<Replicas>,
         metadata: &Arc<MetadataClient>,
         forker: &Arc<Forker>,
+        blob_server: &Arc<BlobServer>,
     ) -> Self {
         Self {
             process: Arc::clone(process),
@@ -78,6 +81,7 @@ impl SplitCoordinator {
             replicas: Arc::clone(replicas),
             metadata: Arc::clone(metadata),
             forker: Arc::clone(forker),
+            blob_server: Arc::clone(blob_server),
             watches: BTreeMap::new(),
             current: None,
             next_split_at: Instant::now(),
@@ -116,8 +120,11 @@ impl SplitCoordinator {
                 self.watches.remove(&shard);
             }
             // The parent keeps the child's rows until the split has finished, because they are
-            // only then known to be on a majority of the child's replicas.
-            if split.is_none_or(|split| !split.is_committed) && group.state.needs_cleanup() {
+            // only then known to be on a majority of the child's replicas. The local metadata may
+            // not show the split at all yet.
+            let is_finished = split.is_none_or(|split| !split.is_committed)
+                && group.state.owned_slots() == topology.split_slots(shard);
+            if is_finished && group.state.needs_cleanup() {
                 is_active = true;
                 self.propose(shard, Command::CleanUpSplit { limit: CLEANUP_BATCH_ROWS }).await;
             } else if let Some(split) = split {
@@ -228,16 +235,17 @@ impl SplitCoordinator {
     async fn finish_if_running(&self, topology: &Topology, split: PendingSplit, elapsed: Duration) {
         let progress = self.collect_progress(split, topology.replicas(split.child)).await;
         let running = progress.iter().filter(|it| **it == ForkProgress::Running).count();
-        if running == progress.len() || running > progress.len() / 2 && elapsed > STRAGGLER_TIMEOUT
-        {
-            sleep(ANNOUNCE_DELAY).await;
-            if self.propose_step(split, SplitStep::Finish).await {
-                tracing::info!(
-                    parent = split.parent.0,
-                    child = split.child.0,
-                    "shard split finished"
-                );
-            }
+        let needed =
+            if elapsed > STRAGGLER_TIMEOUT { progress.len() / 2 + 1 } else { progress.len() };
+        let Some(child) = self.replicas.group(group_of(split.child)) else { return };
+        // A replica that misses the split deletes its copies of the child's blobs afterward, so the
+        // child's own replicas must have them first.
+        if running < needed || !self.blob_server.is_complete_on_majority(&child).await {
+            return;
+        }
+        sleep(ANNOUNCE_DELAY).await;
+        if self.propose_step(split, SplitStep::Finish).await {
+            tracing::info!(parent = split.parent.0, child = split.child.0, "shard split finished");
         }
     }
 

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use heliograph_cluster::CheckpointConfig;
 use heliograph_cluster_api::{
-    CloseReason, Feature, RelayError, RevokeScope,
-    admin::{AdminCommand, AdminError},
+    CloseReason, Feature, NewMessage, RelayError, RevokeScope,
+    admin::{AdminCommand, AdminError, BlobChunkRef},
+    model::Priority,
 };
 use heliograph_testkit::eventually;
 use heliograph_transport::NodeId;
@@ -168,5 +169,30 @@ fn split_is_rejected_until_the_upgrade_is_finished() {
         let admin = cluster.node(0).admin();
         let result = admin.execute(AdminCommand::Split { shard: 0 }, deadline()).await;
         assert!(matches!(result, Err(AdminError::CannotSplit(why)) if why.contains("upgrade")));
+    });
+}
+
+/// A backup downloads blobs long after it took its snapshots, and asks for them by their old shard.
+#[test]
+fn backup_finds_blob_that_later_splits_have_moved() {
+    simulate(1, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let bob = cluster.register_in_upper_half("bob").await;
+        let message = bob.message(&bob, "large", Priority::Normal);
+        let message = NewMessage { content: vec![7; 100_000].into(), ..message };
+        cluster.relay(0).send(message, deadline()).await.unwrap();
+        sleep(Duration::from_secs(2)).await;
+        let (group, blob, chunk) = cluster.blob_disk(0).files().into_keys().next().unwrap();
+        let chunk = BlobChunkRef { group: group.0, blob: hex::encode(blob.0), chunk };
+        let admin = cluster.node(0).admin();
+        let before = admin.read_blob_chunk(chunk.clone(), deadline()).await.unwrap();
+        cluster.split(cluster.shard_of(&bob.id)).await;
+        cluster.split(cluster.shard_of(&bob.id)).await;
+        eventually("the old shards have deleted the blob", TEST_TIMEOUT, async || {
+            cluster.chunk_counts() == [1; NODES]
+        })
+        .await;
+        assert!(before.len() > 100_000);
+        assert!(admin.read_blob_chunk(chunk, deadline()).await.unwrap() == before);
     });
 }

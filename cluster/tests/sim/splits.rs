@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use heliograph_cluster::model::ShardId;
 use heliograph_testkit::eventually;
 use tokio::time::Instant;
 
@@ -98,6 +99,32 @@ fn sim_shards_split_automatically_until_every_node_leads_one() {
             world.wait_until_balanced().await;
             world.check().await;
             assert_eq!(world.shard_count(), 6);
+        });
+    });
+}
+
+/// A disk image from before a split has no trace of the child. The node must not start the child's
+/// replica empty under its old Raft id, because that replica has already voted.
+#[test]
+fn sim_disk_restored_from_before_a_split_reseeds_the_child() {
+    for_each_seed(seeds_or(0..1), |seed| {
+        simulate(seed, |seed| async move {
+            let mut world = World::start(seed).await;
+            world.send_all(0, 0..3).await;
+            world.crash(1);
+            let image = world.snapshot_disk(1);
+            world.start_node(1).await;
+            world.wait_until_ready().await;
+            let child = ShardId(world.shard_count());
+            world.split_in_background(child.0 + 1).await.unwrap();
+            world.wait_for_splits().await;
+            world.send_all(0, 3..10).await;
+            world.crash(1);
+            world.restore_disk(1, image);
+            world.start_node(1).await;
+            world.wait_for_reseed(child, 1).await;
+            world.wait_until_reseeded().await;
+            assert_eq!(world.receive_all(1).await, Vec::from_iter(0..10));
         });
     });
 }
