@@ -18,18 +18,21 @@ use super::{
     execute::validate_command,
 };
 use crate::{
-    coordination::seed_client::disk_content,
+    coordination::{cluster_init, seed_client::disk_content},
     health::NodeHealth,
     membership::Membership,
     metadata::{
         Enrollment, MetadataCommand, MetadataOutcome, features::Feature, group_ids::METADATA_GROUP,
-        topology::Topology,
+        member::Member, topology::Topology,
     },
     process::Process,
     raft::{EntryResponse, RaftGroup},
     replicas::Replicas,
     rpc::{
-        join_wire::{Applicant, Candidate, DiskContent, JoinRequest, JoinResponse, WaitReason},
+        join_wire::{
+            Applicant, Candidate, DiskContent, InitialCluster, JoinRequest, JoinResponse,
+            WaitReason,
+        },
         node_wire, service_tag,
     },
 };
@@ -79,6 +82,10 @@ impl Admission {
     pub(crate) async fn handle_call(self: Arc<Self>, from: NodeId, call: Bytes) -> Option<Bytes> {
         let (_, body) = service_tag::split(call).filter(|(tag, _)| *tag == service_tag::NODE)?;
         let response = match (node_wire::decode(&body)?, self.membership.topology()) {
+            (JoinRequest::Init(initial), None) => match self.check_init(&initial).await {
+                Ok(()) => self.respond_without_cluster(from, JoinRequest::Init(initial)),
+                Err(response) => response,
+            },
             (request, None) => self.respond_without_cluster(from, request),
             (JoinRequest::Join(applicant), Some(topology)) => {
                 let response = self.respond(&topology, from, &applicant).await;
@@ -89,6 +96,14 @@ impl Admission {
         };
         // Responses have no service tag, so strip the first byte.
         Some(node_wire::encode(&response).slice(1..))
+    }
+
+    /// Checks a request to create a cluster. Returns the response to a request that is rejected.
+    async fn check_init(&self, initial: &InitialCluster) -> Result<(), JoinResponse> {
+        if !initial.members.iter().all(|it| is_valid(it.id, &it.address, &it.zone)) {
+            return Err(JoinResponse::Wait(WaitReason::BadAddress));
+        }
+        cluster_init::check_request(&self.process, &self.membership, initial).await
     }
 
     fn respond_without_cluster(&self, from: NodeId, request: JoinRequest) -> JoinResponse {
@@ -188,7 +203,9 @@ impl Admission {
         let observed = self.client.observe_members(topology, Instant::now() + REPORT_TIMEOUT).await;
         let reports = observed.iter().filter_map(|(node, it)| Some((*node, it.report.as_ref()?)));
         let checked = check_replacement(topology, node, applicant, &reports.collect());
-        let is_enabled = applicant.allows_replacement && self.process.config.replace_lost_disks;
+        // With a quorum recovery, an operator has already declared the old disk lost.
+        let is_enabled = (applicant.allows_replacement && self.process.config.replace_lost_disks)
+            || topology.member(node).is_some_and(Member::is_barred);
         if !is_enabled && checked != Err(WaitReason::DuplicateId) {
             return Err(WaitReason::ReplacementDisabled);
         }

@@ -51,6 +51,9 @@ pub(super) fn decide(topology: &Topology, node: NodeId, applicant: &Applicant) -
                 Decision::Wait(WaitReason::Superseded)
             }
             _ if !may_enroll && !has_token => Decision::Wait(WaitReason::Removed),
+            _ if applicant.disk == DiskContent::Quarantined => {
+                Decision::Wait(WaitReason::QuarantinedData)
+            }
             _ if is_expendable => Decision::Erase,
             _ => Decision::Wait(WaitReason::UnknownData),
         };

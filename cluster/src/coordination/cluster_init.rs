@@ -3,7 +3,8 @@
 //! An empty disk and silent peers do not prove that no cluster exists, so such a node never
 //! bootstraps by itself. This command first checks that every seed and every initial node responds
 //! and is not part of a cluster. It then gives the initial nodes their member list, and they
-//! bootstrap like nodes with configured members.
+//! bootstrap like nodes with configured members. Each of them first checks its own seeds, because
+//! any holder of a certificate can send such a list.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,11 +17,14 @@ use super::seed_client::{call, resolve_seeds};
 use crate::{
     membership::Membership,
     process::Process,
-    rpc::join_wire::{Candidate, InitialCluster, JoinRequest, JoinResponse},
+    rpc::join_wire::{Candidate, InitialCluster, JoinRequest, JoinResponse, WaitReason},
 };
 
 /// Timeout for each of the three rounds of calls. Together they fit into one admin request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Number of seeds that an initial node asks at the same time. All initial nodes ask at once, and a
+/// node serves only 32 guest calls at a time.
+const SEEDS_PER_BATCH: usize = 8;
 
 /// The results of the calls to nodes.
 #[derive(Default)]
@@ -33,6 +37,8 @@ struct Survey {
     mentioned: BTreeMap<NodeId, String>,
     /// The addresses that gave no response.
     failed: Vec<(String, GuestCallError)>,
+    /// An address whose node rejected the request to create a cluster.
+    rejected: Option<String>,
 }
 
 impl Survey {
@@ -50,14 +56,17 @@ impl Survey {
                         }
                     }
                 }
+                Ok((_, JoinResponse::Wait(_))) if *request != JoinRequest::Status => {
+                    self.rejected = Some(address);
+                }
                 Ok(_) => self.has_cluster = true,
                 Err(error) => self.failed.push((address, error)),
             }
         }
     }
 
-    /// Returns the description of each node in `nodes`, or the reason why no cluster may be created.
-    fn initial_members(&self, nodes: &[NodeId]) -> Result<Vec<Candidate>, String> {
+    /// Fails if a node that was asked may belong to a cluster other than a new one of `nodes`.
+    fn check_no_other_cluster(&self, nodes: &[NodeId]) -> Result<(), String> {
         if let Some((address, error)) = self.failed.first() {
             return Err(format!(
                 "the node at {address} may be part of a cluster ({error}). Start that node, or \
@@ -72,6 +81,12 @@ impl Survey {
                 node.id
             ));
         }
+        Ok(())
+    }
+
+    /// Returns the description of each node in `nodes`, or the reason why no cluster may be created.
+    fn initial_members(&self, nodes: &[NodeId]) -> Result<Vec<Candidate>, String> {
+        self.check_no_other_cluster(nodes)?;
         let describe = |node: &NodeId| {
             self.responded.get(node).cloned().ok_or_else(|| {
                 format!("node {node} has not contacted any seed. Start that node, or check its log")
@@ -120,12 +135,62 @@ pub(crate) async fn initialize(
     let settings = initial.settings.unwrap_or_default();
     let request = JoinRequest::Init(InitialCluster { members, replicas, settings });
     survey.ask(network, addresses, &request).await;
+    if let Some(address) = survey.rejected {
+        return Err(blocked(format!(
+            "the node at {address} rejected the request. Check that it reaches all of its \
+             `cluster.seeds`, and that every `node.address` is valid"
+        )));
+    }
     match survey.failed.first() {
+        _ if survey.has_cluster => Ok(AdminOutcome::Done),
         Some((address, error)) => Err(blocked(format!(
             "the address {address} does not work ({error}). Check `node.address`"
         ))),
         None => Ok(AdminOutcome::Started),
     }
+}
+
+/// Checks another node's request to create the cluster `initial`. Returns the response to a request
+/// that is rejected.
+pub(crate) async fn check_request(
+    process: &Process,
+    membership: &Membership,
+    initial: &InitialCluster,
+) -> Result<(), JoinResponse> {
+    let (config, network) = (&process.config, membership.network.as_ref());
+    // A node with configured members ignores the request.
+    if !config.members.is_empty() || membership.initial_cluster().as_ref() == Some(initial) {
+        return Ok(());
+    }
+    let state = DesiredState {
+        replicas: Some(initial.replicas),
+        nodes: Some(initial.members.iter().map(|member| member.id.0).collect()),
+        settings: Some(initial.settings.clone()),
+        ..DesiredState::default()
+    };
+    let nodes = match validate(process, &state) {
+        Ok((nodes, _)) if nodes.len() == initial.members.len() && nodes.contains(&config.node) => {
+            nodes
+        }
+        _ => return Err(JoinResponse::Wait(WaitReason::NotWanted)),
+    };
+    let mut seeds = Vec::from_iter(resolve_seeds(network, &config.seeds).await);
+    // Each node starts with another seed, which spreads the calls.
+    let Some(first) = usize::from(config.node.0).checked_rem(seeds.len()) else {
+        return Err(JoinResponse::Wait(WaitReason::NoSeed));
+    };
+    seeds.rotate_left(first);
+    let mut survey = Survey::default();
+    for batch in seeds.chunks(SEEDS_PER_BATCH) {
+        survey.ask(network, batch.to_vec(), &JoinRequest::Status).await;
+        if survey.has_cluster {
+            return Err(JoinResponse::InCluster);
+        }
+        survey
+            .check_no_other_cluster(&nodes)
+            .map_err(|_| JoinResponse::Wait(WaitReason::NoSeed))?;
+    }
+    Ok(())
 }
 
 /// Returns the initial nodes and the replica count.

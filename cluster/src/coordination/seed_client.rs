@@ -4,8 +4,15 @@
 //! The same request serves a new node, a node that lost its disk and a node that was removed. A node
 //! that the cluster refuses disconnects from all peers. Its old replicas therefore cannot vote, and
 //! it cannot occupy the connections of another process with the same id.
+//!
+//! A seed address may belong to a removed node. A node that has a topology therefore obeys only the
+//! members of that topology, and the leader to which such a member redirects it.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 use heliograph_transport::{GuestCallError, Network, NodeId};
@@ -15,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::{
     membership::Membership,
     metadata::{
-        group_ids::{METADATA_GROUP, is_reserved},
+        group_ids::{METADATA_GROUP, QUARANTINE_GROUPS, is_reserved},
         member::MemberState,
     },
     process::{NodeFailure, Process},
@@ -41,6 +48,9 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Time for which a node with an empty disk waits before it may replace a member. If the member is
 /// only restarting, it normally returns sooner.
 const REPLACEMENT_DELAY: Duration = Duration::from_secs(10);
+/// Number of members that must confirm an order to erase, if this node has no record of its own
+/// decommissioning. With two, a single node cannot destroy a member's data.
+const ERASE_CONFIRMATIONS: usize = 2;
 
 /// The task that contacts the seeds.
 pub(crate) struct SeedClient {
@@ -48,7 +58,8 @@ pub(crate) struct SeedClient {
     membership: Arc<Membership>,
     replicas: Arc<Replicas>,
     rng: SmallRng,
-    /// The address that gave the last decision. It is asked first.
+    /// The address that gave the last decision. It is asked first, but only by a node without a
+    /// topology. A member must not depend on one node, which may be outdated or may lie.
     preferred: Option<String>,
     /// The earliest time at which this process may replace a member with the same id.
     may_replace_at: Instant,
@@ -84,7 +95,13 @@ impl SeedClient {
                 let is_due = self.membership.topology().is_none()
                     || out_of_touch.is_multiple_of(MEMBER_POLL_INTERVALS);
                 if is_due && !self.process.stopping.is_cancelled() {
-                    let response = self.ask_seeds().await;
+                    let response = match self.ask_seeds().await {
+                        JoinResponse::Erase => {
+                            let checked = self.check_erase().await;
+                            checked.map_or_else(JoinResponse::Wait, |()| JoinResponse::Erase)
+                        }
+                        response => response,
+                    };
                     self.on_response(response);
                 }
             }
@@ -121,21 +138,29 @@ impl SeedClient {
         addresses.shuffle(&mut self.rng);
         addresses.truncate(MAX_SEEDS_PER_ROUND);
         let (mut reason, mut candidates) = (WaitReason::NoSeed, Vec::new());
-        for mut address in self.preferred.take().into_iter().chain(addresses) {
-            let deadline = Instant::now() + JOIN_TIMEOUT;
-            let mut result = call(network.as_ref(), &address, &request, deadline).await;
-            if let Ok((_, JoinResponse::Redirect(leader))) = &result {
-                (address, reason) = (leader.clone(), WaitReason::NoLeader);
-                result = call(network.as_ref(), &address, &request, deadline).await;
-            }
-            match result.map(|(_, response)| response) {
-                Ok(JoinResponse::NoCluster(known)) => candidates.extend(known),
-                Ok(JoinResponse::Redirect(_) | JoinResponse::Wait(WaitReason::NoLeader)) => {
+        let mut has_only_strangers = false;
+        for address in self.preferred.take().into_iter().chain(addresses) {
+            match ask(network.as_ref(), &address, &request).await {
+                Ok((_, JoinResponse::NoCluster(known))) => candidates.extend(known),
+                Ok((_, JoinResponse::Redirect(_) | JoinResponse::Wait(WaitReason::NoLeader))) => {
                     reason = WaitReason::NoLeader;
                 }
-                Ok(decision) => {
+                Ok((_, decision)) if self.membership.topology().is_none() => {
                     self.preferred = Some(address);
                     return decision;
+                }
+                Ok((responders, decision)) => {
+                    let members = self.other_members();
+                    if responders.iter().any(|node| members.contains_key(node)) {
+                        return decision;
+                    }
+                    // The cluster may have replaced all other members while this node was down. It
+                    // may still need this node's replicas, so connect, but accept no other order.
+                    let detector = self.membership.detector.lock();
+                    has_only_strangers = !members.keys().any(|node| detector.is_live(*node));
+                    if has_only_strangers && matches!(decision, JoinResponse::Peers(_)) {
+                        return decision;
+                    }
                 }
                 Err(GuestCallError::Rejected(error)) if reason == WaitReason::NoSeed => {
                     tracing::debug!(address, %error, "seed rejected the TLS handshake");
@@ -144,9 +169,45 @@ impl SeedClient {
                 Err(_) => {}
             }
         }
-        match reason == WaitReason::NoSeed && !candidates.is_empty() {
-            true => JoinResponse::NoCluster(candidates),
-            false => JoinResponse::Wait(reason),
+        match reason {
+            _ if has_only_strangers => JoinResponse::Wait(WaitReason::UnknownMembers),
+            WaitReason::NoSeed if !candidates.is_empty() => JoinResponse::NoCluster(candidates),
+            _ => JoinResponse::Wait(reason),
+        }
+    }
+
+    /// Returns the addresses of the other members in this node's topology.
+    fn other_members(&self) -> BTreeMap<NodeId, String> {
+        let topology = self.membership.topology();
+        let members = topology.iter().flat_map(|topology| &topology.members);
+        let others = members.filter(|member| member.id != self.membership.local_id());
+        others.map(|member| (member.id, member.address.clone())).collect()
+    }
+
+    /// Checks that this node may obey an order to erase its data.
+    ///
+    /// Members must confirm the order at the addresses that this node has stored. An id alone proves
+    /// too little, because a removed node that has the CA's key can claim any id.
+    async fn check_erase(&self) -> Result<(), WaitReason> {
+        let (membership, members) = (&self.membership, self.other_members());
+        let request = &JoinRequest::Join(self.applicant());
+        let confirms = members.iter().map(|(node, address)| async move {
+            let result = ask(membership.network.as_ref(), address, request).await;
+            matches!(result, Ok((responders, JoinResponse::Erase)) if responders[0] == *node)
+        });
+        let confirmations = join_all(confirms).await.into_iter().filter(|it| *it).count();
+        let state =
+            membership.topology().and_then(|it| Some(it.member(membership.local_id())?.state));
+        let required = match state {
+            None | Some(MemberState::Leaving) => 1,
+            Some(_) => members.len().clamp(1, ERASE_CONFIRMATIONS),
+        };
+        if disk_content(membership, &self.replicas) == DiskContent::Quarantined {
+            return Err(WaitReason::QuarantinedData);
+        }
+        match confirmations >= required && !self.would_bootstrap_when_empty() {
+            true => Ok(()),
+            false => Err(WaitReason::UnknownData),
         }
     }
 
@@ -168,16 +229,11 @@ impl SeedClient {
     fn on_response(&mut self, response: JoinResponse) {
         let (membership, current) = (&self.membership, self.membership.wait_reason());
         match response {
-            // Only a node with outdated metadata can still regard this node as a member.
-            JoinResponse::Peers(_) if current.is_some_and(WaitReason::is_data_obsolete) => {}
             JoinResponse::Peers(peers) => {
                 membership.set_wait_reason(None);
                 for (node, address) in peers {
                     membership.add_discovered_peer(node, address);
                 }
-            }
-            JoinResponse::Erase if self.would_bootstrap_when_empty() => {
-                membership.set_wait_reason(Some(WaitReason::UnknownData));
             }
             JoinResponse::Erase => self.process.fail(NodeFailure::DataObsolete),
             JoinResponse::Wait(reason) if reason.is_refusal() => {
@@ -196,7 +252,9 @@ impl SeedClient {
             JoinResponse::NoCluster(candidates) => {
                 // Nodes that restart before they have saved a topology know no peers, but they need
                 // each other to elect a metadata leader.
-                if disk_content(membership, &self.replicas) != DiskContent::Empty {
+                if membership.topology().is_none()
+                    && disk_content(membership, &self.replicas) != DiskContent::Empty
+                {
                     for candidate in candidates.into_iter().filter(|it| it.has_data) {
                         membership.add_discovered_peer(candidate.id, candidate.address);
                     }
@@ -214,7 +272,9 @@ impl SeedClient {
             let is_alone = membership.topology().is_none()
                 && !membership.is_initial_member()
                 && membership.peers().is_empty();
-            membership.set_wait_reason(is_alone.then_some(reason));
+            membership.set_wait_reason(
+                (is_alone || reason == WaitReason::UnknownMembers).then_some(reason),
+            );
         }
     }
 
@@ -227,8 +287,11 @@ impl SeedClient {
 
 /// Returns what this node's disk holds.
 pub(crate) fn disk_content(membership: &Membership, replicas: &Replicas) -> DiskContent {
-    let mut groups = replicas.stores.log.groups().into_iter();
-    let has_shards = groups.any(|group| group != METADATA_GROUP && !is_reserved(group));
+    let groups = replicas.stores.log.groups();
+    if groups.iter().any(|group| QUARANTINE_GROUPS.contains(&group.0)) {
+        return DiskContent::Quarantined;
+    }
+    let has_shards = groups.iter().any(|group| *group != METADATA_GROUP && !is_reserved(*group));
     if has_shards || !replicas.corrupt.lock().is_empty() {
         return DiskContent::Replicas;
     }
@@ -252,6 +315,22 @@ pub(super) async fn resolve_seeds(network: &dyn Network, seeds: &[String]) -> BT
         timeout(RESOLVE_TIMEOUT, network.resolve(seed)).await.unwrap_or_else(|_| vec![seed.clone()])
     });
     join_all(lookups).await.into_iter().flatten().collect()
+}
+
+/// Sends a join request to `address`, and follows one redirect. Returns the ids of the nodes that
+/// responded, in order, and the last response.
+async fn ask(
+    network: &dyn Network,
+    address: &str,
+    request: &JoinRequest,
+) -> Result<(Vec<NodeId>, JoinResponse), GuestCallError> {
+    let deadline = Instant::now() + JOIN_TIMEOUT;
+    let (first, response) = call(network, address, request, deadline).await?;
+    let JoinResponse::Redirect(leader) = &response else { return Ok((vec![first], response)) };
+    Ok(match call(network, leader, request, deadline).await {
+        Ok((second, response)) => (vec![first, second], response),
+        Err(_) => (vec![first], JoinResponse::Wait(WaitReason::NoLeader)),
+    })
 }
 
 /// Sends `request` to the node at `address`, and returns that node's id and response.

@@ -8,6 +8,8 @@ mod local_replica;
 mod opener;
 mod rpc_handler;
 #[cfg(test)]
+mod seed_trust_tests;
+#[cfg(test)]
 mod supervision_tests;
 mod traffic_monitor;
 

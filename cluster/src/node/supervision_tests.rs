@@ -42,8 +42,8 @@ impl Host for PanickingHost {
     }
 }
 
-/// Starts a cluster of one node with one shard.
-async fn start(host: Arc<PanickingHost>) -> Node {
+/// Starts a node with empty in-memory stores.
+pub(super) async fn start_node(config: Config, fabric: &SimFabric) -> Node {
     // Use the Raft timers of a simulation. The production timers skip very short sleeps, so on a
     // paused clock they can loop without the time ever advancing.
     crate::raft::seed_thread_rng(0);
@@ -61,11 +61,16 @@ async fn start(host: Arc<PanickingHost>) -> Node {
             sleep(Duration::from_millis(5)).await;
         }
     });
+    let network = fabric.start_node(config.node);
+    Node::start(config, stores, network, Env::system()).await.unwrap()
+}
+
+/// Starts a cluster of one node with one shard.
+async fn start(host: Arc<PanickingHost>) -> Node {
     let id = NodeId(1);
     let members = vec![InitialMember::new(id, "node-1:7000".into())];
     let config = Config { shards: 1, replicas: 1, host, ..Config::new(id, [7; 16], members) };
-    let network = SimFabric::new(0).start_node(id);
-    let node = Node::start(config, stores, network, Env::system()).await.unwrap();
+    let node = start_node(config, &SimFabric::new(0)).await;
     timeout(TIMEOUT, node.ready()).await.unwrap().unwrap();
     node
 }

@@ -80,6 +80,8 @@ pub(crate) enum DiskContent {
     Decommissioned,
     /// The disk has other replicas.
     Replicas,
+    /// The disk has a saved copy of a diverged replica, whose messages may exist nowhere else.
+    Quarantined,
 }
 
 /// The reason why a node is not a working member of a cluster.
@@ -101,6 +103,8 @@ pub(crate) enum WaitReason {
     Removed,
     Superseded,
     UnknownData,
+    QuarantinedData,
+    UnknownMembers,
 }
 
 impl WaitReason {
@@ -169,18 +173,28 @@ impl WaitReason {
                 "the node has old data that may contain the only copy of messages: save the data \
                  directory if you need it, empty it, and restart the node"
             }
+            Self::QuarantinedData => {
+                "the node has a saved copy of a diverged replica, which may contain the only copy \
+                 of messages: save the data directory if you need it, empty it, and restart the node"
+            }
+            Self::UnknownMembers => {
+                "no member that the node knows responds, and it takes no orders from other nodes: \
+                 start those members, or empty the data directory if the cluster is healthy without it"
+            }
         }
     }
 
     /// Returns `true` if the cluster has refused the node. Otherwise the node has only failed to get
     /// a decision.
     pub(crate) fn is_refusal(self) -> bool {
-        !matches!(self, Self::NoSeed | Self::CertificateRejected | Self::NoCluster | Self::NoLeader)
-    }
-
-    /// Returns `true` if the node's data can never be used in the cluster again.
-    pub(crate) fn is_data_obsolete(self) -> bool {
-        matches!(self, Self::Removed | Self::Superseded | Self::UnknownData)
+        !matches!(
+            self,
+            Self::NoSeed
+                | Self::CertificateRejected
+                | Self::NoCluster
+                | Self::NoLeader
+                | Self::UnknownMembers
+        )
     }
 
     /// Returns `true` if the reason is not a normal step of scaling or of replacing a disk.

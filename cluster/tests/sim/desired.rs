@@ -65,7 +65,7 @@ async fn grow_and_shrink(world: &mut World) {
     converge_on(world, 5).await;
     world.apply(&state(3, [2, 4, 5])).await;
     converge_on(world, 3).await;
-    world.apply(&state(1, [4])).await;
+    world.apply(&DesiredState { confirm_single_replica: true, ..state(1, [4]) }).await;
     converge_on(world, 1).await;
     assert_eq!(members(world), [4]);
 }

@@ -120,6 +120,26 @@ fn sim_two_lost_disks_in_one_group_are_not_replaced() {
 }
 
 #[test]
+fn sim_nodes_that_recovery_could_not_remove_rejoin_with_empty_disks() {
+    run(|seed| async move {
+        let mut world = World::start_with_seeds(seed, 4).await;
+        sleep(secs(5)).await;
+        (0..4).for_each(|index| world.crash(index));
+        world.recover_from_all(&[0, 1]).await;
+        world.wipe_disk(2);
+        world.wipe_disk(3);
+        for index in 0..4 {
+            world.start_node(index).await;
+        }
+        world.wait_for_reason(3, "does not want").await;
+        assert!(world.topology().members.iter().any(|member| member.is_barred()), "seed {seed}");
+        world.apply(&nodes(4)).await;
+        world.wait_until_ready().await;
+        world.wait_until_replicated().await;
+    });
+}
+
+#[test]
 fn sim_disk_lost_during_partition_is_replaced_only_after_it_heals() {
     run(|seed| async move {
         let mut world = World::start_with_seeds(seed, 5).await;

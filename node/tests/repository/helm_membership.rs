@@ -38,6 +38,7 @@ fn changed_values() -> Value {
         "nodes": 8,
         "removedNodes": [2, 8],
         "replicas": 5,
+        "confirmSingleReplica": true,
         "zones": [{ "name": "east", "storageClass": "e" }, { "name": "west", "storageClass": "w" }],
         "nodeZones": { "1": "north" },
         "settings": { "message-size": "32KiB", "requests-burst": 1_000_000 },
@@ -66,6 +67,7 @@ fn plan_contains_the_values() {
     let state: Value = toml::from_str(annotation(&objects, "heliograph/desired-state")).unwrap();
     let expected = json!({
         "replicas": 5,
+        "confirm-single-replica": true,
         "nodes": [1, 3, 4, 5, 6, 7],
         "zones": { "1": "north", "3": "east", "4": "west", "5": "east", "6": "west", "7": "east" },
         "settings": {

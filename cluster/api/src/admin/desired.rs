@@ -30,6 +30,10 @@ pub struct DesiredState {
     pub zones: Option<BTreeMap<NodeNumber, String>>,
     /// Cluster settings. A setting that is not listed keeps its value.
     pub settings: Option<Vec<Setting>>,
+    /// Confirms that `replicas` may be lowered to 1, which deletes all other copies of the data. The
+    /// cluster does not store this field.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub confirm_single_replica: bool,
 }
 
 /// The reason why a desired state is invalid or unsafe.
@@ -67,6 +71,12 @@ pub enum DesiredStateError {
     /// A setting's value is out of range.
     #[error(transparent)]
     Setting(#[from] SettingError),
+    /// The replica count would be lowered from this number to 1 without a confirmation.
+    #[error(
+        "lowering `replicas` from {0} to 1 deletes all but one copy of every message: if you intend \
+         that, add `confirm-single-replica = true` (Helm: `confirmSingleReplica: true`)"
+    )]
+    SingleReplicaUnconfirmed(u8),
 }
 
 impl DesiredState {

@@ -30,6 +30,7 @@ pub fn current_state(topology: &Topology) -> DesiredState {
         nodes: Some(wanted_nodes(topology)),
         zones: Some(zones),
         settings: Some(topology.settings.all()),
+        confirm_single_replica: false,
     }
 }
 
@@ -42,7 +43,10 @@ pub fn current_state(topology: &Topology) -> DesiredState {
 pub fn apply(topology: &mut Topology, desired: &DesiredState) -> Result<(), DesiredStateError> {
     desired.validate()?;
     let previous_size = (wanted_nodes(topology), topology.settings.replicas);
-    let DesiredState { replicas, nodes, zones, settings } = desired.clone();
+    let DesiredState { replicas, nodes, zones, settings, confirm_single_replica } = desired.clone();
+    if replicas == Some(1) && topology.settings.replicas > 1 && !confirm_single_replica {
+        return Err(DesiredStateError::SingleReplicaUnconfirmed(topology.settings.replicas));
+    }
     topology.settings.replicas = replicas.unwrap_or(topology.settings.replicas);
     for setting in settings.iter().flatten() {
         topology.settings.set(setting.clone());
@@ -54,6 +58,7 @@ pub fn apply(topology: &mut Topology, desired: &DesiredState) -> Result<(), Desi
         nodes: nodes.or(stored.nodes),
         zones: zones.or(stored.zones),
         settings: settings.or(stored.settings),
+        confirm_single_replica: false,
     };
     let size = (wanted_nodes(topology), topology.settings.replicas);
     // A cluster may already have too few nodes, for example after a quorum recovery. That must not

@@ -95,6 +95,20 @@ fn unsafe_document_changes_nothing() {
 }
 
 #[test]
+fn only_lowering_to_one_replica_needs_a_confirmation_each_time() {
+    let mut cluster = Cluster::new();
+    let replicas = |count| DesiredState { replicas: Some(count), ..DesiredState::default() };
+    for count in [5, 3] {
+        cluster.run(apply(replicas(5)));
+        cluster.run(apply(replicas(count)));
+        assert_eq!(cluster.try_run(&apply(replicas(1))), O::BadDesiredState);
+        cluster.run(apply(DesiredState { confirm_single_replica: true, ..replicas(1) }));
+        assert_eq!(cluster.topology().settings.replicas, 1);
+        cluster.run(apply(replicas(1)));
+    }
+}
+
+#[test]
 fn document_is_applied_as_a_whole_and_only_once() {
     let mut cluster = Cluster::new();
     // The first setting alone would be invalid, because it is below the current default TTL.

@@ -34,6 +34,9 @@ impl Topology {
             Some(_) => {}
         }
         let member = self.member_mut(node)?;
+        if member.state == MemberState::Leaving {
+            member.state = MemberState::Active;
+        }
         (member.address, member.token_hash) = (address, None);
         if !zone.is_empty() {
             member.zone = zone;
@@ -44,11 +47,15 @@ impl Topology {
 
     /// Returns `true` if `node` may be admitted with an empty disk and without a join token. A
     /// member that loses its disk needs no list of wanted nodes for that.
+    ///
+    /// A member that quorum recovery has declared lost counts as leaving, but its replicas may have
+    /// no other node to move to. It therefore rejoins without being removed first.
     pub fn may_enroll(&self, node: NodeId) -> bool {
         let member = self.member(node);
         let is_admitted = member.is_some_and(|member| member.admitted);
         self.has_feature(Feature::AutomaticMembership)
-            && member.is_none_or(|member| member.state != MemberState::Leaving)
+            && member
+                .is_none_or(|member| member.state != MemberState::Leaving || member.is_barred())
             && self.wants_node(node).unwrap_or(is_admitted)
     }
 

@@ -124,6 +124,19 @@ fn id_that_recovery_removed_gets_no_token_but_can_be_wanted_again() {
 }
 
 #[test]
+fn lost_node_that_still_has_replicas_rejoins_once_it_is_wanted() {
+    let (mut cluster, node) = (Cluster::new(SUPPORTED_FEATURES), NodeId(3));
+    cluster.want(3);
+    assert_eq!(cluster.apply(C::Recover { removed: vec![node], groups: Vec::new() }), O::Done);
+    assert_eq!(cluster.enroll(3, 30, None), O::NotWanted);
+    cluster.want(3);
+    assert_eq!(cluster.enroll(3, 30, None), O::Done);
+    let topology = cluster.0.topology().unwrap();
+    assert!(topology.member(node).unwrap().can_host_replicas());
+    assert!(topology.placements().all(|(_, it)| it.replica_of(node).unwrap().incarnation > 0));
+}
+
+#[test]
 fn removals_are_not_recorded_until_the_feature_is_enabled() {
     let mut cluster = Cluster::new(0);
     assert_eq!(cluster.enroll(2, 20, Some(2)), O::NotWanted);

@@ -86,8 +86,8 @@ impl Member {
         Self { state: MemberState::Invited, token_hash, ..Self::initial(id, address, zone) }
     }
 
-    /// Returns `true` if a quorum recovery has declared the node lost, so that it cannot rejoin
-    /// until it has been removed.
+    /// Returns `true` if a quorum recovery has declared the node lost, so that it can rejoin only
+    /// with an empty disk, and only if the desired state lists it.
     pub fn is_barred(&self) -> bool {
         self.token_hash == Some(LOST_TOKEN_HASH)
     }

@@ -60,6 +60,19 @@ impl World {
     /// Recovers the cluster after a majority of its nodes was permanently lost. The stopped node
     /// with this index becomes the only member.
     pub(crate) async fn recover_from(&self, index: usize) {
+        self.recover_from_all(&[index]).await;
+    }
+
+    /// Recovers the cluster from the stopped nodes with these indexes.
+    pub(crate) async fn recover_from_all(&self, indexes: &[usize]) {
+        let survivors = Vec::from_iter(indexes.iter().map(|index| self.open_survivor(*index)));
+        let nodes = Vec::from_iter(survivors.iter().map(|survivor| survivor.node));
+        let survey = quorum_recovery::survey(&survivors).await.unwrap();
+        let plan = quorum_recovery::plan(&survey, &nodes).unwrap();
+        quorum_recovery::apply(&plan, &survivors).await.unwrap();
+    }
+
+    fn open_survivor(&self, index: usize) -> Survivor {
         let (disk, node) = (&self.disks[index], node_id(index));
         let queued = Arc::new(Notify::new());
         let wake = Arc::clone(&queued);
@@ -77,11 +90,7 @@ impl World {
             blobs: Arc::new(MemoryBlobStore::open(&disk.blobs)),
             keys,
         };
-        let survivors = [Survivor { node, stores }];
-        let plan =
-            quorum_recovery::plan(&quorum_recovery::survey(&survivors).await.unwrap(), &[node])
-                .unwrap();
-        quorum_recovery::apply(&plan, &survivors).await.unwrap();
+        Survivor { node, stores }
     }
 
     /// Adds an extra row to a shard's replica on a stopped node, so that the replica differs from

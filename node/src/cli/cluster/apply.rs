@@ -225,6 +225,7 @@ fn compare_with_old_release(
         nodes: Some(status.nodes.iter().map(|node| node.id).collect()),
         zones: Some(status.nodes.iter().map(|node| (node.id, node.zone.clone())).collect()),
         settings: Some(status.settings.clone()),
+        confirm_single_replica: false,
     };
     let changes = desired.changes_from(&current);
     if changes.is_empty() {

@@ -12,12 +12,14 @@ use serde::Deserialize;
 use toml::Value;
 
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
 struct Document {
     replicas: Option<u8>,
     nodes: Option<Nodes>,
     zones: Option<BTreeMap<String, String>>,
     settings: Option<toml::Table>,
+    #[serde(default)]
+    confirm_single_replica: bool,
 }
 
 #[derive(Deserialize)]
@@ -39,7 +41,8 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<DesiredState> {
 
 /// Parses a document, and checks the rules that do not depend on the state of a cluster.
 pub(crate) fn parse(text: &str) -> anyhow::Result<DesiredState> {
-    let Document { replicas, nodes, zones, settings } = toml::from_str(text)?;
+    let Document { replicas, nodes, zones, settings, confirm_single_replica } =
+        toml::from_str(text)?;
     let nodes = match nodes {
         Some(Nodes::Count(count)) if count > MAX_DESIRED_NODES => {
             bail!(DesiredStateError::NodeList)
@@ -56,8 +59,8 @@ pub(crate) fn parse(text: &str) -> anyhow::Result<DesiredState> {
     };
     let zones = zones.map(|zones| zones.into_iter().map(parse_zone).collect()).transpose()?;
     let settings = settings.map(|all| all.into_iter().map(parse_setting).collect()).transpose()?;
-    let desired = DesiredState { replicas, nodes, zones, settings };
-    if desired == DesiredState::default() {
+    let desired = DesiredState { replicas, nodes, zones, settings, confirm_single_replica };
+    if desired == (DesiredState { confirm_single_replica, ..DesiredState::default() }) {
         bail!("the document is empty: set `nodes`, `replicas`, `[zones]` or `[settings]`");
     }
     desired.validate()?;
@@ -101,9 +104,13 @@ mod tests {
                 Setting::SenderShare(30),
                 Setting::StunUrls(vec!["stun:a".to_owned()]),
             ]),
+            confirm_single_replica: false,
         };
         assert_eq!(desired.unwrap(), expected);
         assert_eq!(parse("nodes = [4, 1]").unwrap().nodes, Some([1, 4].into()));
+        assert!(
+            parse("replicas = 1\nconfirm-single-replica = true").unwrap().confirm_single_replica
+        );
     }
 
     #[test]

@@ -17,7 +17,10 @@ use super::{
     api::Namespace,
     plan::{self, Plan, StatefulSet, parse_quantity},
 };
-use crate::cli::console::{outln, plural};
+use crate::cli::{
+    cluster::desired_document,
+    console::{outln, plural},
+};
 
 /// Interval between reads of the StatefulSet. It is short compared with the start of a pod.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -86,9 +89,14 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
         if let Err(error) = self.grow_volumes(plan).await {
             outln!("warning: {error:#}");
         }
-        // A surplus pod may hold the only copy of the cluster's data, even if it is not running.
-        if self.scale(plan, |current| current.max(plan.pods)).await? == plan.pods {
+        // `Init` waits only for the listed nodes. Any other pod may hold the only copy of the
+        // cluster's data, even if it is not running.
+        let pods = self.scale(plan, |current| current.max(plan.pods)).await?;
+        let nodes = desired_document::parse(&plan.desired_state)?.nodes.unwrap_or_default();
+        if nodes.into_iter().map(u64::from).eq(1..=pods) {
             self.cluster.run(ClusterStep::Init, plan).await?;
+        } else {
+            outln!("expecting an existing cluster, because the values remove nodes");
         }
         self.cluster.run(ClusterStep::RemoveNodes, plan).await?;
         self.scale(plan, |_| plan.pods).await?;

@@ -16,6 +16,8 @@ use super::{
 #[derive(Default)]
 struct Release {
     planned_pods: u64,
+    /// The desired state, if it does not list all planned pods.
+    state: Option<&'static str>,
     replicas: u64,
     resource_version: u64,
     /// The size of the claim of node 1, which is the only claim.
@@ -62,12 +64,13 @@ impl Release {
         let plan = json!({
             "revision": format!("for-{pods}"), "pods": pods, "volumeSize": "1Ti", "adminUrls": "",
         });
+        let state = self.state.map_or_else(|| format!("nodes = {pods}"), str::to_owned);
         let job = |name| json!({ "metadata": { "name": name, "labels": { "heliograph/revision": name } } });
         match resource {
             "statefulsets/hg" => Some(json!({
                 "metadata": {
                     "resourceVersion": self.resource_version,
-                    "annotations": { PLAN_ANNOTATION: plan.to_string(), STATE_ANNOTATION: "" },
+                    "annotations": { PLAN_ANNOTATION: plan.to_string(), STATE_ANNOTATION: state },
                 },
                 "spec": { "replicas": self.replicas },
                 "status": { "replicas": self.replicas },
@@ -138,6 +141,14 @@ async fn pods_start_before_nodes_join_and_stop_after_nodes_are_removed() {
         result.unwrap();
         assert_eq!(events, expected);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn plan_that_omits_a_pod_creates_no_cluster() {
+    let release = Release { state: Some("nodes = [2, 3, 4]"), ..Release::new(1, 4) };
+    let (result, events) = Fake::run_job(release).await;
+    result.unwrap();
+    assert_eq!(events, ["scale 4", "RemoveNodes 4", "Converge 4"]);
 }
 
 #[tokio::test(start_paused = true)]
