@@ -90,6 +90,11 @@ impl NodePicker {
     }
 }
 
+/// Returns one fault for each node.
+fn each(nodes: Vec<u16>, fault: impl Fn(u16) -> Fault) -> Vec<Fault> {
+    nodes.into_iter().map(fault).collect()
+}
+
 /// Turns one fault entry of a profile into the concrete faults to inject, in order. Most entries
 /// produce one fault. An entry produces none if no node is left to target.
 pub(super) fn resolve_faults(
@@ -125,25 +130,23 @@ pub(super) fn resolve_faults(
             Fault::PowerCut { nodes, unsynced: unsynced.unwrap_or(random_mode), seed: rng.random() }
         }
         FaultSpec::Stop { target } => {
-            return choose(*target, rng).into_iter().map(|node| Fault::Stop { node }).collect();
+            return each(choose(*target, rng), |node| Fault::Stop { node });
         }
         FaultSpec::Drain { target } => {
-            return choose(*target, rng).into_iter().map(|node| Fault::Drain { node }).collect();
+            return each(choose(*target, rng), |node| Fault::Drain { node });
         }
         FaultSpec::Rollback { target } => {
-            return choose(*target, rng).into_iter().map(|node| Fault::Rollback { node }).collect();
+            return each(choose(*target, rng), |node| Fault::Rollback { node });
         }
         FaultSpec::Split { until } => {
             return vec![Fault::Split { until: *until, seed: rng.random() }];
         }
         FaultSpec::Renew {} => return vec![Fault::Renew],
         FaultSpec::LoseBlobs { target } => {
-            let nodes = choose(*target, rng).into_iter();
-            return nodes.map(|node| Fault::LoseBlobs { node }).collect();
+            return each(choose(*target, rng), |node| Fault::LoseBlobs { node });
         }
         FaultSpec::LoseDisk { target } => {
-            let nodes = choose(*target, rng).into_iter();
-            return nodes.map(|node| Fault::LoseDisk { node }).collect();
+            return each(choose(*target, rng), |node| Fault::LoseDisk { node });
         }
         FaultSpec::Join {} => {
             let node = picker.nodes + 1;
@@ -151,12 +154,12 @@ pub(super) fn resolve_faults(
             return vec![Fault::Join { node }];
         }
         FaultSpec::Leave { target } => {
-            return choose(*target, rng).into_iter().map(|node| Fault::Leave { node }).collect();
+            return each(choose(*target, rng), |node| Fault::Leave { node });
         }
         FaultSpec::Corrupt { target, corruption } => {
             let seed = rng.random();
             let corrupt = |node| Fault::Corrupt { node, corruption: *corruption, seed };
-            return choose(*target, rng).into_iter().map(corrupt).collect();
+            return each(choose(*target, rng), corrupt);
         }
         FaultSpec::Upgrade { build } => {
             let upgrade = |node| Fault::Upgrade { node, build: *build };

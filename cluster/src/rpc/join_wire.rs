@@ -109,6 +109,7 @@ pub(crate) enum WaitReason {
 
 impl WaitReason {
     /// Returns the reason and the remedy, for the node's readiness check and log.
+    #[expect(clippy::too_many_lines, reason = "one message for each variant")]
     pub(crate) fn describe(self) -> &'static str {
         match self {
             Self::NoSeed => {
