@@ -98,8 +98,9 @@ pub use http::{
     extract::{IdempotencyHeader, Json, Path, Query},
     html::{page_response, preferred_language},
     json_numbers::exact_integer,
+    operation::Operation,
     request_body::{RequestBody, check_content_length, has_body},
-    routes::{DuplicateRegistration, GuardFuture, Operation, Routes},
+    routes::{DuplicateRegistration, GuardFuture, Routes},
     upgrade::UpgradeRequest,
 };
 pub use limits::{

@@ -23,7 +23,8 @@ use crate::{
     http::{
         audit::{AuditDetails, AuditEvent, AuditFields, truncate_name},
         client::ClientContext,
-        routes::{AuditSink, Operation, PortRoutes, Resource},
+        operation::Operation,
+        routes::{AuditSink, PortRoutes, Resource},
         standard_headers::{self, Preconditions},
         upgrade::{self, PendingUpgrade, UpgradeRequest},
     },

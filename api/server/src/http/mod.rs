@@ -9,6 +9,7 @@ pub(crate) mod extract;
 pub(crate) mod html;
 pub(crate) mod json_numbers;
 pub(crate) mod openapi;
+pub(crate) mod operation;
 pub(crate) mod request_body;
 pub(crate) mod routes;
 pub(crate) mod standard_headers;

@@ -14,6 +14,7 @@ use crate::{
     http::{
         audit::AuditEvent,
         openapi::{self, Document},
+        operation::Operation,
         upgrade::{self, AcceptFn, SubProtocol, UpgradeRequest},
     },
 };
@@ -26,15 +27,6 @@ pub struct DuplicateRegistration {
     pub resource: String,
     /// Name of the frontend that made the second registration.
     pub frontend: &'static str,
-}
-
-/// One method of one path.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Operation {
-    /// The OpenAPI operation id, or the route name of a page.
-    pub id: String,
-    /// The role that the operation declares with `security(("admin_token" = ["ROLE"]))`.
-    pub role: Option<String>,
 }
 
 /// The result of a port's guard.
