@@ -307,7 +307,7 @@ admin:
     # Register this URL, followed by /oidc/callback, as the client's redirect URI.
     consoleUrl: ""
     # Scopes to request in addition to `openid`. Dex and Okta also need `groups`.
-    scopes: [email, profile]
+    scopes: ["email", "profile"]
     # Claim that names the user in the audit log.
     nameClaim: email
     # Claim whose values select the user's role.

@@ -1,4 +1,4 @@
-//! What clients observe while a shard is split.
+//! Tests of message delivery while a shard is split.
 
 use std::time::Duration;
 

@@ -84,7 +84,7 @@ fn status_reports_cluster_health_and_requires_admin_token() {
     let rejected = support::heliograph(&args);
     assert_eq!(rejected.status.code(), Some(8));
     let stderr = utf8(&rejected.stderr);
-    assert!(stderr.contains("Send the token from the node's `admin.token-file`."), "{stderr}");
+    assert!(stderr.contains("or the token from the node's `admin.token-file`."), "{stderr}");
     let admin_client = support::HttpClient::new(url);
     let (code, problem) = admin_client.get("/admin/v1/status", "").unwrap();
     assert_eq!((code, problem["code"].as_str()), (401, Some("token_missing")));

@@ -84,7 +84,7 @@ fn nodes_renew_peer_certificates_once_cluster_stores_ca() {
     assert!(listed.contains("nodes renew their peer certificates automatically"));
     assert_eq!(listed.matches("peer         expires in 39").count(), 3, "{listed}");
     let audit = cluster(&["audit"]);
-    assert!(audit.lines().nth(1).is_some_and(|last| last.contains("authority")), "{audit}");
+    assert!(audit.lines().nth(1).is_some_and(|last| last.contains("store-ca")), "{audit}");
 
     // After a restart, the node uses the renewed certificate, although its configuration names the
     // old file.
