@@ -16,7 +16,7 @@ use parking_lot::RwLock;
 use socket2::{SockRef, Socket, TcpKeepalive};
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::{Notify, OwnedSemaphorePermit, Semaphore},
+    sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore},
     time::{sleep, timeout},
 };
 use tokio_rustls::TlsAcceptor;
@@ -207,6 +207,9 @@ struct OverflowPool {
     /// When notified, closes the oldest of the connections that exceed the listener's connection
     /// limit.
     evict_oldest: Notify,
+    /// Lets one task at a time wait for a permit. `Notify` stores only one signal, so the signals of
+    /// concurrent tasks could be lost.
+    turn: Mutex<()>,
 }
 
 impl Default for OverflowPool {
@@ -214,6 +217,7 @@ impl Default for OverflowPool {
         Self {
             permits: Arc::new(Semaphore::new(MAX_OVERFLOW_CONNECTIONS)),
             evict_oldest: Notify::new(),
+            turn: Mutex::new(()),
         }
     }
 }
@@ -222,6 +226,7 @@ impl OverflowPool {
     /// Acquires a permit for one more connection above the listener's connection limit. If no
     /// permit is free, closes the oldest such connection first.
     async fn acquire(&self) -> OwnedSemaphorePermit {
+        let _turn = self.turn.lock().await;
         if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
             return permit;
         }
@@ -346,4 +351,28 @@ pub(crate) fn dual_stack_socket(address: SocketAddr, kind: socket2::Type) -> io:
         socket.set_only_v6(false)?;
     }
     Ok(socket)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use futures_util::future::join_all;
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn burst_of_overflow_connections_does_not_wait_for_timeouts() {
+        let (pool, started) = (Arc::new(OverflowPool::default()), Instant::now());
+        let connect = async || {
+            let (permit, pool) = (pool.acquire().await, Arc::clone(&pool));
+            tokio::spawn(async move {
+                let _permit = permit;
+                pool.run_until_evicted(pending::<Result<(), ()>>()).await
+            });
+        };
+        join_all((0..10 * MAX_OVERFLOW_CONNECTIONS).map(|_| connect())).await;
+        assert_eq!(started.elapsed(), Duration::ZERO);
+    }
 }
