@@ -9,7 +9,7 @@ use heliograph_admin_wire::{CompletedBackup, LastBackup, Outcome};
 use heliograph_cluster_api::entities::{
     Entities, EntityId, EntityKind, Row, Transaction, TxnError,
 };
-use heliograph_server::{FrontendContext, Json, Problem, codes};
+use heliograph_server::{AuditDetails, FrontendContext, Json, Problem, codes};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -51,8 +51,10 @@ fn last_backup(txn: &mut Transaction<'_>) -> Result<Option<BackupRow>, TxnError>
 )]
 pub(crate) async fn record(
     State(entities): State<Entities>,
+    audit: AuditDetails,
     Json(CompletedBackup { started_ms }): Json<CompletedBackup>,
 ) -> Result<Json<Outcome>, Problem> {
+    audit.new_value(CompletedBackup { started_ms });
     let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
         txn.put("", &BackupRow { started_ms });
         Ok(())

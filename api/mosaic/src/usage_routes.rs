@@ -18,8 +18,9 @@ use heliograph_mosaic_wire::{
     Kind, PublicKey, ReadAccess,
     api::{MosaicUsage, MosaicUsagePage},
 };
-use heliograph_server::{FieldError, Json, Problem, Query};
+use heliograph_server::{AuditDetails, FieldError, Json, Problem, Query};
 use serde::Deserialize;
+use serde_json::json;
 use utoipa::IntoParams;
 
 use crate::{
@@ -337,6 +338,7 @@ pub(crate) async fn get_mosaic_usage(
 )]
 pub(crate) async fn prune_mosaic_data(
     State(service): State<Arc<UsageService>>,
+    audit: AuditDetails,
     Query(params): Query<SelectorParams>,
     Query(PruneParams { dry_run }): Query<PruneParams>,
 ) -> Result<Json<MosaicUsagePage>, Problem> {
@@ -351,6 +353,11 @@ pub(crate) async fn prune_mosaic_data(
     let is_dry_run = parse_param("dry_run", dry_run.as_deref(), "must be true or false", |text| {
         text.parse().ok()
     })?;
+    let SelectorParams { key, kind, older_than, .. } = &params;
+    audit.new_value(json!({ "kind": kind, "older_than": older_than, "dry_run": is_dry_run }));
+    if let Some(key) = key {
+        audit.identity(key);
+    }
     let (items, next) = service.select_page(params.cursor.as_deref(), &selector).await?;
     let pruned: Vec<_> = stream::iter(items)
         .map(|item| service.prune_item(&selector, item, is_dry_run == Some(true)))

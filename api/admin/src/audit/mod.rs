@@ -171,7 +171,7 @@ mod tests {
             log.record(AuditEvent {
                 operation: Some(&operation),
                 is_change: true,
-                source: Ipv4Addr::LOCALHOST.into(),
+                source: Some(Ipv4Addr::LOCALHOST.into()),
                 peer: Ipv4Addr::LOCALHOST.into(),
                 params: Vec::new(),
                 status: None,

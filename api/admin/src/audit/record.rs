@@ -29,8 +29,8 @@ pub(super) fn entry(event: AuditEvent<'_>) -> Option<AuditEntry> {
         category,
         actor,
         role: role.and_then(|role| role.parse().ok()),
-        source: Some(source.to_string()),
-        proxy: (peer != source).then(|| peer.to_string()),
+        source: source.map(|source| source.to_string()),
+        proxy: (Some(peer) != source).then(|| peer.to_string()),
         action: operation.map_or("unknown".to_owned(), |operation| kebab_case(&operation.id)),
         target: target.or(node.map(|node| format!("node {node}"))),
         node,
@@ -137,7 +137,7 @@ mod tests {
         let event = AuditEvent {
             operation: Some(&operation),
             is_change: true,
-            source: [203, 0, 113, 7].into(),
+            source: Some([203, 0, 113, 7].into()),
             peer: [10, 0, 0, 1].into(),
             params: vec![("node_id".into(), "!a1b2c3d4".into())],
             status: Some(200),
@@ -150,6 +150,8 @@ mod tests {
             },
         };
         assert_eq!(entry(AuditEvent { is_change: false, ..event.clone() }), None);
+        let hidden = entry(AuditEvent { source: None, ..event.clone() }).unwrap();
+        assert_eq!((hidden.source, hidden.proxy.as_deref()), (None, Some("10.0.0.1")));
         let entry = entry(event).unwrap();
         assert_eq!(entry.identity.as_deref(), Some("!a1b2c3d4"));
         let expected = concat!(

@@ -182,7 +182,8 @@ impl Authorizer {
             None => self.count_failure(address).inspect_err(|_| audit.deny("rate_limited"))?,
         }
         let may_be_stale = required == Role::Viewer && request.method.is_safe();
-        let denial = match self.credentials.find(&key, may_be_stale).await? {
+        let found = self.credentials.find(&key, may_be_stale).await;
+        let denial = match found.inspect_err(|_| audit.deny("credential_unverified"))? {
             None => Denial::Invalid,
             Some(credential) if credential.is_expired(self.credentials.now()) => {
                 audit.actor(credential.caller(kind).actor, None);

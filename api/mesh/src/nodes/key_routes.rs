@@ -12,7 +12,7 @@ use heliograph_mesh_wire::{
     NodeNum,
     api::{ForgottenRadioKey, RadioDetails, RadioKeyRequest},
 };
-use heliograph_server::{Json, Problem};
+use heliograph_server::{AuditDetails, Json, Problem};
 
 use super::{
     key_changes,
@@ -94,9 +94,12 @@ pub(crate) async fn forget_key(
 pub(crate) async fn replace_key(
     State(cluster): State<Arc<ClusterClient>>,
     NodePath(number): NodePath,
+    audit: AuditDetails,
     Json(request): Json<RadioKeyRequest>,
 ) -> Result<Json<ForgottenRadioKey>, Problem> {
     let key = parse_node_key("public_key", &request.public_key)?;
+    // A public key identifies a radio, so it must not reach the node's log.
+    audit.identity(format_args!("{} {}", NodeNum(number), STANDARD.encode(key)));
     Ok(Json(replace_pinned_key(&cluster, number, Some(key)).await?))
 }
 

@@ -23,7 +23,8 @@ pub struct AuditEvent<'a> {
     /// Whether the request's method can change state.
     pub is_change: bool,
     /// The client's address, as reported by a trusted proxy if the request came through one.
-    pub source: IpAddr,
+    /// It is `None` if that proxy's headers do not identify the client.
+    pub source: Option<IpAddr>,
     /// The address of the connection's other end.
     pub peer: IpAddr,
     /// The names and values of the path parameters.

@@ -80,8 +80,10 @@ impl ClientContext {
     }
 
     /// Returns the client's exact IP address, from the same source as [`ClientContext::addr`].
-    pub(crate) fn ip(&self) -> IpAddr {
-        self.0.rate_limit_ip.0
+    /// Returns `None` if the headers of a trusted proxy do not identify the client.
+    pub(crate) fn ip(&self) -> Option<IpAddr> {
+        let (address, is_ambiguous) = self.0.rate_limit_ip;
+        (!is_ambiguous).then_some(address)
     }
 
     /// Returns the scheme and host that the client used, for building URLs in responses.

@@ -236,7 +236,7 @@ impl Policy {
         let event = AuditEvent {
             operation: resource.and_then(|resource| resource.operation(&parts.method)),
             is_change: !parts.method.is_safe(),
-            source: client.ip().to_canonical(),
+            source: client.ip().map(|ip| ip.to_canonical()),
             peer: client.peer_ip().to_canonical(),
             params: params.map(|(name, value)| (name.to_owned(), truncate_name(value))).collect(),
             status: None,
