@@ -120,7 +120,9 @@ impl Readiness {
         if !topology.member(self.membership.local_id()).is_some_and(|member| member.admitted) {
             return Some("waiting to be admitted to the cluster");
         }
-        if !self.replicas.has_opened_shards(&self.membership) {
+        // After startup, a replica that is being opened or closed is moving between nodes, which
+        // does not affect clients. `voter_problem` reports a voter that is not running.
+        if self.health.is_catching_up() && !self.replicas.has_opened_shards(&self.membership) {
             return Some("opening the shards");
         }
         if self.has_reseeding_voter(&topology) {
