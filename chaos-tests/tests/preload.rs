@@ -61,6 +61,7 @@ fn run_writes(dir: &Path) {
     write_file(&dir.join("unsynced"), "gone");
     fs::create_dir(dir.join("sub")).unwrap();
     write_file(&dir.join("sub/synced"), "there").sync_data().unwrap();
+    fs::hard_link(dir.join("sub/synced"), dir.join("linked")).unwrap();
     write_file(&dir.join("sub/left"), "later");
     sync_dir(&dir.join("sub"));
     sync_dir(dir);
@@ -139,6 +140,7 @@ fn power_cut_preserves_only_synced_data() -> Result<()> {
         |name, content: Option<&str>| assert_eq!(read_file(&disk, name).as_deref(), content);
     assert_content("unsynced", Some(""));
     assert_content("sub/synced", Some("there"));
+    assert_content("linked", Some("there"));
     assert_content("sub/renamed", None);
     assert_content("sub/left", Some(""));
     assert_content("nameless", None);

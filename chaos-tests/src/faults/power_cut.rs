@@ -24,6 +24,9 @@ const PAGE_BYTES: u64 = 4096;
 /// The size in bytes of one record in the journal of file activity, which the disk fault library
 /// writes.
 const RECORD_BYTES: usize = 32;
+/// The placeholder id for a file that the node never wrote to. The disk fault library has no id for
+/// such a file.
+const UNTRACKED_FILE: u64 = u64::MAX;
 
 /// Selects which writes survive a power cut, among those that were not yet synced to disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,6 +76,7 @@ pub fn simulate(
         unsynced,
         rng,
         current_paths: current_paths(&disk.data_dir, &journal)?,
+        rebuilt: BTreeMap::new(),
         journal,
         report: PowerCutReport::default(),
     };
@@ -185,6 +189,8 @@ struct PowerCut<'a> {
     unsynced: UnsyncedWrites,
     rng: &'a mut SmallRng,
     current_paths: BTreeMap<u64, PathBuf>,
+    /// The files that have been rebuilt. Another name for one of them is a hard link.
+    rebuilt: BTreeMap<u64, PathBuf>,
     journal: Journal,
     report: PowerCutReport,
 }
@@ -247,9 +253,8 @@ impl PowerCut<'_> {
             let entry = entry?;
             let metadata = entry.metadata()?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            // The disk fault library has no id for a file that the node never wrote to, so use a
-            // placeholder id for such a file.
-            let file_id = self.journal.file_ids.get(&metadata.ino()).copied().unwrap_or(u64::MAX);
+            let file_id =
+                self.journal.file_ids.get(&metadata.ino()).copied().unwrap_or(UNTRACKED_FILE);
             result.push(ShadowEntry { file_id, is_dir: metadata.is_dir(), name });
         }
         Ok(result)
@@ -257,10 +262,13 @@ impl PowerCut<'_> {
 
     /// Creates `target` with the content that the file `file_id` has after the power cut.
     fn rebuild_file(&mut self, file_id: u64, target: &Path) -> Result<()> {
+        if let Some(first) = self.rebuilt.get(&file_id).filter(|_| file_id != UNTRACKED_FILE) {
+            return Ok(fs::hard_link(first, target)?);
+        }
+        self.rebuilt.insert(file_id, target.to_owned());
         let synced = self.disk.shadow_dir.join(file_id.to_string());
         // Start with the content that was synced to disk, by renaming the copy that the disk fault
-        // library keeps. Renaming would not work for a file with several hard links, but nodes
-        // create no hard links.
+        // library keeps.
         if synced.exists() {
             fs::rename(&synced, target)?;
         } else {
