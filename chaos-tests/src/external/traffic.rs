@@ -140,11 +140,12 @@ impl Device {
         });
         route.advance();
         route.failures += 1;
-        // Skip nodes that are down without a delay, but pause after each round through all URLs.
+        // Skip nodes that are down or draining without a delay, as a load balancer would. Pause
+        // after each round through all URLs.
         let is_round_complete = route.failures.is_multiple_of(self.clients.len());
         if !error.is_retryable() {
             sleep(MAX_RETRY_DELAY).await;
-        } else if is_round_complete || !matches!(error, ClientError::Connect(_)) {
+        } else if is_round_complete {
             sleep(error.retry_after().unwrap_or_default().clamp(RETRY_DELAY, MAX_RETRY_DELAY))
                 .await;
         }
