@@ -144,7 +144,11 @@ impl Elections {
     /// The other replicas start at about the same time. An attempt that comes too early fails in
     /// the pre-vote, which changes no state, and is repeated.
     pub(crate) async fn campaign_after_split(self: Arc<Self>, group: Arc<RaftGroup>) {
-        let (Some(rank), term) = (self.rank(&group, None), group.log.term()) else { return };
+        let term = group.log.term();
+        // Raft has only just started, and reports no voters until its task has run.
+        let has_voters = group.raft.wait(Some(STARTUP_DELAY));
+        let _ = has_voters.metrics(|it| it.membership_config.voter_ids().count() > 0, "").await;
+        let Some(rank) = self.rank(&group, None) else { return };
         tokio::time::sleep(DELAY_PER_RANK * 2 * rank).await;
         for attempt in 1..=MAX_SPLIT_CAMPAIGNS {
             if group.log.term() != term

@@ -10,3 +10,4 @@ mod membership;
 mod roles;
 mod runbooks;
 mod settings;
+mod splits;
