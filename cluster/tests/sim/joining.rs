@@ -2,9 +2,13 @@
 //! makes a failure worse.
 
 use heliograph_cluster::NodeFailure;
-use heliograph_cluster_api::admin::{AdminError, AdminOutcome, AlarmKind, DesiredState};
+use heliograph_cluster_api::{
+    AckItem, RelayError,
+    admin::{AdminError, AdminOutcome, AlarmKind, DesiredState},
+    model::{DeviceId, Priority},
+};
 use heliograph_testkit::{eventually, secs};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     for_each_seed,
@@ -210,6 +214,11 @@ fn sim_node_joins_only_while_wanted_and_erases_old_data_to_rejoin() {
         world.wait_for_reason(index, "was removed").await;
         sleep(secs(8)).await;
         assert!(!world.node(index).alarms().is_active(AlarmKind::QuorumLost));
+        // Its clients must get an error at once, so that they can try another node.
+        let (relay, device) = (world.node(index).relay(), DeviceId::new("bob").unwrap());
+        let items = vec![AckItem::Seq(Priority::Normal, 1)];
+        let request = relay.acknowledge(&device, items, Instant::now() + secs(60));
+        assert_eq!(timeout(secs(1), request).await, Ok(Err(RelayError::Unavailable)));
     });
 }
 

@@ -80,6 +80,7 @@ pub(crate) struct ShardRouter {
     local: NodeId,
     service: Arc<ShardService>,
     peers: PeerClient,
+    membership: Arc<Membership>,
     leaders: Arc<LeaderTable>,
     topology: watch::Receiver<Option<Arc<Topology>>>,
     env: Env,
@@ -88,11 +89,12 @@ pub(crate) struct ShardRouter {
 }
 
 impl ShardRouter {
-    pub(crate) fn new(service: &Arc<ShardService>, membership: &Membership, env: Env) -> Self {
+    pub(crate) fn new(service: &Arc<ShardService>, membership: &Arc<Membership>, env: Env) -> Self {
         Self {
             local: membership.local_id(),
             service: Arc::clone(service),
             peers: PeerClient::new(Arc::clone(&membership.network)),
+            membership: Arc::clone(membership),
             leaders: Arc::clone(&membership.leaders),
             topology: membership.topology.subscribe(),
             env,
@@ -270,6 +272,10 @@ impl ShardRouter {
         loop {
             let node = match plan.next_step(self.leader(shard)) {
                 RouteStep::Try(node) => node,
+                // A removed node has no peers. Fail at once, so that the client tries another node.
+                RouteStep::Backoff(_) if self.membership.is_refused() => {
+                    return Err(RelayError::Unavailable);
+                }
                 RouteStep::Backoff(round) => {
                     let leader = self.leader(shard);
                     tokio::select! {
