@@ -284,6 +284,9 @@ impl Config {
             install_snapshot_timeout: 20_000,
             enable_pre_vote: Some(true),
             enable_leader_restore: Some(false),
+            // The reconciler transfers the leadership of a removed leader, because the leader must
+            // release its lease first.
+            removed_leader_step_down: openraft::StepDownPolicy::Never,
             allow_log_reversion: Some(false),
             // Keep the replication backoff short. When an unreachable follower returns, the leader
             // may need it for a quorum at once.

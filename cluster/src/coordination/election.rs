@@ -252,6 +252,18 @@ impl Elections {
         }
     }
 
+    /// Transfers the leadership to the most preferred voter that is live and has caught up. A leader
+    /// calls this after it has removed its own replica from the group.
+    pub(crate) async fn hand_over(&self, group: &RaftGroup, placement: &Placement) {
+        let mut voters = placement.target_nodes();
+        voters.extend(group.raft.voter_ids().map(node_of));
+        voters.retain(|node| self.membership.detector.lock().is_live(*node));
+        voters.sort_by_key(|node| !self.membership.can_lead(*node));
+        if let Some(transferee) = voters.into_iter().find(|node| is_caught_up(group, *node)) {
+            self.transfer_if_ready(group, transferee).await;
+        }
+    }
+
     async fn transfer(&self, group: &RaftGroup, transferee: NodeId, term: u64) {
         let Some(raft_id) = group.voter_id(transferee) else { return };
         // Release the lease first, because the transferee may become leader immediately.

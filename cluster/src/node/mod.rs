@@ -344,7 +344,7 @@ fn spawn_loops(node: &Arc<Components>) {
     let controller = Controller::new(process, membership, replicas, &node.controller, voter_check);
     tasks.spawn_permanent("controller", controller.run());
     tasks.spawn_permanent("key-rotation", KeyRotator::new(process, membership, replicas).run());
-    let executor = StepExecutor::new(metadata, voter_check, &node.blob_server);
+    let executor = StepExecutor::new(metadata, voter_check, &node.blob_server, elections);
     let reconciler =
         Reconciler::new(membership, replicas, &node.reverted, metadata, &executor, tasks);
     tasks.spawn_permanent("reconciler", reconciler.run());

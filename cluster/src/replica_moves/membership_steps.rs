@@ -23,6 +23,8 @@ pub(crate) struct ObservedMembership {
     pub(crate) learners: BTreeSet<u64>,
     /// Whether this membership is committed.
     pub(crate) is_committed: bool,
+    /// Whether the leader is neither a voter nor a learner in this membership.
+    pub(crate) is_leader_removed: bool,
     /// The matched log index of each member, by Raft id.
     pub(crate) matched: BTreeMap<u64, u64>,
     /// The leader's last log index.
@@ -44,6 +46,8 @@ pub(crate) enum ReconcileStep {
     LeaveJoint,
     /// Replace the voters with this set.
     ChangeVoters(BTreeSet<u64>),
+    /// Transfer the leadership to a voter, because the leader has removed its own replica.
+    HandOver,
     /// Report to the metadata group that this group's Raft membership now matches its planned
     /// replicas.
     ReportSettled,
@@ -68,6 +72,11 @@ pub(crate) fn next_step(desired: &Placement, observed: &ObservedMembership) -> R
             ReconcileStep::Wait
         };
     };
+    // The next leader finishes the move. If this leader reported the move as settled, its node would
+    // stop the replica, and the group would have no leader until an election timeout.
+    if observed.is_leader_removed && observed.is_committed {
+        return ReconcileStep::HandOver;
+    }
     let members = || voters.union(&observed.learners).copied();
     let is_newer = |id: u64| u64::from(incarnation_of(id)) > desired.version;
     if !observed.is_committed || members().any(is_newer) {
@@ -168,6 +177,7 @@ mod tests {
                     observed.voters.push(ids.clone());
                     observed.learners.retain(|id| !ids.contains(id));
                 }
+                ReconcileStep::HandOver => observed.is_leader_removed = false,
                 ReconcileStep::ReportSettled => desired.settle(),
             }
             steps.push(step);

@@ -15,7 +15,10 @@ use tokio::time::{Instant, sleep};
 use crate::{
     admin::{VoterChange, VoterCheck},
     blobs::BlobServer,
-    coordination::metadata_client::{MetadataClient, ProposeResult},
+    coordination::{
+        election::Elections,
+        metadata_client::{MetadataClient, ProposeResult},
+    },
     membership::Membership,
     metadata::{
         MetadataCommand, MetadataOutcome,
@@ -181,6 +184,7 @@ pub(crate) struct StepExecutor {
     metadata: Arc<MetadataClient>,
     voter_check: Arc<VoterCheck>,
     blob_server: Arc<BlobServer>,
+    elections: Arc<Elections>,
 }
 
 impl StepExecutor {
@@ -188,19 +192,21 @@ impl StepExecutor {
         metadata: &Arc<MetadataClient>,
         voter_check: &Arc<VoterCheck>,
         blob_server: &Arc<BlobServer>,
+        elections: &Arc<Elections>,
     ) -> Arc<Self> {
         Arc::new(Self {
             metadata: Arc::clone(metadata),
             voter_check: Arc::clone(voter_check),
             blob_server: Arc::clone(blob_server),
+            elections: Arc::clone(elections),
         })
     }
 
     /// Carries out one step of a Raft membership change. Returns `true` if the next step can be
     /// planned immediately.
     ///
-    /// Returns `false` after a failure. Also returns `false` after the step `ReportSettled`,
-    /// because the local copy of the metadata needs some time to show that report.
+    /// Returns `false` after a failure. Also returns `false` after the steps `HandOver` and
+    /// `ReportSettled`, because their effects take some time to become visible.
     async fn execute_step(
         &self,
         group: &Arc<RaftGroup>,
@@ -210,6 +216,10 @@ impl StepExecutor {
         let nodes = |ids: BTreeSet<u64>| ids.into_iter().map(|id| (id, EmptyNode {})).collect();
         let change = match step {
             ReconcileStep::Wait | ReconcileStep::CatchUp => return true,
+            ReconcileStep::HandOver => {
+                self.elections.hand_over(group, desired).await;
+                return false;
+            }
             ReconcileStep::ReportSettled => {
                 let settled =
                     MetadataCommand::Settled { group: group.id, version: desired.version };
@@ -273,6 +283,7 @@ fn observe_membership(group: &RaftGroup) -> ObservedMembership {
         voters: effective.membership().get_joint_config().clone(),
         learners: effective.membership().learner_ids().collect(),
         is_committed: effective.log_id() == committed.log_id(),
+        is_leader_removed: effective.membership().get_node(group.raft.node_id()).is_none(),
         matched: matched.collect(),
         last_index: data.last_log.as_ref().map_or(0, |log_id| log_id.index),
     }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use heliograph_cluster::MemberState;
 use heliograph_cluster_api::admin::{AdminError, DesiredState};
 use heliograph_testkit::{eventually, secs};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::{
     for_each_seed,
@@ -203,5 +203,34 @@ fn sim_only_unchanged_state_is_accepted_during_upgrade() {
         let error = world.try_apply(0, &state(3, 1..=4)).await.unwrap_err();
         assert_eq!(error, AdminError::ApplyBeforeUpgrade("nodes".into()));
         assert_eq!(world.status(0).await.desired, None);
+    });
+}
+
+#[test]
+fn sim_shards_keep_a_leader_while_rebalancing_moves_the_leaders_replica() {
+    for_each_seed(seeds_or(SEEDS), |seed| {
+        simulate(seed, |seed| async move {
+            let mut world = World::start(seed).await;
+            world.apply(&state(3, 1..=9)).await;
+            for _ in 4..=9 {
+                world.add_node().await;
+            }
+            let shards = Vec::from_iter(world.topology().shards());
+            let mut last_led = vec![Instant::now(); shards.len()];
+            for _ in 0..2000 {
+                for (shard, last_led) in shards.iter().zip(&mut last_led) {
+                    let replicas = world.replicas(*shard);
+                    let leases =
+                        replicas.iter().filter(|replica| replica.fence().is_some()).count();
+                    assert!(leases <= 1, "seed {seed}: {shard:?} has {leases} leaders");
+                    if leases == 1 {
+                        *last_led = Instant::now();
+                    }
+                    assert!(last_led.elapsed() < MAX_LEADER_GAP, "seed {seed}: {shard:?}");
+                }
+                sleep(Duration::from_millis(10)).await;
+            }
+            assert!((3..9).all(|index| world.has_replicas(index)));
+        });
     });
 }

@@ -520,7 +520,7 @@ impl World {
         );
     }
 
-    fn replicas(&self, shard: ShardId) -> Vec<ShardHandle> {
+    pub(crate) fn replicas(&self, shard: ShardId) -> Vec<ShardHandle> {
         self.running
             .iter()
             .flatten()
