@@ -26,6 +26,10 @@ const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_jitter()
     .without_max_times();
 
+/// Time for which a connection must last to count as a successful reconnect. A draining node
+/// authenticates a client, and then closes the connection within a few round trips.
+const STABLE_CONNECTION_TIME: Duration = Duration::from_secs(2);
+
 /// The background task that runs a client's WebSocket connection, and reconnects when the connected
 /// node shuts down.
 pub(crate) struct Reconnector {
@@ -51,7 +55,7 @@ impl Reconnector {
         let mut connection = first;
         let mut retry: Option<RetryState> = None;
         let code = loop {
-            let auth_method = connection.auth_method;
+            let (auth_method, connected_at) = (connection.auth_method, Instant::now());
             let Self { client, shared, commands, events, .. } = &mut self;
             let outcome =
                 connection::run(connection, client.heartbeat_interval, shared, commands, events)
@@ -64,7 +68,12 @@ impl Reconnector {
                 if code != Some(CloseCode::Restart.code()) {
                     break code;
                 }
-                retry = Some(RetryState::new(hint, self.client.timeout));
+                match &mut retry {
+                    Some(retry) if connected_at.elapsed() < STABLE_CONNECTION_TIME => {
+                        retry.hint = hint;
+                    }
+                    _ => retry = Some(RetryState::new(hint, self.client.timeout)),
+                }
             }
             let is_rejected = code == Some(CloseCode::KeyRevoked.code())
                 || (auth_method == AuthMethod::ApiKey

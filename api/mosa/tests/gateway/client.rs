@@ -250,6 +250,23 @@ async fn websocket_resumes_on_next_node_without_loss_or_duplicates() {
 }
 
 #[tokio::test]
+async fn websocket_backs_off_and_gives_up_if_every_reconnect_reaches_a_draining_node() {
+    let server = TestServer::start();
+    let config = ClientConfig { timeout: Duration::from_secs(1), ..ClientConfig::default() };
+    let bob = Client::new(&format!("http://{}", server.address), &config).unwrap();
+    let bob = bob.with_key(server.relay.device("bob"));
+    let (_sender, mut events) = with_timeout(bob.connect(AckMode::Explicit)).await.unwrap();
+    for _ in 0..20 {
+        server.relay.push("bob", &Push::Close(CloseReason::NodeRestarting));
+        match with_timeout(events.next()).await {
+            Some(ClientEvent::Resumed(_)) => {}
+            event => return assert_eq!(event, Some(ClientEvent::Closed(Some(1012)))),
+        }
+    }
+    panic!("the client should not reconnect 20 times without a backoff");
+}
+
+#[tokio::test]
 async fn websocket_requires_valid_api_key() {
     let server = TestServer::start();
     let invalid_client = client(&server).with_key(ApiKey::from_text("nobody"));
