@@ -10,8 +10,8 @@ use std::{
 };
 
 use heliograph_client::{
-    AckMode, Client, ClientError, ClientEvent, EventStream, MessageSender, OutgoingMessage,
-    ReceiveOptions, ReceivedMessage,
+    AckMode, AuthMethod, Client, ClientError, ClientEvent, EventStream, MessageSender,
+    OutgoingMessage, ReceiveOptions, ReceivedMessage,
 };
 use heliograph_cluster_api::model::{DeviceId, MessageId, Priority};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
@@ -33,6 +33,8 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 const POLL_WAIT: Duration = Duration::from_secs(2);
 /// The time after which a client moves to the next URL, so that new nodes get traffic too.
 const SESSION_TIME: Duration = Duration::from_secs(30);
+/// The WebSocket close code of a node that is draining.
+const NODE_RESTARTING: u16 = 1012;
 /// The maximum number of messages in one acknowledgement.
 const MAX_ACK_BATCH: usize = 100;
 /// A recipient acknowledges its messages once no more have arrived for this long.
@@ -254,6 +256,10 @@ impl Device {
                     messages.push(message);
                 }
                 Ok(Some(ClientEvent::Closed(Some(code)))) => return Err(ClientError::Closed(code)),
+                // The node is draining, and the client library has reconnected to the same URL.
+                Ok(Some(ClientEvent::Resumed(AuthMethod::ApiKey))) => {
+                    return Err(ClientError::Closed(NODE_RESTARTING));
+                }
                 Ok(Some(ClientEvent::Closed(None)) | None) => {
                     return Err(ClientError::ConnectionLost);
                 }
