@@ -66,7 +66,7 @@ impl ApiError {
     pub(crate) fn parse(status: u16, body: &[u8], retry_after: Option<u64>) -> Self {
         let document: ProblemDocument = serde_json::from_slice(body).unwrap_or_default();
         let detail = if document.detail.is_empty() {
-            format!("the gateway returned HTTP status {status}")
+            format!("the server returned HTTP status {status}")
         } else {
             document.detail
         };
@@ -112,16 +112,16 @@ pub enum ClientError {
     #[error("{}{}", .0, .0.if_untrusted("; specify the CA's file, for example with --ca-file"))]
     Certificate(heliograph_egress::CertificateError),
     /// The connection was lost. The gateway may have processed the request.
-    #[error("lost the connection to the gateway")]
+    #[error("lost the connection to the server")]
     ConnectionLost,
     /// The request timed out. The gateway may have processed the request.
-    #[error("the request to the gateway timed out")]
+    #[error("the request to the server timed out")]
     Timeout,
     /// The server received the request and responded with an error.
-    #[error("the gateway rejected the request: {0}")]
+    #[error("the server rejected the request: {0}")]
     Rejected(ApiError),
     /// The gateway closed the WebSocket with the given close code.
-    #[error("the gateway closed the connection with code {0}")]
+    #[error("the server closed the connection with code {0}")]
     Closed(u16),
     /// The server sent a challenge (a text that the device must sign) that contains the name of
     /// another server. With the signature, this server could register the device on that other
@@ -133,7 +133,7 @@ pub enum ClientError {
     )]
     GatewayMismatch(String),
     /// The gateway's response does not follow the protocol.
-    #[error("the gateway sent an invalid response")]
+    #[error("the server sent an invalid response")]
     InvalidResponse,
     /// The trusted CA certificates in the client's configuration are not valid PEM.
     #[error("the root certificates are not valid PEM")]

@@ -106,7 +106,9 @@ impl Readiness {
             );
         }
         let Some(topology) = self.membership.topology() else {
-            return Some("waiting for a quorum of the initial members");
+            return Some(
+                "waiting to join a cluster, or for the other initial members of a new cluster",
+            );
         };
         if !self.replicas.is_storage_healthy() {
             return Some(

@@ -8,7 +8,9 @@ use crate::SettingError;
 #[non_exhaustive]
 pub enum AdminError {
     /// The cluster is not bootstrapped yet, or this node has not joined it.
-    #[error("this node is not part of a cluster yet: its log says what it is waiting for")]
+    #[error(
+        "this node has not joined a cluster, or was removed from it: its log and `/readyz` give the reason"
+    )]
     NotBootstrapped,
     /// The metadata group has no leader. Nothing was changed.
     #[error(

@@ -168,7 +168,8 @@ pub(super) fn removal_blocker(status: &ClusterStatus, id: NodeNumber) -> Option<
         staying.iter().find(|node| predicate(node)).map(|n| n.id)
     };
     let reason = if staying.len() < required {
-        "too few other nodes can take its replicas; add a node with `heliograph cluster join`"
+        "too few other nodes can take its replicas; add a node, lower `replicas`, or cancel the removal \
+         with `heliograph cluster undrain`"
             .into()
     } else if let Some(unreachable) = find_staying(|node| node.liveness != Liveness::Live) {
         format!(
