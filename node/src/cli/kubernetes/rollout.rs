@@ -211,8 +211,9 @@ pub(super) async fn check_rollback(
     let current = plan::replicas(&get_stateful_set(namespace, name).await?)?;
     ensure!(
         current <= replicas,
-        "the rollback would go from {current} to {} without decommissioning any node: run `helm \
-         upgrade` with the earlier values instead",
+        "the rollback would go from {current} to {} without decommissioning any node: unlock the \
+         release with `helm rollback` to the revision that `helm history` lists as deployed, and \
+         then run `helm upgrade` with the earlier values",
         plural(replicas, "pod")
     );
     Ok(())
