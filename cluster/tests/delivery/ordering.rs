@@ -169,3 +169,27 @@ fn sim_timed_out_sends_are_resolved_before_later_sends() {
         assert_eq!(pending_numbers(&cluster, 0, &bob).await, expected);
     });
 }
+
+/// A busy task exhausts Tokio's cooperative budget between two sends. If that reordered the sends,
+/// the shard would reject most of them, and each window would need many Raft entries.
+#[test]
+fn sim_busy_connection_fills_few_raft_entries() {
+    const WINDOWS: usize = 8;
+    simulate(0, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let bob = Device::register(&cluster, 0, "bob").await;
+        let leader = cluster.wait_for_leader(&bob.id).await;
+        let alice = Device::register(&cluster, leader, "alice").await;
+        let connection = alice.connect(&cluster, leader, WINDOW).await;
+        let (before, mut pipeline) = (cluster.applied_index(leader, &bob.id), Pipeline::default());
+        for number in 0..WINDOWS * IN_FLIGHT {
+            pipeline.send((&alice, &connection), &bob, number).await;
+        }
+        while !pipeline.in_flight.is_empty() {
+            pipeline.complete_next().await;
+        }
+        assert_eq!(pipeline.accepted.len(), WINDOWS * IN_FLIGHT);
+        let entries = cluster.applied_index(leader, &bob.id) - before;
+        assert!(entries <= 2 * WINDOWS as u64, "{entries} entries for {WINDOWS} windows");
+    });
+}

@@ -11,7 +11,10 @@ use std::{
 use bytes::Bytes;
 use heliograph_cluster_api::{Accepted, NewMessage, RelayError};
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout_at};
+use tokio::{
+    task::coop::unconstrained,
+    time::{Instant, timeout_at},
+};
 
 use super::sequencer::{self, SendSequencer, SendStep};
 use crate::{
@@ -165,7 +168,10 @@ impl<'a> InFlightSend<'a> {
         enqueue.order = SendOrder::new(sequencer::sequence_number(self.id), after);
         let mailbox = enqueue.mailbox;
         let is_first = !std::mem::replace(&mut self.is_retry, true);
-        match router.call(&mailbox, RequestClass::Normal, request, deadline).await {
+        // The first poll must send the request. Without `unconstrained`, a busy task would yield
+        // instead, and Tokio resumes such futures in reverse order. The shard would then reject this
+        // message and all that follow it.
+        match unconstrained(router.call(&mailbox, RequestClass::Normal, request, deadline)).await {
             Ok(routed) if routed.response == RelayResponse::Done(Outcome::OutOfOrder) => {
                 self.sender.update(self.id, |sequencer| sequencer.on_out_of_order(self.id));
                 None
