@@ -1,21 +1,20 @@
 //! Detects Raft leadership changes during a benchmark. Such changes can reveal a problem, because
 //! high load alone must not make the cluster consider a running node dead.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result};
 use serde::Serialize;
 
+use super::cost::MetricsSnapshot;
 use crate::{
-    cluster::{ManifestNode, StatusSummary, metric_sum},
+    cluster::{ManifestNode, StatusSummary},
     wire::ClientEndpoint,
 };
 
 /// The name of the metric that counts the Raft elections that a node started because it considered
 /// a peer dead.
 const ELECTIONS_METRIC: &str = "heliograph_cluster_elections_total";
-/// The timeout of one `/metrics` request.
-const METRICS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The leadership changes during an interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -60,14 +59,7 @@ impl LeadershipSnapshot {
             }
             None => None,
         };
-        let mut elections = 0;
-        for endpoint in endpoints {
-            let reply = endpoint.rest_client(None).get("/metrics", METRICS_TIMEOUT).await?;
-            let text = reply.body.as_str().context("the /metrics response is not text")?;
-            // A node does not export the election counter until its first election, so treat a
-            // missing metric as 0.
-            elections += metric_sum(text, ELECTIONS_METRIC).unwrap_or(0.0) as u64;
-        }
+        let elections = MetricsSnapshot::capture(endpoints).await?.sum(ELECTIONS_METRIC) as u64;
         Ok(Self { terms, elections })
     }
 

@@ -20,6 +20,7 @@
 //! provides the cluster under test, [`generator`] the clients, and [`report`] the JSON output.
 
 pub mod benchmarks;
+pub mod cost;
 pub mod generator;
 pub mod histogram;
 pub mod host;

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 use serde::Serialize;
 
 use super::{
+    cost::MessageCost,
     generator::{
         counters::Counters,
         traffic::{ClientTransport, TrafficConfig},
@@ -76,6 +77,8 @@ pub struct LoadReport {
     pub nodes_cpu_seconds_per_100k: f64,
     /// Bytes that all nodes wrote to disks, per accepted message.
     pub written_bytes_per_message: f64,
+    /// The work that the cluster did per accepted message.
+    pub per_message: MessageCost,
     /// Leadership changes during the measurement.
     pub leadership: LeadershipChanges,
     /// The resource usage of the load generator.
@@ -125,6 +128,7 @@ impl LoadReport {
             cores_per_node: sum(|node| node.cores) / window.nodes.len().max(1) as f64,
             nodes_cpu_seconds_per_100k: per_message(sum(|node| node.cores)) * 100_000.0,
             written_bytes_per_message: per_message(sum(|node| node.written_bytes_per_second)),
+            per_message: window.cost,
             leadership: window.leadership,
             generator: window.generator,
             nodes: window.nodes,
@@ -190,6 +194,12 @@ mod tests {
             cores_per_node: 0.375,
             nodes_cpu_seconds_per_100k: 750.0,
             written_bytes_per_message: 1_500.0,
+            per_message: MessageCost {
+                proposals: 1.5,
+                entries: 0.25,
+                rpcs: 2.0,
+                log_bytes: 1_200.0,
+            },
             leadership: LeadershipChanges { elections: 0, terms: Some(0) },
             generator,
             nodes: vec![process_stats(1, 0.5), process_stats(2, 0.25)],

@@ -6,7 +6,10 @@ use anyhow::Result;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    generator::counters::Counters, leadership::LeadershipChanges, process_stats::ProcessStats,
+    cost::{MessageCost, MetricsSnapshot},
+    generator::counters::Counters,
+    leadership::LeadershipChanges,
+    process_stats::ProcessStats,
     target::TargetCluster,
 };
 
@@ -20,6 +23,7 @@ pub(super) struct WindowStats {
     pub(super) generator: ProcessStats,
     pub(super) nodes: Vec<ProcessStats>,
     pub(super) leadership: LeadershipChanges,
+    pub(super) cost: MessageCost,
 }
 
 /// Waits until the measured period of a benchmark has ended, and returns the resource usage during
@@ -30,6 +34,7 @@ pub(super) async fn measure_window(
 ) -> Result<WindowStats> {
     sleep_until(counters.started + counters.measure_from).await;
     let before = target.leadership_snapshot().await?;
+    let metrics = MetricsSnapshot::capture(target.endpoints()).await?;
     let baseline = target.usage_snapshot()?;
     let end = counters.started + counters.measure_until;
     let mut next_report = Instant::now() + PROGRESS_INTERVAL;
@@ -40,6 +45,7 @@ pub(super) async fn measure_window(
     }
     sleep_until(end).await;
     let (generator, nodes) = target.stats_since(&baseline)?;
+    let cost = metrics.cost_until(&MetricsSnapshot::capture(target.endpoints()).await?);
     let leadership = before.changes_until(&target.leadership_snapshot().await?);
-    Ok(WindowStats { generator, nodes, leadership })
+    Ok(WindowStats { generator, nodes, leadership, cost })
 }

@@ -16,6 +16,7 @@ mod kill;
 mod load_generator;
 mod log_truncation;
 mod mesh;
+mod message_cost;
 mod messaging;
 mod mosaic_subscribers;
 mod resource_exhaustion;
