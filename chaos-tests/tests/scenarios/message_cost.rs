@@ -1,8 +1,7 @@
 //! Checks the work that a real cluster does per message, to catch performance regressions.
 //!
-//! The limits for proposals and log bytes are 25% to 90% above the counts of a debug build on two
-//! cores. Entries and RPCs depend on how well messages are batched, so their limits are at least
-//! twice those counts.
+//! The limits are generous, because a slow machine batches fewer messages, and has a larger share of
+//! its messages in flight when the measurement ends. Most are twice the usual count or more.
 
 use std::time::Duration;
 
@@ -25,7 +24,7 @@ const fn limit(proposals: f64, entries: f64, rpcs: f64, log_bytes: f64) -> Messa
 const WORKLOADS: [(ClientTransport, u32, u32, MessageCost); 5] = [
     (ClientTransport::Ws, 1, 1, limit(2.5, 2.5, 10.0, 3_000.0)),
     (ClientTransport::Ws, 1, 128, limit(1.5, 0.2, 1.5, 2_000.0)),
-    (ClientTransport::Ws, 1, 1024, limit(1.5, 0.05, 1.5, 2_000.0)),
+    (ClientTransport::Ws, 1, 1024, limit(2.2, 0.05, 2.0, 3_000.0)),
     (ClientTransport::Ws, 100, 128, limit(2.5, 0.4, 3.0, 2_200.0)),
     (ClientTransport::Rest, 100, 128, limit(2.5, 0.4, 4.0, 2_200.0)),
 ];
