@@ -181,33 +181,10 @@ fn read_manifest(dir: &Path, expected_digest: Option<&str>) -> Result<Manifest, 
     serde_json::from_slice(&bytes).with_context(context).or_exit(ExitReason::Configuration)
 }
 
-/// Creates a directory, or checks that it has no files. A backup that was denied leaves empty
-/// subdirectories behind, which must not block the next attempt.
 fn create_empty_dir(path: &Path) -> anyhow::Result<()> {
     fs_util::create_private_dir(path)?;
-    match has_no_files(path) {
-        true => Ok(()),
-        false => Err(BackupDirError::NotEmpty(path.to_owned()).into()),
-    }
-}
-
-fn has_no_files(dir: &Path) -> bool {
-    let is_empty_dir = |entry: fs::DirEntry| {
-        entry.file_type().is_ok_and(|it| it.is_dir()) && has_no_files(&entry.path())
-    };
-    fs::read_dir(dir).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(is_empty_dir)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn directory_of_failed_backup_is_reused_only_if_it_has_no_files() {
-        let dir = tempfile::tempdir().unwrap();
-        drop(BackupWriter::create(dir.path(), None).unwrap());
-        drop(BackupWriter::create(dir.path(), None).unwrap());
-        fs::write(dir.path().join(BLOBS_DIR).join("chunk"), "").unwrap();
-        assert!(BackupWriter::create(dir.path(), None).is_err());
+    match fs::read_dir(path)?.next() {
+        None => Ok(()),
+        Some(_) => Err(BackupDirError::NotEmpty(path.to_owned()).into()),
     }
 }
