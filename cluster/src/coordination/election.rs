@@ -255,6 +255,11 @@ impl Elections {
     /// Transfers the leadership to the most preferred voter that is live and has caught up. A leader
     /// calls this after it has removed its own replica from the group.
     pub(crate) async fn hand_over(&self, group: &RaftGroup, placement: &Placement) {
+        // Leave a started transfer to `retry_transfers`, which tries another voter after a timeout.
+        let term = group.current_leadership().term;
+        if self.transfers.lock().get(&group.id).is_some_and(|transfer| transfer.term == term) {
+            return;
+        }
         let mut voters = placement.target_nodes();
         voters.extend(group.raft.voter_ids().map(node_of));
         voters.retain(|node| self.membership.detector.lock().is_live(*node));
