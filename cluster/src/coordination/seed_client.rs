@@ -49,7 +49,8 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(6);
 /// only restarting, it normally returns sooner.
 const REPLACEMENT_DELAY: Duration = Duration::from_secs(10);
 /// Number of members that must confirm an order to erase, if this node has no record of its own
-/// decommissioning. With two, a single node cannot destroy a member's data.
+/// decommissioning. A member may confirm by redirecting to its leader, so this protects against any
+/// single node except the metadata leader.
 const ERASE_CONFIRMATIONS: usize = 2;
 
 /// The task that contacts the seeds.
