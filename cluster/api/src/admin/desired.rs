@@ -15,7 +15,7 @@ const MAX_ZONE_BYTES: usize = 64;
 
 /// The nodes, replica count, zones and settings that a cluster should have. An absent field is left
 /// as it is.
-// The metadata group stores this type positionally, so add new fields after `settings`.
+// The metadata group stores this type positionally, so append new fields at the end.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct DesiredState {
@@ -32,7 +32,8 @@ pub struct DesiredState {
     pub settings: Option<Vec<Setting>>,
     /// Confirms that `replicas` may be lowered to 1, which deletes all other copies of the data. The
     /// cluster does not store this field.
-    // A skipped field shifts the position of later ones, so this field must remain the last.
+    // A skipped field shifts the position of later ones, so remove this attribute before you
+    // append a field.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub confirm_single_replica: bool,
 }
