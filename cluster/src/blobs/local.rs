@@ -10,7 +10,7 @@ use heliograph_storage::{BlobId, GroupId};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::wire::BlobResponse;
+use super::{pending_writes::PendingWrites, wire::BlobResponse};
 use crate::{
     health::NodeHealth,
     machine::{
@@ -45,6 +45,8 @@ pub(crate) struct LocalBlobs {
     health: Arc<NodeHealth>,
     /// Limits chunk reads and writes to [`MAX_CONCURRENT_DISK_OPS`].
     disk_permits: Semaphore,
+    /// The uploaded chunks that are not on disk yet.
+    pub(super) pending_writes: PendingWrites,
     /// For each replica, the blobs that it should have but could not read. The next run of the blob
     /// repair removes them from this map and repairs them.
     pub(super) suspects: Mutex<BTreeMap<ReplicaKey, BTreeSet<BlobId>>>,
@@ -56,6 +58,7 @@ impl LocalBlobs {
             replicas: Arc::clone(replicas),
             health: Arc::clone(health),
             disk_permits: Semaphore::new(MAX_CONCURRENT_DISK_OPS),
+            pending_writes: PendingWrites::default(),
             suspects: Mutex::default(),
         })
     }
@@ -113,10 +116,17 @@ impl LocalBlobs {
         if self.health.disk.is_low_on_blob_space() {
             return Some(BlobResponse::NoSpace);
         }
+        // Record the write before the first `.await`, so that the peer's next request sees it.
+        let pending_write = self.pending_writes.start(blob);
         let _permit = self.disk_permits.acquire().await.ok()?;
         let _blob_guard = replica.state.blob_lock().await?;
         let store = Arc::clone(&self.replicas.stores.blobs);
-        let result = spawn_blocking(move || store.put(group, blob, index, &chunk)).await;
+        let result = spawn_blocking(move || {
+            // The write continues if the caller stops waiting for it.
+            let _pending_write = pending_write;
+            store.put(group, blob, index, &chunk)
+        })
+        .await;
         // The blob store reports write failures through its health status, so the error is not
         // logged here.
         result.ok()?;

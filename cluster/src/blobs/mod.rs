@@ -8,6 +8,7 @@
 //! - `write`: encrypts chunks and sends them until a majority has them on disk.
 //! - `read`: tries one replica after another.
 //! - `local`: the blob files on this node's disk.
+//! - `pending_writes`: the chunks that this node is still writing.
 //! - `server`, `wire`: the blob RPCs between nodes.
 //! - `backend`: the `BlobService` that frontends use, and copies between shards.
 //! - `repair`: fetches missing blobs and deletes unreferenced ones.
@@ -16,6 +17,7 @@
 
 mod backend;
 mod local;
+mod pending_writes;
 mod read;
 mod repair;
 mod server;

@@ -422,8 +422,11 @@ impl BlobRepairer {
     ) -> Option<bool> {
         // Do not try to fetch a blob that is known to be missing from every replica. The function
         // `tick` asks for such blobs again, at a limited rate.
-        let is_lost = row.is_written_off() || repair_state.lost.contains(&blob);
-        if is_lost || self.local.has_all_chunks(group.id, (blob, row)).await {
+        if row.is_written_off() || repair_state.lost.contains(&blob) {
+            return Some(true);
+        }
+        self.local.pending_writes.wait_for(blob).await;
+        if self.local.has_all_chunks(group.id, (blob, row)).await {
             return Some(true);
         }
         // Update the alarms for missing blobs before fetching the blob, because fetching many blobs

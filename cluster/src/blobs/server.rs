@@ -65,6 +65,7 @@ impl BlobServer {
                 self.local.get_chunk((group, blob, index)).await
             }
             BlobRequest::GetRoot { group, blob, chunk_count, fetch_missing } => {
+                self.local.pending_writes.wait_for(blob).await;
                 let replica = self.replicas.group(group)?;
                 let root = || {
                     let store = Arc::clone(&self.replicas.stores.blobs);
