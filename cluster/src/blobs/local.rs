@@ -176,6 +176,28 @@ impl LocalBlobs {
             == Some(row.root)
     }
 
+    /// Checks [`LocalBlobs::has_all_chunks`] for many blobs in one blocking task, and returns the
+    /// blobs that pass the check.
+    pub(super) async fn find_complete(
+        &self,
+        group: GroupId,
+        page: &[(BlobId, BlobRow)],
+    ) -> BTreeSet<BlobId> {
+        if page.is_empty() {
+            return BTreeSet::new();
+        }
+        let store = Arc::clone(&self.replicas.stores.blobs);
+        let expected: Vec<_> =
+            page.iter().map(|(blob, row)| (*blob, row.chunk_count(), row.root)).collect();
+        spawn_blocking(move || {
+            let complete = expected.into_iter().filter(|&(blob, chunk_count, root)| {
+                store.root_checksum(group, blob, chunk_count) == Some(root)
+            });
+            complete.map(|(blob, ..)| blob).collect()
+        })
+        .await
+    }
+
     /// Returns the blobs of which at least one file does not exist.
     pub(super) async fn find_absent(
         &self,

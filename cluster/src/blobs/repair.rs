@@ -399,9 +399,15 @@ impl BlobRepairer {
         loop {
             let page = read_rows(group, |rows| list_blobs(rows, from, PAGE_SIZE))?;
             let is_last = page.len() < PAGE_SIZE;
+            // Nearly all blobs are complete, and a thread switch costs more than checking one blob.
+            let complete = self.local.find_complete(group.id, &page).await;
             for (blob, row) in page {
                 from = next_id(blob);
-                missing += usize::from(!self.ensure_blob(group, (blob, &row), repair_state).await?);
+                if !complete.contains(&blob)
+                    && !self.ensure_blob(group, (blob, &row), repair_state).await?
+                {
+                    missing += 1;
+                }
                 if missing == 0 && commit_deadline_ms(blob) < now_ms {
                     repair_state.scan_from = Some(from);
                 }
