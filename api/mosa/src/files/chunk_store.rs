@@ -156,6 +156,12 @@ impl FileStore {
         Instant::now() + self.step_timeout
     }
 
+    /// Returns a client that fetches only the rows that a transaction reads. The transactions that
+    /// run for every chunk use it, so that their cost does not grow with the file.
+    fn large_entities(&self) -> Entities {
+        self.entities.for_large_entities()
+    }
+
     /// Returns the blobs of a complete file, in order.
     pub(super) async fn file_blobs(
         &self,
@@ -218,7 +224,8 @@ impl FileStore {
         let max_ttl = self.check_quota(&incoming, existing.is_some()).await?;
         if existing.is_some() {
             let op = |txn: &mut Transaction<'_>| add_chunk(txn, &incoming, max_ttl, None);
-            let added = self.entities.transact(file, idempotency_key, self.deadline(), op).await?;
+            let added =
+                self.large_entities().transact(file, idempotency_key, self.deadline(), op).await?;
             return added.ok_or_else(|| codes::FILE_GONE.into());
         }
         let upload = self.blobs.start_upload(file)?;
@@ -243,7 +250,7 @@ impl FileStore {
     ) -> Result<Option<UploadProgress>, Problem> {
         for _ in 0..MAX_DISCARD_STEPS {
             let dry_run = |txn: &mut Transaction<'_>| add_chunk(txn, incoming, Duration::MAX, None);
-            match self.entities.read(file, self.deadline(), dry_run).await {
+            match self.large_entities().read(file, self.deadline(), dry_run).await {
                 Err(ChangeError::Rejected(FileError::NewAttempt)) => {}
                 Err(ChangeError::Rejected(FileError::OutOfOrder { is_zero_based })) => {
                     return Err(self
@@ -285,7 +292,8 @@ impl FileStore {
     ) -> Result<Duration, Problem> {
         let IncomingChunk { sender, is_new_device, attributes, total_chunks, bytes, .. } = incoming;
         let usage = rows::usage_entity(sender);
-        let (stored_bytes, files) = self.entities.read(&usage, self.deadline(), read_usage).await?;
+        let (stored_bytes, files) =
+            self.large_entities().read(&usage, self.deadline(), read_usage).await?;
         let quota_override = self.relay.quota(sender).file_bytes;
         let max_bytes =
             quota_override.unwrap_or_else(|| self.relay.client_policy().max_sender_file_bytes);
@@ -325,7 +333,7 @@ impl FileStore {
                 self.blobs.finish_upload(file, upload, incoming.bytes, self.deadline()).await?;
             uploaded.from_new_device = incoming.is_new_device;
             let op = |txn: &mut Transaction<'_>| add_chunk(txn, incoming, max_ttl, Some(&uploaded));
-            match self.entities.transact(file, idempotency_key, self.deadline(), op).await {
+            match self.large_entities().transact(file, idempotency_key, self.deadline(), op).await {
                 // The shard's voting replicas changed during the upload. Repeat the last step of
                 // the upload, so that the new replicas have the data.
                 Err(ChangeError::Failed(EntityError::NotUploaded)) => {}

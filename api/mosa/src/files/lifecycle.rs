@@ -3,7 +3,9 @@
 use std::{ops::Range, time::Duration};
 
 use heliograph_cluster_api::{
-    entities::{EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError},
+    entities::{
+        EntityHandler, EntityKind, EntityMessage, HandlerError, RowRange, Transaction, TxnError,
+    },
     model::{Blob, DeviceId, MessageId, Priority, UploadedBlob},
 };
 use serde::{Deserialize, Serialize};
@@ -66,6 +68,7 @@ pub(super) fn add_chunk(
     uploaded: Option<&UploadedBlob>,
 ) -> Result<Option<UploadProgress>, FileError> {
     let IncomingChunk { attributes, index, hash, .. } = incoming;
+    prefetch_for_chunk(txn, incoming)?;
     let mut references_blob = false;
     let existing = txn.get::<FileRow>("")?;
     let mut file = match &existing {
@@ -126,6 +129,15 @@ pub(super) fn add_chunk(
         references_blob,
         is_unaddressed: file.is_unaddressed,
     }))
+}
+
+/// Fetches all rows that [`add_chunk`] may read in one request, so that they belong to one version
+/// of the file. The rows of the other chunks are not needed, and a file can have thousands of them.
+fn prefetch_for_chunk(txn: &mut Transaction<'_>, incoming: &IncomingChunk) -> Result<(), TxnError> {
+    let indexes = [0, incoming.index.saturating_sub(1), incoming.index, incoming.total_chunks];
+    let chunks = indexes.map(|index| RowRange::single(chunk_key(index)));
+    let recipients = RowRange::new(RECIPIENT_RANGE[0], RECIPIENT_RANGE[1], usize::MAX);
+    txn.prefetch([RowRange::single("")].into_iter().chain(chunks).chain([recipients]))
 }
 
 fn new_file_row(

@@ -3,7 +3,8 @@
 //! Each file reports changes in its size to its sender's usage entity.
 
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError,
+    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowRange, Transaction,
+    TxnError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +33,7 @@ impl Row for Marker {}
 
 /// Returns the number of bytes and the number of files that a device has stored.
 pub(super) fn read_usage(txn: &mut Transaction<'_>) -> Result<(u64, u64), TxnError> {
+    txn.prefetch([BYTES_KEY, COUNT_KEY].map(RowRange::single))?;
     let mut counter = |key| -> Result<u64, TxnError> {
         let counter = txn.get::<i64>(key)?.unwrap_or_default();
         Ok(u64::try_from(counter).unwrap_or_default())
