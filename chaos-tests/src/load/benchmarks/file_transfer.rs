@@ -17,6 +17,9 @@ use crate::{
 };
 
 const MIB: usize = 1 << 20;
+/// The number of bytes at the start of a chunk that are Base64-encoded separately. They contain the
+/// chunk's index, and a multiple of 3 bytes needs no padding.
+const PREFIX_BYTES: usize = 6;
 /// The interval between samples of the nodes' memory, which is about the time to transfer one
 /// chunk.
 const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
@@ -85,6 +88,11 @@ impl FileContent {
     fn chunk(&mut self, index: u32) -> &[u8] {
         self.0[..4].copy_from_slice(&index.to_be_bytes());
         &self.0
+    }
+
+    /// Returns the first [`PREFIX_BYTES`] of a chunk.
+    fn prefix(&self, index: u32) -> Vec<u8> {
+        [&index.to_be_bytes()[..], &self.0[4..PREFIX_BYTES]].concat()
     }
 
     /// Returns `true` if `bytes` equals the expected content of the test file at position `offset`.
@@ -163,17 +171,18 @@ async fn upload(
     content: &FileContent,
     params: Params,
 ) -> Result<String> {
+    // Encode the bytes that all chunks share only once, to leave the CPU to the nodes.
+    let shared_base64 = STANDARD.encode(&content.0[PREFIX_BYTES..]);
     let upload_worker = async |first: u32| {
-        let (mut rest, mut content) =
-            (endpoint.rest_client(Some(&sender.api_key)), content.clone());
+        let mut rest = endpoint.rest_client(Some(&sender.api_key));
         let (to, total, mut id) = (&recipient.id, params.mib, None);
         for index in (first..total).step_by(params.concurrency as usize) {
-            let mut body = format!(
+            let prefix_base64 = STANDARD.encode(content.prefix(index));
+            let head = format!(
                 "{{\"message_id\":\"file\",\"recipient_id\":\"{to}\",\"chunk_index\":{index},\
                  \"total_chunks\":{total},\"chunk_data\":\""
             );
-            body.push_str(&STANDARD.encode(content.chunk(index)));
-            body.push_str("\"}");
+            let body = [head.as_str(), &prefix_base64, &shared_base64, "\"}"].concat();
             let reply =
                 rest.post_raw("/api/v1/files/chunk", body, REQUEST_TIMEOUT).await?.parse()?;
             ensure!(reply.status == StatusCode::OK, "chunk {index} was rejected: {}", reply.body);
