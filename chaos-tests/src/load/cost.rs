@@ -1,5 +1,5 @@
-//! Counts the work that a cluster does for each message. Unlike times, these counts depend little on
-//! the machine, so tests can check them.
+//! Counts the work that a cluster does for each message or uploaded MiB. Unlike times, these counts
+//! depend little on the machine, so tests can check them.
 
 use std::time::Duration;
 
@@ -21,6 +21,19 @@ pub struct MessageCost {
     /// Calls between nodes, both for replication and for forwarding requests.
     pub rpcs: f64,
     /// Bytes appended to the Raft logs of all replicas.
+    pub log_bytes: f64,
+}
+
+/// The work of all nodes per MiB of an uploaded file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+pub struct UploadCost {
+    /// Raft entries that shard leaders proposed.
+    pub entries: f64,
+    /// Calls between nodes, both for replication and for forwarding requests.
+    pub rpcs: f64,
+    /// MiB sent between nodes. The minimum is 1 for each replica that is not on the client's node.
+    pub sent_mib: f64,
+    /// Bytes appended to the Raft logs of all replicas. The file's content is not in these logs.
     pub log_bytes: f64,
 }
 
@@ -54,6 +67,17 @@ impl MetricsSnapshot {
             entries: increase("heliograph_cluster_entry_commands_count") / messages,
             rpcs: increase("heliograph_transport_calls_total") / messages,
             log_bytes: increase("heliograph_storage_log_append_bytes_total") / messages,
+        }
+    }
+
+    /// Returns the cost of an upload of `mib` MiB between this snapshot and the later `now`.
+    pub(super) fn upload_cost_until(&self, now: &Self, mib: u32) -> UploadCost {
+        let per_mib = |name| (now.sum(name) - self.sum(name)) / f64::from(mib);
+        UploadCost {
+            entries: per_mib("heliograph_cluster_entry_commands_count"),
+            rpcs: per_mib("heliograph_transport_calls_total"),
+            sent_mib: per_mib("heliograph_transport_sent_bytes_total") / f64::from(1_u32 << 20),
+            log_bytes: per_mib("heliograph_storage_log_append_bytes_total"),
         }
     }
 }

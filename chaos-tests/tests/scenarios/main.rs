@@ -23,3 +23,4 @@ mod resource_exhaustion;
 mod rolling_restart;
 #[path = "../support/mod.rs"]
 mod support;
+mod upload_cost;

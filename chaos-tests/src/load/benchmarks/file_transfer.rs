@@ -12,7 +12,10 @@ use serde::Serialize;
 use tokio::time::{Instant, interval, timeout};
 
 use crate::{
-    load::target::TargetCluster,
+    load::{
+        cost::{MetricsSnapshot, UploadCost},
+        target::TargetCluster,
+    },
     wire::{ClientEndpoint, Device, register},
 };
 
@@ -54,6 +57,8 @@ pub struct FileTransferReport {
     pub params: Params,
     /// The speed of the upload, measured until the relay had accepted all chunks.
     pub upload: Throughput,
+    /// The work of all nodes per uploaded MiB.
+    pub per_mib: UploadCost,
     /// The speed of downloading the file from the last node with a single GET request. The
     /// measurement includes the time to verify every byte.
     pub download: Throughput,
@@ -126,11 +131,15 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<FileTransferR
     let sender = register(&mut first.rest_client(None), &name(), REQUEST_TIMEOUT).await?;
     let recipient = register(&mut last.rest_client(None), &name(), REQUEST_TIMEOUT).await?;
     let mut transfer = std::pin::pin!(async {
+        let metrics = MetricsSnapshot::capture(endpoints).await?;
         let started = Instant::now();
         let id = upload(first, &sender, &recipient, &content, params).await?;
-        let (upload, started) = (params.throughput_since(started), Instant::now());
+        let upload = params.throughput_since(started);
+        let per_mib =
+            metrics.upload_cost_until(&MetricsSnapshot::capture(endpoints).await?, params.mib);
+        let started = Instant::now();
         download(last, &recipient, &id, content.clone(), params).await?;
-        anyhow::Ok((upload, params.throughput_since(started)))
+        anyhow::Ok((upload, per_mib, params.throughput_since(started)))
     });
     let before = target.current_stats()?;
     let mut anonymous_growth_mib = vec![0.0_f64; before.len()];
@@ -150,10 +159,11 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<FileTransferR
             *peak = peak.max(growth as f64 / MIB as f64);
         }
         ticker.reset();
-        if let Some((upload, download)) = done {
+        if let Some((upload, per_mib, download)) = done {
             return Ok(FileTransferReport {
                 params,
                 upload,
+                per_mib,
                 download,
                 cp,
                 cp_synced,
