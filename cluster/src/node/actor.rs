@@ -41,6 +41,7 @@ use crate::{
         actor::{RaftShard, ShardActor, ShardArguments, ShardMessage},
         handle::ShardHandle,
         inbox::ShardInbox,
+        rounds::ProposalRounds,
         time::ShardTime,
     },
     splits::{ForkSlot, Forker, StateOpener as _},
@@ -71,6 +72,7 @@ pub(super) struct NodeState {
     fail_safe: Arc<FailSafe>,
     observer: Arc<dyn ShardObserver>,
     shards: BTreeMap<ShardId, ActorRef<ShardMessage>>,
+    rounds: Arc<ProposalRounds>,
 }
 
 impl Actor for NodeActor {
@@ -84,6 +86,8 @@ impl Actor for NodeActor {
         node: Arc<Components>,
     ) -> Result<NodeState, ActorProcessingErr> {
         send_ticks(&myself, TICK_INTERVAL, || ReplicaRequest::Tick);
+        let rounds = Arc::<ProposalRounds>::default();
+        node.process.tasks.spawn_permanent("proposal-rounds", Arc::clone(&rounds).run());
         Ok(NodeState {
             process: Arc::clone(&node.process),
             membership: Arc::clone(&node.membership),
@@ -97,6 +101,7 @@ impl Actor for NodeActor {
             fail_safe: Arc::clone(&node.fail_safe),
             observer: node.relay.clone(),
             shards: BTreeMap::new(),
+            rounds,
         })
     }
 
@@ -429,12 +434,13 @@ impl NodeState {
             &self.health,
             Arc::clone(&group),
         ));
-        let inbox = Arc::new(ShardInbox::default());
+        let inbox = Arc::new(ShardInbox::new(Arc::clone(&self.rounds)));
         let arguments = ShardArguments {
             shard,
             group: Arc::clone(&group),
             time: Arc::clone(&time),
             inbox: Arc::clone(&inbox),
+            rounds: Arc::clone(&self.rounds),
             tasks: self.process.tasks.clone(),
         };
         let spawned = Actor::spawn_linked(None, ShardActor, arguments, myself.get_cell()).await;

@@ -1,7 +1,7 @@
 //! The shard actor, which batches commands into Raft entries.
 //!
-//! At most one entry is in flight. Commands that arrive meanwhile go into the next entry, which may
-//! wait briefly for more (`docs/adr/0005-group-commit.md`).
+//! At most one entry is in flight. Commands that arrive meanwhile go into the next entry, which the
+//! shard proposes in the node's next round (see [`super::rounds`]).
 
 use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
@@ -16,8 +16,8 @@ use tokio::{
 };
 
 use super::{
-    batch_policy::BatchPolicy,
     inbox::{PendingCommand, ShardInbox},
+    rounds::{ProposalRounds, Turn},
     time::ShardTime,
 };
 use crate::{
@@ -45,8 +45,8 @@ const MAX_ENTRY_COMMANDS: usize = 4096;
 /// MB/s.
 const MAX_ENTRY_BYTES: usize = 1024 * 1024;
 /// Time for which a batch that contains only message acknowledgments waits for other commands to
-/// share its Raft entry. The client's node also batches acknowledgments for 5 ms, so the total
-/// delay is at most 20 ms.
+/// share its Raft entry. The client's node also batches acknowledgments for up to 20 ms, so the
+/// total delay is at most 35 ms.
 const ACK_LINGER: Duration = Duration::from_millis(15);
 /// Interval at which a leader checks for expired messages.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
@@ -63,14 +63,16 @@ const IDLE_ENTRY_INTERVAL_MS: u64 = 5 * 60 * 1000;
 pub(crate) enum ShardMessage {
     /// New commands are waiting in the shard actor's inbox.
     Wake,
-    /// The entry in flight has completed.
-    EntryCompleted,
+    /// The round that the shard has joined is starting.
+    Propose(Turn),
+    /// The entry in flight has completed. The message carries the entry's turn, so that the shard
+    /// can join the next round before the current round ends.
+    EntryCompleted(Option<Turn>),
     /// The response to the entry in flight does not match its commands.
     EntryMismatched,
-    /// The shard has finished waiting for more commands for the next Raft entry. The number is the
-    /// count of proposed entries when the wait began. If that count has changed, this message is
-    /// outdated.
-    DelayElapsed(BatchDelay, u64),
+    /// The queued acknowledgments have waited for `ACK_LINGER`. The number is the count of proposed
+    /// entries when the wait began. If that count has changed, this message is outdated.
+    AckLingerElapsed(u64),
     /// Checks for expired data and clock jumps.
     Tick,
     /// Makes the actor panic.
@@ -88,24 +90,18 @@ pub(crate) struct ShardArguments {
     pub(crate) group: Arc<RaftGroup>,
     pub(crate) time: Arc<ShardTime>,
     pub(crate) inbox: Arc<ShardInbox>,
+    pub(crate) rounds: Arc<ProposalRounds>,
     pub(crate) tasks: Supervisor,
-}
-
-/// The reason why queued commands are not proposed yet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BatchDelay {
-    /// All queued commands are message acknowledgments. They wait for other commands, so that they
-    /// do not need a Raft entry of their own.
-    AckLinger,
-    /// The shard waits for more commands, because it expects a larger batch for the next Raft
-    /// entry.
-    FillBatch,
 }
 
 #[derive(PartialEq)]
 enum ProposalState {
     Idle,
-    Delayed(BatchDelay),
+    /// All queued commands are message acknowledgments. They wait for other commands, so that they
+    /// do not need a Raft entry of their own.
+    AckLinger,
+    /// The shard has joined the next round.
+    Joined,
     InFlight,
 }
 
@@ -119,7 +115,8 @@ pub(crate) struct ShardState {
     /// may be delayed by `ACK_LINGER`.
     urgent: usize,
     proposal: ProposalState,
-    batch_policy: BatchPolicy,
+    proposed_entries: u64,
+    rounds: Arc<ProposalRounds>,
     tasks: Supervisor,
 }
 
@@ -142,7 +139,8 @@ impl Actor for ShardActor {
             queue: VecDeque::new(),
             urgent: 0,
             proposal: ProposalState::Idle,
-            batch_policy: BatchPolicy::new(Instant::now()),
+            proposed_entries: 0,
+            rounds: arguments.rounds,
             tasks: arguments.tasks,
         })
     }
@@ -154,16 +152,11 @@ impl Actor for ShardActor {
         state: &mut ShardState,
     ) -> Result<(), ActorProcessingErr> {
         match message {
-            ShardMessage::Wake => {
-                for pending in state.inbox.take() {
-                    state.push(pending);
-                }
-                state.maybe_propose(&myself);
-            }
-            ShardMessage::EntryCompleted => {
+            ShardMessage::Wake => state.schedule(&myself),
+            ShardMessage::Propose(turn) => state.propose_batch(&myself, Some(turn)),
+            ShardMessage::EntryCompleted(_turn) => {
                 state.proposal = ProposalState::Idle;
-                state.batch_policy.on_completed(state.urgent, Instant::now());
-                state.maybe_propose(&myself);
+                state.schedule(&myself);
             }
             ShardMessage::EntryMismatched => {
                 return Err(
@@ -172,11 +165,10 @@ impl Actor for ShardActor {
                         .into(),
                 );
             }
-            ShardMessage::DelayElapsed(delay, entries) => {
-                if state.proposal == ProposalState::Delayed(delay)
-                    && state.batch_policy.proposed_entries() == entries
-                {
-                    state.propose_batch(&myself);
+            ShardMessage::AckLingerElapsed(entries) => {
+                // Propose outside of a round, so that other shards do not wait for this entry.
+                if state.proposal == ProposalState::AckLinger && state.proposed_entries == entries {
+                    state.propose_batch(&myself, None);
                 }
             }
             ShardMessage::Tick => state.tick(&myself),
@@ -204,33 +196,36 @@ impl ShardState {
         self.queue.push_back(pending);
     }
 
-    /// Proposes the queued commands as a Raft entry, or starts a short wait for more commands. Does
-    /// nothing while the previous entry is still being replicated.
-    fn maybe_propose(&mut self, myself: &ActorRef<ShardMessage>) {
-        if self.queue.is_empty() || self.proposal == ProposalState::InFlight {
-            return;
-        }
-        if self.urgent == 0 {
-            if self.proposal == ProposalState::Idle {
-                self.delay(BatchDelay::AckLinger, ACK_LINGER, myself);
-            }
-        } else if self.batch_policy.is_full(self.urgent) {
-            self.propose_batch(myself);
-        } else if self.proposal != ProposalState::Delayed(BatchDelay::FillBatch) {
-            self.delay(BatchDelay::FillBatch, self.batch_policy.linger(), myself);
+    fn take_inbox(&mut self) {
+        for pending in self.inbox.take() {
+            self.push(pending);
         }
     }
 
-    /// Starts a timer that proposes the queued commands after `duration`. The timer has no effect
-    /// if the commands are proposed earlier, or if a different kind of delay replaces it.
-    fn delay(&mut self, delay: BatchDelay, duration: Duration, myself: &ActorRef<ShardMessage>) {
-        self.proposal = ProposalState::Delayed(delay);
-        let entries = self.batch_policy.proposed_entries();
-        myself.send_after(duration, move || ShardMessage::DelayElapsed(delay, entries));
+    /// Arranges for the queued commands to be proposed.
+    ///
+    /// While the shard waits for a round or an entry, new commands stay in the inbox. The inbox then
+    /// does not wake the actor again.
+    fn schedule(&mut self, myself: &ActorRef<ShardMessage>) {
+        if matches!(self.proposal, ProposalState::Joined | ProposalState::InFlight) {
+            return;
+        }
+        self.take_inbox();
+        if self.urgent > 0 {
+            self.proposal = ProposalState::Joined;
+            let myself = myself.clone();
+            // Ignore a send error, which occurs only if the shard actor has stopped.
+            self.rounds.join(move |turn| drop(myself.cast(ShardMessage::Propose(turn))));
+        } else if !self.queue.is_empty() && self.proposal == ProposalState::Idle {
+            self.proposal = ProposalState::AckLinger;
+            let entries = self.proposed_entries;
+            myself.send_after(ACK_LINGER, move || ShardMessage::AckLingerElapsed(entries));
+        }
     }
 
     /// Proposes the next batch of commands as one Raft entry.
-    fn propose_batch(&mut self, myself: &ActorRef<ShardMessage>) {
+    fn propose_batch(&mut self, myself: &ActorRef<ShardMessage>, turn: Option<Turn>) {
+        self.take_inbox();
         let leadership = self.group.current_leadership();
         if leadership.role == Role::Follower {
             for pending in self.queue.drain(..) {
@@ -261,12 +256,19 @@ impl ShardState {
             commands.insert(0, Command::Clock(clock));
             responders.insert(0, detached_responder());
         }
-        self.batch_policy.on_proposed(urgent - self.urgent, Instant::now());
+        let clients = urgent - self.urgent;
         let data = CommandBatch { time_ms, commands }.encode();
         self.proposal = ProposalState::InFlight;
-        let (group, myself) = (Arc::clone(&self.group), myself.clone());
+        self.proposed_entries += 1;
+        let (group, rounds) = (Arc::clone(&self.group), Arc::clone(&self.rounds));
+        let myself = myself.clone();
         self.tasks.spawn_critical("propose", async move {
-            let message = respond_all(responders, group.propose(data).await);
+            let proposed_at = Instant::now();
+            let result = group.propose(data).await;
+            if turn.is_some() {
+                rounds.on_completed(clients, proposed_at.elapsed());
+            }
+            let message = respond_all(responders, result, turn);
             // Ignore a send error, which occurs only if the shard actor has stopped.
             let _ = myself.cast(message);
         });
@@ -324,7 +326,7 @@ impl ShardState {
             reply,
             permit,
         });
-        self.maybe_propose(myself);
+        self.schedule(myself);
     }
 }
 
@@ -342,6 +344,7 @@ fn detached_responder() -> Responder {
 fn respond_all(
     responders: Vec<Responder>,
     result: Result<EntryResponse, ProposeError>,
+    turn: Option<Turn>,
 ) -> ShardMessage {
     match result {
         Ok(EntryResponse::Shard(outcomes)) if outcomes.len() == responders.len() => {
@@ -349,14 +352,14 @@ fn respond_all(
                 // The caller may have timed out. The command is applied regardless.
                 let _ = reply.send(Ok(outcome));
             }
-            ShardMessage::EntryCompleted
+            ShardMessage::EntryCompleted(turn)
         }
         Ok(_) => ShardMessage::EntryMismatched,
         Err(error) => {
             for (reply, _permit) in responders {
                 let _ = reply.send(Err(error.clone()));
             }
-            ShardMessage::EntryCompleted
+            ShardMessage::EntryCompleted(turn)
         }
     }
 }

@@ -1,70 +1,56 @@
-//! Decides how long a shard collects commands before it proposes them as one Raft entry (adaptive
-//! group commit).
+//! Decides how long a node collects commands before its shards propose them (adaptive group
+//! commit).
 //!
-//! A Raft entry costs about the same for one command as for a hundred: two RPCs, three fsyncs and
-//! about 20 task wake-ups. Busy clients send their next command as soon as they get a response. The
-//! next batch is therefore expected to be as large as the last batch plus the commands that arrived
-//! while it was replicated.
-//!
-//! The shard waits 1 to 5 ms for that many commands. An idle shard proposes immediately.
+//! A round of Raft entries costs about the same for one command as for a hundred. Busy clients send
+//! their next command as soon as they get a response, so the node expects one new command for each
+//! response of the last round. It waits 1 to 5 ms for those commands. An idle node proposes
+//! immediately.
 
 use std::time::Duration;
 
-use tokio::time::Instant;
-
-/// Minimum time to wait for a batch to fill. Timers have a resolution of 1 ms.
+/// Minimum time to wait for a round to fill. Timers have a resolution of 1 ms.
 const MIN_LINGER: Duration = Duration::from_millis(1);
-/// Maximum time to wait for a batch to fill. It equals the 5 ms for which nodes batch
-/// acknowledgments.
+/// Maximum time to wait for a round to fill. It bounds the delay of the first message after a burst.
 const MAX_LINGER: Duration = Duration::from_millis(5);
-/// Lets a shard propose a batch that is almost full. The shard stops waiting once it has 15/16 of
-/// the expected number of commands.
+/// Lets a node start a round that is almost full. The node stops waiting once it has 15/16 of the
+/// expected number of commands.
 const STRAGGLER_DIVISOR: usize = 16;
 
-/// Estimates the size of a shard's next batch and the time to wait for it.
-#[derive(Debug)]
+/// Estimates the number of commands in a node's next round, and the time to wait for them.
+#[derive(Debug, Default)]
 pub(crate) struct BatchPolicy {
-    /// Number of entries proposed so far.
-    proposed_entries: u64,
-    /// Number of commands in the last entry.
-    batch_size: usize,
-    proposed_at: Instant,
+    /// Number of commands that were queued since the last round started.
+    queued: usize,
+    /// Number of clients that got a response since then, and have not sent another command yet.
+    expected: usize,
     /// Time from proposal to completion of the last entry.
     latency: Duration,
-    /// Expected number of commands in the next entry.
-    expected: usize,
 }
 
 impl BatchPolicy {
-    pub(crate) fn new(now: Instant) -> Self {
-        Self {
-            proposed_entries: 0,
-            batch_size: 0,
-            proposed_at: now,
-            latency: Duration::ZERO,
-            expected: 0,
-        }
+    /// Records that a command was queued.
+    pub(crate) fn on_queued(&mut self) {
+        self.queued += 1;
+        self.expected = self.expected.saturating_sub(1);
     }
 
-    /// Records that an entry with `batch_size` commands was proposed.
-    pub(crate) fn on_proposed(&mut self, batch_size: usize, now: Instant) {
-        self.proposed_entries += 1;
-        self.batch_size = batch_size;
-        self.proposed_at = now;
+    /// Records that a round has started. Clients that have not returned are no longer expected.
+    pub(crate) fn on_round_started(&mut self) {
+        (self.queued, self.expected) = (0, 0);
     }
 
-    /// Records that the entry in flight completed while `queued` commands were waiting.
-    pub(crate) fn on_completed(&mut self, queued: usize, now: Instant) {
-        self.latency = now.saturating_duration_since(self.proposed_at);
-        self.expected = self.batch_size + queued;
+    /// Records that an entry completed after `latency`, and that `clients` got a response from it.
+    pub(crate) fn on_completed(&mut self, clients: usize, latency: Duration) {
+        self.expected += clients;
+        self.latency = latency;
     }
 
-    /// Returns `true` if enough of the expected commands are queued to propose immediately.
-    pub(crate) fn is_full(&self, queued: usize) -> bool {
-        queued >= self.expected - self.expected / STRAGGLER_DIVISOR
+    /// Returns `true` if enough of the expected commands are queued to start a round immediately.
+    pub(crate) fn is_full(&self) -> bool {
+        self.expected <= (self.queued + self.expected) / STRAGGLER_DIVISOR
     }
 
-    /// Returns how long to wait for more commands before proposing a batch.
+    /// Returns how long to wait for more commands before starting a round.
     ///
     /// The wait is based on the latency of the last Raft entry. That latency approximates the time
     /// that clients need to receive their responses and send new requests, because both pass
@@ -72,75 +58,78 @@ impl BatchPolicy {
     pub(crate) fn linger(&self) -> Duration {
         self.latency.clamp(MIN_LINGER, MAX_LINGER)
     }
-
-    /// Returns the number of Raft entries proposed so far. A batching timer is outdated if this
-    /// number has changed since the timer started.
-    pub(crate) fn proposed_entries(&self) -> u64 {
-        self.proposed_entries
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn complete_entry(
-        policy: &mut BatchPolicy,
-        batch_size: usize,
-        queued: usize,
-        latency: Duration,
-    ) {
-        let now = Instant::now();
-        policy.on_proposed(batch_size, now);
-        policy.on_completed(queued, now + latency);
+    fn queue(policy: &mut BatchPolicy, commands: usize) {
+        (0..commands).for_each(|_| policy.on_queued());
     }
 
-    #[test]
-    fn first_command_is_proposed_immediately() {
-        assert!(BatchPolicy::new(Instant::now()).is_full(1));
+    fn after_round(clients: usize, latency: Duration) -> BatchPolicy {
+        let mut policy = BatchPolicy::default();
+        policy.on_completed(clients, latency);
+        policy
     }
 
     #[test]
     fn single_sender_never_waits() {
-        let mut policy = BatchPolicy::new(Instant::now());
-        complete_entry(&mut policy, 1, 0, MIN_LINGER);
-        assert!(policy.is_full(1));
+        let mut policy = BatchPolicy::default();
+        for _ in 0..3 {
+            policy.on_queued();
+            assert!(policy.is_full());
+            policy.on_round_started();
+            policy.on_completed(1, MIN_LINGER);
+        }
     }
 
     #[test]
     fn alternating_half_batches_are_merged() {
-        let mut policy = BatchPolicy::new(Instant::now());
-        complete_entry(&mut policy, 4, 4, MIN_LINGER);
-        assert!(!policy.is_full(4));
-        assert!(policy.is_full(8));
+        let mut policy = BatchPolicy::default();
+        queue(&mut policy, 4);
+        policy.on_completed(4, MIN_LINGER);
+        assert!(!policy.is_full());
+        queue(&mut policy, 4);
+        assert!(policy.is_full());
     }
 
     #[test]
-    fn expected_size_resets_after_small_batch() {
-        let mut policy = BatchPolicy::new(Instant::now());
-        complete_entry(&mut policy, 64, 0, MIN_LINGER);
-        assert!(!policy.is_full(1));
-        // Simulate a wait that ended with only one command queued. The policy must then stop
-        // waiting for large batches.
-        complete_entry(&mut policy, 1, 0, MIN_LINGER);
-        assert!(policy.is_full(1));
+    fn clients_of_all_entries_are_expected() {
+        let mut policy = after_round(3, MIN_LINGER);
+        policy.on_completed(5, MIN_LINGER);
+        queue(&mut policy, 7);
+        assert!(!policy.is_full());
+        queue(&mut policy, 1);
+        assert!(policy.is_full());
     }
 
     #[test]
-    fn batch_does_not_wait_for_stragglers() {
-        let mut policy = BatchPolicy::new(Instant::now());
-        complete_entry(&mut policy, 160, 0, MIN_LINGER);
-        assert!(!policy.is_full(149));
-        assert!(policy.is_full(150));
+    fn clients_that_miss_a_round_are_no_longer_expected() {
+        let mut policy = after_round(64, MIN_LINGER);
+        policy.on_queued();
+        assert!(!policy.is_full());
+        policy.on_round_started();
+        policy.on_completed(1, MIN_LINGER);
+        policy.on_queued();
+        assert!(policy.is_full());
+    }
+
+    #[test]
+    fn round_does_not_wait_for_stragglers() {
+        let mut policy = after_round(160, MIN_LINGER);
+        queue(&mut policy, 149);
+        assert!(!policy.is_full());
+        queue(&mut policy, 1);
+        assert!(policy.is_full());
     }
 
     #[test]
     fn linger_equals_last_latency_clamped_to_bounds() {
-        let mut policy = BatchPolicy::new(Instant::now());
         for (latency, linger) in [(0, MIN_LINGER), (3, Duration::from_millis(3)), (900, MAX_LINGER)]
         {
-            complete_entry(&mut policy, 2, 0, Duration::from_millis(latency));
-            assert_eq!(policy.linger(), linger);
+            assert_eq!(after_round(2, Duration::from_millis(latency)).linger(), linger);
         }
     }
 }

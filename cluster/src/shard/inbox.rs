@@ -3,12 +3,15 @@
 //! The actor is woken once for all commands that arrived since it last emptied the queue. Sending
 //! one actor message per command would cost as much as applying the command.
 
+use std::sync::Arc;
+
 use parking_lot::Mutex;
 use tokio::{
     sync::{OwnedSemaphorePermit, oneshot},
     time::Instant,
 };
 
+use super::rounds::ProposalRounds;
 use crate::{
     machine::{Command, Outcome},
     raft::ProposeError,
@@ -60,15 +63,21 @@ struct State {
 }
 
 /// A queue of commands that wakes the shard actor once per batch.
-#[derive(Default)]
 pub(crate) struct ShardInbox {
     state: Mutex<State>,
+    rounds: Arc<ProposalRounds>,
 }
 
 impl ShardInbox {
+    /// Creates an empty inbox that reports new commands to the node's `rounds`.
+    pub(crate) fn new(rounds: Arc<ProposalRounds>) -> Self {
+        Self { state: Mutex::default(), rounds }
+    }
+
     /// Queues a command for the shard actor. Calls `wake` if this is the first command since the
     /// actor last emptied the queue.
     pub(crate) fn push(&self, pending: PendingCommand, wake: impl FnOnce()) {
+        let is_urgent = !pending.can_linger();
         let was_awake = {
             let mut state = self.state.lock();
             state.commands.push(pending);
@@ -76,6 +85,9 @@ impl ShardInbox {
         };
         if !was_awake {
             wake();
+        }
+        if is_urgent {
+            self.rounds.on_queued();
         }
     }
 
@@ -89,7 +101,7 @@ impl ShardInbox {
 
 #[cfg(test)]
 mod tests {
-    use std::{cell::Cell, sync::Arc};
+    use std::cell::Cell;
 
     use tokio::sync::Semaphore;
 
@@ -108,7 +120,7 @@ mod tests {
 
     #[test]
     fn multiple_commands_wake_actor_once() {
-        let inbox = ShardInbox::default();
+        let inbox = ShardInbox::new(Arc::default());
         let wakes = Cell::new(0);
         let push = |limit| inbox.push(pending(limit), || wakes.set(wakes.get() + 1));
         push(1);

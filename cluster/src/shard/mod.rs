@@ -6,4 +6,5 @@ mod batch_policy;
 pub(crate) mod handle;
 pub(crate) mod inbox;
 pub(crate) mod local_shards;
+pub(crate) mod rounds;
 pub(crate) mod time;
