@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use heliograph_cluster_api::{AckItem, Push};
+use heliograph_cluster_api::{AckItem, DeliveryWindow, Push};
 
 use crate::{
     model::{MessageId, PRIORITY_COUNT, Priority},
@@ -85,6 +85,8 @@ pub(crate) struct SessionState {
     /// Messages that were written to the client's socket, but not yet reported to the shard's
     /// leader.
     written: Vec<MessagePosition>,
+    /// Total content size of the messages in `written`.
+    written_bytes: u64,
     acked: Vec<MessagePosition>,
     to_retain: Vec<MessagePosition>,
     /// Whether `items` may contain a message in the stage [`Stage::Retained`]. If `false`, eviction
@@ -115,6 +117,7 @@ impl SessionState {
         self.received = 0;
         self.term = 0;
         self.written.clear();
+        self.written_bytes = 0;
         self.acked.clear();
         self.to_retain.clear();
         entry.generation = self.generation;
@@ -278,13 +281,21 @@ impl SessionState {
     pub(crate) fn written(&mut self, items: &[MessagePosition]) -> bool {
         for position in items {
             if let Some(item) = self.items.get_mut(position)
-                && matches!(item.stage, Stage::InFlight(_))
+                && let Stage::InFlight(bytes) = item.stage
             {
                 item.stage = Stage::Delivered;
                 self.written.push(*position);
+                self.written_bytes += u64::from(bytes);
             }
         }
         self.has_pending_update()
+    }
+
+    /// Returns `true` if the written messages that the leader does not know about take up 25% of
+    /// `window`. The leader should learn of them before it has to stop pushing.
+    pub(crate) fn is_filling(&self, window: DeliveryWindow) -> bool {
+        self.written.len() >= window.messages as usize / 4
+            || self.written_bytes >= u64::from(window.bytes / 4)
     }
 
     /// Records the device's acknowledgements. Returns the number of newly acknowledged messages,
@@ -348,6 +359,7 @@ impl SessionState {
         };
         let mut written = std::mem::take(&mut self.written);
         written.retain(is_delivered);
+        self.written_bytes = 0;
         Some(UpdateEntry {
             session_id,
             generation: self.generation,
@@ -503,6 +515,22 @@ mod tests {
             Some(other) => panic!("expected messages, got {other:?}"),
         };
         (order, pushed)
+    }
+
+    #[test]
+    fn window_counts_as_filling_until_written_messages_are_reported() {
+        let by_count = DeliveryWindow { messages: 8, bytes: 1000 };
+        let by_bytes = DeliveryWindow { messages: 1000, bytes: 8 * b"sealed".len() as u32 };
+        for window in [by_count, by_bytes] {
+            let mut state = subscribed_state();
+            deliver(&mut state, 1, &[1, 2]);
+            state.written(&[(NORMAL, 1)]);
+            assert!(!state.is_filling(window));
+            state.written(&[(NORMAL, 2)]);
+            assert!(state.is_filling(window));
+            state.take_update(1).unwrap();
+            assert!(!state.is_filling(window));
+        }
     }
 
     fn skip(state: &mut SessionState, delivery_no: u64, from: u64, to: u64) -> Option<(u64, u64)> {

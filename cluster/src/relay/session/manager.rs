@@ -68,6 +68,7 @@ pub(crate) struct SessionManager {
     /// Tasks that commit the remaining acknowledgements of closed connections.
     flush_acks: TaskTracker,
     next_id: AtomicU64,
+    started_at: Instant,
 }
 
 impl SessionManager {
@@ -101,6 +102,7 @@ impl SessionManager {
             // Derive session ids from the boot id, which is random for each process start. A
             // restarted process then does not reuse earlier session ids.
             next_id: AtomicU64::new(boot_id << 32),
+            started_at: Instant::now(),
         }
     }
 
@@ -189,6 +191,7 @@ impl SessionManager {
                 leases: Arc::clone(&self.leases),
                 tasks: self.tasks.clone(),
                 boot_id: self.boot_id,
+                epoch: self.started_at,
             };
             self.tasks.spawn_permanent("shard-subscriber", Arc::new(subscriber).run());
         })

@@ -129,8 +129,14 @@ impl SessionEntry {
     /// Records that messages were written to the client or skipped, so that they no longer count
     /// against the connection's flow control limit.
     pub(crate) fn on_written(&self, items: &[MessagePosition]) {
-        if self.with_state(|state| state.written(items)) {
-            self.shard_sessions().mark_dirty(self.id);
+        let (is_dirty, is_urgent) =
+            self.with_state(|state| (state.written(items), state.is_filling(self.window)));
+        if is_dirty {
+            let sessions = self.shard_sessions();
+            sessions.mark_dirty(self.id);
+            if is_urgent {
+                sessions.hurry.notify_one();
+            }
         }
     }
 
@@ -217,6 +223,8 @@ pub(crate) struct ShardSessions {
     pub(crate) shard: ShardId,
     state: Mutex<State>,
     wake: Notify,
+    /// Signaled when a client would notice the wait for the next periodic report to the leader.
+    hurry: Notify,
     /// Limits concurrent blob fetches. A permit is held from the start of a fetch until the message
     /// is in the connection's queue.
     pub(crate) fetch_permits: Semaphore,
@@ -225,7 +233,8 @@ pub(crate) struct ShardSessions {
 impl ShardSessions {
     pub(crate) fn new(shard: ShardId) -> Self {
         let fetch_permits = Semaphore::new(MAX_CONCURRENT_FETCHES);
-        Self { shard, state: Mutex::default(), wake: Notify::new(), fetch_permits }
+        let (wake, hurry) = (Notify::new(), Notify::new());
+        Self { shard, state: Mutex::default(), wake, hurry, fetch_permits }
     }
 
     /// Adds a client session, and schedules a request that subscribes it to its mailbox.
@@ -235,6 +244,7 @@ impl ShardSessions {
         state.sessions.insert(session.id, session);
         drop(state);
         self.wake.notify_one();
+        self.hurry.notify_one();
     }
 
     /// Removes a session and schedules a report of its closure to the leader.
@@ -447,6 +457,11 @@ impl ShardSessions {
     /// leader.
     pub(super) async fn changed(&self) {
         self.wake.notified().await;
+    }
+
+    /// Waits until a new session must subscribe, or a session's flow control window is filling up.
+    pub(super) async fn hurried(&self) {
+        self.hurry.notified().await;
     }
 
     /// Collects the sessions' unreported writes, acknowledgements and closures into one request for

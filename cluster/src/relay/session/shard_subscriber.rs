@@ -11,7 +11,7 @@ use std::{
 
 use heliograph_cluster_api::{CloseReason, Feature};
 use heliograph_tasks::Supervisor;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::{
     index::SessionIndex,
@@ -27,9 +27,10 @@ use crate::{
     },
 };
 
-/// Time to wait before reporting written and acknowledged messages to the leader, so that one
-/// request can report more of them.
-const UPDATE_LINGER: Duration = Duration::from_millis(5);
+/// Interval at which a node reports written and acknowledged messages to the shard leaders. A report
+/// costs about as much as a message, so it should cover many. No client waits for it, unless the
+/// client's flow control window is filling up. In that case the report is sent at once.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(20);
 /// Time for which the same subscribe request is retried. After that, a new request is built from
 /// the current state of the sessions.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,6 +46,9 @@ pub(super) struct ShardSubscriber {
     pub(super) leases: Arc<LeaseKeeper>,
     pub(super) tasks: Supervisor,
     pub(super) boot_id: u64,
+    /// The instant from which all shards of the node count `UPDATE_INTERVAL`. Their reports are
+    /// therefore sent together, and share packets and system calls.
+    pub(super) epoch: Instant,
 }
 
 impl ShardSubscriber {
@@ -54,7 +58,8 @@ impl ShardSubscriber {
         loop {
             let has_updates = self.sessions.has_updates();
             if has_updates {
-                tokio::time::sleep(UPDATE_LINGER).await;
+                // Send the report in both cases: when it is due, and when it cannot wait.
+                let _ = timeout_at(self.next_update_time(), self.sessions.hurried()).await;
                 self.spawn_update();
             }
             let entries = self.sessions.next_subscribe_batch();
@@ -64,6 +69,12 @@ impl ShardSubscriber {
                 self.sessions.changed().await;
             }
         }
+    }
+
+    fn next_update_time(&self) -> Instant {
+        let now = Instant::now();
+        let phase = (now - self.epoch).as_nanos() % UPDATE_INTERVAL.as_nanos();
+        now + UPDATE_INTERVAL - Duration::from_nanos(phase as u64)
     }
 
     async fn subscribe(&self, entries: Vec<(Arc<SessionEntry>, SubscribeEntry)>) {
