@@ -20,7 +20,11 @@ pub type ConfirmFuture = Pin<Box<dyn Future<Output = Result<bool>> + Send>>;
 /// A connection that publishes messages.
 pub trait Publisher: Send + Sync + 'static {
     /// Queues a message and returns a future for its confirmation. Messages are sent in call order.
-    fn send(&self, mailbox: u32, message: Bytes) -> impl Future<Output = Result<ConfirmFuture>> + Send;
+    fn send(
+        &self,
+        mailbox: u32,
+        message: Bytes,
+    ) -> impl Future<Output = Result<ConfirmFuture>> + Send;
 }
 
 /// Running consumers that read and acknowledge every message.

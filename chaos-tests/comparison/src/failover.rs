@@ -11,7 +11,12 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, timeout},
 };
 
-use crate::{message::MESSAGE_BYTES, cluster::{Cluster, NODES, Publisher}, results::FailoverResult, wait::with_timeout};
+use crate::{
+    cluster::{Cluster, NODES, Publisher},
+    message::MESSAGE_BYTES,
+    results::FailoverResult,
+    wait::with_timeout,
+};
 
 /// Number of mailboxes to probe, enough for several per shard or stream.
 pub const MAILBOXES: u32 = 48;
@@ -70,7 +75,10 @@ async fn connect_publishers<C: Cluster>(cluster: &C, victim: usize) -> Result<Ve
 
 /// Sends test messages to every mailbox until each mailbox has accepted one. Returns the
 /// publishers, and the time from `start` until the last mailbox accepted a message.
-async fn wait_until_all_accept<P: Publisher>(publishers: Vec<P>, start: Instant) -> Result<(Vec<P>, Duration)> {
+async fn wait_until_all_accept<P: Publisher>(
+    publishers: Vec<P>,
+    start: Instant,
+) -> Result<(Vec<P>, Duration)> {
     let mut tasks = JoinSet::new();
     for (mailbox, publisher) in (0..).zip(publishers) {
         tasks.spawn(async move {
@@ -88,7 +96,11 @@ async fn wait_until_all_accept<P: Publisher>(publishers: Vec<P>, start: Instant)
 }
 
 /// Probes a mailbox until it accepts a message, and returns the time elapsed since `start`.
-async fn wait_until_accepts<P: Publisher>(publisher: &P, mailbox: u32, start: Instant) -> Result<Duration> {
+async fn wait_until_accepts<P: Publisher>(
+    publisher: &P,
+    mailbox: u32,
+    start: Instant,
+) -> Result<Duration> {
     let mut responses = FuturesUnordered::new();
     let mut retry_timer = interval(RETRY_INTERVAL);
     retry_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);

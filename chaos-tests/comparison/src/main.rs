@@ -8,20 +8,30 @@ use std::{net::TcpListener, path::PathBuf, time::Duration};
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
-mod stats;
-mod failover;
-mod resource_usage;
-mod message;
 mod cluster;
+mod failover;
+mod message;
 mod process;
 mod report;
+mod resource_usage;
 mod results;
 mod runner;
+mod stats;
+mod systems;
 mod wait;
 mod workload;
-mod systems;
 
-use crate::{systems::{heliograph::{HeliographCluster, Binaries}, nats::{NatsCluster, SyncMode}, rabbitmq::RabbitMqCluster}, cluster::ClusterEnv, report::Report, results::RunResult, runner::{RunPlan, ThirdParty, run_benchmark}};
+use crate::{
+    cluster::ClusterEnv,
+    report::Report,
+    results::RunResult,
+    runner::{RunPlan, ThirdParty, run_benchmark},
+    systems::{
+        heliograph::{Binaries, HeliographCluster},
+        nats::{NatsCluster, SyncMode},
+        rabbitmq::RabbitMqCluster,
+    },
+};
 
 /// First port of the first port block. The blocks lie below the Linux ephemeral port range, so a
 /// client socket cannot take the port of a restarting node.
@@ -160,8 +170,9 @@ async fn run(args: &RunArgs) -> Result<()> {
         duration: Duration::from_secs(args.seconds),
     };
     let result = run_system(args, env, plan).await;
-    let run_result = result
-        .inspect_err(|_| eprintln!("last lines of the node logs:\n{}", log_tails(directory.path())))?;
+    let run_result = result.inspect_err(|_| {
+        eprintln!("last lines of the node logs:\n{}", log_tails(directory.path()))
+    })?;
     results::append(&args.results, &run_result)
 }
 
@@ -202,9 +213,9 @@ const LOG_TAIL_BYTES: usize = 2_000;
 /// Returns the end of each log file, because the logs are deleted with the data directory.
 fn log_tails(directory: &std::path::Path) -> String {
     let files = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let logs = files
-        .map(|file| file.path())
-        .filter(|path| path.extension().is_some_and(|extension| extension == "log" || extension == "out"));
+    let logs = files.map(|file| file.path()).filter(|path| {
+        path.extension().is_some_and(|extension| extension == "log" || extension == "out")
+    });
     let mut output = String::new();
     for log in logs {
         let text = std::fs::read(&log).unwrap_or_default();

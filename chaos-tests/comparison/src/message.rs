@@ -55,7 +55,8 @@ mod tests {
 
     #[test]
     fn header_round_trips() {
-        let header = MessageHeader { run_id: 7, sent_at: Duration::from_micros(123_456), seq: 1 << 40 };
+        let header =
+            MessageHeader { run_id: 7, sent_at: Duration::from_micros(123_456), seq: 1 << 40 };
         let message = header.encode(&[0xee; MESSAGE_BYTES]);
         assert_eq!(message.len(), MESSAGE_BYTES);
         assert_eq!(message[HEADER_BYTES..], [0xee; MESSAGE_BYTES - HEADER_BYTES]);

@@ -85,12 +85,16 @@ impl Report {
         let version =
             |system: &String| runs_for_system(runs, system).next().map(|run| run.version.clone());
         let out_of_order = |system: &String| {
-            runs_for_system(runs, system).flat_map(|run| &run.loads).map(|load| load.out_of_order).sum()
+            runs_for_system(runs, system)
+                .flat_map(|run| &run.loads)
+                .map(|load| load.out_of_order)
+                .sum()
         };
         let mut txn = Vec::new();
         let mut row = |measure: String, more_is_better, values: &dyn Fn(&RunResult) -> Vec<f64>| {
-            let summary =
-                |system: &String| Summary::from_values(runs_for_system(runs, system).flat_map(values).collect());
+            let summary = |system: &String| {
+                Summary::from_values(runs_for_system(runs, system).flat_map(values).collect())
+            };
             let figures: Vec<Option<Summary>> = systems.iter().map(summary).collect();
             if figures.iter().any(Option::is_some) {
                 txn.push(ReportRow { measure, more_is_better, ratios: ratios(&figures), figures });
@@ -150,7 +154,12 @@ impl Report {
                 text,
                 "\n↑: higher is better, ↓: lower is better. `fdatasync` of 4 KiB before each of \
                  {} runs: p50 {:.2} ms ({:.2} to {:.2}), p99 {:.2} ms. Out of order: {:?}.",
-                sync.runs, sync.median, sync.lowest, sync.highest, sync_p99.median, self.out_of_order,
+                sync.runs,
+                sync.median,
+                sync.lowest,
+                sync.highest,
+                sync_p99.median,
+                self.out_of_order,
             );
         }
         for reason in &self.abort_reasons {
@@ -178,7 +187,10 @@ fn format_summary(summary: &Summary) -> String {
 }
 
 /// Returns the runs that belong to `system`.
-fn runs_for_system<'a>(runs: &'a [RunResult], system: &'a str) -> impl Iterator<Item = &'a RunResult> {
+fn runs_for_system<'a>(
+    runs: &'a [RunResult],
+    system: &'a str,
+) -> impl Iterator<Item = &'a RunResult> {
     runs.iter().filter(move |run| run.system == system)
 }
 
@@ -203,20 +215,27 @@ type AddRow<'a> = dyn FnMut(String, bool, &dyn Fn(&RunResult) -> Vec<f64>) + 'a;
 
 /// Adds the throughput, latency and CPU rows for one load test.
 fn add_load_rows(name: &str, row: &mut AddRow<'_>) {
-    let mut add_metric = |measure: &str, more_is_better, value: fn(&crate::results::LoadResult) -> f64| {
-        row(format!("{name}: {measure}"), more_is_better, &|run| {
-            run.loads.iter().filter(|load| load.name == name).map(value).collect()
-        });
-    };
+    let mut add_metric =
+        |measure: &str, more_is_better, value: fn(&crate::results::LoadResult) -> f64| {
+            row(format!("{name}: {measure}"), more_is_better, &|run| {
+                run.loads.iter().filter(|load| load.name == name).map(value).collect()
+            });
+        };
     add_metric("messages/s", true, crate::results::LoadResult::throughput);
     add_metric("end to end p50, ms", false, |load| load.deliver.p50_ms);
     add_metric("end to end p99, ms", false, |load| load.deliver.p99_ms);
     add_metric("accepted p50, ms", false, |load| load.accept.p50_ms);
     add_metric("accepted p99, ms", false, |load| load.accept.p99_ms);
-    add_metric("node CPU s / 100,000 messages", false, crate::results::LoadResult::node_cpu_seconds);
+    add_metric(
+        "node CPU s / 100,000 messages",
+        false,
+        crate::results::LoadResult::node_cpu_seconds,
+    );
     let generator = crate::results::LoadResult::generator_cpu_seconds;
     add_metric("generator CPU s / 100,000 messages", false, generator);
-    add_metric("cores used by unrelated processes", false, |load| load.others_cores.unwrap_or(f64::NAN));
+    add_metric("cores used by unrelated processes", false, |load| {
+        load.others_cores.unwrap_or(f64::NAN)
+    });
 }
 
 /// Adds the memory rows, averaged over the nodes.
@@ -224,7 +243,9 @@ fn add_memory_rows(runs: &[RunResult], row: &mut AddRow<'_>) {
     fn mib_per_node(bytes: &[u64]) -> f64 {
         bytes.iter().sum::<u64>() as f64 / bytes.len() as f64 / MIB
     }
-    row("resident MiB per node, at startup".to_owned(), false, &|run| vec![mib_per_node(&run.initial_bytes)]);
+    row("resident MiB per node, at startup".to_owned(), false, &|run| {
+        vec![mib_per_node(&run.initial_bytes)]
+    });
     row("resident MiB per node, after the loads".to_owned(), false, &|run| {
         run.loaded_bytes.iter().map(|bytes| mib_per_node(bytes)).collect()
     });
@@ -244,7 +265,11 @@ fn add_memory_rows(runs: &[RunResult], row: &mut AddRow<'_>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{stats::LatencySummary, resource_usage::HostInfo, results::{FailoverResult, LoadResult}};
+    use crate::{
+        resource_usage::HostInfo,
+        results::{FailoverResult, LoadResult},
+        stats::LatencySummary,
+    };
 
     fn sample_run(system: &str, per_second: f64, kill_ms: f64) -> RunResult {
         let load = LoadResult {

@@ -12,7 +12,7 @@ use rustix::fs::{FallocateFlags, fallocate, fdatasync};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::stats::{LatencySummary, LatencyHistogram};
+use crate::stats::{LatencyHistogram, LatencySummary};
 
 /// Bytes written before each fsync: one page.
 const WRITE_BYTES: usize = 4096;

@@ -6,7 +6,7 @@ use std::{fs::File, io::Write as _, path::Path};
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::{stats::LatencySummary, resource_usage::HostInfo};
+use crate::{resource_usage::HostInfo, stats::LatencySummary};
 
 /// Results of one benchmark run on one cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -7,7 +7,16 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Duration, Instant};
 
-use crate::{systems::heliograph::HeliographCluster, failover, resource_usage::{HostInfo, host_cpu_time, measure_fsync, process_tree_usage}, message::MESSAGE_BYTES, cluster::{Cluster, ConsumableCluster, NODES, Publisher}, results::{FilledMemory, FailoverResult, LoadResult, RunResult}, wait::wait_until, workload::{self, LoadMode, LoadPlan}};
+use crate::{
+    cluster::{Cluster, ConsumableCluster, NODES, Publisher},
+    failover,
+    message::MESSAGE_BYTES,
+    resource_usage::{HostInfo, host_cpu_time, measure_fsync, process_tree_usage},
+    results::{FailoverResult, FilledMemory, LoadResult, RunResult},
+    systems::heliograph::HeliographCluster,
+    wait::wait_until,
+    workload::{self, LoadMode, LoadPlan},
+};
 
 /// Number of mailboxes in the load tests that use more than one.
 const MAILBOXES: u32 = 100;
@@ -45,8 +54,12 @@ impl RunPlan {
             (MAILBOXES, LoadMode::ClosedLoop(128)),
             (MAILBOXES, LoadMode::OpenLoop(500)),
         ];
-        let plan =
-            |(mailboxes, mode)| LoadPlan { mode, mailboxes, warm_up: self.warm_up, duration: self.duration };
+        let plan = |(mailboxes, mode)| LoadPlan {
+            mode,
+            mailboxes,
+            warm_up: self.warm_up,
+            duration: self.duration,
+        };
         loads.into_iter().map(plan).collect()
     }
 }
@@ -74,7 +87,8 @@ pub async fn run_benchmark<C: LoadTarget>(
 ) -> Result<RunResult> {
     let version = cluster.version().await?;
     let directory = data_dir.to_owned();
-    let sync = tokio::task::spawn_blocking(move || measure_fsync(&directory, FSYNC_SAMPLES)).await??;
+    let sync =
+        tokio::task::spawn_blocking(move || measure_fsync(&directory, FSYNC_SAMPLES)).await??;
     let initial_bytes = resident_bytes(&cluster)?;
     let mut loads = Vec::new();
     for plan in run_plan.load_plans() {
@@ -109,8 +123,13 @@ pub async fn run_benchmark<C: LoadTarget>(
     let mut filled = None;
     if run_plan.fill_mailboxes > 0 && abort_reason.is_none() {
         cluster.create_mailboxes(run_plan.fill_mailboxes).await?;
-        fill_mailboxes(&cluster, run_plan.fill_mailboxes).await.context("failed to fill the mailboxes")?;
-        filled = Some(FilledMemory { mailboxes: run_plan.fill_mailboxes, bytes: resident_bytes(&cluster)? });
+        fill_mailboxes(&cluster, run_plan.fill_mailboxes)
+            .await
+            .context("failed to fill the mailboxes")?;
+        filled = Some(FilledMemory {
+            mailboxes: run_plan.fill_mailboxes,
+            bytes: resident_bytes(&cluster)?,
+        });
         eprintln!("{system}: {filled:?}");
     }
     let system = system.to_owned();
@@ -161,8 +180,10 @@ async fn fill_mailboxes<C: Cluster>(cluster: &C, mailboxes: u32) -> Result<()> {
     let publisher = &cluster.connect_publisher(0).await?;
     let send = async |mailbox| {
         let message = Bytes::from_static(&[0; MESSAGE_BYTES]);
-        wait_until("a mailbox to accept a message", async || publisher.send(mailbox, message.clone()).await?.await)
-            .await
+        wait_until("a mailbox to accept a message", async || {
+            publisher.send(mailbox, message.clone()).await?.await
+        })
+        .await
     };
     stream::iter(0..mailboxes).map(send).buffer_unordered(FILL_CONCURRENCY).try_collect().await
 }

@@ -42,7 +42,11 @@ impl LatencyHistogram {
     pub fn summary(&self) -> LatencySummary {
         let histogram = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let millis = |quantile| histogram.value_at_quantile(quantile) as f64 / 1000.0;
-        LatencySummary { p50_ms: millis(0.5), p99_ms: millis(0.99), max_ms: histogram.max() as f64 / 1000.0 }
+        LatencySummary {
+            p50_ms: millis(0.5),
+            p99_ms: millis(0.99),
+            max_ms: histogram.max() as f64 / 1000.0,
+        }
     }
 }
 
@@ -151,7 +155,8 @@ impl DeliveryTracker {
 
     /// Records a received message. Returns `false` if the message belongs to a different run.
     pub fn record_delivery(&mut self, message: &[u8]) -> bool {
-        let Some(header) = MessageHeader::decode(message).filter(|header| header.run_id == self.stats.run_id)
+        let Some(header) =
+            MessageHeader::decode(message).filter(|header| header.run_id == self.stats.run_id)
         else {
             return false;
         };
@@ -175,7 +180,8 @@ mod tests {
     use crate::message::MESSAGE_BYTES;
 
     fn message(stats: &LoadStats, seq: u64) -> bytes::Bytes {
-        MessageHeader { run_id: stats.run_id, sent_at: Duration::ZERO, seq }.encode(&[0; MESSAGE_BYTES])
+        MessageHeader { run_id: stats.run_id, sent_at: Duration::ZERO, seq }
+            .encode(&[0; MESSAGE_BYTES])
     }
 
     #[test]
@@ -203,7 +209,11 @@ mod tests {
         tracker.record_delivery(&message(&stats, 4));
         assert_eq!(out_of_order(), 1, "a duplicate should count as out of order");
         tracker.record_delivery(&message(&stats, 1));
-        assert_eq!(out_of_order(), 2, "a message that arrives after a later one should count as out of order");
+        assert_eq!(
+            out_of_order(),
+            2,
+            "a message that arrives after a later one should count as out of order"
+        );
         assert_eq!(stats.delivered.load(Ordering::Relaxed), 7);
     }
 

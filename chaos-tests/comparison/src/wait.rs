@@ -17,8 +17,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 /// Returns an error if the future fails or does not complete within 2 minutes.
-pub async fn with_timeout<T>(description: &str, future: impl Future<Output = Result<T>>) -> Result<T> {
-    timeout(WAIT_TIMEOUT, future).await.with_context(|| format!("timed out waiting for {description}"))?
+pub async fn with_timeout<T>(
+    description: &str,
+    future: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    timeout(WAIT_TIMEOUT, future)
+        .await
+        .with_context(|| format!("timed out waiting for {description}"))?
 }
 
 /// Polls `condition` until it returns `true`. Errors and timeouts are retried, because the server
@@ -27,7 +32,10 @@ pub async fn with_timeout<T>(description: &str, future: impl Future<Output = Res
 /// # Errors
 /// Returns an error if the condition does not hold within 2 minutes. The error includes the last
 /// failure.
-pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
+pub async fn wait_until(
+    description: &str,
+    mut condition: impl AsyncFnMut() -> Result<bool>,
+) -> Result<()> {
     let start = Instant::now();
     loop {
         let remaining = WAIT_TIMEOUT.saturating_sub(start.elapsed()).min(ATTEMPT_TIMEOUT);

@@ -13,7 +13,14 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use rustix::event::{Timespec, poll};
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 
-use crate::{stats::LoadStats, resource_usage::{ResourceUsage, process_tree_usage}, message::{MessageHeader, MESSAGE_BYTES}, cluster::{ConsumableCluster, Consumers, NODES, Publisher}, results::LoadResult, wait::wait_until};
+use crate::{
+    cluster::{ConsumableCluster, Consumers, NODES, Publisher},
+    message::{MESSAGE_BYTES, MessageHeader},
+    resource_usage::{ResourceUsage, process_tree_usage},
+    results::LoadResult,
+    stats::LoadStats,
+    wait::wait_until,
+};
 
 /// Maximum number of publishing connections: 4 per node, as in Heliograph's load generator.
 pub const MAX_SENDERS: u32 = 12;
@@ -67,7 +74,8 @@ pub async fn run<C: ConsumableCluster>(cluster: &C, plan: LoadPlan) -> Result<Lo
         publishers.push(cluster.connect_publisher(number as usize % NODES).await?);
     }
     let stats = LoadStats::new(plan.warm_up, plan.duration);
-    let mut consumers = cluster.start_consumers(plan.mailboxes, plan.senders(), stats.clone()).await?;
+    let mut consumers =
+        cluster.start_consumers(plan.mailboxes, plan.senders(), stats.clone()).await?;
     let mut senders = spawn_senders(plan, publishers, &stats)?;
     tokio::time::sleep_until(stats.started_at + plan.warm_up).await;
     let sample = CpuSample::now(cluster.pids())?;
@@ -80,13 +88,17 @@ pub async fn run<C: ConsumableCluster>(cluster: &C, plan: LoadPlan) -> Result<Lo
         }
         anyhow::Ok(())
     };
-    tokio::time::timeout(DRAIN_TIMEOUT, joined).await.context("timed out waiting for message confirmations")??;
+    tokio::time::timeout(DRAIN_TIMEOUT, joined)
+        .await
+        .context("timed out waiting for message confirmations")??;
     wait_for_delivery(&stats, &mut consumers.tasks, drain_start).await?;
     let Consumers { tasks, connections } = consumers;
     cluster.stop_consumers(connections).await?;
     drop(tasks);
-    wait_until("all mailboxes to be empty", async || Ok(cluster.stored_messages(plan.mailboxes).await? == 0))
-        .await?;
+    wait_until("all mailboxes to be empty", async || {
+        Ok(cluster.stored_messages(plan.mailboxes).await? == 0)
+    })
+    .await?;
     let count = |count: &std::sync::atomic::AtomicU64| count.load(Ordering::Relaxed);
     let seconds = plan.duration.as_secs_f64();
     Ok(LoadResult {
@@ -190,8 +202,9 @@ impl CpuSample {
     /// together.
     fn cores_since(&self) -> Result<(f64, f64)> {
         let seconds = self.sampled_at.elapsed().as_secs_f64();
-        let cores =
-            |before: ResourceUsage, now: ResourceUsage| now.cpu.saturating_sub(before.cpu).as_secs_f64() / seconds;
+        let cores = |before: ResourceUsage, now: ResourceUsage| {
+            now.cpu.saturating_sub(before.cpu).as_secs_f64() / seconds
+        };
         let generator = cores(self.generator, own_usage()?);
         let mut nodes = 0.0;
         for (pid, before) in &self.nodes {
@@ -292,7 +305,9 @@ fn pace(rate: u32, stats: &LoadStats, queues: &[mpsc::Sender<(u64, Duration)>]) 
             let _ = poll(&mut [], Some(&Timespec::try_from(wait)?));
         }
         let queue = &queues[number as usize % queues.len()];
-        queue.try_send((number, due)).context("cannot sustain the target rate: the send queue is full")?;
+        queue
+            .try_send((number, due))
+            .context("cannot sustain the target rate: the send queue is full")?;
     }
     Ok(())
 }

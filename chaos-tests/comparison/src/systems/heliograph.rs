@@ -25,7 +25,15 @@ use tokio::{
 };
 use tokio_tungstenite::{client_async, tungstenite::Message};
 
-use crate::{stats::LatencySummary, message::MESSAGE_BYTES, cluster::{ConfirmFuture, Cluster, NODES, Publisher, ClusterEnv}, process::{ServerProcess, run_command}, results::LoadResult, wait::wait_until, workload::{LoadMode, LoadPlan}};
+use crate::{
+    cluster::{Cluster, ClusterEnv, ConfirmFuture, NODES, Publisher},
+    message::MESSAGE_BYTES,
+    process::{ServerProcess, run_command},
+    results::LoadResult,
+    stats::LatencySummary,
+    wait::wait_until,
+    workload::{LoadMode, LoadPlan},
+};
 
 /// Admin token of the cluster. A fixed value is safe because the cluster is short-lived and listens
 /// only on loopback.
@@ -77,13 +85,15 @@ impl HeliographCluster {
         fs::write(&token, ADMIN_TOKEN)?;
         fs::set_permissions(&token, fs::Permissions::from_mode(0o600))?;
         let roster = fs::read_to_string(directory.join("tls/cluster.toml"))?;
-        let cluster_id = find_cluster_id(&roster).context("cannot find the cluster id in tls/cluster.toml")?;
+        let cluster_id =
+            find_cluster_id(&roster).context("cannot find the cluster id in tls/cluster.toml")?;
         for node in 0..NODES {
             let text = node_config(&directory, env.first_port, node, cluster_id, shards);
             fs::write(directory.join(format!("node-{node}.toml")), text)?;
         }
         let first_port = env.first_port;
-        let mut cluster = Self { directory, first_port, binaries, nodes: Vec::new(), mailbox_count: 0 };
+        let mut cluster =
+            Self { directory, first_port, binaries, nodes: Vec::new(), mailbox_count: 0 };
         for node in 0..NODES {
             let process = cluster.start_node(node)?;
             cluster.nodes.push(Some(process));
@@ -128,19 +138,23 @@ impl HeliographCluster {
     async fn wait_until_ready(&mut self, node: usize) -> Result<()> {
         let log = self.directory.join(format!("node-{node}.log"));
         let port = self.first_port + CLIENT_PORT_OFFSET + node as u16;
-        wait_until(&format!("Heliograph node {node} to be ready (see {})", log.display()), async || {
-            let has_exited = self.nodes[node].as_mut().is_none_or(ServerProcess::has_exited);
-            ensure!(!has_exited, "the node exited");
-            let (status, body) = http_request(port, "GET", "/readyz", "", None).await?;
-            ensure!(status == 200, "{status} {body}");
-            Ok(true)
-        })
+        wait_until(
+            &format!("Heliograph node {node} to be ready (see {})", log.display()),
+            async || {
+                let has_exited = self.nodes[node].as_mut().is_none_or(ServerProcess::has_exited);
+                ensure!(!has_exited, "the node exited");
+                let (status, body) = http_request(port, "GET", "/readyz", "", None).await?;
+                ensure!(status == 200, "{status} {body}");
+                Ok(true)
+            },
+        )
         .await
     }
 
     async fn status(&self, via_node: usize) -> Result<Value> {
         let port = self.first_port + ADMIN_PORT_OFFSET + via_node as u16;
-        let (status, body) = http_request(port, "GET", "/admin/v1/status", ADMIN_TOKEN, None).await?;
+        let (status, body) =
+            http_request(port, "GET", "/admin/v1/status", ADMIN_TOKEN, None).await?;
         ensure!(status == 200, "{status} {body}");
         Ok(body)
     }
@@ -195,11 +209,20 @@ fn find_cluster_id(roster: &str) -> Option<&str> {
     roster.split('"').find(is_id)
 }
 
-fn node_config(directory: &Path, first_port: u16, node: usize, cluster_id: &str, shards: u32) -> String {
+fn node_config(
+    directory: &Path,
+    first_port: u16,
+    node: usize,
+    cluster_id: &str,
+    shards: u32,
+) -> String {
     let id = node + 1;
     let port = |base: u16| first_port + base + node as u16;
     let member = |id: usize| {
-        format!("{{ id = {id}, address = \"127.0.0.1:{}\" }}", first_port + PEER_PORT_OFFSET + id as u16 - 1)
+        format!(
+            "{{ id = {id}, address = \"127.0.0.1:{}\" }}",
+            first_port + PEER_PORT_OFFSET + id as u16 - 1
+        )
     };
     let members: Vec<String> = (1..=NODES).map(member).collect();
     let tls = directory.join("tls");
@@ -366,7 +389,11 @@ impl DevicePublisher {
         let (mut socket, _) = client_async(format!("ws://127.0.0.1:{port}/ws"), stream).await?;
         let auth = json!({"type": "auth", "token": key, "ack": "explicit"});
         socket.send(Message::text(auth.to_string())).await?;
-        let response = socket.next().await.context("the connection closed during authentication")??.into_text()?;
+        let response = socket
+            .next()
+            .await
+            .context("the connection closed during authentication")??
+            .into_text()?;
         let response: Value = serde_json::from_str(&response)?;
         ensure!(response["type"] == "auth_success", "{response}");
         let (mut sink, mut source) = socket.split();

@@ -23,7 +23,13 @@ use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use crate::{stats::{LoadStats, DeliveryTracker}, cluster::{ConfirmFuture, Cluster, ConsumableCluster, Consumers, NODES, Publisher, ClusterEnv}, process::{ServerProcess, run_command}, wait::wait_until, workload::MAX_SENDERS};
+use crate::{
+    cluster::{Cluster, ClusterEnv, ConfirmFuture, ConsumableCluster, Consumers, NODES, Publisher},
+    process::{ServerProcess, run_command},
+    stats::{DeliveryTracker, LoadStats},
+    wait::wait_until,
+    workload::MAX_SENDERS,
+};
 
 /// Maximum number of unacknowledged messages per consumer. It exceeds the messages in flight to any
 /// mailbox, so it never limits throughput.
@@ -194,7 +200,8 @@ fn subject(streams: u32, mailbox: u32) -> String {
 }
 
 fn node_config(first_port: u16, node: usize, store: &Path) -> String {
-    let route = |peer| format!("nats-route://127.0.0.1:{}", first_port + PEER_PORT_OFFSET + peer as u16);
+    let route =
+        |peer| format!("nats-route://127.0.0.1:{}", first_port + PEER_PORT_OFFSET + peer as u16);
     let routes: Vec<String> = (0..NODES).map(route).collect();
     format!(
         "server_name: {}\nlisten: \"127.0.0.1:{}\"\njetstream {{ store_dir: {store:?} }}\n\
@@ -213,7 +220,10 @@ fn enable_sync_writes(directory: &Path) -> Result<()> {
         ioctl_getflags(&directory)
     });
     let flags = set.context("the file system does not support the synchronous write attribute")?;
-    ensure!(flags.contains(IFlags::SYNC), "the file system ignored the synchronous write attribute");
+    ensure!(
+        flags.contains(IFlags::SYNC),
+        "the file system ignored the synchronous write attribute"
+    );
     Ok(())
 }
 
@@ -315,7 +325,11 @@ impl ConsumableCluster for NatsCluster {
         for mailbox in 0..mailboxes {
             let client = connections[mailbox as usize % connections.len()].clone();
             let messages = client.subscribe(delivery_subject(mailbox)).await?;
-            tasks.spawn(run_consumer(messages, client, DeliveryTracker::new(stats.clone(), senders)));
+            tasks.spawn(run_consumer(
+                messages,
+                client,
+                DeliveryTracker::new(stats.clone(), senders),
+            ));
         }
         Ok(Consumers { tasks, connections })
     }
@@ -334,7 +348,9 @@ impl ConsumableCluster for NatsCluster {
         let mut stored = 0;
         for stream in 0..self.stream_count() {
             let info = info(&client, stream).await?;
-            stored += info["state"]["messages"].as_u64().context("the stream info has no message count")?;
+            stored += info["state"]["messages"]
+                .as_u64()
+                .context("the stream info has no message count")?;
         }
         Ok(stored)
     }
@@ -342,11 +358,16 @@ impl ConsumableCluster for NatsCluster {
 
 /// Consumes messages and acknowledges each one, because work-queue retention does not support
 /// cumulative acknowledgments.
-async fn run_consumer(mut messages: Subscriber, client: Client, mut tracker: DeliveryTracker) -> Result<()> {
+async fn run_consumer(
+    mut messages: Subscriber,
+    client: Client,
+    mut tracker: DeliveryTracker,
+) -> Result<()> {
     loop {
         let message = messages.next().await.context("the NATS subscription closed unexpectedly")?;
         tracker.record_delivery(&message.payload);
-        let reply = message.reply.context("cannot acknowledge a message that has no reply subject")?;
+        let reply =
+            message.reply.context("cannot acknowledge a message that has no reply subject")?;
         client.publish(reply, Bytes::from_static(b"+ACK")).await?;
         tracker.record_acks(1);
     }

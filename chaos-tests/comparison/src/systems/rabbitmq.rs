@@ -28,7 +28,16 @@ use lapin::{
 use serde::Deserialize;
 use tokio::task::JoinSet;
 
-use crate::{stats::{LoadStats, DeliveryTracker}, cluster::{MAX_ACK_BATCH, ConfirmFuture, Cluster, ConsumableCluster, Consumers, NODES, Publisher, ClusterEnv}, process::{ServerProcess, run_command}, wait::wait_until, workload::MAX_SENDERS};
+use crate::{
+    cluster::{
+        Cluster, ClusterEnv, ConfirmFuture, ConsumableCluster, Consumers, MAX_ACK_BATCH, NODES,
+        Publisher,
+    },
+    process::{ServerProcess, run_command},
+    stats::{DeliveryTracker, LoadStats},
+    wait::wait_until,
+    workload::MAX_SENDERS,
+};
 
 /// Location of the RabbitMQ programs on Debian. The wrappers in `PATH` run only as the system user.
 const BIN_DIR: &str = "/usr/lib/rabbitmq/bin";
@@ -150,12 +159,15 @@ impl RabbitMqCluster {
     /// Waits until a node is ready to serve clients.
     async fn wait_until_ready(&mut self, node: usize) -> Result<()> {
         let out = self.directory.join(format!("node-{node}.out"));
-        wait_until(&format!("RabbitMQ node {node} to be ready (see {})", out.display()), async || {
-            let has_exited = self.nodes[node].as_mut().is_none_or(ServerProcess::has_exited);
-            ensure!(!has_exited, "the node exited");
-            self.connect(node).await?;
-            Ok(true)
-        })
+        wait_until(
+            &format!("RabbitMQ node {node} to be ready (see {})", out.display()),
+            async || {
+                let has_exited = self.nodes[node].as_mut().is_none_or(ServerProcess::has_exited);
+                ensure!(!has_exited, "the node exited");
+                self.connect(node).await?;
+                Ok(true)
+            },
+        )
         .await
     }
 
@@ -276,7 +288,8 @@ struct QueueInfo {
 /// Counts the queues that each node leads in the JSON output of `rabbitmqctl list_queues`.
 fn count_leaders(json: &str) -> serde_json::Result<[u32; NODES]> {
     let queues: Vec<QueueInfo> = serde_json::from_str(json)?;
-    let leader_count = |node| queues.iter().filter(|queue| queue.leader == node_name(node)).count() as u32;
+    let leader_count =
+        |node| queues.iter().filter(|queue| queue.leader == node_name(node)).count() as u32;
     Ok(std::array::from_fn(leader_count))
 }
 
@@ -359,7 +372,11 @@ impl ConsumableCluster for RabbitMqCluster {
 
 /// Consumes messages and acknowledges them in batches. A batch is sent as soon as no further
 /// message is ready.
-async fn run_consumer(mut consumer: Consumer, channel: Channel, mut tracker: DeliveryTracker) -> Result<()> {
+async fn run_consumer(
+    mut consumer: Consumer,
+    channel: Channel,
+    mut tracker: DeliveryTracker,
+) -> Result<()> {
     let (mut unacknowledged, mut last_tag) = (0, 0);
     let ack_multiple = BasicAckOptions { multiple: true };
     loop {
