@@ -6,12 +6,10 @@ use anyhow::Result;
 use bytes::Bytes;
 use tokio::task::JoinSet;
 
-use crate::stats::LoadStats;
+use crate::{results::LoadResult, stats::LoadStats, workload::LoadPlan};
 
 /// Number of nodes in each cluster, which is also the replication factor.
 pub const NODES: usize = 3;
-/// Maximum number of messages per acknowledgment, for systems that support batching.
-pub const MAX_ACK_BATCH: usize = 64;
 
 /// Resolves to `true` if a message was accepted and `false` if it was rejected. An error means that
 /// the outcome is unknown.
@@ -49,20 +47,20 @@ pub trait Cluster: Sized + Send + Sync + 'static {
     /// Creates any missing mailboxes in `0..mailboxes`, replicated to all nodes.
     async fn create_mailboxes(&mut self, mailboxes: u32) -> Result<()>;
 
+    /// Runs one load test, and checks that the recipients got every accepted message.
+    async fn run_load(&mut self, plan: LoadPlan) -> Result<LoadResult>;
+
     /// Opens a publishing connection to `node`.
     async fn connect_publisher(&self, node: usize) -> Result<Self::Publisher>;
 
-    /// Returns how many shards, queues or streams each node leads, as reported by `via_node`.
-    async fn leader_counts(&self, via_node: usize) -> Result<[u32; NODES]>;
+    /// Returns how many shards, queues or streams each node leads.
+    async fn leader_counts(&self) -> Result<[u32; NODES]>;
 
     /// Kills a node with `SIGKILL`.
     ///
     /// # Errors
     /// Returns an error if the node is not running or does not exit.
     fn kill(&mut self, node: usize) -> Result<()>;
-
-    /// Restarts a killed node and waits until it is ready and its replicas have caught up.
-    async fn restart(&mut self, node: usize) -> Result<()>;
 }
 
 /// A cluster whose messages this program consumes itself, without an external load generator.
@@ -71,7 +69,7 @@ pub trait ConsumableCluster: Cluster {
     type Connections: Send;
 
     /// Starts consumers for mailboxes `0..mailboxes`, which receive messages from `senders`
-    /// publishers.
+    /// publishers. Each consumer has its own connection, as each Heliograph device does.
     async fn start_consumers(
         &self,
         mailboxes: u32,
@@ -92,6 +90,8 @@ pub trait ConsumableCluster: Cluster {
 pub struct ClusterEnv<'a> {
     /// An empty directory for the cluster's configuration, data and logs.
     pub directory: &'a Path,
+    /// The directory that contains the system's programs.
+    pub programs: &'a Path,
     /// The first of 32 loopback ports reserved for the cluster.
     pub first_port: u16,
 }

@@ -7,6 +7,7 @@ use std::{net::TcpListener, path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 mod cluster;
 mod failover;
@@ -24,17 +25,16 @@ mod workload;
 use crate::{
     cluster::ClusterEnv,
     report::Report,
-    results::RunResult,
-    runner::{RunPlan, ThirdParty, run_benchmark},
+    runner::{RunPlan, Test, run_benchmark},
     systems::{
-        heliograph::{Binaries, HeliographCluster},
-        nats::{NatsCluster, SyncMode},
+        heliograph::HeliographCluster,
+        nats::{NatsCluster, Variant},
         rabbitmq::RabbitMqCluster,
     },
 };
 
 /// First port of the first port block. The blocks lie below the Linux ephemeral port range, so a
-/// client socket cannot take the port of a restarting node.
+/// client socket cannot take the port of a node.
 const FIRST_PORT: u16 = 22_000;
 /// Number of ports reserved for one cluster.
 const PORTS_PER_CLUSTER: u16 = 32;
@@ -52,16 +52,14 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Start a cluster, benchmark it, and append one line of JSON to the results file
-    #[command(alias = "visit")]
     Run(RunArgs),
-    /// Print a table that compares the median results of all systems
+    /// Print the median results of all systems as a Markdown table
     Report {
-        /// Print JSON instead of a Markdown table
+        /// Print TOML for the chart instead of a table
         #[arg(long)]
-        json: bool,
-        /// Results files written by the `visit` command
-        #[arg(required = true)]
-        results: Vec<PathBuf>,
+        toml: bool,
+        /// Results file written by the `run` command
+        results: PathBuf,
     },
 }
 
@@ -76,33 +74,25 @@ struct RunArgs {
     /// File to append the result to
     #[arg(long, value_name = "FILE")]
     results: PathBuf,
-    /// Path to the `heliograph` binary
-    #[arg(long, value_name = "FILE", default_value = "target/dist/heliograph")]
-    heliograph: PathBuf,
-    /// Path to Heliograph's `load` generator binary
-    #[arg(long, value_name = "FILE", default_value = "target/dist/load")]
-    load: PathBuf,
-    /// Number of Heliograph shards; the default matches `heliograph dev`
-    #[arg(long, default_value_t = 3)]
-    shards: u32,
-    /// Number of NATS streams to spread the mailboxes over
-    #[arg(long, default_value_t = 16)]
+    /// Directory that contains `heliograph` and `load`
+    #[arg(long, value_name = "DIR")]
+    bin_dir: PathBuf,
+    /// Directory into which the `install` script unpacked NATS and RabbitMQ
+    #[arg(long, value_name = "DIR")]
+    servers: PathBuf,
+    /// Number of NATS streams to spread the mailboxes over. With 100 mailboxes, 1, 3 and 16
+    /// streams were within 10% of each other, and one stream per mailbox was much slower
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     streams: u32,
-    /// Skip the throughput and latency tests
-    #[arg(long)]
-    no_loads: bool,
-    /// Number of failover tests, each of which kills one node
-    #[arg(long, default_value_t = 0)]
-    kills: u32,
-    /// Number of mailboxes to fill with one message each, to measure memory use
-    #[arg(long, default_value_t = 0)]
-    fill: u32,
     /// Unmeasured warm-up time of each load test, in seconds
-    #[arg(long, default_value_t = 2)]
+    #[arg(long, default_value_t = 1)]
     warm_up: u64,
     /// Measured duration of each load test, in seconds
-    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
+    /// Tests to run in order: MAILBOXESxIN_FLIGHT, MAILBOXES@RATE, or `failover` as the last one
+    #[arg(required = true)]
+    tests: Vec<Test>,
 }
 
 /// A system to benchmark, together with its configuration.
@@ -114,15 +104,26 @@ enum System {
     Rabbitmq,
     /// NATS JetStream with default settings, which do not sync each message to disk
     Nats,
-    /// NATS JetStream on a directory where the kernel syncs every write
+    /// NATS JetStream with `sync_interval: always`
     NatsSync,
+    /// NATS JetStream with default settings and one consumer for all mailboxes
+    NatsShared,
 }
 
 fn main() -> Result<()> {
-    let runtime = tokio::runtime::Runtime::new()?;
+    // Each consumer needs a file descriptor. The servers inherit the higher limit.
+    let limit = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
+    // Use one thread, like Heliograph's load generator, to leave the other cores to the nodes.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         match Cli::parse().command {
-            Command::Report { json, results } => print_report(json, &results),
+            Command::Report { toml, results } => {
+                let runs = results::read(&results)?;
+                let report = Report::from_runs(&runs);
+                print!("{}", if toml { report.to_toml() } else { report.to_markdown() });
+                Ok(())
+            }
             Command::Run(args) => tokio::select! {
                 result = run(&args) => result,
                 // Dropping the benchmark future kills all processes that it started.
@@ -142,61 +143,39 @@ async fn wait_for_signal() -> Result<()> {
     }
 }
 
-fn print_report(json: bool, results: &[PathBuf]) -> Result<()> {
-    let mut runs = Vec::new();
-    for path in results {
-        runs.extend(results::read(path)?);
-    }
-    let report = Report::from_runs(&runs);
-    if json {
-        println!("{}", serde_json::to_string_pretty(&report)?);
-    } else {
-        print!("{}", report.to_markdown());
-    }
-    Ok(())
-}
-
 async fn run(args: &RunArgs) -> Result<()> {
     let data = &args.data;
     std::fs::create_dir_all(data).with_context(|| format!("cannot create {}", data.display()))?;
     let data = data.canonicalize()?;
-    let directory = tempfile::Builder::new().prefix("visit-").tempdir_in(&data)?;
-    let env = ClusterEnv { directory: directory.path(), first_port: find_free_ports()? };
-    let plan = RunPlan {
-        loads: !args.no_loads,
-        kills: args.kills,
-        fill_mailboxes: args.fill,
-        warm_up: Duration::from_secs(args.warm_up),
-        duration: Duration::from_secs(args.seconds),
-    };
-    let result = run_system(args, env, plan).await;
-    let run_result = result.inspect_err(|_| {
-        eprintln!("last lines of the node logs:\n{}", log_tails(directory.path()))
-    })?;
-    results::append(&args.results, &run_result)
+    let directory = tempfile::Builder::new().prefix("run-").tempdir_in(&data)?;
+    let programs = if args.system == System::Heliograph { &args.bin_dir } else { &args.servers };
+    let env = ClusterEnv { directory: directory.path(), programs, first_port: find_free_ports()? };
+    run_system(args, env).await.inspect_err(|_| {
+        eprintln!("last lines of the node logs:\n{}", log_tails(directory.path()));
+    })
 }
 
-async fn run_system(args: &RunArgs, env: ClusterEnv<'_>, plan: RunPlan) -> Result<RunResult> {
-    let data_dir = env.directory;
-    match args.system {
+async fn run_system(args: &RunArgs, env: ClusterEnv<'_>) -> Result<()> {
+    let plan = RunPlan {
+        tests: &args.tests,
+        warm_up: Duration::from_secs(args.warm_up),
+        duration: Duration::from_secs(args.seconds),
+        data: env.directory,
+        results: &args.results,
+    };
+    let (name, variant) = match args.system {
         System::Heliograph => {
-            let programs = Binaries { node: args.heliograph.clone(), load: args.load.clone() };
-            let cluster = HeliographCluster::start(env, programs, args.shards).await?;
-            run_benchmark("heliograph", cluster, plan, data_dir).await
+            return run_benchmark("Heliograph", HeliographCluster::start(env).await?, plan).await;
         }
         System::Rabbitmq => {
-            let cluster = RabbitMqCluster::start(env).await?;
-            run_benchmark("rabbitmq", ThirdParty(cluster), plan, data_dir).await
+            return run_benchmark("RabbitMQ", RabbitMqCluster::start(env).await?, plan).await;
         }
-        System::Nats => {
-            let cluster = NatsCluster::start(env, args.streams, SyncMode::Lazy).await?;
-            run_benchmark("nats", ThirdParty(cluster), plan, data_dir).await
-        }
-        System::NatsSync => {
-            let cluster = NatsCluster::start(env, args.streams, SyncMode::EachWrite).await?;
-            run_benchmark("nats-sync", ThirdParty(cluster), plan, data_dir).await
-        }
-    }
+        System::Nats => ("NATS, no fsync", Variant::Default),
+        System::NatsSync => ("NATS, fsync", Variant::SyncAlways),
+        System::NatsShared => ("NATS, no fsync, shared consumer", Variant::SharedConsumer),
+    };
+    let streams = if variant == Variant::SharedConsumer { 1 } else { args.streams };
+    run_benchmark(name, NatsCluster::start(env, streams, variant).await?, plan).await
 }
 
 /// Returns the first port of a block of unused loopback ports.

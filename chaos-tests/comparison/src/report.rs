@@ -1,354 +1,235 @@
-//! Builds a table of each system's median results and their ratio to Heliograph's.
+//! Summarizes the runs of each system, as a Markdown table and as TOML for the chart.
 
-use std::fmt::Write as _;
+use crate::{
+    cluster::NODES,
+    results::{LoadResult, RunResult},
+};
 
-use serde::Serialize;
-
-use crate::results::RunResult;
-
-/// The system that all other systems are compared with.
-const BASELINE_SYSTEM: &str = "heliograph";
+/// The groups of measurements, in the order of the report. `charts.py` uses the same names.
+const GROUPS: [&str; 5] = [THROUGHPUT, LATENCY, FAILOVER, MEMORY, CLIENT_CPU];
+const THROUGHPUT: &str = "Messages per second";
+const LATENCY: &str = "Latency in ms";
+const FAILOVER: &str = "Failover in ms";
+const MEMORY: &str = "Memory per node in MiB";
+const CLIENT_CPU: &str = "Load generator's share of the CPU time in %";
+/// The report shows memory and CPU use only for these load tests, to keep the table short.
+const RESOURCE_TESTS: [&str; 2] =
+    ["100 mailboxes, 128 in flight", "1,000 mailboxes, 128 in flight"];
 const MIB: f64 = (1 << 20) as f64;
 
-/// Summary of one metric over all runs of one system.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub struct Summary {
-    /// Median value over all runs.
-    pub median: f64,
-    /// Lowest value of any run.
-    pub lowest: f64,
-    /// Highest value of any run.
-    pub highest: f64,
-    /// Number of measured values.
-    pub runs: usize,
+/// One measured value of one run.
+#[derive(Clone, Debug)]
+struct Sample<'a> {
+    system: &'a str,
+    group: &'static str,
+    row: String,
+    value: f64,
+    recipients_kept_up: bool,
 }
 
-impl Summary {
-    fn from_values(mut values: Vec<f64>) -> Option<Self> {
-        values.retain(|value| value.is_finite());
-        values.sort_by(f64::total_cmp);
-        let half = values.len() / 2;
-        let median = match values.len() % 2 {
-            1 => values[half],
-            _ => (values.get(half.checked_sub(1)?)? + values.get(half)?) / 2.0,
+/// Summary of one measurement over all runs of one system.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Summary {
+    median: f64,
+    lowest: f64,
+    highest: f64,
+    /// Whether the recipients fell behind the senders in at least half of the runs.
+    fell_behind: bool,
+}
+
+/// The comparison of all systems.
+#[derive(Clone, Debug)]
+pub struct Report<'a> {
+    runs: &'a [RunResult],
+    samples: Vec<Sample<'a>>,
+}
+
+impl<'a> Report<'a> {
+    /// Builds a report from the results of all runs.
+    pub fn from_runs(runs: &'a [RunResult]) -> Self {
+        Self { runs, samples: runs.iter().flat_map(samples).collect() }
+    }
+
+    /// Formats the medians as a Markdown table.
+    pub fn to_markdown(&self) -> String {
+        let systems = self.systems();
+        let line =
+            |first: &str, cells: Vec<String>| format!("| {first} | {} |\n", cells.join(" | "));
+        let mut text = line("", systems.iter().map(|(system, _)| (*system).to_owned()).collect());
+        text += &format!("|---|{}\n", "--:|".repeat(systems.len()));
+        text +=
+            &line("Version", systems.iter().map(|(_, version)| (*version).to_owned()).collect());
+        for group in GROUPS {
+            text += &line(&format!("**{group}**"), vec![String::new(); systems.len()]);
+            for row in self.rows(group) {
+                let cell = |(system, _): &(&str, &str)| match self.summary(group, row, system) {
+                    Some(summary) if summary.fell_behind => format_number(summary.median) + " †",
+                    Some(summary) => format_number(summary.median),
+                    None => "–".to_owned(),
+                };
+                text += &line(row, systems.iter().map(cell).collect());
+            }
+        }
+        text
+    }
+
+    /// Formats the conditions of the runs and the summary of each measurement as TOML.
+    pub fn to_toml(&self) -> String {
+        let runs = || self.runs.iter();
+        let count = |count: fn(&LoadResult) -> u64| {
+            runs().flat_map(|run| &run.loads).map(count).sum::<u64>()
         };
-        Some(Self {
-            median,
-            lowest: *values.first()?,
-            highest: *values.last()?,
-            runs: values.len(),
+        let mut text = format!(
+            "# Written by chaos-tests/comparison/run. charts.py draws the comparison chart from it.\n\
+             machine = {:?}\nfdatasync_p50_ms = {:.2}\nmax_unrelated_cores = {:.2}\n\
+             rejected = {}\nout_of_order = {}\n\n[versions]\n",
+            runs().next().map_or("", |run| &run.machine),
+            median(runs().map(|run| run.sync.p50_ms).collect()).unwrap_or_default(),
+            runs().map(|run| run.unrelated_cores).fold(0.0, f64::max),
+            count(|load| load.rejected),
+            count(|load| load.out_of_order),
+        );
+        let systems = self.systems();
+        for (system, version) in &systems {
+            text += &format!("{system:?} = {version:?}\n");
+        }
+        for group in GROUPS {
+            for row in self.rows(group) {
+                text += &format!("\n[{group:?}.{row:?}]\n");
+                for (system, _) in &systems {
+                    let Some(summary) = self.summary(group, row, system) else { continue };
+                    let Summary { median, lowest, highest, fell_behind } = summary;
+                    let note = if fell_behind { ", fell_behind = true" } else { "" };
+                    text += &format!(
+                        "{system:?} = {{ median = {median:.1}, range = [{lowest:.1}, {highest:.1}]{note} }}\n"
+                    );
+                }
+            }
+        }
+        text
+    }
+
+    /// Returns the name and version of each system.
+    fn systems(&self) -> Vec<(&str, &str)> {
+        distinct(self.runs.iter().map(|run| (&*run.system, &*run.version)))
+    }
+
+    fn rows(&self, group: &str) -> Vec<&str> {
+        let samples = self.samples.iter().filter(|sample| sample.group == group);
+        distinct(samples.map(|sample| &*sample.row))
+    }
+
+    fn summary(&self, group: &str, row: &str, system: &str) -> Option<Summary> {
+        let matches = |it: &&Sample<'_>| (it.group, &*it.row, it.system) == (group, row, system);
+        let samples: Vec<_> = self.samples.iter().filter(matches).collect();
+        let values = || samples.iter().map(|sample| sample.value);
+        let behind = samples.iter().filter(|sample| !sample.recipients_kept_up).count();
+        Some(Summary {
+            median: median(values().collect())?,
+            lowest: values().reduce(f64::min)?,
+            highest: values().reduce(f64::max)?,
+            fell_behind: behind * 2 >= samples.len(),
         })
     }
 }
 
-/// A table row that compares one metric across all systems.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct ReportRow {
-    /// Name of the metric.
-    pub measure: String,
-    /// Whether a higher value is better.
-    pub more_is_better: bool,
-    /// Summary for each system, in the order of `Report::systems`.
-    pub figures: Vec<Option<Summary>>,
-    /// Heliograph's median divided by each system's median.
-    pub ratios: Vec<Option<f64>>,
-}
-
-/// The complete comparison of all systems.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Report {
-    /// Names of the systems, with Heliograph first.
-    pub systems: Vec<String>,
-    /// Version of each system.
-    pub versions: Vec<String>,
-    /// Median and 99th percentile latency of a 4 KiB write with `fdatasync`, measured before each
-    /// run, in milliseconds.
-    pub sync_ms: Vec<(f64, f64)>,
-    /// Number of duplicate or reordered messages for each system.
-    pub out_of_order: Vec<u64>,
-    /// System name and reason for each aborted run.
-    pub abort_reasons: Vec<String>,
-    /// One table row per metric.
-    pub rows: Vec<ReportRow>,
-}
-
-impl Report {
-    /// Builds a report from the results of all runs.
-    pub fn from_runs(runs: &[RunResult]) -> Self {
-        let mut systems: Vec<String> = Vec::new();
-        for run in runs {
-            if !systems.contains(&run.system) {
-                systems.push(run.system.clone());
-            }
-        }
-        systems.sort_by_key(|system| system != BASELINE_SYSTEM);
-        let version =
-            |system: &String| runs_for_system(runs, system).next().map(|run| run.version.clone());
-        let out_of_order = |system: &String| {
-            runs_for_system(runs, system)
-                .flat_map(|run| &run.loads)
-                .map(|load| load.out_of_order)
-                .sum()
-        };
-        let mut txn = Vec::new();
-        let mut row = |measure: String, more_is_better, values: &dyn Fn(&RunResult) -> Vec<f64>| {
-            let summary = |system: &String| {
-                Summary::from_values(runs_for_system(runs, system).flat_map(values).collect())
-            };
-            let figures: Vec<Option<Summary>> = systems.iter().map(summary).collect();
-            if figures.iter().any(Option::is_some) {
-                txn.push(ReportRow { measure, more_is_better, ratios: ratios(&figures), figures });
-            }
-        };
-        for name in load_names(runs) {
-            add_load_rows(&name, &mut row);
-        }
-        add_memory_rows(runs, &mut row);
-        row("kill -9 until all accept, ms".to_owned(), false, &|run| {
-            run.kills.iter().map(|kill| kill.all_accept_ms).collect()
-        });
-        Self {
-            versions: systems.iter().filter_map(version).collect(),
-            sync_ms: runs.iter().map(|run| (run.sync.p50_ms, run.sync.p99_ms)).collect(),
-            out_of_order: systems.iter().map(out_of_order).collect(),
-            abort_reasons: runs
-                .iter()
-                .filter_map(|run| Some(format!("{}: {}", run.system, run.abort_reason.as_ref()?)))
-                .collect(),
-            systems,
-            rows: txn,
-        }
+/// Formats a number with thousands separators, or with one decimal if it is a fraction below 100.
+pub fn format_number(value: f64) -> String {
+    if value < 100.0 && value.fract() != 0.0 {
+        return format!("{value:.1}");
     }
-
-    /// Formats the report as a Markdown table.
-    pub fn to_markdown(&self) -> String {
-        let mut text = String::new();
-        let mut line = |cells: Vec<String>| {
-            // Writing to a string cannot fail.
-            let _ = writeln!(text, "| {} |", cells.join(" | "));
-        };
-        let mut header = vec!["measure (median, lowest to highest)".to_owned()];
-        for (index, (system, version)) in self.systems.iter().zip(&self.versions).enumerate() {
-            header.push(format!("{system} {version}"));
-            if index > 0 {
-                header.push("ours / theirs".to_owned());
-            }
-        }
-        line(header.clone());
-        line(header.iter().map(|_| "---".to_owned()).collect());
-        for row in &self.rows {
-            let sign = if row.more_is_better { "↑" } else { "↓" };
-            let mut cells = vec![format!("{sign} {}", row.measure)];
-            for (index, (summary, ratio)) in row.figures.iter().zip(&row.ratios).enumerate() {
-                cells.push(summary.as_ref().map_or_else(|| "–".to_owned(), format_summary));
-                if index > 0 {
-                    cells.push(ratio.map_or_else(|| "–".to_owned(), |ratio| format!("{ratio:.2}")));
-                }
-            }
-            line(cells);
-        }
-        let sync = Summary::from_values(self.sync_ms.iter().map(|(p50, _)| *p50).collect());
-        let sync_p99 = Summary::from_values(self.sync_ms.iter().map(|(_, p99)| *p99).collect());
-        if let (Some(sync), Some(sync_p99)) = (sync, sync_p99) {
-            let _ = writeln!(
-                text,
-                "\n↑: higher is better, ↓: lower is better. `fdatasync` of 4 KiB before each of \
-                 {} runs: p50 {:.2} ms ({:.2} to {:.2}), p99 {:.2} ms. Out of order: {:?}.",
-                sync.runs,
-                sync.median,
-                sync.lowest,
-                sync.highest,
-                sync_p99.median,
-                self.out_of_order,
-            );
-        }
-        for reason in &self.abort_reasons {
-            let _ = writeln!(text, "\nA run was aborted. {reason}.");
-        }
-        text
+    match value.round() as u64 {
+        whole @ 0..1_000 => whole.to_string(),
+        whole => format!("{},{:03}", format_number((whole / 1_000) as f64), whole % 1_000),
     }
 }
 
-/// Formats the median and range with about 3 significant digits.
-fn format_summary(summary: &Summary) -> String {
-    let format_number = |value: f64| {
-        let digits = match value.abs() {
-            100.0.. => 0,
-            10.0.. => 1,
-            _ => 2,
-        };
-        format!("{value:.digits$}")
+/// Returns the values of a run that the report shows.
+fn samples(run: &RunResult) -> Vec<Sample<'_>> {
+    let mut samples = Vec::new();
+    let mut add = |group, row: &str, value, recipients_kept_up| {
+        let (system, row) = (&*run.system, row.to_owned());
+        samples.push(Sample { system, group, row, value, recipients_kept_up });
     };
-    let median = format_number(summary.median);
-    if summary.runs == 1 {
-        return median;
-    }
-    format!("{median} ({} to {})", format_number(summary.lowest), format_number(summary.highest))
-}
-
-/// Returns the runs that belong to `system`.
-fn runs_for_system<'a>(
-    runs: &'a [RunResult],
-    system: &'a str,
-) -> impl Iterator<Item = &'a RunResult> {
-    runs.iter().filter(move |run| run.system == system)
-}
-
-fn ratios(figures: &[Option<Summary>]) -> Vec<Option<f64>> {
-    let baseline = figures.first().copied().flatten();
-    let ratio = |other: &Option<Summary>| Some(baseline?.median / other.as_ref()?.median);
-    figures.iter().map(ratio).collect()
-}
-
-/// Returns the names of all load tests in order of first appearance.
-fn load_names(runs: &[RunResult]) -> Vec<String> {
-    let mut names: Vec<String> = Vec::new();
-    for load in runs.iter().flat_map(|run| &run.loads) {
-        if !names.contains(&load.name) {
-            names.push(load.name.clone());
+    for load in &run.loads {
+        let (name, kept_up) = (&*load.name, load.recipients_kept_up());
+        if load.fixed_rate {
+            add(LATENCY, &format!("{name}, p50"), load.deliver.p50_ms, kept_up);
+            add(LATENCY, &format!("{name}, p99"), load.deliver.p99_ms, kept_up);
+        } else {
+            add(THROUGHPUT, name, load.throughput().round(), kept_up);
+        }
+        if RESOURCE_TESTS.contains(&name) {
+            add(MEMORY, name, (load.resident_bytes as f64 / NODES as f64 / MIB).round(), true);
+            let share = load.generator_cores / (load.generator_cores + load.nodes_cores);
+            add(CLIENT_CPU, name, (share * 100.0).round(), true);
         }
     }
-    names
+    if let Some(millis) = run.failover_ms {
+        add(FAILOVER, "Until all mailboxes accept", millis.round(), true);
+    }
+    samples
 }
 
-type AddRow<'a> = dyn FnMut(String, bool, &dyn Fn(&RunResult) -> Vec<f64>) + 'a;
-
-/// Adds the throughput, latency and CPU rows for one load test.
-fn add_load_rows(name: &str, row: &mut AddRow<'_>) {
-    let mut add_metric =
-        |measure: &str, more_is_better, value: fn(&crate::results::LoadResult) -> f64| {
-            row(format!("{name}: {measure}"), more_is_better, &|run| {
-                run.loads.iter().filter(|load| load.name == name).map(value).collect()
-            });
-        };
-    add_metric("messages/s", true, crate::results::LoadResult::throughput);
-    add_metric("end to end p50, ms", false, |load| load.deliver.p50_ms);
-    add_metric("end to end p99, ms", false, |load| load.deliver.p99_ms);
-    add_metric("accepted p50, ms", false, |load| load.accept.p50_ms);
-    add_metric("accepted p99, ms", false, |load| load.accept.p99_ms);
-    add_metric(
-        "node CPU s / 100,000 messages",
-        false,
-        crate::results::LoadResult::node_cpu_seconds,
-    );
-    let generator = crate::results::LoadResult::generator_cpu_seconds;
-    add_metric("generator CPU s / 100,000 messages", false, generator);
-    add_metric("cores used by unrelated processes", false, |load| {
-        load.others_cores.unwrap_or(f64::NAN)
-    });
+fn median(mut values: Vec<f64>) -> Option<f64> {
+    values.sort_by(f64::total_cmp);
+    let last = values.len().checked_sub(1)?;
+    Some(values[last / 2].midpoint(values[last.div_ceil(2)]))
 }
 
-/// Adds the memory rows, averaged over the nodes.
-fn add_memory_rows(runs: &[RunResult], row: &mut AddRow<'_>) {
-    fn mib_per_node(bytes: &[u64]) -> f64 {
-        bytes.iter().sum::<u64>() as f64 / bytes.len() as f64 / MIB
+/// Returns the distinct items in order of first appearance.
+fn distinct<T: PartialEq>(items: impl Iterator<Item = T>) -> Vec<T> {
+    let mut found = Vec::new();
+    for item in items {
+        if !found.contains(&item) {
+            found.push(item);
+        }
     }
-    row("resident MiB per node, at startup".to_owned(), false, &|run| {
-        vec![mib_per_node(&run.initial_bytes)]
-    });
-    row("resident MiB per node, after the loads".to_owned(), false, &|run| {
-        run.loaded_bytes.iter().map(|bytes| mib_per_node(bytes)).collect()
-    });
-    let filled = runs.iter().filter_map(|run| run.filled.as_ref());
-    let mut counts: Vec<u32> = filled.map(|filled| filled.mailboxes).collect();
-    counts.sort_unstable();
-    counts.dedup();
-    for count in counts {
-        let measure = format!("resident MiB per node, {count} mailboxes with one message each");
-        row(measure, false, &|run| {
-            let filled = run.filled.iter().filter(|filled| filled.mailboxes == count);
-            filled.map(|filled| mib_per_node(&filled.bytes)).collect()
-        });
-    }
+    found
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        resource_usage::HostInfo,
-        results::{FailoverResult, LoadResult},
-        stats::LatencySummary,
-    };
 
-    fn sample_run(system: &str, per_second: f64, kill_ms: f64) -> RunResult {
+    fn run(system: &str, accepted_per_second: f64, delivered_per_second: f64) -> RunResult {
         let load = LoadResult {
-            name: "100 x 128".to_owned(),
-            accepted_per_second: per_second,
-            delivered_per_second: per_second + 1.0,
-            rejected: 0,
-            out_of_order: 0,
-            accept: LatencySummary::default(),
-            deliver: LatencySummary { p50_ms: 1.0, p99_ms: 2.0, max_ms: 3.0 },
-            generator_cores: 0.1,
-            nodes_cores: 1.0,
-            others_cores: Some(0.5),
+            name: "test".to_owned(),
+            accepted_per_second,
+            delivered_per_second,
+            ..LoadResult::default()
         };
-        RunResult {
-            system: system.to_owned(),
-            version: "1.0".to_owned(),
-            machine: HostInfo::detect(),
-            sync: LatencySummary { p50_ms: 0.2, p99_ms: 0.4, max_ms: 1.0 },
-            initial_bytes: vec![10 << 20, 20 << 20, 30 << 20],
-            loaded_bytes: None,
-            filled: None,
-            loads: vec![load],
-            kills: vec![FailoverResult { groups_led: 2, total_groups: 6, all_accept_ms: kill_ms }],
-            abort_reason: None,
-        }
-    }
-
-    fn row<'a>(report: &'a Report, measure: &str) -> &'a ReportRow {
-        report.rows.iter().find(|row| row.measure == measure).unwrap()
+        RunResult { system: system.to_owned(), loads: vec![load], ..RunResult::default() }
     }
 
     #[test]
-    fn medians_are_compared_with_baseline() {
-        let runs = [
-            sample_run("rabbitmq", 2_000.0, 400.0),
-            sample_run("heliograph", 6_000.0, 300.0),
-            sample_run("heliograph", 5_000.0, 100.0),
-            sample_run("heliograph", 9_000.0, 250.0),
-            sample_run("rabbitmq", 4_000.0, 200.0),
-        ];
+    fn report_shows_median_of_each_system() {
+        let runs = [("a", 6_000.0), ("b", 2_000.0), ("a", 5_000.0), ("b", 4_000.0), ("a", 9_000.0)];
+        let runs = runs.map(|(system, rate)| run(system, rate, rate));
         let report = Report::from_runs(&runs);
-        assert_eq!(report.systems, ["heliograph", "rabbitmq"]);
-        let rate = row(&report, "100 x 128: messages/s");
-        assert_eq!(rate.figures[0].unwrap().median, 6_000.0);
-        assert_eq!(rate.figures[1].unwrap().median, 3_000.0);
-        assert_eq!(rate.ratios, [Some(1.0), Some(2.0)]);
-        let kill = row(&report, "kill -9 until all accept, ms");
-        assert_eq!(
-            (kill.figures[0].unwrap().median, kill.figures[0].unwrap().highest),
-            (250.0, 300.0)
-        );
-        let nodes = row(&report, "100 x 128: node CPU s / 100,000 messages");
-        assert!((nodes.figures[0].unwrap().median - 100_000.0 / 6_000.0).abs() < 1e-9);
-        let fresh = row(&report, "resident MiB per node, at startup");
-        assert_eq!(fresh.figures[0].unwrap().median, 20.0);
-        let table = report.to_markdown();
-        assert!(table.contains("| 6000 (5000 to 9000) | 3000 (2000 to 4000) | 2.00 |"), "{table}");
+        let (table, toml) = (report.to_markdown(), report.to_toml());
+        assert!(table.contains("| test | 6,000 | 3,000 |"), "{table}");
+        assert!(toml.contains(r#""a" = { median = 6000.0, range = [5000.0, 9000.0] }"#), "{toml}");
     }
 
     #[test]
-    fn aborted_run_is_included_and_reported() {
-        let mut other = sample_run("rabbitmq", 2_000.0, 400.0);
-        other.abort_reason = Some("kill 2 of 4: the node exited".to_owned());
-        let report = Report::from_runs(&[sample_run("heliograph", 6_000.0, 300.0), other]);
-        assert_eq!(row(&report, "100 x 128: messages/s").ratios[1], Some(3.0));
-        let expected = "A run was aborted. rabbitmq: kill 2 of 4: the node exited.";
-        assert!(report.to_markdown().contains(expected), "{}", report.to_markdown());
+    fn lagging_recipients_limit_the_rate_and_are_marked() {
+        let runs = [run("a", 1_000.0, 950.0), run("b", 9_000.0, 800.0)];
+        let table = Report::from_runs(&runs).to_markdown();
+        assert!(table.contains("| test | 950 | 800 † |"), "{table}");
     }
 
     #[test]
-    fn missing_measurements_are_left_blank() {
-        let mut other = sample_run("nats", 1_000.0, 1.0);
-        other.loads.clear();
-        let report = Report::from_runs(&[sample_run("heliograph", 5_000.0, 1.0), other]);
-        let rate = row(&report, "100 x 128: messages/s");
-        assert_eq!((rate.figures[1], rate.ratios[1]), (None, None));
-        assert!(report.to_markdown().contains("| 5000 | – | – |"));
-        assert!(report.rows.iter().all(|row| !row.measure.contains("after the loads")));
-        assert!(Report::from_runs(&[]).rows.is_empty());
+    fn missing_measurement_is_left_blank() {
+        let runs =
+            [RunResult { failover_ms: Some(70.2), ..run("a", 1.0, 1.0) }, run("b", 1.0, 1.0)];
+        let table = Report::from_runs(&runs).to_markdown();
+        assert!(table.contains("| Until all mailboxes accept | 70 | – |"), "{table}");
+    }
+
+    #[test]
+    fn numbers_have_separators_or_one_decimal() {
+        let texts = [2.34, 12.0, 999.6, 1_024.0, 1_000_005.0].map(format_number);
+        assert_eq!(texts, ["2.3", "12", "1,000", "1,024", "1,000,005"]);
     }
 }

@@ -8,8 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use rustix::fs::{FallocateFlags, fallocate, fdatasync};
-use serde::{Deserialize, Serialize};
+use rustix::fs::{FallocateFlags, fallocate};
 use tokio::time::Instant;
 
 use crate::stats::{LatencyHistogram, LatencySummary};
@@ -121,45 +120,18 @@ pub fn measure_fsync(directory: &Path, writes: u32) -> Result<LatencySummary> {
     for _ in 0..writes {
         let start = Instant::now();
         file.write_all(&[0x5a; WRITE_BYTES])?;
-        fdatasync(&file)?;
+        file.sync_data()?;
         histogram.record(start.elapsed().max(Duration::from_micros(1)));
     }
     Ok(histogram.summary())
 }
 
-/// Description of the machine that runs the benchmark.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HostInfo {
-    /// CPU model name.
-    pub cpu_model: String,
-    /// Number of CPU cores available to this process.
-    pub cores: usize,
-    /// Total memory in bytes.
-    pub memory_bytes: u64,
-    /// Linux kernel release.
-    pub kernel: String,
-    /// System load average over the last minute.
-    pub load_average: String,
-}
-
-impl HostInfo {
-    /// Collects information about this machine from `/proc`.
-    pub fn detect() -> Self {
-        let read = |path| fs::read_to_string(path).unwrap_or_default();
-        let field = |text: &str, name: &str| {
-            let line = text.lines().find(|line| line.starts_with(name))?;
-            Some(line.split_once(':')?.1.trim().to_owned())
-        };
-        let memory = field(&read("/proc/meminfo"), "MemTotal").unwrap_or_default();
-        let kib = memory.split_whitespace().next().and_then(|kib| kib.parse::<u64>().ok());
-        Self {
-            cpu_model: field(&read("/proc/cpuinfo"), "model name").unwrap_or_default(),
-            cores: std::thread::available_parallelism().map_or(0, usize::from),
-            memory_bytes: kib.unwrap_or_default() * 1024,
-            kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
-            load_average: read("/proc/loadavg").split_whitespace().next().unwrap_or("").to_owned(),
-        }
-    }
+/// Returns the number of CPU cores and the CPU model of this machine.
+pub fn describe_machine() -> String {
+    let cores = std::thread::available_parallelism().map_or(0, usize::from);
+    let text = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let model = text.lines().find_map(|line| line.strip_prefix("model name")?.split_once(':'));
+    format!("{cores} cores of {}", model.map_or("an unknown CPU", |(_, model)| model.trim()))
 }
 
 #[cfg(test)]
@@ -215,6 +187,6 @@ mod tests {
     #[test]
     fn measures_fsync_latency() {
         let directory = tempfile::tempdir().unwrap();
-        assert!(measure_fsync(directory.path(), 3).unwrap().max_ms > 0.0);
+        assert!(measure_fsync(directory.path(), 3).unwrap().p99_ms > 0.0);
     }
 }

@@ -6,49 +6,39 @@ use std::{fs::File, io::Write as _, path::Path};
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::{resource_usage::HostInfo, stats::LatencySummary};
+use crate::stats::LatencySummary;
+
+/// Lowest ratio of delivered to accepted messages at which the recipients count as keeping up. The
+/// margin covers the messages that are in transit when the measurement window ends.
+const MIN_DELIVERED_RATIO: f64 = 0.9;
 
 /// Results of one benchmark run on one cluster.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RunResult {
-    /// Name of the system and its configuration, such as `nats-sync`.
+    /// Name of the system and its configuration, such as `NATS, fsync`.
     pub system: String,
     /// Version of the benchmarked server.
     pub version: String,
-    /// The machine that ran the benchmark.
-    pub machine: HostInfo,
+    /// The CPUs of the machine that ran the benchmark.
+    pub machine: String,
     /// Latency of a 4 KiB write with `fdatasync`, measured just before the run.
     pub sync: LatencySummary,
-    /// Resident bytes of each node before any mailbox was created.
-    pub initial_bytes: Vec<u64>,
-    /// Resident bytes of each node after all load tests.
-    pub loaded_bytes: Option<Vec<u64>>,
-    /// Memory use after filling mailboxes with one message each.
-    pub filled: Option<FilledMemory>,
+    /// Average CPU cores used by unrelated processes during the run. Close to 0 on an idle machine.
+    pub unrelated_cores: f64,
     /// Result of each load test.
     pub loads: Vec<LoadResult>,
-    /// Result of each failover test.
-    pub kills: Vec<FailoverResult>,
-    /// Reason for aborting the run, such as a node that did not restart after being killed.
-    #[serde(default)]
-    pub abort_reason: Option<String>,
-}
-
-/// Memory use of a cluster with unread mailboxes.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct FilledMemory {
-    /// Number of mailboxes, each of which holds one message.
-    pub mailboxes: u32,
-    /// Resident bytes of each node.
-    pub bytes: Vec<u64>,
+    /// Milliseconds from killing a node until every probed mailbox accepted a new message.
+    pub failover_ms: Option<f64>,
 }
 
 /// Result of one load test.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LoadResult {
     /// Name of the test: the number of mailboxes, and either the messages in flight or the send
     /// rate.
     pub name: String,
+    /// Whether the test sent at a fixed rate, to measure latency instead of throughput.
+    pub fixed_rate: bool,
     /// Messages accepted per second during the measurement window.
     pub accepted_per_second: f64,
     /// Messages delivered per second during the measurement window.
@@ -57,17 +47,14 @@ pub struct LoadResult {
     pub rejected: u64,
     /// Number of duplicate or reordered messages.
     pub out_of_order: u64,
-    /// Latency from sending a message until the server confirms it.
-    pub accept: LatencySummary,
     /// Latency from sending a message until a consumer receives it.
     pub deliver: LatencySummary,
     /// Average CPU cores used by the load generator.
     pub generator_cores: f64,
     /// Average CPU cores used by all nodes together.
     pub nodes_cores: f64,
-    /// Average CPU cores used by unrelated processes during the test. Close to 0 on an idle
-    /// machine.
-    pub others_cores: Option<f64>,
+    /// Resident memory of all nodes together at the end of the measurement window.
+    pub resident_bytes: u64,
 }
 
 impl LoadResult {
@@ -76,26 +63,10 @@ impl LoadResult {
         self.accepted_per_second.min(self.delivered_per_second)
     }
 
-    /// Returns the CPU seconds that all nodes used per 100,000 messages.
-    pub fn node_cpu_seconds(&self) -> f64 {
-        self.nodes_cores / self.throughput() * 100_000.0
+    /// Returns `true` if the recipients got messages about as fast as the cluster accepted them.
+    pub fn recipients_kept_up(&self) -> bool {
+        self.delivered_per_second >= self.accepted_per_second * MIN_DELIVERED_RATIO
     }
-
-    /// Returns the CPU seconds that the load generator used per 100,000 messages.
-    pub fn generator_cpu_seconds(&self) -> f64 {
-        self.generator_cores / self.throughput() * 100_000.0
-    }
-}
-
-/// Result of killing the node with the most leaderships.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct FailoverResult {
-    /// Number of shards, queues or streams that the killed node led.
-    pub groups_led: u32,
-    /// Total number of shards, queues or streams.
-    pub total_groups: u32,
-    /// Milliseconds from the kill until every probed mailbox accepted a new message.
-    pub all_accept_ms: f64,
 }
 
 /// Appends the result of a run to a file.

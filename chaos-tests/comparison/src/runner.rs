@@ -1,235 +1,134 @@
-//! Runs the load, failover and memory benchmarks on one cluster.
+//! Runs a list of tests on one cluster.
 
-use std::path::Path;
+use std::{path::Path, str::FromStr};
 
 use anyhow::{Context as _, Result, ensure};
-use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    cluster::{Cluster, ConsumableCluster, NODES, Publisher},
+    cluster::Cluster,
     failover,
-    message::MESSAGE_BYTES,
-    resource_usage::{HostInfo, host_cpu_time, measure_fsync, process_tree_usage},
-    results::{FailoverResult, FilledMemory, LoadResult, RunResult},
-    systems::heliograph::HeliographCluster,
-    wait::wait_until,
-    workload::{self, LoadMode, LoadPlan},
+    resource_usage::{describe_machine, host_cpu_time, measure_fsync, process_tree_usage},
+    results::{self, RunResult},
+    workload::{LoadMode, LoadPlan},
 };
 
-/// Number of mailboxes in the load tests that use more than one.
-const MAILBOXES: u32 = 100;
-/// Number of messages in flight while filling mailboxes.
-const FILL_CONCURRENCY: usize = 32;
 /// Number of fsyncs used to measure disk latency.
-const FSYNC_SAMPLES: u32 = 1_000;
+const FSYNC_SAMPLES: u32 = 200;
 
-/// The benchmarks to run on a cluster.
+/// One test of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Test {
+    /// A load test on this number of mailboxes.
+    Load(u32, LoadMode),
+    /// The failover test. The killed node does not restart, so no test can follow.
+    Failover,
+}
+
+impl FromStr for Test {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        if text == "failover" {
+            return Ok(Self::Failover);
+        }
+        let (mailboxes, load) =
+            text.split_once(['x', '@']).context("expected a test such as 100x128 or 100@500")?;
+        let (mailboxes, load) = (mailboxes.parse()?, load.parse()?);
+        ensure!(mailboxes > 0 && load > 0, "both numbers must be greater than 0");
+        let mode = if text.contains('x') { LoadMode::ClosedLoop } else { LoadMode::OpenLoop };
+        Ok(Self::Load(mailboxes, mode(load)))
+    }
+}
+
+/// The tests to run on a cluster.
 #[derive(Clone, Copy, Debug)]
-pub struct RunPlan {
-    /// Whether to run the load tests.
-    pub loads: bool,
-    /// Number of failover tests, each of which kills one node.
-    pub kills: u32,
-    /// Number of mailboxes to fill with one message each.
-    pub fill_mailboxes: u32,
+pub struct RunPlan<'a> {
+    /// The tests, in order.
+    pub tests: &'a [Test],
     /// Unmeasured warm-up time of each load test.
     pub warm_up: Duration,
     /// Measured duration of each load test.
     pub duration: Duration,
+    /// The cluster's directory, in which the disk latency is measured.
+    pub data: &'a Path,
+    /// The file to append the result to.
+    pub results: &'a Path,
 }
 
-impl RunPlan {
-    /// Returns the load tests to run. Single-mailbox tests come first, so that idle mailboxes
-    /// cannot affect them.
-    fn load_plans(&self) -> Vec<LoadPlan> {
-        if !self.loads {
-            return Vec::new();
-        }
-        let loads = [
-            (1, LoadMode::ClosedLoop(1)),
-            (1, LoadMode::ClosedLoop(16)),
-            (1, LoadMode::ClosedLoop(1_024)),
-            (MAILBOXES, LoadMode::ClosedLoop(128)),
-            (MAILBOXES, LoadMode::OpenLoop(500)),
-        ];
-        let plan = |(mailboxes, mode)| LoadPlan {
-            mode,
-            mailboxes,
-            warm_up: self.warm_up,
-            duration: self.duration,
-        };
-        loads.into_iter().map(plan).collect()
-    }
-}
-
-/// A cluster that can run a load test, driven by this program or by Heliograph's load generator.
-pub trait LoadTarget: Cluster {
-    /// Runs one load test and returns its result.
-    async fn run_load(&mut self, plan: LoadPlan) -> Result<LoadResult>;
-}
-
-/// Wraps a third-party cluster, for which this program generates the load and consumes the
-/// messages.
-pub struct ThirdParty<C>(pub C);
-
-/// Runs all benchmarks in `run_plan` on a newly started cluster.
+/// Runs the tests on a newly started cluster, and appends the result to the results file.
 ///
 /// # Errors
-/// Returns an error if any step fails, except for a failover test. A failed failover test aborts
-/// the run and returns the results so far.
-pub async fn run_benchmark<C: LoadTarget>(
+/// Returns an error if a test fails. The results of the earlier tests are still saved.
+pub async fn run_benchmark<C: Cluster>(
     system: &str,
     mut cluster: C,
-    run_plan: RunPlan,
-    data_dir: &Path,
-) -> Result<RunResult> {
-    let version = cluster.version().await?;
-    let directory = data_dir.to_owned();
-    let sync =
-        tokio::task::spawn_blocking(move || measure_fsync(&directory, FSYNC_SAMPLES)).await??;
-    let initial_bytes = resident_bytes(&cluster)?;
-    let mut loads = Vec::new();
-    for plan in run_plan.load_plans() {
-        let name = plan.name();
-        let before = BackgroundCpu::now()?;
-        let mut load = cluster.run_load(plan).await.with_context(|| format!("{system}, {name}"))?;
-        let background_cores = before.cores_since()?;
-        load.others_cores = Some(background_cores);
+    plan: RunPlan<'_>,
+) -> Result<()> {
+    let mut run = RunResult {
+        system: system.to_owned(),
+        version: cluster.version().await?,
+        machine: describe_machine(),
+        sync: measure_fsync(plan.data, FSYNC_SAMPLES)?,
+        ..RunResult::default()
+    };
+    let (start, unrelated_before) = (Instant::now(), unrelated_cpu_time()?);
+    let outcome = run_tests(&mut cluster, plan, &mut run).await;
+    let unrelated = unrelated_cpu_time()?.saturating_sub(unrelated_before);
+    run.unrelated_cores = unrelated.div_duration_f64(start.elapsed());
+    results::append(plan.results, &run)?;
+    outcome
+}
+
+async fn run_tests<C: Cluster>(
+    cluster: &mut C,
+    plan: RunPlan<'_>,
+    run: &mut RunResult,
+) -> Result<()> {
+    let RunPlan { warm_up, duration, .. } = plan;
+    for &test in plan.tests {
+        let start = Instant::now();
+        let Test::Load(mailboxes, mode) = test else {
+            let millis = failover::run(cluster).await?.as_secs_f64() * 1000.0;
+            eprintln!("  failover: {millis:.0} ms");
+            run.failover_ms = Some(millis);
+            break;
+        };
+        let plan = LoadPlan { mode, mailboxes, warm_up, duration };
+        let load = cluster.run_load(plan).await.with_context(|| plan.name())?;
         eprintln!(
-            "{system}, {name}: {:.0}/s, end to end p50 {:.2} ms, p99 {:.2} ms; unrelated \
-             processes used {:.2} cores",
-            load.throughput(),
+            "  {}: accepted {:.0}/s, delivered {:.0}/s, p50 {:.1} ms, p99 {:.1} ms (took {:.0?})",
+            load.name,
+            load.accepted_per_second,
+            load.delivered_per_second,
             load.deliver.p50_ms,
             load.deliver.p99_ms,
-            background_cores,
+            start.elapsed(),
         );
-        loads.push(load);
+        run.loads.push(load);
     }
-    let loaded_bytes = if loads.is_empty() { None } else { Some(resident_bytes(&cluster)?) };
-    let mut failovers: Vec<FailoverResult> = Vec::new();
-    let mut abort_reason = None;
-    if run_plan.kills > 0 {
-        cluster.create_mailboxes(MAILBOXES).await?;
-        // Keep the earlier measurements even if the cluster does not recover.
-        if let Err(error) = failover::run(&mut cluster, run_plan.kills, &mut failovers).await {
-            let reason = format!("kill {} of {}: {error:#}", failovers.len() + 1, run_plan.kills);
-            eprintln!("{system}: run aborted: {reason}");
-            abort_reason = Some(reason);
+    Ok(())
+}
+
+/// Returns the CPU time that processes unrelated to the benchmark have used since boot.
+fn unrelated_cpu_time() -> Result<Duration> {
+    // The servers and the load generator are descendants of this process.
+    let own_cpu = process_tree_usage(std::process::id())?.cpu;
+    Ok(host_cpu_time()?.saturating_sub(own_cpu))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_test_names() {
+        let parse = |text: &str| text.parse::<Test>().ok();
+        assert_eq!(parse("1x128"), Some(Test::Load(1, LoadMode::ClosedLoop(128))));
+        assert_eq!(parse("100@500"), Some(Test::Load(100, LoadMode::OpenLoop(500))));
+        assert_eq!(parse("failover"), Some(Test::Failover));
+        for invalid in ["", "100", "0x1", "1@0", "1x2x3"] {
+            assert_eq!(parse(invalid), None, "{invalid}");
         }
-        eprintln!("{system}, kill -9: {failovers:?}");
-    }
-    let mut filled = None;
-    if run_plan.fill_mailboxes > 0 && abort_reason.is_none() {
-        cluster.create_mailboxes(run_plan.fill_mailboxes).await?;
-        fill_mailboxes(&cluster, run_plan.fill_mailboxes)
-            .await
-            .context("failed to fill the mailboxes")?;
-        filled = Some(FilledMemory {
-            mailboxes: run_plan.fill_mailboxes,
-            bytes: resident_bytes(&cluster)?,
-        });
-        eprintln!("{system}: {filled:?}");
-    }
-    let system = system.to_owned();
-    let machine = HostInfo::detect();
-    Ok(RunResult {
-        system,
-        version,
-        machine,
-        sync,
-        initial_bytes,
-        loaded_bytes,
-        filled,
-        loads,
-        kills: failovers,
-        abort_reason,
-    })
-}
-
-/// A sample of the CPU time used by processes that are unrelated to the benchmark.
-struct BackgroundCpu {
-    sampled_at: Instant,
-    used: Duration,
-}
-
-impl BackgroundCpu {
-    fn now() -> Result<Self> {
-        // The servers and the load generator are descendants of this process.
-        let own_cpu = process_tree_usage(std::process::id())?.cpu;
-        Ok(Self { sampled_at: Instant::now(), used: host_cpu_time()?.saturating_sub(own_cpu) })
-    }
-
-    /// Returns the average CPU cores used by unrelated processes since this sample.
-    fn cores_since(&self) -> Result<f64> {
-        let now = Self::now()?;
-        let elapsed = (now.sampled_at - self.sampled_at).as_secs_f64();
-        Ok(now.used.saturating_sub(self.used).as_secs_f64() / elapsed)
-    }
-}
-
-fn resident_bytes<C: Cluster>(cluster: &C) -> Result<Vec<u64>> {
-    let pids = cluster.pids();
-    ensure!(pids.len() == NODES, "not all nodes are running");
-    pids.into_iter().map(|pid| Ok(process_tree_usage(pid)?.resident_bytes)).collect()
-}
-
-/// Sends one message to each mailbox in `0..mailboxes` and leaves it unread.
-async fn fill_mailboxes<C: Cluster>(cluster: &C, mailboxes: u32) -> Result<()> {
-    let publisher = &cluster.connect_publisher(0).await?;
-    let send = async |mailbox| {
-        let message = Bytes::from_static(&[0; MESSAGE_BYTES]);
-        wait_until("a mailbox to accept a message", async || {
-            publisher.send(mailbox, message.clone()).await?.await
-        })
-        .await
-    };
-    stream::iter(0..mailboxes).map(send).buffer_unordered(FILL_CONCURRENCY).try_collect().await
-}
-
-impl LoadTarget for HeliographCluster {
-    async fn run_load(&mut self, plan: LoadPlan) -> Result<LoadResult> {
-        // Heliograph's load generator registers its own mailboxes.
-        self.run_generator(plan).await
-    }
-}
-
-impl<C: ConsumableCluster> LoadTarget for ThirdParty<C> {
-    async fn run_load(&mut self, plan: LoadPlan) -> Result<LoadResult> {
-        self.0.create_mailboxes(plan.mailboxes).await?;
-        workload::run(&self.0, plan).await
-    }
-}
-
-impl<C: ConsumableCluster> Cluster for ThirdParty<C> {
-    type Publisher = C::Publisher;
-
-    async fn version(&self) -> Result<String> {
-        self.0.version().await
-    }
-
-    fn pids(&self) -> Vec<u32> {
-        self.0.pids()
-    }
-
-    async fn create_mailboxes(&mut self, mailboxes: u32) -> Result<()> {
-        self.0.create_mailboxes(mailboxes).await
-    }
-
-    async fn connect_publisher(&self, node: usize) -> Result<C::Publisher> {
-        self.0.connect_publisher(node).await
-    }
-
-    async fn leader_counts(&self, via_node: usize) -> Result<[u32; NODES]> {
-        self.0.leader_counts(via_node).await
-    }
-
-    fn kill(&mut self, node: usize) -> Result<()> {
-        self.0.kill(node)
-    }
-
-    async fn restart(&mut self, node: usize) -> Result<()> {
-        self.0.restart(node).await
     }
 }

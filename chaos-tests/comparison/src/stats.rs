@@ -1,9 +1,8 @@
-//! Counters and latency histograms for a load test, with the same rules as Heliograph's load
-//! generator.
+//! Counters and latency histograms for a load test.
 
 use std::{
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, OnceLock, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -38,15 +37,11 @@ impl LatencyHistogram {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).saturating_record(micros);
     }
 
-    /// Returns the median, 99th percentile and maximum of the recorded latencies.
+    /// Returns the median and 99th percentile of the recorded latencies.
     pub fn summary(&self) -> LatencySummary {
         let histogram = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let millis = |quantile| histogram.value_at_quantile(quantile) as f64 / 1000.0;
-        LatencySummary {
-            p50_ms: millis(0.5),
-            p99_ms: millis(0.99),
-            max_ms: histogram.max() as f64 / 1000.0,
-        }
+        LatencySummary { p50_ms: millis(0.5), p99_ms: millis(0.99) }
     }
 }
 
@@ -57,8 +52,6 @@ pub struct LatencySummary {
     pub p50_ms: f64,
     /// 99th percentile latency in milliseconds.
     pub p99_ms: f64,
-    /// Maximum latency in milliseconds.
-    pub max_ms: f64,
 }
 
 /// Statistics shared by all publishers and consumers of a load test.
@@ -66,18 +59,15 @@ pub struct LatencySummary {
 pub struct LoadStats {
     /// Random id that identifies the messages of this test.
     pub run_id: u32,
-    /// Start of the test. All message times are relative to this instant.
-    pub started_at: Instant,
-    /// Start of the measurement window. Messages sent earlier are not measured.
+    started_at: OnceLock<Instant>,
+    /// Start of the measurement window.
     pub measure_from: Duration,
-    /// End of the measurement window. Later confirmations and deliveries are not measured.
+    /// End of the measurement window.
     pub measure_until: Duration,
     /// Total number of messages that the server confirmed.
     pub accepted: AtomicU64,
     /// Number of messages confirmed within the measurement window.
     pub accepted_measured: AtomicU64,
-    /// Total number of messages that consumers received.
-    pub delivered: AtomicU64,
     /// Number of messages received within the measurement window.
     pub delivered_measured: AtomicU64,
     /// Total number of messages that consumers acknowledged.
@@ -86,55 +76,54 @@ pub struct LoadStats {
     pub rejected: AtomicU64,
     /// Number of messages that arrived twice or after a later message from the same sender.
     pub out_of_order: AtomicU64,
-    /// Latency from sending a message until the server confirms it.
-    pub accept_latency: LatencyHistogram,
     /// Latency from sending a message until a consumer receives it.
     pub delivery_latency: LatencyHistogram,
 }
 
 impl LoadStats {
-    /// Creates empty statistics and starts the test's clock.
+    /// Creates empty statistics.
     pub fn new(warm_up: Duration, duration: Duration) -> Arc<Self> {
         Arc::new(Self {
             run_id: rand::random(),
-            started_at: Instant::now(),
+            started_at: OnceLock::new(),
             measure_from: warm_up,
             measure_until: warm_up + duration,
             accepted: AtomicU64::new(0),
             accepted_measured: AtomicU64::new(0),
-            delivered: AtomicU64::new(0),
             delivered_measured: AtomicU64::new(0),
             acknowledged: AtomicU64::new(0),
             rejected: AtomicU64::new(0),
             out_of_order: AtomicU64::new(0),
-            accept_latency: LatencyHistogram::default(),
             delivery_latency: LatencyHistogram::default(),
         })
     }
 
-    /// Records the server's response to a message that was sent at `sent_at`.
-    pub fn record_response(&self, sent_at: Duration, accepted: bool) {
+    /// Returns the start of the test, to which all message times are relative. The first call starts
+    /// the clock, so connecting the consumers does not shorten the warm-up.
+    pub fn started_at(&self) -> Instant {
+        *self.started_at.get_or_init(Instant::now)
+    }
+
+    /// Records the server's response to a message.
+    pub fn record_response(&self, accepted: bool) {
         if !accepted {
             self.rejected.fetch_add(1, Ordering::Relaxed);
             return;
         }
         self.accepted.fetch_add(1, Ordering::Relaxed);
-        if let Some(latency) = self.measured_latency(sent_at) {
+        if self.is_measuring() {
             self.accepted_measured.fetch_add(1, Ordering::Relaxed);
-            self.accept_latency.record(latency);
         }
     }
 
-    /// Returns the time since `sent_at`, or `None` if the message is outside the measurement
-    /// window.
-    fn measured_latency(&self, sent_at: Duration) -> Option<Duration> {
-        let now = self.started_at.elapsed();
-        let is_measured = sent_at >= self.measure_from && now < self.measure_until;
-        is_measured.then(|| now.saturating_sub(sent_at))
+    /// Returns `true` during the measurement window. The rates include messages that were sent
+    /// during the warm-up. Otherwise, a system with a long latency would lose part of the window.
+    fn is_measuring(&self) -> bool {
+        (self.measure_from..self.measure_until).contains(&self.started_at().elapsed())
     }
 }
 
-/// Records the deliveries to one mailbox and checks their order.
+/// Records the deliveries to one consumer and checks their order.
 #[derive(Debug)]
 pub struct DeliveryTracker {
     stats: Arc<LoadStats>,
@@ -165,9 +154,9 @@ impl DeliveryTracker {
             self.stats.out_of_order.fetch_add(1, Ordering::Relaxed);
         }
         self.next_seq[sender] = header.seq + 1;
-        self.stats.delivered.fetch_add(1, Ordering::Relaxed);
-        if let Some(latency) = self.stats.measured_latency(header.sent_at) {
+        if self.stats.is_measuring() {
             self.stats.delivered_measured.fetch_add(1, Ordering::Relaxed);
+            let latency = self.stats.started_at().elapsed().saturating_sub(header.sent_at);
             self.stats.delivery_latency.record(latency);
         }
         true
@@ -193,7 +182,6 @@ mod tests {
         let latency = histogram.summary();
         assert!((latency.p50_ms - 50.0).abs() < 0.1, "{latency:?}");
         assert!((latency.p99_ms - 99.0).abs() < 0.1, "{latency:?}");
-        assert!((latency.max_ms - 100.0).abs() < 0.1, "{latency:?}");
     }
 
     #[test]
@@ -214,7 +202,7 @@ mod tests {
             2,
             "a message that arrives after a later one should count as out of order"
         );
-        assert_eq!(stats.delivered.load(Ordering::Relaxed), 7);
+        assert_eq!(stats.delivered_measured.load(Ordering::Relaxed), 7);
     }
 
     #[test]
@@ -224,15 +212,16 @@ mod tests {
         let other = MessageHeader { run_id: stats.run_id ^ 1, sent_at: Duration::ZERO, seq: 0 };
         assert!(!tracker.record_delivery(&other.encode(&[0; MESSAGE_BYTES])));
         assert!(!tracker.record_delivery(b"something else"));
-        assert_eq!(stats.delivered.load(Ordering::Relaxed), 0);
+        assert_eq!(stats.delivered_measured.load(Ordering::Relaxed), 0);
     }
 
-    #[test]
-    fn warm_up_is_excluded_from_measurement() {
-        let stats = LoadStats::new(Duration::from_secs(500), Duration::from_secs(500));
-        stats.record_response(Duration::from_secs(499), true);
-        stats.record_response(Duration::from_secs(501), true);
-        stats.record_response(Duration::from_secs(501), false);
+    #[tokio::test(start_paused = true)]
+    async fn warm_up_is_excluded_from_measurement() {
+        let stats = LoadStats::new(Duration::from_secs(5), Duration::from_secs(5));
+        stats.record_response(true);
+        tokio::time::advance(Duration::from_secs(6)).await;
+        stats.record_response(true);
+        stats.record_response(false);
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
         assert_eq!((read(&stats.accepted), read(&stats.accepted_measured)), (2, 1));
         assert_eq!(read(&stats.rejected), 1);

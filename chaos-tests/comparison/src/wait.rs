@@ -7,11 +7,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Maximum time for any wait. A RabbitMQ cluster on a busy machine needs almost a minute to start.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
-/// Maximum time for one polling attempt. While RabbitMQ starts, it accepts connections but may
-/// never respond on them.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time for one polling attempt. While NATS and RabbitMQ start, they accept connections
+/// but may never respond on them.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between polling attempts.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Awaits `future` with a timeout, because a dead node may never respond.
 ///

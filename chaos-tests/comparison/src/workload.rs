@@ -8,22 +8,23 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use rustix::event::{Timespec, poll};
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 
 use crate::{
-    cluster::{ConsumableCluster, Consumers, NODES, Publisher},
+    cluster::{ConfirmFuture, ConsumableCluster, Consumers, NODES, Publisher},
     message::{MESSAGE_BYTES, MessageHeader},
+    report::format_number,
     resource_usage::{ResourceUsage, process_tree_usage},
     results::LoadResult,
     stats::LoadStats,
-    wait::wait_until,
+    wait::{POLL_INTERVAL, with_timeout},
 };
 
 /// Maximum number of publishing connections: 4 per node, as in Heliograph's load generator.
-pub const MAX_SENDERS: u32 = 12;
+const MAX_SENDERS: u32 = 12;
 /// Maximum number of messages queued per publisher in an open-loop test. A full queue means that
 /// the target rate is too high.
 const SEND_QUEUE_CAPACITY: usize = 100_000;
@@ -54,6 +55,20 @@ pub struct LoadPlan {
 }
 
 impl LoadPlan {
+    /// Returns the name of the load test as shown in the results.
+    pub fn name(&self) -> String {
+        let mailboxes = match self.mailboxes {
+            1 => "1 mailbox".to_owned(),
+            count => format!("{} mailboxes", format_number(count.into())),
+        };
+        match self.mode {
+            LoadMode::ClosedLoop(in_flight) => {
+                format!("{mailboxes}, {} in flight", format_number(in_flight.into()))
+            }
+            LoadMode::OpenLoop(rate) => format!("{mailboxes}, {}/s", format_number(rate.into())),
+        }
+    }
+
     /// Returns the number of publishing connections.
     pub fn senders(&self) -> u32 {
         match self.mode {
@@ -63,12 +78,13 @@ impl LoadPlan {
     }
 }
 
-/// Runs a load test on a cluster whose mailboxes already exist.
+/// Runs a load test, and creates the mailboxes that it needs.
 ///
 /// # Errors
 /// Returns an error if a connection fails, the target rate cannot be sustained, or a message is not
 /// delivered.
-pub async fn run<C: ConsumableCluster>(cluster: &C, plan: LoadPlan) -> Result<LoadResult> {
+pub async fn run<C: ConsumableCluster>(cluster: &mut C, plan: LoadPlan) -> Result<LoadResult> {
+    cluster.create_mailboxes(plan.mailboxes).await?;
     let mut publishers = Vec::new();
     for number in 0..plan.senders() {
         publishers.push(cluster.connect_publisher(number as usize % NODES).await?);
@@ -77,10 +93,14 @@ pub async fn run<C: ConsumableCluster>(cluster: &C, plan: LoadPlan) -> Result<Lo
     let mut consumers =
         cluster.start_consumers(plan.mailboxes, plan.senders(), stats.clone()).await?;
     let mut senders = spawn_senders(plan, publishers, &stats)?;
-    tokio::time::sleep_until(stats.started_at + plan.warm_up).await;
+    tokio::time::sleep_until(stats.started_at() + plan.warm_up).await;
     let sample = CpuSample::now(cluster.pids())?;
-    tokio::time::sleep_until(stats.started_at + plan.warm_up + plan.duration).await;
+    tokio::time::sleep_until(stats.started_at() + plan.warm_up + plan.duration).await;
     let (generator, nodes) = sample.cores_since()?;
+    let mut resident_bytes = 0;
+    for pid in cluster.pids() {
+        resident_bytes += process_tree_usage(pid)?.resident_bytes;
+    }
     let drain_start = Instant::now();
     let joined = async {
         while let Some(joined) = senders.join_next().await {
@@ -95,35 +115,27 @@ pub async fn run<C: ConsumableCluster>(cluster: &C, plan: LoadPlan) -> Result<Lo
     let Consumers { tasks, connections } = consumers;
     cluster.stop_consumers(connections).await?;
     drop(tasks);
-    wait_until("all mailboxes to be empty", async || {
-        Ok(cluster.stored_messages(plan.mailboxes).await? == 0)
-    })
-    .await?;
+    let emptied = async {
+        while cluster.stored_messages(plan.mailboxes).await? > 0 {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    };
+    with_timeout("all mailboxes to be empty", emptied).await?;
     let count = |count: &std::sync::atomic::AtomicU64| count.load(Ordering::Relaxed);
     let seconds = plan.duration.as_secs_f64();
     Ok(LoadResult {
         name: plan.name(),
+        fixed_rate: matches!(plan.mode, LoadMode::OpenLoop(_)),
         accepted_per_second: count(&stats.accepted_measured) as f64 / seconds,
         delivered_per_second: count(&stats.delivered_measured) as f64 / seconds,
         rejected: count(&stats.rejected),
         out_of_order: count(&stats.out_of_order),
-        accept: stats.accept_latency.summary(),
         deliver: stats.delivery_latency.summary(),
         generator_cores: generator,
         nodes_cores: nodes,
-        // The caller measures the CPU use of unrelated processes.
-        others_cores: None,
+        resident_bytes,
     })
-}
-
-impl LoadPlan {
-    /// Returns the name of the load test as shown in the results.
-    pub fn name(&self) -> String {
-        match self.mode {
-            LoadMode::ClosedLoop(in_flight) => format!("{} x {in_flight}", self.mailboxes),
-            LoadMode::OpenLoop(rate) => format!("{} at {rate}/s", self.mailboxes),
-        }
-    }
 }
 
 /// Spawns the sender tasks. Each task ends when all of its messages have a response.
@@ -155,7 +167,6 @@ fn spawn_senders<P: Publisher>(
         }
     }
     if let LoadMode::OpenLoop(rate) = plan.mode {
-        ensure!(rate > 0, "the send rate must be greater than 0");
         let stats = stats.clone();
         tasks.spawn_blocking(move || pace(rate, &stats, &queues));
     }
@@ -179,7 +190,7 @@ async fn wait_for_delivery(
         if start.elapsed() > DRAIN_TIMEOUT {
             bail!("{} accepted messages were not delivered and acknowledged", outstanding());
         }
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -236,13 +247,13 @@ impl<P: Publisher> LoadSender<P> {
             // When `window` messages are in flight, wait for a response before sending the next
             // message.
             if sent >= window {
-                let Some((sent, response)) = responses.next().await else { break };
-                self.stats.record_response(sent, response?);
-                if self.stats.started_at.elapsed() >= self.stats.measure_until {
+                let Some(response) = responses.next().await else { break };
+                self.stats.record_response(response?);
+                if self.stats.started_at().elapsed() >= self.stats.measure_until {
                     break;
                 }
             }
-            let response = self.send(number, self.stats.started_at.elapsed()).await?;
+            let response = self.send(number, self.stats.started_at().elapsed()).await?;
             responses.push(response);
         }
         self.drain_responses(responses).await
@@ -261,32 +272,24 @@ impl<P: Publisher> LoadSender<P> {
                     }
                     None => break,
                 },
-                Some((sent, response)) = responses.next() => self.stats.record_response(sent, response?),
+                Some(response) = responses.next() => self.stats.record_response(response?),
             }
         }
         self.drain_responses(responses).await
     }
 
     /// Waits for all outstanding responses and records them.
-    async fn drain_responses(
-        &self,
-        mut responses: FuturesUnordered<impl Future<Output = (Duration, Result<bool>)>>,
-    ) -> Result<()> {
-        while let Some((sent, response)) = responses.next().await {
-            self.stats.record_response(sent, response?);
+    async fn drain_responses(&self, mut responses: FuturesUnordered<ConfirmFuture>) -> Result<()> {
+        while let Some(response) = responses.next().await {
+            self.stats.record_response(response?);
         }
         Ok(())
     }
 
-    async fn send(
-        &self,
-        seq: u64,
-        sent_at: Duration,
-    ) -> Result<impl Future<Output = (Duration, Result<bool>)> + Send + use<P>> {
+    async fn send(&self, seq: u64, sent_at: Duration) -> Result<ConfirmFuture> {
         let mailbox = (seq % u64::from(self.mailboxes)) as u32;
         let header = MessageHeader { run_id: self.stats.run_id, sent_at, seq };
-        let response = self.publisher.send(mailbox, header.encode(&self.filler)).await?;
-        Ok(async move { (sent_at, response.await) })
+        self.publisher.send(mailbox, header.encode(&self.filler)).await
     }
 }
 
@@ -298,7 +301,7 @@ fn pace(rate: u32, stats: &LoadStats, queues: &[mpsc::Sender<(u64, Duration)>]) 
         if due >= stats.measure_until {
             break;
         }
-        let wait = due.saturating_sub(stats.started_at.elapsed());
+        let wait = due.saturating_sub(stats.started_at().elapsed());
         if !wait.is_zero() {
             // If a signal interrupts the wait, one message is sent slightly early, which is
             // harmless.

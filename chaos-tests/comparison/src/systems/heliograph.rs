@@ -1,7 +1,7 @@
 //! Benchmark adapter for Heliograph.
 //!
 //! Load tests use Heliograph's own load generator. This program publishes messages only for the
-//! failover tests and to fill mailboxes.
+//! failover test.
 
 use std::{
     collections::HashMap,
@@ -30,7 +30,6 @@ use crate::{
     message::MESSAGE_BYTES,
     process::{ServerProcess, run_command},
     results::LoadResult,
-    stats::LatencySummary,
     wait::wait_until,
     workload::{LoadMode, LoadPlan},
 };
@@ -50,32 +49,22 @@ const CLIENT_PORT_OFFSET: u16 = 0;
 const PEER_PORT_OFFSET: u16 = 8;
 const ADMIN_PORT_OFFSET: u16 = 16;
 
-/// Paths of the Heliograph binaries.
-#[derive(Clone, Debug)]
-pub struct Binaries {
-    /// Path of the `heliograph` binary.
-    pub node: PathBuf,
-    /// Path of the `load` generator binary.
-    pub load: PathBuf,
-}
-
 /// A local three-node Heliograph cluster.
 pub struct HeliographCluster {
     directory: PathBuf,
     first_port: u16,
-    binaries: Binaries,
+    programs: PathBuf,
     nodes: Vec<Option<ServerProcess>>,
-    mailbox_count: u32,
 }
 
 impl HeliographCluster {
-    /// Starts a cluster with `shards` shards.
+    /// Starts a cluster with default settings.
     ///
     /// # Errors
     /// Returns an error if setup fails or the cluster does not become healthy in time.
-    pub async fn start(env: ClusterEnv<'_>, binaries: Binaries, shards: u32) -> Result<Self> {
+    pub async fn start(env: ClusterEnv<'_>) -> Result<Self> {
         let directory = env.directory.to_owned();
-        let mut tls = Command::new(&binaries.node);
+        let mut tls = Command::new(env.programs.join("heliograph"));
         tls.arg("init-tls").arg("--dir").arg(directory.join("tls"));
         for id in 1..=NODES {
             tls.arg("--node").arg(format!("{id}=127.0.0.1"));
@@ -88,12 +77,11 @@ impl HeliographCluster {
         let cluster_id =
             find_cluster_id(&roster).context("cannot find the cluster id in tls/cluster.toml")?;
         for node in 0..NODES {
-            let text = node_config(&directory, env.first_port, node, cluster_id, shards);
+            let text = node_config(&directory, env.first_port, node, cluster_id);
             fs::write(directory.join(format!("node-{node}.toml")), text)?;
         }
-        let first_port = env.first_port;
-        let mut cluster =
-            Self { directory, first_port, binaries, nodes: Vec::new(), mailbox_count: 0 };
+        let (first_port, programs) = (env.first_port, env.programs.to_owned());
+        let mut cluster = Self { directory, first_port, programs, nodes: Vec::new() };
         for node in 0..NODES {
             let process = cluster.start_node(node)?;
             cluster.nodes.push(Some(process));
@@ -106,29 +94,8 @@ impl HeliographCluster {
         Ok(cluster)
     }
 
-    /// Runs a load test with Heliograph's load generator.
-    ///
-    /// # Errors
-    /// Returns an error if the generator fails or its report cannot be parsed.
-    pub async fn run_generator(&self, plan: LoadPlan) -> Result<LoadResult> {
-        let mut command = Command::new(&self.binaries.load);
-        command.arg("--cluster").arg(&self.directory);
-        match plan.mode {
-            LoadMode::ClosedLoop(in_flight) => {
-                command.args(["closed", "--in-flight", &in_flight.to_string()])
-            }
-            LoadMode::OpenLoop(rate) => command.args(["open", "--rate", &rate.to_string()]),
-        };
-        command.args(["--mailboxes", &plan.mailboxes.to_string()]);
-        command.args(["--content-bytes", &MESSAGE_BYTES.to_string()]);
-        command.args(["--warm-up", &plan.warm_up.as_secs().to_string()]);
-        command.args(["--seconds", &plan.duration.as_secs().to_string()]);
-        let report = serde_json::from_str(&run_command(command).await?)?;
-        parse_report(plan.name(), &report).context("cannot parse the load generator's report")
-    }
-
     fn start_node(&self, node: usize) -> Result<ServerProcess> {
-        let mut command = Command::new(&self.binaries.node);
+        let mut command = Command::new(self.programs.join("heliograph"));
         command.arg("serve").arg("--config").arg(self.directory.join(format!("node-{node}.toml")));
         command.arg("--until-stdin-ends");
         ServerProcess::spawn(&mut command, &self.directory.join(format!("node-{node}.log")))
@@ -151,8 +118,8 @@ impl HeliographCluster {
         .await
     }
 
-    async fn status(&self, via_node: usize) -> Result<Value> {
-        let port = self.first_port + ADMIN_PORT_OFFSET + via_node as u16;
+    async fn status(&self) -> Result<Value> {
+        let port = self.first_port + ADMIN_PORT_OFFSET;
         let (status, body) =
             http_request(port, "GET", "/admin/v1/status", ADMIN_TOKEN, None).await?;
         ensure!(status == 200, "{status} {body}");
@@ -162,7 +129,7 @@ impl HeliographCluster {
     /// Waits until the cluster is healthy and no replica is being moved.
     async fn wait_until_healthy(&self) -> Result<()> {
         wait_until("the Heliograph cluster to be healthy and balanced", async || {
-            let status = self.status(0).await?;
+            let status = self.status().await?;
             let no_moves = status["moves"].as_array().is_some_and(Vec::is_empty);
             Ok(status["health"] == "healthy" && no_moves && status["progress"]["to_do"] == 0)
         })
@@ -209,13 +176,9 @@ fn find_cluster_id(roster: &str) -> Option<&str> {
     roster.split('"').find(is_id)
 }
 
-fn node_config(
-    directory: &Path,
-    first_port: u16,
-    node: usize,
-    cluster_id: &str,
-    shards: u32,
-) -> String {
+/// Returns a node's configuration. It sets addresses and files, and lets all devices register and
+/// connect from one IP address. Everything else has its default value.
+fn node_config(directory: &Path, first_port: u16, node: usize, cluster_id: &str) -> String {
     let id = node + 1;
     let port = |base: u16| first_port + base + node as u16;
     let member = |id: usize| {
@@ -226,17 +189,14 @@ fn node_config(
     };
     let members: Vec<String> = (1..=NODES).map(member).collect();
     let tls = directory.join("tls");
-    // Divide the CPUs among the nodes, as `heliograph dev` and `load` do on a shared machine.
-    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-    let threads = (cpus / NODES).max(1);
     format!(
-        "[node]\nid = {id}\ndata-dir = {data:?}\nworker-threads = {threads}\n\n\
-         [cluster]\nid = \"{cluster_id}\"\nmembers = [{members}]\nshards = {shards}\n\
-         replicas = {NODES}\n\n\
+        "[node]\nid = {id}\ndata-dir = {data:?}\n\n\
+         [cluster]\nid = \"{cluster_id}\"\nmembers = [{members}]\n\n\
          [peer]\nlisten = \"127.0.0.1:{peer}\"\ncertificate-file = {certificate:?}\n\
          private-key-file = {key:?}\nca-file = {ca:?}\n\n\
          [client]\nlisten = \"127.0.0.1:{http}\"\ntls = \"off\"\nregistration = \"open\"\n\
          websocket-url = \"ws://127.0.0.1:{http}/ws\"\n\n\
+         [limits]\nregistrations-burst = 100000\nconnections-per-address = 10000\n\n\
          [admin]\nlisten = \"127.0.0.1:{admin}\"\ntoken-file = {token:?}\n",
         data = directory.join(format!("data-{node}")),
         members = members.join(", "),
@@ -290,29 +250,22 @@ fn unix_seconds() -> u64 {
 }
 
 /// Converts the JSON report of Heliograph's load generator to a `LoadResult`.
-fn parse_report(name: String, report: &Value) -> Option<LoadResult> {
-    let latency = |name: &str| {
-        let summary = &report[name];
-        Some(LatencySummary {
-            p50_ms: summary["p50_ms"].as_f64()?,
-            p99_ms: summary["p99_ms"].as_f64()?,
-            max_ms: summary["max_ms"].as_f64()?,
-        })
-    };
-    let nodes = report["nodes"].as_array()?.iter().map(|node| node["cores"].as_f64());
+fn parse_report(plan: LoadPlan, report: &Value) -> Option<LoadResult> {
+    let nodes = report["nodes"].as_array()?;
+    let cores = nodes.iter().map(|node| node["cores"].as_f64());
+    let resident_bytes = nodes.iter().map(|node| node["resident_bytes"].as_u64());
     let rejected = report["rejected"].as_object()?.values().map(Value::as_u64);
     Some(LoadResult {
-        name,
+        name: plan.name(),
+        fixed_rate: matches!(plan.mode, LoadMode::OpenLoop(_)),
         accepted_per_second: report["accepted_per_second"].as_f64()?,
         delivered_per_second: report["delivered_per_second"].as_f64()?,
         rejected: rejected.sum::<Option<u64>>()?,
         out_of_order: report["out_of_order"].as_u64()?,
-        accept: latency("accept")?,
-        deliver: latency("deliver")?,
+        deliver: serde_json::from_value(report["deliver"].clone()).ok()?,
         generator_cores: report["generator"]["cores"].as_f64()?,
-        nodes_cores: nodes.sum::<Option<f64>>()?,
-        // The caller measures the CPU use of unrelated processes.
-        others_cores: None,
+        nodes_cores: cores.sum::<Option<f64>>()?,
+        resident_bytes: resident_bytes.sum::<Option<u64>>()?,
     })
 }
 
@@ -320,7 +273,7 @@ impl Cluster for HeliographCluster {
     type Publisher = DevicePublisher;
 
     async fn version(&self) -> Result<String> {
-        let mut version = Command::new(&self.binaries.node);
+        let mut version = Command::new(self.programs.join("heliograph"));
         version.arg("--version");
         Ok(run_command(version).await?.trim().trim_start_matches("heliograph ").to_owned())
     }
@@ -330,11 +283,27 @@ impl Cluster for HeliographCluster {
     }
 
     async fn create_mailboxes(&mut self, mailboxes: u32) -> Result<()> {
-        for mailbox in self.mailbox_count..mailboxes {
+        for mailbox in 0..mailboxes {
             self.register(mailbox as usize % NODES, &mailbox_id(mailbox)).await?;
         }
-        self.mailbox_count = self.mailbox_count.max(mailboxes);
         Ok(())
+    }
+
+    async fn run_load(&mut self, plan: LoadPlan) -> Result<LoadResult> {
+        let mut command = Command::new(self.programs.join("load"));
+        command.arg("--cluster").arg(&self.directory);
+        match plan.mode {
+            LoadMode::ClosedLoop(in_flight) => {
+                command.args(["closed", "--in-flight", &in_flight.to_string()])
+            }
+            LoadMode::OpenLoop(rate) => command.args(["open", "--rate", &rate.to_string()]),
+        };
+        command.args(["--mailboxes", &plan.mailboxes.to_string()]);
+        command.args(["--content-bytes", &MESSAGE_BYTES.to_string()]);
+        command.args(["--warm-up", &plan.warm_up.as_secs().to_string()]);
+        command.args(["--seconds", &plan.duration.as_secs().to_string()]);
+        let report = serde_json::from_str(&run_command(command).await?)?;
+        parse_report(plan, &report).context("cannot parse the load generator's report")
     }
 
     async fn connect_publisher(&self, node: usize) -> Result<DevicePublisher> {
@@ -343,20 +312,13 @@ impl Cluster for HeliographCluster {
         DevicePublisher::connect(self.first_port + CLIENT_PORT_OFFSET + node as u16, &key).await
     }
 
-    async fn leader_counts(&self, via_node: usize) -> Result<[u32; NODES]> {
-        let status = self.status(via_node).await?;
+    async fn leader_counts(&self) -> Result<[u32; NODES]> {
+        let status = self.status().await?;
         count_leaders(&status).context("cannot parse the cluster status")
     }
 
     fn kill(&mut self, node: usize) -> Result<()> {
         self.nodes[node].take().context("the node to kill is not running")?.kill()
-    }
-
-    async fn restart(&mut self, node: usize) -> Result<()> {
-        self.nodes[node] = Some(self.start_node(node)?);
-        self.wait_until_ready(node).await?;
-        self.wait_until_healthy().await?;
-        self.write_manifest()
     }
 }
 
@@ -463,10 +425,12 @@ mod tests {
         // The load generator's own test checks its report format against this fixture.
         let report = include_str!("../../fixtures/load_report.json");
         let report = serde_json::from_str(report).unwrap();
-        let result = parse_report("x".to_owned(), &report).unwrap();
+        let (mode, duration) = (LoadMode::ClosedLoop(128), Duration::ZERO);
+        let plan = LoadPlan { mode, mailboxes: 100, warm_up: duration, duration };
+        let result = parse_report(plan, &report).unwrap();
         assert_eq!((result.throughput(), result.nodes_cores, result.rejected), (99.0, 0.75, 4));
-        assert_eq!(result.deliver, LatencySummary { p50_ms: 1.0, p99_ms: 2.0, max_ms: 3.0 });
-        assert_eq!(parse_report("x".to_owned(), &json!({"nodes": []})), None);
+        assert_eq!((result.deliver.p99_ms, result.resident_bytes), (2.0, 16_384));
+        assert_eq!(parse_report(plan, &json!({"nodes": []})), None);
     }
 
     #[test]

@@ -1,12 +1,11 @@
 //! Benchmark adapter for NATS JetStream: replicated file streams, with one durable push consumer
 //! per mailbox.
 //!
-//! The 100 mailboxes are subjects of 16 streams with 3 replicas each. Work-queue retention deletes
-//! acknowledged messages, as a mailbox does. Sharing streams needs fewer Raft groups than one
-//! stream per mailbox, so more messages share the cost of each entry.
+//! Each mailbox is a subject of a stream. Work-queue retention deletes acknowledged messages, as a
+//! mailbox does. A consumer has as many replicas as its stream.
 
 use std::{
-    fs::{self, File},
+    fs,
     path::{Path, PathBuf},
     process::Command,
     sync::Arc,
@@ -19,42 +18,45 @@ use async_nats::{
 };
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use crate::{
     cluster::{Cluster, ClusterEnv, ConfirmFuture, ConsumableCluster, Consumers, NODES, Publisher},
     process::{ServerProcess, run_command},
+    results::LoadResult,
     stats::{DeliveryTracker, LoadStats},
     wait::wait_until,
-    workload::MAX_SENDERS,
+    workload::{self, LoadPlan},
 };
 
-/// Maximum number of unacknowledged messages per consumer. It exceeds the messages in flight to any
-/// mailbox, so it never limits throughput.
-const MAX_ACK_PENDING: u32 = 2_048;
+/// Maximum number of unacknowledged messages per consumer. It is far above the messages in flight,
+/// so that it does not limit throughput.
+const MAX_ACK_PENDING: u32 = 20_000;
 /// Number of streams or consumers that are created concurrently.
 const CREATE_CONCURRENCY: usize = 16;
 /// Offset of the client ports from the cluster's first port.
 const CLIENT_PORT_OFFSET: u16 = 0;
 const PEER_PORT_OFFSET: u16 = 8;
 
-/// Determines when a NATS node's writes are synced to disk.
+/// A way to configure and use NATS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SyncMode {
-    /// Sync at the server's or kernel's discretion. NATS 2.9 syncs every 2 minutes.
-    Lazy,
-    /// Sync on every write. NATS 2.9 has no such setting, so the data directory gets the
-    /// `chattr +S` attribute, which its files inherit.
-    EachWrite,
+pub enum Variant {
+    /// Default settings, which confirm a message before it is synced to disk.
+    Default,
+    /// `sync_interval: always`, which syncs each write.
+    SyncAlways,
+    /// Default settings, with one consumer for all mailboxes of a stream.
+    SharedConsumer,
 }
 
 /// A local three-node NATS cluster.
 pub struct NatsCluster {
     directory: PathBuf,
+    program: PathBuf,
     first_port: u16,
     streams: u32,
+    variant: Variant,
     nodes: Vec<Option<ServerProcess>>,
     mailbox_count: u32,
 }
@@ -70,21 +72,19 @@ impl NatsCluster {
     ///
     /// # Errors
     /// Returns an error if setup fails or the nodes do not become ready in time.
-    pub async fn start(env: ClusterEnv<'_>, streams: u32, sync: SyncMode) -> Result<Self> {
+    pub async fn start(env: ClusterEnv<'_>, streams: u32, variant: Variant) -> Result<Self> {
         let directory = env.directory.to_owned();
         for node in 0..NODES {
             let store = directory.join(format!("data-{node}"));
-            fs::create_dir_all(&store)?;
-            if sync == SyncMode::EachWrite {
-                enable_sync_writes(&store)?;
-            }
-            let text = node_config(env.first_port, node, &store);
+            let text = node_config(env.first_port, node, &store, variant);
             fs::write(directory.join(format!("node-{node}.conf")), text)?;
         }
         let mut cluster = Self {
             directory,
             first_port: env.first_port,
-            streams: streams.max(1),
+            program: env.programs.join("usr/sbin/nats-server"),
+            streams,
+            variant,
             nodes: Vec::new(),
             mailbox_count: 0,
         };
@@ -99,7 +99,7 @@ impl NatsCluster {
     }
 
     fn start_node(&self, node: usize) -> Result<ServerProcess> {
-        let mut command = Command::new("nats-server");
+        let mut command = Command::new(&self.program);
         command.arg("--config").arg(self.directory.join(format!("node-{node}.conf")));
         ServerProcess::spawn(&mut command, &self.directory.join(format!("node-{node}.log")))
     }
@@ -128,6 +128,14 @@ impl NatsCluster {
         self.streams.min(self.mailbox_count)
     }
 
+    /// Returns the number of consumers that read `mailboxes` mailboxes.
+    fn consumer_count(&self, mailboxes: u32) -> u32 {
+        match self.variant {
+            Variant::SharedConsumer => mailboxes.min(self.streams),
+            Variant::Default | Variant::SyncAlways => mailboxes,
+        }
+    }
+
     async fn create_stream(&self, client: &Client, number: u32) -> Result<()> {
         let name = stream_name(number);
         let config = json!({"name": name, "subjects": [format!("box.{number}.*")],
@@ -143,8 +151,12 @@ impl NatsCluster {
 
     async fn create_consumer(&self, client: &Client, mailbox: u32) -> Result<()> {
         let (stream, name) = (stream_name(mailbox % self.streams), format!("mailbox-{mailbox}"));
+        let filter = match self.variant {
+            Variant::SharedConsumer => String::new(),
+            Variant::Default | Variant::SyncAlways => subject(self.streams, mailbox),
+        };
         let config = json!({"durable_name": name, "deliver_subject": delivery_subject(mailbox),
-            "filter_subject": subject(self.streams, mailbox), "deliver_policy": "all",
+            "filter_subject": filter, "deliver_policy": "all",
             "ack_policy": "explicit", "max_ack_pending": MAX_ACK_PENDING,
             "replay_policy": "instant"});
         let body = json!({"stream_name": stream, "config": config});
@@ -156,8 +168,7 @@ impl NatsCluster {
     }
 }
 
-/// Sends a raw JSON request to the JetStream API. The client's typed API uses fields that NATS 2.9
-/// does not support.
+/// Sends a request to the JetStream API.
 async fn api_request(client: &Client, endpoint: &str, body: &Value) -> Result<Value> {
     let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
     let reply = client.request(format!("$JS.API.{endpoint}"), body).await?;
@@ -176,13 +187,6 @@ fn leader(info: &Value) -> Option<usize> {
     (0..NODES).find(|node| node_name(*node) == name)
 }
 
-/// Returns `true` if all replicas of a stream are online and caught up with the leader.
-fn all_replicas_current(info: &Value) -> bool {
-    let replicas = info["cluster"]["replicas"].as_array();
-    let current = |peer: &&Value| peer["current"] == true && peer["offline"] != true;
-    replicas.is_some_and(|replicas| replicas.iter().filter(current).count() + 1 == NODES)
-}
-
 fn node_name(node: usize) -> String {
     format!("n{}", node + 1)
 }
@@ -199,12 +203,13 @@ fn subject(streams: u32, mailbox: u32) -> String {
     format!("box.{}.{mailbox}", mailbox % streams)
 }
 
-fn node_config(first_port: u16, node: usize, store: &Path) -> String {
+fn node_config(first_port: u16, node: usize, store: &Path, variant: Variant) -> String {
+    let sync = if variant == Variant::SyncAlways { ", sync_interval: always" } else { "" };
     let route =
         |peer| format!("nats-route://127.0.0.1:{}", first_port + PEER_PORT_OFFSET + peer as u16);
     let routes: Vec<String> = (0..NODES).map(route).collect();
     format!(
-        "server_name: {}\nlisten: \"127.0.0.1:{}\"\njetstream {{ store_dir: {store:?} }}\n\
+        "server_name: {}\nlisten: \"127.0.0.1:{}\"\njetstream {{ store_dir: {store:?}{sync} }}\n\
          cluster {{ name: comparison, listen: \"127.0.0.1:{}\", routes: {routes:?} }}\n",
         node_name(node),
         first_port + CLIENT_PORT_OFFSET + node as u16,
@@ -212,26 +217,11 @@ fn node_config(first_port: u16, node: usize, store: &Path) -> String {
     )
 }
 
-/// Makes the file system sync every write to files created later in `directory`.
-fn enable_sync_writes(directory: &Path) -> Result<()> {
-    let directory = File::open(directory)?;
-    let set = ioctl_getflags(&directory).and_then(|flags| {
-        ioctl_setflags(&directory, flags | IFlags::SYNC)?;
-        ioctl_getflags(&directory)
-    });
-    let flags = set.context("the file system does not support the synchronous write attribute")?;
-    ensure!(
-        flags.contains(IFlags::SYNC),
-        "the file system ignored the synchronous write attribute"
-    );
-    Ok(())
-}
-
 impl Cluster for NatsCluster {
     type Publisher = NatsPublisher;
 
     async fn version(&self) -> Result<String> {
-        let mut version = Command::new("nats-server");
+        let mut version = Command::new(&self.program);
         version.arg("--version");
         let text = run_command(version).await?;
         Ok(text.trim().trim_start_matches("nats-server: v").to_owned())
@@ -254,7 +244,7 @@ impl Cluster for NatsCluster {
             .buffer_unordered(CREATE_CONCURRENCY)
             .try_collect::<()>()
             .await?;
-        let consumers = stream::iter(before..mailboxes);
+        let consumers = stream::iter(this.consumer_count(before)..this.consumer_count(mailboxes));
         consumers
             .map(|mailbox| this.create_consumer(client, mailbox))
             .buffer_unordered(CREATE_CONCURRENCY)
@@ -262,13 +252,17 @@ impl Cluster for NatsCluster {
             .await
     }
 
+    async fn run_load(&mut self, plan: LoadPlan) -> Result<LoadResult> {
+        workload::run(self, plan).await
+    }
+
     async fn connect_publisher(&self, node: usize) -> Result<NatsPublisher> {
         let context = jetstream::new(self.connect(node).await?);
         Ok(NatsPublisher { context, streams: self.streams })
     }
 
-    async fn leader_counts(&self, via_node: usize) -> Result<[u32; NODES]> {
-        let client = self.connect(via_node).await?;
+    async fn leader_counts(&self) -> Result<[u32; NODES]> {
+        let client = self.connect(0).await?;
         let mut counts = [0; NODES];
         for stream in 0..self.stream_count() {
             let leader = leader(&info(&client, stream).await?);
@@ -279,21 +273,6 @@ impl Cluster for NatsCluster {
 
     fn kill(&mut self, node: usize) -> Result<()> {
         self.nodes[node].take().context("the node to kill is not running")?.kill()
-    }
-
-    async fn restart(&mut self, node: usize) -> Result<()> {
-        self.nodes[node] = Some(self.start_node(node)?);
-        self.wait_until_ready(node).await?;
-        let client = self.connect((node + 1) % NODES).await?;
-        wait_until("all NATS replicas to catch up", async || {
-            for stream in 0..self.stream_count() {
-                if !all_replicas_current(&info(&client, stream).await?) {
-                    return Ok(false);
-                }
-            }
-            Ok(true)
-        })
-        .await
     }
 }
 
@@ -318,13 +297,11 @@ impl ConsumableCluster for NatsCluster {
         stats: Arc<LoadStats>,
     ) -> Result<Consumers<Self::Connections>> {
         let mut connections = Vec::new();
-        for number in 0..MAX_SENDERS.min(mailboxes) {
-            connections.push(self.connect(number as usize % NODES).await?);
-        }
         let mut tasks = JoinSet::new();
-        for mailbox in 0..mailboxes {
-            let client = connections[mailbox as usize % connections.len()].clone();
+        for mailbox in 0..self.consumer_count(mailboxes) {
+            let client = self.connect(mailbox as usize % NODES).await?;
             let messages = client.subscribe(delivery_subject(mailbox)).await?;
+            connections.push(client.clone());
             tasks.spawn(run_consumer(
                 messages,
                 client,
@@ -385,25 +362,16 @@ mod tests {
     }
 
     #[test]
-    fn parses_leader_and_replica_state_from_stream_info() {
-        let peer = |name: &str, current: bool| json!({"name": name, "current": current});
-        let info = |second| {
-            json!({"cluster": {"leader": "n2",
-            "replicas": [peer("n1", true), peer("n3", second)]}})
-        };
-        assert_eq!(leader(&info(true)), Some(1));
-        assert!(all_replicas_current(&info(true)) && !all_replicas_current(&info(false)));
-        let mut offline = info(true);
-        offline["cluster"]["replicas"][0]["offline"] = json!(true);
-        assert!(!all_replicas_current(&offline));
-        assert!(leader(&json!({})).is_none() && !all_replicas_current(&json!({})));
+    fn parses_leader_from_stream_info() {
+        assert_eq!(leader(&json!({"cluster": {"leader": "n2"}})), Some(1));
+        assert_eq!(leader(&json!({})), None);
     }
 
     #[test]
     fn config_binds_loopback_and_lists_all_peers() {
-        let text = node_config(21_000, 2, Path::new("/data/x"));
+        let text = node_config(21_000, 2, Path::new("/data/x"), Variant::SyncAlways);
         assert!(text.contains("listen: \"127.0.0.1:21002\"\n"), "{text}");
-        assert!(text.contains("store_dir: \"/data/x\""), "{text}");
+        assert!(text.contains("store_dir: \"/data/x\", sync_interval: always"), "{text}");
         for port in 21_008..21_011 {
             assert!(text.contains(&format!("\"nats-route://127.0.0.1:{port}\"")), "{text}");
         }

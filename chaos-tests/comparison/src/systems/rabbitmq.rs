@@ -5,18 +5,13 @@
 //! addresses.
 
 use std::{
-    fs,
-    future::ready,
-    os::unix::fs::PermissionsExt as _,
-    path::{Path, PathBuf},
-    process::Command,
-    sync::Arc,
-    task::Poll,
+    fs, future::ready, os::unix::fs::PermissionsExt as _, path::PathBuf, process::Command,
+    sync::Arc, task::Poll,
 };
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use futures_util::{FutureExt as _, StreamExt as _, poll};
+use futures_util::{FutureExt as _, StreamExt as _, future::try_join_all, poll};
 use lapin::{
     BasicProperties, Channel, Connection, ConnectionProperties, Consumer,
     options::{
@@ -29,18 +24,19 @@ use serde::Deserialize;
 use tokio::task::JoinSet;
 
 use crate::{
-    cluster::{
-        Cluster, ClusterEnv, ConfirmFuture, ConsumableCluster, Consumers, MAX_ACK_BATCH, NODES,
-        Publisher,
-    },
+    cluster::{Cluster, ClusterEnv, ConfirmFuture, ConsumableCluster, Consumers, NODES, Publisher},
     process::{ServerProcess, run_command},
+    results::LoadResult,
     stats::{DeliveryTracker, LoadStats},
     wait::wait_until,
-    workload::MAX_SENDERS,
+    workload::{self, LoadPlan},
 };
 
-/// Location of the RabbitMQ programs on Debian. The wrappers in `PATH` run only as the system user.
-const BIN_DIR: &str = "/usr/lib/rabbitmq/bin";
+/// Maximum number of messages per acknowledgment, as in Heliograph's load generator.
+const MAX_ACK_BATCH: usize = 64;
+/// Number of queues that are declared concurrently, on as many connections. It is a multiple of
+/// the number of nodes, so that queue `n` is declared on node `n % NODES`.
+const CREATE_CONCURRENCY: u32 = 12;
 /// Maximum number of unacknowledged messages per consumer. It exceeds the messages in flight to any
 /// mailbox, so it never limits throughput.
 const PREFETCH: u16 = 2_048;
@@ -55,6 +51,7 @@ const CLI_PORT_OFFSET: u16 = 20;
 /// A local three-node RabbitMQ cluster and its Erlang port mapper (`epmd`).
 pub struct RabbitMqCluster {
     directory: PathBuf,
+    programs: PathBuf,
     first_port: u16,
     nodes: Vec<Option<ServerProcess>>,
     mailbox_count: u32,
@@ -87,12 +84,13 @@ impl RabbitMqCluster {
                 node_config(env.first_port, node),
             )?;
         }
-        let mut epmd = Command::new("epmd");
+        let mut epmd = Command::new(env.programs.join("usr/bin/epmd"));
         epmd.args(["-address", "127.0.0.1", "-port"]);
         epmd.arg((env.first_port + EPMD_PORT_OFFSET).to_string());
         let epmd = ServerProcess::spawn(&mut epmd, &directory.join("epmd.log"))?;
         let mut cluster = Self {
             directory,
+            programs: env.programs.to_owned(),
             first_port: env.first_port,
             nodes: Vec::new(),
             mailbox_count: 0,
@@ -107,7 +105,7 @@ impl RabbitMqCluster {
         for node in 0..NODES {
             cluster.wait_until_ready(node).await?;
         }
-        let mut online = cluster.cli_command("rabbitmqctl", 0);
+        let mut online = cluster.rabbitmqctl();
         online.args(["await_online_nodes", &NODES.to_string(), "--timeout", "60"]);
         run_command(online).await?;
         Ok(cluster)
@@ -122,10 +120,10 @@ impl RabbitMqCluster {
     /// node.
     fn command(&self, program: &str, node: usize) -> Command {
         let port = |base: u16| (self.first_port + base + node as u16).to_string();
-        let mut command = Command::new(Path::new(BIN_DIR).join(program));
+        let mut command = Command::new(self.programs.join("usr/lib/rabbitmq/bin").join(program));
         command
             .env_clear()
-            .env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
+            .env("PATH", format!("{}/usr/lib/erlang/bin:/usr/bin:/bin", self.programs.display()))
             .env("LANG", "C.UTF-8")
             .env("HOME", self.directory.join("home"))
             .env("ERL_EPMD_ADDRESS", "127.0.0.1")
@@ -144,9 +142,9 @@ impl RabbitMqCluster {
         command
     }
 
-    fn cli_command(&self, program: &str, node: usize) -> Command {
-        let mut command = self.command(program, node);
-        command.args(["--silent", "--node", &node_name(node)]);
+    fn rabbitmqctl(&self) -> Command {
+        let mut command = self.command("rabbitmqctl", 0);
+        command.args(["--silent", "--node", &node_name(0)]);
         command
     }
 
@@ -169,6 +167,25 @@ impl RabbitMqCluster {
             },
         )
         .await
+    }
+
+    /// Declares quorum queues on `node`, which becomes their leader.
+    async fn declare_queues(
+        &self,
+        node: usize,
+        mailboxes: impl Iterator<Item = u32>,
+    ) -> Result<()> {
+        let connection = self.connect(node).await?;
+        let channel = connection.create_channel().await?;
+        for mailbox in mailboxes {
+            let mut arguments = FieldTable::default();
+            arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+            let size = AMQPValue::LongInt(NODES as i32);
+            arguments.insert("x-quorum-initial-group-size".into(), size);
+            let options = QueueDeclareOptions::durable();
+            channel.queue_declare(queue_name(mailbox).into(), options, arguments).await?;
+        }
+        Ok(connection.close(200, "done".into()).await?)
     }
 
     async fn queue_depth(&self, mailbox: u32, channel: &Channel) -> Result<u64> {
@@ -212,7 +229,7 @@ impl Cluster for RabbitMqCluster {
     type Publisher = RabbitPublisher;
 
     async fn version(&self) -> Result<String> {
-        let mut version = self.cli_command("rabbitmqctl", 0);
+        let mut version = self.rabbitmqctl();
         version.arg("version");
         Ok(run_command(version).await?.trim().to_owned())
     }
@@ -222,28 +239,20 @@ impl Cluster for RabbitMqCluster {
     }
 
     async fn create_mailboxes(&mut self, mailboxes: u32) -> Result<()> {
-        let mut channels = Vec::new();
-        for node in 0..NODES {
-            let connection = self.connect(node).await?;
-            channels.push((connection.create_channel().await?, connection));
-        }
-        for mailbox in self.mailbox_count..mailboxes {
-            let mut arguments = FieldTable::default();
-            arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
-            let size = AMQPValue::LongInt(NODES as i32);
-            arguments.insert("x-quorum-initial-group-size".into(), size);
-            // The node that declares a queue becomes its leader, so rotate through the nodes to
-            // spread the leaders.
-            let (channel, _) = &channels[mailbox as usize % NODES];
-            let options = QueueDeclareOptions::durable();
-            channel.queue_declare(queue_name(mailbox).into(), options, arguments).await?;
-        }
+        let declare = |first: u32| {
+            let missing = (first..mailboxes).step_by(CREATE_CONCURRENCY as usize);
+            self.declare_queues(first as usize % NODES, missing)
+        };
+        try_join_all(
+            (self.mailbox_count..mailboxes).take(CREATE_CONCURRENCY as usize).map(declare),
+        )
+        .await?;
         self.mailbox_count = self.mailbox_count.max(mailboxes);
-        for (channel, connection) in channels {
-            channel.close(200, "done".into()).await?;
-            connection.close(200, "done".into()).await?;
-        }
         Ok(())
+    }
+
+    async fn run_load(&mut self, plan: LoadPlan) -> Result<LoadResult> {
+        workload::run(self, plan).await
     }
 
     async fn connect_publisher(&self, node: usize) -> Result<RabbitPublisher> {
@@ -253,30 +262,14 @@ impl Cluster for RabbitMqCluster {
         Ok(RabbitPublisher { channel, _connection: connection })
     }
 
-    async fn leader_counts(&self, via_node: usize) -> Result<[u32; NODES]> {
-        let mut list = self.cli_command("rabbitmqctl", via_node);
+    async fn leader_counts(&self) -> Result<[u32; NODES]> {
+        let mut list = self.rabbitmqctl();
         list.args(["list_queues", "leader", "--formatter", "json"]);
         Ok(count_leaders(&run_command(list).await?)?)
     }
 
     fn kill(&mut self, node: usize) -> Result<()> {
         self.nodes[node].take().context("the node to kill is not running")?.kill()
-    }
-
-    async fn restart(&mut self, node: usize) -> Result<()> {
-        self.nodes[node] = Some(self.start_node(node)?);
-        self.wait_until_ready(node).await?;
-        // Wait until the restarted node's replicas are back online. The RabbitMQ command below
-        // shows this: it succeeds only if every queue would keep its quorum without the node
-        // `other`.
-        let other = (node + 1) % NODES;
-        wait_until("all RabbitMQ queue replicas to be online", async || {
-            let mut check = self.cli_command("rabbitmq-queues", other);
-            check.arg("check_if_node_is_quorum_critical");
-            run_command(check).await?;
-            Ok(true)
-        })
-        .await
     }
 }
 
@@ -315,7 +308,7 @@ impl Publisher for RabbitPublisher {
 }
 
 impl ConsumableCluster for RabbitMqCluster {
-    type Connections = Vec<(Connection, Vec<Channel>)>;
+    type Connections = Vec<(Connection, Channel)>;
 
     async fn start_consumers(
         &self,
@@ -324,35 +317,26 @@ impl ConsumableCluster for RabbitMqCluster {
         stats: Arc<LoadStats>,
     ) -> Result<Consumers<Self::Connections>> {
         let mut connections = Vec::new();
-        for number in 0..MAX_SENDERS.min(mailboxes) {
-            // Spread the consumers over the nodes, so that most publishers use a different node.
-            connections.push((self.connect(number as usize % NODES).await?, Vec::new()));
-        }
         let mut tasks = JoinSet::new();
         for mailbox in 0..mailboxes {
-            let index = mailbox as usize % connections.len();
-            let (connection, channels) = &mut connections[index];
-            // Each consumer has its own channel, so that one frame can acknowledge several of its
-            // messages.
+            let connection = self.connect(mailbox as usize % NODES).await?;
             let channel = connection.create_channel().await?;
             channel.basic_qos(PREFETCH, BasicQosOptions::default()).await?;
             let (name, tag) = (queue_name(mailbox).into(), "reader".into());
             let options = BasicConsumeOptions::default();
             let consumer = channel.basic_consume(name, tag, options, FieldTable::default()).await?;
             let tracker = DeliveryTracker::new(stats.clone(), senders);
-            channels.push(channel.clone());
+            connections.push((connection, channel.clone()));
             tasks.spawn(run_consumer(consumer, channel, tracker));
         }
         Ok(Consumers { tasks, connections })
     }
 
     async fn stop_consumers(&self, connections: Self::Connections) -> Result<()> {
-        for (connection, channels) in connections {
-            for channel in channels {
-                // The close follows all sent acknowledgments. RabbitMQ requeues any unacknowledged
-                // messages.
-                channel.close(200, "done".into()).await?;
-            }
+        for (connection, channel) in connections {
+            // The close follows all sent acknowledgments. RabbitMQ requeues any unacknowledged
+            // messages.
+            channel.close(200, "done".into()).await?;
             connection.close(200, "done".into()).await?;
         }
         Ok(())
