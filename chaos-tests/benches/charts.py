@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Draws the charts of docs/design/benchmarks.md from results.toml.
+"""Draws the charts of docs/design/benchmarks.md from results.toml and comparison.toml.
 
 Usage: chaos-tests/benches/charts.py
 
@@ -16,6 +16,14 @@ HERE = Path(__file__).resolve().parent
 IMAGES = HERE.parent.parent / "docs/images"
 # The charts have no background. These colors are readable on both light and dark pages.
 GRAY, BLUE, ORANGE = "#7b828c", "#3987e5", "#d9730d"
+SYSTEMS = {
+    "Heliograph": {"color": BLUE},
+    "NATS, no fsync": {"color": ORANGE},
+    "NATS, fsync": {"color": "#1baf7a"},
+    "RabbitMQ": {"color": GRAY},
+    # This bar is hollow because it shows a different workload.
+    "NATS, no fsync, shared consumer": {"fill": False, "edgecolor": ORANGE, "hatch": "///"},
+}
 STYLE = {
     "axes.edgecolor": GRAY,
     "axes.labelcolor": GRAY,
@@ -67,14 +75,58 @@ def failover(axes, kills):
     axes.set(xticks=numbers, xlabel="Kill number", ylabel="Recovery time (ms)")
 
 
+def comparison_panel(axes, rows, title):
+    """Draws one group of bars for each row, with one bar for each system."""
+    position, ticks = 0, []
+    for systems in rows.values():
+        ticks.append(position + (len(systems) - 1) / 2)
+        for system, result in systems.items():
+            axes.barh(position, result["median"], height=0.85, label=system, **SYSTEMS[system])
+            axes.plot(result["range"], [position] * 2, color=GRAY, linewidth=1)
+            digits = 1 if result["median"] < 100 and result["median"] % 1 else 0
+            text = f"{result['median']:,.{digits}f}" + " †" * result.get("fell_behind", False)
+            end = result["range"][1], position
+            axes.annotate(text, end, (4, 0), textcoords="offset points", va="center", size=9)
+            position += 1
+        position += 0.8
+    axes.set_yticks(ticks, [name.replace(", ", ",\n", 1) for name in rows], size=10)
+    axes.set(xticks=[], ylim=(position - 1, -0.8))
+    axes.margins(x=0.2)
+    axes.spines.bottom.set_visible(False)
+    axes.set_title(title, loc="left", size=10, weight="bold")
+
+
+def comparison(results):
+    smaller = ["Latency in ms", "Failover in ms", "Memory per node in MiB"]
+    figure, panels = plt.subplot_mosaic(
+        [["Messages per second", group] for group in smaller],
+        figsize=(9, 6.5),
+        width_ratios=[3, 2],
+        height_ratios=[2, 1, 2],
+        layout="constrained",
+    )
+    for group, axes in panels.items():
+        better = "lower" if group in smaller else "higher"
+        comparison_panel(axes, results[group], f"{group}\n({better} is better)")
+    bars, systems = panels["Messages per second"].get_legend_handles_labels()
+    legend = dict(zip(systems, bars))
+    figure.legend(legend.values(), legend, loc="outside upper center", ncols=3, frameon=False)
+    return figure
+
+
+def save(figure, name):
+    path = IMAGES / f"benchmark-{name}.svg"
+    figure.savefig(path, transparent=True, metadata={"Date": None, "Creator": None})
+
+
 def main():
     results = tomllib.loads((HERE / "results.toml").read_text())
     plt.rcParams.update(STYLE)
     for draw in throughput, latency, failover:
         figure, axes = plt.subplots(figsize=(7.5, 3), layout="constrained")
         draw(axes, results[draw.__name__])
-        path = IMAGES / f"benchmark-{draw.__name__}.svg"
-        figure.savefig(path, transparent=True, metadata={"Date": None, "Creator": None})
+        save(figure, draw.__name__)
+    save(comparison(tomllib.loads((HERE / "comparison.toml").read_text())), "comparison")
 
 
 if __name__ == "__main__":
