@@ -166,7 +166,7 @@ fn samples(run: &RunResult) -> Vec<Sample<'_>> {
         }
     }
     if let Some(millis) = run.failover_ms {
-        add(FAILOVER, "Until all mailboxes accept", millis.round(), true);
+        add(FAILOVER, "After kill -9", millis.round(), true);
     }
     samples
 }
@@ -224,7 +224,7 @@ mod tests {
         let runs =
             [RunResult { failover_ms: Some(70.2), ..run("a", 1.0, 1.0) }, run("b", 1.0, 1.0)];
         let table = Report::from_runs(&runs).to_markdown();
-        assert!(table.contains("| Until all mailboxes accept | 70 | – |"), "{table}");
+        assert!(table.contains("| After kill -9 | 70 | – |"), "{table}");
     }
 
     #[test]

@@ -11,7 +11,9 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use futures_util::{FutureExt as _, StreamExt as _, future::try_join_all, poll};
+use futures_util::{
+    FutureExt as _, StreamExt as _, TryStreamExt as _, future::try_join_all, poll, stream,
+};
 use lapin::{
     BasicProperties, Channel, Connection, ConnectionProperties, Consumer,
     options::{
@@ -318,8 +320,12 @@ impl ConsumableCluster for RabbitMqCluster {
     ) -> Result<Consumers<Self::Connections>> {
         let mut connections = Vec::new();
         let mut tasks = JoinSet::new();
-        for mailbox in 0..mailboxes {
-            let connection = self.connect(mailbox as usize % NODES).await?;
+        let opened: Vec<Connection> = stream::iter(0..mailboxes)
+            .map(|mailbox| self.connect(mailbox as usize % NODES))
+            .buffered(CREATE_CONCURRENCY as usize)
+            .try_collect()
+            .await?;
+        for (mailbox, connection) in (0..).zip(opened) {
             let channel = connection.create_channel().await?;
             channel.basic_qos(PREFETCH, BasicQosOptions::default()).await?;
             let (name, tag) = (queue_name(mailbox).into(), "reader".into());
