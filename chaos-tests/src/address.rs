@@ -1,4 +1,4 @@
-//! The loopback addresses of a local cluster's nodes.
+//! The loopback addresses of a local cluster's nodes and clients.
 //!
 //! Node `i` listens on `127.20.0.i`, so traffic between two nodes can be distinguished from all
 //! other traffic. If links are proxied ([`crate::faults::LinkProxies`]), its peers reach it at
@@ -14,6 +14,11 @@ pub(crate) const MAX_NODES: u16 = MAX_INITIAL_NODES + 1;
 /// Returns the IP address that a node listens on.
 pub fn node_ip(id: u16) -> IpAddr {
     IpAddr::V4(Ipv4Addr::new(127, 20, 0, id as u8))
+}
+
+/// Returns a separate source address for each of about 2 million clients, from `127.32.0.1` up.
+pub(crate) fn client_ip(number: u32) -> IpAddr {
+    IpAddr::V4(Ipv4Addr::from_bits(Ipv4Addr::new(127, 32, 0, 1).to_bits() + number))
 }
 
 /// Returns the IP address of the proxy in front of a node.

@@ -51,6 +51,7 @@ pub(super) struct ClusterLayout {
     peer_network: PeerNetwork,
     client_protocol: ClientProtocol,
     mqtt_enabled: bool,
+    production_limits: bool,
     zones: u16,
     members: Vec<u16>,
     cluster_id: String,
@@ -82,6 +83,7 @@ impl ClusterLayout {
             peer_network,
             client_protocol,
             mqtt_enabled,
+            production_limits: options.production_limits,
             zones,
             members: (1..=nodes).collect(),
             cluster_id: String::new(),
@@ -201,6 +203,14 @@ impl ClusterLayout {
         self.dir.join(format!("node-{id}"))
     }
 
+    fn limits_section(&self) -> String {
+        if self.production_limits {
+            return String::new();
+        }
+        let overrides = LIMIT_OVERRIDES.map(|(key, value)| format!("{key} = {value}\n")).concat();
+        overrides + "shared-networks = [\"127.0.0.0/8\"]\n"
+    }
+
     fn write_config(&self, id: u16) -> Result<()> {
         let dir = self.node_dir(id);
         fs::create_dir_all(&dir)?;
@@ -241,9 +251,9 @@ impl ClusterLayout {
              private-key-file = {key:?}\nca-file = {ca:?}\n\n\
              {mesh_section}[client]\nlisten = \"{http}\"\nregistration = \"open\"\n{client_section}\n\
              [admin]\nlisten = \"{admin}\"\ntoken-file = {token:?}\n\n\
-             [limits]\n{limits}shared-networks = [\"127.0.0.0/8\"]\n\n\
+             [limits]\n{limits}\n\
              [shutdown]\ndeadline = \"10s\"\n",
-            limits = LIMIT_OVERRIDES.map(|(key, value)| format!("{key} = {value}\n")).concat(),
+            limits = self.limits_section(),
             data = dir.join("data"),
             cluster = self.cluster_id,
             members = members.join(", "),

@@ -277,7 +277,7 @@ impl LocalCluster {
 
     /// Returns the client endpoint of a node, including its TLS settings.
     pub(super) fn endpoint(&self, node: &ManifestNode) -> ClientEndpoint {
-        ClientEndpoint { addr: node.http, tls: self.security.clone() }
+        ClientEndpoint { addr: node.http, tls: self.security.clone(), source: None }
     }
 
     /// Returns the addresses and file locations of node `id`.

@@ -29,6 +29,9 @@ pub struct ClusterOptions {
     pub client_protocol: ClientProtocol,
     /// Whether local radios can connect over MQTT without a password.
     pub mqtt_enabled: bool,
+    /// Whether the default rate limits and quotas of `heliograph serve` apply. If they do, each
+    /// client needs its own source address.
+    pub production_limits: bool,
     /// The binary under test. Defaults to [`super::heliograph_binary`].
     pub binary: Option<PathBuf>,
     /// Environment variables that configure every node.
@@ -90,6 +93,7 @@ impl ClusterOptions {
             clocks: ClockMode::Real,
             client_protocol: ClientProtocol::Plain,
             mqtt_enabled: false,
+            production_limits: false,
             binary: None,
             settings: Vec::new(),
             ready_timeout: READY_TIMEOUT,

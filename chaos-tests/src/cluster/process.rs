@@ -22,6 +22,8 @@ pub struct ProcessUsage {
     pub cpu: Duration,
     /// Resident memory, in bytes.
     pub resident_bytes: u64,
+    /// The highest resident memory since the process started, in bytes.
+    pub peak_resident_bytes: u64,
     /// Anonymous resident memory (heap and stacks), in bytes.
     pub anonymous_bytes: u64,
     /// The number of threads.
@@ -200,6 +202,7 @@ fn parse_usage(stat: &str, status: &str) -> Option<ProcessUsage> {
     Some(ProcessUsage {
         cpu: Duration::from_millis(millis),
         resident_bytes: status_field("VmRSS:")? * 1024,
+        peak_resident_bytes: status_field("VmHWM:")? * 1024,
         anonymous_bytes: status_field("RssAnon:")? * 1024,
         threads: status_field("Threads:")?,
         open_fds: 0,
@@ -257,11 +260,11 @@ mod tests {
     #[test]
     fn usage_is_parsed_from_procfs() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194560 1 2 3 4 150 50 0 0 20 0 1 0 1 1 1";
-        let status = "Name:\tx\nVmRSS:\t  2048 kB\nRssAnon:\t 1024 kB\nThreads:\t7\n";
+        let status = "VmHWM:\t 4096 kB\nVmRSS:\t  2048 kB\nRssAnon:\t 1024 kB\nThreads:\t7\n";
         let usage = parse_usage(stat, status).unwrap();
         assert_eq!(usage.cpu.as_millis() as u64, 200_000 / rustix::param::clock_ticks_per_second());
         assert_eq!((usage.resident_bytes, usage.anonymous_bytes), (2 << 20, 1 << 20));
-        assert_eq!(usage.threads, 7);
+        assert_eq!((usage.peak_resident_bytes, usage.threads), (4 << 20, 7));
         let current = process_usage(std::process::id()).unwrap();
         assert!(current.resident_bytes > 0 && current.open_fds > 0);
         assert_eq!(parse_usage("nonsense", status), None);

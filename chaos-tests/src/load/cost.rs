@@ -60,8 +60,14 @@ impl MetricsSnapshot {
 
     /// Returns the cost of the messages between this snapshot and the later snapshot `now`.
     pub(super) fn cost_until(&self, now: &Self) -> MessageCost {
+        let accepted = "heliograph_cluster_messages_accepted_total";
+        self.cost_of(now.sum(accepted) - self.sum(accepted), now)
+    }
+
+    /// Divides the work between this snapshot and the later snapshot `now` by `messages`.
+    pub(super) fn cost_of(&self, messages: f64, now: &Self) -> MessageCost {
         let increase = |name| now.sum(name) - self.sum(name);
-        let messages = increase("heliograph_cluster_messages_accepted_total").max(1.0);
+        let messages = messages.max(1.0);
         MessageCost {
             proposals: increase("heliograph_cluster_entry_commands_sum") / messages,
             entries: increase("heliograph_cluster_entry_commands_count") / messages,

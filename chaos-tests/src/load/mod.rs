@@ -7,6 +7,9 @@
 //! * [`benchmarks::idle_overhead`] measures the effect of idle connections on throughput.
 //! * [`benchmarks::idle_cpu`] measures the CPU usage of an idle cluster.
 //! * [`benchmarks::stored_messages`] measures the effect of a backlog on memory and throughput.
+//! * [`benchmarks::backlog`] fills and drains a backlog that is larger than the nodes' memory.
+//! * [`benchmarks::phones`] measures short REST sessions over TLS, with production limits.
+//! * [`benchmarks::reconnect_storm`] connects many devices at once after a node is killed.
 //! * [`benchmarks::entities`] compares entities with messages in write rate, memory and startup
 //!   time.
 //! * [`benchmarks::mosaic_records`] measures Mosaic record submissions and queries.
@@ -27,6 +30,7 @@ pub mod host;
 pub mod leadership;
 mod plot;
 mod process_stats;
+pub mod progress;
 pub mod report;
 pub mod suite;
 pub mod target;

@@ -92,7 +92,7 @@ pub struct TargetCluster {
     nodes: Vec<ManifestNode>,
     endpoints: Vec<ClientEndpoint>,
     /// The cluster, if the benchmark started it. Held so that it runs until the benchmark ends.
-    _cluster: Option<LocalCluster>,
+    cluster: Option<LocalCluster>,
 }
 
 /// The resource usage of the load generator and of all nodes at the start of a measurement. It is
@@ -114,7 +114,7 @@ impl TargetCluster {
         let nodes = read_manifest(&path)?
             .context("cannot find cluster.json: is `heliograph dev` running in that directory?")?;
         let endpoints = nodes.iter().map(|node| ClientEndpoint::plain(node.http)).collect();
-        Ok(Self { nodes, endpoints, _cluster: None })
+        Ok(Self { nodes, endpoints, cluster: None })
     }
 
     /// Starts a new cluster and waits until it is healthy and balanced.
@@ -132,8 +132,16 @@ impl TargetCluster {
         Ok(Self {
             nodes: cluster.nodes().to_vec(),
             endpoints: cluster.endpoints(),
-            _cluster: Some(cluster),
+            cluster: Some(cluster),
         })
+    }
+
+    /// Kills the node with the highest id. Later measurements leave that node out.
+    pub(super) async fn kill_last_node(&mut self) -> Result<()> {
+        let cluster = self.cluster.as_mut().context("the benchmark did not start this cluster")?;
+        let node = self.nodes.pop().context("the cluster has no nodes")?;
+        self.endpoints.pop();
+        cluster.kill(&[node.id]).await
     }
 
     /// Returns the client endpoint of each node.
@@ -192,6 +200,12 @@ impl TargetCluster {
     /// meaningful.
     pub(super) fn current_stats(&self) -> Result<Vec<ProcessStats>> {
         Ok(self.stats_since(&self.usage_snapshot()?)?.1)
+    }
+
+    /// Returns the highest resident memory that any node has had since it started, in MiB.
+    pub(super) fn peak_resident_mib(&self) -> Result<u64> {
+        let peaks = self.usage_snapshot()?.nodes.into_iter().map(|node| node.peak_resident_bytes);
+        Ok(peaks.max().unwrap_or(0) >> 20)
     }
 
     /// Waits until the nodes have finished their background work, for at most

@@ -200,6 +200,7 @@ fn cluster_options(config: &RunConfig) -> ClusterOptions {
         settings,
         client_protocol: ClientProtocol::Plain,
         mqtt_enabled: true,
+        production_limits: false,
         ready_timeout: match config.stop_condition {
             StopCondition::Completed => READY_TIMEOUT,
             StopCondition::FirstViolation => FAIL_FAST_READY_TIMEOUT,

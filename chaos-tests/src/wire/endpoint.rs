@@ -1,8 +1,12 @@
 //! The address and TLS settings of a node's client port.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
 use super::{DialOptions, RestClient, TlsMode};
+use crate::address::client_ip;
 
 /// The address and TLS settings of a node's client port.
 #[derive(Clone, Debug)]
@@ -11,22 +15,34 @@ pub struct ClientEndpoint {
     pub addr: SocketAddr,
     /// The TLS settings for connecting to the port.
     pub tls: TlsMode,
+    /// The source address of connections, or `None` for the default.
+    pub source: Option<IpAddr>,
 }
 
 impl ClientEndpoint {
     /// Creates an endpoint without TLS.
     pub fn plain(addr: SocketAddr) -> Self {
-        Self { addr, tls: TlsMode::Plain }
+        Self { addr, tls: TlsMode::Plain, source: None }
+    }
+
+    /// Spreads `count` clients over `nodes`, and returns the endpoint of each client. Like a real
+    /// device, each client has its own source address and its own TLS session cache.
+    pub(crate) fn per_client(nodes: &[Self], count: u32) -> Vec<Self> {
+        let endpoint = |(number, node): (u32, &Self)| Self {
+            addr: node.addr,
+            tls: node.tls.with_new_session_cache(),
+            source: Some(client_ip(number)),
+        };
+        (0..count).zip(nodes.iter().cycle()).map(endpoint).collect()
     }
 
     /// Returns a REST client for this endpoint, authenticated with `api_key` if given.
     pub fn rest_client(&self, api_key: Option<&str>) -> RestClient {
-        RestClient::new(self.addr, api_key).with_tls(self.tls.clone())
+        RestClient::new(self.addr, api_key).with_tls(self.tls.clone()).with_source(self.source)
     }
 
-    /// Returns the options for opening a WebSocket to this endpoint from the default source
-    /// address.
+    /// Returns the options for opening a WebSocket to this endpoint.
     pub fn dial_options(&self, timeout: Duration) -> DialOptions {
-        DialOptions { tls: self.tls.clone(), ..DialOptions::new(self.addr, timeout) }
+        DialOptions { node: self.addr, source: self.source, tls: self.tls.clone(), timeout }
     }
 }

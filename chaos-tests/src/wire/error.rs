@@ -35,6 +35,18 @@ pub enum WireError {
     InvalidJson(#[source] serde_json::Error),
 }
 
+impl WireError {
+    /// Returns a short text under which equal failures can be counted, such as `429 rate_limited`.
+    pub fn label(&self) -> String {
+        match self {
+            Self::UnexpectedResponse { status, body } => {
+                format!("{status} {}", body["code"].as_str().unwrap_or("unknown"))
+            }
+            other => other.to_string(),
+        }
+    }
+}
+
 impl From<tokio_tungstenite::tungstenite::Error> for WireError {
     fn from(error: tokio_tungstenite::tungstenite::Error) -> Self {
         use tokio_tungstenite::tungstenite::Error;

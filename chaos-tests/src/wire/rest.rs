@@ -1,6 +1,9 @@
 //! A REST client that uses a single keep-alive connection.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
@@ -30,6 +33,14 @@ pub struct RawResponse {
 }
 
 impl RawResponse {
+    /// Returns the response if its status is in the range 200 to 299.
+    ///
+    /// # Errors
+    /// Returns [`WireError::UnexpectedResponse`] for any other status.
+    pub fn success(self) -> Result<Self, WireError> {
+        if self.status.is_success() { Ok(self) } else { Err(self.parse()?.into_error()) }
+    }
+
     /// Parses the body according to its content type.
     ///
     /// # Errors
@@ -77,6 +88,7 @@ impl JsonResponse {
 pub struct RestClient {
     node: SocketAddr,
     tls: TlsMode,
+    source: Option<IpAddr>,
     api_key: Option<String>,
     connection: Option<http1::SendRequest<Full<Bytes>>>,
     /// The difference in seconds between the node's clock and the local clock. It is updated
@@ -90,6 +102,7 @@ impl RestClient {
         Self {
             node,
             tls: TlsMode::Plain,
+            source: None,
             api_key: api_key.map(str::to_owned),
             connection: None,
             clock_offset: 0,
@@ -99,6 +112,11 @@ impl RestClient {
     /// Sets the client's TLS settings.
     pub fn with_tls(self, tls: TlsMode) -> Self {
         Self { tls, ..self }
+    }
+
+    /// Sets the source address of the client's connections.
+    pub(super) fn with_source(self, source: Option<IpAddr>) -> Self {
+        Self { source, ..self }
     }
 
     /// Changes the API key for later requests, and keeps the connection.
@@ -157,7 +175,7 @@ impl RestClient {
         request_timeout: Duration,
     ) -> Result<Response<Incoming>, WireError> {
         let exchange = async {
-            let mut connection = connect(self.node, &self.tls).await?;
+            let mut connection = connect(self.node, self.source, &self.tls).await?;
             let request = self.build_request(Method::GET, path, None);
             connection.send_request(request).await.map_err(WireError::Http)
         };
@@ -222,7 +240,7 @@ impl RestClient {
         let mut connection = self.connection.take();
         let exchange = async {
             if connection.as_ref().is_none_or(http1::SendRequest::is_closed) {
-                connection = Some(connect(self.node, &self.tls).await?);
+                connection = Some(connect(self.node, self.source, &self.tls).await?);
             }
             let connection = connection.as_mut().expect("the connection was just opened");
             // This wait fails if the server closed the connection while it was idle. In that case,
@@ -285,9 +303,10 @@ fn is_json(value: &header::HeaderValue) -> bool {
 
 async fn connect(
     node: SocketAddr,
+    source: Option<IpAddr>,
     tls: &TlsMode,
 ) -> Result<http1::SendRequest<Full<Bytes>>, WireError> {
-    let stream = tls.connect(node, None).await.map_err(WireError::NotConnected)?;
+    let stream = tls.connect(node, source).await.map_err(WireError::NotConnected)?;
     let (sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(WireError::Http)?;
     // Spawn the task that drives the HTTP connection. It ends when `sender` is dropped or the

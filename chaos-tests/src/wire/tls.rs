@@ -14,10 +14,15 @@ use tokio_rustls::{
     TlsConnector,
     rustls::{
         ClientConfig, RootCertStore,
+        client::Resumption,
         crypto::ring,
         pki_types::{CertificateDer, ServerName, pem::PemObject as _},
     },
 };
+
+/// The size of one client's TLS session cache. rustls reserves 8 sessions for each server and keeps
+/// one such slot free, so this size is enough for 3 servers.
+const CACHED_SESSIONS: usize = 32;
 
 /// The TLS settings for connecting to a client port.
 #[derive(Clone)]
@@ -53,6 +58,14 @@ impl TlsMode {
             .with_root_certificates(roots)
             .with_no_client_auth();
         Ok(Self::Tls(TlsConnector::from(Arc::new(config))))
+    }
+
+    /// Returns the same settings for a client that cannot resume the TLS sessions of other clients.
+    pub(super) fn with_new_session_cache(&self) -> Self {
+        let Self::Tls(connector) = self else { return Self::Plain };
+        let mut config = ClientConfig::clone(connector.config());
+        config.resumption = Resumption::in_memory_sessions(CACHED_SESSIONS);
+        Self::Tls(TlsConnector::from(Arc::new(config)))
     }
 
     /// Connects to `node`, binding to the `source` address if one is given.

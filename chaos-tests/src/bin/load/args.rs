@@ -6,7 +6,9 @@ use clap::{Args, Parser, Subcommand, value_parser};
 use heliograph_chaos_tests::{
     cluster::ClientProtocol,
     load::{
-        benchmarks::{closed_loop, cold_start, failover, rate_sweep},
+        benchmarks::{
+            backlog, closed_loop, cold_start, failover, phones, rate_sweep, reconnect_storm,
+        },
         generator::{
             idle_clients::{ClientKind, Distribution},
             traffic,
@@ -134,6 +136,14 @@ pub(crate) enum Command {
         #[command(flatten)]
         kill: FailoverFlags,
     },
+    /// Measure short REST sessions of phones that are mostly offline, over TLS and with the default
+    /// rate limits and quotas
+    Phones(phones::Params),
+    /// Kill a node, then connect many devices with a backlog at once over TLS, while other clients
+    /// keep sending
+    Storm(reconnect_storm::Params),
+    /// Fill and drain a backlog that is several times larger than a node's memory limit
+    Backlog(backlog::Params),
     /// Measure how a large backlog of undelivered messages affects memory use and throughput,
     /// compared with a small backlog
     Stored {

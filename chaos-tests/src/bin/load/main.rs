@@ -10,9 +10,9 @@ use heliograph_chaos_tests::{
     fd_limit,
     load::{
         benchmarks::{
-            calls, closed_loop, cold_start, cpu_stalls, entities, failover, file_transfer, fsync,
-            idle_cpu, idle_memory, idle_overhead, mosaic_records, open_loop, rate_sweep,
-            stored_messages,
+            backlog, calls, closed_loop, cold_start, cpu_stalls, entities, failover, file_transfer,
+            fsync, idle_cpu, idle_memory, idle_overhead, mosaic_records, open_loop, phones,
+            rate_sweep, reconnect_storm, stored_messages,
         },
         generator::idle_clients::IdleClients,
         suite,
@@ -50,6 +50,9 @@ async fn run(cli: Cli) -> Result<String> {
             to_pretty_json(&cold_start::run(&spec, cold.into_params()).await?)
         }
         Command::Kill { kill } => to_pretty_json(&failover::run(&spec, kill.into_params()).await?),
+        Command::Phones(params) => to_pretty_json(&phones::run(&spec, params).await?),
+        Command::Storm(params) => to_pretty_json(&reconnect_storm::run(&spec, params).await?),
+        Command::Backlog(params) => to_pretty_json(&backlog::run(&spec, params).await?),
         Command::Entities { concurrency, seconds, stored_count, starts } => {
             let (warm_up, duration) = (Duration::from_secs(3), Duration::from_secs(seconds));
             let params = entities::Params { concurrency, warm_up, duration, stored_count, starts };
@@ -129,6 +132,9 @@ async fn run_on_target(cli: Cli) -> Result<String> {
         | Command::Stalls { .. }
         | Command::Cold { .. }
         | Command::Kill { .. }
+        | Command::Phones(_)
+        | Command::Storm(_)
+        | Command::Backlog(_)
         | Command::Entities { .. }
         | Command::Records { .. }
         | Command::Suite(_) => {

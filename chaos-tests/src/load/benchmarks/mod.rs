@@ -1,5 +1,6 @@
 //! The individual benchmarks of the `load` program, one per module.
 
+pub mod backlog;
 pub mod calls;
 pub mod closed_loop;
 pub mod cold_start;
@@ -13,5 +14,7 @@ pub mod idle_memory;
 pub mod idle_overhead;
 pub mod mosaic_records;
 pub mod open_loop;
+pub mod phones;
 pub mod rate_sweep;
+pub mod reconnect_storm;
 pub mod stored_messages;

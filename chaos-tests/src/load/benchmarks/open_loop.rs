@@ -8,7 +8,11 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use rustix::event::{Timespec, poll};
-use tokio::{task::JoinSet, time::timeout};
+use tokio::{
+    task::{JoinHandle, JoinSet},
+    time::timeout,
+};
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::closed_loop::post_message;
 use crate::{
@@ -23,7 +27,7 @@ use crate::{
         target::TargetCluster,
         window::measure_window,
     },
-    wire::{RestClient, WsClient, WsReader},
+    wire::{ClientEndpoint, RestClient, WsClient, WsReader},
 };
 
 /// Maximum time to wait for responses after the last message is sent.
@@ -56,51 +60,10 @@ pub struct RateNotSustained;
 /// Returns [`RateNotSustained`] if the senders fall too far behind. Also fails if a connection
 /// breaks or an accepted message is never delivered.
 pub async fn run(target: &TargetCluster, params: Params) -> Result<LoadReport> {
-    ensure!(params.rate > 0, "the rate must be positive");
-    let rest_connections = (params.rate / RATE_PER_REST_CONNECTION).clamp(1, MAX_REST_CONNECTIONS);
-    let mut fleet =
-        Fleet::connect(target.endpoints(), DEFAULT_SENDERS, rest_connections, &params.traffic)
-            .await?;
-    let counters = fleet.counters.clone();
-    let mut queues = Vec::new();
-    let mut senders = JoinSet::new();
-    for connection in std::mem::take(&mut fleet.connections) {
-        let queue = Arc::new(SendQueue::default());
-        let connections = match connection {
-            SenderConnection::Ws(socket) => {
-                senders.spawn(run_ws_sender(*socket, queue.clone(), counters.clone()));
-                1
-            }
-            SenderConnection::Rest(rest_connections) => {
-                let connections = rest_connections.len();
-                for rest in rest_connections {
-                    senders.spawn(run_rest_sender(rest, queue.clone(), counters.clone()));
-                }
-                connections
-            }
-        };
-        queues.push((queue, connections));
-    }
-    let pacer = Pacer {
-        rate: params.rate,
-        counters: counters.clone(),
-        mailboxes: fleet.mailboxes.clone(),
-        content: fleet.content.clone(),
-        queues,
-    };
-    let pacer = tokio::task::spawn_blocking(move || pacer.run());
+    let senders = OpenLoop::start(target.endpoints(), params).await?;
+    let counters = senders.counters();
     let window = measure_window(target, &counters).await?;
-    pacer.await??;
-    let senders_done = async {
-        while let Some(result) = senders.join_next().await {
-            result.context("a sender task failed")??;
-        }
-        Ok::<_, anyhow::Error>(())
-    };
-    timeout(FINAL_RESPONSE_TIMEOUT, senders_done)
-        .await
-        .context("timed out waiting for the final responses")??;
-    let drain_time = fleet.drain().await?;
+    let drain_time = senders.finish().await?;
     let profile = LoadProfile {
         mode: LoadModel::Open,
         load: params.rate,
@@ -110,10 +73,84 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<LoadReport> {
     Ok(LoadReport::new(&profile, &counters, window, drain_time))
 }
 
+/// Senders that send at a fixed rate in the background, and their recipients.
+pub(super) struct OpenLoop {
+    fleet: Fleet,
+    senders: JoinSet<Result<()>>,
+    pacer: JoinHandle<Result<()>>,
+    /// Stops the pacer's thread when dropped.
+    stop: DropGuard,
+}
+
+impl OpenLoop {
+    /// Connects the devices and starts to send, for at most the duration in `params`.
+    pub(super) async fn start(endpoints: &[ClientEndpoint], params: Params) -> Result<Self> {
+        ensure!(params.rate > 0, "the rate must be positive");
+        let rest_connections =
+            (params.rate / RATE_PER_REST_CONNECTION).clamp(1, MAX_REST_CONNECTIONS);
+        let mut fleet =
+            Fleet::connect(endpoints, DEFAULT_SENDERS, rest_connections, &params.traffic).await?;
+        let counters = fleet.counters.clone();
+        let mut queues = Vec::new();
+        let mut senders = JoinSet::new();
+        for connection in std::mem::take(&mut fleet.connections) {
+            let queue = Arc::new(SendQueue::default());
+            let connections = match connection {
+                SenderConnection::Ws(socket) => {
+                    senders.spawn(run_ws_sender(*socket, queue.clone(), counters.clone()));
+                    1
+                }
+                SenderConnection::Rest(rest_connections) => {
+                    let connections = rest_connections.len();
+                    for rest in rest_connections {
+                        senders.spawn(run_rest_sender(rest, queue.clone(), counters.clone()));
+                    }
+                    connections
+                }
+            };
+            queues.push((queue, connections));
+        }
+        let stop = CancellationToken::new();
+        let pacer = Pacer {
+            rate: params.rate,
+            stop: stop.clone(),
+            counters,
+            mailboxes: fleet.mailboxes.clone(),
+            content: fleet.content.clone(),
+            queues,
+        };
+        let pacer = tokio::task::spawn_blocking(move || pacer.run());
+        Ok(Self { fleet, senders, pacer, stop: stop.drop_guard() })
+    }
+
+    pub(super) fn counters(&self) -> Arc<Counters> {
+        self.fleet.counters.clone()
+    }
+
+    /// Stops sending, and waits until all accepted messages are delivered and acknowledged. Returns
+    /// the time from the last response until then.
+    pub(super) async fn finish(self) -> Result<Duration> {
+        let Self { fleet, mut senders, pacer, stop } = self;
+        drop(stop);
+        pacer.await??;
+        let senders_done = async {
+            while let Some(result) = senders.join_next().await {
+                result.context("a sender task failed")??;
+            }
+            Ok::<_, anyhow::Error>(())
+        };
+        timeout(FINAL_RESPONSE_TIMEOUT, senders_done)
+            .await
+            .context("timed out waiting for the final responses")??;
+        fleet.drain().await
+    }
+}
+
 /// Queues each message at its scheduled send time. This runs on a dedicated thread instead of
 /// Tokio's timer, because that timer's 1 ms resolution would dominate the measured latency.
 struct Pacer {
     rate: u32,
+    stop: CancellationToken,
     counters: Arc<Counters>,
     mailboxes: Arc<Vec<String>>,
     content: Arc<str>,
@@ -134,7 +171,7 @@ impl Pacer {
     fn pace(&self) -> Result<()> {
         for number in 0u64.. {
             let send_at = Duration::from_nanos(number * 1_000_000_000 / u64::from(self.rate));
-            if send_at >= self.counters.measure_until {
+            if send_at >= self.counters.measure_until || self.stop.is_cancelled() {
                 break;
             }
             let wait = send_at.saturating_sub(self.counters.started.elapsed());

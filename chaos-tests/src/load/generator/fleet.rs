@@ -160,13 +160,19 @@ impl Fleet {
             }
             sleep(POLL_INTERVAL).await;
         }
-        stream::iter(self.owners)
-            .map(|(owner, endpoint)| async move { wait_until_empty(&owner, &endpoint, started).await })
-            .buffer_unordered(SETUP_CONCURRENCY)
-            .try_collect::<Vec<()>>()
-            .await?;
+        wait_until_all_empty(self.owners).await?;
         Ok(started.elapsed())
     }
+}
+
+/// Waits until the mailbox of each device is empty.
+pub(crate) async fn wait_until_all_empty(owners: Vec<(Device, ClientEndpoint)>) -> Result<()> {
+    let started = Instant::now();
+    stream::iter(owners)
+        .map(|(owner, endpoint)| async move { wait_until_empty(&owner, &endpoint, started).await })
+        .buffer_unordered(SETUP_CONCURRENCY)
+        .try_collect()
+        .await
 }
 
 /// Waits until a mailbox is empty.

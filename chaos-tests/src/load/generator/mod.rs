@@ -3,10 +3,11 @@
 
 pub(crate) mod backoff;
 pub(crate) mod counters;
+pub(crate) mod drain;
 pub mod fleet;
 pub mod idle_clients;
 pub(crate) mod prefill;
-mod recipient;
+pub(crate) mod recipient;
 pub(crate) mod send_queue;
 pub mod traffic;
 pub(crate) mod web_users;

@@ -1,4 +1,6 @@
-//! Builds a backlog by sending messages to devices that never read them.
+//! Builds a backlog by sending messages to devices that are offline.
+
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use tokio::{task::JoinSet, time::sleep};
@@ -9,9 +11,12 @@ use super::{
     fleet::{REQUEST_TIMEOUT, connect_sockets, random_content},
     traffic::DEFAULT_SENDERS,
 };
-use crate::wire::{
-    ClientEndpoint, WsClient,
-    registration::{register_devices, register_named_devices},
+use crate::{
+    load::progress::{PhaseReport, Progress},
+    wire::{
+        ClientEndpoint, Device, WsClient,
+        registration::{register_devices, register_named_devices},
+    },
 };
 
 /// The maximum number of messages per connection that wait for a response while the mailboxes are
@@ -36,33 +41,52 @@ pub(crate) struct Prefill {
 }
 
 impl Prefill {
-    /// Fills the mailboxes by sending the messages numbered `from` and higher, and waits until the
-    /// relay has accepted all of them.
+    /// Registers the recipients and stores the messages numbered `from` and higher.
     pub(crate) async fn run(&self, endpoints: &[ClientEndpoint], from: u64) -> Result<()> {
-        // Register the recipients first, because the mailbox of an unregistered device has only a
-        // small quota.
+        self.register(endpoints, from).await?;
+        self.fill(endpoints, from).await.map(drop)
+    }
+
+    /// Registers the recipients that have no message with a number below `from`. Call this before
+    /// [`Self::fill`], because the mailbox of an unregistered device has only a small quota.
+    pub(crate) async fn register(
+        &self,
+        endpoints: &[ClientEndpoint],
+        from: u64,
+    ) -> Result<Vec<Device>> {
         let mailboxes_used =
             |messages| u32::try_from(messages).unwrap_or(u32::MAX).min(self.mailboxes);
-        register_named_devices(
-            endpoints,
-            &recipient_prefix(),
-            mailboxes_used(from)..mailboxes_used(self.messages),
-        )
-        .await?;
+        let numbers = mailboxes_used(from)..mailboxes_used(self.messages);
+        register_named_devices(endpoints, &recipient_prefix(), numbers).await
+    }
+
+    /// Fills the mailboxes by sending the messages numbered `from` and higher, and waits until the
+    /// relay has accepted all of them.
+    pub(crate) async fn fill(
+        &self,
+        endpoints: &[ClientEndpoint],
+        from: u64,
+    ) -> Result<PhaseReport> {
         let senders = register_devices(endpoints, "fill-from", DEFAULT_SENDERS).await?;
         let dial = |index: usize| endpoints[index % endpoints.len()].dial_options(REQUEST_TIMEOUT);
         let dials =
             senders.into_iter().enumerate().map(|(index, device)| (dial(index), device)).collect();
         let content = random_content(self.content_bytes);
         let mut tasks = JoinSet::new();
-        for (number, socket) in (0..).zip(connect_sockets(dials).await?) {
+        let sockets = connect_sockets(dials).await?;
+        let progress = Progress::start("messages stored", self.messages.saturating_sub(from));
+        for (number, socket) in (0..).zip(sockets) {
             let numbers = (from + number..self.messages).step_by(DEFAULT_SENDERS as usize);
-            tasks.spawn(send_messages(socket, self.mailboxes, content.clone(), numbers));
+            let (content, progress) = (content.clone(), progress.clone());
+            tasks.spawn(send_messages(socket, self.mailboxes, content, numbers, progress));
         }
-        while let Some(result) = tasks.join_next().await {
-            result.context("a sender task failed")??;
-        }
-        Ok(())
+        Ok(progress.join(tasks).await?.0)
+    }
+
+    /// Returns the ids of the messages for the recipient with this number.
+    pub(super) fn message_ids(&self, recipient: u64) -> impl Iterator<Item = String> {
+        let numbers = (recipient..self.messages).step_by(self.mailboxes as usize);
+        numbers.map(|number| format!("{MESSAGE_ID_PREFIX}{number}"))
     }
 }
 
@@ -77,6 +101,7 @@ async fn send_messages(
     mailboxes: u32,
     content: String,
     numbers: impl Iterator<Item = u64>,
+    progress: Arc<Progress>,
 ) -> Result<()> {
     let prefix = recipient_prefix();
     let frame = |number: u64| {
@@ -95,7 +120,7 @@ async fn send_messages(
         if in_flight == 0 {
             return Ok(());
         }
-        match read_rejection(&mut socket).await? {
+        match read_rejection(&mut socket, &progress).await? {
             None => in_flight -= 1,
             // Resend the rejected message. Rejections can occur while Raft leaders are still
             // changing. The retry uses the same message id, so it cannot create a duplicate.
@@ -112,14 +137,16 @@ async fn send_messages(
     }
 }
 
-/// Reads the response to one sent message. Returns the message's number if it was rejected, or
-/// `None` if it was accepted.
-async fn read_rejection(socket: &mut WsClient) -> Result<Option<u64>> {
+/// Reads and counts the response to one sent message. Returns the message's number if it was
+/// rejected, or `None` if it was accepted.
+async fn read_rejection(socket: &mut WsClient, progress: &Progress) -> Result<Option<u64>> {
     let text = socket.next_text().await?;
     let frame = parse_summary(&text)?;
     if frame.kind == "accepted" {
+        progress.advance();
         return Ok(None);
     }
+    progress.record_error(frame.code.as_deref().unwrap_or_default());
     let id = frame.message_id.as_deref().and_then(|id| id.strip_prefix(MESSAGE_ID_PREFIX));
     let number = id.and_then(|number| number.parse().ok());
     number.map(Some).with_context(|| format!("unexpected response to a send: {text}"))

@@ -1,10 +1,9 @@
 //! Recipients that read and acknowledge messages automatically, over WebSocket or REST.
 
-use std::{fmt::Write as _, sync::Arc, time::Duration};
+use std::{fmt::Write as _, ops::ControlFlow, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, bail};
 use futures_util::FutureExt as _;
-use hyper::StatusCode;
 
 use super::counters::{Counters, FrameSummary, parse_summary};
 use crate::wire::{RestClient, WsClient};
@@ -19,11 +18,23 @@ const POLL_WAIT_SECONDS: u64 = 30;
 /// The timeout of one request. It exceeds the long-poll wait time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Receives messages over a WebSocket. Acknowledges them when no more are available or when a batch
-/// is full.
+/// Receives messages over a WebSocket until the connection fails.
 pub(crate) async fn run_ws(mut socket: WsClient, counters: Arc<Counters>) -> Result<()> {
-    let mut acks = AckBatch::for_ws();
     let mut expected_seq = 1;
+    let record = |id: &str, seq| {
+        expected_seq = counters.record_delivered(id, seq, expected_seq);
+        ControlFlow::Continue(())
+    };
+    receive_ws(&mut socket, record).await
+}
+
+/// Passes the id and sequence number of each received message to `on_message`, until that function
+/// breaks. Acknowledges the messages when no more are available or when a batch is full.
+pub(crate) async fn receive_ws(
+    socket: &mut WsClient,
+    mut on_message: impl FnMut(&str, u64) -> ControlFlow<()>,
+) -> Result<()> {
+    let mut acks = AckBatch::for_ws();
     loop {
         let is_full = acks.count == MAX_ACK_BATCH;
         let ready = if is_full { None } else { socket.next_text().now_or_never() };
@@ -36,17 +47,17 @@ pub(crate) async fn run_ws(mut socket: WsClient, counters: Arc<Counters>) -> Res
             }
         };
         let frame = parse_summary(&text)?;
-        match (&*frame.kind, frame.message_id) {
-            ("message", Some(id)) => {
-                expected_seq = counters.record_delivered(&id, frame.seq, expected_seq);
-                acks.add(&id);
-            }
-            _ => bail!("a recipient received an unexpected frame: {text}"),
+        let ("message", Some(id)) = (&*frame.kind, frame.message_id) else {
+            bail!("a recipient received an unexpected frame: {text}");
+        };
+        acks.add(&id);
+        if on_message(&id, frame.seq).is_break() {
+            return Ok(socket.send_text(acks.take()).await?);
         }
     }
 }
 
-/// Long-polls for messages over REST, and acknowledges each response's messages in one request.
+/// Long-polls for messages over REST until a request fails.
 pub(crate) async fn run_rest(
     mut rest: RestClient,
     device: String,
@@ -55,29 +66,35 @@ pub(crate) async fn run_rest(
     let path = format!(
         "/api/v1/messages/receive/{device}?limit={MAX_POLL_MESSAGES}&wait={POLL_WAIT_SECONDS}"
     );
-    let mut acks = AckBatch::for_rest();
     let mut expected_seq = 1;
     loop {
-        let response =
-            rest.get_raw(&path, REQUEST_TIMEOUT).await.context("a recipient's poll failed")?;
-        if response.status != StatusCode::OK {
-            return Err(response.parse()?.into_error()).context("a recipient's poll was rejected");
-        }
-        let messages: Vec<FrameSummary<'_>> = serde_json::from_slice(&response.bytes)?;
-        for message in &messages {
-            let id = message.message_id.as_deref().context("a received message has no id")?;
-            expected_seq = counters.record_delivered(id, message.seq, expected_seq);
-            acks.add(id);
-        }
-        if messages.is_empty() {
-            continue;
-        }
-        let body = acks.take();
-        let response = rest.post_raw("/api/v1/messages/acknowledge", body, REQUEST_TIMEOUT).await?;
-        if response.status != StatusCode::OK {
-            return Err(response.parse()?.into_error()).context("an acknowledgement was rejected");
-        }
+        let record =
+            |id: &str, seq| expected_seq = counters.record_delivered(id, seq, expected_seq);
+        receive_rest(&mut rest, &path, record).await.context("a recipient's request failed")?;
     }
+}
+
+/// Polls `path` once, passes the id and sequence number of each message to `on_message`, and
+/// acknowledges all of the messages in one request. Returns the number of messages.
+pub(crate) async fn receive_rest(
+    rest: &mut RestClient,
+    path: &str,
+    mut on_message: impl FnMut(&str, u64),
+) -> Result<usize> {
+    let response = rest.get_raw(path, REQUEST_TIMEOUT).await?.success()?;
+    let messages: Vec<FrameSummary<'_>> = serde_json::from_slice(&response.bytes)?;
+    let mut acks = AckBatch::for_rest();
+    for message in &messages {
+        let id = message.message_id.as_deref().context("a received message has no id")?;
+        on_message(id, message.seq);
+        acks.add(id);
+    }
+    if !messages.is_empty() {
+        rest.post_raw("/api/v1/messages/acknowledge", acks.take(), REQUEST_TIMEOUT)
+            .await?
+            .success()?;
+    }
+    Ok(messages.len())
 }
 
 /// Builds the JSON of an acknowledgement incrementally. The run's message ids need no escaping.
