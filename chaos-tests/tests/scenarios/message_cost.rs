@@ -9,11 +9,19 @@ use anyhow::{Result, ensure};
 use heliograph_chaos_tests::{
     cluster::ClientProtocol,
     load::{
-        benchmarks::closed_loop,
+        benchmarks::{backlog, closed_loop, phones, reconnect_storm},
         cost::MessageCost,
         generator::traffic::{ClientTransport, TrafficConfig},
         target::{ClusterSpec, TargetCluster},
     },
+};
+
+const CLUSTER: ClusterSpec = ClusterSpec {
+    nodes: 3,
+    shards: 3,
+    client: ClientProtocol::Plain,
+    radios: false,
+    link_delay_ms: 0,
 };
 
 const fn limit(proposals: f64, entries: f64, rpcs: f64, log_bytes: f64) -> MessageCost {
@@ -31,25 +39,57 @@ const WORKLOADS: [(ClientTransport, u32, u32, MessageCost); 5] = [
 
 #[tokio::test(flavor = "multi_thread")]
 async fn work_per_message_stays_within_limits() -> Result<()> {
-    let client = ClientProtocol::Plain;
-    let spec = ClusterSpec { nodes: 3, shards: 3, client, radios: false, link_delay_ms: 0 };
-    let target = TargetCluster::start(&spec).await?;
+    let target = TargetCluster::start(&CLUSTER).await?;
     for (transport, mailboxes, in_flight, limit) in WORKLOADS {
         let (warm_up, duration) = (Duration::from_secs(1), Duration::from_secs(2));
         let traffic = TrafficConfig { transport, mailboxes, content_bytes: 256, warm_up, duration };
         let params = closed_loop::Params { in_flight, senders: 6, traffic };
         let cost = closed_loop::run(&target, params).await?.per_message;
         let workload = format!("{transport:?}, {mailboxes} mailboxes, {in_flight} in flight");
-        println!("{workload}: {cost:?}");
-        for (name, actual, limit) in [
-            ("proposals", cost.proposals, limit.proposals),
-            ("entries", cost.entries, limit.entries),
-            ("RPCs", cost.rpcs, limit.rpcs),
-            ("log bytes", cost.log_bytes, limit.log_bytes),
-        ] {
-            // A count of 0 means that a metric was renamed.
-            ensure!(0.0 < actual && actual <= limit, "{workload}: {actual} {name} per message");
-        }
+        check_cost(&workload, cost, limit)?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn work_per_phone_session_stays_within_limits() -> Result<()> {
+    let params = phones::Params { phones: 32, online: 8, content_bytes: 256, seconds: 2 };
+    let report = phones::run(&CLUSTER, params).await?.load;
+    let is_rate_limited = report.rejected.keys().any(|cause| cause.starts_with("429"));
+    ensure!(!is_rate_limited, "the default limits rejected a phone: {:?}", report.rejected);
+    check_cost("phones", report.per_message, limit(3.5, 3.0, 20.0, 4_000.0))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn work_in_reconnect_storm_stays_within_limits() -> Result<()> {
+    let params = reconnect_storm::Params { devices: 50, backlog: 20, rate: 20, steady_seconds: 1 };
+    let cost = reconnect_storm::run(&CLUSTER, params).await?.per_message;
+    check_cost("reconnect storm", cost, limit(1.0, 1.0, 5.0, 1_000.0))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn work_to_fill_and_drain_backlog_stays_within_limits() -> Result<()> {
+    let params = backlog::Params {
+        mib: 8,
+        memory_mib: 256,
+        content_bytes: 4_096,
+        mailboxes: 20,
+        concurrency: 5,
+    };
+    let cost = backlog::run(&CLUSTER, params).await?.per_message;
+    check_cost("backlog", cost, limit(2.5, 0.5, 4.0, 30_000.0))
+}
+
+fn check_cost(workload: &str, cost: MessageCost, limit: MessageCost) -> Result<()> {
+    println!("{workload}: {cost:?}");
+    for (name, actual, limit) in [
+        ("proposals", cost.proposals, limit.proposals),
+        ("entries", cost.entries, limit.entries),
+        ("RPCs", cost.rpcs, limit.rpcs),
+        ("log bytes", cost.log_bytes, limit.log_bytes),
+    ] {
+        // A count of 0 means that a metric was renamed.
+        ensure!(0.0 < actual && actual <= limit, "{workload}: {actual} {name} per message");
     }
     Ok(())
 }
