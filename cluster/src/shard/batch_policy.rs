@@ -34,9 +34,11 @@ impl BatchPolicy {
         self.expected = self.expected.saturating_sub(1);
     }
 
-    /// Records that a round has started. Clients that have not returned are no longer expected.
-    pub(crate) fn on_round_started(&mut self) {
-        (self.queued, self.expected) = (0, 0);
+    /// Records that a round has started, and returns its number of commands. Clients that have not
+    /// returned are no longer expected.
+    pub(crate) fn on_round_started(&mut self) -> usize {
+        self.expected = 0;
+        std::mem::take(&mut self.queued)
     }
 
     /// Records that an entry completed after `latency`, and that `clients` got a response from it.

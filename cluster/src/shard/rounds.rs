@@ -22,6 +22,10 @@ use super::batch_policy::BatchPolicy;
 /// of a shard without a quorum, can cause for other shards.
 const MAX_ROUND_TIME: Duration = Duration::from_millis(10);
 
+/// The next round waits only for a round with at least this many commands. After a smaller round
+/// the node has CPU time to spare, and waiting would only add latency.
+const MIN_COMMANDS_TO_WAIT: usize = 8;
+
 /// Permission to propose one entry. The round is complete when all its turns have been dropped.
 pub(crate) struct Turn {
     _round: mpsc::Sender<()>,
@@ -78,24 +82,26 @@ impl ProposalRounds {
             let _ = timeout(linger, self.wait_until(|state| state.policy.is_full())).await;
             // Let the shards that have just received their first command join.
             tokio::task::yield_now().await;
-            let mut turns = self.start_round();
-            // A shard that misses the timeout joins a later round when its entry has completed.
-            let _ = timeout(MAX_ROUND_TIME, turns.recv()).await;
+            let (commands, mut turns) = self.start_round();
+            if commands >= MIN_COMMANDS_TO_WAIT {
+                // A shard that misses the timeout joins a later round when its entry has completed.
+                let _ = timeout(MAX_ROUND_TIME, turns.recv()).await;
+            }
         }
     }
 
-    /// Gives each waiting shard its turn. The returned channel closes when all turns have ended.
-    fn start_round(&self) -> mpsc::Receiver<()> {
-        let waiting = {
+    /// Gives each waiting shard its turn. Returns the number of commands that were queued since the
+    /// previous round, and a channel that closes when all turns have ended.
+    fn start_round(&self) -> (usize, mpsc::Receiver<()>) {
+        let (commands, waiting) = {
             let mut state = self.state.lock();
-            state.policy.on_round_started();
-            std::mem::take(&mut state.waiting)
+            (state.policy.on_round_started(), std::mem::take(&mut state.waiting))
         };
         let (round, turns) = mpsc::channel(1);
         for start in waiting {
             start(Turn { _round: round.clone() });
         }
-        turns
+        (commands, turns)
     }
 
     async fn wait_until(&self, condition: impl Fn(&State) -> bool) {
@@ -117,10 +123,10 @@ mod tests {
         rounds
     }
 
-    /// Queues one command at a shard, and returns the channel on which the shard gets its turn.
-    fn join(rounds: &ProposalRounds) -> oneshot::Receiver<Turn> {
+    /// Queues commands at a shard, and returns the channel on which the shard gets its turn.
+    fn join(rounds: &ProposalRounds, commands: usize) -> oneshot::Receiver<Turn> {
         let (sender, turn) = oneshot::channel();
-        rounds.on_queued();
+        (0..commands).for_each(|_| rounds.on_queued());
         rounds.join(move |turn| drop(sender.send(turn)));
         turn
     }
@@ -129,7 +135,7 @@ mod tests {
     async fn idle_node_starts_round_immediately() {
         let (rounds, started_at) = (start(), Instant::now());
         for _ in 0..3 {
-            let _turn = join(&rounds).await.unwrap();
+            let _turn = join(&rounds, 1).await.unwrap();
             rounds.on_completed(1, Duration::from_millis(3));
         }
         assert_eq!(started_at.elapsed(), Duration::ZERO);
@@ -138,8 +144,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn shards_that_join_during_a_round_start_together_after_it() {
         let rounds = start();
-        let first = join(&rounds).await.unwrap();
-        let (mut second, third) = (join(&rounds), join(&rounds));
+        let first = join(&rounds, MIN_COMMANDS_TO_WAIT).await.unwrap();
+        let (mut second, third) = (join(&rounds, 1), join(&rounds, 1));
         tokio::time::sleep(MAX_ROUND_TIME / 2).await;
         assert!(second.try_recv().is_err(), "the first round has not ended yet");
         let ended_at = Instant::now();
@@ -149,11 +155,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn small_round_does_not_delay_other_shards() {
+        let (rounds, started_at) = (start(), Instant::now());
+        let _in_flight = join(&rounds, MIN_COMMANDS_TO_WAIT - 1).await.unwrap();
+        join(&rounds, 1).await.unwrap();
+        assert_eq!(started_at.elapsed(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn stuck_shard_delays_only_one_round() {
         let (rounds, started_at) = (start(), Instant::now());
-        let _stuck = join(&rounds).await.unwrap();
+        let _stuck = join(&rounds, MIN_COMMANDS_TO_WAIT).await.unwrap();
         for _ in 0..3 {
-            join(&rounds).await.unwrap();
+            join(&rounds, 1).await.unwrap();
         }
         assert_eq!(started_at.elapsed(), MAX_ROUND_TIME);
     }
@@ -162,7 +176,7 @@ mod tests {
     async fn round_starts_when_expected_clients_return_or_linger_ends() {
         let (rounds, latency) = (start(), Duration::from_millis(3));
         rounds.on_completed(2, latency);
-        let (started_at, first) = (Instant::now(), join(&rounds));
+        let (started_at, first) = (Instant::now(), join(&rounds, 1));
         tokio::time::sleep(latency / 3).await;
         rounds.on_queued();
         first.await.unwrap();
@@ -170,7 +184,7 @@ mod tests {
 
         rounds.on_completed(2, latency);
         let started_at = Instant::now();
-        join(&rounds).await.unwrap();
+        join(&rounds, 1).await.unwrap();
         assert_eq!(started_at.elapsed(), latency);
     }
 }
