@@ -51,6 +51,9 @@ pub struct CheckpointConfig {
     pub max_age: Duration,
     /// Memtable size in bytes above which a Raft group is checkpointed immediately.
     pub max_memtable_bytes: usize,
+    /// Size in bytes of the changes that all groups together may keep in memory. Checkpoints are
+    /// written early above half of this size, and log entries are applied more slowly above it.
+    pub max_unflushed_bytes: usize,
     /// Total size of new log entries, in bytes, that triggers a snapshot. The total covers the
     /// entries that all groups have appended since their last snapshots.
     ///
@@ -73,9 +76,11 @@ impl Default for CheckpointConfig {
             // With a checkpoint every 30 s, a node replays at most 30 s of log entries after a
             // crash.
             max_age: Duration::from_secs(30),
-            // With 16 shards, the changes buffered in memory total about 128 MiB, which is far
-            // below a node's memory budget.
+            // A checkpoint of 8 MiB takes less than a second.
             max_memtable_bytes: 8 * 1024 * 1024,
+            // While a checkpoint writes the changes, they need about three times their size in
+            // memory. That suits a node with 1 GiB or more.
+            max_unflushed_bytes: 128 * 1024 * 1024,
             // This threshold is large so that snapshots are rare, because each snapshot rewrites a
             // group's whole state.
             snapshot_log_bytes: 256 * 1024 * 1024,

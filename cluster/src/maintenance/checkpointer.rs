@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use heliograph_storage::GroupId;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use crate::{health::NodeHealth, metrics, process::Process, raft::RaftGroup, replicas::Replicas};
 
@@ -68,14 +68,20 @@ impl Checkpointer {
 
     /// Writes checkpoints and snapshots when they are due. Never returns.
     pub(crate) async fn run(mut self) {
+        // Count the interval from the start of a tick, so that slow checkpoints run back to back.
+        let mut ticks = interval_at(Instant::now() + TICK_INTERVAL, TICK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            sleep(TICK_INTERVAL).await;
+            ticks.tick().await;
             self.tick().await;
         }
     }
 
     async fn tick(&mut self) {
         let groups = self.replicas.all_groups();
+        let unflushed = groups.iter().map(|group| group.state.unflushed_bytes()).sum();
+        let limit = self.process.config.checkpoint.max_unflushed_bytes;
+        let urgent_threshold = urgent_threshold(unflushed, groups.len(), limit);
         let is_running = |key: &(GroupId, u32)| {
             groups.iter().any(|group| (group.id, group.incarnation()) == *key)
         };
@@ -87,7 +93,7 @@ impl Checkpointer {
             if self.health.disk.has_failed() {
                 continue;
             }
-            self.checkpoint_if_due(group).await;
+            self.checkpoint_if_due(group, urgent_threshold).await;
         }
         ::metrics::gauge!(metrics::APPLIED_ENTRIES).set(applied as f64);
         ::metrics::gauge!(metrics::MEMTABLE_BYTES).set(memtable_bytes as f64);
@@ -118,7 +124,7 @@ impl Checkpointer {
         })
     }
 
-    async fn checkpoint_if_due(&mut self, group: &RaftGroup) {
+    async fn checkpoint_if_due(&mut self, group: &RaftGroup, urgent_threshold: Option<usize>) {
         let now = Instant::now();
         let index = group.state.applied().index();
         let config = self.process.config.checkpoint.clone();
@@ -127,7 +133,8 @@ impl Checkpointer {
         // lost.
         let is_first = group.state.store().durable_applied().is_none() && index > 0;
         let progress = self.progress(group);
-        let is_large = group.state.store().memtable_bytes() > config.max_memtable_bytes;
+        let is_large = group.state.store().memtable_bytes() > config.max_memtable_bytes
+            || urgent_threshold.is_some_and(|bytes| group.state.unflushed_bytes() >= bytes);
         let is_old =
             now - progress.checkpoint_at > config.max_age && index > group.state.checkpoint_index();
         if !is_large && !is_old && !is_first {
@@ -210,5 +217,26 @@ impl Checkpointer {
                 group.purge_log(up_to).await;
             }
         }
+    }
+}
+
+/// Returns the size of unflushed changes at which a group must write a checkpoint early, or `None`
+/// if the `total` of all groups is at most half of `limit`.
+///
+/// The threshold is the average, so at least one group reaches it. Otherwise a node with many
+/// groups could exceed its limit while no single memtable is large.
+fn urgent_threshold(total: usize, groups: usize, limit: usize) -> Option<usize> {
+    (total > limit / 2).then(|| total / groups)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_small_memtables_are_checkpointed_before_limit_is_reached() {
+        assert_eq!(urgent_threshold(0, 0, 128), None);
+        assert_eq!(urgent_threshold(64, 32, 128), None);
+        assert_eq!(urgent_threshold(96, 32, 128), Some(3));
     }
 }

@@ -72,7 +72,7 @@ impl ReplicaOpener {
             tracer: config.tracer.clone(),
             raft_config: config.raft_config(),
             snapshot_permits: Arc::new(Semaphore::new(config.raft.max_concurrent_snapshots)),
-            write_stall: Arc::default(),
+            write_stall: Arc::new(WriteStall::new(config.checkpoint.max_unflushed_bytes)),
             tasks: process.tasks.clone(),
         })
     }

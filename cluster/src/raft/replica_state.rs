@@ -427,6 +427,11 @@ impl ReplicaState {
         }
     }
 
+    /// Returns the size in bytes of the applied changes that wait in memory for a checkpoint.
+    pub(crate) fn unflushed_bytes(&self) -> usize {
+        self.unflushed_bytes.load(Ordering::Relaxed)
+    }
+
     /// Reports to the node's `WriteStall` how many bytes of this group's changes are waiting in
     /// memory for a checkpoint.
     fn update_write_stall(&self, inner: &Inner) {

@@ -18,7 +18,7 @@ use super::{
     replica_state::{GroupKind, Proposer, ReplicaState},
     roles_and_events::{Leadership, ShardObserver},
     types::{CommittedLeaderId, Entry, EntryData, LogId},
-    write_stall::{SOFT_LIMIT_BYTES, WriteStall},
+    write_stall::WriteStall,
 };
 use crate::{
     machine::{
@@ -29,6 +29,7 @@ use crate::{
     watch,
 };
 
+const MAX_UNFLUSHED_BYTES: usize = 1 << 20;
 const GROUP: GroupId = GroupId(0);
 
 struct Replica {
@@ -60,7 +61,7 @@ async fn replica_with_kind(kind: GroupKind, index: u64) -> Replica {
     let snapshots = Arc::new(MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap());
     let log = GroupLog::new(log as Arc<dyn LogStore>, GROUP, 0);
     let log = log.with_history_flag(&Arc::new(true.into()));
-    let write_stall = Arc::default();
+    let write_stall = Arc::new(WriteStall::new(MAX_UNFLUSHED_BYTES));
     let state = ReplicaState::open(
         kind,
         store,
@@ -229,9 +230,9 @@ async fn apply_is_throttled_while_checkpoints_lag() {
         state.throttle().await;
         start.elapsed()
     };
-    // Pretend that other groups hold exactly `SOFT_LIMIT_BYTES` of changes in memory, so that any
+    // Pretend that other groups hold exactly `MAX_UNFLUSHED_BYTES` of changes in memory, so that any
     // further change causes a delay.
-    write_stall.update(0, SOFT_LIMIT_BYTES);
+    write_stall.update(0, MAX_UNFLUSHED_BYTES);
     assert_eq!(measure_delay().await, Duration::ZERO);
     (1..=100).for_each(|index| apply_message(&state, index));
     assert!(measure_delay().await > Duration::ZERO);

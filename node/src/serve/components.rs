@@ -299,6 +299,7 @@ pub(crate) fn cluster_config(config: &Config) -> Result<cluster::Config, ExitErr
     cluster.min_free_disk_bytes = config.storage.min_free_disk.bytes();
     cluster.scrub.interval = config.storage.scrub_interval;
     cluster.scrub.bytes_per_second = config.storage.scrub_rate.bytes();
+    super::resource_limits::fit_checkpoints(&mut cluster.checkpoint);
     cluster.checkpoint.max_age = config.storage.checkpoint_age;
     cluster.checkpoint.max_snapshot_age = config.storage.snapshot_age;
     cluster.checkpoint.snapshot_log_bytes = config.storage.snapshot_log_size.bytes();

@@ -5,6 +5,7 @@
 //! therefore never prevent the node from creating a Raft log file. Memory is reserved for the node
 //! in the same way.
 
+use heliograph_cluster::CheckpointConfig;
 use heliograph_egress as outgoing;
 use heliograph_platform::{memory_limit, raise_open_file_limit};
 use heliograph_server as server;
@@ -31,6 +32,9 @@ const CLIENT_MEMORY_DIVISOR: u64 = 4;
 /// The smallest amount of memory that the node reserves for serving clients. With less, the node
 /// would reject every request as overloaded.
 const MIN_CLIENT_MEMORY_BYTES: u64 = server::MIN_MEMORY_BYTES as u64;
+/// Applied changes that wait for a checkpoint may use 1/8 of the memory. They need about three times
+/// their size while the checkpoint writes them.
+const UNFLUSHED_MEMORY_DIVISOR: u64 = 8;
 
 /// Error returned when the file descriptor limit is too low.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -71,6 +75,13 @@ pub(super) fn apply_to_config(mut config: Config) -> Result<Config, ExitError> {
         memory.map(|bytes| Size((bytes / CLIENT_MEMORY_DIVISOR).max(MIN_CLIENT_MEMORY_BYTES)));
     config.client.max_memory = config.client.max_memory.or(share);
     Ok(config)
+}
+
+/// Reduces the memory for changes that wait for a checkpoint, if the node has less than 1 GiB.
+pub(super) fn fit_checkpoints(config: &mut CheckpointConfig) {
+    let share = memory_limit().map(|bytes| bytes / UNFLUSHED_MEMORY_DIVISOR);
+    let share = share.and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(usize::MAX);
+    config.max_unflushed_bytes = config.max_unflushed_bytes.min(share);
 }
 
 /// Raises the file descriptor limit and returns the number of client connections that it allows.
