@@ -459,9 +459,16 @@ impl ShardSessions {
         self.wake.notified().await;
     }
 
-    /// Waits until a new session must subscribe, or a session's flow control window is filling up.
+    /// Waits until the next report should no longer be delayed: a session must subscribe, the report
+    /// is full, or a session's flow control window is filling up.
     pub(super) async fn hurried(&self) {
-        self.hurry.notified().await;
+        let can_wait = {
+            let state = self.state.lock();
+            state.detached.is_empty() && state.dirty.len() < MAX_UPDATE_BATCH
+        };
+        if can_wait {
+            self.hurry.notified().await;
+        }
     }
 
     /// Collects the sessions' unreported writes, acknowledgements and closures into one request for
