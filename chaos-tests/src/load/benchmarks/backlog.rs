@@ -2,7 +2,8 @@
 //!
 //! A node takes its memory limit from its cgroup, which only a privileged user can change. The
 //! benchmark therefore does not enforce the limit. It gives the nodes the client memory budget that
-//! they would derive from the limit, and reports their peak memory for comparison.
+//! they would derive from the limit, and reports their peak memory for comparison. The nodes derive
+//! their checkpoint budget from the real memory, so they may use more than a limited node would.
 
 use anyhow::Result;
 use clap::value_parser;
