@@ -181,14 +181,14 @@ impl LocalBlobs {
     pub(super) async fn find_complete(
         &self,
         group: GroupId,
-        page: &[(BlobId, BlobRow)],
+        blobs: impl Iterator<Item = &(BlobId, BlobRow)>,
     ) -> BTreeSet<BlobId> {
-        if page.is_empty() {
+        let expected: Vec<_> =
+            blobs.map(|(blob, row)| (*blob, row.chunk_count(), row.root)).collect();
+        if expected.is_empty() {
             return BTreeSet::new();
         }
         let store = Arc::clone(&self.replicas.stores.blobs);
-        let expected: Vec<_> =
-            page.iter().map(|(blob, row)| (*blob, row.chunk_count(), row.root)).collect();
         spawn_blocking(move || {
             let complete = expected.into_iter().filter(|&(blob, chunk_count, root)| {
                 store.root_checksum(group, blob, chunk_count) == Some(root)

@@ -4,7 +4,8 @@
 //!
 //! A *scan* checks that the replica has the blobs that its rows reference. Each blob id starts with
 //! the deadline by which the blob must be committed. No blob can be added after its deadline, so a
-//! scan skips the ids whose deadline is earlier than the last successful scan.
+//! scan skips the ids whose deadline is earlier than the last successful scan. Among the later ids,
+//! it skips the blobs that an earlier scan found complete.
 //!
 //! Files can also disappear while the node runs. A slow background check, the *audit*, therefore
 //! goes through all blob rows repeatedly and checks that their files exist. Deletions rarely affect
@@ -91,6 +92,9 @@ struct RepairState {
     /// The blob id at which the next search for missing blobs starts. The replica has all blobs
     /// with lower ids, except those listed in `suspects`.
     scan_from: Option<BlobId>,
+    /// Blobs with ids from `scan_from` onward that the last scan found complete. An upload's
+    /// deadline is a day after its start, so every scan would otherwise open a day's chunks.
+    verified: BTreeSet<BlobId>,
     /// The number of Raft snapshots that the replica had installed when this repair state was
     /// created. If the replica installs another snapshot, the blob repair starts from the
     /// beginning.
@@ -181,9 +185,13 @@ impl RepairState {
     /// `suspects` holds blobs that could not be read. The search skips all ids below its start, so
     /// suspects with such ids are stored and checked one by one.
     fn start_scan(&mut self, suspects: BTreeSet<BlobId>) -> BlobId {
+        suspects.iter().for_each(|blob| _ = self.verified.remove(blob));
         self.suspects.extend(suspects);
         if self.suspects.len() >= MAX_SUSPECTS {
             self.scan_from = None;
+        }
+        if self.scan_from.is_none() {
+            self.verified.clear();
         }
         let scan_from = self.scan_from.unwrap_or(blob_id(0, 0));
         self.suspects.retain(|blob| *blob < scan_from);
@@ -332,7 +340,10 @@ impl BlobRepairer {
     /// mean that a busy replica is never reported as having all blobs.
     pub(super) async fn complete_at(&self, group: &Arc<RaftGroup>) -> Option<u64> {
         let repair_state = self.repair_state(group);
-        self.repair_replica(group, &mut *repair_state.lock().await).await
+        let mut repair_state = repair_state.lock().await;
+        // The caller may make this replica a voter, so check the recent blobs again.
+        repair_state.verified.clear();
+        self.repair_replica(group, &mut repair_state).await
     }
 
     async fn repair_replica(
@@ -395,26 +406,31 @@ impl BlobRepairer {
         (mut from, now_ms): (BlobId, u64),
         repair_state: &mut RepairState,
     ) -> Option<usize> {
-        let mut missing = 0;
+        // Rebuild the set, so that it does not keep blobs that the shard has released.
+        let (verified, mut missing) = (std::mem::take(&mut repair_state.verified), 0);
         loop {
             let page = read_rows(group, |rows| list_blobs(rows, from, PAGE_SIZE))?;
             let is_last = page.len() < PAGE_SIZE;
             // Nearly all blobs are complete, and a thread switch costs more than checking one blob.
-            let complete = self.local.find_complete(group.id, &page).await;
+            let unverified = page.iter().filter(|(blob, _)| !verified.contains(blob));
+            let complete = self.local.find_complete(group.id, unverified).await;
             for (blob, row) in page {
                 from = next_id(blob);
-                if !complete.contains(&blob)
-                    && !self.ensure_blob(group, (blob, &row), repair_state).await?
-                {
+                let is_expired = commit_deadline_ms(blob) < now_ms;
+                if verified.contains(&blob) || complete.contains(&blob) {
+                    repair_state.verified.extend((!is_expired).then_some(blob));
+                } else if !self.ensure_blob(group, (blob, &row), repair_state).await? {
                     missing += 1;
                 }
-                if missing == 0 && commit_deadline_ms(blob) < now_ms {
+                if missing == 0 && is_expired {
                     repair_state.scan_from = Some(from);
                 }
             }
             if is_last {
                 return Some(missing);
             }
+            // A page of verified blobs needs no I/O, so the loop might never let other tasks run.
+            tokio::task::yield_now().await;
         }
     }
 
@@ -591,6 +607,19 @@ enum RepairOutcome {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn verified_blob_is_forgotten_when_suspect_or_on_full_scan() {
+        let blob = |until_ms| blob_id(until_ms, 7);
+        let mut repair_state = RepairState::default();
+        repair_state.scan_from = Some(blob_id(100, 0));
+        repair_state.verified = [blob(200), blob(300)].into();
+        repair_state.start_scan([blob(200)].into());
+        assert_eq!(repair_state.verified, [blob(300)].into());
+        repair_state.scan_from = None;
+        repair_state.start_scan(BTreeSet::new());
+        assert_eq!(repair_state.verified, BTreeSet::new());
+    }
 
     #[test]
     fn suspects_survive_aborted_scan_and_overflow_forces_full_scan() {

@@ -341,6 +341,21 @@ fn sim_blobs_deleted_on_each_node_are_repaired_without_reads() {
 }
 
 #[test]
+fn sim_repair_does_not_reopen_complete_blobs_while_shard_is_busy() {
+    simulate(75, |seed| async move {
+        let (cluster, bob) = start_with_pending_messages(seed).await;
+        let header_reads = || (0..NODES).map(|index| cluster.blob_disk(index).header_reads());
+        let before: usize = header_reads().sum();
+        assert!(before >= NODES, "every replica should have checked the new blob");
+        for number in 0..10 {
+            bob.send(&cluster, 0, &bob, &number.to_string()).await.unwrap();
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        assert_eq!(header_reads().sum::<usize>(), before);
+    });
+}
+
+#[test]
 fn sim_blob_with_unreachable_last_copy_is_not_reported_lost() {
     simulate(76, |seed| async move {
         let (mut cluster, bob) = start_with_pending_messages(seed).await;

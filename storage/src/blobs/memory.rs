@@ -5,7 +5,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
 
@@ -25,6 +25,7 @@ type ChunkKey = (GroupId, BlobId, u32);
 #[derive(Clone, Debug, Default)]
 pub struct MemoryBlobDisk {
     files: Arc<Mutex<BTreeMap<ChunkKey, Bytes>>>,
+    header_reads: Arc<AtomicUsize>,
 }
 
 impl MemoryBlobDisk {
@@ -36,6 +37,11 @@ impl MemoryBlobDisk {
     /// Returns a copy of all chunk files on the disk.
     pub fn files(&self) -> BTreeMap<ChunkKey, Bytes> {
         self.files.lock().clone()
+    }
+
+    /// Returns how often [`BlobStore::checksum`] has been called for this disk.
+    pub fn header_reads(&self) -> usize {
+        self.header_reads.load(Ordering::Relaxed)
     }
 
     /// Replaces a file's contents to simulate corruption.
@@ -124,6 +130,7 @@ impl BlobStore for MemoryBlobStore {
     }
 
     fn checksum(&self, group: GroupId, blob: BlobId, index: u32) -> Option<Checksum> {
+        self.disk.header_reads.fetch_add(1, Ordering::Relaxed);
         let file = self.disk.files.lock().get(&(group, blob, index)).cloned()?;
         chunk::decode_header(file.first_chunk()?, file.len() as u64)
     }
