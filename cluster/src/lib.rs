@@ -145,7 +145,7 @@ pub use node::{Node, StartError};
 pub use process::{JoinRejection, NodeFailure};
 pub use raft::{Leadership, ProposeError, Role, ShardObserver, ShardUsage};
 pub use shard::{
-    handle::{Fence, ShardBackend, ShardHandle},
+    handle::{Fence, ShardBackend, ShardHandle, Urgency},
     local_shards::LocalShards,
 };
 pub use traces::Tracer;

@@ -26,7 +26,7 @@ use crate::{
     metrics,
     model::ShardId,
     raft::{EntryResponse, Leadership, ProposeError, RaftGroup, Role, ShardUsage},
-    shard::handle::{Fence, ShardBackend},
+    shard::handle::{Fence, ShardBackend, Urgency},
     ticks::send_ticks,
     traces::Tracer,
     watch,
@@ -44,9 +44,9 @@ const MAX_ENTRY_COMMANDS: usize = 4096;
 /// Maximum bytes per Raft entry. 1 MiB is 25% of a transport frame and takes 5 ms to write at 200
 /// MB/s.
 const MAX_ENTRY_BYTES: usize = 1024 * 1024;
-/// Time for which a batch that contains only message acknowledgments waits for other commands to
-/// share its Raft entry. The client's node also batches acknowledgments for up to 20 ms, so the
-/// total delay is at most 35 ms.
+/// Time for which a batch that contains only background commands waits for other commands to share
+/// its Raft entry. These commands are the acknowledgments of connected clients. The client's node
+/// also batches them for up to 20 ms, so the total delay is at most 35 ms.
 const ACK_LINGER: Duration = Duration::from_millis(15);
 /// Interval at which a leader checks for expired messages.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
@@ -111,8 +111,8 @@ pub(crate) struct ShardState {
     time: Arc<ShardTime>,
     inbox: Arc<ShardInbox>,
     queue: VecDeque<PendingCommand>,
-    /// The number of queued commands other than message acknowledgments. While this is 0, the queue
-    /// may be delayed by `ACK_LINGER`.
+    /// The number of queued urgent commands. While this is 0, the queue may be delayed by
+    /// `ACK_LINGER`.
     urgent: usize,
     proposal: ProposalState,
     proposed_entries: u64,
@@ -192,7 +192,7 @@ impl Actor for ShardActor {
 impl ShardState {
     fn push(&mut self, pending: PendingCommand) {
         let Some(pending) = pending.apply_injected_fault() else { return };
-        self.urgent += usize::from(!pending.can_linger());
+        self.urgent += usize::from(pending.is_urgent());
         self.queue.push_back(pending);
     }
 
@@ -288,7 +288,7 @@ impl ShardState {
                 break;
             }
             let Some(pending) = self.queue.pop_front() else { break };
-            self.urgent -= usize::from(!pending.can_linger());
+            self.urgent -= usize::from(pending.is_urgent());
             if pending.deadline <= now {
                 pending.reject(ProposeError::Overloaded);
                 continue;
@@ -322,6 +322,7 @@ impl ShardState {
         let (reply, permit) = detached_responder();
         self.push(PendingCommand {
             command: Command::Expire { limit: EXPIRE_BATCH_SIZE },
+            urgency: Urgency::Urgent,
             deadline: Instant::now() + TICK_INTERVAL,
             reply,
             permit,
@@ -405,6 +406,7 @@ impl ShardBackend for RaftShard {
     fn propose(
         &self,
         command: Command,
+        urgency: Urgency,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Outcome, ProposeError>> {
         let leadership = self.group.current_leadership();
@@ -446,7 +448,7 @@ impl ShardBackend for RaftShard {
             _ => None,
         };
         let (reply, outcome) = oneshot::channel();
-        self.inbox.push(PendingCommand { command, deadline, reply, permit }, || {
+        self.inbox.push(PendingCommand { command, urgency, deadline, reply, permit }, || {
             if self.actor.cast(ShardMessage::Wake).is_err() {
                 // The shard actor has stopped, so drop the queued commands. Their callers then get
                 // `ProposeError::Unknown`.

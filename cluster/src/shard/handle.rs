@@ -23,6 +23,15 @@ pub struct Fence {
     pub term: u64,
 }
 
+/// Whether a command may wait for other commands to share its Raft entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Urgency {
+    /// The command is proposed in the node's next round.
+    Urgent,
+    /// No client waits for the command, so it may be delayed by up to 15 ms.
+    Background,
+}
+
 /// The operations behind a `ShardHandle`. The production implementation uses Raft, and tests use a
 /// state machine without Raft.
 pub trait ShardBackend: Send + Sync + 'static {
@@ -32,6 +41,7 @@ pub trait ShardBackend: Send + Sync + 'static {
     fn propose(
         &self,
         command: Command,
+        urgency: Urgency,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Outcome, ProposeError>>;
     /// Returns a receiver for the shard's current leader and this replica's role.
@@ -106,7 +116,17 @@ impl ShardHandle {
         command: Command,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Outcome, ProposeError>> {
-        self.0.propose(command, deadline)
+        self.0.propose(command, Urgency::Urgent, deadline)
+    }
+
+    /// Like [`ShardHandle::propose`], for a command that no client waits for. The command waits
+    /// briefly for other commands, which saves a Raft entry.
+    pub(crate) fn propose_in_background(
+        &self,
+        command: Command,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<Outcome, ProposeError>> {
+        self.0.propose(command, Urgency::Background, deadline)
     }
 
     /// Returns a receiver for the shard's current leader and this replica's role.

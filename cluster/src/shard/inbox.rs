@@ -11,7 +11,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::rounds::ProposalRounds;
+use super::{handle::Urgency, rounds::ProposalRounds};
 use crate::{
     machine::{Command, Outcome},
     raft::ProposeError,
@@ -20,6 +20,7 @@ use crate::{
 /// A queued command and the channel for its outcome.
 pub(crate) struct PendingCommand {
     pub(crate) command: Command,
+    pub(crate) urgency: Urgency,
     pub(crate) deadline: Instant,
     pub(crate) reply: oneshot::Sender<Result<Outcome, ProposeError>>,
     /// The semaphore permit that bounds the number of queued and in-flight commands.
@@ -27,10 +28,8 @@ pub(crate) struct PendingCommand {
 }
 
 impl PendingCommand {
-    /// Returns `true` if the command acknowledges messages. Such a command may be delayed, so that
-    /// it can share a Raft entry with other commands.
-    pub(crate) fn can_linger(&self) -> bool {
-        matches!(self.command, Command::Acknowledge { .. })
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.urgency == Urgency::Urgent
     }
 
     pub(crate) fn reject(self, error: ProposeError) {
@@ -77,7 +76,7 @@ impl ShardInbox {
     /// Queues a command for the shard actor. Calls `wake` if this is the first command since the
     /// actor last emptied the queue.
     pub(crate) fn push(&self, pending: PendingCommand, wake: impl FnOnce()) {
-        let is_urgent = !pending.can_linger();
+        let is_urgent = pending.is_urgent();
         let was_awake = {
             let mut state = self.state.lock();
             state.commands.push(pending);
@@ -112,6 +111,7 @@ mod tests {
         let (reply, _) = oneshot::channel();
         PendingCommand {
             command: Command::Expire { limit },
+            urgency: Urgency::Urgent,
             deadline: Instant::now(),
             reply,
             permit,

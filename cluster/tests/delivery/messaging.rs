@@ -20,6 +20,27 @@ use crate::{
 };
 
 #[test]
+fn sim_rest_acknowledgement_is_as_fast_as_a_send() {
+    simulate(1, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let bob = Device::register(&cluster, 0, "bob").await;
+        let (mut sending, mut acknowledging) = (Duration::ZERO, Duration::ZERO);
+        for id in (0..20).map(|number| number.to_string()) {
+            let started = Instant::now();
+            bob.send(&cluster, 0, &bob, &id).await.unwrap();
+            sending += started.elapsed();
+            bob.receive(&cluster, 0, Duration::ZERO).await;
+            let started = Instant::now();
+            assert_eq!(bob.acknowledge(&cluster, 0, &[&id]).await, 1);
+            acknowledging += started.elapsed();
+        }
+        // Allow 5 ms per request for the simulated network's jitter.
+        let limit = sending + 20 * Duration::from_millis(5);
+        assert!(acknowledging <= limit, "{acknowledging:?} instead of {sending:?}");
+    });
+}
+
+#[test]
 fn sim_pull_and_push_work_between_all_node_pairs() {
     simulate(1, |seed| async move {
         let cluster = Cluster::start(seed).await;

@@ -230,10 +230,12 @@ impl SubscriptionHandler {
             Ok(Err(_)) => return PendingUpdate::Done(UpdateResult::Unknown),
             Err(_) => return PendingUpdate::Done(UpdateResult::Unconfirmed),
         };
-        let acknowledge = (!items.is_empty()).then_some(Command::Acknowledge { mailbox, items });
-        let retain = (!retained.is_empty()).then(|| self.retain_command(mailbox, retained));
-        let propose = |command: Option<Command>| Some(shard.propose(command?, deadline));
-        PendingUpdate::Proposed([acknowledge, retain].map(propose))
+        let acknowledge = (!items.is_empty()).then(|| {
+            shard.propose_in_background(Command::Acknowledge { mailbox, items }, deadline)
+        });
+        let retain = (!retained.is_empty())
+            .then(|| shard.propose(self.retain_command(mailbox, retained), deadline));
+        PendingUpdate::Proposed([acknowledge, retain])
     }
 
     /// Returns the Raft command that marks the messages `items` as retained. They stay in the

@@ -39,7 +39,7 @@ use crate::{
         },
     },
     rpc::peer_client::PeerClient,
-    shard::handle::ShardBackend,
+    shard::handle::{ShardBackend, Urgency},
     watch,
 };
 
@@ -186,6 +186,7 @@ impl ShardBackend for FakeShard {
     fn propose(
         &self,
         command: Command,
+        _urgency: Urgency,
         _deadline: Instant,
     ) -> BoxFuture<'static, Result<Outcome, ProposeError>> {
         let (outcome, effects) = self.apply(command);
