@@ -83,14 +83,15 @@ async fn readyz(
 /// Serves the readiness probe `/readyz` on the public client port.
 ///
 /// The node tracks regular callers of `/readyz`, and delays its shutdown until they have seen that
-/// it is not ready. On this port, only trusted proxies and monitoring networks are tracked.
-/// Otherwise, any client could delay a restart or fill the table of tracked callers.
+/// it is not ready. On this port, only trusted proxies, load balancers and monitoring networks are
+/// tracked. Otherwise, any client could delay a restart or fill the table of tracked callers.
 async fn public_readyz(
     State(state): State<Arc<HealthState>>,
     client: ClientContext,
     request: Parts,
 ) -> Result<HttpResponse, Problem> {
     let is_trusted = is_from(&request, &client.listener().trusted_proxies)
+        || is_from(&request, &client.listener().proxy_protocol.trusted_networks)
         || is_from(&request, &state.monitoring_networks);
     state.report_readiness(is_trusted.then(|| prober_id(&request)), excludes_certificate(&request))
 }

@@ -108,6 +108,7 @@ pub use limits::{
     connections::ClientAddr,
     cpu::CpuBudget,
     memory::{MemoryBudget, MemoryExhausted, MemoryReservation},
+    pacer::Pacer,
     rate::{LimitPolicy, Rate, RateLimitStatus, RateLimiter},
 };
 pub use listener::{

@@ -119,9 +119,13 @@ impl DeviceProtocol {
             }
         };
         let key = ApiKey::from_text(&token);
-        let relay = Arc::clone(&self.service.relay);
-        let deadline = self.service.timeout.deadline();
-        let future = Box::pin(async move { relay.authenticate(&key, deadline).await });
+        let service = Arc::clone(&self.service);
+        let future = Box::pin(async move {
+            // The request timeout starts after the wait, so that a long queue still makes progress.
+            let login =
+                async { service.relay.authenticate(&key, service.timeout.deadline()).await };
+            service.logins.run(login).await.unwrap_or(Err(RelayError::Overloaded))
+        });
         self.state = ConnectionState::Authenticating(Box::new(PendingAuth { future, options }));
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use heliograph_cluster_api::{Cluster, Env, Relay};
+use heliograph_server::Pacer;
 
 use crate::{
     bandwidth::DeviceBandwidth,
@@ -23,6 +24,9 @@ pub(crate) struct SocketService {
     pub(super) bandwidth: Arc<DeviceBandwidth>,
     pub(super) public_urls: Arc<PublicUrlCache>,
     pub(super) message_builder: Arc<MessageBuilder>,
+    /// Paces logins with an API key, and therefore the subscriptions and deliveries that follow.
+    /// Resume tickets need no pacing, because a draining node issues them gradually.
+    pub(super) logins: Pacer,
 }
 
 impl SocketService {
@@ -43,6 +47,7 @@ impl SocketService {
             bandwidth: Arc::clone(bandwidth),
             public_urls: Arc::clone(public_urls),
             message_builder: Arc::clone(message_builder),
+            logins: Pacer::for_current_runtime(),
         }
     }
 }

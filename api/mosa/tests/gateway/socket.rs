@@ -49,6 +49,33 @@ async fn message_is_delivered_between_two_connections() {
 }
 
 #[tokio::test]
+async fn connected_device_does_not_wait_for_burst_of_logins() {
+    const BURST: usize = 200;
+    let server = TestServer::start();
+    let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
+    let names: Vec<_> = (0..BURST).map(|number| format!("device-{number}")).collect();
+    let mut sockets = Vec::new();
+    for name in &names {
+        let auth = json!({"type": "auth", "token": server.relay.device(name).expose()});
+        sockets.push((WsClient::connect(server.address).await, auth));
+    }
+    // The server shares this thread, so it runs only after all frames have been sent.
+    tokio::task::unconstrained(async {
+        for (socket, auth) in &mut sockets {
+            socket.send(auth).await;
+        }
+        alice.send(&message("device-0", "m1")).await;
+    })
+    .await;
+    assert_eq!(alice.next_json().await["type"], "accepted");
+    let logins = names.iter().filter(|name| !server.relay.sessions(name).is_empty()).count();
+    assert!(logins < BURST / 4, "{logins} logins ran before the message was accepted");
+    for (socket, _) in &mut sockets {
+        assert_eq!(socket.next_json().await["type"], "auth_success");
+    }
+}
+
+#[tokio::test]
 async fn standard_client_acknowledges_with_automatic_pongs() {
     let server = TestServer::start();
     let mut ws = WsClient::open(server.address, &server.relay.device("bob")).await;

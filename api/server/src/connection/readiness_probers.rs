@@ -1,7 +1,7 @@
 //! Tracks proxies and other callers that probe `/readyz` regularly.
 //!
 //! They keep routing clients to the node until they see that it is not ready, so a shutdown waits
-//! for their next probe.
+//! for their next probe. Their TLS handshakes also have a queue of their own.
 
 use std::{collections::HashMap, net::IpAddr, time::Duration};
 
@@ -19,6 +19,10 @@ const PROBE_TOLERANCE: Duration = Duration::from_millis(250);
 /// Extra wait after the proxies have seen that the node is not ready. It lets them stop routing to
 /// the node, and lets the requests that they already forwarded arrive.
 const SETTLE_DELAY: Duration = Duration::from_millis(250);
+
+/// Time for which an address counts as a prober after its last probe. Load balancers commonly probe
+/// every 1 to 30 s.
+const PROBER_TTL: Duration = Duration::from_secs(60);
 
 /// Identifies a caller of the readiness probe `/readyz` by its IP address and user agent.
 pub(crate) type ProberId = (IpAddr, String);
@@ -70,6 +74,15 @@ impl ReadinessProbers {
         self.probed.notify_waiters();
     }
 
+    /// Returns `true` if `address` has probed `/readyz` at least twice, and recently.
+    pub(crate) fn is_known(&self, address: IpAddr) -> bool {
+        self.probers.lock().iter().any(|((prober, _), history)| {
+            *prober == address
+                && history.interval.is_some()
+                && history.last_probe.elapsed() < PROBER_TTL
+        })
+    }
+
     /// Waits until every caller that regularly probes `/readyz` has seen that the node is not
     /// ready. Ignores callers whose next probe is expected after `timeout`.
     pub(crate) async fn wait_until_notified(&self, timeout: Duration) {
@@ -110,6 +123,19 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn address_is_known_from_second_probe_until_it_stops_probing() {
+        let (probers, address) = (ReadinessProbers::default(), IpAddr::from([10, 0, 0, 1]));
+        for expected in [false, true] {
+            probers.record_probe((address, "proxy".to_owned()), true);
+            sleep(Duration::from_secs(1)).await;
+            assert_eq!(probers.is_known(address), expected);
+        }
+        assert!(!probers.is_known(IpAddr::from([10, 0, 0, 2])));
+        sleep(PROBER_TTL).await;
+        assert!(!probers.is_known(address));
+    }
 
     const SECOND: Duration = Duration::from_secs(1);
 

@@ -17,13 +17,13 @@ use socket2::{SockRef, Socket, TcpKeepalive};
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore},
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tokio_rustls::TlsAcceptor;
 use tokio_util::task::TaskTracker;
 
 use crate::{
-    Subnet,
+    Pacer, Subnet,
     connection::{admission::AdmissionPermit, stream::Stream},
     http::client::PeerInfo,
     listener::{
@@ -73,6 +73,11 @@ pub(crate) struct AcceptLoop {
     /// Networks that may connect without TLS. If `None`, TLS is required whenever it is configured.
     pub(crate) plaintext_networks: Option<Vec<Subnet>>,
     pub(crate) proxy_headers: HeaderReader,
+    /// Paces the TLS handshakes.
+    pub(crate) handshakes: Pacer,
+    /// Paces the TLS handshakes of addresses that probe `/readyz`. A load balancer would take the
+    /// node out of service if its health checks had to wait behind a reconnect storm.
+    pub(crate) prober_handshakes: Pacer,
     pub(crate) connections: TaskTracker,
 }
 
@@ -181,7 +186,13 @@ impl AcceptLoop {
             Some(networks) => Subnet::any_contains(networks, address),
             None => tls.is_none(),
         };
-        let tls = TlsPolicy { acceptor: tls, allow_plaintext };
+        let pacer = match shared.drain.probers.is_known(address) {
+            true => &self.prober_handshakes,
+            false => &self.handshakes,
+        };
+        // Overflow connections are few, and would be closed before they left a long queue.
+        let pacer = overflow.is_none().then(|| pacer.clone());
+        let tls = TlsPolicy { acceptor: tls, allow_plaintext, pacer };
         let peer = PeerInfo { address, budget: shared.state.budget(&admission) };
         self.connections.spawn(async move {
             let _admission = admission;
@@ -250,22 +261,35 @@ impl OverflowPool {
     }
 }
 
-/// Whether a connection may use TLS, plaintext or either.
+/// Whether a connection may use TLS, plaintext or either, and where its TLS handshake queues.
 struct TlsPolicy {
     acceptor: Option<TlsAcceptor>,
     allow_plaintext: bool,
+    pacer: Option<Pacer>,
 }
 
 impl TlsPolicy {
-    async fn accept(self, tcp: TcpStream) -> io::Result<Stream> {
-        match self.acceptor {
-            None if self.allow_plaintext => Ok(Stream::Left(tcp)),
-            None => Err(io::ErrorKind::PermissionDenied.into()),
-            Some(_) if self.allow_plaintext && !starts_with_tls_handshake(&tcp).await? => {
-                Ok(Stream::Left(tcp))
-            }
-            Some(tls) => Ok(Stream::Right(Box::new(tls.accept(tcp).await?))),
+    /// Performs the TLS handshake, if the connection uses TLS. The wait for the pacer does not count
+    /// toward the TLS timeout, because the client is not responsible for that delay.
+    async fn accept(self, tcp: TcpStream, shared: &Shared) -> io::Result<Stream> {
+        let tls = match self.acceptor {
+            None if self.allow_plaintext => return Ok(Stream::Left(tcp)),
+            None => return Err(io::ErrorKind::PermissionDenied.into()),
+            Some(tls) => tls,
+        };
+        let (started_at, time_limit) = (Instant::now(), shared.state.limits.tls_timeout);
+        let is_tls = timeout(time_limit, starts_with_tls_handshake(&tcp)).await??;
+        if self.allow_plaintext && !is_tls {
+            return Ok(Stream::Left(tcp));
         }
+        let time_left = time_limit.saturating_sub(started_at.elapsed());
+        if is_tls && let Some(pacer) = self.pacer {
+            // The ClientHello has normally arrived with the first byte, so the expensive part of
+            // the handshake runs right after this wait. A slow client never holds a permit.
+            let admitted = shared.shutdown.run_until_cancelled(pacer.run(async {})).await;
+            admitted.flatten().ok_or_else(|| io::Error::other("node is overloaded or stopping"))?;
+        }
+        Ok(Stream::Right(Box::new(timeout(time_left, tls.accept(tcp)).await??)))
     }
 }
 
@@ -283,7 +307,7 @@ async fn handshake_and_serve(
     peer: PeerInfo,
     shared: Arc<Shared>,
 ) -> Option<Stage> {
-    let stream = handshake(tcp, tls, shared.state.limits.tls_timeout).await?;
+    let stream = handshake(tcp, tls, &shared).await?;
     let alpn = match &stream {
         Stream::Right(tls) => tls.get_ref().1.alpn_protocol().map(<[u8]>::to_vec),
         Stream::Left(_) => None,
@@ -294,16 +318,12 @@ async fn handshake_and_serve(
     Some(serve(stream, alpn.as_deref(), peer, shared))
 }
 
-async fn handshake(tcp: TcpStream, tls: TlsPolicy, time_limit: Duration) -> Option<Stream> {
-    match timeout(time_limit, tls.accept(tcp)).await {
-        Ok(Ok(stream)) => Some(stream),
-        Ok(Err(error)) => {
+async fn handshake(tcp: TcpStream, tls: TlsPolicy, shared: &Shared) -> Option<Stream> {
+    match tls.accept(tcp, shared).await {
+        Ok(stream) => Some(stream),
+        Err(error) => {
             counter!(TLS_FAILURES).increment(1);
             tracing::debug!(%error, "TLS handshake failed");
-            None
-        }
-        Err(_elapsed) => {
-            counter!(TLS_FAILURES).increment(1);
             None
         }
     }
@@ -358,7 +378,6 @@ mod tests {
     use std::future::pending;
 
     use futures_util::future::join_all;
-    use tokio::time::Instant;
 
     use super::*;
 

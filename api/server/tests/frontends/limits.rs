@@ -1,6 +1,7 @@
 //! Tests that untrusted clients cannot exhaust connections or memory, or delay a drain.
 
 use std::{
+    io::Write as _,
     net::SocketAddr,
     sync::{
         Arc,
@@ -18,7 +19,7 @@ use tokio::{
     sync::oneshot,
 };
 
-use crate::{SERVER_NAME, TestNode, assert_echoes, with_timeout};
+use crate::{SERVER_NAME, TestNode, assert_echoes, connect_from_other_ip, with_timeout};
 
 fn start_single_connection_node() -> TestNode {
     let tls_timeout = Duration::from_millis(200);
@@ -41,6 +42,44 @@ async fn connection_over_limit_is_not_served() {
         "a connection over the limit should be closed"
     );
     assert_echoes(first).await;
+}
+
+/// Number of clients in a burst of TLS handshakes.
+const BURST: usize = 200;
+
+/// Opens [`BURST`] connections from 127.0.0.2, and then sends a `ClientHello` on each. The server
+/// shares this thread, so it receives them all at once.
+async fn send_client_hellos(node: &TestNode) -> Vec<std::net::TcpStream> {
+    let config = Arc::new(node.client_tls_config("echo"));
+    let mut client =
+        rustls::ClientConnection::new(config, SERVER_NAME.try_into().unwrap()).unwrap();
+    let (mut hello, mut sockets) = (Vec::new(), Vec::new());
+    client.write_tls(&mut hello).unwrap();
+    for _ in 0..BURST {
+        sockets.push(connect_from_other_ip(node.server.local_addr()).await.into_std().unwrap());
+    }
+    eventually("all are accepted", secs(20), async || node.server.task_count() > BURST).await;
+    sockets.iter_mut().for_each(|socket| socket.write_all(&hello).unwrap());
+    sockets
+}
+
+fn count_responses(sockets: &[std::net::TcpStream]) -> usize {
+    sockets.iter().filter(|socket| socket.peek(&mut [0]).is_ok_and(|bytes| bytes > 0)).count()
+}
+
+#[tokio::test]
+async fn open_connection_and_readiness_prober_do_not_wait_for_burst_of_handshakes() {
+    let node = TestNode::start();
+    for _ in 0..2 {
+        assert_eq!(node.request("GET /readyz").await.0, 200);
+    }
+    let open = node.connect("echo").await;
+    let sockets = send_client_hellos(&node).await;
+    assert_echoes(open).await;
+    assert_eq!(node.request("GET /readyz").await.0, 200);
+    let handshakes = count_responses(&sockets);
+    assert!(handshakes < BURST / 2, "{handshakes} handshakes ran first");
+    eventually("all get a response", secs(20), async || count_responses(&sockets) == BURST).await;
 }
 
 #[tokio::test]
