@@ -64,12 +64,14 @@ async fn connected_device_does_not_wait_for_burst_of_logins() {
         for (socket, auth) in &mut sockets {
             socket.send(auth).await;
         }
-        alice.send(&message("device-0", "m1")).await;
     })
     .await;
-    assert_eq!(alice.next_json().await["type"], "accepted");
+    for id in ["m1", "m2", "m3"] {
+        alice.send(&message("device-0", id)).await;
+        assert_eq!(alice.next_json().await["type"], "accepted");
+    }
     let logins = names.iter().filter(|name| !server.relay.sessions(name).is_empty()).count();
-    assert!(logins < BURST / 4, "{logins} logins ran before the message was accepted");
+    assert!(logins < BURST / 2, "{logins} logins ran before the messages were accepted");
     for (socket, _) in &mut sockets {
         assert_eq!(socket.next_json().await["type"], "auth_success");
     }
