@@ -75,7 +75,10 @@ impl Progress {
             let result = timeout(PROGRESS_INTERVAL, &mut work).await;
             let (report, now) = (self.report().clone(), self.started.elapsed().as_secs_f64());
             let line = format!("{} of {} {}", report.completed, self.total, self.label);
-            eprintln!("{now:.0} s: {line}");
+            match report.errors.is_empty() {
+                true => eprintln!("{now:.0} s: {line}"),
+                false => eprintln!("{now:.0} s: {line}, failed attempts: {:?}", report.errors),
+            }
             if let Ok(result) = result {
                 return Ok((report, result?));
             }

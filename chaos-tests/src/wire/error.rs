@@ -40,7 +40,9 @@ impl WireError {
     pub fn label(&self) -> String {
         match self {
             Self::UnexpectedResponse { status, body } => {
-                format!("{status} {}", body["code"].as_str().unwrap_or("unknown"))
+                let code = body["code"].as_str().unwrap_or("unknown");
+                // Only HTTP responses have a status.
+                if *status == 0 { code.to_owned() } else { format!("{status} {code}") }
             }
             other => other.to_string(),
         }

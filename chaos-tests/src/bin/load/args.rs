@@ -33,7 +33,7 @@ pub(crate) struct Cli {
     /// `heliograph dev`]
     #[arg(long, global = true)]
     shards: Option<u16>,
-    /// Protocol on the new cluster's client port
+    /// Protocol on the new cluster's client port. `phones` and `storm` always use TLS
     #[arg(long, global = true, value_enum, default_value_t = ClientProtocol::Plain)]
     client: ClientProtocol,
     /// One-way network delay between the new cluster's nodes in milliseconds, to simulate distant
@@ -45,6 +45,26 @@ pub(crate) struct Cli {
 }
 
 impl Cli {
+    /// Rejects `--cluster` for a benchmark that would ignore it.
+    pub(crate) fn validate(&self) -> anyhow::Result<()> {
+        let starts_own_cluster = matches!(
+            self.command,
+            Command::Cold { .. }
+                | Command::Kill { .. }
+                | Command::Phones(_)
+                | Command::Storm(_)
+                | Command::Backlog(_)
+                | Command::Entities { .. }
+                | Command::Records { .. }
+                | Command::Suite(_)
+        );
+        anyhow::ensure!(
+            self.cluster.is_none() || !starts_own_cluster,
+            "this benchmark starts its own cluster. Run it without `--cluster`."
+        );
+        Ok(())
+    }
+
     /// Returns the specification of the cluster to start.
     pub(crate) fn cluster_spec(&self) -> ClusterSpec {
         let shards = self.shards.unwrap_or(self.nodes.max(3));
@@ -428,6 +448,13 @@ mod tests {
     #[test]
     fn cli_definition_is_valid() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn existing_cluster_is_rejected_if_benchmark_would_ignore_it() {
+        let validate = |name| Cli::parse_from(["load", name, "--cluster", "data"]).validate();
+        assert!(validate("closed").is_ok());
+        assert!(validate("storm").is_err());
     }
 
     #[test]

@@ -4,7 +4,7 @@ mod args;
 
 use std::{fs, path::PathBuf, time::Duration};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use clap::Parser as _;
 use heliograph_chaos_tests::{
     fd_limit,
@@ -40,6 +40,7 @@ fn main() -> Result<()> {
 }
 
 async fn run(cli: Cli) -> Result<String> {
+    cli.validate()?;
     let spec = cli.cluster_spec();
     match cli.command {
         Command::Disk { writes } => to_pretty_json(&fsync::run(writes).await?),
@@ -68,13 +69,7 @@ async fn run(cli: Cli) -> Result<String> {
                 .await?,
             )
         }
-        Command::Suite(suite) => {
-            ensure!(
-                cli.cluster.is_none(),
-                "`suite` starts its own clusters and cannot be used with `--cluster`"
-            );
-            to_pretty_json(&suite::run(&suite.into_params(spec)).await)
-        }
+        Command::Suite(suite) => to_pretty_json(&suite::run(&suite.into_params(spec)).await),
         _ => run_on_target(cli).await,
     }
 }

@@ -14,6 +14,7 @@ use tokio::{runtime, task::spawn_blocking, time::sleep};
 use super::open_loop::{self, OpenLoop};
 use crate::{
     cluster::ClientProtocol,
+    fd_limit,
     load::{
         cost::{MessageCost, MetricsSnapshot},
         generator::{
@@ -44,7 +45,7 @@ const BYSTANDER_TRAFFIC: TrafficConfig = TrafficConfig {
 /// The parameters of the reconnect storm benchmark.
 #[derive(Clone, Copy, Debug, Serialize, clap::Args)]
 pub struct Params {
-    /// Number of devices that reconnect. For more than 10,000, raise the file descriptor limit
+    /// Number of devices that reconnect. Each needs a file descriptor
     #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u32).range(1..=1_000_000))]
     pub devices: u32,
     /// Number of messages that wait for each device
@@ -96,6 +97,7 @@ pub struct StormReport {
 /// Returns an error if a bystander is disconnected or an accepted message is never delivered.
 pub async fn run(spec: &ClusterSpec, params: Params) -> Result<StormReport> {
     ensure!(spec.nodes >= 3, "the cluster needs at least 3 nodes to survive the loss of one");
+    fd_limit::check_capacity(params.devices)?;
     let mut target =
         TargetCluster::start(&ClusterSpec { client: ClientProtocol::Tls, ..*spec }).await?;
     let messages = u64::from(params.devices) * u64::from(params.backlog);
