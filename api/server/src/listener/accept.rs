@@ -186,12 +186,12 @@ impl AcceptLoop {
             Some(networks) => Subnet::any_contains(networks, address),
             None => tls.is_none(),
         };
-        let pacer = match shared.drain.probers.is_known(address) {
-            true => &self.prober_handshakes,
-            false => &self.handshakes,
-        };
         // Overflow connections are few, and would be closed before they left a long queue.
-        let pacer = overflow.is_none().then(|| pacer.clone());
+        let is_paced = tls.is_some() && overflow.is_none();
+        let pacer = is_paced.then(|| match shared.drain.probers.is_known(address) {
+            true => self.prober_handshakes.clone(),
+            false => self.handshakes.clone(),
+        });
         let tls = TlsPolicy { acceptor: tls, allow_plaintext, pacer };
         let peer = PeerInfo { address, budget: shared.state.budget(&admission) };
         self.connections.spawn(async move {
