@@ -45,24 +45,14 @@ pub(crate) struct Cli {
 }
 
 impl Cli {
-    /// Rejects `--cluster` for a benchmark that would ignore it.
-    pub(crate) fn validate(&self) -> anyhow::Result<()> {
-        let starts_own_cluster = matches!(
-            self.command,
-            Command::Cold { .. }
-                | Command::Kill { .. }
-                | Command::Phones(_)
-                | Command::Storm(_)
-                | Command::Backlog(_)
-                | Command::Entities { .. }
-                | Command::Records { .. }
-                | Command::Suite(_)
-        );
+    /// Like [`Self::cluster_spec`], for a benchmark that always starts its own cluster. Fails if
+    /// `--cluster` is given.
+    pub(crate) fn own_cluster_spec(&self) -> anyhow::Result<ClusterSpec> {
         anyhow::ensure!(
-            self.cluster.is_none() || !starts_own_cluster,
+            self.cluster.is_none(),
             "this benchmark starts its own cluster. Run it without `--cluster`."
         );
-        Ok(())
+        Ok(self.cluster_spec())
     }
 
     /// Returns the specification of the cluster to start.
@@ -448,13 +438,6 @@ mod tests {
     #[test]
     fn cli_definition_is_valid() {
         Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn existing_cluster_is_rejected_if_benchmark_would_ignore_it() {
-        let validate = |name| Cli::parse_from(["load", name, "--cluster", "data"]).validate();
-        assert!(validate("closed").is_ok());
-        assert!(validate("storm").is_err());
     }
 
     #[test]

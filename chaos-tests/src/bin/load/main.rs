@@ -40,36 +40,35 @@ fn main() -> Result<()> {
 }
 
 async fn run(cli: Cli) -> Result<String> {
-    cli.validate()?;
-    let spec = cli.cluster_spec();
+    let spec = cli.own_cluster_spec();
     match cli.command {
         Command::Disk { writes } => to_pretty_json(&fsync::run(writes).await?),
         Command::Stalls { seconds } => {
             to_pretty_json(&cpu_stalls::run(Duration::from_secs(seconds)).await?)
         }
         Command::Cold { cold } => {
-            to_pretty_json(&cold_start::run(&spec, cold.into_params()).await?)
+            to_pretty_json(&cold_start::run(&spec?, cold.into_params()).await?)
         }
-        Command::Kill { kill } => to_pretty_json(&failover::run(&spec, kill.into_params()).await?),
-        Command::Phones(params) => to_pretty_json(&phones::run(&spec, params).await?),
-        Command::Storm(params) => to_pretty_json(&reconnect_storm::run(&spec, params).await?),
-        Command::Backlog(params) => to_pretty_json(&backlog::run(&spec, params).await?),
+        Command::Kill { kill } => to_pretty_json(&failover::run(&spec?, kill.into_params()).await?),
+        Command::Phones(params) => to_pretty_json(&phones::run(&spec?, params).await?),
+        Command::Storm(params) => to_pretty_json(&reconnect_storm::run(&spec?, params).await?),
+        Command::Backlog(params) => to_pretty_json(&backlog::run(&spec?, params).await?),
         Command::Entities { concurrency, seconds, stored_count, starts } => {
             let (warm_up, duration) = (Duration::from_secs(3), Duration::from_secs(seconds));
             let params = entities::Params { concurrency, warm_up, duration, stored_count, starts };
-            to_pretty_json(&entities::run(&spec, params).await?)
+            to_pretty_json(&entities::run(&spec?, params).await?)
         }
         Command::Records { in_flight, records, seconds, settle } => {
             let [duration, settle_delay] = [seconds, settle].map(Duration::from_secs);
             to_pretty_json(
                 &mosaic_records::run(
-                    &spec,
+                    &spec?,
                     mosaic_records::Params { in_flight, records, duration, settle_delay },
                 )
                 .await?,
             )
         }
-        Command::Suite(suite) => to_pretty_json(&suite::run(&suite.into_params(spec)).await),
+        Command::Suite(suite) => to_pretty_json(&suite::run(&suite.into_params(spec?)).await),
         _ => run_on_target(cli).await,
     }
 }
@@ -163,4 +162,18 @@ async fn run_sweep(
 
 fn to_pretty_json(value: &impl Serialize) -> Result<String> {
     serde_json::to_string_pretty(value).context("cannot serialize the report as JSON")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn existing_cluster_is_rejected_if_benchmark_would_ignore_it() {
+        for (name, is_rejected) in [("storm", true), ("phones", true), ("closed", false)] {
+            let cli = Cli::parse_from(["load", name, "--cluster", "/nonexistent"]);
+            let error = run(cli).await.unwrap_err().to_string();
+            assert_eq!(error.contains("starts its own cluster"), is_rejected, "{name}: {error}");
+        }
+    }
 }
