@@ -51,6 +51,7 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: .ci/run
+      - run: .ci/advisories --strict
 
   test-macos:
     name: Test on macOS
