@@ -1,4 +1,4 @@
-# docker build -f helm/Dockerfile -t heliograph:0.2.0 .
+# docker build -f helm/Dockerfile -t heliograph:0.3.0-dev .
 FROM rust:1-bookworm AS build
 WORKDIR /src
 COPY . .

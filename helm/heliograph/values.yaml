@@ -52,7 +52,7 @@ nodeZones: {}
 settings: {}
 
 # Who adds and removes nodes: the chart (automatic), or you (manual). The default is automatic, but
-# it is manual if clusterId is set, as in chart 0.2. See docs/guides/kubernetes-manual.md.
+# it is manual if clusterId is set. See docs/guides/kubernetes-manual.md.
 membership: ""
 # The cluster id, as 32 hexadecimal digits. By default, it is derived from the namespace and the
 # release's name. It cannot be changed later. If you set it, also set `membership`.
@@ -240,8 +240,7 @@ mosaic:
   # (inbox), and private records addressed to users (encryption).
   roles: ["outbox", "inbox", "encryption"]
   # Who may use this Mosaic server. With allowlist, you add each user with
-  # `heliograph mosaic user add`. The values everybody and added are old names for everyone and
-  # allowlist.
+  # `heliograph mosaic user add`.
   users: everyone
   # Who may read the replies that outside authors send to this server's users: anyone (public),
   # anyone after approval (moderated), or only the author and the recipient (private).

@@ -9,7 +9,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use heliograph_admin_wire::{Caller, Role, TokenInfo};
 use heliograph_cluster_api::{
-    Cluster, Env, Feature,
+    Cluster, Env,
     entities::{ChangeError, Entities, EntityId, EntityKind, Row, Transaction, TxnError},
 };
 use heliograph_server::{Problem, codes};
@@ -145,15 +145,13 @@ impl Credentials {
         key: &Key,
         may_be_stale: bool,
     ) -> Result<Option<Credential>, Problem> {
-        let is_in_cluster = self.is_in_cluster();
-        if is_in_cluster && !self.is_enabled() {
-            return Ok(None);
-        }
         let stale = || self.stale_copy_of(key).filter(|_| may_be_stale);
         let until = if stale().is_some() { Instant::now() + FALLBACK_TIMEOUT } else { deadline() };
         let get = |txn: &mut Transaction<'_>| txn.get::<Credential>(&key.0);
         let entities = self.entities.for_large_entities();
-        if is_in_cluster && let Ok(found) = entities.read(&entity_id(), until, get).await {
+        if self.is_in_cluster()
+            && let Ok(found) = entities.read(&entity_id(), until, get).await
+        {
             match &found {
                 Some(credential) => self.copy.lock().rows.insert(key.clone(), credential.clone()),
                 None => self.copy.lock().rows.remove(key),
@@ -177,7 +175,7 @@ impl Credentials {
 
     /// Stores a new credential and returns its secret.
     pub(crate) async fn create(&self, kind: Kind, new: &Credential) -> Result<String, Problem> {
-        self.require_feature()?;
+        self.require_cluster()?;
         let mut random = [0; SECRET_BYTES];
         self.env.entropy.fill(&mut random);
         let secret = format!("{}{}", kind.prefix(), hex::encode(random));
@@ -192,9 +190,7 @@ impl Credentials {
 
     /// Returns all credentials of one kind.
     pub(crate) async fn list(&self, kind: Kind) -> Result<Vec<Credential>, Problem> {
-        if !self.is_enabled() {
-            return Ok(Vec::new());
-        }
+        self.require_cluster()?;
         let rows = self.entities.read(&entity_id(), deadline(), |txn| kind.rows(txn)).await?;
         Ok(rows.into_iter().map(|(_, credential)| credential).collect())
     }
@@ -205,7 +201,7 @@ impl Credentials {
         kind: Kind,
         is_selected: impl Fn(&Key, &Credential) -> bool + Sync,
     ) -> Result<u64, Problem> {
-        self.require_feature()?;
+        self.require_cluster()?;
         self.transact(|txn| {
             let mut count = 0;
             for (key, credential) in kind.rows(txn)? {
@@ -227,29 +223,20 @@ impl Credentials {
         Ok(self.entities.transact(&entity_id(), key, deadline(), body).await?)
     }
 
-    /// Returns `false` until this node knows the cluster's shards and features.
+    /// Returns `false` until this node knows the cluster's shards.
     fn is_in_cluster(&self) -> bool {
         self.entities.indexes(CREDENTIALS).is_ok()
     }
 
-    fn is_enabled(&self) -> bool {
-        self.entities.has_feature(Feature::OperatorIdentity)
-    }
-
-    /// Fails unless all nodes can store credentials.
-    pub(crate) fn require_feature(&self) -> Result<(), Problem> {
-        if !self.is_in_cluster() {
-            return Err(codes::NOT_READY.into());
-        }
-        let detail = "Named tokens and single sign-on need a finished upgrade. Upgrade all nodes, \
-                      then run `heliograph cluster finish-upgrade`.";
-        if self.is_enabled() { Ok(()) } else { Err(Problem::from(codes::CONFLICT).detail(detail)) }
+    /// Fails until this node has joined the cluster.
+    pub(crate) fn require_cluster(&self) -> Result<(), Problem> {
+        if self.is_in_cluster() { Ok(()) } else { Err(codes::NOT_READY.into()) }
     }
 
     /// Keeps the local copy current. Never returns.
     pub(crate) async fn keep_copy_current(self: Arc<Self>) {
         loop {
-            if self.is_enabled()
+            if self.is_in_cluster()
                 && let Ok(mut watch) = self.entities.watch(&entity_id())
             {
                 loop {

@@ -24,7 +24,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 #[serde(deny_unknown_fields)]
 struct BackupRow {
     /// Start time of the backup, in milliseconds since the Unix epoch.
-    #[serde(rename = "begun_ms")]
     started_ms: u64,
 }
 impl Row for BackupRow {}

@@ -6,10 +6,7 @@ use std::sync::{
 };
 
 use axum::{Extension, extract::State};
-use heliograph_cluster_api::{
-    Feature,
-    entities::{Row, Transaction, TxnError},
-};
+use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
 use heliograph_mesh_wire::api::{Success, WebPushServerKey, WebPushSubscription};
 use heliograph_push::{
     InvalidSubscription, Notification, PushClient, PushSender, PushSubscription, Recipient,
@@ -202,9 +199,7 @@ impl Recipient for Browser {
 
     async fn before_retry(&self) {
         let cluster = &self.notifier.cluster;
-        if self.is_marked.load(Ordering::Relaxed)
-            || !cluster.entities.has_feature(Feature::MeshRevision2)
-        {
+        if self.is_marked.load(Ordering::Relaxed) {
             return;
         }
         let mark = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {

@@ -46,9 +46,7 @@ pub(crate) fn invalid_field(
 
 /// Decodes standard or URL-safe Base64, with or without padding.
 pub(crate) fn decode_base64(text: &str) -> Option<Vec<u8>> {
-    // Convert URL-safe characters to standard Base64 one by one, because release 0.2 accepted
-    // values that mix both alphabets.
-    heliograph_cluster_api::base64::decode(&text.replace('-', "+").replace('_', "/")).ok()
+    heliograph_cluster_api::base64::decode(text).ok()
 }
 
 /// Parses a unicast node id, such as `!a1b2c3d4`, from a request field.

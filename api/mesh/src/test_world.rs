@@ -31,8 +31,6 @@ pub(crate) struct TestWorld {
     /// The pending event of each timer, by entity and timer name.
     timers: BTreeMap<(EntityId, Bytes), EventKey>,
     last_seq: u64,
-    /// The mask of cluster features that are not enabled yet.
-    pub(crate) disabled_features: u64,
     pub(crate) now_ms: u64,
     /// Generates message delays of up to a minute. If `None`, messages arrive immediately.
     delay_rng: Option<StdRng>,
@@ -77,7 +75,6 @@ impl TestWorld {
 
     fn entity(&mut self, id: &EntityId) -> &mut TestEntity {
         let state = self.entities.entry(id.clone()).or_insert_with(|| TestEntity::new(id.clone()));
-        state.features = !self.disabled_features;
         state.now_ms = 1_800_000_000_000 + self.now_ms;
         state
     }

@@ -11,9 +11,6 @@
 //! One entity, the ledger, stores the total of those bytes. A transaction that creates or deletes a
 //! lease also sends the change in bytes to the ledger. Messages between entities are received
 //! exactly once, so the total eventually equals the sum of all leases.
-//!
-//! Leases are created only after [`Feature::MosaicExpiry`](heliograph_cluster_api::Feature) is
-//! enabled.
 
 use std::time::Duration;
 
@@ -47,10 +44,6 @@ pub(crate) struct Lease {
     cost: u64,
     /// Mosaic address (nonce, kind and author) of the record that expires. Empty if a blob expires.
     pub(crate) address: Bytes,
-    /// Ids of the entities that list this record, one for each of the record's tags. When the
-    /// record expires, it must be removed from those lists. The ids are stored here because the row
-    /// of a large record does not contain the record's tags.
-    pub(crate) tag_entities: Vec<EntityId>,
 }
 impl Row for Lease {}
 
@@ -107,13 +100,7 @@ impl Lease {
     /// number of bytes that the data counts toward the quota. The expiry time is set later, by
     /// `grant`.
     pub(crate) fn new(cost: u64) -> Self {
-        Self {
-            expires_ms: 0,
-            expiry_date_ms: 0,
-            cost,
-            address: Bytes::new(),
-            tag_entities: Vec::new(),
-        }
+        Self { expires_ms: 0, expiry_date_ms: 0, cost, address: Bytes::new() }
     }
 
     /// Stores this expiry row (lease) at `key`, so that the anonymously submitted record or blob

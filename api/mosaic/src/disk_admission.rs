@@ -14,7 +14,7 @@
 use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    Cluster, Feature, QuotaCheck, Relay,
+    Cluster, QuotaCheck, Relay,
     admin::{AlarmKind, Alarms},
     entities::Entities,
     model::DeviceId,
@@ -122,7 +122,7 @@ impl StorageAdmission {
             return Ok(None);
         }
         self.check_anonymous_quota(anonymous_lease::record_cost(record)).await?;
-        Ok(self.anonymous_retention())
+        Ok(Some(self.anonymous_retention()))
     }
 
     /// Checks the storage limits that the relay applies to the data of all protocols, not only
@@ -162,10 +162,9 @@ impl StorageAdmission {
         }
     }
 
-    /// Returns how long anonymously submitted data is kept. Returns `None`, meaning forever, until
-    /// all nodes have been upgraded to support expiry.
-    pub(crate) fn anonymous_retention(&self) -> Option<Duration> {
-        self.entities.has_feature(Feature::MosaicExpiry).then_some(self.limits.anonymous_retention)
+    /// Returns how long anonymously submitted data is kept.
+    pub(crate) fn anonymous_retention(&self) -> Duration {
+        self.limits.anonymous_retention
     }
 
     /// Checks that the quota for anonymously submitted data has space for `cost` more bytes.

@@ -1,8 +1,6 @@
 //! Admin routes that list and delete stored Mosaic records and blobs.
 //!
-//! Both routes scan only indexes that every Heliograph release writes. They therefore also find
-//! data that an older release stored. Each request scans one page and returns a cursor for the next
-//! page.
+//! Each request scans one page and returns a cursor for the next page.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

@@ -38,9 +38,9 @@ const ADMIN_TOKEN_FILE: &str = "admin-token";
 pub(crate) const LIMIT_OVERRIDES: [(&str, &str); 5] = [
     ("sender-messages", "0"),
     ("sender-size", "\"0B\""),
-    ("newcomers-room", "100"),
+    ("new-device-disk-share", "100"),
     ("registrations-per-hour", "0"),
-    ("connections-by-address", "0"),
+    ("connections-per-address", "0"),
 ];
 
 /// The files and addresses of a local cluster.

@@ -1,6 +1,6 @@
 {{- /*
-Renders "true" if the chart adds and removes nodes by itself, and nothing otherwise. Chart 0.2
-required clusterId and a certificate for each node, so its values select manual membership.
+Renders "true" if the chart adds and removes nodes by itself, and nothing otherwise. A clusterId
+usually comes with a certificate for each node, so it selects manual membership by default.
 */ -}}
 {{- define "heliograph.isAutomatic" -}}
 {{- if eq (.Values.membership | default (ternary "automatic" "manual" (empty .Values.clusterId))) "automatic" }}true{{ end -}}

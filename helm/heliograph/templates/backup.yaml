@@ -1,7 +1,7 @@
 {{- include "heliograph.objects" (list . "heliograph.backup") }}
 
 {{- define "heliograph.backup" -}}
-{{- with (include "heliograph.values" . | fromJson).backup }}
+{{- with .Values.backup }}
 {{- if .schedule }}
 {{- $name := include "heliograph.fullname" $ }}
 {{- if not .serviceAccountName }}

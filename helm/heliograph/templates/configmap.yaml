@@ -16,13 +16,9 @@ data:
   {{- end }}
   {{- /* A release with a clusterId has pods with manual membership, or may be replacing them. */}}
   {{- if .Values.clusterId }}
-  {{- $config := include "heliograph.manualConfig" . }}
   # All pods with manual membership share this file. Each gets its id from HELIOGRAPH_NODE__ID.
   config.toml: |
-    {{- $config }}
-  # The same configuration for pods that still run release 0.2 during a rolling upgrade.
-  heliograph.toml: |
-    {{- include "heliograph.legacyConfig" $config }}
+    {{- include "heliograph.manualConfig" . }}
   {{- end }}
 {{- end }}
 
@@ -32,13 +28,13 @@ data:
 {{- end -}}
 
 {{- define "heliograph.manualConfig" -}}
-{{- $values := include "heliograph.values" . | fromJson -}}
+{{- $values := toJson .Values | fromJson -}}
 {{- $_ := set $values "automatic" dict -}}
 {{- include "heliograph.configBody" (dict "Values" $values "Chart" .Chart "Release" .Release) -}}
 {{- end -}}
 
 {{- define "heliograph.automaticConfig" -}}
-{{- $values := include "heliograph.values" . | fromJson -}}
+{{- $values := toJson .Values | fromJson -}}
 {{- $names := list -}}
 {{- range $service := list (include "heliograph.fullname" .) (print (include "heliograph.fullname" .) "-admin") -}}
 {{- $host := printf "%s.%s.svc" $service $.Release.Namespace -}}

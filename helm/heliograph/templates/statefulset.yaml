@@ -2,7 +2,6 @@
 
 {{- define "heliograph.statefulSet" -}}
 {{- $name := include "heliograph.fullname" . -}}
-{{- $values := include "heliograph.values" . | fromJson -}}
 {{- $isAutomatic := include "heliograph.isAutomatic" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -45,7 +44,7 @@ spec:
     spec:
       serviceAccountName: {{ include "heliograph.serviceAccountName" . }}
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: {{ add (int $values.shutdownTimeoutSeconds) (int $values.shutdownDelaySeconds) 10 }}
+      terminationGracePeriodSeconds: {{ add (int .Values.shutdownTimeoutSeconds) (int .Values.shutdownDelaySeconds) 10 }}
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
       {{- end }}

@@ -1,14 +1,13 @@
 //! The command-line interface.
 //!
 //! This module lists the top-level commands. Each command's arguments are defined in its own
-//! module. [`help`] holds the examples, and [`deprecated`] the spellings of release 0.2.
+//! module. [`help`] holds the examples.
 
 pub(crate) mod backup;
 pub(crate) mod client;
 pub(crate) mod cluster;
 mod console;
 pub(crate) mod context;
-mod deprecated;
 pub(crate) mod dev;
 pub(crate) mod devices;
 pub(crate) mod doctor;
@@ -25,8 +24,6 @@ mod reference;
 mod runtime;
 pub(crate) mod state_digest;
 pub(crate) mod verify;
-
-use std::env;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
@@ -141,16 +138,9 @@ fn command() -> clap::Command {
     help::extend(Cli::command())
 }
 
-/// Parses the process's arguments, and warns if they use a deprecated spelling. Exits after a usage
-/// error, `--help` or `--version`.
+/// Parses the process's arguments. Exits after a usage error, `--help` or `--version`.
 pub(crate) fn parse() -> Cli {
-    let mut args = env::args_os();
-    let program = args.next();
-    let mut args = args.collect();
-    if let Some(rename) = deprecated::rewrite(&mut args) {
-        console::print_stderr(format_args!("{rename}"));
-    }
-    let matches = command().get_matches_from(program.into_iter().chain(args));
+    let matches = command().get_matches();
     Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 

@@ -107,17 +107,7 @@ impl EffectiveConfig {
     /// `None` if the file is missing or invalid.
     pub(crate) fn load(data_dir: &Path) -> Option<Self> {
         let json = fs::read(data_dir.join(EFFECTIVE_CONFIG_FILE)).ok()?;
-        let mut saved: Self = serde_json::from_slice(&json).ok()?;
-        // Translate deprecated setting names to the current names, because an older release may
-        // have written the file.
-        for definition in DEFINITIONS {
-            for old in definition.deprecated_names {
-                if let Some(value) = saved.settings.remove(*old) {
-                    saved.settings.insert(definition.name().to_owned(), value);
-                }
-            }
-        }
-        Some(saved)
+        serde_json::from_slice(&json).ok()
     }
 
     /// Saves the settings that the cluster actually uses in the data directory, so that `doctor`
@@ -247,9 +237,6 @@ fn format_difference(key: &str, configured: &str, effective: &str) -> String {
 }
 
 /// Returns the value of each cluster setting, by name, as text that can be compared and logged.
-///
-/// A cluster formed by an older release may never have stored some settings. Those settings are
-/// left out, because each node then takes them from its own configuration file.
 fn setting_values(settings: &ClusterSettings) -> BTreeMap<String, String> {
     let text = |setting: &Setting| match setting {
         // These lists contain IP addresses of clients, which must never be logged. Use a hash of
@@ -262,8 +249,7 @@ fn setting_values(settings: &ClusterSettings) -> BTreeMap<String, String> {
         }
         _ => setting.text(),
     };
-    let stored = settings.all().into_iter().filter(|setting| settings.is_stored(setting));
-    stored.map(|setting| (setting.name().to_owned(), text(&setting))).collect()
+    settings.all().iter().map(|setting| (setting.name().to_owned(), text(setting))).collect()
 }
 
 #[cfg(test)]

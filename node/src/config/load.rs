@@ -1,7 +1,6 @@
 //! Loads the configuration file, applies environment overrides and validates the result.
 
 use std::{
-    collections::BTreeSet,
     io,
     path::{Path, PathBuf},
 };
@@ -11,9 +10,7 @@ use heliograph_cluster_api::{Setting, SettingError};
 use serde_json::Value as Json;
 
 use super::{
-    Config,
-    deprecated::{self, Deprecation},
-    drift, location,
+    Config, drift, location,
     schema::{KEYS, Key, to_text},
     validate,
 };
@@ -66,22 +63,15 @@ pub(crate) fn load(
         problem: error.to_string(),
     };
     let table = text.parse::<toml::Table>().map_err(|error| file_error(&error))?;
-    let mut file = Value::serialize(table).map_err(|error| file_error(&error))?;
-    let file_deprecations = deprecated::translate(&mut file).map_err(|conflict| {
-        let key = if let Deprecation::Key { old, .. } = conflict { old } else { "" };
-        ConfigError::Invalid {
-            location: location::locate_key(path, &text, key.split('.')),
-            problem: conflict.conflict_message(),
-        }
-    })?;
-    let (overrides, env_deprecations) = env_overrides(environment)?;
+    let file = Value::serialize(table).map_err(|error| file_error(&error))?;
+    let overrides: Vec<_> = environment
+        .into_iter()
+        .filter_map(|(name, value)| EnvOverride::new(name, &value))
+        .collect();
     let error_at = |key: &str, problem: String| {
         let location = match overrides.iter().rfind(|variable| variable.sets(key)) {
             Some(variable) => format!("environment variable {}", variable.name),
-            None => {
-                let key = deprecated::key_as_written(key, &file_deprecations);
-                location::locate_key(path, &text, key.split('.'))
-            }
+            None => location::locate_key(path, &text, key.split('.')),
         };
         ConfigError::Invalid { location, problem }
     };
@@ -98,7 +88,6 @@ pub(crate) fn load(
             error_at(&key, problem)
         })?;
     config.settings = settings;
-    config.deprecations = file_deprecations.iter().cloned().chain(env_deprecations).collect();
     config.explicit_keys = drift::bootstrap_keys().filter(|key| figment.contains(key)).collect();
     validate::validate(&config).map_err(|error| error_at(&error.key(), error.to_string()))?;
     Ok(config)
@@ -136,41 +125,10 @@ fn resolve_paths(values: &mut Json, base: &Path) {
 }
 
 /// Returns the name of the environment variable that overrides `key`.
+#[cfg(test)]
 pub(super) fn variable_name(key: &str) -> String {
     let suffix = key.replace('.', ENV_SEPARATOR).replace('-', "_").to_ascii_uppercase();
     format!("{ENV_PREFIX}{suffix}")
-}
-
-/// Returns the configuration values that the variables in `environment` set, with deprecated keys
-/// translated to their current names. Also returns the deprecated names that were found.
-fn env_overrides(
-    environment: impl IntoIterator<Item = (String, String)>,
-) -> Result<(Vec<EnvOverride>, Vec<Deprecation>), ConfigError> {
-    let overrides =
-        environment.into_iter().filter_map(|(name, value)| EnvOverride::new(name, &value));
-    let mut overrides: Vec<_> = overrides.collect();
-    let keys: BTreeSet<_> = overrides.iter().map(|variable| variable.key.clone()).collect();
-    let mut deprecations = Vec::new();
-    for EnvOverride { name, key, table } in &mut overrides {
-        let to_error = |conflict: Deprecation| ConfigError::Invalid {
-            location: format!("environment variable {name}"),
-            problem: conflict.conflict_message(),
-        };
-        for deprecation in deprecated::translate(table).map_err(to_error)? {
-            deprecations.push(match deprecation {
-                Deprecation::Key { old, new } if old == key.as_str() => {
-                    let renamed =
-                        Deprecation::Variable { old: name.clone(), new: variable_name(new) };
-                    if keys.contains(new) {
-                        return Err(to_error(renamed));
-                    }
-                    renamed
-                }
-                other => other,
-            });
-        }
-    }
-    Ok((overrides, deprecations))
 }
 
 /// An environment variable that overrides a configuration key.

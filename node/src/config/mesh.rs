@@ -34,16 +34,13 @@ pub(crate) struct MeshSection {
     pub(crate) trusted_networks: Vec<Subnet>,
     /// The private IP networks in which the node may contact webhooks, push notification services
     /// and identity providers. Hosts on the public Internet are always allowed.
-    #[schemars(extend("x-renamed-from" = "mesh.networks"))]
     pub(crate) allowed_private_networks: Vec<Subnet>,
     /// Maximum number of times that radios in the mesh may forward a message from a web user. With
     /// 0, only the radio that is connected to the cluster gets it. Meshtastic allows at most 7.
     #[default(7)]
-    #[schemars(extend("x-renamed-from" = "mesh.hops-max"))]
     pub(crate) max_hops: u32,
     /// Words that are forbidden in the names of Meshtastic web users. They are also forbidden in
     /// unencrypted messages from web users to radios.
-    #[schemars(extend("x-renamed-from" = "mesh.refused-words"))]
     pub(crate) blocked_words: Vec<String>,
     /// Whether to reject common spam phrases, link shorteners and insults in the names and
     /// unencrypted messages of Meshtastic web users. `mesh.blocked-words` applies in either case.
@@ -103,7 +100,6 @@ pub(crate) struct IssuerSection {
     pub(crate) audience: String,
     /// The URL of the public keys (JWKS) that verify this provider's authentication tokens.
     #[serde(default)]
-    #[schemars(extend("x-renamed-from" = "mesh.issuers.keys-url"))]
     pub(crate) jwks_url: Option<String>,
     /// File with the shared secret that verifies this provider's HS256 tokens. Set either this key
     /// or `jwks-url`.

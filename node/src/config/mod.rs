@@ -1,11 +1,10 @@
 //! The configuration file of `heliograph serve`.
 //!
 //! Each field of a section is the only definition of its key. Its doc comment is the description
-//! that operators read, and its attributes give the default, the range and any deprecated name
-//! (see [`schema`]). Keys that set the initial value of a cluster setting have no field here,
-//! because [`heliograph_cluster_api::settings`] defines them.
+//! that operators read, and its attributes give the default and the range (see [`schema`]). Keys
+//! that set the initial value of a cluster setting have no field here, because
+//! [`heliograph_cluster_api::settings`] defines them.
 
-mod deprecated;
 pub(crate) mod drift;
 mod load;
 mod location;
@@ -41,7 +40,6 @@ use self::network::{Listener, OutboundSection, ProxyProtocolSection};
 use crate::frontends::OperatorInfo;
 
 pub(crate) use self::{
-    deprecated::Deprecation,
     load::load,
     mesh::{BillingSection, ChannelSection, IssuerSection, MeshSection},
     mosaic::MosaicSection,
@@ -135,10 +133,6 @@ pub(crate) struct Config {
     /// formed or a node joins.
     #[serde(skip)]
     pub(crate) explicit_keys: BTreeSet<&'static str>,
-    /// The deprecated key and value names that were found in the configuration file or in
-    /// environment variables.
-    #[serde(skip)]
-    pub(crate) deprecations: Vec<Deprecation>,
 }
 
 impl Config {
@@ -457,11 +451,9 @@ pub(crate) struct ClientSection {
     // Each TLS connection uses about 10 KB of memory, so the default uses 500 MB.
     #[default(50_000)]
     #[schemars(range(min = 1))]
-    #[schemars(extend("x-renamed-from" = "client.connections-max"))]
     pub(crate) max_connections: usize,
     /// Memory budget for all clients together. Defaults to 25% of the process's memory limit.
     #[schemars(extend("x-minimum" = Size(MIN_MEMORY_BYTES as u64), "x-maximum" = "1024GiB"))]
-    #[schemars(extend("x-renamed-from" = "client.memory-max"))]
     pub(crate) max_memory: Option<Size>,
     /// Maximum percentage of the node's worker threads that Mosaic requests may use. Meshtastic has
     /// a separate limit of the same size. 100 means no limit.
@@ -570,7 +562,6 @@ pub(crate) struct PushSection {
     pub(crate) contact: Option<String>,
     /// The private IP networks in which the node may contact push notification services. Services
     /// on the public Internet are always allowed.
-    #[schemars(extend("x-renamed-from" = "push.networks"))]
     pub(crate) allowed_private_networks: Vec<Subnet>,
 }
 
@@ -591,7 +582,6 @@ pub(crate) struct MetricsSection {
     /// the proxy must be in `client.trusted-proxies`, and the client's address must be in one of
     /// these networks.
     #[default(Subnet::private())]
-    #[schemars(extend("x-renamed-from" = "health.watchers"))]
     pub(crate) allowed_cidrs: Vec<Subnet>,
 }
 
@@ -617,12 +607,10 @@ pub(crate) struct ShutdownSection {
     #[default(Duration::from_secs(20))]
     #[serde(with = "humantime_serde")]
     #[schemars(with = "DurationText", extend("x-minimum" = "1s", "x-maximum" = "10m"))]
-    #[schemars(extend("x-renamed-from" = "shutdown.deadline"))]
     pub(crate) timeout: Duration,
     /// Time for which the node keeps serving clients after a shutdown signal. This delay gives a
     /// load balancer time to stop sending new clients to the node.
     #[serde(with = "humantime_serde")]
     #[schemars(with = "DurationText", extend("x-minimum" = "0s", "x-maximum" = "10m"))]
-    #[schemars(extend("x-renamed-from" = "shutdown.notice"))]
     pub(crate) delay: Duration,
 }

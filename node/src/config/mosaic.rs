@@ -24,7 +24,6 @@ pub(crate) struct MosaicSection {
     pub(crate) roles: BTreeSet<ServerRole>,
     /// Whether the server stores records for all users, or only for those added with `heliograph
     /// mosaic user add`. Must be the same on every node.
-    #[schemars(extend("x-renamed-values" = { "added": "allowlist", "everybody": "everyone" }))]
     pub(crate) users: UserPolicy,
     /// Read access to replies that this server's users receive from other authors. With `public`,
     /// anyone can read a reply. With `moderated`, an operator must approve the reply first. With
@@ -38,7 +37,6 @@ pub(crate) struct MosaicSection {
     pub(crate) urls: Vec<String>,
     /// The hosts that the server contacts first to join the BitTorrent distributed hash table
     /// (DHT), such as `router.bittorrent.com:6881`. If the list is empty, the DHT is not used.
-    #[schemars(extend("x-renamed-from" = "mosaic.dht"))]
     pub(crate) dht_bootstrap_nodes: Vec<String>,
     /// Disk usage, in percent, at which the node starts to reject new Mosaic data and raises an
     /// alarm.

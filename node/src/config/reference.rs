@@ -76,9 +76,6 @@ fn facts(key: &Key) -> Vec<String> {
         let (name, api_name) = (definition.name(), definition.api_name());
         facts.push(format!("Cluster setting: `{name}` (admin API: `{api_name}`{unit})"));
     }
-    facts.extend(key.deprecated_name().map(|old| format!("Deprecated name: `{old}`")));
-    let values = key.deprecated_values();
-    facts.extend(values.map(|(old, new)| format!("Deprecated value: `{old}` (now `{new}`)")));
     facts
 }
 

@@ -1,13 +1,11 @@
 //! The JSON Schema of the configuration file, and the list of keys that is read from it.
 //!
 //! The schema combines the fields of [`Config`] with the cluster settings. Loading takes each key's
-//! range and deprecated names from it. Besides the standard keywords, a key can have these:
+//! range from it. Besides the standard keywords, a key can have these:
 //!
 //! - `x-type`: `size`, `duration` or `network`, for a string with that syntax.
 //! - `x-minimum`, `x-maximum`: the range of a size or duration, such as `"1MiB"`.
 //! - `x-allowed`: the allowed values in words, for a key whose format `validate.rs` checks.
-//! - `x-renamed-from`: the deprecated name of the key.
-//! - `x-renamed-values`: a map from deprecated values to their replacements.
 
 use std::sync::LazyLock;
 
@@ -74,9 +72,6 @@ fn setting_schema(definition: &Definition, size: &Schema, duration: &Schema) -> 
     }
     schema["description"] = definition.description().into();
     schema["default"] = default;
-    if let Some(old) = definition.deprecated_names.first() {
-        schema["x-renamed-from"] = definition.key.replace(definition.name(), old).into();
-    }
     schema
 }
 
@@ -106,20 +101,9 @@ pub(super) struct Key {
 }
 
 impl Key {
-    /// Returns the key with this current or deprecated name.
+    /// Returns the key with this name.
     pub(super) fn find(name: &str) -> Option<&'static Self> {
-        KEYS.iter().find(|key| key.name == name || key.deprecated_name() == Some(name))
-    }
-
-    /// Returns the former name of the key, which still works and causes a warning.
-    pub(super) fn deprecated_name(&self) -> Option<&'static str> {
-        self.schema["x-renamed-from"].as_str()
-    }
-
-    /// Returns the key's deprecated values, each with its replacement.
-    pub(super) fn deprecated_values(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
-        let values = self.schema["x-renamed-values"].as_object().into_iter().flatten();
-        values.filter_map(|(old, new)| Some((old.as_str(), new.as_str()?)))
+        KEYS.iter().find(|key| key.name == name)
     }
 
     /// Returns `true` if the value is the path of a file or directory.

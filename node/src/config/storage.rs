@@ -50,7 +50,6 @@ pub(crate) struct StorageSection {
     // one or two snapshots and one checkpoint.
     #[default(Size::mib(512))]
     #[schemars(extend("x-minimum" = "0B", "x-maximum" = "1024GiB"))]
-    #[schemars(extend("x-renamed-from" = "storage.disk-free-min"))]
     pub(crate) min_free_disk: Size,
     /// Interval between background scans (scrubs) that read all stored data to detect corruption.
     // With more than the maximum, a second replica could become corrupt before the first is
@@ -70,7 +69,6 @@ pub(crate) struct StorageSection {
     #[default(Duration::from_secs(24 * 60 * 60))]
     #[serde(with = "humantime_serde")]
     #[schemars(with = "DurationText", extend("x-minimum" = "1s", "x-maximum" = "90days"))]
-    #[schemars(extend("x-renamed-from" = "storage.key-epoch"))]
     pub(crate) key_rotation_interval: Duration,
     /// Directory for the keys that encrypt the node's data on disk. It may be on a separate disk.
     /// Each node needs its own directory. Defaults to a subdirectory of the data directory.

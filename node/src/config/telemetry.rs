@@ -43,7 +43,6 @@ pub(crate) struct TracesSection {
     // On a busy cluster, the default still gives hundreds of traces per second.
     #[default(0.01)]
     #[schemars(range(min = 0, max = 1))]
-    #[schemars(extend("x-renamed-from" = "traces.ratio"))]
     pub(crate) sample_ratio: f64,
 }
 

@@ -1,6 +1,6 @@
 //! Tests of configuration parsing and error messages.
 
-use std::{collections::BTreeMap, path::Path};
+use std::path::Path;
 
 use heliograph_cluster_api::{
     RegistrationPolicy,
@@ -191,141 +191,6 @@ fn parse_errors_name_key_and_fix() {
         assert!(error.contains(expected), "{error}\n(expected: {expected})");
         assert!(error.starts_with("heliograph.toml"), "{error}");
     }
-}
-
-/// Returns a valid TOML value for the renamed configuration key `key`. The value differs from
-/// the key's default, so that a test can see its effect.
-fn sample_value(key: &str) -> &'static str {
-    match key.rsplit('.').next().unwrap() {
-        "max-connections" | "connections-per-address" | "max-hops" => "3",
-        "new-device-disk-share" | "new-device-share" => "33",
-        "max-memory" | "min-free-disk" | "device-bandwidth" | "connection-bandwidth" => "\"33MiB\"",
-        "allowed-cidrs" | "allowed-private-networks" => "[\"192.0.2.0/24\"]",
-        "ephemeral-frames" => "false",
-        "default-ttl" | "max-ttl" | "key-rotation-interval" => "\"33days\"",
-        "timeout" | "delay" => "\"33s\"",
-        "blocked-words" | "dht-bootstrap-nodes" => "[\"a.example:1\"]",
-        "jwks-url" | "map-attribution" => "\"https://a.example\"",
-        "sample-ratio" => "0.5",
-        _ => panic!("no sample value for {key}"),
-    }
-}
-
-/// Returns the minimal file with `value` assigned to each of `keys`.
-fn config_with(keys: &[&str], value: &str) -> String {
-    let mut sections = BTreeMap::<_, String>::new();
-    for key in keys {
-        let (section, name) = key.rsplit_once('.').unwrap();
-        sections.entry(section).or_default().push_str(&format!("{name} = {value}\n"));
-    }
-    let client = sections.remove("client").unwrap_or_default();
-    let others = sections.iter().map(|(section, lines)| match *section {
-        "mesh.issuers" => format!("[[{section}]]\nissuer = 'a'\naudience = 'b'\n{lines}"),
-        _ => format!("[{section}]\n{lines}"),
-    });
-    minimal_config() + &client + &others.collect::<String>()
-}
-
-/// Loads a configuration. Returns its values by key, and its warnings about deprecated names.
-/// File and directory paths are left out of the values.
-fn values_and_warnings(
-    text: &str,
-    environment: &[(&str, &str)],
-) -> (BTreeMap<String, String>, Vec<String>) {
-    let config = load_with(text, environment).unwrap();
-    let mut values = BTreeMap::new();
-    flatten("", &serde_json::to_value(&config).unwrap(), &mut values);
-    values.extend(config.settings.iter().map(|it| (it.definition().key.to_owned(), it.text())));
-    values.retain(|key, _| !key.ends_with("-file") && !key.ends_with("-dir"));
-    (values, config.deprecations.iter().map(ToString::to_string).collect())
-}
-
-#[test]
-fn deprecated_keys_work_with_warning_unless_replacement_is_set() {
-    let (defaults, _) = values_and_warnings(&minimal_config(), &[]);
-    for (old, new) in deprecated::renamed_keys() {
-        let value = sample_value(new);
-        let (expected, warnings) = values_and_warnings(&config_with(&[new], value), &[]);
-        assert!(expected != defaults && warnings.is_empty(), "{new}: {warnings:?}");
-        let warning = format!("configuration key `{old}` is deprecated; use `{new}`");
-        let actual = values_and_warnings(&config_with(&[old], value), &[]);
-        assert_eq!(actual, (expected, vec![warning]));
-        let error = load_error(&config_with(&[old, new], value));
-        let conflict = format!("`{old}` and its replacement `{new}` are both set");
-        assert!(error.starts_with("heliograph.toml:") && error.contains(&conflict), "{error}");
-    }
-}
-
-#[test]
-fn deprecated_variables_work_with_warning_unless_replacement_is_set() {
-    let file = minimal_config();
-    // Skip the keys in `mesh.issuers`. It is an array of tables, and an environment variable
-    // cannot set a single key inside such an array.
-    let keys = deprecated::renamed_keys().filter(|(old, _)| !old.contains("issuers"));
-    for (old, new) in keys {
-        let value = sample_value(new);
-        let (expected, _) = values_and_warnings(&config_with(&[new], value), &[]);
-        let [old, new] = [old, new].map(load::variable_name);
-        assert_eq!(values_and_warnings(&file, &[(&new, value)]), (expected.clone(), vec![]));
-        let warning = format!("environment variable `{old}` is deprecated; use `{new}`");
-        assert_eq!(values_and_warnings(&file, &[(&old, value)]), (expected, vec![warning]));
-        let error = load_with(&file, &[(&old, value), (&new, value)]).unwrap_err();
-        let conflict = format!("`{old}` and its replacement `{new}` are both set");
-        assert!(error.contains(&conflict), "{error}");
-    }
-    let issuers = "[{issuer=\"a\",audience=\"b\",keys-url=\"https://a.example\"}]";
-    let config = load_with(&file, &[("HELIOGRAPH_MESH__ISSUERS", issuers)]).unwrap();
-    assert_eq!(config.mesh.issuers[0].jwks_url.as_deref(), Some("https://a.example"));
-    assert_eq!(config.deprecations.len(), 1);
-}
-
-#[test]
-fn variable_overrides_file_across_deprecated_and_current_names() {
-    let names = ["shutdown.deadline", "shutdown.timeout"];
-    for (key, variable) in [(names[0], names[1]), (names[1], names[0])] {
-        let variable = load::variable_name(variable);
-        let config = load_with(&config_with(&[key], "'5s'"), &[(&variable, "7s")]).unwrap();
-        assert_eq!(config.shutdown.timeout, Duration::from_secs(7));
-    }
-}
-
-#[test]
-fn deprecated_values_work_with_warning() {
-    for (key, old, new) in deprecated::renamed_values() {
-        let file = |value| config_with(&[key], &format!("'{value}'"));
-        let (values, _) = values_and_warnings(&file(new), &[]);
-        let warning = format!("the value \"{old}\" of `{key}` is deprecated; use \"{new}\"");
-        let expected = (values, vec![warning]);
-        assert_eq!(values_and_warnings(&file(old), &[]), expected);
-        let variable = load::variable_name(key);
-        assert_eq!(values_and_warnings(&minimal_config(), &[(&variable, old)]), expected);
-    }
-    let text =
-        minimal_config().replace(NODE, &format!("ignore-drift = ['limits.ttl-max']\n{NODE}"));
-    assert_eq!(load_with(&text, &[]).unwrap().cluster.ignore_drift, ["limits.max-ttl"]);
-}
-
-#[test]
-fn error_in_deprecated_key_points_to_its_line() {
-    for value in ["'0s'", "5"] {
-        let text = config_with(&["shutdown.deadline"], value);
-        let error = load_error(&text);
-        let location = format!("heliograph.toml:{}:1: ", text.lines().count());
-        assert!(error.starts_with(&location), "{error}");
-    }
-}
-
-#[test]
-fn upgrade_notes_list_every_deprecated_name() {
-    let notes = include_str!("../../../docs/upgrade-notes.md");
-    let settings =
-        DEFINITIONS.iter().filter_map(|it| Some((*it.deprecated_names.first()?, it.name())));
-    // Release 0.2 had the bandwidth settings, but no configuration keys for them.
-    let keys = deprecated::renamed_keys().filter(|(_, new)| !new.ends_with("-bandwidth"));
-    let listed = keys.chain(settings).map(|(old, new)| format!("| `{old}` | `{new}` |"));
-    let listed = Vec::from_iter(listed);
-    listed.iter().for_each(|row| assert!(notes.contains(row), "{row}"));
-    assert_eq!(listed.len(), 21 + 8, "a deprecated name must keep working");
 }
 
 #[test]
@@ -599,24 +464,4 @@ fn config_round_trips_through_toml() {
     let text = toml::to_string(&config).unwrap();
     let reparsed: Config = toml::from_str(&text).unwrap();
     assert_eq!(serde_json::to_value(&config).unwrap(), serde_json::to_value(&reparsed).unwrap());
-}
-
-/// Adds each value in the nested configuration `value` to `out`, under a key such as
-/// `client.listen`. For an array of tables, only the first table is used.
-fn flatten(prefix: &str, value: &Value, out: &mut BTreeMap<String, String>) {
-    match value {
-        Value::Object(map) => {
-            for (key, value) in map {
-                let key = if prefix.is_empty() { key.clone() } else { format!("{prefix}.{key}") };
-                flatten(&key, value, out);
-            }
-        }
-        Value::Array(items) if !items.first().is_some_and(Value::is_object) => {
-            drop(out.insert(prefix.to_owned(), value.to_string()));
-        }
-        Value::Array(items) => flatten(prefix, &items[0], out),
-        Value::Null => drop(out.insert(prefix.to_owned(), "–".to_owned())),
-        Value::String(text) => drop(out.insert(prefix.to_owned(), format!("\"{text}\""))),
-        other => drop(out.insert(prefix.to_owned(), other.to_string())),
-    }
 }

@@ -45,9 +45,6 @@ const PROBE_FILE: &str = "probe";
 /// The environment variable that tells a restarted process how many times in a row the node has
 /// restarted after a disk failure.
 const RESTART_COUNT_ENV: &str = "HELIOGRAPH_DISK_RESTART_COUNT";
-/// The name that release 0.2 used for [`RESTART_COUNT_ENV`]. It is still read, because a 0.2
-/// process that restarts after a disk failure may execute an upgraded binary.
-const LEGACY_RESTART_COUNT_ENV: &str = "HELIOGRAPH_BEGUN_ANEW";
 /// The free disk space required before a failed disk counts as healthy, as a number of Raft log
 /// segment files. There must be room for one full segment and the next one.
 const MIN_FREE_SEGMENTS: u64 = 2;
@@ -55,9 +52,7 @@ const MIN_FREE_SEGMENTS: u64 = 2;
 /// Returns how many times in a row the node has restarted after a disk failure. Returns 0 if
 /// `uptime` has reached `RESTART_COUNT_RESET_AFTER`.
 pub(super) fn restart_count(uptime: Duration) -> u32 {
-    let restarts =
-        std::env::var(RESTART_COUNT_ENV).or_else(|_| std::env::var(LEGACY_RESTART_COUNT_ENV));
-    let restarts = restarts.ok().and_then(|text| text.parse().ok());
+    let restarts = std::env::var(RESTART_COUNT_ENV).ok().and_then(|text| text.parse().ok());
     if uptime >= RESTART_COUNT_RESET_AFTER { 0 } else { restarts.unwrap_or(0) }
 }
 

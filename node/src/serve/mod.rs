@@ -72,13 +72,6 @@ pub(crate) fn load_config(path: &Path) -> Result<Config, ExitError> {
     Ok(config)
 }
 
-/// Prints a warning to standard error for each deprecated key or value that the configuration uses.
-pub(crate) fn print_deprecations(config: &Config) {
-    for deprecation in &config.deprecations {
-        eprintln!("warning: {deprecation}");
-    }
-}
-
 /// Runs the node that `config_file` describes, until it receives a shutdown signal or fails.
 pub(crate) fn run(
     args: &ServeArgs,
@@ -87,14 +80,10 @@ pub(crate) fn run(
 ) -> Result<(), ExitError> {
     let config = load_config(config_file)?;
     if args.check {
-        print_deprecations(&config);
         components::validate_files(&config)?;
         return Ok(());
     }
     let level = telemetry::init_logging(&config.log);
-    for deprecation in &config.deprecations {
-        tracing::warn!(%deprecation, "configuration uses a deprecated name");
-    }
     let reload_log_level = || match load_config(config_file) {
         Ok(config) => level.set(&config.log),
         Err(failure) => {

@@ -29,7 +29,7 @@ function cluster(size, down = []) {
   const ids = [...Array(size).keys()].map((index) => index + 1);
   const node = (id) => {
     const isUp = !down.includes(id);
-    const report = isUp ? { liveness: "live", ready: true, reason: null, version: "0.2.0" } : { liveness: "gone" };
+    const report = isUp ? { liveness: "live", ready: true, reason: null, version: "0.3.0" } : { liveness: "gone" };
     const address = `relay-${id}:7400`;
     return { id, address, state: "active", leads: 0, holds: 3, certificates: [], ...report };
   };

@@ -14,8 +14,6 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::helm_values::{renamed_values, value_path};
-
 pub(crate) const CHART_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../helm/heliograph");
 const PYTHON_PACKAGES_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/interop/python");
 /// The oldest Kubernetes version that the chart supports, and the newest that the validator
@@ -394,67 +392,6 @@ fn chart_writes_cluster_settings_only_when_set() {
         for key in ["registration", "acknowledgement", "enabled", "stun-urls", "turn-urls"] {
             assert_eq!(rendered.contains(&format!("    {key} = ")), is_written, "{key}");
         }
-    }
-}
-
-#[test]
-#[ignore = "requires helm"]
-fn deprecated_values_work_unless_replacement_is_set() {
-    let mut current = all_features_values();
-    current["traces"] = json!({ "collectorUrl": "http://collector:4318" });
-    current["dashboards"] = json!({});
-    let mut deprecated = current.clone();
-    let set = |values: &mut Value, path: Vec<&str>, value: &Value| {
-        *path.into_iter().fold(values, |parent, key| &mut parent[key]) = value.clone();
-    };
-    deprecated["backup"].as_object_mut().unwrap().remove("destination");
-    for renamed in renamed_values() {
-        let (old, new) = (value_path(&renamed, "old"), value_path(&renamed, "new"));
-        let value = match &renamed["default"] {
-            Value::String(_) => json!("s3://other"),
-            Value::Array(_) if new.contains(&"allowedPrivateNetworks") => json!(["192.0.2.0/24"]),
-            Value::Array(_) => json!(["a.example:1"]),
-            _ => json!(1),
-        };
-        let conflict =
-            format!("{} and its replacement {} are both set", old.join("."), new.join("."));
-        let mut both = json!({});
-        set(&mut both, old.clone(), &value);
-        set(&mut both, new.clone(), &value);
-        let error = render_chart(&both).unwrap_err();
-        assert!(error.contains(&conflict), "{error}");
-        set(&mut deprecated, old, &value);
-        set(&mut current, new, &value);
-    }
-    for (values, url_key, users) in
-        [(&mut deprecated, "keysUrl", "added"), (&mut current, "jwksUrl", "allowlist")]
-    {
-        values["mesh"]["issuers"] =
-            json!([{ "issuer": "a", "audience": "b", url_key: "https://a.example" }]);
-        values["mosaic"]["users"] = json!(users);
-    }
-    let expected = render_chart(&current).unwrap();
-    assert_eq!(render_chart(&deprecated).unwrap(), expected);
-    let everybody = json!({ "mosaic": { "enabled": true, "users": "everybody" } });
-    assert!(render_chart(&everybody).unwrap().contains("users = \"everyone\""));
-}
-
-/// Checks that the ConfigMap still contains `heliograph.toml` with the old key names. Pods of
-/// release 0.2 read that file if they restart during a rolling upgrade.
-#[test]
-#[ignore = "requires helm"]
-fn config_map_keeps_file_with_old_key_names() {
-    let rendered = render_chart(&all_features_values()).unwrap();
-    let (_, legacy) = rendered.split_once("  heliograph.toml: |\n").unwrap();
-    let legacy: toml::Table = legacy.split("\n---").next().unwrap().parse().unwrap();
-    assert!(!legacy.contains_key("metrics"));
-    assert!(rendered.contains("[proxy-protocol]") && !legacy.contains_key("proxy-protocol"));
-    assert!(legacy["client"].get("trusted-networks").is_none());
-    assert!(rendered.contains(r#"listen = "[::]:7400""#) && !legacy.to_string().contains("[::]"));
-    assert!(["oidc", "trusted-proxies"].iter().all(|key| legacy["admin"].get(key).is_none()));
-    assert!(["admission", "sender-size"].iter().all(|key| legacy["mosaic"].get(key).is_none()));
-    for (section, key) in [("health", "watchers"), ("mesh", "hops-max"), ("shutdown", "notice")] {
-        assert!(legacy[section].get(key).is_some(), "{section}.{key}");
     }
 }
 

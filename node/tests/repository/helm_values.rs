@@ -11,9 +11,6 @@ use crate::helm_template::render;
 const VALUES: &str = include_str!("../../../helm/heliograph/values.yaml");
 const SCHEMA: &str = include_str!("../../../helm/heliograph/values.schema.json");
 const CONFIGMAP_TEMPLATE: &str = include_str!("../../../helm/heliograph/templates/configmap.yaml");
-const DEPRECATED_TEMPLATE: &str =
-    include_str!("../../../helm/heliograph/templates/_deprecated.tpl");
-const CHART_YAML: &str = include_str!("../../../helm/heliograph/Chart.yaml");
 const CONFIG_SCHEMA: &str = include_str!("../../../docs/reference/configuration.schema.json");
 
 /// Parses the chart's `values.yaml`. Supports only two-space indentation and one value per line.
@@ -54,32 +51,7 @@ fn values_and_schema_have_same_keys() {
     // The schema does not list the keys under `resources`, because Kubernetes defines them.
     let mut values = keys(&values(), false);
     values.retain(|key| !key.starts_with("resources."));
-    for renamed in renamed_values() {
-        let old = value_path(&renamed, "old").join(".");
-        assert!(schema.remove(&old), "the schema should accept {old}");
-    }
     assert_eq!(values, schema);
-}
-
-/// Returns the rows of the chart's table of renamed values.
-pub(crate) fn renamed_values() -> Vec<Value> {
-    let rows = DEPRECATED_TEMPLATE.lines().filter_map(|line| line.strip_prefix("- "));
-    rows.map(|row| serde_json::from_str(row).unwrap()).collect()
-}
-
-/// Returns the path of a renamed value under its `"old"` or `"new"` name.
-pub(crate) fn value_path<'a>(renamed: &'a Value, name: &str) -> Vec<&'a str> {
-    let path = ["parent", name].map(|field| renamed[field].as_str().unwrap());
-    path.into_iter().filter(|part| !part.is_empty()).collect()
-}
-
-#[test]
-fn renamed_values_table_matches_defaults() {
-    let values = values();
-    for renamed in renamed_values() {
-        let default = value_path(&renamed, "new").iter().fold(&values, |parent, key| &parent[key]);
-        assert_eq!(*default, renamed["default"], "{renamed}");
-    }
 }
 
 fn heliograph(dir: &Path, args: &[&str]) {
@@ -207,12 +179,6 @@ fn rendered_channel_list_passes_serve_check() {
     assert_config_valid(&dir, &values);
 }
 
-#[test]
-fn chart_app_version_matches_binary() {
-    let expected = format!("appVersion: \"{}\"", env!("CARGO_PKG_VERSION"));
-    assert!(CHART_YAML.contains(&expected), "{CHART_YAML}");
-}
-
 /// Checks that the Helm chart has a value for every key in the operator and frontend configuration
 /// sections, because those keys differ between deployments.
 #[test]
@@ -240,13 +206,11 @@ fn camel_case(key: &str) -> String {
     words.fold(first, |name, word| name + &word[..1].to_uppercase() + &word[1..])
 }
 
-/// Returns the values that an `enum` or a `oneOf` of constants allows, including deprecated ones.
+/// Returns the values that an `enum` or a `oneOf` of constants allows.
 fn choices(schema: &Value) -> BTreeSet<&str> {
     let list = |keyword: &str| schema[keyword].as_array().into_iter().flatten();
     let current = list("enum").chain(list("oneOf").map(|variant| &variant["const"]));
-    let deprecated = schema["x-renamed-values"].as_object().into_iter().flatten();
     let mut choices: BTreeSet<_> = current.filter_map(Value::as_str).collect();
-    choices.extend(deprecated.map(|(old, _)| old.as_str()));
     // In the chart, an empty string means that the key is left out.
     choices.remove("");
     choices

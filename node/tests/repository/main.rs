@@ -18,3 +18,4 @@ mod layers;
 mod metrics;
 mod module_cycles;
 mod task_spawning;
+mod versions;

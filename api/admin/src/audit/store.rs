@@ -5,17 +5,10 @@
 //! - `count`, `count/CATEGORY`: the number of entries ever appended, in total and per category.
 //! - `entry/CATEGORY/KEY`: an entry. `KEY` is its inverted position, so the newest entry is first.
 //! - `slot/CATEGORY/INDEX`: the position of the entry that occupies this place in the ring.
-//!
-//! The entity `operators` has the entries in the format of release 0.2. They are written until the
-//! upgrade is finished, and stay readable afterward.
 
-use bytes::Bytes;
-use heliograph_admin_wire::{AuditCategory, AuditEntry, AuditQuery, AuditResult};
-use heliograph_cluster_api::{
-    Feature,
-    entities::{
-        ChangeError, Entities, EntityId, EntityKind, IdempotencyKey, Row, Transaction, TxnError,
-    },
+use heliograph_admin_wire::{AuditCategory, AuditEntry, AuditQuery};
+use heliograph_cluster_api::entities::{
+    ChangeError, Entities, EntityId, EntityKind, IdempotencyKey, Row, Transaction, TxnError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -28,12 +21,6 @@ const MAX_CHANGES: i64 = 5_000;
 const MAX_OTHER_ENTRIES: i64 = 1_000;
 /// Maximum number of entries in a response. With the largest values, they fit in one read.
 const MAX_PAGE_ENTRIES: u16 = 500;
-/// The position before the first entry. Entries in the format of 0.2 have lower positions.
-const FIRST_POSITION: i64 = 1 << 32;
-/// Maximum number of entries in the format of 0.2, in which each append reads the whole log.
-const MAX_LEGACY_ENTRIES: usize = 500;
-/// Start and end of the key range for entries in the format of 0.2. In ASCII, '0' follows '/'.
-const LEGACY_KEY_RANGE: [&str; 2] = ["entry/", "entry0"];
 
 /// An [`AuditEntry`] as JSON, so that later releases can add fields without a new format.
 #[derive(Serialize, Deserialize)]
@@ -42,37 +29,14 @@ struct EntryRow {
 }
 impl Row for EntryRow {}
 
-/// An entry in the format of release 0.2.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct LegacyRow {
-    /// Time of the entry, in milliseconds since the Unix epoch.
-    time_ms: u64,
-    action: String,
-    /// The node that the request targeted, if any.
-    node: Option<u16>,
-    /// HTTP status of the response, or `None` if the client disconnected first.
-    status: Option<u16>,
-}
-impl Row for LegacyRow {}
-
 /// Stores an entry. Safe to retry with the same `key`.
 pub(super) async fn append(
     entities: &Entities,
     key: IdempotencyKey,
     entry: &AuditEntry,
 ) -> Result<(), ChangeError<TxnError>> {
-    // A node learns the cluster's features only after it has joined.
-    entities.indexes(AUDIT)?;
-    if entities.has_feature(Feature::OperatorIdentity) {
-        let append = |txn: &mut Transaction<'_>| append_to_ring(txn, entry);
-        entities.for_large_entities().transact(&entity_id(), key, deadline(), append).await
-    } else if entry.result != AuditResult::Denied {
-        let append = |txn: &mut Transaction<'_>| append_legacy(txn, entry);
-        entities.transact(&legacy_entity_id(), key, deadline(), append).await
-    } else {
-        // The format of 0.2 has one ring, from which denied requests would push out the changes.
-        Ok(())
-    }
+    let append = |txn: &mut Transaction<'_>| append_to_ring(txn, entry);
+    entities.for_large_entities().transact(&entity_id(), key, deadline(), append).await
 }
 
 /// Returns the newest entries that match `query`.
@@ -88,10 +52,6 @@ pub(super) async fn read(
         let scan = |txn: &mut Transaction<'_>| scan_ring(txn, category, before, limit);
         entries.extend(large.read(&entity_id(), deadline(), scan).await?);
     }
-    if entries.len() < limit && is_selected(&AuditCategory::Change) {
-        let rows = entities.read(&legacy_entity_id(), deadline(), legacy_rows).await?;
-        entries.extend(rows.into_iter().map(from_legacy).filter(|entry| entry.position < before));
-    }
     entries.sort_by_key(|entry| std::cmp::Reverse(entry.position));
     entries.truncate(limit);
     Ok(entries)
@@ -101,10 +61,6 @@ fn entity_id() -> EntityId {
     EntityId::new(AUDIT, "log").expect("the constant is a valid entity key")
 }
 
-fn legacy_entity_id() -> EntityId {
-    EntityId::new(AUDIT, "operators").expect("the constant is a valid entity key")
-}
-
 fn entry_key(category: AuditCategory, position: u64) -> String {
     format!("entry/{}/{:016x}", category.name(), !position)
 }
@@ -112,7 +68,7 @@ fn entry_key(category: AuditCategory, position: u64) -> String {
 fn append_to_ring(txn: &mut Transaction<'_>, entry: &AuditEntry) -> Result<(), TxnError> {
     let category = entry.category;
     let capacity = if category == AuditCategory::Change { MAX_CHANGES } else { MAX_OTHER_ENTRIES };
-    let position = FIRST_POSITION + increment(txn, "count")?;
+    let position = increment(txn, "count")?;
     let index = increment(txn, &format!("count/{}", category.name()))? % capacity;
     let slot = format!("slot/{}/{index}", category.name());
     if let Some(oldest) = txn.get::<i64>(&slot)? {
@@ -142,44 +98,8 @@ fn scan_ring(
     rows.iter().map(|(_, row)| serde_json::from_str(&row.json).or(Err(TxnError::TooNew))).collect()
 }
 
-fn legacy_rows(txn: &mut Transaction<'_>) -> Result<Vec<(Bytes, LegacyRow)>, TxnError> {
-    txn.scan(LEGACY_KEY_RANGE[0], LEGACY_KEY_RANGE[1], usize::MAX)
-}
-
-fn append_legacy(txn: &mut Transaction<'_>, entry: &AuditEntry) -> Result<(), TxnError> {
-    let existing = legacy_rows(txn)?;
-    for (key, _) in existing.iter().rev().skip(MAX_LEGACY_ENTRIES - 1) {
-        txn.delete(key);
-    }
-    let last = existing.last().and_then(|(key, _)| legacy_position(key)).unwrap_or_default();
-    let AuditEntry { time, node, status, .. } = *entry;
-    let row = LegacyRow { time_ms: time * 1000, action: entry.action.clone(), node, status };
-    txn.put(format!("{}{:016x}", LEGACY_KEY_RANGE[0], last + 1), &row);
-    Ok(())
-}
-
-fn legacy_position(key: &[u8]) -> Option<u64> {
-    let digits = str::from_utf8(key.strip_prefix(LEGACY_KEY_RANGE[0].as_bytes())?).ok()?;
-    u64::from_str_radix(digits, 16).ok()
-}
-
-fn from_legacy((key, row): (Bytes, LegacyRow)) -> AuditEntry {
-    let LegacyRow { time_ms, action, node, status } = row;
-    AuditEntry {
-        position: legacy_position(&key).unwrap_or_default(),
-        time: time_ms / 1000,
-        action,
-        target: node.map(|node| format!("node {node}")),
-        node,
-        result: AuditResult::of_status(status),
-        status,
-        ..AuditEntry::default()
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::decode;
     use heliograph_testkit::TestEntity;
 
     use super::*;
@@ -204,26 +124,10 @@ mod tests {
         assert!(times(AuditCategory::Change).eq([7]));
     }
 
-    #[test]
-    fn legacy_log_retains_newest_entries_in_order() {
-        let mut entity = TestEntity::new(legacy_entity_id());
-        for time in 0..520 {
-            entity.transact(|txn| append_legacy(txn, &entry(AuditCategory::Change, time))).unwrap();
-        }
-        let stored = entity.transact(legacy_rows).unwrap().0;
-        assert!(stored.into_iter().map(|row| from_legacy(row).time).eq(20..520));
-    }
-
     #[tokio::test]
-    async fn pages_continue_into_entries_of_release_0_2() {
+    async fn pages_merge_all_categories() {
         let entities = heliograph_testkit::cluster().entities;
-        let old: LegacyRow = decode(b"\x04\x94\xcd\x03\xe8\xa5drain\x02\xcc\xc8").unwrap();
-        let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-            txn.put("entry/0000000000000001", &old);
-            Ok(())
-        };
         let key = || entities.new_idempotency_key();
-        entities.transact(&legacy_entity_id(), key(), deadline(), put).await.unwrap();
         for (category, time) in AuditCategory::ALL.into_iter().zip(2..) {
             append(&entities, key(), &entry(category, time)).await.unwrap();
         }
@@ -231,10 +135,7 @@ mod tests {
         let first = read(&entities, query).await.unwrap();
         let before = Some(first[2].position);
         let second = read(&entities, AuditQuery { before, ..query }).await.unwrap();
-        assert!(first.iter().chain(&second).map(|entry| entry.time).eq((1..=6).rev()));
-        let AuditEntry { action, target, result, .. } = second[2].clone();
-        assert_eq!((action, target), ("drain".into(), Some("node 2".into())));
-        assert_eq!(result, AuditResult::Success);
+        assert!(first.iter().chain(&second).map(|entry| entry.time).eq((2..=6).rev()));
         let category = Some(AuditCategory::Session);
         assert_eq!(read(&entities, AuditQuery { category, ..query }).await.unwrap().len(), 1);
     }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use heliograph_cluster_api::{
-    BoxFuture, Cluster, Feature,
+    BoxFuture, Cluster,
     entities::{
         ChangeCause, CommitOutcome, EntityBackend, EntityError, EntityId, EntityKind,
         EntityProposal, EntityView, EntityWatch, IdempotencyKey, RowRange,
@@ -21,11 +21,10 @@ use crate::credentials::Credential;
 
 const FILE_TOKEN: &str = "0123456789abcdef0123456789abcdef";
 
-/// An entity backend that can lose its quorum and disable features.
+/// An entity backend that can lose its quorum.
 struct Backend {
     inner: Arc<dyn EntityBackend>,
     is_down: AtomicBool,
-    features: AtomicU64,
     reads: AtomicU64,
 }
 
@@ -62,7 +61,7 @@ impl EntityBackend for Backend {
     }
 
     fn features(&self) -> u64 {
-        self.features.load(Relaxed)
+        self.inner.features()
     }
 
     fn new_idempotency_key(&self) -> IdempotencyKey {
@@ -87,7 +86,6 @@ impl Fixture {
         let backend = Arc::new(Backend {
             inner: cluster.entities.backend(),
             is_down: false.into(),
-            features: u64::MAX.into(),
             reads: 0.into(),
         });
         let other_node = Credentials::new(&cluster);
@@ -201,18 +199,4 @@ async fn session_cookie_works_only_from_console_page() {
     }
     fixture.guard.cookie = None;
     assert_eq!(fixture.send("POST", None, &[cookie, console]).await, Err(codes::TOKEN_MISSING));
-}
-
-#[tokio::test]
-async fn unfinished_upgrade_allows_only_token_file() {
-    let fixture = Fixture::new();
-    fixture.backend.features.store(!Feature::OperatorIdentity.bit(), Relaxed);
-    let (name, owner) = ("ci".to_owned(), String::new());
-    let new = Credential { name, role: Role::Admin, owner, created: 0, expires: None };
-    let problem = fixture.guard.credentials.create(Kind::Token, &new).await.unwrap_err();
-    assert!(problem.detail_text().contains("finish-upgrade"));
-    let guess = format!("hgt_{:064}", 0);
-    assert_eq!(fixture.call(&guess, "GET", "viewer").await, Err(codes::TOKEN_INVALID));
-    assert_eq!(fixture.call(FILE_TOKEN, "POST", "admin").await, Ok(()));
-    assert_eq!(fixture.backend.reads.load(Relaxed), 0);
 }

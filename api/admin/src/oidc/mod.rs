@@ -145,7 +145,7 @@ async fn callback(
 impl SignIn {
     async fn start(&self, address: ClientAddr) -> Result<(String, PendingSignIn), Failure> {
         self.limit_rate(address)?;
-        self.credentials.require_feature().map_err(|_| Failure::Unavailable)?;
+        self.credentials.require_cluster().map_err(|_| Failure::Unavailable)?;
         self.provider.start().await.map_err(|error| self.provider_failed(&error))
     }
 

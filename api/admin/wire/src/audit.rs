@@ -15,9 +15,6 @@ pub struct AuditEntries {
 }
 
 /// A request recorded in the audit log.
-///
-/// Entries that were stored before the upgrade from release 0.2 was finished have no actor, source,
-/// target or values.
 // The cluster stores this type as JSON, so a new field needs a default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]

@@ -119,8 +119,7 @@ impl AdminClient {
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
-    /// `not_found` if the device is not registered, and with `conflict` during an unfinished upgrade
-    /// from release 0.2.
+    /// `not_found` if the device is not registered.
     pub async fn delete_device(&self, device: &str) -> Result<BanOutcome, ClientError> {
         let id = utf8_percent_encode(device, NON_ALPHANUMERIC);
         let path = format!("/admin/v1/devices/by-id/{id}");

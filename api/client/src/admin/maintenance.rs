@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use heliograph_admin_wire::{
-    AuditEntries, AuditEntry, AuditQuery, AuditResult, CaRequest, CaStatus, CompletedBackup,
+    AuditEntries, AuditEntry, AuditQuery, CaRequest, CaStatus, CompletedBackup,
 };
 use http::Method;
 
@@ -68,12 +68,7 @@ impl AdminClient {
         let path = format!("/admin/v1/audit?{}", parameters.join("&"));
         let response =
             self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?;
-        let AuditEntries { mut entries } = parse(&response)?;
-        // A node of release 0.2 reports only the status.
-        for entry in entries.iter_mut().filter(|entry| entry.position == 0) {
-            entry.result = AuditResult::of_status(entry.status);
-            entry.target = entry.node.map(|node| format!("node {node}"));
-        }
+        let AuditEntries { entries } = parse(&response)?;
         Ok(entries)
     }
 }

@@ -55,26 +55,10 @@ pub struct Args {
     /// Also exchange texts under this radio's own identity, to reach radios that ignore MQTT
     /// traffic. The operators of the bridge and the relay can read these texts
     #[arg(long, env = "HELIOGRAPH_PLAINTEXT", value_parser = BoolishValueParser::new())]
-    plaintext: bool,
-    /// Deprecated name of --plaintext
-    #[arg(long, hide = true, env = "HELIOGRAPH_IN_CLEAR", value_parser = BoolishValueParser::new())]
-    in_clear: bool,
+    pub(crate) plaintext: bool,
     /// PEM file of certificate authorities to trust instead of the public and system ones
     #[arg(long, value_name = "FILE", env = "HELIOGRAPH_CA_FILE")]
     pub(crate) ca_file: Option<PathBuf>,
-}
-
-impl Args {
-    /// Returns `true` if plaintext mode is on. Logs a warning if the deprecated name turned it on.
-    pub(crate) fn resolve_plaintext(&self) -> bool {
-        if self.in_clear {
-            tracing::warn!(
-                "--in-clear and HELIOGRAPH_IN_CLEAR are deprecated; use --plaintext or \
-                 HELIOGRAPH_PLAINTEXT instead"
-            );
-        }
-        self.plaintext || self.in_clear
-    }
 }
 
 #[cfg(test)]
@@ -98,12 +82,10 @@ mod tests {
 
     #[test]
     fn plaintext_mode_is_off_by_default() {
-        assert!(!Args::try_parse_from(&ARGV[..4]).unwrap().resolve_plaintext());
+        assert!(!Args::try_parse_from(&ARGV[..4]).unwrap().plaintext);
         let mut argv = ARGV;
-        for flag in ["--plaintext", "--in-clear"] {
-            argv[4] = flag;
-            assert!(Args::try_parse_from(argv).unwrap().resolve_plaintext(), "{flag}");
-        }
+        argv[4] = "--plaintext";
+        assert!(Args::try_parse_from(argv).unwrap().plaintext);
     }
 
     #[test]

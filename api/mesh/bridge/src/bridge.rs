@@ -78,7 +78,6 @@ pub async fn run(
     args: Args,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), BridgeError> {
-    let is_plaintext = args.resolve_plaintext();
     let tls = tls_connector(args.ca_file.as_deref())?;
     // Fail early if the password file is unreadable. Each connection reads the file again, because
     // the password may change.
@@ -103,7 +102,7 @@ pub async fn run(
         tls,
         backlog,
         radio: RadioHandle::spawn(args.radio),
-        texts: is_plaintext.then(PlaintextProxy::default),
+        texts: args.plaintext.then(PlaintextProxy::default),
         shutdown: Box::pin(shutdown),
         node: None,
         connection_id: 0,

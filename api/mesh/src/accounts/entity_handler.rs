@@ -49,8 +49,8 @@ fn handle_message(
             messages::send_and_receive::on_packet_id_added(txn, &id, packet_id)
         }
         AccountMessage::ExpireMessage(id) => deletion::remove_message(txn, &id),
-        AccountMessage::ExpireChallenge(nonce) => {
-            txn.delete(format!("s/{nonce}"));
+        AccountMessage::ExpireRow(key) => {
+            txn.delete(key);
             Ok(())
         }
         AccountMessage::OrderPaid(plan, months) => {

@@ -27,7 +27,7 @@ pub(crate) fn consume_challenge(txn: &mut Transaction<'_>, nonce: &str) -> Resul
         txn.put(&key, &UsedChallengeRow);
         // Remember the used sign-in challenge for twice its lifetime, because the clocks of cluster
         // nodes can differ.
-        txn.set_timer(&key, 2 * CHALLENGE_TTL, &AccountMessage::ExpireChallenge(nonce.to_owned()));
+        txn.set_timer(&key, 2 * CHALLENGE_TTL, &AccountMessage::ExpireRow(key.clone()));
     }
     Ok(is_unused)
 }

@@ -13,12 +13,7 @@ use super::token::{TOKEN_TTL_SECS, TokenOrigin, VerifiedToken};
 use crate::model::account::AccountMessage;
 
 /// Key of the row that records when the account was deleted.
-///
-/// A timer must remove this row later, but release 0.2 has no timer message for that purpose. The
-/// code therefore reuses the timer message that removes used sign-in challenges, which requires
-/// their key prefix `s/`. This key cannot collide with a challenge, because the rest of a
-/// challenge's key is hexadecimal.
-const TOMBSTONE_KEY: &str = "s/deleted";
+const TOMBSTONE_KEY: &str = "deleted";
 /// Retention time of the record that marks an account as deleted. It applies to accounts that use
 /// tokens issued by the cluster. The record must outlive those tokens, which are valid for 1 day. A
 /// second day is added because the clocks of cluster nodes can differ.
@@ -49,8 +44,8 @@ pub(crate) fn is_revoked(
         // stored time is different now, the account was deleted after that sign-in. This check
         // needs no clock, so it works even if the sign-in and the deletion happened in the same
         // second.
-        (deleted_at, TokenOrigin::Cluster { last_deletion: Some(seen) }) => seen != deleted_at,
-        (deleted_at, _) => token.issued_at <= deleted_at,
+        (deleted_at, TokenOrigin::Cluster { last_deletion }) => last_deletion != deleted_at,
+        (deleted_at, TokenOrigin::External) => token.issued_at <= deleted_at,
     })
 }
 
@@ -70,7 +65,7 @@ pub(crate) fn revoke_all(
         txn.set_timer(
             TOMBSTONE_KEY,
             TOMBSTONE_TTL,
-            &AccountMessage::ExpireChallenge(TOMBSTONE_KEY.trim_start_matches("s/").to_owned()),
+            &AccountMessage::ExpireRow(TOMBSTONE_KEY.to_owned()),
         );
     }
     Ok(())

@@ -38,9 +38,8 @@ pub(crate) enum TokenOrigin {
     /// The token was issued by this cluster.
     Cluster {
         /// The time of the account's last deletion, which was read with
-        /// [`last_deletion`](super::revocation::last_deletion) when the user signed in. `None` if
-        /// release 0.2 issued the token.
-        last_deletion: Option<u64>,
+        /// [`last_deletion`](super::revocation::last_deletion) when the user signed in.
+        last_deletion: u64,
     },
     /// A configured external issuer.
     External,
@@ -55,7 +54,7 @@ struct Claims {
     /// The time of the account's last deletion, copied from the account when this token was issued.
     /// If the account now stores a different time, it has been deleted since then, and the token is
     /// revoked.
-    last_deletion: Option<u64>,
+    last_deletion: u64,
 }
 
 /// Issues and verifies access tokens.
@@ -99,7 +98,7 @@ impl TokenIssuer {
             aud: ISSUER_NAME.to_owned(),
             sub: account.to_owned(),
             exp: now_ms / 1000 + TOKEN_TTL_SECS,
-            last_deletion: Some(last_deletion),
+            last_deletion,
         };
         jsonwebtoken::encode(&Header::new(Algorithm::EdDSA), &claims, &self.encoding_key)
             .expect("the signing key is a valid Ed25519 key")

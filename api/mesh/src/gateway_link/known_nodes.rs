@@ -5,10 +5,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::{
-    Feature,
-    entities::{Transaction, TxnError},
-};
+use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::{NodeNum, stream::KnownNode};
 
 use crate::{
@@ -102,7 +99,7 @@ fn add_to_radio(
     if user.key.is_some() && keys.forgotten_key == user.key {
         return Ok(None);
     }
-    if node.user.is_none() && traits != keys.traits && txn.has_feature(Feature::MeshRevision2) {
+    if node.user.is_none() && traits != keys.traits {
         keys.traits = traits;
         txn.put(RadioKeysRow::KEY, &keys);
     }

@@ -11,7 +11,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use heliograph_cluster_api::{Feature, entities::Transaction};
+use heliograph_cluster_api::entities::Transaction;
 use heliograph_mesh_wire::api::GatewayDiagnosis;
 use heliograph_tasks::Supervisor;
 use metrics::gauge;
@@ -172,15 +172,8 @@ impl GatewayReporter {
             // Some diagnoses depend on the time, so the timeout also starts a round.
             let _ = timeout(HEARTBEAT_INTERVAL, self.changed.notified()).await;
             sleep(ROUND_INTERVAL).await;
-            // Nodes of release 0.2 write no reports, so reports would be misleading until all nodes
-            // are upgraded.
-            if self.cluster.entities.has_feature(Feature::MeshRevision2) {
-                self.write_failed_logins().await;
-                self.write_reports(&mut last_heartbeat).await;
-            } else {
-                self.refresh_reports();
-                self.state.lock().connections.retain(|_, entry| !entry.report.is_closed);
-            }
+            self.write_failed_logins().await;
+            self.write_reports(&mut last_heartbeat).await;
             self.publish_problems(&mut last_logged);
         }
     }

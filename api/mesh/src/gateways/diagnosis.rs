@@ -47,7 +47,7 @@ impl GatewayFacts {
     }
 
     /// Diagnoses the gateway. `running` holds the ids of the running processes. `has_logged_in`
-    /// says whether the gateway has ever logged in, possibly to a release without reports.
+    /// says whether the gateway has ever logged in.
     pub(crate) fn health(
         &self,
         channels: &ChannelCatalog,

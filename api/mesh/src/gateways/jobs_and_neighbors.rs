@@ -7,9 +7,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use heliograph_cluster_api::{
-    Feature,
-    entities::{EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError},
+use heliograph_cluster_api::entities::{
+    EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError,
 };
 
 use super::{
@@ -290,7 +289,6 @@ pub(crate) fn record_neighbor(
         let existing = txn.get::<NeighborRow>(&key)?;
         let position = existing.as_ref().and_then(|existing| existing.position);
         let channel = neighbor.channel.or(existing.and_then(|existing| existing.channel));
-        let channel = channel.filter(|_| txn.has_feature(Feature::MeshRevision2));
         txn.put(&key, &NeighborRow { position, channel, ..neighbor.clone() });
         txn.set_timer(&key, NEIGHBOR_TTL, &GatewayMessage::ExpireRow(key.clone()));
     }

@@ -7,10 +7,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use heliograph_cluster_api::{
-    Feature,
-    entities::{Transaction, TxnError, time_until},
-};
+use heliograph_cluster_api::entities::{Transaction, TxnError, time_until};
 
 use crate::model::{
     channel::{ChannelMessage, channel_entity},
@@ -65,9 +62,7 @@ pub(crate) fn store_report(
 /// its first login, so that the operator sees a gateway that never connects.
 pub(crate) fn start_setup(txn: &mut Transaction<'_>) {
     txn.delete(FailedLoginRow::KEY);
-    if txn.has_feature(Feature::MeshRevision2) {
-        txn.send_to_entity(&gateway_list_entity(), &LastLoginRow::NEVER);
-    }
+    txn.send_to_entity(&gateway_list_entity(), &LastLoginRow::NEVER);
 }
 
 /// Records that a login as this gateway had a wrong password.

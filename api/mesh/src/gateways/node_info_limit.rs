@@ -5,10 +5,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::{
-    Feature,
-    entities::{Row, Transaction, TxnError, time_until},
-};
+use heliograph_cluster_api::entities::{Row, Transaction, TxnError, time_until};
 use serde::{Deserialize, Serialize};
 
 use crate::model::gateway::GatewayMessage;
@@ -42,9 +39,6 @@ pub(crate) fn acquire(
     (user, radio): (u32, u32),
     wants_response: bool,
 ) -> Result<bool, TxnError> {
-    if !txn.has_feature(Feature::MeshRevision2) {
-        return Ok(false);
-    }
     let now = txn.now()?;
     let is_within = |response: &Response, period: Duration| {
         time_until(response.at_ms + period.as_millis() as u64, now, period) > 0

@@ -6,10 +6,7 @@ use std::{
 };
 
 use axum::extract::State;
-use heliograph_cluster_api::{
-    Feature,
-    entities::{Transaction, TxnError},
-};
+use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::{
     NodeNum,
     api::{
@@ -74,7 +71,7 @@ impl GatewayService {
             waiting_since: status.oldest_queued_ms.map(|since_ms| since_ms / 1000),
             airtime_seconds: status.airtime.as_secs(),
             is_paused: status.is_paused,
-            health: self.cluster.entities.has_feature(Feature::MeshRevision2).then_some(health),
+            health,
         };
         Ok((gateway, facts.has_password()))
     }

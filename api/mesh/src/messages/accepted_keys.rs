@@ -4,10 +4,7 @@
 //! that, only the user can change the key. Neither an announcement nor an operator can redirect the
 //! account's messages.
 
-use heliograph_cluster_api::{
-    Feature,
-    entities::{Transaction, TxnError},
-};
+use heliograph_cluster_api::entities::{Transaction, TxnError};
 
 use super::conversations;
 use crate::model::{
@@ -34,7 +31,7 @@ pub(super) fn accept_first_key(
     key: [u8; 32],
 ) -> Result<(), TxnError> {
     let keys = AcceptedKeysRow::load(txn)?;
-    if txn.has_feature(Feature::MeshRevision2) && keys.get(radio).is_none() {
+    if keys.get(radio).is_none() {
         keys.store(txn, radio, key, 0);
     }
     Ok(())
@@ -47,9 +44,6 @@ pub(crate) fn accept_key(
     radio: u32,
     key: [u8; 32],
 ) -> Result<(), TxnError> {
-    if !txn.has_feature(Feature::MeshRevision2) {
-        return Err(TxnError::FeatureDisabled);
-    }
     let (keys, now) = (AcceptedKeysRow::load(txn)?, txn.wall_clock()?);
     let is_change = keys.get(radio) != Some(key);
     keys.store(txn, radio, key, now);

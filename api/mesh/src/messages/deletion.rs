@@ -20,14 +20,11 @@ const DELETE_BATCH_SIZE: usize = 150;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DeleteOutcome {
     /// The message was deleted.
-    #[serde(rename = "Done")]
     Deleted,
     /// The message was not deleted, because its delivery is still in progress. It is kept so
     /// that the account's quota can be refunded if the message fails.
-    #[serde(rename = "Waits")]
     StillQueued,
     /// No message has this id.
-    #[serde(rename = "Missing")]
     NotFound,
 }
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use axum::{Extension, extract::State};
-use heliograph_cluster_api::{Feature, entities::Transaction, model::Priority};
+use heliograph_cluster_api::{entities::Transaction, model::Priority};
 use heliograph_mesh_wire::{
     DEFAULT_HOPS, MAX_HOPS, MAX_PAYLOAD_BYTES,
     api::{
@@ -79,14 +79,6 @@ impl MessageService {
         requests: &mut [ValidatedSend],
         idempotency: &IdempotencyHeader,
     ) -> Result<(), Problem> {
-        if !self.cluster.entities.has_feature(Feature::MeshRevision2)
-            && requests.iter().any(|request| !request.options.is_default())
-        {
-            return Err(Problem::from(codes::UNAVAILABLE).detail(
-                "The cluster is being upgraded and does not support this message's options yet. \
-                 Retry later, or send the message with the default options.",
-            ));
-        }
         let shared_nodes = shared_nodes(&self.cluster, &self.plans, account_name).await?;
         for request in &mut *requests {
             request.is_shared_node = shared_nodes.contains(&request.to);

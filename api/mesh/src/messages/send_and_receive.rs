@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::{
-    Feature,
-    entities::{Transaction, TxnError, time_until},
-};
+use heliograph_cluster_api::entities::{Transaction, TxnError, time_until};
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
 
@@ -61,7 +58,6 @@ pub(crate) struct ValidatedSend {
     /// Hop limit of the message: the maximum number of times that radios may forward it.
     pub(crate) hops: u8,
     /// The message's priority and other options.
-    #[serde(skip_serializing_if = "SendOptions::is_default")]
     pub(crate) options: SendOptions,
     /// Whether the radio is on the allowlist of the group whose plan the account uses.
     #[serde(skip)]
@@ -76,27 +72,22 @@ pub(crate) enum SendError {
     NoNode,
     /// A different message already has this id.
     #[error("the message id is already in use")]
-    #[serde(rename = "IdUsed")]
     DuplicateId,
     /// The account is sending too fast. Holds the time to wait before retrying, in milliseconds.
     #[error("send rate limit exceeded")]
-    #[serde(rename = "TooFast")]
     RateLimited(u64),
     /// The plaintext message is too long. Holds the maximum length in bytes, which depends on the
     /// length of the sender's name.
     #[error("the text is too long")]
-    #[serde(rename = "TooLong")]
     TextTooLong(usize),
     /// The account stores the maximum number of messages.
     #[error("the account's message storage is full")]
-    #[serde(rename = "Full")]
     AccountFull,
     /// The sending account has put the target radio on its blocklist.
     #[error("the radio is blocked")]
     Blocked,
     /// The account's plan does not allow the message.
     #[error("the account's plan does not allow this message")]
-    #[serde(rename = "Plan")]
     Quota(QuotaError),
     /// The storage transaction for sending the message failed.
     #[serde(skip)]
@@ -173,7 +164,7 @@ pub(crate) fn send(
             // first message as counted, so that the account gets at most one refund of the rate
             // limit if several messages fail.
             used_rate_limit: index == 0,
-            ..outbound_row(txn, request)
+            ..outbound_row(request)
         };
         insert_message(txn, &mut account, &request.id, row)?;
     }
@@ -182,12 +173,10 @@ pub(crate) fn send(
 }
 
 /// Returns the row for a message to a radio, with the ids that link it to replies.
-fn outbound_row(txn: &Transaction<'_>, request: &ValidatedSend) -> MessageRow {
+fn outbound_row(request: &ValidatedSend) -> MessageRow {
     let mut row = MessageRow::new(request.to, request.contents[0].clone());
-    if txn.has_feature(Feature::MeshRevision2) {
-        row.reply = Reply::new(request.options.reply_to, request.options.is_reaction);
-        row.spare_packet_ids = request.contents[1..].iter().map(|copy| copy.packet_id).collect();
-    }
+    row.reply = Reply::new(request.options.reply_to, request.options.is_reaction);
+    row.spare_packet_ids = request.contents[1..].iter().map(|copy| copy.packet_id).collect();
     row
 }
 
@@ -245,11 +234,7 @@ fn request_delivery(
         contents: request.contents.clone(),
         hops: request.hops,
     };
-    let message = match options.is_default() {
-        true => NodeMessage::Deliver(delivery),
-        false => NodeMessage::DeliverWithOptions(delivery, options),
-    };
-    txn.send_to_entity(&node_entity(request.to), &message);
+    txn.send_to_entity(&node_entity(request.to), &NodeMessage::Deliver(delivery, options));
     Ok(radio_key)
 }
 
@@ -352,7 +337,7 @@ fn inbound_row(
         radio_key,
         other_radio_keys: announced.filter(|key| Some(*key) != radio_key).collect(),
         rx: Some(inbound.rx),
-        reply: inbound.reply.filter(|_| txn.has_feature(Feature::MeshRevision2)),
+        reply: inbound.reply,
         ..MessageRow::new(inbound.from, inbound.content.clone())
     })
 }
@@ -458,10 +443,9 @@ pub(crate) fn on_state_changed(
     reason: Option<FailureReason>,
     gateway: Option<u32>,
 ) -> Result<(), TxnError> {
-    let is_upgraded = txn.has_feature(Feature::MeshRevision2);
     update_message(txn, id, |account, row, now| {
         if state == MessageState::Failed {
-            refund(account, row, is_upgraded);
+            refund(account, row);
         }
         row.is_waiting_for_radio &= state == MessageState::Transmitted;
         row.history.push((state, now));
@@ -517,20 +501,15 @@ fn update_message(
 
 /// Refunds a failed message to its account. The rate limit is refunded if the message was never
 /// queued at a gateway. The monthly quota is refunded at most once.
-///
-/// Until the cluster `is_upgraded`, a transmitted message is not refunded, as in release 0.2.0.
-fn refund(account: &mut AccountRow, row: &mut MessageRow, is_upgraded: bool) {
+fn refund(account: &mut AccountRow, row: &mut MessageRow) {
     // If the message failed before it was queued at a gateway, stop counting it toward the
     // account's rate limit.
     if row.state() == MessageState::Pending && std::mem::take(&mut row.used_rate_limit) {
         account.send_due_ms = account.send_due_ms.saturating_sub(SEND_INTERVAL.as_millis() as u64);
     }
-    let was_transmitted = row.history.iter().any(|(state, _)| *state == MessageState::Transmitted);
-    if (is_upgraded || !was_transmitted)
-        && let Some(period) = row.charged_period.take()
-    {
+    if let Some(period) = row.charged_period.take() {
         plans::quota::refund_to_period(account, period);
-        row.is_refunded = is_upgraded;
+        row.is_refunded = true;
     }
 }
 

@@ -1,8 +1,8 @@
 //! The stored data of an account, and the internal messages that update it.
 
 use heliograph_cluster_api::{
-    Env, Feature,
-    entities::{EntityId, EntityKind, Row, Since},
+    Env,
+    entities::{EntityId, EntityKind, Row},
 };
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
@@ -106,47 +106,35 @@ pub(crate) enum AccountMessage {
     Queued(String, Option<[u8; 32]>),
     /// The delivery state of an outgoing message changed. Holds the message id, the new state, the
     /// reason for a failure, and the gateway that reported the change.
-    #[serde(rename = "Is")]
     StateChanged(String, MessageState, Option<FailureReason>, Option<u32>),
     /// Reports whether the outgoing message with this id is delayed. `true` means that no gateway
     /// has accepted the message in time. `false` means that the delay has ended.
-    #[serde(rename = "IsLate")]
     DelayChanged(String, bool),
     /// The message with this id has been stored for the maximum time and must be deleted.
-    #[serde(rename = "Forget")]
     ExpireMessage(String),
-    /// The sign-in challenge with this nonce has expired, so the row that marks it as used can be
-    /// deleted.
-    #[serde(rename = "SignedIn")]
-    ExpireChallenge(String),
+    /// Deletes the row with this key, which has expired.
+    ExpireRow(String),
     /// One of the account's orders was paid. Holds the name of the ordered plan and the number of
     /// months.
-    #[serde(rename = "Paid")]
     OrderPaid(String, u32),
     /// The payment for one of the account's orders was reversed, so the time that it bought must be
     /// removed from the plan.
-    #[serde(rename = "Unpaid")]
     OrderReversed,
     /// Resumes the account's most recently paused plan if the current plan has expired. A timer
     /// sends this message at the end of the current plan.
-    #[serde(rename = "GoOn")]
     ResumePlan,
     /// Deletes the rate limiter state that the account keeps for the gateway with this node number.
     /// A timer sends this message after the gateway has delivered nothing to the account for a
     /// while.
-    #[serde(rename = "Idle")]
     ExpireInboundRate(u32),
     /// Another account started or stopped sharing its plan with this account. Holds the name of the
     /// other account and the plan, which is `None` if sharing stopped.
-    #[serde(rename = "Shared")]
     PlanShared(String, Option<PlanGrant>),
     /// Deletes the next batch of messages of an account that was deleted. Holds a sequence number.
     /// Messages that changed after that sequence number are kept.
-    #[serde(rename = "Sweep")]
     SweepMessages(u64),
     /// Deletes the next batch of messages in a conversation. Holds the radio's node number and a
     /// sequence number. Only messages created before that sequence number are deleted.
-    #[serde(rename = "Empty")]
     DeleteConversation(u32, u64),
     /// The outgoing message with this id is held until a gateway hears the radio again.
     WaitingForRadio(String),
@@ -156,10 +144,7 @@ pub(crate) enum AccountMessage {
     /// The plaintext message with this id is resent under this further packet id.
     PacketIdAdded(String, u32),
 }
-impl Row for AccountMessage {
-    const ADDITIONS: &'static [Since] =
-        &[Since { previous_count: 12, feature: Feature::MeshRevision2.bit() }];
-}
+impl Row for AccountMessage {}
 
 /// A stored random secret that all cluster nodes share, such as the key that signs access tokens.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,9 +1,6 @@
 //! The stored data of a gateway, and the internal messages that update it.
 
-use heliograph_cluster_api::{
-    Feature,
-    entities::{EntityId, EntityKind, Row, Since},
-};
+use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
 use heliograph_mesh_wire::NodeNum;
 use serde::{Deserialize, Serialize};
 
@@ -66,16 +63,9 @@ pub(crate) struct TransmitJob {
     /// transmits this message. Set when the target radio may be missing that key.
     pub(crate) needs_announcement: bool,
     /// The options that the sender chose for the message.
-    ///
-    /// A job is also nested in [`GatewayMessage::Transmit`], where release 0.2.0 accepts no further
-    /// field. Default options are therefore omitted, which works only for the last field.
-    #[serde(default, skip_serializing_if = "SendOptions::is_default")]
     pub(crate) options: SendOptions,
 }
-impl Row for TransmitJob {
-    const ADDITIONS: &'static [Since] =
-        &[Since { previous_count: 6, feature: Feature::MeshRevision2.bit() }];
-}
+impl Row for TransmitJob {}
 
 impl TransmitJob {
     /// Returns the channel if the job is a post to a channel. A post is addressed to all radios,
@@ -138,16 +128,11 @@ pub(crate) struct NeighborRow {
     /// Whether the gateway can send plaintext messages to this radio.
     pub(crate) supports_text: bool,
     /// The channel on which the gateway received the radio's announcement, if known.
-    #[serde(default)]
     pub(crate) channel: Option<ChannelNumber>,
     /// The restrictions that the radio announces.
-    #[serde(default)]
     pub(crate) traits: RadioTraits,
 }
-impl Row for NeighborRow {
-    const ADDITIONS: &'static [Since] =
-        &[Since { previous_count: 5, feature: Feature::MeshRevision2.bit() }];
-}
+impl Row for NeighborRow {}
 
 /// A gateway's last login time in milliseconds since the Unix epoch. Stored in the gateway list
 /// under its node number.
@@ -190,10 +175,8 @@ pub(crate) enum GatewayMessage {
     /// Adds a message to the queue of messages that the gateway has to transmit.
     Transmit(TransmitJob),
     /// Removes the message with this delivery id from the gateway's transmit queue.
-    #[serde(rename = "Withdraw")]
     Cancel(DeliveryId),
     /// Deletes the gateway's row with this key. A timer sends this request when the row expires.
-    #[serde(rename = "Forget")]
     ExpireRow(String),
 }
 impl Row for GatewayMessage {}

@@ -6,10 +6,7 @@
 
 use std::fmt;
 
-use heliograph_cluster_api::{
-    Feature,
-    entities::{Row, Since, Transaction, TxnError},
-};
+use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +17,6 @@ pub(crate) const MAX_MESSAGES: u32 = 10_000;
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PacketContent {
     /// The Meshtastic packet id.
-    #[serde(rename = "packet")]
     pub(crate) packet_id: u32,
     /// UTF-8 text, or the encrypted form sent over the air: ciphertext, 8-byte tag and 4 random
     /// nonce bytes.
@@ -28,7 +24,6 @@ pub(crate) struct PacketContent {
     pub(crate) payload: Vec<u8>,
     /// Whether the payload is end-to-end encrypted. If it is not, radios see the gateway as the
     /// sender, and they address their replies to the gateway.
-    #[serde(rename = "is_sealed")]
     pub(crate) is_encrypted: bool,
 }
 
@@ -122,27 +117,19 @@ pub(crate) struct MessageRow {
     /// number to poll for changes.
     pub(crate) change_seq: u64,
     /// Whether the message is held until a gateway hears the radio again.
-    #[serde(default)]
     pub(crate) is_waiting_for_radio: bool,
     /// Whether the message was charged to a quota and then refunded.
-    #[serde(default)]
     pub(crate) is_refunded: bool,
     /// For a message from a radio, the keys other than `radio_key` that were announced for that
     /// radio. Only the recipient can find out which key the sender used.
-    #[serde(default)]
     pub(crate) other_radio_keys: Vec<[u8; 32]>,
     /// The message that this plaintext message replies or reacts to.
-    #[serde(default)]
     pub(crate) reply: Option<Reply>,
     /// Packet ids of the further copies of a message. The radio's reply refers to the
     /// copy that reached the radio.
-    #[serde(default)]
     pub(crate) spare_packet_ids: Vec<u32>,
 }
-impl Row for MessageRow {
-    const ADDITIONS: &'static [Since] =
-        &[Since { previous_count: 12, feature: Feature::MeshRevision2.bit() }];
-}
+impl Row for MessageRow {}
 
 impl MessageRow {
     /// Creates a message to or from the radio `node`. The message has no delivery states yet.

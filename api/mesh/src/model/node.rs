@@ -1,10 +1,7 @@
 //! The stored data of a mesh node (a radio or a web user's virtual node), and the internal messages
 //! that update it.
 
-use heliograph_cluster_api::{
-    Feature,
-    entities::{EntityId, EntityKind, Row, Since, Transaction, TxnError},
-};
+use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -133,14 +130,11 @@ pub(crate) struct DeliveryRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DeliveryPhase {
     /// The message is waiting until a gateway accepts it for transmission.
-    #[serde(rename = "Waits")]
     Queued,
     /// A gateway accepted the message for transmission, and the radio has not acknowledged it yet.
-    #[serde(rename = "OnAir")]
     AwaitingAck,
     /// The relay has stopped trying and reported the message as failed. If the radio still
     /// acknowledges the message, it is marked as delivered.
-    #[serde(rename = "Over")]
     Abandoned,
 }
 
@@ -179,22 +173,15 @@ pub(crate) struct PendingDelivery {
     /// it is removed from the queues of the others.
     pub(crate) assigned_gateways: Vec<u32>,
     /// The options that the sender chose for the message.
-    #[serde(default)]
     pub(crate) options: SendOptions,
     /// Whether the message is held until the radio is heard again.
-    #[serde(default)]
     pub(crate) hold: HoldState,
     /// Number of times that the message was resent because the radio was heard.
-    #[serde(default)]
     pub(crate) resends: u32,
     /// Orders the radio's messages by their time of arrival.
-    #[serde(default)]
     pub(crate) position: u64,
 }
-impl Row for PendingDelivery {
-    const ADDITIONS: &'static [Since] =
-        &[Since { previous_count: 7, feature: Feature::MeshRevision2.bit() }];
-}
+impl Row for PendingDelivery {}
 
 impl PendingDelivery {
     /// Creates the state of a message that no gateway has queued yet.
@@ -248,26 +235,20 @@ pub(crate) fn node_entity(number: u32) -> EntityId {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum NodeMessage {
     /// Asks for a message to be delivered to the radio that this entity represents.
-    #[serde(rename = "Offer")]
-    Deliver(DeliveryRequest),
+    Deliver(DeliveryRequest, SendOptions),
     /// A gateway accepted a message's packet for transmission. Holds the message's delivery id, the
     /// gateway's node number and the packet id.
     Transmitted(DeliveryId, u32, u32),
     /// The message with this delivery id has waited too long, either for a gateway or for the
     /// radio's acknowledgment.
-    #[serde(rename = "Due")]
     Timeout(DeliveryId),
     /// The time allowed for delivering the message with this delivery id has passed.
     Expired(DeliveryId),
     /// The account that owns this mesh node number was deleted.
-    #[serde(rename = "Left")]
     AccountDeleted,
     /// No gateway has received a packet from the radio for `RADIO_TTL`, so the radio's data can be
     /// removed.
-    #[serde(rename = "Silent")]
     ExpireRadio,
-    /// The same as `Deliver`, for a message whose options are not the default.
-    DeliverWithOptions(DeliveryRequest, SendOptions),
     /// Resends the radio's next held message, if a resend is due. A timer sends this message.
     ResendHeld,
     /// The account with this name has accepted this key for the radio.
@@ -275,10 +256,7 @@ pub(crate) enum NodeMessage {
     /// No web user has recently written to this key of the radio. A timer sends this message.
     ExpireUsedKey([u8; 32]),
 }
-impl Row for NodeMessage {
-    const ADDITIONS: &'static [Since] =
-        &[Since { previous_count: 6, feature: Feature::MeshRevision2.bit() }];
-}
+impl Row for NodeMessage {}
 
 /// Stores the state of a message that is being delivered to the radio. The row key contains the
 /// delivery id.

@@ -1,6 +1,4 @@
 //! The stored public keys of radios, and what radios say about themselves.
-//!
-//! These rows are written only after the cluster has enabled `Feature::MeshRevision2`.
 
 use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};

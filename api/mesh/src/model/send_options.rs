@@ -5,9 +5,6 @@ use serde::{Deserialize, Serialize};
 
 /// The options of one message. They travel from the account through the radio's pending delivery to
 /// the gateway's queue.
-///
-/// Values other than the default can be stored only after the cluster has enabled
-/// `Feature::MeshRevision2`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SendOptions {
     /// The message's priority in the gateway's queue.
@@ -19,11 +16,4 @@ pub(crate) struct SendOptions {
     pub(crate) is_reaction: bool,
     /// The key that the sender's account uses for the radio. `None` means the radio's pinned key.
     pub(crate) radio_key: Option<[u8; 32]>,
-}
-
-impl SendOptions {
-    /// Returns `true` if no option is set.
-    pub(crate) fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
 }

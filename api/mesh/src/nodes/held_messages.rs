@@ -17,10 +17,7 @@
 
 use std::{cmp::Reverse, time::Duration};
 
-use heliograph_cluster_api::{
-    Feature,
-    entities::{Row, Transaction, TxnError, time_until},
-};
+use heliograph_cluster_api::entities::{Row, Transaction, TxnError, time_until};
 use serde::{Deserialize, Serialize};
 
 use super::gateway_selection::{assign_next_gateway, recent_sightings, request_announcement};
@@ -72,14 +69,10 @@ impl ResendRow {
     const KEY: &str = "resend";
 }
 
-fn is_enabled(txn: &Transaction<'_>) -> bool {
-    txn.has_feature(Feature::MeshRevision2)
-}
-
 /// Returns `true` if the message is held when the radio does not acknowledge it. A reply of the
 /// service node is not held, because it would be out of date.
-pub(super) fn can_hold(txn: &Transaction<'_>, delivery: &PendingDelivery) -> bool {
-    is_enabled(txn) && delivery.request.account != SERVICE_ACCOUNT
+pub(super) fn can_hold(delivery: &PendingDelivery) -> bool {
+    delivery.request.account != SERVICE_ACCOUNT
 }
 
 /// Gives a new message its place after the radio's `pending` messages. Returns `true` if the
@@ -89,7 +82,7 @@ pub(super) fn admit(
     delivery: &mut PendingDelivery,
     pending: &[PendingDelivery],
 ) -> Result<bool, TxnError> {
-    if !can_hold(txn, delivery) {
+    if !can_hold(delivery) {
         return Ok(false);
     }
     delivery.position = pending.iter().map(|other| other.position + 1).max().unwrap_or_default();
@@ -132,10 +125,8 @@ pub(super) fn report_waiting(txn: &mut Transaction<'_>, delivery: &PendingDelive
 
 /// Prevents resends of a plaintext message that the radio has probably received.
 pub(super) fn stop_resending(txn: &mut Transaction<'_>, mut delivery: PendingDelivery) {
-    if is_enabled(txn) {
-        delivery.resends = MAX_PLAINTEXT_RESENDS;
-        store_delivery(txn, &delivery);
-    }
+    delivery.resends = MAX_PLAINTEXT_RESENDS;
+    store_delivery(txn, &delivery);
 }
 
 /// Returns `true` if an unacknowledged message waits for a gateway to hear the radio.
@@ -173,19 +164,15 @@ fn update_row(
     txn: &mut Transaction<'_>,
     update: impl FnOnce(&mut ResendRow),
 ) -> Result<(), TxnError> {
-    if is_enabled(txn) {
-        let mut row = txn.get(ResendRow::KEY)?.unwrap_or_default();
-        update(&mut row);
-        txn.put(ResendRow::KEY, &row);
-    }
+    let mut row = txn.get(ResendRow::KEY)?.unwrap_or_default();
+    update(&mut row);
+    txn.put(ResendRow::KEY, &row);
     Ok(())
 }
 
 /// Schedules [`resend_next`]. Call it whenever a resend or a delivery ends.
 pub(super) fn schedule_resend(txn: &mut Transaction<'_>) {
-    if is_enabled(txn) {
-        txn.set_timer(ResendRow::KEY, RESEND_DELAY, &NodeMessage::ResendHeld);
-    }
+    txn.set_timer(ResendRow::KEY, RESEND_DELAY, &NodeMessage::ResendHeld);
 }
 
 /// Resends the radio's next held message, if a resend is due.

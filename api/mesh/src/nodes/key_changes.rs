@@ -2,10 +2,7 @@
 //!
 //! The module `radio_keys` explains pinned, announced and accepted keys.
 
-use heliograph_cluster_api::{
-    Feature,
-    entities::{Transaction, TxnError},
-};
+use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::api::FailureReason;
 
 use super::{
@@ -54,7 +51,7 @@ pub(crate) fn record_correspondent(
         record_heard(txn, &UplinkPayload::NodeInfo(NodeUser::default()), sighting)?;
     }
     let mut row = RadioKeysRow::load(txn)?;
-    if txn.has_feature(Feature::MeshRevision2) && !row.correspondents.contains(&user) {
+    if !row.correspondents.contains(&user) {
         row.correspondents.truncate(MAX_CORRESPONDENTS - 1);
         row.correspondents.insert(0, user);
         txn.put(RadioKeysRow::KEY, &row);
@@ -70,9 +67,6 @@ pub(crate) fn replace_pinned_key(
     txn: &mut Transaction<'_>,
     replacement: Option<[u8; 32]>,
 ) -> Result<Option<NodeRow>, TxnError> {
-    if !txn.has_feature(Feature::MeshRevision2) {
-        return Err(TxnError::FeatureDisabled);
-    }
     let before: NodeRow = txn.get("")?.unwrap_or_default();
     let mut node = before.clone();
     let Some(user) = &mut node.user else { return Ok(None) };

@@ -4,10 +4,7 @@ use std::sync::Arc;
 
 use axum::{Extension, extract::State};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use heliograph_cluster_api::{
-    Feature,
-    entities::{Transaction, TxnError},
-};
+use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::{
     NodeNum,
     api::{ForgottenRadioKey, RadioDetails, RadioKeyRequest},
@@ -52,7 +49,6 @@ pub(crate) async fn accept_key(
     Json(request): Json<RadioKeyRequest>,
 ) -> Result<Json<RadioDetails>, Problem> {
     let key = parse_node_key("public_key", &request.public_key)?;
-    require_upgraded_cluster(&cluster)?;
     // Accepting a key must not reveal a radio that the account may not look up.
     read_radio(&cluster, &token.account, number).await?;
     let accept = |txn: &mut Transaction<'_>| accepted_keys::accept_key(txn, number, key);
@@ -108,7 +104,6 @@ async fn replace_pinned_key(
     number: u32,
     replacement: Option<[u8; 32]>,
 ) -> Result<ForgottenRadioKey, Problem> {
-    require_upgraded_cluster(cluster)?;
     let replace = |txn: &mut Transaction<'_>| {
         let before = key_changes::replace_pinned_key(txn, replacement)?;
         let summary = before.map(|node| {
@@ -134,12 +129,4 @@ async fn replace_pinned_key(
         forgotten_key: forgotten.map(|key| STANDARD.encode(key)),
         announced_keys: announced_keys(&keys),
     })
-}
-
-fn require_upgraded_cluster(cluster: &ClusterClient) -> Result<(), Problem> {
-    let detail = "Radio keys can be changed after the upgrade of all cluster nodes. Retry then.";
-    match cluster.entities.has_feature(Feature::MeshRevision2) {
-        true => Ok(()),
-        false => Err(Problem::from(codes::UNAVAILABLE).detail(detail)),
-    }
 }

@@ -333,7 +333,7 @@ fn on_routing_error(
     if was_transmitted && delivery.transmitted_at_ms.replace(txn.now()?).is_none() {
         notify_state(txn, &delivery, MessageState::Transmitted, None);
     }
-    if is_unanswered && held_messages::can_hold(txn, &delivery) {
+    if is_unanswered && held_messages::can_hold(&delivery) {
         cancel_jobs(txn, &delivery, None);
         delivery.assigned_gateways.clear();
         return held_messages::hold(txn, &mut delivery);
@@ -498,7 +498,7 @@ fn on_timeout(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), 
             held_messages::switch_packet_if_relayed(txn, &node, &mut delivery)?;
             assign_next_gateway(txn, &node, &mut delivery);
         }
-        DeliveryPhase::AwaitingAck if held_messages::can_hold(txn, &delivery) => {
+        DeliveryPhase::AwaitingAck if held_messages::can_hold(&delivery) => {
             held_messages::hold(txn, &mut delivery)?;
         }
         DeliveryPhase::AwaitingAck => {
@@ -515,7 +515,7 @@ fn on_gateway_timeout(
     node: &NodeRow,
     mut delivery: PendingDelivery,
 ) -> Result<(), TxnError> {
-    let (now, can_hold) = (txn.now()?, held_messages::can_hold(txn, &delivery));
+    let (now, can_hold) = (txn.now()?, held_messages::can_hold(&delivery));
     let time_left = delivery.transmitted_at_ms.filter(|_| !can_hold).map(|at_ms| {
         RETRANSMIT_TIMEOUT.saturating_sub(Duration::from_millis(now.saturating_sub(at_ms)))
     });
@@ -640,12 +640,7 @@ impl EntityHandler for NodeHandler {
         message: &EntityMessage,
     ) -> Result<(), HandlerError> {
         match message.decode()? {
-            NodeMessage::Deliver(request) => {
-                on_delivery_request(txn, request, SendOptions::default())?
-            }
-            NodeMessage::DeliverWithOptions(request, options) => {
-                on_delivery_request(txn, request, options)?
-            }
+            NodeMessage::Deliver(request, options) => on_delivery_request(txn, request, options)?,
             NodeMessage::Transmitted(delivery_id, gateway, packet_id) => {
                 on_transmitted(txn, delivery_id, gateway, packet_id)?
             }
@@ -795,22 +790,6 @@ mod tests {
         let row =
             world.transact(&account_entity("alice"), |txn| get_message(txn, "m")).unwrap().unwrap();
         (row.state(), row.reason)
-    }
-
-    #[test]
-    fn unacknowledged_message_fails_within_minutes_until_cluster_is_upgraded() {
-        let mut world = world_with_message(PacketContent::encrypted(5, vec![7; 40]));
-        world.disabled_features = heliograph_cluster_api::Feature::MeshRevision2.bit();
-        complete_first_job(&mut world);
-        // The gateway has transmitted the message once and now stays offline, so no retry is
-        // possible. The message must fail after about 15 minutes.
-        world.advance(Duration::from_secs(14 * 60));
-        assert_eq!(message_state(&mut world), (MessageState::Transmitted, None));
-        world.advance(Duration::from_secs(2 * 60));
-        assert_eq!(
-            message_state(&mut world),
-            (MessageState::Failed, Some(FailureReason::NoAcknowledgement))
-        );
     }
 
     #[test]

@@ -10,11 +10,8 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::{
-    Feature,
-    entities::{Transaction, TxnError},
-};
-use heliograph_mesh_wire::{api::FailureReason, is_weak_key};
+use heliograph_cluster_api::entities::{Transaction, TxnError};
+use heliograph_mesh_wire::api::FailureReason;
 
 use super::used_keys;
 use crate::model::{
@@ -52,10 +49,9 @@ pub(crate) fn known_keys(txn: &mut Transaction<'_>) -> Result<KnownKeys, TxnErro
     Ok(KnownKeys { pinned, others: announced.filter(|key| Some(*key) != pinned).collect() })
 }
 
-/// Returns `true` if the stored key of a radio prevents `announced` from replacing it. Release 0.2
-/// also pinned unusable keys, such as 32 zero bytes.
+/// Returns `true` if the stored key of a radio prevents `announced` from replacing it.
 pub(super) fn is_other_key(stored: Option<[u8; 32]>, announced: Option<[u8; 32]>) -> bool {
-    stored != announced && stored.is_some_and(|key| !is_weak_key(&key))
+    stored != announced && stored.is_some()
 }
 
 /// Records the key and the restrictions in a radio's node info.
@@ -64,9 +60,6 @@ pub(super) fn record_announcement(
     key: Option<[u8; 32]>,
     traits: RadioTraits,
 ) -> Result<(), TxnError> {
-    if !txn.has_feature(Feature::MeshRevision2) {
-        return Ok(());
-    }
     let (pinned, now) = (pinned_key(txn)?, txn.wall_clock()?);
     let mut row = RadioKeysRow::load(txn)?;
     // The firmware omits its key in licensed mode.

@@ -3,10 +3,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::{
-    Feature,
-    entities::{Row, Transaction, TxnError, time_until},
-};
+use heliograph_cluster_api::entities::{Row, Transaction, TxnError, time_until};
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
@@ -33,12 +30,10 @@ pub(super) fn remember_author(
     packet_id: u32,
     author: &ReplyTarget,
 ) -> Result<(), TxnError> {
-    if txn.has_feature(Feature::MeshRevision2) {
-        let AuthorsRow(mut authors) = txn.get(AUTHORS_KEY)?.unwrap_or_default();
-        authors.truncate(MAX_AUTHORS - 1);
-        authors.insert(0, (packet_id, author.clone()));
-        txn.put(AUTHORS_KEY, &AuthorsRow(authors));
-    }
+    let AuthorsRow(mut authors) = txn.get(AUTHORS_KEY)?.unwrap_or_default();
+    authors.truncate(MAX_AUTHORS - 1);
+    authors.insert(0, (packet_id, author.clone()));
+    txn.put(AUTHORS_KEY, &AuthorsRow(authors));
     Ok(())
 }
 

@@ -29,13 +29,10 @@ pub(crate) enum QuotaError {
     /// The account's plan has a quota of 0, so it does not allow sending any messages.
     NoPlan,
     /// The quota is exhausted. Carries the reset time in milliseconds since the Unix epoch.
-    #[serde(rename = "Spent")]
     Exhausted(u64),
     /// The plan requires an allowlist, and the radio is not on it.
-    #[serde(rename = "NotNamed")]
     NodeNotAllowed,
     /// The plan does not include bulk sending.
-    #[serde(rename = "NoApi")]
     ApiNotIncluded,
 }
 

@@ -6,10 +6,7 @@ use axum::{
     Extension,
     extract::{RawQuery, State},
 };
-use heliograph_cluster_api::{
-    Feature,
-    entities::{Transaction, TxnError},
-};
+use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::{
     DEFAULT_HOPS, NodeNum,
     api::{
@@ -66,11 +63,9 @@ impl Reader {
 }
 
 impl PostService {
-    /// Returns the open channels. They stay closed until all cluster nodes are upgraded.
+    /// Returns the channels that are open to web users.
     fn open_channels(&self) -> impl Iterator<Item = &ServedChannel> {
-        let is_enabled = self.messages.cluster.entities.has_feature(Feature::MeshRevision2);
-        let channels = self.channels.0.iter();
-        channels.filter(move |served| is_enabled && served.config.web_access != WebAccess::None)
+        self.channels.0.iter().filter(|served| served.config.web_access != WebAccess::None)
     }
 
     fn find_channel(&self, id: &str) -> Result<&ServedChannel, Problem> {

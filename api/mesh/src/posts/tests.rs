@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::api::MessageState::{self, Failed, Queued, Transmitted};
-use heliograph_testkit::TestEntity;
 
 use super::{
     submission::{Submission, submit},
@@ -136,15 +135,4 @@ fn posts_from_radios_are_rate_limited_and_bounded() {
     };
     assert_eq!(receive(0..100, Duration::ZERO), (0, 61));
     assert_eq!(receive(100..700, MINUTE), (200, 500));
-}
-
-#[test]
-fn post_is_not_stored_while_cluster_has_old_nodes() {
-    let mut channel =
-        TestEntity::new(channel_entity(ChannelCatalog::factory_default().0[0].number));
-    channel.features = 0;
-    channel
-        .transact(|txn| timeline::receive(txn, PostId(5, 1), "", &PostText("hi".into()), None))
-        .unwrap();
-    assert!(channel.is_empty());
 }

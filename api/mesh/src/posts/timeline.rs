@@ -6,11 +6,8 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::{
-    Feature,
-    entities::{
-        EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError, time_until,
-    },
+use heliograph_cluster_api::entities::{
+    EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError, time_until,
 };
 use heliograph_mesh_wire::{NodeNum, api::MessageState};
 use serde::{Deserialize, Serialize};
@@ -100,8 +97,7 @@ pub(super) fn receive(
     text: &PostText,
     reply: Option<Reply>,
 ) -> Result<(), TxnError> {
-    // Nodes of release 0.2 cannot run the timer that deletes the post.
-    if !txn.has_feature(Feature::MeshRevision2) || find(txn, id)?.is_some() {
+    if find(txn, id)?.is_some() {
         return Ok(());
     }
     let mut channel: ChannelRow = txn.get("")?.unwrap_or_default();

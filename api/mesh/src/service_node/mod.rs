@@ -22,6 +22,7 @@ use crate::{
         account::{SECRET_KIND, SERVICE_ACCOUNT, SecretRow, VirtualNode, account_entity},
         message::PacketContent,
         node::{DeliveryRequest, NodeMessage, SenderInfo, node_entity},
+        send_options::SendOptions,
     },
     nodes::{self, key_changes, radio_delivery::ClaimError, radio_keys::KnownKeys},
 };
@@ -253,7 +254,10 @@ impl ServiceNode {
             hops: reply_hops,
         };
         let send_reply = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-            txn.send_to_entity(&node_entity(from), &NodeMessage::Deliver(reply.clone()));
+            txn.send_to_entity(
+                &node_entity(from),
+                &NodeMessage::Deliver(reply.clone(), SendOptions::default()),
+            );
             Ok(())
         };
         let idempotency_key = step_key("answer")?;

@@ -5,8 +5,7 @@ use std::{sync::Arc, time::Duration};
 use axum::extract::{RawQuery, State};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
-    Cluster, DeviceCursor, DeviceInfo, Feature, Relay, SenderUsage, entities::Entities,
-    model::DeviceId,
+    Cluster, DeviceCursor, DeviceInfo, Relay, SenderUsage, model::DeviceId,
 };
 use heliograph_mosa_wire::admin::{AdminDeviceInfo, BanOutcome, BanRequest, DeviceList};
 use heliograph_server::{AuditDetails, Json, Problem};
@@ -33,7 +32,6 @@ pub(crate) struct DeviceAdminService {
     relay: Arc<dyn Relay>,
     timeout: RequestTimeout,
     sent_files: Arc<SentFiles>,
-    entities: Entities,
     push: Arc<PushService>,
 }
 
@@ -48,7 +46,6 @@ impl DeviceAdminService {
             relay: Arc::clone(&cluster.relay),
             timeout: RequestTimeout(config.request_timeout),
             sent_files: Arc::clone(sent_files),
-            entities: cluster.entities.clone(),
             push: Arc::clone(push),
         }
     }
@@ -199,7 +196,7 @@ pub(crate) async fn ban_device(
     params(("device" = DeviceId, Path, description = "The id of the device")),
     responses(
         (status = 200, body = BanOutcome, description = "The device is deleted"),
-        codes::VALIDATION_FAILED, codes::NOT_FOUND, codes::CONFLICT, codes::UNAVAILABLE,
+        codes::VALIDATION_FAILED, codes::NOT_FOUND, codes::UNAVAILABLE,
     ),
 )]
 pub(crate) async fn delete_device(
@@ -208,11 +205,6 @@ pub(crate) async fn delete_device(
 ) -> Result<Json<BanOutcome>, Problem> {
     let device = device.device_id("device")?;
     service.require_device(&device).await?;
-    if !service.entities.has_feature(Feature::DeviceDeletion) {
-        let detail = "Devices cannot be deleted until the upgrade is finished. Run `heliograph \
-                      cluster finish-upgrade`, or ban the device.";
-        return Err(Problem::from(codes::CONFLICT).detail(detail));
-    }
     let deadline = Instant::now() + BAN_TIMEOUT;
     // The ban keeps the device from storing anything new while its data is deleted.
     let dropped = service.relay.set_banned(&device, true, deadline).await?;

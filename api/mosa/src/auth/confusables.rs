@@ -161,9 +161,6 @@ fn plain_letter(character: char) -> Option<char> {
 
 /// Returns two spellings of a device id in which look-alike characters are replaced by Latin
 /// letters. Both are compared with the ids of other devices.
-///
-/// Release 0.2 stored only the spelling from [`to_latin`]. That spelling is still checked, so that
-/// ids registered by that release stay protected.
 fn spellings(device: &DeviceId) -> [String; 2] {
     [to_latin(device), fold_to_ascii(device)]
 }

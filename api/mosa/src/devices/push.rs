@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use heliograph_cluster_api::{
-    Cluster, ContactChange, Feature, Relay, WakeReason, WakeUp,
+    Cluster, ContactChange, Relay, WakeReason, WakeUp,
     entities::{Entities, EntityId, EntityKind, Row, Transaction, TxnError},
     model::DeviceId,
 };
@@ -196,7 +196,7 @@ pub(crate) async fn get_push_key(
     service.require_push_enabled()?;
     let push_key = service.vapid_key().await?.public_key();
     let mut stored = service.subscription(&device).await?;
-    if stored.is_some() && service.entities.has_feature(Feature::OwnerChangeReset) {
+    if stored.is_some() {
         // The stored push subscription may belong to a previous owner of this device id. Such a
         // subscription is no longer used, so do not return it.
         let info = service.relay.device(&device, service.timeout.deadline()).await?;

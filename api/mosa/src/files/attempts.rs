@@ -14,10 +14,7 @@
 //!    the first attempt lost its first chunks, the second could complete the file before it reaches
 //!    a stored chunk. A last chunk that is much older than the first must therefore be sent again.
 
-use heliograph_cluster_api::{
-    Feature,
-    entities::{Transaction, TxnError},
-};
+use heliograph_cluster_api::entities::{Transaction, TxnError};
 
 use super::{
     incoming::{FileError, IncomingChunk},
@@ -38,11 +35,10 @@ pub(super) fn check_chunk(
     file: &FileRow,
     incoming: &IncomingChunk,
 ) -> Result<(), FileError> {
-    let can_restart = txn.has_feature(Feature::MosaRevision2);
     let previous = file.attempts.previous.filter(|it| it.total_chunks == incoming.total_chunks);
     let is_late = incoming.sent_at < file.attempts.last_request;
     if file.is_deleting {
-        if !can_restart || !(file.is_cancelled || file.is_tombstone()) {
+        if !(file.is_cancelled || file.is_tombstone()) {
             return Err(FileError::Expired);
         }
         if !file.is_tombstone() || txn.shard_time()? + TOMBSTONE_MARGIN_MS >= file.expires_ms {
@@ -58,7 +54,7 @@ pub(super) fn check_chunk(
         let continues_previous = incoming.total_chunks != file.total_chunks
             && previous.is_some_and(|previous| !previous.can_start_with(incoming.index));
         return Err(match () {
-            () if !can_restart || file.is_complete() && !file.is_unaddressed => FileError::Conflict,
+            () if file.is_complete() && !file.is_unaddressed => FileError::Conflict,
             () if is_late || continues_previous => FileError::Superseded,
             () => FileError::NewAttempt,
         });
@@ -106,9 +102,6 @@ pub(super) fn record_chunk(
     attempts: &mut Attempts,
     &IncomingChunk { index, total_chunks, sent_at, .. }: &IncomingChunk,
 ) -> Result<(), TxnError> {
-    if !txn.has_feature(Feature::MosaRevision2) {
-        return Ok(());
-    }
     attempts.last_request = attempts.last_request.max(sent_at);
     // Clients number chunks from 0 or from 1. If a guess is wrong, a later chunk overwrites it.
     if index == 0 || index == 1 && !has_chunk(txn, 0)? {
@@ -146,13 +139,11 @@ pub(super) fn end_attempt(
     file: &mut FileRow,
     ended_at: RequestTime,
 ) -> Result<(), TxnError> {
-    if txn.has_feature(Feature::MosaRevision2) {
-        let was_zero_based = file.attempts.previous.is_some_and(|it| it.is_zero_based);
-        let is_zero_based = was_zero_based || has_chunk(txn, 0)?;
-        let previous = PreviousAttempt { total_chunks: file.total_chunks, is_zero_based, ended_at };
-        file.attempts =
-            Attempts { last_request: ended_at, previous: Some(previous), ..Attempts::default() };
-    }
+    let was_zero_based = file.attempts.previous.is_some_and(|it| it.is_zero_based);
+    let is_zero_based = was_zero_based || has_chunk(txn, 0)?;
+    let previous = PreviousAttempt { total_chunks: file.total_chunks, is_zero_based, ended_at };
+    file.attempts =
+        Attempts { last_request: ended_at, previous: Some(previous), ..Attempts::default() };
     Ok(())
 }
 

@@ -564,10 +564,7 @@ impl EntityHandler for FileHandler {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::{
-        BASELINE_FEATURES,
-        entities::{ChangeSet, EntityId, OutboxMessage},
-    };
+    use heliograph_cluster_api::entities::{ChangeSet, EntityId, OutboxMessage};
     use heliograph_testkit::TestEntity;
 
     use super::*;
@@ -764,19 +761,18 @@ mod tests {
     }
 
     #[test]
-    fn conflicting_or_oversized_chunk_is_rejected_during_upgrade() {
+    fn conflicting_or_oversized_chunk_is_not_added() {
         let mut file = TestEntity::new(entity());
-        file.features = BASELINE_FEATURES;
         upload(&mut file, &incoming_chunk(0, 2, None)).unwrap();
         let other = IncomingChunk { hash: [9; 16], ..incoming_chunk(0, 2, None) };
-        assert_eq!(upload(&mut file, &other).map(drop), Err(FileError::Conflict));
+        assert_eq!(upload(&mut file, &other).map(drop), Err(FileError::NewAttempt));
         assert_eq!(
             upload(&mut file, &incoming_chunk(1, 3, None)).map(drop),
-            Err(FileError::Conflict)
+            Err(FileError::NewAttempt)
         );
         assert_eq!(
             upload(&mut file, &incoming_chunk(2, 2, None)).map(drop),
-            Err(FileError::Conflict),
+            Err(FileError::NewAttempt),
             "index 2 of 2 chunks should conflict with zero-based indexes"
         );
         let large = IncomingChunk { bytes: MAX_FILE_BYTES, ..incoming_chunk(1, 2, None) };
@@ -787,8 +783,8 @@ mod tests {
         upload(&mut file, &incoming_chunk(1, 2, None)).unwrap();
         assert_eq!(
             upload(&mut file, &incoming_chunk(2, 2, None)).map(drop),
-            Err(FileError::Conflict),
-            "a complete file should reject additional chunks"
+            Err(FileError::NewAttempt),
+            "a complete file without a recipient should start over"
         );
     }
 
@@ -912,9 +908,6 @@ mod tests {
             expiry_days(&try_cancel(&mut file, &device("alice"), &device("bob")).1),
             Some(2)
         );
-        file.features = BASELINE_FEATURES;
-        assert_eq!(upload(&mut file, &chunk).map(drop), Err(FileError::Expired));
-        file.features = u64::MAX;
         file.now_ms += 2 * DAY_MS - 1;
         assert_eq!(upload(&mut file, &chunk).map(drop), Err(FileError::Busy));
     }

@@ -1,8 +1,7 @@
 //! Stored rows, entity messages and row keys for files.
 
 use heliograph_cluster_api::{
-    Feature,
-    entities::{EntityId, EntityKind, Row, Since},
+    entities::{EntityId, EntityKind, Row},
     model::{Blob, DeviceId, MessageId, Priority},
 };
 use http::HeaderMap;
@@ -49,16 +48,11 @@ pub(super) struct FileRow {
     /// Whether the sender requested a delivery receipt.
     pub(super) wants_receipt: bool,
     /// Whether the file has no recipients yet.
-    #[serde(default)]
     pub(super) is_unaddressed: bool,
     /// State that keeps the sender's upload attempts apart.
-    #[serde(default)]
     pub(super) attempts: Attempts,
 }
-impl Row for FileRow {
-    const ADDITIONS: &'static [Since] =
-        &[Since { previous_count: 14, feature: Feature::MosaRevision2.bit() }];
-}
+impl Row for FileRow {}
 
 /// The attempts to upload one file. See [`super::attempts`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -152,7 +146,6 @@ pub(super) struct RecipientRow {
     /// Whether the recipient has downloaded the whole file.
     pub(super) has_downloaded: bool,
     /// Byte ranges that the recipient has downloaded. They are sorted and never overlap or touch.
-    #[serde(default)]
     pub(super) downloaded_ranges: Vec<(u64, u64)>,
 }
 impl Row for RecipientRow {}

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use heliograph_cluster_api::{
-    Feature, QuotaCheck, RelayError,
+    QuotaCheck, RelayError,
     entities::{
         EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction,
         TxnError,
@@ -105,9 +105,7 @@ impl FileStore {
         ttl: Duration,
     ) -> Result<(), Problem> {
         let Some(recipient) = &quota_check.recipient else { return Ok(()) };
-        if !self.entities.has_feature(Feature::UnregisteredFileQuota)
-            || self.relay.device(recipient, self.deadline()).await?.is_some()
-        {
+        if self.relay.device(recipient, self.deadline()).await?.is_some() {
             return Ok(());
         }
         let name = self.entities.derive_idempotency_key(recipient.as_str(), "awaited")?;

@@ -1,14 +1,13 @@
 //! Tests for the admin API that lists, bans and imports devices.
 
-use heliograph_cluster_api::{ApiKey, Feature};
+use heliograph_cluster_api::ApiKey;
 use serde_json::json;
 
 use super::{
     socket::message,
     support::{
-        TestConfig, TestServer,
+        TestServer,
         http::{get, post, request},
-        test_config,
         ws::WsClient,
     },
 };
@@ -52,21 +51,17 @@ async fn device_list_hides_ids_unless_requested() {
 }
 
 #[tokio::test]
-async fn deletion_frees_device_id_but_changes_nothing_until_upgrade_is_finished() {
-    for (disabled_features, deleted, registered) in
-        [(0, 200, 200), (Feature::DeviceDeletion.bit(), 409, 409)]
-    {
-        let server = TestServer::start_with(TestConfig { disabled_features, ..test_config() });
-        let register = async |key: &str| {
-            let body = json!({ "device_id": "bob", "public_key": key.repeat(32) });
-            post("/api/v1/auth/register", &body).send(server.address).await.status
-        };
-        assert_eq!(register("07").await, 200);
-        let delete = request("DELETE", "/admin/v1/devices/by-id/bob");
-        assert_eq!(delete.send(server.admin_addr()).await.status, deleted);
-        // A ban would cause status 403.
-        assert_eq!(register("08").await, registered);
-    }
+async fn deletion_frees_device_id() {
+    let server = TestServer::start();
+    let register = async |key: &str| {
+        let body = json!({ "device_id": "bob", "public_key": key.repeat(32) });
+        post("/api/v1/auth/register", &body).send(server.address).await.status
+    };
+    assert_eq!(register("07").await, 200);
+    let delete = request("DELETE", "/admin/v1/devices/by-id/bob");
+    assert_eq!(delete.send(server.admin_addr()).await.status, 200);
+    // A ban would cause status 403.
+    assert_eq!(register("08").await, 200);
 }
 
 #[tokio::test]

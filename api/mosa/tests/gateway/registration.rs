@@ -377,8 +377,8 @@ async fn x25519_key_registers_by_decrypting_challenge() {
 async fn already_registered_confusable_id_keeps_working() {
     let server = TestServer::start();
     assert!(register(&server, &unsigned("alice", &key(1))).await.is_ok());
-    // Simulate a look-alike id that release 0.2 accepted. The HTTP API now rejects such an id, so
-    // register it directly with the relay.
+    // A newer Unicode table can make a registered id a look-alike. The HTTP API rejects such an id,
+    // so register it directly with the relay.
     let registration = Registration {
         device: DeviceId::new("\u{1d00}lice").unwrap(),
         public_key: key(2).verifying_key().to_bytes(),

@@ -154,8 +154,8 @@ pub struct ReceivedMessage {
 impl ReceivedMessage {
     /// Parses a message, ignoring any field whose value cannot be parsed.
     ///
-    /// Heliograph 0.2 accepts custom fields such as `"x":1e999`. Without this tolerance, any sender
-    /// could keep the recipient from reading its mailbox.
+    /// Another MOSA gateway may accept custom fields such as `"x":1e999`. Without this tolerance,
+    /// any sender could keep the recipient from reading its mailbox.
     ///
     /// # Errors
     /// Returns an error if `json` is not an object with the fields that every message has.

@@ -202,7 +202,7 @@ mod tests {
         let user = PublicKey([1; 32]);
         // Check that an anonymous upload does not make a permanent blob expire. In the first case,
         // a user owns the blob. In the second, `ANONYMOUS_OWNER` owns it without an expiry time, as
-        // in data from release 0.2.
+        // after too many users have uploaded it.
         for owner in [user, ANONYMOUS_OWNER] {
             let mut blob = TestBlob::new();
             blob.upload(owner, None);

@@ -119,7 +119,7 @@ impl BlobUploader {
             self.entities.read(&entity, self.timeout.deadline(), load_owners).await;
         let current_owners = current_owners.map_err(|error| to_outcome(error.into()))?;
         let retention =
-            self.checks.storage.anonymous_retention().filter(|_| owner == ANONYMOUS_OWNER);
+            (owner == ANONYMOUS_OWNER).then(|| self.checks.storage.anonymous_retention());
         if !current_owners.contains(&owner) {
             self.check_space(&entity, &owner, bytes).await?;
         } else if retention.is_none() {

@@ -12,14 +12,14 @@ pub(crate) mod target;
 use std::{collections::BTreeSet, time::Duration};
 
 use heliograph_cluster_api::{
-    Cluster, Feature,
+    Cluster,
     entities::{Entities, Transaction, TxnError},
 };
 use heliograph_mosaic_wire::{
     Kind, PublicKey, Record, Reference,
     api::{ModerationAction, ModerationLogEntry},
 };
-use heliograph_server::{Problem, codes};
+use heliograph_server::Problem;
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -148,19 +148,11 @@ impl Blocklist {
         target: &ModerationTarget,
         reason: &str,
     ) -> Result<(), Problem> {
-        let needs_upgrade = |detail| Err(Problem::from(codes::UNAVAILABLE).detail(detail));
-        if matches!(target, ModerationTarget::Address(_) | ModerationTarget::Kind(_))
-            && !self.entities.has_feature(Feature::MosaicRevision2)
-        {
-            return needs_upgrade("Upgrade all nodes before you hide a kind or an address.");
-        }
         let apply = |txn: &mut Transaction<'_>| {
             rows::apply_action(txn, action, &target.to_string(), reason)
         };
         let (entity, key) = (moderation_entity(), self.entities.new_idempotency_key());
-        if !self.entities.transact(&entity, key, self.timeout.deadline(), apply).await? {
-            return needs_upgrade("Upgrade all nodes before you hide more than 5,000 items.");
-        }
+        self.entities.transact(&entity, key, self.timeout.deadline(), apply).await?;
         Ok(self.update().await?)
     }
 

@@ -5,9 +5,8 @@
 //! l  number (8), bits inverted     LogEntryRow, newest first
 //! ```
 
-use heliograph_cluster_api::{
-    Feature,
-    entities::{EntityId, EntityKind, Row, RowRange, Transaction, TxnError},
+use heliograph_cluster_api::entities::{
+    EntityId, EntityKind, Row, RowRange, Transaction, TxnError,
 };
 use heliograph_mosaic_wire::api::{ModerationAction, ModerationLogEntry};
 use serde::{Deserialize, Serialize};
@@ -16,9 +15,6 @@ use serde::{Deserialize, Serialize};
 pub(crate) const MODERATION: EntityKind = EntityKind(34);
 /// Number of blocklist or log entries per read. Even with the longest reasons, they take only 1 MB.
 pub(crate) const PAGE_SIZE: usize = 1_000;
-/// Maximum number of blocklist entries while the cluster has nodes of release 0.2, which load the
-/// whole list in one read.
-const MAX_ENTRIES_BEFORE_UPGRADE: usize = 5_000;
 /// Maximum number of moderation log entries, enough for years of busy moderation. The oldest
 /// entries are deleted first.
 const MAX_LOG_ENTRIES: u64 = 1_000_000;
@@ -54,24 +50,17 @@ struct LogEntryRow {
 impl Row for LogEntryRow {}
 
 /// Applies a moderator's action to the list of hidden users, records and blobs, and adds it to the
-/// moderation log. Returns `false` if that list cannot grow until all nodes are upgraded.
+/// moderation log.
 pub(super) fn apply_action(
     txn: &mut Transaction<'_>,
     action: ModerationAction,
     target: &str,
     reason: &str,
-) -> Result<bool, TxnError> {
+) -> Result<(), TxnError> {
     let (key, now) = (format!("h{target}"), txn.wall_clock()?);
     match action {
         ModerationAction::Hidden | ModerationAction::Removed => {
             let existing = txn.get::<BlocklistRow>(&key)?;
-            if existing.is_none()
-                && !txn.has_feature(Feature::MosaicRevision2)
-                && txn.scan::<BlocklistRow>("h", "i", usize::MAX)?.len()
-                    >= MAX_ENTRIES_BEFORE_UPGRADE
-            {
-                return Ok(false);
-            }
             let since_ms = existing.as_ref().map_or(now, |existing| existing.since_ms);
             // Keep `is_removed` set if it was set before. Hiding the content again does not restore
             // deleted data.
@@ -88,7 +77,7 @@ pub(super) fn apply_action(
     if number > MAX_LOG_ENTRIES {
         txn.delete(log_key(number - MAX_LOG_ENTRIES));
     }
-    Ok(true)
+    Ok(())
 }
 
 /// Returns the blocklist entry for a target.
@@ -137,25 +126,6 @@ mod tests {
     use heliograph_testkit::TestEntity;
 
     use super::*;
-
-    #[test]
-    fn blocklist_has_a_size_limit_only_until_the_upgrade() {
-        let mut entity = TestEntity::new(moderation_entity());
-        let row = BlocklistRow { reason: String::new(), since_ms: 0, is_removed: false };
-        for page in 0..MAX_ENTRIES_BEFORE_UPGRADE / PAGE_SIZE {
-            let fill = |txn: &mut Transaction<'_>| {
-                (0..PAGE_SIZE).for_each(|entry| txn.put(format!("h{page}-{entry}"), &row));
-                Ok::<_, TxnError>(())
-            };
-            entity.transact(fill).unwrap();
-        }
-        for (features, fits) in [(!Feature::MosaicRevision2.bit(), false), (u64::MAX, true)] {
-            entity.features = features;
-            let hide =
-                |txn: &mut Transaction<'_>| apply_action(txn, ModerationAction::Hidden, "x", "");
-            assert_eq!(entity.transact(hide).unwrap().0, fits);
-        }
-    }
 
     #[test]
     fn blocklist_and_log_record_time_and_reason() {

@@ -100,11 +100,9 @@ pub(super) fn load(
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum ScheduleResult {
     /// The entry was stored and will be published in the DHT.
-    #[serde(rename = "Told")]
     Scheduled,
     /// The DHT entry was not stored, because a newer version (with a higher sequence number) is
     /// already scheduled for publication.
-    #[serde(rename = "Older")]
     Superseded,
     /// The entry was rejected, because the cluster already publishes `MAX_PUBLICATIONS` entries in
     /// the DHT.

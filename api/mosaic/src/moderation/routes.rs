@@ -34,8 +34,7 @@ const PROPAGATION_DELAY: Duration = Duration::from_secs(3);
 const MAX_REASON_CHARS: usize = 200;
 /// Maximum number of moderation log entries in one response.
 const PAGE_SIZE: usize = 200;
-/// Maximum number of blocklist entries in one response. Clients of release 0.2 do not page, and
-/// expect up to this many.
+/// Maximum number of blocklist entries in one response. With the longest reasons, they take 5 MB.
 const BLOCKLIST_PAGE_SIZE: usize = 5_000;
 /// Start of the reason for which a blob is hidden together with a record.
 const LINKED_FROM: &str = "linked from ";

@@ -24,6 +24,7 @@ use crate::{
     dht::lookup::DhtLookup,
     limits::read::ReadLimiter,
     net::reader::StreamReader,
+    records::replace_and_remove::MAX_BATCH_RECORDS,
     requests::{
         get::GetHandler,
         inbox::InboxHandler,
@@ -310,11 +311,7 @@ impl StreamSession {
             }
             MosaicMessage::Unsubscribe(query_id) => self.unsubscribe(query_id).await?,
             MosaicMessage::Submission(record) => {
-                let max_extra = if is_batchable(&record) {
-                    handlers.submissions.max_batch_size() - 1
-                } else {
-                    0
-                };
+                let max_extra = if is_batchable(&record) { MAX_BATCH_RECORDS - 1 } else { 0 };
                 let mut records = self.reader.take_ready_submissions(max_extra, is_batchable).await;
                 records.insert(0, record);
                 writer

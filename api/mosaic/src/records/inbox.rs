@@ -5,10 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use heliograph_cluster_api::{
-    Feature,
-    entities::{RowRange, Transaction, TxnError},
-};
+use heliograph_cluster_api::entities::{RowRange, Transaction, TxnError};
 use heliograph_mosaic_wire::{DuplicateHandling, InboxRequest, PublicKey, ReadAccess, Record, Tag};
 
 use super::rows::{MarkerRow, RecipientKey};
@@ -26,14 +23,9 @@ pub(crate) struct InboxRules {
 }
 
 impl InboxRules {
-    /// Returns the users who receive a private message. Returns `None` for other records, and while
-    /// the cluster has nodes without inboxes.
-    pub(super) fn recipients(
-        &self,
-        txn: &Transaction<'_>,
-        record: &Record,
-    ) -> Option<Vec<RecipientKey>> {
-        (is_private_message(record) && txn.has_feature(Feature::MosaicRevision2)).then(|| {
+    /// Returns the users who receive a private message, or `None` for other records.
+    pub(super) fn recipients(&self, record: &Record) -> Option<Vec<RecipientKey>> {
+        is_private_message(record).then(|| {
             notified(record).difference(&self.blocked_by).map(|key| RecipientKey(key.0)).collect()
         })
     }
@@ -44,8 +36,7 @@ impl InboxRules {
         txn: &mut Transaction<'_>,
         record: &Record,
     ) -> Result<bool, TxnError> {
-        let (Some(recipients), cost @ 1..) = (self.recipients(txn, record), quota_cost(record))
-        else {
+        let (Some(recipients), cost @ 1..) = (self.recipients(record), quota_cost(record)) else {
             return Ok(true);
         };
         let usage =

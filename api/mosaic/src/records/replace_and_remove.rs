@@ -5,7 +5,6 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    Feature,
     entities::{EntityId, MAX_CHANGE_OPS, RowRange, Transaction, TxnError},
     model::UploadedBlob,
 };
@@ -59,17 +58,14 @@ pub(crate) enum StoreResult {
     /// The record was stored.
     New,
     /// The record was already stored.
-    #[serde(rename = "Known")]
     Duplicate,
     /// The record was already stored. Its kind is public, but the server currently shows it only to
     /// its author and the users that it notifies.
-    #[serde(rename = "Withheld")]
     DuplicateRestricted,
     /// The record was not stored, because a newer version with the same Mosaic address (nonce, kind
     /// and author) is already stored.
     Superseded,
     /// The author has not authorized the key that signed the record.
-    #[serde(rename = "Unsigned")]
     UnauthorizedSigner,
     /// The author has withdrawn the record.
     Withdrawn,
@@ -112,7 +108,7 @@ pub(crate) fn prefetch<'a>(
         let CheckKeys { row_key, signer_key } = CheckKeys::for_record(record);
         let keys = tombstones::keys_for(record).into_iter().chain([row_key]).chain(signer_key);
         ranges.extend(keys.map(RowRange::single));
-        let recipients = InboxRules::default().recipients(txn, record);
+        let recipients = InboxRules::default().recipients(record);
         ranges.extend(recipients.iter().flatten().map(inbox::usage_row));
         ranges.extend(
             may_expire(record.kind())
@@ -219,7 +215,6 @@ fn grant_lease(
 ) -> Result<(), TxnError> {
     let mut lease_row = Lease::new(record_cost(record));
     lease_row.address = Bytes::copy_from_slice(&record.address().0);
-    lease_row.tag_entities = tag_entities(record).into_iter().collect();
     lease_row.grant(txn, &lease_key(&RecordPosition::from_id(&record.id())), retention)
 }
 
@@ -232,17 +227,9 @@ pub(crate) fn expire(txn: &mut Transaction<'_>, expiry: &Expiry) -> Result<(), T
     remove(txn, &position, &Reference(address))
 }
 
-/// Removes a record whose content is known. [`remove`] leaves a large record of release 0.2 in the
-/// lists that index records by tag. This function removes the record from those lists too.
+/// Removes a record without leaving a tombstone.
 pub(crate) fn prune(txn: &mut Transaction<'_>, record: &Record) -> Result<(), TxnError> {
-    let (position, kind) = (RecordPosition::from_id(&record.id()), record.kind());
-    let row = txn.get::<RecordRow>(record_key(&position))?;
-    if let Some(row) = row.filter(|row| row.inline_bytes() == 0 && row.lists.is_none())
-        && !has_lease(txn, &position, kind)?
-    {
-        unlist(txn, record, &row);
-    }
-    remove(txn, &position, &record.address())
+    remove(txn, &RecordPosition::from_id(&record.id()), &record.address())
 }
 
 /// Returns `true` if a newer version of the record is stored, that is, a newer record with the same
@@ -308,7 +295,7 @@ pub(crate) fn store(
     if let Some(retention) = retention {
         grant_lease(txn, record, retention)?;
     }
-    let recipients = options.inbox.recipients(txn, record);
+    let recipients = options.inbox.recipients(record);
     let mut row = RecordRow {
         received_ms: txn.wall_clock()?,
         seq: record_arrival(txn, ArrivalRow { position, kind: kind.0, is_ephemeral })?,
@@ -320,7 +307,7 @@ pub(crate) fn store(
         quota_bytes: if recipients.is_some() { inbox::quota_cost(record) } else { 0 },
         recipients,
     };
-    row.lists = choose_lists(txn, record, &row, blob.is_some());
+    row.lists = choose_lists(record, &row, blob.is_some());
     inbox::add_usage(txn, row.recipients.as_deref().unwrap_or_default(), row.quota_bytes.into())?;
     publish_arrival(txn, record, &row);
     if is_ephemeral {
@@ -344,15 +331,7 @@ pub(crate) fn store(
 }
 
 /// Returns the value of [`RecordRow::lists`] for a record with this row.
-fn choose_lists(
-    txn: &Transaction<'_>,
-    record: &Record,
-    row: &RecordRow,
-    is_large: bool,
-) -> Option<Vec<EntityId>> {
-    if !txn.has_feature(Feature::MosaicRevision2) {
-        return None;
-    }
+fn choose_lists(record: &Record, row: &RecordRow, is_large: bool) -> Option<Vec<EntityId>> {
     if is_public(record.kind(), row.audience) {
         // The row of a large record does not contain the tags, which its removal needs.
         return is_large.then(|| tag_entities(record).into_iter().collect());
@@ -453,7 +432,7 @@ pub(crate) fn set_audience(
     if audience == Audience::ByKind {
         remove_from_lists(txn, &position, kind.0)?;
         unlist(txn, record, &row);
-        row.lists = choose_lists(txn, record, &row, row.inline_bytes() == 0);
+        row.lists = choose_lists(record, &row, row.inline_bytes() == 0);
         row.seq = record_arrival(txn, ArrivalRow { position, kind: kind.0, is_ephemeral: false })?;
         txn.put(position.to_key(&kind_prefix(kind)), &MarkerRow(true));
         index_keys(&position, kind, &row).for_each(|key| txn.index(key));
@@ -466,8 +445,7 @@ pub(crate) fn set_audience(
 /// Returns one entity id for each of the record's tags, in the order of the tags. Each of these
 /// entities lists all records that have the tag.
 pub(crate) fn tag_entities_in_order(record: &Record) -> impl Iterator<Item = EntityId> {
-    // Use only the first `MAX_TAGS` tags. Records that release 0.2 stored may have more.
-    record.tags().take(MAX_TAGS).map(tag_entity)
+    record.tags().map(tag_entity)
 }
 
 /// Returns the distinct entities that index the record's tags.
@@ -495,7 +473,7 @@ pub(crate) fn batch_len<'a>(records: impl IntoIterator<Item = &'a Record>) -> us
 fn removal_parts(row: &RecordRow) -> usize {
     let tags = match &row.content {
         RecordContent::Inline(bytes) => {
-            Record::parse(bytes.clone()).map_or(0, |record| record.tags().take(MAX_TAGS).count())
+            Record::parse(bytes.clone()).map_or(0, |record| record.tags().count())
         }
         RecordContent::Blob(_) | RecordContent::AtAuthor(_) => MAX_TAGS,
     };
@@ -689,11 +667,7 @@ pub(crate) fn delete_for_recipient(
 ) -> Result<bool, TxnError> {
     let (position, recipient) = (RecordPosition::from_id(&record.id()), RecipientKey(user.0));
     let Some(mut row) = txn.get::<RecordRow>(record_key(&position))? else { return Ok(false) };
-    let mut recipients = row
-        .recipients
-        .take()
-        .or_else(|| InboxRules::default().recipients(txn, record))
-        .unwrap_or_default();
+    let mut recipients = row.recipients.take().unwrap_or_default();
     if !recipients.contains(&recipient) {
         return Ok(false);
     }
@@ -739,16 +713,15 @@ pub(crate) fn remove(
     index_keys(position, Kind(kind), &row).for_each(|key| txn.unindex(key));
     let recipients = row.recipients.as_deref().unwrap_or_default();
     inbox::add_usage(txn, recipients, -i64::from(row.quota_bytes))?;
-    let lease =
-        if may_expire(Kind(kind)) { Lease::release(txn, &lease_key(position))? } else { None };
-    let lists = match (row.lists.or(lease.map(|lease| lease.tag_entities)), row.content) {
+    if may_expire(Kind(kind)) {
+        Lease::release(txn, &lease_key(position))?;
+    }
+    let lists = match (row.lists, row.content) {
         (Some(lists), _) => BTreeSet::from_iter(lists),
         (None, RecordContent::Inline(bytes)) => {
             Record::parse(bytes).as_ref().map(tag_entities).unwrap_or_default()
         }
-        // The tags of a large record of release 0.2 are in the blob store and cannot be read here,
-        // so the record stays in their lists.
-        (None, _) => BTreeSet::new(),
+        (None, _) => return Err(TxnError::Malformed),
     };
     let removal = TagUpdate::Removed { position: *position, kind };
     lists.iter().for_each(|list| txn.send_to_entity(list, &removal));
@@ -1119,22 +1092,6 @@ mod tests {
         RecordDraft { tags: &tags, ..user.draft(Kind(0b0100), time, payload) }
             .sign(&user.key)
             .unwrap()
-    }
-
-    #[test]
-    fn private_message_from_before_upgrade_can_be_deleted_afterward() {
-        let mut user = TestUser::new();
-        user.entity.features = !Feature::MosaicRevision2.bit();
-        let message = private_message(&user, 1, 2, "x");
-        assert_eq!(destinations(&user.store(&message, &DEFAULT_OPTIONS)), tag_entities(&message));
-        user.entity.features = u64::MAX;
-        let mut delete = |seed| {
-            let recipient = PublicKey([seed; 32]);
-            user.entity.transact(|txn| delete_for_recipient(txn, &message, &recipient)).unwrap()
-        };
-        assert_eq!([9, 0, 0].map(|seed| delete(seed).0), [false, true, false]);
-        assert_eq!(destinations(&delete(1).1), tag_entities(&message));
-        assert_eq!(user.submit(&message), StoreResult::Withdrawn);
     }
 
     // `TestEntity::transact` panics if a transaction exceeds the cluster's limits.

@@ -26,8 +26,7 @@
 //! first.
 //!
 //! Each tag also has an entity that lists the public records with that tag, in rows of the types
-//! `r`, `k`, `n` and `e`. Clients use tag entities to find notifications and replies. They also
-//! list the private records that were stored before `Feature::MosaicRevision2` was enabled.
+//! `r`, `k`, `n` and `e`. Clients use tag entities to find notifications and replies.
 //!
 //! Each user has an inbox entity that lists the private records that the user may read. Private
 //! records therefore cost other readers of a tag nothing. An inbox has the rows of a tag entity,
@@ -57,8 +56,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    Feature,
-    entities::{EntityId, EntityKind, Row, Since},
+    entities::{EntityId, EntityKind, Row},
     model::Blob,
 };
 use heliograph_mosaic_wire::{Kind, PublicKey, ReadAccess, Record, Reference, Tag, Timestamp};
@@ -251,19 +249,13 @@ pub(crate) struct RecordRow {
     pub(crate) index_prefixes: Vec<Bytes>,
     /// The tag and inbox entities that list the record. If `None`, they are the entities of the
     /// record's tags.
-    #[serde(default)]
     pub(crate) lists: Option<Vec<EntityId>>,
-    /// The users who may still read a private message. If `None`, all notified users may.
-    #[serde(default)]
+    /// The users who may still read a private message. `None` for other records.
     pub(crate) recipients: Option<Vec<RecipientKey>>,
     /// The bytes that a private message counts toward its sender's quota at each recipient.
-    #[serde(default)]
     pub(crate) quota_bytes: u32,
 }
-impl Row for RecordRow {
-    const ADDITIONS: &'static [Since] =
-        &[Since { previous_count: 6, feature: Feature::MosaicRevision2.bit() }];
-}
+impl Row for RecordRow {}
 
 /// The public key of a recipient of a private message.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -318,10 +310,8 @@ impl SignerRow {
 pub(crate) enum Audience {
     /// Access depends only on the read access flags in the record's kind. The server adds no
     /// restriction of its own.
-    #[serde(rename = "OfKind")]
     ByKind,
     /// Only the author and the notified users can read the record, although its kind is public.
-    #[serde(rename = "Concerned")]
     Participants,
     /// Only the author and the notified users can read the record until a moderator approves it.
     Unapproved,
@@ -331,14 +321,12 @@ pub(crate) enum Audience {
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum RecordContent {
     /// The bytes are stored in the row itself.
-    #[serde(rename = "Here")]
     Inline(Bytes),
     /// The record is too large for a row. Its bytes are in the blob store, and the row holds this
     /// reference.
     Blob(Blob),
     /// The row holds only the public key of the record's author. The record's bytes are in the
     /// entity that stores that author's records.
-    #[serde(rename = "Of")]
     AtAuthor(AuthorKey),
 }
 
@@ -366,10 +354,8 @@ impl Row for AuthorKey {}
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum TagUpdate {
     /// A record with this tag was stored, and must be added to the tag's list.
-    #[serde(rename = "There")]
     Added { position: RecordPosition, kind: u64, author: AuthorKey, is_ephemeral: bool },
     /// A record with this tag was deleted, and must be removed from the tag's list.
-    #[serde(rename = "Gone")]
     Removed { position: RecordPosition, kind: u64 },
     /// A private record was stored, and must be added to this inbox under each of its tags.
     AddedToInbox {
@@ -380,10 +366,7 @@ pub(crate) enum TagUpdate {
         tag_hashes: Vec<u64>,
     },
 }
-impl Row for TagUpdate {
-    const ADDITIONS: &'static [Since] =
-        &[Since { previous_count: 2, feature: Feature::MosaicRevision2.bit() }];
-}
+impl Row for TagUpdate {}
 
 /// Row that holds the sort key of a record. The row has two uses:
 ///

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream::FuturesUnordered};
 use heliograph_cluster_api::{
-    Cluster, Feature,
+    Cluster,
     blobs::{BlobError, BlobService, Upload},
     entities::{
         ChangeError, Entities, EntityError, EntityId, EntityKind, RowRange, Transaction, TxnError,
@@ -19,7 +19,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::{
     inbox::InboxRules,
     key_schedule::MAX_ATTESTED_SUBKEYS,
-    replace_and_remove::{self, MAX_BATCH_RECORDS, StoreOptions, StoreResult},
+    replace_and_remove::{self, StoreOptions, StoreResult},
     rows::{
         AUTHOR, Audience, AuthorKey, RecipientKey, RecordContent, RecordPosition, RecordRow,
         author_entity, ephemeral_key, record_key,
@@ -91,7 +91,7 @@ impl RecordStore {
 
     /// Stores verified records of one author in as few transactions as possible.
     ///
-    /// Pass at most [`Self::max_batch_size`] records. A key schedule, or a record larger than
+    /// Pass at most `MAX_BATCH_RECORDS` records. A key schedule, or a record larger than
     /// `MAX_INLINE_BYTES`, must be the only record in the call.
     ///
     /// On success, the records are on disk on a majority of replicas and readable from every node.
@@ -134,13 +134,6 @@ impl RecordStore {
             |txn: &mut Transaction<'_>| replace_and_remove::is_signer_authorized(txn, record);
         let entity = author_entity(&record.author());
         Ok(self.entities.read(&entity, self.timeout.deadline(), read).await?)
-    }
-
-    /// Returns the maximum number of records that one transaction may store. Older nodes can add
-    /// only one record per transaction to the feed for subscribers. The maximum is therefore 1
-    /// until all nodes are upgraded.
-    pub(crate) fn max_batch_size(&self) -> usize {
-        if self.entities.has_feature(Feature::MultipleFeedEntries) { MAX_BATCH_RECORDS } else { 1 }
     }
 
     /// Changes who may read a record that is currently visible only to its author and the users

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 use heliograph_cluster_api::{
-    Cluster, Feature,
+    Cluster,
     entities::{Entities, Transaction},
 };
 use heliograph_mosaic_wire::{InboxRequest, PublicKey, Record, Reference, ResultCode};
@@ -70,9 +70,7 @@ impl InboxHandler {
     /// have blocked the sender.
     pub(crate) async fn admit(&self, record: &Record) -> Result<InboxRules, ResultCode> {
         let mut rules = InboxRules { quota_bytes: self.sender_quota_bytes, ..Default::default() };
-        if !inbox::is_private_message(record)
-            || !self.entities.has_feature(Feature::MosaicRevision2)
-        {
+        if !inbox::is_private_message(record) {
             return Ok(rules);
         }
         let (sender, recipients) = (record.author(), inbox::notified(record));
@@ -135,9 +133,6 @@ impl InboxHandler {
         };
         if request.item_count() > InboxRequest::MAX_ITEMS {
             return Ok(ResultCode::TOO_LARGE);
-        }
-        if !self.entities.has_feature(Feature::MosaicRevision2) {
-            return Ok(ResultCode::PERSISTENT_ERROR);
         }
         match request {
             InboxRequest::Delete(ids) => self.delete(client, &user, &ids).await,

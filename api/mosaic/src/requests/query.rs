@@ -154,8 +154,7 @@ impl<'a> QueryPlan<'a> {
                 return inboxes.find(|inbox| self.sources.contains(*inbox)) == Some(entity);
             }
             // If several of the record's tags match, return the record only for the first matching
-            // tag, to avoid duplicates. The first tag is chosen because later tags may be missing
-            // from the index: release 0.2 indexed only the first eight tags of a record.
+            // tag, to avoid duplicates.
             return entity.kind != TAG
                 || tag_entities_in_order(record)
                     .find(|tag_entity| self.sources.contains(tag_entity))

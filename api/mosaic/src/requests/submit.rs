@@ -72,7 +72,7 @@ impl SubmissionHandler {
 
     /// Processes submissions and returns one response for each.
     ///
-    /// Pass one record, or up to [`Self::max_batch_size`] records that satisfy
+    /// Pass one record, or up to `MAX_BATCH_RECORDS` records that satisfy
     /// [`is_batchable`]. Each author's records are stored in order as a batch. Different authors
     /// are processed concurrently.
     pub(crate) async fn handle_submissions(
@@ -110,11 +110,6 @@ impl SubmissionHandler {
             .zip(&submissions)
             .map(|(outcome, bytes)| submission_response(outcome, bytes))
             .collect()
-    }
-
-    /// Returns the maximum number of submissions that can be processed together.
-    pub(crate) fn max_batch_size(&self) -> usize {
-        self.records.max_batch_size()
     }
 
     /// Validates a submitted record. Returns the record and the options for storing it. If the

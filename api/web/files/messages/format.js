@@ -50,14 +50,9 @@ const REASON_MESSAGES = {
   radio_unmessagable: translate("reason_unmessagable"),
   radio_licensed: translate("reason_licensed"),
   text_blocked: translate("reason_text_blocked"),
-  // Error codes of release 0.2. Messages stored in the browser may still contain them.
   packet_used: translate("reason_packet_id_in_use"),
   node_busy: translate("reason_radio_busy"),
   node_full: translate("reason_radio_busy"),
-  plan_needed: translate("reason_plan_required"),
-  quota_spent: translate("reason_quota_exceeded"),
-  node_not_named: translate("reason_not_in_plan"),
-  text_refused: translate("reason_text_blocked"),
 };
 
 // Formats a Unix time in milliseconds. Includes the date unless it is today.

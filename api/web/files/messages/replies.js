@@ -6,8 +6,7 @@ import { translate } from "../i18n.js";
 // The reactions that the page offers. Radios can send any other emoji.
 const REACTIONS = ["👍", "👎", "❤️", "😂", "❓"];
 
-// A message that an earlier release stored in this browser has no `packet_ids`.
-const packetIds = ({ packet_ids, sealed }) => packet_ids ?? (sealed ? [sealed.packet_id] : []);
+const packetIds = ({ packet_ids }) => packet_ids ?? [];
 
 // A radio can mark any text as a reaction. A badge does not name its author, so only one emoji
 // counts as a reaction, and other texts appear as replies.

@@ -75,12 +75,10 @@ pub struct SettingError {
 macro_rules! settings {
     ($(
         $(#[doc = $doc:literal])+
-        $(#[serde(rename = $stored_name:literal)])?
         $variant:ident($type:ty) {
             key: $key:literal,
             default: $constant:ident = $default:expr,
             allowed: $allowed:expr,
-            $(deprecated_name: $deprecated_name:literal,)?
         }
     )+) => {
         /// A setting and its value. The admin API and the metadata group store the raw value under
@@ -88,7 +86,7 @@ macro_rules! settings {
         #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(rename_all = "kebab-case")]
         pub enum Setting {
-            $($(#[doc = $doc])+ $(#[serde(rename = $stored_name)])? $variant($type),)+
+            $($(#[doc = $doc])+ $variant($type),)+
         }
 
         /// The default of each setting, as a raw value.
@@ -102,7 +100,6 @@ macro_rules! settings {
             key: $key,
             default: Setting::$variant(defaults::$constant),
             allowed: $allowed,
-            deprecated_names: &[$($deprecated_name)?],
             doc: &[$($doc),+],
         }),+];
     };
@@ -124,21 +121,17 @@ settings! {
     /// Time to live of a message whose sender does not specify one
     ///
     /// It must not exceed `max-ttl`.
-    #[serde(rename = "ttl-default-ms")]
     DefaultTtlMs(u64) {
         key: "limits.default-ttl",
         // The MOSA specification prescribes this default.
         default: DEFAULT_TTL = 30 * DAY,
         allowed: Allowed::range(Milliseconds, SECOND, MAX_TTL_MS),
-        deprecated_name: "ttl-default",
     }
     /// Maximum time to live that a sender may request
-    #[serde(rename = "ttl-max-ms")]
     MaxTtlMs(u64) {
         key: "limits.max-ttl",
         default: MAX_TTL = 90 * DAY,
         allowed: Allowed::range(Milliseconds, 60 * SECOND, MAX_TTL_MS),
-        deprecated_name: "ttl-max",
     }
     /// Sustained rate limit for requests and frames, per device and node
     RequestsPerSecond(u32) {
@@ -172,12 +165,10 @@ settings! {
         allowed: Allowed::Switch,
     }
     /// Forward audio and video call frames, which are never stored
-    #[serde(rename = "live-frames")]
     EphemeralFrames(bool) {
         key: "limits.ephemeral-frames",
         default: EPHEMERAL_FRAMES = true,
         allowed: Allowed::Switch,
-        deprecated_name: "live-frames",
     }
     /// Send push notifications to offline devices
     Push(bool) {
@@ -186,20 +177,16 @@ settings! {
         allowed: Allowed::Switch,
     }
     /// Bandwidth limit per device, node and direction, in bytes per second
-    #[serde(rename = "device-rate")]
     DeviceBandwidth(u64) {
         key: "limits.device-bandwidth",
         default: DEVICE_BANDWIDTH = 0,
         allowed: Allowed::range_or_unlimited(Bytes, KIB, u64::MAX),
-        deprecated_name: "device-rate",
     }
     /// Bandwidth limit per connection and direction, in bytes per second
-    #[serde(rename = "link-rate")]
     ConnectionBandwidth(u64) {
         key: "limits.connection-bandwidth",
         default: CONNECTION_BANDWIDTH = 0,
         allowed: Allowed::range_or_unlimited(Bytes, KIB, u64::MAX),
-        deprecated_name: "link-rate",
     }
     /// Sustained rate limit for new devices per IP address, per hour
     ///
@@ -221,13 +208,11 @@ settings! {
     ///
     /// For connections through a trusted proxy, the node counts by the client address that the
     /// proxy reports. If the proxy reports no address, all its clients share one connection limit.
-    #[serde(rename = "connections-by-address")]
     ConnectionsPerAddress(u32) {
         key: "limits.connections-per-address",
         // The default allows 200 people with one phone each to share an address.
         default: CONNECTIONS_PER_ADDRESS = 200,
         allowed: Allowed::range_or_unlimited(Count, 1, 1_000_000),
-        deprecated_name: "connections-by-address",
     }
     /// Maximum number of messages in a mailbox
     MailboxMessages(u32) {
@@ -250,12 +235,10 @@ settings! {
         allowed: Allowed::range(Percent, 1, 100),
     }
     /// Percentage of a mailbox that all senders registered in the last 24 hours may fill together
-    #[serde(rename = "newcomers-share")]
     NewDeviceShare(u8) {
         key: "limits.new-device-share",
         default: NEW_DEVICE_SHARE = 50,
         allowed: Allowed::range(Percent, 1, 100),
-        deprecated_name: "newcomers-share",
     }
     /// Maximum number of pending messages for an unregistered device id
     ///
@@ -298,12 +281,10 @@ settings! {
     /// Half of the disk space for newly registered devices is reserved for messages of at most
     /// 4 KiB. These devices cannot store anything once the disks are 80% full. Setting the
     /// percentage to 100 turns off both restrictions.
-    #[serde(rename = "newcomers-room")]
     NewDeviceDiskShare(u8) {
         key: "limits.new-device-disk-share",
         default: NEW_DEVICE_DISK_SHARE = 10,
         allowed: Allowed::range(Percent, 1, 100),
-        deprecated_name: "newcomers-room",
     }
     /// Networks in which each IP address may have 100 times the usual connections and registrations
     SharedNetworks(Vec<Subnet>) {
@@ -367,16 +348,14 @@ pub struct Definition {
     pub default: Setting,
     /// The allowed values.
     pub allowed: Allowed,
-    /// Former names, which still work and cause a warning.
-    pub deprecated_names: &'static [&'static str],
     /// The lines of the doc comment.
     doc: &'static [&'static str],
 }
 
 impl Definition {
-    /// Returns the definition of the setting with this current or deprecated name.
+    /// Returns the definition of the setting with this name.
     pub fn find(name: &str) -> Option<&'static Self> {
-        DEFINITIONS.iter().find(|it| it.name() == name || it.deprecated_names.contains(&name))
+        DEFINITIONS.iter().find(|it| it.name() == name)
     }
 
     /// Returns the name that `cluster set` uses: the last part of the key, ignoring `.enabled`.
@@ -484,9 +463,6 @@ impl PartialSchema for Setting {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
-    use serde::de::IgnoredAny;
 
     use super::*;
 
@@ -518,27 +494,6 @@ mod tests {
             assert_eq!(parse(name, text), Some(Ok(setting)));
         }
         assert_eq!(parse("colour", "red"), None);
-    }
-
-    #[test]
-    fn renamed_settings_keep_deprecated_and_serialized_names() {
-        let renamed = DEFINITIONS.iter().filter_map(|definition| {
-            Some((*definition.deprecated_names.first()?, definition.name()))
-        });
-        assert_eq!(renamed.clone().count(), 8);
-        for (old, new) in renamed {
-            let mut parsed = ["7", "7KiB", "7s", "on"].into_iter().filter_map(|text| {
-                let setting = parse(old, text).unwrap();
-                assert_eq!(Some(&setting), parse(new, text).as_ref());
-                setting.ok()
-            });
-            let setting = parsed.next().unwrap();
-            assert_eq!(setting.name(), new);
-            let bytes = rmp_serde::to_vec(&setting).unwrap();
-            let map: BTreeMap<String, IgnoredAny> = rmp_serde::from_slice(&bytes).unwrap();
-            let serialized_name = map.keys().next().unwrap();
-            assert_eq!(serialized_name.trim_end_matches("-ms"), old);
-        }
     }
 
     #[test]

@@ -130,10 +130,14 @@ pub(super) fn open(
     keys_dir: Option<&Path>,
 ) -> Result<(Manifest, FileSnapshots, Option<FileBlobStore>), ExitError> {
     let keys_dir = keys_dir.map_or_else(|| dir.join(KEYS_DIR), Path::to_owned);
-    // The file with the manifest's hash is optional, because earlier releases did not write it.
-    let expected_digest = fs::read_to_string(keys_dir.join(MANIFEST_DIGEST_FILE)).ok();
-    let manifest = read_manifest(dir, expected_digest.as_deref())?;
+    let digest_file = keys_dir.join(MANIFEST_DIGEST_FILE);
+    let expected_digest = fs::read_to_string(&digest_file);
+    let manifest = read_manifest(dir, expected_digest.as_deref().ok())?;
     let keyring = crate::serve::open_keyring_read_only(&keys_dir)?;
+    // A missing digest is reported last, because a missing manifest or key explains more.
+    expected_digest
+        .with_context(|| format!("cannot read {}", digest_file.display()))
+        .or_exit(ExitReason::Configuration)?;
     let blobs = dir.join(BLOBS_DIR);
     let blobs = blobs
         .exists()

@@ -22,7 +22,6 @@ use crate::{
 /// Runs `heliograph restore`.
 pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
     let config = serve::load_config(&args.config)?;
-    serve::print_deprecations(&config);
     serve::validate_files(&config)?;
     let download_dir = download_if_remote(args)?;
     let backup_dir = download_dir.as_ref().map_or(args.from.as_path(), TempDir::path);

@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use heliograph_client::ClientError;
-use heliograph_cluster_api::admin::{
-    AdminError, ApplyReport, ClusterStatus, Comparison, DesiredState,
-};
+use heliograph_cluster_api::admin::{ApplyReport, ClusterStatus, Comparison, DesiredState};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -95,13 +93,6 @@ impl<'a> Applier<'a> {
         loop {
             let error = match self.client.apply(desired, dry_run).await {
                 Ok(report) => return Ok(report),
-                // Release 0.2 does not have the route.
-                Err(ClientError::Rejected(rejection)) if rejection.status == 404 => {
-                    match self.client.try_status().await {
-                        Ok(status) => return compare_with_old_release(desired, &status),
-                        Err(error) => error,
-                    }
-                }
                 Err(ClientError::Rejected(rejection)) if !rejection.fields.is_empty() => {
                     let reason = rejection.fields[0].1.clone();
                     return Err(ExitError::new(ExitReason::Remote, ApplyError::Rejected(reason)));
@@ -213,32 +204,6 @@ fn reasons_to_wait(
     Ok(reasons)
 }
 
-/// Accepts a desired state that a cluster of release 0.2 already has, as a newer node would during
-/// an upgrade.
-fn compare_with_old_release(
-    desired: &DesiredState,
-    status: &ClusterStatus,
-) -> Result<ApplyReport, ExitError> {
-    let replicas = status.groups.iter().skip(1).map(|shard| shard.target.len()).min();
-    let current = DesiredState {
-        replicas: replicas.and_then(|replicas| replicas.try_into().ok()),
-        nodes: Some(status.nodes.iter().map(|node| node.id).collect()),
-        zones: Some(status.nodes.iter().map(|node| (node.id, node.zone.clone())).collect()),
-        settings: Some(status.settings.clone()),
-        confirm_single_replica: false,
-    };
-    let changes = desired.changes_from(&current);
-    if changes.is_empty() {
-        return Ok(ApplyReport {
-            changes,
-            stored: false,
-            topology_version: status.topology_version,
-        });
-    }
-    let keys = Vec::from_iter(changes.iter().map(|change| change.key.as_str())).join(", ");
-    Err(ExitError::new(ExitReason::Remote, AdminError::ApplyBeforeUpgrade(keys.into())))
-}
-
 /// Prints what a desired state changes.
 fn print_report(output: OutputFormat, report: &ApplyReport, dry_run: bool) {
     if output == OutputFormat::Json {
@@ -253,14 +218,10 @@ fn print_report(output: OutputFormat, report: &ApplyReport, dry_run: bool) {
     if report.changes.iter().any(|change| change.key == "replicas" && change.desired == "1") {
         eprintln!("warning: with 1 replica, the loss of one disk loses messages");
     }
-    let summary = match (report.changes.is_empty(), report.stored) {
-        (true, false) if !dry_run => {
-            "no changes; apply the document again after `heliograph cluster finish-upgrade`, so \
-             that the cluster stores it"
-        }
+    let summary = match (report.changes.is_empty(), dry_run) {
         (true, _) => "no changes",
-        (false, true) => "applied",
-        (false, false) => "dry run: nothing was changed",
+        (false, false) => "applied",
+        (false, true) => "dry run: nothing was changed",
     };
     outln!("{summary}");
 }

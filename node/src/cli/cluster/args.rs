@@ -323,14 +323,13 @@ pub(super) struct SetArgs {
 
 /// Returns a parser that accepts the name of any setting and lists the descriptions in the help.
 fn setting_names() -> PossibleValuesParser {
-    let current = DEFINITIONS.iter().map(|definition| {
+    let names = DEFINITIONS.iter().map(|definition| {
         let Definition { allowed, default, .. } = definition;
         let help =
             format!("{}. Must be {allowed} [default: {}]", definition.summary(), default.text());
         PossibleValue::new(definition.name()).help(help)
     });
-    let deprecated = DEFINITIONS.iter().flat_map(|definition| definition.deprecated_names);
-    current.chain(deprecated.map(|name| PossibleValue::new(*name).hide(true))).into()
+    names.into()
 }
 
 /// Arguments of `cluster dead-letters`.

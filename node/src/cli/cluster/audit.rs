@@ -24,8 +24,7 @@ pub(super) async fn run(args: &AuditArgs) -> Result<(), ExitError> {
     let mut entries = Vec::new();
     while entries.len() < limit {
         let page = client.audit_log(query).await?;
-        // Release 0.2 has no positions, and returns its whole log at once.
-        query.before = page.get(PAGE_ENTRIES - 1).map(|last| last.position).filter(|it| *it > 0);
+        query.before = page.get(PAGE_ENTRIES - 1).map(|last| last.position);
         entries.extend(page);
         if query.before.is_none() {
             break;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
-use heliograph_client::{ClientError, Completion};
+use heliograph_client::Completion;
 use heliograph_cluster_api::admin::DesiredState;
 use tokio::time::{Instant, sleep};
 
@@ -46,12 +46,6 @@ async fn create(
             Ok(_) => {
                 has_started = true;
                 "the nodes are electing their first leader".to_owned()
-            }
-            // Release 0.2 lacks the route. Its nodes form their cluster without this command.
-            Err(ClientError::Rejected(rejection))
-                if rejection.status == 404 && client.try_status().await.is_ok() =>
-            {
-                return Ok(false);
             }
             Err(error) if error.is_retryable() => client.remote_error(error).to_string(),
             Err(error) => return Err(client.remote_error(error)),

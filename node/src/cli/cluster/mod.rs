@@ -148,9 +148,6 @@ async fn join(args: &JoinArgs) -> Result<(), ExitError> {
 
 async fn update_setting(args: &SetArgs) -> Result<(), ExitError> {
     let definition = Definition::find(&args.setting).expect("clap has validated the name");
-    if definition.name() != args.setting {
-        eprintln!("warning: setting `{}` is deprecated; use `{}`", args.setting, definition.name());
-    }
     let setting = definition.parse(&args.value).or_exit(ExitReason::Configuration)?;
     ClusterClient::from_args(&args.admin)?.update_setting(setting).await?;
     print_done(args.admin.output, "the setting takes effect on all nodes within 1 second");

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Maximum number of devices per request. Together with `MAX_BATCH_BYTES`, this keeps a request
-/// under the admin API's body limit, which is 16 KiB in release 0.2.
+/// under the admin API's body limit.
 const MAX_BATCH_DEVICES: usize = 200;
 const MAX_BATCH_BYTES: usize = 8 * 1024;
 /// The estimated number of bytes that JSON syntax and escaping add for each device in an import

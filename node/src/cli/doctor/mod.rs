@@ -117,11 +117,6 @@ pub(crate) fn run(args: &DoctorArgs) -> Result<(), ExitError> {
     match serve::load_config(&config_file) {
         Ok(config) => {
             report(check_config(&config_file, &config));
-            for deprecation in &config.deprecations {
-                let advice =
-                    "switch to the new name when you no longer need to roll back to release 0.2";
-                report(Finding::warning("configuration", deprecation.to_string(), advice));
-            }
             check_drift(&config).into_iter().for_each(&mut report);
             check_membership(&config).into_iter().for_each(&mut report);
             check_certificates(&config).into_iter().for_each(&mut report);

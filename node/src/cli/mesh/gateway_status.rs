@@ -23,8 +23,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SETUP_TIME: Duration = Duration::from_secs(2 * 60);
 /// Column at which advice is wrapped, so that it fits a terminal of 80 columns.
 const WRAP_COLUMN: usize = 76;
-/// The text that replaces a diagnosis during an upgrade from release 0.2.
-const NO_DIAGNOSIS: &str = "the cluster diagnoses gateways only after all nodes are upgraded";
 
 pub(super) async fn show_status(args: &GatewayStatusArgs) -> Result<(), ExitError> {
     let (node, output) = (&args.gateway.node, args.gateway.admin.output);
@@ -37,16 +35,16 @@ pub(super) async fn show_status(args: &GatewayStatusArgs) -> Result<(), ExitErro
         return Ok(());
     }
     let gateway = client.gateway(node).await?;
-    match (output, &gateway.health) {
-        (OutputFormat::Json, _) => outln!("{}", json!(gateway)),
-        (OutputFormat::Text, None) => outln!("{NO_DIAGNOSIS}"),
-        (OutputFormat::Text, Some(health)) => {
+    match output {
+        OutputFormat::Json => outln!("{}", json!(gateway)),
+        OutputFormat::Text => {
+            let health = &gateway.health;
             outln!("Gateway {}: {}\n", gateway.node_id, label(health.diagnosis));
             for (step, is_done) in steps(health) {
                 outln!("  {:<3}  {step}", if is_done { "yes" } else { "no" });
             }
             outln!();
-            print_advice(&gateway, health);
+            print_advice(&gateway);
         }
     }
     Ok(())
@@ -68,9 +66,7 @@ pub(super) async fn wait_until_working(
     }
     loop {
         let gateway = client.gateway(node).await?;
-        let Some(health) = &gateway.health else {
-            return Err(ExitError::new(ExitReason::Cluster, anyhow!(NO_DIAGNOSIS)));
-        };
+        let health = &gateway.health;
         for ((step, is_done), was_done) in steps(health).into_iter().zip(&mut reported_steps) {
             if is_text && is_done && !*was_done {
                 outln!("  ok  {step}");
@@ -90,7 +86,7 @@ pub(super) async fn wait_until_working(
             if reported_steps.contains(&true) || !reported_advice.is_empty() {
                 outln!();
             }
-            print_advice(&gateway, health);
+            print_advice(&gateway);
             reported_advice.clone_from(&health.advice);
         }
         if health.diagnosis.is_working() {
@@ -127,8 +123,8 @@ pub(super) fn label(diagnosis: GatewayDiagnosis) -> String {
     diagnosis.to_string().replace('_', " ")
 }
 
-fn print_advice(gateway: &GatewayInfo, health: &GatewayHealth) {
-    print_wrapped("", &health.advice);
+fn print_advice(gateway: &GatewayInfo) {
+    print_wrapped("", &gateway.health.advice);
     if gateway.is_paused {
         outln!("Its transmissions are paused: see `heliograph mesh gateway resume`.");
     }

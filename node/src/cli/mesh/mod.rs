@@ -208,7 +208,7 @@ async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
     for gateway in &list.gateways {
         let since = format_duration(now.saturating_sub(gateway.signed_in));
         let since = if gateway.signed_in == 0 { "never".into() } else { format!("{since} ago") };
-        let status = gateway.health.as_ref().map_or("–".into(), |health| label(health.diagnosis));
+        let status = label(gateway.health.diagnosis);
         let oldest_wait =
             gateway.waiting_since.map(|since| format_duration(now.saturating_sub(since)));
         let oldest_wait = oldest_wait.unwrap_or_else(|| "–".to_owned());
@@ -221,9 +221,9 @@ async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
         );
     }
     for gateway in &list.gateways {
-        if let Some(health) = gateway.health.as_ref().filter(|it| !it.diagnosis.is_working()) {
+        if !gateway.health.diagnosis.is_working() {
             outln!("\n{}:", gateway.node_id);
-            print_wrapped("  ", &health.advice);
+            print_wrapped("  ", &gateway.health.advice);
         }
     }
     Ok(())

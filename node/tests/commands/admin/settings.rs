@@ -62,10 +62,7 @@ fn cluster_settings_take_effect_at_runtime() {
     );
 
     // Settings are listed as they were set. An invalid value is rejected with the allowed values.
-    let deprecated = run_cluster(dir.path(), &["set", "ttl-max", "100days"]);
-    let warning = utf8(&deprecated.stderr);
-    assert!(deprecated.status.success(), "{warning}");
-    assert!(warning.contains("setting `ttl-max` is deprecated; use `max-ttl`"), "{warning}");
+    set(dir.path(), "max-ttl", "100days");
     set(dir.path(), "shared-networks", "203.0.113.0/24,198.51.100.7");
     let output = run_cluster(dir.path(), &["settings", "--output", "json"]);
     let output: Value = serde_json::from_slice(&output.stdout).unwrap();

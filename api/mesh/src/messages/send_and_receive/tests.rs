@@ -1,4 +1,4 @@
-use heliograph_cluster_api::{Feature, entities::encode, model::Priority};
+use heliograph_cluster_api::model::Priority;
 
 use super::*;
 use crate::{
@@ -181,16 +181,6 @@ fn send_options_reach_gateway_queue() {
 }
 
 #[test]
-fn job_without_options_keeps_format_of_previous_release() {
-    let mut mesh = Fixture::new(&[9]);
-    mesh.0.disabled_features = Feature::MeshRevision2.bit();
-    assert_eq!(mesh.send("m", &[5]), Ok(MessageState::Queued));
-    let message = encode(&GatewayMessage::Transmit(mesh.jobs(9).remove(0).1));
-    // 0x96 starts a MessagePack array of 6 fields.
-    assert!(message.starts_with(b"\x01\x81\xa8Transmit\x96"), "{message:?}");
-}
-
-#[test]
 fn early_ack_implies_transmitted_state() {
     let mut mesh = Fixture::new(&[9]);
     mesh.send("m", &[5]).unwrap();
@@ -313,24 +303,21 @@ fn radio_accepts_at_most_ten_messages_per_hour() {
 }
 
 #[test]
-fn reply_ids_are_stored_only_after_upgrade() {
-    for is_upgraded in [false, true] {
-        let mut mesh = Fixture::new(&[9]);
-        mesh.0.disabled_features = if is_upgraded { 0 } else { Feature::MeshRevision2.bit() };
-        assert_eq!(mesh.send("m", &[5, 6, 7]), Ok(MessageState::Queued));
-        assert_eq!(mesh.message("m").spare_packet_ids == [6, 7], is_upgraded);
-        let inbound = InboundMessage {
-            from: RADIO,
-            other_keys: Vec::new(),
-            key: None,
-            content: PacketContent { packet_id: 1, ..PacketContent::plaintext("", "👍".into()) },
-            rx: RxMetadata { gateway: 9, hops: 2, rssi: -100, snr: 1.0 },
-            reply: Reply::new(Some(6), true),
-        };
-        let receive = |txn: &mut Transaction<'_>| receive(txn, &mesh.1, WEB_USER, &inbound);
-        mesh.0.transact(&account_entity("alice"), receive).unwrap();
-        assert_eq!(mesh.message("55b552b400000001").reply, inbound.reply.filter(|_| is_upgraded));
-    }
+fn reply_ids_are_stored() {
+    let mut mesh = Fixture::new(&[9]);
+    assert_eq!(mesh.send("m", &[5, 6, 7]), Ok(MessageState::Queued));
+    assert_eq!(mesh.message("m").spare_packet_ids, [6, 7]);
+    let inbound = InboundMessage {
+        from: RADIO,
+        other_keys: Vec::new(),
+        key: None,
+        content: PacketContent { packet_id: 1, ..PacketContent::plaintext("", "👍".into()) },
+        rx: RxMetadata { gateway: 9, hops: 2, rssi: -100, snr: 1.0 },
+        reply: Reply::new(Some(6), true),
+    };
+    let receive = |txn: &mut Transaction<'_>| receive(txn, &mesh.1, WEB_USER, &inbound);
+    mesh.0.transact(&account_entity("alice"), receive).unwrap();
+    assert_eq!(mesh.message("55b552b400000001").reply, inbound.reply);
 }
 
 #[test]

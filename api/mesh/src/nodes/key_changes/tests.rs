@@ -46,12 +46,7 @@ struct Mesh {
 
 impl Mesh {
     fn new() -> Self {
-        Self::with_disabled_features(0)
-    }
-
-    fn with_disabled_features(features: u64) -> Self {
         let mut mesh = Self { world: TestWorld::default(), last_packet_id: 0 };
-        mesh.world.disabled_features = features;
         for user @ (name, number) in [ALICE, BOB] {
             let node = VirtualNode { number, key: [7; 32], name: name.into() };
             mesh.on_account(user, |txn| set_node(txn, &node));
@@ -297,17 +292,4 @@ fn keys_are_removed_with_silent_radio_and_deleted_account() {
     assert_eq!(mesh.on_account(ALICE, |txn| accepted_key(txn, RADIO)), None);
     mesh.world.advance(Duration::from_secs(32 * 24 * 60 * 60));
     assert!(mesh.world.is_empty(&node_entity(RADIO)));
-}
-
-#[test]
-fn cluster_with_old_nodes_keeps_previous_behavior() {
-    let mut mesh = Mesh::with_disabled_features(Feature::MeshRevision2.bit());
-    mesh.announce_with(Some(OLD), UNATTENDED);
-    mesh.announce(NEW);
-    mesh.on_radio(|txn| record_correspondent(txn, ALICE.1, (RX, false)));
-    let id = mesh.send(ALICE);
-    mesh.report_decryption_error(ALICE, id);
-    assert_eq!(mesh.message(ALICE, id).reason, Some(FailureReason::NotReadable));
-    assert_eq!(mesh.on_account(ALICE, |txn| accepted_key(txn, RADIO)), None);
-    assert_eq!(mesh.on_radio(RadioKeysRow::load), RadioKeysRow::default());
 }

@@ -61,9 +61,8 @@ pub struct GatewayInfo {
     pub airtime_seconds: u64,
     /// Whether an operator has paused the gateway's transmissions.
     pub is_paused: bool,
-    /// The gateway's current condition, or null until all cluster nodes run release 0.3.
-    #[serde(default)]
-    pub health: Option<GatewayHealth>,
+    /// The gateway's current condition.
+    pub health: GatewayHealth,
 }
 
 /// The gateways that have a password or have logged in.

@@ -367,7 +367,6 @@ pub enum FailureReason {
     /// A radio reported a delivery error that has no variant of its own in this enum.
     #[serde(rename = "refused")]
     Rejected,
-    // The relay stores the following variants only after the whole cluster is upgraded.
     /// The message was encrypted for a key that the radio no longer seems to have.
     KeyChanged,
     /// The radio announces that it is unattended.

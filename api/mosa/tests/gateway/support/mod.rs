@@ -38,14 +38,12 @@ pub struct TestServer {
 pub struct TestConfig {
     pub port: ListenerConfig,
     pub mosa: heliograph_mosa::MosaConfig,
-    /// The mask of the features that the cluster has not enabled.
-    pub disabled_features: u64,
 }
 
 /// Returns a configuration that serves plaintext on a free loopback port.
 pub fn test_config() -> TestConfig {
     let port = ListenerConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
-    TestConfig { port, mosa: heliograph_mosa::MosaConfig::default(), disabled_features: 0 }
+    TestConfig { port, mosa: heliograph_mosa::MosaConfig::default() }
 }
 
 /// A frontend that allows all requests on the admin port. In production, the admin frontend
@@ -78,7 +76,7 @@ pub fn open_server(
             .unwrap();
     let admin = ListenerConfig::internal("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
     let ports = ServerConfig { client: config.port, admin: Some(admin), health: None };
-    let entities = InMemoryEntities::new(handlers).without_features(config.disabled_features);
+    let entities = InMemoryEntities::new(handlers);
     let cluster = Cluster {
         entities: with_lost_responses(&Entities::new(Arc::new(entities))),
         ..heliograph_testkit::cluster_with(Arc::clone(relay), HandlerRegistry::default())

@@ -218,14 +218,15 @@ fn any_ack_of_first_transmission_proves_delivery() {
 #[test]
 fn rejected_service_reply_leaves_no_row() {
     let mut mesh = Fixture::new(&[9]);
-    let reply = NodeMessage::Deliver(DeliveryRequest {
+    let reply = DeliveryRequest {
         to: RADIO,
         account: SERVICE_ACCOUNT.into(),
         message_id: String::new(),
         sender: SenderInfo { number: WEB_USER, key: [1; 32], name: "S".into(), announcement_id: 1 },
         contents: vec![PacketContent::encrypted(5, vec![7; 40])],
         hops: 3,
-    });
+    };
+    let reply = NodeMessage::Deliver(reply, SendOptions::default());
     let send = |txn: &mut Transaction<'_>| {
         txn.send_to_entity(&node_entity(RADIO), &reply);
         Ok::<_, TxnError>(())
@@ -342,19 +343,6 @@ fn one_sender_cannot_fill_queue_of_absent_radio() {
     }
     mesh.send("n", &[21]).unwrap();
     assert_eq!(mesh.message("n").reason, Some(FailureReason::NodeFull));
-}
-
-#[test]
-fn unacknowledged_message_is_neither_held_nor_refunded_until_cluster_is_upgraded() {
-    let mut mesh = Fixture::new(&[9]);
-    mesh.0.disabled_features = Feature::MeshRevision2.bit();
-    mesh.1 = PlanCatalog(vec![Plan { messages: Some(100), ..Plan::default() }]);
-    mesh.send("m", &[5]).unwrap();
-    assert_eq!(mesh.transmit_unanswered(9, 5 * MINUTE), [5; 3]);
-    mesh.hear_packet(9, 0);
-    assert_eq!((mesh.state("m"), mesh.used_quota()), (MessageState::Failed, 1));
-    mesh.report_status(5, 0);
-    assert_eq!(mesh.state("m"), MessageState::Delivered);
 }
 
 #[test]
