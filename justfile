@@ -56,6 +56,10 @@ load *ARGS:
 night:
     .ci/night
 
+# Renew the format fixtures of the release that is in development.
+fixtures:
+    UPDATE_EXPECT=1 cargo test -p heliograph-cluster -p heliograph-storage -p heliograph-transport --lib fixtures
+
 # Run the deterministic simulation with many seeds.
 simulate SEEDS="0..1000":
     SIM_SEEDS={{SEEDS}} cargo test --release -p heliograph-cluster --test sim -- --nocapture

@@ -1,4 +1,4 @@
-//! Checks the wire formats against fixtures recorded from earlier releases.
+//! Checks the wire formats against the fixtures.
 
 #[path = "../../fixtures/compat.rs"]
 mod compat;

@@ -2,8 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
-/// The oldest version of the node-to-node protocol that this release supports. Release 0.2.0
-/// supports this version.
+/// The oldest version of the node-to-node protocol that this release supports.
 pub const MIN_PROTOCOL: u16 = 2;
 
 /// The newest supported protocol version.
@@ -127,11 +126,6 @@ mod tests {
         ] {
             assert_eq!((a.negotiate(b), b.negotiate(a)), (expected, expected), "{a} and {b}");
         }
-        assert_eq!(
-            ProtocolRange::CURRENT.negotiate(range(1, 2)),
-            Some(2),
-            "release 0.2.0 should be supported"
-        );
     }
 
     #[test]

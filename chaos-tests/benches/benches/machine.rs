@@ -66,7 +66,7 @@ impl MessageGenerator {
             content: self.content.clone(),
             order: SendOrder::default(),
             blob: None,
-            origin: MessageOrigin::Unspecified,
+            origin: MessageOrigin::Entity,
         }
     }
 }

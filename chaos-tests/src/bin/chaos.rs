@@ -54,7 +54,6 @@ enum Command {
     /// Remove the test devices that a crashed `chaos external` left behind
     Cleanup(CleanupArgs),
     /// Check a recorded history again
-    #[command(alias = "judge")]
     Check {
         /// Output directory of an earlier test run, or the history.jsonl file in that directory
         #[arg(value_name = "PATH")]
@@ -65,7 +64,6 @@ enum Command {
     },
     /// Test the checkers: enable deliberate bugs in the nodes, one at a time, and verify that the
     /// checkers detect each bug
-    #[command(alias = "mutants")]
     InjectedBugs {
         /// A node binary built with `--features injected-bugs`
         #[arg(long, value_name = "FILE")]

@@ -32,9 +32,6 @@ const ADMIN_TOKEN_FILE: &str = "admin-token";
 /// TOML values for the `[limits]` section that disable the limits on new devices and the limits per
 /// IP address. Tests must disable these limits, because all test clients are new and share one
 /// address.
-///
-/// The keys have the names that release 0.2 used. The reason is that upgrade tests give the same
-/// configuration file to a 0.2 binary, which rejects newer names.
 pub(crate) const LIMIT_OVERRIDES: [(&str, &str); 5] = [
     ("sender-messages", "0"),
     ("sender-size", "\"0B\""),

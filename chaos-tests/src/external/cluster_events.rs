@@ -193,7 +193,7 @@ mod tests {
             cluster_id: "a".into(),
             health: ClusterHealth::Healthy,
             reason: None,
-            nodes: (1..=4).map(|id| (id, node(true, "0.2.0"))).collect(),
+            nodes: (1..=4).map(|id| (id, node(true, "1.2.0"))).collect(),
             leaders: [(0, Some(1)), (1, Some(2))].into(),
             replicas: 3,
             alarms: BTreeMap::new(),
@@ -201,7 +201,7 @@ mod tests {
         assert!(old.since(&old).is_empty());
         let new = Snapshot {
             health: ClusterHealth::Degraded,
-            nodes: [(1, node(true, "0.3.0")), (2, node(false, "0.2.0")), (5, node(true, "0.3.0"))]
+            nodes: [(1, node(true, "1.3.0")), (2, node(false, "1.2.0")), (5, node(true, "1.3.0"))]
                 .into(),
             leaders: [(0, Some(1)), (1, Some(1)), (2, Some(5))].into(),
             ..old.clone()
@@ -210,7 +210,7 @@ mod tests {
             "node 5: added",
             "nodes 3, 4: removed",
             "node 2: unreachable",
-            "node 1: version 0.2.0 → 0.3.0",
+            "node 1: version 1.2.0 → 1.3.0",
             "shards: 1 → 2",
             "new leader in 1 of 3 groups",
             "the cluster is degraded",

@@ -177,13 +177,9 @@ impl TestDevices {
                 (CleanupState::Deleted, "The test devices were deleted.".to_owned())
             }
             Ok(state) => {
-                let remedy = match has_admin {
-                    true => "after the cluster's upgrade is finished",
-                    false => "with an admin token",
-                };
                 let detail = format!(
                     "The messages and API keys of the test devices were deleted. To delete their \
-                     ids too, run `chaos cleanup --run {run_id:08x}` {remedy}."
+                     ids too, run `chaos cleanup --run {run_id:08x}` with an admin token."
                 );
                 (state, detail)
             }
@@ -283,17 +279,11 @@ async fn register(
     })
 }
 
-/// Deletes a device. Bans it instead if the cluster is too old to delete devices.
+/// Deletes a device, if it exists.
 async fn delete(admin: AdminClient, id: &DeviceId) -> Result<CleanupState, ClientError> {
-    let result = match admin.delete_device(id.as_str()).await {
-        Err(error) if matches!(error_code(&error), "method_not_allowed" | "conflict") => {
-            admin.set_banned(id.as_str(), true).await.map(|_| CleanupState::Revoked)
-        }
-        result => result.map(|_| CleanupState::Deleted),
-    };
-    match result {
+    match admin.delete_device(id.as_str()).await {
         Err(error) if error_code(&error) == "not_found" => Ok(CleanupState::Deleted),
-        result => result,
+        result => result.map(|_| CleanupState::Deleted),
     }
 }
 

@@ -28,7 +28,6 @@ pub enum CorruptionKind {
     /// The file is truncated, so the end of its data is lost.
     Truncated,
     /// One 4 KiB page of the file is reverted to its earlier content.
-    #[serde(alias = "stale-chunk")]
     StalePage,
 }
 

@@ -211,10 +211,8 @@ pub enum SplitPhase {
 #[serde(rename_all = "kebab-case")]
 pub enum Build {
     /// The build that the cluster was started with.
-    #[serde(alias = "first")]
     Old,
     /// The build given with `--upgrade-to`.
-    #[serde(alias = "second")]
     New,
 }
 

@@ -29,7 +29,6 @@ pub struct Impairment {
     pub corrupt_per_mille: u16,
     /// The bandwidth limit in bytes per second, or 0 for none. Excess datagrams are queued, and
     /// dropped if the queue is full.
-    #[serde(alias = "rate-bytes")]
     pub bytes_per_second: u64,
 }
 

@@ -42,7 +42,6 @@ pub enum UnsyncedWrites {
     /// lost.
     SomePages,
     /// All unsynced writes survive.
-    #[serde(alias = "kept")]
     Preserved,
 }
 

@@ -44,7 +44,6 @@ pub struct Profile {
     /// A short name for the profile.
     pub name: String,
     /// A one-line description of the fault profile.
-    #[serde(alias = "about")]
     pub description: String,
     /// The number of nodes: 3 or 5.
     #[serde(default = "default_nodes")]
@@ -56,23 +55,23 @@ pub struct Profile {
     /// run every step of the profile once.
     pub minutes: f64,
     /// The default duration of a step's faults.
-    #[serde(deserialize_with = "deserialize_duration", alias = "hold")]
+    #[serde(deserialize_with = "deserialize_duration")]
     pub fault_duration: Duration,
     /// The pause between two steps of the profile, during which no fault is active. A step is a set
     /// of faults that are injected together.
-    #[serde(deserialize_with = "deserialize_duration", alias = "quiet")]
+    #[serde(deserialize_with = "deserialize_duration")]
     pub step_interval: Duration,
     /// The time after each fault during which downtime is measured.
     #[serde(deserialize_with = "deserialize_duration")]
     pub window: Duration,
     /// The longest time for which a mailbox may stop accepting messages after a fault. This limit
     /// applies only while a majority of the nodes is available.
-    #[serde(deserialize_with = "deserialize_duration", alias = "pause-max")]
+    #[serde(deserialize_with = "deserialize_duration")]
     pub max_downtime: Duration,
     /// The allowance in MiB for a node's memory growth, which covers caches and the message ids of
     /// the last hour. At the end of a run, a node may use twice as much memory as before the first
     /// fault, plus this allowance.
-    #[serde(default = "default_memory_slack_mib", alias = "memory-more-mib")]
+    #[serde(default = "default_memory_slack_mib")]
     pub memory_slack_mib: u32,
     /// Whether disk faults can be injected.
     #[serde(default)]
@@ -109,10 +108,9 @@ pub struct WorkloadProfile {
     /// The number of senders per mailbox.
     pub senders: u32,
     /// The interval between a sender's messages.
-    #[serde(deserialize_with = "deserialize_duration", alias = "pace")]
+    #[serde(deserialize_with = "deserialize_duration")]
     pub send_interval: Duration,
     /// The number of messages after which a client switches to another node.
-    #[serde(alias = "moves-every")]
     pub messages_per_node: u32,
     /// The number of live streams.
     pub streams: u32,
@@ -128,7 +126,6 @@ pub struct ExpectedError {
     /// A substring that identifies the log line.
     pub contains: String,
     /// The reason why the error is expected.
-    #[serde(alias = "because")]
     pub reason: String,
 }
 
@@ -141,11 +138,11 @@ pub struct Step {
     /// that the step has not targeted yet.
     pub faults: Vec<FaultSpec>,
     /// The duration of the faults. Defaults to the profile's `fault-duration`.
-    #[serde(default, deserialize_with = "deserialize_optional_duration", alias = "hold")]
+    #[serde(default, deserialize_with = "deserialize_optional_duration")]
     pub fault_duration: Option<Duration>,
     /// The number of times that each fault of this step must take effect for the test run to pass.
     /// Use 0 for faults that some machines cannot inject.
-    #[serde(default = "default_min_count", alias = "times")]
+    #[serde(default = "default_min_count")]
     pub min_count: u32,
 }
 
@@ -217,12 +214,10 @@ pub enum FaultSpec {
         rules: String,
     },
     /// Kills a node and corrupts one of its files.
-    #[serde(alias = "damage")]
     Corrupt {
         /// The node whose file is corrupted. Must select a single node.
         target: NodeSelector,
         /// The way in which the node's file is corrupted.
-        #[serde(alias = "how")]
         corruption: CorruptionKind,
     },
     /// Deletes the blob files (large data stored outside the Raft log) of running nodes, one node
@@ -298,7 +293,6 @@ pub enum NodeSelector {
     /// Targets all nodes of the cluster.
     All,
     /// Targets the node that an earlier `join` fault in the same step added to the cluster.
-    #[serde(alias = "newcomer")]
     NewNode,
 }
 
@@ -560,33 +554,6 @@ mod tests {
                     .any(|to_requirement| to_requirement.min_count > 0),
                 "{name}"
             );
-        }
-    }
-
-    #[test]
-    fn old_key_names_are_still_accepted() {
-        let renames = [
-            ("description =", "about ="),
-            ("fault-duration =", "hold ="),
-            ("step-interval =", "quiet ="),
-            ("max-downtime =", "pause-max ="),
-            ("memory-slack-mib =", "memory-more-mib ="),
-            ("send-interval =", "pace ="),
-            ("messages-per-node =", "moves-every ="),
-            ("reason =", "because ="),
-            ("min-count =", "times ="),
-            ("corruption =", "how ="),
-            ("bytes-per-second =", "rate-bytes ="),
-            (r#"kind = "corrupt""#, r#"kind = "damage""#),
-            (r#""stale-page""#, r#""stale-chunk""#),
-            (r#""new-node""#, r#""newcomer""#),
-            (r#"build = "old""#, r#"build = "first""#),
-            (r#"build = "new""#, r#"build = "second""#),
-        ];
-        for (name, text) in BUILT_IN_PROFILES {
-            let old_text =
-                renames.iter().fold(text.to_owned(), |text, (new, old)| text.replace(new, old));
-            assert_eq!(toml::from_str::<Profile>(&old_text).unwrap(), Profile::load(name).unwrap());
         }
     }
 

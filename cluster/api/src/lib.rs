@@ -47,7 +47,7 @@ mod traces;
 
 pub use futures_util::future::BoxFuture;
 
-pub use features::{BASELINE_FEATURES, Feature, SUPPORTED_FEATURES};
+pub use features::{Feature, SUPPORTED_FEATURES};
 
 pub use client_policy::ClientPolicy;
 pub use cluster::Cluster;

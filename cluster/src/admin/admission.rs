@@ -22,8 +22,8 @@ use crate::{
     health::NodeHealth,
     membership::Membership,
     metadata::{
-        Enrollment, MetadataCommand, MetadataOutcome, features::Feature, group_ids::METADATA_GROUP,
-        member::Member, topology::Topology,
+        Enrollment, MetadataCommand, MetadataOutcome, group_ids::METADATA_GROUP, member::Member,
+        topology::Topology,
     },
     process::Process,
     raft::{EntryResponse, RaftGroup},
@@ -177,13 +177,8 @@ impl Admission {
         let leader = leader
             .filter(|leader| self.membership.network.is_connected(*leader))
             .and_then(|leader| topology.member(leader));
-        // Until the feature is enabled, the leader may run a release without guest calls.
-        let can_redirect = leader.is_some() && topology.has_feature(Feature::AutomaticMembership);
         match (decide(topology, node, applicant), leader) {
-            (Decision::Connect, _) if !can_redirect => peers(topology),
-            (Decision::Wait(reason @ WaitReason::UpgradeUnfinished), _) => {
-                JoinResponse::Wait(reason)
-            }
+            (Decision::Connect, None) => peers(topology),
             (_, Some(leader)) => JoinResponse::Redirect(leader.address.clone()),
             (Decision::Replace, None) if applicant.has_waited => {
                 JoinResponse::Wait(WaitReason::DiskLostWithoutMajority)

@@ -4,11 +4,7 @@ use heliograph_transport::NodeId;
 
 use super::voter_health::{Reports, unhealthy_voters};
 use crate::{
-    metadata::{
-        features::{self, Feature},
-        member::MemberState,
-        topology::Topology,
-    },
+    metadata::{features, member::MemberState, topology::Topology},
     rpc::join_wire::{Applicant, DiskContent, WaitReason},
 };
 
@@ -31,12 +27,10 @@ pub(super) fn decide(topology: &Topology, node: NodeId, applicant: &Applicant) -
         return Decision::Wait(WaitReason::OlderRelease);
     }
     let (member, is_empty) = (topology.member(node), applicant.disk == DiskContent::Empty);
-    let is_own_disk = member.is_some_and(|member| match (member.admitted, member.storage_id) {
-        (true, Some(id)) => id == applicant.storage_id,
-        // An older release admitted the node, and recorded no storage id.
-        (true, None) => !is_empty,
+    let is_own_disk = member.is_some_and(|member| match member.admitted {
+        true => member.storage_id == Some(applicant.storage_id),
         // An initial member has not joined yet.
-        (false, _) => member.token_hash.is_none(),
+        false => member.token_hash.is_none(),
     });
     if is_own_disk {
         return Decision::Connect;
@@ -63,10 +57,7 @@ pub(super) fn decide(topology: &Topology, node: NodeId, applicant: &Applicant) -
         () if may_enroll => Decision::Enroll,
         () if has_token => Decision::Connect,
         () if is_invited => Decision::Wait(WaitReason::TokenRequired),
-        () if topology.has_feature(Feature::AutomaticMembership) => {
-            Decision::Wait(WaitReason::NotWanted)
-        }
-        () => Decision::Wait(WaitReason::UpgradeUnfinished),
+        () => Decision::Wait(WaitReason::NotWanted),
     }
 }
 

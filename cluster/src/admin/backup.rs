@@ -27,7 +27,6 @@ use super::{
     wire::{AdminRequest, AdminResponse},
 };
 use crate::{
-    Feature,
     blobs::{BlobLocation, BlobReadError, BlobReader},
     metadata::group_ids::{METADATA_GROUP, group_of, shard_of},
     model::ShardId,
@@ -101,10 +100,6 @@ pub(super) async fn start_backup(
 /// does not mix shards from before and after a split.
 async fn stable_shard_count(client: &AdminClient, deadline: Instant) -> Result<u16, AdminError> {
     while Instant::now() < deadline {
-        let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
-        if !topology.has_feature(Feature::ShardSplits) {
-            return Ok(topology.shard_count());
-        }
         let responses =
             call_leaders(client, &[METADATA_GROUP], |_| AdminRequest::ShardCount, deadline).await?;
         if let [AdminResponse::ShardCount(Some(count))] = responses[..] {

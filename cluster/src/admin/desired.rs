@@ -1,11 +1,8 @@
 //! Applies a desired state, and explains why the cluster has not reached it yet.
 
-use heliograph_cluster_api::{
-    Feature,
-    admin::{
-        AdminError, Alarm, AlarmKind, ApplyReport, DesiredState, DesiredStatus, GroupStatus,
-        NodeNumber, NodeState, NodeStatus, format_nodes,
-    },
+use heliograph_cluster_api::admin::{
+    AdminError, Alarm, AlarmKind, ApplyReport, DesiredState, DesiredStatus, GroupStatus,
+    NodeNumber, NodeState, NodeStatus, format_nodes,
 };
 use heliograph_transport::NodeId;
 use tokio::time::{Instant, timeout_at};
@@ -31,19 +28,8 @@ pub(super) async fn apply(
 ) -> Result<ApplyReport, AdminError> {
     let topology = membership.topology().ok_or(AdminError::NotBootstrapped)?;
     desired::apply(&mut Topology::clone(&topology), &state).map_err(AdminError::DesiredState)?;
-    let is_supported = topology.has_feature(Feature::DesiredState);
-    let mut current = desired::current_state(&topology);
-    if !is_supported {
-        // The caller cannot wait for a removal in this case, so a leaving node must count too.
-        current.nodes = Some(topology.members.iter().map(|member| member.id.0).collect());
-        current.settings.get_or_insert_default().retain(|it| topology.settings.is_stored(it));
-    }
-    let changes = state.changes_from(&current);
-    if !is_supported && !changes.is_empty() {
-        let keys = Vec::from_iter(changes.iter().map(|change| change.key.as_str()));
-        return Err(AdminError::ApplyBeforeUpgrade(keys.join(", ").into()));
-    }
-    if dry_run || !is_supported {
+    let changes = state.changes_from(&desired::current_state(&topology));
+    if dry_run {
         return Ok(ApplyReport { changes, stored: false, topology_version: topology.version });
     }
     // Propose even if nothing seems to change, because the local topology may be outdated.

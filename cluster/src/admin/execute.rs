@@ -50,9 +50,6 @@ pub(super) async fn execute_command(
         let mut settings = topology.settings.clone();
         settings.set(setting.clone());
         settings.validate().map_err(AdminError::Setting)?;
-        if !topology.supports(setting) {
-            return Err(AdminError::SettingUnsupported);
-        }
     }
     if let AdminCommand::SetQuota { quota, .. } = &command {
         settings::validate_quota(quota).map_err(AdminError::Setting)?;
@@ -187,9 +184,6 @@ fn to_admin_error(outcome: MetadataOutcome) -> AdminError {
         // therefore only mean that too many devices have an individual quota.
         O::BadSetting => AdminError::TooManyQuotas,
         O::SplitRejected(rejection) => AdminError::CannotSplit(match rejection {
-            SplitRejection::Disabled => {
-                "the upgrade is not finished: run `heliograph cluster finish-upgrade`"
-            }
             SplitRejection::UnknownShard => {
                 "it does not exist: check the cluster status for valid shard numbers"
             }

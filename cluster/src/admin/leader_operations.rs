@@ -10,10 +10,7 @@ use super::{
     client::AdminClient,
     wire::{AdminRequest, AdminResponse},
 };
-use crate::metadata::{
-    features::Feature,
-    group_ids::{METADATA_GROUP, group_of},
-};
+use crate::metadata::group_ids::{METADATA_GROUP, group_of};
 
 /// Asks the leader of the metadata group to start spreading the replicas evenly over the nodes now.
 pub(super) async fn rebalance(client: &AdminClient, deadline: Instant) -> Result<(), AdminError> {
@@ -33,9 +30,6 @@ pub(super) async fn adjust_clock(
     deadline: Instant,
 ) -> Result<u64, AdminError> {
     let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
-    if !topology.has_feature(Feature::ClockJumps) {
-        return Err(AdminError::UpgradeUnfinished);
-    }
     let requests = topology.shards().map(|shard| async move {
         let request = AdminRequest::AdjustClock { shard: shard.0, action };
         match client.call_leader(group_of(shard), Lane::Urgent, &request, deadline).await {
@@ -55,9 +49,6 @@ pub(super) async fn accept_blob_loss(
     deadline: Instant,
 ) -> Result<u64, AdminError> {
     let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
-    if !topology.has_feature(Feature::LostBlobs) {
-        return Err(AdminError::UpgradeUnfinished);
-    }
     let requests = topology.shards().map(|shard| async move {
         let (group, request) = (group_of(shard), AdminRequest::AcceptBlobLoss { shard: shard.0 });
         match client.call_leader(group, Lane::Urgent, &request, deadline).await {

@@ -77,7 +77,7 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> ClusterStatus {
         nodes,
         groups,
         moves,
-        settings: inputs.topology.visible_settings(),
+        settings: inputs.topology.settings.all(),
         upgrade: feature_activation::pending_upgrade(inputs.topology, &inputs.observations),
         alarms,
         reasons,
@@ -509,7 +509,7 @@ mod tests {
         let pending = |older: &[u16], silent: &[u16]| {
             Some(UpgradeStatus { older: older.into(), unreachable: silent.into() })
         };
-        let (old, patched, new) = (("0.2.9", 0b01), ("0.2.10", 0b01), ("0.3.0", 0b11));
+        let (old, patched, new) = (("1.2.9", 0b01), ("1.2.10", 0b01), ("1.3.0", 0b11));
         assert_eq!(evaluate(&[old, old, old]), (None, Ok(0b01)));
         assert_eq!(evaluate(&[patched, old, patched]), (None, Err(AdminError::OlderRelease(2))));
         assert_eq!(

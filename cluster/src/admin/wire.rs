@@ -26,14 +26,12 @@ pub(crate) enum AdminRequest {
     Rebalance,
     /// Waits for a short time until the group has finished writing its checkpoint or snapshot. Sent
     /// to the group's leader.
-    #[serde(rename = "Rest")]
     WaitUntilIdle {
         /// The id of the Raft group.
         group: u32,
     },
     /// Makes a shard stop sending messages to other shards while a backup starts its snapshots.
     /// Sent to the shard's leader.
-    #[serde(rename = "Hold")]
     PauseOutbox {
         /// The id of the shard's Raft group.
         group: u32,
@@ -46,22 +44,18 @@ pub(crate) enum AdminRequest {
     },
     /// Lets a shard send messages to other shards again after a pause for a backup. Sent to the
     /// shard's leader.
-    #[serde(rename = "Release")]
     ResumeOutbox {
         /// The id of the shard's Raft group.
         group: u32,
     },
     /// Waits until the node has written a backup snapshot that it started.
-    #[serde(rename = "Copy")]
     WaitForSnapshot {
         /// Identifies the backup snapshot that is being written.
         cut: PendingSnapshot,
     },
     /// Reads a chunk of a backup snapshot that the node stores.
-    #[serde(rename = "Piece")]
     ReadChunk {
         /// The snapshot to read.
-        #[serde(rename = "copy")]
         snapshot: BackupSnapshot,
         /// The byte offset of the chunk in the snapshot.
         offset: u64,
@@ -81,7 +75,6 @@ pub(crate) enum AdminRequest {
         action: ClockAction,
     },
     /// Lists the node's issues that need an operator, such as dead letters.
-    #[serde(rename = "Stuck")]
     ListPendingIssues,
     /// Retries or discards dead letters. Sent to the shard's leader.
     Resolve {
@@ -90,14 +83,11 @@ pub(crate) enum AdminRequest {
         /// The number of the dead letter, or `None` for all dead letters of the shard.
         number: Option<u64>,
         /// The action to apply to the selected dead letters.
-        #[serde(rename = "how")]
         action: DeadLetterAction,
     },
-    /// Requests the status of the whole cluster. A node that runs Heliograph 0.2 rejects this
-    /// request.
+    /// Requests the status of the whole cluster.
     Status,
-    /// Requests the current number of shards. Sent to the leader of the metadata group, and only if
-    /// `Feature::ShardSplits` is enabled.
+    /// Requests the current number of shards. Sent to the leader of the metadata group.
     ShardCount,
 }
 
@@ -107,35 +97,27 @@ pub(crate) enum AdminResponse {
     /// The response to [`AdminRequest::Report`].
     Report(Box<NodeReport>),
     /// The rebalancing of replicas that [`AdminRequest::Rebalance`] requested has started.
-    #[serde(rename = "Begun")]
     Started,
     /// The request had no effect because this node does not lead the group.
     NotLeader,
     /// The response to [`AdminRequest::WaitUntilIdle`]. Contains `false` if the group is still
     /// writing a checkpoint or a snapshot, and `true` otherwise.
-    #[serde(rename = "Rests")]
     Idle(bool),
     /// The shard has stopped sending messages to other shards. The pause ends with a `ResumeOutbox`
     /// request, or after `BARRIER_TTL`.
-    #[serde(rename = "Held")]
     OutboxPaused,
     /// The group's state has been captured for the backup, and is being written as a snapshot.
     Frozen(PendingSnapshot),
     /// The response to [`AdminRequest::ResumeOutbox`]. Contains `true` if the shard's messages to
     /// other shards stayed paused until now, without a change of leader.
-    #[serde(rename = "Released")]
     OutboxResumed(bool),
     /// The backup snapshot has been written.
-    #[serde(rename = "Copied")]
     SnapshotWritten(BackupSnapshot),
     /// The backup snapshot could not be written. Contains the error message.
-    #[serde(rename = "CopyFailed")]
     SnapshotFailed(String),
     /// The snapshot bytes requested by [`AdminRequest::ReadChunk`].
-    #[serde(rename = "Piece")]
     Chunk(ByteBuf),
     /// The requested backup snapshot does not exist on this node, or has been deleted.
-    #[serde(rename = "Gone")]
     SnapshotNotFound,
     /// The number of blobs that [`AdminRequest::AcceptBlobLoss`] marked as permanently lost.
     /// Contains `None` if a replica that may have a copy did not respond.
@@ -146,7 +128,6 @@ pub(crate) enum AdminResponse {
     ClocksDisagree,
     /// The node's problems that an operator must resolve, in response to
     /// [`AdminRequest::ListPendingIssues`].
-    #[serde(rename = "Stuck")]
     PendingIssues(NodePendingIssues),
     /// The number of dead letters that [`AdminRequest::Resolve`] retried or discarded.
     Resolved(u64),
@@ -162,14 +143,11 @@ pub(crate) struct NodePendingIssues {
     /// The shards that the node leads, and whose dead letters this report covers.
     pub(crate) shards: Vec<u16>,
     /// The dead letters of the shards that the node leads.
-    #[serde(rename = "messages")]
     pub(crate) dead_letters: Vec<DeadLetter>,
     /// The number of dead-lettered messages that are not listed because the report reached its size
     /// limit.
-    #[serde(rename = "more")]
     pub(crate) omitted: u64,
     /// Whether the node is low on disk space.
-    #[serde(rename = "is_short")]
     pub(crate) is_low_on_space: bool,
 }
 
@@ -179,43 +157,30 @@ pub(crate) struct NodeReport {
     /// The release that the node runs.
     pub(crate) version: String,
     /// A random number that identifies the node's current process.
-    #[serde(default)]
-    #[serde(rename = "boot")]
     pub(crate) boot_id: u64,
     /// The reason why the node is not ready, or `None` if it is ready.
-    #[serde(rename = "not_ready")]
     pub(crate) not_ready_reason: Option<String>,
     pub(crate) disk: Option<DiskUsage>,
     /// The features that the node supports, as a bit set.
-    #[serde(default)]
     pub(crate) features: u64,
     /// The expiry times of the node's TLS certificates.
-    #[serde(default)]
     pub(crate) certificates: Vec<CertificateExpiry>,
-    /// The node's recent traffic. Release 0.2 does not report it.
-    #[serde(default)]
+    /// The node's recent traffic.
     pub(crate) traffic: Option<TrafficReport>,
     /// One report for each replica on the node.
     pub(crate) groups: Vec<GroupReport>,
     /// The progress of replica moves, if the node leads the metadata group.
-    #[serde(default)]
     pub(crate) progress: Option<RebalanceProgress>,
     /// The groups whose replica on this node is corrupt and has not been re-seeded yet.
-    #[serde(default)]
-    #[serde(rename = "damaged")]
     pub(crate) corrupt_groups: Vec<u32>,
     /// The node's active alarms.
-    #[serde(default)]
     pub(crate) alarms: Vec<Alarm>,
     /// Whether a disk write or sync has failed on the node.
-    #[serde(default)]
     pub(crate) disk_failed: bool,
     /// Whether the disk is slow to respond. The node starts a disk sync when it builds this report,
     /// and sets this field if the sync does not finish in time.
-    #[serde(default)]
     pub(crate) sync_pending: bool,
     /// The members from which the node receives no heartbeats.
-    #[serde(default)]
     pub(crate) silent_peers: Vec<NodeId>,
 }
 
@@ -227,25 +192,19 @@ pub(crate) struct GroupReport {
     /// The group's leader, as known to this replica.
     pub(crate) leader: Option<NodeId>,
     /// Whether the replica is the leader and holds a valid lease.
-    #[serde(rename = "acts")]
     pub(crate) is_active_leader: bool,
     /// The highest log index that the replica knows to be committed.
-    #[serde(rename = "committed")]
     pub(crate) commit_index: Option<u64>,
     /// The last index in the replica's log.
-    #[serde(rename = "last")]
     pub(crate) last_log_index: Option<u64>,
     /// The Raft id and matched log index of each learner. Reported only by a leader.
     pub(crate) learners: Vec<(u64, Option<u64>)>,
     /// The Raft id and matched log index of each voter, including the leader. Reported only by a
     /// leader.
-    #[serde(default)]
     pub(crate) voters: Vec<(u64, Option<u64>)>,
     /// Whether the replica still lacks entries that it missed during a restart or a disk stall.
-    #[serde(default)]
     pub(crate) is_catching_up: bool,
     /// The shard's waiting messages. Reported only by a leader that has counted them.
-    #[serde(default)]
     pub(crate) backlog: Option<Backlog>,
 }
 
@@ -291,17 +250,11 @@ mod tests {
     fn fields_from_newer_release_are_ignored() {
         #[derive(Serialize)]
         struct FutureReport {
-            version: &'static str,
-            #[serde(rename = "not_ready")]
-            not_ready_reason: Option<String>,
-            disk: Option<DiskUsage>,
-            groups: Vec<GroupReport>,
-            #[serde(rename = "addition")]
+            #[serde(flatten)]
+            known: NodeReport,
             new_field: u8,
         }
-        let groups = report().groups;
-        let future =
-            FutureReport { version: "1", not_ready_reason: None, disk: None, groups, new_field: 9 };
+        let future = FutureReport { known: report(), new_field: 9 };
         let bytes = encode(&future);
         assert_eq!(decode::<NodeReport>(&bytes[1..]), Some(report()));
     }

@@ -53,7 +53,6 @@ pub struct ManifestGroup {
     pub stats: BackupStats,
     /// The number of blobs that the backup stores next to this group's snapshot. The snapshot can
     /// reference further blobs, which were deleted while the backup was taken.
-    #[serde(default)]
     pub blobs: u64,
 }
 

@@ -12,9 +12,7 @@ use super::{
     repair::BlobRepairer,
     wire::{self, BlobCall, BlobRequest, BlobResponse},
 };
-use crate::{
-    membership::Membership, metadata::features::Feature, raft::spawn_blocking, replicas::Replicas,
-};
+use crate::{membership::Membership, raft::spawn_blocking, replicas::Replicas};
 
 /// Handles blob requests from peers and from this node.
 pub(crate) struct BlobServer {
@@ -43,14 +41,6 @@ impl BlobServer {
     /// the service. Returns `None` to reject the request.
     pub(crate) async fn handle_rpc(self: Arc<Self>, request: Bytes) -> Option<Bytes> {
         let response = self.handle_request(wire::decode(&request)?).await?;
-        // Until `LostBlobs` is enabled, the peer may run Heliograph 0.2, which cannot decode
-        // `FileMissing`. Sending `NotFound` would wrongly mean that the blob was deleted on
-        // purpose. Reject the request instead, so that the peer retries.
-        if response == BlobResponse::FileMissing
-            && !self.membership.is_feature_enabled(Feature::LostBlobs)
-        {
-            return None;
-        }
         Some(wire::encode_response(&response))
     }
 

@@ -30,14 +30,11 @@ pub(crate) enum BlobRequest {
     /// Requests the root checksum of a blob, which covers all its chunks. If `fetch_missing` is
     /// set, the replica first fetches the chunks that it lacks from other replicas. The response is
     /// `Root`.
-    #[serde(rename = "Root")]
     GetRoot { group: GroupId, blob: BlobId, chunk_count: u32, fetch_missing: bool },
     /// Asks whether the replica has applied its log up to `index` and has every blob that its data
     /// references. The response is `BlobResponse::Complete`.
-    #[serde(rename = "IsWhole")]
     IsComplete { group: GroupId, replica: u64, index: u64 },
     /// Deletes the chunks of an aborted upload. The response is `NotFound`.
-    #[serde(rename = "Abandon")]
     Abort { group: GroupId, blob: BlobId, chunk_count: u32 },
 }
 
@@ -45,31 +42,22 @@ pub(crate) enum BlobRequest {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum BlobResponse {
     /// The chunk is on the disk of the replica with the Raft id `replica`.
-    #[serde(rename = "Kept")]
     Stored { replica: u64 },
     /// The node has too little disk space for blobs.
-    #[serde(rename = "Short")]
     NoSpace,
     /// The deadline for uploading the blob has passed. `now_ms` is the current time on the shard's
     /// replicated clock.
-    #[serde(rename = "Over")]
     LeaseExpired { now_ms: u64 },
     /// The requested chunk, still encrypted.
-    #[serde(rename = "Piece")]
     Chunk(Bytes),
     /// The replica does not have the chunk, and the shard has no record of the blob.
-    #[serde(rename = "Missing")]
     NotFound,
     /// The checksum of a whole blob, from the replica with the Raft id `replica`. `root` is `None`
     /// if that replica lacks a chunk of the blob.
-    #[serde(rename = "Has")]
     Root { replica: u64, root: Option<Bytes> },
     /// Whether the replica has every blob up to the requested log index.
-    #[serde(rename = "Whole")]
     Complete(bool),
     /// The shard still references the blob, but the chunk's file does not exist on this replica.
-    /// This response is sent to peers only after `Feature::LostBlobs` is enabled.
-    #[serde(rename = "Absent")]
     FileMissing,
     /// The replica has no copy, and an operator has accepted the loss of the blob.
     WrittenOff,
@@ -143,11 +131,11 @@ mod tests {
         assert_eq!(hex(&encoded), format!("050181a35075749403c410{blob_hex}01c4057069656365"));
         assert_eq!(decode(&encoded[1..]), Some(put));
         let response = encode_response(&BlobResponse::Chunk(chunk));
-        assert_eq!(hex(&response), "0181a55069656365c4057069656365");
+        assert_eq!(hex(&response), "0181a54368756e6bc4057069656365");
         assert_eq!(
             hex(&encode_response(&BlobResponse::Stored { replica: 7 })),
-            "0181a44b6570749107"
+            "0181a653746f7265649107"
         );
-        assert_eq!(decode::<BlobResponse>(b"\x02\xa5Short"), None);
+        assert_eq!(decode::<BlobResponse>(b"\x02\xa7NoSpace"), None);
     }
 }

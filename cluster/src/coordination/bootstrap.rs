@@ -248,14 +248,6 @@ impl Bootstrap {
                 self.replicas.request(ReplicaRequest::StartMetadata(metadata_incarnation));
                 Ok(())
             }
-            // The id of this node's data directory does not match the id that the cluster recorded.
-            // That is expected if an older release admitted the node, because older releases
-            // recorded no id. Ignore the mismatch if this node still has its metadata log.
-            Ok(NodeResponse::Outcome(MetadataOutcome::StorageIdMismatch))
-                if self.has_metadata_log() =>
-            {
-                Ok(())
-            }
             Ok(NodeResponse::Outcome(outcome)) => match join_failure(config, &outcome) {
                 // With seeds, the node waits until the cluster replaces it or wants it.
                 Some(NodeFailure::DiskLost) if has_seeds && config.replace_lost_disks => {
@@ -268,10 +260,6 @@ impl Bootstrap {
             },
             _ => Ok(()),
         }
-    }
-
-    fn has_metadata_log(&self) -> bool {
-        self.replicas.group(METADATA_GROUP).is_some_and(|metadata| !metadata.log.is_uninitialized())
     }
 
     /// Asks the metadata leader which incarnation (generation) of the metadata replica this node

@@ -3,10 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::Arc,
 };
 
 use heliograph_storage::{Error, GroupId, LogStore};
@@ -67,10 +64,6 @@ pub(crate) struct IntegrityChecker {
     pub(super) membership: Arc<Membership>,
     pub(super) replicas: Arc<Replicas>,
     pub(crate) health: Arc<NodeHealth>,
-    /// Whether this node saves the data that detects disk rollbacks: its counters, and the
-    /// summaries of applied log entries. Saving must stay off while a downgrade is possible,
-    /// because Heliograph 0.2.0 cannot read this data.
-    pub(crate) is_enabled: Arc<AtomicBool>,
     /// The groups for which this node is currently saving a copy of a diverged replica. The data of
     /// such a replica must not be deleted until the copy is complete.
     pub(crate) copying: Mutex<BTreeSet<GroupId>>,
@@ -96,9 +89,7 @@ impl IntegrityChecker {
         health: &Arc<NodeHealth>,
     ) -> Self {
         let log = replicas.stores.log.as_ref();
-        let local: Option<LocalRecord> = read_record(log, LOCAL_COUNTER_GROUP);
-        let is_enabled = Arc::new(AtomicBool::new(local.is_some()));
-        let local = local.unwrap_or_default();
+        let local: LocalRecord = read_record(log, LOCAL_COUNTER_GROUP).unwrap_or_default();
         let gate = RollbackGate {
             rolled_back: RwLock::new(local.rolled_back.clone()),
             ..RollbackGate::default()
@@ -115,7 +106,6 @@ impl IntegrityChecker {
             membership: Arc::clone(membership),
             replicas: Arc::clone(replicas),
             health: Arc::clone(health),
-            is_enabled,
             copying: Mutex::default(),
             gate: Arc::new(gate),
             counters: Mutex::new(counters),
@@ -129,14 +119,6 @@ impl IntegrityChecker {
     /// peer until that peer has checked this node for a disk rollback.
     pub(crate) fn replica_gate(&self, group: GroupId, incarnation: u32) -> ReplicaGate {
         ReplicaGate { gate: Arc::clone(&self.gate), group, incarnation }
-    }
-
-    pub(super) fn is_enabled(&self) -> bool {
-        self.is_enabled.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn enable(&self) {
-        self.is_enabled.store(true, Ordering::Relaxed);
     }
 }
 

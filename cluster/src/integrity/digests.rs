@@ -38,16 +38,8 @@ pub(crate) async fn compare_periodically(checker: Arc<IntegrityChecker>) {
     let interval = checker.process.config.checkpoint.max_age;
     loop {
         sleep(interval).await;
-        if checker.is_enabled() {
-            join_all(
-                checker
-                    .replicas
-                    .all_groups()
-                    .iter()
-                    .map(|group| compare_with_peers(&checker, group)),
-            )
-            .await;
-        }
+        let groups = checker.replicas.all_groups();
+        join_all(groups.iter().map(|group| compare_with_peers(&checker, group))).await;
     }
 }
 

@@ -49,12 +49,12 @@ pub(crate) async fn should_accept_rpc(
     kind: RpcKind,
     body: &[u8],
 ) -> bool {
-    if !group.gate.allows(checker.membership.network.as_ref(), peer) {
+    if !group.gate.allows(peer) {
         return false;
     }
     let is_from_leader =
         matches!(kind, RpcKind::Append | RpcKind::SnapshotBegin | RpcKind::SnapshotEnd);
-    if !(is_from_leader || kind == RpcKind::Vote) || !group.log.saves_history() {
+    if !(is_from_leader || kind == RpcKind::Vote) {
         return true;
     }
     let Some(vote) = peek_vote(body) else { return false };
@@ -108,7 +108,7 @@ pub(crate) async fn should_accept_rpc(
 /// RPCs.
 pub(crate) async fn has_diverged(checker: &IntegrityChecker, group: GroupId) -> Option<bool> {
     let log = GroupLog::open_existing(Arc::clone(&checker.replicas.stores.log), group).ok();
-    let Some((shard, log)) = shard_of(group).zip(log.filter(GroupLog::saves_history)) else {
+    let Some((shard, log)) = shard_of(group).zip(log) else {
         return Some(false);
     };
     let local = log.history();

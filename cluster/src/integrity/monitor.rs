@@ -9,7 +9,7 @@ use heliograph_transport::NodeId;
 use tokio::time::{Instant, sleep};
 
 use super::{checker::IntegrityChecker, progress_counter, quarantine};
-use crate::{metadata::features::Feature, raft::ShardObserver};
+use crate::raft::ShardObserver;
 
 /// Time between two passes of the integrity monitor when no event wakes it.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,9 +38,6 @@ pub(crate) async fn run_monitor(checker: Arc<IntegrityChecker>) {
     let mut topology = checker.membership.topology.subscribe();
     let mut writer = progress_counter::CounterWriter::default();
     loop {
-        if checker.membership.is_feature_enabled(Feature::RollbackDetection) {
-            checker.enable();
-        }
         progress_counter::report_to_peers(&checker);
         progress_counter::reseed_rolled_back(&checker);
         update_alarms(&checker);

@@ -24,7 +24,7 @@ use crate::{
         group_placement::Replica,
     },
     metrics,
-    raft::{GroupLog, RaftGroup, RollbackGate, supports_progress_counters, write_durably},
+    raft::{GroupLog, RaftGroup, RollbackGate, write_durably},
     replicas::{QuarantineReason, ReplicaRequest},
 };
 
@@ -59,7 +59,7 @@ pub(super) fn record_peer_counter(
 /// confirmed the current value yet.
 pub(super) fn report_to_peers(checker: &Arc<IntegrityChecker>) {
     for (peer, _) in checker.membership.peers() {
-        if supports_progress_counters(checker.membership.network.as_ref(), peer) != Some(true) {
+        if checker.membership.network.peer_info(peer).is_none() {
             continue;
         }
         let is_checked = checker.gate.checked_by.read().contains(&peer);
@@ -111,10 +111,6 @@ fn mark_rolled_back(checker: &IntegrityChecker, highest: u64) {
         }
     }
     checker.gate.rolled_back.write().insert(RollbackGate::FORGOTTEN_REPLICAS, 0);
-    // Enable rollback detection even if the local metadata does not show
-    // `Feature::RollbackDetection`, because that metadata was rolled back too. A peer remembered
-    // this node's counter, which proves that the feature is enabled.
-    checker.enable();
     let mut counters = checker.counters.lock();
     counters.floor = counters.floor.max(highest);
 }
@@ -209,9 +205,6 @@ impl CounterWriter {
     /// that is due. The peers' counters are written only if they have changed.
     pub(super) async fn save(&mut self, checker: &IntegrityChecker) -> Result<(), Error> {
         let log = checker.replicas.stores.log.as_ref();
-        if !checker.is_enabled() {
-            return Ok(());
-        }
         // Get the counter first, and read the list of rolled-back replicas second. After a
         // rollback, the counter is raised to the value that peers remember. Saving that value
         // without the list would hide the rollback.

@@ -22,9 +22,7 @@ use tokio::time::Instant;
 use self::{failure_detector::FailureDetector, leader_table::LeaderTable, peer_table::PeerTable};
 use crate::{
     config::InitialMember,
-    metadata::{
-        features::Feature, group_placement::Placement, member::MemberState, topology::Topology,
-    },
+    metadata::{group_placement::Placement, member::MemberState, topology::Topology},
     model::ShardId,
     process::Process,
     rpc::join_wire::{InitialCluster, WaitReason},
@@ -84,11 +82,6 @@ impl Membership {
 
     pub(crate) fn topology(&self) -> Option<Arc<Topology>> {
         self.topology.borrow().clone()
-    }
-
-    /// Returns `true` if the feature is enabled in the cluster.
-    pub(crate) fn is_feature_enabled(&self, feature: Feature) -> bool {
-        self.topology().is_some_and(|topology| topology.has_feature(feature))
     }
 
     /// Returns all peers and their addresses, from the configuration, the topology and join

@@ -117,7 +117,6 @@ impl ReplicaOpener {
         let snapshots = Arc::clone(&self.replicas.stores.snapshots);
         let log = GroupLog::new(Arc::clone(&self.replicas.stores.log), id, incarnation);
         let log = log.with_tracer(self.tracer.as_ref());
-        let log = log.with_history_flag(&self.checker.is_enabled);
         let rows = Arc::clone(&self.replicas.stores.state);
         // Open the group's state on a blocking thread, because that reads rows from disk. It can
         // take a second, or much longer if a snapshot is installed.

@@ -6,10 +6,9 @@
 //! - A command batch. Its first byte is the batch version, which is below 0x80.
 //! - [`MEMBERSHIP_TAG`], followed by the membership as MessagePack.
 //!
-//! The vote record is MessagePack. It holds the vote alone for incarnation 0, and otherwise the
-//! pair of vote and incarnation. Raft saves a vote before it appends any entry, so the record
-//! always identifies the log's incarnation. With `Feature::RollbackDetection`, the record is a
-//! triple: vote, incarnation and [`AppliedHistory`].
+//! The vote record is MessagePack, and holds the vote, the incarnation and the [`AppliedHistory`].
+//! Raft saves a vote before it appends any entry, so the record always identifies the log's
+//! incarnation.
 
 use std::{
     fmt::Debug,
@@ -17,7 +16,7 @@ use std::{
     ops::{Bound, RangeBounds},
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -72,9 +71,6 @@ pub(crate) struct GroupLog {
     incarnation: u32,
     appended_bytes: Arc<AtomicU64>,
     record: Arc<Mutex<VoteRecord>>,
-    /// Whether the summary of applied entries is written to disk. Writing is optional because
-    /// Heliograph 0.2.0 cannot read the summary.
-    saves_history: Arc<AtomicBool>,
     /// Measures how long the log entries of traced messages take to reach the disk. `None` if
     /// message tracing is disabled.
     append_tracer: Option<Arc<AppendTracer>>,
@@ -91,32 +87,19 @@ impl GroupLog {
         // Ignore a stored vote that cannot be decoded. The error is reported later, when Raft reads
         // the vote.
         let stored = store.group(group).vote.and_then(|bytes| decode_record(&bytes).ok());
-        let (vote, history) =
-            stored.map_or((None, None), |(vote, _, history)| (Some(vote), history));
-        let saves_history = Arc::new(AtomicBool::new(history.is_some()));
-        let record =
-            VoteRecord { vote, history: history.unwrap_or_default(), ..Default::default() };
+        let record = stored.map_or_else(VoteRecord::default, |(vote, _, history)| VoteRecord {
+            vote: Some(vote),
+            history,
+            ..VoteRecord::default()
+        });
         Self {
             store,
             group,
             incarnation,
             appended_bytes: Arc::default(),
             record: Arc::new(Mutex::new(record)),
-            saves_history,
             append_tracer: None,
         }
-    }
-
-    /// Sets the flag that enables saving the summary of applied entries to disk. If this log
-    /// already saves the summary, it keeps doing so and ignores `flag`.
-    pub(crate) fn with_history_flag(self, flag: &Arc<AtomicBool>) -> Self {
-        if self.saves_history() { self } else { Self { saves_history: Arc::clone(flag), ..self } }
-    }
-
-    /// Returns `true` if the summary of applied entries, which is used to detect diverged replicas,
-    /// is written to disk.
-    pub(crate) fn saves_history(&self) -> bool {
-        self.saves_history.load(Ordering::Relaxed)
     }
 
     /// Returns the summary of the applied entries, including those applied before a restart.
@@ -130,7 +113,7 @@ impl GroupLog {
         let mut record = self.record.lock();
         let is_significant = record.history.record(position(log_id), commands);
         let is_due = || record.saved_at.is_none_or(|at| at.elapsed() >= HISTORY_SAVE_INTERVAL);
-        if self.saves_history() && !record.is_closed && (is_significant || is_due()) {
+        if !record.is_closed && (is_significant || is_due()) {
             record.saved_at = Some(Instant::now());
             // Ignore the result of this write. If it fails, the next log append also fails and
             // reports the error.
@@ -147,8 +130,8 @@ impl GroupLog {
     /// lock on `record`, which keeps the writes in order.
     fn write_record(&self, record: &VoteRecord, done: WriteCallback) {
         let Some(vote) = &record.vote else { return };
-        let history = self.saves_history().then_some(&record.history);
-        self.store.save_vote(self.group, encode_record(vote, self.incarnation, history), done);
+        let bytes = encode_record(vote, self.incarnation, &record.history);
+        self.store.save_vote(self.group, bytes, done);
     }
 
     /// Returns whether this replica has accepted another leader for the term of `leader`.
@@ -423,23 +406,13 @@ pub(crate) fn position(log_id: &LogId) -> LogPosition {
     LogPosition { term: *log_id.leader_id, index: log_id.index }
 }
 
-fn encode_record(vote: &Vote, incarnation: u32, history: Option<&AppliedHistory>) -> Bytes {
-    let bytes = match (incarnation, history) {
-        (_, Some(history)) => rmp_serde::to_vec(&(vote, incarnation, history)),
-        (0, None) => rmp_serde::to_vec(vote),
-        (_, None) => rmp_serde::to_vec(&(vote, incarnation)),
-    };
+fn encode_record(vote: &Vote, incarnation: u32, history: &AppliedHistory) -> Bytes {
+    let bytes = rmp_serde::to_vec(&(vote, incarnation, history));
     bytes.expect("serializing plain data to memory cannot fail").into()
 }
 
-fn decode_record(bytes: &[u8]) -> Result<(Vote, u32, Option<AppliedHistory>), io::Error> {
-    let triple = rmp_serde::from_slice(bytes);
-    triple
-        .or_else(|_| rmp_serde::from_slice(bytes).map(|vote| (vote, 0, None)))
-        .or_else(|_| {
-            rmp_serde::from_slice(bytes).map(|(vote, incarnation)| (vote, incarnation, None))
-        })
-        .map_err(io::Error::other)
+fn decode_record(bytes: &[u8]) -> Result<(Vote, u32, AppliedHistory), io::Error> {
+    rmp_serde::from_slice(bytes).map_err(io::Error::other)
 }
 
 pub(super) fn encode_payload(payload: Payload) -> Result<Bytes, io::Error> {
@@ -610,17 +583,9 @@ mod tests {
     #[test]
     fn vote_record_round_trips_incarnation_and_history() {
         let vote = Vote::new(3, 1 << 32);
-        let plain = encode_record(&vote, 0, None);
-        assert_eq!(
-            plain.as_ref(),
-            rmp_serde::to_vec(&vote).unwrap(),
-            "incarnation 0 should use the version 1 encoding"
-        );
-        assert_eq!(decode_record(&plain).unwrap(), (vote, 0, None));
-        assert_eq!(decode_record(&encode_record(&vote, 7, None)).unwrap(), (vote, 7, None));
         let history = AppliedHistory::from_entries(&[(3, "a")]);
-        let full = encode_record(&vote, 0, Some(&history));
-        assert_eq!(decode_record(&full).unwrap(), (vote, 0, Some(history)));
+        let record = encode_record(&vote, 7, &history);
+        assert_eq!(decode_record(&record).unwrap(), (vote, 7, history));
         assert!(decode_record(&[0xC1]).is_err());
     }
 }

@@ -38,7 +38,7 @@ pub(crate) use self::{
     network::GroupNetworkFactory,
     replica_integrity::ReplicaIntegrity,
     replica_state::{GroupKind, Proposer, ReplicaState},
-    rollback_gate::{ReplicaGate, RollbackGate, supports_progress_counters},
+    rollback_gate::{ReplicaGate, RollbackGate},
     rpc::{RpcKind, decode_header, peek_vote},
     runtime::{HEARTBEAT_LEAD_TIME, MIN_HEARTBEAT_INTERVAL, seed_thread_rng},
     split_entry::{SplitHook, encode_split},

@@ -143,7 +143,7 @@ impl GroupClient {
         if self.factory.disk_stalled.load(Ordering::SeqCst) {
             return Err(Unreachable::from_string("the local disk is stalled").into());
         }
-        if !self.factory.gate.allows(self.factory.network.as_ref(), self.target) {
+        if !self.factory.gate.allows(self.target) {
             let reason = "the peer has not yet checked this node for a disk rollback";
             return Err(Unreachable::from_string(reason).into());
         }

@@ -609,14 +609,13 @@ impl ReplicaState {
     }
 
     /// Returns the number of the current period on the shard's clock, where each period lasts
-    /// `DIGEST_PERIOD_MS`. Returns `None` if the comparison of data between replicas is disabled.
+    /// `DIGEST_PERIOD_MS`.
     ///
     /// The number changes at the same log entry on all replicas. Each replica writes a checkpoint
     /// at that entry, so the replicas can compare the hashes of their checkpoints.
-    pub(super) fn digest_period(&self) -> Option<u64> {
+    pub(super) fn digest_period(&self) -> u64 {
         let offset_ms = u64::from(self.group.0) * DIGEST_STAGGER_MS;
-        let period = self.time_ms().saturating_add(offset_ms) / DIGEST_PERIOD_MS;
-        self.log.saves_history().then_some(period)
+        self.time_ms().saturating_add(offset_ms) / DIGEST_PERIOD_MS
     }
 
     /// Starts writing a checkpoint of the state at exactly the last applied log index. Returns as

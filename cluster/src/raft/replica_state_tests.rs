@@ -60,7 +60,6 @@ async fn replica_with_kind(kind: GroupKind, index: u64) -> Replica {
     let store = GroupState::open(Arc::new(store), GROUP).unwrap();
     let snapshots = Arc::new(MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap());
     let log = GroupLog::new(log as Arc<dyn LogStore>, GROUP, 0);
-    let log = log.with_history_flag(&Arc::new(true.into()));
     let write_stall = Arc::new(WriteStall::new(MAX_UNFLUSHED_BYTES));
     let state = ReplicaState::open(
         kind,

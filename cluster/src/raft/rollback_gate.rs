@@ -7,10 +7,10 @@ use std::{
 };
 
 use heliograph_storage::GroupId;
-use heliograph_transport::{Network, NodeId};
+use heliograph_transport::NodeId;
 use parking_lot::RwLock;
 
-use crate::metadata::{features::Feature, group_ids::LOCAL_COUNTER_GROUP};
+use crate::metadata::group_ids::LOCAL_COUNTER_GROUP;
 
 /// Records which peers have checked this node for a disk rollback, and which local replicas were
 /// rolled back. This decides which Raft RPCs are allowed.
@@ -47,21 +47,13 @@ pub(crate) struct ReplicaGate {
 impl ReplicaGate {
     /// Returns `true` if the disk rollback checks allow this replica to exchange Raft RPCs with
     /// `peer`.
-    pub(crate) fn allows(&self, network: &dyn Network, peer: NodeId) -> bool {
+    pub(crate) fn allows(&self, peer: NodeId) -> bool {
         let is_checked = self.gate.checked_by.read().contains(&peer);
-        (is_checked || supports_progress_counters(network, peer) == Some(false))
-            && !self.is_rolled_back()
+        is_checked && !self.is_rolled_back()
     }
 
     /// Returns `true` if this replica's data was found to be rolled back to an older disk state.
     pub(crate) fn is_rolled_back(&self) -> bool {
         self.gate.rolled_back.read().get(&self.group) == Some(&self.incarnation)
     }
-}
-
-/// Returns whether the release that `peer` runs has progress counters, or `None` if the peer is
-/// not connected.
-pub(crate) fn supports_progress_counters(network: &dyn Network, peer: NodeId) -> Option<bool> {
-    let features = network.peer_info(peer)?.capabilities.features;
-    Some(features & Feature::RollbackDetection.bit() != 0)
 }

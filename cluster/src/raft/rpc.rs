@@ -1,10 +1,7 @@
 //! Wire format of Raft RPCs between nodes.
 //!
 //! A request is the service tag, a header, and the body as positional MessagePack. The header
-//! identifies the target replica in one of two forms:
-//!
-//! - Version 1, for incarnation 0: the kind byte and the group (big-endian `u32`).
-//! - Version 2: [`HEADER_V2_TAG`], the kind byte, the group and the incarnation (big-endian `u32`).
+//! consists of the kind byte, and the target replica's group and incarnation (big-endian `u32`).
 //!
 //! A response is plain MessagePack.
 
@@ -15,10 +12,6 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::types::{TypeConfig, Vote};
 use crate::rpc::service_tag;
 
-/// First byte of a version 2 Raft RPC header. Version 2 adds the incarnation (generation number) of
-/// the target replica. The value differs from every `RpcKind` code, because a version 1 header
-/// starts with such a code.
-const HEADER_V2_TAG: u8 = 0x82;
 /// Buffer space reserved for the parts of a Raft request other than its entries: the header, the
 /// vote and two log ids. With less space, encoding the last field would reallocate and copy the
 /// whole buffer.
@@ -121,14 +114,9 @@ pub(crate) fn encode_request(
     size_hint: usize,
 ) -> Bytes {
     let mut buffer = service_tag::buffer(service_tag::RAFT, FRAMING_BYTES + size_hint);
-    if target.incarnation > 0 {
-        buffer.put_u8(HEADER_V2_TAG);
-    }
     buffer.put_u8(kind.code());
     buffer.put_u32(target.group.0);
-    if target.incarnation > 0 {
-        buffer.put_u32(target.incarnation);
-    }
+    buffer.put_u32(target.incarnation);
     rmp_serde::encode::write(&mut buffer, request)
         .expect("serializing plain data to memory cannot fail");
     buffer.into()
@@ -137,13 +125,9 @@ pub(crate) fn encode_request(
 /// Decodes the header of a request whose service tag has been removed, and returns it with the
 /// body. Returns `None` for a truncated or unknown header.
 pub(crate) fn decode_header(mut body: Bytes) -> Option<(RpcKind, RpcTarget, Bytes)> {
-    let has_incarnation = body.first() == Some(&HEADER_V2_TAG);
-    if has_incarnation {
-        body.advance(1);
-    }
     let kind = RpcKind::from_code(body.try_get_u8().ok()?)?;
     let group = GroupId(body.try_get_u32().ok()?);
-    let incarnation = if has_incarnation { body.try_get_u32().ok()? } else { 0 };
+    let incarnation = body.try_get_u32().ok()?;
     Some((kind, RpcTarget { group, incarnation }, body))
 }
 
@@ -206,12 +190,7 @@ mod tests {
 
     #[test]
     fn header_encodes_group_and_incarnation() {
-        assert_eq!(
-            round_trip_header(0),
-            [1, 3, 0, 0, 1, 2, 7],
-            "incarnation 0 should use the version 1 header"
-        );
-        assert_eq!(round_trip_header(5), [1, 0x82, 3, 0, 0, 1, 2, 0, 0, 0, 5, 7]);
+        assert_eq!(round_trip_header(5), [1, 3, 0, 0, 1, 2, 0, 0, 0, 5, 7]);
     }
 
     #[test]
@@ -231,8 +210,7 @@ mod tests {
 
     #[test]
     fn truncated_or_unknown_header_is_rejected() {
-        for bytes in
-            [&[][..], &[1], &[1, 0, 0, 0], &[9, 0, 0, 0, 1], &[0x82], &[0x82, 1, 0, 0, 0, 1]]
+        for bytes in [&[][..], &[1], &[1, 0, 0, 0], &[1, 0, 0, 0, 1], &[9, 0, 0, 0, 1, 0, 0, 0, 0]]
         {
             assert!(decode_header(Bytes::copy_from_slice(bytes)).is_none(), "{bytes:?}");
         }

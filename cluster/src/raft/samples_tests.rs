@@ -106,7 +106,7 @@ pub(crate) fn formats() -> Vec<Format> {
     };
     vec![
         format("raft-request", requests(vote, &encode(&applied))),
-        format("raft-answer", responses),
+        format("raft-response", responses),
         format("raft-vote", vec![sample(&vote)]),
         format("raft-applied", vec![sample(&applied)]),
         format("log-payload", payloads().into_iter().map(payload).collect()),

@@ -219,7 +219,7 @@ mod tests {
             device: DeviceId::new("d").unwrap(),
             mailbox: MailboxKey([0; 16]),
             hash: key.hash(&[1; 32]),
-            sender: None,
+            sender: Default::default(),
         };
         let key = parts(1);
         assert!(key.matches(&record(&key), &[1; 32]));
@@ -232,8 +232,12 @@ mod tests {
     #[test]
     fn key_fetched_before_revocation_is_not_cached() {
         let mailbox = RoutingHasher::new([0; 32]).mailbox(&DeviceId::new("d").unwrap());
-        let record =
-            KeyRecord { device: DeviceId::new("d").unwrap(), mailbox, hash: [0; 32], sender: None };
+        let record = KeyRecord {
+            device: DeviceId::new("d").unwrap(),
+            mailbox,
+            hash: [0; 32],
+            sender: Default::default(),
+        };
         let grant = Grant { node: heliograph_transport::NodeId(1), lease: 1, term: 1 };
         let shard_grant = (ShardId(0), grant);
         let cache = KeyCache::default();

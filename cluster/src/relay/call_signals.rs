@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use heliograph_cluster_api::{EphemeralFrame, EphemeralOutcome, Feature, RelayError, SignalKind};
+use heliograph_cluster_api::{EphemeralFrame, EphemeralOutcome, RelayError, SignalKind};
 use heliograph_tasks::Supervisor;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -98,10 +98,8 @@ impl CallSignals {
 
 /// Sends a [`RelayRequest::ConfirmCall`] to the leader of the called device's shard.
 pub(crate) async fn confirm_call(router: &ShardRouter, mailbox: MailboxKey, caller: Option<u64>) {
-    if router.has_feature(Feature::MosaRevision2) {
-        let request = RelayRequest::ConfirmCall { mailbox, caller };
-        let deadline = Instant::now() + CONFIRM_TIMEOUT;
-        // If the request fails, the device only gets a needless push notification.
-        let _ = router.call(&mailbox, RequestClass::Normal, &request, deadline).await;
-    }
+    let request = RelayRequest::ConfirmCall { mailbox, caller };
+    let deadline = Instant::now() + CONFIRM_TIMEOUT;
+    // If the request fails, the device only gets a needless push notification.
+    let _ = router.call(&mailbox, RequestClass::Normal, &request, deadline).await;
 }

@@ -152,9 +152,6 @@ impl EphemeralRouter {
     ) -> Result<RecipientLocation, RelayError> {
         let request = RelayRequest::LocateFor { mailbox, sender };
         match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
-            RelayResponse::Nodes(nodes) => {
-                Ok(RecipientLocation { nodes, is_presence_visible: true })
-            }
             RelayResponse::Located { nodes, is_presence_visible } => {
                 Ok(RecipientLocation { nodes, is_presence_visible })
             }

@@ -85,12 +85,6 @@ pub(crate) enum RelayRequest {
         /// Id of the revoked API key, or `None` for all of the device's keys.
         key_id: Option<u64>,
     },
-    /// Finds the nodes that hold a device's connections. The response is [`RelayResponse::Nodes`].
-    /// Only release 0.2.0 sends this request, in the first second of a new cluster.
-    Locate {
-        /// Key of the device's mailbox.
-        mailbox: MailboxKey,
-    },
     /// Subscribes the requesting node's connections to their mailboxes. The response is
     /// [`RelayResponse::Subscribed`].
     Subscribe {
@@ -168,7 +162,6 @@ pub(crate) enum RelayRequest {
     Contacts(UpdateContacts),
     /// Sent by a leader to make a node remove a device's API keys from its cache, so that the node
     /// fetches them again. The response is [`RelayResponse::Revoked`].
-    #[serde(rename = "RereadKeys")]
     RefreshKeys {
         /// Key of the device's mailbox.
         mailbox: MailboxKey,
@@ -183,7 +176,6 @@ pub(crate) enum RelayRequest {
     },
     /// Queries a message's status and optionally cancels the message. The response is
     /// [`RelayResponse::MessageStatus`].
-    #[serde(rename = "Fate")]
     MessageStatus(Box<MessageStatusRequest>),
     /// Bans or unbans a device. The response is [`RelayResponse::Revoked`], sent once no node
     /// accepts a banned device's API keys.
@@ -192,7 +184,6 @@ pub(crate) enum RelayRequest {
     /// [`RelayResponse::Done`].
     Rotate(Box<RotateKey>),
     /// Deletes a batch of a sender's pending messages. The response is [`RelayResponse::Purged`].
-    #[serde(rename = "DropFrom")]
     PurgeSender {
         /// The shard from which the sender's pending messages are deleted.
         shard: ShardId,
@@ -232,11 +223,9 @@ pub(crate) enum RelayRequest {
     /// Checks whether a recipient's quota has room for data that is stored outside the mailbox,
     /// such as a file. If it has, the response is [`RelayResponse::QuotaAvailable`]. Otherwise the
     /// response is [`RelayResponse::Done`] with the reason for the rejection.
-    #[serde(rename = "Deposit")]
     CheckQuota(Box<QuotaQuery>),
     /// Reads the number and total size of each given sender's pending messages in a shard. The
     /// response is [`RelayResponse::SenderUsage`].
-    #[serde(rename = "Stored")]
     SenderUsage {
         /// The shard whose usage is read.
         shard: ShardId,
@@ -246,7 +235,7 @@ pub(crate) enum RelayRequest {
     /// Marks messages as *retained*: they stay in the mailbox for a while but are not pushed again.
     /// A node sends this request after the connection that received the messages has closed.
     ///
-    /// The response is [`RelayResponse::Done`]. Requires the feature `RetainedMessages`.
+    /// The response is [`RelayResponse::Done`].
     Retain {
         /// Key of the device's mailbox.
         mailbox: MailboxKey,
@@ -255,10 +244,10 @@ pub(crate) enum RelayRequest {
         items: Vec<MessagePosition>,
     },
     /// Forwards a signaling frame of a call, and holds it if the recipient may be asleep. The
-    /// response is [`RelayResponse::Signaled`]. Requires the feature `MosaRevision2`.
+    /// response is [`RelayResponse::Signaled`].
     Signal(Box<CallSignal>),
     /// Reports that a device has received a call offer, so that it needs no push notification. The
-    /// response is [`RelayResponse::CallConfirmed`]. Requires the feature `MosaRevision2`.
+    /// response is [`RelayResponse::CallConfirmed`].
     ConfirmCall {
         /// Key of the called device's mailbox.
         mailbox: MailboxKey,
@@ -365,9 +354,7 @@ pub(crate) struct UpdateEntry {
     /// Messages that the device acknowledged.
     pub(crate) acked: Vec<MessagePosition>,
     /// Messages that the client confirmed only with an automatic WebSocket Pong. The shard keeps
-    /// them for a while but does not push them again. Empty unless the feature `RetainedMessages`
-    /// is enabled.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    /// them for a while but does not push them again.
     pub(crate) retained: Vec<MessagePosition>,
 }
 
@@ -379,11 +366,9 @@ pub(crate) enum SubscribeResult {
     /// The connection's API key is unknown or revoked.
     Revoked,
     /// The leader cannot accept the subscription now, for example because it is at capacity.
-    #[serde(rename = "Refused")]
     Rejected,
     /// The connection is subscribed. Its device accepts messages only from devices to which it has
     /// sent a message, so the node must record each recipient as a contact.
-    #[serde(rename = "SubscribedNoting")]
     SubscribedAutoApproving,
 }
 
@@ -396,7 +381,6 @@ pub(crate) enum LeaderError {
         leader: Option<(NodeId, u64)>,
     },
     /// The leader cannot serve requests at the moment. The request was not applied.
-    #[serde(rename = "NotActing")]
     NotReady,
     /// The leader's queues are full. The request was not applied.
     Overloaded,
@@ -431,8 +415,6 @@ pub(crate) enum RelayResponse {
     /// The API keys are revoked. If a shard's leader sends this response, no node accepts the keys
     /// any more. If a node that cached the keys sends it, that node no longer accepts them.
     Revoked,
-    /// The nodes to which the device is connected.
-    Nodes(Vec<NodeId>),
     /// The response to [`RelayRequest::Subscribe`].
     Subscribed {
         /// Id of the lease that covers the subscriptions.
@@ -469,11 +451,9 @@ pub(crate) enum RelayResponse {
         is_presence_visible: bool,
     },
     /// The response to [`RelayRequest::MessageStatus`]. Holds `None` if the message is unknown.
-    #[serde(rename = "Fate")]
     MessageStatus(Option<MessageStatus>),
     /// The response to [`RelayRequest::PurgeSender`]. Contains the number of deleted messages, and
     /// the hash slot at which the next request must continue (`None` if the shard is finished).
-    #[serde(rename = "Dropped")]
     Purged(u32, Option<Slot>),
     /// The response to [`RelayRequest::Devices`].
     Devices {
@@ -489,10 +469,8 @@ pub(crate) enum RelayResponse {
     Links(Vec<LinkRow>),
     /// The response to [`RelayRequest::CheckQuota`]: the longest allowed retention time in
     /// milliseconds.
-    #[serde(rename = "MayKeep")]
     QuotaAvailable(u64),
     /// The response to [`RelayRequest::SenderUsage`], with one total for each sender.
-    #[serde(rename = "Stored")]
     SenderUsage(Vec<UsageTotals>),
     /// The response to [`RelayRequest::Signal`].
     Signaled(SignalResult),
@@ -519,10 +497,8 @@ pub(crate) struct KeyRecord {
     /// Keyed BLAKE3 hash of the API key.
     #[serde(with = "serde_bytes")]
     pub(crate) hash: [u8; 32],
-    /// The device's attributes that affect the messages it sends. Release 0.2.0 omits them in the
-    /// first second of a new cluster.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) sender: Option<SenderRecord>,
+    /// The device's attributes that affect the messages it sends.
+    pub(crate) sender: SenderRecord,
 }
 
 /// A device's attributes that affect how its outgoing messages are handled. Part of a
@@ -549,13 +525,11 @@ pub(crate) enum RelayNotice {
     Deliver(Deliver),
     /// The shard's leader has ended these mailbox subscriptions. The affected sessions must
     /// subscribe again.
-    #[serde(rename = "Gone")]
     Unsubscribed {
         /// Session id and generation of each ended subscription.
         subscriptions: Vec<(u64, u32)>,
     },
     /// The connection must close because its device has too many connections.
-    #[serde(rename = "Dropped")]
     Evicted {
         /// The connection's session id, which is unique on its node.
         session_id: u64,
@@ -564,7 +538,6 @@ pub(crate) enum RelayNotice {
     },
     /// A frame of live data for a device's connections, such as call audio. The frame is never
     /// stored.
-    #[serde(rename = "Live")]
     Ephemeral {
         /// Key of the device's mailbox.
         mailbox: MailboxKey,
@@ -573,7 +546,6 @@ pub(crate) enum RelayNotice {
     },
     /// Sent in reply to [`RelayNotice::Ephemeral`] if the device has no connection on the receiving
     /// node.
-    #[serde(rename = "LiveGone")]
     RecipientOffline {
         /// Key of the device's mailbox.
         mailbox: MailboxKey,
@@ -586,9 +558,8 @@ pub(crate) enum RelayNotice {
     },
     /// A shard leader's report to all other nodes, listing the senders that use the most storage in
     /// its shard.
-    #[serde(rename = "Sums")]
     SenderUsage(ShardUsageReport),
-    /// A call's signaling frame for one connection. Requires the feature `MosaRevision2`.
+    /// A call's signaling frame for one connection.
     Signal {
         /// The connection's session id, which is unique on its node.
         session_id: u64,
@@ -627,7 +598,6 @@ pub(crate) fn encode_outgoing(message: &impl Serialize, content_bytes: usize) ->
 }
 
 /// The shard to which the sender addressed a request, and the version of the sender's shard map.
-/// Requests carry a route once `Feature::ShardSplits` is enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
     pub(crate) shard: ShardId,
@@ -759,7 +729,7 @@ pub(crate) mod tests {
             content: Bytes::from_static(&[0xc0, 0x01]),
             order: SendOrder::new(9, Some((1 << 100, 8))),
             blob: None,
-            origin: MessageOrigin::Unspecified,
+            origin: MessageOrigin::Entity,
             receipt: None,
         }
     }
@@ -772,7 +742,7 @@ pub(crate) mod tests {
             signed: true,
             key_id: 2,
             key_hash: [3; 32],
-            policy: RegistrationRules::Legacy,
+            policy: RegistrationRules::FirstUse,
             clears_contacts: false,
         }
     }
@@ -786,8 +756,7 @@ pub(crate) mod tests {
         let (to, from, body) = (entity(), entity().id, Bytes::from_static(b"body"));
         let indexing = index::IndexUpdate {
             keys: vec![("key".into(), true)],
-            feed_payload: Some("news".into()),
-            extra_feed_payloads: Vec::new(),
+            feed_payloads: vec!["news".into()],
         };
         EntityCommand::Change(EntityChange {
             entity: entity(),
@@ -840,7 +809,6 @@ pub(crate) mod tests {
             RelayRequest::Register(register),
             RelayRequest::Authenticate { boot_id: 1, slot: Slot(2), key_id: 3 },
             RelayRequest::Revoke { mailbox: mailbox(), key_id: Some(1) },
-            RelayRequest::Locate { mailbox: mailbox() },
             RelayRequest::Subscribe { boot_id: 1, shard: ShardId(2), entries: vec![subscribe] },
             RelayRequest::Update { shard: ShardId(1), entries: vec![update], closed: vec![2] },
             RelayRequest::Renew { lease: 1, shards: vec![(ShardId(2), 3)], received: vec![(4, 5)] },
@@ -867,15 +835,14 @@ pub(crate) mod tests {
                 device: DeviceId::new("d").unwrap(),
                 public_key: [1; 32],
                 requested_ms: 2,
-                clears_contacts: false,
             }),
         ];
-        requests.extend(sender_feature_requests());
+        requests.extend(device_requests());
         requests
     }
 
     /// Returns samples of the request types for contacts, message status and device administration.
-    fn sender_feature_requests() -> Vec<RelayRequest> {
+    fn device_requests() -> Vec<RelayRequest> {
         vec![
             RelayRequest::Enqueue(Enqueue { origin: MessageOrigin::NewDevice, ..enqueue() }),
             RelayRequest::Enqueue(Enqueue {
@@ -935,9 +902,8 @@ pub(crate) mod tests {
 
     pub(crate) fn responses() -> Vec<RelayResponse> {
         let device = DeviceId::new("d").unwrap();
-        let key = KeyRecord { device, mailbox: mailbox(), hash: [1; 32], sender: None };
-        let sender = Some(SenderRecord { registered_ms: 1, auto_approves_contacts: true });
-        let key_with_sender = KeyRecord { sender, ..key.clone() };
+        let sender = SenderRecord { registered_ms: 1, auto_approves_contacts: true };
+        let key = KeyRecord { device, mailbox: mailbox(), hash: [1; 32], sender };
         let info = DeviceInfo {
             device: DeviceId::new("d").unwrap(),
             pseudonym: "p".to_owned(),
@@ -960,7 +926,6 @@ pub(crate) mod tests {
             RelayResponse::Messages(vec![message()]),
             RelayResponse::Key { lease: Some(1), term: 2, key: Some(key) },
             RelayResponse::Revoked,
-            RelayResponse::Nodes(vec![NodeId(1)]),
             RelayResponse::Subscribed {
                 lease: 1,
                 term: 2,
@@ -980,7 +945,6 @@ pub(crate) mod tests {
                 CommitOutcome::Duplicate(None),
             ))),
             RelayResponse::Changed(EntityChanges { last_seq: 1, entities: vec![entity()] }),
-            RelayResponse::Key { lease: Some(1), term: 2, key: Some(key_with_sender) },
             RelayResponse::Located { nodes: vec![NodeId(1)], is_presence_visible: true },
             RelayResponse::MessageStatus(Some(MessageStatus::Delivered)),
             RelayResponse::Done(Outcome::SenderNotAccepted),
@@ -1053,7 +1017,7 @@ pub(crate) mod tests {
     #[test]
     fn unknown_version_and_truncated_input_fail_to_decode() {
         let mut bytes =
-            encode_outgoing(&RelayRequest::Locate { mailbox: mailbox() }, 0)[1..].to_vec();
+            encode_outgoing(&RelayRequest::Links { mailbox: mailbox() }, 0)[1..].to_vec();
         assert_eq!(decode::<RelayRequest>(&[]), None);
         for end in 1..bytes.len() {
             assert_eq!(decode::<RelayRequest>(&bytes[..end]), None);

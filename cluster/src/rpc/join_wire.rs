@@ -93,7 +93,6 @@ pub(crate) enum WaitReason {
     NoLeader,
     NotWanted,
     TokenRequired,
-    UpgradeUnfinished,
     OlderRelease,
     BadAddress,
     DiskLost,
@@ -109,7 +108,6 @@ pub(crate) enum WaitReason {
 
 impl WaitReason {
     /// Returns the reason and the remedy, for the node's readiness check and log.
-    #[expect(clippy::too_many_lines, reason = "one message for each variant")]
     pub(crate) fn describe(self) -> &'static str {
         match self {
             Self::NoSeed => {
@@ -134,10 +132,6 @@ impl WaitReason {
             Self::TokenRequired => {
                 "the node needs the join token that an operator created for it: set \
                  `node.join-token-file` and restart the node"
-            }
-            Self::UpgradeUnfinished => {
-                "the node needs a join token until the upgrade is finished: run `heliograph cluster \
-                 finish-upgrade`, or get a token with `heliograph cluster join` or `replace`"
             }
             Self::OlderRelease => {
                 "the cluster uses features that the node's release lacks: upgrade the node"

@@ -28,7 +28,6 @@ pub(crate) enum NodeRequest {
         token: Option<JoinToken>,
     },
     /// Proposes a metadata command. Sent to the metadata leader.
-    #[serde(rename = "Registry")]
     Propose {
         /// The command, encoded as in the metadata log.
         #[serde(with = "serde_bytes")]
@@ -51,7 +50,6 @@ pub(crate) enum NodeResponse {
     },
     /// The outcome of a [`NodeRequest::Propose`], or the reason for rejecting a
     /// [`NodeRequest::Join`].
-    #[serde(rename = "Registry")]
     Outcome(MetadataOutcome),
     /// Redirects a [`NodeRequest::Join`] to the metadata leader. The address is included because a
     /// joining node may have only the addresses of the initial members.
@@ -75,7 +73,6 @@ pub(crate) enum ProbeResult {
     Formed,
     /// The cluster already exists, and admitted the requesting node earlier. To rejoin, that node
     /// must present the id of its original data directory.
-    #[serde(rename = "AskerAdmitted")]
     CallerAdmitted,
 }
 
@@ -93,8 +90,7 @@ pub(crate) struct Heartbeat {
     pub(crate) info: HeartbeatInfo,
     /// The version of the cluster metadata that the sender has applied.
     ///
-    /// It is 0, and left out of the encoded heartbeat, while the sender has no metadata.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    /// It is 0 while the sender has no metadata.
     pub(crate) metadata_version: u64,
 }
 
@@ -117,19 +113,13 @@ pub(crate) struct HeartbeatInfo {
 pub(crate) enum PeerStatus {
     /// The node is starting or is otherwise not ready for clients.
     #[default]
-    #[serde(rename = "Unready")]
     NotReady,
     /// The node serves clients and may lead groups.
     Ready,
     /// The node is draining. It must not lead, and clients should connect to other nodes.
     Draining,
     /// The node is low on disk space. It serves clients but must not lead.
-    #[serde(rename = "Short")]
     LowSpace,
-}
-
-fn is_zero(version: &u64) -> bool {
-    *version == 0
 }
 
 /// Encodes a message with its service tag and version byte.
@@ -163,15 +153,9 @@ mod tests {
             metadata_version: 0,
         };
         let bytes = encode(&heartbeat);
-        let mut expected = vec![3, 1, 0x94, 0xCD, 3, 0xE8, 0x91, 0x92, 3, 7, 0x91, 2, 0x94, 5, 6];
-        expected.extend_from_slice(b"\xA8Draining\xA1w");
+        let mut expected = vec![3, 1, 0x95, 0xCD, 3, 0xE8, 0x91, 0x92, 3, 7, 0x91, 2, 0x94, 5, 6];
+        expected.extend_from_slice(b"\xA8Draining\xA1w\x00");
         assert_eq!(bytes.as_ref(), expected);
-        let with_version = Heartbeat { metadata_version: 9, ..heartbeat.clone() };
-        let encoded_with_version = encode(&with_version);
-        expected[2] = 0x95;
-        expected.push(9);
-        assert_eq!(encoded_with_version.as_ref(), expected);
-        assert_eq!(decode::<Heartbeat>(&encoded_with_version[1..]), Some(with_version));
         let (tag, body) = service_tag::split(bytes).unwrap();
         assert_eq!(tag, service_tag::NODE);
         assert_eq!(decode::<Heartbeat>(&body), Some(heartbeat));

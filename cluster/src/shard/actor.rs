@@ -419,10 +419,7 @@ impl ShardBackend for RaftShard {
         }
         // On low disk space, reject only commands that add data. Other commands may free space.
         let adds_data = match &command {
-            Command::Enqueue(_)
-            | Command::EnqueueUnregisteredLegacy(_)
-            | Command::EnqueueUnregistered(_)
-            | Command::Register(_) => true,
+            Command::Enqueue(_) | Command::EnqueueUnregistered(_) | Command::Register(_) => true,
             Command::Entities(command) => command.adds_data(),
             _ => false,
         };

@@ -14,7 +14,6 @@ use crate::{
     health::NodeHealth,
     machine::{ClockCommand, ClockReadings, LARGE_JUMP_THRESHOLD_MS, ShardClock},
     membership::Membership,
-    metadata::features::Feature,
     process::Process,
     raft::{RaftGroup, Role},
 };
@@ -35,9 +34,6 @@ pub(crate) struct ShardTime {
 struct TermClock {
     number: u64,
     clock: ShardClock,
-    /// Whether the shard's clock has been read since this node became the active leader in this
-    /// term.
-    is_initialized: bool,
 }
 
 /// The wall clocks of this node and of the peers that recently sent a heartbeat.
@@ -83,11 +79,7 @@ impl ShardTime {
         health: &Arc<NodeHealth>,
         group: Arc<RaftGroup>,
     ) -> Self {
-        let term = Mutex::new(TermClock {
-            number: 0,
-            clock: ShardClock::new(0, 0),
-            is_initialized: false,
-        });
+        let term = Mutex::new(TermClock { number: 0, clock: ShardClock::new(0, 0) });
         Self {
             process: Arc::clone(process),
             membership: Arc::clone(membership),
@@ -122,7 +114,7 @@ impl ShardTime {
                 && clocks.majority_ms().is_some();
             is_confirmed.then_some(ClockCommand { wall_ms, action: Some(ClockAction::Confirm) })
         });
-        (time_ms, command.filter(|_| self.membership.is_feature_enabled(Feature::ClockJumps)))
+        (time_ms, command)
     }
 
     /// Raises or clears the alarm for a jump of the wall clock. The alarm is active while the wall
@@ -139,8 +131,7 @@ impl ShardTime {
         if skew_ms.unsigned_abs() <= LARGE_JUMP_THRESHOLD_MS {
             return self.clear_alarm();
         }
-        let detail =
-            describe_jump(skew_ms, self.membership.is_feature_enabled(Feature::ClockJumps));
+        let detail = describe_jump(skew_ms);
         self.health.alarms.raise(AlarmKind::ClockJump, Some(self.group.id.0), detail);
     }
 
@@ -156,43 +147,20 @@ impl ShardTime {
         let mut term = self.term.lock();
         if term.number != leadership.term {
             let clock = ShardClock::new(applied_ms, monotonic_ms);
-            *term = TermClock { number: leadership.term, clock, is_initialized: false };
+            *term = TermClock { number: leadership.term, clock };
         }
         term.clock.propose(ClockReadings { monotonic_ms, offset_ms, ..clocks.readings() });
         // Advance the leader's clock to at least the timestamp of the last applied entry. This is
         // needed because entries of earlier terms may be applied after the clock for this term was
         // created.
         term.clock.advance_to(applied_ms);
-        if leadership.role == Role::Leader
-            && !std::mem::replace(&mut term.is_initialized, true)
-            && let Some(wall_ms) = clocks.majority_ms()
-            && self.may_have_idled_until(wall_ms)
-        {
-            term.clock.advance_to(wall_ms);
-        }
         term.clock.time_ms()
-    }
-
-    /// Returns `true` if it is safe to advance the shard's clock to `wall_ms` during an upgrade
-    /// from Heliograph 0.2.
-    ///
-    /// A leader that runs 0.2 writes no entries to an idle shard, so the shard's clock can be days
-    /// behind. Such a leader does write an entry whenever data must expire. If no data expires
-    /// before `wall_ms`, idle time explains the difference, and advancing the clock deletes
-    /// nothing.
-    fn may_have_idled_until(&self, wall_ms: u64) -> bool {
-        let is_upgrading = self
-            .membership
-            .topology()
-            .is_some_and(|topology| !topology.has_feature(Feature::ClockJumps));
-        let is_after_gap = |due: Option<u64>| due.is_none_or(|due_ms| due_ms > wall_ms);
-        is_upgrading && self.group.state.next_expiry().is_ok_and(is_after_gap)
     }
 }
 
 /// Returns the text of the alarm for a wall clock jump. The size of the jump is rounded, so that
 /// all shards report the same text.
-fn describe_jump(skew_ms: i64, is_adjustable: bool) -> String {
+fn describe_jump(skew_ms: i64) -> String {
     const HOUR_MS: u64 = 60 * 60 * 1000;
     let size = match (skew_ms.unsigned_abs() + HOUR_MS / 2) / HOUR_MS {
         1 => "1 hour".to_owned(),
@@ -203,10 +171,9 @@ fn describe_jump(skew_ms: i64, is_adjustable: bool) -> String {
         true => ("ahead of", ClockAction::Confirm),
         false => ("behind", ClockAction::Reset),
     };
-    let hint = match (is_adjustable, action) {
-        (false, _) => " That command requires `heliograph cluster finish-upgrade` first.",
-        (true, ClockAction::Confirm) => " The cluster does so by itself after 24 hours.",
-        (true, ClockAction::Reset) => "",
+    let hint = match action {
+        ClockAction::Confirm => " The cluster does so by itself after 24 hours.",
+        ClockAction::Reset => "",
     };
     format!(
         "The wall clock is about {size} {direction} the cluster's date. Data still expires by \

@@ -1,4 +1,4 @@
-//! Checks this crate's stored and wire formats against fixtures written by earlier releases.
+//! Checks this crate's stored and wire formats against the fixtures.
 
 #[path = "../../../fixtures/compat.rs"]
 pub(crate) mod compat;
@@ -18,7 +18,13 @@ use crate::{
         QuotaOverrides, Register, RegistrationRules, ReleaseDevice, RoutedMessage, ShardConfig,
         ShardQuotas, UpdateContacts,
     },
-    metadata::{MetadataCommand, MetadataOutcome, group_placement::Replica, member::MemberState},
+    metadata::{
+        MetadataCommand, MetadataOutcome,
+        group_placement::{Placement, Replica},
+        member::{Member, MemberState},
+        settings::ClusterSettings,
+        topology::Topology,
+    },
     model::{MailboxKey, Priority, ShardId},
     raft::samples_tests,
     relay::wire::{self, tests as relay},
@@ -47,7 +53,7 @@ fn format<T: PartialEq + 'static>(
 }
 
 fn key_commands() -> Vec<Command> {
-    let Register { mailbox, device, clears_contacts, .. } = relay::register();
+    let Register { mailbox, device, .. } = relay::register();
     vec![
         Command::Register(Register { policy: RegistrationRules::WithApiKey, ..relay::register() }),
         Command::UseKey { mailbox, key_id: 2 },
@@ -56,9 +62,8 @@ fn key_commands() -> Vec<Command> {
             device,
             public_key: [1; 32],
             requested_ms: 3,
-            clears_contacts,
         }),
-        Command::EnqueueUnregisteredLegacy(relay::enqueue().into()),
+        Command::EnqueueUnregistered(relay::enqueue().into()),
     ]
 }
 
@@ -144,7 +149,17 @@ fn batches() -> Vec<CommandBatch> {
 fn metadata_commands() -> Vec<MetadataCommand> {
     use MetadataCommand as C;
     let (node, group, token_hash) = (NodeId(4), GroupId(2), Some([9; 32]));
+    let topology = Topology {
+        version: 1,
+        members: vec![Member::initial(node, "node-4:7400".into(), "west".into())],
+        metadata: Placement::initial(&[node]),
+        shards: vec![Placement::initial(&[node])],
+        settings: ClusterSettings::default(),
+        features: 1,
+        extensions: Default::default(),
+    };
     vec![
+        C::Bootstrap(topology.into()),
         C::Invite { node, address: "node-4:7400".into(), zone: "west".into(), token_hash },
         C::Admit { node, incarnation: 1, storage_id: Some([7; 16]), token_hash },
         C::SetTarget { group, target: vec![NodeId(1), node], expected_version: 3 },
@@ -211,13 +226,13 @@ fn formats() -> Vec<Format> {
             CommandBatch::decode(bytes).ok()
         }),
         format(
-            "meta-command",
+            "metadata-command",
             metadata_commands(),
             MetadataCommand::encode,
             MetadataCommand::decode,
         ),
         format(
-            "beat",
+            "heartbeat",
             heartbeats(),
             move |heartbeat| body(node_wire::encode(heartbeat)),
             node_wire::decode,
@@ -233,7 +248,7 @@ fn formats() -> Vec<Format> {
             node_wire::decode,
         ),
         format(
-            "node-answer",
+            "node-response",
             responses,
             move |response| body(node_wire::encode(response)),
             node_wire::decode,
@@ -244,7 +259,7 @@ fn formats() -> Vec<Format> {
             move |request| body(wire::encode_outgoing(request, 0)),
             wire::decode,
         ),
-        format("relay-answer", relay::responses(), wire::encode_response, wire::decode),
+        format("relay-response", relay::responses(), wire::encode_response, wire::decode),
         format(
             "relay-notice",
             relay::notices(),

@@ -42,13 +42,6 @@ impl InMemoryEntities {
         Self { state: Mutex::default(), handlers }
     }
 
-    /// Disables the features in `mask`, as during an unfinished upgrade.
-    #[must_use]
-    pub fn without_features(self, mask: u64) -> Self {
-        self.state.lock().disabled_features = mask;
-        self
-    }
-
     /// Creates an empty backend that takes its time from `clock`, for simulations on a paused Tokio
     /// clock. Its timers fire while [`InMemoryEntities::run_timers`] runs, and a watcher is
     /// notified only of changes to its own entity.
@@ -108,7 +101,6 @@ struct State {
     /// The ids of the blobs that have been attached to a row.
     attached_blobs: BTreeSet<[u8; 16]>,
     keys_generated: u128,
-    disabled_features: u64,
     /// Notifies all watchers when any entity changes. A watcher may therefore be notified even
     /// though its own entity has not changed.
     changes: watch::Sender<()>,
@@ -238,7 +230,7 @@ impl EntityBackend for InMemoryEntities {
     }
 
     fn features(&self) -> u64 {
-        !self.state.lock().disabled_features
+        heliograph_cluster_api::SUPPORTED_FEATURES
     }
 
     fn new_idempotency_key(&self) -> IdempotencyKey {

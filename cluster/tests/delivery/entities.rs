@@ -10,6 +10,7 @@ use heliograph_cluster::machine::{
     Command, EntityAddress, EntityChange, EntityCommand, OutboxEpoch, RoutedMessage,
 };
 use heliograph_cluster_api::{
+    Feature, SUPPORTED_FEATURES,
     admin::{
         AdminCommand, AdminError, ClusterAdmin, DeadLetterAction, IssueKind, PendingIssues,
         UpgradeStatus,
@@ -322,9 +323,8 @@ fn sim_watch_fires_on_each_change_and_on_failover() {
     });
 }
 
-/// A cluster feature flag that exists only in these tests. It allows writing the `limit` field of
-/// `Card`.
-const LIMITS: u64 = 1 << 63;
+/// The feature that allows writing the `limit` field of `Card`.
+const LIMITS: u64 = Feature::Synthetic.bit();
 
 /// A test row in the format of the previous release, without the `limit` field.
 #[derive(Serialize, Deserialize)]
@@ -361,7 +361,9 @@ fn use_new_card(limit: Option<i64>) -> impl Fn(&mut Transaction<'_>) -> Result<i
 #[test]
 fn sim_new_row_field_is_writable_only_after_upgrade_finishes() {
     simulate(1, |seed| async move {
-        let mut cluster = Cluster::start(seed).await;
+        let (checkpoint, faults, features) =
+            (<_>::default(), <_>::default(), SUPPORTED_FEATURES & !LIMITS);
+        let mut cluster = Cluster::start_with_features(seed, checkpoint, &faults, features).await;
         let change =
             async |cluster: &Cluster, node: usize, txn: &dyn Fn(&mut Transaction<'_>) -> _| {
                 let entities = cluster.node(node).entities();

@@ -4,18 +4,14 @@
 
 use std::time::Duration;
 
-use heliograph_cluster::{CheckpointConfig, SUPPORTED_FEATURES};
 use heliograph_cluster_api::{
-    Feature, MessageRef, MessageStatus, RevokeScope, Setting,
-    admin::{AdminCommand, AdminError},
-    model::MessageId,
+    MessageRef, MessageStatus, RevokeScope, Setting, admin::AdminCommand, model::MessageId,
 };
 use tokio::time::sleep;
 
 use crate::{
     simulate,
     support::{
-        bulk_faults::BulkLaneFaults,
         cluster::{Cluster, NODES, deadline},
         device::{Connection, Device, WINDOW, by_id, ids},
     },
@@ -130,50 +126,6 @@ fn sim_pong_just_before_close_retains_for_configured_time() {
         assert_eq!(fetch_ids(&cluster, 0, &bob).await, ["m1", "m2"]);
         sleep(Duration::from_secs(20)).await;
         assert_eq!(fetch_ids(&cluster, 0, &bob).await, [""; 0]);
-    });
-}
-
-#[test]
-fn sim_early_pong_loses_nothing_before_upgrade_finishes() {
-    simulate(4, async |seed| {
-        let old = SUPPORTED_FEATURES & !Feature::RetainedMessages.bit();
-        let checkpoint = CheckpointConfig::default();
-        let mut cluster =
-            Cluster::start_with_features(seed, checkpoint, &BulkLaneFaults::default(), old).await;
-        sleep(SETTLE_TIME).await;
-        for index in 0..NODES {
-            cluster.stop(index).await;
-            cluster.features[index] = SUPPORTED_FEATURES;
-            cluster.start_node(index).await;
-            cluster.wait_until_ready().await;
-        }
-        let admin = cluster.node(0).admin();
-        assert_eq!(
-            admin.execute(set_retention(60), deadline()).await,
-            Err(AdminError::SettingUnsupported)
-        );
-
-        let (_, bob, first) = connect_with_backlog(&cluster, 1).await;
-        send_pong(&first);
-        drop(first);
-        sleep(SETTLE_TIME).await;
-        let mut second = bob.connect(&cluster, 2, WINDOW).await;
-        second.wait_for_messages(2).await;
-        send_pong(&second);
-        sleep(SETTLE_TIME).await;
-        assert_eq!(
-            count_pushed(&cluster, 0, &bob).await,
-            2,
-            "the messages should still be pending"
-        );
-
-        // Bob confirmed his messages with a WebSocket Pong before the cluster upgrade was finished.
-        // After the upgrade, the relay must stop pushing those messages, although Bob sends no
-        // further Pong.
-        admin.execute(AdminCommand::FinishUpgrade, deadline()).await.unwrap();
-        sleep(SETTLE_TIME).await;
-        assert_eq!(count_pushed(&cluster, 0, &bob).await, 0);
-        assert_eq!(fetch_ids(&cluster, 0, &bob).await, ["m1", "m2"]);
     });
 }
 

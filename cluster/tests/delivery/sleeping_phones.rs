@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use heliograph_cluster::{CheckpointConfig, SUPPORTED_FEATURES};
 use heliograph_cluster_api::{
-    CALL_OFFER_TTL, ContactChange, ContactState, EphemeralFrame, EphemeralOutcome, Feature, Push,
+    CALL_OFFER_TTL, ContactChange, ContactState, EphemeralFrame, EphemeralOutcome, Push,
     SignalKind::{self, HangUp, Offer, Other},
     WakeReason, WakeUp,
 };
@@ -14,7 +13,6 @@ use tokio::time::sleep;
 use crate::{
     simulate,
     support::{
-        bulk_faults::BulkLaneFaults,
         cluster::{Cluster, NODES, deadline},
         device::{Connection, Device, WINDOW, by_id},
         wake_ups::{WakeUps, register_phone},
@@ -275,20 +273,5 @@ fn sim_stranger_cannot_wake_phone_with_a_call() {
         assert_eq!(offer().await, EphemeralOutcome::Forwarded);
         world.expect_no_wake_up().await;
         assert_eq!(signals(&mut suspended), ["offer"]);
-    });
-}
-
-#[test]
-fn sim_offer_is_only_forwarded_while_feature_is_disabled() {
-    simulate(9, async |seed| {
-        let features = SUPPORTED_FEATURES & !Feature::MosaRevision2.bit();
-        let (checkpoint, faults) = (CheckpointConfig::default(), BulkLaneFaults::default());
-        let cluster = Cluster::start_with_features(seed, checkpoint, &faults, features).await;
-        let world = World::on(cluster).await;
-        assert_eq!(world.call(Offer, "missed").await, EphemeralOutcome::Unavailable);
-        let mut connection = world.connect(1).await;
-        assert_eq!(world.call(Offer, "offer").await, EphemeralOutcome::Forwarded);
-        world.expect_no_wake_up().await;
-        assert_eq!(signals(&mut connection), ["offer"]);
     });
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use heliograph_cluster::CheckpointConfig;
 use heliograph_cluster_api::{
-    CloseReason, Feature, NewMessage, RelayError, RevokeScope,
-    admin::{AdminCommand, AdminError, BlobChunkRef},
+    CloseReason, NewMessage, RelayError, RevokeScope,
+    admin::{AdminCommand, BlobChunkRef},
     model::Priority,
 };
 use heliograph_testkit::eventually;
@@ -157,18 +157,6 @@ fn split_is_canceled_while_a_replica_is_unreachable() {
         sleep(Duration::from_secs(5)).await;
         let topology = node.topology().unwrap();
         assert_eq!((topology.shard_count(), topology.splitting()), (4, None));
-    });
-}
-
-#[test]
-fn split_is_rejected_until_the_upgrade_is_finished() {
-    simulate(1, |seed| async move {
-        let features = heliograph_cluster::SUPPORTED_FEATURES & !Feature::ShardSplits.bit();
-        let (checkpoint, faults) = (CheckpointConfig::default(), BulkLaneFaults::default());
-        let cluster = Cluster::start_with_features(seed, checkpoint, &faults, features).await;
-        let admin = cluster.node(0).admin();
-        let result = admin.execute(AdminCommand::Split { shard: 0 }, deadline()).await;
-        assert!(matches!(result, Err(AdminError::CannotSplit(why)) if why.contains("upgrade")));
     });
 }
 

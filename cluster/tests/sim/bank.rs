@@ -70,9 +70,7 @@ pub(crate) type SharedTransferStats = Rc<RefCell<TransferStats>>;
 pub(crate) struct Balance {
     amount: u64,
     /// The number of money transfers that this account has sent.
-    #[serde(rename = "given")]
     sent: u64,
-    #[serde(rename = "taken")]
     received: u64,
 }
 impl Row for Balance {}
@@ -83,10 +81,8 @@ const INITIAL_BALANCE: Balance = Balance { amount: OPENING_BALANCE, sent: 0, rec
 /// transfer.
 #[derive(Debug, Serialize, Deserialize)]
 enum AccountMessage {
-    #[serde(rename = "Gift")]
     Credit(u64),
     /// Tells the account to delete its record of the money transfer with this id.
-    #[serde(rename = "Forget")]
     ExpireRecord([u8; 16]),
 }
 impl Row for AccountMessage {}

@@ -1,6 +1,6 @@
 //! Tests in which all wall clocks jump at once, as they do when a shared time server is wrong.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use heliograph_cluster::model::ShardId;
 use heliograph_cluster_api::{
@@ -194,24 +194,5 @@ fn sim_idle_shards_record_their_time() {
         for shard in world.running_node(0).shards().all() {
             assert!(world.wall_ms().abs_diff(shard.time_ms()) < 60_000, "{shard:?}");
         }
-    });
-}
-
-#[test]
-fn sim_clock_jump_deletes_nothing_before_all_nodes_are_upgraded() {
-    simulate(4, |seed| async move {
-        let world =
-            wait_for_first_entries(World::start_with_old_nodes(seed, BTreeSet::from([0])).await)
-                .await;
-        send(&world, "before", HOUR).await;
-        world.set_clocks(YEAR_MS);
-        world.wait_for_clock_alarms(true).await;
-        assert_eq!(
-            adjust_clock(&world, ClockAction::Confirm).await,
-            Err(AdminError::UpgradeUnfinished)
-        );
-        assert_eq!(pending_messages(&world).await.0, ["before"]);
-        let shard = world.running_node(0).shards().get(ShardId(0)).unwrap();
-        assert_eq!(shard.calendar(), Default::default(), "release 0.2 cannot read clock commands");
     });
 }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use heliograph_cluster::MemberState;
-use heliograph_cluster_api::admin::{AdminError, DesiredState};
+use heliograph_cluster_api::admin::DesiredState;
 use heliograph_testkit::{eventually, secs};
 use tokio::time::{Instant, sleep};
 
@@ -191,18 +191,6 @@ fn sim_replicas_spread_over_zones_that_are_introduced_later() {
             let zones = shard.voters.iter().map(|voter| &topology.member(voter.node).unwrap().zone);
             assert_eq!(BTreeSet::from_iter(zones).len(), 3, "{shard:?}");
         }
-    });
-}
-
-#[test]
-fn sim_only_unchanged_state_is_accepted_during_upgrade() {
-    simulate(0, |seed| async move {
-        let world = World::start_with_old_nodes(seed, BTreeSet::from([2])).await;
-        let report = world.try_apply(0, &state(3, 1..=3)).await.unwrap();
-        assert!(report.changes.is_empty() && !report.stored, "{report:?}");
-        let error = world.try_apply(0, &state(3, 1..=4)).await.unwrap_err();
-        assert_eq!(error, AdminError::ApplyBeforeUpgrade("nodes".into()));
-        assert_eq!(world.status(0).await.desired, None);
     });
 }
 

@@ -221,16 +221,3 @@ fn sim_node_joins_only_while_wanted_and_erases_old_data_to_rejoin() {
         assert_eq!(timeout(secs(1), request).await, Ok(Err(RelayError::Unavailable)));
     });
 }
-
-#[test]
-fn sim_lost_disk_is_not_replaced_before_the_upgrade_is_finished() {
-    run(|seed| async move {
-        let mut world = World::start_with_old_nodes(seed, [2].into()).await;
-        world.configure = use_only_seeds;
-        world.lose_disks(&[1]).await;
-        world.wait_for_reason(1, "finish-upgrade").await;
-        world.replace_node(1).await;
-        world.lose_disks(&[1]).await;
-        world.wait_until_ready().await;
-    });
-}

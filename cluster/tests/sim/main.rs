@@ -28,7 +28,7 @@ use std::{
 };
 
 use heliograph_cluster::{NodeFailure, SUPPORTED_FEATURES};
-use heliograph_cluster_api::{BASELINE_FEATURES, admin::AdminCommand};
+use heliograph_cluster_api::{Feature, admin::AdminCommand};
 use seeds::seeds_or;
 use tracing_subscriber::{
     Layer as _, filter::Targets, layer::SubscriberExt as _, util::SubscriberInitExt as _,
@@ -284,7 +284,7 @@ fn sim_mixed_release_cluster_activates_features_after_finished_upgrade() {
             world.check().await;
             assert_eq!(
                 world.features(),
-                [BASELINE_FEATURES; 3],
+                [SUPPORTED_FEATURES & !Feature::Synthetic.bit(); 3],
                 "seed {seed}: new features should stay disabled while a node runs the older release"
             );
             world.crash(older);
@@ -301,7 +301,7 @@ fn sim_mixed_release_cluster_activates_features_after_finished_upgrade() {
             world.set_release(older, Release::Previous);
             world.start_node(older).await;
             let failure = world.wait_for_failure(older).await;
-            let missing = SUPPORTED_FEATURES & !BASELINE_FEATURES;
+            let missing = Feature::Synthetic.bit();
             assert_eq!(failure, NodeFailure::FeaturesMissing { missing });
         });
     });

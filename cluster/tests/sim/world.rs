@@ -29,7 +29,7 @@ use heliograph_cluster::{
     model::ShardId,
 };
 use heliograph_cluster_api::{
-    BASELINE_FEATURES, Clock, Entropy, Env, JoinToken, Principal,
+    Clock, Entropy, Env, Feature, JoinToken, Principal,
     entities::{EntityHandler, HandlerRegistry},
 };
 use heliograph_storage::{
@@ -176,8 +176,7 @@ pub(crate) struct World {
     /// The registered device of each mailbox.
     principals: Vec<Principal>,
     boot_count: u64,
-    /// Indexes of the nodes that run the previous software release, which supports only
-    /// `BASELINE_FEATURES`.
+    /// Indexes of the nodes that imitate a previous release, which lacks `Feature::Synthetic`.
     old_release_nodes: BTreeSet<usize>,
     /// The join token issued to each node.
     join_tokens: BTreeMap<usize, JoinToken>,
@@ -348,7 +347,7 @@ impl World {
             keys,
         };
         let is_old = self.old_release_nodes.contains(&index);
-        let features = if is_old { BASELINE_FEATURES } else { SUPPORTED_FEATURES };
+        let features = SUPPORTED_FEATURES & !if is_old { Feature::Synthetic.bit() } else { 0 };
         let announcement = Capabilities::new(self.boot_count, features);
         config.features = announcement.features;
         config.entity_handlers =

@@ -333,7 +333,7 @@ mod tests {
     fn setting_drifts_only_if_explicitly_configured() {
         let implicit = config(ONE_MEMBER, "", &[]);
         let mut topology = bootstrapped_topology(&implicit);
-        topology.settings.runtime.registration = Some(RegistrationPolicy::Invite);
+        topology.settings.runtime.registration = RegistrationPolicy::Invite;
         assert_eq!(drift(&topology, &implicit), []);
 
         let explicit = config(ONE_MEMBER, "registration = \"open\"", &[]);
@@ -347,10 +347,6 @@ mod tests {
 
         let ignoring = format!("{ONE_MEMBER}\nignore-drift = [\"client.registration\"]");
         assert_eq!(drift(&topology, &config(&ignoring, "registration = \"open\"", &[])), []);
-        // Simulate a cluster that has never stored the registration setting. Each node then uses
-        // the value in its own configuration file, so check that no difference is reported.
-        topology.settings.runtime.registration = None;
-        assert_eq!(drift(&topology, &config(ONE_MEMBER, "registration = \"closed\"", &[])), []);
     }
 
     #[test]

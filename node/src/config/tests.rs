@@ -90,7 +90,7 @@ fn minimal_file_uses_documented_defaults() {
     assert_eq!((config.cluster.shards, config.cluster.replicas), (3, 3));
     assert_eq!(config.cluster.replace_after, Duration::from_secs(600));
     assert_eq!(config.client.listen.to_string(), "0.0.0.0:8443");
-    assert_eq!(config.initial_settings().runtime.registration, Some(RegistrationPolicy::Open));
+    assert_eq!(config.initial_settings().runtime.registration, RegistrationPolicy::Open);
     assert_eq!(config.shutdown.timeout, Duration::from_secs(20));
 }
 

@@ -1,4 +1,4 @@
-//! Checks the snapshot format against fixtures from earlier releases. The log and key file tests
+//! Checks the snapshot format against the fixtures. The log and key file tests
 //! use the examples in `docs/reference/` instead.
 
 #[path = "../../../fixtures/compat.rs"]
@@ -62,7 +62,7 @@ fn snapshot_format_matches_release_fixtures() {
             can_read: Box::new(|_, bytes| is_readable(bytes, Keyring::unencrypted())),
         },
         Format {
-            name: "snapshot-sealed",
+            name: "snapshot-encrypted",
             encoded: vec![file(keys())],
             can_read: Box::new(|_, bytes| is_readable(bytes, keys())),
         },

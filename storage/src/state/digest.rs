@@ -130,7 +130,7 @@ mod tests {
             assert_eq!(
                 hash(b"a", value).to_be_bytes(),
                 expected,
-                "the hash should match release 0.2.0"
+                "the hash is stored, so it must not change"
             );
         }
         let sum = hash(b"a", b"1").wrapping_add(hash(b"b", b"2"));

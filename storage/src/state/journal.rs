@@ -13,16 +13,14 @@
 //!
 //! File layout, with big-endian integers:
 //!
-//! - Header: magic `HELIOJNL`, version (`u32`, 3), sequence (`u64`), digest of all group metadata
-//!   rows (24 bytes), row count (`u64`), total row length (`u64`).
+//! - Header: magic `HELIOJNL`, version (`u32`, 4), sequence (`u64`), digest of all group metadata
+//!   rows (24 bytes), digest of the index entries (24 bytes), row count (`u64`), total row length
+//!   (`u64`).
 //! - Each row: operation (`u8`, 1 = put, 0 = delete), key length (`u16`), value length (`u32`),
 //!   key, value.
-//! - CRC-32C (`u32`) of all preceding bytes. Release 0.2.0 neither writes nor reads what follows.
-//! - Trailer: digest of the index entries (24 bytes), and CRC-32C (`u32`) of the header, the rows
-//!   and that digest. Any later bytes are left over from a longer batch.
+//! - CRC-32C (`u32`) of all preceding bytes. Any later bytes are left over from a longer batch.
 //!
 //! The journal needs no encryption key, because its values are already encrypted and checksummed.
-//! A database whose journal has an earlier version is rebuilt.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -41,8 +39,8 @@ use crate::{Error, MAX_VALUE_BYTES, error::io_error};
 pub(super) const JOURNAL_FILE: &str = "checkpoint.journal";
 
 const MAGIC: [u8; 8] = *b"HELIOJNL";
-const VERSION: u32 = 3;
-const HEADER_BYTES: usize = 8 + 4 + 8 + Digest::BYTES + 2 * 8;
+const VERSION: u32 = 4;
+const HEADER_BYTES: usize = 8 + 4 + 8 + 2 * Digest::BYTES + 2 * 8;
 const ROW_HEADER_BYTES: usize = 1 + 2 + 4;
 const CRC_BYTES: usize = 4;
 
@@ -63,9 +61,8 @@ pub(crate) struct JournalEntry {
     pub(super) sequence: u64,
     /// Checksum of the metadata rows of all Raft groups, after this batch is applied.
     pub(super) groups_digest: Digest,
-    /// Checksum of all page entries in sled, after this batch is applied. `None` if the trailer is
-    /// missing or corrupt.
-    pub(super) index_digest: Option<Digest>,
+    /// Checksum of all page entries in sled, after this batch is applied.
+    pub(super) index_digest: Digest,
     /// The sled keys that this batch changes, with their new values. The values are already
     /// encrypted and checksummed, so they can be written to sled unchanged.
     pub(super) changes: Vec<Change>,
@@ -126,7 +123,7 @@ impl Journal {
             }
         }
         crc = crc32c::crc32c_append(crc, &buffer);
-        put_footer(entry, crc, &mut buffer);
+        buffer.put_u32(crc);
         self.file.write_all_at(&buffer, offset)?;
         Ok(offset + buffer.len() as u64)
     }
@@ -143,13 +140,14 @@ pub(super) fn sort_and_dedup(mut batch: Vec<Change>) -> Vec<Change> {
 }
 
 fn put_header(entry: &JournalEntry, out: &mut BytesMut) {
-    let JournalEntry { sequence, groups_digest, changes, .. } = entry;
+    let JournalEntry { sequence, groups_digest, index_digest, changes } = entry;
     let change_bytes =
         |(key, value): &Change| ROW_HEADER_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len);
     out.put_slice(&MAGIC);
     out.put_u32(VERSION);
     out.put_u64(*sequence);
     groups_digest.encode(out);
+    index_digest.encode(out);
     out.put_u64(changes.len() as u64);
     out.put_u64(changes.iter().map(change_bytes).sum::<usize>() as u64);
 }
@@ -161,25 +159,6 @@ fn put_change((key, value): &Change, out: &mut BytesMut) {
     out.put_u32(bytes.len() as u32);
     out.put_slice(key);
     out.put_slice(bytes);
-}
-
-/// Appends `crc`, which is the checksum of the header and the rows, and then the trailer.
-fn put_footer(entry: &JournalEntry, crc: u32, out: &mut BytesMut) {
-    out.put_u32(crc);
-    if let Some(digest) = &entry.index_digest {
-        let start = out.len();
-        digest.encode(out);
-        let trailer_crc = crc32c::crc32c_append(crc, &out[start..]);
-        out.put_u32(trailer_crc);
-    }
-}
-
-/// Decodes the index digest in `trailer`. The trailer's checksum continues `crc`, so a trailer that
-/// is left over from another batch is rejected.
-fn decode_trailer(trailer: &[u8], crc: u32) -> Option<Digest> {
-    let (digest, rest) = trailer.split_first_chunk()?;
-    let stored_crc = u32::from_be_bytes(*rest.first_chunk()?);
-    (crc32c::crc32c_append(crc, digest) == stored_crc).then(|| Digest::decode(digest))
 }
 
 fn read_file(path: &Path) -> io::Result<Bytes> {
@@ -202,21 +181,17 @@ fn decode(mut content: Bytes, path: &Path) -> Result<Option<JournalEntry>, Error
     if crc32c::crc32c(&content[..crc_offset]) != stored_crc {
         return Ok(None);
     }
-    let index_digest = decode_trailer(&content[crc_offset + CRC_BYTES..], stored_crc);
     content.truncate(crc_offset);
     content.advance(MAGIC.len());
     let version = content.get_u32();
-    if version < VERSION {
-        let reason = "the checkpoint journal has an old format version that is no longer supported";
-        return Err(Error::Corruption { path: path.to_path_buf(), offset: 0, reason });
-    }
-    if version > VERSION {
+    if version != VERSION {
         return Err(Error::UnsupportedVersion { path: path.to_path_buf(), version });
     }
     let sequence = content.get_u64();
-    let mut groups_digest = [0; Digest::BYTES];
-    content.copy_to_slice(&mut groups_digest);
-    let groups_digest = Digest::decode(&groups_digest);
+    let [groups_digest, index_digest] = [[0; Digest::BYTES]; 2].map(|mut digest| {
+        content.copy_to_slice(&mut digest);
+        Digest::decode(&digest)
+    });
     let rows = content.get_u64();
     content.advance(8);
     let mut changes = Vec::new();
@@ -280,7 +255,7 @@ pub(crate) fn fuzz(input: &[u8]) {
         put_change(change, &mut encoded);
     }
     let crc = crc32c::crc32c(&encoded);
-    put_footer(&entry, crc, &mut encoded);
+    encoded.put_u32(crc);
     let decoded = decode(encoded.freeze(), path).expect("a re-encoded entry should decode");
     assert_eq!(decoded, Some(entry));
 }
@@ -298,9 +273,13 @@ mod tests {
         ]
     }
 
-    /// Returns an entry without a trailer, as release 0.2.0 writes it.
     fn entry(sequence: u64, changes: Vec<Change>) -> JournalEntry {
-        JournalEntry { sequence, groups_digest: Digest::default(), index_digest: None, changes }
+        JournalEntry {
+            sequence,
+            groups_digest: Digest::default(),
+            index_digest: Digest::default(),
+            changes,
+        }
     }
 
     fn digest(value: u8) -> Digest {
@@ -318,7 +297,7 @@ mod tests {
             .map(|row| (Bytes::copy_from_slice(&row.to_be_bytes()), changes()[2].1.clone()))
             .collect();
         for (sequence, changes) in [(1, changes()), (2, large_batch), (3, vec![]), (4, changes())] {
-            let (groups_digest, index_digest) = (digest(sequence as u8), Some(digest(9)));
+            let (groups_digest, index_digest) = (digest(sequence as u8), digest(9));
             let entry = JournalEntry { sequence, groups_digest, index_digest, changes };
             journal.write(&entry).unwrap();
             assert_eq!(Journal::open(dir.path()).unwrap().1, Some(entry));
@@ -346,35 +325,6 @@ mod tests {
     }
 
     #[test]
-    fn trailer_extends_previous_format_and_is_ignored_unless_intact() {
-        let dir = tempfile::tempdir().unwrap();
-        let (mut journal, _) = Journal::open(dir.path()).unwrap();
-        let path = dir.path().join(JOURNAL_FILE);
-        let plain = |sequence| entry(sequence, changes()[..2].to_vec());
-        journal.write(&plain(7)).unwrap();
-        let previous_format = fs::read(&path).unwrap();
-        journal.write(&JournalEntry { index_digest: Some(digest(1)), ..plain(7) }).unwrap();
-        let intact = fs::read(&path).unwrap();
-
-        let mut trailer = BytesMut::new();
-        digest(1).encode(&mut trailer);
-        let body = &previous_format[..previous_format.len() - CRC_BYTES];
-        let crc = crc32c::crc32c(&[body, &trailer].concat());
-        assert_eq!(intact, [&previous_format[..], &trailer, &crc.to_be_bytes()].concat());
-
-        for offset in previous_format.len()..intact.len() {
-            let mut flipped = intact.clone();
-            flipped[offset] ^= 0x10;
-            for content in [flipped, intact[..offset].to_vec()] {
-                assert_eq!(decode(content.into(), &path).unwrap(), Some(plain(7)), "{offset}");
-            }
-        }
-        // An entry of the same length leaves the old trailer in place.
-        journal.write(&plain(8)).unwrap();
-        assert_eq!(Journal::open(dir.path()).unwrap().1, Some(plain(8)));
-    }
-
-    #[test]
     fn journal_shrinks_after_oversized_batch() {
         let dir = tempfile::tempdir().unwrap();
         let (mut journal, _) = Journal::open(dir.path()).unwrap();
@@ -398,9 +348,9 @@ mod tests {
         let (body, crc) = content.split_at(content.len() - CRC_BYTES);
         assert_eq!(&body[..8], b"HELIOJNL");
         let expected = [
-            [0, 0, 0, 3].as_slice(),
+            [0, 0, 0, 4].as_slice(),
             &[0, 0, 0, 0, 0, 0, 0, 5],
-            &[0; Digest::BYTES],
+            &[0; 2 * Digest::BYTES],
             &[0, 0, 0, 0, 0, 0, 0, 1],
             &[0, 0, 0, 0, 0, 0, 0, 9],
             &[1, 0, 1, 0, 0, 0, 1, b'k', b'v'],
@@ -408,12 +358,11 @@ mod tests {
         assert_eq!(body[8..], expected.concat());
         assert_eq!(crc, crc32c::crc32c(body).to_be_bytes());
         let mut patched = body.to_vec();
-        for (version, is_newer) in [(2, false), (4, true)] {
+        for version in [3, 5] {
             patched[11] = version;
             let crc = crc32c::crc32c(&patched).to_be_bytes();
             let decoded = decode([&patched[..], &crc].concat().into(), dir.path());
-            assert_eq!(matches!(decoded, Err(Error::UnsupportedVersion { .. })), is_newer);
-            assert_eq!(matches!(decoded, Err(Error::Corruption { .. })), !is_newer);
+            assert!(matches!(decoded, Err(Error::UnsupportedVersion { .. })));
         }
     }
 }

@@ -342,7 +342,7 @@ async fn peer_info_reports_remote_capabilities<H: Harness>() {
     );
 }
 
-/// Checks that a node of this release and a node with the protocol versions of release 0.2.0 agree
+/// Checks that a node of this release and a node that also supports an older protocol version agree
 /// on a version. The test runs twice, so that each of the two nodes opens the connection once.
 async fn adjacent_releases_negotiate_common_protocol<H: Harness>() {
     for older in [1, 2] {

@@ -38,7 +38,7 @@ pub(crate) struct Cli {
     client: ClientProtocol,
     /// One-way network delay between the new cluster's nodes in milliseconds, to simulate distant
     /// zones
-    #[arg(long, alias = "apart", global = true, default_value_t = 0, value_name = "MS")]
+    #[arg(long, global = true, default_value_t = 0, value_name = "MS")]
     link_delay_ms: u32,
     #[command(subcommand)]
     pub(crate) command: Command,
@@ -101,10 +101,10 @@ pub(crate) enum Command {
         #[arg(long, default_value_t = 10_000)]
         connections: u32,
         /// Kind of client to connect
-        #[arg(long, alias = "who", value_enum, default_value_t = ClientKind::Devices)]
+        #[arg(long, value_enum, default_value_t = ClientKind::Devices)]
         client_kind: ClientKind,
         /// Whether the clients connect to the first node only or to all nodes
-        #[arg(long, alias = "at", value_enum, default_value_t = Distribution::First)]
+        #[arg(long, value_enum, default_value_t = Distribution::First)]
         distribution: Distribution,
         /// Time to keep the connections open, in seconds. Device connections are pinged every 25 to
         /// 45 s, and radio connections every 15 s
@@ -132,7 +132,7 @@ pub(crate) enum Command {
         #[arg(long, default_value_t = 1_908, value_parser = value_parser!(u32).range(1..=2_048))]
         mib: u32,
         /// Number of 1 MiB chunks in flight
-        #[arg(long, alias = "at-once", default_value_t = 4, value_parser = value_parser!(u32).range(1..=32))]
+        #[arg(long, default_value_t = 4, value_parser = value_parser!(u32).range(1..=32))]
         concurrency: u32,
     },
     /// Measure the CPU usage of an idle cluster
@@ -165,7 +165,7 @@ pub(crate) enum Command {
         baseline: u64,
         /// Number of mailboxes that hold the backlog of undelivered messages. Throughput is
         /// measured on different mailboxes
-        #[arg(long, alias = "stored-in", default_value_t = 10_000, value_parser = value_parser!(u32).range(1..))]
+        #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u32).range(1..))]
         backlog_mailboxes: u32,
         /// Seconds to wait before measuring memory. Use more than 30, because nodes write their
         /// state to disk every 30 s
@@ -179,7 +179,6 @@ pub(crate) enum Command {
     },
     /// Measure how idle connections affect throughput, by alternating between runs with and without
     /// idle connections
-    #[command(alias = "beside")]
     IdleOverhead {
         /// Number of idle connections
         #[arg(long, default_value_t = 10_000)]
@@ -211,14 +210,14 @@ pub(crate) enum Command {
     /// write rates, memory use and startup time
     Entities {
         /// Number of concurrent updates, each to a different user account
-        #[arg(long, alias = "at-once", default_value_t = 1_000, value_parser = value_parser!(u32).range(1..=20_000))]
+        #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u32).range(1..=20_000))]
         concurrency: u32,
         /// Duration of each load run in seconds
         #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
         seconds: u64,
         /// Number of user accounts to store before measuring memory use and startup time. The same
         /// number of messages is stored for comparison. Use 0 to measure only write rates
-        #[arg(long, alias = "kept", default_value_t = 1_000_000)]
+        #[arg(long, default_value_t = 1_000_000)]
         stored_count: u64,
         /// Number of times to restart a node and measure its startup time. This is done with stored
         /// messages, and again with stored user accounts
@@ -262,7 +261,7 @@ pub(crate) struct SuiteArgs {
     #[command(flatten)]
     traffic: TrafficFlags,
     /// Duration in seconds of the run that measures bytes and CPU time per message
-    #[arg(long, alias = "long", default_value_t = 60, value_parser = value_parser!(u64).range(1..))]
+    #[arg(long, default_value_t = 60, value_parser = value_parser!(u64).range(1..))]
     long_run_seconds: u64,
     /// Number of idle connections
     #[arg(long, default_value_t = 10_000)]
@@ -305,7 +304,7 @@ impl SuiteArgs {
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct TrafficFlags {
     /// Transport that clients use to reach the relay
-    #[arg(long, alias = "over", value_enum, default_value_t = traffic::ClientTransport::Ws)]
+    #[arg(long, value_enum, default_value_t = traffic::ClientTransport::Ws)]
     transport: traffic::ClientTransport,
     /// Number of recipient mailboxes, used round-robin
     #[arg(long, default_value_t = 100, value_parser = value_parser!(u32).range(1..))]
@@ -391,7 +390,7 @@ pub(crate) struct FailoverFlags {
     rate: u32,
     /// Seconds of traffic without faults before each kill. The cluster should not consider any node
     /// dead during this time
-    #[arg(long, alias = "calm", default_value_t = failover::Params::DEFAULT.steady_period.as_secs())]
+    #[arg(long, default_value_t = failover::Params::DEFAULT.steady_period.as_secs())]
     steady_seconds: u64,
 }
 

@@ -195,8 +195,7 @@ impl Comparison {
 pub struct ApplyReport {
     /// The values that the request changes. `actual` is the value from before the request.
     pub changes: Vec<Comparison>,
-    /// Whether the cluster has stored the desired state. It is `false` after a dry run, and while
-    /// an upgrade from release 0.2 is not finished.
+    /// Whether the cluster has stored the desired state. It is `false` after a dry run.
     pub stored: bool,
     /// A status with at least this `topology_version` reflects the request.
     pub topology_version: u64,

@@ -126,10 +126,6 @@ pub enum AdminError {
          retry."
     )]
     BlobLost(u32),
-    /// The operation needs a cluster feature that is enabled only after the operator finishes the
-    /// upgrade.
-    #[error("the upgrade is not finished. Run `heliograph cluster finish-upgrade`, then retry.")]
-    UpgradeUnfinished,
     /// The command conflicts with a concurrent change or with the current cluster state.
     #[error(
         "the cluster metadata changed while this request was running: check the cluster status, \
@@ -141,12 +137,6 @@ pub enum AdminError {
         "no majority of the nodes agrees on the time to within 1 minute. Synchronize their clocks, start any stopped nodes, and retry."
     )]
     ClocksDisagree,
-    /// Nodes of the previous release do not support the setting.
-    #[error(
-        "nodes of an older release do not support this setting: upgrade all nodes, run \
-         `heliograph cluster finish-upgrade`, then retry"
-    )]
-    SettingUnsupported,
     /// The upgrade cannot be finished, because this node runs an older release and could no longer
     /// take part in the cluster.
     #[error("node {0} runs an older release than other nodes: upgrade it, then retry")]
@@ -170,13 +160,6 @@ pub enum AdminError {
     /// The desired state is invalid or unsafe. Nothing was changed.
     #[error(transparent)]
     DesiredState(DesiredStateError),
-    /// The desired state changes these keys, but the cluster cannot store a desired state until the
-    /// operator finishes the upgrade.
-    #[error(
-        "cannot change {0} during an upgrade: upgrade all nodes, run `heliograph cluster \
-         finish-upgrade`, then retry"
-    )]
-    ApplyBeforeUpgrade(std::sync::Arc<str>),
     /// The node id is 0, but ids start at 1.
     #[error("a node id must be a number from 1 to 65535")]
     NodeIdZero,
@@ -205,8 +188,6 @@ impl AdminError {
                 | Self::GroupWithoutLeader(_)
                 | Self::SnapshotGone { .. }
                 | Self::NoConsistentCut
-                | Self::SettingUnsupported
-                | Self::UpgradeUnfinished
                 | Self::OlderRelease(_)
                 | Self::UnknownRelease(_)
                 | Self::BlobUnavailable(_)

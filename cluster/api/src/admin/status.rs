@@ -140,7 +140,7 @@ pub struct NodeStatus {
     /// The node's certificates. Empty if the node is unreachable.
     #[serde(default)]
     pub certificates: Vec<CertificateExpiry>,
-    /// The node's recent traffic. `None` if the node is unreachable or runs release 0.2.
+    /// The node's recent traffic. `None` if the node is unreachable.
     #[serde(default)]
     pub traffic: Option<Traffic>,
 }
@@ -274,12 +274,11 @@ pub struct GroupStatus {
     /// the Raft group is healthy.
     #[serde(default)]
     pub unhealthy: Vec<UnhealthyReplica>,
-    /// The minimum number of voters that the Raft group should have. 0 if the responding node runs
-    /// an older release that does not report this number.
+    /// The minimum number of voters that the Raft group should have.
     #[serde(default)]
     pub configured_voters: usize,
     /// The shard's waiting messages. `None` for the metadata group, and for a shard whose leader is
-    /// missing, is still counting its messages, or runs release 0.2.
+    /// missing or is still counting its messages.
     #[serde(default)]
     pub backlog: Option<Backlog>,
 }
@@ -287,11 +286,10 @@ pub struct GroupStatus {
 impl GroupStatus {
     /// Returns the nodes whose voting replica is healthy.
     pub fn healthy(&self) -> impl Iterator<Item = NodeNumber> {
-        // A node that runs release 0.2 fills only the lists `live` and `corrupt`, and leaves
-        // `unhealthy` empty. Therefore, check all three lists.
-        self.live.iter().copied().filter(|node| {
-            !self.corrupt.contains(node) && self.unhealthy.iter().all(|other| other.node != *node)
-        })
+        self.live
+            .iter()
+            .copied()
+            .filter(|node| self.unhealthy.iter().all(|other| other.node != *node))
     }
 }
 

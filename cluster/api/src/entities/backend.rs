@@ -25,14 +25,11 @@ pub struct EntityProposal {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CommitOutcome {
     /// The change was applied. For an empty change, the version that was read is still current.
-    #[serde(rename = "Done")]
     Applied,
     /// The proposal is a duplicate. Contains the original response, or `None` if the original
     /// outcome was [`CommitOutcome::OutOfBounds`].
-    #[serde(rename = "Known")]
     Duplicate(Option<Bytes>),
     /// The entity has changed since it was read. Nothing was applied.
-    #[serde(rename = "Stale")]
     Conflict,
     /// An increment would move a counter out of its bounds. Nothing was applied.
     OutOfBounds,

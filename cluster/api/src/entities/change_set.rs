@@ -99,7 +99,7 @@ impl ChangeSet {
 
     fn op_count(&self) -> usize {
         let Self { rows, blobs, increments, timers, outbox, index, read_version: _ } = self;
-        let indexed = index.keys.len() + index.feed_payloads().count();
+        let indexed = index.keys.len() + index.feed_payloads.len();
         rows.len() + blobs.len() + increments.len() + timers.len() + outbox.len() + indexed
     }
 
@@ -115,7 +115,7 @@ impl ChangeSet {
             OutboxMessage::Entity(_, message) => (0, Some(message)),
             OutboxMessage::Mailbox(message) => (0, Some(&message.content)),
         });
-        let indexed = self.index.keys.iter().map(|(key, _)| key).chain(self.index.feed_payloads());
+        let indexed = self.index.keys.iter().map(|(key, _)| key).chain(&self.index.feed_payloads);
         // Count one extra byte for each index key, because index keys are stored with a one-byte
         // prefix.
         let indexed = indexed.map(|key| (1 + key.len(), None));

@@ -69,14 +69,12 @@ impl fmt::Debug for IdempotencyKey {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ChangeCause {
     /// A request with this idempotency key.
-    #[serde(rename = "Once")]
     Request(IdempotencyKey),
     /// The inbox message with this number. The change removes it from the inbox.
     Message(u64),
     /// The change comes from a call to [`super::Entities::ensure`]. The idempotency key of such a
     /// call is not stored. A duplicate of the change is still rejected, because the first change
     /// has increased the entity's version.
-    #[serde(rename = "Ensured")]
     Ensure(IdempotencyKey),
 }
 

@@ -23,13 +23,8 @@ pub struct IndexUpdate {
     /// The keys to add to the index (`true`) or to remove from it (`false`). If a key is listed
     /// more than once, its last entry takes effect.
     pub keys: Vec<(Bytes, bool)>,
-    /// The first payload that the transaction appends to the index's feed (its ordered event log).
-    pub feed_payload: Option<Bytes>,
-    /// The payloads that the transaction appends to the index's feed (its ordered event log) after
-    /// the first payload. Requires
-    /// [`Feature::MultipleFeedEntries`](crate::Feature::MultipleFeedEntries).
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub extra_feed_payloads: Vec<Bytes>,
+    /// The payloads that the transaction appends to the index's feed (its ordered event log).
+    pub feed_payloads: Vec<Bytes>,
 }
 
 /// The value that an index stores under a key.
@@ -63,13 +58,7 @@ impl Row for FeedEntry {}
 impl IndexUpdate {
     /// Returns `true` if this update changes nothing in the secondary index.
     pub fn is_empty(&self) -> bool {
-        self.keys.is_empty() && self.feed_payloads().next().is_none()
-    }
-
-    /// Returns all payloads that this update appends to the index's feed (its ordered event log),
-    /// in order.
-    pub fn feed_payloads(&self) -> impl Iterator<Item = &Bytes> {
-        self.feed_payload.iter().chain(&self.extra_feed_payloads)
+        self.keys.is_empty() && self.feed_payloads.is_empty()
     }
 
     /// Returns the index rows that this update writes and deletes. `seq` is the next sequence
@@ -84,7 +73,7 @@ impl IndexUpdate {
             .map(|(key, is_present)| (entry_key(key), is_present.then(|| entry.clone())))
             .collect();
         let mut next = seq;
-        for (seq, payload) in (seq..).zip(self.feed_payloads().cloned()) {
+        for (seq, payload) in (seq..).zip(self.feed_payloads.iter().cloned()) {
             rows.push((
                 feed_key(seq),
                 Some(encode(&FeedEntry { seq, entity: entity.clone(), payload })),

@@ -74,9 +74,7 @@ pub struct EntityView {
     /// The keys and values of all rows in `ranges`.
     pub rows: Vec<(Bytes, Bytes)>,
     /// The offsets that convert `now_ms`, which is a time on the shard's replicated clock, to a
-    /// calendar date. Until [`crate::Feature::ClockJumps`] is enabled, the offsets are zero and are
-    /// not serialized.
-    #[serde(default, skip_serializing_if = "ClockOffsets::is_zero")]
+    /// calendar date.
     pub offsets: ClockOffsets,
 }
 

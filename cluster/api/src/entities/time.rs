@@ -27,13 +27,7 @@ pub struct ClockOffsets {
     pub jump_ms: i64,
 }
 
-impl ClockOffsets {
-    /// Returns `true` if both offsets are zero, so that the shard's replicated clock shows the same
-    /// time as the wall clock.
-    pub fn is_zero(&self) -> bool {
-        *self == Self::default()
-    }
-}
+impl ClockOffsets {}
 
 /// Returns the milliseconds remaining until a stored deadline, or 0 if the deadline has passed.
 /// `max_duration` is the longest time ahead for which such a deadline is ever set.

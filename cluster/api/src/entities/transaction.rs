@@ -124,16 +124,9 @@ impl Transaction<'_> {
     }
 
     /// Appends a payload to the event log (feed) of the secondary index for this entity's kind. The
-    /// payload may have at most 254 bytes. More than one call per transaction requires
-    /// [`Feature::MultipleFeedEntries`].
+    /// payload may have at most 254 bytes.
     pub fn publish(&mut self, payload: impl Into<Bytes>) {
-        if self.index.feed_payload.is_none() {
-            self.index.feed_payload = Some(payload.into());
-        } else if self.has_feature(Feature::MultipleFeedEntries) {
-            self.index.extra_feed_payloads.push(payload.into());
-        } else {
-            self.abort(TxnError::FeatureDisabled);
-        }
+        self.index.feed_payloads.push(payload.into());
     }
 
     /// Writes the row at `key`.

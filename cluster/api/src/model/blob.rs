@@ -3,7 +3,7 @@
 
 use std::{fmt, ops::Range, time::Duration};
 
-use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
+use serde::{Deserialize, Serialize};
 
 /// The size of every chunk of a blob except the last, in bytes.
 pub const CHUNK_BYTES: usize = 1024 * 1024;
@@ -58,7 +58,7 @@ impl Blob {
 ///
 /// The blob can be attached to a row only once, and only before the upload expires. In addition,
 /// the replicas that store the blob must still be a majority of the shard's voters.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UploadedBlob {
     /// The reference to the uploaded blob.
     pub blob: Blob,
@@ -68,32 +68,10 @@ pub struct UploadedBlob {
     /// The Raft ids of the replicas that have the blob on disk.
     pub replicas: Vec<u64>,
     /// Whether the blob counts against the quota for devices under a day old.
-    #[serde(default)]
     pub from_new_device: bool,
     /// The shard that `replicas` belong to, if a split created that shard. The replicas of a new
     /// shard have the same Raft ids as the replicas of its parent, but not the same files.
-    #[serde(default)]
     pub child_shard: Option<u16>,
-}
-
-/// Omits trailing fields that have default values, so that older releases can decode the value.
-impl Serialize for UploadedBlob {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let has_shard = self.child_shard.is_some();
-        let has_flag = has_shard || self.from_new_device;
-        let fields = 3 + usize::from(has_flag) + usize::from(has_shard);
-        let mut state = serializer.serialize_struct("UploadedBlob", fields)?;
-        state.serialize_field("blob", &self.blob)?;
-        state.serialize_field("root", serde_bytes::Bytes::new(&self.root))?;
-        state.serialize_field("replicas", &self.replicas)?;
-        if has_flag {
-            state.serialize_field("from_new_device", &self.from_new_device)?;
-        }
-        if has_shard {
-            state.serialize_field("child_shard", &self.child_shard)?;
-        }
-        state.end()
-    }
 }
 
 /// Returns the number of chunks in a blob of length `bytes`.

@@ -43,8 +43,6 @@ pub trait DeviceAdmin: Send + Sync + 'static {
 
     /// Deletes a banned device and its contacts, which frees its id. Has no effect on a device that
     /// is not banned, so a delayed retry cannot delete the id's next owner.
-    ///
-    /// Fails with [`RelayError::Unavailable`] unless [`crate::Feature::DeviceDeletion`] is enabled.
     fn delete_banned(
         &self,
         device: &DeviceId,
@@ -73,9 +71,7 @@ pub struct DeviceInfo {
     pub messages: u32,
     /// The total size of the messages in the device's mailbox, in bytes.
     pub bytes: u64,
-    /// Whether push notifications are enabled. Reported only if
-    /// [`crate::Feature::OwnerChangeReset`] is enabled.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    /// Whether push notifications are enabled.
     pub is_push_enabled: bool,
 }
 

@@ -119,9 +119,6 @@ pub trait Messaging: Send + Sync + 'static {
     /// - The recipient sends any signal to the sender.
     /// - [`crate::CALL_OFFER_TTL`] has passed.
     /// - The leader of the recipient's shard changes.
-    ///
-    /// While the feature `MosaRevision2` is disabled, this call is the same as
-    /// [`Messaging::send_ephemeral`].
     fn send_call_signal(
         &self,
         frame: EphemeralFrame,

@@ -35,8 +35,6 @@ pub trait Session: Send + Sync + 'static {
     /// - The time in the `pong-retention` setting has passed.
     /// - The mailbox needs the space.
     ///
-    /// While the feature `RetainedMessages` is disabled, the messages stay pending instead.
-    ///
     /// The call returns immediately. The session retries until the change is committed.
     fn retain(&self, items: &[(Priority, u64)]);
 

@@ -1,7 +1,6 @@
 //! Tests of secondary indexes and their feeds (ordered event logs).
 
 use heliograph_cluster_api::{
-    Feature,
     entities::{
         ChangeSet, EntityId, EntityKind, Transaction, TxnError,
         index::{IndexUpdate, MAX_FEED_ENTRIES, entity_id, feed, next_seq, shard},
@@ -13,7 +12,7 @@ use heliograph_testkit::TestEntity;
 #[test]
 fn reading_trimmed_feed_position_returns_none() {
     let mut index = TestEntity::new(entity_id(EntityKind(7), 3));
-    let update = IndexUpdate { feed_payload: Some("said".into()), ..IndexUpdate::default() };
+    let update = IndexUpdate { feed_payloads: vec!["said".into()], ..IndexUpdate::default() };
     let mut first_after = |seq| {
         let rows = update.rows(&EntityKey::new("x").unwrap(), seq);
         assert!(index.apply(&ChangeSet { rows, ..ChangeSet::default() }));
@@ -38,10 +37,6 @@ fn multiple_feed_entries_are_numbered_and_require_feature() {
     let found = index.transact(|rows| feed(rows, 5, 9)).unwrap().0.unwrap();
     assert!(found.iter().map(|item| &item.payload).eq(["one", "two", "three"].iter()));
     assert_eq!(index.transact(next_seq).unwrap().0, 8);
-
-    entity.features = !Feature::MultipleFeedEntries.bit();
-    let too_early = std::panic::AssertUnwindSafe(|| entity.transact(publish));
-    assert!(std::panic::catch_unwind(too_early).is_err());
 }
 
 #[test]

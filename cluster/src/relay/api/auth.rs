@@ -15,7 +15,6 @@ use crate::{
         RotateKey, SetRecoveryCode,
     },
     membership::Membership,
-    metadata::features::Feature,
     metrics,
     model::{DeviceId, MailboxKey, Slot},
     process::Process,
@@ -89,8 +88,7 @@ impl AuthApi {
             key_id: 0,
             key_hash: [0; 32],
             policy,
-            clears_contacts: request.proof == RegistrationProof::Signature
-                && topology.has_feature(Feature::OwnerChangeReset),
+            clears_contacts: request.proof == RegistrationProof::Signature,
         })
     }
 
@@ -153,14 +151,8 @@ impl AuthApi {
     ) -> Result<bool, RelayError> {
         let topology = self.router.topology()?;
         let mailbox = topology.key_hasher().mailbox(&device);
-        let clears_contacts = topology.has_feature(Feature::OwnerChangeReset);
-        let release = RelayRequest::Release(ReleaseDevice {
-            mailbox,
-            device,
-            public_key,
-            requested_ms,
-            clears_contacts,
-        });
+        let release =
+            RelayRequest::Release(ReleaseDevice { mailbox, device, public_key, requested_ms });
         match self.router.call(&mailbox, RequestClass::Normal, &release, deadline).await?.response {
             RelayResponse::Done(Outcome::KeysRevoked { .. }) => Ok(false),
             RelayResponse::Done(Outcome::Registered) => Ok(true),
@@ -180,8 +172,7 @@ impl AuthApi {
         if !key.matches(&record, &topology.settings.secret_key) {
             return Err(RelayError::Unauthenticated);
         }
-        let SenderRecord { registered_ms, auto_approves_contacts } =
-            record.sender.unwrap_or_default();
+        let SenderRecord { registered_ms, auto_approves_contacts } = record.sender;
         let (device, key_id) = (record.device, key.key_id);
         Ok(Principal { device, key_id, registered_ms, auto_approves_contacts })
     }

@@ -4,9 +4,7 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::{
-    AcceptPolicy, ContactChange, ContactState, DeviceLink, Feature, RelayError,
-};
+use heliograph_cluster_api::{AcceptPolicy, ContactChange, ContactState, DeviceLink, RelayError};
 use tokio::time::Instant;
 
 use crate::{
@@ -49,7 +47,6 @@ impl ContactsApi {
             }
             ContactChange::SetPushEnabled(enabled) => ContactsChange::SetPushEnabled(enabled),
         };
-        let key_id = key_id.filter(|_| topology.has_feature(Feature::OwnerChangeReset));
         propose_change(&self.router, UpdateContacts { mailbox, change, key_id }, deadline).await
     }
 

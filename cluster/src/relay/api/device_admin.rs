@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::{
-    DeviceCursor, DeviceInfo, DevicePage, Feature, RelayError, SenderUsage,
-};
+use heliograph_cluster_api::{DeviceCursor, DeviceInfo, DevicePage, RelayError, SenderUsage};
 use tokio::time::Instant;
 
 use crate::{
@@ -105,9 +103,6 @@ impl DeviceAdminApi {
         deadline: Instant,
     ) -> Result<(), RelayError> {
         let topology = self.router.topology()?;
-        if !topology.has_feature(Feature::DeviceDeletion) {
-            return Err(RelayError::Unavailable);
-        }
         let mailbox = topology.key_hasher().mailbox(&device);
         let ban = Ban { mailbox, device, is_banned: false, deletes_device: true };
         let request = RelayRequest::Ban(Box::new(ban));

@@ -15,7 +15,7 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 use heliograph_cluster_api::{
     AcceptPolicy, Accepted, AckItem, ApiKey, Auth, ClientPolicy, ContactChange, ContactState,
     Contacts, DeliveryWindow, DeviceAdmin, DeviceCursor, DeviceInfo, DeviceLink, DevicePage,
-    EphemeralFrame, EphemeralOutcome, Feature, FetchOptions, MessageRef, MessageStatus, Messaging,
+    EphemeralFrame, EphemeralOutcome, FetchOptions, MessageRef, MessageStatus, Messaging,
     NewMessage, NodeInfo, Principal, PushSink, Quota, QuotaCheck, RecoveryCode, RecoveryProof,
     Registration, RelayError, RelayStatus, ResumeHint, ResumeTicket, RevokeScope, SenderUsage,
     Session, SignalKind, WakeReason, WakeUp,
@@ -249,10 +249,7 @@ impl Messaging for RelayHandle {
         kind: SignalKind,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<EphemeralOutcome, RelayError>> {
-        match self.messaging.router.has_feature(Feature::MosaRevision2) {
-            true => Box::pin(self.call_signals.send(frame, kind, deadline)),
-            false => self.send_ephemeral(frame, deadline),
-        }
+        Box::pin(self.call_signals.send(frame, kind, deadline))
     }
 }
 

@@ -1,6 +1,6 @@
 //! This node's health and current settings.
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc};
 
 use heliograph_cluster_api::{ClientPolicy, Quota, RelayHealth, RelayStatus, Subnet};
 use tokio::time::Instant;
@@ -52,10 +52,7 @@ impl NodeInfoApi {
         let topology = self.membership.topology();
         let local = &self.process.config.settings.runtime;
         let runtime = topology.as_ref().map_or(local, |current| &current.settings.runtime);
-        let urls = [(&runtime.stun_urls, &local.stun_urls), (&runtime.turn_urls, &local.turn_urls)];
-        urls.map(|(current, configured)| {
-            current.as_ref().or(configured.as_ref()).cloned().unwrap_or_default()
-        })
+        [runtime.stun_urls.clone(), runtime.turn_urls.clone()]
     }
 
     pub(super) fn client_policy(&self) -> ClientPolicy {
@@ -64,13 +61,6 @@ impl NodeInfoApi {
         let local = &self.process.config.settings;
         let settings = topology.as_ref().map_or(local, |current| &current.settings);
         let mut policy = ClientPolicy::from(settings);
-        let (runtime, configured) = (&settings.runtime, &local.runtime);
-        policy.registration = runtime.registration.or(configured.registration).unwrap_or_default();
-        policy.acknowledgement =
-            runtime.acknowledgement.or(configured.acknowledgement).unwrap_or_default();
-        if runtime.timestamp_skew_ms.is_none() {
-            policy.max_timestamp_skew = Duration::from_millis(configured.timestamp_skew_ms());
-        }
         // A node that is catching up may not know yet that the limit was raised, and clients do not
         // retry a message that is too large.
         if self.health.is_catching_up() {

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     ShardHandle,
-    machine::{Ban, Command, Outcome, RecoveryCommand, queries},
+    machine::{ApiKeyRow, Ban, Command, Outcome, RecoveryCommand, queries},
     model::{MailboxKey, Slot},
     relay::wire::{KeyRecord, LeaderError, RelayResponse, SenderRecord},
 };
@@ -65,10 +65,13 @@ impl AuthHandler {
         let lease = self.leases.lock().add_key(from, slot, key_id, key.mailbox);
         // Read the API key again, now that it is in the requesting node's lease. That node gets no
         // notification of a revocation that happened between the first read and this point.
-        let mut key = read_key(&shard, slot, key_id)?;
-        if let Some(key) = &mut key {
-            key.sender = Some(Self::sender_record(&shard, &key.mailbox)?);
-        }
+        let key = match read_key(&shard, slot, key_id)? {
+            Some(ApiKeyRow { device, mailbox, hash, .. }) => {
+                let sender = Self::sender_record(&shard, &mailbox)?;
+                Some(KeyRecord { device, mailbox, hash, sender })
+            }
+            None => None,
+        };
         Ok(RelayResponse::Key { lease, term: fence.term, key })
     }
 
@@ -149,14 +152,8 @@ pub(super) fn read_key(
     shard: &ShardHandle,
     slot: Slot,
     key_id: u64,
-) -> Result<Option<KeyRecord>, LeaderError> {
-    let row = shard.read(|rows| queries::api_key(rows, slot, key_id)).map_err(storage_error)?;
-    Ok(row.map(|row| KeyRecord {
-        device: row.device,
-        mailbox: row.mailbox,
-        hash: row.hash,
-        sender: None,
-    }))
+) -> Result<Option<ApiKeyRow>, LeaderError> {
+    shard.read(|rows| queries::api_key(rows, slot, key_id)).map_err(storage_error)
 }
 
 /// Returns `true` if using this API key revokes other keys. This applies to the first key that

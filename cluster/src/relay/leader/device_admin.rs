@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use heliograph_cluster_api::{DeviceInfo, Feature};
+use heliograph_cluster_api::DeviceInfo;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -93,9 +93,8 @@ impl DeviceAdminHandler {
     ) -> Result<DeviceInfo, LeaderError> {
         let counts = shard.read(|rows| queries::mailbox_counts(rows, mailbox));
         let counts = counts.map_err(storage_error)?;
-        let is_supported = self.shards.has_feature(Feature::OwnerChangeReset);
-        let is_push_enabled = is_supported
-            && shard.read(|rows| queries::is_push_enabled(rows, mailbox)).map_err(storage_error)?;
+        let is_push_enabled =
+            shard.read(|rows| queries::is_push_enabled(rows, mailbox)).map_err(storage_error)?;
         Ok(DeviceInfo {
             device: row.device,
             // Use 6 bytes of the mailbox key as the device's pseudonym. Skip the first 2 bytes,

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::Feature;
 use tokio::time::Instant;
 
 use crate::{
@@ -26,11 +25,6 @@ impl LedShards {
     /// not part of a cluster yet.
     pub(super) fn topology(&self) -> Option<Arc<Topology>> {
         self.topology.borrow().clone()
-    }
-
-    /// Returns `true` if this node is part of a cluster and that cluster has enabled `feature`.
-    pub(super) fn has_feature(&self, feature: Feature) -> bool {
-        self.topology.borrow().as_ref().is_some_and(|topology| topology.has_feature(feature))
     }
 
     /// Returns the shard that owns the hash slot, and a `Fence` with the shard's current Raft term.

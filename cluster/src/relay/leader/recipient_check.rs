@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::Feature;
 use heliograph_storage as storage;
 use parking_lot::Mutex;
 
@@ -60,16 +59,12 @@ impl Recipients {
     /// a variant of the command that enforces a smaller quota.
     pub(super) fn enqueue_command(&self, enqueue: Enqueue) -> Command {
         let topology = self.shards.topology();
-        let has_shares = topology
-            .as_ref()
-            .is_some_and(|topology| topology.has_feature(Feature::UnregisteredShares));
         let shard = topology.map(|topology| topology.shard_of(enqueue.mailbox.slot()));
         let Some(shard) = shard.and_then(|shard| self.shards.replicas.get(shard)) else {
             return Command::Enqueue(enqueue);
         };
         match self.cache.is_registered(&shard, &enqueue.mailbox) {
-            Ok(false) if has_shares => Command::EnqueueUnregistered(enqueue.into()),
-            Ok(false) => Command::EnqueueUnregisteredLegacy(enqueue.into()),
+            Ok(false) => Command::EnqueueUnregistered(enqueue.into()),
             // Ignore read errors here, because storage failures are reported elsewhere.
             Ok(true) | Err(_) => Command::Enqueue(enqueue),
         }

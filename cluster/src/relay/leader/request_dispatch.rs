@@ -219,7 +219,6 @@ impl ShardService {
                 Box::pin(self.device_admin.purge_sender(shard, (&sender, from), deadline)).await
             }
             RelayRequest::Devices { from, is_single } => self.device_admin.devices(from, is_single),
-            RelayRequest::Locate { mailbox } => self.sender_queries.locate(mailbox),
             RelayRequest::Subscribe { boot_id, shard, entries } => {
                 self.subscriptions.subscribe(from, boot_id, shard, entries)
             }

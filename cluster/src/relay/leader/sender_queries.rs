@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::{Feature, MessageStatus};
+use heliograph_cluster_api::MessageStatus;
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::Instant};
 
@@ -42,16 +42,8 @@ impl SenderQueryHandler {
         let (shard, _) = self.shards.require_slot_leader(check.mailbox.slot())?;
         let topology = self.shards.topology().ok_or(LeaderError::NotReady)?;
         let limits = &topology.settings.shard_config;
-        let has_shares = topology.has_feature(Feature::UnregisteredShares);
-        let result =
-            shard.read(|rows| check.evaluate(rows, limits, has_shares)).map_err(storage_error)?;
+        let result = shard.read(|rows| check.evaluate(rows, limits)).map_err(storage_error)?;
         Ok(result.map_or_else(RelayResponse::Done, RelayResponse::QuotaAvailable))
-    }
-
-    pub(super) fn locate(&self, mailbox: MailboxKey) -> Result<RelayResponse, LeaderError> {
-        self.shards.require_slot_leader(mailbox.slot())?;
-        let nodes = self.leases.lock().subscribed_nodes(&mailbox);
-        Ok(RelayResponse::Nodes(nodes.into_iter().collect()))
     }
 
     pub(super) fn locate_for(

@@ -247,8 +247,8 @@ impl SubscriptionHandler {
     ) -> Command {
         let topology = self.shards.topology.borrow();
         let retention_ms = topology.as_ref().map_or_else(
-            || RuntimeSettings::default().pong_retention_ms(),
-            |topology| topology.settings.runtime.pong_retention_ms(),
+            || RuntimeSettings::default().pong_retention_ms,
+            |topology| topology.settings.runtime.pong_retention_ms,
         );
         Command::Retain { mailbox, items, retention_ms }
     }

@@ -9,7 +9,7 @@ mod retry_order;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use heliograph_cluster_api::{Env, Feature, RelayError};
+use heliograph_cluster_api::{Env, RelayError};
 use heliograph_transport::{CallError, NodeId, quic::MAX_CALLS_PER_PEER};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
@@ -109,11 +109,6 @@ impl ShardRouter {
         self.topology.borrow().clone().ok_or(RelayError::Unavailable)
     }
 
-    /// Returns `true` if this node is part of a cluster and that cluster has enabled `feature`.
-    pub(crate) fn has_feature(&self, feature: Feature) -> bool {
-        self.topology().is_ok_and(|topology| topology.has_feature(feature))
-    }
-
     /// Sends a request to the leader of the mailbox's shard, retrying until the deadline.
     pub(crate) async fn call(
         &self,
@@ -203,7 +198,7 @@ impl ShardRouter {
         request: RelayRequest,
         deadline: Instant,
     ) -> Result<RelayResponse, CallError> {
-        let route = self.topology().ok().and_then(|topology| route(&topology, shard));
+        let route = self.topology().ok().map(|topology| route(&topology, shard));
         if node == self.local {
             return Ok(self.service.handle_routed(node, route, request, deadline).await);
         }
@@ -268,7 +263,7 @@ impl ShardRouter {
         deadline: Instant,
     ) -> Result<Option<RoutedResponse>, RelayError> {
         let mut plan = RoutePlan::new(topology.replicas(shard), self.leader(shard));
-        let (route, mut payload) = (route(topology, shard), None);
+        let (route, mut payload) = (Some(route(topology, shard)), None);
         loop {
             let node = match plan.next_step(self.leader(shard)) {
                 RouteStep::Try(node) => node,
@@ -418,10 +413,9 @@ impl ShardRouter {
     }
 }
 
-/// Returns the route for a request to `shard`, or `None` while peers may not understand routes.
-fn route(topology: &Topology, shard: ShardId) -> Option<Route> {
-    let route = Route { shard, shard_count: topology.shard_count() };
-    topology.has_feature(Feature::ShardSplits).then_some(route)
+/// Returns the route for a request to `shard`.
+fn route(topology: &Topology, shard: ShardId) -> Route {
+    Route { shard, shard_count: topology.shard_count() }
 }
 
 /// A permit that counts one request against the node's limit on concurrent requests. Dropping the

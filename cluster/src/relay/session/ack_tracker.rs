@@ -141,13 +141,6 @@ impl SessionState {
         // Queue the uncommitted acknowledgements for the next update request. The subscribe request
         // already listed them, but the leader commits acknowledgements only from update requests.
         self.acked = self.unconfirmed();
-        self.retry_retaining()
-    }
-
-    /// Schedules a new report to the leader of all messages in the stage `Retaining`, which the
-    /// client confirmed only with a WebSocket Pong. Returns `true` if the session has messages to
-    /// report.
-    pub(crate) fn retry_retaining(&mut self) -> bool {
         self.to_retain = self.retaining();
         self.has_pending_update()
     }

@@ -7,7 +7,6 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster_api::Feature;
 use heliograph_tasks::Supervisor;
 use heliograph_transport::NodeId;
 use parking_lot::{Mutex, RwLock};
@@ -104,15 +103,9 @@ impl LeaseKeeper {
     pub(crate) async fn run_lease_renewal(self: Arc<Self>, index: Arc<SessionIndex>) {
         let mut ticks = tokio::time::interval(LEASE_RENEW_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut can_retain = false;
         loop {
             ticks.tick().await;
             index.retry_closes();
-            if !can_retain && self.router.has_feature(Feature::RetainedMessages) {
-                can_retain = true;
-                let shard_sessions: Vec<_> = self.shards.read().values().cloned().collect();
-                shard_sessions.iter().for_each(|sessions| sessions.retry_retaining());
-            }
             let due = self.leases.lock().renewals();
             for Renewal { node, lease, shards } in due {
                 if self.renewing.lock().insert(node) {

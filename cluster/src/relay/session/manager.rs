@@ -11,9 +11,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster_api::{
-    AckItem, CloseReason, DeliveryWindow, Feature, Principal, Push, PushSink,
-};
+use heliograph_cluster_api::{AckItem, CloseReason, DeliveryWindow, Principal, Push, PushSink};
 use heliograph_tasks::Supervisor;
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;
@@ -235,11 +233,7 @@ impl SessionManager {
     pub(crate) fn on_disconnected(&self, entry: &Arc<SessionEntry>) {
         self.index.unregister(entry);
         let positions = entry.with_state(|state| state.unconfirmed());
-        let retained = if self.router.has_feature(Feature::RetainedMessages) {
-            entry.with_state(|state| state.retaining())
-        } else {
-            Vec::new()
-        };
+        let retained = entry.with_state(|state| state.retaining());
         if positions.is_empty() && retained.is_empty() {
             entry.leave_shard();
             return;

@@ -268,19 +268,6 @@ impl ShardSessions {
         self.wake.notify_one();
     }
 
-    /// Called when the feature `RetainedMessages` becomes enabled. Schedules a report to the leader
-    /// of the messages that clients confirmed only with a WebSocket Pong, which could not be
-    /// reported before.
-    pub(crate) fn retry_retaining(&self) {
-        let mut state = self.state.lock();
-        let State { sessions, dirty, .. } = &mut *state;
-        let pending =
-            sessions.values().filter(|session| session.with_state(SessionState::retry_retaining));
-        dirty.extend(pending.map(|session| session.id));
-        drop(state);
-        self.wake.notify_one();
-    }
-
     /// Records that a session received a delivery from the leader, so that the next lease renewal
     /// reports it as received.
     pub(crate) fn mark_received(&self, session_id: u64) {
@@ -474,29 +461,19 @@ impl ShardSessions {
     /// Collects the sessions' unreported writes, acknowledgements and closures into one request for
     /// the leader, and counts that request as in flight. Returns `None` if there is nothing to
     /// report.
-    pub(super) fn take_updates(&self, can_retain: impl FnOnce() -> bool) -> Option<UpdateBatch> {
+    pub(super) fn take_updates(&self) -> Option<UpdateBatch> {
         let mut state = self.state.lock();
         let grant = state.grant?;
         let mut updates = Vec::new();
-        // Hold the lock while checking whether the feature `RetainedMessages` is enabled. Otherwise
-        // `retry_retaining` could queue messages after the check, and the code below would drop
-        // them.
-        let can_retain = can_retain();
         while updates.len() < MAX_UPDATE_BATCH
             && let Some(session_id) = state.dirty.pop_first()
         {
             let Some(session) = state.sessions.get(&session_id) else { continue };
-            let Some(mut update) =
+            let Some(update) =
                 session.with_state(|session_state| session_state.take_update(session_id))
             else {
                 continue;
             };
-            if !can_retain {
-                // The feature `RetainedMessages` is not enabled yet, so do not report the messages
-                // that only a WebSocket Pong confirmed. These messages stay pending and may be
-                // delivered again, which is better than losing them.
-                update.retained.clear();
-            }
             updates.push((Arc::clone(session), update));
         }
         let closed: Vec<_> = std::mem::take(&mut state.closed).into_iter().collect();

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster_api::{CloseReason, Feature};
+use heliograph_cluster_api::CloseReason;
 use heliograph_tasks::Supervisor;
 use tokio::time::{Instant, timeout_at};
 
@@ -123,8 +123,7 @@ impl ShardSubscriber {
     }
 
     fn spawn_update(self: &Arc<Self>) {
-        let can_retain = || self.router.has_feature(Feature::RetainedMessages);
-        let Some(batch) = self.sessions.take_updates(can_retain) else { return };
+        let Some(batch) = self.sessions.take_updates() else { return };
         let subscriber = Arc::clone(self);
         self.tasks
             .spawn_critical("session-updates", async move { subscriber.send_updates(batch).await });

@@ -35,11 +35,9 @@ pub enum BlobOwner {
     /// A message whose content is the blob, identified by mailbox, priority and sequence number.
     Message(MailboxKey, Priority, u64),
     /// An entity row, identified by the entity's address and the row key.
-    #[serde(rename = "Row")]
     EntityRow(EntityAddress, Bytes),
     /// A copy of a message that waits in the outbox to be sent to another shard. The fields are the
     /// destination shard and the sequence number in the outbox.
-    #[serde(rename = "Sent")]
     Outbox(ShardId, u64),
 }
 

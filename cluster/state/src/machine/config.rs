@@ -28,7 +28,6 @@ pub struct ShardConfig {
     /// reached if acknowledged messages lie between the expired ones.
     pub max_gaps: usize,
     /// Limits on the share of a mailbox that senders may fill.
-    #[serde(default, skip_serializing_if = "SenderShares::is_default")]
     pub shares: SenderShares,
 }
 
@@ -56,10 +55,6 @@ impl Default for SenderShares {
 impl SenderShares {
     /// Limits of 100%, which let any sender fill the whole mailbox.
     pub const UNLIMITED: Self = Self { sender_percent: 100, new_devices_percent: 100 };
-
-    fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
 }
 
 impl Default for ShardConfig {

@@ -100,7 +100,7 @@ pub fn message(to: u8, sender: &str, id: &str, content: &str) -> Enqueue {
         content: Bytes::copy_from_slice(content.as_bytes()),
         order: SendOrder::default(),
         blob: None,
-        origin: MessageOrigin::Unspecified,
+        origin: MessageOrigin::Entity,
         receipt: None,
     }
 }
@@ -128,7 +128,7 @@ pub fn register(number: u8, public_key: u8, key_id: u64) -> Register {
         signed: true,
         key_id,
         key_hash: [9; 32],
-        policy: RegistrationRules::Legacy,
+        policy: RegistrationRules::FirstUse,
         clears_contacts: false,
     }
 }

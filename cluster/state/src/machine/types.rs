@@ -7,13 +7,9 @@ use serde::{Deserialize, Serialize};
 use crate::model::{DeviceId, Message, MessageId, PRIORITY_COUNT, Priority};
 
 /// The kind of sender of a message, which determines the mailbox quotas that apply.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
 pub enum MessageOrigin {
-    /// The kind of sender is not recorded, so the rules of older releases apply. Under those rules,
-    /// one sender may fill a whole mailbox, and suffixes on message ids are not supported.
-    #[default]
-    Unspecified,
     /// A device that registered more than a day ago.
     EstablishedDevice,
     /// A device that registered within the last day.
@@ -43,12 +39,11 @@ impl TryFrom<u8> for MessageOrigin {
     type Error = &'static str;
     fn try_from(origin: u8) -> Result<Self, Self::Error> {
         match origin {
-            0 => Ok(Self::Unspecified),
-            1 => Ok(Self::EstablishedDevice),
-            2 => Ok(Self::NewDevice),
-            3 => Ok(Self::Receipt),
-            4 => Ok(Self::Entity),
-            _ => Err("message origin must be between 0 and 4"),
+            0 => Ok(Self::EstablishedDevice),
+            1 => Ok(Self::NewDevice),
+            2 => Ok(Self::Receipt),
+            3 => Ok(Self::Entity),
+            _ => Err("message origin must be between 0 and 3"),
         }
     }
 }

@@ -146,7 +146,6 @@ pub enum MetadataCommand {
         setting: Setting,
     },
     /// Overrides the default quotas for one device.
-    #[serde(rename = "Grant")]
     SetQuota {
         /// The device's mailbox.
         mailbox: MailboxKey,
@@ -219,19 +218,15 @@ pub enum MetadataOutcome {
     /// The node did not present the required join token.
     TokenMissing,
     /// The join token does not match the invitation.
-    #[serde(rename = "TokenWrong")]
     TokenMismatch,
     /// The node's data directory is not the one with which the node first joined. Either another
     /// process has already used the join token, or the node has lost its disk.
-    #[serde(rename = "OtherDisk")]
     StorageIdMismatch,
     /// The node reported a wrong incarnation (the number of times that its disk has been replaced).
     /// Contains the expected number.
-    #[serde(rename = "Incarnation")]
     IncarnationMismatch(u32),
     /// The assignment of the group's replicas to nodes changed after the command was planned.
     /// Contains the current version of that assignment.
-    #[serde(rename = "Changed")]
     VersionConflict(u64),
     /// The placement target does not consist of 1 to 7 distinct nodes.
     BadTarget,
@@ -244,7 +239,6 @@ pub enum MetadataOutcome {
     /// The change would leave this group without a majority of healthy replicas.
     WouldLoseMajority(GroupId),
     /// The node still hosts, or is assigned, a replica of this group.
-    #[serde(rename = "StillHolds")]
     StillHostsReplica(GroupId),
     /// The node cannot change from its current lifecycle state to the requested one.
     BadState,

@@ -1,8 +1,5 @@
 //! Admission of nodes without a join token, and the record of removed nodes.
-//!
-//! Everything here requires [`Feature::AutomaticMembership`].
 
-use heliograph_cluster_api::Feature;
 use heliograph_transport::NodeId;
 
 use super::{
@@ -53,9 +50,7 @@ impl Topology {
     pub fn may_enroll(&self, node: NodeId) -> bool {
         let member = self.member(node);
         let is_admitted = member.is_some_and(|member| member.admitted);
-        self.has_feature(Feature::AutomaticMembership)
-            && member
-                .is_none_or(|member| member.state != MemberState::Leaving || member.is_barred())
+        member.is_none_or(|member| member.state != MemberState::Leaving || member.is_barred())
             && self.wants_node(node).unwrap_or(is_admitted)
     }
 
@@ -77,7 +72,6 @@ impl Topology {
     /// Remembers why the member `node` is being removed.
     pub(super) fn record_removal(&mut self, node: NodeId) {
         let removal = match self.member(node) {
-            _ if !self.has_feature(Feature::AutomaticMembership) => return,
             Some(member) if member.is_barred() => Removal::Lost,
             Some(Member { storage_id: Some(id), .. }) => Removal::Decommissioned(*id),
             _ => return,
@@ -90,7 +84,7 @@ impl Topology {
     pub(super) fn check_not_lost(&self, node: NodeId) -> Result<(), MetadataOutcome> {
         let is_lost = self.extensions.removed.get(&node) == Some(&Removal::Lost)
             || self.member(node).is_some_and(Member::is_barred);
-        match is_lost && self.has_feature(Feature::AutomaticMembership) {
+        match is_lost {
             true => Err(MetadataOutcome::RemovedByRecovery(node)),
             false => Ok(()),
         }

@@ -5,7 +5,6 @@ use heliograph_transport::NodeId;
 
 use super::{
     Enrollment, MetadataCommand as C, MetadataOutcome as O, MetadataStateMachine,
-    features::SUPPORTED_FEATURES,
     group_ids::METADATA_GROUP,
     group_placement::{Placement, Replica},
     member::Member,
@@ -17,7 +16,7 @@ use super::{
 struct Cluster(MetadataStateMachine, MemoryRows);
 
 impl Cluster {
-    fn new(features: u64) -> Self {
+    fn new() -> Self {
         let member = |id: u8| Member {
             admitted: true,
             storage_id: Some([id; 16]),
@@ -31,7 +30,7 @@ impl Cluster {
             metadata: placement.clone(),
             shards: vec![placement],
             settings: ClusterSettings::default(),
-            features,
+            features: 0,
             extensions: Default::default(),
         })));
         cluster
@@ -71,7 +70,7 @@ impl Cluster {
 
 #[test]
 fn only_a_wanted_node_is_enrolled_and_only_with_one_disk() {
-    let mut cluster = Cluster::new(SUPPORTED_FEATURES);
+    let mut cluster = Cluster::new();
     assert_eq!(cluster.enroll(4, 40, None), O::NotWanted);
     cluster.want(4);
     assert_eq!(cluster.enroll(5, 50, None), O::NotWanted);
@@ -82,7 +81,7 @@ fn only_a_wanted_node_is_enrolled_and_only_with_one_disk() {
 
 #[test]
 fn replacement_gives_new_raft_ids_once_and_keeps_a_majority() {
-    let mut cluster = Cluster::new(SUPPORTED_FEATURES);
+    let mut cluster = Cluster::new();
     assert_eq!(cluster.enroll(2, 20, Some(2)), O::Done);
     for (_, placement) in cluster.0.topology().unwrap().placements() {
         assert!(placement.replica_of(NodeId(2)).unwrap().incarnation > 0);
@@ -93,7 +92,7 @@ fn replacement_gives_new_raft_ids_once_and_keeps_a_majority() {
 
 #[test]
 fn disk_is_not_replaced_while_a_replica_moves_away_from_it() {
-    let mut cluster = Cluster::new(SUPPORTED_FEATURES);
+    let mut cluster = Cluster::new();
     let (group, target) = (GroupId(1), vec![NodeId(1), NodeId(3)]);
     assert_eq!(cluster.apply(C::SetTarget { group, target, expected_version: 0 }), O::Done);
     assert_eq!(cluster.enroll(2, 20, Some(2)), O::StillHostsReplica(group));
@@ -101,7 +100,7 @@ fn disk_is_not_replaced_while_a_replica_moves_away_from_it() {
 
 #[test]
 fn decommissioned_disk_is_never_admitted_again() {
-    let (mut cluster, node) = (Cluster::new(SUPPORTED_FEATURES), NodeId(4));
+    let (mut cluster, node) = (Cluster::new(), NodeId(4));
     cluster.want(4);
     assert_eq!(cluster.enroll(4, 40, None), O::Done);
     assert_eq!(cluster.apply(C::Remove { node }), O::Done);
@@ -115,7 +114,7 @@ fn decommissioned_disk_is_never_admitted_again() {
 
 #[test]
 fn id_that_recovery_removed_gets_no_token_but_can_be_wanted_again() {
-    let mut cluster = Cluster::new(SUPPORTED_FEATURES);
+    let mut cluster = Cluster::new();
     cluster.recover_on_node_1();
     assert_eq!(cluster.invite(2), O::RemovedByRecovery(NodeId(2)));
     assert!(!cluster.0.topology().unwrap().was_decommissioned(NodeId(2), [2; 16]));
@@ -125,7 +124,7 @@ fn id_that_recovery_removed_gets_no_token_but_can_be_wanted_again() {
 
 #[test]
 fn lost_node_that_still_has_replicas_rejoins_once_it_is_wanted() {
-    let (mut cluster, node) = (Cluster::new(SUPPORTED_FEATURES), NodeId(3));
+    let (mut cluster, node) = (Cluster::new(), NodeId(3));
     cluster.want(3);
     assert_eq!(cluster.apply(C::Recover { removed: vec![node], groups: Vec::new() }), O::Done);
     assert_eq!(cluster.enroll(3, 30, None), O::NotWanted);
@@ -134,12 +133,4 @@ fn lost_node_that_still_has_replicas_rejoins_once_it_is_wanted() {
     let topology = cluster.0.topology().unwrap();
     assert!(topology.member(node).unwrap().can_host_replicas());
     assert!(topology.placements().all(|(_, it)| it.replica_of(node).unwrap().incarnation > 0));
-}
-
-#[test]
-fn removals_are_not_recorded_until_the_feature_is_enabled() {
-    let mut cluster = Cluster::new(0);
-    assert_eq!(cluster.enroll(2, 20, Some(2)), O::NotWanted);
-    cluster.recover_on_node_1();
-    assert_eq!(cluster.0.topology().unwrap().extensions, Default::default());
 }

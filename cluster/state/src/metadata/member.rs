@@ -55,8 +55,7 @@ pub struct Member {
     /// BLAKE3 hash of the single-use token that the node must present to be admitted.
     #[serde(with = "serde_bytes")]
     pub token_hash: Option<[u8; 32]>,
-    /// The id of the data directory with which the node was admitted. It is `None` for members
-    /// admitted by older releases.
+    /// The id of the data directory with which the node was admitted, or `None` until then.
     #[serde(with = "serde_bytes")]
     pub storage_id: Option<[u8; 16]>,
 }

@@ -35,13 +35,10 @@ pub struct ClusterSettings {
     /// Limits for shards and mailboxes.
     pub shard_config: ShardConfig,
     /// Desired number of replicas per shard.
-    #[serde(default)]
     pub replicas: u8,
     /// Limits that frontends enforce on clients.
-    #[serde(default)]
     pub client_limits: ClientLimits,
     /// Further settings that operators can change at run time.
-    #[serde(default, skip_serializing_if = "RuntimeSettings::is_default")]
     pub runtime: RuntimeSettings,
 }
 
@@ -75,12 +72,6 @@ impl ClusterSettings {
     /// Returns the settings of a new cluster: `configured`, and the defaults of all others.
     pub fn initial(configured: impl IntoIterator<Item = Setting>) -> Self {
         let mut settings = Self::default();
-        // Store these defaults too, because `None` would make each node use its own file.
-        settings.runtime.registration = Some(defaults::REGISTRATION);
-        settings.runtime.timestamp_skew_ms = Some(defaults::TIMESTAMP_SKEW);
-        settings.runtime.acknowledgement = Some(defaults::ACKNOWLEDGEMENT);
-        settings.runtime.stun_urls = Some(defaults::STUN_URLS);
-        settings.runtime.turn_urls = Some(defaults::TURN_URLS);
         configured.into_iter().for_each(|setting| settings.set(setting));
         // Shards start with the quotas in `shard_config`. Keep an override only for other quotas.
         let (quotas, config) = (settings.shard_quotas(), &mut settings.shard_config);
@@ -115,25 +106,9 @@ impl ClusterSettings {
         all
     }
 
-    /// Returns `false` if the cluster was formed by a release that did not store this setting. Each
-    /// node then uses the value from its configuration file.
-    pub fn is_stored(&self, setting: &Setting) -> bool {
-        match setting {
-            Setting::Registration(_) => self.runtime.registration.is_some(),
-            Setting::TimestampSkewMs(_) => self.runtime.timestamp_skew_ms.is_some(),
-            Setting::Acknowledgement(_) => self.runtime.acknowledgement.is_some(),
-            Setting::StunUrls(_) => self.runtime.stun_urls.is_some(),
-            Setting::TurnUrls(_) => self.runtime.turn_urls.is_some(),
-            _ => true,
-        }
-    }
-
     /// Exchanges the value in `setting` with the stored value. This is the only place that maps
-    /// settings to fields. If no value is stored yet, `setting` keeps its value.
+    /// settings to fields.
     fn swap(&mut self, setting: &mut Setting) {
-        fn swap_optional<T: Clone>(value: &mut T, stored: &mut Option<T>) {
-            swap(stored.get_or_insert_with(|| value.clone()), value);
-        }
         let (client_limits, runtime) = (&mut self.client_limits, &mut self.runtime);
         match setting {
             Setting::MessageBytes(value) => swap(value, &mut client_limits.max_message_bytes),
@@ -143,7 +118,7 @@ impl ClusterSettings {
                 swap(value, &mut client_limits.requests_per_second)
             }
             Setting::RequestsBurst(value) => swap(value, &mut client_limits.requests_burst),
-            Setting::Registration(value) => swap_optional(value, &mut runtime.registration),
+            Setting::Registration(value) => swap(value, &mut runtime.registration),
             Setting::Files(value) => swap(value, &mut runtime.files),
             Setting::EphemeralFrames(value) => swap(value, &mut runtime.ephemeral_frames),
             Setting::Push(value) => swap(value, &mut runtime.push),
@@ -182,11 +157,11 @@ impl ClusterSettings {
             }
             Setting::SharedNetworks(value) => swap(value, &mut runtime.shared_networks),
             Setting::BannedNetworks(value) => swap(value, &mut runtime.banned_networks),
-            Setting::TimestampSkewMs(value) => swap_optional(value, &mut runtime.timestamp_skew_ms),
-            Setting::Acknowledgement(value) => swap_optional(value, &mut runtime.acknowledgement),
-            Setting::StunUrls(value) => swap_optional(value, &mut runtime.stun_urls),
-            Setting::TurnUrls(value) => swap_optional(value, &mut runtime.turn_urls),
-            Setting::PongRetentionMs(value) => swap_optional(value, &mut runtime.pong_retention_ms),
+            Setting::TimestampSkewMs(value) => swap(value, &mut runtime.timestamp_skew_ms),
+            Setting::Acknowledgement(value) => swap(value, &mut runtime.acknowledgement),
+            Setting::StunUrls(value) => swap(value, &mut runtime.stun_urls),
+            Setting::TurnUrls(value) => swap(value, &mut runtime.turn_urls),
+            Setting::PongRetentionMs(value) => swap(value, &mut runtime.pong_retention_ms),
         }
     }
 
@@ -207,7 +182,7 @@ impl ClusterSettings {
         let (max_ttl, shard_limit) = (self.client_limits.max_ttl_ms, self.shard_config.max_ttl_ms);
         at_most(Setting::MaxTtlMs(max_ttl), shard_limit, "the shards' limit")?;
         at_most(Setting::DefaultTtlMs(self.default_ttl_ms), max_ttl, "`max-ttl`")?;
-        let pong_retention = Setting::PongRetentionMs(self.runtime.pong_retention_ms());
+        let pong_retention = Setting::PongRetentionMs(self.runtime.pong_retention_ms);
         at_most(pong_retention, shard_limit, "the shards' limit")
     }
 }
@@ -227,7 +202,7 @@ impl From<&ClusterSettings> for ClientPolicy {
             dedup_window: Duration::from_millis(limits.dedup_window_ms),
             max_mailbox_messages: shard_quotas.max_mailbox_messages,
             max_mailbox_bytes: shard_quotas.max_mailbox_bytes,
-            registration: runtime.registration.unwrap_or_default(),
+            registration: runtime.registration,
             files_enabled: runtime.files,
             ephemeral_frames_enabled: runtime.ephemeral_frames,
             push_enabled: runtime.push,
@@ -239,8 +214,8 @@ impl From<&ClusterSettings> for ClientPolicy {
             max_sender_messages: runtime.sender_messages,
             max_sender_bytes: runtime.sender_bytes,
             max_sender_file_bytes: runtime.sender_file_bytes,
-            max_timestamp_skew: Duration::from_millis(runtime.timestamp_skew_ms()),
-            acknowledgement: runtime.acknowledgement.unwrap_or_default(),
+            max_timestamp_skew: Duration::from_millis(runtime.timestamp_skew_ms),
+            acknowledgement: runtime.acknowledgement,
             has_quota_overrides: !runtime.quotas.is_empty(),
         }
     }
@@ -273,18 +248,13 @@ impl Default for ClientLimits {
 }
 
 /// Runtime settings, stored in the metadata group.
-///
-/// The encoding is positional, so append new fields at the end. Missing fields take their default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct RuntimeSettings {
-    /// The policy for device registration. It is `None` in clusters that predate this setting,
-    /// where each node uses its configuration file until an operator sets it.
-    pub registration: Option<RegistrationPolicy>,
+    /// The policy for device registration.
+    pub registration: RegistrationPolicy,
     /// Whether file uploads are enabled.
     pub files: bool,
     /// Whether ephemeral frames, which are never stored, are relayed.
-    #[serde(rename = "live_frames")]
     pub ephemeral_frames: bool,
     /// Whether push notifications to offline devices are enabled.
     pub push: bool,
@@ -298,7 +268,6 @@ pub struct RuntimeSettings {
     /// Burst limit for registrations. See [`ClientPolicy::registrations_burst`].
     pub registrations_burst: u32,
     /// Connection limit per client address. See [`ClientPolicy::max_connections_per_address`].
-    #[serde(rename = "connections_by_address")]
     pub connections_per_address: u32,
     /// The mailbox quotas that shards enforce. If `None`, shards use the quotas that were set when
     /// the cluster was created.
@@ -319,30 +288,22 @@ pub struct RuntimeSettings {
     /// Networks whose clients are rejected. See
     /// [`NodeInfo::is_banned_address`](heliograph_cluster_api::NodeInfo::is_banned_address).
     pub banned_networks: Vec<Subnet>,
-    /// Allowed client clock skew in milliseconds ([`ClientPolicy::max_timestamp_skew`]). If `None`,
-    /// each node uses its configuration file.
-    pub timestamp_skew_ms: Option<u64>,
-    /// How WebSocket clients acknowledge messages ([`ClientPolicy::acknowledgement`]). If `None`,
-    /// each node uses the value from its own configuration file.
-    pub acknowledgement: Option<AckPolicy>,
-    /// The STUN server URLs that are offered to clients through
-    /// [`NodeInfo::ice_server_urls`](heliograph_cluster_api::NodeInfo::ice_server_urls). If `None`,
-    /// each node uses the URLs from its own configuration file.
-    pub stun_urls: Option<Vec<String>>,
-    /// The TURN server URLs that are offered to clients. If `None`, each node uses the URLs from
-    /// its own configuration file.
-    pub turn_urls: Option<Vec<String>>,
+    /// Allowed client clock skew in milliseconds ([`ClientPolicy::max_timestamp_skew`]).
+    pub timestamp_skew_ms: u64,
+    /// How WebSocket clients acknowledge messages ([`ClientPolicy::acknowledgement`]).
+    pub acknowledgement: AckPolicy,
+    /// The STUN server URLs that are offered to clients.
+    pub stun_urls: Vec<String>,
+    /// The TURN server URLs that are offered to clients.
+    pub turn_urls: Vec<String>,
     /// How long a message is kept after only a WebSocket Pong has confirmed it, in milliseconds.
-    /// The field is left out of the encoding until an operator sets it, because release 0.2 cannot
-    /// read it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub pong_retention_ms: Option<u64>,
+    pub pong_retention_ms: u64,
 }
 
 impl Default for RuntimeSettings {
     fn default() -> Self {
         Self {
-            registration: None,
+            registration: defaults::REGISTRATION,
             files: defaults::FILES,
             ephemeral_frames: defaults::EPHEMERAL_FRAMES,
             push: defaults::PUSH,
@@ -359,31 +320,12 @@ impl Default for RuntimeSettings {
             shared_networks: Vec::new(),
             sender_file_bytes: defaults::SENDER_FILES_SIZE,
             banned_networks: Vec::new(),
-            timestamp_skew_ms: None,
-            acknowledgement: None,
-            stun_urls: None,
-            turn_urls: None,
-            pong_retention_ms: None,
+            timestamp_skew_ms: defaults::TIMESTAMP_SKEW,
+            acknowledgement: defaults::ACKNOWLEDGEMENT,
+            stun_urls: defaults::STUN_URLS,
+            turn_urls: defaults::TURN_URLS,
+            pong_retention_ms: defaults::PONG_RETENTION,
         }
-    }
-}
-
-impl RuntimeSettings {
-    /// Returns `true` if all settings have their defaults. They are then omitted from the encoding,
-    /// so that the previous release can read the metadata.
-    pub(crate) fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
-
-    /// Returns how long a message is kept after only a WebSocket Pong has confirmed it, in
-    /// milliseconds.
-    pub fn pong_retention_ms(&self) -> u64 {
-        self.pong_retention_ms.unwrap_or(defaults::PONG_RETENTION)
-    }
-
-    /// Returns the maximum allowed skew of client timestamps, in milliseconds.
-    pub fn timestamp_skew_ms(&self) -> u64 {
-        self.timestamp_skew_ms.unwrap_or(defaults::TIMESTAMP_SKEW)
     }
 }
 
@@ -493,8 +435,6 @@ mod tests {
         let settings = ClusterSettings::initial([Setting::MailboxMessages(200)]);
         assert_eq!(settings.shard_config.max_mailbox_messages, 200);
         assert_eq!(settings.runtime.shard_quotas, None);
-        assert_eq!(settings.runtime.registration, Some(RegistrationPolicy::Open));
-        assert_eq!(settings.runtime.pong_retention_ms, None, "release 0.2 cannot read this field");
         let settings = ClusterSettings::initial([Setting::UnregisteredMessages(5)]);
         assert_eq!(settings.shard_quotas().max_unregistered_messages, 5);
     }
@@ -511,17 +451,5 @@ mod tests {
             validate(Quota { mailbox_bytes: Some(1), ..<_>::default() }),
             Err("mailbox-size")
         );
-    }
-
-    #[test]
-    fn missing_trailing_fields_decode_to_defaults() {
-        let bytes = rmp_serde::to_vec(&(Some(RegistrationPolicy::Invite), false)).unwrap();
-        let decoded: RuntimeSettings = rmp_serde::from_slice(&bytes).unwrap();
-        let expected = RuntimeSettings {
-            registration: Some(RegistrationPolicy::Invite),
-            files: false,
-            ..RuntimeSettings::default()
-        };
-        assert_eq!(decoded, expected);
     }
 }

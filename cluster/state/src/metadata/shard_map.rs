@@ -6,7 +6,6 @@
 
 use std::ops::Range;
 
-use heliograph_cluster_api::Feature;
 use serde::{Deserialize, Serialize};
 
 use super::topology::{PendingSplit, ShardOrigin, Topology};
@@ -38,8 +37,6 @@ pub enum SplitStep {
 /// The reason why a step of a split was rejected. Append new variants at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SplitRejection {
-    /// [`Feature::ShardSplits`] is not enabled.
-    Disabled,
     /// The parent does not exist.
     UnknownShard,
     /// Another split is in progress, or has happened since the step was planned.
@@ -143,9 +140,7 @@ impl Topology {
     /// Returns the reason why it cannot.
     pub fn check_splittable(&self, shard: ShardId) -> Result<(), SplitRejection> {
         let placement = self.placement(shard).ok_or(SplitRejection::UnknownShard)?;
-        if !self.has_feature(Feature::ShardSplits) {
-            Err(SplitRejection::Disabled)
-        } else if self.shard_count() >= MAX_SHARDS || self.slots(shard).len() < 2 {
+        if self.shard_count() >= MAX_SHARDS || self.slots(shard).len() < 2 {
             Err(SplitRejection::Limit)
         } else if self.splitting().is_some() {
             Err(SplitRejection::Conflict)
@@ -233,7 +228,7 @@ mod tests {
             metadata: placement.clone(),
             shards: vec![placement; shards],
             settings: ClusterSettings::default(),
-            features: Feature::ShardSplits.bit(),
+            features: 0,
             extensions: Default::default(),
         }
     }
@@ -294,9 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn split_needs_the_feature_and_stops_at_the_limits() {
-        let mut disabled = Topology { features: 0, ..topology(1) };
-        assert_eq!(split(&mut disabled, ShardId(0)), Err(SplitRejection::Disabled));
+    fn split_stops_at_the_limits() {
         assert_eq!(split(&mut topology(256), ShardId(0)), Err(SplitRejection::Limit));
         let mut narrow = topology(1);
         (0..12).for_each(|_| split(&mut narrow, ShardId(0)).unwrap());

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use heliograph_cluster_api::{Feature, Quota, Setting, admin::DesiredState};
+use heliograph_cluster_api::{Feature, Quota, admin::DesiredState};
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
@@ -31,33 +31,22 @@ pub struct Topology {
     pub shards: Vec<Placement>,
     /// Cluster-wide settings.
     pub settings: ClusterSettings,
-    /// Bit set of the enabled features. Release 0.2.0 creates a cluster with none, and then omits
-    /// this field from the encoding.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    /// Bit set of the enabled features.
     pub features: u64,
-    /// State that release 0.2.0 does not know. It is omitted from the encoding while it is empty.
-    #[serde(default, skip_serializing_if = "Extensions::is_empty")]
+    /// Splits, the desired state and former members.
     pub extensions: Extensions,
 }
 
-/// The parts of the topology that were added after release 0.2.0.
-///
-/// A field must keep its default value until its [`Feature`] is enabled. This also guarantees that
-/// [`Topology::features`] is encoded, which keeps the fields in their positions. The encoding is
-/// positional, so append new fields at the end.
+/// The parts of the topology that are empty in a new cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct Extensions {
-    /// The origin of each shard that a split has created, in the order of the shard ids. Requires
-    /// [`Feature::ShardSplits`].
+    /// The origin of each shard that a split has created, in the order of the shard ids.
     pub shard_origins: Vec<ShardOrigin>,
-    /// The split that is in progress. Requires [`Feature::ShardSplits`].
+    /// The split that is in progress.
     pub pending_split: Option<PendingSplit>,
-    /// The state that operators have declared with `heliograph cluster apply`. Requires
-    /// [`Feature::DesiredState`].
+    /// The state that operators have declared with `heliograph cluster apply`.
     pub desired: DesiredState,
-    /// The former members whose ids are not in use again. Requires
-    /// [`Feature::AutomaticMembership`].
+    /// The former members whose ids are not in use again.
     pub removed: BTreeMap<NodeId, Removal>,
 }
 
@@ -80,16 +69,6 @@ pub struct PendingSplit {
     /// Whether the shard map contains the child. Until then, the parent's replicas prepare their
     /// copies, and the split can be canceled.
     pub is_committed: bool,
-}
-
-impl Extensions {
-    fn is_empty(&self) -> bool {
-        *self == Self::default()
-    }
-}
-
-fn is_zero(features: &u64) -> bool {
-    *features == 0
 }
 
 impl Topology {
@@ -177,22 +156,6 @@ impl Topology {
     /// Returns the hasher that maps device ids to mailbox keys.
     pub fn key_hasher(&self) -> RoutingHasher {
         RoutingHasher::new(self.settings.routing_key)
-    }
-
-    /// Returns whether the feature that a setting requires is enabled.
-    pub fn supports(&self, setting: &Setting) -> bool {
-        !matches!(setting, Setting::PongRetentionMs(_))
-            || self.has_feature(Feature::RetainedMessages)
-    }
-
-    /// Returns the settings to show in the cluster status.
-    ///
-    /// The setting `pong-retention` is left out until the feature `RetainedMessages` is enabled.
-    /// The reason is that the CLI of release 0.2 rejects a status that contains an unknown setting.
-    pub fn visible_settings(&self) -> Vec<Setting> {
-        let mut all = self.settings.all();
-        all.retain(|item| self.supports(item));
-        all
     }
 
     /// Returns the limits of those mailboxes in `shard` that have their own quota instead of the

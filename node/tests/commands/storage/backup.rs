@@ -408,17 +408,19 @@ fn write_fixture(release: &Path) {
     fs::write(release.join(BOB_API_KEY_FILE), bob).unwrap();
 }
 
-/// A backup from every past release must restore to a working node. The test does not read the
-/// restored messages, because they eventually expire.
+/// A backup from this build and from every past release must restore to a working node. The test
+/// does not read the restored messages, because they eventually expire.
 #[test]
 fn backups_of_past_releases_are_restored_and_served() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures");
     if let Ok(release) = std::env::var(WRITE_FIXTURES_ENV) {
         return write_fixture(&fixtures.join(release));
     }
+    let current = tempfile::tempdir().unwrap();
+    write_fixture(current.path());
     let mut restored = 0;
-    for release in fs::read_dir(fixtures).unwrap() {
-        let release = release.unwrap().path();
+    let releases = fs::read_dir(fixtures).unwrap().map(|entry| entry.unwrap().path());
+    for release in releases.chain([current.path().to_owned()]) {
         let from = release.join("backup");
         if !from.exists() {
             continue;

@@ -88,9 +88,8 @@ fn documented_bytes() -> Vec<u8> {
         .collect()
 }
 
-/// Release 0.2.0 writes version 2, so it must remain readable.
 #[test]
-fn documented_version_2_is_readable() {
+fn documented_log_is_readable() {
     let key_disk = MemoryKeyDisk::new();
     let disk = small_log(&key_disk);
     disk.power_cut();

@@ -110,7 +110,7 @@ impl SledStore {
         Ok(JournalEntry {
             sequence: writer.sequence + 1,
             groups_digest: writer.groups_digest,
-            index_digest: Some(index_digest),
+            index_digest,
             changes: pages,
         })
     }
@@ -140,7 +140,7 @@ impl SledStore {
         writer.database.sync_data().map_err(|error| io_error("fdatasync", &self.path, error))?;
         (writer.sequence, writer.groups_digest) = (entry.sequence, entry.groups_digest);
         // Only recovery applies an entry without a digest, and startup then computes the digest.
-        writer.index_digest = entry.index_digest.unwrap_or_default();
+        writer.index_digest = entry.index_digest;
         Ok(())
     }
 
@@ -188,7 +188,7 @@ impl SledStore {
                 // crash may have interrupted the batch halfway, so these counts may be wrong.
                 self.with_index(|db| db.set_system(&USAGE_KEY, None))?;
                 self.apply_to_index(writer, &entry)?;
-                Ok(entry.index_digest)
+                Ok(Some(entry.index_digest))
             }
             Some(entry) if entry.sequence > finished_sequence => Err(self
                 .corruption_error("the state database has lost rows that were already committed")),
@@ -199,7 +199,7 @@ impl SledStore {
             entry => {
                 writer.files.usage = self.load_usage()?;
                 let entry = entry.filter(|entry| entry.sequence == finished_sequence);
-                Ok(entry.and_then(|entry| entry.index_digest))
+                Ok(entry.map(|entry| entry.index_digest))
             }
         }
     }

@@ -37,7 +37,6 @@ pub struct SledConfig {
     ///
     /// Without this thread, sled compacts its file only when it replaces a page. In tests, the file
     /// was then 3 times as large.
-    #[serde(rename = "clean-every")]
     pub flush_interval: Duration,
 }
 

@@ -174,33 +174,6 @@ fn interrupted_verification_is_repeated_on_next_open() {
     assert_rebuilt(&dir);
 }
 
-/// Release 0.2.0 moves pages without writing the journal. After a downgrade and another upgrade,
-/// the journal may therefore hold an outdated digest of an intact index.
-#[test]
-fn index_changed_by_previous_release_is_verified_instead_of_rebuilt() {
-    let (_root, dir, store) = store_with_rows();
-    let rows = all_rows(&store);
-    let entry = second_page(&store);
-    let page = store.read_raw_page(&entry).unwrap().unwrap();
-    store.with_index(|db| db.set_page(&entry.0, Some(&page))).unwrap();
-    drop(store);
-    fs::write(dir.join(PREVIOUS_RELEASE_FILE), "").unwrap();
-    assert_verified_once(&dir, &rows);
-    assert!(
-        !dir.join(PREVIOUS_RELEASE_FILE).exists(),
-        "without this file, release 0.2.0 verifies all rows after a downgrade"
-    );
-}
-
-#[test]
-fn stale_index_entry_from_previous_release_triggers_rebuild() {
-    let (_root, dir, store) = store_with_rows();
-    revert_one_entry(&store);
-    drop(store);
-    fs::write(dir.join(PREVIOUS_RELEASE_FILE), "").unwrap();
-    assert_rebuilt(&dir);
-}
-
 /// Rewrites different pages in each commit, until sled's log spans several segments. Returns sled's
 /// file as it was after half of the commits.
 fn fill_segments(store: &SledStore) -> Vec<u8> {

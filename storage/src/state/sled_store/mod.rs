@@ -60,9 +60,8 @@ use commit::{CommitState, ReencryptPass};
 use config::{SledConfig, StateOpenOutcome};
 use index::{IndexEntry, PageIndex, close_index};
 use open::{
-    DATABASE_FILE, PREVIOUS_RELEASE_FILE, VERIFY_MARKER_FILE, catch_sled_panic,
-    clear_verification_requests, ensure_not_locked, has_file, is_corruption, quarantine,
-    request_verification, sync_all,
+    DATABASE_FILE, VERIFY_MARKER_FILE, catch_sled_panic, clear_verification_request,
+    ensure_not_locked, has_file, is_corruption, quarantine, request_verification, sync_all,
 };
 use page_reader::PageReader;
 use page_writer::ValueLogWriters;
@@ -74,9 +73,6 @@ const VERSION_KEY: [u8; 4] = [0; 4];
 const VERSION: u32 = 10;
 /// Format version of a store without encryption.
 const VERSION_UNENCRYPTED: u32 = 9;
-/// Format versions that older releases used for encrypted databases. Those releases did not yet
-/// group rows into pages.
-const LEGACY_ENCRYPTED_VERSIONS: [u32; 3] = [8, 6, 4];
 
 const KEY_MISSING: &str = "a row cannot be decrypted because its storage key is missing";
 
@@ -158,7 +154,7 @@ impl SledStore {
             // Save the digest of the verified index, so that the next startup is fast.
             store.commit_pages(&mut store.writer.lock(), Vec::new())?;
         }
-        clear_verification_requests(dir)?;
+        clear_verification_request(dir)?;
         tracing::info!(verified_all_rows = store.did_full_verification, "state database opened");
         store.is_serving.store(true, Ordering::Relaxed);
         Ok(store)
@@ -201,10 +197,7 @@ impl SledStore {
             did_full_verification: false,
         };
         store.check_version()?;
-        let mut expected = store.recover(entry)?;
-        if has_file(dir, PREVIOUS_RELEASE_FILE)? {
-            expected = None;
-        }
+        let expected = store.recover(entry)?;
         let actual = store.with_index(PageIndex::digest)?;
         if expected.is_some_and(|expected| expected != actual) {
             return Err(store
@@ -227,22 +220,14 @@ impl SledStore {
         let version = <[u8; 4]>::try_from(&row[..]).map(u32::from_be_bytes);
         let version = version
             .map_err(|_| self.corruption_error("the format version has an invalid length"))?;
-        let is_encrypted = version == VERSION || LEGACY_ENCRYPTED_VERSIONS.contains(&version);
         match version {
-            _ if is_encrypted && self.keys.is_new() => {
-                Err(Error::KeysMissing { path: self.dir.clone() })
-            }
+            VERSION if self.keys.is_new() => Err(Error::KeysMissing { path: self.dir.clone() }),
             VERSION => Ok(()),
             VERSION_UNENCRYPTED if !has_keys => Ok(()),
             // The database was written without encryption, but encryption is now enabled. Store the
             // format version of encrypted databases, because the data written from now on cannot be
             // read without the storage keys.
             VERSION_UNENCRYPTED => self.put_system(&VERSION_KEY, &current_version.to_be_bytes()),
-            // Report a database in an older format as corrupt instead of migrating it. The node
-            // then rebuilds the database from the snapshots and the Raft log.
-            version if version < VERSION => Err(self.corruption_error(
-                "the state database has an old format version that is no longer supported",
-            )),
             version => Err(Error::UnsupportedVersion { path: self.path.clone(), version }),
         }
     }

@@ -24,10 +24,6 @@ const MAX_QUARANTINED: u32 = 2;
 /// because the index digest does not reveal corruption in the value files.
 pub(crate) const VERIFY_MARKER_FILE: &str = "verify-rows";
 
-/// A file that release 0.2.0 creates whenever it opens the database. That release changes the index
-/// without updating the index digest, so the digest is ignored while this file exists.
-pub(crate) const PREVIOUS_RELEASE_FILE: &str = "segments.record";
-
 /// Runs a sled call and converts a panic into an error.
 pub(crate) fn catch_sled_panic<T>(call: impl FnOnce() -> sled::Result<T>) -> Result<T, Error> {
     let result = catch_unwind(AssertUnwindSafe(call));
@@ -91,17 +87,16 @@ pub(crate) fn request_verification(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Removes the files that make a startup verify all rows. The removal is not synced, because a file
-/// that reappears only causes another verification.
-pub(crate) fn clear_verification_requests(dir: &Path) -> Result<(), Error> {
-    for path in [VERIFY_MARKER_FILE, PREVIOUS_RELEASE_FILE].map(|name| dir.join(name)) {
-        if let Err(error) = fs::remove_file(&path)
-            && error.kind() != io::ErrorKind::NotFound
-        {
-            return Err(io_error("remove", &path, error));
+/// Removes [`VERIFY_MARKER_FILE`]. The removal is not synced, because a file that reappears only
+/// causes another verification.
+pub(crate) fn clear_verification_request(dir: &Path) -> Result<(), Error> {
+    let path = dir.join(VERIFY_MARKER_FILE);
+    match fs::remove_file(&path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(io_error("remove", &path, error))
         }
+        _ => Ok(()),
     }
-    Ok(())
 }
 
 /// Renames the unreadable database directory `dir` with the suffix `.damaged-1` or `.damaged-2`,

@@ -83,7 +83,7 @@ fn rows_are_encrypted_and_reencrypted_after_rotation() {
 }
 
 #[test]
-fn legacy_plaintext_rows_are_readable_and_get_encrypted() {
+fn plaintext_rows_are_readable_and_get_encrypted() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = SledStore::open(dir.path(), SledConfig::default()).unwrap();
     store.commit(rows(0..40)).unwrap();

@@ -340,15 +340,3 @@ fn value_file_with_corrupt_record_is_not_deleted() {
     assert!(matches!(store.health(), StoreHealth::FailSafe(Error::Corruption { .. })));
     assert_eq!(files(&store), 10);
 }
-
-#[test]
-fn database_with_older_format_is_rebuilt() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _) = open(&dir);
-    store.commit(vec![put("b", 1, 1)]).unwrap();
-    store.put_system(&VERSION_KEY, &(VERSION_UNENCRYPTED - 2).to_be_bytes()).unwrap();
-    drop(store);
-    let (store, outcome) = open(&dir);
-    assert!(matches!(outcome, StateOpenOutcome::Rebuilt { .. }), "{outcome:?}");
-    assert_eq!(rows(&store), []);
-}

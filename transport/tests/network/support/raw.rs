@@ -32,8 +32,7 @@ impl RawHello {
         Self { version: 2, cluster_id: CLUSTER, node, incarnation: 1 }
     }
 
-    /// Encodes the handshake frame for a control connection, with the protocol versions of release
-    /// 0.2.0.
+    /// Encodes the handshake frame for a control connection.
     pub fn encode(self) -> Vec<u8> {
         self.encode_with(1, 2, 1)
     }

@@ -327,7 +327,7 @@ impl Fixture {
             signed: true,
             key_id: KEY_ID,
             key_hash: [2; 32],
-            policy: RegistrationRules::Legacy,
+            policy: RegistrationRules::FirstUse,
             clears_contacts: false,
         };
         let response = fixture.call(RelayRequest::Register(register)).await;
@@ -353,7 +353,7 @@ impl Fixture {
             content: Bytes::from_static(b"sealed"),
             order: SendOrder::default(),
             blob: None,
-            origin: MessageOrigin::Unspecified,
+            origin: MessageOrigin::Entity,
             receipt: None,
         }
     }
@@ -473,7 +473,8 @@ async fn nothing_is_delivered_without_leader_lease() {
     fixture.shard.has_quorum.store(false, Ordering::Relaxed);
     fixture.send().await;
     assert_eq!(fixture.drain_notices().await, (vec![], 0));
-    let response = fixture.call(RelayRequest::Locate { mailbox: fixture.mailbox }).await;
+    let response =
+        fixture.call(RelayRequest::LocateFor { mailbox: fixture.mailbox, sender: 1 }).await;
     assert_eq!(response, RelayResponse::Failed(LeaderError::NotReady));
     fixture.shard.has_quorum.store(true, Ordering::Relaxed);
     assert_eq!(fixture.drain_notices().await, (vec![1], 0));

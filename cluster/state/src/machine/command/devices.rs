@@ -54,7 +54,6 @@ pub enum RecoveryCommand {
     /// Sets a new recovery code for a device.
     Set(SetRecoveryCode),
     /// Redeems a recovery code to move a device to a new phone.
-    #[serde(rename = "Use")]
     Redeem {
         /// The hash of the recovery code.
         #[serde(with = "serde_bytes")]

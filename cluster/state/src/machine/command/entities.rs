@@ -34,7 +34,6 @@ pub enum EntityCommand {
     /// that the proposer read.
     Change(EntityChange),
     /// Receives messages from another shard, exactly once and in sequence order.
-    #[serde(rename = "Arrive")]
     Receive {
         /// The sending shard.
         from: ShardId,
@@ -50,7 +49,6 @@ pub enum EntityCommand {
         scope: ReceiveScope,
     },
     /// Deletes outbox messages that the destination shard has received. This command is idempotent.
-    #[serde(rename = "Sent")]
     TruncateOutbox {
         /// The destination shard.
         to: ShardId,
@@ -59,7 +57,6 @@ pub enum EntityCommand {
     },
     /// Moves a failing message from an entity's inbox to the dead letters, which unblocks later
     /// messages.
-    #[serde(rename = "SetAside")]
     DeadLetter {
         /// The entity that the message is addressed to.
         entity: EntityAddress,
@@ -75,10 +72,8 @@ pub enum EntityCommand {
     /// Starts a new generation (epoch) of sequence numbers for messages to other shards. This is
     /// needed when a shard resumes from an older state, because other shards may already have seen
     /// the numbers that it will assign next.
-    #[serde(rename = "BeginEpoch")]
     StartEpoch,
     /// Retries or drops dead letters at an operator's request.
-    #[serde(rename = "Resolve")]
     ResolveDeadLetters {
         /// The sequence numbers of the dead letters. Unknown numbers are ignored.
         seqs: Vec<u64>,
@@ -153,7 +148,6 @@ pub enum RoutedMessage {
     /// A message for a device's mailbox.
     Mailbox(Enqueue),
     /// A copy of a message for a linked device's mailbox.
-    #[serde(rename = "Copy")]
     LinkedCopy(Box<LinkedCopy>),
 }
 
@@ -165,7 +159,6 @@ pub enum EntityOutcome {
     Change(CommitOutcome),
     /// The result of [`EntityCommand::Receive`]. It tells the sending shard up to which sequence
     /// number its messages have arrived.
-    #[serde(rename = "Arrived")]
     Received {
         /// The sequence number of the last message that this shard has received from the sending
         /// shard.
@@ -173,7 +166,6 @@ pub enum EntityOutcome {
     },
     /// The messages were ignored because they have outdated sequence numbers. This shard has
     /// already seen a later generation (epoch) of sequence numbers from the sending shard.
-    #[serde(rename = "EpochOver")]
     StaleEpoch,
     /// The command was applied and has no result value.
     Done,
@@ -231,8 +223,7 @@ impl EntityChange {
     /// the payloads for the index's event log (feed).
     pub(crate) fn index_payloads(&self) -> impl Iterator<Item = &Bytes> {
         let indexing = self.index.iter().map(|index| &index.1);
-        indexing
-            .flat_map(|index| index.keys.iter().map(|(key, _)| key).chain(index.feed_payloads()))
+        indexing.flat_map(|index| index.keys.iter().map(|(key, _)| key).chain(&index.feed_payloads))
     }
 
     fn content_bytes(&self) -> usize {

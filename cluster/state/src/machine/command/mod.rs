@@ -12,7 +12,7 @@ use std::num::NonZeroU16;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{AcceptPolicy, ContactState};
-use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
+use serde::{Deserialize, Serialize};
 
 use super::{
     ClockCommand, EntityCommand, LinkCommand, MessageOrigin, QuotaOverrides, RecoveryCommand,
@@ -124,22 +124,15 @@ pub enum Command {
     /// The command has no effect if the device has registered with the new public key since the
     /// operator's request. If `requested_ms` is 0, the command only reserves an unused id for the
     /// public key, and never takes an id from its owner.
-    #[serde(rename = "Release")]
     ReleaseDevice(ReleaseDevice),
     /// Stores a message for a device id that is not registered, according to the leader. The
     /// mailbox of an unregistered id has a small quota, and its messages expire after a day.
-    ///
-    /// This is the older form of the command, which lets one sender fill the whole mailbox. The
-    /// payload is boxed to keep `Command` small.
-    #[serde(rename = "EnqueueForNobody")]
-    EnqueueUnregisteredLegacy(Box<Enqueue>),
+    EnqueueUnregistered(Box<Enqueue>),
     /// Changes which senders a mailbox accepts. The payload is boxed to keep `Command` small.
-    #[serde(rename = "Contacts")]
     UpdateContacts(Box<UpdateContacts>),
     /// Bans or unbans a device. A ban revokes all of the device's API keys.
     Ban(Box<Ban>),
     /// Issues a replacement API key. The old key is revoked when the new key is first used.
-    #[serde(rename = "Rotate")]
     RotateKey(Box<RotateKey>),
     /// Deletes a pending message at its sender's request. This command is idempotent.
     Cancel {
@@ -151,20 +144,15 @@ pub enum Command {
     /// Sets a device's recovery code, or redeems a code to move the device to a new phone.
     Recovery(Box<RecoveryCommand>),
     /// Sets the shard's default mailbox quotas.
-    #[serde(rename = "Bound")]
     SetQuotas(Box<ShardQuotas>),
     /// Replaces the list of quota overrides for individual mailboxes.
-    #[serde(rename = "Rooms")]
     SetQuotaOverrides(Box<QuotaOverrides>),
     /// Adds or removes one device's side of a link between two devices.
     Link(Box<LinkCommand>),
-    /// Like [`Command::EnqueueUnregisteredLegacy`], but each sender may fill only its share of
-    /// the mailbox. Requires the feature `UnregisteredShares`.
-    EnqueueUnregistered(Box<Enqueue>),
     /// Stops pushing the given messages, but keeps them readable over REST for a limited time. Used
     /// when only an automatic WebSocket Pong has confirmed the messages.
     ///
-    /// This command is idempotent and requires the feature `RetainedMessages`.
+    /// This command is idempotent.
     Retain {
         /// The recipient's mailbox.
         mailbox: MailboxKey,
@@ -175,15 +163,15 @@ pub enum Command {
         retention_ms: u64,
     },
     /// Records that an operator accepted the loss of these blobs (large files or messages). This
-    /// command is idempotent and requires `Feature::LostBlobs`.
+    /// command is idempotent.
     WriteOffBlobs(Vec<heliograph_storage::BlobId>),
     /// Records that the nodes' wall clocks have jumped. The command can also accept the new time as
     /// the shard's date: it confirms a forward jump, or resets the date after a backward jump.
     Clock(ClockCommand),
     /// Divides the shard's slots between the shard and a new shard. Both shards apply this command
-    /// to the same rows. This command is idempotent and requires `Feature::ShardSplits`.
+    /// to the same rows. This command is idempotent.
     Split(Split),
-    /// Deletes rows that a split has assigned to another shard. Requires `Feature::ShardSplits`.
+    /// Deletes rows that a split has assigned to another shard.
     CleanUpSplit {
         /// Maximum number of rows that this command examines.
         limit: u32,
@@ -203,9 +191,7 @@ impl Command {
             | Self::ReleaseDevice(ReleaseDevice { mailbox, .. })
             | Self::Cancel { mailbox, .. }
             | Self::Retain { mailbox, .. } => *mailbox,
-            Self::EnqueueUnregisteredLegacy(enqueue) | Self::EnqueueUnregistered(enqueue) => {
-                enqueue.mailbox
-            }
+            Self::EnqueueUnregistered(enqueue) => enqueue.mailbox,
             Self::UpdateContacts(update) => update.mailbox,
             Self::Ban(ban) => ban.mailbox,
             Self::RotateKey(rotate) => rotate.mailbox,
@@ -227,9 +213,7 @@ impl Command {
     pub fn references_blob(&self) -> bool {
         match self {
             Self::Enqueue(enqueue) => enqueue.blob.is_some(),
-            Self::EnqueueUnregisteredLegacy(enqueue) | Self::EnqueueUnregistered(enqueue) => {
-                enqueue.blob.is_some()
-            }
+            Self::EnqueueUnregistered(enqueue) => enqueue.blob.is_some(),
             Self::Entities(command) => match &**command {
                 EntityCommand::Change(change) => !change.blobs.is_empty(),
                 EntityCommand::Receive { messages, .. } => {
@@ -245,9 +229,7 @@ impl Command {
     pub fn content_bytes(&self) -> usize {
         match self {
             Self::Enqueue(enqueue) => enqueue.content.len(),
-            Self::EnqueueUnregisteredLegacy(enqueue) | Self::EnqueueUnregistered(enqueue) => {
-                enqueue.content.len()
-            }
+            Self::EnqueueUnregistered(enqueue) => enqueue.content.len(),
             Self::Acknowledge { items, .. } | Self::Retain { items, .. } => items.len() * 10,
             Self::Entities(command) => command.content_bytes(),
             Self::Register(_)
@@ -291,14 +273,10 @@ pub struct Register {
     #[serde(with = "serde_bytes")]
     pub key_hash: [u8; 32],
     /// The rules that decide whether an existing device may register again.
-    #[serde(default, skip_serializing_if = "RegistrationRules::is_legacy")]
     pub policy: RegistrationRules,
     /// Whether to clear the mailbox's contacts and push notification setting if the device gets a
     /// new owner through this registration. The owner counts as new if this registration is signed
     /// and no earlier registration was.
-    ///
-    /// Always `false` under `RegistrationRules::Legacy`. Requires the feature `OwnerChangeReset`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub clears_contacts: bool,
 }
 
@@ -316,10 +294,6 @@ pub struct ReleaseDevice {
     /// means that the device id is reserved only if it is free, and is never taken from an existing
     /// owner.
     pub requested_ms: u64,
-    /// Whether to clear the contacts and the push notification setting that the previous owner of
-    /// the device id stored. Requires the feature `OwnerChangeReset`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub clears_contacts: bool,
 }
 
 /// Arguments of [`Command::UpdateContacts`].
@@ -330,9 +304,7 @@ pub struct UpdateContacts {
     /// The change to apply to the contact settings.
     pub change: ContactsChange,
     /// The id of the API key that authenticated the request. The contact settings are changed only
-    /// if the device still has this API key. Setting this field requires the feature
-    /// `OwnerChangeReset`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// if the device still has this API key.
     pub key_id: Option<u64>,
 }
 
@@ -342,7 +314,6 @@ pub struct UpdateContacts {
 pub enum ContactsChange {
     /// Sets the accept policy. The second field is the fingerprint of the mailbox's own device,
     /// which may always send to itself.
-    #[serde(rename = "Accept")]
     SetPolicy(AcceptPolicy, u64),
     /// Approves or blocks a sender. `None` removes the sender from the contact list.
     Set(u64, Option<ContactState>),
@@ -351,10 +322,8 @@ pub enum ContactsChange {
     ///
     /// - The mailbox accepts only approved senders.
     /// - The device is not in the mailbox's contact list yet.
-    #[serde(rename = "Note")]
     AutoApprove(u64),
     /// Enables or disables push notifications for pending messages.
-    #[serde(rename = "Wake")]
     SetPushEnabled(bool),
 }
 
@@ -367,9 +336,7 @@ pub struct Ban {
     pub device: DeviceId,
     /// `true` to ban the device, or `false` to lift the ban.
     pub is_banned: bool,
-    /// Whether lifting the ban also deletes the device and its contacts. Requires the feature
-    /// `DeviceDeletion`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    /// Whether lifting the ban also deletes the device and its contacts.
     pub deletes_device: bool,
 }
 
@@ -388,13 +355,9 @@ pub struct RotateKey {
 }
 
 /// Rules that decide whether an existing device may register again without a signature.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
 pub enum RegistrationRules {
-    /// The rules that release 0.2.0 applies in the first second of a new cluster, so its logs can
-    /// contain them: an existing device can register again only with a signed request.
-    #[default]
-    Legacy,
     /// A device that has never signed a registration may register again without a signature, for
     /// example after a lost response. This is allowed until one of the device's API keys is used.
     ///
@@ -403,12 +366,6 @@ pub enum RegistrationRules {
     /// The client presented one of the device's API keys, so it may get another API key without a
     /// signature. In all other respects, the rules of the `FirstUse` variant apply.
     WithApiKey,
-}
-
-impl RegistrationRules {
-    fn is_legacy(&self) -> bool {
-        *self == Self::Legacy
-    }
 }
 
 impl From<RegistrationRules> for u8 {
@@ -421,16 +378,15 @@ impl TryFrom<u8> for RegistrationRules {
     type Error = &'static str;
     fn try_from(policy: u8) -> Result<Self, Self::Error> {
         match policy {
-            0 => Ok(Self::Legacy),
-            1 => Ok(Self::FirstUse),
-            2 => Ok(Self::WithApiKey),
-            _ => Err("the code for the registration rules must be between 0 and 2"),
+            0 => Ok(Self::FirstUse),
+            1 => Ok(Self::WithApiKey),
+            _ => Err("the code for the registration rules must be 0 or 1"),
         }
     }
 }
 
 /// A message to store in a mailbox with [`Command::Enqueue`].
-#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Enqueue {
     /// The recipient's mailbox.
     pub mailbox: MailboxKey,
@@ -454,14 +410,11 @@ pub struct Enqueue {
     pub order: SendOrder,
     /// The blob that holds the encrypted content, if that content is too large for a row. In that
     /// case, the full content consists of `content` followed by the blob's data.
-    #[serde(default)]
     pub blob: Option<Box<UploadedBlob>>,
     /// The kind of sender, which determines the share of the mailbox that it may fill.
-    #[serde(default)]
     pub origin: MessageOrigin,
     /// The delivery receipt, if the sender requested one. The sender gets the receipt when the
     /// message is acknowledged or expires.
-    #[serde(default)]
     pub receipt: Option<Box<ReceiptCommand>>,
 }
 
@@ -475,38 +428,6 @@ pub struct ReceiptCommand {
     pub message: Enqueue,
     /// The receipt's content if the message expires instead.
     pub expired_content: Bytes,
-}
-
-/// Omits trailing fields that have default values, so that older releases can decode the command.
-impl Serialize for Enqueue {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let has_receipt = self.receipt.is_some();
-        let has_origin = has_receipt || self.origin != MessageOrigin::Unspecified;
-        let has_blob = has_origin || self.blob.is_some();
-        let fields =
-            10 + usize::from(has_blob) + usize::from(has_origin) + usize::from(has_receipt);
-        let mut state = serializer.serialize_struct("Enqueue", fields)?;
-        state.serialize_field("mailbox", &self.mailbox)?;
-        state.serialize_field("sender", &self.sender)?;
-        state.serialize_field("message_id", &self.message_id)?;
-        state.serialize_field("priority", &self.priority)?;
-        state.serialize_field("ttl_ms", &self.ttl_ms)?;
-        state.serialize_field("fingerprint", &self.fingerprint)?;
-        state.serialize_field("sender_fingerprint", &self.sender_fingerprint)?;
-        state.serialize_field("content_fingerprint", &self.content_fingerprint)?;
-        state.serialize_field("content", &self.content)?;
-        state.serialize_field("order", &self.order)?;
-        if has_blob {
-            state.serialize_field("blob", &self.blob)?;
-        }
-        if has_origin {
-            state.serialize_field("origin", &self.origin)?;
-        }
-        if has_receipt {
-            state.serialize_field("receipt", &self.receipt)?;
-        }
-        state.end()
-    }
 }
 
 /// Ordering information that keeps the messages of one connection in order, even if requests are
@@ -583,7 +504,8 @@ mod tests {
         let expected = format!(
             "01\
              92019181a7456e7175657565\
-             9a{key}a173a16d0105c4100000000000000000000000000000010203 04c407636f6e74656e74 9200c0"
+             9d{key}a173a16d0105c4100000000000000000000000000000010203 04c407636f6e74656e74 9200c0 \
+             c003c0"
         );
         assert_eq!(encode_hex(Command::Enqueue(enqueue)), expected.replace(' ', ""));
 
@@ -600,7 +522,7 @@ mod tests {
 
         let (seven, nine) = ("07".repeat(32), "09".repeat(32));
         let expected = format!(
-            "0192019181a852656769737465729 6{key}aa6465766963652d313731c420{seven}c305c420{nine}"
+            "0192019181a852656769737465729 8{key}aa6465766963652d313731c420{seven}c305c420{nine}00c2"
         );
         assert_eq!(encode_hex(Command::Register(register(0xab, 7, 5))), expected.replace(' ', ""));
     }

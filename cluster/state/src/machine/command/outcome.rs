@@ -61,7 +61,6 @@ pub enum Outcome {
     KeyIdTaken,
     /// The message was not stored, because an earlier message from the same connection has not been
     /// processed yet. See [`crate::machine::SendOrder`].
-    #[serde(rename = "OutOfTurn")]
     OutOfOrder,
     /// The result of a [`crate::machine::Command::Entities`] command.
     Entities(EntityOutcome),
@@ -71,12 +70,10 @@ pub enum Outcome {
     /// Nothing was stored, and the blob must be uploaded again.
     NotUploaded,
     /// The recipient does not accept messages from this sender.
-    #[serde(rename = "NotAccepted")]
     SenderNotAccepted,
     /// The contact settings were updated.
     ContactsChanged,
     /// The change was rejected because the mailbox's contact list is full.
-    #[serde(rename = "ContactsFull")]
     TooManyContacts,
     /// An operator has banned the device.
     Banned,
@@ -88,7 +85,6 @@ pub enum Outcome {
     RecoveryInvalid,
     /// The recovery code was not set, because requests that were authorized by a signature have
     /// already set too many codes.
-    #[serde(rename = "RecoveryFull")]
     TooManyRecoveryCodes,
     /// The device was moved to a new phone, and the new API key was issued.
     Recovered {
@@ -96,22 +92,17 @@ pub enum Outcome {
         key_ids: Vec<u64>,
     },
     /// The new quotas are in effect.
-    #[serde(rename = "Bounded")]
     QuotasSet,
     /// The sender has reached its cluster-wide quota. The leader returns this outcome without
     /// proposing the command.
-    #[serde(rename = "SenderFull")]
     SenderQuotaExceeded,
     /// The message was rejected because disk space is low. This applies only to large messages and
     /// to messages from newly registered devices. The leader returns this outcome without proposing
     /// the command.
-    #[serde(rename = "NoRoom")]
     InsufficientStorage,
     /// The device's side of the link was added or removed.
-    #[serde(rename = "Linked")]
     LinkUpdated,
     /// The link was rejected because the device has the maximum number of links.
-    #[serde(rename = "LinksFull")]
     TooManyLinks,
     /// The number of blobs (large files or messages) that
     /// [`crate::machine::Command::WriteOffBlobs`] marked as lost.

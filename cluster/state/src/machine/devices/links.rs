@@ -168,7 +168,6 @@ mod tests {
             device: device(1),
             public_key: [9; 32],
             requested_ms: 9,
-            clears_contacts: false,
         };
         let revocations: [Vec<Command>; 4] = [
             vec![Command::Link(LinkCommand::Remove { mailbox: mailbox(1), id: LINK }.into())],

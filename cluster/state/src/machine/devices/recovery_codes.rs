@@ -207,13 +207,8 @@ mod tests {
         assert_eq!(banned.apply_one(recover(PAPER_CODE, 8, 2)), Outcome::RecoveryInvalid);
 
         let mut released = shard();
-        let release = ReleaseDevice {
-            mailbox,
-            device: id,
-            public_key: [9; 32],
-            requested_ms: 2 * DAY,
-            clears_contacts: false,
-        };
+        let release =
+            ReleaseDevice { mailbox, device: id, public_key: [9; 32], requested_ms: 2 * DAY };
         released.apply_one(Command::ReleaseDevice(release));
         assert_eq!(released.apply_one(recover(PAPER_CODE, 8, 2)), Outcome::RecoveryInvalid);
     }
@@ -304,30 +299,22 @@ mod tests {
 
     #[test]
     fn new_owner_does_not_inherit_contact_settings() {
-        for clears_contacts in [true, false] {
-            let signed = Register {
-                policy: RegistrationRules::FirstUse,
-                clears_contacts,
-                ..register(1, OWNER, 3)
-            };
-            let Register { mailbox, device, .. } = signed.clone();
-            let release = ReleaseDevice {
-                mailbox,
-                device,
-                public_key: [9; 32],
-                requested_ms: 2 * DAY,
-                clears_contacts,
-            };
-            for command in [Command::Register(signed), Command::ReleaseDevice(release)] {
-                let mut shard = shard_with_contact_settings();
-                let encoded = CommandBatch { time_ms: DAY, commands: vec![command] }.encode();
-                shard.apply(DAY, CommandBatch::decode(&encoded).unwrap().commands);
-                shard.reload();
-                assert_eq!(
-                    (contact_settings(&shard, 1), contact_settings(&shard, 2)),
-                    ([!clears_contacts; 4], [true; 4])
-                );
-            }
+        let signed = Register {
+            policy: RegistrationRules::FirstUse,
+            clears_contacts: true,
+            ..register(1, OWNER, 3)
+        };
+        let Register { mailbox, device, .. } = signed.clone();
+        let release = ReleaseDevice { mailbox, device, public_key: [9; 32], requested_ms: 2 * DAY };
+        for command in [Command::Register(signed), Command::ReleaseDevice(release)] {
+            let mut shard = shard_with_contact_settings();
+            let encoded = CommandBatch { time_ms: DAY, commands: vec![command] }.encode();
+            shard.apply(DAY, CommandBatch::decode(&encoded).unwrap().commands);
+            shard.reload();
+            assert_eq!(
+                (contact_settings(&shard, 1), contact_settings(&shard, 2)),
+                ([false; 4], [true; 4])
+            );
         }
     }
 

@@ -36,10 +36,9 @@ pub(crate) fn register<R: RowsWrite + ?Sized>(
     if existing.as_ref().is_some_and(|device| device.ownership == OwnershipProof::Banned) {
         return Ok(Outcome::Banned);
     }
-    let uses_first_use_policy = register.policy != RegistrationRules::Legacy;
     let mut device = match existing {
         None => new_device_row(register, now_ms),
-        Some(device) if uses_first_use_policy && is_registration_expired(&device, now_ms) => {
+        Some(device) if is_registration_expired(&device, now_ms) => {
             delete_keys(ctx, &register.mailbox, &device.key_ids);
             new_device_row(register, now_ms)
         }
@@ -66,7 +65,7 @@ pub(crate) fn register<R: RowsWrite + ?Sized>(
             DeviceRow { ownership: new_ownership, ..device }
         }
         Some(device)
-            if uses_first_use_policy && device.ownership == OwnershipProof::Claimed
+            if device.ownership == OwnershipProof::Claimed
                 || register.policy == RegistrationRules::WithApiKey =>
         {
             device
@@ -87,11 +86,7 @@ pub(crate) fn register<R: RowsWrite + ?Sized>(
 
 /// Builds the row for a newly registered device.
 pub(super) fn new_device_row(register: &Register, now_ms: u64) -> DeviceRow {
-    let ownership = match (register.policy, register.signed) {
-        (RegistrationRules::Legacy, _) => OwnershipProof::Established,
-        (_, true) => OwnershipProof::Proven,
-        (_, false) => OwnershipProof::Claimed,
-    };
+    let ownership = if register.signed { OwnershipProof::Proven } else { OwnershipProof::Claimed };
     DeviceRow {
         device: register.device.clone(),
         public_key: register.public_key,
@@ -118,7 +113,7 @@ fn is_registration_expired(device: &DeviceRow, now_ms: u64) -> bool {
 /// Reassigns a device id to a new public key and revokes the device's API keys.
 pub(crate) fn release<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
-    ReleaseDevice { mailbox, device, public_key, requested_ms, clears_contacts }: &ReleaseDevice,
+    ReleaseDevice { mailbox, device, public_key, requested_ms }: &ReleaseDevice,
     now_ms: u64,
 ) -> Result<Outcome, storage::Error> {
     let existing = rows::read_device(ctx.rows, mailbox)?;
@@ -136,9 +131,7 @@ pub(crate) fn release<R: RowsWrite + ?Sized>(
     }
     let key_ids = existing.map(|existing| existing.key_ids).unwrap_or_default();
     delete_keys(ctx, mailbox, &key_ids);
-    if *clears_contacts {
-        contacts::clear_contacts(ctx.rows, &mut ctx.mailboxes, mailbox)?;
-    }
+    contacts::clear_contacts(ctx.rows, &mut ctx.mailboxes, mailbox)?;
     rows::write_device(ctx.rows, mailbox, &reserved_device_row(device, *public_key, now_ms));
     Ok(Outcome::KeysRevoked { key_ids })
 }

@@ -501,8 +501,7 @@ fn ensured_change_is_indexed_once_without_idempotency_row() {
     for key in ["x", "y"] {
         let indexing = index::IndexUpdate {
             keys: vec![(key.into(), true)],
-            feed_payload: Some("new".into()),
-            extra_feed_payloads: Vec::new(),
+            feed_payloads: vec!["new".into()],
         };
         let ensured = EntityChange {
             cause: ChangeCause::Ensure(IdempotencyKey([1; 16])),

@@ -35,16 +35,12 @@ impl QuotaQuery {
     /// longest time for which the data may be stored, in milliseconds. Otherwise, returns the
     /// reason for the rejection.
     ///
-    /// Set `has_unregistered_shares` if the feature `UnregisteredShares` is enabled. Each sender
-    /// may then fill only a part of an unregistered device's mailbox.
-    ///
     /// # Errors
     /// Returns a storage error if a row is unreadable or corrupt.
     pub fn evaluate(
         &self,
         rows: &(impl RowsRead + ?Sized),
         config: &ShardConfig,
-        has_unregistered_shares: bool,
     ) -> Result<Result<u64, Outcome>, storage::Error> {
         let mut row = cache::read_mailbox(rows, &self.mailbox)?;
         let senders = row.senders.as_deref();
@@ -61,7 +57,7 @@ impl QuotaQuery {
                 let quota_override = QuotaOverrides::read(rows)?.0.get(&self.mailbox).copied();
                 MailboxQuota::for_registered(&quotas, config).with_override(quota_override)
             }
-            None => MailboxQuota::for_unregistered(&quotas, has_unregistered_shares),
+            None => MailboxQuota::for_unregistered(&quotas),
         };
         if !quota.has_owner && row.bytes.saturating_add(self.bytes) > quota.max_bytes {
             return Ok(Err(Outcome::MailboxFull));
@@ -93,7 +89,7 @@ mod tests {
                 origin: MessageOrigin::EstablishedDevice,
                 bytes,
             };
-            query.evaluate(&shard.merged_rows(), &config, true).unwrap()
+            query.evaluate(&shard.merged_rows(), &config).unwrap()
         };
         assert_eq!(
             evaluate(&shard, 1 << 20),
@@ -103,7 +99,7 @@ mod tests {
         assert_eq!(evaluate(&shard, (1 << 20) + 1), Err(Outcome::MailboxFull));
         for number in 0..32 {
             let message = message(1, "a", &number.to_string(), "x");
-            shard.apply_one(Command::EnqueueUnregisteredLegacy(message.into()));
+            shard.apply_one(Command::EnqueueUnregistered(message.into()));
         }
         assert_eq!(evaluate(&shard, 1), Err(Outcome::MailboxFull));
 

@@ -45,15 +45,12 @@ impl MailboxQuota {
 
     /// Returns the quota for the mailbox of an unregistered device id. The quota is small, because
     /// it only needs to cover a device that is about to register.
-    ///
-    /// If `has_shares` is `true`, each sender may fill only a part of the mailbox. It is `false`
-    /// until the feature `UnregisteredShares` is enabled.
-    pub(crate) fn for_unregistered(quotas: &ShardQuotas, has_shares: bool) -> Self {
+    pub(crate) fn for_unregistered(quotas: &ShardQuotas) -> Self {
         Self {
             max_messages: quotas.max_unregistered_messages,
             max_bytes: quotas.max_unregistered_bytes,
             max_ttl_ms: UNREGISTERED_TTL_MS,
-            shares: if has_shares { quotas.shares } else { SenderShares::UNLIMITED },
+            shares: quotas.shares,
             has_owner: false,
         }
     }

@@ -30,7 +30,7 @@ pub(super) const KEY_ONLY: Bytes = Bytes::from_static(&[VERSION]);
 pub(super) const DEVICE_ROW_BYTES: usize = 128;
 
 /// The stored state of a device, keyed by its mailbox.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceRow {
     /// The device's id.
     pub device: DeviceId,
@@ -46,40 +46,11 @@ pub struct DeviceRow {
     pub key_ids: Vec<u64>,
     /// How the current owner has shown that the device id is theirs: by signing a registration, by
     /// using an API key, by both, or not at all.
-    #[serde(default)]
     pub ownership: OwnershipProof,
     /// Recovery codes that can move the device to another phone.
-    #[serde(default)]
     pub recovery: RecoveryCodes,
     /// The device's links to other devices of the same user.
-    #[serde(default)]
     pub links: Vec<LinkRow>,
-}
-
-/// Omits trailing fields that have default values.
-impl Serialize for DeviceRow {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let has_links = !self.links.is_empty();
-        let has_recovery = has_links || !self.recovery.is_empty();
-        let has_ownership = has_recovery || self.ownership != OwnershipProof::Established;
-        let optional_fields = [has_ownership, has_recovery, has_links].map(usize::from);
-        let fields = 4 + optional_fields.iter().sum::<usize>();
-        let mut state = serializer.serialize_struct("DeviceRow", fields)?;
-        state.serialize_field("device", &self.device)?;
-        state.serialize_field("public_key", serde_bytes::Bytes::new(&self.public_key))?;
-        state.serialize_field("registered_ms", &self.registered_ms)?;
-        state.serialize_field("key_ids", &self.key_ids)?;
-        if has_ownership {
-            state.serialize_field("ownership", &self.ownership)?;
-        }
-        if has_recovery {
-            state.serialize_field("recovery", &self.recovery)?;
-        }
-        if has_links {
-            state.serialize_field("links", &self.links)?;
-        }
-        state.end()
-    }
 }
 
 /// A link from one device to another device of the same user, which receives copies of its
@@ -122,12 +93,10 @@ pub(super) fn write_device(
 
 /// How firmly a device id is owned. This depends on whether the owner has signed a registration,
 /// and whether an API key of the device has been used.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
 pub enum OwnershipProof {
-    /// The owner has signed a registration and has used an API key. Devices that registered under
-    /// `RegistrationRules::Legacy` also have this state.
-    #[default]
+    /// The owner has signed a registration and has used an API key.
     Established,
     /// The device registered without a signature and has not used an API key yet.
     Claimed,
@@ -208,7 +177,7 @@ pub(crate) struct MailboxRow {
     pub(super) retained: RetainedUsage,
 }
 
-/// Omits empty trailing fields, so that release 0.2 can read the row.
+/// Omits empty trailing fields, so that equal mailboxes have equal rows on all replicas.
 impl Serialize for MailboxRow {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let senders = self.senders.as_deref().filter(|senders| !senders.is_empty());
@@ -322,10 +291,6 @@ pub(super) struct MessageRow<'a> {
     /// Whether a suffix is added to the message id that the recipient sees. The suffix makes the id
     /// unique if another sender had already used the same id in this mailbox.
     pub(super) has_suffix: bool,
-    /// The messages from other senders that have the same message id, each given by its priority
-    /// and sequence number. Only messages that were pending when this message was accepted are
-    /// listed.
-    pub(super) blocked_by: Vec<(Priority, u64)>,
     pub(super) sender: &'a str,
     pub(super) message_id: &'a str,
     #[serde(with = "serde_bytes")]
@@ -525,26 +490,26 @@ mod tests {
         let (hash, nines) = ("ab".repeat(16), "09".repeat(32));
         let expected = [
             // The expected device row. Its fields are
-            // `[device, public key, registration time, key ids]`.
+            // `[device, public key, registration time, key ids, ownership, recovery, links]`.
             format!(
-                "0aba01{hash} 0194aa6465766963652d313731c420{sevens}cd03e89109",
+                "0aba01{hash} 0197aa6465766963652d313731c420{sevens}cd03e89109029090",
                 sevens = "07".repeat(32)
             ),
             // The expected row of the API key. Its fields are `[mailbox, device, hash]`.
             format!("0aba020000000000000009 0193c410{hash}aa6465766963652d313731c420{nines}"),
             // The expected row of the mailbox. Its fields are `[last_seq, count, gaps]` for each
             // priority, followed by `bytes` and `total_accepted`.
-            format!("0aba03{hash} 01939493000000930302019300000093000000 5703"),
+            format!("0aba03{hash} 01939493000000930302019300000093000000 5203"),
             // The expected rows of the two pending messages. Their fields are `[fingerprint,
-            // ordinal, accepted_ms, expires_ms, has_suffix, blocked_by, sender, message_id,
+            // ordinal, accepted_ms, expires_ms, has_suffix, sender, message_id,
             // content]`.
             format!(
                 "0aba04{hash}fe0000000000000001 \
-                 0199c4100000000000000000000000000000010200cd03e8cd03f2c290a173a16dc407636f6e74656e74"
+                 0198c4100000000000000000000000000000010200cd03e8cd03f2c2a173a16dc407636f6e74656e74"
             ),
             format!(
                 "0aba04{hash}fe0000000000000002 \
-                 0199c4100000000000000000000000000000010201cd03e8cd03f2c391920101a173a16d\
+                 0198c4100000000000000000000000000000010201cd03e8cd03f2c3a173a16d\
                  c407636f6e74656e74"
             ),
             // The expected row of skipped sequence numbers. It holds `[first, last, reason]` for
@@ -578,13 +543,13 @@ mod tests {
     }
 
     #[test]
-    fn released_row_encodings_still_decode() {
+    fn encoded_rows_decode_without_copying_content() {
         let row: MailboxRow =
-            decode(&from_hex("01939493000000930302019300000093000000 5703")).unwrap();
+            decode(&from_hex("01939493000000930302019300000093000000 5203")).unwrap();
         let queue = QueueRow { last_seq: 3, count: 2, gaps: 1 };
-        assert_eq!((row.queues[1], row.bytes, row.total_accepted), (queue, 0x57, 3));
+        assert_eq!((row.queues[1], row.bytes, row.total_accepted), (queue, 0x52, 3));
         let value = from_hex(
-            "0199c4100000000000000000000000000000010201cd03e8cd03f2c391920101a173a16d\
+            "0198c4100000000000000000000000000000010201cd03e8cd03f2c3a173a16d\
              c407636f6e74656e74",
         );
         let row: MessageRow<'_> = decode(&value).unwrap();
@@ -594,7 +559,6 @@ mod tests {
             accepted_ms: 1_000,
             expires_ms: 1_010,
             has_suffix: true,
-            blocked_by: vec![(Priority::Normal, 1)],
             sender: "s",
             message_id: "m",
             content: b"content",

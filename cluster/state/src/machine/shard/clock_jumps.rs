@@ -362,8 +362,7 @@ mod tests {
 
     #[test]
     fn reset_corrects_dates_and_keeps_remaining_ttl() {
-        // Start with the shard's clock one year in the future. This could happen in release 0.2.0,
-        // in which the shard's clock followed the wall clock even if the wall clock was wrong.
+        // Start with the shard's clock one year in the future.
         let mut shard = shard_at(BASE_MS + YEAR);
         assert_eq!(send(&mut shard, "future", DAY), BASE_MS + YEAR);
         set_timer(&mut shard, 1, DAY);
@@ -430,6 +429,7 @@ mod tests {
     fn unused_registration_expires_by_elapsed_time_only() {
         let register = |owner: u8| {
             Command::Register(Register {
+                clears_contacts: false,
                 mailbox: mailbox(1),
                 device: DeviceId::new("alice").unwrap(),
                 public_key: [owner; 32],
@@ -437,7 +437,6 @@ mod tests {
                 key_id: owner.into(),
                 key_hash: [owner; 32],
                 policy: RegistrationRules::FirstUse,
-                clears_contacts: false,
             })
         };
         let mut shard = shard_at(BASE_MS);

@@ -24,13 +24,6 @@ use crate::{
     model::{MAX_CONTENT_BYTES, MailboxKey, Message, Priority},
 };
 
-/// Maximum number of pending messages in a mailbox that may have the same message id. This limit
-/// applies only to messages with `MessageOrigin::Unspecified`, which follow the rules of older
-/// releases.
-///
-/// A limit is needed because each such message's row lists the earlier messages with the same id,
-/// so the rows keep growing. More than this many messages with one id indicate an attack.
-pub(super) const MAX_LEGACY_ID_COLLISIONS: usize = 8;
 /// Maximum size of a message row excluding sender, id and content, in bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 64;
 
@@ -88,7 +81,7 @@ impl ShardStateMachine {
         {
             return Ok(Outcome::NotUploaded);
         }
-        let id_collision = path.resolve_id_collision(enqueue, &duplicates);
+        let has_suffix = path.needs_id_suffix(enqueue, &duplicates);
         let mailbox = ctx.mailboxes.get_mut(ctx.rows, &enqueue.mailbox)?;
         let (senders_row, sender) = (mailbox.row.senders.as_deref(), enqueue.sender_fingerprint);
         let access = contacts::sender_access(ctx.rows, &enqueue.mailbox, senders_row, sender)?;
@@ -96,14 +89,11 @@ impl ShardStateMachine {
             return Ok(Outcome::SenderNotAccepted);
         }
         let ordinal = mailbox.row.total_accepted;
-        let row = self.message_row(enqueue, ordinal, quota, id_collision);
+        let row = self.message_row(enqueue, ordinal, quota, has_suffix);
         let value = encode_message(&row);
         let sender_hash = senders::hash(enqueue.sender.as_str());
         let request = (sender_hash, enqueue.origin, row.bytes(&value) as u64);
-        let is_within_collision_limit = row.blocked_by.len() < MAX_LEGACY_ID_COLLISIONS;
-        let reservation = is_within_collision_limit
-            .then(|| quota.try_reserve(&mut mailbox.row, request, access))
-            .flatten();
+        let reservation = quota.try_reserve(&mut mailbox.row, request, access);
         let Some(is_new_device) = reservation else { return Ok(Outcome::MailboxFull) };
         if enqueue.origin.counts_toward_sender_quota() {
             let charge = SenderCharge { sender: sender_hash, bytes: request.2, is_new_device };
@@ -159,7 +149,7 @@ impl ShardStateMachine {
         enqueue: &'a Enqueue,
         ordinal: u64,
         quota: &MailboxQuota,
-        (has_suffix, blocked_by): (bool, Vec<(Priority, u64)>),
+        has_suffix: bool,
     ) -> MessageRow<'a> {
         MessageRow {
             fingerprint: enqueue.fingerprint,
@@ -167,7 +157,6 @@ impl ShardStateMachine {
             accepted_ms: self.time_ms,
             expires_ms: self.time_ms.saturating_add(enqueue.ttl_ms.clamp(1, quota.max_ttl_ms)),
             has_suffix,
-            blocked_by,
             sender: enqueue.sender.as_str(),
             message_id: enqueue.message_id.as_str(),
             content: &enqueue.content,
@@ -236,7 +225,7 @@ fn store_blob_and_receipt(
 
 fn encode_message(row: &MessageRow<'_>) -> Bytes {
     let id_bytes = row.sender.len() + row.message_id.len();
-    let bytes = MESSAGE_OVERHEAD_BYTES + id_bytes + row.blocked_by.len() * 11 + row.content.len();
+    let bytes = MESSAGE_OVERHEAD_BYTES + id_bytes + row.content.len();
     rows::encode(row, bytes)
 }
 

@@ -10,13 +10,10 @@ use crate::{
         blobs::{BlobTracker, is_referenced},
         devices::links::read_links,
         entities,
-        mailbox::{
-            contacts,
-            dedup::{DedupMatch, DedupStatus},
-        },
+        mailbox::{contacts, dedup::DedupMatch},
         rows::layout,
     },
-    model::{MAX_INLINE_CONTENT_BYTES, Priority, UploadedBlob},
+    model::{MAX_INLINE_CONTENT_BYTES, UploadedBlob},
 };
 
 /// Number of extra content bytes that are allowed when a message is copied to a linked device. They
@@ -82,37 +79,11 @@ pub(super) enum EnqueuePath {
 }
 
 impl EnqueuePath {
-    /// Handles the case that another sender has already used a message's id in the same mailbox.
-    /// Returns two values:
-    ///
-    /// - Whether the id needs a suffix to be unique.
-    /// - The pending messages with the same id. Older releases do not deliver the new message until
-    ///   these messages are removed.
-    pub(super) fn resolve_id_collision(
-        self,
-        enqueue: &Enqueue,
-        duplicates: &[DedupMatch],
-    ) -> (bool, Vec<(Priority, u64)>) {
-        match enqueue.origin {
-            // A copy for a linked device needs no further suffix, because `make_copy` has already
-            // made its id unique.
-            _ if self == Self::LinkedCopy => (false, Vec::new()),
-            // This message follows the rules of older releases, which deliver it only after the
-            // other messages with the same id are removed. Therefore, list the pending messages
-            // that have the same id.
-            MessageOrigin::Unspecified => {
-                let pending = duplicates
-                    .iter()
-                    .filter(|duplicate| duplicate.entry.status == DedupStatus::Pending);
-                let positions =
-                    pending.map(|duplicate| (duplicate.entry.priority, duplicate.entry.seq));
-                (!duplicates.is_empty(), positions.collect())
-            }
-            _ => (
-                !duplicates.is_empty() || enqueue.message_id.without_suffix().is_some(),
-                Vec::new(),
-            ),
-        }
+    /// Returns `true` if a message's id needs a suffix to be unique in its mailbox.
+    pub(super) fn needs_id_suffix(self, enqueue: &Enqueue, duplicates: &[DedupMatch]) -> bool {
+        // `make_copy` has already made the id of a copy unique.
+        self == Self::Direct
+            && (!duplicates.is_empty() || enqueue.message_id.without_suffix().is_some())
     }
 
     /// Returns the maximum size of inline message content, in bytes.

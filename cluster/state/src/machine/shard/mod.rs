@@ -359,14 +359,13 @@ impl ShardStateMachine {
             Command::Enqueue(enqueue) => {
                 self.enqueue_in_order(ctx, enqueue, &self.mailbox_quota(&enqueue.mailbox))
             }
-            Command::EnqueueUnregisteredLegacy(enqueue) | Command::EnqueueUnregistered(enqueue) => {
+            Command::EnqueueUnregistered(enqueue) => {
                 // Check again whether the recipient is unregistered, although the leader has
                 // already checked. The device may have registered since then, or a newly elected
                 // leader may have read outdated state.
                 let is_unregistered = rows::read_device(ctx.rows, &enqueue.mailbox)?.is_none();
-                let has_shares = matches!(command, Command::EnqueueUnregistered(_));
                 let quota = match is_unregistered {
-                    true => MailboxQuota::for_unregistered(&self.quotas, has_shares),
+                    true => MailboxQuota::for_unregistered(&self.quotas),
                     false => self.mailbox_quota(&enqueue.mailbox),
                 };
                 self.enqueue_in_order(ctx, enqueue, &quota)

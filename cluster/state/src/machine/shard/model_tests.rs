@@ -123,8 +123,6 @@ impl Model {
             return Outcome::Enqueued { seq, accepted_ms, duplicate: true };
         }
         let has_suffix = !duplicates.is_empty();
-        // Unlike the real shard, this model does not limit the number of pending messages with the
-        // same id (`MAX_LEGACY_ID_COLLISIONS`). The test is not expected to reach that limit.
         if self.pending(to).len() >= MAX_MESSAGES as usize {
             return Outcome::MailboxFull;
         }
@@ -333,7 +331,7 @@ fn arb_sender_command() -> impl Strategy<Value = Command> {
         any::<bool>().prop_map(ContactsChange::SetPushEnabled),
     ];
     let origin = prop_oneof![
-        Just(MessageOrigin::Unspecified),
+        Just(MessageOrigin::Entity),
         Just(MessageOrigin::EstablishedDevice),
         Just(MessageOrigin::NewDevice)
     ];

@@ -413,8 +413,8 @@ impl Cluster {
         }
         let original = self.map().original_shard(owner);
         let id = index::entity_id(KIND, original.0);
-        let (keys, feed_payload) = (vec![(key.clone(), is_present)], Some(key));
-        let update = IndexUpdate { keys, feed_payload, ..IndexUpdate::default() };
+        let (keys, feed_payloads) = (vec![(key.clone(), is_present)], vec![key]);
+        let update = IndexUpdate { keys, feed_payloads };
         change.index =
             Some((EntityAddress { slot: self.map().first_slot(original), id }, update).into());
         change

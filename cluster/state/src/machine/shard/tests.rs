@@ -3,14 +3,10 @@ use std::{cell::Cell, collections::BTreeSet};
 use bytes::Bytes;
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
-use super::{
-    super::{
-        Command, Effect, Enqueue, Outcome, QuotaOverrides, RegistrationRules, ReleaseDevice,
-        RemovalReason, SendOrder, SenderShares, ShardConfig, ShardQuotas, ShardStateMachine,
-        queries,
-        test_support::{TestShard, mailbox, message, register},
-    },
-    enqueue::MAX_LEGACY_ID_COLLISIONS,
+use super::super::{
+    Command, Effect, Enqueue, Outcome, QuotaOverrides, RegistrationRules, ReleaseDevice,
+    RemovalReason, SendOrder, SenderShares, ShardConfig, ShardQuotas, ShardStateMachine, queries,
+    test_support::{TestShard, mailbox, message, register},
 };
 use crate::{
     machine::{Gap, MessageOrigin},
@@ -274,18 +270,6 @@ fn rejected_message_unblocks_successors_only_within_batch() {
 }
 
 #[test]
-fn legacy_id_collisions_are_limited() {
-    let mut shard = TestShard::new(ShardConfig::default());
-    for sender in 0..MAX_LEGACY_ID_COLLISIONS {
-        expect_enqueued(&enqueue(&mut shard, message(1, &format!("s{sender}"), "same", "x")));
-    }
-    let rejected = enqueue(&mut shard, message(1, "one more", "same", "x"));
-    assert_eq!(rejected, Outcome::MailboxFull);
-    acknowledge(&mut shard, 1, &[(NORMAL, 1)]);
-    expect_enqueued(&enqueue(&mut shard, message(1, "one more", "same", "x")));
-}
-
-#[test]
 fn quotas_set_by_command_survive_reload() {
     let mut shard = TestShard::new(ShardConfig::default());
     let fits = |shard: &mut TestShard, id: &str| {
@@ -304,8 +288,7 @@ fn quotas_set_by_command_survive_reload() {
     shard.reload();
     assert_eq!(ShardQuotas::read(&shard.rows, &shard.config).unwrap(), quotas);
     assert!(!fits(&mut shard, "4"));
-    let enqueue_unregistered =
-        |id| Command::EnqueueUnregisteredLegacy(message(2, "a", id, "x").into());
+    let enqueue_unregistered = |id| Command::EnqueueUnregistered(message(2, "a", id, "x").into());
     assert!(matches!(shard.apply_one(enqueue_unregistered("1")), Outcome::Enqueued { .. }));
     assert_eq!(shard.apply_one(enqueue_unregistered("2")), Outcome::MailboxFull);
     assert_eq!(acknowledge(&mut shard, 1, &[(NORMAL, 1)]), 1);
@@ -419,11 +402,8 @@ fn largest_message_fits_row_limit() {
     let mut shard = TestShard::new(ShardConfig::default());
     let content = Bytes::from(vec![7; MAX_INLINE_CONTENT_BYTES]);
     let (sender, id) = ("s".repeat(128), "m".repeat(128));
-    for number in 0..MAX_LEGACY_ID_COLLISIONS {
-        let sender = format!("{number}{}", &sender[1..]);
-        let large = Enqueue { content: content.clone(), ..message(1, &sender, &id, "x") };
-        expect_enqueued(&enqueue(&mut shard, large));
-    }
+    let large = Enqueue { content, ..message(1, &sender, &id, "x") };
+    expect_enqueued(&enqueue(&mut shard, large));
     shard.reload();
     let largest = shard.rows.iter().map(|(_, value)| value.len()).max().unwrap();
     assert!(largest > MAX_INLINE_CONTENT_BYTES && largest <= 64 * 1024, "{largest}");
@@ -706,30 +686,12 @@ fn unused_registration_expires_after_one_week() {
 }
 
 #[test]
-fn legacy_registration_never_expires() {
-    let mut shard = TestShard::new(ShardConfig::default());
-    shard.apply_one(Command::Register(super::super::Register {
-        signed: false,
-        ..register(1, 7, 1)
-    }));
-    assert_eq!(shard.apply_one(register_first_use(7, 2, false)), Outcome::DeviceTaken);
-    let later = shard.apply(9 * WEEK_MS, vec![register_first_use(8, 3, false)]);
-    assert_eq!(later.outcomes, [Outcome::DeviceTaken]);
-}
-
-#[test]
 fn release_transfers_device_to_new_public_key() {
     let mut shard = TestShard::new(ShardConfig::default());
     shard.apply(1000, vec![register_first_use(7, 1, true), use_key(1)]);
     let device = register(1, 7, 1).device;
     let public_key = [8; 32];
-    let release = ReleaseDevice {
-        mailbox: mailbox(1),
-        device,
-        public_key,
-        requested_ms: 2000,
-        clears_contacts: false,
-    };
+    let release = ReleaseDevice { mailbox: mailbox(1), device, public_key, requested_ms: 2000 };
     let release = Command::ReleaseDevice(release);
     assert_eq!(shard.apply(3000, vec![release.clone()]).outcomes, [keys_revoked(&[1])]);
     // After an operator reassigns a device id, the id stays reserved for the new public key, even
@@ -755,7 +717,6 @@ fn reservation_holds_id_without_displacing_owner() {
             device,
             public_key: [key; 32],
             requested_ms: 0,
-            clears_contacts: false,
         })
     };
     assert_eq!(shard.apply_one(reserve(7)), Outcome::Registered);
@@ -778,7 +739,7 @@ fn unregistered_mailbox_has_small_quota_and_one_day_ttl() {
     let send = |shard: &mut TestShard, number: usize, bytes: usize| {
         let message = message(1, "a", &number.to_string(), &"x".repeat(bytes));
         let message = Enqueue { ttl_ms: 90 * DAY_MS, ..message };
-        shard.apply_one(Command::EnqueueUnregisteredLegacy(message.into()))
+        shard.apply_one(Command::EnqueueUnregistered(message.into()))
     };
     for number in 0..32 {
         assert_eq!(expect_enqueued(&send(&mut shard, number, 10)), (number as u64 + 1, false));

@@ -20,8 +20,7 @@ use crate::model::Message;
 /// the dates that are shown for older data.
 const MAX_PERIODS: usize = 64;
 
-/// A command in which the leader reports the time of the nodes' wall clocks to the shard. Requires
-/// `Feature::ClockJumps`.
+/// A command in which the leader reports the time of the nodes' wall clocks to the shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockCommand {
     /// The wall clock, in milliseconds since the Unix epoch.
