@@ -65,7 +65,6 @@ impl MeshFrontend {
         context: &FrontendContext,
         builder: &mut ServerBuilder<'_>,
     ) -> Arc<SessionRegistry> {
-        builder.limit_cpu();
         builder.register_metrics(metrics::METRICS);
         let Self(config, channels) = self;
         let (listen, security) = (config.listen, config.security.clone());

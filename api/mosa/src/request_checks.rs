@@ -8,7 +8,7 @@ use bytes::Bytes;
 use heliograph_cluster_api::{Cluster, Env, Principal, Relay, model::DeviceId};
 use heliograph_server::{
     ClientContext, FieldError, Problem, RateLimitStatus, RateLimiter, RequestBody, bearer_token,
-    check_content_length, has_body, problems,
+    check_content_length, cpu, has_body, problems,
 };
 use http::{HeaderMap, Method, request::Parts};
 use tokio::time::Instant;
@@ -113,6 +113,7 @@ impl Authorizer {
     ) -> Result<Principal, Problem> {
         let principal =
             self.relay.authenticate(&bearer_token(headers)?, self.timeout.deadline()).await?;
+        cpu::identify(&principal.device);
         let rate_limit = self.consume_rate_limit(&principal.device);
         rate_limit.write_headers(&mut client.response_headers());
         rate_limit.check()?;

@@ -3,7 +3,7 @@
 use std::{fmt, net::IpAddr, sync::Arc};
 
 use heliograph_cluster_api::Cluster;
-use heliograph_server::{CpuBudget, Io, MemoryBudget};
+use heliograph_server::{Io, MemoryBudget};
 
 use crate::{
     config::MosaicConfig,
@@ -25,7 +25,7 @@ impl InProcessServer {
     /// Creates the server and waits until it has loaded the blocklist. Later changes to the
     /// blocklist are not applied.
     pub async fn open(config: &MosaicConfig, cluster: Cluster) -> Self {
-        let Services { handlers, .. } = Services::new(config, cluster, CpuBudget::default());
+        let Services { handlers, .. } = Services::new(config, cluster);
         handlers.blocklist.reload().await;
         Self(handlers)
     }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use heliograph_cluster_api::Cluster;
-use heliograph_server::CpuBudget;
 
 use crate::{
     admission_webhook::AdmissionWebhook,
@@ -43,7 +42,7 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    pub(crate) fn new(config: &MosaicConfig, cluster: Cluster, cpu: CpuBudget) -> Self {
+    pub(crate) fn new(config: &MosaicConfig, cluster: Cluster) -> Self {
         // Mosaic's entities can be very large, so use the storage interface for large entities. One
         // entity holds all records of an author, and an author can have a million records.
         let cluster = &Cluster { entities: cluster.entities.for_large_entities(), ..cluster };
@@ -101,7 +100,6 @@ impl Services {
                 read_limiter,
                 queries,
                 blobs,
-                cpu,
             }),
             identity,
             blocklist,

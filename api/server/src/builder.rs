@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http::StatusCode;
 
 use crate::{
-    ConnectionContext, CpuBudget, MetricSet, Security, Subnet,
+    ConnectionContext, MetricSet, Security, Subnet,
     connection::stream::{Io, StreamHandler},
     http::routes::{DuplicateRegistration, PortRoutes, Routes},
     listener::quic::{QuicConnection, QuicHandler},
@@ -54,16 +54,13 @@ pub(crate) struct Registrations {
     pub(crate) quic_handlers: Vec<(&'static str, QuicHandler)>,
     pub(crate) dedicated: Vec<DedicatedListener>,
     pub(crate) dedicated_quic: Vec<DedicatedQuicListener>,
-    /// Percentage of the worker threads that each frontend with a CPU limit may use. Copied from
-    /// [`crate::ListenerLimits::frontend_cpu_percent`].
-    pub(crate) frontend_cpu_percent: u8,
     conflict: Option<DuplicateRegistration>,
 }
 
 impl Registrations {
     /// Returns a builder that records the registrations of the named frontend.
     pub(crate) fn builder_for(&mut self, frontend: &'static str) -> ServerBuilder<'_> {
-        ServerBuilder { registrations: self, frontend, cpu: CpuBudget::default() }
+        ServerBuilder { registrations: self, frontend }
     }
 
     /// Checks the registrations for duplicates.
@@ -82,20 +79,9 @@ impl Registrations {
 pub struct ServerBuilder<'a> {
     registrations: &'a mut Registrations,
     frontend: &'static str,
-    cpu: CpuBudget,
 }
 
 impl ServerBuilder<'_> {
-    /// Limits the frontend's share of the CPU.
-    ///
-    /// The limit covers the connections and client routes that are declared after this call. It
-    /// does not cover routes for operators. Tasks that a connection spawns must be wrapped in
-    /// [`CpuBudget::limit`] of the returned budget.
-    pub fn limit_cpu(&mut self) -> CpuBudget {
-        self.cpu = CpuBudget::new(self.frontend, self.registrations.frontend_cpu_percent);
-        self.cpu.clone()
-    }
-
     /// Returns a builder for the HTTP routes of `port`.
     pub fn routes(&mut self, port: Port) -> Routes<'_> {
         let Registrations { client_routes, admin_routes, health_routes, conflict, .. } =
@@ -105,12 +91,10 @@ impl ServerBuilder<'_> {
             Port::Admin => admin_routes,
             Port::Health => health_routes,
         };
-        let cpu = if port == Port::Client { self.cpu.clone() } else { CpuBudget::default() };
         Routes {
             port: routes,
             frontend: self.frontend,
             conflict,
-            cpu,
             is_probe: false,
             is_public: false,
             alias: None,
@@ -135,7 +119,7 @@ impl ServerBuilder<'_> {
         {
             self.record_conflict(format!("the protocol `{protocol}` over TLS"));
         }
-        self.registrations.stream_handlers.push((protocol, box_stream_handler(&self.cpu, serve)));
+        self.registrations.stream_handlers.push((protocol, box_stream_handler(serve)));
     }
 
     /// Serves QUIC connections that negotiate `protocol` through ALPN, on the address of the client
@@ -150,7 +134,7 @@ impl ServerBuilder<'_> {
         if self.registrations.quic_handlers.iter().any(|(existing, _)| *existing == protocol) {
             self.record_conflict(format!("the protocol `{protocol}` over QUIC"));
         }
-        self.registrations.quic_handlers.push((protocol, box_quic_handler(&self.cpu, serve)));
+        self.registrations.quic_handlers.push((protocol, box_quic_handler(serve)));
     }
 
     /// Opens a dedicated QUIC listener for connections that negotiate `protocol` through ALPN.
@@ -166,7 +150,7 @@ impl ServerBuilder<'_> {
         if self.registrations.dedicated_quic.iter().any(|listener| listener.protocol == protocol) {
             self.record_conflict(format!("the QUIC listener for `{protocol}`"));
         }
-        let serve = box_quic_handler(&self.cpu, serve);
+        let serve = box_quic_handler(serve);
         self.registrations.dedicated_quic.push(DedicatedQuicListener {
             protocol,
             address,
@@ -197,7 +181,7 @@ impl ServerBuilder<'_> {
             address,
             security,
             plaintext_networks,
-            serve: box_stream_handler(&self.cpu, serve),
+            serve: box_stream_handler(serve),
         });
     }
 
@@ -219,19 +203,13 @@ impl ServerBuilder<'_> {
 }
 
 fn box_quic_handler<F: Future<Output = ()> + Send + 'static>(
-    cpu: &CpuBudget,
     serve: impl Fn(QuicConnection, ConnectionContext) -> F + Send + Sync + 'static,
 ) -> QuicHandler {
-    let cpu = cpu.clone();
-    Arc::new(move |connection, conn| {
-        cpu.limit(conn.client_addr(), Box::pin(serve(connection, conn)))
-    })
+    Arc::new(move |connection, conn| Box::pin(serve(connection, conn)))
 }
 
 fn box_stream_handler<F: Future<Output = ()> + Send + 'static>(
-    cpu: &CpuBudget,
     serve: impl Fn(Box<dyn Io>, ConnectionContext) -> F + Send + Sync + 'static,
 ) -> StreamHandler {
-    let cpu = cpu.clone();
-    Arc::new(move |stream, conn| cpu.limit(conn.client_addr(), Box::pin(serve(stream, conn))))
+    Arc::new(move |stream, conn| Box::pin(serve(stream, conn)))
 }

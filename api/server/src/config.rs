@@ -172,9 +172,6 @@ pub struct ListenerLimits {
     pub write_timeout: Duration,
     /// Maximum time to wait for connections to close during shutdown.
     pub drain_timeout: Duration,
-    /// Percentage of the worker threads that each frontend with a CPU limit may use. 100 means no
-    /// limit. See [`ServerBuilder::limit_cpu`](crate::ServerBuilder::limit_cpu).
-    pub frontend_cpu_percent: u8,
 }
 
 impl Default for ListenerLimits {
@@ -206,9 +203,6 @@ impl Default for ListenerLimits {
             // accepts more data.
             write_timeout: Duration::from_secs(90),
             drain_timeout: Duration::from_secs(10),
-            // Limit each frontend to 25% of the CPU. Even if two frontends are under attack, half
-            // of the CPU then remains for message delivery and replication.
-            frontend_cpu_percent: 25,
         }
     }
 }

@@ -3,7 +3,7 @@
 //! A [`Frontend`] implements a protocol or a part of one. It registers its handlers with a
 //! [`ServerBuilder`]: HTTP routes, WebSocket subprotocols, TLS streams, QUIC connections and
 //! dedicated ports. [`Server::start`] then opens the listeners for all frontends. Limits on
-//! connections, memory, time and client addresses apply before a request reaches a frontend.
+//! connections, CPU, memory, time and client addresses apply before a request reaches a frontend.
 //!
 //! # Example
 //!
@@ -106,7 +106,7 @@ pub use http::{
 pub use limits::{
     bandwidth::{BandwidthBucket, BandwidthLimiter, Throttle, TrafficDirection},
     connections::ClientAddr,
-    cpu::CpuBudget,
+    cpu,
     memory::{MemoryBudget, MemoryExhausted, MemoryReservation},
     pacer::Pacer,
     rate::{LimitPolicy, Rate, RateLimitStatus, RateLimiter},

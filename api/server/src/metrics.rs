@@ -22,7 +22,7 @@ pub const REQUESTS: &str = "heliograph_server_requests_total";
 pub const REQUEST_DURATION: &str = "heliograph_server_request_duration_seconds";
 /// Requests and frames that exceeded a rate limit.
 pub const RATE_LIMITED: &str = "heliograph_server_rate_limited_total";
-/// Times that a task or request was delayed by its frontend's CPU limit, by `frontend`.
+/// Times that a client waited 1 ms or longer for CPU time.
 pub const THROTTLED: &str = "heliograph_server_cpu_throttled_total";
 
 /// Bytes reserved for clients: incomplete requests, messages in flight and unsent responses.
@@ -40,7 +40,7 @@ pub const METRICS: MetricSet = MetricSet {
         (PANICS, "Connection tasks that panicked; any panic is a bug"),
         (REQUESTS, "HTTP requests, by route and status"),
         (RATE_LIMITED, "Requests and frames that exceeded a rate limit"),
-        (THROTTLED, "Times that work was delayed by a frontend's CPU limit, by frontend"),
+        (THROTTLED, "Times that a client waited 1 ms or longer for CPU time"),
         (
             MEMORY_REJECTIONS,
             "Requests, messages and pushes rejected because the client memory budget was \
@@ -58,9 +58,6 @@ pub const METRICS: MetricSet = MetricSet {
         (REQUESTS, "route", &["none"]),
         (REQUESTS, "status", &["500", "503"]),
         (REQUEST_DURATION, "route", &["none"]),
-        // Initialize the CPU throttling counter only for the label `frontend="none"`. Each frontend
-        // that has a CPU limit creates its own time series.
-        (THROTTLED, "frontend", &["none"]),
     ],
 };
 

@@ -1,6 +1,10 @@
 //! Starts, drains and stops the listeners for all frontends.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 use heliograph_cluster_api::Cluster;
@@ -12,6 +16,7 @@ use crate::{
     builder::{DedicatedListener, DedicatedQuicListener, Registrations},
     connection::{admission::ListenerState, drain::DrainController},
     http::{dispatcher::Dispatcher, routes::PortRoutes},
+    limits::cpu::{Class, Usage, task::CpuBudget},
     listener::{
         quic::QuicListener,
         tcp::{ListenerHandle, ListenerProtocols},
@@ -32,6 +37,8 @@ pub struct Server {
     /// Dedicated listeners of individual frontends, with their TLS settings.
     dedicated: Vec<(ListenerHandle, Security)>,
     drain: Arc<DrainController>,
+    /// The limits that the client port and the dedicated listeners share.
+    state: Arc<ListenerState>,
 }
 
 impl std::fmt::Debug for Server {
@@ -59,7 +66,6 @@ impl Server {
         let context =
             FrontendContext { cluster, drain: Arc::clone(&drain), tasks: drain.tasks.clone() };
         let mut registrations = Registrations::default();
-        registrations.frontend_cpu_percent = config.client.limits.frontend_cpu_percent;
         for frontend in frontends {
             let name = frontend.name();
             frontend.register(&context, &mut registrations.builder_for(name));
@@ -82,7 +88,8 @@ impl Server {
         if let (Security::Plaintext, Some((name, _))) = (security, quic_handlers.first()) {
             return Err(ServerStartError::QuicWithoutTls(name));
         }
-        let state = ListenerState::new(&config.client, Some(relay));
+        let state =
+            ListenerState::new(&config.client, Some(relay), &CpuBudget::start(&drain.tasks));
         let http = Some(Dispatcher::new(client, true));
         let protocols = ListenerProtocols { http, stream_handlers, plaintext_networks: None };
         let client =
@@ -102,7 +109,7 @@ impl Server {
         }
         let bind_optional =
             |name, port: Option<ListenerConfig>, router| -> Result<_, ServerStartError> {
-                port.map(|port| bind_internal(name, &port, router, &drain)).transpose()
+                port.map(|port| bind_internal(name, &port, router, &state.cpu, &drain)).transpose()
             };
         let health_port =
             config.health.map(|listen| ListenerConfig::internal(listen, Security::Plaintext));
@@ -117,7 +124,7 @@ impl Server {
             Ok((port, security))
         });
         let dedicated = dedicated.collect::<Result<_, ServerStartError>>()?;
-        Ok(Self { client, quic, admin, health, dedicated, drain })
+        Ok(Self { client, quic, admin, health, dedicated, drain, state })
     }
 
     /// Returns the local address of the client port.
@@ -139,6 +146,12 @@ impl Server {
     /// while it runs.
     pub fn task_count(&self) -> usize {
         self.client.task_count()
+    }
+
+    /// Returns the work that was charged to the network of `address`. The server may forget the usage
+    /// of an idle network.
+    pub fn cpu_usage(&self, class: Class, address: IpAddr) -> Usage {
+        self.state.cpu.usage(class, self.state.cpu_client(address))
     }
 
     /// Reloads the TLS certificates for new connections.
@@ -204,9 +217,10 @@ fn bind_internal(
     name: &str,
     port: &ListenerConfig,
     router: PortRoutes,
+    cpu: &Arc<CpuBudget>,
     drain: &Arc<DrainController>,
 ) -> Result<ListenerHandle, ServerStartError> {
-    let state = ListenerState::new(port, None);
+    let state = ListenerState::new(port, None, cpu);
     let http = Some(Dispatcher::new(router, false));
     let protocols =
         ListenerProtocols { http, stream_handlers: Vec::new(), plaintext_networks: None };

@@ -39,7 +39,7 @@ use std::{fmt::Write as _, sync::Arc};
 use axum::extract::State;
 use bytes::Bytes;
 use heliograph_server::{
-    Frontend, FrontendContext, HttpResponse, Path, Port, Problem, Query, ServerBuilder, codes,
+    Frontend, FrontendContext, HttpResponse, Path, Port, Problem, Query, ServerBuilder, codes, cpu,
     page_response, preferred_language,
 };
 use http::{HeaderValue, StatusCode, header, request::Parts};
@@ -250,8 +250,10 @@ struct QrCodeParams {
 async fn qr_code(Query(params): Query<QrCodeParams>) -> Result<HttpResponse, Problem> {
     let text =
         params.text.filter(|text| text.len() <= MAX_QR_TEXT_BYTES).ok_or(codes::BAD_REQUEST)?;
-    let qr_code = QrCode::encode_text(&text, QrCodeEcc::Medium).map_err(|_| codes::BAD_REQUEST)?;
-    Ok(asset_response("image/svg+xml", render_qr_svg(&qr_code).into()))
+    let render =
+        move || QrCode::encode_text(&text, QrCodeEcc::Medium).map(|code| render_qr_svg(&code));
+    let svg = cpu::run_blocking(render).await.map_err(|_| codes::BAD_REQUEST)?;
+    Ok(asset_response("image/svg+xml", svg.into()))
 }
 
 /// Returns all static assets for the enabled pages.

@@ -380,6 +380,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
             return Ok(Poll::Pending);
         }
         if !self.undecoded.is_empty() {
+            if self.host.poll_turn(cx).is_pending() {
+                return Ok(Poll::Pending);
+            }
             let mut undecoded = std::mem::take(&mut self.undecoded);
             self.decode(&mut undecoded, cx);
             return Ok(Poll::Ready(ReadOutcome::Data));
@@ -431,10 +434,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
         if matches!(self.state, State::Closing { protocol_error: true, .. }) {
             return;
         }
-        let Self { decoder, state, out, partial_message_since, .. } = self;
+        let Self { decoder, state, out, partial_message_since, host, .. } = self;
         let mut peer_close = None;
         let mut peer_made_progress = false;
-        let result = decoder.feed(input, |event| match (event, &mut *state) {
+        let must_pause =
+            |out: &SendBuffer| out.requested_close().is_some() || !out.has_capacity_for_replies();
+        let mut handle = |event: DecodeEvent<'_>, cx: &mut Context<'_>| match (event, &mut *state) {
             (DecodeEvent::Close(code), _) => {
                 peer_close = Some(code);
                 Flow::Pause
@@ -443,11 +448,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
                 *partial_message_since = None;
                 metrics::record_text_received();
                 let flow = protocol.on_text(text, out, cx);
-                if out.requested_close().is_some() || !out.has_capacity_for_replies() {
-                    Flow::Pause
-                } else {
-                    flow
-                }
+                if must_pause(out) { Flow::Pause } else { flow }
             }
             (DecodeEvent::Ping(payload), State::Open(_)) => {
                 out.push_pong(payload);
@@ -472,13 +473,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
                 *partial_message_since = None;
                 metrics::record_binary_received();
                 let flow = protocol.on_binary(bytes, out, cx);
-                if out.requested_close().is_some() || !out.has_capacity_for_replies() {
-                    Flow::Pause
-                } else {
-                    flow
-                }
+                if must_pause(out) { Flow::Pause } else { flow }
             }
             _ => Flow::Continue,
+        };
+        let result = decoder.feed(input, |event| match handle(event, cx) {
+            Flow::Continue if host.poll_turn(cx).is_ready() => Flow::Continue,
+            _ => Flow::Pause,
         });
         // Start the timeout for an incomplete message when the first bytes of that message arrive.
         // Time spent on earlier messages does not count.

@@ -97,12 +97,17 @@ pub trait Protocol: Send {
     }
 }
 
-/// The services that the server provides to a WebSocket connection: reserving memory, and signaling
+/// The services that the server provides to a WebSocket connection: memory, CPU time, and a signal
 /// when the node is draining.
 pub trait ConnectionHost: Send {
     /// Resizes the memory reserved for this connection to `bytes`. Returns `false` if not enough
     /// memory is available. Reducing the size always succeeds.
     fn try_reserve(&mut self, bytes: usize) -> bool;
+
+    /// Polls whether the connection may use CPU time for another frame. By default, it always may.
+    fn poll_turn(&mut self, _cx: &mut Context<'_>) -> Poll<()> {
+        Poll::Ready(())
+    }
 
     /// Polls whether the node has started to drain its client connections. Returns `Ready` once,
     /// with the time at which this connection should close.

@@ -14,7 +14,14 @@
 //! The node waits for [`Supervisor::failed`] and then shuts down. `ARCHITECTURE.md` shows the
 //! supervision tree.
 
-use std::{fmt::Display, panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use std::{
+    fmt::Display,
+    future::poll_fn,
+    panic::AssertUnwindSafe,
+    sync::Arc,
+    task::{Poll, Waker},
+    time::Duration,
+};
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use futures_util::FutureExt as _;
@@ -41,6 +48,10 @@ const RESTART_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_max_delay(MAX_RESTART_DELAY)
     .without_max_times();
 
+/// A function that runs around each poll of a task. It gets the task's waker, and must call the
+/// given closure once.
+pub type PollWrapper = Box<dyn FnMut(&Waker, &mut dyn FnMut()) + Send>;
+
 /// The owner of a set of tasks. Clones share the same set.
 #[derive(Clone, Debug, Default)]
 pub struct Supervisor(Arc<Shared>);
@@ -51,12 +62,22 @@ struct Shared {
     shutdown: CancellationToken,
     /// The name of the first critical or permanent task that failed.
     failure: SetOnce<&'static str>,
+    job_wrapper: Option<fn() -> Option<PollWrapper>>,
 }
 
 impl Supervisor {
     /// Creates a supervisor whose tasks are canceled when `shutdown` is canceled.
     pub fn new(shutdown: CancellationToken) -> Self {
         Self(Arc::new(Shared { shutdown, ..Shared::default() }))
+    }
+
+    /// Like [`Supervisor::new`], but [`Supervisor::spawn`] calls `wrapper` in the spawning task. A job
+    /// can thus inherit a context, such as the client that pays for its CPU time.
+    pub fn with_job_wrapper(
+        shutdown: CancellationToken,
+        wrapper: fn() -> Option<PollWrapper>,
+    ) -> Self {
+        Self(Arc::new(Shared { shutdown, job_wrapper: Some(wrapper), ..Shared::default() }))
     }
 
     /// Spawns a task whose panic affects nothing else. The returned handle yields `None` if the
@@ -66,7 +87,19 @@ impl Supervisor {
         name: &'static str,
         task: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<Option<T>> {
-        self.spawn_until_shutdown(catch_panic(name, task))
+        let task = catch_panic(name, task);
+        self.spawn_until_shutdown(match self.0.job_wrapper.and_then(|create| create()) {
+            None => task.left_future(),
+            Some(mut wrapper) => {
+                let mut task = Box::pin(task);
+                let wrapped = poll_fn(move |cx| {
+                    let mut result = Poll::Pending;
+                    wrapper(cx.waker(), &mut || result = task.poll_unpin(cx));
+                    result
+                });
+                wrapped.right_future()
+            }
+        })
     }
 
     /// Spawns a task that may return, but whose panic fails the supervisor. Use it if a panic would

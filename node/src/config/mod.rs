@@ -455,11 +455,6 @@ pub(crate) struct ClientSection {
     /// Memory budget for all clients together. Defaults to 25% of the process's memory limit.
     #[schemars(extend("x-minimum" = Size(MIN_MEMORY_BYTES as u64), "x-maximum" = "1024GiB"))]
     pub(crate) max_memory: Option<Size>,
-    /// Maximum percentage of the node's worker threads that Mosaic requests may use. Meshtastic has
-    /// a separate limit of the same size. 100 means no limit.
-    #[default(ListenerLimits::default().frontend_cpu_percent)]
-    #[schemars(range(min = 1, max = 100))]
-    pub(crate) frontend_cpu_share: u8,
     /// Maximum idle time between two HTTP requests on one connection. Set it higher than the idle
     /// timeout of your load balancer. Otherwise, the load balancer may send a request on a
     /// connection that the node is closing.

@@ -421,10 +421,6 @@ fn invalid_optional_sections_are_rejected_with_fix() {
 fn frontend_limits_out_of_range_are_rejected() {
     let cases = [
         (
-            minimal_config() + "frontend-cpu-share = 0\n",
-            "`0`: `client.frontend-cpu-share` must be from 1 to 100",
-        ),
-        (
             minimal_config() + "[mosaic]\ndisk-share = 101\n",
             "`101`: `mosaic.disk-share` must be from 0 to 100",
         ),

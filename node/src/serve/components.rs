@@ -321,7 +321,6 @@ pub(super) fn server_config(config: &Config, acme: Option<&AcmeFrontend>) -> ser
     let client = &config.client;
     let mut client_listener = ListenerConfig::new(client.listen, client_security(config, acme));
     client_listener.limits.max_connections = client.max_connections;
-    client_listener.limits.frontend_cpu_percent = client.frontend_cpu_share;
     client_listener.limits.keep_alive_timeout = client.keep_alive_timeout;
     if let Some(size) = client.max_memory {
         client_listener.limits.max_memory_bytes =

@@ -8,7 +8,8 @@ use axum::{
 };
 use heliograph_cluster_api::entities::Transaction;
 use heliograph_server::{
-    BearerToken, ClientContext, HttpResponse, Problem, Rate, RateLimiter, RequestBody, problems,
+    BearerToken, ClientContext, HttpResponse, Problem, Rate, RateLimiter, RequestBody, cpu,
+    problems,
 };
 use tokio::{sync::OnceCell, time::Instant};
 use utoipa::{IntoResponses as _, openapi::security::SecurityRequirement};
@@ -88,6 +89,7 @@ async fn authenticate(
             .await
             .ok_or(codes::SESSION_INVALID)?,
     };
+    cpu::identify(("account", &token.account));
     let limit = auth.request_limiter.acquire(&token.account, REQUEST_RATE, Instant::now());
     limit.write_headers(&mut client.response_headers());
     limit.check()?;

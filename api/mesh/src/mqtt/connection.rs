@@ -13,7 +13,7 @@ use std::{
 use bytes::{Buf as _, BytesMut};
 use futures_util::{FutureExt as _, future::BoxFuture};
 use heliograph_mesh_wire::NodeNum;
-use heliograph_server::{ConnectionContext, Io, MemoryReservation};
+use heliograph_server::{ConnectionContext, Io, MemoryReservation, cpu};
 use heliograph_websocket::with_read_buffer;
 use rmqtt_codec::error::DecodeError;
 use tokio::{
@@ -154,6 +154,7 @@ async fn handshake(
     };
     match registry.authenticator.authenticate_gateway(login).await {
         Ok(link) => {
+            cpu::identify(("gateway", node));
             let guard = registry.register(node);
             send_connack(&mut codec, &connect, node, &mut socket.write_buf);
             let session = MqttSession::new(codec, &connect, node, input, Instant::now());
@@ -192,7 +193,8 @@ fn drive_session<'a>(
             let now = Instant::now();
             match session.next_event(&mut socket.write_buf, now) {
                 Ok(Some(SessionEvent::Publish(published))) => {
-                    pending_work = Some(link.on_publish(published))
+                    pending_work =
+                        Some(cpu::turn().then(move |()| link.on_publish(published)).boxed())
                 }
                 Ok(Some(SessionEvent::DownlinkAcked(id))) => {
                     pending_work = Some(link.on_downlink_acked(id).map(Ok).boxed())

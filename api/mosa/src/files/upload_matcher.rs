@@ -20,7 +20,7 @@ use heliograph_cluster_api::{
     entities::Entities,
     model::{DeviceId, MessageId},
 };
-use heliograph_server::Problem;
+use heliograph_server::{Problem, cpu};
 use heliograph_tasks::catch_panic;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, task::JoinSet, time::Instant};
@@ -141,9 +141,9 @@ impl PendingMatches {
                     tasks.join_next().await;
                 }
                 let store = store.clone();
-                tasks.spawn(catch_panic("assign-recipients", async move {
+                tasks.spawn(cpu::inherit(catch_panic("assign-recipients", async move {
                     retry_with_backoff(|| store.assign_recipients(&file, &recipients)).await
-                }));
+                })));
             }
         }
     }

@@ -10,7 +10,7 @@ use heliograph_cluster_api::{
     AckPolicy, ApiKey, Principal, RelayError, ResumeTicket, model::Priority,
 };
 use heliograph_mosa_wire::frames::ControlFrame;
-use heliograph_server::{MemoryBudget, Problem, TrafficDirection, UpgradeRequest};
+use heliograph_server::{MemoryBudget, Problem, TrafficDirection, UpgradeRequest, cpu};
 use heliograph_websocket::{
     Cleanup, Protocol, SendBuffer,
     codec::{CloseCode, Flow},
@@ -145,6 +145,7 @@ impl DeviceProtocol {
         options: &AuthOptions,
         out: &mut SendBuffer,
     ) {
+        cpu::identify(&identity.0.device);
         let frame = ControlFrame::AuthSuccess {
             device_id: Some(identity.0.device.clone()),
             ack: options.ack_mode,

@@ -39,6 +39,11 @@ async fn send_incomplete_body(server: &TestServer, key: &ApiKey) -> TcpStream {
         stream.write_all(&head.to_bytes()).await.unwrap();
         // The write may fail if the server has already rejected the request.
         let _ = stream.write_all(&vec![b' '; LARGE_BODY_BYTES - 1]).await;
+        // The server runs on this thread and needs one turn per read. Let it read the whole body, so
+        // that the requests reserve their memory in order.
+        for _ in 0..LARGE_BODY_BYTES / 1024 {
+            tokio::task::yield_now().await;
+        }
         stream
     })
     .await

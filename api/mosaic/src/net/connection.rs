@@ -4,7 +4,7 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use heliograph_server::{ConnectionContext, Io, QuicConnection};
+use heliograph_server::{ConnectionContext, Io, QuicConnection, cpu};
 use heliograph_tasks::catch_panic;
 use tokio::{
     task::JoinSet,
@@ -57,8 +57,7 @@ pub(crate) async fn serve_quic(
             stream = quic.accept_bi() => {
                 let Some(stream) = stream else { return };
                 let task = stream::serve(stream, Arc::clone(&client), Arc::clone(&handlers), IO_TIMEOUT);
-                let task = handlers.cpu.limit(client.addr, Box::pin(task));
-                streams.spawn(catch_panic("mosaic-stream", task));
+                streams.spawn(cpu::inherit(catch_panic("mosaic-stream", task)));
             }
             () = sleep(IDLE_TIMEOUT), if streams.is_empty() => break,
         }

@@ -7,7 +7,7 @@ use heliograph_cluster_api::model::CHUNK_BYTES;
 use heliograph_mosaic_wire::{
     Filter, HEADER_BYTES, MessageHeader, MosaicMessage, PublicKey, QueryId, ResultCode, VERSION,
 };
-use heliograph_server::{CpuBudget, Io, MemoryReservation};
+use heliograph_server::{Io, MemoryReservation, cpu};
 use heliograph_tasks::catch_panic;
 use parking_lot::Mutex;
 use tokio::{
@@ -51,8 +51,6 @@ pub(crate) struct Handlers {
     pub(crate) blobs: Arc<BlobStore>,
     pub(crate) uploads: BlobUploader,
     pub(crate) lookups: DhtLookup,
-    /// Limits the CPU time of the tasks that client connections spawn.
-    pub(crate) cpu: CpuBudget,
 }
 
 /// The result of reading the next message from a stream.
@@ -192,6 +190,8 @@ impl StreamSession {
                 () = sleep(IDLE_TIMEOUT), if can_time_out => return Err(io::ErrorKind::TimedOut.into()),
             }
         }
+        // One read from the socket can contain thousands of messages.
+        cpu::turn().await;
         let header = MessageHeader::parse(header);
         if !header.is_known() {
             return Ok(Incoming::UnknownType);
@@ -201,10 +201,6 @@ impl StreamSession {
             return Ok(Incoming::Blob(length - HASH_BYTES));
         }
         let body = self.read_body(length).await?;
-        if length >= READ_BYTES {
-            // Parsing a large message is slow, so yield to avoid parsing many of them in one poll.
-            tokio::task::yield_now().await;
-        }
         Ok(match (MosaicMessage::parse(header, body), header.query()) {
             (Ok(message), _) => Incoming::Message(message),
             (Err(_), Some(query_id)) => Incoming::InvalidQuery(query_id),
@@ -390,7 +386,7 @@ impl StreamSession {
                 let _ = writer.close_query(query_id, result).await;
             }
         };
-        let task = self.handlers.cpu.limit(self.client.addr, Box::pin(task));
+        let task = cpu::inherit(task);
         let broken = self.writer.broken.clone();
         self.subscription_tasks.spawn(async move {
             if catch_panic("mosaic-subscription", task).await.is_none() {

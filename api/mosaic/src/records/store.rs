@@ -14,6 +14,7 @@ use heliograph_cluster_api::{
     model::UploadedBlob,
 };
 use heliograph_mosaic_wire::{Kind, PublicKey, Record, Reference, attested_subkeys};
+use heliograph_server::cpu;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
@@ -65,10 +66,8 @@ pub(crate) async fn store_options(
     let mut options = StoreOptions { audience, attested: Vec::new(), retention, inbox };
     if record.kind() == Kind::KEY_SCHEDULE {
         let schedule = record.clone();
-        let task =
-            tokio::task::spawn_blocking(move || attested_subkeys(&schedule, MAX_ATTESTED_SUBKEYS));
         options.attested =
-            task.await.expect("signature verification only reads bytes and does not panic");
+            cpu::run_blocking(move || attested_subkeys(&schedule, MAX_ATTESTED_SUBKEYS)).await;
     }
     options
 }

@@ -16,7 +16,7 @@ use heliograph_mosaic_wire::{
     Cursor, Filter, FilterElement, FilterMatcher, MosaicMessage, QueryId, ReadAccess, Record,
     ResultCode, Tag, Tags,
 };
-use heliograph_server::MemoryReservation;
+use heliograph_server::{MemoryReservation, cpu};
 
 use crate::{
     config::MosaicConfig,
@@ -231,8 +231,8 @@ impl<'a> MergeCursor<'a> {
     ) -> Result<Option<Record>, MosaicError> {
         let (mut last_miss, mut misses) = (None, 0);
         while misses < MAX_CONSECUTIVE_MISSES {
-            // Let other tasks run between records, because matching a complex filter is slow.
-            tokio::task::yield_now().await;
+            // Each record needs a turn, because matching a complex filter is slow.
+            cpu::turn().await;
             let Some((entity, position, row)) = self.pop_newest(reader).await? else {
                 return Ok(None);
             };

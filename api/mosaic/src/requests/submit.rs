@@ -21,7 +21,7 @@ use crate::{
         store::{MAX_INLINE_BYTES, RecordStore, store_options},
     },
     requests::{inbox::InboxHandler, withdraw::WithdrawalHandler},
-    signature_verifier::Verifier,
+    signature_verifier,
     write_services::WriteChecks,
 };
 
@@ -42,7 +42,6 @@ pub(crate) fn is_batchable(bytes: &Bytes) -> bool {
 /// Validates and stores submitted records.
 pub(crate) struct SubmissionHandler {
     env: Env,
-    verifier: Verifier,
     records: Arc<RecordStore>,
     publisher: Arc<DhtPublisher>,
     withdrawals: WithdrawalHandler,
@@ -61,7 +60,6 @@ impl SubmissionHandler {
     ) -> Self {
         Self {
             env: cluster.env.clone(),
-            verifier: Verifier::new(),
             records: Arc::clone(records),
             publisher: Arc::clone(publisher),
             withdrawals,
@@ -123,7 +121,7 @@ impl SubmissionHandler {
         if !self.checks.limiter.try_charge_volume(&client.addr, bytes.len()) {
             return Err(ResultCode::TOO_FAST);
         }
-        let record = match self.verifier.verify(bytes).await {
+        let record = match signature_verifier::verify(bytes).await {
             Ok(record) => record,
             Err(InvalidRecord::TooLong) => return Err(ResultCode::TOO_LARGE),
             Err(_) => return Err(ResultCode::INVALID),

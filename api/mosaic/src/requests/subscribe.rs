@@ -9,7 +9,7 @@ use heliograph_cluster_api::{
     entities::{Entities, EntityId, EntityWatch, Transaction, index::INDEX_KIND},
 };
 use heliograph_mosaic_wire::{Filter, MosaicMessage, QueryId, ResultCode};
-use heliograph_server::{MemoryReservation, metrics::GaugeGuard};
+use heliograph_server::{MemoryReservation, cpu, metrics::GaugeGuard};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -207,6 +207,7 @@ impl SubscriptionHandler {
         let mut reservation = subscriber.client.budget.reservation();
         let cancel_on_drop = subscriber.cancel.clone().drop_guard();
         while !subscriber.cancel.is_cancelled() {
+            cpu::turn().await;
             match self.send_new_records(subscriber, plan, &mut cursor, &mut reservation).await {
                 Err(error @ (MosaicError::Disconnected(_) | MosaicError::FilterTooBroad)) => {
                     return Err(error);
@@ -261,6 +262,7 @@ impl SubscriptionHandler {
             arrivals.iter().map(|(_, row)| row.inline_bytes()).sum(),
         );
         for (position, row) in arrivals {
+            cpu::turn().await;
             let (seq, candidate) = (row.seq, (&cursor.entity, position, row));
             if let Some(record) = self.queries.load_if_matches(&reader, plan, candidate).await? {
                 writer.send_record_unless_cancelled(query_id, &record, reservation, cancel).await?;

@@ -107,13 +107,7 @@ impl TestNode {
         );
         let cluster = Cluster { entities: wrap(cluster.entities.clone()), ..cluster };
         let alarms = cluster.alarms.clone();
-        let port = || {
-            let mut port = ListenerConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
-            // Disable the frontend's CPU limit. The in-memory test cluster runs inside the
-            // frontend's tasks, so its work would count toward that limit.
-            port.limits.frontend_cpu_percent = 100;
-            port
-        };
+        let port = || ListenerConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
         let admin = Some(port());
         let config = heliograph_server::ServerConfig { client: port(), admin, health: None };
         let shutdown = CancellationToken::new();

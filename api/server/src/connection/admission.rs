@@ -18,6 +18,7 @@ use crate::{
         connections::{
             ClientAddr, ConnectionLimiter, ConnectionPermit, is_nearly_full, per_client_limit,
         },
+        cpu::{Class, task::CpuBudget},
         memory::MemoryPool,
     },
 };
@@ -35,6 +36,7 @@ pub(crate) struct ListenerState {
     pub(crate) scheme: Scheme,
     pub(crate) trusted_proxies: Vec<Subnet>,
     pub(crate) proxy_protocol: ProxyProtocolConfig,
+    pub(crate) cpu: Arc<CpuBudget>,
     permits: Arc<Semaphore>,
     /// Notified when the listener is close to its maximum number of connections.
     nearly_full: Notify,
@@ -57,10 +59,15 @@ pub(crate) struct AdmissionPermit {
 impl ListenerState {
     /// Creates the state that a listener's connections share. If `relay` is set, the listener
     /// enforces the per-address limits and bans that `relay` supplies.
-    pub(crate) fn new(config: &ListenerConfig, relay: Option<Arc<dyn Relay>>) -> Arc<Self> {
+    pub(crate) fn new(
+        config: &ListenerConfig,
+        relay: Option<Arc<dyn Relay>>,
+        cpu: &Arc<CpuBudget>,
+    ) -> Arc<Self> {
         let limits = config.limits.clone();
         Arc::new(Self {
             permits: Arc::new(Semaphore::new(limits.max_connections)),
+            cpu: Arc::clone(cpu),
             nearly_full: Notify::new(),
             limiter: Arc::default(),
             memory: MemoryPool::new(limits.max_memory_bytes),
@@ -115,6 +122,22 @@ impl ListenerState {
     pub(crate) fn client_addr_for_ip(&self, address: IpAddr) -> ClientAddr {
         let is_shared = self.relay.as_ref().is_some_and(|relay| relay.is_shared_address(address));
         ClientAddr::from(address).with_shared(is_shared)
+    }
+
+    pub(crate) fn is_trusted_proxy(&self, address: IpAddr) -> bool {
+        Subnet::any_contains(&self.trusted_proxies, address)
+    }
+
+    /// Returns the network that pays for the CPU time of `address`. A trusted proxy counts as shared,
+    /// because it works for many users.
+    pub(crate) fn cpu_client(&self, address: IpAddr) -> ClientAddr {
+        let client = self.client_addr_for_ip(address);
+        client.with_shared(client.is_shared() || self.is_trusted_proxy(address))
+    }
+
+    /// Returns the class that pays for the CPU time of this listener's unidentified clients.
+    pub(crate) fn cpu_class(&self) -> Class {
+        if self.relay.is_some() { Class::Anonymous } else { Class::Operator }
     }
 
     /// Returns `true` if an operator has banned the address.
@@ -237,7 +260,7 @@ mod tests {
     async fn admit_until_eviction(addresses: impl Iterator<Item = u8>) -> usize {
         let mut config = ListenerConfig::new(([127, 0, 0, 1], 0).into(), Security::Plaintext);
         config.limits.max_connections = 64;
-        let state = ListenerState::new(&config, None);
+        let state = ListenerState::new(&config, None, &CpuBudget::start(&Default::default()));
         let mut addresses = addresses.map(|last| IpAddr::from([192, 0, 2, last]));
         let first = addresses.next().unwrap();
         let mut held = vec![state.admit(first).unwrap()];
@@ -263,7 +286,8 @@ mod tests {
             ["192.0.2.0/24", "127.0.0.1"].map(|network| network.parse().unwrap()).into(),
         );
         let config = ListenerConfig::new(([127, 0, 0, 1], 0).into(), Security::Plaintext);
-        let state = ListenerState::new(&config, Some(relay));
+        let state =
+            ListenerState::new(&config, Some(relay), &CpuBudget::start(&Default::default()));
         let proxy = IpAddr::from([127, 0, 0, 2]);
         let spoofed = [("forwarded", "for=1.1.1.1"), ("x-forwarded-for", "203.0.113.7")];
         let spoofed = spoofed.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));

@@ -14,7 +14,10 @@ use tokio_util::{
     task::{TaskTracker, task_tracker::TaskTrackerToken},
 };
 
-use crate::{ClientAddr, MemoryBudget, connection::readiness_probers::ReadinessProbers};
+use crate::{
+    ClientAddr, MemoryBudget, connection::readiness_probers::ReadinessProbers,
+    limits::cpu::task::inherit_in_job,
+};
 
 /// Maximum interval between closing two WebSockets. Other nodes easily absorb 100 reconnects per
 /// second, and a small drain still finishes quickly.
@@ -156,7 +159,7 @@ impl DrainController {
     pub(crate) fn new(shutdown: CancellationToken) -> Arc<Self> {
         let current = RwLock::new(DrainRound::new(&shutdown));
         Arc::new(Self {
-            tasks: Supervisor::new(shutdown.clone()),
+            tasks: Supervisor::with_job_wrapper(shutdown.clone(), inherit_in_job),
             shutdown,
             current,
             probers: ReadinessProbers::default(),

@@ -3,17 +3,14 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
-};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-use crate::ConnectionContext;
+use crate::{ConnectionContext, limits::cpu::io::BudgetedTcp};
 
 /// A client's connection: TCP, with or without TLS.
-pub(crate) type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+pub(crate) type Stream = Either<BudgetedTcp, Box<TlsStream<BudgetedTcp>>>;
 
 /// A bidirectional byte stream: TCP, TLS or a QUIC stream.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}

@@ -178,7 +178,7 @@ async fn around(State(policy): State<Arc<Policy>>, request: Request, next: Next)
     response
 }
 
-/// Calls the handler within the frontend's CPU budget and the client's bandwidth limit.
+/// Calls the handler within the client's bandwidth limit.
 async fn call_handler(
     resource: &Resource,
     client: &ClientContext,
@@ -187,12 +187,7 @@ async fn call_handler(
 ) -> Response {
     let is_options = request.method() == Method::OPTIONS;
     let preconditions = Preconditions::of(request.headers());
-    let mut response = match resource.cpu.is_limited() {
-        // Box the CPU-limited future. Otherwise it would also enlarge the futures of routes that
-        // have no CPU limit.
-        true => Box::pin(resource.cpu.limit_request(Some(client.addr()), next.run(request))).await,
-        false => next.run(request).await,
-    };
+    let mut response = next.run(request).await;
     if is_options {
         // The CORS layer does not know the methods of each path, and not every port has one.
         let (mut head, _) = response.into_parts();
@@ -298,13 +293,12 @@ impl Policy {
             response_headers.insert(header::SEC_WEBSOCKET_PROTOCOL, name);
         }
         let config = Arc::clone(&protocol.config);
-        let cpu = protocol.cpu.clone();
         let on_upgrade =
             Box::new(move |stream, read_buf: Bytes, conn: ConnectionContext| -> BoxFuture<_> {
                 let host = upgrade::WebSocketHost::new(conn, permit);
                 let connection =
                     websocket::WebSocketConnection::new(stream, &read_buf, config, handler, host);
-                cpu.limit(client_addr, Box::pin(connection))
+                Box::pin(connection)
             });
         response.extensions_mut().insert(PendingUpgrade::new(on_upgrade));
         Ok(response)

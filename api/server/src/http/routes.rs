@@ -10,7 +10,7 @@ use utoipa::openapi::OpenApi;
 use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 
 use crate::{
-    CpuBudget, Problem,
+    Problem,
     http::{
         audit::AuditEvent,
         openapi::{self, Document},
@@ -56,7 +56,6 @@ pub(crate) struct Resource {
     operations: HashMap<Method, Operation>,
     /// WebSocket subprotocols. The first is the default for clients that request none.
     pub(crate) protocols: Vec<SubProtocol>,
-    pub(crate) cpu: CpuBudget,
     pub(crate) is_probe: bool,
     pub(crate) is_public: bool,
 }
@@ -104,8 +103,6 @@ pub struct Routes<'a> {
     pub(crate) port: &'a mut PortRoutes,
     pub(crate) frontend: &'static str,
     pub(crate) conflict: &'a mut Option<DuplicateRegistration>,
-    /// The CPU budget that these routes are charged to.
-    pub(crate) cpu: CpuBudget,
     pub(crate) is_probe: bool,
     pub(crate) is_public: bool,
     pub(crate) alias: Option<&'static str>,
@@ -177,7 +174,7 @@ impl Routes<'_> {
     ) -> &mut Self {
         let (state, config) = (Arc::clone(state), Arc::new(config));
         let accept: AcceptFn = Arc::new(move |upgrade| accept(&state, upgrade));
-        let added = SubProtocol { name: protocol, config, accept, cpu: self.cpu.clone() };
+        let added = SubProtocol { name: protocol, config, accept };
         for path in self.with_alias(path) {
             let Resource { operations, protocols, .. } = self.resource(&path, "websocket");
             let handshake = Operation { id: "websocket".to_owned(), role: None };
@@ -255,7 +252,6 @@ impl Routes<'_> {
     ) -> &mut Self {
         for (method, path, operation) in operations {
             for path in self.with_alias(path) {
-                let cpu = self.cpu.clone();
                 let resource = self.resource(&path, name);
                 // axum would panic on the duplicate, without naming the frontend.
                 if resource.methods.contains(method) {
@@ -264,7 +260,6 @@ impl Routes<'_> {
                 }
                 resource.methods.push(method.clone());
                 resource.operations.insert(method.clone(), operation.clone());
-                resource.cpu = cpu;
             }
         }
         if let Some(prefix) = self.alias {

@@ -21,11 +21,11 @@ use tokio::time::Instant;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use crate::{
-    ClientAddr, ConnectionContext, CpuBudget, HttpResponse, MemoryBudget, MemoryReservation,
-    Origin, Problem, codes,
+    ClientAddr, ConnectionContext, HttpResponse, MemoryBudget, MemoryReservation, Origin, Problem,
+    codes,
     connection::{drain::DrainRound, stream::Stream},
     http::standard_headers::elements,
-    limits::connections::ConnectionPermit,
+    limits::{connections::ConnectionPermit, cpu::task::poll_turn},
 };
 
 /// A request to upgrade an HTTP connection to WebSocket.
@@ -48,7 +48,6 @@ pub(crate) struct SubProtocol {
     pub(crate) name: &'static str,
     pub(crate) config: Arc<websocket::WebSocketConfig>,
     pub(crate) accept: AcceptFn,
-    pub(crate) cpu: CpuBudget,
 }
 
 pub(crate) type AcceptFn =
@@ -153,6 +152,10 @@ impl WebSocketHost {
 impl ConnectionHost for WebSocketHost {
     fn try_reserve(&mut self, bytes: usize) -> bool {
         self.reservation.try_resize(bytes).is_ok()
+    }
+
+    fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        poll_turn(cx)
     }
 
     fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<Instant> {

@@ -64,6 +64,16 @@ impl ClientAddr {
         Self { is_ambiguous, ..self }
     }
 
+    pub(crate) fn is_shared(&self) -> bool {
+        self.is_shared
+    }
+
+    /// Returns the /32 prefix of an IPv6 address, which is the block that one provider usually gets.
+    pub(crate) fn provider_prefix(&self) -> Option<u32> {
+        let IpAddr::V6(network) = self.network else { return None };
+        Some((network.to_bits() >> 96) as u32)
+    }
+
     /// Returns the storage key for this address's usage counters. The key contains the IP address,
     /// which is personal data, so the caller must conceal the key with a secret.
     ///

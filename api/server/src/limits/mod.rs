@@ -2,7 +2,8 @@
 
 pub(crate) mod bandwidth;
 pub(crate) mod connections;
-pub(crate) mod cpu;
+pub mod cpu;
 pub(crate) mod memory;
 pub(crate) mod pacer;
 pub(crate) mod rate;
+mod table;

@@ -1,14 +1,15 @@
-//! Paces the setup of new connections, so that a reconnect storm does not stall existing ones.
+//! Paces logins, so that a reconnect storm on one node does not flood the other nodes.
 //!
-//! Tokio runs ready tasks in FIFO order. If 10,000 clients connect at once, every step of Raft and
-//! of an existing connection waits behind all of their work. A [`Pacer`] moves that backlog out of
-//! Tokio's run queue: only a few new connections hold a permit, and each of them first lets the
-//! other ready tasks run. The pace therefore follows the node's load.
+//! The CPU budget sees only the work of this node, but a login mostly loads a shard's leader. A
+//! [`Pacer`] lets only a few logins wait for leaders at a time, so the pace follows their load.
 //! `docs/adr/0032-client-workloads.md` has the measurements.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use tokio::{runtime::Handle, sync::Semaphore, task::yield_now, time::timeout};
+use parking_lot::Mutex;
+use tokio::{runtime::Handle, sync::oneshot, task::yield_now, time::timeout};
+
+use super::cpu::{account::Threads, fair_queue::FairQueue, task::current_account};
 
 /// Number of concurrent steps per worker thread. Fewer permits make a reconnect storm last longer,
 /// and more permits increase the latency of other clients.
@@ -20,10 +21,31 @@ const MAX_HOLD: Duration = Duration::from_millis(5);
 /// Maximum wait for a permit. A longer queue would mostly hold clients that have already given up.
 const MAX_WAIT: Duration = Duration::from_secs(10);
 
-/// A FIFO queue for one expensive step of connection setup. Clones share the queue.
-#[derive(Clone, Debug)]
-pub struct Pacer {
-    permits: Arc<Semaphore>,
+/// A queue for one expensive step of connection setup. The clients that have used the least CPU time
+/// go first. Clones share the queue.
+#[derive(Clone)]
+pub struct Pacer(Arc<Mutex<State>>);
+
+struct State {
+    free_permits: usize,
+    waiters: FairQueue<oneshot::Sender<Permit>>,
+}
+
+/// The right to run a step. It passes to the next waiter when dropped.
+struct Permit(Option<Pacer>);
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        while let Some(pacer) = self.0.take() {
+            let mut state = pacer.0.lock();
+            let Some(waiter) = state.waiters.pop() else {
+                state.free_permits += 1;
+                return;
+            };
+            drop(state);
+            self.0 = waiter.send(Self(Some(pacer))).err().and_then(|mut unused| unused.0.take());
+        }
+    }
 }
 
 impl Pacer {
@@ -33,16 +55,29 @@ impl Pacer {
     /// Panics if called outside a Tokio runtime.
     pub fn for_current_runtime() -> Self {
         let workers = Handle::current().metrics().num_workers();
-        Self { permits: Arc::new(Semaphore::new(workers * PERMITS_PER_WORKER)) }
+        let waiters = FairQueue::new(Threads::Async);
+        Self(Arc::new(Mutex::new(State { free_permits: workers * PERMITS_PER_WORKER, waiters })))
+    }
+
+    async fn acquire(&self) -> Option<Permit> {
+        let (sender, permit) = oneshot::channel();
+        {
+            let mut state = self.0.lock();
+            if state.free_permits > 0 {
+                state.free_permits -= 1;
+                return Some(Permit(Some(self.clone())));
+            }
+            state.waiters.push(&current_account(), sender);
+        }
+        timeout(MAX_WAIT, permit).await.ok()?.ok()
     }
 
     /// Waits for a permit, and then runs `step`. Returns `None` without running `step` if the wait
     /// takes more than 10 s.
     ///
-    /// The returned future must be polled whenever it is woken, or else it keeps its permit. Do not
-    /// await it in a task that a [`CpuBudget`](crate::CpuBudget) can pause.
+    /// The returned future must be polled whenever it is woken, or else it keeps its permit.
     pub async fn run<T>(&self, step: impl Future<Output = T>) -> Option<T> {
-        let permit = timeout(MAX_WAIT, self.permits.acquire()).await.ok()?.ok()?;
+        let permit = self.acquire().await?;
         yield_now().await;
         let mut step = pin!(step);
         let result = timeout(MAX_HOLD, &mut step).await;

@@ -23,9 +23,10 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::task::TaskTracker;
 
 use crate::{
-    Pacer, Subnet,
+    Subnet,
     connection::{admission::AdmissionPermit, stream::Stream},
     http::client::PeerInfo,
+    limits::cpu::{self, Class},
     listener::{
         proxy_protocol::HeaderReader,
         serve::{Shared, serve},
@@ -73,11 +74,6 @@ pub(crate) struct AcceptLoop {
     /// Networks that may connect without TLS. If `None`, TLS is required whenever it is configured.
     pub(crate) plaintext_networks: Option<Vec<Subnet>>,
     pub(crate) proxy_headers: HeaderReader,
-    /// Paces the TLS handshakes.
-    pub(crate) handshakes: Pacer,
-    /// Paces the TLS handshakes of addresses that probe `/readyz`. A load balancer would take the
-    /// node out of service if its health checks had to wait behind a reconnect storm.
-    pub(crate) prober_handshakes: Pacer,
     pub(crate) connections: TaskTracker,
 }
 
@@ -186,18 +182,19 @@ impl AcceptLoop {
             Some(networks) => Subnet::any_contains(networks, address),
             None => tls.is_none(),
         };
-        // Overflow connections are few, and would be closed before they left a long queue.
-        let is_paced = tls.is_some() && overflow.is_none();
-        let pacer = is_paced.then(|| match shared.drain.probers.is_known(address) {
-            true => self.prober_handshakes.clone(),
-            false => self.handshakes.clone(),
-        });
-        let tls = TlsPolicy { acceptor: tls, allow_plaintext, pacer };
+        // A load balancer would take the node out of service if the handshakes of its health checks
+        // had to wait behind a reconnect storm. Its other requests are charged to their clients.
+        let is_prober =
+            tls.is_some() && shared.handler.is_some() && shared.drain.probers.is_known(address);
+        let class = if is_prober { Class::Operator } else { shared.state.cpu_class() };
+        let client = shared.state.cpu_client(address);
+        let tls = TlsPolicy { acceptor: tls, allow_plaintext };
         let peer = PeerInfo { address, budget: shared.state.budget(&admission) };
+        let task = Stage::new(handshake_and_serve(tcp, tls, peer, shared));
+        let task = self.shared.state.cpu.meter(class, client, task);
         self.connections.spawn(async move {
             let _admission = admission;
             let _gauge = GaugeGuard::new(CONNECTIONS);
-            let task = Stage::new(handshake_and_serve(tcp, tls, peer, shared));
             let task = AssertUnwindSafe(task).catch_unwind();
             let result = match overflow {
                 None => task.await,
@@ -261,35 +258,31 @@ impl OverflowPool {
     }
 }
 
-/// Whether a connection may use TLS, plaintext or either, and where its TLS handshake queues.
+/// Whether a connection may use TLS, plaintext or either.
 struct TlsPolicy {
     acceptor: Option<TlsAcceptor>,
     allow_plaintext: bool,
-    pacer: Option<Pacer>,
 }
 
 impl TlsPolicy {
-    /// Performs the TLS handshake, if the connection uses TLS. The wait for the pacer does not count
+    /// Performs the TLS handshake, if the connection uses TLS. The wait for CPU time does not count
     /// toward the TLS timeout, because the client is not responsible for that delay.
     async fn accept(self, tcp: TcpStream, shared: &Shared) -> io::Result<Stream> {
         let tls = match self.acceptor {
-            None if self.allow_plaintext => return Ok(Stream::Left(tcp)),
+            None if self.allow_plaintext => return Ok(Stream::Left(tcp.into())),
             None => return Err(io::ErrorKind::PermissionDenied.into()),
             Some(tls) => tls,
         };
         let (started_at, time_limit) = (Instant::now(), shared.state.limits.tls_timeout);
         let is_tls = timeout(time_limit, starts_with_tls_handshake(&tcp)).await??;
         if self.allow_plaintext && !is_tls {
-            return Ok(Stream::Left(tcp));
+            return Ok(Stream::Left(tcp.into()));
         }
         let time_left = time_limit.saturating_sub(started_at.elapsed());
-        if is_tls && let Some(pacer) = self.pacer {
-            // The ClientHello has normally arrived with the first byte, so the expensive part of
-            // the handshake runs right after this wait. A slow client never holds a permit.
-            let admitted = shared.shutdown.run_until_cancelled(pacer.run(async {})).await;
-            admitted.flatten().ok_or_else(|| io::Error::other("node is overloaded or stopping"))?;
-        }
-        Ok(Stream::Right(Box::new(timeout(time_left, tls.accept(tcp)).await??)))
+        let turn = shared.shutdown.run_until_cancelled(timeout(time_limit, cpu::turn())).await;
+        turn.and_then(Result::ok)
+            .ok_or_else(|| io::Error::other("node is overloaded or stopping"))?;
+        Ok(Stream::Right(Box::new(timeout(time_left, tls.accept(tcp.into())).await??)))
     }
 }
 

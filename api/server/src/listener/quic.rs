@@ -3,6 +3,7 @@
 use std::{
     net::{IpAddr, SocketAddr},
     panic::AssertUnwindSafe,
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
@@ -19,6 +20,10 @@ use crate::{
     connection::{
         admission::{AdmissionPermit, ListenerState},
         drain::DrainController,
+    },
+    limits::cpu::{
+        self, Class,
+        io::{BudgetedRecv, BudgetedRuntime},
     },
     listener::{accept::dual_stack_socket, tcp::wait_for_connections, tls},
     metrics::{CONNECTIONS, CONNECTIONS_REJECTED, GaugeGuard, PANICS},
@@ -47,14 +52,14 @@ impl QuicConnection {
     /// Accepts the client's next bidirectional stream. Returns `None` if the connection is closed.
     pub async fn accept_bi(&self) -> Option<Box<dyn Io>> {
         let (send, recv) = self.0.accept_bi().await.ok()?;
-        Some(Box::new(tokio::io::join(recv, send)))
+        Some(Box::new(tokio::io::join(BudgetedRecv::from(recv), send)))
     }
 
     /// Opens a bidirectional stream, waiting if the client's stream limit is reached. Returns
     /// `None` if the connection is closed.
     pub async fn open_bi(&self) -> Option<Box<dyn Io>> {
         let (send, recv) = self.0.open_bi().await.ok()?;
-        Some(Box::new(tokio::io::join(recv, send)))
+        Some(Box::new(tokio::io::join(BudgetedRecv::from(recv), send)))
     }
 
     /// Closes the connection with an application error code and reason.
@@ -136,7 +141,7 @@ impl QuicListener {
 fn bind_endpoint(config: quinn::ServerConfig, address: SocketAddr) -> std::io::Result<Endpoint> {
     let socket = dual_stack_socket(address, socket2::Type::DGRAM)?;
     socket.bind(&address.into())?;
-    let runtime = Arc::new(quinn::TokioRuntime);
+    let runtime = Arc::new(BudgetedRuntime);
     Endpoint::new(quinn::EndpointConfig::default(), Some(config), socket.into(), runtime)
 }
 
@@ -181,7 +186,10 @@ async fn accept_loop(endpoint: Endpoint, shared: Arc<Shared>, connections: TaskT
             let (client_addr, round) =
                 (shared.state.client_addr_for_ip(address), shared.drain.current());
             let conn = ConnectionContext { address, client_addr, budget, round, certificate: None };
-            let task = AssertUnwindSafe(serve(incoming, conn, &shared)).catch_unwind();
+            let task = pin!(serve(incoming, conn, &shared));
+            let task =
+                shared.state.cpu.meter(Class::Anonymous, shared.state.cpu_client(address), task);
+            let task = AssertUnwindSafe(task).catch_unwind();
             if task.await.is_err() {
                 counter!(PANICS).increment(1);
                 tracing::error!("connection task panicked, this is a bug");
@@ -204,6 +212,7 @@ fn admit(state: &ListenerState, address: IpAddr) -> Option<(AdmissionPermit, Mem
 
 async fn serve(incoming: quinn::Incoming, mut conn: ConnectionContext, shared: &Shared) {
     let _gauge = GaugeGuard::new(CONNECTIONS);
+    let Ok(()) = timeout(shared.state.limits.tls_timeout, cpu::turn()).await else { return };
     let handshake = timeout(shared.state.limits.tls_timeout, incoming);
     let Ok(Ok(connection)) = handshake.await else { return };
     let handshake = connection.handshake_data();

@@ -17,7 +17,7 @@ use std::{
 
 use axum::body::Body;
 use bytes::Bytes;
-use futures_util::{FutureExt as _, future::BoxFuture};
+use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture};
 use http::{HeaderValue, Request, StatusCode, header};
 use http_body_util::BodyExt as _;
 use hyper::{
@@ -47,6 +47,10 @@ use crate::{
         client::{ClientContext, PeerInfo},
         dispatcher::Dispatcher,
         upgrade::{OnUpgrade, PendingUpgrade},
+    },
+    limits::cpu::{
+        self,
+        task::{expect_proxied_request, start_request},
     },
     listener::{
         stage::Stage,
@@ -101,6 +105,8 @@ struct HttpConnection {
     shared: Arc<Shared>,
     handler: Arc<Dispatcher>,
     peer: PeerInfo,
+    /// Whether the peer is a trusted proxy, whose requests belong to different clients.
+    is_proxied: bool,
     activity: Arc<Activity>,
     /// The callback that takes over the connection after a `101 Switching Protocols` response.
     on_upgrade: Mutex<Option<OnUpgrade>>,
@@ -134,6 +140,9 @@ impl HttpConnection {
         if must_close || self.shared.drain.is_draining() {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
+        if self.is_proxied {
+            expect_proxied_request();
+        }
         if response.body().size_hint().exact().is_some() {
             return response;
         }
@@ -142,25 +151,33 @@ impl HttpConnection {
         }
         // The connection is busy until hyper drops the streamed body.
         response.map(|body| {
-            Body::new(body.map_frame(move |frame| {
+            Body::from_stream(body.into_data_stream().then(move |chunk| {
                 let _busy = &guard;
-                frame
+                cpu::turn().map(|()| chunk)
             }))
         })
     }
 
     async fn dispatch(&self, mut request: Request<Body>) -> Result<HttpResponse, Problem> {
         let Self { shared, handler, peer, activity, .. } = self;
-        check_head(&shared.state.limits, &request)?;
-        if shared.is_overflow && !handler.is_probe(request.uri().path()) {
-            return Err(codes::CONNECTION_LIMIT.into());
-        }
         let client = ClientContext::new(
             &shared.state,
             peer.clone(),
             Arc::clone(activity),
             request.headers(),
         );
+        let is_probe = handler.is_probe(request.uri().path());
+        let is_proxy_probe = self.is_proxied && client.ip() == Some(peer.address) && is_probe;
+        let class = if is_proxy_probe { cpu::Class::Operator } else { shared.state.cpu_class() };
+        let credential = request.headers().get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
+        let forwarded =
+            || client.ip().map_or_else(|| client.addr(), |ip| shared.state.cpu_client(ip));
+        start_request(class, self.is_proxied.then(forwarded), credential);
+        cpu::turn().await;
+        check_head(&shared.state.limits, &request)?;
+        if shared.is_overflow && !is_probe {
+            return Err(codes::CONNECTION_LIMIT.into());
+        }
         request.extensions_mut().insert(client);
         let response = AssertUnwindSafe(handler.handle(request)).catch_unwind().await;
         let response = response.map_err(|_panic| {
@@ -267,10 +284,15 @@ async fn serve_http(
         listener: Arc::clone(&shared.state),
         client_addr: shared.state.client_addr_for_ip(peer.address),
     });
+    let is_proxied = shared.state.is_trusted_proxy(peer.address);
+    if is_proxied {
+        expect_proxied_request();
+    }
     let http = Arc::new(HttpConnection {
         shared: Arc::clone(shared),
         handler: Arc::clone(&handler),
         peer,
+        is_proxied,
         activity,
         on_upgrade: Mutex::default(),
         linger: AtomicBool::new(false),

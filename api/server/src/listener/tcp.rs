@@ -11,7 +11,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    Pacer, Security, ServerStartError, Subnet, TlsError,
+    Security, ServerStartError, Subnet, TlsError,
     connection::{admission::ListenerState, drain::DrainController, stream::StreamHandler},
     http::dispatcher::Dispatcher,
     listener::{
@@ -92,8 +92,6 @@ impl ListenerHandle {
             tls: tls.clone(),
             plaintext_networks: handlers.plaintext_networks,
             proxy_headers: HeaderReader::new(&state.proxy_protocol, address),
-            handshakes: Pacer::for_current_runtime(),
-            prober_handshakes: Pacer::for_current_runtime(),
             connections: connections.clone(),
         };
         let cert_ready = security.cert_ready();

@@ -265,7 +265,7 @@ impl DevLayout {
         let replicas = if self.nodes.len() < usize::from(REPLICAS) { 1 } else { REPLICAS };
         let loopback = vec!["127.0.0.0/8", "::1/128"];
         // All clients of a development cluster are local and trusted, so disable the limits that
-        // protect against abusive clients. A CPU limit would also slow down benchmarks.
+        // protect against abusive clients.
         let limits = toml::toml! {
             sender-share = 100
             new-device-share = 100
@@ -300,7 +300,6 @@ impl DevLayout {
             listen = (node.http.to_string())
             tls = "off"
             websocket-url = (format!("ws://{}/ws", node.http))
-            frontend-cpu-share = 100
             [admin]
             listen = (node.admin.to_string())
             token-file = (path(self.token_path()))

@@ -76,10 +76,10 @@ impl SingleThreadNode {
         start.elapsed()
     }
 
-    fn throttled_count(&self, frontend: &str) -> u64 {
+    fn throttled_count(&self) -> u64 {
         let Some((200, Value::String(metrics))) = self.http.get("/metrics", "") else { return 0 };
-        let name = format!("heliograph_server_cpu_throttled_total{{frontend=\"{frontend}\"}} ");
-        metrics.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok()).unwrap_or(0)
+        let name = "heliograph_server_cpu_throttled_total ";
+        metrics.lines().find_map(|line| line.strip_prefix(name)?.parse().ok()).unwrap_or(0)
     }
 
     /// Runs `attack` against the protocol server named `frontend`, and checks that requests to the
@@ -90,7 +90,7 @@ impl SingleThreadNode {
         let runtime = Runtime::new().unwrap();
         let attack = async { tokio::time::timeout(Duration::from_secs(120), attack).await };
         runtime.block_on(attack).expect("the attack should start within 120 s");
-        let throttled_before = self.throttled_count(frontend);
+        let throttled_before = self.throttled_count();
         let samples = (0..SAMPLES).map(|_| (self.latency(), idle.latency()));
         let (mut attacked, mut baseline): (Vec<_>, Vec<_>) = samples.unzip();
         attacked.sort();
@@ -101,7 +101,7 @@ impl SingleThreadNode {
             attacked <= baseline.max(MIN_BASELINE) * MAX_SLOWDOWN,
             "MOSA latency under attack exceeds the allowed slowdown"
         );
-        let was_throttled = self.throttled_count(frontend) > throttled_before;
+        let was_throttled = self.throttled_count() > throttled_before;
         assert!(was_throttled, "the attack did not reach the CPU limit");
     }
 }

@@ -1,0 +1,131 @@
+//! The CPU usage of a client or a group of clients, in virtual time.
+//!
+//! Accounts form a tree. Each account has a virtual clock, and each of its children has a position
+//! on that clock, which advances with the CPU time that the child uses. The child with the lowest
+//! position goes first. This is hierarchical start-time fair queuing (Goyal, Vin and Cheng, 1996).
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+/// Maximum lag of the clock behind the busy accounts, in nanoseconds. A light client starts at the
+/// clock, so it can use this much before it has to take turns with them. 20 ms also absorb a poll
+/// that seems long because the operating system preempted the thread.
+const BURST_NS: u64 = 20_000_000;
+/// Maximum lead of an account over the clock. This bounds the penalty for a poll during which
+/// the process was suspended.
+const MAX_LEAD_NS: u64 = 100_000_000;
+/// CPU time that a new account pays in advance, enough for a handshake and a login. New identities
+/// therefore do not overtake known light clients. They also keep their position until they have
+/// logged in, so a reconnect storm completes connections in order instead of all at the end.
+const PREPAID_NS: u64 = 2_000_000;
+
+/// A kind of thread. Each kind is shared separately, because they run in parallel.
+#[derive(Clone, Copy)]
+pub(crate) enum Threads {
+    Async,
+    Blocking,
+}
+
+/// The work that was charged to an account.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// Time on async and blocking threads.
+    pub time: Duration,
+    /// Number of reads, requests, frames and other steps that needed a turn.
+    pub turns: u64,
+}
+
+/// A node in the tree of accounts.
+#[derive(Default)]
+pub(crate) struct Account {
+    /// A unique number. Older accounts have lower numbers, and the root has 0.
+    pub(super) id: u64,
+    pub(super) parent: Option<Arc<Account>>,
+    weight: u64,
+    used_ns: AtomicU64,
+    turns: AtomicU64,
+    times: [VirtualTime; 2],
+}
+
+#[derive(Default)]
+struct VirtualTime {
+    /// The account's position on its parent's clock.
+    position: AtomicU64,
+    clock: AtomicU64,
+    waiting_children: AtomicU64,
+}
+
+impl Account {
+    /// Creates a child. Busy siblings get CPU time in proportion to their weights.
+    pub(super) fn child(self: &Arc<Self>, weight: u64) -> Arc<Self> {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+        let times = self.times.each_ref().map(|time| VirtualTime {
+            position: (time.clock.load(Relaxed) + PREPAID_NS / weight).into(),
+            ..VirtualTime::default()
+        });
+        let (id, parent) = (NEXT_ID.fetch_add(1, Relaxed), Some(Arc::clone(self)));
+        Arc::new(Self { id, parent, weight, times, ..Self::default() })
+    }
+
+    /// Charges this account and its ancestors.
+    pub(super) fn charge(&self, threads: Threads, usage: Usage) {
+        let Some(parent) = &self.parent else { return };
+        let cost = usage.time.as_nanos().min(MAX_LEAD_NS.into()) as u64;
+        if usage.turns > 0 {
+            self.turns.fetch_add(usage.turns, Relaxed);
+        }
+        let prepaid = PREPAID_NS.saturating_sub(self.used_ns.fetch_add(cost, Relaxed));
+        let due = cost.saturating_sub(prepaid) / self.weight;
+        // The clock runs at up to half the speed of the busy accounts, so that they pull ahead of
+        // light clients. It must run, or a stream of new accounts would starve the old ones.
+        let shared = &parent.times[threads as usize];
+        let tick = cost / self.weight / (2 * (shared.waiting_children.load(Relaxed) + 1));
+        let clock = shared.clock.fetch_add(tick, Relaxed);
+        if due > 0 {
+            let advance = |old: u64| Some((old.max(clock) + due).min(clock + MAX_LEAD_NS));
+            let _ = self.times[threads as usize].position.fetch_update(Relaxed, Relaxed, advance);
+        }
+        parent.charge(threads, usage);
+    }
+
+    pub(super) fn usage(&self) -> Usage {
+        let time = Duration::from_nanos(self.used_ns.load(Relaxed));
+        Usage { time, turns: self.turns.load(Relaxed) }
+    }
+
+    pub(super) fn position(&self, threads: Threads) -> u64 {
+        self.times[threads as usize].position.load(Relaxed)
+    }
+
+    /// Returns how far the account is ahead of its parent's clocks, in nanoseconds.
+    pub(super) fn lead(&self) -> u64 {
+        let times = self.parent.iter().flat_map(|parent| self.times.iter().zip(&parent.times));
+        times
+            .map(|(own, shared)| {
+                own.position.load(Relaxed).saturating_sub(shared.clock.load(Relaxed))
+            })
+            .sum()
+    }
+
+    /// Records that this account starts to wait among its siblings.
+    pub(super) fn start_waiting(&self, threads: Threads) {
+        if let Some(parent) = &self.parent {
+            parent.times[threads as usize].waiting_children.fetch_add(1, Relaxed);
+        }
+    }
+
+    /// Records that this account was chosen among its siblings. No waiting sibling has used less,
+    /// so the clock catches up. CPU time that no other client wanted thus leaves no debt.
+    pub(super) fn finish_waiting(&self, threads: Threads) {
+        if let Some(parent) = &self.parent {
+            let shared = &parent.times[threads as usize];
+            shared.waiting_children.fetch_sub(1, Relaxed);
+            shared.clock.fetch_max(self.position(threads).saturating_sub(BURST_NS), Relaxed);
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! The CPU budget that all clients of a node share.
+//!
+//! The server measures every poll of a connection's task, and charges the time to the client's
+//! network and, once known, its device. Before a task takes more input, it needs a *turn*. While
+//! the node has CPU to spare, turns are immediate. Otherwise the clients that have used the least
+//! go first, and Raft and all other ready tasks run after every 250 µs of client work.
+//!
+//! Only input waits. Work that has started is never paused, so a waiting client looks like a client
+//! on a slow network and holds no lock. `docs/adr/0033-cpu-budget.md` explains the design.
+//!
+//! Handshakes, socket reads, HTTP requests, streamed responses and WebSocket frames wait for a turn
+//! without any help from a frontend. Jobs on [`FrontendContext::tasks`](crate::FrontendContext) are
+//! charged to the client that spawned them. A frontend calls:
+//!
+//! - [`identify`] when it has verified who the client is.
+//! - [`run_blocking`] for a computation that takes more than 500 µs.
+//! - [`turn`] in a loop that does much work for little input.
+//! - [`inherit`] for a task in its own `JoinSet`.
+//!
+//! Outside a client's task, these functions neither charge nor wait.
+
+pub(crate) mod account;
+mod blocking;
+pub(crate) mod fair_queue;
+pub(crate) mod io;
+pub(crate) mod ledger;
+mod scheduler;
+pub(crate) mod task;
+#[cfg(test)]
+mod tests;
+
+pub use account::Usage;
+pub use ledger::Class;
+pub use task::{identify, inherit, run_blocking, turn};
