@@ -107,6 +107,7 @@ pub use limits::{
     bandwidth::{BandwidthBucket, BandwidthLimiter, Throttle, TrafficDirection},
     connections::ClientAddr,
     cpu,
+    gcra::Gcra,
     memory::{MemoryBudget, MemoryExhausted, MemoryReservation},
     pacer::Pacer,
     rate::{LimitPolicy, Rate, RateLimitStatus, RateLimiter},

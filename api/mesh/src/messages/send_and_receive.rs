@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use heliograph_cluster_api::entities::{Transaction, TxnError, time_until};
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
+use heliograph_server::Gcra;
 use serde::{Deserialize, Serialize};
 
 use super::{accepted_keys, conversations};
@@ -26,6 +27,7 @@ use crate::{
 pub(crate) const SEND_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of messages that an account can send without a pause before the rate limit applies.
 pub(crate) const SEND_BURST: u64 = 5;
+pub(crate) const SEND_RATE: Gcra = Gcra::new(1, SEND_INTERVAL, SEND_BURST);
 /// Retention time of a message.
 const MESSAGE_TTL: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 /// Number of stored messages at which an account stops accepting messages from radios. The value is
@@ -37,6 +39,7 @@ const MAX_MESSAGES_FOR_INBOUND: u32 = 8_000;
 /// message per this interval. `INBOUND_BURST_TOLERANCE` allows short bursts above that rate.
 const INBOUND_INTERVAL: Duration = Duration::from_secs(30);
 const INBOUND_BURST_TOLERANCE: u64 = 30;
+const INBOUND_RATE: Gcra = Gcra::new(1, INBOUND_INTERVAL, INBOUND_BURST_TOLERANCE + 1);
 /// Minimum time between two push notifications to an account's browser. Messages that arrive sooner
 /// cause no further notification.
 const MIN_PUSH_INTERVAL: Duration = Duration::from_secs(60);
@@ -120,8 +123,7 @@ pub(crate) fn send(
     let Some(node) = account.node.clone() else { return Err(SendError::NoNode) };
     let now = txn.now()?;
     account.send_due_ms =
-        check_rate_limit(account.send_due_ms, now, (SEND_INTERVAL, SEND_BURST - 1))
-            .map_err(SendError::RateLimited)?;
+        SEND_RATE.acquire_stored(account.send_due_ms, now).map_err(SendError::RateLimited)?;
     if account.message_count as usize + new_requests.len() > MAX_MESSAGES as usize {
         return Err(SendError::AccountFull);
     }
@@ -193,26 +195,6 @@ pub(crate) fn send_idempotent(
             retryable @ (SendError::RateLimited(_) | SendError::AccountFull | SendError::Txn(_)),
         ) => Err(retryable),
         result => Ok(result),
-    }
-}
-
-/// Applies a rate limit of one event per `interval`, using the generic cell rate algorithm (GCRA).
-/// A burst may contain `tolerance` additional events.
-///
-/// `due_ms` is the state of the limiter: the time at which a full burst is allowed again. If the
-/// event is allowed, returns the new state, which the caller must store. Otherwise returns an error
-/// with the time to wait. All times are in milliseconds.
-pub(crate) fn check_rate_limit(
-    due_ms: u64,
-    now: u64,
-    (interval, tolerance): (Duration, u64),
-) -> Result<u64, u64> {
-    let max_delay = interval.saturating_mul(u32::try_from(tolerance + 1).unwrap_or(u32::MAX));
-    let (due_ms, interval) =
-        (now + time_until(due_ms, now, max_delay), interval.as_millis() as u64);
-    match (due_ms - now).saturating_sub(interval * tolerance) {
-        0 => Ok(due_ms + interval),
-        wait_ms => Err(wait_ms),
     }
 }
 
@@ -348,8 +330,7 @@ fn inbound_row(
 fn check_inbound_rate(txn: &mut Transaction<'_>, gateway: u32, now: u64) -> Result<bool, TxnError> {
     let key = format!("i/{gateway:08x}");
     let due_ms = txn.get::<InboundRateRow>(&key)?.map_or(0, |InboundRateRow(due_ms)| due_ms);
-    let Ok(due_ms) = check_rate_limit(due_ms, now, (INBOUND_INTERVAL, INBOUND_BURST_TOLERANCE))
-    else {
+    let Ok(due_ms) = INBOUND_RATE.acquire_stored(due_ms, now) else {
         return Ok(false);
     };
     txn.put(&key, &InboundRateRow(due_ms));

@@ -7,9 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     channel_catalog::ServedChannel,
     gateways::airtime::AirtimeModel,
-    messages::send_and_receive::{
-        MAX_TEXT_BYTES, SEND_BURST, SEND_INTERVAL, SendError, check_rate_limit,
-    },
+    messages::send_and_receive::{MAX_TEXT_BYTES, SEND_RATE, SendError},
     model::{
         account::AccountRow,
         channel::{ChannelMessage, PostId, PostText, WebPost, channel_entity},
@@ -65,8 +63,7 @@ pub(super) fn submit(
     }
     let now = txn.now()?;
     account.send_due_ms =
-        check_rate_limit(account.send_due_ms, now, (SEND_INTERVAL, SEND_BURST - 1))
-            .map_err(SendError::RateLimited)?;
+        SEND_RATE.acquire_stored(account.send_due_ms, now).map_err(SendError::RateLimited)?;
     let mut charge = None;
     if let Some(plan) = plans.for_account(&account, now) {
         let period = quota::charge_outbound(txn, &mut account, (plan, NodeNum::BROADCAST.0))?;

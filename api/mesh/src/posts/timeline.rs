@@ -10,22 +10,19 @@ use heliograph_cluster_api::entities::{
     EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError, time_until,
 };
 use heliograph_mesh_wire::{NodeNum, api::MessageState};
+use heliograph_server::Gcra;
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    messages::send_and_receive::check_rate_limit,
-    model::{
-        account::{AccountMessage, account_entity},
-        channel::{
-            CHANNEL_KIND, ChannelMessage, ChannelRow, PostId, PostRow, PostSeqRow, PostText,
-            WebPost,
-        },
-        gateway::{GatewayMessage, TransmitJob, gateway_entity},
-        message::{PacketContent, Reply},
-        node::DeliveryId,
-        node_set::parse_hex_number,
-        send_options::SendOptions,
+use crate::model::{
+    account::{AccountMessage, account_entity},
+    channel::{
+        CHANNEL_KIND, ChannelMessage, ChannelRow, PostId, PostRow, PostSeqRow, PostText, WebPost,
     },
+    gateway::{GatewayMessage, TransmitJob, gateway_entity},
+    message::{PacketContent, Reply},
+    node::DeliveryId,
+    node_set::parse_hex_number,
+    send_options::SendOptions,
 };
 
 /// Number of changes after which a post is deleted. This also limits the number of stored posts.
@@ -47,7 +44,7 @@ const MAX_POSTS_PER_AUTHOR: usize = 10;
 const MAX_WEB_POSTS: usize = 200;
 /// Rate limit for posts from radios: one every 2 s, with 60 more in a burst. Real channels are
 /// slower, because each post takes airtime.
-const INBOUND_RATE: (Duration, u64) = (Duration::from_secs(2), 60);
+const INBOUND_RATE: Gcra = Gcra::new(1, Duration::from_secs(2), 61);
 
 /// The reason why a channel cannot take a web user's post now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,7 +98,7 @@ pub(super) fn receive(
         return Ok(());
     }
     let mut channel: ChannelRow = txn.get("")?.unwrap_or_default();
-    let Ok(due_ms) = check_rate_limit(channel.inbound_due_ms, txn.now()?, INBOUND_RATE) else {
+    let Ok(due_ms) = INBOUND_RATE.acquire_stored(channel.inbound_due_ms, txn.now()?) else {
         return Ok(());
     };
     channel.inbound_due_ms = due_ms;

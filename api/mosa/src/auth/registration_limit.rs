@@ -14,7 +14,7 @@ use heliograph_cluster_api::{
     },
     model::DeviceId,
 };
-use heliograph_server::{ClientAddr, ClientContext, LimitPolicy, Problem, Rate, RateLimiter};
+use heliograph_server::{ClientAddr, ClientContext, Gcra, LimitPolicy, Problem, Rate, RateLimiter};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -86,16 +86,11 @@ fn next_reset_time(
 ) -> Result<(u64, u64), LimitError> {
     let RegistrationRate { per_hour, burst } = rate;
     let now_ms = txn.now()?;
-    let interval_ms = HOUR_MS / u64::from(per_hour.max(1));
-    let reset_ms = txn.get::<ResetTime>("")?.map_or(now_ms, |reset| reset.0.max(now_ms));
-    let (next_ms, latest_ms) = (reset_ms + interval_ms, now_ms + interval_ms * u64::from(burst));
-    if next_ms > latest_ms {
-        let retry_after_secs = (next_ms - latest_ms).div_ceil(1000);
-        return Err(LimitError::Exceeded(
-            u32::try_from(retry_after_secs).unwrap_or(u32::MAX),
-            rate,
-        ));
-    }
+    let limit = Gcra::new(per_hour.into(), Duration::from_millis(HOUR_MS), burst.into());
+    let reset_ms = txn.get::<ResetTime>("")?.map_or(0, |reset| reset.0);
+    let next_ms = limit.acquire_stored(reset_ms, now_ms).map_err(|wait_ms| {
+        LimitError::Exceeded(u32::try_from(wait_ms.div_ceil(1000)).unwrap_or(u32::MAX), rate)
+    })?;
     Ok((next_ms, next_ms - now_ms))
 }
 

@@ -3,29 +3,18 @@
 //! If a client exceeds its limit, the server delays reads or writes and drops no data. TCP
 //! backpressure then slows down the sender.
 
-use std::{
-    collections::HashMap,
-    hash::{BuildHasher as _, Hash, RandomState},
-    time::Duration,
-};
+use std::{hash::Hash, marker::PhantomData, time::Duration};
 
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Sets the size of the largest allowed burst of traffic. The burst size in bytes is the client's
-/// bandwidth limit multiplied by this duration.
-const BURST_WINDOW: Duration = Duration::from_secs(1);
+use super::gcra::{Bucket, Buckets, Gcra};
+
 /// A throttled client waits until it may transfer at least this many bytes, which avoids tiny
 /// transfers. If the bytes-per-second limit is lower than this value, that limit is used instead.
 const MIN_GRANT_BYTES: u64 = 1024;
-/// Number of lock stripes. Locks are held for well under 1 µs, so 16 stripes keep contention low.
-const STRIPES: usize = 16;
-/// Maximum number of keys in one stripe (a separately locked part of the limiter's table). If a
-/// stripe is full of active keys, the bandwidth of further keys is not limited.
-const MAX_KEYS_PER_STRIPE: usize = 8_192;
 
 /// The direction of client traffic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum TrafficDirection {
     /// Data received from the client.
     Inbound,
@@ -45,10 +34,9 @@ pub trait Throttle: Send + Sync {
     fn consume(&self, direction: TrafficDirection, bytes: usize);
 }
 
-/// Tracks bandwidth usage with the leaky bucket algorithm. Transferred bytes fill the bucket, and
-/// it drains at the allowed rate. Only the time at which the bucket will be empty is stored.
+/// The recent traffic of one connection or client in one direction.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct BandwidthBucket(Option<Instant>);
+pub struct BandwidthBucket(Bucket);
 
 impl BandwidthBucket {
     /// Returns the number of bytes that may be transferred at `now`. `rate` is in bytes per second,
@@ -57,64 +45,46 @@ impl BandwidthBucket {
     /// # Errors
     /// If the allowance is exhausted, returns the time at which to try again.
     pub fn available(self, rate: u64, now: Instant) -> Result<usize, Instant> {
-        let Some(until) = self.0.filter(|_| rate > 0) else {
-            return Ok(if rate == 0 { usize::MAX } else { bytes(BURST_WINDOW, rate) });
-        };
-        let remaining = bytes((now + BURST_WINDOW).saturating_duration_since(until), rate);
-        let min_grant = MIN_GRANT_BYTES.min(rate);
-        if remaining as u64 >= min_grant {
-            Ok(remaining)
-        } else {
-            Err(until + transfer_time(min_grant, rate) - BURST_WINDOW)
+        if rate == 0 {
+            return Ok(usize::MAX);
+        }
+        let backlog = self.0.backlog(now);
+        match limit(rate).wait(backlog, MIN_GRANT_BYTES.min(rate)) {
+            Duration::ZERO => Ok(limit(rate).available(backlog).try_into().unwrap_or(usize::MAX)),
+            wait => Err(now + wait),
         }
     }
 
     /// Counts `bytes` transferred at `now` toward a bandwidth limit of `rate` bytes per second.
     pub fn consume(&mut self, bytes: usize, rate: u64, now: Instant) {
         if rate > 0 {
-            self.0 = Some(self.0.unwrap_or(now).max(now) + transfer_time(bytes as u64, rate));
+            self.0.add(limit(rate).cost(bytes as u64), now);
         }
     }
 
     /// Returns `true` if the client has used more than half of the bytes that it may transfer in
     /// one burst.
     pub fn is_low(self, rate: u64, now: Instant) -> bool {
-        rate > 0 && self.0.is_some_and(|until| until > now + BURST_WINDOW / 2)
-    }
-
-    fn is_idle(self, now: Instant) -> bool {
-        self.0.is_none_or(|until| until <= now)
+        rate > 0 && limit(rate).available(self.0.backlog(now)) < rate.div_ceil(2)
     }
 }
 
-fn transfer_time(bytes: u64, rate: u64) -> Duration {
-    // Round the duration up. A caller that waits for the returned time must then be allowed to
-    // transfer all of `bytes`.
-    Duration::from_nanos((u128::from(bytes) * 1_000_000_000).div_ceil(rate.into()) as u64)
-}
-
-fn bytes(duration: Duration, rate: u64) -> usize {
-    usize::try_from(duration.as_nanos() * u128::from(rate) / 1_000_000_000).unwrap_or(usize::MAX)
+/// Returns the limit for `rate` bytes per second. A burst may contain the traffic of 1 s.
+fn limit(rate: u64) -> Gcra {
+    Gcra::new(rate, Duration::from_secs(1), rate)
 }
 
 /// Tracks bandwidth per key across all of the key's connections to this node.
 pub struct BandwidthLimiter<K> {
-    hasher: RandomState,
-    stripes: [Mutex<HashMap<K, [BandwidthBucket; 2]>>; STRIPES],
+    buckets: Buckets,
+    key: PhantomData<fn(&K)>,
 }
 
-impl<K: Clone + Eq + Hash> BandwidthLimiter<K> {
+impl<K: Hash> BandwidthLimiter<K> {
     /// Creates a bandwidth limiter that has no recorded usage.
     #[expect(clippy::new_without_default, reason = "a limiter should be created explicitly")]
     pub fn new() -> Self {
-        Self {
-            hasher: RandomState::new(),
-            stripes: std::array::from_fn(|_| Mutex::new(HashMap::new())),
-        }
-    }
-
-    fn stripe(&self, key: &K) -> &Mutex<HashMap<K, [BandwidthBucket; 2]>> {
-        &self.stripes[self.hasher.hash_one(key) as usize % STRIPES]
+        Self { buckets: Buckets::default(), key: PhantomData }
     }
 
     /// Returns the number of bytes that `key` may transfer at `now`. `rate` is in bytes per second,
@@ -129,8 +99,7 @@ impl<K: Clone + Eq + Hash> BandwidthLimiter<K> {
         rate: u64,
         now: Instant,
     ) -> Result<usize, Instant> {
-        let bucket = self.stripe(key).lock().get(key).copied().unwrap_or_default();
-        bucket[direction as usize].available(rate, now)
+        BandwidthBucket(self.buckets.get((key, direction))).available(rate, now)
     }
 
     /// Counts `bytes` transferred at `now` toward the bandwidth limit of `key`. `rate` is that
@@ -143,18 +112,9 @@ impl<K: Clone + Eq + Hash> BandwidthLimiter<K> {
         rate: u64,
         now: Instant,
     ) {
-        let mut stripe = self.stripe(key).lock();
-        if let Some(bucket) = stripe.get_mut(key) {
-            bucket[direction as usize].consume(bytes, rate, now);
-            return;
-        }
-        if stripe.len() >= MAX_KEYS_PER_STRIPE {
-            stripe.retain(|_, bucket| !bucket.iter().all(|bucket| bucket.is_idle(now)));
-        }
-        if stripe.len() < MAX_KEYS_PER_STRIPE {
-            let mut bucket = [BandwidthBucket::default(); 2];
-            bucket[direction as usize].consume(bytes, rate, now);
-            stripe.insert(key.clone(), bucket);
+        if rate > 0 {
+            let cost = limit(rate).cost(bytes as u64);
+            self.buckets.update((key, direction), now, |bucket| bucket.add(cost, now));
         }
     }
 }
@@ -195,6 +155,13 @@ mod tests {
             Ok(usize::MAX),
             "a rate of 0 should remove the limit"
         );
+    }
+
+    #[test]
+    fn idle_client_saves_up_only_one_burst() {
+        let (mut bucket, now) = (BandwidthBucket::default(), Instant::now());
+        bucket.consume(1, RATE, now);
+        assert_eq!(bucket.available(RATE, now + Duration::from_secs(60)), Ok(RATE as usize));
     }
 
     #[test]

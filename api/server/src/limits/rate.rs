@@ -1,23 +1,12 @@
-//! Node-local rate limiting with the generic cell rate algorithm (GCRA), which stores one timestamp
-//! per key.
+//! Node-local limits on the rate of requests and frames.
 
-use std::{
-    collections::HashMap,
-    hash::{BuildHasher as _, Hash, RandomState},
-    time::Duration,
-};
+use std::{hash::Hash, marker::PhantomData, time::Duration};
 
 use heliograph_cluster_api::ClientPolicy;
 use http::{HeaderMap, HeaderName, HeaderValue};
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Number of lock stripes. Locks are held for well under 1 µs, so 16 stripes keep contention low.
-const STRIPES: usize = 16;
-/// Maximum number of keys in one stripe (a separately locked part of the limiter's table). If a
-/// stripe is full of active keys, further keys are not rate limited. This is acceptable because the
-/// limiter is meant to stop only a few abusive clients.
-const MAX_KEYS_PER_STRIPE: usize = 8_192;
+use super::gcra::{Buckets, Gcra};
 
 /// A rate limit with a sustained rate and a burst size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,6 +20,12 @@ pub struct Rate {
 impl From<ClientPolicy> for Rate {
     fn from(policy: ClientPolicy) -> Self {
         Self { per_second: policy.requests_per_second, burst: policy.requests_burst }
+    }
+}
+
+impl From<Rate> for Gcra {
+    fn from(rate: Rate) -> Self {
+        Self::new(rate.per_second.into(), Duration::from_secs(1), rate.burst.into())
     }
 }
 
@@ -98,18 +93,15 @@ pub(crate) fn ceil_seconds(duration: Duration) -> u32 {
 
 /// A rate limiter with a separate allowance for each key.
 pub struct RateLimiter<K> {
-    hasher: RandomState,
-    stripes: [Mutex<HashMap<K, Instant>>; STRIPES],
+    buckets: Buckets,
+    key: PhantomData<fn(&K)>,
 }
 
-impl<K: Clone + Eq + Hash> RateLimiter<K> {
+impl<K: Hash> RateLimiter<K> {
     /// Creates a rate limiter that has no recorded requests.
     #[expect(clippy::new_without_default, reason = "a limiter should be created explicitly")]
     pub fn new() -> Self {
-        Self {
-            hasher: RandomState::new(),
-            stripes: std::array::from_fn(|_| Mutex::new(HashMap::new())),
-        }
+        Self { buckets: Buckets::default(), key: PhantomData }
     }
 
     /// Checks whether `key` may make one more request under `rate`, and counts the request if it is
@@ -121,55 +113,28 @@ impl<K: Clone + Eq + Hash> RateLimiter<K> {
     /// Returns `true` if [`RateLimiter::acquire_many`] would allow `count` requests for `key`. Does
     /// not count the requests.
     pub fn would_allow(&self, key: &K, count: u32, rate: Rate, now: Instant) -> bool {
-        let interval = Duration::from_secs(1) / rate.per_second.max(1);
-        let stripe = self.stripes[self.hasher.hash_one(key) as usize % STRIPES].lock();
-        let used = stripe.get(key).map_or(Duration::ZERO, |until| until.duration_since(now));
-        used + interval * count <= interval * rate.burst
+        Gcra::from(rate).wait(self.buckets.get(key).backlog(now), count.into()).is_zero()
     }
 
     /// Checks whether `key` may make `count` more requests under `rate`. Counts all of them if they
     /// are allowed, and none of them otherwise.
     pub fn acquire_many(&self, key: &K, count: u32, rate: Rate, now: Instant) -> RateLimitStatus {
-        self.update(key, count, rate, now, false)
+        let limit = Gcra::from(rate);
+        self.buckets.update(key, now, |bucket| {
+            let (retry_after, mut remaining) = (limit.wait(bucket.backlog(now), count.into()), 0);
+            if retry_after.is_zero() {
+                bucket.add(limit.cost(count.into()), now);
+                remaining = limit.available(bucket.backlog(now)) as u32;
+            }
+            RateLimitStatus { remaining, reset_after: bucket.backlog(now), retry_after, rate }
+        })
     }
 
     /// Counts `count` requests for `key` even if they exceed the rate limit. Use this for work that
     /// is already done. Later requests are rejected until `key` is within the limit again.
     pub fn overdraw(&self, key: &K, count: u32, rate: Rate, now: Instant) {
-        self.update(key, count, rate, now, true);
-    }
-
-    fn update(
-        &self,
-        key: &K,
-        count: u32,
-        rate: Rate,
-        now: Instant,
-        overdraw: bool,
-    ) -> RateLimitStatus {
-        // The rate limiter measures usage as time instead of counting requests. Each request costs
-        // `interval`, which is the time between two requests at the allowed rate.
-        let interval = Duration::from_secs(1) / rate.per_second.max(1);
-        let capacity = interval * rate.burst;
-        let stripe = self.hasher.hash_one(key) as usize % STRIPES;
-        let mut stripe = self.stripes[stripe].lock();
-        let used_until = stripe.get(key).copied().unwrap_or(now).max(now);
-        let next = used_until + interval * count;
-        let used = next.duration_since(now);
-        if used > capacity && !overdraw {
-            let retry_after = used - capacity;
-            let reset_after = used_until.duration_since(now);
-            return RateLimitStatus { remaining: 0, reset_after, retry_after, rate };
-        }
-        if stripe.len() >= MAX_KEYS_PER_STRIPE && !stripe.contains_key(key) {
-            stripe.retain(|_, until| *until > now);
-        }
-        if stripe.len() < MAX_KEYS_PER_STRIPE || stripe.contains_key(key) {
-            stripe.insert(key.clone(), next);
-        }
-        let available = capacity.saturating_sub(used).as_nanos() / interval.as_nanos().max(1);
-        let remaining = u32::try_from(available).unwrap_or(u32::MAX);
-        RateLimitStatus { remaining, reset_after: used, retry_after: Duration::ZERO, rate }
+        let cost = Gcra::from(rate).cost(count.into());
+        self.buckets.update(key, now, |bucket| bucket.add(cost, now));
     }
 }
 
@@ -224,6 +189,16 @@ mod tests {
         limiter.overdraw(&1, 12, RATE, now);
         assert_eq!(limiter.acquire(&1, RATE, now).retry_after, Duration::from_secs(1));
         assert!(limiter.acquire(&1, RATE, now + Duration::from_secs(1)).check().is_ok());
+    }
+
+    #[test]
+    fn full_table_admits_and_limits_new_keys_and_remembers_heavy_ones() {
+        let (limiter, now) = (RateLimiter::new(), Instant::now());
+        let is_allowed = |key: u32| limiter.acquire(&key, RATE, now).check().is_ok();
+        (0..100).for_each(|heavy| limiter.overdraw(&heavy, RATE.burst, RATE, now));
+        assert!((100..300_000).all(is_allowed));
+        assert!(!(0..100).any(is_allowed));
+        assert_eq!([u32::MAX; 4].map(is_allowed), [true, true, true, false]);
     }
 
     #[test]
