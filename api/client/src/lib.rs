@@ -85,6 +85,7 @@ pub use heliograph_mosa_wire::{
         AdminDeviceInfo, BanOutcome, DeviceList, ImportOutcome, Invitation, RejectedImport,
         TakeoverRequest,
     },
+    auth::Delegation,
     files::UploadStatus,
     messages::{DeliveryReport, FileNotification, OutgoingMessage, ReceivedMessage, SendReceipt},
     status::{GatewayCapabilities, GatewayStatus},

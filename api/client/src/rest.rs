@@ -9,7 +9,10 @@ use heliograph_cluster_api::{
     model::DeviceId,
 };
 use heliograph_mosa_wire::{
-    auth::{Challenge, OwnershipProof, Registered, RegistrationRequest, RevokeRequest},
+    auth::{
+        Challenge, Delegation, NewDelegation, OwnershipProof, Registered, RegistrationRequest,
+        RevokeRequest,
+    },
     devices::{SetContact, SetPolicy},
     messages::{Acknowledged, Acknowledgement},
 };
@@ -290,6 +293,27 @@ impl Client {
     pub async fn revoke(&self, scope: RevokeScope) -> Result<(), ClientError> {
         let request = RevokeRequest { scope };
         self.send_json::<IgnoredAny>(Method::POST, "/api/v1/auth/revoke", &request).await?;
+        Ok(())
+    }
+
+    /// Issues a token with which a gateway can send, receive and acknowledge messages for this
+    /// device. The token expires after `ttl`, which is at most 30 days.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. Each retry issues a new token.
+    pub async fn delegate(&self, ttl: Duration) -> Result<Delegation, ClientError> {
+        let request = NewDelegation { ttl_seconds: ttl.as_secs() };
+        self.send_json(Method::POST, "/api/v1/auth/delegations", &request).await
+    }
+
+    /// Revokes a delegation token, and detaches this device from the gateway that uses the token.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. Safe to retry.
+    pub async fn revoke_delegation(&self, delegation_id: &str) -> Result<(), ClientError> {
+        let id = utf8_percent_encode(delegation_id, NON_ALPHANUMERIC);
+        let path = format!("/api/v1/auth/delegations/{id}");
+        self.call_authenticated(Method::DELETE, &path, None, Duration::ZERO).await?;
         Ok(())
     }
 

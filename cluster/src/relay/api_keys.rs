@@ -1,4 +1,4 @@
-//! API key format, hashing and caching.
+//! Format, hashing and caching of API keys and delegation tokens.
 //!
 //! A node caches a key only under a lease from the leader of the key's shard. This limits how long
 //! a revoked key can remain usable.
@@ -9,7 +9,7 @@ use std::{
 };
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use heliograph_cluster_api::{ApiKey, Env};
+use heliograph_cluster_api::{ApiKey, DelegationToken, Env};
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 
@@ -18,61 +18,85 @@ use crate::model::{MailboxKey, SLOT_COUNT, ShardId, Slot};
 
 /// Prefix of every API key.
 const PREFIX: &str = "hg1_";
+/// Prefix of every delegation token.
+const TOKEN_PREFIX: &str = "hgd1_";
 /// Length of an API key after Base64 decoding: the device's hash slot (2 bytes), the key id (8
 /// bytes) and the secret (32 bytes).
 const KEY_BYTES: usize = 42;
 /// Capacity of a node's API key cache: 10 times the connections that the node is sized for.
 const MAX_CACHED_KEYS: usize = 100_000;
 
-/// The decoded fields of an API key.
+/// The decoded fields of an API key or a delegation token.
 pub(crate) struct KeyParts {
     pub(crate) slot: Slot,
     pub(crate) key_id: u64,
     secret: [u8; 32],
+    /// The expiry time of a delegation token, in Unix milliseconds. `None` for an API key.
+    pub(crate) expires_ms: Option<u64>,
 }
 
 impl KeyParts {
-    /// Generates a random API key for a device whose id hashes to `slot`.
-    pub(crate) fn generate(slot: Slot, env: &Env) -> Self {
+    /// Generates a random credential for a device whose id hashes to `slot`.
+    pub(crate) fn generate(slot: Slot, expires_ms: Option<u64>, env: &Env) -> Self {
         let mut secret = [0; 32];
         env.entropy.fill(&mut secret);
-        Self { slot, key_id: env.random_u64(), secret }
+        Self { slot, key_id: env.random_u64(), secret, expires_ms }
     }
 
     /// Parses an API key. Returns `None` if the key is malformed.
     pub(crate) fn parse(key: &ApiKey) -> Option<Self> {
-        let text = key.expose().strip_prefix(PREFIX)?;
-        let mut bytes = [0; KEY_BYTES];
+        Self::decode(key.expose().strip_prefix(PREFIX)?).filter(|key| key.expires_ms.is_none())
+    }
+
+    /// Parses a delegation token. Returns `None` if the token is malformed.
+    pub(crate) fn parse_token(token: &DelegationToken) -> Option<Self> {
+        let text = token.expose().strip_prefix(TOKEN_PREFIX)?;
+        Self::decode(text).filter(|token| token.expires_ms.is_some())
+    }
+
+    fn decode(text: &str) -> Option<Self> {
+        let mut bytes = [0; KEY_BYTES + size_of::<u64>()];
         // Decoding fails if the text is too long for the buffer.
         let length = URL_SAFE_NO_PAD.decode_slice(text, &mut bytes).ok()?;
-        if length != KEY_BYTES {
-            return None;
-        }
+        let expires_ms = match bytes.get(KEY_BYTES..length)? {
+            [] => None,
+            expiry => Some(u64::from_be_bytes(expiry.try_into().ok()?)),
+        };
         let slot = u16::from_be_bytes([bytes[0], bytes[1]]);
         let key_id = u64::from_be_bytes(bytes[2..10].try_into().ok()?);
-        let secret = bytes[10..].try_into().ok()?;
-        (slot < SLOT_COUNT).then_some(Self { slot: Slot(slot), key_id, secret })
+        let secret = bytes[10..KEY_BYTES].try_into().ok()?;
+        (slot < SLOT_COUNT).then_some(Self { slot: Slot(slot), key_id, secret, expires_ms })
     }
 
     /// Encodes the API key as the text that is given to the device.
     pub(crate) fn to_api_key(&self) -> ApiKey {
+        ApiKey::from_text(&format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(self.to_bytes())))
+    }
+
+    /// Encodes the delegation token as the text that is given to the device.
+    pub(crate) fn to_token(&self) -> DelegationToken {
+        let text = URL_SAFE_NO_PAD.encode(self.to_bytes());
+        DelegationToken::from_text(&format!("{TOKEN_PREFIX}{text}"))
+    }
+
+    fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(KEY_BYTES);
         bytes.extend_from_slice(&self.slot.0.to_be_bytes());
         bytes.extend_from_slice(&self.key_id.to_be_bytes());
         bytes.extend_from_slice(&self.secret);
-        ApiKey::from_text(&format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes)))
+        bytes.extend(self.expires_ms.into_iter().flat_map(u64::to_be_bytes));
+        bytes
     }
 
     /// Returns the hash of this API key that the shard stores. It is the BLAKE3 hash of the key's
-    /// fields (`slot`, `key_id` and `secret`), keyed with the cluster's secret key.
+    /// fields, keyed with the cluster's secret key.
     ///
-    /// The key id acts as a salt, so equal secrets have different hashes.
+    /// The key id acts as a salt, so equal secrets have different hashes. The hash covers a
+    /// token's expiry time, so a gateway can neither extend the token nor turn it into an API key.
     pub(crate) fn hash(&self, secret_key: &[u8; 32]) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new_keyed(secret_key);
         hasher.update(b"heliograph api key v1");
-        hasher.update(&self.slot.0.to_be_bytes());
-        hasher.update(&self.key_id.to_be_bytes());
-        hasher.update(&self.secret);
+        hasher.update(&self.to_bytes());
         *hasher.finalize().as_bytes()
     }
 
@@ -181,7 +205,12 @@ mod tests {
     use crate::model::{DeviceId, RoutingHasher};
 
     fn parts(slot: u16) -> KeyParts {
-        KeyParts { slot: Slot(slot), key_id: 0x0102_0304_0506_0708, secret: [7; 32] }
+        KeyParts {
+            slot: Slot(slot),
+            key_id: 0x0102_0304_0506_0708,
+            secret: [7; 32],
+            expires_ms: None,
+        }
     }
 
     #[test]
@@ -210,6 +239,18 @@ mod tests {
         ];
         for text in invalid {
             assert!(KeyParts::parse(&ApiKey::from_text(&text)).is_none());
+        }
+    }
+
+    #[test]
+    fn delegation_token_cannot_be_extended_or_turned_into_api_key() {
+        let token = KeyParts { expires_ms: Some(5), ..parts(1) };
+        let (text, hash) = (token.to_token(), token.hash(&[1; 32]));
+        assert_eq!(KeyParts::parse_token(&text).unwrap().hash(&[1; 32]), hash);
+        assert!(KeyParts::parse(&token.to_api_key()).is_none());
+        assert!(KeyParts::parse_token(&parts(1).to_token()).is_none());
+        for expires_ms in [None, Some(6)] {
+            assert_ne!(KeyParts { expires_ms, ..parts(1) }.hash(&[1; 32]), hash);
         }
     }
 

@@ -16,8 +16,9 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
     machine::{
-        Ban, Enqueue, EntityAddress, EntityCommand, LinkCommand, LinkRow, Outcome, QuotaQuery,
-        RecoveryCommand, Register, ReleaseDevice, RotateKey, UpdateContacts, UsageTotals,
+        Ban, Delegate, Enqueue, EntityAddress, EntityCommand, LinkCommand, LinkRow, Outcome,
+        QuotaQuery, RecoveryCommand, Register, ReleaseDevice, RotateKey, UpdateContacts,
+        UsageTotals,
     },
     model::{DeviceId, MailboxKey, Message, Priority, ShardId, Slot},
     rpc::{peer_client::PeerClient, service_tag},
@@ -183,6 +184,8 @@ pub(crate) enum RelayRequest {
     /// Issues an API key that replaces one of a device's keys. The response is
     /// [`RelayResponse::Done`].
     Rotate(Box<RotateKey>),
+    /// Issues a delegation token. The response is [`RelayResponse::Done`].
+    Delegate(Box<Delegate>),
     /// Deletes a batch of a sender's pending messages. The response is [`RelayResponse::Purged`].
     PurgeSender {
         /// The shard from which the sender's pending messages are deleted.
@@ -688,6 +691,10 @@ pub(crate) mod tests {
         })
     }
 
+    pub(crate) fn delegate() -> Delegate {
+        Delegate { mailbox: mailbox(), issuer: 1, key_id: 2, key_hash: [3; 32] }
+    }
+
     pub(crate) fn rotate() -> machine::RotateKey {
         machine::RotateKey { mailbox: mailbox(), old_key_id: 1, key_id: 2, key_hash: [3; 32] }
     }
@@ -879,6 +886,7 @@ pub(crate) mod tests {
                 deletes_device: false,
             })),
             RelayRequest::Rotate(Box::new(rotate())),
+            RelayRequest::Delegate(Box::new(delegate())),
             RelayRequest::PurgeSender {
                 shard: ShardId(1),
                 sender: DeviceId::new("s").unwrap(),

@@ -115,6 +115,7 @@ fn batches() -> Vec<CommandBatch> {
     senders.extend([
         Command::Ban(Ban { mailbox, device, is_banned: true, deletes_device: false }.into()),
         Command::RotateKey(relay::rotate().into()),
+        Command::Delegate(relay::delegate().into()),
         Command::Cancel { mailbox, position: (Priority::High, 7) },
     ]);
     let recovery = relay::recovery().map(|command| Command::Recovery(command.into())).into();

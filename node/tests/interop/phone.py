@@ -43,6 +43,10 @@ def register(name):
     return device, call("POST", "/api/v1/auth/register", body={"device_id": device, "public_key": public_key})["api_key"]
 
 
+def delegate(key):
+    return call("POST", "/api/v1/auth/delegations", key, {"ttl_seconds": 3600})["token"]
+
+
 async def receive_frame(socket, kind):
     while True:
         frame = json.loads(await asyncio.wait_for(socket.recv(), 20))
@@ -58,7 +62,7 @@ async def connect_uplink(node, tls):
     await receive_frame(socket, "auth_success")
     phones = dict(register("phone") for _ in range(2))
     for key in phones.values():
-        await socket.send(json.dumps({"type": "attach", "token": key}))
+        await socket.send(json.dumps({"type": "attach", "token": delegate(key)}))
         await receive_frame(socket, "attached")
     return socket, phones
 
@@ -79,7 +83,7 @@ async def check_roaming(tls, uplinks_key, home, phone, key):
     away = await websockets.connect(url, ssl=tls)
     await away.send(json.dumps({"type": "auth", "token": uplinks_key}))
     await receive_frame(away, "auth_success")
-    await away.send(json.dumps({"type": "attach", "token": key}))
+    await away.send(json.dumps({"type": "attach", "token": delegate(key)}))
     # Unacknowledged messages are delivered again on the new connection.
     await wait_for_message(away, "before")
     send("away")

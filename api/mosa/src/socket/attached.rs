@@ -50,6 +50,8 @@ struct AttachmentState {
     attachment: Attachment,
     /// Number of messages that the device has not acknowledged yet.
     unacked: usize,
+    /// The time at which the device's delegation token expires.
+    expires_at: Instant,
     send_lock: SendLock,
 }
 
@@ -75,6 +77,8 @@ pub(super) struct AttachedDevices {
     active_senders: HashSet<Option<DeviceId>>,
     window_start: Option<Instant>,
     previous_active_count: usize,
+    /// No delegation token of an attached device expires before this time.
+    pub(super) next_expiry: Option<Instant>,
 }
 
 impl AttachedDevices {
@@ -89,6 +93,7 @@ impl AttachedDevices {
             active_senders: HashSet::new(),
             window_start: None,
             previous_active_count: 0,
+            next_expiry: None,
         }
     }
 
@@ -155,7 +160,7 @@ impl AttachedDevices {
         &mut self,
         relay: &dyn Relay,
         send_queue: &Arc<SendQueue>,
-        principal: Principal,
+        (principal, expires_at): (Principal, Instant),
         received: &[(Priority, u64)],
     ) -> Result<(), MemoryExhausted> {
         self.detach(&principal.device);
@@ -166,11 +171,23 @@ impl AttachedDevices {
         let session = relay.connect(&attached.principal, received, ATTACHED_WINDOW, sink);
         let device = attached.device().clone();
         let attachment = Attachment { attached, session };
+        self.next_expiry = Some(self.next_expiry.map_or(expires_at, |next| next.min(expires_at)));
         self.devices.insert(
             device,
-            AttachmentState { attachment, unacked, send_lock: SendLock::default() },
+            AttachmentState { attachment, unacked, expires_at, send_lock: SendLock::default() },
         );
         Ok(())
+    }
+
+    /// Returns the devices whose delegation tokens have expired. The caller must detach them.
+    pub(super) fn take_expired(&mut self, now: Instant) -> Vec<Arc<AttachedDevice>> {
+        if self.next_expiry.is_none_or(|next| now < next) {
+            return Vec::new();
+        }
+        let times = self.devices.values().map(|state| state.expires_at);
+        self.next_expiry = times.filter(|expires_at| now < *expires_at).min();
+        let expired = self.devices.values().filter(|state| state.expires_at <= now);
+        expired.map(|state| Arc::clone(&state.attachment.attached)).collect()
     }
 
     /// Detaches a device and releases its memory reservation.

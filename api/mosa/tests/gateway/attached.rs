@@ -1,13 +1,31 @@
 //! Tests for devices that are attached to one shared WebSocket connection.
 
-use heliograph_cluster_api::{Auth as _, RevokeScope};
+use std::time::Duration;
+
+use heliograph_cluster_api::{ApiKey, Auth as _, RevokeScope};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
     socket::message,
-    support::{TestServer, ws::WsClient},
+    support::{
+        TestServer,
+        http::{get, post, request},
+        ws::WsClient,
+    },
 };
+
+const DELEGATIONS: &str = "/api/v1/auth/delegations";
+
+/// Returns a new delegation token of `device`.
+pub(super) async fn token(server: &TestServer, device: &str) -> Value {
+    delegate(server, &server.relay.device(device), 3600).await["token"].take()
+}
+
+async fn delegate(server: &TestServer, key: &ApiKey, ttl_seconds: u64) -> Value {
+    let body = json!({ "ttl_seconds": ttl_seconds });
+    post(DELEGATIONS, &body).bearer(key).send(server.address).await.json()
+}
 
 /// Opens a WebSocket as the device `gateway` and attaches `devices` to it.
 async fn open_uplink(server: &TestServer, devices: &[&str]) -> WsClient {
@@ -19,7 +37,7 @@ async fn open_uplink(server: &TestServer, devices: &[&str]) -> WsClient {
 }
 
 async fn attach(ws: &mut WsClient, server: &TestServer, device: &str) {
-    ws.send(&json!({"type": "attach", "token": server.relay.device(device).expose()})).await;
+    ws.send(&json!({"type": "attach", "token": token(server, device).await})).await;
     assert_eq!(ws.next_json().await, json!({"type": "attached", "device_id": device}));
 }
 
@@ -85,15 +103,16 @@ async fn frame_from_unattached_device_is_rejected() {
 }
 
 #[tokio::test]
-async fn attach_with_invalid_key_is_rejected() {
+async fn attach_without_valid_delegation_token_is_rejected() {
     let server = TestServer::start();
     let mut uplink = open_uplink(&server, &[]).await;
-    let (gateway_key, anna) = (server.relay.device("gateway"), server.relay.device("anna"));
+    let (gateway, anna) = (token(&server, "gateway").await, token(&server, "anna").await);
     for (frame, code) in [
         (json!({"token": "hg1_none", "device_id": "anna"}), "token_invalid"),
+        (json!({"token": server.relay.device("anna").expose()}), "token_invalid"),
         (json!({"device_id": "anna"}), "validation_failed"),
-        (json!({"token": anna.expose(), "device_id": "ben"}), "forbidden"),
-        (json!({"token": gateway_key.expose()}), "already_authenticated"),
+        (json!({"token": anna, "device_id": "ben"}), "forbidden"),
+        (json!({"token": gateway}), "already_authenticated"),
     ] {
         let mut frame = frame;
         frame["type"] = json!("attach");
@@ -101,8 +120,8 @@ async fn attach_with_invalid_key_is_rejected() {
         let error = uplink.next_json().await;
         assert_eq!((&error["type"], &error["code"]), (&json!("error"), &json!(code)));
         // Check the `device_id` field of the error. It must equal the `device_id` of the `attach`
-        // frame. If the frame has no `device_id` but has a valid API key, the error must name the
-        // key's owner.
+        // frame. If the frame has no `device_id` but has a valid token, the error must name the
+        // token's issuer.
         let key_owner =
             if code == "already_authenticated" { "gateway".into() } else { Value::Null };
         assert_eq!(error["device_id"], *frame.get("device_id").unwrap_or(&key_owner));
@@ -186,9 +205,7 @@ async fn connection_accepts_at_most_1000_attached_devices() {
     let names: Vec<String> = (0..1_000).map(|number| format!("phone-{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let mut uplink = open_uplink(&server, &names).await;
-    uplink
-        .send(&json!({"type": "attach", "token": server.relay.device("one more").expose()}))
-        .await;
+    uplink.send(&json!({"type": "attach", "token": token(&server, "one more").await})).await;
     assert_eq!(uplink.next_json().await["code"], "too_many_attached_devices");
     // The connection has the maximum number of devices, but a device that is already attached can
     // attach again.
@@ -197,5 +214,71 @@ async fn connection_accepts_at_most_1000_attached_devices() {
     for name in names.iter().step_by(100) {
         carla.send(&message(name, name)).await;
         assert_eq!(uplink.next_json().await["recipient_id"], *name);
+    }
+}
+
+#[tokio::test]
+async fn every_route_and_auth_frame_rejects_delegation_token() {
+    let server = TestServer::start();
+    let token = ApiKey::from_text(token(&server, "anna").await.as_str().unwrap());
+    let spec = get("/openapi.json").send(server.address).await.json();
+    let mut checked = 0;
+    for (path, operations) in spec["paths"].as_object().unwrap() {
+        for method in ["GET", "POST", "PUT", "PATCH", "DELETE"] {
+            let security = &operations[method.to_lowercase()]["security"];
+            if *security != json!([{ "key": [] }]) {
+                continue;
+            }
+            let call = request(method, &path.replace(['{', '}'], "")).bearer(&token);
+            let call = call.header("content-type", "application/json").body("{}".to_owned());
+            assert_eq!(call.send(server.address).await.problem_code(), "token_invalid", "{path}");
+            checked += 1;
+        }
+    }
+    assert!(checked > 20, "{checked}");
+    for field in ["token", "ticket"] {
+        let mut ws = WsClient::connect(server.address).await;
+        ws.send(&json!({"type": "auth", field: token.expose()})).await;
+        assert_eq!(ws.next_json().await["type"], "auth_error");
+    }
+}
+
+#[tokio::test]
+async fn expired_or_revoked_token_detaches_only_its_device() {
+    let server = TestServer::start();
+    let anna = server.relay.device("anna");
+    let mut uplink = open_uplink(&server, &["ben"]).await;
+    for is_revoked in [true, false] {
+        let delegation = delegate(&server, &anna, if is_revoked { 3600 } else { 30 }).await;
+        uplink.send(&json!({"type": "attach", "token": delegation["token"]})).await;
+        assert_eq!(uplink.next_json().await["type"], "attached");
+        if is_revoked {
+            let path = format!("{DELEGATIONS}/{}", delegation["delegation_id"].as_str().unwrap());
+            assert_eq!(
+                request("DELETE", &path).bearer(&anna).send(server.address).await.status,
+                200
+            );
+        } else {
+            tokio::time::pause();
+            tokio::time::advance(Duration::from_secs(30)).await;
+            tokio::time::resume();
+        }
+        let notice = uplink.next_json().await;
+        let fields = ["type", "device_id", "code"].map(|name| &notice[name]);
+        assert_eq!(fields, ["detached", "anna", "token_invalid"]);
+        uplink.send(&with_sender("anna", message("carla", "m1"))).await;
+        assert_eq!(uplink.next_json().await["code"], "not_attached");
+        uplink.send(&with_sender("ben", message("carla", "m2"))).await;
+        assert_eq!(uplink.next_json().await["type"], "accepted");
+    }
+}
+
+#[tokio::test]
+async fn delegation_lasts_at_most_30_days() {
+    let server = TestServer::start();
+    let anna = server.relay.device("anna");
+    assert!(delegate(&server, &anna, 30 * 86_400).await["token"].is_string());
+    for ttl_seconds in [0, 30 * 86_400 + 1, u64::MAX] {
+        assert_eq!(delegate(&server, &anna, ttl_seconds).await["code"], "validation_failed");
     }
 }

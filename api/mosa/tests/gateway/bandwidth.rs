@@ -118,9 +118,8 @@ async fn throttled_attached_device_does_not_block_others() {
     let server = start_with_rates(RATE / 5, 0);
     let mut uplink = WsClient::open(server.address, &server.relay.device("gateway")).await;
     for device in ["anna", "ben"] {
-        uplink
-            .send(&json!({"type": "attach", "token": server.relay.device(device).expose()}))
-            .await;
+        let token = super::attached::token(&server, device).await;
+        uplink.send(&json!({"type": "attach", "token": token})).await;
         assert_eq!(uplink.next_json().await["type"], "attached");
     }
     let with_sender = |sender: &str, mut frame: Value| {

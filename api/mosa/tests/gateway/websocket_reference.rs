@@ -40,10 +40,11 @@ fn examples() -> Vec<Example> {
 async fn server_sends_the_frames_that_the_examples_show() {
     let server = TestServer::start();
     let mut secrets = HashMap::new();
-    for device in ["alice", "bob", "carol", "dave"] {
+    for device in ["alice", "bob", "carol"] {
         let key = Value::from(server.relay.device(device).expose());
         secrets.insert(format!("{}_API_KEY", device.to_uppercase()), key);
     }
+    secrets.insert("DAVE_TOKEN".to_owned(), super::attached::token(&server, "dave").await);
     server.approve("carol", "alice").await;
     server.relay.set_resume_url("wss://node2.example.org/ws");
     let mut connections = HashMap::new();

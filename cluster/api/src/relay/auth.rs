@@ -123,6 +123,37 @@ pub trait Auth: Send + Sync + 'static {
         scope: RevokeScope,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>>;
+
+    /// Issues a token with which a gateway can send and receive for the principal's device.
+    ///
+    /// The token is valid until `expires_ms`, in milliseconds since the Unix epoch, or until the
+    /// principal's API key is revoked. If the device already has [`DelegationToken::MAX_PER_DEVICE`]
+    /// tokens, the oldest token is revoked. Returns the new token's id and the token.
+    fn delegate(
+        &self,
+        principal: &Principal,
+        expires_ms: u64,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(u64, DelegationToken), RelayError>>;
+
+    /// Returns the device that issued a delegation token, and the time until the token expires.
+    /// No other method accepts such a token.
+    ///
+    /// The caller must drop the principal and its session when that time has passed.
+    fn authenticate_delegate(
+        &self,
+        token: &DelegationToken,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(Principal, Duration), RelayError>>;
+
+    /// Revokes a delegation token of the device, with the guarantees of [`Auth::revoke_keys`].
+    /// Does nothing if the device has no credential with this id.
+    fn revoke_delegation(
+        &self,
+        device: &DeviceId,
+        id: u64,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RelayError>>;
 }
 
 /// A client's API key. Never logged.
@@ -148,6 +179,34 @@ impl ApiKey {
 impl std::fmt::Debug for ApiKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("ApiKey(…)")
+    }
+}
+
+/// A credential that a device gives to a gateway in place of its API key. Never logged.
+///
+/// The format is that of an [`ApiKey`], but with the prefix `hgd1_`, and with the expiry time
+/// (big-endian `u64`) after the secret.
+#[derive(Clone, PartialEq, Eq)]
+pub struct DelegationToken(String);
+
+impl DelegationToken {
+    /// Maximum number of tokens per device: a current token and its replacement for two gateways.
+    pub const MAX_PER_DEVICE: usize = 4;
+
+    /// Returns the secret token text to give to the gateway.
+    pub fn expose(&self) -> &str {
+        &self.0
+    }
+
+    /// Wraps `text` without validating it.
+    pub fn from_text(text: &str) -> Self {
+        Self(text.to_owned())
+    }
+}
+
+impl std::fmt::Debug for DelegationToken {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("DelegationToken(…)")
     }
 }
 

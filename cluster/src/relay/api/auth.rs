@@ -1,18 +1,18 @@
 //! Device registration, API keys, recovery codes and resume tickets.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    ApiKey, Principal, RecoveryCode, RecoveryProof, Registration, RegistrationProof, RelayError,
-    ResumeHint, ResumeTicket,
+    ApiKey, DelegationToken, Principal, RecoveryCode, RecoveryProof, Registration,
+    RegistrationProof, RelayError, ResumeHint, ResumeTicket,
 };
 use tokio::time::Instant;
 
 use super::tickets::{self, Bearer, TICKET_TTL, TicketVerifier};
 use crate::{
     machine::{
-        Outcome, RecoveryCommand, RecoveryProofHash, Register, RegistrationRules, ReleaseDevice,
-        RotateKey, SetRecoveryCode,
+        Delegate, Outcome, RecoveryCommand, RecoveryProofHash, Register, RegistrationRules,
+        ReleaseDevice, RotateKey, SetRecoveryCode,
     },
     membership::Membership,
     metrics,
@@ -45,6 +45,15 @@ fn hash_code(code: &RecoveryCode, mailbox: &MailboxKey, secret_key: &[u8; 32]) -
     *hasher.finalize().as_bytes()
 }
 
+/// Converts the error of a request in which an API key issues another credential. `DeviceTaken`
+/// then means that the key was revoked after the client authenticated with it.
+fn caller_key_error(error: RelayError) -> RelayError {
+    match error {
+        RelayError::DeviceTaken => RelayError::Unauthenticated,
+        error => error,
+    }
+}
+
 /// The implementation of [`heliograph_cluster_api::Auth`].
 pub(crate) struct AuthApi {
     pub(crate) router: Arc<ShardRouter>,
@@ -69,7 +78,7 @@ impl AuthApi {
         let register = |key_id, key_hash| {
             RelayRequest::Register(Register { key_id, key_hash, ..command.clone() })
         };
-        self.issue_key(&mailbox, register, deadline).await
+        Ok(self.issue_key(&mailbox, None, register, deadline).await?.to_api_key())
     }
 
     /// Builds the `Register` command for a device. The caller fills in the API key's id and hash.
@@ -93,16 +102,17 @@ impl AuthApi {
     }
 
     /// Generates an API key and stores it on the device's shard. `request` builds the request from
-    /// the key's id and hash.
+    /// the key's id and hash. With `expires_ms`, the key is a delegation token.
     async fn issue_key(
         &self,
         mailbox: &MailboxKey,
+        expires_ms: Option<u64>,
         request: impl Fn(u64, [u8; 32]) -> RelayRequest,
         deadline: Instant,
-    ) -> Result<ApiKey, RelayError> {
+    ) -> Result<KeyParts, RelayError> {
         let topology = self.router.topology()?;
         for _ in 0..MAX_KEY_ID_ATTEMPTS {
-            let key = KeyParts::generate(mailbox.slot(), &self.process.env);
+            let key = KeyParts::generate(mailbox.slot(), expires_ms, &self.process.env);
             let request = request(key.key_id, key.hash(&topology.settings.secret_key));
             match self
                 .router
@@ -111,7 +121,7 @@ impl AuthApi {
                 .response
             {
                 RelayResponse::Done(Outcome::Registered | Outcome::Recovered { .. }) => {
-                    return Ok(key.to_api_key());
+                    return Ok(key);
                 }
                 RelayResponse::Done(Outcome::RecoveryInvalid) => {
                     return Err(RelayError::InvalidRecoveryCode);
@@ -135,12 +145,36 @@ impl AuthApi {
             let old_key_id = principal.key_id;
             RelayRequest::Rotate(Box::new(RotateKey { mailbox, old_key_id, key_id, key_hash }))
         };
-        self.issue_key(&mailbox, rotate, deadline).await.map_err(|error| match error {
-            // For a key rotation, `DeviceTaken` means that the old API key was revoked after the
-            // client authenticated with it. Report that as an authentication failure.
-            RelayError::DeviceTaken => RelayError::Unauthenticated,
-            error => error,
-        })
+        let key = self.issue_key(&mailbox, None, rotate, deadline).await;
+        Ok(key.map_err(caller_key_error)?.to_api_key())
+    }
+
+    pub(super) async fn issue_delegation(
+        &self,
+        principal: Principal,
+        expires_ms: u64,
+        deadline: Instant,
+    ) -> Result<(u64, DelegationToken), RelayError> {
+        let mailbox = self.router.topology()?.key_hasher().mailbox(&principal.device);
+        let delegate = |key_id, key_hash| {
+            let issuer = principal.key_id;
+            RelayRequest::Delegate(Box::new(Delegate { mailbox, issuer, key_id, key_hash }))
+        };
+        let token = self.issue_key(&mailbox, Some(expires_ms), delegate, deadline).await;
+        token.map(|token| (token.key_id, token.to_token())).map_err(caller_key_error)
+    }
+
+    pub(super) async fn verify_delegation(
+        &self,
+        token: KeyParts,
+        deadline: Instant,
+    ) -> Result<(Principal, Duration), RelayError> {
+        let expires_ms = token.expires_ms.ok_or(RelayError::Unauthenticated)?;
+        let principal = self.verify_key(token, deadline).await?;
+        match expires_ms.saturating_sub(self.process.env.clock.wall_ms()) {
+            0 => Err(RelayError::Unauthenticated),
+            remaining_ms => Ok((principal, Duration::from_millis(remaining_ms))),
+        }
     }
 
     pub(super) async fn request_reassignment(
@@ -249,7 +283,7 @@ impl AuthApi {
             let register = Register { key_id, key_hash, ..command.clone() };
             RelayRequest::Recovery(RecoveryCommand::Redeem { code, register }.into())
         };
-        self.issue_key(&mailbox, recover, deadline).await
+        Ok(self.issue_key(&mailbox, None, recover, deadline).await?.to_api_key())
     }
 
     pub(super) async fn store_recovery_code(

@@ -14,11 +14,11 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
     AcceptPolicy, Accepted, AckItem, ApiKey, Auth, ClientPolicy, ContactChange, ContactState,
-    Contacts, DeliveryWindow, DeviceAdmin, DeviceCursor, DeviceInfo, DeviceLink, DevicePage,
-    EphemeralFrame, EphemeralOutcome, FetchOptions, MessageRef, MessageStatus, Messaging,
-    NewMessage, NodeInfo, Principal, PushSink, Quota, QuotaCheck, RecoveryCode, RecoveryProof,
-    Registration, RelayError, RelayStatus, ResumeHint, ResumeTicket, RevokeScope, SenderUsage,
-    Session, SignalKind, WakeReason, WakeUp,
+    Contacts, DelegationToken, DeliveryWindow, DeviceAdmin, DeviceCursor, DeviceInfo, DeviceLink,
+    DevicePage, EphemeralFrame, EphemeralOutcome, FetchOptions, MessageRef, MessageStatus,
+    Messaging, NewMessage, NodeInfo, Principal, PushSink, Quota, QuotaCheck, RecoveryCode,
+    RecoveryProof, Registration, RelayError, RelayStatus, ResumeHint, ResumeTicket, RevokeScope,
+    SenderUsage, Session, SignalKind, WakeReason, WakeUp,
 };
 use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
@@ -136,6 +136,35 @@ impl Auth for RelayHandle {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<ApiKey, RelayError>> {
         Box::pin(self.auth.request_key_rotation(principal.clone(), deadline))
+    }
+
+    fn delegate(
+        &self,
+        principal: &Principal,
+        expires_ms: u64,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(u64, DelegationToken), RelayError>> {
+        Box::pin(self.auth.issue_delegation(principal.clone(), expires_ms, deadline))
+    }
+
+    fn authenticate_delegate(
+        &self,
+        token: &DelegationToken,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(Principal, Duration), RelayError>> {
+        match KeyParts::parse_token(token) {
+            Some(token) => Box::pin(self.auth.verify_delegation(token, deadline)),
+            None => Box::pin(std::future::ready(Err(RelayError::Unauthenticated))),
+        }
+    }
+
+    fn revoke_delegation(
+        &self,
+        device: &DeviceId,
+        id: u64,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RelayError>> {
+        Box::pin(self.auth.request_key_revocation(device.clone(), Some(id), deadline))
     }
 
     fn revoke_keys(

@@ -87,10 +87,15 @@ impl AuthHandler {
         let (shard, fence) = self.shards.require_slot_leader(mailbox.slot())?;
         let leader_since = self.grantor.enter_term(fence);
         let outcome = propose_to(&shard, command, deadline).await?;
-        if !matches!(outcome, Outcome::KeysRevoked { .. }) {
+        let Outcome::KeysRevoked { key_ids } = outcome else {
             return Ok(RelayResponse::Done(outcome));
-        }
-        self.key_holders.notify_key_holders(mailbox, KeyEvent::Revoked(key_id), deadline).await?;
+        };
+        // Revoking one API key also revokes the delegation tokens that the key issued.
+        let tokens = key_ids.into_iter().filter(|id| key_id.is_some_and(|key_id| key_id != *id));
+        let notifications = tokens.map(Some).chain([key_id]).map(|key_id| {
+            self.key_holders.notify_key_holders(mailbox, KeyEvent::Revoked(key_id), deadline)
+        });
+        try_join_all(notifications).await?;
         wait_for_previous_leases(leader_since, deadline).await?;
         Ok(RelayResponse::Revoked)
     }

@@ -210,6 +210,9 @@ impl ShardService {
                 Box::pin(self.auth.revoke(mailbox, key_id, command, deadline)).await
             }
             RelayRequest::Ban(ban) => Box::pin(self.auth.ban(ban, deadline)).await,
+            RelayRequest::Delegate(new) => {
+                self.shards.propose(new.mailbox.slot(), Command::Delegate(new), deadline).await
+            }
             RelayRequest::Rotate(rotate) => {
                 self.shards
                     .propose(rotate.mailbox.slot(), Command::RotateKey(rotate), deadline)

@@ -36,8 +36,8 @@ mod types;
 
 pub use blobs::{BlobOwner, BlobRow, ReleasedBlob};
 pub use command::{
-    Ban, Command, CommandBatch, ContactsChange, DecodeError, Enqueue, ReceiptCommand, Register,
-    RegistrationRules, ReleaseDevice, RotateKey, SendOrder, UpdateContacts,
+    Ban, Command, CommandBatch, ContactsChange, DecodeError, Delegate, Enqueue, ReceiptCommand,
+    Register, RegistrationRules, ReleaseDevice, RotateKey, SendOrder, UpdateContacts,
     devices::{LinkCommand, LinkedCopy, RecoveryCommand, RecoveryProofHash, SetRecoveryCode},
     entities::{
         EntityAddress, EntityChange, EntityCommand, EntityOutcome, OutboxEpoch, RoutedMessage,

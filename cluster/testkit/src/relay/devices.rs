@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, HashMap};
 
 use heliograph_cluster_api::{
-    ApiKey, DeviceLink, Env, RecoveryCode, RecoveryCodes, RecoveryProof, Registration,
-    RegistrationProof, RelayError, SetCodeError, model::DeviceId,
+    ApiKey, DelegationToken, DeviceLink, Env, RecoveryCode, RecoveryCodes, RecoveryProof,
+    Registration, RegistrationProof, RelayError, SetCodeError, model::DeviceId,
 };
 
 /// Maximum number of links per device, as in the cluster.
@@ -39,10 +39,21 @@ struct Key {
     replaces: Option<u64>,
 }
 
+struct Delegation {
+    token: DelegationToken,
+    device: DeviceId,
+    id: u64,
+    /// The id of the API key that issued the token.
+    issuer: u64,
+    expires_ms: u64,
+}
+
 #[derive(Default)]
 pub(super) struct Devices {
     pub(super) all: BTreeMap<DeviceId, Device>,
     keys: HashMap<String, Key>,
+    /// The delegation tokens of all devices, oldest first.
+    delegations: Vec<Delegation>,
     last_key_id: u64,
     /// Set when a key may have been revoked, until the relay has closed the key's connections.
     pub(super) has_revoked: bool,
@@ -66,7 +77,35 @@ impl Devices {
     }
 
     pub(super) fn key_ids(&self, device: &DeviceId) -> impl Iterator<Item = u64> {
-        self.keys.values().filter(move |key| key.device == *device).map(|key| key.id)
+        let keys = self.keys.values().filter(move |key| key.device == *device);
+        keys.map(|key| key.id).chain(self.delegation_ids(device))
+    }
+
+    fn delegation_ids(&self, device: &DeviceId) -> impl Iterator<Item = u64> {
+        self.delegations.iter().filter(move |token| token.device == *device).map(|token| token.id)
+    }
+
+    pub(super) fn delegate(
+        &mut self,
+        device: &DeviceId,
+        issuer: u64,
+        expires_ms: u64,
+    ) -> (u64, DelegationToken) {
+        let existing: Vec<u64> = self.delegation_ids(device).collect();
+        if existing.len() == DelegationToken::MAX_PER_DEVICE {
+            self.revoke_key(existing[0]);
+        }
+        self.last_key_id += 1;
+        let (id, device) = (self.last_key_id, device.clone());
+        let token = DelegationToken::from_text(&format!("hgd1_{id:067}"));
+        self.delegations.push(Delegation { token: token.clone(), device, id, issuer, expires_ms });
+        (id, token)
+    }
+
+    /// Returns the device, the id and the remaining milliseconds of a valid delegation token.
+    pub(super) fn find_delegation(&self, token: &DelegationToken) -> Option<(DeviceId, u64, u64)> {
+        let found = self.delegations.iter().find(|delegation| delegation.token == *token)?;
+        Some((found.device.clone(), found.id, found.expires_ms.checked_sub(now_ms())?))
     }
 
     pub(super) fn check_key(&self, device: &DeviceId, key_id: u64) -> Result<(), RelayError> {
@@ -84,11 +123,13 @@ impl Devices {
     pub(super) fn revoke_key(&mut self, key_id: u64) {
         self.has_revoked = true;
         self.keys.retain(|_, key| key.id != key_id);
+        self.delegations.retain(|token| token.id != key_id && token.issuer != key_id);
     }
 
     pub(super) fn revoke_all_keys(&mut self, device: &DeviceId) {
         self.has_revoked = true;
         self.keys.retain(|_, key| key.device != *device);
+        self.delegations.retain(|token| token.device != *device);
     }
 
     /// Creates a device that registered long ago, unless the device exists.

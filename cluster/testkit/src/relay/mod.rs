@@ -16,11 +16,12 @@ use std::{
 
 use heliograph_cluster_api::{
     AcceptPolicy, Accepted, AckItem, ApiKey, Auth, BoxFuture, CALL_OFFER_TTL, ClientPolicy,
-    CloseReason, ContactChange, ContactState, Contacts, DeliveryWindow, DeviceAdmin, DeviceCursor,
-    DeviceInfo, DeviceLink, DevicePage, EphemeralFrame, EphemeralOutcome, FetchOptions, MessageRef,
-    MessageStatus, Messaging, NewMessage, NodeInfo, Principal, Push, PushSink, Quota, QuotaCheck,
-    RecoveryCode, RecoveryProof, Registration, RelayError, RelayHealth, RelayStatus, ResumeHint,
-    ResumeTicket, RevokeScope, SenderUsage, Session, SignalKind, Subnet, WakeReason, WakeUp,
+    CloseReason, ContactChange, ContactState, Contacts, DelegationToken, DeliveryWindow,
+    DeviceAdmin, DeviceCursor, DeviceInfo, DeviceLink, DevicePage, EphemeralFrame,
+    EphemeralOutcome, FetchOptions, MessageRef, MessageStatus, Messaging, NewMessage, NodeInfo,
+    Principal, Push, PushSink, Quota, QuotaCheck, RecoveryCode, RecoveryProof, Registration,
+    RelayError, RelayHealth, RelayStatus, ResumeHint, ResumeTicket, RevokeScope, SenderUsage,
+    Session, SignalKind, Subnet, WakeReason, WakeUp,
     model::{DeviceId, MAX_CONTENT_BYTES, Message, MessageId, Priority},
 };
 use parking_lot::Mutex;
@@ -214,6 +215,12 @@ struct State {
 }
 
 impl State {
+    fn principal(&mut self, device: DeviceId, key_id: u64) -> Principal {
+        let registered_ms = self.devices.all[&device].registered_ms;
+        let auto_approves_contacts = self.mailbox(&device).accept_policy == AcceptPolicy::Contacted;
+        Principal { device, key_id, registered_ms, auto_approves_contacts }
+    }
+
     fn mailbox(&mut self, device: &DeviceId) -> &mut Mailbox {
         self.mailboxes.entry(device.clone()).or_default()
     }
@@ -594,10 +601,40 @@ impl Auth for InMemoryRelay {
     fn authenticate(&self, key: &ApiKey, _: Instant) -> Reply<'_, Principal> {
         self.call(|state| {
             let (device, key_id) = state.devices.use_key(key)?;
-            let registered_ms = state.devices.all[&device].registered_ms;
-            let policy = state.mailbox(&device).accept_policy;
-            let auto_approves_contacts = policy == AcceptPolicy::Contacted;
-            Ok(Principal { device, key_id, registered_ms, auto_approves_contacts })
+            Ok(state.principal(device, key_id))
+        })
+    }
+
+    fn delegate(
+        &self,
+        principal: &Principal,
+        expires_ms: u64,
+        _: Instant,
+    ) -> Reply<'_, (u64, DelegationToken)> {
+        self.call(|state| {
+            state.devices.check_key(&principal.device, principal.key_id)?;
+            Ok(state.devices.delegate(&principal.device, principal.key_id, expires_ms))
+        })
+    }
+
+    fn authenticate_delegate(
+        &self,
+        token: &DelegationToken,
+        _: Instant,
+    ) -> Reply<'_, (Principal, Duration)> {
+        self.call(|state| {
+            let found = state.devices.find_delegation(token);
+            let (device, id, remaining_ms) = found.ok_or(RelayError::Unauthenticated)?;
+            Ok((state.principal(device, id), Duration::from_millis(remaining_ms)))
+        })
+    }
+
+    fn revoke_delegation(&self, device: &DeviceId, id: u64, _: Instant) -> Reply<'_, ()> {
+        self.faulty_call(|State { devices, .. }| {
+            if devices.check_key(device, id).is_ok() {
+                devices.revoke_key(id);
+            }
+            Ok(())
         })
     }
 

@@ -1,8 +1,8 @@
 //! The contract of [`heliograph_cluster_api::Auth`].
 
 use heliograph_cluster_api::{
-    AcceptPolicy, ApiKey, CloseReason, ContactChange, Env, RecoveryCode, RecoveryProof,
-    Registration, RegistrationProof as Proof,
+    AcceptPolicy, ApiKey, CloseReason, ContactChange, DelegationToken, Env, RecoveryCode,
+    RecoveryProof, Registration, RegistrationProof as Proof,
     RelayError::{self, DeviceTaken, InvalidRecoveryCode, Unauthenticated},
     ResumeTicket, RevokeScope,
 };
@@ -22,6 +22,8 @@ contract!(
     recovery_code_transfers_device_once,
     setting_recovery_code_needs_proof_and_is_limited,
     resume_ticket_is_redeemed_once,
+    delegation_token_is_not_an_api_key_and_expires,
+    delegation_is_revoked_by_id_or_with_its_api_key,
 );
 
 async fn registered_device_authenticates_and_owns_its_id(services: &Services) {
@@ -89,6 +91,40 @@ async fn revocation_closes_only_connections_of_revoked_keys(services: &Services)
     services.relay.revoke_keys(&third, RevokeScope::AllKeys, deadline()).await.unwrap();
     assert!(!services.is_valid(&second).await && !services.is_valid(&third).await);
     assert_eq!(open.wait_for_close().await, CloseReason::KeyRevoked);
+}
+
+async fn delegation_token_is_not_an_api_key_and_expires(services: &Services) {
+    let (relay, bob) = (&services.relay, services.sign_up("bob").await);
+    let (_, token) = relay.delegate(&bob, u64::MAX, deadline()).await.unwrap();
+    assert_eq!(relay.authenticate_delegate(&token, deadline()).await.unwrap().0.device, bob.device);
+    let relabeled = token.expose().replacen("hgd1_", "hg1_", 1);
+    for text in [token.expose(), &relabeled, &relabeled[..60]] {
+        assert_eq!(services.authenticate(&ApiKey::from_text(text)).await, Err(Unauthenticated));
+    }
+    let key = relay.rotate_key(&bob, deadline()).await.unwrap();
+    let (_, expired) = relay.delegate(&bob, 1, deadline()).await.unwrap();
+    for token in [DelegationToken::from_text(key.expose()), expired] {
+        assert_eq!(relay.authenticate_delegate(&token, deadline()).await, Err(Unauthenticated));
+    }
+}
+
+async fn delegation_is_revoked_by_id_or_with_its_api_key(services: &Services) {
+    let relay = &services.relay;
+    for scope in [None, Some(RevokeScope::ThisKey), Some(RevokeScope::AllKeys)] {
+        let bob = services.sign_up("bob").await;
+        let (token_id, token) = relay.delegate(&bob, u64::MAX, deadline()).await.unwrap();
+        relay.revoke_delegation(&id("mallory"), token_id, deadline()).await.unwrap();
+        let (gateway, _) = relay.authenticate_delegate(&token, deadline()).await.unwrap();
+        let mut connection = services.connect(&gateway);
+        connection.session.clone().send(message("bob", "alice", "m"), deadline()).await.unwrap();
+        match scope {
+            None => relay.revoke_delegation(&bob.device, token_id, deadline()).await.unwrap(),
+            Some(scope) => relay.revoke_keys(&bob, scope, deadline()).await.unwrap(),
+        }
+        assert_eq!(relay.authenticate_delegate(&token, deadline()).await, Err(Unauthenticated));
+        assert_eq!(connection.wait_for_close().await, CloseReason::KeyRevoked);
+        assert_eq!(services.is_valid(&bob).await, scope.is_none());
+    }
 }
 
 async fn reserved_id_belongs_to_its_public_key(services: &Services) {

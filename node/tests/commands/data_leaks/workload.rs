@@ -416,6 +416,9 @@ fn exercise_websockets(
     carol: &TestDevice,
     canaries: &mut Canaries,
 ) {
+    let delegation = carol.post(200, "/api/v1/auth/delegations", &json!({"ttl_seconds": 3600}));
+    let token = delegation["token"].as_str().unwrap();
+    canaries.insert("carol's delegation token", Retention::Never, token);
     let mut canary = |name, retention| canaries.add(name, retention);
     let (mut text, mut msgpack) =
         (Socket::connect_and_auth(alice, false), Socket::connect_and_auth(bob, true));
@@ -442,7 +445,7 @@ fn exercise_websockets(
     let unregistered_id = canary("unregistered call recipient", Retention::Never);
     text.send(&json!({"type": "video_signal", "recipient_id": unregistered_id, "data": "x"}));
 
-    text.send(&json!({"type": "attach", "token": carol.key}));
+    text.send(&json!({"type": "attach", "token": token}));
     text.read_until("attached");
     let foreign = canary("id that is not attached", Retention::Never);
     text.send(

@@ -4,12 +4,13 @@
 use std::{sync::Arc, task::Context};
 
 use heliograph_cluster_api::{
-    AckPolicy, ApiKey, CloseReason, Principal,
+    AckPolicy, CloseReason, DelegationToken, Principal, RelayError,
     model::{DeviceId, Message, Priority},
 };
 use heliograph_mosa_wire::frames::ControlFrame;
 use heliograph_server::Problem;
 use heliograph_websocket::SendBuffer;
+use tokio::time::Instant;
 
 use super::{Completion, ConnectionActor, write_message_frame};
 use crate::{
@@ -58,19 +59,19 @@ impl ConnectionActor {
             .transpose()
             .map_err(into_errors)?;
         let received = parse_received(object)?;
-        let key = ApiKey::from_text(&token);
+        let token = DelegationToken::from_text(&token);
         let (relay, deadline) = (Arc::clone(&self.service.relay), self.service.timeout.deadline());
         let bytes = self.reserve_memory(size_of_val(&received[..]))?;
         self.attached_devices_mut().pending_attaches += 1;
         let future = Box::pin(async move {
-            (
-                Completion::Attach(
-                    relay.authenticate(&key, deadline).await,
-                    expected_device,
-                    received,
-                ),
-                bytes,
-            )
+            // A client that stops reading can delay this future, so count from its start.
+            let start = Instant::now();
+            let result = match relay.authenticate_delegate(&token, deadline).await {
+                Ok((principal, expires_in)) => Ok((principal, start + expires_in)),
+                Err(RelayError::Unauthenticated) => Err(invalid_token()),
+                Err(error) => Err(error.into()),
+            };
+            (Completion::Attach(result, expected_device, received), bytes)
         });
         self.start_request(future, out, cx);
         Ok(())
@@ -86,7 +87,7 @@ impl ConnectionActor {
 
     pub(super) fn finish_attach(
         &mut self,
-        principal: Principal,
+        (principal, expires_at): (Principal, Instant),
         expected_device: Option<&DeviceId>,
         received: &[(Priority, u64)],
         out: &mut SendBuffer,
@@ -104,7 +105,7 @@ impl ConnectionActor {
             return Err(codes::ATTACHED_MAX.into());
         }
         devices
-            .attach(&*relay, &send_queue, principal, received)
+            .attach(&*relay, &send_queue, (principal, expires_at), received)
             .map_err(|_exhausted| codes::OVERLOADED)?;
         // Several devices now share this connection, so require explicit acknowledgements. A Pong
         // proves only that a message reached the client that opened the connection, not the device
@@ -160,6 +161,14 @@ impl ConnectionActor {
         }
     }
 
+    /// Detaches the devices whose delegation tokens have expired.
+    pub(super) fn detach_expired(&mut self, out: &mut SendBuffer) {
+        let Some(devices) = &mut self.attached_devices else { return };
+        for attached in devices.take_expired(Instant::now()) {
+            self.force_detach(&attached, CloseReason::KeyRevoked, out);
+        }
+    }
+
     fn force_detach(
         &mut self,
         attached: &Arc<AttachedDevice>,
@@ -172,10 +181,10 @@ impl ConnectionActor {
         }
         devices.detach(attached.device());
         let problem = match reason {
-            CloseReason::KeyRevoked => codes::TOKEN_INVALID,
-            _ => codes::OVERLOADED,
+            CloseReason::KeyRevoked => invalid_token(),
+            _ => codes::OVERLOADED.into(),
         };
-        let frame = frames::detached(attached.device().as_str(), Some(&problem.into()));
+        let frame = frames::detached(attached.device().as_str(), Some(&problem));
         send_frame(out, self.is_msgpack, &frame);
     }
 
@@ -200,4 +209,11 @@ impl ConnectionActor {
         }
         write_message_frame(out, self.is_msgpack, message, attached.device(), urls);
     }
+}
+
+fn invalid_token() -> Problem {
+    Problem::from(codes::TOKEN_INVALID).detail(
+        "The token has expired, was revoked or is not a delegation token. The device can issue a \
+         new token with `POST /api/v1/auth/delegations`.",
+    )
 }

@@ -89,8 +89,8 @@ enum Completion {
     Ephemeral(Option<DeviceId>, DeviceId, Result<EphemeralOutcome, RelayError>),
     /// Result of authenticating a device that wants to join this connection. The other fields are
     /// the device id that the client named, and the messages that the device received on an earlier
-    /// connection.
-    Attach(Result<Principal, RelayError>, Option<DeviceId>, Vec<(Priority, u64)>),
+    /// connection. The result includes the time at which the delegation token expires.
+    Attach(Result<(Principal, Instant), Problem>, Option<DeviceId>, Vec<(Priority, u64)>),
 }
 
 /// An unfinished request to the cluster. The future returns the request's result, and the number of
@@ -273,7 +273,8 @@ impl ConnectionActor {
     /// Returns the time at which [`ConnectionActor::on_deadline`] must be called.
     pub(super) fn deadline(&self) -> Option<Instant> {
         match self.drain_phase {
-            DrainPhase::NotDraining | DrainPhase::Closed => None,
+            DrainPhase::NotDraining => self.attached_devices.as_ref()?.next_expiry,
+            DrainPhase::Closed => None,
             DrainPhase::Quiescing(deadline) | DrainPhase::AwaitingInFlight(deadline) => {
                 Some(deadline)
             }
@@ -281,6 +282,7 @@ impl ConnectionActor {
     }
 
     /// Moves the connection's graceful shutdown to its next phase when the current phase times out.
+    /// Before the shutdown, the only deadline is the expiry of a delegation token.
     ///
     /// When the first phase times out, the connection stops reading client frames. When the second
     /// phase times out, the connection closes, even if cluster requests are unfinished.
@@ -290,7 +292,8 @@ impl ConnectionActor {
                 self.drain_phase = DrainPhase::AwaitingInFlight(Instant::now() + IN_FLIGHT_TIMEOUT);
             }
             DrainPhase::AwaitingInFlight(_) => self.finish_drain(out),
-            DrainPhase::NotDraining | DrainPhase::Closed => {}
+            DrainPhase::NotDraining => self.detach_expired(out),
+            DrainPhase::Closed => {}
         }
     }
 
@@ -321,6 +324,7 @@ impl ConnectionActor {
         out: &mut SendBuffer,
         cx: &mut Context<'_>,
     ) -> Flow {
+        self.detach_expired(out);
         let kind = object.string("type").ok().flatten();
         if let Some(attached_devices) = &mut self.attached_devices
             && attached_devices.pending_attaches > 0
@@ -502,9 +506,9 @@ impl ConnectionActor {
             }
             Completion::Attach(result, device_id, received) => {
                 self.attached_devices_mut().pending_attaches -= 1;
-                let device = result.as_ref().ok().map(|principal| principal.device.clone());
-                let attached = result.map_err(Problem::from).and_then(|principal| {
-                    self.finish_attach(principal, device_id.as_ref(), &received, out)
+                let device = result.as_ref().ok().map(|(principal, _)| principal.device.clone());
+                let attached = result.and_then(|delegation| {
+                    self.finish_attach(delegation, device_id.as_ref(), &received, out)
                 });
                 if let Err(problem) = attached {
                     let device = device_id.as_ref().or(device.as_ref()).map(DeviceId::as_str);
@@ -580,6 +584,7 @@ impl ConnectionActor {
             self.poll_in_flight(out, cx);
             self.process_deferred(out, cx);
         }
+        self.detach_expired(out);
         if is_writing {
             return;
         }

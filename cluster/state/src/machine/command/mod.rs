@@ -134,6 +134,8 @@ pub enum Command {
     Ban(Box<Ban>),
     /// Issues a replacement API key. The old key is revoked when the new key is first used.
     RotateKey(Box<RotateKey>),
+    /// Issues a delegation token, which is revoked together with the API key that issued it.
+    Delegate(Box<Delegate>),
     /// Deletes a pending message at its sender's request. This command is idempotent.
     Cancel {
         /// The recipient's mailbox.
@@ -195,6 +197,7 @@ impl Command {
             Self::UpdateContacts(update) => update.mailbox,
             Self::Ban(ban) => ban.mailbox,
             Self::RotateKey(rotate) => rotate.mailbox,
+            Self::Delegate(delegate) => delegate.mailbox,
             Self::Recovery(command) => command.mailbox(),
             Self::Link(command) => command.mailbox(),
             Self::Entities(command) => return command.slot(),
@@ -241,6 +244,7 @@ impl Command {
             | Self::UpdateContacts(_)
             | Self::Ban(_)
             | Self::RotateKey(_)
+            | Self::Delegate(_)
             | Self::Cancel { .. }
             | Self::Recovery(_)
             | Self::SetQuotas(_)
@@ -338,6 +342,20 @@ pub struct Ban {
     pub is_banned: bool,
     /// Whether lifting the ban also deletes the device and its contacts.
     pub deletes_device: bool,
+}
+
+/// Arguments of [`Command::Delegate`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delegate {
+    /// The device's mailbox.
+    pub mailbox: MailboxKey,
+    /// The id of the API key that issues the token.
+    pub issuer: u64,
+    /// The id of the new token.
+    pub key_id: u64,
+    /// The keyed BLAKE3 hash of the token's secret and expiry time.
+    #[serde(with = "serde_bytes")]
+    pub key_hash: [u8; 32],
 }
 
 /// Arguments of [`Command::RotateKey`].

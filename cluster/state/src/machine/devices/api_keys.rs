@@ -1,10 +1,13 @@
-//! Issues, rotates and revokes the API keys of a device.
+//! Issues, rotates and revokes the API keys and delegation tokens of a device.
+//!
+//! A delegation token is stored like an API key, so revoking all keys also revokes all tokens.
 
+use heliograph_cluster_api::DelegationToken;
 use heliograph_storage::{self as storage, RowsWrite};
 
 use crate::{
     machine::{
-        Effect, Outcome, Register, RotateKey, ShardConfig,
+        Delegate, Effect, Outcome, Register, RotateKey, ShardConfig,
         apply_context::ApplyContext,
         rows::{self, ApiKeyRow, DEVICE_ROW_BYTES, DeviceRow, OwnershipProof, layout},
     },
@@ -13,7 +16,13 @@ use crate::{
 
 pub(super) fn key_row(register: &Register) -> ApiKeyRow {
     let Register { mailbox, device, key_hash, .. } = register;
-    ApiKeyRow { mailbox: *mailbox, device: device.clone(), hash: *key_hash, replaces: None }
+    ApiKeyRow {
+        mailbox: *mailbox,
+        device: device.clone(),
+        hash: *key_hash,
+        replaces: None,
+        issuer: None,
+    }
 }
 
 /// Adds the registration's API key to the device, and writes the key row and the device row.
@@ -68,31 +77,103 @@ pub(crate) fn rotate<R: RowsWrite + ?Sized>(
     &RotateKey { mailbox, old_key_id, key_id, key_hash }: &RotateKey,
     config: &ShardConfig,
 ) -> Result<Outcome, storage::Error> {
-    let device = rows::read_device(ctx.rows, &mailbox)?
-        .filter(|device| device.key_ids.contains(&old_key_id));
-    let Some(mut device) = device else { return Ok(Outcome::DeviceTaken) };
-    let (row_key, replaces) = (layout::api_key(mailbox.slot(), key_id), Some(old_key_id));
-    let key = ApiKeyRow { mailbox, device: device.device.clone(), hash: key_hash, replaces };
+    let Some(device) = rows::read_device(ctx.rows, &mailbox)? else {
+        return Ok(Outcome::DeviceTaken);
+    };
+    let (id, replaces) = (device.device.clone(), Some(old_key_id));
+    let key = ApiKeyRow { mailbox, device: id, hash: key_hash, replaces, issuer: None };
+    issue_with_key(ctx, device, old_key_id, (key_id, &key), config.max_keys_per_device.max(2))
+}
+
+/// Issues a delegation token. Applying the same command twice has no further effect.
+pub(crate) fn delegate<R: RowsWrite + ?Sized>(
+    ctx: &mut ApplyContext<'_, R>,
+    &Delegate { mailbox, issuer, key_id, key_hash: hash }: &Delegate,
+) -> Result<Outcome, storage::Error> {
+    let Some(device) = rows::read_device(ctx.rows, &mailbox)? else {
+        return Ok(Outcome::DeviceTaken);
+    };
+    let id = device.device.clone();
+    let token = ApiKeyRow { mailbox, device: id, hash, replaces: None, issuer: Some(issuer) };
+    issue_with_key(ctx, device, issuer, (key_id, &token), DelegationToken::MAX_PER_DEVICE)
+}
+
+/// Stores a credential that the API key `caller` requested. If the device then has more than
+/// `max_of_kind` credentials of the same kind, revokes the oldest, but never `caller`.
+fn issue_with_key<R: RowsWrite + ?Sized>(
+    ctx: &mut ApplyContext<'_, R>,
+    mut device: DeviceRow,
+    caller: u64,
+    (key_id, key): (u64, &ApiKeyRow),
+    max_of_kind: usize,
+) -> Result<Outcome, storage::Error> {
+    let credentials = Credentials::read(ctx, &key.mailbox, &device)?;
+    if !credentials.api_keys.contains(&caller) {
+        return Ok(Outcome::DeviceTaken);
+    }
+    let row_key = layout::api_key(key.mailbox.slot(), key_id);
     if let Some(value) = ctx.rows.get(&row_key)? {
-        let is_retry = rows::decode::<ApiKeyRow>(&value)? == key;
+        let is_retry = rows::decode::<ApiKeyRow>(&value)? == *key;
         return Ok(if is_retry { Outcome::Registered } else { Outcome::KeyIdTaken });
     }
+    let mut oldest = match key.issuer {
+        Some(_) => credentials.tokens.iter().map(|(id, _)| *id).collect(),
+        None => credentials.api_keys.clone(),
+    };
+    let excess = (oldest.len() + 1).saturating_sub(max_of_kind);
+    oldest.retain(|id| *id != caller);
+    credentials.revoke(ctx, &mut device, &oldest[..excess]);
     device.key_ids.push(key_id);
-    let excess = device.key_ids.len().saturating_sub(config.max_keys_per_device.max(2));
-    // If the device has too many API keys, revoke the oldest ones. Exclude the key that is being
-    // replaced, because it must stay valid until the new key is used.
-    let mut dropped = device.key_ids.clone();
-    dropped.retain(|id| *id != old_key_id);
-    dropped.truncate(excess);
-    device.key_ids.retain(|id| !dropped.contains(id));
-    delete_keys(ctx, &mailbox, &dropped);
-    ctx.rows.put(&row_key, rows::encode(&key, DEVICE_ROW_BYTES));
-    rows::write_device(ctx.rows, &mailbox, &device);
+    ctx.rows.put(&row_key, rows::encode(key, DEVICE_ROW_BYTES));
+    rows::write_device(ctx.rows, &key.mailbox, &device);
     Ok(Outcome::Registered)
 }
 
-/// Revokes one API key. If `key_id` is `None`, revokes all of the device's keys and removes its
-/// links.
+/// The credentials of a device by kind, oldest first.
+pub(super) struct Credentials {
+    mailbox: MailboxKey,
+    pub(super) api_keys: Vec<u64>,
+    /// The id of each delegation token, and the id of the API key that issued it.
+    tokens: Vec<(u64, u64)>,
+}
+
+impl Credentials {
+    pub(super) fn read<R: RowsWrite + ?Sized>(
+        ctx: &ApplyContext<'_, R>,
+        mailbox: &MailboxKey,
+        device: &DeviceRow,
+    ) -> Result<Self, storage::Error> {
+        let (mut api_keys, mut tokens) = (Vec::new(), Vec::new());
+        for &id in &device.key_ids {
+            let value = ctx.rows.get(&layout::api_key(mailbox.slot(), id))?;
+            let key = value.map(|value| rows::decode::<ApiKeyRow>(&value)).transpose()?;
+            match key.and_then(|key| key.issuer) {
+                Some(issuer) => tokens.push((id, issuer)),
+                None => api_keys.push(id),
+            }
+        }
+        Ok(Self { mailbox: *mailbox, api_keys, tokens })
+    }
+
+    /// Revokes the device's credentials in `ids` and the tokens that they issued, and returns the
+    /// ids of both. The caller writes `device`.
+    pub(super) fn revoke<R: RowsWrite + ?Sized>(
+        &self,
+        ctx: &mut ApplyContext<'_, R>,
+        device: &mut DeviceRow,
+        ids: &[u64],
+    ) -> Vec<u64> {
+        let is_revoked = |id: &mut u64| {
+            ids.iter().any(|revoked| revoked == id || self.tokens.contains(&(*id, *revoked)))
+        };
+        let revoked: Vec<u64> = device.key_ids.extract_if(.., is_revoked).collect();
+        delete_keys(ctx, &self.mailbox, &revoked);
+        revoked
+    }
+}
+
+/// Revokes one API key or delegation token. If `key_id` is `None`, revokes all of them and removes
+/// the device's links.
 pub(crate) fn revoke<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     mailbox: &MailboxKey,
@@ -101,12 +182,10 @@ pub(crate) fn revoke<R: RowsWrite + ?Sized>(
     let Some(mut device) = rows::read_device(ctx.rows, mailbox)? else {
         return Ok(Outcome::KeysRevoked { key_ids: Vec::new() });
     };
-    let (revoked, remaining): (Vec<u64>, Vec<u64>) =
-        device.key_ids.iter().partition(|id| key_id.is_none_or(|wanted| wanted == **id));
+    let ids = key_id.map_or_else(|| device.key_ids.clone(), |key_id| vec![key_id]);
+    let revoked = Credentials::read(ctx, mailbox, &device)?.revoke(ctx, &mut device, &ids);
     let removes_links = key_id.is_none() && !device.links.is_empty();
     if !revoked.is_empty() || removes_links {
-        delete_keys(ctx, mailbox, &revoked);
-        device.key_ids = remaining;
         if removes_links {
             // Remove the links to other devices too. An attacker with a stolen API key may have
             // created them to receive copies of messages.

@@ -3,7 +3,7 @@
 use heliograph_cluster_api::RecoveryCodes;
 use heliograph_storage::{self as storage, RowsWrite};
 
-use super::api_keys::{delete_keys, issue_key, key_row};
+use super::api_keys::{Credentials, delete_keys, issue_key, key_row};
 use crate::{
     machine::{
         Ban, Outcome, Register, RegistrationRules, ReleaseDevice, ShardConfig,
@@ -77,9 +77,9 @@ pub(crate) fn register<R: RowsWrite + ?Sized>(
         // registration starts that week again.
         device.registered_ms = now_ms;
     }
-    let excess = (device.key_ids.len() + 1).saturating_sub(config.max_keys_per_device.max(1));
-    let dropped: Vec<u64> = device.key_ids.drain(..excess).collect();
-    delete_keys(ctx, &register.mailbox, &dropped);
+    let credentials = Credentials::read(ctx, &register.mailbox, &device)?;
+    let excess = (credentials.api_keys.len() + 1).saturating_sub(config.max_keys_per_device.max(1));
+    credentials.revoke(ctx, &mut device, &credentials.api_keys[..excess]);
     issue_key(ctx, register, &mut device);
     Ok(Outcome::Registered)
 }

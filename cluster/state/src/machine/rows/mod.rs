@@ -42,7 +42,7 @@ pub struct DeviceRow {
     ///
     /// Each new registration updates this time, until the device uses one of its API keys.
     pub registered_ms: u64,
-    /// The ids of the device's API keys, oldest first.
+    /// The ids of the device's API keys and delegation tokens, oldest first.
     pub key_ids: Vec<u64>,
     /// How the current owner has shown that the device id is theirs: by signing a registration, by
     /// using an API key, by both, or not at all.
@@ -149,8 +149,11 @@ pub struct ApiKeyRow {
     pub hash: [u8; 32],
     /// If this API key was issued to replace an older key, the id of that older key. The older key
     /// is revoked when this key is first used.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default)]
     pub replaces: Option<u64>,
+    /// If this row is a delegation token, the id of the API key that issued the token.
+    #[serde(default)]
+    pub issuer: Option<u64>,
 }
 
 impl std::fmt::Debug for ApiKeyRow {
@@ -495,8 +498,9 @@ mod tests {
                 "0aba01{hash} 0197aa6465766963652d313731c420{sevens}cd03e89109029090",
                 sevens = "07".repeat(32)
             ),
-            // The expected row of the API key. Its fields are `[mailbox, device, hash]`.
-            format!("0aba020000000000000009 0193c410{hash}aa6465766963652d313731c420{nines}"),
+            // The expected row of the API key. Its fields are `[mailbox, device, hash, replaces,
+            // issuer]`.
+            format!("0aba020000000000000009 0195c410{hash}aa6465766963652d313731c420{nines}c0c0"),
             // The expected row of the mailbox. Its fields are `[last_seq, count, gaps]` for each
             // priority, followed by `bytes` and `total_accepted`.
             format!("0aba03{hash} 01939493000000930302019300000093000000 5203"),

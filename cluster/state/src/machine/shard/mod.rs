@@ -383,6 +383,7 @@ impl ShardStateMachine {
             Command::UpdateContacts(update) => {
                 contacts::change(ctx.rows, &mut ctx.mailboxes, update)
             }
+            Command::Delegate(delegate) => api_keys::delegate(ctx, delegate),
             Command::RotateKey(rotate) => api_keys::rotate(ctx, rotate, &self.config),
             Command::Ban(ban) => registration::ban(ctx, ban, self.time_ms),
             Command::Recovery(command) => {

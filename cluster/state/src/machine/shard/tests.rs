@@ -601,6 +601,27 @@ fn first_key_use_establishes_device_ownership() {
 }
 
 #[test]
+fn delegation_tokens_have_their_own_limit_and_are_evicted_with_their_issuer() {
+    let mut shard =
+        TestShard::new(ShardConfig { max_keys_per_device: 2, ..ShardConfig::default() });
+    shard.apply_one(register_first_use(7, 1, true));
+    let delegate = |issuer, key_id| {
+        let delegate =
+            super::super::Delegate { mailbox: mailbox(1), issuer, key_id, key_hash: [9; 32] };
+        Command::Delegate(delegate.into())
+    };
+    for key_id in [10, 11, 12, 13, 14, 14] {
+        assert_eq!(shard.apply_one(delegate(1, key_id)), Outcome::Registered);
+    }
+    assert_eq!(shard.apply_one(delegate(14, 15)), Outcome::DeviceTaken);
+    shard.apply_one(register_first_use(7, 2, true));
+    assert_eq!(key_ids(&shard), [1, 11, 12, 13, 14, 2]);
+    shard.apply_one(delegate(2, 20));
+    shard.apply_one(register_first_use(7, 3, true));
+    assert_eq!(key_ids(&shard), [2, 20, 3]);
+}
+
+#[test]
 fn rotated_key_is_revoked_when_replacement_is_used() {
     let mut shard =
         TestShard::new(ShardConfig { max_keys_per_device: 3, ..ShardConfig::default() });
