@@ -138,6 +138,30 @@ impl RegistrationService {
         }
     }
 
+    /// Returns `true` if the device id has an owner.
+    async fn is_registered(&self, device: &DeviceId, deadline: Instant) -> Result<bool, Problem> {
+        let info = self.relay.device(device, deadline).await?;
+        Ok(info.is_some_and(|info| is_id_reserved(&info, self.env.clock.wall_ms())))
+    }
+
+    /// Issues a new API key if the request proves that it comes from a registered device. Such a
+    /// request needs no invitation.
+    async fn sign_in(
+        &self,
+        registration: &Registration,
+        deadline: Instant,
+    ) -> Result<Option<ApiKey>, Problem> {
+        if registration.proof == RegistrationProof::None
+            || !self.is_registered(&registration.device, deadline).await?
+        {
+            return Ok(None);
+        }
+        match self.relay.register(registration.clone(), deadline).await {
+            Err(RelayError::DeviceTaken) => Ok(None),
+            registered => Ok(Some(registered?)),
+        }
+    }
+
     async fn register_invited(
         &self,
         client: &ClientContext,
@@ -204,11 +228,11 @@ pub(crate) async fn register(
     let deadline = service.timeout.deadline();
     // When registration is closed, reject new device ids. Skip this check if the request has a
     // recovery code, because only an already registered device can have such a code.
-    if policy.registration == RegistrationPolicy::Closed && request.recovery_code.is_none() {
-        let info = service.relay.device(&request.device_id, deadline).await?;
-        if !info.is_some_and(|info| is_id_reserved(&info, service.env.clock.wall_ms())) {
-            return Err(codes::REGISTRATION_CLOSED.into());
-        }
+    if policy.registration == RegistrationPolicy::Closed
+        && request.recovery_code.is_none()
+        && !service.is_registered(&request.device_id, deadline).await?
+    {
+        return Err(codes::REGISTRATION_CLOSED.into());
     }
     let proof = service.registration_proof(api_key, &request, &timestamp, deadline).await?;
     if proof == RegistrationProof::None && policy.registration == RegistrationPolicy::Signed {
@@ -227,13 +251,23 @@ pub(crate) async fn register(
         (Some(recovery_code), _) => {
             service.recovery.recover_device(&client, recovery_code, registration, deadline).await?
         }
-        (None, RegistrationPolicy::Invite) => {
-            let token = invite.or(request.invite).ok_or(codes::INVITATION_INVALID)?;
-            let invitation = invitation_for_token(&token);
-            service
-                .register_invited(&client, &invitation, registration, confusable_check, deadline)
-                .await?
-        }
+        (None, RegistrationPolicy::Invite) => match service.sign_in(&registration, deadline).await?
+        {
+            Some(key) => key,
+            None => {
+                let token = invite.or(request.invite).ok_or(codes::INVITATION_INVALID)?;
+                let invitation = invitation_for_token(&token);
+                service
+                    .register_invited(
+                        &client,
+                        &invitation,
+                        registration,
+                        confusable_check,
+                        deadline,
+                    )
+                    .await?
+            }
+        },
         _ => {
             service.limiter.count_new_device(&client, &device, &policy, deadline).await?;
             service.register_device(&client, registration, confusable_check, deadline).await?

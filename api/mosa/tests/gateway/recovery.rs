@@ -191,3 +191,20 @@ async fn recovery_code_is_checked_under_restricted_registration() {
         assert!(without_code.status >= 400, "{registration:?}");
     }
 }
+
+#[tokio::test]
+async fn only_owner_signs_in_after_revoking_keys_under_every_policy() {
+    use RegistrationPolicy::{Closed, Invite, Open, Signed};
+
+    let server = TestServer::start();
+    let (alice, key, mut api_key, _) = register_alice(&server).await;
+    for policy in [Open, Signed, Closed, Invite] {
+        server.set_registration_policy(policy);
+        client(&server).with_key(api_key).revoke(RevokeScope::AllKeys).await.unwrap();
+        let stranger = error_code(client(&server).register(&alice, &DeviceKey::generate()).await);
+        assert_eq!(stranger, if policy == Invite { "invitation_invalid" } else { "device_taken" });
+        api_key = client(&server).register(&alice, &key).await.unwrap();
+    }
+    let new_id = DeviceId::new("bob").unwrap();
+    assert_eq!(error_code(client(&server).register(&new_id, &key).await), "invitation_invalid");
+}
