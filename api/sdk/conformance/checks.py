@@ -15,6 +15,8 @@ LARGE_FILE_BYTES = 6 * CHUNK_BYTES - 1000
 SMALL_FILE_BYTES = 150_000
 # Messages for each pair of devices. The node is killed after half of them.
 MESSAGES_PER_PAIR = 10
+# Close to the 2,500 messages that one sender may have in a mailbox.
+SPAM_MESSAGES = 2400
 
 
 async def rejection(call, problem):
@@ -223,6 +225,21 @@ async def forged_messages_are_unreadable(context, language):
     require(device.messages_from(stranger) == [b"from a stranger"], "a new contact is unreadable")
 
 
+async def unacknowledged_spam_does_not_block_a_contact(context, language):
+    device, peer = await context.start(language, "cli")
+    (stranger,) = await context.start("cli")
+    await stranger.add_contact(device.contact)
+    await stranger.send(device, b"spam")
+    spam = {"recipient_id": device.id, "content": "AA=="}
+    await together(
+        context.cluster.call(stranger, "messages/send", {**spam, "message_id": str(number)})
+        for number in range(SPAM_MESSAGES)
+    )
+    await peer.send(device, b"behind the spam")
+    await device.listen()
+    await device.wait_for(data=b"behind the spam")
+
+
 async def forged_files_are_rejected(context, language):
     device, peer, other = await context.start(language, "cli", "cli")
     original = create_file(peer, SMALL_FILE_BYTES)
@@ -319,6 +336,7 @@ SINGLE_SDK_CHECKS = [
     dead_connection_is_replaced,
     stream_continues_after_a_node_shuts_down,
     forged_messages_are_unreadable,
+    unacknowledged_spam_does_not_block_a_contact,
     forged_files_are_rejected,
     upload_resumes,
     download_resumes,

@@ -406,11 +406,14 @@ impl MailboxState {
     fn deliver(&mut self, id: SubscriptionId, payload: DeliveryPayload) {
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
         subscription.delivery_no += 1;
+        let outstanding = self.delivery.as_ref().and_then(|delivery| delivery.outstanding(id));
+        let (unacknowledged, _) = outstanding.unwrap_or_default();
         let deliver = Deliver {
             session_id: id.number,
             generation: subscription.generation,
             delivery_no: subscription.delivery_no,
             fence: self.handle.fence,
+            unacknowledged: u32::try_from(unacknowledged).unwrap_or(u32::MAX),
             payload,
         };
         self.host.deliver(id, deliver);

@@ -131,6 +131,8 @@ pub(crate) struct Deliver {
     pub(crate) delivery_no: u64,
     /// The shard and term of the leader that sent the delivery.
     pub(crate) fence: Fence,
+    /// The number of pending messages that the leader has pushed to this connection.
+    pub(crate) unacknowledged: u32,
     /// The delivered messages or skipped range.
     pub(crate) payload: DeliveryPayload,
 }

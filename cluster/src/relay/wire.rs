@@ -970,7 +970,14 @@ pub(crate) mod tests {
         let fence = Fence { shard: ShardId(1), term: 2 };
         let deliver = |payload| {
             let (session_id, generation, delivery_no) = (3, 4, 5);
-            RelayNotice::Deliver(Deliver { session_id, generation, delivery_no, fence, payload })
+            RelayNotice::Deliver(Deliver {
+                session_id,
+                generation,
+                delivery_no,
+                fence,
+                unacknowledged: 1,
+                payload,
+            })
         };
         let skipped = DeliveryPayload::Skipped {
             priority: Priority::Low,

@@ -1,9 +1,9 @@
 // The messages that an app receives, and the queue in which they wait for the app.
 /**
  * The number of acknowledged messages that are remembered. A message can be delivered again while
- * its acknowledgment is still in flight. The relay sends at most 2,048 unacknowledged messages.
+ * its acknowledgment is still in flight. By default, a mailbox holds at most this many messages.
  */
-const MAX_ACKNOWLEDGED = 2048;
+const MAX_ACKNOWLEDGED = 10000;
 const keyOf = (frame) => `${frame.priority} ${frame.seq} ${frame.message_id}`;
 /**
  * Frames that the app has not yet taken, without the duplicates that follow a reconnect.

@@ -5,9 +5,9 @@ import type { Frame } from "./connection.js";
 
 /**
  * The number of acknowledged messages that are remembered. A message can be delivered again while
- * its acknowledgment is still in flight. The relay sends at most 2,048 unacknowledged messages.
+ * its acknowledgment is still in flight. By default, a mailbox holds at most this many messages.
  */
-const MAX_ACKNOWLEDGED = 2048;
+const MAX_ACKNOWLEDGED = 10000;
 
 /** The properties of every received message. */
 export interface BaseMessage {

@@ -18,12 +18,12 @@ use crate::{
     },
 };
 
-/// Maximum number of messages that one session tracks. This is twice the leader's
-/// `DeliveryLimits::max_unacknowledged`.
+/// Number of messages that every session may track. The limit grows to twice the most messages that
+/// were unacknowledged at once, which `DeliveryLimits::max_unacknowledged` bounds.
 ///
 /// A session can exceed this limit only if its oldest messages have already left the mailbox, for
 /// example because another connection acknowledged them.
-pub(crate) const MAX_TRACKED_MESSAGES: usize = 4096;
+pub(crate) const BASE_TRACKING_LIMIT: usize = 4096;
 
 /// How far the delivery of one message to this connection has progressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,6 +92,8 @@ pub(crate) struct SessionState {
     /// Whether `items` may contain a message in the stage [`Stage::Retained`]. If `false`, eviction
     /// need not search for such messages.
     has_retained: bool,
+    /// The highest number of unacknowledged messages that a leader has reported.
+    peak_unacknowledged: u32,
 }
 
 impl SessionState {
@@ -99,7 +101,7 @@ impl SessionState {
     /// the device got over an earlier connection but has not acknowledged.
     pub(crate) fn with_received(received: &[MessagePosition]) -> Self {
         let mut state = Self::default();
-        for position in received.iter().take(MAX_TRACKED_MESSAGES) {
+        for position in received.iter().take(BASE_TRACKING_LIMIT) {
             state
                 .items
                 .insert(*position, TrackedMessage { message_id: None, stage: Stage::Delivered });
@@ -203,6 +205,7 @@ impl SessionState {
             return (DeliveryOrder::Gap, None);
         }
         self.received = delivery.delivery_no;
+        self.peak_unacknowledged = self.peak_unacknowledged.max(delivery.unacknowledged);
         let push = if self.is_paused { None } else { self.build_push(delivery.payload) };
         (DeliveryOrder::InOrder, push)
     }
@@ -412,13 +415,14 @@ impl SessionState {
     }
 
     fn evict_excess(&mut self) {
+        let limit = BASE_TRACKING_LIMIT.max(2 * self.peak_unacknowledged as usize);
         // The session may be tracking too many messages. First forget the retained messages, which
         // the mailbox keeps but never pushes again. No delivery depends on tracking them.
-        if self.items.len() > MAX_TRACKED_MESSAGES && std::mem::take(&mut self.has_retained) {
+        if self.items.len() > limit && std::mem::take(&mut self.has_retained) {
             self.items.retain(|_, item| item.stage != Stage::Retained);
             self.by_id.retain(|_, position| self.items.contains_key(position));
         }
-        while self.items.len() > MAX_TRACKED_MESSAGES {
+        while self.items.len() > limit {
             let is_written =
                 |item: &TrackedMessage| matches!(item.stage, Stage::Delivered | Stage::Retaining);
             let oldest = self.items.iter().find(|(_, item)| is_written(item));
@@ -490,7 +494,14 @@ mod tests {
         payload: DeliveryPayload,
     ) -> Deliver {
         let fence = Fence { shard: ShardId(0), term };
-        Deliver { session_id: 1, generation: state.generation(), delivery_no, fence, payload }
+        Deliver {
+            session_id: 1,
+            generation: state.generation(),
+            delivery_no,
+            fence,
+            unacknowledged: 0,
+            payload,
+        }
     }
 
     /// Delivers messages in term 1. Returns the delivery order and the sequence numbers that were
@@ -677,14 +688,14 @@ mod tests {
     #[test]
     fn tracked_messages_are_bounded_and_unconfirmed_acks_survive() {
         let mut state = subscribed_state();
-        for seq in 1..=MAX_TRACKED_MESSAGES as u64 {
+        for seq in 1..=BASE_TRACKING_LIMIT as u64 {
             deliver(&mut state, seq, &[seq]);
             state.written(&[(NORMAL, seq)]);
         }
         state.acknowledge(&[AckItem::Seq(NORMAL, 1)]);
-        let next = MAX_TRACKED_MESSAGES as u64 + 1;
+        let next = BASE_TRACKING_LIMIT as u64 + 1;
         assert_eq!(deliver(&mut state, next, &[next]).1, [next]);
-        assert_eq!(state.tracked_count(), MAX_TRACKED_MESSAGES);
+        assert_eq!(state.tracked_count(), BASE_TRACKING_LIMIT);
         assert_eq!(state.unconfirmed(), [(NORMAL, 1)]);
         assert_eq!(
             state.acknowledge(&[AckItem::Seq(NORMAL, 2)]).0,
@@ -712,14 +723,14 @@ mod tests {
     #[test]
     fn full_session_evicts_retained_messages_before_unacked_ones() {
         let mut state = subscribed_state();
-        let seqs: Vec<_> = (1..=MAX_TRACKED_MESSAGES as u64).collect();
+        let seqs: Vec<_> = (1..=BASE_TRACKING_LIMIT as u64).collect();
         deliver(&mut state, 1, &seqs);
         let positions: Vec<_> = seqs.iter().map(|seq| (NORMAL, *seq)).collect();
         state.written(&positions);
         state.retain(&positions[1..]);
         let update = state.take_update(1).unwrap();
         state.on_update_result(update, UpdateResult::Confirmed);
-        deliver(&mut state, 2, &[MAX_TRACKED_MESSAGES as u64 + 1]);
+        deliver(&mut state, 2, &[BASE_TRACKING_LIMIT as u64 + 1]);
         assert_eq!(state.tracked_count(), 2);
         assert_eq!(state.acknowledge(&[AckItem::Seq(NORMAL, 1)]).0, 1);
     }

@@ -368,7 +368,7 @@ impl State {
         let Some(newest) = self.sessions(device).pop() else { return };
         let mailbox = self.mailbox(device);
         let mut backlog =
-            mailbox.read(FetchOptions { limit: 1_000, wait: Duration::ZERO, after: None });
+            mailbox.read(FetchOptions { limit: usize::MAX, wait: Duration::ZERO, after: None });
         backlog.retain(|message| {
             let position = message.position();
             !newest.offered.lock().contains_key(&position) && !mailbox.retained.contains(&position)

@@ -19,6 +19,7 @@ use crate::support::{
 contract!(
     connection_gets_backlog_then_new_messages,
     only_newest_connection_gets_messages,
+    unacknowledged_spam_does_not_stop_delivery,
     delivered_message_is_queued_again_after_disconnect,
     resumed_connection_skips_received_messages,
     retained_message_is_fetched_but_not_pushed,
@@ -40,6 +41,19 @@ async fn connection_gets_backlog_then_new_messages(services: &Services) {
     assert_eq!(connection.session.acknowledge(&[by_id("old"), by_id("unknown")]), 1);
     services.wait_for_status("old", MessageStatus::Acknowledged).await;
     assert_eq!(services.pending("bob").await, ["new"]);
+}
+
+async fn unacknowledged_spam_does_not_stop_delivery(services: &Services) {
+    let bob = services.sign_up("bob").await;
+    let names: Vec<String> = (0..4_200).map(|number| format!("spam-{number}")).collect();
+    for (batch, sender) in names.chunks(100).zip(["eve", "mallory"].iter().cycle()) {
+        let sends = batch.iter().map(|name| services.send(sender, "bob", name));
+        assert!(join_all(sends).await.iter().all(Result::is_ok));
+    }
+    services.send("alice", "bob", "wanted").await.unwrap();
+    let mut connection = services.connect(&bob);
+    connection.wait_for_messages(names.len() + 1).await;
+    assert_eq!(connection.session.acknowledge(&[by_id("spam-0"), by_id("wanted")]), 2);
 }
 
 async fn only_newest_connection_gets_messages(services: &Services) {

@@ -77,8 +77,7 @@ final class Receipt extends Incoming {
 
 /// A message that the client could not decrypt or authenticate.
 ///
-/// The message stays in the mailbox until the app calls [ack] or the message expires. The relay
-/// pauses a stream while 2,048 items are unacknowledged, so do not leave many of them there.
+/// The message stays in the mailbox until the app calls [ack] or the message expires.
 final class Unreadable extends Incoming {
   Unreadable._(super.delivery, this.reason) : super._();
 

@@ -50,9 +50,9 @@ pub struct SubscriptionId {
 pub struct DeliveryLimits {
     /// Maximum number of unacknowledged messages per subscription.
     ///
-    /// It takes about 50 ms from pushing a message until its acknowledgement is committed. The
-    /// default of 2,048 therefore allows 40,000 messages per second, which is more than a shard can
-    /// accept.
+    /// Apps leave messages unacknowledged that they cannot read, so a stranger who could reach this
+    /// limit would stop all delivery. The default of 32,768 exceeds the default mailbox quota, and
+    /// one sender's default share of the largest mailbox.
     pub max_unacknowledged: usize,
     /// Maximum number of messages in one read from storage. The same limit applies to the
     /// read-ahead buffer of each priority.
@@ -76,7 +76,7 @@ pub struct DeliveryLimits {
 impl Default for DeliveryLimits {
     fn default() -> Self {
         Self {
-            max_unacknowledged: 2048,
+            max_unacknowledged: 32_768,
             max_read_messages: 128,
             max_read_bytes: 1024 * 1024,
             max_subscriptions: 16,
