@@ -29,7 +29,7 @@ export function restrict(button, role) {
 // Asks the node for the caller's name and role, unless they are known.
 export async function loadCaller() {
   caller ??= await request("whoami");
-  setText($("#caller"), `Signed in as ${caller.actor.replace(/^user:/, "")} (${caller.role})`);
+  setText($("#caller"), `Signed in as ${caller.actor.replace(/^user:| <.*/g, "")} (${caller.role})`);
 }
 
 export function forgetCaller() {

@@ -80,7 +80,7 @@ pub(crate) struct Credential {
     /// The name of the token or the user.
     pub(crate) name: String,
     pub(crate) role: Role,
-    /// The actor that created a token, or the identity provider's id for the user of a session.
+    /// The actor that created a token, or the id (`ISSUER#SUBJECT`) of a session's user.
     pub(crate) owner: String,
     /// The time of creation, in Unix seconds.
     pub(crate) created: u64,
@@ -96,9 +96,27 @@ impl Credential {
 
     /// Returns the caller that authenticates with this credential.
     pub(crate) fn caller(&self, kind: Kind) -> Caller {
-        let prefix = if kind == Kind::Token { "token" } else { "user" };
-        Caller { actor: format!("{prefix}:{}", self.name), role: self.role, expires: self.expires }
+        let actor = match kind {
+            Kind::Token => format!("token:{}", self.name),
+            Kind::Session => user_actor(&self.name, &self.owner),
+        };
+        Caller { actor, role: self.role, expires: self.expires }
     }
+
+    /// Returns the key of the caller's rate limit. A user's name is not part of it, because users
+    /// may be able to change their names.
+    pub(crate) fn rate_limit_key(&self, kind: Kind) -> String {
+        match kind {
+            Kind::Token => self.caller(kind).actor,
+            Kind::Session => user_actor("", &self.owner),
+        }
+    }
+}
+
+/// Returns a user's actor for the audit log: `user:NAME <ID>`, or `user:<ID>` without a name.
+pub(crate) fn user_actor(name: &str, id: &str) -> String {
+    let separator = if name.is_empty() { "" } else { " " };
+    format!("user:{name}{separator}<{id}>")
 }
 
 impl From<Credential> for TokenInfo {
@@ -342,6 +360,16 @@ mod tests {
         let mut times: Vec<_> = sessions.iter().map(|(_, session)| session.created).collect();
         times.sort_unstable();
         assert!(times.into_iter().eq([90].into_iter().chain(140..150)));
+    }
+
+    #[test]
+    fn namesakes_have_different_actors_and_rate_limits() {
+        let user = |name: &str, id| Credential { name: name.into(), ..credential(id, 0) };
+        let users = [user("Ada", "i#1"), user("Ada", "i#2"), user("", "i#1")];
+        let actors = users.each_ref().map(|user| user.caller(Kind::Session).actor);
+        assert_eq!(actors, ["user:Ada <i#1>", "user:Ada <i#2>", "user:<i#1>"]);
+        let [ada, namesake, renamed] = users.map(|user| user.rate_limit_key(Kind::Session));
+        assert!(ada != namesake && ada == renamed);
     }
 
     #[tokio::test]

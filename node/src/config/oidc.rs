@@ -31,7 +31,7 @@ pub(crate) struct OidcSection {
     /// The scopes to request in addition to `openid`. Dex and Okta also need `groups`.
     #[default(vec!["email".into(), "profile".into()])]
     pub(crate) scopes: Vec<String>,
-    /// The claim that names the user in the audit log. If the claim is missing, `sub` is used.
+    /// The claim with the user's display name. An unverified `email` is ignored.
     #[default("email")]
     pub(crate) name_claim: String,
     /// The claim whose values select the user's role. Use dots for a nested claim, such as

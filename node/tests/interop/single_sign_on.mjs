@@ -158,7 +158,7 @@ async function checkAdmin(operatorPage) {
   const whoami = () => fetch(`${consoleUrl}/admin/v1/whoami`, { headers });
   assert.equal((await (await whoami()).json()).actor, "token:grafana");
   await page.getByText("Changes, sign-ins and denied requests").click();
-  await page.locator("#audit li", { hasText: "Rebalance" }).getByText("otto@example.org (operator)").waitFor();
+  await page.locator("#audit li", { hasText: "Rebalance" }).getByText("#otto> (operator)").waitFor();
   await page.locator("#audit li", { hasText: "denied (no role)" }).getByText("from 203.0.113.7").waitFor();
   await screenshot(page, "admin");
 

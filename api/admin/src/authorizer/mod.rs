@@ -177,7 +177,7 @@ impl Authorizer {
         match self.credentials.known(&key) {
             Some(known) => self
                 .actors
-                .acquire(&known.caller(kind).actor, ACTOR_RATE, Instant::now())
+                .acquire(&known.rate_limit_key(kind), ACTOR_RATE, Instant::now())
                 .check()?,
             None => self.count_failure(address).inspect_err(|_| audit.deny("rate_limited"))?,
         }

@@ -7,7 +7,7 @@ use http::Uri;
 use serde_json::Value;
 use zeroize::Zeroizing;
 
-/// Maximum length of a user's name or id in a session and in the audit log.
+/// Maximum length of a user's name or subject. OpenID Connect sets this limit for subjects.
 const MAX_NAME_CHARS: usize = 255;
 
 /// The settings for signing in to the console with OpenID Connect.
@@ -54,10 +54,6 @@ impl OidcConfig {
 
     /// Returns the highest role that the claims grant, if any.
     pub(super) fn role(&self, claims: &Value) -> Option<Role> {
-        // Some providers let users enter any address.
-        if self.role_claim == "email" && claims["email_verified"] != true {
-            return None;
-        }
         let values = match claim(claims, &self.role_claim) {
             Value::Array(values) => &values[..],
             value => std::slice::from_ref(value),
@@ -71,16 +67,17 @@ impl OidcConfig {
         roles.into_iter().find(|(_, granting)| grants(granting)).map(|(role, _)| role)
     }
 
-    /// Returns the user's name, and the identity provider's permanent id for the user.
-    pub(super) fn user(&self, claims: &Value) -> (String, String) {
-        let text = |name: &str| -> Option<String> {
-            let printable = claim(claims, name).as_str()?.chars().filter(|c| !c.is_control());
-            Some(printable.take(MAX_NAME_CHARS).collect())
-        };
-        let subject = text("sub").unwrap_or_default();
-        let is_unverified = self.name_claim == "email" && claims["email_verified"] == false;
-        let name = text(&self.name_claim).filter(|name| !name.is_empty() && !is_unverified);
-        (name.unwrap_or_else(|| subject.clone()), subject)
+    /// Returns the user's display name, which may be empty, and the user's id, `ISSUER#SUBJECT`.
+    /// Only the id is unique. Returns `None` if the subject is invalid.
+    pub(super) fn user(&self, claims: &Value) -> Option<(String, String)> {
+        let subject = claims["sub"].as_str()?;
+        if !(1..=MAX_NAME_CHARS).contains(&subject.len()) || subject.contains(char::is_control) {
+            return None;
+        }
+        // An actor shows the id in angle brackets, which a name must not imitate.
+        let name = claim(claims, &self.name_claim).as_str().unwrap_or_default().chars();
+        let name = name.filter(|c| !c.is_control() && !matches!(c, '<' | '>'));
+        Some((name.take(MAX_NAME_CHARS).collect(), format!("{}#{subject}", self.issuer)))
     }
 
     /// Returns `true` if `claims` has the claims for the name and the role.
@@ -97,9 +94,25 @@ pub(super) fn is_confidential(uri: &Uri) -> bool {
     uri.scheme_str() == Some("https") || (uri.scheme_str() == Some("http") && is_loopback)
 }
 
+/// Adds the claims of an ID token to those from the provider's UserInfo endpoint.
+pub(super) fn merge_claims(id_token: &Value, mut user_info: Value) -> Value {
+    // `email_verified` applies only to the address from the same source.
+    let has_email = !claim(id_token, "email").is_null();
+    for (name, value) in id_token.as_object().into_iter().flatten() {
+        if has_email || !matches!(name.as_str(), "email" | "email_verified") {
+            user_info[name] = value.clone();
+        }
+    }
+    user_info
+}
+
 /// Returns the claim with this name, or else the nested claim at this path, such as
-/// `realm_access.roles`. Returns null if neither exists.
+/// `realm_access.roles`. Returns null if neither exists, and for an unverified email address.
 fn claim<'a>(claims: &'a Value, name: &str) -> &'a Value {
+    // Some providers let users enter any address.
+    if name == "email" && claims["email_verified"] != true {
+        return &Value::Null;
+    }
     claims.get(name).unwrap_or_else(|| name.split('.').fold(claims, |value, key| &value[key]))
 }
 
@@ -111,7 +124,7 @@ mod tests {
 
     fn config(role_claim: &str) -> OidcConfig {
         OidcConfig {
-            issuer: String::new(),
+            issuer: "https://id.example".into(),
             client_id: String::new(),
             client_secret: None,
             console_url: String::new(),
@@ -147,9 +160,36 @@ mod tests {
 
     #[test]
     fn unverified_email_does_not_name_user() {
-        let name = |claims| config("groups").user(&claims).0;
-        assert_eq!(name(json!({ "sub": "7", "email": "ada@a\n" })), "ada@a");
-        assert_eq!(name(json!({ "sub": "7", "email": "ada@a", "email_verified": false })), "7");
+        let name = |claims| config("groups").user(&claims).unwrap().0;
+        assert_eq!(
+            name(json!({ "sub": "7", "email": "<ada@a>\n", "email_verified": true })),
+            "ada@a"
+        );
+        assert_eq!(name(json!({ "sub": "7", "email": "ada@a" })), "");
+        for flag in [json!(false), json!("false")] {
+            assert_eq!(name(json!({ "sub": "7", "email": "ada@a", "email_verified": flag })), "");
+        }
+    }
+
+    #[test]
+    fn verification_of_another_address_grants_no_role() {
+        let role = |id_token, user_info: &Value| {
+            config("email").role(&merge_claims(id_token, user_info.clone()))
+        };
+        let (claimed, flag) =
+            (json!({ "email": "ada@example.org" }), json!({ "email_verified": true }));
+        let verified = |email| json!({ "email": email, "email_verified": true });
+        assert_eq!(role(&claimed, &verified("eve@example.org")), None);
+        assert_eq!(role(&flag, &claimed), None);
+        assert_eq!(role(&claimed, &verified("ada@example.org")), Some(Role::Admin));
+    }
+
+    #[test]
+    fn user_id_is_issuer_and_unaltered_subject() {
+        let id =
+            |subject: &str| config("groups").user(&json!({ "sub": subject })).map(|(_, id)| id);
+        assert_eq!(id("7").unwrap(), "https://id.example#7");
+        assert_eq!(["", "7\n", &"7".repeat(256)].map(id), [None, None, None]);
     }
 
     #[test]

@@ -26,7 +26,7 @@ use self::provider::{CALLBACK_PATH, PendingSignIn, Provider, ProviderError};
 use crate::{
     audit::SIGN_IN,
     cookies::Cookie,
-    credentials::{Credential, Credentials, Kind},
+    credentials::{Credential, Credentials, Kind, user_actor},
 };
 
 /// The path at which a sign-in starts.
@@ -167,13 +167,16 @@ impl SignIn {
         let claims = self.provider.finish(code, pending).await;
         let claims = claims.map_err(|error| self.provider_failed(&error))?;
         let config = &self.provider.config;
-        let ((name, subject), role) = (config.user(&claims), config.role(&claims));
-        audit.actor(format!("user:{name}"), role.map(|role| role.name()));
-        audit.target(format_args!("subject {subject}"));
+        let Some((name, user_id)) = config.user(&claims) else {
+            self.warn("the `sub` claim is empty, too long or not printable");
+            return Err(Failure::Provider);
+        };
+        let role = config.role(&claims);
+        audit.actor(user_actor(&name, &user_id), role.map(|role| role.name()));
         let created = self.credentials.now();
         let expires = Some(created + config.session_lifetime.as_secs());
         let role = role.ok_or(Failure::NoRole)?;
-        let session = Credential { name, role, owner: subject, created, expires };
+        let session = Credential { name, role, owner: user_id, created, expires };
         self.credentials.create(Kind::Session, &session).await.map_err(|_| Failure::Unavailable)
     }
 

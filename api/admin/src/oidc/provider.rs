@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tokio::time::Instant;
 
-use super::config::{OidcConfig, is_confidential};
+use super::config::{OidcConfig, is_confidential, merge_claims};
 
 /// The path to which the identity provider sends the browser back.
 pub(super) const CALLBACK_PATH: &str = "oidc/callback";
@@ -157,11 +157,7 @@ impl Provider {
             let step = "read the user's claims";
             let info: UserInfoClaims<CustomClaims, CoreGenderClaim> =
                 request.request_async(&self.http).await.map_err(failed(step))?;
-            let mut merged = serde_json::to_value(info).map_err(failed(step))?;
-            for (name, value) in claims.as_object().into_iter().flatten() {
-                merged[name] = value.clone();
-            }
-            claims = merged;
+            claims = merge_claims(&claims, serde_json::to_value(info).map_err(failed(step))?);
         }
         Ok(claims)
     }

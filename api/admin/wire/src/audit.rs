@@ -28,8 +28,8 @@ pub struct AuditEntry {
     pub time: u64,
     /// The kind of record.
     pub category: AuditCategory,
-    /// The caller (`token-file`, `token:NAME` or `user:NAME`), or null if it is unknown.
-    #[schema(examples("user:ada@example.org"))]
+    /// The caller (`token-file`, `token:NAME` or `user:NAME <ID>`), or null if it is unknown.
+    #[schema(examples("user:ada@example.org <https://id.example.org#1815>"))]
     pub actor: Option<String>,
     /// The caller's role.
     pub role: Option<Role>,

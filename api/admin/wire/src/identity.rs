@@ -61,7 +61,7 @@ impl FromStr for Role {
 /// The authenticated sender of an admin request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Caller {
-    /// The caller's name in the audit log: `token-file`, `token:NAME` or `user:NAME`.
+    /// The caller's name in the audit log: `token-file`, `token:NAME` or `user:NAME <ID>`.
     #[schema(examples("token:grafana"))]
     pub actor: String,
     /// The caller's role.
