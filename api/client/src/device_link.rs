@@ -118,6 +118,8 @@ impl LinkRole {
 impl Client {
     /// Creates a link code to enter on another device of the same person.
     ///
+    /// The device that uses the code gets the private key `own_key`, so the code is a secret.
+    ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected.
     ///
@@ -138,6 +140,9 @@ impl Client {
 
     /// Links this device with the device that created `code`, and returns that device's encryption
     /// key.
+    ///
+    /// This call sends `own_key`, a private key, to the creator of the code. Warn the user and ask
+    /// for confirmation first, because an attacker can send the user a code.
     ///
     /// The inner result is an error if the returned key was not encrypted by that device.
     ///

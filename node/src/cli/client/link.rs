@@ -2,7 +2,10 @@
 //!
 //! Each linked device's decryption key is stored in a separate file next to this device's key.
 
-use std::time::Duration;
+use std::{
+    io::{self, IsTerminal as _},
+    time::Duration,
+};
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
@@ -20,7 +23,7 @@ use super::{
 };
 use crate::{
     cli::{
-        console::{OutputFormat, outln, print_done, render_qr_code},
+        console::{OutputFormat, outln, print_done, print_stderr, render_qr_code},
         runtime::block_on,
     },
     exit::{ExitError, ExitReason, OrExit as _},
@@ -65,6 +68,9 @@ enum LinkCommand {
         /// The code that `link offer` printed on the other device
         #[arg(value_name = "CODE")]
         code: String,
+        /// Send this device's private decryption key without asking for confirmation
+        #[arg(long)]
+        yes: bool,
     },
     /// List the devices linked to this device
     List {
@@ -87,8 +93,9 @@ enum LinkCommand {
 pub(crate) fn run(args: &LinkArgs) -> Result<(), ExitError> {
     match &args.command {
         LinkCommand::Offer { gateway } => block_on(offer_link(gateway)),
-        LinkCommand::Accept { gateway, code } => {
+        LinkCommand::Accept { gateway, code, yes } => {
             let code = code.parse::<LinkCode>().or_exit(ExitReason::Configuration)?;
+            confirm_key_transfer(*yes).or_exit(ExitReason::Configuration)?;
             block_on(accept_link(gateway, code))
         }
         LinkCommand::List { gateway } => block_on(list(gateway)),
@@ -99,12 +106,38 @@ pub(crate) fn run(args: &LinkArgs) -> Result<(), ExitError> {
     }
 }
 
+/// Warns that accepting a link code gives away the private key, and fails unless the user agrees.
+fn confirm_key_transfer(is_confirmed: bool) -> anyhow::Result<()> {
+    print_stderr(format_args!(
+        "warning: linking sends this device's private decryption key to the device that created \
+         the code. That device can then read your messages, and keeps the key after you unlink \
+         it. Never accept a code from another person."
+    ));
+    if is_confirmed {
+        return Ok(());
+    }
+    anyhow::ensure!(
+        io::stdin().is_terminal(),
+        "cannot ask for confirmation without a terminal. If you created the code, pass --yes."
+    );
+    print_stderr(format_args!("Did you create this code on your own device? [y/N]"));
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer).context("cannot read the answer")?;
+    let has_agreed = matches!(answer.trim().to_lowercase().as_str(), "y" | "yes");
+    anyhow::ensure!(has_agreed, "linking was canceled, and the key was not sent");
+    Ok(())
+}
+
 async fn offer_link(gateway: &GatewayArgs) -> Result<(), ExitError> {
     let mut session = DeviceSession::open(gateway).await?;
     let (key, own_key) =
         (session.key.clone(), DeviceEncryptionKey::new(session.device.clone(), &session.key));
     let offer = async |client: &Client| client.offer_link(&key, &own_key).await;
     let code = call_with_retry(&mut session, REQUEST_TIMEOUT, offer).await?;
+    print_stderr(format_args!(
+        "warning: the device that uses this code gets this device's private decryption key. Never \
+         show the code to another person."
+    ));
     match gateway.output {
         OutputFormat::Text => {
             outln!("{code}");

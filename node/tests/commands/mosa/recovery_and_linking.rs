@@ -99,7 +99,11 @@ fn linked_device_receives_copies_until_unlinked() {
     let mut lines = BufReader::new(link_offer.stdout.take().unwrap()).lines();
     let mut next = || serde_json::from_str::<Value>(&lines.next().unwrap().unwrap()).unwrap();
     let code = next()["code"].as_str().unwrap().to_owned();
-    let read = gateway.run_json("tablet", "tablet", &["link", "accept"], &[&code]);
+    let unconfirmed = gateway.run("tablet", "tablet", &["link", "accept"], &[&code]);
+    assert!(!unconfirmed.status.success());
+    assert!(utf8(&unconfirmed.stderr).contains("private decryption key"), "{unconfirmed:?}");
+    assert!(gateway.run_json("tablet", "tablet", &["link", "list"], &[]).is_empty());
+    let read = gateway.run_json("tablet", "tablet", &["link", "accept"], &["--yes", &code]);
     assert_eq!(read[0]["device_id"], "alice");
     assert_eq!(next()["device_id"], "tablet");
     assert!(link_offer.wait().unwrap().success());
