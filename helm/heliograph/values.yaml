@@ -107,6 +107,8 @@ client:
   # Networks of the reverse proxies whose forwarding headers are trusted, for example [10.0.0.0/8].
   # Per-address limits then apply to the client address that the proxy reports.
   trustedProxies: []
+  # The header in which those proxies report the client's address: x-forwarded-for or forwarded.
+  forwardingHeader: x-forwarded-for
   # Maximum number of concurrent client connections per node.
   maxConnections: 50000
 
@@ -294,6 +296,8 @@ admin:
   # Networks of the proxies in front of the admin API. The audit log then shows the client address
   # that such a proxy reports. If this is empty, only loopback addresses are trusted.
   trustedProxies: []
+  # The header in which those proxies report the client's address: x-forwarded-for or forwarded.
+  forwardingHeader: x-forwarded-for
   # Single sign-on to the console with OpenID Connect. See docs/guides/access.md.
   oidc:
     # Issuer URL of the identity provider. Single sign-on is disabled if this is empty.

@@ -18,6 +18,18 @@ pub struct ServerConfig {
     pub health: Option<SocketAddr>,
 }
 
+/// The one header in which trusted proxies report the client's address.
+///
+/// A proxy passes on the headers that it does not set, so the other header may be forged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ForwardingHeader {
+    /// `X-Forwarded-For`, with the origin in `X-Forwarded-Proto` and `X-Forwarded-Host`.
+    #[default]
+    XForwardedFor,
+    /// `Forwarded` (RFC 7239), which also contains the origin.
+    Forwarded,
+}
+
 /// Configuration of one listener.
 #[derive(Debug, Clone)]
 pub struct ListenerConfig {
@@ -27,8 +39,10 @@ pub struct ListenerConfig {
     pub security: Security,
     /// Limits on a listener's connections and requests.
     pub limits: ListenerLimits,
-    /// Networks of proxies whose `Forwarded` and `X-Forwarded-*` headers are trusted.
+    /// Networks of proxies whose forwarding header is trusted.
     pub trusted_proxies: Vec<Subnet>,
+    /// The header that the trusted proxies set.
+    pub forwarding_header: ForwardingHeader,
     /// The PROXY protocol settings. Those of the client port also cover the frontends' own ports.
     pub proxy_protocol: ProxyProtocolConfig,
 }
@@ -42,6 +56,7 @@ impl ListenerConfig {
             security,
             limits,
             trusted_proxies,
+            forwarding_header: ForwardingHeader::default(),
             proxy_protocol: ProxyProtocolConfig::default(),
         }
     }

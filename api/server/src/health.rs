@@ -135,7 +135,7 @@ impl HealthState {
 /// Returns `true` if the client's IP address is known and is in one of `networks`.
 fn is_from(request: &Parts, networks: &[Subnet]) -> bool {
     let client = ClientContext::of(&request.extensions);
-    forwarded::client_ip(&request.headers, client.peer_ip(), &client.listener().trusted_proxies)
+    forwarded::client_ip(&request.headers, client.peer_ip(), client.listener().proxies())
         .is_some_and(|address| Subnet::any_contains(networks, address))
 }
 

@@ -77,8 +77,8 @@ mod server;
 
 pub use builder::{Port, ServerBuilder};
 pub use config::{
-    ListenerConfig, ListenerLimits, MIN_MEMORY_BYTES, PemSource, ProxyProtocolConfig, Security,
-    ServerConfig, TlsConfig,
+    ForwardingHeader, ListenerConfig, ListenerLimits, MIN_MEMORY_BYTES, PemSource,
+    ProxyProtocolConfig, Security, ServerConfig, TlsConfig,
 };
 pub use connection::{
     drain::{ConnectionContext, DrainController, LongPoll},

@@ -115,6 +115,7 @@ data:
     {{- with .Values.client.publicUrl }}
     public-url = {{ . | quote }}
     {{- end }}
+    forwarding-header = {{ .Values.client.forwardingHeader | quote }}
     {{- with .Values.client.trustedProxies }}
     trusted-proxies = {{ toJson . }}
     {{- end }}
@@ -269,6 +270,7 @@ data:
     {{- if .Values.admin.secretName }}
 
     [admin]
+    forwarding-header = {{ .Values.admin.forwardingHeader | quote }}
     {{- with .Values.admin.trustedProxies }}
     trusted-proxies = {{ toJson . }}
     {{- end }}

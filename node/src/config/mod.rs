@@ -441,11 +441,14 @@ pub(crate) struct ClientSection {
     /// `wss://relay-1.example.org/ws`. Set it on every node, so that a node can redirect its
     /// clients to other nodes when it shuts down.
     pub(crate) websocket_url: Option<String>,
-    /// The IP networks of trusted reverse proxies. The node accepts the `Forwarded` and
-    /// `X-Forwarded-*` headers only from these networks.
+    /// The IP networks of trusted reverse proxies. The node accepts `client.forwarding-header`
+    /// only from these networks.
     // Trusting local processes adds no risk, because they could alter the requests anyway.
     #[default(Subnet::LOOPBACK.to_vec())]
     pub(crate) trusted_proxies: Vec<Subnet>,
+    /// The header in which the trusted proxies report the client's address. The node ignores the
+    /// other header, because a proxy passes it on from the client.
+    pub(crate) forwarding_header: ForwardingHeader,
     /// Maximum number of concurrent client connections. Further clients get status 503. The node
     /// uses a lower limit if the process's resource limits require it.
     // Each TLS connection uses about 10 KB of memory, so the default uses 500 MB.
@@ -476,6 +479,26 @@ pub(crate) enum ClientTls {
     Off,
 }
 
+/// The header that trusted proxies set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum ForwardingHeader {
+    /// `X-Forwarded-For`, with the URL in `X-Forwarded-Proto` and `X-Forwarded-Host`.
+    #[default]
+    XForwardedFor,
+    /// `Forwarded` (RFC 7239), with the URL in its parameters `proto` and `host`.
+    Forwarded,
+}
+
+impl From<ForwardingHeader> for heliograph_server::ForwardingHeader {
+    fn from(header: ForwardingHeader) -> Self {
+        match header {
+            ForwardingHeader::XForwardedFor => Self::XForwardedFor,
+            ForwardingHeader::Forwarded => Self::Forwarded,
+        }
+    }
+}
+
 /// Settings for the admin API.
 #[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
@@ -493,9 +516,11 @@ pub(crate) struct AdminSection {
     /// loopback address.
     pub(crate) allow_plaintext: bool,
     /// Networks of the proxies in front of the admin API. For their requests, the audit log and the
-    /// rate limits use the client address from the `Forwarded` or `X-Forwarded-For` header.
+    /// rate limits use the client address from `admin.forwarding-header`.
     #[default(Subnet::LOOPBACK.to_vec())]
     pub(crate) trusted_proxies: Vec<Subnet>,
+    /// The header in which the proxies in `admin.trusted-proxies` report the client's address.
+    pub(crate) forwarding_header: ForwardingHeader,
     /// Settings for [single sign-on](../guides/access.md#set-up-single-sign-on) to the console. They
     /// must be the same on every node.
     pub(crate) oidc: OidcSection,

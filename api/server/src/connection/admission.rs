@@ -11,9 +11,9 @@ use tokio::{
 };
 
 use crate::{
-    LimitPolicy, ListenerConfig, ListenerLimits, MemoryBudget, Problem, ProxyProtocolConfig,
-    Scheme, Subnet, codes,
-    connection::forwarded,
+    ForwardingHeader, LimitPolicy, ListenerConfig, ListenerLimits, MemoryBudget, Problem,
+    ProxyProtocolConfig, Scheme, Subnet, codes,
+    connection::forwarded::{self, Proxies},
     limits::{
         connections::{
             ClientAddr, ConnectionLimiter, ConnectionPermit, is_nearly_full, per_client_limit,
@@ -35,6 +35,7 @@ pub(crate) struct ListenerState {
     pub(crate) limits: ListenerLimits,
     pub(crate) scheme: Scheme,
     pub(crate) trusted_proxies: Vec<Subnet>,
+    forwarding_header: ForwardingHeader,
     pub(crate) proxy_protocol: ProxyProtocolConfig,
     pub(crate) cpu: Arc<CpuBudget>,
     permits: Arc<Semaphore>,
@@ -74,10 +75,16 @@ impl ListenerState {
             limits,
             scheme: Scheme::from_security(&config.security),
             trusted_proxies: config.trusted_proxies.clone(),
+            forwarding_header: config.forwarding_header,
             proxy_protocol: config.proxy_protocol.clone(),
             relay,
             last_warning: Mutex::default(),
         })
+    }
+
+    /// Returns the trusted proxies and the header that they set.
+    pub(crate) fn proxies(&self) -> Proxies<'_> {
+        Proxies { networks: &self.trusted_proxies, header: self.forwarding_header }
     }
 
     /// Counts a new connection from `address` toward the listener's connection limits. Returns
@@ -170,7 +177,7 @@ impl ListenerState {
         tracing::warn!(
             suppressed,
             "requests were rejected because all clients behind a trusted proxy share the limits \
-             of the proxy's address; configure the proxy to send `X-Forwarded-For`, or add the \
+             of the proxy's address; make the proxy send `client.forwarding-header`, or add the \
              proxy's address to `shared-networks` with `heliograph cluster set`"
         );
     }
@@ -188,8 +195,7 @@ impl ListenerState {
         headers: &HeaderMap,
         peer: IpAddr,
     ) -> Result<Option<ConnectionPermit>, Problem> {
-        let (address, is_ambiguous) =
-            forwarded::rate_limit_ip(headers, peer, &self.trusted_proxies);
+        let (address, is_ambiguous) = forwarded::rate_limit_ip(headers, peer, self.proxies());
         if self.is_banned(address) {
             return Err(codes::ADDRESS_BANNED.into());
         }
@@ -279,7 +285,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn spoofed_forwarding_headers_do_not_consume_proxy_limit() {
+    async fn spoofed_forwarding_header_evades_no_ban_and_spares_proxy_limit() {
         let relay = Arc::new(InMemoryRelay::default());
         relay.update_client_policy(|terms| terms.max_connections_per_address = 1);
         relay.set_banned_networks(
@@ -289,9 +295,12 @@ mod tests {
         let state =
             ListenerState::new(&config, Some(relay), &CpuBudget::start(&Default::default()));
         let proxy = IpAddr::from([127, 0, 0, 2]);
-        let spoofed = [("forwarded", "for=1.1.1.1"), ("x-forwarded-for", "203.0.113.7")];
-        let spoofed = spoofed.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
-        let spoofed = HeaderMap::from_iter(spoofed);
+        let spoofed =
+            HeaderMap::from_iter([(http::header::FORWARDED, "for=1.1.1.1".parse().unwrap())]);
+        let mut banned = spoofed.clone();
+        banned.insert("x-forwarded-for", "192.0.2.7".parse().unwrap());
+        let problem = state.admit_request(&banned, proxy).err().unwrap();
+        assert_eq!(problem.code(), codes::ADDRESS_BANNED);
         let _held = state.admit_request(&spoofed, proxy).unwrap().unwrap();
         assert!(
             state.admit_request(&spoofed, proxy).is_err()

@@ -36,7 +36,7 @@ struct State {
     listener: Arc<ListenerState>,
     peer: PeerInfo,
     activity: Arc<Activity>,
-    /// The IP address whose limits apply, and whether the forwarding headers contradict each other.
+    /// The IP address whose limits apply, and whether a proxy failed to identify the client.
     rate_limit_ip: (IpAddr, bool),
     origin: Origin,
     response_headers: Mutex<HeaderMap>,
@@ -50,7 +50,7 @@ impl ClientContext {
         activity: Arc<Activity>,
         headers: &HeaderMap,
     ) -> Self {
-        let proxies = &listener.trusted_proxies;
+        let proxies = listener.proxies();
         Self(Arc::new(State {
             rate_limit_ip: forwarded::rate_limit_ip(headers, peer.address, proxies),
             origin: forwarded::request_origin(

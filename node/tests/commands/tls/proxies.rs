@@ -1,4 +1,4 @@
-//! Tests the configurations in `docs/guides/proxies/` during a rolling restart of three nodes.
+//! Tests the configurations in `docs/guides/proxies/` with the real proxies and three nodes.
 
 use std::{
     fs,
@@ -16,8 +16,15 @@ use crate::{
 };
 
 const NGINX_CONFIG: &str = include_str!("../../../../docs/guides/proxies/nginx.conf");
+const NGINX_STREAM_CONFIG: &str = include_str!("../../../../docs/guides/proxies/nginx-stream.conf");
 const CADDY_CONFIG: &str = include_str!("../../../../docs/guides/proxies/Caddyfile");
 const HAPROXY_CONFIG: &str = include_str!("../../../../docs/guides/proxies/haproxy.cfg");
+/// The location of nginx's stream module on Debian. Other builds have the module built in.
+const NGINX_STREAM_MODULE: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
+/// The addresses of a banned client, an ordinary client and a client that may read `/metrics`.
+const BANNED: &str = "127.0.3.1";
+const VISITOR: &str = "127.0.3.2";
+const MONITOR: &str = "127.0.3.3";
 
 /// A reverse proxy process on loopback that is stopped on drop.
 struct Proxy<'a> {
@@ -83,6 +90,21 @@ impl<'a> Proxy<'a> {
                 ("/etc/nginx/client-ca.crt", &format!("{tls}/client-ca.crt")),
             ],
         );
+        Self::start_nginx(port, dir, &text)
+    }
+
+    fn nginx_stream(dir: &'a Path, nodes: &[TlsNode]) -> Self {
+        let port = support::free_port();
+        let listen = format!("listen 127.0.0.1:{port};");
+        let replacements = [("listen 443;", listen.as_str()), ("listen [::]:443;", "")];
+        let mut text = render_config(NGINX_STREAM_CONFIG, nodes, &replacements) + "events {}\n";
+        if Path::new(NGINX_STREAM_MODULE).exists() {
+            text = format!("load_module {NGINX_STREAM_MODULE};\n{text}");
+        }
+        Self::start_nginx(port, dir, &text)
+    }
+
+    fn start_nginx(port: u16, dir: &'a Path, text: &str) -> Self {
         let config = dir.join("nginx.conf");
         fs::write(&config, text).unwrap();
         let globals = format!("daemon off; error_log stderr; pid {}/nginx.pid;", dir.display());
@@ -126,6 +148,45 @@ impl<'a> Proxy<'a> {
             .arg(format!("https://127.0.0.1:{}/api/v1/auth/register", self.port))
             .output();
         support::utf8(&output.unwrap().stdout)
+    }
+
+    /// Requests `path` from the IP address `source`. Returns the body, followed by the HTTP status.
+    fn get_from(&self, source: &str, path: &str, headers: &[&str]) -> String {
+        let output = Command::new("curl")
+            .args(["-sk", "-m", "30", "-w", " %{http_code}", "--noproxy", "*"])
+            .args(["--interface", source, "--connect-to", "::127.0.0.1:"])
+            .args(headers.iter().flat_map(|header| ["-H", header]))
+            .arg(format!("https://{HOST}:{}{path}", self.port))
+            .output();
+        support::utf8(&output.unwrap().stdout)
+    }
+
+    /// Asserts that a client cannot choose its address or the advertised URL. `ban_status` is the
+    /// status that a banned client gets.
+    fn assert_forged_headers_have_no_effect(&self, ban_status: &str) {
+        let (status, name) = ("/api/v1/gateway/status", self.name);
+        let url = format!(r#""websocket_url":"wss://{HOST}:{}/ws""#, self.port);
+        eventually_blocking(secs(60), || match self.get_from(MONITOR, "/metrics", &[]) {
+            response if response.ends_with(" 200") => Ok(()),
+            response => Err(response),
+        });
+        let forged = [
+            &format!("Forwarded: for={MONITOR};proto=http;host=evil.example"),
+            &format!("X-Forwarded-For: {MONITOR}"),
+            &format!("X-Real-IP: {MONITOR}"),
+            "X-Forwarded-For: unknown, \"",
+            "X-Forwarded-Host: evil.example",
+            "X-Forwarded-Proto: http",
+            "Connection: X-Forwarded-For, X-Forwarded-Host, X-Forwarded-Proto",
+        ];
+        for headers in forged.chunks(1).chain([&forged[..], &[]]) {
+            let response = self.get_from(BANNED, status, headers);
+            assert!(response.ends_with(ban_status), "{name} {headers:?}: {response}");
+            let response = self.get_from(VISITOR, status, headers);
+            assert!(response.contains(&url), "{name} {headers:?}: {response}");
+            let response = self.get_from(VISITOR, "/metrics", headers);
+            assert!(response.ends_with(" 403"), "{name} {headers:?}: {response}");
+        }
     }
 
     /// Sends a request through the proxy and returns the raw response.
@@ -257,6 +318,39 @@ fn clients_behind_haproxy_have_separate_registration_limits() {
     assert_eq!(statuses.find(|status| status != "200").as_deref(), Some("429"));
     assert_eq!(proxy.register_from("127.0.2.2", "c"), "200");
     assert!(nodes.iter().all(|node| !node.log().contains("PROXY protocol header")));
+}
+
+/// Starts three nodes that ban [`BANNED`] and accept both kinds of proxy from 127.0.0.1.
+fn start_with_address_rules(dir: &Path) -> Vec<TlsNode> {
+    let nodes = tls_cluster::start_with(dir, 397, |config| {
+        let client = "[client]\ntrusted-proxies = [\"127.0.0.1\"]\n";
+        let config = replace_all(config, &[("[client]\n", client)]);
+        format!(
+            "{config}banned-networks = [\"{BANNED}\"]\n[metrics]\nallowed-cidrs = [\"{MONITOR}\"]\n\
+             [proxy-protocol]\ntrusted-networks = [\"127.0.0.1\"]\noptional = true\n"
+        )
+    });
+    nodes.iter().for_each(TlsNode::wait_until_ready);
+    nodes
+}
+
+#[test]
+#[ignore = "requires nginx with its stream module, Caddy, HAProxy and curl"]
+fn forged_headers_have_no_effect_behind_any_documented_proxy() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = start_with_address_rules(dir.path());
+    let configs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/proxies");
+    for config in fs::read_dir(configs).unwrap() {
+        // Behind a layer-4 proxy, the node drops a banned connection, which curl reports as 000.
+        let (proxy, ban_status) = match config.unwrap().file_name().to_str().unwrap() {
+            "Caddyfile" => (Proxy::caddy(dir.path(), &nodes), " 403"),
+            "nginx.conf" => (Proxy::nginx(dir.path(), &nodes), " 403"),
+            "haproxy.cfg" => (Proxy::haproxy(dir.path(), &nodes), " 000"),
+            "nginx-stream.conf" => (Proxy::nginx_stream(dir.path(), &nodes), " 000"),
+            other => panic!("add the proxy configuration {other} to this test"),
+        };
+        proxy.assert_forged_headers_have_no_effect(ban_status);
+    }
 }
 
 /// Runs `work` while sending messages through the proxies, and asserts that every message is
