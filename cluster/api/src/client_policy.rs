@@ -29,6 +29,10 @@ pub struct ClientPolicy {
     pub max_mailbox_messages: u32,
     /// Maximum total size of the messages in a mailbox, in bytes.
     pub max_mailbox_bytes: u64,
+    /// Maximum total size of the files that wait for an unregistered device id, in bytes.
+    pub max_unregistered_bytes: u64,
+    /// Percentage of a recipient's quota that all new devices together may use.
+    pub new_devices_percent: u8,
     /// The policy for registering new devices.
     pub registration: RegistrationPolicy,
     /// Whether clients may upload files.
@@ -77,6 +81,8 @@ impl Default for ClientPolicy {
             dedup_window: Duration::from_millis(DEFAULT_DEDUP_WINDOW_MS),
             max_mailbox_messages: defaults::MAILBOX_MESSAGES,
             max_mailbox_bytes: defaults::MAILBOX_SIZE,
+            max_unregistered_bytes: defaults::UNREGISTERED_SIZE,
+            new_devices_percent: defaults::NEW_DEVICE_SHARE,
             registration: defaults::REGISTRATION,
             files_enabled: defaults::FILES,
             ephemeral_frames_enabled: defaults::EPHEMERAL_FRAMES,

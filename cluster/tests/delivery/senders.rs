@@ -336,7 +336,7 @@ fn sim_one_sender_cannot_fill_unregistered_mailbox() {
             sender: sender.id.clone(),
             is_new_device: false,
             recipient: Some(bob.id.clone()),
-            bytes: 500_000,
+            bytes: 200_000,
         };
         let relay = cluster.relay(1);
         assert_eq!(

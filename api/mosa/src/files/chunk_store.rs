@@ -386,7 +386,9 @@ impl FileStore {
                 recipient: Some(recipient.clone()),
                 bytes,
             };
-            if let Err(problem) = self.charge_unregistered_quota(file, quota_check, ttl).await {
+            if let Err(problem) =
+                self.charge_unregistered_quota(file, quota_check, is_new_device, ttl).await
+            {
                 result = prefer_retryable(result, problem);
                 continue;
             }
@@ -682,6 +684,30 @@ mod tests {
             fixture.store.entities.read(&file(1), fixture.store.deadline(), read).await.unwrap();
         let remaining = Duration::from_millis(file.unwrap().expires_ms - now_ms);
         assert!(remaining <= 24 * HOUR && remaining > 23 * HOUR, "{remaining:?}");
+    }
+
+    #[tokio::test]
+    async fn strangers_leave_room_for_other_files_to_unregistered_id() {
+        const SHARE: u64 = 256 * 1024;
+        let (fixture, mut number) = (Fixture::new(), 0);
+        let mut fits = async |sender: &str, is_new_device, bytes| {
+            number += 1;
+            let (sender, recipient) = (device(sender), Some(device("nobody")));
+            let check = QuotaCheck { sender, is_new_device, recipient, bytes };
+            fixture
+                .store
+                .charge_unregistered_quota(&file(number), check, is_new_device, HOUR)
+                .await
+                .is_ok()
+        };
+        assert!(!fits("a", true, 4 * SHARE).await);
+        assert!(fits("a", true, SHARE).await && !fits("a", true, 1).await);
+        assert!(fits("b", true, SHARE).await && !fits("c", true, 1).await);
+        for count in 1..=65 {
+            assert_eq!(fits("d", false, 1).await, count <= 64);
+        }
+        assert!(fits("friend", false, SHARE).await);
+        assert!(!fits("e", false, SHARE).await, "the total should stay within 1 MiB");
     }
 
     #[tokio::test]

@@ -2,12 +2,12 @@
 //!
 //! The recipient's mailbox holds only the small messages that announce files, so its quota does not
 //! cover the files. This module adds up the file sizes and keeps the total within the quota for
-//! unregistered ids.
+//! unregistered ids. As with messages, one sender and all new devices may use only a share of it.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use heliograph_cluster_api::{
-    QuotaCheck, RelayError,
+    ClientPolicy, QuotaCheck, RelayError,
     entities::{
         EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction,
         TxnError,
@@ -22,18 +22,48 @@ use super::chunk_store::FileStore;
 /// entity key is a keyed hash of the device id, so it does not reveal the id.
 const UNREGISTERED_QUOTA_KIND: EntityKind = EntityKind(19);
 /// Maximum number of files that may wait for a device id that is not registered yet. A single row
-/// lists all these files. At this limit, the row uses about one sixth of the maximum row size.
+/// lists all these files. At this limit, the row uses about 25% of the maximum row size.
 const MAX_FILES: usize = 256;
+/// Maximum number of those files from one sender, so that tiny files cannot block other senders.
+const MAX_FILES_PER_SENDER: usize = MAX_FILES / 4;
 /// Maximum number of attempts to count a file toward the quota of an unregistered recipient. An
 /// attempt is repeated if another file for the same recipient was added concurrently. The value
 /// equals the default number of messages that may wait for an unregistered device id.
 const MAX_ATTEMPTS: usize = 32;
 
-/// Sizes in bytes, by file id, of the files that count toward the quota of one unregistered device
-/// id.
+/// One file's use of the quota.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Charge {
+    bytes: u64,
+    /// A keyed hash of the sender's id, which differs for each recipient.
+    sender: u64,
+    is_new_device: bool,
+}
+
+/// The files that count toward the quota of one unregistered device id, by file id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct ChargedFiles(BTreeMap<String, u64>);
+struct ChargedFiles(BTreeMap<String, Charge>);
 impl Row for ChargedFiles {}
+
+impl ChargedFiles {
+    /// Returns the total size of the sender's files including `new`, or `None` if `new` does not fit.
+    fn sender_bytes_with(&self, new: Charge, policy: &ClientPolicy) -> Option<u64> {
+        let usage = |is_counted: &dyn Fn(&Charge) -> bool| {
+            let charges = self.0.values().filter(|charge| is_counted(charge));
+            charges.fold((1, new.bytes), |(files, bytes), charge| (files + 1, bytes + charge.bytes))
+        };
+        let fits = |(files, bytes), percent: u8| {
+            files <= MAX_FILES * usize::from(percent) / 100
+                && bytes <= policy.max_unregistered_bytes * u64::from(percent) / 100
+        };
+        let (sender_files, sender_bytes) = usage(&|charge| charge.sender == new.sender);
+        let new_devices = usage(&|charge| charge.is_new_device);
+        let has_room = sender_files <= MAX_FILES_PER_SENDER
+            && fits(usage(&|_| true), 100)
+            && (!new.is_new_device || fits(new_devices, policy.new_devices_percent));
+        has_room.then_some(sender_bytes)
+    }
+}
 
 /// Timer message that stops counting a file toward the quota of its unregistered recipient. Holds
 /// the file id.
@@ -47,7 +77,7 @@ impl Row for FileExpired {}
 /// another file has been added since that check, the function returns `false` and changes nothing.
 fn try_charge(
     txn: &mut Transaction<'_>,
-    (file, bytes): (&str, u64),
+    (file, charge): (&str, Charge),
     checked: &ChargedFiles,
     retention: Duration,
 ) -> Result<bool, TxnError> {
@@ -55,7 +85,7 @@ fn try_charge(
     if files.keys().any(|other| other != file && !checked.0.contains_key(other)) {
         return Ok(false);
     }
-    files.insert(file.to_owned(), bytes);
+    files.insert(file.to_owned(), charge);
     txn.put("", &ChargedFiles(files));
     txn.set_timer(file, retention, &FileExpired(file.to_owned()));
     Ok(true)
@@ -102,6 +132,7 @@ impl FileStore {
         &self,
         file: &EntityId,
         quota_check: QuotaCheck,
+        is_new_device: bool,
         ttl: Duration,
     ) -> Result<(), Problem> {
         let Some(recipient) = &quota_check.recipient else { return Ok(()) };
@@ -112,21 +143,26 @@ impl FileStore {
         let entity = EntityId::new(UNREGISTERED_QUOTA_KIND, &hex::encode(name.0))
             .expect("a hex digest fits in an entity key");
         let (file, bytes) = (file.key.as_str(), quota_check.bytes);
+        let hash = self
+            .entities
+            .derive_idempotency_key(quota_check.sender.as_str(), entity.key.as_str())?;
+        let sender = u64::from_be_bytes(*hash.0.first_chunk().expect("the hash has 16 bytes"));
+        let charge = Charge { bytes, sender, is_new_device };
         for _ in 0..MAX_ATTEMPTS {
             let read = |txn: &mut Transaction<'_>| txn.get::<ChargedFiles>("");
             let mut others =
                 self.entities.read(&entity, self.deadline(), read).await?.unwrap_or_default();
             // A larger file may have replaced a cancelled file with the same id.
-            if others.0.remove(file).is_some_and(|charged| charged == bytes) {
+            if others.0.remove(file).is_some_and(|charged| charged.bytes == bytes) {
                 return Ok(());
             }
-            if others.0.len() >= MAX_FILES {
-                return Err(RelayError::MailboxFull.into());
-            }
+            // The recipient's shard checks this total against the sender's share.
+            let bytes = others.sender_bytes_with(charge, &self.relay.client_policy());
             let total =
-                QuotaCheck { bytes: bytes + others.0.values().sum::<u64>(), ..quota_check.clone() };
+                QuotaCheck { bytes: bytes.ok_or(RelayError::MailboxFull)?, ..quota_check.clone() };
             let retention = ttl.min(self.relay.check_quota(total, self.deadline()).await?);
-            let op = |txn: &mut Transaction<'_>| try_charge(txn, (file, bytes), &others, retention);
+            let op =
+                |txn: &mut Transaction<'_>| try_charge(txn, (file, charge), &others, retention);
             if self
                 .entities
                 .transact(&entity, self.entities.new_idempotency_key(), self.deadline(), op)
@@ -148,9 +184,11 @@ mod tests {
     #[test]
     fn charge_fails_on_stale_check_and_can_be_released() {
         let mut entity = TestEntity::new(EntityId::new(UNREGISTERED_QUOTA_KIND, "x").unwrap());
+        let sized = |bytes| Charge { bytes, sender: 1, is_new_device: false };
         let (empty, single) =
-            (ChargedFiles::default(), ChargedFiles([("a".to_owned(), 10)].into()));
-        let mut charge = |file, checked| {
+            (ChargedFiles::default(), ChargedFiles([("a".to_owned(), sized(10))].into()));
+        let mut charge = |(id, bytes), checked| {
+            let file = (id, sized(bytes));
             entity.transact(|txn| try_charge(txn, file, checked, Duration::from_secs(1))).unwrap().0
         };
         assert!(charge(("a", 10), &empty) && charge(("a", 10), &empty));

@@ -200,6 +200,8 @@ impl From<&ClusterSettings> for ClientPolicy {
             requests_per_second: client_limits.requests_per_second,
             requests_burst: client_limits.requests_burst,
             dedup_window: Duration::from_millis(limits.dedup_window_ms),
+            max_unregistered_bytes: shard_quotas.max_unregistered_bytes,
+            new_devices_percent: shard_quotas.shares.new_devices_percent,
             max_mailbox_messages: shard_quotas.max_mailbox_messages,
             max_mailbox_bytes: shard_quotas.max_mailbox_bytes,
             registration: runtime.registration,

@@ -38,7 +38,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longest time for which data for an unregistered id is kept, as in the cluster.
 const UNREGISTERED_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum size of a file for an unregistered id. The cluster derives this limit from its settings.
-const UNREGISTERED_FILE_BYTES: u64 = 1024 * 1024;
+const UNREGISTERED_FILE_BYTES: u64 = 256 * 1024;
 /// A message id that makes the fake relay panic on send.
 pub const PANIC_MESSAGE_ID: &str = "panic";
 

@@ -59,7 +59,9 @@ impl QuotaQuery {
             }
             None => MailboxQuota::for_unregistered(&quotas),
         };
-        if !quota.has_owner && row.bytes.saturating_add(self.bytes) > quota.max_bytes {
+        if quota.is_too_large(self.bytes)
+            || !quota.has_owner && row.bytes.saturating_add(self.bytes) > quota.max_bytes
+        {
             return Ok(Err(Outcome::MailboxFull));
         }
         let reservation = quota.try_reserve(&mut row, (self.sender, self.origin, 0), access);
@@ -92,11 +94,11 @@ mod tests {
             query.evaluate(&shard.merged_rows(), &config).unwrap()
         };
         assert_eq!(
-            evaluate(&shard, 1 << 20),
+            evaluate(&shard, 1 << 18),
             Ok(DAY_MS),
-            "an unregistered device id should accept 1 MiB of data and keep it for 1 day"
+            "an unregistered device id should accept 256 KiB per sender and keep it for 1 day"
         );
-        assert_eq!(evaluate(&shard, (1 << 20) + 1), Err(Outcome::MailboxFull));
+        assert_eq!(evaluate(&shard, (1 << 18) + 1), Err(Outcome::MailboxFull));
         for number in 0..32 {
             let message = message(1, "a", &number.to_string(), "x");
             shard.apply_one(Command::EnqueueUnregistered(message.into()));

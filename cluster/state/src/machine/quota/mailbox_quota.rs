@@ -77,10 +77,21 @@ impl MailboxQuota {
         if !is_counted {
             return Some(false);
         }
+        if self.is_too_large(bytes) {
+            return None;
+        }
         let (request, limits) = ((sender, origin, bytes), (quota.max_messages, quota.max_bytes));
         let senders = row.senders.get_or_insert_default();
         let has_capacity = senders.has_capacity(request, access.is_approved, limits, quota.shares);
         has_capacity.then(|| senders.add(sender, origin, bytes))
+    }
+
+    /// Returns `true` if the mailbox has no owner and `bytes` exceeds one sender's share.
+    ///
+    /// Elsewhere, a sender's first message may have any size. The quota of an unregistered id is so
+    /// small that such a message could use all of it.
+    pub(crate) fn is_too_large(&self, bytes: u64) -> bool {
+        !self.has_owner && bytes > self.max_bytes * u64::from(self.shares.sender_percent) / 100
     }
 
     /// Returns the mailbox quota for senders that the mailbox's owner has not approved. They may

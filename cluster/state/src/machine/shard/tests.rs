@@ -811,6 +811,21 @@ fn sender_shares_apply_to_unregistered_mailbox() {
 }
 
 #[test]
+fn first_message_cannot_exceed_share_of_unregistered_mailbox() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let quotas = ShardQuotas::read(&shard.merged_rows(), &ShardConfig::default()).unwrap();
+    shard.apply_one(Command::SetQuotas(
+        ShardQuotas { max_unregistered_bytes: 4000, ..quotas }.into(),
+    ));
+    for (bytes, is_rejected) in [(1001, true), (900, false)] {
+        let message = message(1, "a", "m", &"x".repeat(bytes));
+        let message = Enqueue { origin: MessageOrigin::EstablishedDevice, ..message };
+        let outcome = shard.apply_one(Command::EnqueueUnregistered(message.into()));
+        assert_eq!(outcome == Outcome::MailboxFull, is_rejected, "{bytes}");
+    }
+}
+
+#[test]
 fn key_id_of_another_device_is_not_overwritten() {
     let mut shard = TestShard::new(ShardConfig::default());
     shard.apply_one(Command::Register(register(1, 7, 100)));
