@@ -93,6 +93,18 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns `true` if a file could not be created or extended for lack of bytes or inodes.
+    ///
+    /// A failed sync never counts, because it leaves the contents of the disk unknown.
+    pub fn is_out_of_space(&self) -> bool {
+        use io::ErrorKind::{QuotaExceeded, StorageFull};
+        matches!(
+            self,
+            Self::Io { operation: "create" | "write" | "rename", source, .. }
+                if matches!(source.kind(), StorageFull | QuotaExceeded)
+        )
+    }
+
     /// Returns `true` if the error means that the disk is full, read-only or failing. Such an error
     /// does not imply that stored data is corrupt.
     pub fn is_disk_failure(&self) -> bool {

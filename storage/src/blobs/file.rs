@@ -163,6 +163,10 @@ impl FileBlobStore {
     }
 
     fn record_failure(&self, error: &Error) {
+        // A chunk that did not fit was never visible, so the store is intact.
+        if error.is_out_of_space() {
+            return;
+        }
         tracing::error!(%error, "failed to write blob chunk, blob store now rejects writes");
         self.failure.lock().get_or_insert(error.clone());
     }
@@ -192,7 +196,11 @@ impl BlobStore for FileBlobStore {
             .recreate_directories()
             .and_then(|()| write_and_sync(&temp_path, [&header, chunk]))
             .and_then(|()| self.publish(group, &temp_path, &self.path(group, blob, index)));
-        result.inspect_err(|error| self.record_failure(error))?;
+        result.inspect_err(|error| {
+            // The file may not exist. If it cannot be deleted, the next startup deletes it.
+            let _ = fs::remove_file(&temp_path);
+            self.record_failure(error);
+        })?;
         Ok(checksum)
     }
 
@@ -332,4 +340,21 @@ fn parse_file_name(name: &str) -> Option<(BlobId, u32)> {
     let (blob, index) = name.split_once('-')?;
     let id = u128::from_str_radix(blob, 16).ok().filter(|_| blob.len() == 32)?;
     Some((BlobId(id.to_be_bytes()), index.parse().ok()?))
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chunk_that_does_not_fit_leaves_store_healthy() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = FileBlobStore::open(dir.path()).unwrap();
+        let temp_path = dir.path().join(STAGING_DIR).join("0");
+        std::os::unix::fs::symlink("/dev/full", &temp_path).unwrap();
+        let put = || store.put(GroupId(1), BlobId([1; 16]), 0, b"chunk");
+        assert!(put().unwrap_err().is_out_of_space());
+        assert!(is_absent(&temp_path));
+        put().unwrap();
+    }
 }

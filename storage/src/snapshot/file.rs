@@ -62,7 +62,8 @@ impl FileSnapshots {
     }
 
     fn record_io_error(&self, error: &Error) {
-        if matches!(error, Error::Io { .. }) {
+        // A snapshot that did not fit is deleted, and the previous snapshot stays valid.
+        if matches!(error, Error::Io { .. }) && !error.is_out_of_space() {
             tracing::error!(%error, "failed to write snapshot, marking the disk as failed");
             self.first_error.lock().get_or_insert(error.clone());
         }
@@ -250,4 +251,23 @@ pub(super) fn open(path: &Path) -> io::Result<OpenFile> {
     let file = File::open(path)?;
     let bytes = file.metadata()?.len();
     Ok(OpenFile { file, bytes })
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+    use crate::{MemoryStateDisk, MemoryStore};
+
+    #[test]
+    fn snapshot_that_does_not_fit_leaves_store_healthy() {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshots = FileSnapshots::open(dir.path()).unwrap();
+        std::os::unix::fs::symlink("/dev/full", dir.path().join("0.part")).unwrap();
+        let store = Arc::new(MemoryStore::open(&MemoryStateDisk::new()));
+        let state = GroupState::open(store, GroupId(1)).unwrap();
+        let freeze = || state.write().freeze().unwrap();
+        assert!(snapshots.write(&state, freeze()).unwrap_err().is_out_of_space());
+        assert!(matches!(snapshots.health(), StoreHealth::Healthy));
+        snapshots.write(&state, freeze()).unwrap();
+    }
 }

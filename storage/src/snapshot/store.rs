@@ -80,7 +80,8 @@ pub trait SnapshotStore: Send + Sync + 'static {
     /// Deletes the group's snapshot when its replica is removed from this node.
     fn remove(&self, group: GroupId);
 
-    /// Returns the store's health, which is failed after any snapshot write or sync error.
+    /// Returns the store's health, which is failed after a snapshot write or sync error. A lack of
+    /// space is not a failure.
     fn health(&self) -> StoreHealth {
         StoreHealth::Healthy
     }

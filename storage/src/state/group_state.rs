@@ -50,6 +50,9 @@ const DIGEST_BATCH_ROWS: usize = 256;
 /// is installed into that range.
 const CLEAR_BATCH_ROWS: usize = 4096;
 
+/// Bytes that a snapshot needs for each row in addition to its key and value: a tag and two lengths.
+const ROW_OVERHEAD_BYTES: usize = 7;
+
 /// The rows of one Raft group. Clones share the same rows.
 #[derive(Clone)]
 pub struct GroupState {
@@ -65,6 +68,8 @@ pub(super) struct Inner {
     pub(super) committed: Mutex<CommittedState>,
     /// The last reported number of durable log records for this group.
     log_records: AtomicU64,
+    /// Total size of the stored rows. It changes only while `committed` is locked.
+    row_bytes: AtomicU64,
 }
 
 /// Metadata about the rows of a Raft group that have been written to the state store.
@@ -108,7 +113,9 @@ impl GroupState {
         let committed =
             Mutex::new(CommittedState { stale_ranges, digest: row.digest, scrub: None });
         let log_records = AtomicU64::new(row.log_records);
-        Ok(Self { inner: Arc::new(Inner { group, store, memtables, committed, log_records }) })
+        let row_bytes = AtomicU64::new(row.row_bytes);
+        let inner = Inner { group, store, memtables, committed, log_records, row_bytes };
+        Ok(Self { inner: Arc::new(inner) })
     }
 
     /// Returns the id of the group that owns these rows.
@@ -168,6 +175,12 @@ impl GroupState {
         let memtables = self.inner.memtables.read();
         let frozen = memtables.frozen.as_ref().map_or(0, |frozen| frozen.memtable.bytes());
         memtables.active.bytes() + frozen
+    }
+
+    /// Returns the total size of the rows at the last checkpoint, which is about the size of a
+    /// snapshot of these rows.
+    pub fn row_bytes(&self) -> u64 {
+        self.inner.row_bytes.load(Ordering::Relaxed)
     }
 
     /// Deletes one batch of obsolete rows, such as rows that a snapshot install has replaced.
@@ -254,11 +267,17 @@ impl GroupState {
         let mut batch = build_batch(generation, &frozen.inner.memtable);
         let rows = batch.len();
         let unchanged = batch.is_empty() && applied == self.durable_applied();
-        let (digest, scrub) = self.compute_digests(&batch, committed)?;
+        let (digest, scrub, row_bytes) = self.compute_digests(&batch, committed)?;
         let is_range_swept = self.add_sweep_deletes(&mut batch, &committed.stale_ranges)?;
         if !unchanged {
             let log_records = self.inner.log_records.load(Ordering::Relaxed);
-            let row = GroupMetaRow { generation, digest, log_records, applied: applied.clone() };
+            let row = GroupMetaRow {
+                generation,
+                digest,
+                log_records,
+                row_bytes,
+                applied: applied.clone(),
+            };
             batch.push((GroupMetaRow::key(self.inner.group), Some(row.encode())));
         }
         if !batch.is_empty() {
@@ -266,6 +285,7 @@ impl GroupState {
             metrics::checkpoint_committed(rows);
         }
         (committed.digest, committed.scrub) = (digest, scrub);
+        self.inner.row_bytes.store(row_bytes, Ordering::Relaxed);
         if is_range_swept {
             committed.stale_ranges.pop();
         }
@@ -277,6 +297,7 @@ impl GroupState {
 
     /// Computes the checksum that the Raft group's rows will have after `batch` is applied. If a
     /// background verification (scrub) of the rows is running, also returns its updated state.
+    /// The last value is the new total size of the rows.
     ///
     /// This reads the old value of every changed row, including rows inserted with `put_new`. The
     /// checksum is therefore correct even if `put_new` was wrongly called for an existing row.
@@ -284,20 +305,23 @@ impl GroupState {
         &self,
         batch: &[(Bytes, Option<Bytes>)],
         committed: &CommittedState,
-    ) -> Result<(Digest, Option<RowScrub>), Error> {
+    ) -> Result<(Digest, Option<RowScrub>, u64), Error> {
         let mut digest = committed.digest;
         let mut scrub = committed.scrub.clone();
+        let mut row_bytes = self.row_bytes();
         for rows in batch.chunks(DIGEST_BATCH_ROWS) {
             let keys: Vec<_> = rows.iter().map(|(key, _)| &key[..]).collect();
             for ((key, new), old) in rows.iter().zip(self.inner.store.multi_get(&keys)?) {
                 let key = &key[PREFIX_BYTES..];
                 digest.update(key, old.as_ref(), new.as_ref());
+                row_bytes += row_size(key, new.as_ref());
+                row_bytes = row_bytes.saturating_sub(row_size(key, old.as_ref()));
                 if let Some(scrub) = &mut scrub {
                     scrub.on_row_changed(key, old.as_ref(), new.as_ref());
                 }
             }
         }
-        Ok((digest, scrub))
+        Ok((digest, scrub, row_bytes))
     }
 
     /// Adds deletions to `batch` for some of the obsolete rows in the last key range of
@@ -358,10 +382,11 @@ impl GroupState {
         self.delete_range(&generation.range())?;
         let mut digest = Digest::default();
         let mut batch = Vec::new();
-        let mut batch_bytes = 0;
+        let (mut batch_bytes, mut row_bytes) = (0, 0);
         while let Some((key, value)) = source.next_row()? {
             batch_bytes += key.len() + value.len();
             digest.add(&key, &value);
+            row_bytes += row_size(&key, Some(&value));
             batch.push((generation.key(&key), Some(value)));
             if batch_bytes >= INSTALL_BATCH_BYTES {
                 store.commit(std::mem::take(&mut batch))?;
@@ -369,7 +394,8 @@ impl GroupState {
             }
         }
         let log_records = self.inner.log_records.load(Ordering::Relaxed);
-        let row = GroupMetaRow { generation, digest, log_records, applied: Some(applied) };
+        let row =
+            GroupMetaRow { generation, digest, log_records, row_bytes, applied: Some(applied) };
         self.switch_generation(row, batch, committed)
     }
 
@@ -384,6 +410,7 @@ impl GroupState {
     ) -> Result<(), Error> {
         batch.push((GroupMetaRow::key(self.inner.group), Some(row.encode())));
         self.inner.store.commit(batch)?;
+        self.inner.row_bytes.store(row.row_bytes, Ordering::Relaxed);
         let stale_ranges = row.generation.other_ranges();
         *committed = CommittedState { stale_ranges, digest: row.digest, scrub: None };
         let mut memtables = self.inner.memtables.write();
@@ -404,6 +431,11 @@ impl GroupState {
             self.inner.store.commit(keys.into_iter().map(|key| (key, None)).collect())?;
         }
     }
+}
+
+/// Returns the size of a row in a snapshot, or 0 if the row does not exist.
+fn row_size(key: &[u8], value: Option<&Bytes>) -> u64 {
+    value.map_or(0, |value| (ROW_OVERHEAD_BYTES + key.len() + value.len()) as u64)
 }
 
 /// Converts the row changes in a memtable into a write batch for the state store. All keys of the

@@ -177,3 +177,18 @@ fn negative_cache_serves_misses_until_next_checkpoint() {
     assert_eq!(state.read().scan(b"n", b"z", 9).unwrap(), []);
     assert!(matches!(state.read().get(b"z"), Err(Error::Closed)));
 }
+
+#[test]
+fn row_bytes_follow_checkpoints_and_survive_restart() {
+    let (store, state) = open(&MemoryStateDisk::new());
+    state.write().put(b"a", vec![0; 92].into());
+    state.write().put(b"b", vec![0; 92].into());
+    checkpoint(&state);
+    assert_eq!(state.row_bytes(), 200);
+    state.write().put(b"a", vec![0; 2].into());
+    state.write().delete(b"b");
+    checkpoint(&state);
+    assert_eq!(GroupState::open(store, GROUP).unwrap().row_bytes(), 10);
+    state.erase().unwrap();
+    assert_eq!(state.row_bytes(), 0);
+}

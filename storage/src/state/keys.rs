@@ -35,10 +35,10 @@ const MAX_COUNTER: u32 = (1 << COUNTER_BITS) - 1;
 /// Highest group id that fits in a generation. 256 shards and the metadata group need far fewer.
 const MAX_GROUP_ID: u32 = (1 << (32 - COUNTER_BITS)) - 1;
 
-const GROUP_ROW_VERSION: u8 = 2;
+const GROUP_ROW_VERSION: u8 = 3;
 /// Size in bytes of the fixed-length fields in a Raft group's metadata row. The position of the
 /// last applied log entry follows these fields.
-const GROUP_ROW_HEADER_BYTES: usize = 1 + 4 + Digest::BYTES + 8 + 1;
+const GROUP_ROW_HEADER_BYTES: usize = 1 + 4 + Digest::BYTES + 8 + 8 + 1;
 
 /// Length in bytes of the prefix that starts every key in the state store. The prefix identifies
 /// the Raft group and the version of its rows.
@@ -137,13 +137,15 @@ pub(crate) struct GroupMetaRow {
     /// Number of the Raft group's log records that were synced when this checkpoint was written. If
     /// the log has fewer records at startup, it has lost data.
     pub(crate) log_records: u64,
+    /// Total size of the current rows, as returned by `GroupState::row_bytes`.
+    pub(crate) row_bytes: u64,
     pub(crate) applied: Option<Bytes>,
 }
 
 impl GroupMetaRow {
     /// Returns the metadata row for a Raft group that has not stored any data yet.
     pub(crate) fn empty(generation: Generation) -> Self {
-        Self { generation, digest: Digest::default(), log_records: 0, applied: None }
+        Self { generation, digest: Digest::default(), log_records: 0, row_bytes: 0, applied: None }
     }
 
     pub(crate) fn key(group: GroupId) -> Bytes {
@@ -172,6 +174,7 @@ impl GroupMetaRow {
         out.put_u32(self.generation.0);
         self.digest.encode(&mut out);
         out.put_u64(self.log_records);
+        out.put_u64(self.row_bytes);
         out.put_u8(u8::from(self.applied.is_some()));
         out.put_slice(applied);
         out.freeze()
@@ -202,9 +205,10 @@ impl GroupMetaRow {
         let mut digest = [0; Digest::BYTES];
         rest.copy_to_slice(&mut digest);
         let log_records = rest.get_u64();
+        let row_bytes = rest.get_u64();
         let applied = (rest.get_u8() == 1).then_some(rest);
         let digest = Digest::decode(&digest);
-        Ok(Self { generation: Generation(generation), digest, log_records, applied })
+        Ok(Self { generation: Generation(generation), digest, log_records, row_bytes, applied })
     }
 }
 
@@ -248,14 +252,16 @@ mod tests {
         let mut digest = Digest::default();
         digest.add(b"k", b"v");
         for applied in [None, Some(Bytes::new()), Some(Bytes::from_static(b"at 9"))] {
-            let row = GroupMetaRow { generation, digest, log_records: 7, applied };
+            let row = GroupMetaRow { generation, digest, log_records: 7, row_bytes: 9, applied };
             assert_eq!(GroupMetaRow::decode(GroupId(3), &row.encode()).unwrap(), row);
             assert!(GroupMetaRow::decode(GroupId(4), &row.encode()).is_err());
             assert!(GroupMetaRow::decode(GroupId(3), &row.encode().slice(..20)).is_err());
         }
-        let mut row = GroupMetaRow { log_records: 7, ..GroupMetaRow::empty(generation) };
+        let mut row =
+            GroupMetaRow { log_records: 7, row_bytes: 9, ..GroupMetaRow::empty(generation) };
         row.applied = Some(Bytes::from_static(b"ab"));
-        let expected = [&[2, 0, 0, 0x30, 2][..], &[0; Digest::BYTES + 7], &[7, 1, b'a', b'b']];
+        let expected =
+            [&[3, 0, 0, 0x30, 2][..], &[0; Digest::BYTES + 7], &[7], &[0; 7], &[9, 1, b'a', b'b']];
         assert_eq!(row.encode(), expected.concat());
     }
 

@@ -69,6 +69,12 @@ pub trait StateStore: Send + Sync + 'static {
     /// Reads that detect corruption do this automatically.
     fn mark_failed(&self, error: &Error);
 
+    /// Sets how many bytes of deleted data the store may keep on disk, and runs one step of
+    /// compaction if it has more. The store may always keep 25% of the size of its live data.
+    ///
+    /// A failure is reported by [`Self::health`].
+    fn limit_garbage(&self, _max_bytes: u64) {}
+
     /// Returns the store's disk usage in bytes.
     fn disk_bytes(&self) -> u64;
 

@@ -14,6 +14,9 @@ const DEFAULT_CACHE_BYTES: u64 = 8 * 1024 * 1024;
 /// becomes obsolete. On an idle node, the thread's cost is too small to measure.
 const DEFAULT_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Default size of a value file, small enough to compact in a fraction of a second.
+const DEFAULT_VALUE_FILE_BYTES: u64 = 32 * 1024 * 1024;
+
 /// Configuration of the sled state store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
@@ -29,6 +32,8 @@ pub struct SledConfig {
     /// With 1 KiB rows and random reads, the total is about 150 MB for any setting from 8 to 24
     /// MiB.
     pub cache_bytes: u64,
+    /// Size at which the store starts a new value file. Disk space is freed one file at a time.
+    pub value_file_bytes: u64,
     /// Whether to verify all rows against their digests at every startup, even if the index matches
     /// its digest.
     pub verify_rows: bool,
@@ -44,6 +49,7 @@ impl Default for SledConfig {
     fn default() -> Self {
         Self {
             cache_bytes: DEFAULT_CACHE_BYTES,
+            value_file_bytes: DEFAULT_VALUE_FILE_BYTES,
             verify_rows: false,
             flush_interval: DEFAULT_FLUSH_INTERVAL,
         }

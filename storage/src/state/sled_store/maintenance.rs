@@ -47,10 +47,14 @@ impl SledStore {
             self.value_log.remove(dead)?;
             files.remove(&dead);
         }
-        match usage.pick_compaction_candidate(&files, writer.files.values.max_file_bytes) {
-            Some(file_id) => self.compact_file(writer, file_id),
-            None => Ok(()),
+        let (file_bytes, max_garbage) =
+            (writer.files.values.max_file_bytes, writer.files.max_garbage);
+        if let Some(file_id) = usage.pick_compaction_candidate(&files, file_bytes, max_garbage) {
+            let before = self.value_log.bytes();
+            self.compact_file(writer, file_id)?;
+            writer.files.is_fully_compacted = self.value_log.bytes() >= before;
         }
+        Ok(())
     }
 
     /// Scans all pages of rows to count how many bytes of each value file are still in use. This is
@@ -131,6 +135,8 @@ impl SledStore {
         let pages = page_writer.finish()?;
         if !pages.is_empty() {
             self.commit_pages(writer, pages)?;
+            // Free the old copies now, or a key rotation would need room for all rows twice.
+            self.collect_garbage(writer)?;
         }
         Ok(outcome)
     }

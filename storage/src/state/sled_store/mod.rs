@@ -183,7 +183,7 @@ impl SledStore {
             groups_digest: Digest::default(),
             index_digest: Digest::default(),
             reencryption: ReencryptPass::default(),
-            files: ValueLogWriters::new(&value_log),
+            files: ValueLogWriters::new(&value_log, config.value_file_bytes),
         };
         let store = Self {
             db: Some(db),
@@ -336,6 +336,7 @@ impl StateStore for SledStore {
             }
             self.commit_batch(&mut writer, &changes)
                 .inspect_err(|error| self.enter_fail_safe(error))?;
+            writer.files.is_fully_compacted = false;
             // If collecting garbage fails, reject later writes but report success for this commit,
             // because its batch is already durable.
             self.collect_garbage(&mut writer).unwrap_or_else(|error| self.enter_fail_safe(&error));
@@ -346,6 +347,15 @@ impl StateStore for SledStore {
     fn mark_failed(&self, error: &Error) {
         if self.is_serving.load(Ordering::Relaxed) && !self.has_failed() {
             self.enter_fail_safe(error);
+        }
+    }
+
+    fn limit_garbage(&self, max_bytes: u64) {
+        // A running commit collects garbage itself, and the caller repeats this call.
+        let Some(mut writer) = self.writer.try_lock() else { return };
+        writer.files.max_garbage = max_bytes;
+        if !self.has_failed() && !writer.files.is_fully_compacted {
+            self.collect_garbage(&mut writer).unwrap_or_else(|error| self.enter_fail_safe(&error));
         }
     }
 

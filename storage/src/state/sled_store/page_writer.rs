@@ -36,12 +36,23 @@ pub(crate) struct ValueLogWriters {
     pub(crate) pages: ValueLogWriter,
     /// Live bytes per value file, or `None` if they have not been counted yet.
     pub(crate) usage: Option<FileUsage>,
+    /// The limit that `StateStore::limit_garbage` has set.
+    pub(crate) max_garbage: u64,
+    /// Whether a compaction has freed nothing since the last commit. Record headers count as unused
+    /// bytes, so an idle store could otherwise copy the same data forever.
+    pub(crate) is_fully_compacted: bool,
 }
 
 impl ValueLogWriters {
-    pub(crate) fn new(files: &Arc<ValueLog>) -> Self {
-        let writer = || ValueLogWriter::new(files.clone());
-        Self { values: writer(), pages: writer(), usage: None }
+    pub(crate) fn new(files: &Arc<ValueLog>, file_bytes: u64) -> Self {
+        let writer = || ValueLogWriter::new(files.clone(), file_bytes);
+        Self {
+            values: writer(),
+            pages: writer(),
+            usage: None,
+            max_garbage: u64::MAX,
+            is_fully_compacted: false,
+        }
     }
 
     /// Returns `true` if a writer is still appending to the file.

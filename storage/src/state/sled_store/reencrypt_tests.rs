@@ -136,3 +136,16 @@ fn interrupted_encrypted_commit_is_replayed_on_open() {
     let store = open(dir.path(), &keys);
     assert_eq!(all_rows(&store), to_rows(rows(0..5)));
 }
+
+#[test]
+fn key_rotation_does_not_double_disk_usage() {
+    let dir = tempfile::tempdir().unwrap();
+    let keys = open_keyring(&MemoryKeyDisk::new());
+    let config = SledConfig { value_file_bytes: 20_000, ..SledConfig::default() };
+    let (store, _) = SledStore::open_encrypted(dir.path(), config, &keys).unwrap();
+    store.commit(rows(0..1_500)).unwrap();
+    let before = store.value_log.bytes();
+    keys.rotate(1).unwrap();
+    retire_old_keys(&keys);
+    assert!(store.value_log.bytes() < before + before / 4);
+}

@@ -340,3 +340,20 @@ fn value_file_with_corrupt_record_is_not_deleted() {
     assert!(matches!(store.health(), StoreHealth::FailSafe(Error::Corruption { .. })));
     assert_eq!(files(&store), 10);
 }
+
+#[test]
+fn garbage_limit_frees_space_without_further_commits() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open(&dir);
+    let keys = || (0..90).map(|number| format!("k{number:02}"));
+    store.commit(keys().map(|key| put(&key, 1, LARGE_VALUE_BYTES)).collect()).unwrap();
+    store.commit(keys().step_by(3).map(|key| delete(&key)).collect()).unwrap();
+    let bytes_with_limit = |limit| {
+        (0..30).for_each(|_| store.limit_garbage(limit));
+        store.value_log.bytes() as usize
+    };
+    assert!(bytes_with_limit(u64::MAX) > 90 * LARGE_VALUE_BYTES);
+    assert!(bytes_with_limit(0) < 77 * LARGE_VALUE_BYTES);
+    assert_eq!(rows(&store).len(), 60);
+    assert_usage_consistent(&store);
+}

@@ -81,19 +81,23 @@ impl FileUsage {
     /// Selects a value file to compact. `files` maps file ids to sizes, and `file_bytes` is the
     /// size of a full file. The first matching rule applies:
     ///
-    /// 1. If more than half of all bytes are unused, selects the file with the most unused bytes.
+    /// 1. If there are more than `max_garbage` unused bytes, selects the file with the most unused
+    ///    bytes. The limit is kept between 25% and 100% of the used bytes, which bounds both the
+    ///    copying and the wasted space.
     /// 2. If there are far more files than the used data needs, selects the file with the fewest
     ///    used bytes.
     pub(crate) fn pick_compaction_candidate(
         &self,
         files: &BTreeMap<u32, u64>,
         file_bytes: u64,
+        max_garbage: u64,
     ) -> Option<u32> {
         let live_bytes: u64 = files.keys().map(|file_id| self.live_bytes(*file_id)).sum();
         let dead_bytes = files.values().sum::<u64>().saturating_sub(live_bytes);
         let dead_bytes_of =
             |(file_id, bytes): &(&u32, &u64)| bytes.saturating_sub(self.live_bytes(**file_id));
-        if dead_bytes > live_bytes.max(MIN_GARBAGE_FILES * file_bytes) {
+        let max_garbage = max_garbage.clamp(live_bytes / 4, live_bytes);
+        if dead_bytes > max_garbage.max(MIN_GARBAGE_FILES * file_bytes) {
             return files.iter().max_by_key(dead_bytes_of).map(|(file_id, _)| *file_id);
         }
         if files.len() as u64 > MAX_SMALL_FILES + 2 * live_bytes / file_bytes {
@@ -158,21 +162,28 @@ mod tests {
     fn compaction_starts_when_dead_bytes_exceed_live_bytes() {
         let half = FILE_BYTES / 2;
         assert_eq!(
-            usage(&[half, half, half, half]).pick_compaction_candidate(&full_files(4), FILE_BYTES),
+            usage(&[half, half, half, half]).pick_compaction_candidate(
+                &full_files(4),
+                FILE_BYTES,
+                u64::MAX
+            ),
             None
         );
         assert_eq!(
-            usage(&[half - 1; 3]).pick_compaction_candidate(&full_files(3), FILE_BYTES),
+            usage(&[half - 1; 3]).pick_compaction_candidate(&full_files(3), FILE_BYTES, u64::MAX),
             None,
             "a small amount of garbage should not trigger compaction of a value file"
         );
         assert_eq!(
-            usage(&[half, half, 9, half, half, half])
-                .pick_compaction_candidate(&full_files(6), FILE_BYTES),
+            usage(&[half, half, 9, half, half, half]).pick_compaction_candidate(
+                &full_files(6),
+                FILE_BYTES,
+                u64::MAX
+            ),
             Some(2)
         );
         assert_eq!(
-            usage(&[FILE_BYTES; 6]).pick_compaction_candidate(&full_files(6), FILE_BYTES),
+            usage(&[FILE_BYTES; 6]).pick_compaction_candidate(&full_files(6), FILE_BYTES, u64::MAX),
             None
         );
     }
@@ -180,9 +191,15 @@ mod tests {
     #[test]
     fn compaction_picks_smallest_of_many_small_files() {
         let small = |count| (0..count).map(|file_id| (file_id, 100)).collect();
-        assert_eq!(usage(&[90; 9]).pick_compaction_candidate(&small(9), FILE_BYTES), None);
+        assert_eq!(
+            usage(&[90; 9]).pick_compaction_candidate(&small(9), FILE_BYTES, u64::MAX),
+            None
+        );
         let mut live = [90; 10];
         live[4] = 50;
-        assert_eq!(usage(&live).pick_compaction_candidate(&small(10), FILE_BYTES), Some(4));
+        assert_eq!(
+            usage(&live).pick_compaction_candidate(&small(10), FILE_BYTES, u64::MAX),
+            Some(4)
+        );
     }
 }

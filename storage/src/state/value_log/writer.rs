@@ -13,9 +13,6 @@ use super::{
 };
 use crate::{Error, error::io_error, state::disk_file::DiskFile};
 
-/// Maximum size of a value file, small enough to compact in a fraction of a second.
-pub(super) const MAX_FILE_BYTES: u64 = 32 * 1024 * 1024;
-
 /// Size of each write to a value file, large enough to make system call overhead negligible.
 const WRITE_BUFFER_BYTES: usize = 1024 * 1024;
 
@@ -44,12 +41,12 @@ struct ActiveFile {
 
 impl ValueLogWriter {
     /// Creates a writer that adds new files to `files`.
-    pub(crate) fn new(files: Arc<ValueLog>) -> Self {
+    pub(crate) fn new(files: Arc<ValueLog>, max_file_bytes: u64) -> Self {
         let create_file = Box::new(|path: &Path| -> io::Result<Box<dyn DiskFile>> {
             let file = OpenOptions::new().write(true).create_new(true).open(path)?;
             Ok(Box::new(file))
         });
-        Self { files, create_file, max_file_bytes: MAX_FILE_BYTES, active: None }
+        Self { files, create_file, max_file_bytes, active: None }
     }
 
     /// Returns the id of the file that is being appended to, if any.
