@@ -85,6 +85,7 @@
 //! - `process`: the identity and lifetime of this node's process.
 //! - `config`: the startup configuration.
 //! - `raft`: openraft on top of our log, state store and network.
+//! - `disk_space`: decides which writes fit on the disk.
 //! - `rpc`: service tags, and the join and heartbeat messages between nodes.
 //! - `traces`: sampling and recording of trace spans.
 //! - `traffic`: counts accepted, delivered and rejected messages.
@@ -96,6 +97,7 @@ pub mod backup;
 mod blobs;
 mod config;
 mod coordination;
+mod disk_space;
 mod entities;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;

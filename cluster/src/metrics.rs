@@ -24,6 +24,10 @@ pub(crate) const APPLIED_ENTRIES: &str = "heliograph_cluster_applied_entries";
 pub(crate) const FAIL_SAFE: &str = "heliograph_cluster_fail_safe";
 /// Free bytes on the file system of the data directory.
 pub(crate) const DISK_FREE_BYTES: &str = "heliograph_cluster_disk_free_bytes";
+/// Bytes that clients can still fill.
+pub(crate) const DISK_AVAILABLE_BYTES: &str = "heliograph_cluster_disk_available_bytes";
+/// Free inodes on the file system of the data directory.
+pub(crate) const DISK_FREE_INODES: &str = "heliograph_cluster_disk_free_inodes";
 /// Name of the gauge for how far this node's cluster metadata is behind a peer's, as a number of
 /// changes.
 pub(crate) const METADATA_LAG: &str = "heliograph_cluster_metadata_lag_changes";
@@ -274,10 +278,12 @@ pub const GAUGES: &[(&str, &str)] = &[
          and are caught up",
     ),
     (FAIL_SAFE, "1 if this node's disk has failed and its replicas have stopped"),
+    (DISK_FREE_BYTES, "Free bytes for the data directory"),
     (
-        DISK_FREE_BYTES,
-        "Free bytes for the data directory. Reported only if storage.min-free-disk is set",
+        DISK_AVAILABLE_BYTES,
+        "Bytes that clients can still fill, after all reserves. Lower if inodes are scarce",
     ),
+    (DISK_FREE_INODES, "Free inodes for the data directory. 0 if the file system has no limit"),
     (MEMTABLE_BYTES, "Bytes of changes that await a checkpoint, summed over all groups"),
     (SCRUB_PASS_AGE_SECONDS, "Seconds since the last scrub pass finished, or since startup"),
     (

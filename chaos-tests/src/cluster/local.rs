@@ -28,7 +28,7 @@ use super::{
     run_directory,
 };
 use crate::{
-    faults::{FaultyClock, FaultyDisk, LinkProxies, disk, power_cut},
+    faults::{FaultyClock, FaultyDisk, LinkProxies, SmallDisk, disk, power_cut},
     wire::{ClientEndpoint, TlsMode},
 };
 
@@ -71,6 +71,7 @@ pub struct LocalCluster {
     removed_nodes: BTreeMap<u16, ManifestNode>,
     running: BTreeMap<u16, Process>,
     disks: BTreeMap<u16, FaultyDisk>,
+    small_disks: BTreeMap<u16, SmallDisk>,
     clocks: BTreeMap<u16, FaultyClock>,
     links: Option<LinkProxies>,
     /// The join token files of nodes that are joining or being replaced.
@@ -119,6 +120,7 @@ impl LocalCluster {
             nodes,
             running: BTreeMap::new(),
             disks: BTreeMap::new(),
+            small_disks: BTreeMap::new(),
             join_tokens: BTreeMap::new(),
             clocks: BTreeMap::new(),
             links,
@@ -144,6 +146,9 @@ impl LocalCluster {
         let node_dir = data_dir.parent().context("the data directory has no parent directory")?;
         if let DiskMode::Faulty { .. } = self.options.disks {
             self.disks.insert(id, FaultyDisk::new(&data_dir, node_dir)?);
+        }
+        if let DiskMode::Small(size) = self.options.disks {
+            self.small_disks.insert(id, SmallDisk::mount(&data_dir, size)?);
         }
         if self.options.clocks == ClockMode::Faulty {
             self.clocks.insert(id, FaultyClock::new(node_dir)?);
@@ -207,6 +212,14 @@ impl LocalCluster {
         })
     }
 
+    /// Returns the small file system of node `id`.
+    ///
+    /// # Errors
+    /// Returns an error if the cluster does not use [`DiskMode::Small`].
+    pub fn small_disk(&self, id: u16) -> Result<&SmallDisk> {
+        self.small_disks.get(&id).with_context(|| format!("node {id} has no small disk"))
+    }
+
     /// Returns the faulty wall clock of node `id`.
     ///
     /// # Errors
@@ -230,7 +243,8 @@ impl LocalCluster {
     /// # Errors
     /// Returns an error if the node is unknown or its files cannot be deleted.
     pub fn wipe_disk(&mut self, id: u16) -> Result<()> {
-        power_cut::clear_dir(&self.node(id)?.data_dir)?;
+        let small_disk = self.small_disks.get(&id).map(SmallDisk::path);
+        power_cut::clear_dir(small_disk.as_ref().unwrap_or(&self.node(id)?.data_dir))?;
         self.disks.get(&id).map_or(Ok(()), |disk| power_cut::clear_dir(&disk.shadow_dir))
     }
 
@@ -248,6 +262,11 @@ impl LocalCluster {
     /// Returns an error if the binary cannot be found or built.
     pub fn initial_binary(&self) -> Result<PathBuf> {
         self.options.binary.clone().map_or_else(heliograph_binary, Ok)
+    }
+
+    /// Sets an environment variable for all nodes, from their next start.
+    pub fn add_setting(&mut self, name: &str, value: &str) {
+        self.options.settings.push((name.to_owned(), value.to_owned()));
     }
 
     /// Sets the binary that node `id` runs from its next start.
@@ -356,8 +375,10 @@ impl LocalCluster {
 
     /// Returns a command that runs the binary of node `id` with that node's environment.
     pub(super) fn command(&self, id: u16) -> Result<Command> {
+        let binary = self.binaries.get(&id).context("no binary is set for the node")?;
+        let small_disk = self.small_disks.get(&id);
         let mut command =
-            Command::new(self.binaries.get(&id).context("no binary is set for the node")?);
+            small_disk.map_or_else(|| Command::new(binary), |disk| disk.command(binary));
         let mut preload = Vec::new();
         if let (Some(disk), DiskMode::Faulty { seed }) = (self.disks.get(&id), self.options.disks) {
             preload.push(disk::preload_library()?);

@@ -45,6 +45,8 @@ pub struct ClusterOptions {
 pub enum DiskMode {
     /// Nodes use the real disk directly.
     Real,
+    /// Each node has its own file system of this size, in memory.
+    Small(crate::faults::DiskSize),
     /// Nodes use the disk through a preloaded library that simulates power cuts and I/O errors.
     Faulty {
         /// The seed for the random decisions of the library that injects disk faults.

@@ -80,6 +80,10 @@ fn copy_dir(from: &Path, to: &Path) -> Result<()> {
     fs::set_permissions(to, fs::metadata(from)?.permissions())?;
     for entry in fs::read_dir(from).with_context(|| format!("cannot list {}", from.display()))? {
         let entry = entry?;
+        // The node recreates its ballast, which is large.
+        if entry.file_name() == "ballast" {
+            continue;
+        }
         let target = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
             copy_dir(&entry.path(), &target)?;

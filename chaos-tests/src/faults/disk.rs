@@ -1,10 +1,12 @@
 //! Builds and configures `preload/powercut.c`, the preloaded library that injects disk faults.
+//! Also creates small file systems, which really run out of bytes or inodes.
 
 use std::{
     ffi::{OsStr, OsString},
     fs,
+    io::{ErrorKind, Read as _},
     path::{Path, PathBuf},
-    process::Command,
+    process::{Child, Command, Stdio},
     sync::{Mutex, PoisonError},
     time::Duration,
 };
@@ -142,6 +144,136 @@ impl FaultyDisk {
 
     fn triggered_path(&self) -> PathBuf {
         self.control_file.with_extension("met")
+    }
+}
+
+/// An amount of disk space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskSize {
+    /// The number of bytes.
+    pub bytes: u64,
+    /// The number of files and directories.
+    pub inodes: u64,
+}
+
+impl DiskSize {
+    /// The smallest disk that Heliograph supports.
+    pub const SMALLEST_SUPPORTED: Self = Self { bytes: 256 << 20, inodes: 16_384 };
+
+    fn mount_options(self) -> String {
+        format!("size={},nr_inodes={}", self.bytes, self.inodes)
+    }
+}
+
+/// A tmpfs that is mounted on a node's data directory, in an unprivileged mount namespace. Its
+/// contents survive restarts of the node.
+#[derive(Debug)]
+pub struct SmallDisk {
+    data_dir: PathBuf,
+    /// The process that keeps the namespace alive. It exits when its standard input is closed.
+    holder: Child,
+}
+
+impl SmallDisk {
+    /// Mounts an empty file system on `data_dir`, which must be an absolute path.
+    ///
+    /// # Errors
+    /// Returns an error if the system does not allow unprivileged namespaces.
+    pub fn mount(data_dir: &Path, size: DiskSize) -> Result<Self> {
+        const SCRIPT: &str = r#"mount -t tmpfs -o "$0,mode=0700" tmpfs "$1" && echo && exec cat"#;
+        fs::create_dir_all(data_dir)?;
+        let mut command = Command::new("unshare");
+        command.args(["--user", "--map-root-user", "--mount", "sh", "-c", SCRIPT]);
+        command.arg(size.mount_options()).arg(data_dir);
+        let holder = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let holder = holder.context("cannot run `unshare`")?;
+        let mut disk = Self { data_dir: data_dir.to_owned(), holder };
+        let stdout = disk.holder.stdout.as_mut().context("`unshare` has no output")?;
+        stdout.read_exact(&mut [0]).context("cannot mount a private tmpfs")?;
+        Ok(disk)
+    }
+
+    /// Returns a command that runs `program` with this file system mounted.
+    pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut command = Command::new("nsenter");
+        command.args(["--user", "--mount", "--preserve-credentials", "--wd", "--target"]);
+        command.arg(self.holder.id().to_string()).arg(program);
+        command
+    }
+
+    /// Returns the path at which this process can access the file system.
+    pub fn path(&self) -> PathBuf {
+        format!("/proc/{}/root{}", self.holder.id(), self.data_dir.display()).into()
+    }
+
+    /// Returns the free bytes and inodes.
+    ///
+    /// # Errors
+    /// Returns an error if the file system no longer exists.
+    pub fn free(&self) -> Result<DiskSize> {
+        let stats = rustix::fs::statvfs(self.path())?;
+        Ok(DiskSize { bytes: stats.f_bavail * stats.f_frsize, inodes: stats.f_favail })
+    }
+
+    /// Fills the disk as another program would, until at most `leave` bytes are free.
+    ///
+    /// # Errors
+    /// Returns an error if the filler cannot be written.
+    pub fn fill_bytes(&self, leave: u64) -> Result<()> {
+        let path = self.filler_dir()?.join("bytes");
+        let mut file = fs::File::options().create(true).append(true).open(path)?;
+        let mut filler = std::io::repeat(1).take(self.free()?.bytes.saturating_sub(leave));
+        ignore_full_disk(std::io::copy(&mut filler, &mut file))
+    }
+
+    /// Uses up all inodes as another program would.
+    ///
+    /// # Errors
+    /// Returns an error if the filler cannot be written.
+    pub fn fill_inodes(&self) -> Result<()> {
+        let dir = tempfile::tempdir_in(self.filler_dir()?)?.keep();
+        let create = |number: u64| fs::write(dir.join(number.to_string()), "");
+        ignore_full_disk((0..self.free()?.inodes).try_for_each(create))
+    }
+
+    /// Frees the space that [`Self::fill_bytes`] and [`Self::fill_inodes`] have taken.
+    ///
+    /// # Errors
+    /// Returns an error if the filler cannot be deleted.
+    pub fn remove_filler(&self) -> Result<()> {
+        Ok(fs::remove_dir_all(self.filler_dir()?)?)
+    }
+
+    /// Changes the size of the file system.
+    ///
+    /// # Errors
+    /// Returns an error if the contents do not fit.
+    pub fn resize(&self, size: DiskSize) -> Result<()> {
+        let options = format!("remount,{}", size.mount_options());
+        let output = self.command("mount").args(["-o", &options]).arg(&self.data_dir).output()?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        Ok(())
+    }
+
+    fn filler_dir(&self) -> Result<PathBuf> {
+        let dir = self.path().join("filler");
+        fs::create_dir_all(&dir)?;
+        Ok(dir)
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        // `wait` closes the holder's standard input first.
+        drop(self.holder.wait());
+    }
+}
+
+/// Treats a full disk as success, because a running node may take the last space first.
+fn ignore_full_disk<T>(result: std::io::Result<T>) -> Result<()> {
+    match result {
+        Err(error) if error.kind() != ErrorKind::StorageFull => Err(error.into()),
+        _ => Ok(()),
     }
 }
 

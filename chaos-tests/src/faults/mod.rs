@@ -1,7 +1,7 @@
 //! The kinds of faults, and the mechanisms that cause them.
 //!
 //! * [`Fault`] lists all faults and recovery actions.
-//! * [`disk`] builds and configures the preloaded library that injects disk errors.
+//! * [`disk`] injects disk errors with a preloaded library, and creates small file systems.
 //! * [`power_cut`] simulates power loss, and [`corruption`] corrupts the files of a stopped node.
 //! * [`netfilter`] creates partitions inside a private network namespace.
 //! * [`LinkProxies`] drop, delay and corrupt datagrams between nodes.
@@ -19,7 +19,7 @@ mod proxy;
 pub use self::{
     clock::FaultyClock,
     corruption::CorruptionKind,
-    disk::FaultyDisk,
+    disk::{DiskSize, FaultyDisk, SmallDisk},
     fault::{Build, Fault, QuorumEffect, SplitPhase},
     impairment::{DatagramPlan, Impairment},
     power_cut::{PowerCutReport, UnsyncedWrites},

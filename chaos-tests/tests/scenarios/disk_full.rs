@@ -5,22 +5,15 @@
 //! acknowledged. The cluster resumes automatically when space is added, and no accepted message is
 //! lost.
 //!
-//! The file systems are mounted in unprivileged namespaces. The test is skipped if the system does
-//! not allow that.
+//! The nodes run with the default storage settings, on at most the smallest supported disk. The
+//! file systems are mounted in unprivileged namespaces.
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    net::SocketAddr,
-    os::unix::fs::PermissionsExt as _,
-    path::{Path, PathBuf},
-    process::Command,
-    time::Duration,
-};
+use std::{collections::BTreeSet, fs, net::SocketAddr, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use heliograph_chaos_tests::{
-    cluster::{ClusterOptions, LocalCluster, heliograph_binary, run_directory},
+    cluster::{ClusterOptions, DiskMode, LocalCluster},
+    faults::DiskSize,
     wire::{Device, RestClient, register},
 };
 use heliograph_testkit::eventually;
@@ -37,77 +30,59 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const NODES: [u16; 3] = [1, 2, 3];
 
 const MIB: u64 = 1 << 20;
-/// Initial and enlarged size of each node's file system, in MiB.
-const DISK_SIZES_MIB: [u64; 2] = [192, 640];
-/// Value of `storage.min-free-disk` in MiB. Free space is checked every 2 s, and a debug build
-/// writes far less than this between checks.
-const MIN_FREE_MIB: u64 = 80;
+const DISK: DiskSize = DiskSize::SMALLEST_SUPPORTED;
+/// A disk for the tests that send its whole size, which is slow in a debug build.
+const HALF_DISK: DiskSize = DiskSize { bytes: DISK.bytes / 2, ..DISK };
 /// Length of each message's Base64 content in bytes. The decoded content is 25% smaller.
 const CONTENT_BYTES: usize = 64 << 10;
 /// Number of mailboxes, enough for every shard to have some.
 const MAILBOXES: usize = 48;
 
-const SETTINGS: [(&str, &str); 5] = [
-    ("HELIOGRAPH_STORAGE__MIN_FREE_DISK", "80MiB"),
-    ("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE", "1MiB"),
-    ("HELIOGRAPH_STORAGE__CHECKPOINT_AGE", "1s"),
-    ("HELIOGRAPH_STORAGE__SNAPSHOT_AGE", "5s"),
-    ("HELIOGRAPH_STORAGE__SNAPSHOT_LOG_SIZE", "8MiB"),
-];
-const FREE_BYTES_METRIC: &str = "heliograph_cluster_disk_free_bytes";
-const FAIL_SAFE_METRIC: &str = "heliograph_cluster_fail_safe";
+const ALARMS_METRIC: &str = "heliograph_cluster_alarms";
 
-/// Writes a wrapper script for `heliograph` that mounts a private tmpfs as each node's data
-/// directory.
-fn write_tmpfs_wrapper() -> Result<PathBuf> {
-    let path = run_directory()?.join(format!("own-disk-{}", std::process::id()));
-    let text = format!(
-        "#!/bin/sh\n\
-         if [ \"$1\" = serve ]; then\n\
-         for last; do :; done\n\
-         export DATA=\"$(dirname \"$last\")/data\" HELIOGRAPH={own:?}\n\
-         mkdir -p \"$DATA\"\n\
-         exec unshare --user --map-root-user --mount sh -c \\\n\
-         'mount -t tmpfs -o size={size}m,mode=0700 tmpfs \"$DATA\" && exec \"$HELIOGRAPH\" \"$@\"' sh \"$@\"\n\
-         fi\n\
-         exec {own:?} \"$@\"\n",
-        own = heliograph_binary()?,
-        size = DISK_SIZES_MIB[0],
-    );
-    fs::write(&path, text)?;
-    fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
-    Ok(path)
+/// Runs `scenario` on three nodes with disks of this size. Quotas are off, so that a single client
+/// can fill the disks.
+async fn run(
+    name: &'static str,
+    size: DiskSize,
+    scenario: impl AsyncFnOnce(&mut LocalCluster, Traffic) -> Result<()>,
+) -> Result<()> {
+    let options =
+        ClusterOptions { disks: DiskMode::Small(size), ..ClusterOptions::three_nodes(name) };
+    let mut cluster = LocalCluster::start(options).await?;
+    let traffic = Traffic::start(&cluster).await?;
+    scenario(&mut cluster, traffic).await.inspect_err(|_| cluster.keep_logs())
 }
 
-/// Fails if this machine does not let the test mount a private tmpfs.
-fn check_tmpfs_support() -> Result<()> {
-    let mut probe = Command::new("unshare");
-    probe.args(["--user", "--map-root-user", "--mount", "mount", "-t", "tmpfs", "tmpfs", "/mnt"]);
-    let output = probe.output().context("cannot run `unshare`")?;
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "cannot mount a private tmpfs: {stderr}");
+/// Fails if a write has ever failed on any node. The log also covers the time before a restart.
+fn check_no_disk_failed(cluster: &LocalCluster) -> Result<()> {
+    for node in cluster.nodes() {
+        let log = fs::read_to_string(&node.log)?;
+        ensure!(!log.contains("No space left"), "node {} ran out of space", node.id);
+    }
     Ok(())
 }
 
-/// Returns the path of a file that is used to fill a node's disk, inside the node's mount
-/// namespace.
-fn ballast_path(cluster: &LocalCluster, node: u16) -> Result<PathBuf> {
-    let node = cluster.node(node)?;
-    let data = node.data_dir.strip_prefix("/")?;
-    Ok(Path::new("/proc").join(node.pid.to_string()).join("root").join(data).join("ballast"))
+async fn start_nodes(cluster: &mut LocalCluster) -> Result<()> {
+    cluster.restart(&NODES)?;
+    for id in NODES {
+        cluster.wait_ready(id).await?;
+    }
+    Ok(())
 }
 
-/// Enlarges the file system of every node.
-fn enlarge_disks(cluster: &LocalCluster) -> Result<()> {
-    for id in NODES {
-        let node = cluster.node(id)?;
-        let mut command = Command::new("nsenter");
-        command.args(["--user", "--mount", "--preserve-credentials", "--target"]);
-        command.arg(node.pid.to_string());
-        command.args(["mount", "-o", &format!("remount,size={}m", DISK_SIZES_MIB[1])]);
-        let output = command.arg(&node.data_dir).output()?;
-        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    }
+/// Bans a device. The request is repeated, because it can fail while leaders change.
+async fn ban(cluster: &LocalCluster, device: &Device) -> Result<()> {
+    let address = cluster.node(1)?.admin.context("the node has no admin address")?;
+    let mut admin = RestClient::new(address, Some(cluster.admin_token()));
+    let body = json!({"device": device.id, "banned": true});
+    eventually("the device is banned", TIMEOUT, async || {
+        match admin.post("/admin/v1/devices/ban", &body, REQUEST_TIMEOUT).await {
+            Ok(reply) if reply.status == StatusCode::OK => Ok(()),
+            other => Err(other),
+        }
+    })
+    .await;
     Ok(())
 }
 
@@ -195,6 +170,17 @@ impl Traffic {
         unreachable!("the loop ends only on success or at the deadline")
     }
 
+    /// Sends messages until no mailbox accepts any.
+    async fn fill_disks(&mut self) -> Result<()> {
+        for node in NODES.into_iter().cycle().take(DISK.bytes as usize / CONTENT_BYTES / MAILBOXES)
+        {
+            if self.send_round(node).await? == 0 {
+                return Ok(());
+            }
+        }
+        anyhow::bail!("the cluster still accepts messages")
+    }
+
     /// Returns the ids of up to `limit` messages in a mailbox, read through `node`.
     async fn read(&self, node: u16, mailbox: usize, limit: usize) -> Result<Vec<String>> {
         let device = &self.recipients[mailbox];
@@ -249,96 +235,175 @@ async fn wait_for_leader_count(cluster: &mut LocalCluster, node: u16, predicate:
     .await;
 }
 
-/// Waits until the cluster status is `degraded`. The status may be worse while leaders change.
-async fn wait_for_degraded(cluster: &mut LocalCluster) {
-    eventually("the cluster is degraded", TIMEOUT, async || {
+/// Waits until the cluster has this health. The health may be worse while leaders change.
+async fn wait_for_health(cluster: &mut LocalCluster, expected: &str) {
+    eventually(&format!("the cluster is {expected}"), TIMEOUT, async || {
         let health = cluster.status().await.expect("the status request should succeed").health;
-        if health == "degraded" { Ok(()) } else { Err(health) }
+        if health == expected { Ok(()) } else { Err(health) }
     })
     .await;
+}
+
+/// Waits until node 2 and the cluster status report a lack of space.
+async fn wait_for_alarm(cluster: &mut LocalCluster) {
+    eventually("the disk-space alarm is raised", TIMEOUT, async || {
+        read_metric(cluster, 2, ALARMS_METRIC, "disk-space").await.is_ok_and(|count| count > 0.0)
+    })
+    .await;
+    wait_for_health(cluster, "degraded").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes over a minute; run by .ci/night"]
 async fn nightly_low_disk_space_rejects_messages_until_space_is_added() -> Result<()> {
-    check_tmpfs_support()?;
-    let mut options = ClusterOptions::three_nodes("low-space");
-    options.binary = Some(write_tmpfs_wrapper()?);
-    options.settings = SETTINGS.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
-    let mut cluster = LocalCluster::start(options).await?;
-    let result = run_scenario(&mut cluster).await;
-    if result.is_err() {
-        cluster.keep_logs();
-    }
-    result
+    run("low-space", HALF_DISK, async |cluster, mut traffic| {
+        traffic.send_until_accepted(&NODES, MAILBOXES, "no node is low on space").await?;
+
+        // A node with a nearly full disk forwards the requests of its clients to other nodes.
+        cluster.small_disk(2)?.fill_bytes(12 * MIB)?;
+        wait_for_leader_count(cluster, 2, |groups| groups == 0).await;
+        wait_for_alarm(cluster).await;
+        // The other nodes accept more data than this node can store.
+        for _ in 0..7 {
+            traffic.send_until_accepted(&[2], MAILBOXES, "one node is low on space").await?;
+        }
+        cluster.wait_ready(2).await?;
+        cluster.small_disk(2)?.remove_filler()?;
+        wait_for_leader_count(cluster, 2, |groups| groups > 0).await;
+
+        traffic.fill_disks().await?;
+        wait_for_health(cluster, "degraded").await;
+        for id in NODES {
+            for mailbox in 0..MAILBOXES {
+                let ids = traffic.read(id, mailbox, 1).await?;
+                ensure!(ids.len() == 1, "mailbox {mailbox} is empty at node {id}");
+                traffic.acknowledge(id, mailbox, &ids).await?;
+            }
+        }
+
+        for id in NODES {
+            cluster.small_disk(id)?.resize(DISK)?;
+        }
+        traffic.send_until_accepted(&NODES, MAILBOXES, "the disks were enlarged").await?;
+        traffic.drain(3).await?;
+        check_no_disk_failed(cluster)
+    })
+    .await
 }
 
-async fn run_scenario(cluster: &mut LocalCluster) -> Result<()> {
-    let mut traffic = Traffic::start(cluster).await?;
-    traffic.send_until_accepted(&NODES, MAILBOXES, "no node is low on space").await?;
-
-    // Fill most of one node's disk. That node must stop leading Raft groups and report the problem.
-    // It must still serve its clients, by forwarding their requests to other nodes.
-    let node = 2;
-    let started = Instant::now();
-    let target_used = (DISK_SIZES_MIB[0] - MIN_FREE_MIB / 2) * MIB;
-    fs::File::create(ballast_path(cluster, node)?)?.set_len(0)?;
-    let free = read_metric(cluster, node, FREE_BYTES_METRIC, "").await? as u64;
-    let used = DISK_SIZES_MIB[0] * MIB - free;
-    fs::write(ballast_path(cluster, node)?, vec![1; (target_used - used) as usize])?;
-    wait_for_leader_count(cluster, node, |groups| groups == 0).await;
-    wait_for_degraded(cluster).await;
-    traffic.send_until_accepted(&[node], MAILBOXES, "one node is low on space").await?;
-    let reply =
-        RestClient::new(cluster.node(node)?.http, None).get("/readyz", REQUEST_TIMEOUT).await?;
-    ensure!(
-        reply.status == StatusCode::OK,
-        "a node that is low on space should stay ready: {reply:?}"
-    );
-    eprintln!(
-        "the node that is low on space gave up all leaderships after {:?}",
-        started.elapsed()
-    );
-    fs::remove_file(ballast_path(cluster, node)?)?;
-    wait_for_leader_count(cluster, node, |groups| groups > 0).await;
-
-    // Keep sending until all nodes are low on space.
-    let started = Instant::now();
-    traffic.send_until_accepted(&NODES, 0, "all nodes are low on space").await?;
-    eprintln!(
-        "all nodes reject messages after {:?}, {} accepted",
-        started.elapsed(),
-        traffic.unacked.len()
-    );
-    for id in NODES {
-        let free = read_metric(cluster, id, FREE_BYTES_METRIC, "").await?;
-        eprintln!("  node {id}: {:.0} MiB are free", free / MIB as f64);
-        ensure!(free > 0.0, "the disk of node {id} is full");
-        ensure!(
-            read_metric(cluster, id, FAIL_SAFE_METRIC, "").await? == 0.0,
-            "node {id} had a disk write error"
-        );
-    }
-    // Stored messages can still be read and acknowledged through every node.
-    for id in NODES {
-        for mailbox in 0..MAILBOXES {
-            let ids = traffic.read(id, mailbox, 1).await?;
-            ensure!(ids.len() == 1, "mailbox {mailbox} is empty at node {id}");
-            traffic.acknowledge(id, mailbox, &ids).await?;
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires unprivileged user namespaces"]
+async fn disk_full_of_messages_has_room_for_snapshots_and_key_rotation() -> Result<()> {
+    run("full-of-messages", HALF_DISK, async |cluster, mut traffic| {
+        // Compaction frees some space after the first rejections, so fill the disks repeatedly.
+        for _ in 0..3 {
+            traffic.fill_disks().await?;
+            wait_for_health(cluster, "degraded").await;
         }
-    }
-    wait_for_degraded(cluster).await;
+        let stored = (traffic.unacked.len() * CONTENT_BYTES / 4 * 3) as u64;
+        ensure!(stored > HALF_DISK.bytes / 6, "the cluster accepted only {stored} bytes");
 
-    // With more space, all nodes accept messages again without a restart.
-    let started = Instant::now();
-    enlarge_disks(cluster)?;
-    traffic.send_until_accepted(&NODES, MAILBOXES, "the disks were enlarged").await?;
-    eprintln!(
-        "all mailboxes accept messages {:?} after the disks were enlarged",
-        started.elapsed()
-    );
-    for id in NODES {
-        ensure!(cluster.is_running(id), "node {id} exited");
-    }
-    traffic.drain(3).await
+        // A key rotation writes a snapshot of every group, and rewrites all rows.
+        cluster.kill(&NODES).await?;
+        cluster.add_setting("HELIOGRAPH_STORAGE__KEY_ROTATION_INTERVAL", "20s");
+        start_nodes(cluster).await?;
+        for id in NODES {
+            let metric = "heliograph_cluster_key_retirement_duration_seconds_count";
+            eventually("the old key is destroyed", TIMEOUT, async || {
+                read_metric(cluster, id, metric, "").await.is_ok_and(|count| count > 0.0)
+            })
+            .await;
+        }
+
+        traffic.drain(1).await?;
+        traffic.send_until_accepted(&NODES, MAILBOXES, "the messages are acknowledged").await?;
+        wait_for_health(cluster, "healthy").await;
+        check_no_disk_failed(cluster)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes over a minute; run by .ci/night"]
+async fn nightly_acknowledged_messages_do_not_fill_disk() -> Result<()> {
+    run("acknowledged", HALF_DISK, async |cluster, mut traffic| {
+        while ((traffic.sent * CONTENT_BYTES / 4 * 3) as u64) < HALF_DISK.bytes {
+            let accepted = traffic.send_round(1).await?;
+            ensure!(accepted == MAILBOXES, "rejected after {} messages", traffic.sent);
+            traffic.drain(2).await?;
+        }
+        check_no_disk_failed(cluster)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires unprivileged user namespaces"]
+async fn one_byte_chunks_leave_inodes_for_messages_and_ban_frees_them() -> Result<()> {
+    const CONNECTIONS: usize = 4;
+    // Fewer inodes make the test faster.
+    let size = DiskSize { inodes: 1280, ..DISK };
+    run("tiny-chunks", size, async |cluster, mut traffic| {
+        let attacker =
+            register(&mut RestClient::new(traffic.addresses[0], None), "attacker", TIMEOUT).await?;
+        let upload = async |file: usize| {
+            let mut rest = attacker.rest_client(traffic.addresses[file % NODES.len()]);
+            for index in 0..size.inodes {
+                let body = json!({"message_id": format!("file-{file}"), "chunk_data": "AA==",
+                    "recipient_id": "box-0", "chunk_index": index, "total_chunks": 32_768});
+                let reply = rest.post("/api/v1/files/chunk", &body, REQUEST_TIMEOUT).await?;
+                if reply.status == StatusCode::INSUFFICIENT_STORAGE && index > 0 {
+                    return Ok(());
+                }
+                ensure!(reply.status == StatusCode::OK, "chunk {index}: {reply:?}");
+            }
+            anyhow::bail!("no chunk was rejected")
+        };
+        futures_util::future::try_join_all((0..CONNECTIONS).map(upload)).await?;
+        wait_for_health(cluster, "degraded").await;
+        traffic.send_until_accepted(&NODES, MAILBOXES, "uploads are rejected").await?;
+
+        cluster.kill(&NODES).await?;
+        start_nodes(cluster).await?;
+        ban(cluster, &attacker).await?;
+        let disk = cluster.small_disk(1)?;
+        eventually("the chunks are deleted", TIMEOUT, async || {
+            disk.free().is_ok_and(|free| free.inodes > size.inodes / 4 * 3)
+        })
+        .await;
+        wait_for_health(cluster, "healthy").await;
+        traffic.drain(1).await?;
+        check_no_disk_failed(cluster)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires unprivileged user namespaces"]
+async fn nodes_start_and_serve_without_free_bytes_or_inodes() -> Result<()> {
+    run("no-space", DISK, async |cluster, mut traffic| {
+        traffic.send_until_accepted(&NODES, MAILBOXES, "the disks are empty").await?;
+        cluster.kill(&NODES).await?;
+        // Node 1 has no bytes, node 3 has no inodes, and node 2 has neither.
+        for id in [1, 2] {
+            cluster.small_disk(id)?.fill_bytes(0)?;
+        }
+        for id in [2, 3] {
+            cluster.small_disk(id)?.fill_inodes()?;
+        }
+        start_nodes(cluster).await?;
+        wait_for_alarm(cluster).await;
+        ensure!(traffic.send_round(1).await? == 0, "a full disk should accept no messages");
+        traffic.drain(2).await?;
+        ban(cluster, &traffic.sender).await?;
+
+        for id in NODES {
+            cluster.small_disk(id)?.remove_filler()?;
+        }
+        traffic.sender =
+            register(&mut RestClient::new(traffic.addresses[0], None), "next", TIMEOUT).await?;
+        traffic.send_until_accepted(&NODES, MAILBOXES, "the disks have space again").await?;
+        check_no_disk_failed(cluster)
+    })
+    .await
 }

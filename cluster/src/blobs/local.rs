@@ -12,6 +12,7 @@ use tokio::sync::Semaphore;
 
 use super::{pending_writes::PendingWrites, wire::BlobResponse};
 use crate::{
+    disk_space::WriteKind,
     health::NodeHealth,
     machine::{
         BlobRow, Ownership, ReleasedBlob,
@@ -113,9 +114,10 @@ impl LocalBlobs {
         if commit_deadline_ms(blob) < now_ms {
             return Some(BlobResponse::LeaseExpired { now_ms });
         }
-        if self.health.disk.is_low_on_blob_space() {
+        let space = &self.health.disk.space;
+        let Some(reservation) = space.reserve(WriteKind::Bulk, chunk.len() as u64) else {
             return Some(BlobResponse::NoSpace);
-        }
+        };
         // Record the write before the first `.await`, so that the peer's next request sees it.
         let pending_write = self.pending_writes.start(blob);
         let _permit = self.disk_permits.acquire().await.ok()?;
@@ -123,10 +125,14 @@ impl LocalBlobs {
         let store = Arc::clone(&self.replicas.stores.blobs);
         let result = spawn_blocking(move || {
             // The write continues if the caller stops waiting for it.
-            let _pending_write = pending_write;
+            let _guards = (pending_write, reservation);
             store.put(group, blob, index, &chunk)
         })
         .await;
+        if result.as_ref().is_err_and(heliograph_storage::Error::is_out_of_space) {
+            space.record_refusal();
+            return Some(BlobResponse::NoSpace);
+        }
         // The blob store reports write failures through its health status, so the error is not
         // logged here.
         result.ok()?;
@@ -143,6 +149,7 @@ impl LocalBlobs {
         let _permit = self.disk_permits.acquire().await.ok()?;
         let _blob_guard = group.state.blob_lock().await?;
         let (store, id) = (Arc::clone(&self.replicas.stores.blobs), group.id);
+        let _space = self.health.disk.space.reserve(WriteKind::Repair, chunk.len() as u64)?;
         spawn_blocking(move || store.put(id, blob, index, &chunk)).await.ok().map(drop)
     }
 

@@ -212,9 +212,11 @@ pub struct Config {
     pub split: SplitConfig,
     /// Interval and rate of background scrubbing.
     pub scrub: ScrubConfig,
-    /// Minimum free disk space in bytes. Below it, the node rejects new messages and gives up its
-    /// leaderships. 0 disables the check.
+    /// Minimum free disk space in bytes, in addition to the space that maintenance needs. Below it,
+    /// the node rejects new messages and gives up its leaderships.
     pub min_free_disk_bytes: u64,
+    /// Disk space that the log allocates at once. All other writers leave room for two segments.
+    pub log_segment_bytes: u64,
     /// Storage key rotation interval. Acknowledged messages become unreadable on this node's disk
     /// after this interval plus the time needed to re-encrypt live data.
     pub key_rotation_interval: Duration,
@@ -257,6 +259,7 @@ impl Config {
             split: SplitConfig::default(),
             scrub: ScrubConfig::default(),
             min_free_disk_bytes: 0,
+            log_segment_bytes: 0,
             key_rotation_interval: DEFAULT_KEY_ROTATION_INTERVAL,
             clock_jump_confirm_delay: CLOCK_JUMP_CONFIRM_DELAY,
             host: Arc::new(NullHost),

@@ -2,18 +2,10 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, AtomicU64, Ordering},
+    atomic::{AtomicBool, Ordering},
 };
 
-use crate::watch;
-
-/// Free space needed to leave the low-space state, as a percentage of the minimum. This hysteresis
-/// prevents leaderships from moving back and forth.
-const RECOVERY_THRESHOLD_PERCENT: u64 = 110;
-
-/// Free disk space that is required to accept new blobs, as a multiple of the configured minimum
-/// free space. As the disk fills, large blobs are therefore rejected long before ordinary messages.
-const BLOB_HEADROOM_FACTOR: u64 = 3;
+use crate::{disk_space::DiskSpace, watch};
 
 /// Failure, stall and free space status of this node's disk.
 #[derive(Debug)]
@@ -22,21 +14,13 @@ pub(crate) struct DiskHealth {
     failed: watch::Sender<Option<Arc<str>>>,
     /// Whether a sync is overdue. Shared with the Raft groups, which pause while it is set.
     stalled: Arc<AtomicBool>,
-    is_low_on_space: AtomicBool,
-    is_low_on_blob_space: AtomicBool,
-    /// Free and total bytes of the disk, or 0 if unknown.
-    space: [AtomicU64; 2],
+    /// Decides which writes fit. Shared with the Raft groups.
+    pub(crate) space: Arc<DiskSpace>,
 }
 
 impl Default for DiskHealth {
     fn default() -> Self {
-        Self {
-            failed: watch::Sender::new(None),
-            stalled: Arc::default(),
-            is_low_on_space: AtomicBool::new(false),
-            is_low_on_blob_space: AtomicBool::new(false),
-            space: Default::default(),
-        }
+        Self { failed: watch::Sender::new(None), stalled: Arc::default(), space: Arc::default() }
     }
 }
 
@@ -68,12 +52,7 @@ impl DiskHealth {
 
     /// Returns `true` if the node is low on disk space.
     pub(crate) fn is_low_on_space(&self) -> bool {
-        self.is_low_on_space.load(Ordering::Relaxed)
-    }
-
-    /// Returns `true` if the node has too little disk space for new blobs.
-    pub(crate) fn is_low_on_blob_space(&self) -> bool {
-        self.is_low_on_blob_space.load(Ordering::Relaxed)
+        self.space.is_low()
     }
 
     /// Returns `true` if the disk is failed, stalled or low on space, so the node should not lead.
@@ -90,29 +69,9 @@ impl DiskHealth {
         })
     }
 
-    /// Records the free and total bytes of the disk.
-    pub(crate) fn record_space(&self, free: u64, total: u64) {
-        self.space[0].store(free, Ordering::Relaxed);
-        self.space[1].store(total, Ordering::Relaxed);
-    }
-
-    /// Returns the free and total bytes of the disk, or zeros if unknown.
+    /// Returns the bytes that clients can still fill and the size of the disk, or zeros if unknown.
     pub(crate) fn space(&self) -> (u64, u64) {
-        let [free, total] = &self.space;
-        (free.load(Ordering::Relaxed), total.load(Ordering::Relaxed))
-    }
-
-    /// Records whether the disk is low on space, given its `free` bytes. Returns whether the disk
-    /// was low on space before this call, and whether it is now.
-    pub(crate) fn update_low_space(&self, free: u64, min_free: u64) -> (bool, bool) {
-        let was_low = self.is_low_on_space();
-        let is_low = is_low_on_space(free, min_free, was_low);
-        self.is_low_on_space.store(is_low, Ordering::Relaxed);
-        let min_free_for_blobs = min_free.saturating_mul(BLOB_HEADROOM_FACTOR);
-        let is_low_for_blobs =
-            self::is_low_on_space(free, min_free_for_blobs, self.is_low_on_blob_space());
-        self.is_low_on_blob_space.store(is_low_for_blobs, Ordering::Relaxed);
-        (was_low, is_low)
+        self.space.usage()
     }
 
     /// Waits until the disk fails and returns the reason.
@@ -120,26 +79,5 @@ impl DiskHealth {
         let mut failed = self.failed.subscribe();
         let reason = failed.wait_for(Option::is_some).await;
         reason.ok().and_then(|reason| reason.clone()).unwrap_or_else(|| "unknown".into())
-    }
-}
-
-fn is_low_on_space(free: u64, min_free: u64, was_low: bool) -> bool {
-    match was_low {
-        false => free < min_free,
-        true => free < min_free / 100 * RECOVERY_THRESHOLD_PERCENT,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn low_space_threshold_has_hysteresis() {
-        const MIN: u64 = 1000;
-        assert!(!is_low_on_space(1000, MIN, false));
-        assert!(is_low_on_space(999, MIN, false));
-        assert!(is_low_on_space(1099, MIN, true));
-        assert!(!is_low_on_space(1100, MIN, true));
     }
 }

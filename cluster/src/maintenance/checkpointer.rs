@@ -9,7 +9,14 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use heliograph_storage::GroupId;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use crate::{health::NodeHealth, metrics, process::Process, raft::RaftGroup, replicas::Replicas};
+use crate::{
+    disk_space::WriteKind,
+    health::NodeHealth,
+    metrics,
+    process::Process,
+    raft::{RaftGroup, spawn_blocking},
+    replicas::Replicas,
+};
 
 /// Interval between checks for due checkpoints. A shard at full load fills its memtable in seconds.
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
@@ -20,6 +27,14 @@ const TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// A snapshot rewrites the whole state, so it is only worth its cost after that much log. A long
 /// log does not slow startup much, because only its end is read in full.
 const MAX_LOG_TO_STATE_RATIO: u64 = 2;
+
+/// On a full disk, snapshots are written once they free 1/16 of the size of the state. A lower limit
+/// would keep the disk busy for little gain.
+const FULL_DISK_GARBAGE_DIVISOR: u64 = 16;
+
+/// Maximum time between checkpoints on a nearly full disk. Deleted rows free their space only
+/// after a checkpoint.
+const FULL_DISK_CHECKPOINT_AGE: Duration = Duration::from_secs(2);
 
 /// Records when a Raft group last wrote a checkpoint, wrote a snapshot and compacted its log.
 struct GroupProgress {
@@ -34,6 +49,8 @@ struct GroupProgress {
     startup_log_bytes: u64,
     /// Last log index of the snapshot that was used for the latest log compaction.
     compacted_index: u64,
+    /// The number of snapshot installs whose replaced rows are deleted. `None` after startup.
+    swept_installs: Option<u64>,
 }
 
 impl GroupProgress {
@@ -101,8 +118,31 @@ impl Checkpointer {
             return;
         }
         self.compact_logs(&groups).await;
-        if let Some(group) = self.next_snapshot_group(&groups) {
+        for group in self.due_snapshots(&groups) {
             self.snapshot(group).await;
+        }
+        self.compact_state(&groups).await;
+    }
+
+    /// Frees the space of deleted and replaced rows, which would otherwise wait for new writes.
+    async fn compact_state(&mut self, groups: &[Arc<RaftGroup>]) {
+        let space = Arc::clone(&self.health.disk.space);
+        if !space.fits(WriteKind::Maintenance, 0) {
+            return;
+        }
+        let (store, limit) = (Arc::clone(&self.replicas.stores.state), space.max_garbage_bytes());
+        spawn_blocking(move || store.limit_garbage(limit)).await;
+        for group in groups.iter().filter(|_| space.shortage().is_some()) {
+            let installs = Some(group.state.snapshot_installs());
+            if self.progress(group).swept_installs != installs
+                && let Some(_guard) = group.state.write_lock().await
+            {
+                let rows = group.state.store().clone();
+                // The store reports an error through its health.
+                if spawn_blocking(move || rows.sweep()).await.unwrap_or(true) {
+                    self.progress(group).swept_installs = installs;
+                }
+            }
         }
     }
 
@@ -120,6 +160,7 @@ impl Checkpointer {
                 snapshot_log_bytes: appended,
                 startup_log_bytes: retained,
                 compacted_index: 0,
+                swept_installs: None,
             }
         })
     }
@@ -127,7 +168,10 @@ impl Checkpointer {
     async fn checkpoint_if_due(&mut self, group: &RaftGroup, urgent_threshold: Option<usize>) {
         let now = Instant::now();
         let index = group.state.applied().index();
-        let config = self.process.config.checkpoint.clone();
+        let mut config = self.process.config.checkpoint.clone();
+        if !self.health.disk.space.fits(WriteKind::Bulk, 0) {
+            config.max_age = config.max_age.min(FULL_DISK_CHECKPOINT_AGE);
+        }
         // Write the first checkpoint of a new replica immediately. Without a checkpoint, the log is
         // the only evidence that the replica exists, so the node could not detect that the log was
         // lost.
@@ -155,35 +199,49 @@ impl Checkpointer {
         ::metrics::histogram!(metrics::CHECKPOINT_SECONDS).record(seconds);
     }
 
-    /// Returns the group that should write a snapshot next, if any.
+    /// Returns the groups that should write a snapshot now.
     ///
-    /// A group needs a snapshot if its last one is old, or if it has many new log entries. If the
-    /// logs of all groups together are too large, the group whose log has grown most is selected.
-    /// Only one snapshot is written at a time, to leave disk bandwidth for the log.
-    fn next_snapshot_group<'a>(
-        &mut self,
-        groups: &'a [Arc<RaftGroup>],
-    ) -> Option<&'a Arc<RaftGroup>> {
+    /// If snapshots would free too many bytes in total, the groups that free the most are selected
+    /// until the rest is within the limit. Otherwise at most one group is selected, to leave disk
+    /// bandwidth for the log: one whose snapshot is old or postponed, or that has many new entries.
+    fn due_snapshots<'a>(&mut self, groups: &'a [Arc<RaftGroup>]) -> Vec<&'a Arc<RaftGroup>> {
         let now = Instant::now();
         let config = self.process.config.checkpoint.clone();
-        let (mut total_growth, mut snapshot_bytes) = (0, 0);
-        let mut largest: Option<(u64, &Arc<RaftGroup>)> = None;
+        let (mut overdue, mut candidates, mut snapshot_bytes) = (None, Vec::new(), 0);
         for group in groups {
-            let progress = self.progress(group);
-            let growth = progress.bytes_since_snapshot(group);
+            let (progress, size) = (self.progress(group), group.state.size());
             let is_old = now - progress.snapshot_at > config.max_snapshot_age;
             let entries = group.state.applied().index().saturating_sub(progress.snapshot_index);
-            if entries > config.snapshot_entries || (is_old && entries > 0) {
-                return Some(group);
+            if entries > config.snapshot_entries
+                || (is_old && entries > 0)
+                || group.state.should_retry_snapshot()
+            {
+                overdue.get_or_insert(group);
             }
-            total_growth += growth;
-            snapshot_bytes += group.state.snapshot_bytes();
-            if largest.is_none_or(|(max, _)| growth > max) {
-                largest = Some((growth, group));
+            snapshot_bytes += size.snapshot;
+            if entries > 0 {
+                let deleted = size.snapshot.saturating_sub(size.rows);
+                candidates.push((progress.bytes_since_snapshot(group) + deleted, group));
             }
         }
-        let threshold = config.snapshot_log_bytes.max(MAX_LOG_TO_STATE_RATIO * snapshot_bytes);
-        largest.filter(|_| total_growth > threshold).map(|(_, group)| group)
+        let limit = config.snapshot_log_bytes.max(MAX_LOG_TO_STATE_RATIO * snapshot_bytes);
+        let limit = self.fit_to_disk(limit);
+        let mut total: u64 = candidates.iter().map(|(bytes, _)| bytes).sum();
+        candidates.sort_by_key(|(bytes, _)| *bytes);
+        let mut due = Vec::new();
+        while total > limit
+            && let Some((bytes, group)) = candidates.pop()
+        {
+            total -= bytes;
+            due.push(group);
+        }
+        if due.is_empty() { Vec::from_iter(overdue) } else { due }
+    }
+
+    /// Lowers a limit on the size of the log as the disk fills.
+    fn fit_to_disk(&self, bytes: u64) -> u64 {
+        let min = bytes / (MAX_LOG_TO_STATE_RATIO * FULL_DISK_GARBAGE_DIVISOR);
+        self.health.disk.space.max_garbage_bytes().clamp(min, bytes)
     }
 
     async fn snapshot(&mut self, group: &RaftGroup) {
@@ -202,7 +260,8 @@ impl Checkpointer {
     /// by entry count, and an entry can be 1 MiB. This function also limits it to the group's share
     /// of the byte budget.
     async fn compact_logs(&mut self, groups: &[Arc<RaftGroup>]) {
-        let share = self.process.config.checkpoint.snapshot_log_bytes / groups.len().max(1) as u64;
+        let budget = self.fit_to_disk(self.process.config.checkpoint.snapshot_log_bytes);
+        let share = budget / groups.len().max(1) as u64;
         for group in groups {
             let covered = group.state.current_snapshot().ok().flatten();
             let covered = covered.and_then(|(meta, _)| meta.last_log_id);

@@ -15,6 +15,8 @@ use heliograph_storage::{Error, GroupId, Keyring, RetirementProgress};
 use tokio::time::{Instant, sleep};
 
 use crate::{
+    disk_space::{DiskSpace, WriteKind},
+    health::NodeHealth,
     membership::Membership,
     metrics,
     process::Process,
@@ -55,6 +57,7 @@ pub(crate) struct KeyRotator {
     process: Arc<Process>,
     membership: Arc<Membership>,
     replicas: Arc<Replicas>,
+    space: Arc<DiskSpace>,
     keys: Keyring,
     started_at: Instant,
     epoch: EpochAge,
@@ -73,6 +76,7 @@ impl KeyRotator {
         process: &Arc<Process>,
         membership: &Arc<Membership>,
         replicas: &Arc<Replicas>,
+        health: &NodeHealth,
     ) -> Self {
         let keys = replicas.stores.keys.clone();
         let (since, now_ms) = (Instant::now(), process.env.clock.wall_ms());
@@ -85,6 +89,7 @@ impl KeyRotator {
             process: Arc::clone(process),
             membership: Arc::clone(membership),
             replicas: Arc::clone(replicas),
+            space: Arc::clone(&health.disk.space),
             keys,
             started_at: since,
             epoch,
@@ -128,7 +133,7 @@ impl KeyRotator {
         }
         let replicas = &self.replicas;
         let retirement = self.retirement.get_or_insert_with(|| KeyRetirement::new(replicas));
-        match retirement.step(replicas, epoch_length).await {
+        match retirement.step(replicas, &self.space, epoch_length).await {
             Ok(RetirementStep::ContinueAfter(delay)) => delay,
             Ok(RetirementStep::Complete(elapsed)) => {
                 ::metrics::histogram!(metrics::KEY_RETIREMENT_SECONDS)
@@ -211,6 +216,7 @@ impl KeyRetirement {
     async fn step(
         &mut self,
         replicas: &Replicas,
+        space: &Arc<DiskSpace>,
         epoch_length: Duration,
     ) -> Result<RetirementStep, Error> {
         match &mut self.stage {
@@ -248,7 +254,16 @@ impl KeyRetirement {
             }
             Stage::Reencrypting => {
                 let (keys, started) = (replicas.stores.keys.clone(), Instant::now());
-                match spawn_blocking(move || keys.retire_step()).await? {
+                // The largest step rewrites one snapshot.
+                let groups = replicas.all_groups();
+                let bytes = groups.iter().map(|group| group.state.snapshot_bytes()).max();
+                let Some(reservation) = space.reserve(WriteKind::Maintenance, bytes.unwrap_or(0))
+                else {
+                    return Ok(RetirementStep::ContinueAfter(TRIGGER_RETRY_INTERVAL));
+                };
+                let progress = spawn_blocking(move || keys.retire_step()).await?;
+                reservation.release();
+                match progress {
                     RetirementProgress::Complete | RetirementProgress::Destroyed(_) => {
                         Ok(RetirementStep::Complete(self.started_at.elapsed()))
                     }

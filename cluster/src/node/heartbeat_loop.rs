@@ -17,9 +17,6 @@ use crate::{
 /// Number of heartbeat intervals between two attempts to move leaderships to each group's preferred
 /// node. This is not urgent, and each transfer pauses a group for a few milliseconds.
 const LEADER_BALANCE_TICKS: u32 = 10;
-/// Number of ticks between checks of the free disk space (2 s). A disk that is written at 200 MB/s
-/// loses 400 MB between two checks, and the default minimum free space is larger than that.
-const SPACE_CHECK_TICKS: u32 = 4;
 
 /// The task that sends this node's heartbeats to its peers.
 pub(crate) struct HeartbeatLoop {
@@ -71,9 +68,6 @@ impl HeartbeatLoop {
 
     async fn tick(&mut self) {
         self.fail_safe.check_stores();
-        if self.ticks.is_multiple_of(SPACE_CHECK_TICKS) {
-            self.fail_safe.check_free_space().await;
-        }
         if self.health.disk.is_low_on_space() {
             self.elections.transfer_leaderships(Instant::now()).await;
         }

@@ -343,7 +343,10 @@ fn spawn_loops(node: &Arc<Components>) {
     tasks.spawn_permanent("checkpointer", Checkpointer::new(process, replicas, health).run());
     let controller = Controller::new(process, membership, replicas, &node.controller, voter_check);
     tasks.spawn_permanent("controller", controller.run());
-    tasks.spawn_permanent("key-rotation", KeyRotator::new(process, membership, replicas).run());
+    tasks.spawn_permanent(
+        "key-rotation",
+        KeyRotator::new(process, membership, replicas, health).run(),
+    );
     let executor = StepExecutor::new(metadata, voter_check, &node.blob_server, elections);
     let reconciler =
         Reconciler::new(membership, replicas, &node.reverted, metadata, &executor, tasks);
@@ -360,6 +363,10 @@ fn spawn_loops(node: &Arc<Components>) {
     tasks.spawn_permanent("forker", Arc::clone(&node.forker).run());
     let scrubber = Scrubber::new(process, replicas, health, &node.local_blobs, fail_safe);
     tasks.spawn_permanent("scrubber", scrubber.run());
+    tasks.spawn_permanent(
+        "space-monitor",
+        Arc::clone(fail_safe).monitor_space(Arc::clone(membership)),
+    );
     tasks.spawn_permanent("disk-watchdog", DiskWatchdog::new(replicas, health, heartbeats).run());
     tasks.spawn_permanent("integrity-monitor", integrity::run_monitor(Arc::clone(checker)));
     tasks.spawn_permanent("admission-alarm", Arc::clone(&node.admission).run_alarm());

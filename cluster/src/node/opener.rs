@@ -125,6 +125,7 @@ impl ReplicaOpener {
         let write_stall = Arc::clone(&self.write_stall);
         let replica_state =
             ReplicaState::open(kind, state, id, snapshots, log, write_stall).await?;
+        let replica_state = replica_state.with_disk_space(&self.health.disk.space);
         let integrity = replica_state.integrity();
         if let ReplicaIntegrity::Corrupt(reason) = integrity {
             return Err(io::Error::other(reason));

@@ -27,7 +27,7 @@ use crate::{
 /// Simulated time within which a node must start, fail or stop.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A host that panics once when the heartbeat task measures the free disk space, if its flag is set.
+/// A host that panics once when the node measures the free disk space, if its flag is set.
 #[derive(Debug, Default)]
 struct PanickingHost(AtomicBool);
 
@@ -101,7 +101,7 @@ async fn panic_in_periodic_task_stops_node() {
     let host = Arc::<PanickingHost>::default();
     let node = start(Arc::clone(&host)).await;
     host.0.store(true, Ordering::Relaxed);
-    assert_fails(node, "heartbeat").await;
+    assert_fails(node, "space-monitor").await;
 }
 
 #[tokio::test(start_paused = true)]

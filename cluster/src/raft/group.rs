@@ -27,7 +27,11 @@ use super::{
     state_machine::GroupStateMachine,
     types::{EntryData, EntryResponse, TypeConfig, incarnation_of, node_of},
 };
-use crate::watch;
+use crate::{
+    disk_space::{Reservation, WriteKind},
+    metadata::group_ids::METADATA_GROUP,
+    watch,
+};
 
 /// Duration of the leader lease after the last acknowledgment by a quorum. A partitioned leader
 /// stops acting as leader when the lease expires.
@@ -37,12 +41,17 @@ const LEADER_LEASE_TTL: Duration = Duration::from_secs(1);
 /// index from a leader.
 const NO_INDEX: u64 = u64::MAX;
 
+/// Delay before a follower rejects data that does not fit on its disk. Without it, the leader would
+/// send the same data many times per second.
+const NO_SPACE_DELAY: Duration = Duration::from_millis(500);
+
 pub(crate) type GroupRaft = Raft<TypeConfig, GroupStateMachine>;
 
 /// A snapshot that is being received from a peer.
 struct IncomingSnapshot {
     applied: Bytes,
     receiver: Box<dyn SnapshotReceiver>,
+    space: Reservation,
 }
 
 /// The local replica of one Raft group. Shared through an `Arc`.
@@ -72,6 +81,8 @@ pub(crate) struct RaftGroup {
     /// index that a leader sent after startup, or after the last disk stall.
     catch_up_index: AtomicU64,
     is_stopped: AtomicBool,
+    /// Whether the group has no majority without a node that is low on disk space.
+    needs_full_disk: AtomicBool,
     /// Whether the leader rejects commands that reference a blob. It does so while the group's
     /// voters are about to change.
     blobs_paused: RwLock<bool>,
@@ -119,6 +130,7 @@ impl RaftGroup {
             disk_stalled,
             catch_up_index: AtomicU64::new(NO_INDEX),
             is_stopped: AtomicBool::new(false),
+            needs_full_disk: AtomicBool::new(false),
             blobs_paused: RwLock::new(false),
         }))
     }
@@ -165,6 +177,31 @@ impl RaftGroup {
     /// commands are paused for a change of voters.
     pub(crate) fn blob_permit(&self) -> Option<RwLockReadGuard<'_, bool>> {
         Some(self.blobs_paused.read()).filter(|is_paused| !**is_paused)
+    }
+
+    /// Records whether the group has no majority without a node that is low on disk space.
+    pub(crate) fn set_needs_full_disk(&self, needs_full_disk: bool) {
+        self.needs_full_disk.store(needs_full_disk, Ordering::Relaxed);
+    }
+
+    /// Returns how many bytes of new data the next entry may carry. Returns 0 unless this node and
+    /// a majority of the voters have disk space.
+    pub(crate) fn max_new_data_bytes(&self) -> u64 {
+        match self.needs_full_disk.load(Ordering::Relaxed) {
+            true => 0,
+            false => self.state.disk_space().max_entry_bytes(),
+        }
+    }
+
+    /// Returns `None`, after a delay, if this follower has no disk space for more data.
+    async fn check_follower_space(&self, bytes: u64) -> Option<()> {
+        // The node needs the metadata to route requests.
+        let is_needed = self.id == METADATA_GROUP || self.needs_full_disk.load(Ordering::Relaxed);
+        if self.state.disk_space().can_follow(bytes, is_needed) {
+            return Some(());
+        }
+        tokio::time::sleep(NO_SPACE_DELAY).await;
+        None
     }
 
     /// Returns `true` if `stop` has been called.
@@ -333,6 +370,7 @@ impl RaftGroup {
         if self.disk_stalled.load(Ordering::SeqCst) {
             return Err(ProposeError::NotLeader { leader: None });
         }
+        self.state.disk_space().record_entries(data.len() as u64);
         match self.raft.client_write(EntryData(data)).await {
             Ok(response) => Ok(response.data),
             // Report `NotLeader`, which allows the caller to retry. A retry is safe because
@@ -353,7 +391,16 @@ impl RaftGroup {
             RpcKind::Append => {
                 let request: rpc::AppendRequest = rpc::decode(&body)?;
                 let committed = request.leader_commit.map_or(0, |log_id| log_id.index);
+                let has_entries = !request.entries.is_empty();
+                if has_entries {
+                    self.check_follower_space(body.len() as u64).await?;
+                    self.state.disk_space().record_entries(body.len() as u64);
+                }
                 let response = self.raft.append_entries(request).await.ok()?;
+                if has_entries && matches!(response, rpc::AppendResponse::Success) {
+                    // Free the space of a snapshot transfer that an earlier leader abandoned.
+                    *self.incoming_snapshot.lock() = None;
+                }
                 if !matches!(response, rpc::AppendResponse::HigherVote(_)) {
                     self.catch_up_index.fetch_min(committed, Ordering::Relaxed);
                 }
@@ -368,7 +415,7 @@ impl RaftGroup {
                 let response = self.raft.handle_transfer_leader(request).await.ok()?;
                 Some(rpc::encode(&response))
             }
-            RpcKind::SnapshotBegin => self.on_snapshot_begin(rpc::decode(&body)?),
+            RpcKind::SnapshotBegin => self.on_snapshot_begin(rpc::decode(&body)?).await,
             RpcKind::SnapshotChunk => self.on_snapshot_chunk(rpc::decode(&body)?).await,
             RpcKind::SnapshotEnd => self.on_snapshot_end(rpc::decode(&body)?).await,
         }
@@ -376,15 +423,23 @@ impl RaftGroup {
 
     /// Starts receiving a snapshot. If the same snapshot is already partly received, the transfer
     /// resumes after its last chunk.
-    fn on_snapshot_begin(&self, begin: SnapshotBegin) -> Option<Bytes> {
+    async fn on_snapshot_begin(&self, begin: SnapshotBegin) -> Option<Bytes> {
+        let growth = begin.bytes.saturating_sub(self.state.snapshot_bytes());
+        if begin.bytes > self.state.store().row_bytes() {
+            self.check_follower_space(growth).await?;
+        }
         let mut incoming = self.incoming_snapshot.lock();
         if incoming.as_ref().is_none_or(|current| current.applied != begin.applied) {
             *incoming = None;
+            // The file replaces the old snapshot. Its rows are then stored beside the old rows.
+            let bytes = begin.bytes.saturating_add(growth);
+            let space = self.state.disk_space().reserve(WriteKind::Maintenance, bytes)?;
             let receiver = self.snapshots.receive(self.id, begin.applied.clone(), begin.bytes);
             let receiver = receiver.inspect_err(|error| {
                 tracing::error!(group = self.id.0, %error, "failed to start receiving snapshot");
             });
-            *incoming = Some(IncomingSnapshot { applied: begin.applied, receiver: receiver.ok()? });
+            *incoming =
+                Some(IncomingSnapshot { applied: begin.applied, receiver: receiver.ok()?, space });
         }
         let offset = incoming.as_ref()?.receiver.offset();
         Some(rpc::encode(&SnapshotOffset(offset)))
@@ -417,6 +472,7 @@ impl RaftGroup {
         if incoming.applied != end.applied {
             return None;
         }
+        let _space = incoming.space;
         let guard = self.state.write_lock().await?;
         let info = spawn_blocking(move || incoming.receiver.finish()).await.inspect_err(|error| {
             tracing::warn!(group = self.id.0, %error, "failed to verify or store received snapshot");

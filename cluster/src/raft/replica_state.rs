@@ -6,7 +6,7 @@ use std::{
     ops::Range,
     sync::{
         Arc, OnceLock, Weak,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -31,6 +31,7 @@ use super::{
     write_stall::WriteStall,
 };
 use crate::{
+    disk_space::{DiskSpace, ReplicaSize, Reservation, WriteKind},
     machine::{
         self, CommandBatch, Effect, ReleasedBlob, RemovalReason, ShardConfig, ShardStateMachine,
         UsageTotals,
@@ -98,6 +99,9 @@ pub(crate) struct ReplicaState {
     calendar: Mutex<Arc<machine::Calendar>>,
     integrity: ReplicaIntegrity,
     write_stall: Arc<WriteStall>,
+    space: Arc<DiskSpace>,
+    /// Whether the last attempt to write a snapshot failed for lack of space.
+    is_snapshot_postponed: AtomicBool,
     /// The size of this group's changes that no checkpoint has written to disk yet, as last
     /// reported to `write_stall`.
     unflushed_bytes: AtomicUsize,
@@ -141,6 +145,9 @@ const DIGEST_STAGGER_MS: u64 = 1100;
 /// Interval for polling until a running checkpoint ends or a received snapshot is installed. Both
 /// take tens of milliseconds.
 const SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum time that a snapshot waits for the disk space that other snapshots are using. Writing
+/// the snapshot of a shard of the maximum size takes about this long.
+const SNAPSHOT_SPACE_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn load_machine(
     kind: &GroupKind,
@@ -218,6 +225,8 @@ impl ReplicaState {
             calendar: Mutex::default(),
             integrity,
             write_stall,
+            space: Arc::default(),
+            is_snapshot_postponed: AtomicBool::new(false),
             unflushed_bytes: AtomicUsize::new(0),
             write_lock: tokio::sync::Mutex::new(true),
             blob_lock: RwLock::new(true),
@@ -231,6 +240,34 @@ impl ReplicaState {
         this.publish(&this.inner.lock());
         this.record_digest(this.store.durable_digest());
         Ok(this)
+    }
+
+    /// Makes the replica reserve space for its checkpoints and snapshots in `space`.
+    pub(crate) fn with_disk_space(mut self, space: &Arc<DiskSpace>) -> Self {
+        self.space = Arc::clone(space);
+        self
+    }
+
+    /// Returns the accounts of the disk that stores this replica.
+    pub(crate) fn disk_space(&self) -> &Arc<DiskSpace> {
+        &self.space
+    }
+
+    /// Returns the sizes of the replica's data.
+    pub(crate) fn size(&self) -> ReplicaSize {
+        let pending = self.log.bytes_after(self.applied().index()) + self.unflushed_bytes() as u64;
+        ReplicaSize { rows: self.store.row_bytes(), pending, snapshot: self.snapshot_bytes() }
+    }
+
+    /// Returns `true` if a snapshot was postponed for lack of space, and would fit now.
+    pub(crate) fn should_retry_snapshot(&self) -> bool {
+        self.is_snapshot_postponed.load(Ordering::Relaxed)
+            && self.space.fits(WriteKind::Maintenance, self.next_snapshot_cost())
+    }
+
+    /// Returns the disk space for a new snapshot and for the checkpoint that precedes it.
+    pub(crate) fn next_snapshot_cost(&self) -> u64 {
+        self.store.row_bytes() + 2 * self.unflushed_bytes() as u64
     }
 
     /// Returns whether the replica's log, checkpoint and snapshot were consistent when the replica
@@ -658,6 +695,9 @@ impl ReplicaState {
         if guard.is_none() {
             return Ok(());
         }
+        // A checkpoint that does not fit can wait, because its changes are also in the log.
+        let bytes = self.unflushed_bytes() as u64;
+        let Some(_space) = self.space.reserve(WriteKind::Maintenance, bytes) else { return Ok(()) };
         let Some(frozen) = self.freeze()? else { return Ok(()) };
         drop(signal);
         // Flush the log first. Otherwise a power failure could leave a checkpoint that is ahead of
@@ -670,7 +710,8 @@ impl ReplicaState {
         committed.map(|checkpoint| self.record_digest(checkpoint))
     }
 
-    /// Writes a snapshot of the current state.
+    /// Writes a snapshot of the current state. Fails with [`io::ErrorKind::StorageFull`] if the
+    /// snapshot does not fit, and leaves the replica usable in that case.
     pub(crate) async fn write_snapshot(&self) -> Result<(SnapshotMeta, SnapshotInfo), io::Error> {
         self.write_snapshot_with(|_| std::future::ready(())).await
     }
@@ -691,6 +732,7 @@ impl ReplicaState {
             if self.has_uninstalled_snapshot()? {
                 return Ok(None);
             }
+            self.check_checkpoint_space()?;
             if let Some(frozen) = self.freeze().map_err(io::Error::other)? {
                 return self.write_frozen(frozen).await.map(Some);
             }
@@ -709,6 +751,7 @@ impl ReplicaState {
     ) -> Result<(SnapshotMeta, SnapshotInfo), io::Error> {
         let (_guard, frozen) = loop {
             let guard = self.write_lock().await.ok_or_else(retired_error)?;
+            self.check_checkpoint_space()?;
             // If a newer snapshot from the leader is stored but not installed yet, wait for its
             // installation. Overwriting that snapshot would lose entries, because the log is purged
             // up to it before it is installed.
@@ -731,10 +774,46 @@ impl ReplicaState {
     ) -> Result<(SnapshotMeta, SnapshotInfo), io::Error> {
         self.log.flush().await.map_err(io::Error::other)?;
         let (store, snapshots) = (self.store.clone(), Arc::clone(&self.snapshots));
-        let result = spawn_blocking(move || snapshots.write(&store, frozen)).await;
+        let reservation = self.reserve_snapshot_space().await;
+        self.is_snapshot_postponed.store(false, Ordering::Relaxed);
+        let result = spawn_blocking(move || match reservation {
+            Some(_space) => snapshots.write(&store, frozen).map(Some),
+            // Captured changes must be committed, or no later checkpoint could start.
+            None => store.commit(frozen).map(|()| None),
+        })
+        .await;
         self.update_write_stall(&self.inner.lock());
-        let info = result.map_err(io::Error::other)?;
+        let info = match result {
+            Ok(Some(info)) => info,
+            Err(error) if !error.is_out_of_space() => return Err(io::Error::other(error)),
+            Ok(None) | Err(_) => return Err(self.postpone_snapshot()),
+        };
         Ok((AppliedState::decode(&info.applied)?.snapshot_meta(), info))
+    }
+
+    /// Fails if not even the checkpoint that precedes a snapshot fits.
+    fn check_checkpoint_space(&self) -> Result<(), io::Error> {
+        let fits = self.space.fits(WriteKind::Maintenance, self.unflushed_bytes() as u64);
+        if fits { Ok(()) } else { Err(self.postpone_snapshot()) }
+    }
+
+    /// Reserves the space for a snapshot. A full disk has room for only one snapshot at a time, so
+    /// this waits for the snapshots of other groups.
+    async fn reserve_snapshot_space(&self) -> Option<Reservation> {
+        let (bytes, started) = (self.next_snapshot_cost(), tokio::time::Instant::now());
+        while !self.space.fits(WriteKind::Maintenance, bytes)
+            && self.space.may_fit_soon(bytes)
+            && started.elapsed() < SNAPSHOT_SPACE_TIMEOUT
+        {
+            tokio::time::sleep(SNAPSHOT_POLL_INTERVAL).await;
+        }
+        self.space.reserve(WriteKind::Maintenance, bytes)
+    }
+
+    fn postpone_snapshot(&self) -> io::Error {
+        self.is_snapshot_postponed.store(true, Ordering::Relaxed);
+        self.space.record_refusal();
+        io::Error::new(io::ErrorKind::StorageFull, "the disk has no space for a snapshot")
     }
 
     /// Replaces the applied state with a received snapshot.

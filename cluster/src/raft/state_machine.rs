@@ -2,6 +2,7 @@
 
 use std::{io, sync::Arc};
 
+use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use heliograph_storage::SnapshotInfo;
 use heliograph_tasks::Supervisor;
@@ -11,6 +12,7 @@ use openraft::{
 };
 
 use super::{
+    applied::AppliedState,
     replica_state::{Proposer, ReplicaState},
     types::{CommittedLeaderId, LogId, SnapshotMeta, StoredMembership, TypeConfig},
 };
@@ -77,7 +79,16 @@ impl RaftSnapshotBuilder<TypeConfig> for GroupStateMachine {
     type SnapshotData = SnapshotInfo;
 
     async fn build_snapshot(&mut self) -> Result<GroupSnapshot, io::Error> {
-        let (meta, snapshot) = self.0.write_snapshot().await?;
+        let (meta, snapshot) = match self.0.write_snapshot().await {
+            // openraft stops after any error, but ignores a snapshot that covers no entries. The
+            // checkpointer triggers the snapshot again when it fits.
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                let group = self.0.store().group();
+                let empty = SnapshotInfo { group, id: 0, applied: Bytes::new(), bytes: 0 };
+                (AppliedState::default().snapshot_meta(), empty)
+            }
+            result => result?,
+        };
         Ok(Snapshot { meta, snapshot })
     }
 }

@@ -275,21 +275,32 @@ impl ShardState {
     }
 
     /// Takes the commands for the next Raft entry from the queue. A command whose deadline has
-    /// passed is rejected instead.
+    /// passed, or that does not fit on the disks, is rejected instead.
     fn take_batch(&mut self) -> (Vec<Command>, Vec<Responder>) {
         let now = Instant::now();
         let mut commands = Vec::with_capacity(self.queue.len().min(MAX_ENTRY_COMMANDS));
         let mut responders = Vec::with_capacity(commands.capacity());
-        let mut bytes = 0;
+        let (mut bytes, mut new_bytes, max_new_bytes) = (0, 0, self.group.max_new_data_bytes());
         while let Some(pending) = self.queue.front() {
-            bytes += estimated_bytes(&pending.command);
-            let is_full = commands.len() == MAX_ENTRY_COMMANDS || bytes > MAX_ENTRY_BYTES;
+            let (size, adds_data) =
+                (estimated_bytes(&pending.command), pending.command.adds_data());
+            // On a full disk, reject only commands that add data. Other commands may free space.
+            let lacks_space = adds_data && max_new_bytes == 0;
+            if lacks_space {
+                self.group.state.disk_space().record_refusal();
+            } else {
+                bytes += size;
+                new_bytes += if adds_data { size as u64 } else { 0 };
+            }
+            let is_full = commands.len() == MAX_ENTRY_COMMANDS
+                || bytes > MAX_ENTRY_BYTES
+                || new_bytes > max_new_bytes;
             if is_full && !commands.is_empty() {
                 break;
             }
             let Some(pending) = self.queue.pop_front() else { break };
             self.urgent -= usize::from(pending.is_urgent());
-            if pending.deadline <= now {
+            if lacks_space || pending.deadline <= now {
                 pending.reject(ProposeError::Overloaded);
                 continue;
             }
@@ -417,13 +428,8 @@ impl ShardBackend for RaftShard {
         if self.health.disk.is_stalled() {
             return Box::pin(std::future::ready(Err(ProposeError::NotLeader { leader: None })));
         }
-        // On low disk space, reject only commands that add data. Other commands may free space.
-        let adds_data = match &command {
-            Command::Enqueue(_) | Command::EnqueueUnregistered(_) | Command::Register(_) => true,
-            Command::Entities(command) => command.adds_data(),
-            _ => false,
-        };
-        if adds_data && self.health.disk.is_low_on_space() {
+        // Reject new data before it takes a place in the queue from commands that free space.
+        if command.adds_data() && self.health.disk.is_low_on_space() {
             return Box::pin(std::future::ready(Err(ProposeError::Overloaded)));
         }
         let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {

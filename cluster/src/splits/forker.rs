@@ -28,6 +28,7 @@ use tokio::{sync::OwnedMutexGuard, time::sleep};
 
 use super::wire::{self, ForkProgress, ProgressRequest};
 use crate::{
+    disk_space::WriteKind,
     health::NodeHealth,
     machine::{
         Split,
@@ -56,6 +57,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 const MAX_MEMTABLE_BYTES: usize = 8 * 1024 * 1024;
 /// Number of blob rows whose files are linked at a time. Each page costs one directory sync.
 const BLOB_PAGE_SIZE: usize = 1024;
+/// A fork stores the parent's rows twice: in its snapshot and in the state store.
+const FORK_COPIES: u64 = 2;
 
 /// Opens the applied state of a shard replica without starting Raft.
 pub(crate) trait StateOpener: Send + Sync + 'static {
@@ -216,6 +219,12 @@ impl Forker {
                 return Ok(false);
             }
             None => {
+                // A split can wait, so it may use only space that clients could use too.
+                let bytes = FORK_COPIES * parent.next_snapshot_cost();
+                let _space = parent
+                    .disk_space()
+                    .reserve(WriteKind::Bulk, bytes)
+                    .ok_or_else(no_space_error)?;
                 let Some(mut fork) = self.copy(parent, split.child).await? else {
                     return Ok(false);
                 };
@@ -276,10 +285,34 @@ impl Forker {
         let log = GroupLog::new(Arc::clone(&self.replicas.stores.log), group, incarnation);
         log.purge_up_to(&position).await.map_err(io::Error::other)?;
         let snapshots = Arc::clone(&self.replicas.stores.snapshots);
-        spawn_blocking(move || snapshots.copy(&snapshot, group)).await.map_err(io::Error::other)?;
+        spawn_blocking(move || snapshots.copy(&snapshot, group)).await.map_err(|error| {
+            if error.is_out_of_space() { no_space_error() } else { io::Error::other(error) }
+        })?;
         let state = self.opener.open_shard(child, incarnation).await?;
         let (parent, link_from) = (Arc::downgrade(parent), blob_id(0, 0));
         Ok(Some(Fork { parent, state, linked: BTreeSet::new(), link_from }))
+    }
+
+    /// Copies the parent for a split that can no longer be canceled. On a full disk, this replica
+    /// of the parent waits for space, and the rest of the node keeps running.
+    async fn copy_when_it_fits(
+        &self,
+        parent: &Arc<ReplicaState>,
+        child: ShardId,
+    ) -> Result<Option<Fork>, io::Error> {
+        while !parent.has_uninstalled_snapshot()? {
+            // Delete the data of an earlier attempt, whose space this attempt may need.
+            self.replicas.drop_group(group_of(child)).await.map_err(io::Error::other)?;
+            let bytes = FORK_COPIES * parent.next_snapshot_cost();
+            if let Some(_space) = parent.disk_space().reserve(WriteKind::Maintenance, bytes) {
+                match self.copy(parent, child).await {
+                    Err(error) if error.kind() == io::ErrorKind::StorageFull => {}
+                    result => return result,
+                }
+            }
+            sleep(RETRY_DELAY).await;
+        }
+        Ok(None)
     }
 
     /// Links the files of the blobs that the fork references into the fork's group.
@@ -321,7 +354,7 @@ impl Forker {
         }
         let unprepared = async {
             match self.is_still_needed(split.child).await {
-                true => self.copy(parent, split.child).await,
+                true => self.copy_when_it_fits(parent, split.child).await,
                 false => Ok(None),
             }
         };
@@ -395,4 +428,8 @@ impl Fork {
         }
         Ok(())
     }
+}
+
+fn no_space_error() -> io::Error {
+    io::Error::new(io::ErrorKind::StorageFull, "the disk has no space for a copy of the shard")
 }

@@ -5,9 +5,10 @@ use std::{
     time::Duration,
 };
 
+use heliograph_cluster::CheckpointConfig;
 use heliograph_cluster_api::{
     QuotaCheck, RelayError,
-    admin::{DiskUsage, Host},
+    admin::{AdminCommand, AlarmKind, DiskUsage, Host},
     entities::{EntityId, EntityKind, Transaction, TxnError},
     model::{DeviceId, Priority},
 };
@@ -51,7 +52,7 @@ impl FakeDiskSpace {
     /// Sets the free disk space so low that the node still accepts small messages, but rejects
     /// files and large messages.
     fn set_low(&self) {
-        self.free_bytes.store(2 * Self::MIN_FREE_BYTES, Ordering::Relaxed);
+        self.free_bytes.store(Self::MIN_FREE_BYTES / 4 * 5, Ordering::Relaxed);
     }
 
     fn reset(&self) {
@@ -75,6 +76,75 @@ impl Host for FakeDiskSpace {
 fn terms(cluster: &Cluster) -> Vec<u64> {
     let shards = (0..NODES).flat_map(|index| cluster.node(index).shards().all());
     shards.map(|shard| shard.leadership().borrow().term).collect()
+}
+
+fn has_alarm(cluster: &Cluster, node: usize) -> bool {
+    cluster.node(node).alarms().is_active(AlarmKind::DiskSpace)
+}
+
+#[test]
+fn sim_leader_with_space_rejects_messages_if_majority_is_full() {
+    simulate(55, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let bob = Device::register(&cluster, 0, "bob").await;
+        cluster.disk_space[1..].iter().for_each(|space| space.set_full());
+        tokio::time::sleep(REBALANCE_WAIT).await;
+        assert_eq!(cluster.wait_for_leader(&bob.id).await, 0);
+        assert_eq!(bob.send(&cluster, 0, &bob, "m").await, Err(RelayError::Overloaded));
+    });
+}
+
+#[test]
+fn sim_snapshot_that_does_not_fit_is_postponed() {
+    simulate(56, |seed| async move {
+        let checkpoint = CheckpointConfig { snapshot_log_bytes: 1, ..CheckpointConfig::default() };
+        let cluster = Cluster::start_with(seed, checkpoint, &Default::default()).await;
+        let bob = Device::register(&cluster, 0, "bob").await;
+        let names: Vec<_> = (0..20).map(|number| number.to_string()).collect();
+        let names: Vec<_> = names.iter().map(String::as_str).collect();
+        for name in &names {
+            let mut message = bob.message(&bob, name, Priority::Normal);
+            message.content = vec![7; 50_000].into();
+            cluster.relay(0).send(message, deadline()).await.unwrap();
+        }
+        tokio::time::sleep(2 * REBALANCE_WAIT).await;
+        for space in &cluster.disk_space {
+            space.free_bytes.store(100_000, Ordering::Relaxed);
+        }
+        tokio::time::sleep(REBALANCE_WAIT).await;
+
+        // The deletions make a snapshot due, but the remaining messages do not fit a second time.
+        let log_start = || cluster.log_range(0, &bob.id).0;
+        let before = log_start();
+        bob.acknowledge(&cluster, 0, &names[..10]).await;
+        tokio::time::sleep(REBALANCE_WAIT).await;
+        assert_eq!(log_start(), before);
+        assert_eq!(ids(&bob.receive(&cluster, 0, Duration::ZERO).await), names[10..]);
+
+        cluster.disk_space.iter().for_each(|space| space.reset());
+        eventually("the log is purged", REBALANCE_WAIT, async || log_start() > before).await;
+    });
+}
+
+#[test]
+fn sim_split_waits_for_space() {
+    simulate(57, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let shards = cluster.topology().shard_count();
+        cluster.disk_space[1].set_low();
+        tokio::time::sleep(REBALANCE_WAIT).await;
+        cluster
+            .node(0)
+            .admin()
+            .execute(AdminCommand::Split { shard: 0 }, deadline())
+            .await
+            .unwrap();
+        tokio::time::sleep(REBALANCE_WAIT).await;
+        assert_eq!(cluster.topology().shard_count(), shards);
+        cluster.disk_space[1].reset();
+        cluster.wait_for_splits().await;
+        assert_eq!(cluster.topology().shard_count(), shards + 1);
+    });
 }
 
 #[test]
@@ -159,6 +229,7 @@ fn sim_low_disk_space_rejects_large_messages_first() {
         cluster.disk_space[2].set_low();
         tokio::time::sleep(REBALANCE_WAIT).await;
         assert_eq!(send("2").await, Err(RelayError::NoSpace));
+        assert!(has_alarm(&cluster, 2) && !has_alarm(&cluster, 0));
         assert_eq!(alice.send(&cluster, 0, &bob, "small").await, Ok(2));
         assert_eq!(bob.receive(&cluster, 1, Duration::ZERO).await.len(), 2);
         cluster.disk_space[2].reset();

@@ -24,21 +24,20 @@ groups:
       # All nodes store about the same amount. If one is low on space, the others soon will be, and
       # the cluster then rejects all messages.
       - alert: HeliographDiskSpaceLow
-        expr: heliograph_cluster_pending_issues{reason="disk-space"} > 0
+        expr: max_over_time(heliograph_cluster_alarms{kind="disk-space"}[3m]) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: A node is low on disk space, so it rejects new messages and leads no shards
+          summary: A node rejects files or messages, because it is low on disk space or inodes
           runbook: docs/runbooks/HeliographDiskSpaceLow.md
           action: Enlarge the volume or free some space. The node recovers automatically.
-      # Below 1.5 GiB (3 times `storage.min-free-disk`), a node rejects large messages. The 1-day
-      # window averages out the daily cycle, and the 1-hour window detects a disk that is filling
-      # quickly.
+      # The 1-day window averages out the daily cycle, and the 1-hour window detects a disk that is
+      # filling quickly.
       - alert: HeliographDiskFillingUp
         expr: >-
-          (predict_linear(heliograph_cluster_disk_free_bytes[1d], 3 * 86400) < 1.5 * 2^30
-          and heliograph_cluster_disk_free_bytes offset 1d)
-          or predict_linear(heliograph_cluster_disk_free_bytes[1h], 4 * 3600) < 1.5 * 2^30
+          (predict_linear(heliograph_cluster_disk_available_bytes[1d], 3 * 86400) < 0
+          and heliograph_cluster_disk_available_bytes offset 1d)
+          or predict_linear(heliograph_cluster_disk_available_bytes[1h], 4 * 3600) < 0
         for: 30m
         labels: {severity: warning}
         annotations:

@@ -14,7 +14,8 @@ use super::DurationText;
 #[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct StorageSection {
-    /// The size of each of the files (segments) into which the Raft log is split.
+    /// The size of each of the files (segments) into which the Raft log is split. The node uses at
+    /// most 1/128 of the disk for a segment.
     // Smaller segments would start new files too often, and larger ones would free space too late.
     #[default(Size::mib(64))]
     #[schemars(extend("x-minimum" = "1MiB", "x-maximum" = "1GiB"))]
@@ -40,17 +41,17 @@ pub(crate) struct StorageSection {
     /// Amount by which the node's Raft log may grow before the node takes new snapshots. If twice
     /// the total size of the snapshots is larger, the node uses that amount instead. The node also
     /// keeps older entries for slow followers, so the log needs about twice this size on disk.
-    /// Regardless of size, each shard takes a snapshot after 200,000 entries.
+    /// Regardless of size, each shard takes a snapshot after 200,000 entries. The node uses at most
+    /// 1/32 of the disk as this value, and takes snapshots earlier as the disk fills.
     #[default(Size(CheckpointConfig::default().snapshot_log_bytes))]
     #[schemars(extend("x-minimum" = "1MiB", "x-maximum" = "1024GiB"))]
     pub(crate) snapshot_log_size: Size,
-    /// Minimum free disk space. With less free space, the node rejects new messages and transfers
-    /// its Raft leaderships to other nodes.
-    // Writes in progress must be able to finish. The default is enough for several log segments,
-    // one or two snapshots and one checkpoint.
-    #[default(Size::mib(512))]
+    /// Minimum free disk space, in addition to the space that the node reserves for snapshots and
+    /// compaction. With less free space, the node rejects new messages and transfers its Raft
+    /// leaderships to other nodes. Defaults to 1/8 of the disk, but at most 512 MiB. The node always
+    /// keeps room for four log segments.
     #[schemars(extend("x-minimum" = "0B", "x-maximum" = "1024GiB"))]
-    pub(crate) min_free_disk: Size,
+    pub(crate) min_free_disk: Option<Size>,
     /// Interval between background scans (scrubs) that read all stored data to detect corruption.
     // With more than the maximum, a second replica could become corrupt before the first is
     // repaired.

@@ -26,7 +26,7 @@ use heliograph_transport::{
     quic::{BindError, QuicConfig, QuicLimits, QuicNetwork},
 };
 
-use super::{certificate_renewal, self_issued};
+use super::{certificate_renewal, disk_limits::DiskLimits, self_issued};
 use crate::{
     config::{ClientTls, Config, StorageSection},
     data_dir::{DataDir, DataDirOwner},
@@ -95,7 +95,7 @@ pub(crate) fn open_stores(config: &StorageSection, dir: &DataDir) -> Result<Stor
     getrandom::fill(&mut salt).context("cannot get random bytes from the operating system")?;
     let mut log = SegmentLogConfig::new(dir.log_dir(), u64::from_le_bytes(salt));
     log.keys = keys.clone();
-    log.segment_bytes = config.log_segment_size.bytes();
+    log.segment_bytes = DiskLimits::new(config, &dir.log_dir()).segment_bytes;
     let (state, log, report) = open_state_and_log(config, dir, log, &keys)?;
     tracing::info!(
         segments = report.segments,
@@ -162,7 +162,8 @@ fn open_state(
     keys: &Keyring,
 ) -> Result<Arc<SledStore>, ExitError> {
     let cache_bytes = config.state_cache_size.bytes();
-    let sled = SledConfig { cache_bytes, ..SledConfig::default() };
+    let value_file_bytes = DiskLimits::new(config, &dir.state_dir()).value_file_bytes;
+    let sled = SledConfig { cache_bytes, value_file_bytes, ..SledConfig::default() };
     let (state, outcome) = SledStore::open_encrypted(&dir.state_dir(), sled, keys)
         .context("cannot open the state store")
         .or_exit(ExitReason::DataDirectory)?;
@@ -296,13 +297,17 @@ pub(crate) fn cluster_config(config: &Config) -> Result<cluster::Config, ExitErr
     cluster.replace_after = config.cluster.replace_after;
     cluster.client_url.clone_from(&config.client.websocket_url);
     cluster.key_rotation_interval = config.storage.key_rotation_interval;
-    cluster.min_free_disk_bytes = config.storage.min_free_disk.bytes();
+    let disk = DiskLimits::new(&config.storage, &config.node.data_dir);
+    cluster.min_free_disk_bytes = disk.min_free_bytes;
+    cluster.log_segment_bytes = disk.segment_bytes;
     cluster.scrub.interval = config.storage.scrub_interval;
     cluster.scrub.bytes_per_second = config.storage.scrub_rate.bytes();
     super::resource_limits::fit_checkpoints(&mut cluster.checkpoint);
     cluster.checkpoint.max_age = config.storage.checkpoint_age;
     cluster.checkpoint.max_snapshot_age = config.storage.snapshot_age;
-    cluster.checkpoint.snapshot_log_bytes = config.storage.snapshot_log_size.bytes();
+    cluster.checkpoint.snapshot_log_bytes = disk.snapshot_log_bytes;
+    cluster.checkpoint.max_unflushed_bytes =
+        cluster.checkpoint.max_unflushed_bytes.min(disk.max_unflushed_bytes);
     Ok(cluster)
 }
 

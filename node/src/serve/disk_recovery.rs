@@ -18,7 +18,11 @@ use std::{
 use anyhow::Context as _;
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 
-use super::systemd;
+use super::{
+    ballast::Ballast,
+    disk_limits::{DiskLimits, has_room, measure_disk},
+    systemd,
+};
 use crate::{
     config::Config,
     exit::{ExitError, ExitReason},
@@ -48,6 +52,8 @@ const RESTART_COUNT_ENV: &str = "HELIOGRAPH_DISK_RESTART_COUNT";
 /// The free disk space required before a failed disk counts as healthy, as a number of Raft log
 /// segment files. There must be room for one full segment and the next one.
 const MIN_FREE_SEGMENTS: u64 = 2;
+/// The free inodes required before a failed disk counts as healthy. Startup creates about 10 files.
+const MIN_FREE_INODES: u64 = 16;
 
 /// Returns how many times in a row the node has restarted after a disk failure. Returns 0 if
 /// `uptime` has reached `RESTART_COUNT_RESET_AFTER`.
@@ -67,8 +73,12 @@ pub(super) async fn open_when_healthy<T: Send + 'static>(
 ) -> Result<T, ExitError> {
     let open = Arc::new(open);
     for attempts in 0.. {
-        let open_fn = Arc::clone(&open);
-        let result = tokio::task::spawn_blocking(move || open_fn()).await;
+        let (open_fn, ballast) = (Arc::clone(&open), Ballast::new(config));
+        let result = tokio::task::spawn_blocking(move || {
+            ballast.release_if_full();
+            open_fn()
+        })
+        .await;
         match result.context("opening the stores panicked")? {
             Err(failure) if failure.is_disk_failure() => {
                 tracing::error!(%failure, "disk is unhealthy, delaying startup until it recovers");
@@ -96,11 +106,10 @@ impl DiskProbe {
     /// Creates a health check for the disk that holds the data directory. `attempts` is the number
     /// of earlier failed recoveries. Each of them doubles the delay before the first check.
     pub(super) fn new(config: &Config, attempts: u32) -> Self {
-        let storage = &config.storage;
-        let segments = MIN_FREE_SEGMENTS * storage.log_segment_size.bytes();
+        let limits = DiskLimits::new(&config.storage, &config.node.data_dir);
         Self {
             dir: config.node.data_dir.clone(),
-            min_free_bytes: storage.min_free_disk.bytes().max(segments),
+            min_free_bytes: MIN_FREE_SEGMENTS * limits.segment_bytes,
             attempts,
         }
     }
@@ -126,11 +135,13 @@ impl DiskProbe {
     }
 
     fn check(&self) -> io::Result<()> {
-        let stats = rustix::fs::statvfs(&self.dir)?;
-        let free = stats.f_bavail * stats.f_frsize;
-        if free < self.min_free_bytes {
-            let text =
-                format!("only {free} bytes are free, but {} are required", self.min_free_bytes);
+        let disk = measure_disk(&self.dir)?;
+        if !has_room(disk, self.min_free_bytes, MIN_FREE_INODES) {
+            let text = format!(
+                "{} bytes and {} inodes are free, but {} bytes and {MIN_FREE_INODES} inodes are \
+                 required",
+                disk.free_bytes, disk.free_inodes, self.min_free_bytes
+            );
             return Err(io::Error::new(io::ErrorKind::StorageFull, text));
         }
         let path = self.dir.join(PROBE_FILE);

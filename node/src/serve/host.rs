@@ -8,7 +8,7 @@ use std::{
 
 use heliograph_cluster_api::admin::{CertificateExpiry, DiskUsage, Host};
 
-use super::certificate_reload::CertificateMonitor;
+use super::{certificate_reload::CertificateMonitor, disk_limits::measure_disk};
 
 /// Provides this node's software version, disk usage and certificate expiry for the cluster status.
 #[derive(Debug)]
@@ -29,14 +29,8 @@ impl Host for LocalHost {
     }
 
     fn disk_usage(&self) -> Option<DiskUsage> {
-        let stats = rustix::fs::statvfs(&self.data_dir).ok()?;
         let log_bytes = dir_size(&self.data_dir.join("log")).unwrap_or(0);
-        let bytes = |blocks: u64| blocks * stats.f_frsize;
-        // Exclude the blocks that the file system reserves for root from both the free size and the
-        // total size, as the `df` command does.
-        let used = stats.f_blocks.saturating_sub(stats.f_bfree);
-        let (free_bytes, total_bytes) = (bytes(stats.f_bavail), bytes(used + stats.f_bavail));
-        Some(DiskUsage { free_bytes, log_bytes, total_bytes })
+        Some(DiskUsage { log_bytes, ..measure_disk(&self.data_dir).ok()? })
     }
 
     fn certificates(&self) -> Vec<CertificateExpiry> {

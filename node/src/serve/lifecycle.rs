@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    ballast::Ballast,
     certificate_reload::CertificateMonitor,
     certificate_renewal, components,
     disk_recovery::{self, DiskProbe},
@@ -212,6 +213,7 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
     let tasks = Supervisor::new(shutdown.clone());
     let state = (Arc::clone(&certificates), node.alarms());
     tasks.spawn_restarting("certificate-monitor", state, |(monitor, alarms)| monitor.run(alarms));
+    tasks.spawn_restarting("ballast", Ballast::new(config), Ballast::maintain);
     tasks.spawn_restarting("metrics-upkeep", recorder, telemetry::run_metrics_upkeep);
     let cluster = Cluster {
         alarms: node.alarms(),

@@ -5,6 +5,8 @@
 //! - [`components`]: opens the stores and the network, and builds their configurations.
 //! - [`certificate_reload`]: certificate reloading and expiry monitoring.
 //! - [`certificate_renewal`]: automatic renewal of the node certificate.
+//! - [`ballast`]: keeps spare bytes and inodes for a full disk.
+//! - [`disk_limits`]: fits file sizes and reserves to the size of the disk.
 //! - [`disk_recovery`]: waits for a failed disk to recover, then restarts the process.
 //! - [`domain`]: the value of `--domain`.
 //! - [`drift`]: reports configured values that the cluster does not use.
@@ -17,9 +19,11 @@
 //! - [`systemd`]: status notifications for systemd.
 
 mod args;
+mod ballast;
 mod certificate_reload;
 mod certificate_renewal;
 mod components;
+mod disk_limits;
 mod disk_recovery;
 mod domain;
 mod drift;
@@ -40,6 +44,7 @@ pub(crate) use components::{
     cluster_config, load_identity, open_data_dir, open_keyring, open_keyring_read_only,
     open_stores, validate_files,
 };
+pub(crate) use disk_limits::{DiskLimits, MIN_DISK_BYTES, has_room, measure_disk};
 pub(crate) use domain::Domain;
 pub(crate) use join_status::join_blocked_reason;
 pub(crate) use resource_limits::max_client_connections;

@@ -29,7 +29,7 @@ tests:
       - {series: 'heliograph_cluster_scrub_corruptions_total{job="heliograph",instance="1"}', values: '0x1500'}
       - {series: 'heliograph_storage_state_corruptions_total{job="heliograph",instance="1"}', values: '0x1500'}
       # 40 GiB free. Usage rises during the day and falls again at night.
-      - {series: 'heliograph_cluster_disk_free_bytes{job="heliograph",instance="1"}', values: '4e10-1e7x700 3.3e10+1e7x700'}
+      - {series: 'heliograph_cluster_disk_available_bytes{job="heliograph",instance="1"}', values: '4e10-1e7x700 3.3e10+1e7x700'}
       - {series: 'heliograph_storage_oldest_key_age_seconds{job="heliograph",instance="1"}', values: '0+60x1445 300+60x50'}
       - {series: 'heliograph_storage_log_sync_seconds_bucket{job="heliograph",instance="1",le="0.1"}', values: '0+99x1500'}
       - {series: 'heliograph_storage_log_sync_seconds_bucket{job="heliograph",instance="1",le="0.5"}', values: '0+100x1500'}
@@ -134,15 +134,15 @@ tests:
   # 30 GB free. The first node uses 8 GB per day. The second uses 3 GB in one hour and then no more.
   - interval: 5m
     input_series:
-      - {series: 'heliograph_cluster_disk_free_bytes{instance="1"}', values: '3e10-2.8e7x320'}
-      - {series: 'heliograph_cluster_disk_free_bytes{instance="2"}', values: '3e10x240 3e10-2.5e8x12 2.7e10x70'}
+      - {series: 'heliograph_cluster_disk_available_bytes{instance="1"}', values: '3e10-2.8e7x320'}
+      - {series: 'heliograph_cluster_disk_available_bytes{instance="2"}', values: '3e10x240 3e10-2.5e8x12 2.7e10x70'}
     promql_expr_test:
       - {expr: *firing, eval_time: 24h, exp_samples: []}
       - {expr: *firing, eval_time: 25h, exp_samples: [{labels: '{alertname="HeliographDiskFillingUp"}', value: 1}]}
   # Usage grows by 12 GB per hour.
   - interval: 1m
     input_series:
-      - {series: 'heliograph_cluster_disk_free_bytes', values: '3e10x60 3e10-2e8x100'}
+      - {series: 'heliograph_cluster_disk_available_bytes', values: '3e10x60 3e10-2e8x100'}
     promql_expr_test:
       - {expr: *firing, eval_time: 60m, exp_samples: []}
       - {expr: *firing, eval_time: 130m, exp_samples: [{labels: '{alertname="HeliographDiskFillingUp"}', value: 1}]}
@@ -237,7 +237,7 @@ tests:
     input_series:
       - {series: 'heliograph_cluster_pending_issues{instance="1",reason="message-refused"}', values: '0x10 2x30'}
       - {series: 'heliograph_cluster_pending_issues{instance="2",reason="message-refused"}', values: '0x10 1x30'}
-      - {series: 'heliograph_cluster_pending_issues{instance="1",reason="disk-space"}', values: '0x20 1x20'}
+      - {series: 'heliograph_cluster_alarms{instance="1",kind="disk-space"}', values: '0x20 1x20'}
     promql_expr_test:
       - {expr: *firing, eval_time: 10m, exp_samples: []}
       - {expr: *firing, eval_time: 20m, exp_samples: [{labels: '{alertname="HeliographDeadLetters"}', value: 1}]}

@@ -40,6 +40,8 @@ pub enum AlarmKind {
     MosaicStorageFull,
     /// A node cannot join the cluster until an operator acts, for example after it lost its disk.
     NodeBlocked,
+    /// The node rejects new data or postpones snapshots, because it lacks disk space or inodes.
+    DiskSpace,
     /// An alarm kind that was added in a newer release, so this release does not know it.
     #[serde(other)]
     Unknown,
@@ -59,6 +61,7 @@ impl AlarmKind {
         "config-drift",
         "mosaic-storage-full",
         "node-blocked",
+        "disk-space",
     ];
 
     /// Returns the name that status, logs and the metric's `kind` label use.

@@ -347,6 +347,10 @@ pub struct DiskUsage {
     /// Total size of the data directory's file system, in bytes. 0 if unknown.
     #[serde(default)]
     pub total_bytes: u64,
+    /// Number of files that can still be created on the file system.
+    pub free_inodes: u64,
+    /// Total number of inodes. 0 if the file system has no such limit.
+    pub total_inodes: u64,
 }
 
 /// The readiness message of a node that has no TLS certificate to present to clients yet. A node

@@ -56,10 +56,9 @@ fn check_disk(config: &Config) -> Finding {
     const CHECK: &str = "disk";
     let dir = &config.node.data_dir;
     let path = dir.display();
-    let measurement = rustix::fs::statvfs(dir)
-        .map_err(io::Error::from)
-        .and_then(|stats| Ok((stats.f_bavail * stats.f_frsize, measure_fsync_latency(dir)?)));
-    let (free, fsync_latency) = match measurement {
+    let measurement =
+        serve::measure_disk(dir).and_then(|disk| Ok((disk, measure_fsync_latency(dir)?)));
+    let (disk, fsync_latency) = match measurement {
         Ok(measurement) => measurement,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return Finding::ok(
@@ -73,7 +72,8 @@ fn check_disk(config: &Config) -> Finding {
             return Finding::error(CHECK, format!("cannot write to {path}: {error}"), advice);
         }
     };
-    let min_free = config.storage.min_free_disk.bytes();
+    let min_free = serve::DiskLimits::new(&config.storage, dir).min_free_bytes;
+    let free = disk.free_bytes;
     let message = format!("{} free in {path}, fsync takes {fsync_latency:.1?}", HumanBytes(free));
     match () {
         () if free < min_free => Finding::error(
@@ -84,6 +84,16 @@ fn check_disk(config: &Config) -> Finding {
         () if free < FREE_SPACE_WARNING_FACTOR * min_free => {
             Finding::warning(CHECK, message, "free space is low: enlarge the disk soon")
         }
+        () if !serve::has_room(disk, 0, disk.total_inodes / 5) => Finding::warning(
+            CHECK,
+            message,
+            "over 80% of the inodes are in use: enlarge the disk soon",
+        ),
+        () if disk.total_bytes < serve::MIN_DISK_BYTES => Finding::warning(
+            CHECK,
+            message,
+            "the smallest supported disk has 256 MiB: enlarge the disk",
+        ),
         () if fsync_latency > MAX_FSYNC_LATENCY => {
             let advice =
                 "every message waits for an fsync on a majority of replicas: use a dedicated SSD";

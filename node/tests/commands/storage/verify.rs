@@ -16,11 +16,14 @@ fn verify(dir: &Path, args: &[&str]) -> Output {
     support::heliograph(&full_args)
 }
 
-/// Returns the path and content of every file under `dir`.
+/// Returns the path and content of every file under `dir`, except for the large ballast.
 fn read_all_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
+        if path.ends_with("ballast") {
+            continue;
+        }
         if path.is_dir() {
             found.extend(read_all_files(&path));
         } else {

@@ -204,12 +204,13 @@ impl EntityCommand {
         }
     }
 
-    /// Returns `true` if the command may add data to the shard.
+    /// Returns `true` if a node with a full disk must reject the command. Messages between entities
+    /// always pass, because they are already stored, and because deletions queue behind them.
     pub fn adds_data(&self) -> bool {
         match self {
-            Self::Change(change) => !matches!(change.cause, ChangeCause::Message(_)),
-            Self::Receive { .. } => true,
-            Self::TruncateOutbox { .. }
+            Self::Change(change) => change.adds_data(),
+            Self::Receive { .. }
+            | Self::TruncateOutbox { .. }
             | Self::DeadLetter { .. }
             | Self::StartEpoch
             | Self::ForkOutbox(_)
@@ -219,6 +220,18 @@ impl EntityCommand {
 }
 
 impl EntityChange {
+    fn adds_data(&self) -> bool {
+        /// A deletion may also write this much, such as a tombstone or the row of its parent.
+        const MAX_DELETION_BYTES: usize = 2048;
+        /// A ban writes only a marker of at most this size.
+        const MAX_MARKER_BYTES: usize = 8;
+        let written: usize = self.rows.iter().flat_map(|(_, value)| value).map(Bytes::len).sum();
+        let deletes = self.rows.iter().any(|(_, value)| value.is_none());
+        let max_bytes = if deletes { MAX_DELETION_BYTES } else { MAX_MARKER_BYTES };
+        !matches!(self.cause, ChangeCause::Message(_))
+            && (written > max_bytes || !self.blobs.is_empty())
+    }
+
     /// Returns the data that this change writes to the secondary index: first the index keys, then
     /// the payloads for the index's event log (feed).
     pub(crate) fn index_payloads(&self) -> impl Iterator<Item = &Bytes> {

@@ -181,6 +181,21 @@ pub enum Command {
 }
 
 impl Command {
+    /// Returns `true` if a node with a full disk must reject the command.
+    ///
+    /// The other commands free space, keep the shard running, or protect an existing device with
+    /// rows of a bounded size.
+    pub fn adds_data(&self) -> bool {
+        match self {
+            Self::Enqueue(_) | Self::EnqueueUnregistered(_) | Self::Register(_) => true,
+            Self::Entities(command) => command.adds_data(),
+            Self::UpdateContacts(update) => {
+                matches!(update.change, ContactsChange::Set(_, Some(_)))
+            }
+            _ => false,
+        }
+    }
+
     /// Returns the slot that a shard must own to apply the command, or `None` if the command
     /// concerns the whole shard.
     pub fn slot(&self) -> Option<Slot> {
