@@ -47,8 +47,8 @@
 //!
 //! let (relay, timeout) = (node.relay(), Duration::from_secs(5));
 //! let device = DeviceId::new("alice")?;
-//! let proof = RegistrationProof::Signature;
-//! let registration = Registration { device: device.clone(), public_key: [9; 32], proof };
+//! let (proof, network) = (RegistrationProof::Signature, Default::default());
+//! let registration = Registration { device: device.clone(), public_key: [9; 32], proof, network };
 //! let api_key = relay.register(registration, Instant::now() + timeout).await?;
 //! let principal = relay.authenticate(&api_key, Instant::now() + timeout).await?;
 //! assert_eq!(principal.device, device);
@@ -145,7 +145,7 @@ pub use metadata::{
 };
 pub use node::{Node, StartError};
 pub use process::{JoinRejection, NodeFailure};
-pub use raft::{Leadership, ProposeError, Role, ShardObserver, ShardUsage};
+pub use raft::{Leadership, ProposeError, Role, ShardObserver};
 pub use shard::{
     handle::{Fence, ShardBackend, ShardHandle, Urgency},
     local_shards::LocalShards,

@@ -80,6 +80,7 @@ pub(crate) const REJECTED_TOTAL: &str = "heliograph_cluster_messages_rejected_to
 pub(crate) const REJECTION_REASONS: &[&str] = &[
     "mailbox-full",
     "sender-quota",
+    "network-quota",
     "contacts",
     "unauthorized",
     "conflict",
@@ -210,8 +211,8 @@ pub const COUNTERS: &[(&str, &str)] = &[
     (
         REJECTED_TOTAL,
         "Valid messages from clients of this node that were not accepted, by reason: \
-         mailbox-full, sender-quota, contacts, unauthorized, conflict, too-large, disk-space, \
-         overloaded, unavailable",
+         mailbox-full, sender-quota, network-quota, contacts, unauthorized, conflict, too-large, \
+         disk-space, overloaded, unavailable",
     ),
     (PUSHED_TOTAL, "Messages pushed to client connections on this node"),
     (SUBSCRIPTIONS_TOTAL, "Mailbox subscription requests, including resubscriptions"),

@@ -198,6 +198,7 @@ fn rejection_reason(error: &RelayError) -> &'static str {
     match error {
         RelayError::MailboxFull => "mailbox-full",
         RelayError::SenderQuotaExceeded => "sender-quota",
+        RelayError::NetworkQuotaExceeded => "network-quota",
         RelayError::NotAccepted | RelayError::TooManyContacts => "contacts",
         RelayError::Unauthenticated | RelayError::Banned => "unauthorized",
         RelayError::MessageConflict => "conflict",
@@ -267,6 +268,7 @@ mod tests {
         let errors = [
             MailboxFull,
             SenderQuotaExceeded,
+            NetworkQuotaExceeded,
             NotAccepted,
             Unauthenticated,
             MessageConflict,

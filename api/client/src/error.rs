@@ -93,6 +93,7 @@ impl ApiError {
                 | "storage_failed"
                 | "connection_limit"
                 | "no_space"
+                | "network_quota_exceeded"
                 | "not_ready"
                 | "internal"
                 | "request_timeout"

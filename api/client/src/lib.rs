@@ -82,8 +82,8 @@ pub use websocket::{
 pub use heliograph_cluster_api::{AckItem, ApiKey, RecoveryCode, RevokeScope};
 pub use heliograph_mosa_wire::{
     admin::{
-        AdminDeviceInfo, BanOutcome, DeviceList, ImportOutcome, Invitation, RejectedImport,
-        TakeoverRequest,
+        AdminDeviceInfo, BanOutcome, DeviceList, ImportOutcome, Invitation, NetworkBanOutcome,
+        NetworkBanRequest, NetworkInfo, NetworkList, RejectedImport, TakeoverRequest,
     },
     auth::Delegation,
     files::UploadStatus,

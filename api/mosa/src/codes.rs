@@ -78,5 +78,5 @@ heliograph_server::codes! {
 
 heliograph_server::problems!(pub(crate) SendProblems:
     NOT_ACCEPTED, MESSAGE_CONFLICT, CONTACTS_FULL, CONTENT_TOO_LARGE, MAILBOX_FULL, SENDER_FULL,
-    NO_SPACE,
+    NO_SPACE, NETWORK_FULL,
 );

@@ -5,7 +5,7 @@ use std::{convert::Infallible, sync::Arc};
 
 use axum::extract::{FromRef, FromRequest, FromRequestParts, RawPathParams, Request};
 use bytes::Bytes;
-use heliograph_cluster_api::{Cluster, Env, Principal, Relay, model::DeviceId};
+use heliograph_cluster_api::{Cluster, Env, Principal, Relay, model::DeviceId, storage};
 use heliograph_server::{
     ClientContext, FieldError, Problem, RateLimitStatus, RateLimiter, RequestBody, bearer_token,
     check_content_length, cpu, has_body, problems,
@@ -117,6 +117,7 @@ impl Authorizer {
         let rate_limit = self.consume_rate_limit(&principal.device);
         rate_limit.write_headers(&mut client.response_headers());
         rate_limit.check()?;
+        storage::identify_client(principal.storage_owner());
         self.bandwidth.apply_throttle(client, &principal.device);
         Ok(principal)
     }

@@ -186,6 +186,8 @@ fn add_admin_routes(routes: &mut Routes<'_>, services: &Services) {
             routes!(admin::devices::get_device, admin::devices::delete_device),
         )
         .add("admin_ban", device_admin, routes!(admin::devices::ban_device))
+        .add("admin_networks", device_admin, routes!(admin::devices::list_networks))
+        .add("admin_ban_network", device_admin, routes!(admin::devices::ban_network))
         .add("admin_import", imports, routes!(admin::import::import_devices))
         .add("admin_waiting", takeovers, routes!(takeover_requests::routes::list_takeover_requests))
         .add("admin_release", takeovers, routes!(takeover_requests::routes::approve_takeover));

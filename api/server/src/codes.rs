@@ -88,10 +88,11 @@ crate::codes! {
     /// No quorum responded in time. The outcome of the request is unknown.
     UNAVAILABLE = 503 "unavailable", "The cluster did not reach a quorum in time", "The outcome of the request is unknown. Retry with the same message_id after the time \
          given in Retry-After.";
-    /// Storage is too full for large messages or new devices. The request had no effect.
-    NO_SPACE = 507 "no_space", "Not enough storage to accept large messages or to serve new devices", "The request had no effect. Retry later, or split the message into smaller ones. The \
-         relay still accepts small messages from devices that were registered at least a day \
-         ago.";
+    /// Storage is too full for large messages. The request had no effect.
+    NO_SPACE = 507 "no_space", "Not enough storage to accept large messages", "The request had no effect. Retry later, or split the message into smaller ones.";
+    /// The client's network has used its share of the disks. The request had no effect.
+    NETWORK_FULL = 507 "network_quota_exceeded", "The storage quota of your network is used up", "Clients with the same IP address share a storage quota. Retry after recipients have fetched \
+         your messages and files, or ask the operator to raise the setting network-disk-share.";
     /// A disk failed. The outcome of the request is unknown.
     STORAGE_FAILED = 503 "storage_failed", "A node's storage failed", "The outcome of the request is unknown. Retry with the same message_id, on another node \
          if possible.";

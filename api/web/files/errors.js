@@ -12,7 +12,7 @@ const MESSAGES_BY_CODE = [
   ],
   [translate("error_rate_limited"), ["rate_limited", "too_many_registrations"]],
   [translate("error_too_large"), ["content_too_large", "body_too_large"]],
-  [translate("error_storage_full"), ["no_space", "mailbox_full", "sender_quota_exceeded", "file_quota_exceeded"]],
+  [translate("error_storage_full"), ["no_space", "network_quota_exceeded", "mailbox_full", "sender_quota_exceeded", "file_quota_exceeded"]],
   [translate("error_not_allowed"), ["feature_disabled", "registration_closed", "device_banned", "address_banned"]],
   [translate("error_clock_skew"), ["timestamp_skewed"]],
   [translate("error_content_lost"), ["file_lost", "content_lost"]],

@@ -67,6 +67,7 @@ impl MessageGenerator {
             order: SendOrder::default(),
             blob: None,
             origin: MessageOrigin::Entity,
+            payer: None,
         }
     }
 }

@@ -35,7 +35,7 @@ const ADMIN_TOKEN_FILE: &str = "admin-token";
 pub(crate) const LIMIT_OVERRIDES: [(&str, &str); 5] = [
     ("sender-messages", "0"),
     ("sender-size", "\"0B\""),
-    ("new-device-disk-share", "100"),
+    ("network-disk-share", "100"),
     ("registrations-per-hour", "0"),
     ("connections-per-address", "0"),
 ];

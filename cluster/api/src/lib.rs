@@ -7,6 +7,7 @@
 //!   [`Contacts`], [`DeviceAdmin`] and [`NodeInfo`].
 //! - [`entities`]: transactional rows for all other replicated application state.
 //! - [`blobs`]: data that is too large for a row.
+//! - [`storage`]: the owners to which stored data is charged.
 //! - [`admin`]: cluster status and operator commands.
 //! - [`settings`]: the definitions of the cluster settings.
 //! - [`model`]: identifiers, priorities and messages.
@@ -42,6 +43,7 @@ mod recovery_codes;
 mod relay;
 pub mod settings;
 mod size;
+pub mod storage;
 mod subnet;
 mod traces;
 

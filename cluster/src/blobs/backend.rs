@@ -210,7 +210,6 @@ impl ClusterBlobs {
             blob,
             root,
             replicas: replicas.into_iter().collect(),
-            from_new_device: false,
             child_shard: topology.parent_of(shard).map(|_| shard.0),
         })
     }

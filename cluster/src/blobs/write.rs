@@ -154,7 +154,6 @@ impl BlobWriter {
             blob,
             root: compute_root_checksum(checksums),
             replicas: stored_on,
-            from_new_device: false,
             child_shard: topology.parent_of(shard).map(|_| shard.0),
         })
     }

@@ -106,6 +106,9 @@ impl EntityBackend for ClusterEntityBackend {
                 Ok(RelayResponse::Done(Outcome::Entities(EntityOutcome::Change(result)))) => {
                     Ok(result)
                 }
+                Ok(RelayResponse::Done(Outcome::NetworkQuotaExceeded)) => {
+                    Err(EntityError::NetworkQuotaExceeded)
+                }
                 Ok(_) => Err(EntityError::Unavailable),
                 Err(error) => Err(error),
             };
@@ -155,9 +158,8 @@ fn outcome_label(result: &Result<CommitOutcome, EntityError>) -> &'static str {
         Ok(CommitOutcome::Applied) => "applied",
         Ok(CommitOutcome::Duplicate(_)) => "duplicate",
         Ok(CommitOutcome::Conflict) => "conflict",
-        Ok(CommitOutcome::OutOfBounds | CommitOutcome::TooLarge | CommitOutcome::NotUploaded) => {
-            "rejected"
-        }
+        Ok(CommitOutcome::OutOfBounds | CommitOutcome::TooLarge | CommitOutcome::NotUploaded)
+        | Err(EntityError::NetworkQuotaExceeded) => "rejected",
         Err(EntityError::Overloaded) => "overloaded",
         Err(_) => "unavailable",
     }

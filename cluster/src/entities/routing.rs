@@ -61,12 +61,16 @@ pub(super) fn route_proposal(
     let entity = locate(entity, topology);
     let original_shard = topology.original_shard(topology.shard_of(entity.slot));
     let EntityProposal { cause, change, response } = proposal;
-    let ChangeSet { read_version, rows, blobs, increments, timers, outbox, index } = change;
+    let ChangeSet { read_version, rows, blobs, increments, timers, outbox, index, owner } = change;
+    let payer = owner.map(Into::into);
     let index = (!index.is_empty()).then(|| {
         Box::new((locate(&index::entity_id(entity.id.kind, original_shard.0), topology), index))
     });
     let messages = outbox.into_iter().map(|outgoing| {
-        let message = route_message(&entity.id, outgoing, topology)?;
+        let mut message = route_message(&entity.id, outgoing, topology)?;
+        if let RoutedMessage::Mailbox(enqueue) = &mut message {
+            enqueue.set_payer(payer);
+        }
         Ok((topology.destination(entity.slot, message.slot()), message))
     });
     let messages = messages.collect::<Result<_, EntityError>>()?;
@@ -81,6 +85,7 @@ pub(super) fn route_proposal(
         blobs,
         index,
         entity,
+        payer,
     })
 }
 
@@ -110,6 +115,7 @@ fn route_message(
                 content,
                 metadata_bytes: 0,
                 receipt: None,
+                network: Default::default(),
             };
             RoutedMessage::Mailbox(build_enqueue(message, MessageOrigin::Entity, topology))
         }

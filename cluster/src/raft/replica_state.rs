@@ -25,7 +25,7 @@ use super::{
     blocking::spawn_blocking,
     log_store::GroupLog,
     replica_integrity::{ReplicaIntegrity, check_integrity},
-    roles_and_events::{ShardObserver, ShardUsage},
+    roles_and_events::ShardObserver,
     split_entry::{SplitHook, decode_split},
     types::{Entry, EntryResponse, SnapshotMeta, StoredMembership},
     write_stall::WriteStall,
@@ -33,8 +33,8 @@ use super::{
 use crate::{
     disk_space::{DiskSpace, ReplicaSize, Reservation, WriteKind},
     machine::{
-        self, CommandBatch, Effect, ReleasedBlob, RemovalReason, ShardConfig, ShardStateMachine,
-        UsageTotals,
+        self, Account, CommandBatch, Effect, ReleasedBlob, RemovalReason, ShardConfig,
+        ShardStateMachine, UsageTotals,
     },
     metadata::{MetadataCommand, MetadataStateMachine, topology::Topology},
     model::{ShardId, Slot},
@@ -295,24 +295,20 @@ impl ReplicaState {
         }
     }
 
-    /// Returns how much of the shard's storage is used by two kinds of senders: those with the most
-    /// stored data, and newly registered devices.
-    pub(crate) fn usage(&self) -> ShardUsage {
+    /// Returns the accounts that use the most storage in this shard.
+    pub(crate) fn heavy_accounts(&self) -> Vec<(Account, UsageTotals)> {
         match &self.inner.lock().machine {
-            Machine::Shard(machine) => ShardUsage {
-                senders: machine.heavy_senders(),
-                new_device_bytes: machine.new_device_bytes(),
-            },
-            Machine::Meta(_) => ShardUsage::default(),
+            Machine::Shard(machine) => machine.heavy_accounts(),
+            Machine::Meta(_) => Vec::new(),
         }
     }
 
-    /// Returns the storage that each of `senders` uses in this shard.
-    pub(crate) fn sender_usage(&self, senders: &[u64]) -> Result<Vec<UsageTotals>, Error> {
+    /// Returns the storage that each of `accounts` uses in this shard.
+    pub(crate) fn usage(&self, accounts: &[Account]) -> Result<Vec<UsageTotals>, Error> {
         let inner = self.inner.lock();
         match &inner.machine {
-            Machine::Shard(machine) => machine.usage_by_sender(&self.store.read(), senders),
-            Machine::Meta(_) => Ok(vec![UsageTotals::default(); senders.len()]),
+            Machine::Shard(machine) => machine.usage(&self.store.read(), accounts),
+            Machine::Meta(_) => Ok(vec![UsageTotals::default(); accounts.len()]),
         }
     }
 

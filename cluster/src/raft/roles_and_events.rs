@@ -5,7 +5,7 @@ use std::ops::Range;
 use heliograph_transport::NodeId;
 
 use crate::{
-    machine::{Effect, MessageCounts, UsageTotals},
+    machine::{Effect, MessageCounts},
     model::ShardId,
 };
 
@@ -54,16 +54,6 @@ pub enum ProposeError {
     /// This node's storage has failed, and the command was not applied here.
     #[error("this node's storage failed")]
     Storage,
-}
-
-/// The storage that unacknowledged messages use in a shard.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ShardUsage {
-    /// The senders whose messages use the most storage, each as a hash of the sender id with the
-    /// amount used.
-    pub senders: Vec<(u64, UsageTotals)>,
-    /// The bytes of stored messages whose sending device was less than 1 day old when it sent them.
-    pub new_device_bytes: u64,
 }
 
 /// Receives events from this node's shard replicas. Methods run on the apply path and must not

@@ -37,6 +37,7 @@ pub(crate) async fn propose_change(
     let request = RelayRequest::Contacts(contacts);
     match router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
         RelayResponse::Done(Outcome::ContactsChanged) => Ok(()),
+        RelayResponse::Done(Outcome::NetworkQuotaExceeded) => Err(RelayError::NetworkQuotaExceeded),
         RelayResponse::Done(Outcome::TooManyContacts) => Err(RelayError::TooManyContacts),
         RelayResponse::Done(Outcome::DeviceTaken) => Err(RelayError::Unauthenticated),
         _ => Err(RelayError::Unavailable),

@@ -9,8 +9,8 @@ use crate::{
     model::{MailboxKey, MessageId},
 };
 
-/// Builds the command that stores a message in its mailbox. The command's `order` field is left at
-/// its default. `origin` describes the kind of sender.
+/// Builds the command that stores a message in its mailbox. The command's `order` and `payer` are
+/// left at their defaults. `origin` describes the kind of sender.
 pub(crate) fn build_enqueue(
     message: NewMessage,
     origin: MessageOrigin,
@@ -32,6 +32,7 @@ pub(crate) fn build_enqueue(
         order: SendOrder::default(),
         blob: None,
         origin,
+        payer: None,
     }
 }
 
@@ -56,6 +57,7 @@ fn build_receipt(
         content: acknowledged.clone(),
         metadata_bytes: 0,
         receipt: None,
+        network: message.network,
     };
     let notification = build_enqueue(notification, MessageOrigin::Receipt, topology);
     let shard = topology.destination(mailbox.slot(), notification.mailbox.slot());
@@ -76,6 +78,7 @@ pub(crate) fn to_send_result(response: RelayResponse) -> Result<Accepted, RelayE
         RelayResponse::Done(Outcome::MailboxFull) => Err(RelayError::MailboxFull),
         RelayResponse::Done(Outcome::InsufficientStorage) => Err(RelayError::NoSpace),
         RelayResponse::Done(Outcome::SenderQuotaExceeded) => Err(RelayError::SenderQuotaExceeded),
+        RelayResponse::Done(Outcome::NetworkQuotaExceeded) => Err(RelayError::NetworkQuotaExceeded),
         RelayResponse::Done(Outcome::TooLarge) => Err(RelayError::TooLarge),
         RelayResponse::Done(Outcome::SenderNotAccepted) => Err(RelayError::NotAccepted),
         _ => Err(RelayError::Unavailable),

@@ -115,6 +115,7 @@ mod tests {
             content: Bytes::from_static(content.as_bytes()),
             metadata_bytes: 0,
             receipt: None,
+            network: Default::default(),
         };
         Fingerprints::new(&message, &[3; 32])
     }

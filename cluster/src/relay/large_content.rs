@@ -7,13 +7,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use heliograph_cluster_api::{NewMessage, RelayError};
+use heliograph_cluster_api::{NewMessage, RelayError, storage::StorageOwner};
 use tokio::time::Instant;
 
 use super::{
     enqueue::build_enqueue,
-    router::ShardRouter,
-    wire::{RelayRequest, RelayResponse},
+    leader::sender_quotas::SenderQuotas,
+    router::{RequestClass, ShardRouter},
+    wire::{MessageStatusRequest, RelayRequest, RelayResponse},
 };
 use crate::{
     blobs::{BlobLocation, BlobReadError, ClusterBlobs},
@@ -25,11 +26,16 @@ use crate::{
 pub(crate) struct LargeContent {
     router: Arc<ShardRouter>,
     blobs: Arc<ClusterBlobs>,
+    quotas: Arc<SenderQuotas>,
 }
 
 impl LargeContent {
-    pub(crate) fn new(router: &Arc<ShardRouter>, blobs: &Arc<ClusterBlobs>) -> Self {
-        Self { router: Arc::clone(router), blobs: Arc::clone(blobs) }
+    pub(crate) fn new(
+        router: &Arc<ShardRouter>,
+        blobs: &Arc<ClusterBlobs>,
+        quotas: &Arc<SenderQuotas>,
+    ) -> Self {
+        Self { router: Arc::clone(router), blobs: Arc::clone(blobs), quotas: Arc::clone(quotas) }
     }
 
     /// Builds the command that stores a message. If the content is so large that it must be
@@ -50,7 +56,9 @@ impl LargeContent {
         } else {
             MessageOrigin::EstablishedDevice
         };
+        let owner = StorageOwner::device(message.network, &message.sender);
         let mut enqueue = build_enqueue(message, origin, &topology);
+        enqueue.set_payer(Some(owner.into()));
         let content = is_large.then(|| Box::new(std::mem::take(&mut enqueue.content)));
         Ok((enqueue, content))
     }
@@ -66,11 +74,39 @@ impl LargeContent {
         if let RelayRequest::Enqueue(enqueue) = request
             && enqueue.blob.is_none()
         {
+            self.check_room(enqueue, content.len() as u64, deadline).await?;
             let shard = self.router.topology()?.shard_of(enqueue.mailbox.slot());
             let uploaded = self.blobs.writer.write(shard, content, deadline).await?;
             enqueue.blob = Some(Box::new(uploaded));
         }
         Ok(())
+    }
+
+    /// Fails if the sender's network has no room for the blob, unless the message is a retry. A
+    /// retry must get the original response.
+    async fn check_room(
+        &self,
+        enqueue: &Enqueue,
+        bytes: u64,
+        deadline: Instant,
+    ) -> Result<(), RelayError> {
+        if enqueue.payer.is_none_or(|payer| self.quotas.has_room_for_blob(payer.owner, bytes)) {
+            return Ok(());
+        }
+        let Enqueue { mailbox, sender_fingerprint, fingerprint, .. } = *enqueue;
+        let sender = enqueue.sender.clone();
+        let status = MessageStatusRequest {
+            mailbox,
+            sender,
+            sender_fingerprint,
+            fingerprint,
+            cancel: false,
+        };
+        let request = RelayRequest::MessageStatus(Box::new(status));
+        match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
+            RelayResponse::MessageStatus(Some(_)) => Ok(()),
+            _ => Err(RelayError::NetworkQuotaExceeded),
+        }
     }
 
     /// Fetches the content of a message. Returns `None` if the message has left its mailbox

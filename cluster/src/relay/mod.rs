@@ -108,7 +108,7 @@ impl RelayService {
         let notifier = Arc::new(Notifier::new(local, peers));
         let service = ShardService::new(&shards, &notifier, env.clone());
         let router = Arc::new(ShardRouter::new(&service, membership, env.clone()));
-        let large_content = Arc::new(LargeContent::new(&router, blobs));
+        let large_content = Arc::new(LargeContent::new(&router, blobs, &service.sender_quotas));
         let tracer = MessageTracer::new(process, membership);
         let boot_id = env.random_u64();
         let sessions =

@@ -69,6 +69,7 @@ pub(crate) async fn replay(
         // accepted this message once, so the quota must not apply again.
         origin: MessageOrigin::Entity,
         receipt: None,
+        payer: None,
     });
     loop {
         if let Some(content) = &blob_content {

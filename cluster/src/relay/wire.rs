@@ -10,14 +10,15 @@ use bytes::Bytes;
 use heliograph_cluster_api::{
     AcceptPolicy, AckItem, ContactState, DeliveryWindow, DeviceInfo, MessageStatus, SignalKind,
     entities::{ChangeCause, EntityView, RowRange},
+    storage::NetworkId,
 };
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
     machine::{
-        Ban, Delegate, Enqueue, EntityAddress, EntityCommand, LinkCommand, LinkRow, Outcome,
-        QuotaQuery, RecoveryCommand, Register, ReleaseDevice, RotateKey, UpdateContacts,
+        Account, Ban, Delegate, Enqueue, EntityAddress, EntityCommand, LinkCommand, LinkRow,
+        Outcome, QuotaQuery, RecoveryCommand, Register, ReleaseDevice, RotateKey, UpdateContacts,
         UsageTotals,
     },
     model::{DeviceId, MailboxKey, Message, Priority, ShardId, Slot},
@@ -227,13 +228,18 @@ pub(crate) enum RelayRequest {
     /// such as a file. If it has, the response is [`RelayResponse::QuotaAvailable`]. Otherwise the
     /// response is [`RelayResponse::Done`] with the reason for the rejection.
     CheckQuota(Box<QuotaQuery>),
-    /// Reads the number and total size of each given sender's pending messages in a shard. The
-    /// response is [`RelayResponse::SenderUsage`].
+    /// Reads the usage of accounts in a shard. The response is [`RelayResponse::SenderUsage`].
     SenderUsage {
         /// The shard whose usage is read.
         shard: ShardId,
-        /// Hashes of the senders' device ids.
-        senders: Vec<u64>,
+        /// The users and networks.
+        accounts: Vec<Account>,
+    },
+    /// Lists the networks that use the most storage in a shard. The response is
+    /// [`RelayResponse::Accounts`].
+    HeavyNetworks {
+        /// The shard whose usage is read.
+        shard: ShardId,
     },
     /// Marks messages as *retained*: they stay in the mailbox for a while but are not pushed again.
     /// A node sends this request after the connection that received the messages has closed.
@@ -475,6 +481,8 @@ pub(crate) enum RelayResponse {
     QuotaAvailable(u64),
     /// The response to [`RelayRequest::SenderUsage`], with one total for each sender.
     SenderUsage(Vec<UsageTotals>),
+    /// The response to [`RelayRequest::HeavyNetworks`].
+    Accounts(Vec<Account>),
     /// The response to [`RelayRequest::Signal`].
     Signaled(SignalResult),
     /// The response to [`RelayRequest::ConfirmCall`].
@@ -513,6 +521,8 @@ pub(crate) struct SenderRecord {
     /// Whether the recipients of the device's messages are recorded as its contacts. See
     /// [`heliograph_cluster_api::Principal`].
     pub(crate) auto_approves_contacts: bool,
+    /// The network from which the device last registered.
+    pub(crate) network: NetworkId,
 }
 
 impl std::fmt::Debug for KeyRecord {
@@ -577,17 +587,13 @@ pub(crate) struct ShardUsageReport {
     pub(crate) shard: ShardId,
     /// The reporting leader's term. A report from a later term takes precedence.
     pub(crate) term: u64,
-    /// The storage usage of the senders that use the most storage in the shard. Each sender is
-    /// identified by the hash of its device id.
-    pub(crate) senders: Vec<(u64, UsageTotals)>,
-    /// Total size of the pending messages from new devices, in MiB. A device counts as new if it
-    /// had been registered for less than 24 hours when it sent the message.
-    pub(crate) new_device_mib: u64,
+    /// The accounts that use the most storage in the shard.
+    pub(crate) accounts: Vec<(Account, UsageTotals)>,
 }
 
 impl ShardUsageReport {
     pub(crate) fn is_empty(&self) -> bool {
-        self.senders.is_empty() && self.new_device_mib == 0
+        self.accounts.is_empty()
     }
 }
 
@@ -738,6 +744,7 @@ pub(crate) mod tests {
             blob: None,
             origin: MessageOrigin::Entity,
             receipt: None,
+            payer: None,
         }
     }
 
@@ -751,6 +758,7 @@ pub(crate) mod tests {
             key_hash: [3; 32],
             policy: RegistrationRules::FirstUse,
             clears_contacts: false,
+            network: None,
         }
     }
 
@@ -782,6 +790,7 @@ pub(crate) mod tests {
             ],
             blobs: Vec::new(),
             index: Some(Box::new((entity(), indexing))),
+            payer: None,
         })
     }
 
@@ -904,13 +913,18 @@ pub(crate) mod tests {
                 origin: MessageOrigin::NewDevice,
                 bytes: 3,
             })),
-            RelayRequest::SenderUsage { shard: ShardId(1), senders: vec![2] },
+            RelayRequest::SenderUsage { shard: ShardId(1), accounts: vec![Account::user(2)] },
+            RelayRequest::HeavyNetworks { shard: ShardId(1) },
         ]
     }
 
     pub(crate) fn responses() -> Vec<RelayResponse> {
         let device = DeviceId::new("d").unwrap();
-        let sender = SenderRecord { registered_ms: 1, auto_approves_contacts: true };
+        let sender = SenderRecord {
+            registered_ms: 1,
+            auto_approves_contacts: true,
+            network: Default::default(),
+        };
         let key = KeyRecord { device, mailbox: mailbox(), hash: [1; 32], sender };
         let info = DeviceInfo {
             device: DeviceId::new("d").unwrap(),
@@ -923,6 +937,7 @@ pub(crate) mod tests {
             messages: 3,
             bytes: 4,
             is_push_enabled: false,
+            network: None,
         };
         let [LinkCommand::Add { link, .. }, _] = links() else {
             unreachable!("the first link command is an Add")
@@ -962,7 +977,12 @@ pub(crate) mod tests {
             RelayResponse::Done(Outcome::Recovered { key_ids: vec![1] }),
             RelayResponse::Links(vec![link]),
             RelayResponse::QuotaAvailable(1),
-            RelayResponse::SenderUsage(vec![UsageTotals { messages: 1, bytes: 2 }]),
+            RelayResponse::SenderUsage(vec![UsageTotals {
+                messages: 1,
+                bytes: 2,
+                ..UsageTotals::default()
+            }]),
+            RelayResponse::Accounts(vec![Account::user(2)]),
         ]
     }
 
@@ -996,8 +1016,10 @@ pub(crate) mod tests {
             RelayNotice::SenderUsage(ShardUsageReport {
                 shard: ShardId(1),
                 term: 2,
-                senders: vec![(3, UsageTotals { messages: 40, bytes: 5_000 })],
-                new_device_mib: 6,
+                accounts: vec![(
+                    Account::user(3),
+                    UsageTotals { messages: 40, ..UsageTotals::default() },
+                )],
             }),
         ]
     }

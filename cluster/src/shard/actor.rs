@@ -22,10 +22,10 @@ use super::{
 };
 use crate::{
     health::NodeHealth,
-    machine::{Calendar, Command, CommandBatch, Outcome, RemovalReason, UsageTotals},
+    machine::{Account, Calendar, Command, CommandBatch, Outcome, RemovalReason, UsageTotals},
     metrics,
     model::ShardId,
-    raft::{EntryResponse, Leadership, ProposeError, RaftGroup, Role, ShardUsage},
+    raft::{EntryResponse, Leadership, ProposeError, RaftGroup, Role},
     shard::handle::{Fence, ShardBackend, Urgency},
     ticks::send_ticks,
     traces::Tracer,
@@ -508,14 +508,11 @@ impl ShardBackend for RaftShard {
         self.group.state.recent_removal(fingerprint, sender)
     }
 
-    fn usage(&self) -> ShardUsage {
-        self.group.state.usage()
+    fn heavy_accounts(&self) -> Vec<(Account, UsageTotals)> {
+        self.group.state.heavy_accounts()
     }
 
-    fn usage_by_sender(
-        &self,
-        senders: &[u64],
-    ) -> Result<Vec<UsageTotals>, heliograph_storage::Error> {
-        self.group.state.sender_usage(senders)
+    fn usage(&self, accounts: &[Account]) -> Result<Vec<UsageTotals>, heliograph_storage::Error> {
+        self.group.state.usage(accounts)
     }
 }

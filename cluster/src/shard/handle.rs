@@ -7,9 +7,9 @@ use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
 
 use crate::{
-    machine::{Calendar, Command, Outcome, RemovalReason, UsageTotals},
+    machine::{Account, Calendar, Command, Outcome, RemovalReason, UsageTotals},
     model::{ShardId, Slot},
-    raft::{Leadership, ProposeError, ShardUsage},
+    raft::{Leadership, ProposeError},
     watch,
 };
 
@@ -71,15 +71,10 @@ pub trait ShardBackend: Send + Sync + 'static {
     fn applied_index(&self) -> u64;
     /// Returns the reason why a message was recently removed from its mailbox.
     fn removal_reason(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason>;
-    /// Returns how much of the shard's storage is used by two kinds of senders: those with the most
-    /// stored data, and newly registered devices.
-    fn usage(&self) -> ShardUsage;
-    /// Returns the storage that each sender's messages use in this shard. `senders` holds the
-    /// hashes of the sender ids.
-    fn usage_by_sender(
-        &self,
-        senders: &[u64],
-    ) -> Result<Vec<UsageTotals>, heliograph_storage::Error>;
+    /// Returns the accounts that use the most storage in this shard.
+    fn heavy_accounts(&self) -> Vec<(Account, UsageTotals)>;
+    /// Returns the storage that each account uses in this shard.
+    fn usage(&self, accounts: &[Account]) -> Result<Vec<UsageTotals>, heliograph_storage::Error>;
 }
 
 /// A handle to a local shard replica. Clones refer to the same replica.
@@ -195,23 +190,21 @@ impl ShardHandle {
         self.0.removal_reason(fingerprint, sender)
     }
 
-    /// Returns how much of the shard's storage is used by two kinds of senders: those with the most
-    /// stored data, and newly registered devices. This scans thousands of senders, so avoid it on
-    /// hot paths.
-    pub fn usage(&self) -> ShardUsage {
-        self.0.usage()
+    /// Returns the accounts that use the most storage in this shard.
+    /// This scans thousands of accounts, so avoid it on hot paths.
+    pub fn heavy_accounts(&self) -> Vec<(Account, UsageTotals)> {
+        self.0.heavy_accounts()
     }
 
-    /// Returns the storage that each sender's messages use in this shard. `senders` holds the
-    /// hashes of the sender ids.
+    /// Returns the storage that each account uses in this shard.
     ///
     /// # Errors
     /// Returns a storage error if the shard's data cannot be read.
-    pub fn usage_by_sender(
+    pub fn usage(
         &self,
-        senders: &[u64],
+        accounts: &[Account],
     ) -> Result<Vec<UsageTotals>, heliograph_storage::Error> {
-        self.0.usage_by_sender(senders)
+        self.0.usage(accounts)
     }
 
     /// Returns a digest of the shard's devices and mailboxes, which is equal on replicas that

@@ -42,6 +42,7 @@
 //!     blob: None,
 //!     origin: MessageOrigin::EstablishedDevice,
 //!     receipt: None,
+//!     payer: None,
 //! });
 //! let batch = CommandBatch { time_ms: 1_000, commands: vec![enqueue.clone(), enqueue] };
 //! let outcomes = shard.apply(&mut rows, &batch)?.outcomes;

@@ -72,13 +72,7 @@ impl BlobService for InMemoryBlobs {
         let length = |index| state.chunks.get(&(upload.id, index)).map_or(0, Bytes::len);
         let written: usize = (0..chunk_count(bytes)).map(length).sum();
         let blob = Blob { id: upload.id, key: upload.key, bytes };
-        let uploaded = UploadedBlob {
-            blob,
-            root: [0; 32],
-            replicas: vec![1],
-            from_new_device: false,
-            child_shard: None,
-        };
+        let uploaded = UploadedBlob { blob, root: [0; 32], replicas: vec![1], child_shard: None };
         let is_complete = written as u64 == bytes;
         Box::pin(ready(if is_complete { Ok(uploaded) } else { Err(BlobError::Incomplete) }))
     }

@@ -24,7 +24,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::TestEntity;
+use crate::{InMemoryRelay, TestEntity, ledger::Ledger};
 
 /// The number of simulated shards. With more than one, tests exercise the merging of indexes.
 const SHARDS: u16 = 3;
@@ -40,6 +40,13 @@ impl InMemoryEntities {
     /// Creates an empty backend with the given entity handlers.
     pub fn new(handlers: HandlerRegistry) -> Self {
         Self { state: Mutex::default(), handlers }
+    }
+
+    /// Makes `relay` report the storage that this backend's rows use.
+    #[must_use]
+    pub fn with_ledger_of(self, relay: &InMemoryRelay) -> Self {
+        self.state.lock().ledger = relay.ledger.clone();
+        self
     }
 
     /// Creates an empty backend that takes its time from `clock`, for simulations on a paused Tokio
@@ -105,6 +112,7 @@ struct State {
     /// though its own entity has not changed.
     changes: watch::Sender<()>,
     simulation: Option<Simulation>,
+    ledger: Ledger,
 }
 
 /// The state that only [`InMemoryEntities::with_timers`] has.
@@ -125,8 +133,9 @@ impl State {
         stored
     }
 
-    /// Updates an entity's timers and notifies its watchers, if this backend runs a simulation.
+    /// Charges a change. In a simulation, also updates timers and notifies watchers.
     fn on_change(&mut self, entity: &EntityId, change: &ChangeSet) {
+        self.ledger.record(entity, change);
         let Some(Simulation { clock, timers, watchers }) = &mut self.simulation else { return };
         for timer in &change.timers {
             let key = (entity.clone(), timer.name.clone());

@@ -31,6 +31,7 @@ mod admin;
 mod blobs;
 mod entities;
 mod flaky_backend;
+mod ledger;
 mod relay;
 mod test_entity;
 mod wait;
@@ -59,9 +60,10 @@ pub fn cluster() -> Cluster {
 
 /// Creates an in-memory cluster with the given relay and entity handlers.
 pub fn cluster_with(relay: Arc<InMemoryRelay>, handlers: HandlerRegistry) -> Cluster {
+    let entities = InMemoryEntities::new(handlers).with_ledger_of(&relay);
     Cluster {
         relay,
-        entities: with_lost_responses(&Entities::new(Arc::new(InMemoryEntities::new(handlers)))),
+        entities: with_lost_responses(&Entities::new(Arc::new(entities))),
         blobs: Arc::new(InMemoryBlobs::default()),
         admin: Arc::new(StubAdmin),
         alarms: Alarms::default(),

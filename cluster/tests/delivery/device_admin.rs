@@ -78,7 +78,12 @@ fn sim_ban_revokes_keys_and_purges_sent_messages() {
             assert_eq!(ids(&remaining), ["hello"]);
         }
         let register = async |node: usize, proof| {
-            let request = Registration { device: mallory.id.clone(), public_key: [9; 32], proof };
+            let request = Registration {
+                device: mallory.id.clone(),
+                public_key: [9; 32],
+                proof,
+                network: Default::default(),
+            };
             cluster.relay(node).register(request, deadline()).await
         };
         for node in 0..NODES {

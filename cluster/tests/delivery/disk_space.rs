@@ -7,10 +7,9 @@ use std::{
 
 use heliograph_cluster::CheckpointConfig;
 use heliograph_cluster_api::{
-    QuotaCheck, RelayError,
+    RelayError,
     admin::{AdminCommand, AlarmKind, DiskUsage, Host},
-    entities::{EntityId, EntityKind, Transaction, TxnError},
-    model::{DeviceId, Priority},
+    model::Priority,
 };
 use heliograph_testkit::eventually;
 use heliograph_transport::NodeId;
@@ -44,6 +43,10 @@ impl Default for FakeDiskSpace {
 impl FakeDiskSpace {
     pub(crate) const MIN_FREE_BYTES: u64 = 1 << 30;
     const DEFAULT_FREE_BYTES: u64 = 4 * Self::MIN_FREE_BYTES;
+
+    pub(crate) fn set_total(&self, bytes: u64) {
+        self.total_bytes.store(bytes, Ordering::Relaxed);
+    }
 
     fn set_full(&self) {
         self.free_bytes.store(Self::MIN_FREE_BYTES - 1, Ordering::Relaxed);
@@ -235,79 +238,5 @@ fn sim_low_disk_space_rejects_large_messages_first() {
         cluster.disk_space[2].reset();
         tokio::time::sleep(REBALANCE_WAIT).await;
         assert_eq!(send("2").await, Ok(3));
-    });
-}
-
-#[test]
-fn sim_files_of_new_devices_are_limited_to_five_percent() {
-    simulate(54, |seed| async move {
-        const FILE_BYTES: u64 = 1 << 20;
-        let cluster = Cluster::start(seed).await;
-        let bob = Device::register(&cluster, 0, "bob").await;
-        for space in &cluster.disk_space {
-            space.total_bytes.store(100 * FILE_BYTES, Ordering::Relaxed);
-        }
-        let (blobs, entities) = (cluster.node(1).blobs(), cluster.node(1).entities());
-        // This closure stores a file in the same way as the protocol servers do. It checks the
-        // sender's quota, uploads the content, and saves a reference to the content in a replicated
-        // row.
-        let upload_file = async |sender_index: usize, is_new_device: bool| {
-            let name = format!("stranger-{sender_index}");
-            let album = EntityId::new(EntityKind(1), &name).unwrap();
-            let check = QuotaCheck {
-                sender: DeviceId::new(&name).unwrap(),
-                is_new_device,
-                recipient: Some(bob.id.clone()),
-                bytes: FILE_BYTES,
-            };
-            cluster.relay(1).check_quota(check, deadline()).await?;
-            let upload = blobs.start_upload(&album).unwrap();
-            let content = vec![7; FILE_BYTES as usize].into();
-            blobs.write_chunk(&album, &upload, 0, content, deadline()).await.unwrap();
-            let mut uploaded =
-                blobs.finish_upload(&album, &upload, FILE_BYTES, deadline()).await.unwrap();
-            uploaded.from_new_device = is_new_device;
-            let attach = |rows: &mut Transaction<'_>| -> Result<(), TxnError> {
-                rows.put_blob("file", &uploaded, |blob| blob);
-                Ok(())
-            };
-            entities
-                .transact(&album, entities.new_idempotency_key(), deadline(), attach)
-                .await
-                .unwrap();
-            // Wait until all shard leaders know about the new file. They exchange their storage
-            // quota usage once per second.
-            tokio::time::sleep(Duration::from_secs(3)).await;
-            Ok::<_, RelayError>(album)
-        };
-        let mut stored = Vec::new();
-        let rejection = loop {
-            match upload_file(stored.len(), true).await {
-                Ok(album) => stored.push(album),
-                Err(rejection) => break rejection,
-            }
-        };
-        assert_eq!(rejection, RelayError::NoSpace);
-        assert_eq!(stored.len(), 5, "new devices should get 5% of a disk that fits 100 files");
-        let text = QuotaCheck {
-            sender: DeviceId::new("stranger-98").unwrap(),
-            is_new_device: true,
-            recipient: Some(bob.id.clone()),
-            bytes: 100,
-        };
-        cluster.relay(1).check_quota(text, deadline()).await.unwrap();
-        upload_file(99, false).await.unwrap();
-        for album in stored {
-            let delete = |rows: &mut Transaction<'_>| -> Result<(), TxnError> {
-                rows.delete("file");
-                Ok(())
-            };
-            entities
-                .transact(&album, entities.new_idempotency_key(), deadline(), delete)
-                .await
-                .unwrap();
-        }
-        tokio::time::sleep(Duration::from_secs(3)).await;
-        upload_file(100, true).await.unwrap();
     });
 }

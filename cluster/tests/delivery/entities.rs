@@ -488,6 +488,7 @@ fn sim_out_of_sync_shards_start_new_outbox_epoch() {
             messages: vec![(Some(shard(&to)), lost)],
             blobs: Vec::new(),
             index: None,
+            payer: None,
         });
         // Simulate a lost message between two shards. One command queues the message, and another
         // command deletes it. Both go into the same Raft log entry, so the message is deleted

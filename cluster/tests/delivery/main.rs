@@ -14,6 +14,7 @@ mod failover;
 mod long_poll_overload;
 mod messaging;
 mod multi_device;
+mod network_quota;
 mod ordering;
 mod phone_week;
 mod receipts;

@@ -352,6 +352,7 @@ fn sim_invalid_keys_and_taken_device_ids_are_rejected() {
             device: bob.id.clone(),
             public_key: [1; 32],
             proof: RegistrationProof::Signature,
+            network: Default::default(),
         };
         let result = cluster.relay(2).register(thief, deadline()).await;
         assert_eq!(result, Err(RelayError::DeviceTaken));

@@ -31,6 +31,7 @@ fn sim_recovery_revokes_old_keys_on_every_node() {
                 device: old.id.clone(),
                 public_key,
                 proof: RegistrationProof::Signature,
+                network: Default::default(),
             };
             cluster.relay(node).recover_device(request, &code, deadline()).await
         };
@@ -39,7 +40,7 @@ fn sim_recovery_revokes_old_keys_on_every_node() {
             assert_eq!(old.authenticate(&cluster, node).await, Err(RelayError::Unauthenticated));
             assert_eq!(connection.wait_for_close().await, CloseReason::KeyRevoked);
         }
-        let new = Device { id: old.id.clone(), key };
+        let new = Device { id: old.id.clone(), key, network: old.network };
         let mut connection = new.connect(&cluster, 1, WINDOW).await;
         bob.send(&cluster, 0, &new, "hello").await.unwrap();
         connection.wait_for_messages(1).await;

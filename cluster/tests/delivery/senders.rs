@@ -327,7 +327,11 @@ fn sim_one_sender_cannot_fill_unregistered_mailbox() {
         let cluster = Cluster::start(seed).await;
         let unapproved = Device::register(&cluster, 0, "stranger").await;
         let friend = Device::register(&cluster, 0, "friend").await;
-        let bob = Device { id: DeviceId::new("bob").unwrap(), key: friend.key.clone() };
+        let bob = Device {
+            id: DeviceId::new("bob").unwrap(),
+            key: friend.key.clone(),
+            network: friend.network,
+        };
         for number in 0..32 {
             let sent = unapproved.send(&cluster, 0, &bob, &format!("junk-{number}")).await;
             assert_eq!(sent.err(), (number >= 8).then_some(RelayError::MailboxFull), "{number}");

@@ -32,6 +32,7 @@ pub(crate) async fn register(relay: &dyn Relay, mailbox: usize) -> Principal {
         device: device(mailbox),
         public_key: [1; 32],
         proof: RegistrationProof::Signature,
+        network: Default::default(),
     };
     let deadline = Instant::now() + Duration::from_secs(30);
     let key = relay.register(request, deadline).await.unwrap();
@@ -77,6 +78,7 @@ pub(crate) async fn run_sender(
                 content: content(&id),
                 metadata_bytes: 0,
                 receipt: None,
+                network: Default::default(),
             };
             match relay.send(message, Instant::now() + ATTEMPT_TIMEOUT).await {
                 Ok(accepted) => {

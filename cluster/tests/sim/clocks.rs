@@ -51,6 +51,7 @@ async fn send(world: &World, id: &str, ttl: Duration) -> u64 {
         content: vec![7; 70_000].into(),
         metadata_bytes: 0,
         receipt: None,
+        network: Default::default(),
     };
     let accepted = world.running_node(0).relay().send(message, deadline()).await.unwrap();
     let error_ms = accepted.accepted_ms.abs_diff(world.wall_ms());

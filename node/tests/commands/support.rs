@@ -330,7 +330,8 @@ pub(crate) fn init_tls(dir: &Path) {
 /// Node configuration that removes the limits for newly registered devices and for each client IP
 /// address. Tests would otherwise reach these limits: all test devices are new, all connect from
 /// loopback, and a developer's disk may be nearly full.
-pub(crate) const LIMITS_CONFIG: &str = "[limits]\nnew-device-disk-share = 100\nregistrations-per-hour = 0\nconnections-per-address = 0\n";
+pub(crate) const LIMITS_CONFIG: &str =
+    "[limits]\nnetwork-disk-share = 100\nregistrations-per-hour = 0\nconnections-per-address = 0\n";
 
 /// Writes the configuration of a single-node cluster and returns its path.
 ///

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use heliograph_mosa_wire::admin::{
     AdminDeviceInfo, BanOutcome, BanRequest, CreatedInvitation, DeviceList, ImportOutcome,
-    ImportRequest, ImportedDevice, Invitation, InvitationList, NewInvitation, TakeoverApproval,
-    TakeoverList, TakeoverRequest,
+    ImportRequest, ImportedDevice, Invitation, InvitationList, NetworkBanOutcome,
+    NetworkBanRequest, NetworkList, NewInvitation, TakeoverApproval, TakeoverList, TakeoverRequest,
 };
 use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -85,6 +85,27 @@ impl AdminClient {
         let after = after.map(|after| format!("&after={after}")).unwrap_or_default();
         let path = format!("/admin/v1/devices?names={include_ids}{after}");
         parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
+    }
+
+    /// Lists the networks that use the most storage.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected.
+    pub async fn networks(&self) -> Result<NetworkList, ClientError> {
+        let path = "/admin/v1/networks";
+        parse(&self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?)
+    }
+
+    /// Bans one page of the devices that registered from a network.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
+    pub async fn ban_network(
+        &self,
+        request: &NetworkBanRequest,
+    ) -> Result<NetworkBanOutcome, ClientError> {
+        let (path, body) = ("/admin/v1/networks/ban", to_json(request));
+        parse(&self.client.call_authenticated(Method::POST, path, Some(&body), BAN_TIMEOUT).await?)
     }
 
     /// Returns information about a device.

@@ -1,4 +1,4 @@
-//! Admin endpoints that list, inspect, ban and delete devices.
+//! Admin endpoints that list, inspect, ban and delete devices, and that list their networks.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,7 +7,10 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
     Cluster, DeviceCursor, DeviceInfo, Relay, SenderUsage, model::DeviceId,
 };
-use heliograph_mosa_wire::admin::{AdminDeviceInfo, BanOutcome, BanRequest, DeviceList};
+use heliograph_mosa_wire::admin::{
+    AdminDeviceInfo, BanOutcome, BanRequest, DeviceList, NetworkBanOutcome, NetworkBanRequest,
+    NetworkInfo, NetworkList,
+};
 use heliograph_server::{AuditDetails, Json, Problem};
 use tokio::time::Instant;
 
@@ -24,8 +27,8 @@ use crate::{
 /// Timeout for a ban, including the deletion of the messages and files that the device has sent.
 const BAN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Maximum number of concurrent file usage lookups when listing devices.
-const USAGE_LOOKUP_CONCURRENCY: usize = 16;
+/// Maximum number of devices that one request looks up or bans concurrently.
+const MAX_CONCURRENT_DEVICES: usize = 16;
 
 /// Lists, inspects, bans and deletes devices.
 pub(crate) struct DeviceAdminService {
@@ -59,6 +62,17 @@ impl DeviceAdminService {
         self.relay.device(device, self.timeout.deadline()).await?.ok_or_else(not_found)
     }
 
+    /// Bans or unbans a device. Returns the numbers of deleted messages and files.
+    async fn set_banned(
+        &self,
+        device: &DeviceId,
+        is_banned: bool,
+        deadline: Instant,
+    ) -> Result<(u64, u64), Problem> {
+        let messages = self.relay.set_banned(device, is_banned, deadline).await?;
+        Ok((messages, self.sent_files.ban_files(device, is_banned, deadline).await? as u64))
+    }
+
     async fn describe_devices(
         &self,
         infos: &[DeviceInfo],
@@ -71,7 +85,7 @@ impl DeviceAdminService {
             .zip(usage)
             .map(|(info, usage)| self.describe_device(info, usage, include_ids));
         let lookups: Vec<_> = lookups.collect();
-        stream::iter(lookups).buffered(USAGE_LOOKUP_CONCURRENCY).try_collect().await
+        stream::iter(lookups).buffered(MAX_CONCURRENT_DEVICES).try_collect().await
     }
 
     async fn describe_device(
@@ -80,7 +94,7 @@ impl DeviceAdminService {
         usage: SenderUsage,
         include_id: bool,
     ) -> Result<AdminDeviceInfo, Problem> {
-        let (files, file_bytes) = self.sent_files.file_usage(&info.device).await?;
+        let files = self.sent_files.file_count(&info.device).await?;
         Ok(AdminDeviceInfo {
             device: include_id.then(|| info.device.as_str().to_owned()),
             pseudonym: info.pseudonym.clone(),
@@ -94,7 +108,9 @@ impl DeviceAdminService {
             stored_messages: usage.messages,
             stored_bytes: usage.bytes,
             files,
-            file_bytes,
+            file_bytes: usage.file_bytes,
+            disk_bytes: usage.disk_bytes,
+            network: info.network.map(|network| network.to_string()),
             quota: self.relay.quota(&info.device),
         })
     }
@@ -122,16 +138,7 @@ pub(crate) async fn list_devices(
     for (name, value) in form_urlencoded::parse(query.as_bytes()) {
         match name.as_ref() {
             "names" => include_ids = value != "false",
-            "after" => {
-                let invalid = || {
-                    vec![field_error(
-                        "after",
-                        "invalid",
-                        "must be the `next` cursor from a previous response",
-                    )]
-                };
-                hex::decode_to_slice(value.as_bytes(), &mut cursor.0).map_err(|_| invalid())?;
-            }
+            "after" => cursor = parse_cursor(&value)?,
             _ => {}
         }
     }
@@ -180,10 +187,9 @@ pub(crate) async fn ban_device(
     let state = |is_banned| if is_banned { "banned" } else { "allowed" };
     audit.change(state(service.require_device(&device).await?.is_banned), state(banned));
     let deadline = Instant::now() + BAN_TIMEOUT;
-    let dropped = service.relay.set_banned(&device, banned, deadline).await?;
-    let files = service.sent_files.ban_files(&device, banned, deadline).await?;
+    let (dropped, files) = service.set_banned(&device, banned, deadline).await?;
     tracing::info!(banned, dropped, files, "device ban status updated");
-    Ok(Json(BanOutcome { outcome: "done".into(), messages: dropped, files: files as u64 }))
+    Ok(Json(BanOutcome { outcome: "done".into(), messages: dropped, files }))
 }
 
 /// Delete a device and free its id.
@@ -207,12 +213,75 @@ pub(crate) async fn delete_device(
     service.require_device(&device).await?;
     let deadline = Instant::now() + BAN_TIMEOUT;
     // The ban keeps the device from storing anything new while its data is deleted.
-    let dropped = service.relay.set_banned(&device, true, deadline).await?;
-    let files = service.sent_files.ban_files(&device, true, deadline).await?;
+    let (dropped, files) = service.set_banned(&device, true, deadline).await?;
     service.push.disable_push(&device).await?;
     // Allow the id's next owner to send files.
     service.sent_files.ban_files(&device, false, deadline).await?;
     service.relay.delete_banned(&device, deadline).await?;
     tracing::info!(dropped, files, "device deleted");
-    Ok(Json(BanOutcome { outcome: "done".into(), messages: dropped, files: files as u64 }))
+    Ok(Json(BanOutcome { outcome: "done".into(), messages: dropped, files }))
+}
+
+/// List the networks that use the most storage.
+#[utoipa::path(
+    get, path = "/admin/v1/networks", tag = "Devices",
+    security(("admin_token" = ["operator"])),
+    responses((status = 200, body = NetworkList, description = "The networks"), codes::UNAVAILABLE),
+)]
+pub(crate) async fn list_networks(
+    State(service): State<Arc<DeviceAdminService>>,
+) -> Result<Json<NetworkList>, Problem> {
+    let usage = service.relay.storage_usage(service.timeout.deadline()).await?;
+    let networks = usage.networks.iter().map(|usage| NetworkInfo {
+        network: usage.network.to_string(),
+        disk_bytes: usage.disk_bytes,
+        devices: usage.devices,
+    });
+    Ok(Json(NetworkList { allowance_bytes: usage.allowance_bytes, networks: networks.collect() }))
+}
+
+/// Ban the devices that recently registered from one network.
+///
+/// This deletes the messages and files that the devices have sent. One request examines up to 500
+/// devices, so repeat it until `next` is null.
+#[utoipa::path(
+    post, path = "/admin/v1/networks/ban", tag = "Devices",
+    security(("admin_token" = ["operator"])),
+    responses(
+        (status = 200, body = NetworkBanOutcome, description = "The bans are in effect"),
+        codes::BAD_JSON, codes::VALIDATION_FAILED, codes::UNAVAILABLE,
+    ),
+)]
+pub(crate) async fn ban_network(
+    State(service): State<Arc<DeviceAdminService>>,
+    audit: AuditDetails,
+    Json(request): Json<NetworkBanRequest>,
+) -> Result<Json<NetworkBanOutcome>, Problem> {
+    let invalid = || vec![field_error("network", "invalid", "must be the id of a network")];
+    let network = request.network.parse().map_err(|_| invalid())?;
+    let cursor = request.after.as_deref().map(parse_cursor).transpose()?.unwrap_or_default();
+    audit.identity(&request.network);
+    audit.change("allowed", "banned");
+    let deadline = Instant::now() + BAN_TIMEOUT;
+    let mut page = service.relay.list_devices(cursor, deadline).await?;
+    page.devices.retain(|info| {
+        info.network == Some(network) && info.registered_ms / 1000 >= request.registered_since
+    });
+    let bans: Vec<_> =
+        page.devices.iter().map(|info| service.set_banned(&info.device, true, deadline)).collect();
+    let deleted: Vec<_> = stream::iter(bans).buffered(MAX_CONCURRENT_DEVICES).try_collect().await?;
+    Ok(Json(NetworkBanOutcome {
+        devices: deleted.len() as u64,
+        messages: deleted.iter().map(|(messages, _)| messages).sum(),
+        files: deleted.iter().map(|(_, files)| files).sum(),
+        next: page.next.map(|next| hex::encode(next.0)),
+    }))
+}
+
+fn parse_cursor(text: &str) -> Result<DeviceCursor, Problem> {
+    let detail = "must be the `next` cursor from a previous response";
+    let mut cursor = DeviceCursor::default();
+    hex::decode_to_slice(text, &mut cursor.0)
+        .map_err(|_| vec![field_error("after", "invalid", detail)])?;
+    Ok(cursor)
 }

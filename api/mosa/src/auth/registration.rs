@@ -205,7 +205,7 @@ impl RegistrationService {
         HeaderProblems, BodyProblems, codes::SIGNATURE_INVALID, codes::REGISTRATION_CLOSED,
         codes::INVITATION_INVALID, codes::RECOVERY_INVALID, codes::DEVICE_BANNED,
         codes::DEVICE_TAKEN, codes::RATE_LIMITED, codes::REGISTRATIONS_MAX, codes::UNAVAILABLE,
-        codes::STORAGE_FAILED, codes::NO_SPACE,
+        codes::STORAGE_FAILED, codes::NO_SPACE, codes::NETWORK_FULL,
     ),
 )]
 pub(crate) async fn register(
@@ -246,7 +246,8 @@ pub(crate) async fn register(
         Some(_) => None,
     };
     let (device, public_key) = (request.device_id, parse_public_key(&request.public_key)?.id());
-    let registration = Registration { device: device.clone(), public_key, proof };
+    let network = service.entities.network_id(client.addr().network())?;
+    let registration = Registration { device: device.clone(), public_key, proof, network };
     let key = match (&request.recovery_code, policy.registration) {
         (Some(recovery_code), _) => {
             service.recovery.recover_device(&client, recovery_code, registration, deadline).await?
@@ -343,6 +344,7 @@ mod tests {
             is_push_enabled: false,
             messages: 0,
             bytes: 0,
+            network: None,
         };
         assert!(!is_id_reserved(&device_info(true, 1), WEEK_MS));
         assert!(

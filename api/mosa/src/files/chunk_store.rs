@@ -13,6 +13,7 @@ use heliograph_cluster_api::{
     entities::{ChangeError, Entities, EntityError, EntityId, IdempotencyKey, Transaction},
     is_new_device,
     model::{Blob, CHUNK_BYTES, DeviceId},
+    storage::{NetworkId, StorageOwner},
 };
 use heliograph_server::{LimitPolicy, MemoryReservation, Problem};
 use heliograph_tasks::Supervisor;
@@ -28,7 +29,7 @@ use super::{
     },
     rows::{self, FileId},
     unaddressed::{record_messages, register_file, uploads_entity},
-    usage::{MAX_FILES_PER_SENDER, read_usage},
+    usage::{MAX_FILES_PER_SENDER, count_files},
 };
 use crate::{
     codes,
@@ -162,6 +163,14 @@ impl FileStore {
         self.entities.for_large_entities()
     }
 
+    /// Returns a handle whose transactions are charged to `sender`, even in a background task.
+    fn charged_to(&self, network: NetworkId, sender: &DeviceId) -> Self {
+        Self {
+            entities: self.entities.charged_to(StorageOwner::device(network, sender)),
+            ..self.clone()
+        }
+    }
+
     /// Returns the blobs of a complete file, in order.
     pub(super) async fn file_blobs(
         &self,
@@ -194,7 +203,7 @@ impl FileStore {
         data: Vec<u8>,
         reservation: MemoryReservation,
     ) -> Result<UploadProgress, Problem> {
-        let store = self.clone();
+        let store = self.charged_to(incoming.network, &incoming.sender);
         let task = self.tasks.spawn("store-chunk", async move {
             let sender = incoming.sender.clone();
             let progress = store.persist_chunk(&file, incoming, data.into()).await?;
@@ -292,8 +301,8 @@ impl FileStore {
     ) -> Result<Duration, Problem> {
         let IncomingChunk { sender, is_new_device, attributes, total_chunks, bytes, .. } = incoming;
         let usage = rows::usage_entity(sender);
-        let (stored_bytes, files) =
-            self.large_entities().read(&usage, self.deadline(), read_usage).await?;
+        let stored_bytes = self.relay.file_bytes(sender);
+        let files = self.large_entities().read(&usage, self.deadline(), count_files).await?;
         let quota_override = self.relay.quota(sender).file_bytes;
         let max_bytes =
             quota_override.unwrap_or_else(|| self.relay.client_policy().max_sender_file_bytes);
@@ -306,6 +315,9 @@ impl FileStore {
                 window_secs: None,
             };
             return Err(Problem::from(codes::FILES_FULL).limit_exceeded(limit));
+        }
+        if !is_stored {
+            self.relay.check_storage(StorageOwner::device(incoming.network, sender), *bytes)?;
         }
         let quota_check = QuotaCheck {
             sender: sender.clone(),
@@ -329,9 +341,8 @@ impl FileStore {
             self.blobs.write_chunk(file, upload, index, chunk, self.deadline()).await?;
         }
         for _ in 0..MAX_FINISH_ATTEMPTS {
-            let mut uploaded =
+            let uploaded =
                 self.blobs.finish_upload(file, upload, incoming.bytes, self.deadline()).await?;
-            uploaded.from_new_device = incoming.is_new_device;
             let op = |txn: &mut Transaction<'_>| add_chunk(txn, incoming, max_ttl, Some(&uploaded));
             match self.large_entities().transact(file, idempotency_key, self.deadline(), op).await {
                 // The shard's voting replicas changed during the upload. Repeat the last step of
@@ -343,11 +354,12 @@ impl FileStore {
         Err(BlobError::Unavailable.into())
     }
 
-    /// Returns `true` if the device registered less than a day ago.
-    async fn is_new_device(&self, device: &DeviceId) -> Result<bool, Problem> {
+    /// Returns the network of a device, and whether it registered less than a day ago.
+    async fn registration(&self, device: &DeviceId) -> Result<(NetworkId, bool), Problem> {
         let info = self.relay.device(device, self.deadline()).await?;
         let now_ms = self.env.clock.wall_ms();
-        Ok(info.is_some_and(|info| is_new_device(info.registered_ms, now_ms)))
+        let network = info.as_ref().and_then(|info| info.network).unwrap_or_default();
+        Ok((network, info.is_some_and(|info| is_new_device(info.registered_ms, now_ms))))
     }
 
     /// Announces a fully uploaded file to each recipient that has not been notified yet.
@@ -377,7 +389,7 @@ impl FileStore {
             ..MessageMetadata::default()
         };
         let (content, metadata_bytes) = metadata.prepend_to(Bytes::new());
-        let is_new_device = self.is_new_device(&sender).await?;
+        let (network, is_new_device) = self.registration(&sender).await?;
         let mut result = Ok(());
         for recipient in recipients {
             let quota_check = QuotaCheck {
@@ -395,6 +407,7 @@ impl FileStore {
             let message = NewMessage {
                 sender: sender.clone(),
                 is_new_device,
+                network,
                 // Do not add the recipient to the sender's approved contacts here, because the
                 // upload request has already done so.
                 auto_approves_contacts: false,
@@ -466,8 +479,9 @@ impl FileStore {
             .collect();
         let op = |txn: &mut Transaction<'_>| record_messages(txn, &candidates);
         let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        let entities = self.charged_to(self.registration(sender).await?.0, sender).entities;
         let matched =
-            self.entities.transact(&uploads_entity(sender), idempotency_key, deadline, op).await?;
+            entities.transact(&uploads_entity(sender), idempotency_key, deadline, op).await?;
         let mut files: BTreeMap<_, Vec<DeviceId>> = BTreeMap::new();
         for (file, recipient) in matched.iter().filter_map(|index| candidates.get(*index)) {
             let file = rows::file_entity(file).expect("the id is a hex-encoded `FileId`");
@@ -566,6 +580,7 @@ mod tests {
     fn chunk(recipient: &str, bytes: u64) -> IncomingChunk {
         IncomingChunk {
             sender: device("alice"),
+            network: NetworkId::default(),
             is_new_device: false,
             message_id: MessageId::new("m").unwrap(),
             upload_id: "u".into(),
@@ -663,6 +678,8 @@ mod tests {
             .await
             .unwrap();
 
+        fixture.relay.fail_next([RelayError::NetworkQuotaExceeded]);
+        assert_eq!(fixture.upload(1, chunk("bob", 1)).await, Err("network_quota_exceeded"));
         fixture.relay.update_client_policy(|policy| policy.max_sender_file_bytes = 100);
         assert_eq!(fixture.upload(1, chunk("bob", 101)).await, Err("file_quota_exceeded"));
         assert_eq!(fixture.blobs.total_bytes(), 0);

@@ -5,6 +5,7 @@ use std::time::Duration;
 use heliograph_cluster_api::{
     entities::TxnError,
     model::{DeviceId, MessageId, Priority},
+    storage::NetworkId,
 };
 
 use super::rows::RequestTime;
@@ -45,6 +46,8 @@ pub(super) enum FileError {
 #[derive(Clone, Debug)]
 pub(super) struct IncomingChunk {
     pub(super) sender: DeviceId,
+    /// The network from which the sender registered.
+    pub(super) network: NetworkId,
     /// Whether the sender registered less than a day ago.
     pub(super) is_new_device: bool,
     /// Id of the message that notifies recipients of the file.

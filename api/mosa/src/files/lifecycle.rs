@@ -91,11 +91,9 @@ pub(super) fn add_chunk(
             record_chunk(txn, &mut file.attempts, incoming)?;
             file.received_chunks += 1;
             file.bytes += incoming.bytes;
-            let delta_bytes = i64::try_from(incoming.bytes).unwrap_or(i64::MAX);
-            txn.send_to_entity(
-                &usage_entity(&file.sender),
-                &UsageUpdate { delta_bytes, is_deleted: false },
-            );
+            if file.received_chunks == 1 {
+                txn.send_to_entity(&usage_entity(&file.sender), &UsageUpdate { is_deleted: false });
+            }
         }
     }
     if let Some(name) = &attributes.name {
@@ -504,13 +502,10 @@ pub(super) fn discard_attempt(
 /// Deletes one batch of the file's chunks. Returns `true` if no chunks remain.
 fn delete_chunk_batch(txn: &mut Transaction<'_>, file: &FileRow) -> Result<bool, TxnError> {
     let chunks = txn.scan::<ChunkRow>(CHUNK_RANGE[0], CHUNK_RANGE[1], DELETE_BATCH_SIZE)?;
-    let freed: u64 = chunks.iter().map(|(_, chunk)| chunk.blob.bytes).sum();
     let is_last_batch = chunks.len() < DELETE_BATCH_SIZE;
-    let update = UsageUpdate {
-        delta_bytes: -i64::try_from(freed).unwrap_or(i64::MAX),
-        is_deleted: is_last_batch && file.is_deleting,
-    };
-    txn.send_to_entity(&usage_entity(&file.sender), &update);
+    if is_last_batch && file.is_deleting {
+        txn.send_to_entity(&usage_entity(&file.sender), &UsageUpdate { is_deleted: true });
+    }
     for (row_key, _) in chunks {
         txn.delete(row_key);
     }
@@ -584,6 +579,7 @@ mod tests {
         IncomingChunk {
             sender: device("alice"),
             is_new_device: false,
+            network: Default::default(),
             message_id: MessageId::new("m").unwrap(),
             upload_id: "u".into(),
             total_chunks,
@@ -606,13 +602,7 @@ mod tests {
         let mut id = [0; 16];
         id[..4].copy_from_slice(&number.to_be_bytes());
         let blob = Blob { id, key: [2; 32], bytes: 10 };
-        UploadedBlob {
-            blob,
-            root: [0; 32],
-            replicas: vec![1],
-            from_new_device: false,
-            child_shard: None,
-        }
+        UploadedBlob { blob, root: [0; 32], replicas: vec![1], child_shard: None }
     }
 
     fn upload(
@@ -638,18 +628,11 @@ mod tests {
         pending.recipients.iter().map(notify).collect()
     }
 
-    /// Returns the change in the sender's storage usage, in bytes.
-    fn usage_delta(change: &ChangeSet) -> i64 {
-        let delta = |message: &OutboxMessage| match message {
-            OutboxMessage::Entity(to, body) if *to == usage_entity(&device("alice")) => Some(
-                EntityMessage::new(entity(), body.clone())
-                    .decode::<UsageUpdate>()
-                    .unwrap()
-                    .delta_bytes,
-            ),
-            _ => None,
-        };
-        change.outbox.iter().filter_map(delta).sum()
+    /// Returns the change in the number of stored chunks.
+    fn chunk_delta(change: &ChangeSet) -> i64 {
+        let chunks =
+            change.rows.iter().filter(|(key, _)| key.starts_with(CHUNK_RANGE[0].as_bytes()));
+        chunks.map(|(_, value)| if value.is_some() { 1 } else { -1 }).sum()
     }
 
     /// Returns the file's new lifetime in days, if the change sets its expiry timer.
@@ -673,7 +656,7 @@ mod tests {
                 is_unaddressed
             }
         );
-        assert_eq!((notify_recipients(&mut file), usage_delta(&change)), (vec![], 10));
+        assert_eq!((notify_recipients(&mut file), chunk_delta(&change)), (vec![], 1));
         assert_eq!(
             file.transact(|txn| missing_chunks(txn, 3, false)).unwrap().0,
             [1, 2],
@@ -841,7 +824,7 @@ mod tests {
                 heliograph_cluster_api::entities::encode(&FileExpired),
             );
             let ((), change) = file.transact(|txn| FileHandler.on_message(txn, &expiry)).unwrap();
-            freed += usage_delta(&change);
+            freed += chunk_delta(&change);
             change.timers.iter().any(|timer| timer.schedule.is_some())
         };
         assert!(expire(&mut file));
@@ -852,7 +835,7 @@ mod tests {
         assert!(expire(&mut file));
         assert!(!expire(&mut file));
         assert!(!expire(&mut file), "a deleted file should not schedule another deletion");
-        assert_eq!(freed, -10 * i64::from(total));
+        assert_eq!(freed, -i64::from(total));
         assert_eq!(file.get::<FileRow>("").unwrap(), None);
     }
 
@@ -877,7 +860,7 @@ mod tests {
             1,
             "the remaining recipient should be notified of the complete file"
         );
-        assert_eq!(usage_delta(&try_cancel(&mut file, &alice, &bob).1), -20);
+        assert_eq!(chunk_delta(&try_cancel(&mut file, &alice, &bob).1), -2);
         assert!(!cancel(&mut file, &alice, &bob));
         let expiry =
             EntityMessage::new(entity(), heliograph_cluster_api::entities::encode(&FileExpired));
@@ -923,9 +906,9 @@ mod tests {
         for _ in 0..3 {
             assert_eq!(upload(&mut file, &new).map(drop), Err(FileError::NewAttempt));
             let ((), change) = file.transact(|txn| discard_attempt(txn, &new)).unwrap();
-            freed -= usage_delta(&change);
+            freed -= chunk_delta(&change);
         }
-        assert_eq!(freed, 10 * i64::from(stored));
+        assert_eq!(freed, i64::from(stored));
         assert!(upload(&mut file, &new).unwrap().0.is_complete);
         assert_eq!(file.transact(list_blobs).unwrap().0.len(), 1);
         assert_eq!(notify_recipients(&mut file).len(), 1, "the file should keep its recipient");

@@ -155,11 +155,9 @@ impl Row for RecipientRow {}
 pub(super) struct FileExpired;
 impl Row for FileExpired {}
 
-/// Message from a file to its sender's usage entity, reporting a change in size.
+/// Message from a file to its sender's usage entity, reporting that the file exists or is deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct UsageUpdate {
-    /// Change in the file's size, in bytes. Negative when chunks are deleted.
-    pub(super) delta_bytes: i64,
     /// Whether the file has been deleted completely.
     pub(super) is_deleted: bool,
 }

@@ -16,7 +16,7 @@ use super::{
     rows::{self, FileRow, RequestTime},
     upload::single_upload_file_id,
     upload_matcher::chunked_file_id,
-    usage::{DROP_BATCH_SIZE, read_usage, set_banned},
+    usage::{DROP_BATCH_SIZE, count_files, set_banned},
 };
 use crate::{config::MosaConfig, timeout::RequestTimeout};
 
@@ -114,13 +114,12 @@ impl SentFiles {
         Ok(result)
     }
 
-    /// Returns the number of files that a device has stored, and their total size in bytes.
-    pub(crate) async fn file_usage(&self, device: &DeviceId) -> Result<(u64, u64), Problem> {
-        let (bytes, files) = self
+    /// Returns the number of files that a device has stored.
+    pub(crate) async fn file_count(&self, device: &DeviceId) -> Result<u64, Problem> {
+        Ok(self
             .entities
-            .read(&rows::usage_entity(device), self.timeout.deadline(), read_usage)
-            .await?;
-        Ok((files, bytes))
+            .read(&rows::usage_entity(device), self.timeout.deadline(), count_files)
+            .await?)
     }
 
     /// Deletes a banned device's files and blocks new ones, or lifts the block. Returns the number

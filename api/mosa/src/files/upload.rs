@@ -132,6 +132,7 @@ pub(crate) async fn send_file(
     let chunk = IncomingChunk {
         sender,
         is_new_device,
+        network: principal.network,
         message_id: MessageId::new(&id).expect("hex digits are a valid message id"),
         upload_id: message_id.as_str().to_owned(),
         total_chunks: 1,
@@ -184,6 +185,7 @@ pub(crate) async fn send_chunk(
     let chunk = IncomingChunk {
         sender,
         is_new_device,
+        network: principal.network,
         // Use the file id as the id of the message that announces the file. The upload id
         // cannot be used for this, because the sender may send a separate message with the
         // upload id.

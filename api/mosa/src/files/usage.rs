@@ -1,10 +1,10 @@
-//! Per-device accounting of stored files.
+//! The list of each device's files, from which a ban deletes them.
 //!
-//! Each file reports changes in its size to its sender's usage entity.
+//! Each file reports its creation and deletion to its sender's usage entity. The cluster's storage
+//! ledger counts the bytes.
 
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowRange, Transaction,
-    TxnError,
+    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -16,8 +16,6 @@ pub(super) const MAX_FILES_PER_SENDER: u64 = 10_000;
 /// the transaction sends one internal message and deletes one row.
 pub(super) const DROP_BATCH_SIZE: usize = 400;
 
-/// Row key of the counter of stored bytes.
-const BYTES_KEY: &str = "bytes";
 /// Row key of the counter of stored files.
 const COUNT_KEY: &str = "files";
 /// Row key of the marker that is present while the device is banned.
@@ -31,14 +29,9 @@ const FILE_RANGE: [&str; 2] = ["f/", "f0"];
 struct Marker;
 impl Row for Marker {}
 
-/// Returns the number of bytes and the number of files that a device has stored.
-pub(super) fn read_usage(txn: &mut Transaction<'_>) -> Result<(u64, u64), TxnError> {
-    txn.prefetch([BYTES_KEY, COUNT_KEY].map(RowRange::single))?;
-    let mut counter = |key| -> Result<u64, TxnError> {
-        let counter = txn.get::<i64>(key)?.unwrap_or_default();
-        Ok(u64::try_from(counter).unwrap_or_default())
-    };
-    Ok((counter(BYTES_KEY)?, counter(COUNT_KEY)?))
+/// Returns the number of files that a device has stored.
+pub(super) fn count_files(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {
+    Ok(u64::try_from(txn.get::<i64>(COUNT_KEY)?.unwrap_or_default()).unwrap_or_default())
 }
 
 /// Sets or clears the device's ban flag. Setting the flag also deletes one batch of the device's
@@ -68,7 +61,7 @@ fn file_key(file: &EntityId) -> String {
     format!("{}{}", FILE_RANGE[0], file.key.as_str())
 }
 
-/// Entity handler that updates a device's usage counters when one of its files grows or is deleted.
+/// Entity handler that updates a device's list when one of its files is created or deleted.
 pub(crate) struct FileUsageHandler;
 
 impl EntityHandler for FileUsageHandler {
@@ -81,15 +74,14 @@ impl EntityHandler for FileUsageHandler {
         txn: &mut Transaction<'_>,
         message: &EntityMessage,
     ) -> Result<(), HandlerError> {
-        let UsageUpdate { delta_bytes, is_deleted } = message.decode()?;
-        txn.increment(BYTES_KEY, delta_bytes, i64::MIN..=i64::MAX);
+        let UsageUpdate { is_deleted } = message.decode()?;
         let row_key = file_key(&message.from);
         let is_tracked = txn.get::<Marker>(&row_key)?.is_some();
         if is_deleted && is_tracked {
             txn.delete(&row_key);
             txn.increment(COUNT_KEY, -1, i64::MIN..=i64::MAX);
         }
-        if is_deleted || delta_bytes < 0 {
+        if is_deleted {
             return Ok(());
         }
         if txn.get::<Marker>(BANNED_KEY)?.is_some() {
@@ -121,14 +113,8 @@ mod tests {
         TestEntity::new(rows::usage_entity(&DeviceId::new("alice").unwrap()))
     }
 
-    fn report_usage(
-        usage: &mut TestEntity,
-        number: usize,
-        delta_bytes: i64,
-        is_deleted: bool,
-    ) -> Vec<EntityId> {
-        let message =
-            EntityMessage::new(file(number), encode(&UsageUpdate { delta_bytes, is_deleted }));
+    fn report_usage(usage: &mut TestEntity, number: usize, is_deleted: bool) -> Vec<EntityId> {
+        let message = EntityMessage::new(file(number), encode(&UsageUpdate { is_deleted }));
         dropped_files(&usage.transact(|txn| FileUsageHandler.on_message(txn, &message)).unwrap().1)
     }
 
@@ -143,15 +129,15 @@ mod tests {
     #[test]
     fn file_is_counted_once_until_deleted() {
         let mut usage = usage_entity();
-        for (number, delta_bytes) in [(1, 10), (1, 5), (2, 7)] {
-            assert_eq!(report_usage(&mut usage, number, delta_bytes, false), []);
+        for number in [1, 1, 2] {
+            assert_eq!(report_usage(&mut usage, number, false), []);
         }
-        assert_eq!(usage.transact(read_usage).unwrap().0, (22, 2));
-        report_usage(&mut usage, 1, -10, false);
-        report_usage(&mut usage, 1, -5, true);
-        assert_eq!(usage.transact(read_usage).unwrap().0, (7, 1));
-        report_usage(&mut usage, 1, 0, true);
-        assert_eq!(usage.transact(read_usage).unwrap().0, (7, 1));
+        assert_eq!(usage.transact(count_files).unwrap().0, 2);
+        report_usage(&mut usage, 1, false);
+        report_usage(&mut usage, 1, true);
+        assert_eq!(usage.transact(count_files).unwrap().0, 1);
+        report_usage(&mut usage, 1, true);
+        assert_eq!(usage.transact(count_files).unwrap().0, 1);
     }
 
     #[test]
@@ -159,7 +145,7 @@ mod tests {
         let mut usage = usage_entity();
         let total = DROP_BATCH_SIZE + 1;
         for number in 0..total {
-            report_usage(&mut usage, number, 1, false);
+            report_usage(&mut usage, number, false);
         }
         let (count, change) = usage.transact(|txn| set_banned(txn, true)).unwrap();
         assert_eq!((count, dropped_files(&change).len()), (DROP_BATCH_SIZE, DROP_BATCH_SIZE));
@@ -167,16 +153,16 @@ mod tests {
         assert_eq!((count, dropped_files(&change)), (1, vec![file(total - 1)]));
         assert_eq!(usage.transact(|txn| set_banned(txn, true)).unwrap().0, 0);
         assert_eq!(
-            report_usage(&mut usage, total, 1, false),
+            report_usage(&mut usage, total, false),
             [file(total)],
             "a file uploaded during the ban should be deleted"
         );
         for number in 0..=total {
-            report_usage(&mut usage, number, -1, true);
+            report_usage(&mut usage, number, true);
         }
-        assert_eq!(usage.transact(read_usage).unwrap().0, (0, 0));
+        assert_eq!(usage.transact(count_files).unwrap().0, 0);
         usage.transact(|txn| set_banned(txn, false)).unwrap();
-        assert_eq!(report_usage(&mut usage, 7, 1, false), []);
-        assert_eq!(usage.transact(read_usage).unwrap().0, (1, 1));
+        assert_eq!(report_usage(&mut usage, 7, false), []);
+        assert_eq!(usage.transact(count_files).unwrap().0, 1);
     }
 }

@@ -37,6 +37,7 @@ impl MessageBuilder {
         let receipt = message.request_report.then(|| metadata::build_receipts(&message.message_id));
         NewMessage {
             sender: sender.device.clone(),
+            network: sender.network,
             is_new_device: sender.is_new_device(self.env.clock.wall_ms()),
             auto_approves_contacts: sender.auto_approves_contacts,
             recipient: message.recipient,

@@ -1,9 +1,10 @@
 //! Tests for the admin API that lists, bans and imports devices.
 
-use heliograph_cluster_api::ApiKey;
+use heliograph_cluster_api::{ApiKey, storage::StorageOwner};
 use serde_json::json;
 
 use super::{
+    settings::register,
     socket::message,
     support::{
         TestServer,
@@ -130,4 +131,38 @@ async fn imported_ids_are_reserved_for_their_keys() {
         "an id that looks like an imported id should be rejected"
     );
     assert_eq!(register("alice", 7).await.status, 200);
+}
+
+#[tokio::test]
+async fn network_ban_removes_recent_devices_and_their_unfinished_uploads() {
+    let server = TestServer::start();
+    let mut keys = Vec::new();
+    for (device, address) in
+        [("m1", "2001:db8:0:1::1"), ("m2", "2001:db8:0:2::1"), ("alice", "192.0.2.1")]
+    {
+        let registered = register(&server, device, address).await.json();
+        keys.push(ApiKey::from_text(registered["api_key"].as_str().unwrap()));
+    }
+    let chunk = json!({ "message_id": "f", "recipient_id": "alice", "chunk_index": 0, "total_chunks": 9, "chunk_data": "aGk=" });
+    post("/api/v1/files/chunk", &chunk).bearer(&keys[0]).send(server.address).await;
+    let admin = async |path: &str| get(path).send(server.admin_addr()).await.json();
+    let network = &admin("/admin/v1/devices/by-id/m1").await["network"];
+    let expected = json!({ "network": network, "disk_bytes": 2, "devices": 2 });
+    let listed = admin("/admin/v1/networks").await;
+    assert!(listed["networks"].as_array().unwrap().contains(&expected), "{listed}");
+    let anonymous = StorageOwner::anonymous(network.as_str().unwrap().parse().unwrap());
+    assert!(
+        server.relay.row_owners().contains(&anonymous),
+        "a route that names no owner should be charged to the client's network"
+    );
+    for (since, devices, files) in [(u32::MAX, 0, 0), (0, 2, 1)] {
+        let body = json!({ "network": network, "registered_since": since });
+        let outcome = post("/admin/v1/networks/ban", &body).send(server.admin_addr()).await.json();
+        assert_eq!(
+            outcome,
+            json!({ "devices": devices, "messages": 0, "files": files, "next": null })
+        );
+    }
+    assert_eq!(admin("/admin/v1/devices/by-id/m1").await["file_bytes"], 0);
+    assert_eq!(admin("/admin/v1/devices/by-id/alice").await["banned"], false);
 }

@@ -383,6 +383,7 @@ async fn already_registered_confusable_id_keeps_working() {
         device: DeviceId::new("\u{1d00}lice").unwrap(),
         public_key: key(2).verifying_key().to_bytes(),
         proof: RegistrationProof::None,
+        network: Default::default(),
     };
     let api_key = server.relay.register(registration, Instant::now()).await.unwrap();
     let receive = get("/api/v1/messages/receive/%E1%B4%80lice").bearer(&api_key);

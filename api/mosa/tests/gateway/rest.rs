@@ -378,6 +378,7 @@ async fn relay_errors_map_to_http_statuses() {
         (RelayError::Overloaded, 503, "overloaded", true),
         (RelayError::Unavailable, 503, "unavailable", true),
         (RelayError::NoSpace, 507, "no_space", false),
+        (RelayError::NetworkQuotaExceeded, 507, "network_quota_exceeded", false),
         (RelayError::Storage, 503, "storage_failed", true),
         (RelayError::MessageConflict, 409, "message_conflict", false),
     ];

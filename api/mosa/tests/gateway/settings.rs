@@ -12,7 +12,7 @@ use super::support::{
 const REGISTER: &str = "/api/v1/auth/register";
 
 /// Registers a device through a proxy that reports `address` as the client address.
-async fn register(server: &TestServer, device: &str, address: &str) -> Response {
+pub(super) async fn register(server: &TestServer, device: &str, address: &str) -> Response {
     let body = json!({ "device_id": device, "public_key": "ab".repeat(32) });
     post(REGISTER, &body).header("x-forwarded-for", address).send(server.address).await
 }

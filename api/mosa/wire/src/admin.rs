@@ -127,6 +127,10 @@ pub struct AdminDeviceInfo {
     /// Total size of the device's stored files, in bytes.
     #[serde(default)]
     pub file_bytes: u64,
+    /// The disk space that one replica of all of the device's data needs, in bytes.
+    pub disk_bytes: u64,
+    /// The id of the network from which the device last registered, or null if it never has.
+    pub network: Option<String>,
     /// The quotas that replace the cluster's defaults for this device. Absent if there are none.
     #[serde(default, skip_serializing_if = "Quota::is_empty")]
     pub quota: Quota,
@@ -220,4 +224,52 @@ pub struct RejectedImport {
 pub struct Done {
     /// Always `done`.
     pub outcome: &'static str,
+}
+
+/// The storage that is charged to one IPv4 address or IPv6 /48 network.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct NetworkInfo {
+    /// The id of the network, which is a keyed hash of its address.
+    #[schema(examples("5f0c2a9be1d47386"))]
+    pub network: String,
+    /// The disk space that one replica of the network's data needs, in bytes.
+    pub disk_bytes: u64,
+    /// Number of devices that registered from the network and are not banned.
+    pub devices: u32,
+}
+
+/// The networks that use the most storage.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct NetworkList {
+    /// The disk space that each network may use, in bytes, or null if there is no limit.
+    pub allowance_bytes: Option<u64>,
+    /// Up to 20 networks, in descending order of usage. Networks with little data are omitted.
+    pub networks: Vec<NetworkInfo>,
+}
+
+/// A request to ban the devices that recently registered from one network.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NetworkBanRequest {
+    /// The id of the network.
+    #[schema(pattern = "^[0-9a-f]{16}$", examples("5f0c2a9be1d47386"))]
+    pub network: String,
+    /// Devices that registered before this time, in Unix seconds, are not banned.
+    pub registered_since: u64,
+    /// The `next` value of the previous response.
+    #[schema(pattern = "^[0-9a-f]{32}$")]
+    pub after: Option<String>,
+}
+
+/// The result of one step of banning a network's devices.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct NetworkBanOutcome {
+    /// Number of banned devices, including those that were already banned.
+    pub devices: u64,
+    /// Number of deleted messages.
+    pub messages: u64,
+    /// Number of deleted files.
+    pub files: u64,
+    /// The value to pass as `after` in the next request, or null if no devices remain.
+    pub next: Option<String>,
 }

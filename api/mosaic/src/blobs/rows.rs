@@ -160,13 +160,8 @@ mod tests {
 
         fn upload(&mut self, owner: PublicKey, retention: Option<Duration>) {
             let blob = Blob { id: [0; 16], key: [0; 32], bytes: 1_000 };
-            let blob = UploadedBlob {
-                blob,
-                root: [0; 32],
-                replicas: Vec::new(),
-                from_new_device: false,
-                child_shard: None,
-            };
+            let blob =
+                UploadedBlob { blob, root: [0; 32], replicas: Vec::new(), child_shard: None };
             let (_, change) =
                 self.0.transact(|txn| add_owner(txn, owner, retention, Some(&blob))).unwrap();
             assert!(change.timers.iter().all(|timer| timer.name == LEASE_KEY));

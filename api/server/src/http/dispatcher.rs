@@ -11,6 +11,7 @@ use axum::{
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use heliograph_cluster_api::storage;
 use heliograph_websocket as websocket;
 use http::{HeaderValue, Method, StatusCode, header, request::Parts};
 use metrics::counter;
@@ -53,13 +54,14 @@ pub(crate) struct Dispatcher {
 /// The state of the middleware that runs around every handler.
 struct Policy {
     routes: PortRoutes,
-    /// Whether any origin may call the API. This is safe because requests are authorized by a
-    /// header, never by a cookie.
-    cors_enabled: bool,
+    /// Whether the port serves clients instead of operators. Their writes are charged to their
+    /// network, and any origin may call the API. This is safe because their requests are authorized
+    /// by a header, never by a cookie.
+    is_client_port: bool,
 }
 
 impl Dispatcher {
-    pub(crate) fn new(mut routes: PortRoutes, cors_enabled: bool) -> Arc<Self> {
+    pub(crate) fn new(mut routes: PortRoutes, is_client_port: bool) -> Arc<Self> {
         for resource in routes.resources.values() {
             // Create each route's request counters for status 500 and 503 with a value of zero,
             // because alerts depend on these series.
@@ -70,10 +72,10 @@ impl Dispatcher {
         let mut router = routes
             .take_router()
             .method_not_allowed_fallback(async || Problem::from(codes::METHOD_NOT_ALLOWED));
-        if cors_enabled {
+        if is_client_port {
             router = router.layer(cors_layer());
         }
-        let policy = Arc::new(Policy { routes, cors_enabled });
+        let policy = Arc::new(Policy { routes, is_client_port });
         // `with_state` builds the services now, instead of once per request.
         let router = router
             .layer(middleware::from_fn_with_state(Arc::clone(&policy), around))
@@ -84,7 +86,12 @@ impl Dispatcher {
     /// Handles one request, whose extensions must contain a [`ClientContext`].
     pub(crate) async fn handle(&self, mut request: Request) -> Response {
         collapse_slashes(&mut request);
-        let Ok(response) = self.router.clone().oneshot(request).await;
+        let network = ClientContext::of(request.extensions()).addr().network();
+        let response = self.router.clone().oneshot(request);
+        let Ok(response) = match self.policy.is_client_port {
+            true => storage::with_client(network, response).await,
+            false => response.await,
+        };
         response
     }
 
@@ -166,7 +173,7 @@ async fn around(State(policy): State<Arc<Policy>>, request: Request, next: Next)
     if resource.is_some_and(|resource| resource.is_probe) {
         headers.remove(header::ACCESS_CONTROL_ALLOW_ORIGIN);
         headers.remove(header::ACCESS_CONTROL_EXPOSE_HEADERS);
-    } else if policy.cors_enabled && client.origin().scheme == Scheme::Tls {
+    } else if policy.is_client_port && client.origin().scheme == Scheme::Tls {
         headers.insert(header::STRICT_TRANSPORT_SECURITY, HeaderValue::from_static(HSTS_VALUE));
     }
     let status = response.status().as_u16();
@@ -214,7 +221,7 @@ impl Policy {
             (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*"),
             (header::ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED_HEADERS),
         ];
-        (self.cors_enabled.then_some(cors_headers), problem).into_response()
+        (self.is_client_port.then_some(cors_headers), problem).into_response()
     }
 
     /// Returns an audit guard if the port has an audit log. The guard is boxed, so that it does not

@@ -74,6 +74,11 @@ impl ClientAddr {
         Some((network.to_bits() >> 96) as u32)
     }
 
+    /// Returns the client's IPv4 address or IPv6 /48 prefix. It must not be logged or stored.
+    pub fn network(&self) -> IpAddr {
+        self.network
+    }
+
     /// Returns the storage key for this address's usage counters. The key contains the IP address,
     /// which is personal data, so the caller must conceal the key with a secret.
     ///

@@ -128,6 +128,7 @@ impl From<&RelayError> for ProblemCode {
             RelayError::MessageConflict => codes::MESSAGE_CONFLICT,
             RelayError::MailboxFull => codes::MAILBOX_FULL,
             RelayError::SenderQuotaExceeded => codes::SENDER_FULL,
+            RelayError::NetworkQuotaExceeded => codes::NETWORK_FULL,
             RelayError::NotAccepted => codes::NOT_ACCEPTED,
             RelayError::TooManyContacts => codes::CONTACTS_FULL,
             RelayError::Overloaded => codes::OVERLOADED,
@@ -156,6 +157,7 @@ impl From<EntityError> for Problem {
     fn from(error: EntityError) -> Self {
         match error {
             EntityError::Overloaded => codes::OVERLOADED.into(),
+            EntityError::NetworkQuotaExceeded => codes::NETWORK_FULL.into(),
             EntityError::Unavailable => codes::UNAVAILABLE.into(),
             // Frontends check the limits on entities (groups of replicated rows) before they use
             // them, so any other error is a bug.

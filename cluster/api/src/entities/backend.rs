@@ -71,6 +71,9 @@ pub enum EntityError {
     /// [`super::Entities::index_parts`] instead.
     #[error("the shard of the index was split, try again")]
     IndexSplit,
+    /// The client's network has used its share of the disks. Nothing was stored.
+    #[error("the client's network has exceeded its storage quota")]
+    NetworkQuotaExceeded,
 }
 
 impl EntityError {

@@ -6,7 +6,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{EntityId, index_rows::IndexUpdate};
-use crate::model::{DeviceId, MessageId, Priority, UploadedBlob};
+use crate::{
+    model::{DeviceId, MessageId, Priority, UploadedBlob},
+    storage::StorageOwner,
+};
 
 /// Maximum length of a row key or timer name, in bytes.
 pub const MAX_ROW_KEY_BYTES: usize = 255;
@@ -39,6 +42,8 @@ pub struct ChangeSet {
     pub outbox: Vec<OutboxMessage>,
     /// Changes to the entity's secondary index.
     pub index: IndexUpdate,
+    /// The owner to which the writes are charged. See [`crate::storage`].
+    pub owner: Option<StorageOwner>,
 }
 
 /// An addition to a row that stores a counter, with bounds for the result. A missing row counts as
@@ -98,7 +103,8 @@ impl ChangeSet {
     }
 
     fn op_count(&self) -> usize {
-        let Self { rows, blobs, increments, timers, outbox, index, read_version: _ } = self;
+        let Self { rows, blobs, increments, timers, outbox, index, read_version: _, owner: _ } =
+            self;
         let indexed = index.keys.len() + index.feed_payloads.len();
         rows.len() + blobs.len() + increments.len() + timers.len() + outbox.len() + indexed
     }

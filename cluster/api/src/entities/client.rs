@@ -1,6 +1,7 @@
 //! The client that runs transactions on entities.
 
 use std::{
+    net::IpAddr,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
 };
@@ -16,7 +17,10 @@ use super::{
     read_set::ReadSet,
     transaction::{RunOutcome, run},
 };
-use crate::Feature;
+use crate::{
+    Feature,
+    storage::{self, Client, NetworkId, StorageOwner},
+};
 
 /// Maximum number of bytes that one transaction may read. A transaction should only touch closely
 /// related rows.
@@ -50,6 +54,7 @@ enum Outcome<T> {
 pub struct Entities {
     backend: Arc<dyn EntityBackend>,
     is_large: bool,
+    owner: Option<StorageOwner>,
 }
 
 impl std::fmt::Debug for Entities {
@@ -61,7 +66,7 @@ impl std::fmt::Debug for Entities {
 impl Entities {
     /// Creates a client that uses `backend`.
     pub fn new(backend: Arc<dyn EntityBackend>) -> Self {
-        Self { backend, is_large: false }
+        Self { backend, is_large: false, owner: None }
     }
 
     /// Returns a client for entities that have thousands of rows. This client fetches only the rows
@@ -76,6 +81,33 @@ impl Entities {
     #[must_use]
     pub fn for_large_entities(&self) -> Self {
         Self { is_large: true, ..self.clone() }
+    }
+
+    /// Returns a client whose transactions are charged to `owner`. See [`crate::storage`].
+    #[must_use]
+    pub fn charged_to(&self, owner: StorageOwner) -> Self {
+        Self { owner: Some(owner), ..self.clone() }
+    }
+
+    /// Hashes a client's network with the cluster's secret key.
+    ///
+    /// # Errors
+    /// Returns [`EntityError::Unavailable`] if this node is not part of a cluster yet.
+    pub fn network_id(&self, network: IpAddr) -> Result<NetworkId, EntityError> {
+        // No device can register an id with a leading space, so no client can derive this key.
+        let hash = self.derive_idempotency_key(" network", &network.to_string())?;
+        Ok(NetworkId(storage::truncate_hash(&hash.0)))
+    }
+
+    /// Returns the owner of a transaction that does not name one.
+    fn default_owner(&self) -> Result<Option<StorageOwner>, EntityError> {
+        Ok(match (self.owner, storage::current_client()) {
+            (Some(owner), _) | (None, Some(Client::Identified(owner))) => Some(owner),
+            (None, Some(Client::Anonymous(network))) => {
+                Some(StorageOwner::anonymous(self.network_id(network)?))
+            }
+            (None, None) => None,
+        })
     }
 
     /// Returns the backend that this client uses.
@@ -347,7 +379,8 @@ impl Entities {
                         // Propose an empty change to release that lock.
                         (Ok(value), EntityProposal { cause, change, response: None })
                     }
-                    RunOutcome::Completed(value, change) => {
+                    RunOutcome::Completed(value, mut change) => {
+                        change.owner = change.owner.or(self.default_owner()?);
                         let is_versioned = change.read_version.is_some() && !change.rows.is_empty();
                         assert!(
                             is_versioned || !is_ensured,

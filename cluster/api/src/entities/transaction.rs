@@ -25,6 +25,7 @@ use super::{
 use crate::{
     Feature,
     model::{Blob, UploadedBlob},
+    storage::StorageOwner,
 };
 
 /// A transaction on one entity, which reads fetched rows and buffers writes.
@@ -43,6 +44,7 @@ pub struct Transaction<'a> {
     timers: BTreeMap<Bytes, Option<(u64, Bytes)>>,
     outbox: Vec<OutboxMessage>,
     index: IndexUpdate,
+    owner: Option<StorageOwner>,
     generated_ids: u32,
     error: Option<TxnError>,
     missing: Vec<RowRange>,
@@ -58,6 +60,11 @@ impl Transaction<'_> {
     /// only data that the previous release can read.
     pub fn has_feature(&self, feature: Feature) -> bool {
         self.features & feature.bit() != 0
+    }
+
+    /// Charges all writes of this transaction to `owner`. See [`crate::storage`].
+    pub fn charge_to(&mut self, owner: StorageOwner) {
+        self.owner = Some(owner);
     }
 
     /// Returns the row at `key`.
@@ -365,6 +372,7 @@ impl Transaction<'_> {
                 .collect(),
             outbox: self.outbox,
             index: self.index,
+            owner: self.owner,
         }
     }
 }
@@ -458,6 +466,7 @@ fn run_checked(
             timers: BTreeMap::new(),
             outbox: Vec::new(),
             index: IndexUpdate::default(),
+            owner: None,
             generated_ids: 0,
             error: None,
             missing: Vec::new(),

@@ -67,8 +67,6 @@ pub struct UploadedBlob {
     pub root: [u8; 32],
     /// The Raft ids of the replicas that have the blob on disk.
     pub replicas: Vec<u64>,
-    /// Whether the blob counts against the quota for devices under a day old.
-    pub from_new_device: bool,
     /// The shard that `replicas` belong to, if a split created that shard. The replicas of a new
     /// shard have the same Raft ids as the replicas of its parent, but not the same files.
     pub child_shard: Option<u16>,

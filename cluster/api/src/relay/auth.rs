@@ -9,6 +9,7 @@ use super::RelayError;
 use crate::{
     model::DeviceId,
     recovery_codes::{RecoveryCode, RecoveryProof},
+    storage::{NetworkId, StorageOwner},
 };
 
 /// Registers devices, and issues, verifies and revokes their credentials.
@@ -256,9 +257,16 @@ pub struct Principal {
     /// Whether sending a message approves its recipient as a contact. See
     /// [`crate::AcceptPolicy::Contacted`].
     pub auto_approves_contacts: bool,
+    /// The network from which the device last registered.
+    pub network: NetworkId,
 }
 
 impl Principal {
+    /// Returns the owner to which the device's data is charged.
+    pub fn storage_owner(&self) -> StorageOwner {
+        StorageOwner::device(self.network, &self.device)
+    }
+
     /// Returns `true` if the device registered less than a day before `now_ms`. By default, all new
     /// devices together may fill only half of a mailbox.
     pub fn is_new_device(&self, now_ms: u64) -> bool {
@@ -281,6 +289,8 @@ pub struct Registration {
     pub public_key: [u8; 32],
     /// The proof that a registration request comes from the device itself.
     pub proof: RegistrationProof,
+    /// The client's network, to which the device and its data are charged.
+    pub network: NetworkId,
 }
 
 /// The proof that a registration request comes from the device itself.

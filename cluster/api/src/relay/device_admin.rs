@@ -5,7 +5,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::RelayError;
-use crate::model::DeviceId;
+use crate::{
+    model::DeviceId,
+    storage::{NetworkId, StorageUsage},
+};
 
 /// Lists, inspects and bans devices on behalf of an operator.
 pub trait DeviceAdmin: Send + Sync + 'static {
@@ -23,12 +26,15 @@ pub trait DeviceAdmin: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Option<DeviceInfo>, RelayError>>;
 
-    /// Returns the number and size of the pending messages that each device has sent.
+    /// Returns the storage that is charged to each device.
     fn sender_usage(
         &self,
         devices: &[DeviceId],
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Vec<SenderUsage>, RelayError>>;
+
+    /// Returns the networks that use the most storage.
+    fn storage_usage(&self, deadline: Instant) -> BoxFuture<'_, Result<StorageUsage, RelayError>>;
 
     /// Bans or unbans a device, and revokes all its API keys.
     ///
@@ -57,6 +63,8 @@ pub struct DeviceInfo {
     pub device: DeviceId,
     /// A stable pseudonym that does not reveal the device's id.
     pub pseudonym: String,
+    /// The network from which the device last registered, or `None` if its id is only reserved.
+    pub network: Option<NetworkId>,
     /// The registration time, in milliseconds since the Unix epoch.
     pub registered_ms: u64,
     /// The number of API keys that the device has.
@@ -75,13 +83,17 @@ pub struct DeviceInfo {
     pub is_push_enabled: bool,
 }
 
-/// The storage that a sender's pending messages use across all mailboxes.
+/// The storage that is charged to a device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SenderUsage {
     /// The number of pending messages.
     pub messages: u32,
     /// The total size of the pending messages, in bytes.
     pub bytes: u64,
+    /// The total size of the device's files, in bytes.
+    pub file_bytes: u64,
+    /// The disk space that one replica of all of the device's data needs, in bytes.
+    pub disk_bytes: u64,
 }
 
 /// A page of the device list, in unspecified order.

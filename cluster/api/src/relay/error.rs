@@ -30,11 +30,8 @@ pub enum RelayError {
     /// The message's content is larger than [`crate::model::MAX_CONTENT_BYTES`].
     #[error("the message content is too large")]
     TooLarge,
-    /// Disk space is too low for large content or for new devices. Small messages from established
-    /// devices are still accepted. Nothing was stored.
-    #[error(
-        "not enough disk space to accept large content or data from new devices, try again later"
-    )]
+    /// Disk space is too low for large content. Nothing was stored.
+    #[error("not enough disk space to accept large content, try again later")]
     NoSpace,
     /// The recipient's mailbox is full, or the sender has used up its share of the mailbox.
     #[error("the recipient's mailbox is full")]
@@ -42,6 +39,9 @@ pub enum RelayError {
     /// The sender has reached its cluster-wide quota of pending messages. Nothing was stored.
     #[error("the sender has too many pending messages and has exceeded its quota")]
     SenderQuotaExceeded,
+    /// The client's network has used its share of the disks. Nothing was stored.
+    #[error("the client's network has exceeded its storage quota")]
+    NetworkQuotaExceeded,
     /// The recipient does not accept messages from this sender.
     #[error("the recipient does not accept the message from this sender")]
     NotAccepted,
@@ -70,6 +70,7 @@ impl RelayError {
                 | Self::Storage
                 | Self::MailboxFull
                 | Self::SenderQuotaExceeded
+                | Self::NetworkQuotaExceeded
                 | Self::NoSpace
         )
     }

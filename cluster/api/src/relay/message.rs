@@ -6,7 +6,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::model::{DeviceId, MessageId, Priority};
+use crate::{
+    model::{DeviceId, MessageId, Priority},
+    storage::NetworkId,
+};
 
 /// The status of a message, as reported to its sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -62,6 +65,8 @@ pub struct NewMessage {
     /// The delivery receipt, if the sender requested one. The sender gets the receipt when the
     /// message is acknowledged or expires.
     pub receipt: Option<Box<Receipt>>,
+    /// The sender's network. See [`crate::Principal::network`].
+    pub network: NetworkId,
 }
 
 /// A request to check whether a sender may store a file for a recipient.

@@ -5,7 +5,8 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{Quota, client_policy::ClientPolicy, model::DeviceId};
+use super::RelayError;
+use crate::{Quota, client_policy::ClientPolicy, model::DeviceId, storage::StorageOwner};
 
 /// Reports this node's health and current settings without contacting other nodes.
 pub trait NodeInfo: Send + Sync + 'static {
@@ -17,6 +18,16 @@ pub trait NodeInfo: Send + Sync + 'static {
     /// Frontends that store data permanently use this to leave space for messages. The result is 0
     /// if the usage is unknown, or if the operator has turned off limits based on disk usage.
     fn disk_used_percent(&self) -> u8;
+
+    /// Checks whether `owner` has room for a blob of `bytes`. Call this before writing the chunks.
+    /// The transaction that attaches the blob can still be rejected.
+    ///
+    /// # Errors
+    /// Returns [`RelayError::NetworkQuotaExceeded`] if the blob does not fit.
+    fn check_storage(&self, owner: StorageOwner, bytes: u64) -> Result<(), RelayError>;
+
+    /// Returns this node's estimate of the total size of a device's files, in bytes.
+    fn file_bytes(&self, device: &DeviceId) -> u64;
 
     /// Returns the configured WebSocket URLs of all ready nodes, starting with this node.
     fn websocket_urls(&self) -> Vec<String>;

@@ -276,14 +276,14 @@ settings! {
         default: SENDER_FILES_SIZE = 4 * GIB,
         allowed: Allowed::range_or_unlimited(Bytes, MIB, u64::MAX),
     }
-    /// Percentage of disk space that all devices registered in the last 24 hours may fill together
+    /// Percentage of disk space that the clients of one IPv4 address or IPv6 /48 network may fill
     ///
-    /// Half of the disk space for newly registered devices is reserved for messages of at most
-    /// 4 KiB. These devices cannot store anything once the disks are 80% full. Setting the
-    /// percentage to 100 turns off both restrictions.
-    NewDeviceDiskShare(u8) {
-        key: "limits.new-device-disk-share",
-        default: NEW_DEVICE_DISK_SHARE = 10,
+    /// Files and large messages may fill half of this space, and those of one device 25%. The rest
+    /// is reserved for small messages. Raise the percentage if most clients share one address. 100
+    /// turns off this limit, and the limit on message sizes that applies from 80% disk usage.
+    NetworkDiskShare(u8) {
+        key: "limits.network-disk-share",
+        default: NETWORK_DISK_SHARE = 10,
         allowed: Allowed::range(Percent, 1, 100),
     }
     /// Networks in which each IP address may have 100 times the usual connections and registrations

@@ -94,6 +94,7 @@ impl AuthApi {
             device: request.device,
             public_key: request.public_key,
             signed: request.proof.is_signed(),
+            network: Some(request.network),
             key_id: 0,
             key_hash: [0; 32],
             policy,
@@ -128,6 +129,9 @@ impl AuthApi {
                 }
                 RelayResponse::Done(Outcome::DeviceTaken) => return Err(RelayError::DeviceTaken),
                 RelayResponse::Done(Outcome::Banned) => return Err(RelayError::Banned),
+                RelayResponse::Done(Outcome::NetworkQuotaExceeded) => {
+                    return Err(RelayError::NetworkQuotaExceeded);
+                }
                 RelayResponse::Done(Outcome::KeyIdTaken) => {}
                 _ => return Err(RelayError::Unavailable),
             }
@@ -206,9 +210,9 @@ impl AuthApi {
         if !key.matches(&record, &topology.settings.secret_key) {
             return Err(RelayError::Unauthenticated);
         }
-        let SenderRecord { registered_ms, auto_approves_contacts } = record.sender;
+        let SenderRecord { registered_ms, auto_approves_contacts, network } = record.sender;
         let (device, key_id) = (record.device, key.key_id);
-        Ok(Principal { device, key_id, registered_ms, auto_approves_contacts })
+        Ok(Principal { device, key_id, registered_ms, auto_approves_contacts, network })
     }
 
     /// Returns an API key's record from the cache, or fetches it from the shard's leader.
@@ -329,7 +333,11 @@ impl AuthApi {
             .filter(|url| Some(url) != self.process.config.client_url.as_ref())?;
         let mut nonce = [0; 16];
         self.process.env.entropy.fill(&mut nonce);
-        let bearer = Bearer { device: principal.device.clone(), key_id: principal.key_id };
+        let bearer = Bearer {
+            device: principal.device.clone(),
+            key_id: principal.key_id,
+            network: principal.network,
+        };
         let ticket = tickets::issue(&topology.settings.secret_key, &target, &bearer, nonce);
         ::metrics::counter!(metrics::TICKETS_ISSUED_TOTAL).increment(1);
         Some(ResumeHint { url, ticket, expires_in: TICKET_TTL })
@@ -344,12 +352,12 @@ impl AuthApi {
         let bearer = self.tickets.redeem(secret_key, ticket, self.process.uptime_ms());
         let outcome = if bearer.is_some() { "accepted" } else { "rejected" };
         ::metrics::counter!(metrics::TICKETS_TOTAL, "outcome" => outcome).increment(1);
-        let Bearer { device, key_id } = bearer.ok_or(RelayError::Unauthenticated)?;
+        let Bearer { device, key_id, network } = bearer.ok_or(RelayError::Unauthenticated)?;
         // A resume ticket contains neither the device's registration time nor its accept policy, so
         // use defaults for both. The limits for new devices do not apply until the device
         // reconnects. The recipients of its messages are approved as contacts until the mailbox
         // subscription reports the real policy.
-        Ok(Principal { device, key_id, registered_ms: 0, auto_approves_contacts: true })
+        Ok(Principal { device, key_id, registered_ms: 0, auto_approves_contacts: true, network })
     }
 
     pub(super) async fn confirm_key(

@@ -101,6 +101,9 @@ impl ContactsApi {
         let request = RelayRequest::Link(command.into());
         match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
             RelayResponse::Done(Outcome::LinkUpdated) => Ok(()),
+            RelayResponse::Done(Outcome::NetworkQuotaExceeded) => {
+                Err(RelayError::NetworkQuotaExceeded)
+            }
             RelayResponse::Done(Outcome::TooManyLinks) => Err(RelayError::TooManyLinks),
             RelayResponse::Done(Outcome::DeviceTaken) => Err(RelayError::DeviceTaken),
             RelayResponse::Done(Outcome::Banned) => Err(RelayError::Banned),

@@ -1,14 +1,18 @@
 //! Operator actions on devices across all shards: listing, usage reports and bans.
 
-use std::sync::Arc;
+use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
 
-use heliograph_cluster_api::{DeviceCursor, DeviceInfo, DevicePage, RelayError, SenderUsage};
+use heliograph_cluster_api::{
+    DeviceCursor, DeviceInfo, DevicePage, RelayError, SenderUsage,
+    storage::{NetworkId, NetworkUsage, StorageUsage},
+};
 use tokio::time::Instant;
 
 use crate::{
-    machine::{Ban, UsageTotals, sender_hash},
+    machine::{Account, Ban, UsageTotals, sender_hash},
     model::{DeviceId, MailboxKey, SLOT_COUNT, ShardId, Slot},
     relay::{
+        leader::device_admin::MAX_LISTED_NETWORKS,
         router::{RequestClass, ShardRouter},
         wire::{RelayRequest, RelayResponse},
     },
@@ -71,19 +75,58 @@ impl DeviceAdminApi {
         }
     }
 
-    /// Returns the cluster-wide totals of pending messages sent by each device, in the order of
-    /// `devices`.
+    /// Returns the cluster-wide usage of each device, in the order of `devices`.
     pub(super) async fn collect_sender_usage(
         &self,
         devices: Vec<DeviceId>,
         deadline: Instant,
     ) -> Result<Vec<SenderUsage>, RelayError> {
+        let accounts = devices.iter().map(|device| Account::user(sender_hash(device.as_str())));
+        let totals = self.collect_usage(accounts.collect(), deadline).await?;
+        let to_usage = |UsageTotals { messages, bytes, file_bytes, disk_bytes, .. }| SenderUsage {
+            messages,
+            bytes,
+            file_bytes,
+            disk_bytes,
+        };
+        Ok(totals.into_iter().map(to_usage).collect())
+    }
+
+    pub(super) async fn collect_storage_usage(
+        &self,
+        allowance_bytes: Option<u64>,
+        deadline: Instant,
+    ) -> Result<StorageUsage, RelayError> {
+        let mut accounts = BTreeSet::new();
+        for shard in self.growing_shards() {
+            match self.call_shard(shard, &RelayRequest::HeavyNetworks { shard }, deadline).await? {
+                RelayResponse::Accounts(heavy) => accounts.extend(heavy),
+                _ => return Err(RelayError::Unavailable),
+            }
+        }
+        let totals = self.collect_usage(accounts.iter().copied().collect(), deadline).await?;
+        let networks = accounts.iter().zip(totals).map(|(account, total)| NetworkUsage {
+            network: NetworkId(account.id),
+            disk_bytes: total.disk_bytes,
+            devices: total.devices,
+        });
+        let mut networks: Vec<_> = networks.collect();
+        networks.sort_by_key(|usage| Reverse(usage.disk_bytes));
+        networks.truncate(MAX_LISTED_NETWORKS);
+        Ok(StorageUsage { allowance_bytes, networks })
+    }
+
+    /// Adds up each account's usage in all shards.
+    async fn collect_usage(
+        &self,
+        accounts: Vec<Account>,
+        deadline: Instant,
+    ) -> Result<Vec<UsageTotals>, RelayError> {
         // Without a topology, the list of shards would be empty and the totals wrongly zero.
         self.router.topology()?;
-        let mut totals = vec![UsageTotals::default(); devices.len()];
-        let senders: Vec<u64> = devices.iter().map(|device| sender_hash(device.as_str())).collect();
+        let mut totals = vec![UsageTotals::default(); accounts.len()];
         for shard in self.growing_shards() {
-            let request = RelayRequest::SenderUsage { shard, senders: senders.clone() };
+            let request = RelayRequest::SenderUsage { shard, accounts: accounts.clone() };
             let response = self.call_shard(shard, &request, deadline).await?;
             let RelayResponse::SenderUsage(shard_usage) = response else {
                 return Err(RelayError::Unavailable);
@@ -93,8 +136,7 @@ impl DeviceAdminApi {
                 .zip(shard_usage)
                 .for_each(|(total, usage)| *total = total.saturating_add(usage));
         }
-        let to_stored = |UsageTotals { messages, bytes }| SenderUsage { messages, bytes };
-        Ok(totals.into_iter().map(to_stored).collect())
+        Ok(totals)
     }
 
     pub(super) async fn delete_banned_device(

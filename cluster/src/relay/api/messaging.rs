@@ -223,7 +223,7 @@ impl MessagingApi {
         let QuotaCheck { sender, is_new_device, recipient, bytes } = check;
         let origin =
             if is_new_device { MessageOrigin::NewDevice } else { MessageOrigin::EstablishedDevice };
-        if !self.quotas.has_space(origin, bytes) {
+        if !self.quotas.has_space(bytes) {
             return Err(RelayError::NoSpace);
         }
         if self.quotas.is_over_quota(&topology, &sender) {

@@ -19,6 +19,7 @@ use heliograph_cluster_api::{
     Messaging, NewMessage, NodeInfo, Principal, PushSink, Quota, QuotaCheck, RecoveryCode,
     RecoveryProof, Registration, RelayError, RelayStatus, ResumeHint, ResumeTicket, RevokeScope,
     SenderUsage, Session, SignalKind, WakeReason, WakeUp,
+    storage::{StorageOwner, StorageUsage},
 };
 use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
@@ -355,6 +356,10 @@ impl DeviceAdmin for RelayHandle {
         Box::pin(self.device_admin.collect_sender_usage(devices.to_vec(), deadline))
     }
 
+    fn storage_usage(&self, deadline: Instant) -> BoxFuture<'_, Result<StorageUsage, RelayError>> {
+        Box::pin(self.device_admin.collect_storage_usage(self.quotas.allowance_bytes(), deadline))
+    }
+
     fn set_banned(
         &self,
         device: &DeviceId,
@@ -376,6 +381,17 @@ impl DeviceAdmin for RelayHandle {
 impl NodeInfo for RelayHandle {
     fn disk_used_percent(&self) -> u8 {
         self.quotas.disk_used_percent()
+    }
+
+    fn check_storage(&self, owner: StorageOwner, bytes: u64) -> Result<(), RelayError> {
+        self.quotas
+            .has_room_for_blob(owner, bytes)
+            .then_some(())
+            .ok_or(RelayError::NetworkQuotaExceeded)
+    }
+
+    fn file_bytes(&self, device: &DeviceId) -> u64 {
+        self.quotas.file_bytes(device)
     }
 
     fn status(&self) -> RelayStatus {

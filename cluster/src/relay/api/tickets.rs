@@ -12,6 +12,7 @@
 //! | Expiry, as the target's uptime in milliseconds | 8 |
 //! | Nonce | 16 |
 //! | API key id | 8 |
+//! | Hash of the device's network | 8 |
 //! | Device id | variable |
 //! | BLAKE3 MAC of the preceding fields, with a key derived from the cluster's secret | 32 |
 //!
@@ -21,7 +22,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use heliograph_cluster_api::ResumeTicket;
+use heliograph_cluster_api::{ResumeTicket, storage::NetworkId};
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
@@ -37,8 +38,8 @@ pub(crate) const TICKET_TTL: Duration = Duration::from_secs(30);
 /// from its estimate of the redeeming node's uptime. The estimate can be too high because of
 /// rounding, or because the redeeming node was paused.
 const UPTIME_TOLERANCE: Duration = Duration::from_secs(5);
-/// Size of a ticket's fixed fields: boot id, node id, expiry, nonce and key id.
-const FIELDS_BYTES: usize = 8 + 2 + 8 + 16 + 8;
+/// Size of a ticket's fixed fields: boot id, node id, expiry, nonce, key id and network.
+const FIELDS_BYTES: usize = 8 + 2 + 8 + 16 + 8 + 8;
 const MAC_BYTES: usize = 32;
 /// Maximum length of an encoded ticket. Large enough for the longest device id, which has 128
 /// bytes.
@@ -53,6 +54,7 @@ const MAX_USED_TICKETS: usize = 131_072;
 pub(crate) struct Bearer {
     pub(crate) device: DeviceId,
     pub(crate) key_id: u64,
+    pub(crate) network: NetworkId,
 }
 
 fn mac_key(secret_key: &[u8; 32]) -> [u8; 32] {
@@ -76,6 +78,7 @@ pub(crate) fn issue(
     bytes.extend_from_slice(&expires_ms.to_be_bytes());
     bytes.extend_from_slice(&nonce);
     bytes.extend_from_slice(&bearer.key_id.to_be_bytes());
+    bytes.extend_from_slice(&bearer.network.0.to_be_bytes());
     bytes.extend_from_slice(device);
     let mac = blake3::keyed_hash(&mac_key(secret_key), &bytes);
     bytes.extend_from_slice(mac.as_bytes());
@@ -126,6 +129,7 @@ impl TicketVerifier {
         let bearer = Bearer {
             device: DeviceId::new(std::str::from_utf8(device).ok()?).ok()?,
             key_id: read_u64(34)?,
+            network: NetworkId(read_u64(42)?),
         };
         self.consume_nonce(expires_ms, nonce, uptime_ms).then_some(bearer)
     }
@@ -160,7 +164,11 @@ mod tests {
     }
 
     fn bearer() -> Bearer {
-        Bearer { device: DeviceId::new("bob").unwrap(), key_id: 0x1122_3344_5566_7788 }
+        Bearer {
+            device: DeviceId::new("bob").unwrap(),
+            key_id: 0x1122_3344_5566_7788,
+            network: NetworkId(9),
+        }
     }
 
     fn verifier() -> TicketVerifier {
@@ -181,6 +189,7 @@ mod tests {
             + "0000000000009c40"
             + &"09".repeat(16)
             + "1122334455667788"
+            + "0000000000000009"
             + "626f62";
         assert_eq!(hex, expected);
         assert_eq!(fields.len(), FIELDS_BYTES + 3 + MAC_BYTES);

@@ -145,7 +145,10 @@ impl AuthHandler {
         let (device, accepts) = result.map_err(storage_error)?;
         let registered_ms =
             device.map_or(0, |device| shard.calendar().to_date_ms(device.registered_ms));
+        let owner =
+            shard.read(|rows| queries::device_owner(rows, mailbox)).map_err(storage_error)?;
         Ok(SenderRecord {
+            network: owner.map(|owner| owner.network).unwrap_or_default(),
             registered_ms,
             auto_approves_contacts: accepts == AcceptPolicy::Contacted,
         })

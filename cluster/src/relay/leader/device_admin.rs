@@ -1,6 +1,6 @@
 //! Leader side of device administration: listing devices and purging a sender's messages.
 
-use std::{sync::Arc, time::Duration};
+use std::{cmp::Reverse, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use heliograph_cluster_api::DeviceInfo;
@@ -13,13 +13,16 @@ use super::{
 };
 use crate::{
     ShardHandle,
-    machine::{Command, DeviceRow, Outcome, OwnershipProof, queries},
+    machine::{Account, Command, DeviceRow, Outcome, OwnershipProof, queries},
     model::{DeviceId, MailboxKey, SLOT_COUNT, ShardId, Slot},
     relay::wire::{LeaderError, RelayResponse},
 };
 
 /// Maximum number of devices in one response.
 const MAX_DEVICES_PER_PAGE: usize = 500;
+
+/// Maximum number of networks in a usage report for operators. They fit on one screen.
+pub(crate) const MAX_LISTED_NETWORKS: usize = 20;
 
 /// Time limit for one purge request. The caller sends another request to continue.
 const PURGE_TIME_BUDGET: Duration = Duration::from_secs(1);
@@ -76,13 +79,21 @@ impl DeviceAdminHandler {
         Ok(RelayResponse::Devices { devices, next: None })
     }
 
-    pub(super) fn sender_usage(
+    pub(super) fn heavy_networks(&self, shard: ShardId) -> Result<RelayResponse, LeaderError> {
+        let mut heavy = self.shards.require_leader(shard)?.0.heavy_accounts();
+        heavy.retain(|(account, _)| account.is_network);
+        heavy.sort_by_key(|(_, usage)| Reverse(usage.disk_bytes));
+        let networks = heavy.into_iter().take(MAX_LISTED_NETWORKS).map(|(account, _)| account);
+        Ok(RelayResponse::Accounts(networks.collect()))
+    }
+
+    pub(super) fn usage(
         &self,
         shard: ShardId,
-        senders: &[u64],
+        accounts: &[Account],
     ) -> Result<RelayResponse, LeaderError> {
         let (shard, _) = self.shards.require_leader(shard)?;
-        Ok(RelayResponse::SenderUsage(shard.usage_by_sender(senders).map_err(storage_error)?))
+        Ok(RelayResponse::SenderUsage(shard.usage(accounts).map_err(storage_error)?))
     }
 
     fn device_info(
@@ -95,7 +106,10 @@ impl DeviceAdminHandler {
         let counts = counts.map_err(storage_error)?;
         let is_push_enabled =
             shard.read(|rows| queries::is_push_enabled(rows, mailbox)).map_err(storage_error)?;
+        let owner =
+            shard.read(|rows| queries::device_owner(rows, mailbox)).map_err(storage_error)?;
         Ok(DeviceInfo {
+            network: owner.map(|owner| owner.network),
             device: row.device,
             // Use 6 bytes of the mailbox key as the device's pseudonym. Skip the first 2 bytes,
             // which encode the hash slot.

@@ -16,7 +16,8 @@
 mod auth;
 pub(crate) mod calls;
 mod contacts;
-mod device_admin;
+mod dedup_usage;
+pub(super) mod device_admin;
 mod disk_admission;
 pub(crate) mod dispatch_signal;
 mod entities;
@@ -26,6 +27,7 @@ mod key_invalidation;
 mod lease_grantor;
 pub(crate) mod led_shards;
 mod mailboxes;
+mod network_allowance;
 pub(crate) mod notifier;
 pub(crate) mod push_triggers;
 mod quota_sync;

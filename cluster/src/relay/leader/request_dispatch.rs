@@ -36,7 +36,7 @@ use super::{
 use crate::{
     Fence, Leadership, Role, ShardObserver,
     health::NodeHealth,
-    machine::{Command, Effect},
+    machine::{Command, Effect, Outcome},
     mailbox::event::MailboxEvent,
     model::ShardId,
     relay::wire::{LeaderError, RelayRequest, RelayResponse, Route},
@@ -165,24 +165,34 @@ impl ShardService {
     pub(crate) async fn handle(
         &self,
         from: NodeId,
-        request: RelayRequest,
+        mut request: RelayRequest,
         deadline: Instant,
     ) -> RelayResponse {
+        let _admitted = match self.sender_quotas.admit_rows(&mut request) {
+            Ok(Some(admitted)) => admitted,
+            Ok(None) => {
+                self.entities.release_write_lock(&request);
+                return RelayResponse::Done(Outcome::NetworkQuotaExceeded);
+            }
+            Err(error) => return RelayResponse::Failed(error),
+        };
         // Box the futures of the less common handlers. Otherwise they would enlarge this function's
         // future for every request, including the most common one, `Enqueue`.
         let result = match request {
-            RelayRequest::Enqueue(enqueue) => match self.sender_quotas.check_admission(&enqueue) {
-                Some(rejection) => Ok(RelayResponse::Done(rejection)),
-                None => {
-                    self.shards
-                        .propose(
-                            enqueue.mailbox.slot(),
-                            self.recipients.enqueue_command(enqueue),
-                            deadline,
-                        )
-                        .await
+            RelayRequest::Enqueue(mut enqueue) => {
+                match self.sender_quotas.admit_message(&mut enqueue) {
+                    Err(rejection) => Ok(RelayResponse::Done(rejection)),
+                    Ok(_admitted) => {
+                        self.shards
+                            .propose(
+                                enqueue.mailbox.slot(),
+                                self.recipients.enqueue_command(enqueue),
+                                deadline,
+                            )
+                            .await
+                    }
                 }
-            },
+            }
             RelayRequest::Register(register) => {
                 self.shards
                     .propose(register.mailbox.slot(), Command::Register(register), deadline)
@@ -268,9 +278,10 @@ impl ShardService {
             }
             RelayRequest::Links { mailbox } => self.contacts.read_links(&mailbox),
             RelayRequest::Contact { mailbox, contact } => self.contacts.contact(&mailbox, contact),
-            RelayRequest::SenderUsage { shard, senders } => {
-                self.device_admin.sender_usage(shard, &senders)
+            RelayRequest::SenderUsage { shard, accounts } => {
+                self.device_admin.usage(shard, &accounts)
             }
+            RelayRequest::HeavyNetworks { shard } => self.device_admin.heavy_networks(shard),
             RelayRequest::CheckQuota(check) => self.sender_queries.check_quota(&check),
             RelayRequest::Signal(signal) => self.calls.signal(*signal),
             RelayRequest::ConfirmCall { mailbox, caller } => self.calls.confirm(&mailbox, caller),

@@ -1,57 +1,134 @@
-//! Cluster-wide storage quotas: one for each sender, and one that all newly registered devices
-//! share.
+//! Enforces the cluster-wide storage quotas of senders and networks.
 //!
-//! Each shard counts its own usage. Once a second, each leader reports the senders that use the
-//! most storage to the other nodes. Leaders reject messages that exceed a quota before proposing
-//! them to Raft. A quota can therefore be exceeded by up to one second of traffic. The advantage is
-//! that a shard's state machine never depends on other shards.
+//! Each shard has its own ledger. Leaders report their heavy accounts to the other nodes, and
+//! reject writes that exceed a quota before proposing them. A shard's state machine therefore never
+//! depends on other shards.
+//!
+//! Reports are sent once a second, and sooner if a network writes quickly. Until then, a leader
+//! counts the writes that it has admitted, so that a burst cannot outrun the reports.
 
 use std::{
-    collections::HashMap,
+    cmp::Reverse,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU8, Ordering::Relaxed},
+        atomic::{AtomicU8, Ordering::Relaxed},
     },
     time::Duration,
 };
 
-use heliograph_cluster_api::Quota;
-use parking_lot::{Mutex, RwLock};
-use tokio::time::Instant;
+use heliograph_cluster_api::{AcceptPolicy, Quota, entities::ChangeCause, storage::StorageOwner};
+use heliograph_storage::{self as storage, RowsRead};
+use parking_lot::Mutex;
+use tokio::{sync::Notify, time::Instant};
 
 use super::{
-    disk_admission::{self, DiskAdmission},
-    led_shards::LedShards,
+    dedup_usage::{DedupUsage, Totals, add_usage, subtract_totals},
+    disk_admission,
+    led_shards::{LedShards, storage_error},
+    network_allowance::{AccountView, MIN_DEVICE_BYTES, NetworkAllowance, WriteKind},
     notifier::Notifier,
-    sender_usage::{ClusterSenderUsage, MAX_REPORTED_SENDERS, SenderLimit},
+    sender_usage::{ClusterSenderUsage, MAX_REPORTED_ACCOUNTS, SenderLimit},
 };
 use crate::{
     Topology,
     health::NodeHealth,
-    machine::{Enqueue, MessageOrigin, Outcome, UsageTotals, queries, sender_hash},
-    model::{DeviceId, ShardId},
-    raft::ShardUsage,
-    relay::wire::{RelayNotice, ShardUsageReport},
+    machine::{
+        Account, CONTACT_COST, Charge, ContactsChange, Enqueue, EntityChange, EntityCommand,
+        LinkCommand, Outcome, Payer, RecoveryCommand, Register, UpdateContacts, UsageTotals,
+        blob_cost, entities, queries, row_cost, sender_hash,
+    },
+    model::{DeviceId, ShardId, Slot},
+    relay::wire::{LeaderError, RelayNotice, RelayRequest, ShardUsageReport},
 };
 
-/// Interval at which leaders measure sender usage and report it to other nodes.
+/// Maximum time between two usage reports of a leader.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum time between two reports, for each account that an exchange handles. An account takes
+/// under 1 µs, so early reports use less than 2% of a CPU.
+const PAUSE_PER_ACCOUNT: Duration = Duration::from_micros(50);
+/// Usage below a quota divided by this number is not worth a report. This is about 2% of the quota.
+const NEGLIGIBLE_DIVISOR: u64 = 64;
 
-/// This node's view of how much storage each sender uses across the cluster, and the resulting
-/// limits on new messages.
+/// This node's view of the cluster-wide storage ledger.
+#[derive(Default)]
+struct LedgerView {
+    allowance: Option<NetworkAllowance>,
+    reported: Totals,
+    /// The writes that this node has admitted, and that `reported` may not include. An entry lives
+    /// until the first exchange after its request.
+    unreported: Totals,
+    /// The part of `unreported` whose requests have ended, so the next report includes it.
+    finished: Totals,
+    dedup: DedupUsage,
+}
+
+impl LedgerView {
+    fn account(&self, account: Account) -> AccountView {
+        let get = |totals: &Totals| totals.get(&account).copied().unwrap_or_default();
+        AccountView {
+            reported: get(&self.reported),
+            unreported: get(&self.unreported).saturating_add(get(&self.dedup.totals)),
+        }
+    }
+
+    fn find_payer(&self, owner: StorageOwner, write: (WriteKind, u64)) -> Option<Payer> {
+        let Some(allowance) = self.allowance else { return Some(owner.into()) };
+        let accounts = [Account::network(owner.network), Account::user(owner.user)];
+        allowance.admit(owner, write, accounts.map(|account| self.account(account)))
+    }
+
+    /// Like [`Self::find_payer`], for permanent data that must not occupy a reserve.
+    fn find_common_payer(&self, owner: StorageOwner, cost: u64) -> Option<Payer> {
+        self.find_payer(owner, (WriteKind::Rows, cost)).filter(|payer| !payer.uses_reserve)
+    }
+}
+
+/// Adds a charge to its accounts, and returns the new total of its network.
+fn add_charge(totals: &mut Totals, charge: Charge) -> UsageTotals {
+    let [network, _] = charge.accounts().map(|account| add_usage(totals, account, charge.usage()));
+    network
+}
+
+/// Returns the part of a network's allowance that its data or its devices take, in bytes.
+fn weight(usage: UsageTotals) -> u64 {
+    usage.disk_bytes.max(u64::from(usage.devices) * MIN_DEVICE_BYTES)
+}
+
+/// Holds the space for an admitted write. Drop it after the proposal has returned.
+#[derive(Default)]
+#[must_use]
+pub(super) struct Admitted<'a>(Option<(&'a SenderQuotas, Charge)>);
+
+impl Admitted<'_> {
+    fn payer(&self) -> Option<Payer> {
+        self.0.map(|(_, charge)| charge.payer)
+    }
+}
+
+impl Drop for Admitted<'_> {
+    fn drop(&mut self) {
+        let Some((quotas, charge)) = self.0 else { return };
+        let mut view = quotas.view.lock();
+        let finished = weight(add_charge(&mut view.finished, charge));
+        if view.allowance.is_some_and(|allowance| finished >= allowance.bytes / NEGLIGIBLE_DIVISOR)
+        {
+            quotas.report_due.notify_one();
+        }
+    }
+}
+
+/// The result of an admission check: `None` if the write's network has no room for it.
+type Admission<'a> = Result<Option<Admitted<'a>>, LeaderError>;
+
+/// Exchanges usage reports with other nodes, and admits or rejects writes.
 pub(crate) struct SenderQuotas {
     shards: Arc<LedShards>,
     notifier: Arc<Notifier>,
     usage: Mutex<ClusterSenderUsage>,
-    /// The storage usage of the senders that may be over their quota, keyed by a hash of the
-    /// sender's id. A sender is included if it has reached the smallest quota that is configured
-    /// for any device.
-    heavy_senders: RwLock<HashMap<u64, UsageTotals>>,
-    admission: Mutex<Option<DiskAdmission>>,
+    view: Mutex<LedgerView>,
+    /// Starts the next exchange early.
+    report_due: Notify,
     disk_used_percent: AtomicU8,
-    /// Whether a storage quota or a disk space limit may currently reject a message. Usually
-    /// `false`, in which case new messages skip those checks.
-    is_enforcing: AtomicBool,
 }
 
 impl SenderQuotas {
@@ -60,111 +137,262 @@ impl SenderQuotas {
             shards: Arc::clone(shards),
             notifier: Arc::clone(notifier),
             usage: Mutex::default(),
-            heavy_senders: RwLock::default(),
-            admission: Mutex::default(),
+            view: Mutex::default(),
+            report_due: Notify::new(),
             disk_used_percent: AtomicU8::default(),
-            is_enforcing: AtomicBool::default(),
         }
     }
 
-    /// Periodically exchanges reports of each sender's storage usage with other nodes, and updates
-    /// the limits on new messages. Runs until the future is dropped.
+    /// Exchanges usage reports with other nodes, and updates the limits on new writes. Runs until
+    /// the future is dropped.
     pub(super) async fn run_usage_exchange(self: Arc<Self>, health: Arc<NodeHealth>) {
+        let mut pause = Duration::ZERO;
         loop {
-            tokio::time::sleep(EXCHANGE_INTERVAL).await;
+            tokio::time::sleep(pause).await;
+            let _ =
+                tokio::time::timeout(EXCHANGE_INTERVAL - pause, self.report_due.notified()).await;
             if let Some(topology) = self.shards.topology() {
-                self.exchange_usage(&topology, health.disk.space());
+                let accounts = self.exchange_usage(&topology, health.disk.space());
+                pause = PAUSE_PER_ACCOUNT.mul_f64(accounts as f64).min(EXCHANGE_INTERVAL);
             }
         }
     }
 
-    fn exchange_usage(&self, topology: &Topology, disk: (u64, u64)) {
-        let now = Instant::now();
-        let reports = self.shards.replicas.all().into_iter().filter_map(|shard| {
-            let fence = shard.fence()?;
-            let ShardUsage { mut senders, new_device_bytes } = shard.usage();
-            // Sort the senders by descending storage usage, so that truncating the list drops the
-            // senders that use the least.
-            senders.sort_unstable_by_key(|(_, total)| {
-                std::cmp::Reverse((total.messages, total.bytes))
-            });
-            senders.truncate(MAX_REPORTED_SENDERS);
-            let new_device_mib = new_device_bytes >> 20;
-            Some(ShardUsageReport { shard: fence.shard, term: fence.term, senders, new_device_mib })
-        });
-        let reports: Vec<_> = reports.collect();
-        let changed: Vec<ShardUsageReport> = {
-            let mut usage = self.usage.lock();
-            reports.into_iter().filter(|reports| usage.record_local(reports, now)).collect()
-        };
-        for usage in changed {
+    /// Reports the usage of the shards that this node leads, and updates the view of the ledger.
+    /// Returns the number of accounts that it has handled.
+    fn exchange_usage(&self, topology: &Topology, disk: (u64, u64)) -> usize {
+        let percent = topology.settings.runtime.network_disk_percent;
+        self.disk_used_percent
+            .store(disk_admission::used_percent(disk, percent).unwrap_or(0), Relaxed);
+        let replicas = topology.shards.first().map_or(1, |shard| shard.target.len().max(1));
+        let allowance =
+            NetworkAllowance::new(disk, (topology.members.len() as u64, replicas as u64), percent);
+        let is_significant = significance_filter(topology, allowance);
+        // Take these writes before reading the ledgers, so that the ledgers include all of them.
+        let finished = std::mem::take(&mut self.view.lock().finished);
+        let (now, mut handled) = (Instant::now(), 0);
+        for shard in self.shards.replicas.all() {
+            let Some(fence) = shard.fence() else { continue };
+            let mut accounts = shard.heavy_accounts();
+            handled += accounts.len();
+            accounts.retain(|(_, usage)| is_significant(*usage));
+            accounts.sort_by_key(|(account, usage)| Reverse((account.is_network, weight(*usage))));
+            accounts.truncate(MAX_REPORTED_ACCOUNTS);
+            let report = ShardUsageReport { shard: fence.shard, term: fence.term, accounts };
+            if !self.usage.lock().record_local(&report, now) {
+                continue;
+            }
             let peers = topology.members.iter().map(|member| member.id);
             for node in peers.filter(|node| *node != self.notifier.local) {
-                self.notifier.notify(node, usage.shard, RelayNotice::SenderUsage(usage.clone()), 0);
+                self.notifier.notify(
+                    node,
+                    fence.shard,
+                    RelayNotice::SenderUsage(report.clone()),
+                    0,
+                );
             }
         }
-        self.update_enforcement(topology, disk, now);
-    }
-
-    /// Recomputes which senders may be over their storage quota, and which message sizes the
-    /// current disk usage allows.
-    fn update_enforcement(&self, topology: &Topology, disk: (u64, u64), now: Instant) {
-        let settings = &topology.settings.runtime;
-        let quotas = settings.quotas.values().map(|quota| sender_limit(topology, quota));
-        let default_limit = SenderLimit::new(settings.sender_messages, settings.sender_bytes);
-        let min_limit = quotas.fold(default_limit, SenderLimit::min);
-        let (heavy_senders, new_device_bytes) = {
-            let mut usage = self.usage.lock();
-            (usage.heavy_senders(min_limit, now), usage.new_device_bytes())
-        };
-        let replicas = topology.shards.first().map_or(1, |shard| shard.target.len().max(1));
-        let disk_count = (topology.members.len() / replicas).max(1) as u64;
-        let used =
-            disk_admission::used_percent(disk, settings.new_device_capacity_percent).unwrap_or(0);
-        self.disk_used_percent.store(used, Relaxed);
-        let admission = DiskAdmission::new(
-            disk,
-            disk_count,
-            new_device_bytes,
-            settings.new_device_capacity_percent,
-        );
-        let admission = Some(admission).filter(|admission| *admission != disk_admission::UNLIMITED);
-        self.is_enforcing.store(!heavy_senders.is_empty() || admission.is_some(), Relaxed);
-        *self.heavy_senders.write() = heavy_senders;
-        *self.admission.lock() = admission;
+        let mut usage = self.usage.lock();
+        let reported = usage.totals(now);
+        let mut view = self.view.lock();
+        (view.allowance, view.reported) = (allowance, reported);
+        subtract_totals(&mut view.unreported, &finished);
+        let window = Duration::from_millis(topology.settings.shard_config.dedup_window_ms);
+        let negligible = allowance.map_or(u64::MAX, |limit| limit.bytes / NEGLIGIBLE_DIVISOR);
+        view.dedup.advance(now, window, negligible);
+        handled + view.reported.len()
     }
 
     /// Records a usage report from another shard leader.
     pub(crate) fn on_usage_report(&self, report: ShardUsageReport) {
-        self.usage.lock().record_remote(report, Instant::now());
-    }
-
-    /// Checks a new message against the disk space limits and its sender's cluster-wide quota.
-    /// Returns the reason for rejecting the message, or `None` if the message may be stored.
-    pub(super) fn check_admission(&self, enqueue: &Enqueue) -> Option<Outcome> {
-        if !enqueue.origin.counts_toward_sender_quota() || !self.is_enforcing.load(Relaxed) {
-            return None;
+        let mut usage = self.usage.lock();
+        let (shard, reported) = (report.shard, &mut self.view.lock().reported);
+        // Update the totals now, because a burst can fill a quota before the next exchange.
+        for (account, old) in usage.accounts(shard) {
+            reported.entry(*account).and_modify(|total| *total = total.saturating_sub(*old));
         }
-        let topology = self.shards.topology()?;
-        let rejection = self.check_disk_space(enqueue).or_else(|| {
-            self.is_over_quota(&topology, &enqueue.sender).then_some(Outcome::SenderQuotaExceeded)
-        })?;
+        usage.record_remote(report, Instant::now());
+        for (account, new) in usage.accounts(shard) {
+            add_usage(reported, *account, *new);
+        }
+    }
+
+    /// Holds the space for the charge that `decide` returns. Concurrent writes see each other.
+    fn admit(
+        &self,
+        decide: impl FnOnce(&mut LedgerView) -> Option<Charge>,
+    ) -> Option<Admitted<'_>> {
+        let mut view = self.view.lock();
+        let charge = decide(&mut view)?;
+        add_charge(&mut view.unreported, charge);
+        Some(Admitted(Some((self, charge))))
+    }
+
+    /// Checks a new message against the disk space limits and the quotas of its sender and network.
+    ///
+    /// # Errors
+    /// Returns the reason for rejecting the message.
+    pub(super) fn admit_message(&self, enqueue: &mut Enqueue) -> Result<Admitted<'_>, Outcome> {
+        let (Some(Payer { owner, .. }), Some(topology)) = (enqueue.payer, self.shards.topology())
+        else {
+            return Ok(Admitted::default());
+        };
+        let blob_bytes = enqueue.blob.as_ref().map_or(0, |uploaded| uploaded.blob.bytes);
+        let cost = enqueue.cost();
+        let decide = |view: &mut LedgerView| {
+            let payer = view.find_payer(owner, (WriteKind::Message, cost))?;
+            view.dedup.count_message(payer);
+            Some(Charge::new(payer, cost))
+        };
+        let rejection = if !self.has_space(blob_bytes + enqueue.content.len() as u64) {
+            Outcome::InsufficientStorage
+        } else if self.is_over_quota(&topology, &enqueue.sender) {
+            Outcome::SenderQuotaExceeded
+        } else if let Some(admitted) = self.admit(decide) {
+            enqueue.set_payer(admitted.payer());
+            return Ok(admitted);
+        } else {
+            Outcome::NetworkQuotaExceeded
+        };
         let shard = topology.shard_of(enqueue.mailbox.slot());
-        (!self.is_duplicate(shard, enqueue)).then_some(rejection)
+        self.is_duplicate(shard, enqueue).then(Admitted::default).ok_or(rejection)
     }
 
-    fn check_disk_space(&self, enqueue: &Enqueue) -> Option<Outcome> {
-        let blob = enqueue.blob.as_ref().map_or(0, |uploaded| uploaded.blob.bytes);
-        let bytes = blob + enqueue.content.len() as u64;
-        (!self.has_space(enqueue.origin, bytes)).then_some(Outcome::InsufficientStorage)
+    /// Checks a request that stores anything but a message against the quota of its network.
+    pub(super) fn admit_rows(&self, request: &mut RelayRequest) -> Admission<'_> {
+        match request {
+            RelayRequest::Register(register) => return self.admit_device(register),
+            RelayRequest::Contacts(update) => return self.admit_contact(update),
+            RelayRequest::Link(command) => return self.admit_link(command),
+            RelayRequest::Recovery(command) => {
+                if let RecoveryCommand::Redeem { register, .. } = &mut **command {
+                    return self.admit_device(register);
+                }
+            }
+            RelayRequest::Entities { command, .. } => {
+                if let EntityCommand::Change(change) = &mut **command {
+                    return self.admit_change(change);
+                }
+            }
+            _ => {}
+        }
+        Ok(Some(Admitted::default()))
     }
 
-    /// Returns `true` if there is enough disk space to accept `bytes` bytes from a sender. Stricter
-    /// limits apply if `origin` is a newly registered device.
-    pub(crate) fn has_space(&self, origin: MessageOrigin, bytes: u64) -> bool {
-        let admission = *self.admission.lock();
-        admission
-            .is_none_or(|admission| admission.admits(origin == MessageOrigin::NewDevice, bytes))
+    fn admit_device(&self, register: &mut Register) -> Admission<'_> {
+        let Some(network) = register.network else { return Ok(Some(Admitted::default())) };
+        let payer = StorageOwner::device(network, &register.device).into();
+        let admitted = self.admit(|view| {
+            let usage = view.account(Account::network(network));
+            let fits = view.allowance.is_none_or(|allowance| allowance.admits_device(usage));
+            fits.then_some(Charge { is_device: true, ..Charge::new(payer, 0) })
+        });
+        if admitted.is_some() {
+            return Ok(admitted);
+        }
+        // A registered device can always sign in. It stays in its previous network.
+        register.network = None;
+        let mailbox = register.mailbox;
+        let owner = self.read(mailbox.slot(), |rows| queries::device_owner(rows, &mailbox))?;
+        Ok(owner.map(|_| Admitted::default()))
+    }
+
+    fn admit_contact(
+        &self,
+        UpdateContacts { mailbox, change, .. }: &UpdateContacts,
+    ) -> Admission<'_> {
+        let (ContactsChange::Set(contact, Some(_)) | ContactsChange::AutoApprove(contact)) =
+            *change
+        else {
+            return Ok(Some(Admitted::default()));
+        };
+        let (owner, count) = self.read(mailbox.slot(), |rows| {
+            let (policy, state) = queries::contact(rows, mailbox, contact)?;
+            let is_ignored = policy == AcceptPolicy::Everyone
+                && matches!(change, ContactsChange::AutoApprove(_));
+            let owner = queries::device_owner(rows, mailbox)?;
+            Ok((
+                owner.filter(|_| state.is_none() && !is_ignored),
+                queries::contact_count(rows, mailbox)?,
+            ))
+        })?;
+        let Some(owner) = owner else { return Ok(Some(Admitted::default())) };
+        Ok(self.admit(|view| {
+            let network = view.account(Account::network(owner.network));
+            let is_guaranteed = view
+                .allowance
+                .is_some_and(|allowance| u64::from(count) < allowance.guaranteed_contacts(network));
+            let fits = is_guaranteed || view.find_common_payer(owner, CONTACT_COST).is_some();
+            fits.then(|| Charge::new(owner.into(), CONTACT_COST))
+        }))
+    }
+
+    fn admit_link(&self, command: &LinkCommand) -> Admission<'_> {
+        if let LinkCommand::Add { mailbox, link, .. } = command
+            && let Some(owner) =
+                self.read(mailbox.slot(), |rows| queries::device_owner(rows, mailbox))?
+        {
+            let cost = row_cost(link.content_prefix.len() + link.peer_data.len());
+            return Ok(
+                self.admit(|view| Some(Charge::new(view.find_common_payer(owner, cost)?, cost)))
+            );
+        }
+        Ok(Some(Admitted::default()))
+    }
+
+    fn admit_change(&self, change: &mut EntityChange) -> Admission<'_> {
+        // A message handler completes work that was already accepted, so it is never rejected.
+        let payer = change.payer.filter(|_| !matches!(change.cause, ChangeCause::Message(_)));
+        let Some(Payer { owner, .. }) = payer else { return Ok(Some(Admitted::default())) };
+        let slot = change.entity.slot;
+        let cost = self.read(slot, |rows| entities::change_cost(rows, change))?;
+        let file_bytes = change.blobs.iter().map(|(_, uploaded)| uploaded.blob.bytes).sum();
+        let admitted = self.admit(|view| {
+            let payer = view.find_payer(owner, (WriteKind::Rows, cost))?;
+            Some(Charge { file_bytes, ..Charge::new(payer, cost) })
+        });
+        if let Some(admitted) = admitted {
+            change.payer = admitted.payer();
+            return Ok(Some(admitted));
+        }
+        let is_free = match change.cause {
+            _ if cost == 0 => true,
+            // A retry must get the original response.
+            ChangeCause::Request(key) => self.read(slot, |rows| {
+                entities::queries::has_idempotency_key(rows, &change.entity, key)
+            })?,
+            ChangeCause::Ensure(_) | ChangeCause::Message(_) => false,
+        };
+        Ok(is_free.then(Admitted::default))
+    }
+
+    fn read<T>(
+        &self,
+        slot: Slot,
+        query: impl FnOnce(&dyn RowsRead) -> Result<T, storage::Error>,
+    ) -> Result<T, LeaderError> {
+        self.shards.require_slot_leader(slot)?.0.read(query).map_err(storage_error)
+    }
+
+    /// Returns `true` if a leader would currently admit a blob of `bytes` from `owner`.
+    pub(crate) fn has_room_for_blob(&self, owner: StorageOwner, bytes: u64) -> bool {
+        self.view.lock().find_common_payer(owner, blob_cost(bytes)).is_some()
+    }
+
+    /// Returns the approximate total size of a device's files.
+    pub(crate) fn file_bytes(&self, device: &DeviceId) -> u64 {
+        let account = self.device_account(device);
+        account.reported.file_bytes + account.unreported.file_bytes
+    }
+
+    /// Returns the disk space that each network may use, or `None` if there is no limit.
+    pub(crate) fn allowance_bytes(&self) -> Option<u64> {
+        self.view.lock().allowance.map(|allowance| allowance.bytes)
+    }
+
+    /// Returns `true` if there is enough disk space to accept a message or file of `bytes`.
+    pub(crate) fn has_space(&self, bytes: u64) -> bool {
+        disk_admission::max_bytes(self.disk_used_percent()).is_none_or(|max| bytes <= max)
     }
 
     /// Returns the disk usage in percent.
@@ -174,12 +402,17 @@ impl SenderQuotas {
 
     /// Returns `true` if the sender's pending messages have reached its cluster-wide quota.
     pub(crate) fn is_over_quota(&self, topology: &Topology, sender: &DeviceId) -> bool {
-        let total = self.heavy_senders.read().get(&sender_hash(sender.as_str())).copied();
-        total.is_some_and(|total| {
+        let total = self.device_account(sender).reported;
+        total.messages > 0 && {
             let mailbox = topology.key_hasher().mailbox(sender);
             let quota = topology.settings.runtime.quotas.get(&mailbox).copied().unwrap_or_default();
             sender_limit(topology, &quota).is_reached(total)
-        })
+        }
+    }
+
+    fn device_account(&self, device: &DeviceId) -> AccountView {
+        let account = Account::user(sender_hash(device.as_str()));
+        self.view.lock().account(account)
     }
 
     /// Returns `true` if the message was already accepted. A retry must get the original response
@@ -199,4 +432,30 @@ fn sender_limit(topology: &Topology, quota: &Quota) -> SenderLimit {
     let settings = &topology.settings.runtime;
     let messages = quota.stored_messages.unwrap_or(settings.sender_messages);
     SenderLimit::new(messages, quota.stored_bytes.unwrap_or(settings.sender_bytes))
+}
+
+/// Returns a function that decides whether an account's usage in one shard matters for any quota.
+fn significance_filter(
+    topology: &Topology,
+    allowance: Option<NetworkAllowance>,
+) -> impl Fn(UsageTotals) -> bool {
+    let settings = &topology.settings.runtime;
+    let (mut messages, mut bytes, mut file_bytes) = (u64::MAX, u64::MAX, u64::MAX);
+    for quota in settings.quotas.values().chain([&Quota::default()]) {
+        let limit = sender_limit(topology, quota);
+        (messages, bytes) = (messages.min(limit.messages.into()), bytes.min(limit.bytes));
+        match quota.file_bytes.unwrap_or(settings.sender_file_bytes) {
+            0 => {}
+            limit => file_bytes = file_bytes.min(limit),
+        }
+    }
+    let disk_bytes = allowance.map_or(u64::MAX, |allowance| allowance.bytes);
+    let divisor = NEGLIGIBLE_DIVISOR * u64::from(topology.shard_count().max(1));
+    move |usage| {
+        usage.reserve_bytes > 0
+            || u64::from(usage.messages) > messages / divisor
+            || usage.bytes > bytes / divisor
+            || usage.file_bytes > file_bytes / divisor
+            || weight(usage) > disk_bytes / divisor
+    }
 }

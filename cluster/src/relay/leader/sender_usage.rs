@@ -1,5 +1,5 @@
-//! Adds up how much storage each sender uses across all shards. The input is the reports in which
-//! each shard's leader lists the senders that use the most storage.
+//! Adds up how much storage each account uses across all shards. The input is the reports in which
+//! each shard's leader lists the accounts that use the most storage.
 //!
 //! This module does no I/O.
 
@@ -10,11 +10,15 @@ use std::{
 
 use tokio::time::Instant;
 
-use crate::{machine::UsageTotals, model::ShardId, relay::wire::ShardUsageReport};
+use crate::{
+    machine::{Account, UsageTotals},
+    model::ShardId,
+    relay::wire::ShardUsageReport,
+};
 
-/// Maximum number of senders in one shard's storage usage report, which then takes 50 KiB. The
-/// report includes the senders that use the most storage.
-pub(crate) const MAX_REPORTED_SENDERS: usize = 2_048;
+/// Maximum number of accounts in one shard's report, which then takes about 200 KiB. This is enough
+/// for the devices that one network can register in 2 weeks.
+pub(crate) const MAX_REPORTED_ACCOUNTS: usize = 8_192;
 /// Interval at which an unchanged usage report is resent, because notices can be lost.
 const RESEND_INTERVAL: Duration = Duration::from_secs(5);
 /// Time after which a shard's storage usage report is discarded, unless a newer report arrives.
@@ -46,12 +50,6 @@ impl SenderLimit {
     /// Returns `true` if `usage` has reached the message limit or the byte limit.
     pub(crate) fn is_reached(self, usage: UsageTotals) -> bool {
         usage.messages >= self.messages || usage.bytes >= self.bytes
-    }
-
-    /// Combines two sender limits: takes the lower of their message counts and the lower of their
-    /// byte limits.
-    pub(crate) fn min(self, other: Self) -> Self {
-        Self { messages: self.messages.min(other.messages), bytes: self.bytes.min(other.bytes) }
     }
 }
 
@@ -100,25 +98,19 @@ impl ClusterSenderUsage {
         should_broadcast
     }
 
-    /// Returns the total size in bytes of the pending messages from new devices.
-    pub(crate) fn new_device_bytes(&self) -> u64 {
-        self.0.values().map(|entry| entry.report.new_device_mib << 20).sum()
+    /// Returns the accounts in a shard's latest report.
+    pub(crate) fn accounts(&self, shard: ShardId) -> &[(Account, UsageTotals)] {
+        self.0.get(&shard).map_or(&[], |entry| &entry.report.accounts)
     }
 
-    /// Returns the senders that may be over their storage quota. A sender is included if its
-    /// cluster-wide usage has reached `min_limit`, the smallest quota that any sender has.
-    pub(crate) fn heavy_senders(
-        &mut self,
-        min_limit: SenderLimit,
-        now: Instant,
-    ) -> HashMap<u64, UsageTotals> {
+    /// Returns the cluster-wide usage of each reported account.
+    pub(crate) fn totals(&mut self, now: Instant) -> HashMap<Account, UsageTotals> {
         self.0.retain(|_, entry| now < entry.updated_at + REPORT_TTL);
-        let mut totals: HashMap<u64, UsageTotals> = HashMap::new();
-        for (sender, usage) in self.0.values().flat_map(|entry| &entry.report.senders) {
-            let total = totals.entry(*sender).or_default();
+        let mut totals: HashMap<Account, UsageTotals> = HashMap::new();
+        for (account, usage) in self.0.values().flat_map(|entry| &entry.report.accounts) {
+            let total = totals.entry(*account).or_default();
             *total = total.saturating_add(*usage);
         }
-        totals.retain(|_, usage| min_limit.is_reached(*usage));
         totals
     }
 }
@@ -129,19 +121,19 @@ mod tests {
 
     fn report(shard: u16, term: u64, senders: &[(u64, u32)]) -> ShardUsageReport {
         let usage = |(sender, messages): &(u64, u32)| {
-            (*sender, UsageTotals { messages: *messages, bytes: 1 })
+            (Account::user(*sender), UsageTotals { messages: *messages, ..UsageTotals::default() })
         };
         ShardUsageReport {
             shard: ShardId(shard),
             term,
-            senders: senders.iter().map(usage).collect(),
-            new_device_mib: 0,
+            accounts: senders.iter().map(usage).collect(),
         }
     }
 
     fn over_limit(usage: &mut ClusterSenderUsage, now: Instant) -> Vec<u64> {
-        let mut over_limit: Vec<_> =
-            usage.heavy_senders(SenderLimit::new(100, 0), now).into_keys().collect();
+        let mut totals = usage.totals(now);
+        totals.retain(|_, total| SenderLimit::new(100, 0).is_reached(*total));
+        let mut over_limit: Vec<_> = totals.into_keys().map(|account| account.id).collect();
         over_limit.sort_unstable();
         over_limit
     }

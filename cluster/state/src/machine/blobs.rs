@@ -63,10 +63,6 @@ pub struct BlobRow {
     pub root: Checksum,
     /// The rows that reference the blob.
     pub owners: Vec<BlobOwner>,
-    /// Whether the blob counts toward the shared quota of new devices, which are devices that
-    /// registered less than a day ago. The value is copied from [`UploadedBlob::from_new_device`].
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub from_new_device: bool,
 }
 
 impl BlobRow {
@@ -107,10 +103,6 @@ pub(crate) struct BlobTracker {
     pub(super) voters: Vec<BTreeSet<u64>>,
     /// The blobs that lost their last reference since this list was last emptied.
     pub(super) released: Vec<ReleasedBlob>,
-    /// The number of bytes by which the blob storage of new devices has grown or shrunk. A new
-    /// device is one that registered less than a day ago. The state machine reads and resets this
-    /// value after each batch of commands.
-    pub(super) new_device_bytes_delta: i64,
 }
 
 impl BlobTracker {
@@ -154,7 +146,6 @@ impl BlobTracker {
             bytes: uploaded.blob.bytes,
             root: uploaded.root,
             owners: Vec::new(),
-            from_new_device: uploaded.from_new_device,
         });
         row.owners.push(owner);
         write(target, id, &row);
@@ -175,9 +166,6 @@ impl BlobTracker {
             if !row.owners.is_empty() {
                 write(target, id, &row);
                 return Ok(());
-            }
-            if row.from_new_device {
-                self.new_device_bytes_delta -= row.bytes.cast_signed();
             }
         }
         target.delete(&layout::blob(id));
@@ -316,10 +304,7 @@ mod tests {
             }
             let blobs = list_blobs(&shard.merged_rows(), blob_id(0, 0), 99).unwrap();
             let owners = vec![BlobOwner::Message(mailbox(1), NORMAL, 1)];
-            assert_eq!(
-                blobs,
-                [(id, BlobRow { bytes: 500_000, root: [8; 32], owners, from_new_device: false })]
-            );
+            assert_eq!(blobs, [(id, BlobRow { bytes: 500_000, root: [8; 32], owners })]);
             let counts = queries::mailbox_counts(&shard.merged_rows(), &mailbox(1)).unwrap();
             assert!((500_000..500_300).contains(&counts.bytes));
             let pending =

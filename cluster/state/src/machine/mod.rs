@@ -6,7 +6,7 @@
 //!
 //! The modules of the shard state machine, from the bottom up:
 //!
-//! - `config`, `time` and `types`: limits, shard time and plain data types.
+//! - `charge`, `config`, `time` and `types`: costs, limits, shard time and plain data types.
 //! - `rows`, `ownership` and `shard_quotas`: the keys and values of the stored rows.
 //! - `command`: the commands in the Raft log, with their outcomes and effects.
 //! - [`blobs`], `mailbox`, `quota`, `devices` and [`entities`]: the rules for each kind of state.
@@ -17,6 +17,7 @@
 
 mod apply_context;
 pub mod blobs;
+mod charge;
 mod command;
 mod config;
 mod delivery;
@@ -35,6 +36,7 @@ mod time;
 mod types;
 
 pub use blobs::{BlobOwner, BlobRow, ReleasedBlob};
+pub use charge::{Account, CONTACT_COST, Charge, Payer, UsageTotals, blob_cost, row_cost};
 pub use command::{
     Ban, Command, CommandBatch, ContactsChange, DecodeError, Delegate, Enqueue, ReceiptCommand,
     Register, RegistrationRules, ReleaseDevice, RotateKey, SendOrder, UpdateContacts,
@@ -53,7 +55,7 @@ pub use delivery::{
 pub use devices::links::MAX_LINKS;
 pub use mailbox::{backlog::ShardBacklog, merged_rows::MergedRows};
 pub use ownership::Ownership;
-pub use quota::{check::QuotaQuery, sender_usage::UsageTotals};
+pub use quota::check::QuotaQuery;
 pub use rows::{
     ApiKeyRow, DeviceRow, LinkRow, OwnershipProof,
     layout::{RowKind, row_kind, row_slot},

@@ -5,7 +5,7 @@
 use std::{cmp::Reverse, collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
-use heliograph_cluster_api::{AcceptPolicy, ContactState};
+use heliograph_cluster_api::{AcceptPolicy, ContactState, storage::StorageOwner};
 use heliograph_storage::{self as storage, RowsRead};
 
 use super::{
@@ -312,6 +312,28 @@ pub fn sender_access(
     contacts::sender_access(rows, mailbox, row.senders.as_deref(), sender)
 }
 
+/// Returns the owner to which a device is charged, or `None` if the device has never registered.
+///
+/// # Errors
+/// Returns a storage error if a row is unreadable or corrupt.
+pub fn device_owner(
+    rows: &(impl RowsRead + ?Sized),
+    mailbox: &MailboxKey,
+) -> Result<Option<StorageOwner>, storage::Error> {
+    Ok(rows::read_charge(rows, &layout::device(mailbox))?.map(|charge| charge.payer.owner))
+}
+
+/// Returns the number of senders that a mailbox has approved or blocked.
+///
+/// # Errors
+/// Returns a storage error if a row is unreadable or corrupt.
+pub fn contact_count(
+    rows: &(impl RowsRead + ?Sized),
+    mailbox: &MailboxKey,
+) -> Result<u32, storage::Error> {
+    Ok(cache::read_mailbox(rows, mailbox)?.senders.map_or(0, |senders| senders.contact_count))
+}
+
 /// Returns the policy that decides which senders a mailbox accepts by default.
 ///
 /// # Errors
@@ -388,7 +410,9 @@ pub fn mailboxes_with_sender(
 ) -> Result<Vec<MailboxKey>, storage::Error> {
     let hash = senders::hash(sender.as_str());
     let has_sender = |row: &MailboxRow| {
-        row.senders.as_ref().is_some_and(|senders| senders.has_messages_from(hash))
+        // A mailbox does not list the senders of its retained messages.
+        row.has_retained()
+            || row.senders.as_ref().is_some_and(|senders| senders.has_messages_from(hash))
     };
     mailboxes_where(rows, slot, has_sender)
 }

@@ -3,16 +3,21 @@
 #![allow(clippy::unwrap_used, reason = "only tests call these helpers")]
 
 use bytes::Bytes;
+use heliograph_cluster_api::storage::{NetworkId, StorageOwner};
 use heliograph_storage::MemoryRows;
 
 use super::{
-    ApplyResult, Command, CommandBatch, Enqueue, MergedRows, MessageOrigin, Outcome, Register,
-    RegistrationRules, SendOrder, ShardConfig, ShardStateMachine, Split,
+    Account, ApplyResult, Command, CommandBatch, Enqueue, MergedRows, MessageOrigin, Outcome,
+    Payer, Register, RegistrationRules, SendOrder, ShardConfig, ShardStateMachine, Split,
+    UsageTotals,
 };
 use crate::model::{
     Blob, DeviceId, MailboxKey, MessageId, Priority, RoutingHasher, SLOT_COUNT, ShardId, Slot,
     UploadedBlob,
 };
+
+/// The network of every [`payer`].
+pub const NETWORK: NetworkId = NetworkId(7);
 
 /// A shard state machine backed by in-memory rows.
 pub struct TestShard {
@@ -48,6 +53,11 @@ impl TestShard {
         self.machine.merged_rows(&self.rows)
     }
 
+    /// Returns the usage of [`NETWORK`].
+    pub fn network_usage(&self) -> UsageTotals {
+        self.machine.usage(&self.rows, &[Account::network(NETWORK)]).unwrap()[0]
+    }
+
     pub fn reload(&mut self) {
         self.machine.flush(&mut self.rows).unwrap();
         self.machine = ShardStateMachine::load(&self.rows, self.config).unwrap();
@@ -78,6 +88,10 @@ impl TestShard {
     }
 }
 
+pub fn payer(device: &str) -> Option<Payer> {
+    Some(StorageOwner::device(NETWORK, &DeviceId::new(device).unwrap()).into())
+}
+
 pub fn mailbox(number: u8) -> MailboxKey {
     MailboxKey([number; 16])
 }
@@ -102,6 +116,7 @@ pub fn message(to: u8, sender: &str, id: &str, content: &str) -> Enqueue {
         blob: None,
         origin: MessageOrigin::Entity,
         receipt: None,
+        payer: None,
     }
 }
 
@@ -110,13 +125,7 @@ pub fn message(to: u8, sender: &str, id: &str, content: &str) -> Enqueue {
 pub fn with_blob(message: Enqueue, deadline_ms: u64, bytes: u64) -> Enqueue {
     let id = super::blobs::blob_id(deadline_ms, message.fingerprint as u64).0;
     let blob = Blob { id, key: [7; 32], bytes };
-    let uploaded = UploadedBlob {
-        blob,
-        root: [8; 32],
-        replicas: vec![1, 2],
-        from_new_device: false,
-        child_shard: None,
-    };
+    let uploaded = UploadedBlob { blob, root: [8; 32], replicas: vec![1, 2], child_shard: None };
     Enqueue { content: Bytes::new(), blob: Some(uploaded.into()), ..message }
 }
 
@@ -130,5 +139,6 @@ pub fn register(number: u8, public_key: u8, key_id: u64) -> Register {
         key_hash: [9; 32],
         policy: RegistrationRules::FirstUse,
         clears_contacts: false,
+        network: None,
     }
 }

@@ -152,9 +152,7 @@ impl ClusterSettings {
             Setting::SenderMessages(value) => swap(value, &mut runtime.sender_messages),
             Setting::SenderBytes(value) => swap(value, &mut runtime.sender_bytes),
             Setting::SenderFileBytes(value) => swap(value, &mut runtime.sender_file_bytes),
-            Setting::NewDeviceDiskShare(value) => {
-                swap(value, &mut runtime.new_device_capacity_percent)
-            }
+            Setting::NetworkDiskShare(value) => swap(value, &mut runtime.network_disk_percent),
             Setting::SharedNetworks(value) => swap(value, &mut runtime.shared_networks),
             Setting::BannedNetworks(value) => swap(value, &mut runtime.banned_networks),
             Setting::TimestampSkewMs(value) => swap(value, &mut runtime.timestamp_skew_ms),
@@ -278,8 +276,8 @@ pub struct RuntimeSettings {
     pub sender_messages: u32,
     /// Maximum bytes of pending messages per sender. See [`ClientPolicy::max_sender_bytes`].
     pub sender_bytes: u64,
-    /// Percentage of the cluster's capacity that new devices may use together. 100 means no limit.
-    pub new_device_capacity_percent: u8,
+    /// Percentage of the disks that one network may fill. 100 means no limit.
+    pub network_disk_percent: u8,
     /// Quota overrides for individual devices, by mailbox.
     pub quotas: BTreeMap<MailboxKey, Quota>,
     /// Networks whose addresses are shared by many clients. See
@@ -317,7 +315,7 @@ impl Default for RuntimeSettings {
             shard_quotas: None,
             sender_messages: defaults::SENDER_MESSAGES,
             sender_bytes: defaults::SENDER_SIZE,
-            new_device_capacity_percent: defaults::NEW_DEVICE_DISK_SHARE,
+            network_disk_percent: defaults::NETWORK_DISK_SHARE,
             quotas: BTreeMap::new(),
             shared_networks: Vec::new(),
             sender_file_bytes: defaults::SENDER_FILES_SIZE,
@@ -416,7 +414,7 @@ mod tests {
             ("sender-messages", "160"),
             ("sender-size", "17MiB"),
             ("sender-files-size", "19MiB"),
-            ("new-device-disk-share", "18"),
+            ("network-disk-share", "18"),
             ("shared-networks", "192.0.2.0/24"),
             ("banned-networks", "198.51.100.0/24"),
             ("timestamp-skew", "20s"),

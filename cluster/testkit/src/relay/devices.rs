@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use heliograph_cluster_api::{
     ApiKey, DelegationToken, DeviceLink, Env, RecoveryCode, RecoveryCodes, RecoveryProof,
-    Registration, RegistrationProof, RelayError, SetCodeError, model::DeviceId,
+    Registration, RegistrationProof, RelayError, SetCodeError, model::DeviceId, storage::NetworkId,
 };
 
 /// Maximum number of links per device, as in the cluster.
@@ -24,6 +24,7 @@ pub(super) struct Device {
     pub(super) is_banned: bool,
     recovery_codes: RecoveryCodes,
     pub(super) links: Vec<DeviceLink>,
+    pub(super) network: Option<NetworkId>,
 }
 
 impl Device {
@@ -144,7 +145,7 @@ impl Devices {
         &mut self,
         request: &Registration,
     ) -> Result<(ApiKey, bool), RelayError> {
-        let Registration { device: id, public_key, proof } = request;
+        let Registration { device: id, public_key, proof, network } = request;
         let mut has_new_owner = false;
         match self.get(id)? {
             None => drop(self.all.insert(id.clone(), Device::new(*public_key, proof.is_signed()))),
@@ -163,6 +164,7 @@ impl Devices {
             }
             Some(_) => {}
         }
+        self.all.entry(id.clone()).and_modify(|device| device.network = Some(*network));
         Ok((self.issue_key(id, None), has_new_owner))
     }
 

@@ -23,6 +23,7 @@ use heliograph_cluster_api::{
     RelayError, RelayHealth, RelayStatus, ResumeHint, ResumeTicket, RevokeScope, SenderUsage,
     Session, SignalKind, Subnet, WakeReason, WakeUp,
     model::{DeviceId, MAX_CONTENT_BYTES, Message, MessageId, Priority},
+    storage::{NetworkUsage, StorageOwner, StorageUsage, device_hash},
 };
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
@@ -32,6 +33,7 @@ use self::{
     mailbox::{Mailbox, Position, Sent},
 };
 use crate::eventually;
+use crate::ledger::Ledger;
 
 /// Maximum time that a test waits for a condition.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -66,6 +68,7 @@ pub struct InMemoryRelay {
     pub sends_started: Arc<AtomicUsize>,
     /// The number of mailbox reads that have started.
     pub polls_started: Arc<AtomicUsize>,
+    pub(crate) ledger: Ledger,
 }
 
 fn device_id(name: &str) -> DeviceId {
@@ -73,6 +76,11 @@ fn device_id(name: &str) -> DeviceId {
 }
 
 impl InMemoryRelay {
+    /// Returns the owner of each entity row that has one.
+    pub fn row_owners(&self) -> Vec<StorageOwner> {
+        self.ledger.owners()
+    }
+
     /// Makes the next calls fail with these errors, in order. Calls that only check credentials or
     /// serve an operator are not affected.
     pub fn fail_next(&self, errors: impl IntoIterator<Item = RelayError>) {
@@ -218,7 +226,8 @@ impl State {
     fn principal(&mut self, device: DeviceId, key_id: u64) -> Principal {
         let registered_ms = self.devices.all[&device].registered_ms;
         let auto_approves_contacts = self.mailbox(&device).accept_policy == AcceptPolicy::Contacted;
-        Principal { device, key_id, registered_ms, auto_approves_contacts }
+        let network = self.devices.all[&device].network.unwrap_or_default();
+        Principal { device, key_id, registered_ms, network, auto_approves_contacts }
     }
 
     fn mailbox(&mut self, device: &DeviceId) -> &mut Mailbox {
@@ -411,6 +420,7 @@ impl State {
             device: id.clone(),
             pseudonym: blake3::hash(id.as_str().as_bytes()).to_hex()[..12].to_owned(),
             registered_ms: device.registered_ms,
+            network: device.network,
             api_keys: self.devices.key_ids(id).count() as u32,
             is_unused: !device.is_used,
             is_banned: device.is_banned,
@@ -426,6 +436,7 @@ fn usage<'a>(messages: impl Iterator<Item = &'a Message>) -> SenderUsage {
     messages.fold(SenderUsage::default(), |sum, message| SenderUsage {
         messages: sum.messages + 1,
         bytes: sum.bytes + message.content.len() as u64,
+        ..sum
     })
 }
 
@@ -914,9 +925,27 @@ impl DeviceAdmin for InMemoryRelay {
         self.call(|state| {
             let sent_by = |device: &DeviceId| {
                 let queued = state.mailboxes.values().flat_map(Mailbox::queued);
-                usage(queued.filter(|message| message.sender == *device))
+                let (sent, file_bytes) = (
+                    usage(queued.filter(|message| message.sender == *device)),
+                    self.file_bytes(device),
+                );
+                SenderUsage { file_bytes, disk_bytes: sent.bytes + file_bytes, ..sent }
             };
             Ok(devices.iter().map(sent_by).collect())
+        })
+    }
+
+    fn storage_usage(&self, _: Instant) -> Reply<'_, StorageUsage> {
+        self.call(|state| {
+            let allowed = state.devices.all.values().filter(|device| !device.is_banned);
+            let mut networks: Vec<_> = allowed.filter_map(|device| device.network).collect();
+            networks.sort_unstable();
+            let networks = networks.chunk_by(PartialEq::eq).map(|devices| NetworkUsage {
+                network: devices[0],
+                disk_bytes: self.ledger.file_bytes(|owner| owner.network == devices[0]),
+                devices: devices.len() as u32,
+            });
+            Ok(StorageUsage { allowance_bytes: None, networks: networks.collect() })
         })
     }
 
@@ -951,6 +980,15 @@ impl NodeInfo for InMemoryRelay {
 
     fn disk_used_percent(&self) -> u8 {
         self.state.lock().disk_used_percent
+    }
+
+    fn check_storage(&self, _: StorageOwner, _: u64) -> Result<(), RelayError> {
+        let is_quota_error = |error: &mut RelayError| *error == RelayError::NetworkQuotaExceeded;
+        self.state.lock().fail_next.pop_front_if(is_quota_error).map_or(Ok(()), Err)
+    }
+
+    fn file_bytes(&self, device: &DeviceId) -> u64 {
+        self.ledger.file_bytes(|owner| owner.user == device_hash(device.as_str()))
     }
 
     fn websocket_urls(&self) -> Vec<String> {

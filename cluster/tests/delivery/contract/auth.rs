@@ -165,7 +165,8 @@ async fn recovery_code_transfers_device_once(services: &Services) {
     services.update_contacts("bob", ContactChange::SetPushEnabled(true)).await;
     let code = set_code(services, RecoveryProof::PublicKey(OWNER)).await.unwrap();
     let recover = async |public_key, proof, code: &RecoveryCode| {
-        let request = Registration { device: id("bob"), public_key, proof };
+        let request =
+            Registration { device: id("bob"), public_key, proof, network: Default::default() };
         services.relay.recover_device(request, code, deadline()).await
     };
     let wrong = RecoveryCode::generate(&Env::system());

@@ -35,7 +35,8 @@ async fn device_info_follows_keys_messages_and_connections(services: &Services) 
     assert!(info.bytes >= 5, "{info:?}");
     let usage = services.relay.sender_usage(&[id("alice"), id("bob")], deadline()).await.unwrap();
     assert!(usage[0].messages == 1 && usage[0].bytes >= 5, "{usage:?}");
-    assert_eq!(usage[1], SenderUsage::default());
+    // The cluster also charges a device for its own rows.
+    assert_eq!(SenderUsage { disk_bytes: 0, ..usage[1] }, SenderUsage::default());
 
     let connection = services.connect(&bob);
     services.wait_for_connected("bob", true).await;

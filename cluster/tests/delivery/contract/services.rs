@@ -66,7 +66,12 @@ impl Services {
         public_key: [u8; 32],
         proof: RegistrationProof,
     ) -> Result<ApiKey, RelayError> {
-        self.relay.register(Registration { device: id(name), public_key, proof }, deadline()).await
+        self.relay
+            .register(
+                Registration { device: id(name), public_key, proof, network: Default::default() },
+                deadline(),
+            )
+            .await
     }
 
     pub(super) async fn authenticate(&self, key: &ApiKey) -> Result<Principal, RelayError> {
@@ -166,6 +171,7 @@ pub(super) fn message(from: &str, to: &str, name: &str) -> NewMessage {
         content: name.to_owned().into(),
         metadata_bytes: 0,
         receipt: None,
+        network: Default::default(),
     }
 }
 

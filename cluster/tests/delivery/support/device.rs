@@ -6,6 +6,7 @@ use heliograph_cluster_api::{
     AckItem, ApiKey, CloseReason, DeliveryWindow, FetchOptions, NewMessage, Principal, Push,
     PushSink, Registration, RegistrationProof, RelayError, Session,
     model::{DeviceId, Message, MessageId, Priority},
+    storage::NetworkId,
 };
 use heliograph_testkit::eventually;
 use parking_lot::Mutex;
@@ -18,19 +19,31 @@ pub(crate) const WINDOW: DeliveryWindow = DeliveryWindow { messages: 64, bytes: 
 pub(crate) struct Device {
     pub(crate) id: DeviceId,
     pub(crate) key: ApiKey,
+    pub(crate) network: NetworkId,
 }
 
 impl Device {
     /// Registers a device through `node`.
     pub(crate) async fn register(cluster: &Cluster, node: usize, name: &str) -> Self {
+        Self::register_from(cluster, node, name, NetworkId::default()).await.unwrap()
+    }
+
+    /// Registers a device from a client in `network`.
+    pub(crate) async fn register_from(
+        cluster: &Cluster,
+        node: usize,
+        name: &str,
+        network: NetworkId,
+    ) -> Result<Self, RelayError> {
         let id = DeviceId::new(name).unwrap();
         let registration = Registration {
             device: id.clone(),
             public_key: [9; 32],
             proof: RegistrationProof::Signature,
+            network,
         };
-        let key = cluster.relay(node).register(registration, deadline()).await.unwrap();
-        Self { id, key }
+        let key = cluster.relay(node).register(registration, deadline()).await?;
+        Ok(Self { id, key, network })
     }
 
     pub(crate) async fn authenticate(
@@ -66,6 +79,7 @@ impl Device {
             content: message_id.as_bytes().to_vec().into(),
             metadata_bytes: 0,
             receipt: None,
+            network: self.network,
         }
     }
 

@@ -41,6 +41,7 @@ impl World {
                 content: vec![number; UNREAD_BYTES].into(),
                 metadata_bytes: 0,
                 receipt: None,
+                network: Default::default(),
             };
             relay.send(message, Instant::now() + SETTLE_TIMEOUT).await.unwrap();
         }

@@ -121,6 +121,7 @@ impl World {
             content: clients::content(&id),
             metadata_bytes: 0,
             receipt: None,
+            network: Default::default(),
         };
         relay.send(message, deadline()).await.map(drop)
     }

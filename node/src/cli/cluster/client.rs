@@ -8,8 +8,9 @@ use bytes::Bytes;
 use heliograph_client::{
     AdminClient, AdminDeviceInfo, AuditEntry, AuditQuery, BanOutcome, BlocklistEntry, Caller,
     ClientConfig, ClientError, CreatedToken, DeviceList, ImportOutcome, Invitation,
-    ModerationLogEntry, MosaicSelector, MosaicUsagePage, MosaicUserPage, NodeChange, Outcome,
-    TakeoverRequest, TokenInfo, TokenRequest, UnapprovedRecord,
+    ModerationLogEntry, MosaicSelector, MosaicUsagePage, MosaicUserPage, NetworkBanOutcome,
+    NetworkBanRequest, NetworkList, NodeChange, Outcome, TakeoverRequest, TokenInfo, TokenRequest,
+    UnapprovedRecord,
 };
 use heliograph_cluster_api::{
     Quota, Setting,
@@ -327,6 +328,19 @@ impl ClusterClient {
         is_banned: bool,
     ) -> Result<BanOutcome, ExitError> {
         self.call(was_not_executed, async |client| client.set_banned(device, is_banned).await).await
+    }
+
+    /// Lists the networks that use the most storage.
+    pub(crate) async fn networks(&self) -> Result<NetworkList, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.networks().await).await
+    }
+
+    /// Bans one page of the devices that registered from a network.
+    pub(crate) async fn ban_network(
+        &self,
+        request: &NetworkBanRequest,
+    ) -> Result<NetworkBanOutcome, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.ban_network(request).await).await
     }
 
     /// Deletes a device and frees its id.

@@ -269,7 +269,7 @@ impl DevLayout {
         let limits = toml::toml! {
             sender-share = 100
             new-device-share = 100
-            new-device-disk-share = 100
+            network-disk-share = 100
             sender-messages = 0
             sender-size = "0B"
             registrations-per-hour = 0

@@ -33,11 +33,15 @@ pub(super) enum DevicesCommand {
     List(DeviceListArgs),
     /// Show a device's status, the storage that it uses, and its quotas
     Show(DeviceArgs),
+    /// List the networks and devices that use the most disk space
+    Usage(DeviceListArgs),
     /// Override the default quotas for a device
     Quota(QuotaArgs),
     /// Ban a device: revoke its API keys, delete the undelivered messages that it sent, and prevent
     /// it from registering again
     Ban(DeviceArgs),
+    /// Ban the devices that recently registered from one network, and delete what they sent
+    BanNetwork(BanNetworkArgs),
     /// Allow a banned device to register again
     Unban(DeviceArgs),
     /// Delete a device and the undelivered messages that it sent, and let any device register its id
@@ -59,7 +63,22 @@ pub(super) struct ImportArgs {
     pub(super) admin: AdminArgs,
 }
 
-/// Arguments of `devices list`.
+/// Arguments of `devices ban-network`.
+#[derive(Debug, Args)]
+pub(super) struct BanNetworkArgs {
+    /// Id of the network, as shown by `heliograph devices usage`
+    #[arg(value_name = "NETWORK")]
+    pub(super) network: String,
+    /// Ban only the devices that registered within this time, such as 2days; legitimate users may
+    /// share the network
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    pub(super) registered_within: Duration,
+    /// Options for connecting to the admin API.
+    #[command(flatten)]
+    pub(super) admin: AdminArgs,
+}
+
+/// Arguments of `devices list` and `devices usage`.
 #[derive(Debug, Args)]
 pub(super) struct DeviceListArgs {
     /// Show the real device ids; by default, devices are listed only by pseudonym

@@ -2,6 +2,7 @@
 
 mod args;
 mod import;
+mod usage;
 
 use heliograph_client::{AdminDeviceInfo, Invitation};
 use heliograph_cluster_api::{Quota, Size};
@@ -37,6 +38,8 @@ pub(crate) fn run(args: &DevicesArgs) -> Result<(), ExitError> {
         DevicesCommand::Takeovers(args) => block_on(list_takeover_requests(&args.admin)),
         DevicesCommand::List(args) => block_on(list_devices(args)),
         DevicesCommand::Show(args) => block_on(show_device(args)),
+        DevicesCommand::Usage(args) => block_on(usage::show(args)),
+        DevicesCommand::BanNetwork(args) => block_on(usage::ban_network(args)),
         DevicesCommand::Quota(args) => block_on(set_quota(args)),
         DevicesCommand::Ban(args) => block_on(set_banned(args, true)),
         DevicesCommand::Unban(args) => block_on(set_banned(args, false)),
@@ -179,6 +182,8 @@ async fn show_device(args: &DeviceArgs) -> Result<(), ExitError> {
         format_count_and_size(device.stored_messages.into(), device.stored_bytes)
     );
     outln!("files       {}", format_count_and_size(device.files, device.file_bytes));
+    outln!("disk space  {}", HumanBytes(device.disk_bytes));
+    outln!("network     {}", device.network.as_deref().unwrap_or("–"));
     for (label, value) in format_quota_overrides(&device.quota) {
         outln!("{label:<10}  {value}");
     }

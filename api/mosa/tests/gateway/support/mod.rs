@@ -76,7 +76,7 @@ pub fn open_server(
             .unwrap();
     let admin = ListenerConfig::internal("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
     let ports = ServerConfig { client: config.port, admin: Some(admin), health: None };
-    let entities = InMemoryEntities::new(handlers);
+    let entities = InMemoryEntities::new(handlers).with_ledger_of(relay);
     let cluster = Cluster {
         entities: with_lost_responses(&Entities::new(Arc::new(entities))),
         ..heliograph_testkit::cluster_with(Arc::clone(relay), HandlerRegistry::default())

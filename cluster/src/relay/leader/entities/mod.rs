@@ -15,7 +15,7 @@ use super::led_shards::{LedShards, propose_to, storage_error};
 use crate::{
     machine::{Command, EntityAddress, EntityCommand, entities::queries},
     model::ShardId,
-    relay::wire::{LeaderError, RelayResponse, WatchRequest},
+    relay::wire::{LeaderError, RelayRequest, RelayResponse, WatchRequest},
 };
 
 /// Limits on the idempotency keys and the queued messages that one shard stores for its entities.
@@ -101,6 +101,15 @@ impl EntityLeader {
             Ok(true) => Ok(()),
             Ok(false) => Err(LeaderError::Overloaded),
             Err(_) => Err(LeaderError::NotReady),
+        }
+    }
+
+    /// Releases the write lock of a change that was rejected without being proposed.
+    pub(super) fn release_write_lock(&self, request: &RelayRequest) {
+        if let RelayRequest::Entities { command, .. } = request
+            && let EntityCommand::Change(change) = &**command
+        {
+            self.write_queue.release(&change.entity, change.cause);
         }
     }
 
@@ -236,6 +245,7 @@ mod tests {
             messages: Vec::new(),
             blobs: Vec::new(),
             index: None,
+            payer: None,
         };
         let mut bench = TestShard::new(ShardConfig::default());
         bench.apply_one(Command::Entities(Box::new(EntityCommand::Change(change(1)))));

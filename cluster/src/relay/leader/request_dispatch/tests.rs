@@ -21,13 +21,12 @@ use crate::{
     ClusterSettings, Fence, Leadership, LocalShards, Placement, ProposeError, Role, ShardHandle,
     ShardObserver, Topology,
     machine::{
-        Command, CommandBatch, Effect, Enqueue, MessageOrigin, Outcome, Register,
+        Account, Command, CommandBatch, Effect, Enqueue, MessageOrigin, Outcome, Register,
         RegistrationRules, RemovalReason, SendOrder, ShardConfig, ShardStateMachine,
         SubscriptionId, UsageTotals,
     },
     mailbox::{event::MailboxEvent, handle::MAX_DEFERRED_EVENTS},
     model::{DeviceId, MailboxKey, MessageId, Priority, ShardId},
-    raft::ShardUsage,
     relay::{
         leader::{
             led_shards::LedShards,
@@ -229,18 +228,14 @@ impl ShardBackend for FakeShard {
         self.state.lock().0.removal_reason(fingerprint, sender)
     }
 
-    fn usage(&self) -> ShardUsage {
+    fn heavy_accounts(&self) -> Vec<(Account, UsageTotals)> {
         let (machine, _) = &*self.state.lock();
-        let new_device_bytes = machine.new_device_bytes();
-        ShardUsage { senders: machine.heavy_senders(), new_device_bytes }
+        machine.heavy_accounts()
     }
 
-    fn usage_by_sender(
-        &self,
-        senders: &[u64],
-    ) -> Result<Vec<UsageTotals>, heliograph_storage::Error> {
+    fn usage(&self, accounts: &[Account]) -> Result<Vec<UsageTotals>, heliograph_storage::Error> {
         let (machine, rows) = &*self.state.lock();
-        machine.usage_by_sender(rows, senders)
+        machine.usage(rows, accounts)
     }
 }
 
@@ -329,6 +324,7 @@ impl Fixture {
             key_hash: [2; 32],
             policy: RegistrationRules::FirstUse,
             clears_contacts: false,
+            network: None,
         };
         let response = fixture.call(RelayRequest::Register(register)).await;
         assert_eq!(response, RelayResponse::Done(Outcome::Registered));
@@ -355,6 +351,7 @@ impl Fixture {
             blob: None,
             origin: MessageOrigin::Entity,
             receipt: None,
+            payer: None,
         }
     }
 

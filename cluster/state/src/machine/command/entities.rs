@@ -12,7 +12,7 @@ use heliograph_cluster_api::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    machine::{Enqueue, LinkedCopy, OutboxFork, ReceiveScope},
+    machine::{Enqueue, LinkedCopy, OutboxFork, Payer, ReceiveScope},
     model::{ShardId, Slot, UploadedBlob},
 };
 
@@ -130,6 +130,8 @@ pub struct EntityChange {
     /// The address of a secondary index, and the update to apply to that index. A shard has one
     /// such index for each kind of entity, at the address that the index had before any split.
     pub index: Option<Box<(EntityAddress, IndexUpdate)>>,
+    /// The owner to which the writes are charged. With `None`, overwritten rows keep their owners.
+    pub payer: Option<Payer>,
 }
 
 /// A message that a shard forwards internally, to a device's mailbox or to an entity (a replicated

@@ -11,12 +11,12 @@ pub(crate) mod split;
 use std::num::NonZeroU16;
 
 use bytes::Bytes;
-use heliograph_cluster_api::{AcceptPolicy, ContactState};
+use heliograph_cluster_api::{AcceptPolicy, ContactState, storage::NetworkId};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ClockCommand, EntityCommand, LinkCommand, MessageOrigin, QuotaOverrides, RecoveryCommand,
-    ShardQuotas, Split,
+    ClockCommand, EntityCommand, LinkCommand, MessageOrigin, Payer, QuotaOverrides,
+    RecoveryCommand, ShardQuotas, Split, blob_cost, row_cost,
 };
 use crate::model::{DeviceId, MailboxKey, MessageId, Priority, ShardId, Slot, UploadedBlob};
 
@@ -286,6 +286,8 @@ pub struct Register {
     /// Whether the request had a valid signature. Without a signature, `policy` decides whether an
     /// existing device may register again.
     pub signed: bool,
+    /// The network to which the device is charged. With `None`, the device keeps its network.
+    pub network: Option<NetworkId>,
     /// The randomly generated id of the new API key.
     pub key_id: u64,
     /// The keyed BLAKE3 hash of the new API key's secret.
@@ -449,6 +451,26 @@ pub struct Enqueue {
     /// The delivery receipt, if the sender requested one. The sender gets the receipt when the
     /// message is acknowledged or expires.
     pub receipt: Option<Box<ReceiptCommand>>,
+    /// The owner to which the message is charged, or `None` if no client has caused it.
+    pub payer: Option<Payer>,
+}
+
+impl Enqueue {
+    /// Returns the disk space that the message and its receipt need on one replica, in bytes.
+    pub fn cost(&self) -> u64 {
+        let id_bytes = self.sender.as_str().len() + self.message_id.as_str().len();
+        row_cost(id_bytes + self.content.len())
+            + self.blob.as_ref().map_or(0, |uploaded| blob_cost(uploaded.blob.bytes))
+            + self.receipt.as_ref().map_or(0, |receipt| receipt.message.cost())
+    }
+
+    /// Charges the message and its receipt to `payer`.
+    pub fn set_payer(&mut self, payer: Option<Payer>) {
+        self.payer = payer;
+        if let Some(receipt) = &mut self.receipt {
+            receipt.message.payer = payer;
+        }
+    }
 }
 
 /// A delivery receipt, sent to a message's sender when the message leaves the recipient's mailbox.
@@ -537,8 +559,8 @@ mod tests {
         let expected = format!(
             "01\
              92019181a7456e7175657565\
-             9d{key}a173a16d0105c4100000000000000000000000000000010203 04c407636f6e74656e74 9200c0 \
-             c003c0"
+             9e{key}a173a16d0105c4100000000000000000000000000000010203 04c407636f6e74656e74 9200c0 \
+             c003c0c0"
         );
         assert_eq!(encode_hex(Command::Enqueue(enqueue)), expected.replace(' ', ""));
 
@@ -555,7 +577,8 @@ mod tests {
 
         let (seven, nine) = ("07".repeat(32), "09".repeat(32));
         let expected = format!(
-            "0192019181a852656769737465729 8{key}aa6465766963652d313731c420{seven}c305c420{nine}00c2"
+            "0192019181a852656769737465729 9{key}aa6465766963652d313731\
+             c420{seven}c3c005c420{nine}00c2"
         );
         assert_eq!(encode_hex(Command::Register(register(0xab, 7, 5))), expected.replace(' ', ""));
     }

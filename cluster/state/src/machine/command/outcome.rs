@@ -96,6 +96,8 @@ pub enum Outcome {
     /// The sender has reached its cluster-wide quota. The leader returns this outcome without
     /// proposing the command.
     SenderQuotaExceeded,
+    /// The leader rejected the write, because its network has used its share of the disks.
+    NetworkQuotaExceeded,
     /// The message was rejected because disk space is low. This applies only to large messages and
     /// to messages from newly registered devices. The leader returns this outcome without proposing
     /// the command.

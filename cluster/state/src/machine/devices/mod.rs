@@ -1,6 +1,7 @@
 //! Devices: registration, bans, API keys, links and recovery codes.
 
 pub(crate) mod api_keys;
+pub(crate) mod charges;
 pub(crate) mod links;
 pub(crate) mod recovery_codes;
 pub(crate) mod registration;

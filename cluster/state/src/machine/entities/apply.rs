@@ -14,8 +14,8 @@ use super::{
 };
 use crate::{
     machine::{
-        BlobOwner, Enqueue, LinkedCopy, Ownership, blobs::BlobTracker, rows as shard_rows,
-        time::calendar::SkippedTime,
+        BlobOwner, Enqueue, LinkedCopy, Ownership, blobs::BlobTracker, quota::ledger::Ledger,
+        rows as shard_rows, time::calendar::SkippedTime,
     },
     model::ShardId,
 };
@@ -238,9 +238,6 @@ fn update_blob_refs(
     }
     for (key, uploaded) in &change.blobs {
         BlobTracker::acquire(target, uploaded, BlobOwner::EntityRow(entity.clone(), key.clone()))?;
-        if uploaded.from_new_device {
-            blobs.new_device_bytes_delta += uploaded.blob.bytes.cast_signed();
-        }
         let row = BlobRefRow { id: BlobId(uploaded.blob.id), chunks: uploaded.blob.chunk_count() };
         rows::write(target, &layout::blob_ref(entity, key), &row);
         blob_count += 1;
@@ -415,12 +412,13 @@ pub(crate) struct DueResult {
 /// at most `limit` timers and keys in total.
 pub(crate) fn process_due(
     target: &mut (impl RowsWrite + ?Sized),
+    ledger: &mut Ledger,
     time_ms: u64,
     limit: usize,
 ) -> Result<DueResult, storage::Error> {
     let counts = rows::read_counts(target)?;
     let mut outbox = Outbox::new(counts);
-    let has_more = outbox.process_due(target, time_ms, limit)?;
+    let has_more = outbox.process_due(target, ledger, time_ms, limit)?;
     if outbox.counts != counts {
         rows::write(target, &layout::counts(), &outbox.counts);
     }
@@ -433,6 +431,7 @@ impl Outbox {
     fn process_due(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
+        ledger: &mut Ledger,
         time_ms: u64,
         limit: usize,
     ) -> Result<bool, storage::Error> {
@@ -449,7 +448,10 @@ impl Outbox {
             let (_, key, kind) =
                 layout::parse_due(entry).ok_or(shard_rows::corruption("due index key"))?;
             match kind {
-                layout::DueKind::IdempotencyKey => self.counts.idempotency_keys -= 1,
+                layout::DueKind::IdempotencyKey => {
+                    self.counts.idempotency_keys -= 1;
+                    ledger.update_row_charge(target, key, |_| None)?;
+                }
                 // After a split, the timer fires only in the shard that owns the entity.
                 layout::DueKind::Timer(entity) if !ownership.owns(entity.slot) => {}
                 layout::DueKind::Timer(entity) => {

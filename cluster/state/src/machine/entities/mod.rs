@@ -8,6 +8,7 @@
 //! without rows has no version and uses no storage.
 
 mod apply;
+mod charges;
 mod forks;
 mod layout;
 mod outbox;
@@ -23,6 +24,8 @@ pub(super) use apply::{
     apply, count_rejected, fire_skipped_timers, next_due, process_due, route, stamp_timers,
     start_epoch,
 };
+pub use charges::change_cost;
+pub(super) use charges::charge_change;
 pub(super) use layout::shard_wide_range;
 
 #[cfg(test)]

@@ -45,6 +45,7 @@ fn change(key: &str, number: u8) -> EntityChange {
         messages: Vec::new(),
         blobs: Vec::new(),
         index: None,
+        payer: None,
     }
 }
 
@@ -429,13 +430,7 @@ fn entity_uses_no_more_storage_than_pending_message() {
 
 fn uploaded(number: u64) -> UploadedBlob {
     let blob = Blob { id: blobs::blob_id(1_000, number).0, key: [7; 32], bytes: 1 };
-    UploadedBlob {
-        blob,
-        root: [8; 32],
-        replicas: vec![1, 2],
-        from_new_device: false,
-        child_shard: None,
-    }
+    UploadedBlob { blob, root: [8; 32], replicas: vec![1, 2], child_shard: None }
 }
 
 #[test]

@@ -11,7 +11,7 @@ use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use super::unflushed::{UnflushedMessage, UnflushedMessages};
 use crate::{
     machine::{
-        RemovalReason,
+        Charge, RemovalReason,
         rows::{
             self, GapsRow, KEY_ONLY, MailboxRow, MessageRow,
             layout::{self, MailboxRowKind},
@@ -129,15 +129,16 @@ impl MailboxCache {
         let cached = self.get_mut(target, mailbox)?;
         if let Some(message) = cached.unflushed.remove(position) {
             cached.row.remove(position.0, message.bytes());
-            let charge = cached.row.release_sender_charge(message.sender_hash, message.bytes());
+            let pending = cached.row.release_sender_charge(message.sender_hash, message.bytes());
             self.unflushed_bytes -= message.value.len();
             let bytes = message.bytes() as u64;
-            let UnflushedMessage { fingerprint, dedup_location, blob, .. } = message;
+            let UnflushedMessage { fingerprint, dedup_location, blob, charge, .. } = message;
             return Ok(Some(RemovedMessage {
                 bytes,
                 fingerprint,
                 dedup_location: Some(dedup_location),
                 blob,
+                pending,
                 charge,
             }));
         }
@@ -148,7 +149,8 @@ impl MailboxCache {
         target.delete(&layout::expiry(row.expires_ms, mailbox, position.0, position.1));
         target.delete(&layout::id_index(mailbox, row.fingerprint, position));
         cached.row.remove(position.0, row.bytes(&value));
-        let charge = cached.row.release_sender_charge(senders::hash(row.sender), row.bytes(&value));
+        let pending =
+            cached.row.release_sender_charge(senders::hash(row.sender), row.bytes(&value));
         let bytes = row.bytes(&value) as u64;
         let blob = row.blob.map(Box::new);
         Ok(Some(RemovedMessage {
@@ -156,7 +158,8 @@ impl MailboxCache {
             fingerprint: row.fingerprint,
             dedup_location: None,
             blob,
-            charge,
+            pending,
+            charge: row.charge,
         }))
     }
 
@@ -344,7 +347,9 @@ pub(crate) struct RemovedMessage {
     pub(crate) blob: Option<Box<Blob>>,
     /// The amount that removing the message subtracted from its sender's quota usage. It is `None`
     /// if the mailbox did not track usage for that sender.
-    pub(crate) charge: Option<SenderCharge>,
+    pub(crate) pending: Option<SenderCharge>,
+    /// The amount that the message added to the storage ledger.
+    pub(crate) charge: Option<Charge>,
 }
 
 /// Reads a mailbox's row. Returns the default row if the mailbox was never used.
@@ -448,6 +453,7 @@ mod tests {
         let enqueue = |cache: &mut MailboxCache, rows: &MemoryRows, seq| {
             let (priority, value) = (Priority::Normal, value.clone());
             let message = UnflushedMessage {
+                charge: None,
                 dedup_location: 0,
                 priority,
                 seq,
@@ -463,6 +469,7 @@ mod tests {
             enqueue(&mut cache, &rows, seq);
             let removed = cache.remove_message(&mut rows, &key(1), (Priority::Normal, seq));
             let expected = RemovedMessage {
+                pending: None,
                 bytes: value.len() as u64,
                 fingerprint: 7,
                 dedup_location: Some(0),

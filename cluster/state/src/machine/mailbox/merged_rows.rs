@@ -91,6 +91,7 @@ mod tests {
         let value = Bytes::copy_from_slice(&[number, seq as u8]);
         let (expires_ms, blob) = (90 - seq, None);
         let message = UnflushedMessage {
+            charge: None,
             priority,
             seq,
             expires_ms,

@@ -8,7 +8,10 @@ use bytes::Bytes;
 use heliograph_storage::RowsWrite;
 
 use crate::{
-    machine::rows::{KEY_ONLY, blob_bytes, layout},
+    machine::{
+        Charge,
+        rows::{KEY_ONLY, blob_bytes, layout},
+    },
     model::{Blob, MailboxKey, Priority},
 };
 
@@ -29,6 +32,8 @@ pub(crate) struct UnflushedMessage {
     /// The message's location in the deduplication table, as returned by
     /// [`super::dedup::DedupTable::insert`].
     pub(crate) dedup_location: u64,
+    /// The amount that the message added to the storage ledger.
+    pub(crate) charge: Option<Charge>,
 }
 
 impl UnflushedMessage {

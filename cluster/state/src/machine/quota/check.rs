@@ -64,8 +64,8 @@ impl QuotaQuery {
         {
             return Ok(Err(Outcome::MailboxFull));
         }
-        let reservation = quota.try_reserve(&mut row, (self.sender, self.origin, 0), access);
-        Ok(reservation.map(|_| quota.max_ttl_ms).ok_or(Outcome::MailboxFull))
+        let fits = quota.try_reserve(&mut row, (self.sender, self.origin, 0), access);
+        Ok(fits.then_some(quota.max_ttl_ms).ok_or(Outcome::MailboxFull))
     }
 }
 

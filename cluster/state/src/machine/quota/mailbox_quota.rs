@@ -58,32 +58,34 @@ impl MailboxQuota {
     /// Checks whether a message fits in the mailbox's quota. If so, adds the message to its
     /// sender's usage in that mailbox.
     ///
-    /// Returns `None` if the message does not fit. Otherwise, returns whether the sender counts as
-    /// a new device (registered less than a day ago).
+    /// Returns `false` if the message does not fit.
     pub(crate) fn try_reserve(
         &self,
         row: &mut MailboxRow,
         (sender, origin, bytes): (u64, MessageOrigin, u64),
         access: SenderAccess,
-    ) -> Option<bool> {
+    ) -> bool {
         let is_counted = origin.counts_toward_sender_quota();
         let quota = match is_counted && self.has_owner && !access.is_approved {
             true => self.for_unapproved_senders(),
             false => *self,
         };
         if row.pending_count() >= quota.max_messages || row.bytes + bytes > quota.max_bytes {
-            return None;
+            return false;
         }
         if !is_counted {
-            return Some(false);
+            return true;
         }
         if self.is_too_large(bytes) {
-            return None;
+            return false;
         }
         let (request, limits) = ((sender, origin, bytes), (quota.max_messages, quota.max_bytes));
         let senders = row.senders.get_or_insert_default();
         let has_capacity = senders.has_capacity(request, access.is_approved, limits, quota.shares);
-        has_capacity.then(|| senders.add(sender, origin, bytes))
+        if has_capacity {
+            senders.add(sender, origin, bytes);
+        }
+        has_capacity
     }
 
     /// Returns `true` if the mailbox has no owner and `bytes` exceeds one sender's share.

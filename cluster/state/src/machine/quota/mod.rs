@@ -1,5 +1,5 @@
-//! Enforcement of mailbox quotas, and per-sender usage accounting.
+//! Enforcement of mailbox quotas, and the storage ledger.
 
 pub(crate) mod check;
+pub(crate) mod ledger;
 pub(crate) mod mailbox_quota;
-pub(crate) mod sender_usage;

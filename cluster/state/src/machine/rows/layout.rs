@@ -5,7 +5,10 @@
 
 use heliograph_storage::BlobId;
 
-use crate::model::{MailboxKey, Priority, Slot};
+use crate::{
+    machine::Account,
+    model::{MailboxKey, Priority, Slot},
+};
 
 /// The key prefix of rows that belong to the whole shard. Other keys start with a slot (key space
 /// partition) number, and this value sorts after all of those.
@@ -20,6 +23,7 @@ const ID_INDEX: u8 = 6;
 const CONTACT: u8 = 7;
 const RECEIPT: u8 = 8;
 const RETAINED: u8 = 22;
+const CHARGE: u8 = 30;
 
 const EXPIRY: u8 = 1;
 const DEDUP: u8 = 2;
@@ -31,9 +35,8 @@ const BLOB: u8 = 12;
 const BLOB_TOMBSTONE: u8 = 13;
 const QUOTAS: u8 = 16;
 const QUOTA_OVERRIDES: u8 = 17;
-const SENDER_USAGE: u8 = 18;
-const HEAVY_SENDER_USAGE: u8 = 19;
-const NEW_DEVICE_USAGE: u8 = 20;
+const USAGE: u8 = 18;
+const HEAVY_USAGE: u8 = 19;
 const CALENDAR: u8 = 32;
 const OWNERSHIP: u8 = 33;
 // `entities/layout.rs` uses the values 34 and 35.
@@ -319,31 +322,35 @@ pub(crate) fn quota_overrides() -> [u8; 3] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[QUOTA_OVERRIDES]])
 }
 
-/// Returns the storage key of the row that counts a sender's pending messages. Senders with high
-/// usage (`is_heavy`) have a separate key range, so that one scan can load them all.
-pub(crate) fn sender_usage(sender: u64, is_heavy: bool) -> [u8; 11] {
-    let kind = if is_heavy { HEAVY_SENDER_USAGE } else { SENDER_USAGE };
-    concat_key(&[&SHARD_WIDE.to_be_bytes(), &[kind], &sender.to_be_bytes()])
+/// Returns the key of an account's usage row. Heavy accounts have a separate key range, so that one
+/// scan can load them all.
+pub(crate) fn usage(Account { is_network, id }: Account, is_heavy: bool) -> [u8; 12] {
+    let kind = if is_heavy { HEAVY_USAGE } else { USAGE };
+    concat_key(&[&SHARD_WIDE.to_be_bytes(), &[kind, is_network.into()], &id.to_be_bytes()])
 }
 
-/// Returns the range of storage keys that holds the usage rows of senders with high usage. Each row
-/// counts one sender's pending messages.
-pub(crate) fn heavy_sender_range() -> (Vec<u8>, [u8; 3]) {
-    (
-        sender_usage(0, true).to_vec(),
-        concat_key(&[&SHARD_WIDE.to_be_bytes(), &[HEAVY_SENDER_USAGE + 1]]),
-    )
+/// Returns the key range of the usage rows of heavy accounts.
+pub(crate) fn heavy_usage_range() -> (Vec<u8>, [u8; 3]) {
+    let end = concat_key(&[&SHARD_WIDE.to_be_bytes(), &[HEAVY_USAGE + 1]]);
+    (usage(Account::user(0), true).to_vec(), end)
 }
 
-/// Returns the storage key of the row that counts the bytes stored for all new devices (registered
-/// less than a day before they sent).
-pub(crate) fn new_device_usage() -> [u8; 3] {
-    concat_key(&[&SHARD_WIDE.to_be_bytes(), &[NEW_DEVICE_USAGE]])
+/// Parses the account from the key of a usage row.
+pub(crate) fn parse_account(key: &[u8]) -> Option<Account> {
+    let id = u64::from_be_bytes(key.get(4..)?.try_into().ok()?);
+    Some(Account { is_network: key[3] == 1, id })
 }
 
-/// Parses the sender's hash from a usage key.
-pub(crate) fn parse_usage_sender(key: &[u8]) -> Option<u64> {
-    Some(u64::from_be_bytes(key.get(3..11)?.try_into().ok()?))
+/// Returns the key of the row that stores the charge for the device or entity row at `key`. Both
+/// rows are in the same slot, so a split keeps them together.
+pub(crate) fn charge(key: &[u8]) -> Vec<u8> {
+    let (slot, rest) = key.split_at(2);
+    [slot, &[CHARGE], rest].concat()
+}
+
+/// Returns `true` if `key` is the key of a charge row.
+pub(crate) fn is_charge(key: &[u8]) -> bool {
+    row_slot(key).is_some() && key[2] == CHARGE
 }
 
 /// Returns the storage key of the lower bound for new sequence numbers. This bound is set when a
@@ -471,9 +478,10 @@ mod tests {
         assert_eq!(hex(&ownership()), "ffff21");
         assert_eq!(hex(&quotas()), "ffff10");
         assert_eq!(hex(&quota_overrides()), "ffff11");
-        assert_eq!(hex(&new_device_usage()), "ffff14");
-        assert_eq!(hex(&sender_usage(7, false)), "ffff120000000000000007");
-        assert_eq!(hex(&sender_usage(7, true)), "ffff130000000000000007");
+        assert_eq!(hex(&usage(Account::user(7), false)), "ffff12000000000000000007");
+        let network = Account { is_network: true, id: 7 };
+        assert_eq!(hex(&usage(network, true)), "ffff13010000000000000007");
+        assert_eq!(hex(&charge(&device(&MAILBOX_KEY))), format!("0aba1e01{HASH}"));
         let id = BlobId([0xcd; 16]);
         assert_eq!(hex(&blob(id)), format!("ffff0c{}", "cd".repeat(16)));
         assert_eq!(hex(&blob_tombstone(id)), format!("ffff0d{}", "cd".repeat(16)));

@@ -15,7 +15,7 @@ use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
 
 use self::senders::{SenderCharge, SendersRow};
-use super::{Gap, MailboxCounts, MessageSummary, QueueCounts, RemovalReason};
+use super::{Charge, Gap, MailboxCounts, MessageSummary, QueueCounts, RemovalReason};
 use crate::model::{
     Blob, DeviceId, MailboxKey, Message, MessageId, PRIORITY_COUNT, Priority, ShardId,
 };
@@ -80,6 +80,14 @@ pub(super) fn read_device(
     mailbox: &MailboxKey,
 ) -> Result<Option<DeviceRow>, storage::Error> {
     source.get(&layout::device(mailbox))?.map(|value| decode(&value)).transpose()
+}
+
+/// Reads the charge for the device or entity row at `key`.
+pub(super) fn read_charge(
+    source: &(impl RowsRead + ?Sized),
+    key: &[u8],
+) -> Result<Option<Charge>, storage::Error> {
+    source.get(&layout::charge(key))?.map(|value| decode(&value)).transpose()
 }
 
 /// Writes the row of the device that owns the mailbox.
@@ -210,12 +218,6 @@ pub(super) struct RetainedUsage {
     /// Total size in bytes of the messages that were confirmed only by a WebSocket Pong, including
     /// content stored outside their rows.
     pub(super) bytes: u64,
-    /// An upper bound on how many of `bytes` came from new devices, which had registered less than
-    /// a day earlier.
-    ///
-    /// These bytes continue to count toward the cluster-wide storage limit for new devices. Without
-    /// that rule, new devices could fill the disks by sending messages to each other.
-    pub(super) new_device_bytes: u64,
 }
 
 /// Stored counters for one priority of a mailbox.
@@ -298,6 +300,8 @@ pub(super) struct MessageRow<'a> {
     pub(super) message_id: &'a str,
     #[serde(with = "serde_bytes")]
     pub(super) content: &'a [u8],
+    /// The amount that the message added to the storage ledger, if it has an owner.
+    pub(super) charge: Option<Charge>,
     /// The blob that holds the content, if the content is too large for a row.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) blob: Option<Blob>,
@@ -503,18 +507,18 @@ mod tests {
             format!("0aba020000000000000009 0195c410{hash}aa6465766963652d313731c420{nines}c0c0"),
             // The expected row of the mailbox. Its fields are `[last_seq, count, gaps]` for each
             // priority, followed by `bytes` and `total_accepted`.
-            format!("0aba03{hash} 01939493000000930302019300000093000000 5203"),
+            format!("0aba03{hash} 01939493000000930302019300000093000000 5403"),
             // The expected rows of the two pending messages. Their fields are `[fingerprint,
             // ordinal, accepted_ms, expires_ms, has_suffix, sender, message_id,
-            // content]`.
+            // content, charge]`.
             format!(
                 "0aba04{hash}fe0000000000000001 \
-                 0198c4100000000000000000000000000000010200cd03e8cd03f2c2a173a16dc407636f6e74656e74"
+                 0199c4100000000000000000000000000000010200cd03e8cd03f2c2a173a16dc407636f6e74656e74c0"
             ),
             format!(
                 "0aba04{hash}fe0000000000000002 \
-                 0198c4100000000000000000000000000000010201cd03e8cd03f2c3a173a16d\
-                 c407636f6e74656e74"
+                 0199c4100000000000000000000000000000010201cd03e8cd03f2c3a173a16d\
+                 c407636f6e74656e74c0"
             ),
             // The expected row of skipped sequence numbers. It holds `[first, last, reason]` for
             // each skipped range.
@@ -549,12 +553,12 @@ mod tests {
     #[test]
     fn encoded_rows_decode_without_copying_content() {
         let row: MailboxRow =
-            decode(&from_hex("01939493000000930302019300000093000000 5203")).unwrap();
+            decode(&from_hex("01939493000000930302019300000093000000 5403")).unwrap();
         let queue = QueueRow { last_seq: 3, count: 2, gaps: 1 };
-        assert_eq!((row.queues[1], row.bytes, row.total_accepted), (queue, 0x52, 3));
+        assert_eq!((row.queues[1], row.bytes, row.total_accepted), (queue, 0x54, 3));
         let value = from_hex(
-            "0198c4100000000000000000000000000000010201cd03e8cd03f2c3a173a16d\
-             c407636f6e74656e74",
+            "0199c4100000000000000000000000000000010201cd03e8cd03f2c3a173a16d\
+             c407636f6e74656e74c0",
         );
         let row: MessageRow<'_> = decode(&value).unwrap();
         let expected = MessageRow {
@@ -566,6 +570,7 @@ mod tests {
             sender: "s",
             message_id: "m",
             content: b"content",
+            charge: None,
             blob: None,
         };
         assert_eq!(row, expected);

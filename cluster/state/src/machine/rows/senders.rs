@@ -1,6 +1,7 @@
 //! The part of a mailbox's row that tracks its senders and their shares of the quota.
 
 use heliograph_cluster_api::AcceptPolicy;
+pub use heliograph_cluster_api::storage::device_hash as hash;
 use serde::{Deserialize, Serialize};
 
 use crate::machine::{MessageOrigin, SenderShares};
@@ -51,17 +52,6 @@ struct SenderUsageRow {
 pub(crate) struct SenderCharge {
     pub(crate) sender: u64,
     pub(crate) bytes: u64,
-    pub(crate) is_new_device: bool,
-}
-
-/// Returns the hash that identifies a sender in quota accounting: the first 8 bytes of the BLAKE3
-/// hash of the sender's device id.
-///
-/// A message row stores the sender's device id, so the hash can be computed again from the row.
-pub fn hash(sender: &str) -> u64 {
-    let mut prefix = [0; 8];
-    prefix.copy_from_slice(&blake3::hash(sender.as_bytes()).as_bytes()[..8]);
-    u64::from_le_bytes(prefix)
 }
 
 impl SendersRow {
@@ -115,8 +105,8 @@ impl SendersRow {
 
     /// Returns each sender's number of pending messages, and their total charge.
     pub(crate) fn charges(&self) -> impl Iterator<Item = (u32, SenderCharge)> {
-        self.usage.iter().map(|&SenderUsageRow { sender, messages, bytes, is_new_device }| {
-            (messages, SenderCharge { sender, bytes, is_new_device })
+        self.usage.iter().map(|&SenderUsageRow { sender, messages, bytes, .. }| {
+            (messages, SenderCharge { sender, bytes })
         })
     }
 
@@ -126,9 +116,8 @@ impl SendersRow {
         })
     }
 
-    /// Adds a message to its sender's usage in this mailbox. Returns `true` if the sender counts as
-    /// a new device (registered less than a day ago).
-    pub(crate) fn add(&mut self, sender: u64, origin: MessageOrigin, bytes: u64) -> bool {
+    /// Adds a message to its sender's usage in this mailbox.
+    pub(crate) fn add(&mut self, sender: u64, origin: MessageOrigin, bytes: u64) {
         let is_new_device = origin == MessageOrigin::NewDevice;
         let index = self.find(sender).unwrap_or_else(|index| {
             let empty = SenderUsageRow { sender, messages: 0, bytes: 0, is_new_device };
@@ -139,7 +128,6 @@ impl SendersRow {
         usage.messages += 1;
         usage.bytes += bytes;
         usage.is_new_device |= is_new_device;
-        usage.is_new_device
     }
 
     /// Subtracts a removed message from its sender's usage in this mailbox. Returns the amount
@@ -150,14 +138,14 @@ impl SendersRow {
     pub(crate) fn remove(&mut self, sender: u64, bytes: u64) -> Option<SenderCharge> {
         let index = self.find(sender).ok()?;
         let usage = &mut self.usage[index];
-        let (previous, is_new_device) = (usage.bytes, usage.is_new_device);
+        let previous = usage.bytes;
         usage.messages -= 1;
         usage.bytes = usage.bytes.saturating_sub(bytes);
         if usage.messages == 0 {
             self.usage.remove(index);
-            return Some(SenderCharge { sender, bytes: previous, is_new_device });
+            return Some(SenderCharge { sender, bytes: previous });
         }
-        Some(SenderCharge { sender, bytes: previous - usage.bytes, is_new_device })
+        Some(SenderCharge { sender, bytes: previous - usage.bytes })
     }
 
     fn find(&self, sender: u64) -> Result<usize, usize> {

@@ -75,7 +75,8 @@ impl ShardStateMachine {
         for (mailbox, items) in expired {
             ctx.emit(|| Effect::Removed { mailbox, items, reason });
         }
-        let fired = entities::process_due(ctx.rows, self.time_ms, limit as usize)?;
+        let fired =
+            entities::process_due(ctx.rows, &mut self.ledger, self.time_ms, limit as usize)?;
         if fired.needs_dispatch {
             ctx.emit(|| Effect::EntityMessagesPending);
         }
@@ -148,6 +149,9 @@ impl ShardStateMachine {
         let removed = ctx.mailboxes.remove_message(ctx.rows, mailbox, position)?;
         if let Some(removed) = &removed {
             self.backlog.on_removed((*mailbox, position), removed.bytes);
+            if let Some(pending) = removed.pending {
+                self.ledger.remove_pending(ctx.rows, 1, pending)?;
+            }
             match reason {
                 RemovalReason::Acknowledged => self.counts.acknowledged += 1,
                 RemovalReason::Expired => self.counts.expired += 1,
@@ -185,9 +189,7 @@ impl ShardStateMachine {
             let owner = BlobOwner::Message(*mailbox, position.0, position.1);
             self.blobs.release(ctx.rows, self.time_ms, released, &owner)?;
         }
-        if let Some(charge) = removed.charge {
-            self.sender_usage.remove(ctx.rows, charge)?;
-        }
+        self.ledger.refund(ctx.rows, removed.charge)?;
         self.dedup.set_status(
             (removed.fingerprint, removed.dedup_location),
             position,

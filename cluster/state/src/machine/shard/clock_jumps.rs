@@ -261,6 +261,7 @@ mod tests {
             messages: Vec::new(),
             blobs: Vec::new(),
             index: None,
+            payer: None,
         };
         shard.apply_one(Command::Entities(Box::new(EntityCommand::Change(change))));
     }
@@ -437,6 +438,7 @@ mod tests {
                 key_id: owner.into(),
                 key_hash: [owner; 32],
                 policy: RegistrationRules::FirstUse,
+                network: None,
             })
         };
         let mut shard = shard_at(BASE_MS);

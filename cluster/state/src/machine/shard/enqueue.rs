@@ -7,7 +7,7 @@ use heliograph_storage::{self as storage, RowsWrite};
 use super::{ShardStateMachine, linked_copies::EnqueuePath};
 use crate::{
     machine::{
-        BlobOwner, Effect, Enqueue, Outcome,
+        BlobOwner, Charge, Effect, Enqueue, Outcome,
         apply_context::ApplyContext,
         blobs::BlobTracker,
         mailbox::{
@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Maximum size of a message row excluding sender, id and content, in bytes.
-const MESSAGE_OVERHEAD_BYTES: usize = 64;
+const MESSAGE_OVERHEAD_BYTES: usize = 96;
 
 /// Approximate encoded size of a receipt row, in bytes.
 const RECEIPT_BYTES: usize = 512;
@@ -93,11 +93,12 @@ impl ShardStateMachine {
         let value = encode_message(&row);
         let sender_hash = senders::hash(enqueue.sender.as_str());
         let request = (sender_hash, enqueue.origin, row.bytes(&value) as u64);
-        let reservation = quota.try_reserve(&mut mailbox.row, request, access);
-        let Some(is_new_device) = reservation else { return Ok(Outcome::MailboxFull) };
+        if !quota.try_reserve(&mut mailbox.row, request, access) {
+            return Ok(Outcome::MailboxFull);
+        }
         if enqueue.origin.counts_toward_sender_quota() {
-            let charge = SenderCharge { sender: sender_hash, bytes: request.2, is_new_device };
-            self.sender_usage.add(ctx.rows, charge)?;
+            let pending = SenderCharge { sender: sender_hash, bytes: request.2 };
+            self.ledger.add_pending(ctx.rows, pending)?;
         }
         self.eviction_queue.extend(mailbox.row.has_retained().then_some((enqueue.mailbox, *quota)));
         let queue = mailbox.row.queue_mut(enqueue.priority);
@@ -117,6 +118,7 @@ impl ShardStateMachine {
             blob,
             sender_hash,
             dedup_location,
+            charge: row.charge,
         };
         self.insert_pending(ctx, &enqueue.mailbox, unflushed)?;
         ctx.emit(|| {
@@ -140,6 +142,7 @@ impl ShardStateMachine {
         let key = (*mailbox, (message.priority, message.seq));
         self.backlog.on_added(key, message.bytes() as u64, self.time_ms);
         self.counts.accepted += 1;
+        self.ledger.charge(ctx.rows, message.charge)?;
         ctx.mailboxes.insert_message(ctx.rows, mailbox, message)
     }
 
@@ -160,6 +163,7 @@ impl ShardStateMachine {
             sender: enqueue.sender.as_str(),
             message_id: enqueue.message_id.as_str(),
             content: &enqueue.content,
+            charge: enqueue.payer.map(|payer| Charge::new(payer, enqueue.cost())),
             blob: enqueue.blob.as_ref().map(|uploaded| uploaded.blob.clone()),
         }
     }

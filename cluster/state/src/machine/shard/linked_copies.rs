@@ -156,6 +156,7 @@ fn make_copy(enqueue: &Enqueue, link: &LinkRow) -> LinkedCopy {
         blob: enqueue.blob.clone(),
         origin: enqueue.origin,
         receipt: None,
+        payer: enqueue.payer,
     };
     LinkedCopy { link_id: link.id, message }
 }

@@ -12,6 +12,8 @@
 mod ack_and_expiry;
 mod clock_jumps;
 mod enqueue;
+#[cfg(test)]
+mod ledger_tests;
 mod linked_copies;
 #[cfg(test)]
 mod model_tests;
@@ -27,17 +29,15 @@ use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
 use self::{clock_jumps::ClockJumpState, linked_copies::EnqueuePath};
 use super::{
-    Command, CommandBatch, Effect, Enqueue, MergedRows, MessageCounts, Outcome, Ownership,
+    Account, Command, CommandBatch, Effect, Enqueue, MergedRows, MessageCounts, Outcome, Ownership,
     QuotaOverrides, ReleasedBlob, RemovalReason, SenderShares, ShardConfig, ShardQuotas,
+    UsageTotals,
     apply_context::ApplyContext,
     blobs::BlobTracker,
-    devices::{api_keys, links, registration},
+    devices::{api_keys, charges::charge_device, links, registration},
     entities::{self, EntityCommand},
     mailbox::{backlog::BacklogTracker, cache::MailboxCache, contacts, dedup::DedupTable},
-    quota::{
-        mailbox_quota::MailboxQuota,
-        sender_usage::{ShardSenderUsage, UsageTotals},
-    },
+    quota::{ledger::Ledger, mailbox_quota::MailboxQuota},
     rows::{self, ClockRow, SeqFloorRow, layout},
 };
 use crate::model::{MailboxKey, ShardId};
@@ -82,7 +82,7 @@ pub struct ShardStateMachine {
     ownership: Ownership,
     quotas: ShardQuotas,
     quota_overrides: QuotaOverrides,
-    sender_usage: ShardSenderUsage,
+    ledger: Ledger,
     time_ms: u64,
     clock_jumps: ClockJumpState,
     /// The lower bound for new message sequence numbers after a restore from a backup. It is the
@@ -124,8 +124,7 @@ impl ShardStateMachine {
         let seq_floor = read_seq_floor(rows)?.floor;
         let (blobs, rejected_in_batch) = (BlobTracker::default(), Vec::new());
         let (quotas, time_ms) = (ShardQuotas::read(rows, &config)?, clock.time_ms);
-        let (quota_overrides, sender_usage) =
-            (QuotaOverrides::read(rows)?, ShardSenderUsage::load(rows)?);
+        let (quota_overrides, ledger) = (QuotaOverrides::read(rows)?, Ledger::load(rows)?);
         let ownership = Ownership::read(rows)?;
         let backlog = BacklogTracker::new(ownership.slots());
         Ok(Self {
@@ -134,7 +133,7 @@ impl ShardStateMachine {
             ownership,
             quotas,
             quota_overrides,
-            sender_usage,
+            ledger,
             time_ms,
             clock_jumps: ClockJumpState::load(rows)?,
             seq_floor,
@@ -226,19 +225,22 @@ impl ShardStateMachine {
         let entity_commands =
             batch.commands.iter().filter(|command| matches!(command, Command::Entities(_)));
         let max_due = DUE_ROWS_PER_COMMAND * entity_commands.count();
-        if max_due > 0 && entities::process_due(ctx.rows, self.time_ms, max_due)?.needs_dispatch {
+        if max_due > 0
+            && entities::process_due(ctx.rows, &mut self.ledger, self.time_ms, max_due)?
+                .needs_dispatch
+        {
             ctx.emit(|| Effect::EntityMessagesPending);
         }
         for command in &batch.commands {
-            outcomes.push(self.apply_command(&mut ctx, command)?);
+            let outcome = self.apply_command(&mut ctx, command)?;
+            charge_device(&mut ctx, &mut self.ledger, command, &outcome)?;
+            outcomes.push(outcome);
             self.evict_retained(&mut ctx)?;
         }
         self.rejected_in_batch = Vec::new();
         let ApplyContext { rows, mut mailboxes, effects } = ctx;
         mailboxes.enforce_limits(rows);
-        self.sender_usage
-            .adjust_new_device_bytes(std::mem::take(&mut self.blobs.new_device_bytes_delta));
-        self.sender_usage.enforce_limits(rows);
+        self.ledger.enforce_limits(rows);
         self.mailboxes = mailboxes;
         Ok((outcomes, effects))
     }
@@ -251,7 +253,7 @@ impl ShardStateMachine {
     pub fn flush(&mut self, rows: &mut (impl RowsWrite + ?Sized)) -> Result<(), storage::Error> {
         self.dedup.flush(rows);
         self.mailboxes.flush(rows);
-        self.sender_usage.flush(rows);
+        self.ledger.flush(rows);
         let clock = ClockRow { time_ms: self.time_ms, next_dedup_bucket: self.dedup.next_bucket() };
         rows.put(&layout::clock(), rows::encode(&clock, 32));
         Ok(())
@@ -286,29 +288,21 @@ impl ShardStateMachine {
             .removal_reason()
     }
 
-    /// Returns the number and size of the pending messages of each sender whose usage is high
-    /// enough to report to other shards. Senders are identified by the hash of their device id.
-    pub fn heavy_senders(&self) -> Vec<(u64, UsageTotals)> {
-        self.sender_usage.heavy_senders()
+    /// Returns the accounts whose usage is high enough to report to other shards.
+    pub fn heavy_accounts(&self) -> Vec<(Account, UsageTotals)> {
+        self.ledger.heavy_accounts()
     }
 
-    /// Returns the usage of each of the given senders, which are identified by the hashes of their
-    /// device ids.
+    /// Returns the usage of each of the given accounts.
     ///
     /// # Errors
     /// Returns a storage error if a row is unreadable or corrupt.
-    pub fn usage_by_sender(
+    pub fn usage(
         &self,
         rows: &(impl RowsRead + ?Sized),
-        senders: &[u64],
+        accounts: &[Account],
     ) -> Result<Vec<UsageTotals>, storage::Error> {
-        senders.iter().map(|sender| self.sender_usage.get(rows, *sender)).collect()
-    }
-
-    /// Returns the total bytes stored for senders that were new devices (registered less than a day
-    /// earlier) when they sent.
-    pub fn new_device_bytes(&self) -> u64 {
-        self.sender_usage.new_device_bytes()
+        accounts.iter().map(|account| self.ledger.get(rows, *account)).collect()
     }
 
     /// Returns the number of entries in the deduplication table.
@@ -425,6 +419,9 @@ impl ShardStateMachine {
         command: &EntityCommand,
     ) -> Result<Outcome, storage::Error> {
         let applied = entities::apply(ctx.rows, &mut self.blobs, self.time_ms, command)?;
+        if let EntityCommand::Change(change) = command {
+            entities::charge_change(ctx.rows, &mut self.ledger, change, &applied.outcome)?;
+        }
         self.stamp_timers(ctx.rows, command, &applied.outcome)?;
         self.enqueue_internal(ctx, &applied.mailbox_messages)?;
         self.enqueue_copies(ctx, &applied.copies)?;

@@ -5,9 +5,9 @@
 //! messages. Such an early Pong therefore does not delete a message. Instead, the message moves to
 //! a separate range of storage keys.
 //!
-//! A retained message is not pushed again and does not count toward quotas. REST clients can still
-//! read and acknowledge it. The message keeps its blob, its request for a delivery receipt, and its
-//! entries in the indexes of message ids and expiry times.
+//! A retained message is not pushed again and counts only toward its network's quota. REST clients
+//! can still read and acknowledge it. The message keeps its blob, its request for a delivery
+//! receipt, and its entries in the indexes of message ids and expiry times.
 
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
@@ -65,8 +65,7 @@ impl ShardStateMachine {
             None => ctx.rows.get(&layout::message(mailbox, priority, seq))?,
         };
         let Some(value) = value else { return Ok(false) };
-        let removed = self.remove_pending(ctx, mailbox, position, RemovalReason::Acknowledged)?;
-        let charge = removed.and_then(|removed| removed.charge);
+        self.remove_pending(ctx, mailbox, position, RemovalReason::Acknowledged)?;
 
         let mut row: MessageRow<'_> = rows::decode(&value)?;
         row.expires_ms = row.expires_ms.min(until_ms);
@@ -79,13 +78,6 @@ impl ShardStateMachine {
         let usage = &mut ctx.mailboxes.get_mut(ctx.rows, mailbox)?.row.retained;
         usage.count += 1;
         usage.bytes += bytes;
-        if let Some(charge) = charge {
-            self.sender_usage.remove(ctx.rows, charge)?;
-            if charge.is_new_device {
-                usage.new_device_bytes += bytes;
-                self.sender_usage.adjust_new_device_bytes(bytes.cast_signed());
-            }
-        }
         Ok(true)
     }
 
@@ -110,16 +102,14 @@ impl ShardStateMachine {
         usage.count -= 1;
         let bytes = row.bytes(&value) as u64;
         usage.bytes -= bytes;
-        let released = usage.new_device_bytes.saturating_sub(usage.bytes);
-        usage.new_device_bytes -= released;
-        self.sender_usage.adjust_new_device_bytes(-released.cast_signed());
         let blob = row.blob.map(Box::new);
         Ok(Some(RemovedMessage {
             bytes,
             fingerprint: row.fingerprint,
             dedup_location: None,
             blob,
-            charge: None,
+            pending: None,
+            charge: row.charge,
         }))
     }
 
@@ -183,9 +173,9 @@ mod tests {
 
     use super::*;
     use crate::machine::{
-        Command, Enqueue, MessageOrigin, ReceiptCommand, SenderShares, ShardConfig, queries,
-        sender_hash,
-        test_support::{TestShard, mailbox, message, with_blob},
+        Account, Command, Enqueue, MessageOrigin, ReceiptCommand, SenderShares, ShardConfig,
+        queries, sender_hash,
+        test_support::{TestShard, mailbox, message, payer, with_blob},
     };
 
     const NORMAL: Priority = Priority::Normal;
@@ -280,7 +270,7 @@ mod tests {
         let [direct, retained] = [false, true].map(|retains| {
             let mut shard = TestShard::new(ShardConfig::default());
             shard.machine.set_voters(vec![BTreeSet::from([1, 2, 3])]);
-            let message = Enqueue { origin: MessageOrigin::NewDevice, ..with_receipt(1, 2, "m") };
+            let message = Enqueue { payer: payer("a"), ..with_receipt(1, 2, "m") };
             enqueue(&mut shard, with_blob(message, 5_000, 100_000));
             if retains {
                 retain(&mut shard, 1, &[(NORMAL, 1)]);
@@ -289,7 +279,7 @@ mod tests {
                     [],
                     "a message confirmed only by a Pong should keep its blob"
                 );
-                assert!(shard.machine.new_device_bytes() > 100_000);
+                assert!(shard.network_usage().disk_bytes > 100_000);
             }
             shard.reload();
             acknowledge(&mut shard, (NORMAL, 1));
@@ -310,7 +300,7 @@ mod tests {
             Enqueue { origin: MessageOrigin::EstablishedDevice, ..message(1, "a", "3", "x") };
         assert_eq!(shard.apply_one(Command::Enqueue(third.clone())), Outcome::MailboxFull);
         retain(&mut shard, 1, &[(NORMAL, 1), (NORMAL, 2)]);
-        let usage = shard.machine.usage_by_sender(&shard.rows, &[sender_hash("a")]).unwrap();
+        let usage = shard.machine.usage(&shard.rows, &[Account::user(sender_hash("a"))]).unwrap();
         assert_eq!((usage[0].messages, usage[0].bytes), (0, 0));
         enqueue(&mut shard, third);
         assert_eq!(received(&shard, 1), ["1", "2", "3"]);

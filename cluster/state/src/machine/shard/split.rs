@@ -18,8 +18,8 @@ use crate::{
         entities::{self, split::EntityRows},
         ownership::OwnershipRow,
         rows::{
-            self, MailboxRow,
-            layout::{self, MailboxRowKind},
+            self, MailboxRow, MessageRow,
+            layout::{self, MailboxRowKind, RowKind},
             pager::{Pager, successor_key},
         },
     },
@@ -185,7 +185,7 @@ impl ShardStateMachine {
         }
     }
 
-    /// Deletes a row of another shard. For a mailbox, also removes its senders' usage.
+    /// Deletes a row of another shard, and subtracts it from the storage ledger.
     fn clean_up_row(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
@@ -198,10 +198,12 @@ impl ShardStateMachine {
         if let Some((_, MailboxRowKind::Mailbox)) = layout::parse_mailbox_row(key) {
             let mailbox: MailboxRow = rows::decode(value)?;
             for (messages, charge) in mailbox.senders.iter().flat_map(|senders| senders.charges()) {
-                self.sender_usage.remove_many(target, messages, charge)?;
+                self.ledger.remove_pending(target, messages, charge)?;
             }
-            let retained_bytes = mailbox.retained.new_device_bytes.cast_signed();
-            self.sender_usage.adjust_new_device_bytes(-retained_bytes);
+        } else if layout::is_charge(key) {
+            self.ledger.refund(target, Some(rows::decode(value)?))?;
+        } else if layout::row_kind(key) == Some(RowKind::Message) {
+            self.ledger.refund(target, rows::decode::<MessageRow<'_>>(value)?.charge)?;
         }
         target.delete(key);
         Ok(())

@@ -16,12 +16,12 @@ use proptest::prelude::*;
 
 use crate::{
     machine::{
-        Command, Enqueue, EntityAddress, EntityChange, EntityCommand, EntityOutcome, LinkCommand,
-        LinkRow, MessageOrigin, Outcome, Ownership, ReceiptCommand, ReceiveScope, RoutedMessage,
-        ShardConfig, Split, UsageTotals, blobs,
+        Account, Command, Enqueue, EntityAddress, EntityChange, EntityCommand, EntityOutcome,
+        LinkCommand, LinkRow, MessageOrigin, Outcome, Ownership, ReceiptCommand, ReceiveScope,
+        RoutedMessage, ShardConfig, Split, UsageTotals, blobs,
         entities::queries::{self as entity_queries, EntityCounts, OutboxBatch},
         queries, sender_hash,
-        test_support::{TestShard, mailbox, message, register, with_blob},
+        test_support::{TestShard, mailbox, message, payer, register, with_blob},
     },
     metadata::{
         group_placement::Placement,
@@ -161,6 +161,7 @@ impl Cluster {
             messages: Vec::new(),
             blobs: Vec::new(),
             index: None,
+            payer: None,
         }
     }
 
@@ -330,6 +331,7 @@ impl Cluster {
         let result = match *operation {
             Operation::Send { from, to, id, ttl_ms, has_blob } => {
                 let mut enqueue = Enqueue { ttl_ms, ..self.message_with_receipt(from, to, id) };
+                enqueue.set_payer(payer(enqueue.sender.as_str()));
                 if from % 2 == 1 {
                     enqueue.origin = MessageOrigin::NewDevice;
                 }
@@ -401,14 +403,14 @@ impl Cluster {
         let key = Bytes::from(vec![from, key]);
         let mut change = self.tell(from, to, key.clone());
         let owner = self.owner(change.entity.slot);
+        change.payer = payer(&format!("sender-{to}"));
         change.rows = vec![(key.clone(), is_present.then(|| key.clone()))];
         change.timers =
             vec![TimerUpdate { name: key.clone(), schedule: Some((timer_ms, key.clone())) }];
         if has_blob && is_present {
             let mut enqueue = message(0, "a", "a", "");
             self.upload(&mut enqueue, owner);
-            let mut uploaded = *enqueue.blob.unwrap();
-            uploaded.from_new_device = true;
+            let uploaded = *enqueue.blob.unwrap();
             change.blobs = vec![(key.clone(), uploaded)];
         }
         let original = self.map().original_shard(owner);
@@ -454,17 +456,17 @@ impl Cluster {
 
     /// Describes the totals that are exact only after the cleanup.
     fn totals(&mut self) -> String {
-        let (mut counts, mut new_device_bytes) = (EntityCounts::default(), 0);
+        let (mut counts, mut network) = (EntityCounts::default(), UsageTotals::default());
         let (mut usage, mut blob_owners, mut slot_rows) =
             ([UsageTotals::default(); COUNT as usize], 0, 0);
         let senders = std::array::from_fn::<_, { COUNT as usize }, _>(|from| {
-            sender_hash(&format!("sender-{from}"))
+            Account::user(sender_hash(&format!("sender-{from}")))
         });
         for shard in &mut self.shards {
             shard.reload();
             counts = counts.merge(entity_queries::counts(&shard.rows).unwrap());
-            new_device_bytes += shard.machine.new_device_bytes();
-            let shard_usage = shard.machine.usage_by_sender(&shard.rows, &senders).unwrap();
+            network = network.saturating_add(shard.network_usage());
+            let shard_usage = shard.machine.usage(&shard.rows, &senders).unwrap();
             usage
                 .iter_mut()
                 .zip(shard_usage)
@@ -477,7 +479,7 @@ impl Cluster {
             };
             slot_rows += shard.rows.iter().map(|(key, _)| key).filter(is_counted).count();
         }
-        format!("{counts:?} {new_device_bytes} {usage:?} {blob_owners} {slot_rows}")
+        format!("{counts:?} {network:?} {usage:?} {blob_owners} {slot_rows}")
     }
 }
 

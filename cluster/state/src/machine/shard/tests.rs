@@ -338,19 +338,19 @@ fn sender_usage_is_summed_across_mailboxes() {
             with_origin(3, format!("m{number}"), MessageOrigin::Entity),
         ));
     }
-    let heavy = shard.machine.heavy_senders();
+    let heavy = shard.machine.heavy_accounts();
     assert_eq!(
         (heavy.len(), heavy[0].1.messages),
         (1, 40),
         "messages from entities should not count toward sender usage"
     );
     shard.reload();
-    assert_eq!(shard.machine.heavy_senders(), heavy);
+    assert_eq!(shard.machine.heavy_accounts(), heavy);
     for to in [1, 2] {
         let all: Vec<_> = (1..=20).map(|seq| (NORMAL, seq)).collect();
         assert_eq!(acknowledge(&mut shard, to, &all), 20);
     }
-    assert_eq!(shard.machine.heavy_senders(), []);
+    assert_eq!(shard.machine.heavy_accounts(), []);
 }
 
 #[test]

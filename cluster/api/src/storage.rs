@@ -1,0 +1,122 @@
+//! Owners of stored data.
+//!
+//! The cluster charges each message, device, entity row and blob to a [`StorageOwner`], and limits
+//! the share of the disks that one network may use. An entity transaction finds its owner in this
+//! order:
+//!
+//! 1. [`Transaction::charge_to`](crate::entities::Transaction::charge_to).
+//! 2. [`Entities::charged_to`](crate::entities::Entities::charged_to).
+//! 3. The client that the current task serves: see [`with_client`] and [`identify_client`].
+//!
+//! A transaction without an owner is never rejected. The rows that it overwrites keep their owners.
+
+use std::{cell::Cell, fmt, net::IpAddr, num::ParseIntError, str::FromStr};
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::DeviceId;
+
+/// A keyed hash of an IPv4 address or an IPv6 /48 prefix, from
+/// [`Entities::network_id`](crate::entities::Entities::network_id).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct NetworkId(pub u64);
+
+impl fmt::Display for NetworkId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+impl FromStr for NetworkId {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, ParseIntError> {
+        u64::from_str_radix(text, 16).map(Self)
+    }
+}
+
+/// The network and the user whose quotas a write counts against.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StorageOwner {
+    /// The user's network.
+    pub network: NetworkId,
+    /// A hash of the user's identity.
+    pub user: u64,
+    /// Whether the user is a registered device. Only devices have their own reserve, because the
+    /// number of other identities is unlimited.
+    pub is_device: bool,
+}
+
+impl StorageOwner {
+    /// Returns the owner that all unauthenticated clients of a network share.
+    pub fn anonymous(network: NetworkId) -> Self {
+        Self { network, user: network.0, is_device: false }
+    }
+
+    /// Returns the owner for a device that registered from `network`.
+    pub fn device(network: NetworkId, device: &DeviceId) -> Self {
+        Self { network, user: device_hash(device.as_str()), is_device: true }
+    }
+
+    /// Returns the owner for an identity that is not a device, such as a public key or an account.
+    pub fn user(network: NetworkId, identity: &[u8]) -> Self {
+        let user = truncate_hash(&blake3::derive_key("heliograph 2026 storage user", identity));
+        Self { network, user, is_device: false }
+    }
+}
+
+/// The storage that is charged to one network.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NetworkUsage {
+    /// The network.
+    pub network: NetworkId,
+    /// The disk space that one replica of the network's data needs, in bytes.
+    pub disk_bytes: u64,
+    /// The number of devices that registered from the network and are not banned.
+    pub devices: u32,
+}
+
+/// The networks that use the most storage.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StorageUsage {
+    /// The disk space that each network may use, in bytes, or `None` if there is no limit.
+    pub allowance_bytes: Option<u64>,
+    /// The networks in descending order of usage.
+    pub networks: Vec<NetworkUsage>,
+}
+
+/// The client that the current task serves.
+#[derive(Clone, Copy)]
+pub(crate) enum Client {
+    Anonymous(IpAddr),
+    Identified(StorageOwner),
+}
+
+tokio::task_local! {
+    static CLIENT: Cell<Client>;
+}
+
+/// Runs `future`, and charges its entity transactions to the client's `network`. Tasks that
+/// `future` spawns do not inherit the client.
+pub fn with_client<F: Future>(network: IpAddr, future: F) -> impl Future<Output = F::Output> {
+    CLIENT.scope(Cell::new(Client::Anonymous(network)), future)
+}
+
+/// Charges the remaining transactions of the enclosing [`with_client`] call, if any, to `owner`.
+pub fn identify_client(owner: StorageOwner) {
+    let _ = CLIENT.try_with(|client| client.set(Client::Identified(owner)));
+}
+
+pub(crate) fn current_client() -> Option<Client> {
+    CLIENT.try_with(Cell::get).ok()
+}
+
+/// Returns the hash that identifies a device in quota accounting: the first 8 bytes of the BLAKE3
+/// hash of its id.
+pub fn device_hash(device: &str) -> u64 {
+    truncate_hash(blake3::hash(device.as_bytes()).as_bytes())
+}
+
+pub(crate) fn truncate_hash(hash: &[u8]) -> u64 {
+    u64::from_le_bytes(*hash.first_chunk().expect("a hash has at least 8 bytes"))
+}

@@ -1,0 +1,59 @@
+//! Charges each device, with its keys, links and contacts, to the network from which it last
+//! registered.
+
+use heliograph_cluster_api::storage::StorageOwner;
+use heliograph_storage::{self as storage, RowsWrite};
+
+use crate::machine::{
+    CONTACT_COST, Charge, Command, MergedRows, Outcome, RecoveryCommand,
+    apply_context::ApplyContext,
+    mailbox::cache,
+    quota::ledger::Ledger,
+    row_cost,
+    rows::{self, DeviceRow, OwnershipProof, layout},
+};
+
+/// Approximate size of a device's mailbox row and of the maximum number of API keys, in bytes.
+const KEYS_AND_MAILBOX_BYTES: usize = 1024;
+
+/// Updates the charge of the device that `command` has changed, if any.
+pub(crate) fn charge_device<R: RowsWrite + ?Sized>(
+    ctx: &mut ApplyContext<'_, R>,
+    ledger: &mut Ledger,
+    command: &Command,
+    outcome: &Outcome,
+) -> Result<(), storage::Error> {
+    let (mailbox, network) = match command {
+        _ if matches!(outcome, Outcome::WrongShard) => return Ok(()),
+        Command::Register(register) => (register.mailbox, register.network),
+        Command::Recovery(command) => match &**command {
+            RecoveryCommand::Redeem { register, .. } => (register.mailbox, register.network),
+            RecoveryCommand::Set(set) => (set.mailbox, None),
+        },
+        Command::ReleaseDevice(release) => (release.mailbox, None),
+        Command::UpdateContacts(update) => (update.mailbox, None),
+        Command::Ban(ban) => (ban.mailbox, None),
+        Command::Link(command) => (command.mailbox(), None),
+        _ => return Ok(()),
+    };
+    let key = layout::device(&mailbox);
+    let Some(value) = ctx.rows.get(&key)? else {
+        return ledger.update_row_charge(ctx.rows, &key, |_| None);
+    };
+    let device: DeviceRow = rows::decode(&value)?;
+    let row = cache::read_mailbox(&MergedRows::new(&*ctx.rows, &ctx.mailboxes), &mailbox)?;
+    let contacts = row.senders.map_or(0, |senders| u64::from(senders.contact_count));
+    let cost = row_cost(value.len() + KEYS_AND_MAILBOX_BYTES) + contacts * CONTACT_COST;
+    let has_registered = matches!(outcome, Outcome::Registered | Outcome::Recovered { .. });
+    let new_owner = network
+        .filter(|_| has_registered)
+        .map(|network| StorageOwner::device(network, &device.device));
+    ledger.update_row_charge(ctx.rows, &key, |previous| {
+        let payer = new_owner.map(Into::into).or(previous.map(|charge| charge.payer))?;
+        Some(match device.ownership {
+            // A ban returns the device's share to the other users of its network.
+            OwnershipProof::Banned => Charge::new(payer, 0),
+            _ => Charge { is_device: true, ..Charge::new(payer, cost) },
+        })
+    })
+}

@@ -1,0 +1,254 @@
+//! The storage ledger: the space that each user and each network uses in one shard.
+//!
+//! The state machine only counts. Shard leaders tell each other about *heavy* accounts, whose usage
+//! has reached a threshold, and reject writes that exceed a quota before proposing them.
+
+use std::collections::{BTreeMap, btree_map::Entry};
+
+use heliograph_storage::{self as storage, RowsRead, RowsWrite};
+
+use crate::machine::{
+    Account, Charge, UsageTotals,
+    rows::{self, layout, senders::SenderCharge},
+};
+
+/// Number of pending messages that makes an account heavy. With 16 shards, a sender can use about
+/// 10% of its default quota without being reported.
+const HEAVY_MESSAGES: u32 = 32;
+/// Cost that makes an account heavy, in bytes. With 16 shards, up to 2 MiB are not reported.
+const HEAVY_DISK_BYTES: u64 = 128 * 1024;
+/// Number of devices that makes a network heavy. A household stays below this number.
+const HEAVY_DEVICES: u32 = 8;
+/// Maximum number of accounts that are loaded between two flushes (about 4 MB). Heavy accounts are
+/// always cached and do not count toward the limit.
+const MAX_CACHED_ACCOUNTS: usize = 32_768;
+/// Number of rows to read per scan when loading the heavy accounts.
+const PAGE_ROWS: usize = 1_024;
+/// Approximate encoded size of a usage row or a charge row, in bytes.
+const ROW_BYTES: usize = 32;
+
+#[derive(Clone, Copy, Debug)]
+struct CachedUsage {
+    current: UsageTotals,
+    /// The usage as it was last written to storage.
+    flushed: UsageTotals,
+}
+
+/// A write-back cache of a shard's usage rows.
+#[derive(Debug, Default)]
+pub(crate) struct Ledger {
+    cached: BTreeMap<Account, CachedUsage>,
+    loaded_since_flush: usize,
+}
+
+impl Ledger {
+    /// Loads the heavy accounts. Other accounts are loaded when they are needed.
+    pub(crate) fn load(source: &(impl RowsRead + ?Sized)) -> Result<Self, storage::Error> {
+        let (mut from, end) = layout::heavy_usage_range();
+        let mut cached = BTreeMap::new();
+        loop {
+            let page = source.scan(&from, &end, PAGE_ROWS)?;
+            for (key, value) in &page {
+                let account = layout::parse_account(key).ok_or(rows::corruption("usage key"))?;
+                let current: UsageTotals = rows::decode(value)?;
+                cached.insert(account, CachedUsage { current, flushed: current });
+            }
+            match page.last() {
+                Some((key, _)) if page.len() == PAGE_ROWS => from = [key, &[0][..]].concat(),
+                _ => return Ok(Self { cached, loaded_since_flush: 0 }),
+            }
+        }
+    }
+
+    fn update(
+        &mut self,
+        source: &(impl RowsRead + ?Sized),
+        account: Account,
+        change: impl FnOnce(UsageTotals) -> UsageTotals,
+    ) -> Result<(), storage::Error> {
+        let cached = match self.cached.entry(account) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                let current = read_uncached(source, account)?;
+                self.loaded_since_flush += 1;
+                entry.insert(CachedUsage { current, flushed: current })
+            }
+        };
+        cached.current = change(cached.current);
+        Ok(())
+    }
+
+    /// Adds one message to its sender's pending messages.
+    pub(crate) fn add_pending(
+        &mut self,
+        source: &(impl RowsRead + ?Sized),
+        SenderCharge { sender, bytes }: SenderCharge,
+    ) -> Result<(), storage::Error> {
+        let added = UsageTotals { messages: 1, bytes, ..UsageTotals::default() };
+        self.update(source, Account::user(sender), |usage| usage.saturating_add(added))
+    }
+
+    /// Subtracts `messages` and their total size from a sender's pending messages.
+    pub(crate) fn remove_pending(
+        &mut self,
+        source: &(impl RowsRead + ?Sized),
+        messages: u32,
+        SenderCharge { sender, bytes }: SenderCharge,
+    ) -> Result<(), storage::Error> {
+        let removed = UsageTotals { messages, bytes, ..UsageTotals::default() };
+        self.update(source, Account::user(sender), |usage| usage.saturating_sub(removed))
+    }
+
+    /// Adds the charge of new data, if the data has an owner.
+    pub(crate) fn charge(
+        &mut self,
+        source: &(impl RowsRead + ?Sized),
+        charge: Option<Charge>,
+    ) -> Result<(), storage::Error> {
+        self.post(source, charge, UsageTotals::saturating_add)
+    }
+
+    /// Subtracts the charge of deleted data, if the data had an owner.
+    pub(crate) fn refund(
+        &mut self,
+        source: &(impl RowsRead + ?Sized),
+        charge: Option<Charge>,
+    ) -> Result<(), storage::Error> {
+        self.post(source, charge, UsageTotals::saturating_sub)
+    }
+
+    fn post(
+        &mut self,
+        source: &(impl RowsRead + ?Sized),
+        charge: Option<Charge>,
+        combine: fn(UsageTotals, UsageTotals) -> UsageTotals,
+    ) -> Result<(), storage::Error> {
+        let Some(charge) = charge else { return Ok(()) };
+        charge.accounts().into_iter().try_for_each(|account| {
+            self.update(source, account, |usage| combine(usage, charge.usage()))
+        })
+    }
+
+    /// Replaces the charge of the row at `key`. `replace` receives the previous charge.
+    pub(crate) fn update_row_charge(
+        &mut self,
+        target: &mut (impl RowsWrite + ?Sized),
+        key: &[u8],
+        replace: impl FnOnce(Option<Charge>) -> Option<Charge>,
+    ) -> Result<(), storage::Error> {
+        let previous = rows::read_charge(target, key)?;
+        let current = replace(previous);
+        match current {
+            _ if current == previous => return Ok(()),
+            Some(charge) => target.put(&layout::charge(key), rows::encode(&charge, ROW_BYTES)),
+            None => target.delete(&layout::charge(key)),
+        }
+        self.refund(target, previous)?;
+        self.charge(target, current)
+    }
+
+    /// Returns one account's usage in this shard.
+    pub(crate) fn get(
+        &self,
+        source: &(impl RowsRead + ?Sized),
+        account: Account,
+    ) -> Result<UsageTotals, storage::Error> {
+        match self.cached.get(&account) {
+            Some(cached) => Ok(cached.current),
+            None => read_uncached(source, account),
+        }
+    }
+
+    /// Returns the usage of each heavy account.
+    pub(crate) fn heavy_accounts(&self) -> Vec<(Account, UsageTotals)> {
+        let heavy = self.cached.iter().filter(|(_, cached)| is_heavy(cached.current));
+        heavy.map(|(account, cached)| (*account, cached.current)).collect()
+    }
+
+    /// Flushes the cache if it has grown beyond its limit. Called after each batch of commands.
+    pub(crate) fn enforce_limits(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
+        if self.loaded_since_flush > MAX_CACHED_ACCOUNTS {
+            self.flush(target);
+        }
+    }
+
+    /// Writes the usage rows that have changed, and evicts the accounts that are not heavy.
+    pub(crate) fn flush(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
+        for (account, cached) in &mut self.cached {
+            let (current, flushed) = (cached.current, cached.flushed);
+            if current == flushed {
+                continue;
+            }
+            let is_row_obsolete = current.is_empty() || is_heavy(current) != is_heavy(flushed);
+            if is_row_obsolete && !flushed.is_empty() {
+                target.delete(&layout::usage(*account, is_heavy(flushed)));
+            }
+            if !current.is_empty() {
+                let row = rows::encode(&current, ROW_BYTES);
+                target.put(&layout::usage(*account, is_heavy(current)), row);
+            }
+            cached.flushed = current;
+        }
+        self.cached.retain(|_, cached| is_heavy(cached.current));
+        self.loaded_since_flush = 0;
+    }
+}
+
+/// A reserve is small and is used only in a full network, so any use of it is reported.
+fn is_heavy(usage: UsageTotals) -> bool {
+    usage.messages >= HEAVY_MESSAGES
+        || usage.disk_bytes >= HEAVY_DISK_BYTES
+        || usage.devices >= HEAVY_DEVICES
+        || usage.reserve_bytes > 0
+}
+
+/// Reads an account that is not in the cache, and therefore not heavy.
+fn read_uncached(
+    source: &(impl RowsRead + ?Sized),
+    account: Account,
+) -> Result<UsageTotals, storage::Error> {
+    let value = source.get(&layout::usage(account, false))?;
+    value.map_or(Ok(UsageTotals::default()), |value| rows::decode(&value))
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_cluster_api::storage::{NetworkId, StorageOwner};
+    use heliograph_storage::MemoryRows;
+
+    use super::*;
+
+    fn charge(network: u64, disk_bytes: u64) -> Option<Charge> {
+        Some(Charge::new(StorageOwner::anonymous(NetworkId(network)).into(), disk_bytes))
+    }
+
+    #[test]
+    fn usage_survives_reload_and_leaves_no_rows_after_refund() {
+        let (mut rows, mut ledger) = (MemoryRows::default(), Ledger::default());
+        ledger.charge(&rows, charge(7, HEAVY_DISK_BYTES)).unwrap();
+        ledger.charge(&rows, charge(8, 10)).unwrap();
+        let heavy = ledger.heavy_accounts();
+        ledger.flush(&mut rows);
+        assert_eq!((rows.len(), ledger.cached.len(), heavy.len()), (4, 2, 2));
+        let mut ledger = Ledger::load(&rows).unwrap();
+        assert_eq!(ledger.heavy_accounts(), heavy);
+        assert_eq!(ledger.get(&rows, Account::network(NetworkId(8))).unwrap().disk_bytes, 10);
+        ledger.refund(&rows, charge(7, 1)).unwrap();
+        ledger.refund(&rows, charge(8, 10)).unwrap();
+        ledger.flush(&mut rows);
+        assert_eq!((rows.len(), ledger.heavy_accounts()), (2, vec![]));
+        ledger.refund(&rows, charge(7, HEAVY_DISK_BYTES - 1)).unwrap();
+        ledger.flush(&mut rows);
+        assert!(rows.is_empty());
+    }
+
+    #[test]
+    fn load_reads_all_heavy_accounts_across_pages() {
+        let (mut rows, mut ledger) = (MemoryRows::default(), Ledger::default());
+        for network in 0..=PAGE_ROWS as u64 {
+            ledger.charge(&rows, charge(network, HEAVY_DISK_BYTES)).unwrap();
+        }
+        ledger.flush(&mut rows);
+        assert_eq!(Ledger::load(&rows).unwrap().heavy_accounts().len(), 2 * (PAGE_ROWS + 1));
+    }
+}

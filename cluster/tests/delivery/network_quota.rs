@@ -1,0 +1,207 @@
+//! Tests that one network cannot take the disk space of others.
+
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+use heliograph_cluster_api::{
+    ContactChange, ContactState, RelayError,
+    entities::{ChangeError, EntityError, EntityId, EntityKind, Transaction, TxnError},
+    model::{DeviceId, Priority},
+    storage::{NetworkId, StorageOwner},
+};
+use tokio::time::sleep;
+
+use crate::{
+    simulate,
+    support::{
+        cluster::{Cluster, NODES, deadline},
+        device::Device,
+    },
+};
+
+const MIB: usize = 1 << 20;
+/// A disk that fills quickly. Unit tests cover the supported sizes.
+const SMALL_DISK: usize = 64 * MIB;
+const PHOTO: usize = 400_000;
+const HOSTILE: NetworkId = NetworkId(66);
+/// Time after which every node has the latest usage reports.
+const REPORT_DELAY: Duration = Duration::from_secs(7);
+const FULL: Result<(), RelayError> = Err(RelayError::NetworkQuotaExceeded);
+
+async fn start(seed: u64, disk_bytes: usize) -> Cluster {
+    let cluster = Cluster::start(seed).await;
+    cluster.disk_space.iter().for_each(|space| space.set_total(disk_bytes as u64));
+    sleep(REPORT_DELAY).await;
+    cluster
+}
+
+async fn register_hostile(cluster: &Cluster, number: usize) -> Result<Device, RelayError> {
+    Device::register_from(cluster, number % NODES, &format!("device-{number}"), HOSTILE).await
+}
+
+/// Sends a message that waits in the sender's own mailbox.
+async fn send(
+    cluster: &Cluster,
+    from: &Device,
+    number: usize,
+    bytes: usize,
+) -> Result<(), RelayError> {
+    let mut message = from.message(from, &format!("{bytes}-{number}"), Priority::Normal);
+    message.content = vec![7; bytes].into();
+    cluster.relay(number % NODES).send(message, deadline()).await.map(drop)
+}
+
+fn file(number: usize) -> EntityId {
+    EntityId::new(EntityKind(1), &number.to_string()).unwrap()
+}
+
+/// Stores one chunk of a file. Returns `false` if the network has no room for it.
+async fn upload(cluster: &Cluster, owner: StorageOwner, number: usize, bytes: usize) -> bool {
+    let (node, file) = (cluster.node(number % NODES), file(number));
+    let (blobs, entities) = (node.blobs(), node.entities().charged_to(owner));
+    let upload = blobs.start_upload(&file).unwrap();
+    blobs.write_chunk(&file, &upload, 0, vec![7; bytes].into(), deadline()).await.unwrap();
+    let uploaded = blobs.finish_upload(&file, &upload, bytes as u64, deadline()).await.unwrap();
+    let attach = |txn: &mut Transaction<'_>| {
+        txn.put_blob("chunk", &uploaded, |blob| blob);
+        Ok::<_, TxnError>(())
+    };
+    match entities.transact(&file, entities.new_idempotency_key(), deadline(), attach).await {
+        Err(ChangeError::Failed(EntityError::NetworkQuotaExceeded)) => false,
+        result => result.map(|()| true).unwrap(),
+    }
+}
+
+#[test]
+fn sim_burst_of_uploads_from_one_network_leaves_room_for_others() {
+    simulate(54, |seed| async move {
+        let cluster = start(seed, 1024 * MIB).await;
+        let mut stored_mib = 0;
+        for round in 0..6 {
+            let uploads = (round * 20..round * 20 + 20).map(|number: usize| {
+                upload(&cluster, StorageOwner::user(HOSTILE, &number.to_be_bytes()), number, MIB)
+            });
+            stored_mib += join_all(uploads).await.into_iter().filter(|stored| *stored).count();
+        }
+        assert!((30..=70).contains(&stored_mib), "stored {stored_mib} MiB");
+        assert!(upload(&cluster, StorageOwner::anonymous(NetworkId(1)), 999, MIB).await);
+    });
+}
+
+#[test]
+fn sim_one_byte_chunks_are_limited_like_inodes_and_can_be_deleted() {
+    simulate(55, |seed| async move {
+        let cluster = start(seed, SMALL_DISK).await;
+        let device = DeviceId::new("mallory").unwrap();
+        let (owner, mut stored) = (StorageOwner::device(HOSTILE, &device), 0);
+        while upload(&cluster, owner, stored, 1).await {
+            stored += 1;
+            assert!(stored < SMALL_DISK / (16 * 1024) / 20, "one device has 5% of the inodes");
+        }
+        sleep(REPORT_DELAY).await;
+        assert_eq!(cluster.relay(0).file_bytes(&device), stored as u64);
+        assert_eq!(cluster.relay(0).check_storage(owner, MIB as u64), FULL);
+        let entities = cluster.node(0).entities().charged_to(owner);
+        for number in 0..stored {
+            let delete = |txn: &mut Transaction<'_>| {
+                txn.delete("chunk");
+                Ok::<_, TxnError>(())
+            };
+            entities
+                .transact(&file(number), entities.new_idempotency_key(), deadline(), delete)
+                .await
+                .unwrap();
+        }
+        sleep(REPORT_DELAY).await;
+        assert_eq!(cluster.relay(0).check_storage(owner, MIB as u64), Ok(()));
+    });
+}
+
+/// Registers devices and sends ever smaller messages, until the cluster rejects everything.
+async fn fill_network(cluster: &Cluster) -> Vec<Device> {
+    let mut devices = Vec::new();
+    loop {
+        match register_hostile(cluster, devices.len()).await {
+            Ok(device) => devices.push(device),
+            Err(error) => break assert_eq!(Err(error), FULL),
+        }
+        assert!(devices.len() < 120, "the network should run out of devices");
+    }
+    for (round, bytes) in [50_000, 4_000, 1_000, 1, 1].into_iter().enumerate() {
+        for devices in devices.chunks(50) {
+            let floods = devices.iter().map(async |device| {
+                for number in round * 100..round * 100 + 100 {
+                    if let Err(error) = send(cluster, device, number, bytes).await {
+                        return assert_eq!(Err(error), FULL);
+                    }
+                }
+            });
+            join_all(floods).await;
+            sleep(Duration::from_secs(1)).await;
+        }
+    }
+    devices
+}
+
+#[test]
+fn sim_full_network_still_allows_texts_and_recovers_after_bans() {
+    simulate(56, |seed| async move {
+        let mut cluster = start(seed, SMALL_DISK).await;
+        let neighbor = register_hostile(&cluster, 9_999).await.unwrap();
+        assert_eq!(neighbor.authenticate(&cluster, 1).await.unwrap().network, HOSTILE);
+        send(&cluster, &neighbor, 0, PHOTO).await.unwrap();
+        let hostile = fill_network(&cluster).await;
+        let usage = cluster.relay(0).storage_usage(deadline()).await.unwrap();
+        let top = usage.networks[0];
+        assert_eq!((top.network, top.devices as usize), (HOSTILE, hostile.len() + 1));
+        assert!((SMALL_DISK / 20..SMALL_DISK / 10).contains(&(top.disk_bytes as usize)), "{top:?}");
+
+        cluster.split(cluster.shard_of(&neighbor.id)).await;
+        for node in 0..NODES {
+            cluster.crash(node);
+            cluster.start_node(node).await;
+            cluster.wait_until_ready().await;
+        }
+        sleep(2 * REPORT_DELAY).await;
+        let relay = cluster.relay(0);
+        assert_eq!(relay.storage_usage(deadline()).await.unwrap(), usage);
+
+        assert_eq!(send(&cluster, &neighbor, 1, PHOTO).await, FULL);
+        assert_eq!(send(&cluster, &neighbor, 0, PHOTO).await, Ok(()), "a retry should succeed");
+        for number in 0..10 {
+            send(&cluster, &neighbor, number, 200).await.unwrap();
+            sleep(Duration::from_secs(1)).await;
+        }
+        register_hostile(&cluster, 9_999).await.expect("a registered device can sign in");
+        let mut added = Vec::new();
+        for contact in &hostile[..50] {
+            let block = ContactChange::Set(contact.id.clone(), Some(ContactState::Blocked));
+            added.push(relay.update_contacts(&neighbor.id, block, None, deadline()).await);
+        }
+        assert_eq!((&added[20], &added[49]), (&Ok(()), &FULL));
+        let stranger = Device::register(&cluster, 0, "stranger").await;
+        send(&cluster, &stranger, 0, PHOTO).await.unwrap();
+
+        let bans = hostile.iter().map(|device| relay.set_banned(&device.id, true, deadline()));
+        try_join_all(bans).await.unwrap();
+        sleep(REPORT_DELAY).await;
+        send(&cluster, &neighbor, 1, 100_000).await.unwrap();
+        register_hostile(&cluster, 10_000).await.unwrap();
+    });
+}
+
+#[test]
+fn sim_acknowledged_messages_count_while_they_are_deduplicated() {
+    simulate(57, |seed| async move {
+        let cluster = start(seed, 2 * MIB).await;
+        let device = register_hostile(&cluster, 0).await.unwrap();
+        let mut sent = 0;
+        while send(&cluster, &device, sent, 1).await != FULL {
+            device.acknowledge(&cluster, 0, &[&format!("1-{sent}")]).await;
+            sleep(Duration::from_millis(100)).await;
+            sent += 1;
+            assert!(sent < 1_000, "the deduplication entries take more than 5% of the disk");
+        }
+        assert!(sent > 100, "only {sent} messages were accepted");
+    });
+}

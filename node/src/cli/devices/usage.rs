@@ -1,0 +1,98 @@
+//! `heliograph devices usage` and `ban-network`: find and remove the largest users of disk space.
+
+use std::cmp::Reverse;
+
+use heliograph_client::{AdminDeviceInfo, NetworkBanRequest, NetworkList};
+use indicatif::HumanBytes;
+use serde_json::json;
+
+use super::args::{BanNetworkArgs, DeviceListArgs};
+use crate::{
+    cli::{
+        cluster::ClusterClient,
+        console::{OutputFormat, outln, plural},
+    },
+    clock,
+    exit::ExitError,
+};
+
+/// Number of devices to list. They fit on one screen.
+const MAX_LISTED_DEVICES: usize = 20;
+
+pub(super) async fn show(args: &DeviceListArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(&args.admin)?;
+    let NetworkList { allowance_bytes, networks } = client.networks().await?;
+    if args.admin.output == OutputFormat::Json {
+        let devices = largest_devices(&client, args.show_ids).await?;
+        let usage =
+            json!({ "allowance_bytes": allowance_bytes, "networks": networks, "devices": devices });
+        outln!("{usage}");
+        return Ok(());
+    }
+    match allowance_bytes {
+        Some(bytes) => outln!("Each network may use {} (network-disk-share).", HumanBytes(bytes)),
+        None => outln!("Networks have no storage limit (network-disk-share)."),
+    }
+    if !networks.is_empty() {
+        outln!("\n{:<16}  {:>11}  DEVICES", "NETWORK", "DISK SPACE");
+    }
+    for network in networks {
+        let size = HumanBytes(network.disk_bytes).to_string();
+        outln!("{:<16}  {size:>11}  {}", network.network, network.devices);
+    }
+    outln!("\n{:<16}  {:>11}  DEVICE", "NETWORK", "DISK SPACE");
+    for device in largest_devices(&client, args.show_ids).await? {
+        let size = HumanBytes(device.disk_bytes).to_string();
+        let name = device.device.map_or(device.pseudonym, |id| format!("{id:?}"));
+        outln!("{:<16}  {size:>11}  {name}", device.network.as_deref().unwrap_or("–"));
+    }
+    Ok(())
+}
+
+async fn largest_devices(
+    client: &ClusterClient,
+    show_ids: bool,
+) -> Result<Vec<AdminDeviceInfo>, ExitError> {
+    let (mut largest, mut cursor) = (Vec::new(), None);
+    loop {
+        let page = client.devices(show_ids, cursor.as_deref()).await?;
+        largest.extend(page.devices);
+        largest.sort_by_key(|device| Reverse(device.disk_bytes));
+        largest.truncate(MAX_LISTED_DEVICES);
+        cursor = page.next;
+        if cursor.is_none() {
+            return Ok(largest);
+        }
+    }
+}
+
+pub(super) async fn ban_network(args: &BanNetworkArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(&args.admin)?;
+    let registered_since = clock::since_epoch().saturating_sub(args.registered_within).as_secs();
+    let mut request =
+        NetworkBanRequest { network: args.network.clone(), registered_since, after: None };
+    let (mut devices, mut messages, mut files) = (0, 0, 0);
+    loop {
+        let step = client.ban_network(&request).await?;
+        devices += step.devices;
+        messages += step.messages;
+        files += step.files;
+        request.after = step.next;
+        if request.after.is_none() {
+            break;
+        }
+    }
+    match args.admin.output {
+        OutputFormat::Text => outln!(
+            "done: banned {}, and dropped {} and {}",
+            plural(devices, "device"),
+            plural(messages, "message"),
+            plural(files, "file")
+        ),
+        OutputFormat::Json => {
+            let outcome = json!({ "outcome": "done", "devices": devices, "messages": messages, "files": files });
+            outln!("{outcome}");
+        }
+    }
+    Ok(())
+}
