@@ -16,6 +16,8 @@ mod cli;
 mod clock;
 mod cluster_id;
 mod config;
+#[cfg(test)]
+mod cpu_budget_tests;
 mod data_dir;
 mod exit;
 mod frontends;

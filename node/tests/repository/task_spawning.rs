@@ -26,8 +26,18 @@ fn detached_spawns(source: &str) -> Vec<usize> {
     (1..).zip(code.lines()).filter(|(_, line)| is_detached(line)).map(|(at, _)| at).collect()
 }
 
-/// Adds the detached spawns under `path` to `found`, and returns the number of files checked.
-fn check(root: &Path, path: &str, found: &mut Vec<String>) -> usize {
+/// Returns the numbers of the lines that start work for which no client would be charged.
+fn uncharged_spawns(source: &str) -> Vec<usize> {
+    let code = source.split("\nmod tests {").next().unwrap();
+    let is_uncharged = |line: &str| {
+        ["spawn_blocking(", "block_in_place(", "thread::spawn("].iter().any(|it| line.contains(it))
+            || (line.contains("JoinSet::new") && !code.contains("cpu::inherit("))
+    };
+    (1..).zip(code.lines()).filter(|(_, line)| is_uncharged(line)).map(|(at, _)| at).collect()
+}
+
+/// Adds the lines that `find` reports under `path` to `found`. Returns the number of files checked.
+fn check(root: &Path, path: &str, find: fn(&str) -> Vec<usize>, found: &mut Vec<String>) -> usize {
     let is_test =
         ["/tests", "tests.rs", "/examples", "/target"].iter().any(|end| path.ends_with(end));
     if is_test || EXEMPT.contains(&path) {
@@ -35,21 +45,37 @@ fn check(root: &Path, path: &str, found: &mut Vec<String>) -> usize {
     }
     if path.ends_with(".rs") {
         let source = fs::read_to_string(root.join(path)).unwrap();
-        found.extend(detached_spawns(&source).iter().map(|line| format!("{path}:{line}")));
+        found.extend(find(&source).iter().map(|line| format!("{path}:{line}")));
         return 1;
     }
     let entries = fs::read_dir(root.join(path)).into_iter().flatten();
     let children = entries.map(|entry| format!("{path}/{}", entry.unwrap().file_name().display()));
-    children.map(|child| check(root, &child, found)).sum()
+    children.map(|child| check(root, &child, find, found)).sum()
 }
 
 #[test]
 fn production_code_spawns_no_detached_tasks() {
     let (root, mut found) = (Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), Vec::new());
     for folder in FOLDERS {
-        assert!(check(&root, folder, &mut found) > 0, "{folder} should contain Rust files");
+        assert!(
+            check(&root, folder, detached_spawns, &mut found) > 0,
+            "{folder} should contain Rust files"
+        );
     }
     assert!(found.is_empty(), "spawn these tasks with heliograph_tasks::Supervisor: {found:#?}");
+}
+
+#[test]
+fn frontends_start_no_work_outside_the_cpu_budget() {
+    let (root, mut found) = (Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), Vec::new());
+    check(&root, "api", uncharged_spawns, &mut found);
+    // The bridge is a separate program.
+    found.retain(|place| !place.starts_with("api/mesh/bridge/"));
+    found.sort();
+    let files: Vec<_> = found.iter().filter_map(|place| place.split(':').next()).collect();
+    // A node joins the DHT only once, and the other file implements the budget.
+    let expected = ["api/mosaic/src/dht/client.rs", "api/server/src/limits/cpu/blocking.rs"];
+    assert_eq!(files, expected, "use `cpu::run_blocking` or `cpu::inherit`: {found:#?}");
 }
 
 #[test]

@@ -194,6 +194,27 @@ async fn flood_with_pings(address: SocketAddr) {
     }
 }
 
+/// Pipelines requests for `path` on many connections, from the same address as the honest device.
+async fn flood_with_requests(address: &str, path: &str) {
+    let requests = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\n\r\n").repeat(100);
+    for _ in 0..15 * CONNECTIONS {
+        let (mut input, mut output) = TcpStream::connect(address).await.unwrap().into_split();
+        let requests = requests.clone();
+        tokio::spawn(async move { copy(&mut input, &mut sink()).await });
+        tokio::spawn(async move { while output.write_all(requests.as_bytes()).await.is_ok() {} });
+    }
+}
+
+#[test]
+fn mosa_latency_stays_bounded_under_http_flood() {
+    let node = SingleThreadNode::start();
+    let qr_code = format!("/page/code.svg?text={}", "a".repeat(200));
+    node.assert_survives("web", async {
+        flood_with_requests(node.http.address(), &qr_code).await;
+        flood_with_requests(node.http.address(), "/missing").await;
+    });
+}
+
 #[test]
 fn mosa_latency_stays_bounded_under_mosaic_flood() {
     let node = SingleThreadNode::start();
