@@ -11,6 +11,7 @@ use tokio::{sync::oneshot, time::Instant};
 use super::{
     account::{Account, Threads, Usage},
     fair_queue::FairQueue,
+    scheduler::record_wait,
 };
 
 /// A queue of computations and the threads that run them.
@@ -35,11 +36,13 @@ impl BlockingPool {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> oneshot::Receiver<std::thread::Result<T>> {
         let ((sender, receiver), payer) = (oneshot::channel(), Arc::clone(account));
+        let queued_at = Instant::now();
         let job = Box::new(move || {
             if sender.is_closed() {
                 return;
             }
             let started_at = Instant::now();
+            record_wait(started_at - queued_at);
             let result = catch_unwind(AssertUnwindSafe(work));
             payer.charge(Threads::Blocking, Usage { time: started_at.elapsed(), turns: 1 });
             drop(sender.send(result));

@@ -119,9 +119,7 @@ impl Scheduler {
     pub(super) fn redeem(&self, ticket: &mut Option<Arc<Ticket>>) -> bool {
         let Some(queued) = ticket else { return false };
         let TicketState::Granted { is_guaranteed, .. } = *queued.state.lock() else { return false };
-        if queued.queued_at.elapsed() >= MIN_COUNTED_WAIT {
-            counter!(THROTTLED).increment(1);
-        }
+        record_wait(queued.queued_at.elapsed());
         *ticket = None;
         is_guaranteed || self.spent_ns.load(Relaxed) < 2 * self.round_ns()
     }
@@ -178,6 +176,13 @@ impl Drop for StopGuard {
     fn drop(&mut self) {
         let Some(mut queue) = self.0.queue.lock().take() else { return };
         pop_tickets(&mut queue).for_each(|ticket| self.0.grant(&ticket, true));
+    }
+}
+
+/// Counts a client's wait for CPU time, if it was long enough to indicate saturation.
+pub(super) fn record_wait(wait: Duration) {
+    if wait >= MIN_COUNTED_WAIT {
+        counter!(THROTTLED).increment(1);
     }
 }
 
