@@ -7,9 +7,11 @@ use std::{
 
 use heliograph_cluster::CheckpointConfig;
 use heliograph_cluster_api::{
-    RelayError,
+    QuotaCheck, RelayError,
     admin::{AdminCommand, AlarmKind, DiskUsage, Host},
+    entities::{Entities, EntityId, EntityKind, Transaction, TxnError},
     model::Priority,
+    storage::{NetworkId, StorageOwner},
 };
 use heliograph_testkit::eventually;
 use heliograph_transport::NodeId;
@@ -238,5 +240,52 @@ fn sim_low_disk_space_rejects_large_messages_first() {
         cluster.disk_space[2].reset();
         tokio::time::sleep(REBALANCE_WAIT).await;
         assert_eq!(send("2").await, Ok(3));
+    });
+}
+
+#[test]
+fn sim_size_limit_on_nearly_full_disk_raises_alarm() {
+    simulate(58, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let bob = Device::register(&cluster, 0, "bob").await;
+        cluster.disk_space.iter().for_each(|space| space.set_total(100 << 30));
+        tokio::time::sleep(REBALANCE_WAIT).await;
+        let check_file = async |bytes| {
+            let (sender, recipient) = (bob.id.clone(), Some(bob.id.clone()));
+            let check = QuotaCheck { sender, is_new_device: false, recipient, bytes };
+            cluster.relay(0).check_quota(check, deadline()).await.map(drop)
+        };
+        assert_eq!(check_file(5 << 20).await, Ok(()));
+        assert!(!has_alarm(&cluster, 0));
+        assert_eq!(check_file(100 << 20).await, Err(RelayError::NoSpace));
+        eventually("the alarm is raised", REBALANCE_WAIT, async || has_alarm(&cluster, 0)).await;
+        eventually("the alarm ends", 2 * REBALANCE_WAIT, async || !has_alarm(&cluster, 0)).await;
+    });
+}
+
+#[test]
+fn sim_full_disk_allows_deletions_and_operator_changes() {
+    simulate(59, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let operator = cluster.node(0).entities();
+        let client = operator.charged_to(StorageOwner::anonymous(NetworkId::default()));
+        let entity = EntityId::new(EntityKind(1), "album").unwrap();
+        let change = async |entities: &Entities, key: &str, is_deletion: bool| {
+            let body = |rows: &mut Transaction<'_>| -> Result<(), TxnError> {
+                if is_deletion {
+                    rows.delete(key);
+                } else {
+                    rows.increment(key, 1, 0..=9);
+                }
+                Ok(())
+            };
+            entities.transact(&entity, entities.new_idempotency_key(), deadline(), body).await
+        };
+        change(&client, "old", false).await.unwrap();
+        cluster.disk_space.iter().for_each(|space| space.set_full());
+        tokio::time::sleep(REBALANCE_WAIT).await;
+        change(&client, "new", false).await.unwrap_err();
+        change(&client, "old", true).await.unwrap();
+        change(&operator, "new", false).await.unwrap();
     });
 }

@@ -3,10 +3,11 @@
 //! As disks fill up, the largest messages are rejected first. Accepted messages are never deleted.
 //! This module does no I/O.
 
-use crate::model::MAX_CONTENT_BYTES;
-
 /// Disk usage, in percent, from which the maximum message size shrinks as the disk fills.
-const HIGH_WATERMARK_PERCENT: u64 = 80;
+const HIGH_WATERMARK_PERCENT: u8 = 80;
+/// Above the high watermark, a message or file may take 1/64 of the remaining space. With 1 GiB
+/// left, photos are still accepted.
+const REMAINING_SPACE_DIVISOR: u64 = 64;
 /// Messages up to this size, such as a text or a call invitation, are accepted until the disk is
 /// almost full.
 const SMALL_MESSAGE_BYTES: u64 = 4 * 1024;
@@ -18,12 +19,11 @@ pub(crate) fn used_percent((free, total): (u64, u64), quota_percent: u8) -> Opti
     u8::try_from(100 - free_percent).ok().filter(|_| quota_percent < 100)
 }
 
-/// Returns the maximum size of a message or file at a disk usage of `used_percent`, or `None` if
-/// there is enough space for any size.
-pub(crate) fn max_bytes(used_percent: u8) -> Option<u64> {
-    let used = u64::from(used_percent);
-    let max_bytes = MAX_CONTENT_BYTES as u64 * (100 - used) / (100 - HIGH_WATERMARK_PERCENT);
-    (used >= HIGH_WATERMARK_PERCENT).then_some(max_bytes.max(SMALL_MESSAGE_BYTES))
+/// Returns the maximum size of a message or file if `free` bytes remain, or `None` if there is
+/// enough space for any size.
+pub(crate) fn max_bytes(used_percent: u8, free: u64) -> Option<u64> {
+    let max_bytes = (free / REMAINING_SPACE_DIVISOR).max(SMALL_MESSAGE_BYTES);
+    (used_percent >= HIGH_WATERMARK_PERCENT).then_some(max_bytes)
 }
 
 #[cfg(test)]
@@ -32,10 +32,10 @@ mod tests {
 
     #[test]
     fn large_messages_are_rejected_first() {
-        assert_eq!(
-            [79, 80, 90, 100].map(max_bytes),
-            [None, Some(1 << 20), Some(1 << 19), Some(SMALL_MESSAGE_BYTES)]
-        );
+        assert_eq!(max_bytes(79, 64 << 20), None);
+        assert_eq!(max_bytes(80, 64 << 20), Some(1 << 20));
+        assert_eq!(max_bytes(99, 1 << 30), Some(16 << 20));
+        assert_eq!(max_bytes(100, 0), Some(SMALL_MESSAGE_BYTES));
     }
 
     #[test]

@@ -53,6 +53,10 @@ const NEGLIGIBLE_DIVISOR: u64 = 64;
 #[derive(Default)]
 struct LedgerView {
     allowance: Option<NetworkAllowance>,
+    /// The size limit for messages and files, if the disk is nearly full.
+    max_bytes: Option<u64>,
+    /// Whether a write was rejected on a nearly full disk since the last exchange.
+    lacked_space: bool,
     reported: Totals,
     /// The writes that this node has admitted, and that `reported` may not include. An entry lives
     /// until the first exchange after its request.
@@ -63,6 +67,13 @@ struct LedgerView {
 }
 
 impl LedgerView {
+    /// Records the result of an admission check, and returns it. Allowances shrink on a nearly full
+    /// disk, so any rejection then counts as a lack of space.
+    fn record<T>(&mut self, admitted: Option<T>) -> Option<T> {
+        self.lacked_space |= admitted.is_none() && self.max_bytes.is_some();
+        admitted
+    }
+
     fn account(&self, account: Account) -> AccountView {
         let get = |totals: &Totals| totals.get(&account).copied().unwrap_or_default();
         AccountView {
@@ -151,6 +162,9 @@ impl SenderQuotas {
             tokio::time::sleep(pause).await;
             let _ =
                 tokio::time::timeout(EXCHANGE_INTERVAL - pause, self.report_due.notified()).await;
+            if std::mem::take(&mut self.view.lock().lacked_space) {
+                health.disk.space.record_refusal();
+            }
             if let Some(topology) = self.shards.topology() {
                 let accounts = self.exchange_usage(&topology, health.disk.space());
                 pause = PAUSE_PER_ACCOUNT.mul_f64(accounts as f64).min(EXCHANGE_INTERVAL);
@@ -196,6 +210,7 @@ impl SenderQuotas {
         let reported = usage.totals(now);
         let mut view = self.view.lock();
         (view.allowance, view.reported) = (allowance, reported);
+        view.max_bytes = disk_admission::max_bytes(self.disk_used_percent(), disk.0);
         subtract_totals(&mut view.unreported, &finished);
         let window = Duration::from_millis(topology.settings.shard_config.dedup_window_ms);
         let negligible = allowance.map_or(u64::MAX, |limit| limit.bytes / NEGLIGIBLE_DIVISOR);
@@ -223,7 +238,8 @@ impl SenderQuotas {
         decide: impl FnOnce(&mut LedgerView) -> Option<Charge>,
     ) -> Option<Admitted<'_>> {
         let mut view = self.view.lock();
-        let charge = decide(&mut view)?;
+        let charge = decide(&mut view);
+        let charge = view.record(charge)?;
         add_charge(&mut view.unreported, charge);
         Some(Admitted(Some((self, charge))))
     }
@@ -376,7 +392,9 @@ impl SenderQuotas {
 
     /// Returns `true` if a leader would currently admit a blob of `bytes` from `owner`.
     pub(crate) fn has_room_for_blob(&self, owner: StorageOwner, bytes: u64) -> bool {
-        self.view.lock().find_common_payer(owner, blob_cost(bytes)).is_some()
+        let mut view = self.view.lock();
+        let payer = view.find_common_payer(owner, blob_cost(bytes));
+        view.record(payer).is_some()
     }
 
     /// Returns the approximate total size of a device's files.
@@ -392,7 +410,10 @@ impl SenderQuotas {
 
     /// Returns `true` if there is enough disk space to accept a message or file of `bytes`.
     pub(crate) fn has_space(&self, bytes: u64) -> bool {
-        disk_admission::max_bytes(self.disk_used_percent()).is_none_or(|max| bytes <= max)
+        let mut view = self.view.lock();
+        let fits = view.max_bytes.is_none_or(|max| bytes <= max);
+        view.lacked_space |= !fits;
+        fits
     }
 
     /// Returns the disk usage in percent.

@@ -225,13 +225,12 @@ impl EntityChange {
     fn adds_data(&self) -> bool {
         /// A deletion may also write this much, such as a tombstone or the row of its parent.
         const MAX_DELETION_BYTES: usize = 2048;
-        /// A ban writes only a marker of at most this size.
-        const MAX_MARKER_BYTES: usize = 8;
         let written: usize = self.rows.iter().flat_map(|(_, value)| value).map(Bytes::len).sum();
-        let deletes = self.rows.iter().any(|(_, value)| value.is_none());
-        let max_bytes = if deletes { MAX_DELETION_BYTES } else { MAX_MARKER_BYTES };
-        !matches!(self.cause, ChangeCause::Message(_))
-            && (written > max_bytes || !self.blobs.is_empty())
+        let is_deletion =
+            written <= MAX_DELETION_BYTES && self.rows.iter().any(|(_, value)| value.is_none());
+        // A change without a payer comes from an operator or from the cluster itself.
+        let adds_rows = self.payer.is_some() && self.response.is_some() && !is_deletion;
+        !matches!(self.cause, ChangeCause::Message(_)) && (adds_rows || !self.blobs.is_empty())
     }
 
     /// Returns the data that this change writes to the secondary index: first the index keys, then
