@@ -4,8 +4,8 @@ use std::{fmt, time::Duration};
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError,
-    time_until,
+    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy, Transaction,
+    TxnError, time_until,
 };
 use serde::{Deserialize, Serialize};
 
@@ -53,7 +53,9 @@ pub(crate) struct CertificateRow {
     /// Start and end of the validity period, in milliseconds since the Unix epoch.
     pub(crate) validity_ms: (u64, u64),
 }
-impl Row for CertificateRow {}
+impl Row for CertificateRow {
+    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row" };
+}
 
 impl fmt::Debug for CertificateRow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -87,7 +89,9 @@ pub(crate) struct AccountRow {
     /// Account credentials as JSON, including the private key.
     pub(crate) credentials: String,
 }
-impl Row for AccountRow {}
+impl Row for AccountRow {
+    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row" };
+}
 
 /// The response to an ACME challenge. Only the account's owner can compute it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,7 +101,9 @@ pub(crate) enum ChallengeResponse {
     /// Key authorization for HTTP-01, stored by token.
     Http(String),
 }
-impl Row for ChallengeResponse {}
+impl Row for ChallengeResponse {
+    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row per configured name" };
+}
 
 /// A time-limited lock that lets only one node order a certificate. It also counts the attempts to
 /// order since the last success.
@@ -106,7 +112,9 @@ struct RenewalLease {
     expires_at_ms: u64,
     attempts: u32,
 }
-impl Row for RenewalLease {}
+impl Row for RenewalLease {
+    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row" };
+}
 
 /// Returns the id of the entity (a group of replicated rows) that stores all ACME state.
 pub(crate) fn entity_id() -> EntityId {

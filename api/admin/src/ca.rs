@@ -7,7 +7,7 @@ use std::fmt;
 use axum::extract::State;
 use heliograph_admin_wire::{CaRequest, CaStatus, Outcome};
 use heliograph_cluster_api::entities::{
-    Entities, EntityId, EntityKind, Row, Transaction, TxnError,
+    Entities, EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError,
 };
 use heliograph_server::{Json, Problem, codes};
 use serde::{Deserialize, Serialize};
@@ -26,7 +26,9 @@ pub struct ClusterCa {
     /// The CA's private key in PEM format.
     pub key: String,
 }
-impl Row for ClusterCa {}
+impl Row for ClusterCa {
+    const POLICY: RowPolicy = RowPolicy::Operator;
+}
 
 impl fmt::Debug for ClusterCa {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -10,7 +10,9 @@ use bytes::Bytes;
 use heliograph_admin_wire::{Caller, Role, TokenInfo};
 use heliograph_cluster_api::{
     Cluster, Env,
-    entities::{ChangeError, Entities, EntityId, EntityKind, Row, Transaction, TxnError},
+    entities::{
+        ChangeError, Entities, EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError,
+    },
 };
 use heliograph_server::{Problem, codes};
 use parking_lot::Mutex;
@@ -87,7 +89,9 @@ pub(crate) struct Credential {
     /// The time of expiry, in Unix seconds.
     pub(crate) expires: Option<u64>,
 }
-impl Row for Credential {}
+impl Row for Credential {
+    const POLICY: RowPolicy = RowPolicy::Operator;
+}
 
 impl Credential {
     pub(crate) fn is_expired(&self, now: u64) -> bool {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::extract::State;
 use heliograph_admin_wire::{CompletedBackup, LastBackup, Outcome};
 use heliograph_cluster_api::entities::{
-    Entities, EntityId, EntityKind, Row, Transaction, TxnError,
+    Entities, EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError,
 };
 use heliograph_server::{AuditDetails, FrontendContext, Json, Problem, codes};
 use serde::{Deserialize, Serialize};
@@ -26,7 +26,9 @@ struct BackupRow {
     /// Start time of the backup, in milliseconds since the Unix epoch.
     started_ms: u64,
 }
-impl Row for BackupRow {}
+impl Row for BackupRow {
+    const POLICY: RowPolicy = RowPolicy::Operator;
+}
 
 fn entity_id() -> EntityId {
     EntityId::new(LAST_BACKUP, "last").expect("the constant is a valid entity key")

@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError,
+    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy, Transaction,
+    TxnError,
 };
 use heliograph_mosaic_wire::Record;
 use serde::{Deserialize, Serialize};
@@ -45,13 +46,17 @@ pub(crate) struct Lease {
     /// Mosaic address (nonce, kind and author) of the record that expires. Empty if a blob expires.
     pub(crate) address: Bytes,
 }
-impl Row for Lease {}
+impl Row for Lease {
+    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
+}
 
 /// Timer message that fires when an anonymously submitted record or blob is due to expire. Holds
 /// the key of its `Lease` row.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Expiry(pub(crate) Bytes);
-impl Row for Expiry {}
+impl Row for Expiry {
+    const POLICY: RowPolicy = RowPolicy::Message;
+}
 
 /// Handler that updates the total size of anonymously submitted data. Each message holds the number
 /// of bytes to add, which may be negative.

@@ -1,7 +1,8 @@
 //! Decides whether there is disk space for new Mosaic records and blobs.
 //!
-//! Two mechanisms keep untrusted clients from filling the disk:
+//! Three mechanisms keep untrusted clients from filling the disk:
 //!
+//! - All data counts against the storage allowance of the network that submitted it.
 //! - Anonymous data has a cluster-wide quota and expires (see the `anonymous_lease` module). A blob
 //!   is anonymous if it was uploaded without authentication. A record is anonymous if only its
 //!   author may read it, but the submitting client was not authenticated as the author.
@@ -18,6 +19,7 @@ use heliograph_cluster_api::{
     admin::{AlarmKind, Alarms},
     entities::Entities,
     model::DeviceId,
+    storage,
 };
 use heliograph_mosaic_wire::{DuplicateHandling, Kind, PublicKey, ReadAccess, Record, ResultCode};
 use metrics::gauge;
@@ -56,6 +58,18 @@ pub(crate) enum DataClass {
     /// Any data of a user that the operator has added to this server. This is rejected last as the
     /// disk fills.
     AddedUser = 10,
+}
+
+/// Selects the storage account for the current request. `kind` is the kind of a submitted record.
+///
+/// Keys cost nothing, so all keys of a network share an account. Revocations and withdrawals have
+/// their own accounts, so that they still work after the network's other data has reached its limit.
+pub(crate) fn select_account(kind: Option<Kind>) {
+    storage::identify_group(match kind {
+        Some(Kind::KEY_SCHEDULE) => "mosaic key schedules",
+        Some(Kind::WITHDRAWAL) => "mosaic withdrawals",
+        _ => "mosaic",
+    });
 }
 
 /// Decides whether the disk and the quotas have space for a new Mosaic record or blob.

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use heliograph_cluster_api::{
     Cluster, Env,
-    entities::{ChangeError, Entities, EntityId, Row, TxnError},
+    entities::{ChangeError, Entities, EntityId, Row, RowPolicy, TxnError},
 };
 use heliograph_mosaic_wire::{Bootstrap, BootstrapKind, PublicKey, SecretKey, self_signed_cert};
 use rustls::{
@@ -23,7 +23,9 @@ use crate::{
 
 #[derive(Clone, Serialize, Deserialize)]
 struct SecretKeyRow(#[serde(with = "serde_bytes")] [u8; 32]);
-impl Row for SecretKeyRow {}
+impl Row for SecretKeyRow {
+    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row" };
+}
 
 /// The server's key and TLS certificate. Both are unavailable until the key is loaded from the
 /// cluster.

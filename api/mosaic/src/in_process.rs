@@ -4,6 +4,7 @@ use std::{fmt, net::IpAddr, sync::Arc};
 
 use heliograph_cluster_api::Cluster;
 use heliograph_server::{Io, MemoryBudget};
+use heliograph_tasks::Supervisor;
 
 use crate::{
     config::MosaicConfig,
@@ -25,7 +26,7 @@ impl InProcessServer {
     /// Creates the server and waits until it has loaded the blocklist. Later changes to the
     /// blocklist are not applied.
     pub async fn open(config: &MosaicConfig, cluster: Cluster) -> Self {
-        let Services { handlers, .. } = Services::new(config, cluster);
+        let Services { handlers, .. } = Services::new(config, &Supervisor::default(), cluster);
         handlers.blocklist.reload().await;
         Self(handlers)
     }

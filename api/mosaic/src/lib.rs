@@ -64,6 +64,7 @@ mod limits;
 mod metrics;
 mod moderation;
 mod net;
+mod pending_uploads;
 mod publishing_policy;
 mod read_access;
 mod records;

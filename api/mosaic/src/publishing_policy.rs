@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use axum::extract::State;
 use heliograph_cluster_api::{
     Cluster,
-    entities::{Entities, EntityId, EntityKind, Row, RowRange, Transaction, TxnError},
+    entities::{Entities, EntityId, EntityKind, Row, RowPolicy, RowRange, Transaction, TxnError},
 };
 use heliograph_mosaic_wire::{
     Kind, PublicKey, ReadAccess, Record, ServerRole, Tag,
@@ -44,7 +44,9 @@ struct MembershipRow {
     /// Unix epoch. `None` means never.
     until_ms: Option<u64>,
 }
-impl Row for MembershipRow {}
+impl Row for MembershipRow {
+    const POLICY: RowPolicy = RowPolicy::Operator;
+}
 
 fn users_entity() -> EntityId {
     EntityId::new(USERS, "all").expect("a constant ASCII word is a valid entity key")

@@ -69,7 +69,7 @@ impl Frontend for MosaicFrontend {
 
     fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
         builder.register_metrics(METRICS);
-        let services = Services::new(&self.0, context.cluster.clone());
+        let services = Services::new(&self.0, &context.tasks, context.cluster.clone());
         let Services { identity, pages, handlers, .. } = &services;
         let key_ready = CancellationToken::new();
         let security = Security::SelfSigned(Arc::clone(identity) as _, key_ready.clone());

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use heliograph_cluster_api::Cluster;
+use heliograph_tasks::Supervisor;
 
 use crate::{
     admission_webhook::AdmissionWebhook,
@@ -42,7 +43,7 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    pub(crate) fn new(config: &MosaicConfig, cluster: Cluster) -> Self {
+    pub(crate) fn new(config: &MosaicConfig, tasks: &Supervisor, cluster: Cluster) -> Self {
         // Mosaic's entities can be very large, so use the storage interface for large entities. One
         // entity holds all records of an author, and an author can have a million records.
         let cluster = &Cluster { entities: cluster.entities.for_large_entities(), ..cluster };
@@ -51,7 +52,7 @@ impl Services {
         let read_limiter = Arc::new(ReadLimiter::new(cluster));
         let write_limiter = Arc::new(WriteLimiter::new());
         let blocklist = Arc::new(Blocklist::new(cluster, config));
-        let records = Arc::new(RecordStore::new(cluster, config));
+        let records = Arc::new(RecordStore::new(cluster, config, tasks));
         let access =
             Arc::new(AccessControl::new(cluster, config, &read_limiter, &blocklist, &records));
         let users = Arc::new(UserService::new(cluster, config, &write_limiter));

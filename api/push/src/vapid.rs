@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use heliograph_cluster_api::entities::{
-    ChangeError, Entities, EntityError, EntityId, EntityKind, Row, TxnError,
+    ChangeError, Entities, EntityError, EntityId, EntityKind, Row, RowPolicy, TxnError,
 };
 use http::Uri;
 use parking_lot::Mutex;
@@ -47,7 +47,9 @@ impl std::fmt::Debug for VapidKey {
 /// The stored VAPID private key in PKCS #8 format.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct KeyRow(#[serde(with = "serde_bytes")] Vec<u8>);
-impl Row for KeyRow {}
+impl Row for KeyRow {
+    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row" };
+}
 
 impl VapidKey {
     /// Loads the cluster's VAPID key, and generates it on first use.

@@ -6,7 +6,9 @@
 //!
 //! 1. [`Transaction::charge_to`](crate::entities::Transaction::charge_to).
 //! 2. [`Entities::charged_to`](crate::entities::Entities::charged_to).
-//! 3. The client that the current task serves: see [`with_client`] and [`identify_client`].
+//! 3. The client that the current task serves: see [`with_client`] and [`identify_client`]. A message
+//!    handler inherits the owner of the transaction that sent the message or set the timer.
+//! 4. [`StorageOwner::UNATTRIBUTED`], if it creates client data and no operator has requested it.
 //!
 //! A transaction without an owner is never rejected. The rows that it overwrites keep their owners.
 
@@ -48,6 +50,16 @@ pub struct StorageOwner {
 }
 
 impl StorageOwner {
+    /// The owner of client data whose client is unknown, such as the writes of a background task.
+    /// All such data shares the allowance of one network.
+    pub const UNATTRIBUTED: Self =
+        Self { network: NetworkId(u64::MAX), user: u64::MAX, is_device: false };
+
+    /// Returns the owner for the members of a group within one network. See [`identify_group`].
+    pub(crate) fn group(network: NetworkId, group: u64) -> Self {
+        Self { network, user: network.0 ^ group, is_device: false }
+    }
+
     /// Returns the owner that all unauthenticated clients of a network share.
     pub fn anonymous(network: NetworkId) -> Self {
         Self { network, user: network.0, is_device: false }
@@ -89,7 +101,10 @@ pub struct StorageUsage {
 #[derive(Clone, Copy)]
 pub(crate) enum Client {
     Anonymous(IpAddr),
+    /// A network, and the hash of the name of a group within it.
+    Group(IpAddr, u64),
     Identified(StorageOwner),
+    Operator,
 }
 
 tokio::task_local! {
@@ -105,6 +120,23 @@ pub fn with_client<F: Future>(network: IpAddr, future: F) -> impl Future<Output 
 /// Charges the remaining transactions of the enclosing [`with_client`] call, if any, to `owner`.
 pub fn identify_client(owner: StorageOwner) {
     let _ = CLIENT.try_with(|client| client.set(Client::Identified(owner)));
+}
+
+/// Charges the remaining transactions of the enclosing [`with_client`] call to the group `name`
+/// within the client's network.
+///
+/// Use a group for identities that cost nothing to create. The whole group counts as one user
+/// without a reserve, so more identities give a client no more space.
+pub fn identify_group(name: &str) {
+    if let Some(Client::Anonymous(network) | Client::Group(network, _)) = current_client() {
+        let hash = blake3::derive_key("heliograph 2026 storage group", name.as_bytes());
+        CLIENT.with(|client| client.set(Client::Group(network, truncate_hash(&hash))));
+    }
+}
+
+/// Runs `future` for an operator, whose transactions are neither charged nor limited by a quota.
+pub fn with_operator<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    CLIENT.scope(Cell::new(Client::Operator), future)
 }
 
 pub(crate) fn current_client() -> Option<Client> {

@@ -88,7 +88,7 @@ impl InMemoryEntities {
             let OutboxMessage::Entity(to, body) = entry else { continue };
             let Some(handler) = self.handlers.get(to.kind) else { continue };
             let message = EntityMessage::new(from.clone(), body);
-            let result = state.entity(&to).transact(|txn| handler.on_message(txn, &message));
+            let result = state.entity(&to).transact(|txn| message.handle(handler, txn));
             let ((), change) = result.expect(
                 "handlers must not fail, because the in-memory backend has no dead-letter queue",
             );

@@ -11,7 +11,7 @@ use heliograph_cluster_api::{
     admin::{AdminCommand, AlarmKind, DiskUsage, Host},
     entities::{Entities, EntityId, EntityKind, Transaction, TxnError},
     model::Priority,
-    storage::{NetworkId, StorageOwner},
+    storage::{NetworkId, StorageOwner, with_operator},
 };
 use heliograph_testkit::eventually;
 use heliograph_transport::NodeId;
@@ -286,6 +286,6 @@ fn sim_full_disk_allows_deletions_and_operator_changes() {
         tokio::time::sleep(REBALANCE_WAIT).await;
         change(&client, "new", false).await.unwrap_err();
         change(&client, "old", true).await.unwrap();
-        change(&operator, "new", false).await.unwrap();
+        with_operator(change(&operator, "new", false)).await.unwrap();
     });
 }

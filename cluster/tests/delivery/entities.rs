@@ -17,8 +17,8 @@ use heliograph_cluster_api::{
     },
     entities::{
         ChangeCause, ChangeError, Entities, EntityError, EntityHandler, EntityId, EntityKind,
-        EntityMessage, HandlerError, HandlerRegistry, IdempotencyKey, Row, Since, Transaction,
-        TxnError, encode,
+        EntityMessage, HandlerError, HandlerRegistry, IdempotencyKey, Row, RowPolicy, Since,
+        Transaction, TxnError, encode,
     },
     model::DeviceId,
 };
@@ -331,7 +331,9 @@ const LIMITS: u64 = Feature::Synthetic.bit();
 struct OldCard {
     uses: i64,
 }
-impl Row for OldCard {}
+impl Row for OldCard {
+    const POLICY: RowPolicy = RowPolicy::Operator;
+}
 
 /// A test row in the format of the new release, which adds the `limit` field.
 #[derive(Serialize, Deserialize)]
@@ -341,6 +343,7 @@ struct Card {
     limit: Option<i64>,
 }
 impl Row for Card {
+    const POLICY: RowPolicy = RowPolicy::Operator;
     const ADDITIONS: &'static [Since] = &[Since { previous_count: 1, feature: LIMITS }];
 }
 

@@ -17,5 +17,7 @@ mod ignored_tests;
 mod layers;
 mod metrics;
 mod module_cycles;
+mod row_policies;
+mod sources;
 mod task_spawning;
 mod versions;

@@ -1,9 +1,7 @@
 //! Checks that production code spawns tasks only through a supervisor or an owning task set.
 
-use std::{fs, path::Path};
+use crate::sources::production_sources;
 
-/// The folders that contain production code.
-const FOLDERS: [&str; 5] = ["api", "cluster", "node", "storage", "transport"];
 /// Code that never runs in a node, and may therefore spawn detached tasks.
 const EXEMPT: [&str; 5] = [
     "api/client",
@@ -36,41 +34,28 @@ fn uncharged_spawns(source: &str) -> Vec<usize> {
     (1..).zip(code.lines()).filter(|(_, line)| is_uncharged(line)).map(|(at, _)| at).collect()
 }
 
-/// Adds the lines that `find` reports under `path` to `found`. Returns the number of files checked.
-fn check(root: &Path, path: &str, find: fn(&str) -> Vec<usize>, found: &mut Vec<String>) -> usize {
-    let is_test =
-        ["/tests", "tests.rs", "/examples", "/target"].iter().any(|end| path.ends_with(end));
-    if is_test || EXEMPT.contains(&path) {
-        return 0;
+/// Returns the lines of production code that `find` reports, as `path:line`.
+fn check(find: fn(&str) -> Vec<usize>) -> Vec<String> {
+    let mut found = Vec::new();
+    for (path, source) in production_sources() {
+        if !EXEMPT.iter().any(|exempt| path.starts_with(exempt)) {
+            found.extend(find(&source).iter().map(|line| format!("{path}:{line}")));
+        }
     }
-    if path.ends_with(".rs") {
-        let source = fs::read_to_string(root.join(path)).unwrap();
-        found.extend(find(&source).iter().map(|line| format!("{path}:{line}")));
-        return 1;
-    }
-    let entries = fs::read_dir(root.join(path)).into_iter().flatten();
-    let children = entries.map(|entry| format!("{path}/{}", entry.unwrap().file_name().display()));
-    children.map(|child| check(root, &child, find, found)).sum()
+    found
 }
 
 #[test]
 fn production_code_spawns_no_detached_tasks() {
-    let (root, mut found) = (Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), Vec::new());
-    for folder in FOLDERS {
-        assert!(
-            check(&root, folder, detached_spawns, &mut found) > 0,
-            "{folder} should contain Rust files"
-        );
-    }
+    let found = check(detached_spawns);
     assert!(found.is_empty(), "spawn these tasks with heliograph_tasks::Supervisor: {found:#?}");
 }
 
 #[test]
 fn frontends_start_no_work_outside_the_cpu_budget() {
-    let (root, mut found) = (Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), Vec::new());
-    check(&root, "api", uncharged_spawns, &mut found);
+    let mut found = check(uncharged_spawns);
     // The bridge is a separate program.
-    found.retain(|place| !place.starts_with("api/mesh/bridge/"));
+    found.retain(|place| place.starts_with("api/") && !place.starts_with("api/mesh/bridge/"));
     found.sort();
     let files: Vec<_> = found.iter().filter_map(|place| place.split(':').next()).collect();
     // A node joins the DHT only once, and the other file implements the budget.

@@ -8,7 +8,8 @@
 
 use heliograph_admin_wire::{AuditCategory, AuditEntry, AuditQuery};
 use heliograph_cluster_api::entities::{
-    ChangeError, Entities, EntityId, EntityKind, IdempotencyKey, Row, Transaction, TxnError,
+    ChangeError, Entities, EntityId, EntityKind, IdempotencyKey, Row, RowPolicy, Transaction,
+    TxnError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -16,9 +17,9 @@ use crate::deadline::deadline;
 
 pub(crate) const AUDIT: EntityKind = EntityKind(41);
 /// Number of changes that the cluster keeps. They take 2 MB, or 25 MB if all have large values.
-const MAX_CHANGES: i64 = 5_000;
+const MAX_CHANGES: u64 = 5_000;
 /// Number of entries that the cluster keeps in each other category.
-const MAX_OTHER_ENTRIES: i64 = 1_000;
+const MAX_OTHER_ENTRIES: u64 = 1_000;
 /// Maximum number of entries in a response. With the largest values, they fit in one read.
 const MAX_PAGE_ENTRIES: u16 = 500;
 
@@ -27,7 +28,16 @@ const MAX_PAGE_ENTRIES: u16 = 500;
 struct EntryRow {
     json: String,
 }
-impl Row for EntryRow {}
+impl Row for EntryRow {
+    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "A ring of fixed size" };
+}
+
+/// A number of entries, or the position of an entry.
+#[derive(Default, Serialize, Deserialize)]
+struct RingCounter(u64);
+impl Row for RingCounter {
+    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "A ring of fixed size" };
+}
 
 /// Stores an entry. Safe to retry with the same `key`.
 pub(super) async fn append(
@@ -71,19 +81,19 @@ fn append_to_ring(txn: &mut Transaction<'_>, entry: &AuditEntry) -> Result<(), T
     let position = increment(txn, "count")?;
     let index = increment(txn, &format!("count/{}", category.name()))? % capacity;
     let slot = format!("slot/{}/{index}", category.name());
-    if let Some(oldest) = txn.get::<i64>(&slot)? {
-        txn.delete(entry_key(category, oldest.unsigned_abs()));
+    if let Some(RingCounter(oldest)) = txn.get(&slot)? {
+        txn.delete(entry_key(category, oldest));
     }
-    txn.put(&slot, &position);
-    let entry = AuditEntry { position: position.unsigned_abs(), ..entry.clone() };
+    txn.put(&slot, &RingCounter(position));
+    let entry = AuditEntry { position, ..entry.clone() };
     let json = serde_json::to_string(&entry).expect("an audit entry serializes to JSON");
     txn.put(entry_key(category, entry.position), &EntryRow { json });
     Ok(())
 }
 
-fn increment(txn: &mut Transaction<'_>, key: &str) -> Result<i64, TxnError> {
-    let count = txn.get::<i64>(key)?.unwrap_or_default() + 1;
-    txn.put(key, &count);
+fn increment(txn: &mut Transaction<'_>, key: &str) -> Result<u64, TxnError> {
+    let count = txn.get::<RingCounter>(key)?.unwrap_or_default().0 + 1;
+    txn.put(key, &RingCounter(count));
     Ok(count)
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::{Extension, extract::State};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use heliograph_cluster_api::entities::Transaction;
+use heliograph_cluster_api::{entities::Transaction, storage};
 use heliograph_mesh_wire::{
     NodeNum,
     api::{Account, NodeIdResponse, PacketIds, PacketIdsRequest, Success, VirtualNodeRequest},
@@ -73,6 +73,8 @@ pub(crate) async fn delete_account(
         revocation::revoke_all(txn, &token, now)?;
         lifecycle::delete_account(txn)
     };
+    // The deletion writes a tombstone, which must fit even if the accounts have used their share.
+    storage::identify_group("mesh deletions");
     service.cluster.transact(&account_entity(&token.account), delete).await?;
     Ok(Json(Success::TRUE))
 }

@@ -6,7 +6,7 @@ use axum::{
     extract::State,
     middleware::{Next, from_fn_with_state},
 };
-use heliograph_cluster_api::entities::Transaction;
+use heliograph_cluster_api::{entities::Transaction, storage};
 use heliograph_server::{
     BearerToken, ClientContext, HttpResponse, Problem, Rate, RateLimiter, RequestBody, cpu,
     problems,
@@ -98,6 +98,8 @@ async fn authenticate(
     if auth.cluster.read(&account_entity(&token.account), check).await? {
         return Err(codes::SESSION_INVALID.into());
     }
+    // Any key can sign in, so the accounts of one network share their storage.
+    storage::identify_group("mesh accounts");
     request.extensions_mut().insert(token);
     Ok(next.run(request).await)
 }

@@ -1,6 +1,6 @@
 //! The stored data of customers' orders for plans.
 
-use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
+use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, RowPolicy};
 use heliograph_mesh_wire::api::OrderStatus;
 use serde::{Deserialize, Serialize};
 
@@ -38,13 +38,17 @@ pub(crate) struct OrderRow {
     /// Creation time in milliseconds since the Unix epoch.
     pub(crate) created_at_ms: u64,
 }
-impl Row for OrderRow {}
+impl Row for OrderRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// An internal message that updates the list of open orders, whose payment status the cluster
 /// polls. An order sends `true` to add itself to the list, and `false` to remove itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct IsOpen(pub(super) bool);
-impl Row for IsOpen {}
+impl Row for IsOpen {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// Returns the entity id of an order, or `None` if `id` is malformed.
 pub(crate) fn order_entity(id: &str) -> Option<EntityId> {

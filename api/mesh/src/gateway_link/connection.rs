@@ -105,7 +105,11 @@ impl GatewayLink for ConnectedGateway {
             // the only copy.
             let is_temporary = matches!(
                 error,
-                ClusterError::Failed(EntityError::Overloaded | EntityError::Unavailable)
+                ClusterError::Failed(
+                    EntityError::Overloaded
+                        | EntityError::Unavailable
+                        | EntityError::NetworkQuotaExceeded
+                )
             );
             if is_temporary && !is_envelope { Err(NotStored) } else { Ok(()) }
         })

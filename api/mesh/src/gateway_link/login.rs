@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use heliograph_cluster_api::entities::Transaction;
+use heliograph_cluster_api::{entities::Transaction, storage};
 use heliograph_server::{ClientAddr, Subnet};
 use metrics::counter;
 use tokio::time::Instant;
@@ -125,6 +125,11 @@ impl Authenticator for GatewayAuthenticator {
             let presented_hash = (!is_trusted).then(|| hash_password(&login.password));
             if let Some(presented_hash) = presented_hash {
                 self.check_password(number, presented_hash, login.peer.client_addr).await?;
+            }
+            // A gateway in a trusted network can log in under any node number.
+            match is_trusted {
+                true => storage::identify_group("mesh gateways"),
+                false => storage::identify_group(&format!("mesh gateway {number}")),
             }
             let watch =
                 self.cluster.entities.watch(&entity).map_err(|_| LoginError::Unavailable)?;

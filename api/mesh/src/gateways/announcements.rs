@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{Row, Transaction, TxnError, time_until};
+use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError, time_until};
 use serde::{Deserialize, Serialize};
 
 use crate::model::gateway::{AnnouncementRow, TransmitJob};
@@ -22,7 +22,9 @@ const MAX_ANNOUNCEMENTS: usize = 500;
 /// Unix epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ReconnectRow(u64);
-impl Row for ReconnectRow {}
+impl Row for ReconnectRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 impl ReconnectRow {
     const KEY: &str = "reconnected";

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{Row, Transaction, TxnError, time_until};
+use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError, time_until};
 use serde::{Deserialize, Serialize};
 
 use crate::model::gateway::GatewayMessage;
@@ -23,7 +23,9 @@ const ROW_KEY: &str = "node-info";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct RecentResponsesRow(Vec<Response>);
-impl Row for RecentResponsesRow {}
+impl Row for RecentResponsesRow {
+    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Response {

@@ -2,7 +2,7 @@
 
 use heliograph_cluster_api::{
     Env,
-    entities::{EntityId, EntityKind, Row},
+    entities::{EntityId, EntityKind, Row, RowPolicy},
 };
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
@@ -57,7 +57,9 @@ pub(crate) struct AccountRow {
     /// Time of the last push notification, in milliseconds since the Unix epoch.
     pub(crate) last_push_ms: u64,
 }
-impl Row for AccountRow {}
+impl Row for AccountRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 impl AccountRow {
     /// Returns the plan that applies to the account at `now_ms`. The account's own unexpired plan
@@ -90,7 +92,9 @@ pub(crate) struct VirtualNode {
 /// Marks a sign-in challenge as used. Stored under `s/{nonce}`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct UsedChallengeRow;
-impl Row for UsedChallengeRow {}
+impl Row for UsedChallengeRow {
+    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
+}
 
 /// Returns the entity id of an account.
 pub(crate) fn account_entity(name: &str) -> EntityId {
@@ -144,12 +148,16 @@ pub(crate) enum AccountMessage {
     /// The plaintext message with this id is resent under this further packet id.
     PacketIdAdded(String, u32),
 }
-impl Row for AccountMessage {}
+impl Row for AccountMessage {
+    const POLICY: RowPolicy = RowPolicy::Message;
+}
 
 /// A stored random secret that all cluster nodes share, such as the key that signs access tokens.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SecretRow(#[serde(with = "serde_bytes")] pub(crate) [u8; 32]);
-impl Row for SecretRow {}
+impl Row for SecretRow {
+    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row per secret" };
+}
 
 impl SecretRow {
     pub(crate) fn generate(env: &Env) -> Self {

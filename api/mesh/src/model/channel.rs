@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
+use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, RowPolicy};
 use heliograph_mesh_wire::api::MessageState;
 use serde::{Deserialize, Serialize};
 
@@ -32,7 +32,9 @@ pub(crate) struct ChannelRow {
     /// State of the rate limiter for posts from radios.
     pub(crate) inbound_due_ms: u64,
 }
-impl Row for ChannelRow {}
+impl Row for ChannelRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// Identifies a post by its author's node number and its packet id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,12 +76,16 @@ pub(crate) struct PostRow {
     /// The post that a radio's post replies or reacts to.
     pub(crate) reply: Option<Reply>,
 }
-impl Row for PostRow {}
+impl Row for PostRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// Holds the sequence number of a post. Its row key is `i/{post id}`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PostSeqRow(pub(crate) u64);
-impl Row for PostSeqRow {}
+impl Row for PostSeqRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// A web user's post that the user's account has accepted and paid for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,4 +122,6 @@ pub(crate) enum ChannelMessage {
     /// The gateway with this node number can no longer transmit on the channel.
     GatewayLeft(u32),
 }
-impl Row for ChannelMessage {}
+impl Row for ChannelMessage {
+    const POLICY: RowPolicy = RowPolicy::Message;
+}

@@ -1,6 +1,6 @@
 //! The stored data of a gateway, and the internal messages that update it.
 
-use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
+use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, RowPolicy};
 use heliograph_mesh_wire::NodeNum;
 use serde::{Deserialize, Serialize};
 
@@ -20,12 +20,16 @@ pub(crate) const GATEWAY_LIST_KIND: EntityKind = EntityKind(24);
 /// Hash of a gateway's MQTT password. It is stored in the gateway's entity under the empty row key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PasswordHash(#[serde(with = "serde_bytes")] pub(crate) [u8; 32]);
-impl Row for PasswordHash {}
+impl Row for PasswordHash {
+    const POLICY: RowPolicy = RowPolicy::Operator;
+}
 
 /// Marks a gateway as paused by an operator: it receives but does not transmit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PausedRow;
-impl Row for PausedRow {}
+impl Row for PausedRow {
+    const POLICY: RowPolicy = RowPolicy::Operator;
+}
 
 impl PausedRow {
     /// Key of the row that exists while an operator has paused the gateway.
@@ -37,7 +41,9 @@ impl PausedRow {
 /// epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AirtimeLog(pub(crate) Vec<(u64, u32)>);
-impl Row for AirtimeLog {}
+impl Row for AirtimeLog {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 impl AirtimeLog {
     /// Key of the row that records how long the gateway transmitted in the last hour.
@@ -65,7 +71,9 @@ pub(crate) struct TransmitJob {
     /// The options that the sender chose for the message.
     pub(crate) options: SendOptions,
 }
-impl Row for TransmitJob {}
+impl Row for TransmitJob {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 impl TransmitJob {
     /// Returns the channel if the job is a post to a channel. A post is addressed to all radios,
@@ -79,7 +87,9 @@ impl TransmitJob {
 /// senders in turn, and uses this number to choose the next sender.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LastSenderRow(pub(crate) u32);
-impl Row for LastSenderRow {}
+impl Row for LastSenderRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 impl LastSenderRow {
     /// Key of the row that stores whose message the gateway transmitted last.
@@ -90,7 +100,9 @@ impl LastSenderRow {
 /// delivery id. This row is stored under `w/{delivery id}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct JobKeyRow(pub(crate) String);
-impl Row for JobKeyRow {}
+impl Row for JobKeyRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// Records a gateway's recent activity for one web user. Stored under `a/{node number}`.
 ///
@@ -99,7 +111,9 @@ impl Row for JobKeyRow {}
 /// epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AnnouncementRow(pub(crate) u64, pub(crate) u64);
-impl Row for AnnouncementRow {}
+impl Row for AnnouncementRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 impl AnnouncementRow {
     /// Returns the row key for the web user with node number `number`.
@@ -132,13 +146,17 @@ pub(crate) struct NeighborRow {
     /// The restrictions that the radio announces.
     pub(crate) traits: RadioTraits,
 }
-impl Row for NeighborRow {}
+impl Row for NeighborRow {
+    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
+}
 
 /// A gateway's last login time in milliseconds since the Unix epoch. Stored in the gateway list
 /// under its node number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LastLoginRow(pub(crate) u64);
-impl Row for LastLoginRow {}
+impl Row for LastLoginRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 impl LastLoginRow {
     /// The value for a gateway that has a password but has never logged in.
@@ -149,7 +167,9 @@ impl LastLoginRow {
 /// have to scan up to 1,000 rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GatewayCountRow(pub(crate) usize);
-impl Row for GatewayCountRow {}
+impl Row for GatewayCountRow {
+    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row" };
+}
 
 impl GatewayCountRow {
     /// Key of the row that stores the number of gateways. The key sorts after all node numbers, so
@@ -179,7 +199,9 @@ pub(crate) enum GatewayMessage {
     /// Deletes the gateway's row with this key. A timer sends this request when the row expires.
     ExpireRow(String),
 }
-impl Row for GatewayMessage {}
+impl Row for GatewayMessage {
+    const POLICY: RowPolicy = RowPolicy::Message;
+}
 
 /// Hashes a gateway password for storage.
 pub(crate) fn hash_password(password: &str) -> PasswordHash {

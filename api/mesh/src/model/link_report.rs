@@ -1,7 +1,7 @@
 //! The stored observations about a gateway's MQTT connection, from which any cluster node can
 //! diagnose the gateway.
 
-use heliograph_cluster_api::entities::Row;
+use heliograph_cluster_api::entities::{Row, RowPolicy};
 use serde::{Deserialize, Serialize};
 
 use super::gateway::PasswordHash;
@@ -45,7 +45,9 @@ pub(crate) struct LinkReport {
     /// radio.
     pub(crate) has_heard_radio: bool,
 }
-impl Row for LinkReport {}
+impl Row for LinkReport {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 impl LinkReport {
     /// Key of the row in the gateway's entity.
@@ -55,7 +57,9 @@ impl LinkReport {
 /// Marks a gateway whose last login attempt had a wrong password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FailedLoginRow;
-impl Row for FailedLoginRow {}
+impl Row for FailedLoginRow {
+    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row per gateway password" };
+}
 
 impl FailedLoginRow {
     /// Key of the row in the gateway's entity.
@@ -66,4 +70,6 @@ impl FailedLoginRow {
 /// milliseconds since the Unix epoch. Stored in the gateway list under `~process/{id}`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HeartbeatRow(pub(crate) u64);
-impl Row for HeartbeatRow {}
+impl Row for HeartbeatRow {
+    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row per running node" };
+}

@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
 
@@ -129,7 +129,9 @@ pub(crate) struct MessageRow {
     /// copy that reached the radio.
     pub(crate) spare_packet_ids: Vec<u32>,
 }
-impl Row for MessageRow {}
+impl Row for MessageRow {
+    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
+}
 
 impl MessageRow {
     /// Creates a message to or from the radio `node`. The message has no delivery states yet.
@@ -168,13 +170,17 @@ impl MessageRow {
 /// epoch. The generic cell rate algorithm (GCRA) calls this the theoretical arrival time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct InboundRateRow(pub(crate) u64);
-impl Row for InboundRateRow {}
+impl Row for InboundRateRow {
+    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
+}
 
 /// A row that holds only the id of a message. The indexes of changes and of conversations consist
 /// of such rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MessageIdRow(pub(crate) String);
-impl Row for MessageIdRow {}
+impl Row for MessageIdRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// Returns a message's row key. The id is hashed because row keys may be stored unencrypted.
 pub(crate) fn message_key(id: &str) -> String {

@@ -1,7 +1,9 @@
 //! The stored data of a mesh node (a radio or a web user's virtual node), and the internal messages
 //! that update it.
 
-use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, Transaction, TxnError};
+use heliograph_cluster_api::entities::{
+    EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -34,7 +36,9 @@ pub(crate) struct NodeRow {
     /// plaintext message that was delivered to the radio.
     pub(crate) reply_target: Option<ReplyTarget>,
 }
-impl Row for NodeRow {}
+impl Row for NodeRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// Records when and how well a gateway last received a packet from a radio.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -181,7 +185,9 @@ pub(crate) struct PendingDelivery {
     /// Orders the radio's messages by their time of arrival.
     pub(crate) position: u64,
 }
-impl Row for PendingDelivery {}
+impl Row for PendingDelivery {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 impl PendingDelivery {
     /// Creates the state of a message that no gateway has queued yet.
@@ -256,7 +262,9 @@ pub(crate) enum NodeMessage {
     /// No web user has recently written to this key of the radio. A timer sends this message.
     ExpireUsedKey([u8; 32]),
 }
-impl Row for NodeMessage {}
+impl Row for NodeMessage {
+    const POLICY: RowPolicy = RowPolicy::Message;
+}
 
 /// Stores the state of a message that is being delivered to the radio. The row key contains the
 /// delivery id.

@@ -1,6 +1,6 @@
 //! The stored public keys of radios, and what radios say about themselves.
 
-use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of radios for which an account stores a key. A radio itself remembers at most 250
@@ -29,7 +29,9 @@ pub(crate) struct RadioKeysRow {
     /// The key that an operator last removed, which gateways may still have in their databases.
     pub(crate) forgotten_key: Option<[u8; 32]>,
 }
-impl Row for RadioKeysRow {}
+impl Row for RadioKeysRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 impl RadioKeysRow {
     /// Key of this row.
@@ -72,7 +74,9 @@ pub(crate) struct AnnouncedKey {
 /// The key that an account uses for each radio, oldest first. Stored in the account's entity.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AcceptedKeysRow(Vec<AcceptedKey>);
-impl Row for AcceptedKeysRow {}
+impl Row for AcceptedKeysRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct AcceptedKey {

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use heliograph_cluster_api::entities::Row;
+use heliograph_cluster_api::entities::{Row, RowPolicy};
 use heliograph_mesh_wire::Environment;
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,9 @@ pub(crate) struct WeatherRow {
     pub(crate) wind_gust: Option<f32>,
     pub(crate) rainfall: Option<f32>,
 }
-impl Row for WeatherRow {}
+impl Row for WeatherRow {
+    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
+}
 
 impl WeatherRow {
     /// Keeps the measurements that are possible on Earth. Returns `None` if there are none.

@@ -12,6 +12,7 @@ use std::{
 
 use bytes::{Buf as _, BytesMut};
 use futures_util::{FutureExt as _, future::BoxFuture};
+use heliograph_cluster_api::storage;
 use heliograph_mesh_wire::NodeNum;
 use heliograph_server::{ConnectionContext, Io, MemoryReservation, cpu};
 use heliograph_websocket::with_read_buffer;
@@ -90,7 +91,7 @@ pub(super) fn run_connection(
         stalled_since: None,
         is_write_closed: false,
     };
-    async move {
+    storage::with_client(peer.client_addr.network(), async move {
         // Put the handshake future on the heap, so that its memory is freed after the handshake
         // instead of when the connection closes.
         let accepted =
@@ -104,7 +105,7 @@ pub(super) fn run_connection(
         }
         // Ignore errors, because the client may already be gone.
         let _ = timeout(CLOSE_TIMEOUT, socket.close()).await;
-    }
+    })
 }
 
 /// The state of an authenticated gateway connection.

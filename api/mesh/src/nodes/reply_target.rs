@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{Row, Transaction, TxnError, time_until};
+use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError, time_until};
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
@@ -22,7 +22,9 @@ const AUTHORS_KEY: &str = "authors";
 /// The packet id and author of the latest plaintext messages that reached the radio, newest first.
 #[derive(Default, Serialize, Deserialize)]
 struct AuthorsRow(Vec<(u32, ReplyTarget)>);
-impl Row for AuthorsRow {}
+impl Row for AuthorsRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// Records who wrote the plaintext message `packet_id`, which has reached the radio.
 pub(super) fn remember_author(

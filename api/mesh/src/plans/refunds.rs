@@ -2,7 +2,8 @@
 //! reports its refunds to one shared counter. A periodic task exports that counter as a metric.
 
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError,
+    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy, Transaction,
+    TxnError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +14,9 @@ const REFUNDS_KIND: EntityKind = EntityKind(28);
 /// to report new refunds, and the cluster stores the total of all refunds in it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct RefundCount(u64);
-impl Row for RefundCount {}
+impl Row for RefundCount {
+    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row" };
+}
 
 /// Returns the entity id of the refund counter.
 pub(crate) fn refunds_entity() -> EntityId {

@@ -1,6 +1,6 @@
 //! The account's part of a web user's post: the rate limit, the quota and the refund.
 
-use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
 use heliograph_mesh_wire::{Data, NodeNum};
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +29,9 @@ const MAX_RECENT_POSTS: usize = 32;
 /// cluster's own idempotency check cannot do that, because it follows these checks.
 #[derive(Default, Serialize, Deserialize)]
 struct RecentPostsRow(Vec<([u8; 16], PostId)>);
-impl Row for RecentPostsRow {}
+impl Row for RecentPostsRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// Returns the id of the post that the account has already submitted with this idempotency key.
 pub(super) fn find_submitted(

@@ -1,6 +1,6 @@
 //! Stored rows of webhooks.
 
-use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
+use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, RowPolicy};
 use serde::{Deserialize, Serialize};
 
 /// Type id of the entity that lists the webhooks of all accounts.
@@ -24,19 +24,25 @@ pub(crate) struct WebhookRow {
     /// Whether delivery is disabled because all retries failed or the endpoint returned 410 Gone.
     pub(super) is_disabled: bool,
 }
-impl Row for WebhookRow {}
+impl Row for WebhookRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// Message from an account to the webhook list: the webhook id and whether it is enabled, or `None`
 /// if it was removed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct WebhookListUpdate(pub(super) String, pub(super) Option<bool>);
-impl Row for WebhookListUpdate {}
+impl Row for WebhookListUpdate {
+    const POLICY: RowPolicy = RowPolicy::Message;
+}
 
 /// The name of the account that owns a webhook. This row is part of the cluster-wide list of
 /// webhooks, and its key contains the webhook's id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct WebhookOwnerRow(pub(super) String);
-impl Row for WebhookOwnerRow {}
+impl Row for WebhookOwnerRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// Returns the id of the entity that stores the lease for delivering webhooks. The lease decides
 /// which cluster node does this work. It is not stored with the list of webhooks, because each

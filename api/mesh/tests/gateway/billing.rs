@@ -10,7 +10,7 @@ use std::{
 
 use heliograph_cluster_api::{
     Cluster,
-    entities::{EntityId, EntityKind, Row, Transaction, TxnError},
+    entities::{EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError},
 };
 use heliograph_mesh::{BillingConfig, MeshConfig, Plan};
 use heliograph_mesh_sim::{RadioSimConfig, Seed, start};
@@ -235,7 +235,9 @@ async fn reconciler_grants_plan_despite_another_failing_order() {
 async fn reconciler_reaches_order_behind_10_000_open_orders() {
     #[derive(Serialize, Deserialize)]
     struct IsOpen(bool);
-    impl Row for IsOpen {}
+    impl Row for IsOpen {
+        const POLICY: RowPolicy = RowPolicy::Client;
+    }
 
     // Fill the list of open orders with ids that sort before the real order's random id.
     let cluster = fake_cluster();

@@ -62,10 +62,14 @@ pub fn free_addr() -> SocketAddr {
 }
 
 pub fn fake_cluster() -> Cluster {
+    fake_cluster_with(Arc::default())
+}
+
+pub fn fake_cluster_with(relay: Arc<heliograph_testkit::InMemoryRelay>) -> Cluster {
     let handlers =
         HandlerRegistry::new(mesh_frontend(MeshConfig::new(free_addr())).entity_handlers())
             .unwrap();
-    heliograph_testkit::cluster_with(Arc::default(), handlers)
+    heliograph_testkit::cluster_with(relay, handlers)
 }
 
 /// A test node that serves web users, operators and radios.

@@ -24,7 +24,7 @@ use axum::extract::{RawQuery, State};
 use heliograph_cluster_api::{
     Cluster, Env,
     entities::{
-        Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row,
+        Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy,
         Transaction, TxnError,
     },
     model::DeviceId,
@@ -67,7 +67,9 @@ const USED_CHALLENGE_KIND: EntityKind = EntityKind(6);
 /// Marker row for a used challenge. Also serves as the timer message that deletes the row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct UsedMarker;
-impl Row for UsedMarker {}
+impl Row for UsedMarker {
+    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
+}
 
 /// Timer handler that deletes the marker of a used authentication challenge. The timer fires after
 /// the challenge has expired, so the challenge cannot be replayed.

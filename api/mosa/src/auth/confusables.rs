@@ -8,7 +8,7 @@ use std::{iter::once, sync::Arc};
 
 use heliograph_cluster_api::{
     Cluster, DeviceAdmin,
-    entities::{Entities, EntityId, EntityKind, Row, Transaction, TxnError, time_until},
+    entities::{Entities, EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError, time_until},
     model::DeviceId,
 };
 use heliograph_server::Problem;
@@ -39,13 +39,17 @@ const ENCLOSED_ALPHABETS: [char; 3] = ['\u{1f150}', '\u{1f170}', '\u{1f1e6}'];
 /// share.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Owner(DeviceId);
-impl Row for Owner {}
+impl Row for Owner {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// Time at which a device reserved the normalized form (skeleton) of its id, in milliseconds since
 /// the Unix epoch. Stored under the row key `since`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ReservedAt(u64);
-impl Row for ReservedAt {}
+impl Row for ReservedAt {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// Reserves one skeleton (a normalized form of a device id) for `device`. Returns `true` on
 /// success, and `false` if another device owns the skeleton.

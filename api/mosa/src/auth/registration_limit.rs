@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 use heliograph_cluster_api::{
     ClientPolicy, Cluster, Relay,
     entities::{
-        Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row,
+        Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy,
         Transaction, TxnError,
     },
     model::DeviceId,
@@ -34,7 +34,9 @@ const HOUR_MS: u64 = 60 * 60 * 1000;
 /// the Unix epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ResetTime(u64);
-impl Row for ResetTime {}
+impl Row for ResetTime {
+    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
+}
 
 /// Number of registrations allowed per IP address: a sustained hourly rate and a burst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

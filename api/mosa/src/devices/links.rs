@@ -10,7 +10,7 @@ use bytes::Bytes;
 use heliograph_cluster_api::{
     Cluster, Contacts, DeviceLink, Env, RelayError,
     entities::{
-        Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row,
+        Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy,
         Transaction, TxnError,
     },
     model::DeviceId,
@@ -62,12 +62,16 @@ struct LinkOffer {
     /// The device that redeemed the code. Only that device may redeem it again.
     redeemed_by: Option<DeviceId>,
 }
-impl Row for LinkOffer {}
+impl Row for LinkOffer {
+    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
+}
 
 /// Timer message that fires when a link code expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct OfferExpired;
-impl Row for OfferExpired {}
+impl Row for OfferExpired {
+    const POLICY: RowPolicy = RowPolicy::Message;
+}
 
 /// Timer handler that deletes a device's offer to link with another device when the offer expires.
 pub(crate) struct LinkOfferHandler;
@@ -339,6 +343,7 @@ mod tests {
         };
         let store_op = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
             txn.put("", &new_offer);
+            txn.set_timer("over", OFFER_TTL, &OfferExpired);
             Ok(())
         };
         entity.transact(store_op).unwrap();

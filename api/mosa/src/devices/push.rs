@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use heliograph_cluster_api::{
     Cluster, ContactChange, Relay, WakeReason, WakeUp,
-    entities::{Entities, EntityId, EntityKind, Row, Transaction, TxnError},
+    entities::{Entities, EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError},
     model::DeviceId,
 };
 use heliograph_mosa_wire::devices::{
@@ -36,7 +36,9 @@ use crate::{
 /// Entity kind of a device's push subscription, which is stored separately from its mailbox.
 pub(crate) const PUSH_SUBSCRIPTION_KIND: EntityKind = EntityKind(9);
 
-impl Row for SubscriptionRow {}
+impl Row for SubscriptionRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 /// Row that stores a device's push subscription.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct SubscriptionRow(PushSubscription);

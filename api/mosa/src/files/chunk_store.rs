@@ -635,7 +635,8 @@ mod tests {
             incoming: IncomingChunk,
         ) -> Result<UploadProgress, &'static str> {
             let data = vec![number; incoming.bytes as usize].into();
-            let added = self.store.persist_chunk(&file(number), incoming, data).await;
+            let store = self.store.charged_to(incoming.network, &incoming.sender);
+            let added = store.persist_chunk(&file(number), incoming, data).await;
             added.map_err(|problem| problem.code().as_str())
         }
     }

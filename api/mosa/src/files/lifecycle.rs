@@ -559,7 +559,7 @@ impl EntityHandler for FileHandler {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::{ChangeSet, EntityId, OutboxMessage};
+    use heliograph_cluster_api::entities::{ChangeSet, EntityId};
     use heliograph_testkit::TestEntity;
 
     use super::*;

@@ -1,7 +1,7 @@
 //! Stored rows, entity messages and row keys for files.
 
 use heliograph_cluster_api::{
-    entities::{EntityId, EntityKind, Row},
+    entities::{EntityId, EntityKind, Row, RowPolicy},
     model::{Blob, DeviceId, MessageId, Priority},
 };
 use http::HeaderMap;
@@ -52,7 +52,9 @@ pub(super) struct FileRow {
     /// State that keeps the sender's upload attempts apart.
     pub(super) attempts: Attempts,
 }
-impl Row for FileRow {}
+impl Row for FileRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// The attempts to upload one file. See [`super::attempts`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -134,7 +136,9 @@ pub(super) struct ChunkRow {
     #[serde(with = "serde_bytes")]
     pub(super) hash: [u8; 16],
 }
-impl Row for ChunkRow {}
+impl Row for ChunkRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// Row for one recipient of a file. Its key is `r/` followed by a hash of the device id, because
 /// row keys may be stored unencrypted.
@@ -148,12 +152,16 @@ pub(super) struct RecipientRow {
     /// Byte ranges that the recipient has downloaded. They are sorted and never overlap or touch.
     pub(super) downloaded_ranges: Vec<(u64, u64)>,
 }
-impl Row for RecipientRow {}
+impl Row for RecipientRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// Entity message that triggers the deletion of an expired file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FileExpired;
-impl Row for FileExpired {}
+impl Row for FileExpired {
+    const POLICY: RowPolicy = RowPolicy::Message;
+}
 
 /// Message from a file to its sender's usage entity, reporting that the file exists or is deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -161,7 +169,9 @@ pub(super) struct UsageUpdate {
     /// Whether the file has been deleted completely.
     pub(super) is_deleted: bool,
 }
-impl Row for UsageUpdate {}
+impl Row for UsageUpdate {
+    const POLICY: RowPolicy = RowPolicy::Message;
+}
 
 /// Key range of all chunk rows.
 pub(super) const CHUNK_RANGE: [&str; 2] = ["c", "d"];

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use heliograph_cluster_api::{
     entities::{
-        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction,
-        TxnError,
+        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy,
+        Transaction, TxnError,
     },
     model::DeviceId,
 };
@@ -53,7 +53,9 @@ const MESSAGE_RANGE: [&str; 2] = ["m/", "m0"];
 /// milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RecordedAt(u64);
-impl Row for RecordedAt {}
+impl Row for RecordedAt {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// Row that remembers a sent message, in case its sender uploads a file with the same id and no
 /// recipient.
@@ -65,7 +67,9 @@ struct SentMessageRow {
     ciphertext: Vec<u8>,
     recorded_at: RecordedAt,
 }
-impl Row for SentMessageRow {}
+impl Row for SentMessageRow {
+    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
+}
 
 /// Encrypts a message's recipient before the recipient is stored. The encryption key is derived
 /// from a file id, which is in turn derived from the message id. The file id is stored only once
@@ -131,7 +135,9 @@ impl RecipientCipher {
 ///   rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Signal;
-impl Row for Signal {}
+impl Row for Signal {
+    const POLICY: RowPolicy = RowPolicy::Message;
+}
 
 /// Returns the id of the entity that lists all devices that upload files without naming a
 /// recipient.

@@ -9,8 +9,8 @@ use std::{collections::BTreeMap, time::Duration};
 use heliograph_cluster_api::{
     ClientPolicy, QuotaCheck, RelayError,
     entities::{
-        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction,
-        TxnError,
+        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy,
+        Transaction, TxnError,
     },
 };
 use heliograph_server::Problem;
@@ -43,7 +43,9 @@ struct Charge {
 /// The files that count toward the quota of one unregistered device id, by file id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ChargedFiles(BTreeMap<String, Charge>);
-impl Row for ChargedFiles {}
+impl Row for ChargedFiles {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 impl ChargedFiles {
     /// Returns the total size of the sender's files including `new`, or `None` if `new` does not fit.
@@ -69,7 +71,9 @@ impl ChargedFiles {
 /// the file id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FileExpired(String);
-impl Row for FileExpired {}
+impl Row for FileExpired {
+    const POLICY: RowPolicy = RowPolicy::Message;
+}
 
 /// Counts a file toward the quota of its unregistered recipient, for the duration of `retention`.
 ///

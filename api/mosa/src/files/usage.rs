@@ -4,7 +4,8 @@
 //! ledger counts the bytes.
 
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError,
+    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy, Transaction,
+    TxnError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -27,7 +28,9 @@ const FILE_RANGE: [&str; 2] = ["f/", "f0"];
 /// Empty row whose presence acts as a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Marker;
-impl Row for Marker {}
+impl Row for Marker {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// Returns the number of files that a device has stored.
 pub(super) fn count_files(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use heliograph_cluster_api::{
     Cluster,
-    blobs::{BlobService, Upload},
+    blobs::BlobService,
     entities::{Entities, EntityId, Transaction},
     model::UploadedBlob,
 };
@@ -16,8 +16,9 @@ use crate::{
     blobs::rows::{ANONYMOUS_OWNER, MAX_OWNERS, add_owner, blob_entity, load_owners},
     config::{MosaicConfig, UserPolicy},
     connected_client::Client,
-    disk_admission::DataClass,
+    disk_admission::{DataClass, select_account},
     error::{MosaicError, error_to_outcome},
+    pending_uploads::PendingUpload,
     read_access::AccessControl,
     records::store::RecordStore,
     timeout::ClusterTimeout,
@@ -34,7 +35,7 @@ pub(crate) struct BlobUpload {
     retention: Option<Duration>,
     /// The upload to the blob store. `None` if the blob already exists, in which case the data is
     /// only hashed to prove possession.
-    upload: Option<Upload>,
+    upload: Option<PendingUpload>,
     hasher: blake3::Hasher,
     chunks: u32,
     bytes: u64,
@@ -137,9 +138,9 @@ impl BlobUploader {
         if let Some(webhook) = &self.checks.webhook {
             webhook.admit_blob(client.key.get(), &hash, bytes).await?;
         }
-        let upload =
-            current_owners.is_empty().then(|| self.blob_service.start_upload(&entity)).transpose();
-        let upload = upload.map_err(|error| to_outcome(error.into()))?;
+        select_account(None);
+        let start = || self.records.uploads.start(&entity, bytes as u64);
+        let upload = current_owners.is_empty().then(start).transpose().map_err(to_outcome)?;
         let (hasher, chunks, bytes) = (blake3::Hasher::new(), 0, 0);
         Ok(BlobUpload { hash, entity, owner, retention, upload, hasher, chunks, bytes })
     }
@@ -170,7 +171,7 @@ impl BlobUploader {
     ) -> Result<(), MosaicError> {
         incoming.hasher.update(&chunk);
         incoming.bytes += chunk.len() as u64;
-        if let Some(upload) = &incoming.upload {
+        if let Some(PendingUpload { upload, .. }) = &incoming.upload {
             self.blob_service
                 .write_chunk(
                     &incoming.entity,
@@ -202,7 +203,7 @@ impl BlobUploader {
             (Some(_), Some(_)) => self.checks.storage.check_anonymous_quota(blob_cost(bytes)).await,
             _ => Ok(()),
         };
-        let outcome = match (&upload, quota) {
+        let outcome = match (upload, quota) {
             _ if *hasher.finalize().as_bytes() != hash => ResultCode::INVALID,
             // An operator may have blocked the blob or its owner during the upload.
             _ if self.checks.blocklist.blocks_blob(&hash)
@@ -211,11 +212,13 @@ impl BlobUploader {
                 ResultCode::UNAUTHORIZED
             }
             (_, Err(outcome)) => outcome,
-            (Some(upload), Ok(())) => {
+            (Some(mut pending), Ok(())) => {
                 let add_owner = |txn: &mut Transaction<'_>, blob: &UploadedBlob| {
                     add_owner(txn, owner, retention, Some(blob))
                 };
-                to_outcome(self.records.commit_upload(&entity, upload, bytes, add_owner).await?)
+                let is_new = self.records.commit_upload(&mut pending, add_owner).await?;
+                pending.may_be_attached = is_new == Some(true);
+                to_outcome(is_new)
             }
             (None, Ok(())) => {
                 let add_owner = |txn: &mut Transaction<'_>| add_owner(txn, owner, retention, None);
@@ -231,9 +234,6 @@ impl BlobUploader {
                 )
             }
         };
-        if let Some(upload) = upload.filter(|_| outcome != ResultCode::ACCEPTED) {
-            self.blob_service.abort_upload(&entity, &upload, bytes, self.timeout.deadline()).await;
-        }
         Ok(outcome)
     }
 }

@@ -12,7 +12,9 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, Transaction, TxnError};
+use heliograph_cluster_api::entities::{
+    EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError,
+};
 use heliograph_mosaic_wire::{Bootstrap, BootstrapKind, PublicKey};
 use serde::{Deserialize, Serialize};
 
@@ -41,11 +43,15 @@ pub(crate) fn publications_entity() -> EntityId {
 
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 struct CountRow(u64);
-impl Row for CountRow {}
+impl Row for CountRow {
+    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row" };
+}
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct DueRow(bool);
-impl Row for DueRow {}
+impl Row for DueRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 #[derive(Clone, Serialize, Deserialize)]
 struct PublicationRow {
@@ -60,7 +66,9 @@ struct PublicationRow {
     /// milliseconds since the Unix epoch.
     requested_ms: u64,
 }
-impl Row for PublicationRow {}
+impl Row for PublicationRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// Returns the byte that represents the kind of a DHT entry in row keys: 0 for a server and 1 for a
 /// user. The cluster's own entry therefore sorts first.

@@ -3,7 +3,7 @@
 use std::{collections::HashMap, io, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use heliograph_cluster_api::model::CHUNK_BYTES;
+use heliograph_cluster_api::{model::CHUNK_BYTES, storage};
 use heliograph_mosaic_wire::{
     Filter, HEADER_BYTES, MessageHeader, MosaicMessage, PublicKey, QueryId, ResultCode, VERSION,
 };
@@ -87,7 +87,7 @@ pub(crate) async fn serve(
         subscription_tasks: JoinSet::new(),
     };
     // Ignore I/O errors, because they cannot be reported on a broken stream.
-    let _ = session.run().await;
+    let _ = storage::with_client(session.client.addr.network(), session.run()).await;
     session.cancel_subscriptions().await;
     let _ = writer.shutdown().await;
 }

@@ -1,5 +1,6 @@
 //! Record storage, with one entity per author, per tag and per inbox.
 
+mod counters;
 pub(crate) mod inbox;
 pub(crate) mod key_schedule;
 pub(crate) mod replace_and_remove;
@@ -70,6 +71,6 @@ impl EntityHandler for ListHandler {
         } else {
             replace_and_remove::apply_tag_update(txn, message.decode()?)?;
         }
-        Ok(())
+        Ok(counters::delete_if_unused(txn)?)
     }
 }

@@ -14,6 +14,7 @@ use heliograph_mosaic_wire::{
 use serde::{Deserialize, Serialize};
 
 use super::{
+    counters,
     inbox::{self, InboxRules},
     key_schedule::{self, MAX_SUBKEYS},
     rows::{
@@ -490,8 +491,8 @@ fn unlist(txn: &mut Transaction<'_>, record: &Record, row: &RecordRow) {
 
 /// Adds a record to a tag's list or to an inbox, or removes it from there.
 ///
-/// The lists need no limit of their own, because each entry belongs to a stored record, and the
-/// number of records is limited by Mosaic's share of the disk.
+/// The lists need no limit of their own, because each entry is charged to the network that
+/// submitted its record.
 pub(crate) fn apply_tag_update(
     txn: &mut Transaction<'_>,
     update: TagUpdate,
@@ -567,7 +568,7 @@ pub(crate) fn expire_ephemeral(
 /// Appends a record to the list that orders records by when they were stored, and returns its
 /// sequence number in that list.
 fn record_arrival(txn: &mut Transaction<'_>, arrival_row: ArrivalRow) -> Result<u64, TxnError> {
-    let CountersRow { next_seq, stored } = txn.get("")?.unwrap_or_default();
+    let CountersRow { next_seq, stored } = counters::load(txn)?;
     txn.put(arrival_key(next_seq), &arrival_row);
     txn.put(
         "",

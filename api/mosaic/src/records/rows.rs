@@ -56,7 +56,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    entities::{EntityId, EntityKind, Row},
+    entities::{EntityId, EntityKind, Row, RowPolicy},
     model::Blob,
 };
 use heliograph_mosaic_wire::{Kind, PublicKey, ReadAccess, Record, Reference, Tag, Timestamp};
@@ -227,7 +227,9 @@ pub(crate) struct CountersRow {
     /// The number of stored records, excluding ephemeral records.
     pub(crate) stored: u64,
 }
-impl Row for CountersRow {}
+impl Row for CountersRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// A stored record with its metadata.
 #[derive(Clone, Serialize, Deserialize)]
@@ -255,7 +257,9 @@ pub(crate) struct RecordRow {
     /// The bytes that a private message counts toward its sender's quota at each recipient.
     pub(crate) quota_bytes: u32,
 }
-impl Row for RecordRow {}
+impl Row for RecordRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// The public key of a recipient of a private message.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -293,7 +297,9 @@ impl RecordRow {
 /// The key that signed a record, or `None` if the author signed it.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct SignerRow(#[serde(with = "serde_bytes")] pub(crate) Option<[u8; 32]>);
-impl Row for SignerRow {}
+impl Row for SignerRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 impl SignerRow {
     pub(crate) fn from_record(record: &Record) -> Self {
@@ -333,7 +339,9 @@ pub(crate) enum RecordContent {
 /// A row without content, used where only the existence of its key matters.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct MarkerRow(pub(crate) bool);
-impl Row for MarkerRow {}
+impl Row for MarkerRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// One entry in the list that orders an author's or a tag's records by when they were stored.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -342,12 +350,13 @@ pub(crate) struct ArrivalRow {
     pub(crate) kind: u64,
     pub(crate) is_ephemeral: bool,
 }
-impl Row for ArrivalRow {}
+impl Row for ArrivalRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// The public key of a record's author.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct AuthorKey(#[serde(with = "serde_bytes")] pub(crate) [u8; 32]);
-impl Row for AuthorKey {}
 
 /// Internal message that adds a record to the list of records with one tag or to an inbox, or
 /// removes it from there.
@@ -366,7 +375,9 @@ pub(crate) enum TagUpdate {
         tag_hashes: Vec<u64>,
     },
 }
-impl Row for TagUpdate {}
+impl Row for TagUpdate {
+    const POLICY: RowPolicy = RowPolicy::Message;
+}
 
 /// Row that holds the sort key of a record. The row has two uses:
 ///
@@ -374,13 +385,17 @@ impl Row for TagUpdate {}
 /// - It stores a user's deletion request, as the sort key of the newest record to delete.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct PositionRow(pub(crate) RecordPosition);
-impl Row for PositionRow {}
+impl Row for PositionRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// Row that holds the Mosaic timestamp until which a user's subkey may sign records. See
 /// [`heliograph_mosaic_wire::subkeys`].
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct SubkeyRow(pub(crate) u64);
-impl Row for SubkeyRow {}
+impl Row for SubkeyRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 impl SubkeyRow {
     /// Returns `true` if the subkey was valid both at the record's creation time and when the
@@ -401,4 +416,6 @@ pub(crate) fn timestamp_from_ms(ms: u64) -> Timestamp {
 /// The timer message that expires the ephemeral record with this id.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct EphemeralExpiry(#[serde(with = "serde_bytes")] pub(crate) [u8; 48]);
-impl Row for EphemeralExpiry {}
+impl Row for EphemeralExpiry {
+    const POLICY: RowPolicy = RowPolicy::Message;
+}

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream::FuturesUnordered};
 use heliograph_cluster_api::{
     Cluster,
-    blobs::{BlobError, BlobService, Upload},
+    blobs::{BlobError, BlobService},
     entities::{
         ChangeError, Entities, EntityError, EntityId, EntityKind, RowRange, Transaction, TxnError,
         index,
@@ -15,6 +15,7 @@ use heliograph_cluster_api::{
 };
 use heliograph_mosaic_wire::{Kind, PublicKey, Record, Reference, attested_subkeys};
 use heliograph_server::cpu;
+use heliograph_tasks::Supervisor;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
@@ -26,7 +27,12 @@ use super::{
         author_entity, ephemeral_key, record_key,
     },
 };
-use crate::{config::MosaicConfig, error::MosaicError, timeout::ClusterTimeout};
+use crate::{
+    config::MosaicConfig,
+    error::MosaicError,
+    pending_uploads::{PendingUpload, PendingUploads},
+    timeout::ClusterTimeout,
+};
 
 /// Maximum size of a record that is stored directly in a row. Larger records go to the blob store.
 ///
@@ -76,15 +82,18 @@ pub(crate) async fn store_options(
 pub(crate) struct RecordStore {
     entities: Entities,
     blob_service: Arc<dyn BlobService>,
+    pub(crate) uploads: Arc<PendingUploads>,
     timeout: ClusterTimeout,
 }
 
 impl RecordStore {
-    pub(crate) fn new(cluster: &Cluster, config: &MosaicConfig) -> Self {
+    pub(crate) fn new(cluster: &Cluster, config: &MosaicConfig, tasks: &Supervisor) -> Self {
+        let timeout = ClusterTimeout(config.cluster_timeout);
         Self {
             entities: cluster.entities.clone(),
             blob_service: Arc::clone(&cluster.blobs),
-            timeout: ClusterTimeout(config.cluster_timeout),
+            uploads: Arc::new(PendingUploads::new(cluster, tasks, timeout)),
+            timeout,
         }
     }
 
@@ -227,37 +236,34 @@ impl RecordStore {
         if let Some(result) = self.entities.ensure(entity, self.timeout.deadline(), check).await? {
             return Ok(result);
         }
-        let bytes = record.bytes().len() as u64;
-        let upload = self.blob_service.start_upload(entity)?;
-        let chunk = record.bytes().clone();
-        self.blob_service.write_chunk(entity, &upload, 0, chunk, self.timeout.deadline()).await?;
+        let (chunk, deadline) = (record.bytes().clone(), self.timeout.deadline());
+        let mut pending = self.uploads.start(entity, chunk.len() as u64)?;
+        self.blob_service.write_chunk(entity, &pending.upload, 0, chunk, deadline).await?;
         let store = |txn: &mut Transaction<'_>, blob: &UploadedBlob| {
             replace_and_remove::prefetch(txn, [record])?;
             replace_and_remove::store(txn, record, options, Some(blob))
         };
-        let result = self.commit_upload(entity, &upload, bytes, store).await?;
-        if result != StoreResult::New {
-            self.blob_service.abort_upload(entity, &upload, bytes, self.timeout.deadline()).await;
-        }
+        let result = self.commit_upload(&mut pending, store).await?;
+        pending.may_be_attached = result == StoreResult::New;
         Ok(result)
     }
 
-    /// Finishes a blob upload, then runs `change` in a transaction on `entity`. `change` receives
+    /// Finishes a blob upload, then runs `change` in a transaction on its entity. `change` receives
     /// the uploaded blob and may store a reference to it.
     pub(crate) async fn commit_upload<T: Serialize + DeserializeOwned>(
         &self,
-        entity: &EntityId,
-        upload: &Upload,
-        bytes: u64,
+        pending: &mut PendingUpload,
         change: impl Fn(&mut Transaction<'_>, &UploadedBlob) -> Result<T, TxnError>,
     ) -> Result<T, MosaicError> {
         let idempotency_key = self.entities.new_idempotency_key();
+        let PendingUpload { entity, upload, bytes, may_be_attached, .. } = pending;
         for _ in 0..MAX_FINISH_ATTEMPTS {
             let uploaded = self
                 .blob_service
-                .finish_upload(entity, upload, bytes, self.timeout.deadline())
+                .finish_upload(entity, upload, *bytes, self.timeout.deadline())
                 .await?;
             let change = |txn: &mut Transaction<'_>| change(txn, &uploaded);
+            *may_be_attached = true;
             match self
                 .entities
                 .transact(entity, idempotency_key, self.timeout.deadline(), change)
@@ -266,6 +272,10 @@ impl RecordStore {
                 // The shard's voting replicas changed during the upload. Repeat the last step of
                 // the upload, so that the new replicas have the data.
                 Err(ChangeError::Failed(EntityError::NotUploaded)) => {}
+                Err(ChangeError::Failed(error @ EntityError::NetworkQuotaExceeded)) => {
+                    *may_be_attached = false;
+                    return Err(error.into());
+                }
                 result => return Ok(result?),
             }
         }

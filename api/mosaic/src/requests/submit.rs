@@ -13,6 +13,7 @@ use metrics::counter;
 use crate::{
     connected_client::Client,
     dht::publish::DhtPublisher,
+    disk_admission::select_account,
     error::{MosaicError, error_to_outcome},
     metrics::SUBMISSIONS,
     records::{
@@ -129,6 +130,8 @@ impl SubmissionHandler {
         if record.tags().nth(MAX_TAGS).is_some() {
             return Err(ResultCode::TOO_LARGE);
         }
+        // All records of a batch select the same account, because of `is_batchable`.
+        select_account(Some(record.kind()));
         let (author, client_addr) = (record.author(), &client.addr);
         if !self.checks.limiter.try_charge_record(client_addr, tag_entities(&record).len()) {
             return Err(ResultCode::TOO_FAST);

@@ -47,7 +47,7 @@ use heliograph_mosaic_wire::{
 use heliograph_server::{
     Frontend, FrontendContext, ListenerConfig, Port, Security, Server, ServerBuilder,
 };
-use heliograph_testkit::InMemoryRelay;
+use heliograph_testkit::{InMemoryBlobs, InMemoryRelay};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -81,6 +81,7 @@ pub(crate) struct TestNode {
     pub(crate) shutdown: DropGuard,
     pub(crate) relay: Arc<InMemoryRelay>,
     pub(crate) alarms: Alarms,
+    blobs: Arc<InMemoryBlobs>,
 }
 
 impl TestNode {
@@ -105,7 +106,8 @@ impl TestNode {
             Arc::clone(&relay),
             HandlerRegistry::new(frontend.entity_handlers()).unwrap(),
         );
-        let cluster = Cluster { entities: wrap(cluster.entities.clone()), ..cluster };
+        let (entities, blobs) = (wrap(cluster.entities.clone()), Arc::<InMemoryBlobs>::default());
+        let cluster = Cluster { entities, blobs: Arc::clone(&blobs) as _, ..cluster };
         let alarms = cluster.alarms.clone();
         let port = || ListenerConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
         let admin = Some(port());
@@ -114,7 +116,16 @@ impl TestNode {
         let frontends: [Box<dyn Frontend>; 2] = [frontend, Box::new(NoAdminAuth)];
         let server = Server::start(config, cluster.clone(), frontends, shutdown.clone()).unwrap();
         let key = fetch_server_key(server.local_addr()).await;
-        Self { server, address, cluster, key, shutdown: shutdown.drop_guard(), relay, alarms }
+        Self {
+            server,
+            address,
+            cluster,
+            key,
+            shutdown: shutdown.drop_guard(),
+            relay,
+            alarms,
+            blobs,
+        }
     }
 
     pub(crate) async fn connect(&self, client_key: Option<&SecretKey>) -> MosaicConnection {

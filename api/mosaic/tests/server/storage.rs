@@ -1,14 +1,17 @@
 //! Tests for Mosaic's storage limits: the quota for anonymously submitted data, which data is still
 //! accepted as the disk fills, and the admin routes that list and delete data.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use heliograph_cluster_api::admin::AlarmKind;
-use heliograph_mosaic::{MosaicConfig, StorageLimits};
+use heliograph_cluster_api::{admin::AlarmKind, model::CHUNK_BYTES, storage::StorageOwner};
+use heliograph_mosaic::{InProcessServer, MosaicConfig, StorageLimits};
 use heliograph_mosaic_wire::{FilterElement, Kind, MosaicMessage, RecordDraft, ResultCode, Tag};
 use heliograph_testkit::{eventually, secs};
 use serde_json::Value;
-use tokio::time::sleep;
+use tokio::{io::AsyncWriteExt as _, time::sleep};
 
 use crate::{
     DIRECT_MESSAGE, TestNode, draft, get, http_request, publish, query, subkeys::schedule, submit,
@@ -204,4 +207,41 @@ async fn prune_skips_revocations_and_added_users_unless_selected() {
     assert_eq!(count(&node, &format!("POST prune?key={}", user_key(1).public_key())).await, 0);
     assert_eq!(count(&node, "POST prune?kind=000000000001000e").await, 1);
     assert_eq!(count(&node, &format!("POST prune?key={added}")).await, 1);
+}
+
+#[tokio::test]
+async fn throwaway_keys_of_one_network_share_one_storage_account() {
+    let node = TestNode::start().await;
+    for seed in 1..=3 {
+        assert_eq!(upload(&node, Some(seed), seed, 1_000).await, OK);
+        assert_eq!(store(&node, Some(seed), seed, AUTHOR_ONLY, 50_000).await, OK);
+        let (author, tags) = (user_key(seed), &Tag::notify(&user_key(9).public_key()));
+        let post = RecordDraft { tags, ..draft(&author, 2, b"hi") };
+        publish(&node.connect_tcp(None).await, &post, &author).await;
+    }
+    let network = node.cluster.entities.network_id(node.address.ip()).unwrap();
+    let accounts = || {
+        let mut owners = node.relay.row_owners();
+        assert!(owners.iter().all(|owner| owner.network == network), "{owners:?}");
+        // The request for the server's key may have created that key.
+        owners.retain(|owner| *owner != StorageOwner::anonymous(network));
+        owners.iter().map(|owner| owner.user).collect::<BTreeSet<_>>().len()
+    };
+    assert_eq!(accounts(), 1);
+    assert_eq!(store(&node, None, 1, Kind::KEY_SCHEDULE, 0).await, OK);
+    assert_eq!(accounts(), 2, "a revocation should not depend on the space for other data");
+}
+
+#[tokio::test]
+async fn abandoned_upload_leaves_no_chunks() {
+    let (node, mut request) = (TestNode::start().await, bytes::BytesMut::new());
+    MosaicMessage::BlobSubmission([1; 32], vec![7; CHUNK_BYTES + 1].into()).encode(&mut request);
+    let (mut client, stream) = tokio::io::duplex(request.len());
+    client.write_all(&request[..request.len() - 1]).await.unwrap();
+    let server =
+        InProcessServer::open(&MosaicConfig::new(node.address), node.cluster.clone()).await;
+    let connection = tokio::spawn(server.serve(Box::new(stream), node.address.ip()));
+    eventually("a chunk is written", secs(20), async || node.blobs.total_bytes() > 0).await;
+    connection.abort();
+    eventually("the chunk is deleted", secs(20), async || node.blobs.total_bytes() == 0).await;
 }

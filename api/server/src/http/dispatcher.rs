@@ -90,7 +90,7 @@ impl Dispatcher {
         let response = self.router.clone().oneshot(request);
         let Ok(response) = match self.policy.is_client_port {
             true => storage::with_client(network, response).await,
-            false => response.await,
+            false => storage::with_operator(response).await,
         };
         response
     }

@@ -100,13 +100,19 @@ impl Entities {
     }
 
     /// Returns the owner of a transaction that does not name one.
-    fn default_owner(&self) -> Result<Option<StorageOwner>, EntityError> {
+    ///
+    /// # Errors
+    /// Returns [`EntityError::Unavailable`] if this node is not part of a cluster yet.
+    pub fn default_owner(&self) -> Result<Option<StorageOwner>, EntityError> {
         Ok(match (self.owner, storage::current_client()) {
             (Some(owner), _) | (None, Some(Client::Identified(owner))) => Some(owner),
             (None, Some(Client::Anonymous(network))) => {
                 Some(StorageOwner::anonymous(self.network_id(network)?))
             }
-            (None, None) => None,
+            (None, Some(Client::Group(network, group))) => {
+                Some(StorageOwner::group(self.network_id(network)?, group))
+            }
+            (None, None | Some(Client::Operator)) => None,
         })
     }
 
@@ -327,7 +333,7 @@ impl Entities {
         // Catch panics in the entity's message handler, so that a bug in the handler affects only
         // the message that is being processed.
         let body = |txn: &mut Transaction<'_>| {
-            let result = AssertUnwindSafe(|| handler.on_message(txn, message));
+            let result = AssertUnwindSafe(|| message.handle(handler, txn));
             catch_unwind(result).unwrap_or_else(|_| Err(HandlerPanicked.into()))
         };
         let entities = if handler.is_large() { &self.for_large_entities() } else { self };
@@ -347,6 +353,15 @@ impl Entities {
         deadline: Instant,
         mut body: impl FnMut(&mut Transaction<'_>) -> Result<T, E>,
     ) -> Result<Outcome<T>, ChangeError<E>> {
+        let owner = self.default_owner()?;
+        let is_operator = matches!(storage::current_client(), Some(Client::Operator));
+        let mut body = |txn: &mut Transaction<'_>| {
+            txn.is_operator = is_operator;
+            if let Some(owner) = owner {
+                txn.charge_to(owner);
+            }
+            body(txn)
+        };
         let mut read_set = ReadSet::new(self.is_large);
         let (is_ensured, mut fetches) = (matches!(cause, ChangeCause::Ensure(_)), 0_u32);
         loop {
@@ -379,8 +394,7 @@ impl Entities {
                         // Propose an empty change to release that lock.
                         (Ok(value), EntityProposal { cause, change, response: None })
                     }
-                    RunOutcome::Completed(value, mut change) => {
-                        change.owner = change.owner.or(self.default_owner()?);
+                    RunOutcome::Completed(value, change) => {
                         let is_versioned = change.read_version.is_some() && !change.rows.is_empty();
                         assert!(
                             is_versioned || !is_ensured,

@@ -9,6 +9,10 @@ use std::{
 use bytes::Bytes;
 
 use super::{EntityId, EntityKind, Row, Transaction, TxnError, row};
+use crate::storage::StorageOwner;
+
+/// The first byte of a stored message that names its owner. No encoded row starts with this byte.
+const OWNER_MARKER: u8 = 0;
 
 /// An error from an entity handler. Operators see it if the message is dead-lettered, so it must
 /// not contain identities or message contents.
@@ -26,6 +30,8 @@ pub struct EntityMessage {
     pub from: EntityId,
     /// The encoded message.
     pub body: Bytes,
+    /// The owner of the transaction that sent the message or set the timer.
+    owner: Option<StorageOwner>,
     /// The first error that occurred while decoding the message body, if any.
     decode_error: OnceLock<TxnError>,
 }
@@ -33,7 +39,27 @@ pub struct EntityMessage {
 impl EntityMessage {
     /// Creates a message sent by the entity `from`.
     pub fn new(from: EntityId, body: Bytes) -> Self {
-        Self { from, body, decode_error: OnceLock::new() }
+        let (owner, body) = match split_owner(&body) {
+            Some((owner, rest)) => (Some(owner), body.slice_ref(rest)),
+            None => (None, body),
+        };
+        Self { from, body, owner, decode_error: OnceLock::new() }
+    }
+
+    /// Runs `handler` on the message, and charges its writes to the client that caused the message.
+    ///
+    /// # Errors
+    /// Returns the handler's error.
+    pub fn handle(
+        &self,
+        handler: &dyn EntityHandler,
+        txn: &mut Transaction<'_>,
+    ) -> Result<(), HandlerError> {
+        if let Some(owner) = self.owner {
+            txn.charge_to(owner);
+        }
+        txn.is_handler = true;
+        handler.on_message(txn, self)
     }
 
     /// Decodes the message body.
@@ -51,6 +77,17 @@ impl EntityMessage {
     pub(super) fn decode_error(&self) -> Option<TxnError> {
         self.decode_error.get().copied()
     }
+}
+
+/// Prefixes an encoded message with its owner. [`EntityMessage::new`] removes the prefix.
+pub(super) fn with_owner(owner: StorageOwner, body: &[u8]) -> Bytes {
+    let owner = rmp_serde::to_vec(&owner).expect("encoding integers into memory cannot fail");
+    [&[OWNER_MARKER], &owner[..], body].concat().into()
+}
+
+fn split_owner(stored: &[u8]) -> Option<(StorageOwner, &[u8])> {
+    let mut rest = stored.strip_prefix(&[OWNER_MARKER])?;
+    Some((rmp_serde::from_read(&mut rest).ok()?, rest))
 }
 
 /// Processes the messages and timers of one entity kind.

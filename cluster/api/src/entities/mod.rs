@@ -37,7 +37,7 @@ pub use handler::{
 };
 pub use id::{ChangeCause, EntityId, EntityKind, IdempotencyKey};
 pub use read_set::{EntityView, RowRange};
-pub use row::{Row, Since, decode, encode};
+pub use row::{Row, RowPolicy, Since, decode, encode};
 pub use time::{ClockOffsets, time_until};
 pub use transaction::{Transaction, run_locally};
 pub use txn_error::TxnError;

@@ -15,8 +15,36 @@ use super::{TxnError, schema_version::SchemaVersion};
 /// fit that format fails with [`TxnError::FeatureDisabled`]. A node that reads a newer format
 /// reports [`TxnError::TooNew`] and does not treat the row as corrupt.
 pub trait Row: Serialize + DeserializeOwned {
+    /// The creator, the owner and the bound of rows of this type.
+    const POLICY: RowPolicy;
+
     /// The fields or variants that later releases added, oldest first.
     const ADDITIONS: &'static [Since] = &[];
+}
+
+/// The creator, the owner and the bound of a type of row. Transactions enforce the policy when they
+/// create a row. A write counts as a creation unless the transaction has fetched an existing row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RowPolicy {
+    /// The type is only sent to an entity or a timer. Code that stores it in a row does not compile.
+    Message,
+    /// Clients cause the row, and it counts against the storage allowance of their network.
+    ///
+    /// If the transaction's client is unknown, the row is charged to
+    /// [`StorageOwner::UNATTRIBUTED`](crate::storage::StorageOwner::UNATTRIBUTED).
+    Client,
+    /// Like [`Self::Client`], for a row that expires. The transaction that creates it must set a
+    /// timer.
+    ClientWithTimer,
+    /// Only operators create the row. A client's request may change it, but fails if it creates it.
+    Operator,
+    /// Nodes create the row for their own use, so it needs no owner.
+    ///
+    /// Transactions cannot check the bound, so a repository test lists each type with this policy.
+    Cluster {
+        /// The reason why clients cannot cause an unlimited number of these rows.
+        bound: &'static str,
+    },
 }
 
 /// Fields or variants that a later release added.
@@ -30,11 +58,15 @@ pub struct Since {
 }
 
 /// A counter, as stored by [`super::Transaction::increment`].
-impl Row for i64 {}
+impl Row for i64 {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// Allows a row whose only content is a reference to a blob (large data that is stored outside the
 /// row).
-impl Row for crate::model::Blob {}
+impl Row for crate::model::Blob {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
 
 /// Encodes a value in this release's format.
 pub fn encode<T: Row>(value: &T) -> Bytes {
@@ -115,11 +147,14 @@ mod tests {
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct OldRow(u32, String);
-    impl Row for OldRow {}
+    impl Row for OldRow {
+        const POLICY: RowPolicy = RowPolicy::Client;
+    }
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct NewRow(u32, String, #[serde(default)] bool);
     impl Row for NewRow {
+        const POLICY: RowPolicy = RowPolicy::Client;
         const ADDITIONS: &'static [Since] = &[Since { previous_count: 2, feature: NEW_FEATURE }];
     }
 
@@ -128,7 +163,9 @@ mod tests {
         Gift(u64),
         Forget,
     }
-    impl Row for OldMessage {}
+    impl Row for OldMessage {
+        const POLICY: RowPolicy = RowPolicy::Client;
+    }
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     enum NewMessage {
@@ -137,6 +174,7 @@ mod tests {
         Return { units: u64 },
     }
     impl Row for NewMessage {
+        const POLICY: RowPolicy = RowPolicy::Client;
         const ADDITIONS: &'static [Since] = &[Since { previous_count: 2, feature: NEW_FEATURE }];
     }
 
@@ -177,10 +215,18 @@ mod tests {
     fn unknown_nested_field_or_variant_is_too_new() {
         #[derive(Debug, PartialEq, Serialize, Deserialize)]
         struct Wrapper<T>(T, u8);
-        impl Row for Wrapper<OldRow> {}
-        impl Row for Wrapper<NewRow> {}
-        impl Row for Wrapper<OldMessage> {}
-        impl Row for Wrapper<NewMessage> {}
+        impl Row for Wrapper<OldRow> {
+            const POLICY: RowPolicy = RowPolicy::Client;
+        }
+        impl Row for Wrapper<NewRow> {
+            const POLICY: RowPolicy = RowPolicy::Client;
+        }
+        impl Row for Wrapper<OldMessage> {
+            const POLICY: RowPolicy = RowPolicy::Client;
+        }
+        impl Row for Wrapper<NewMessage> {
+            const POLICY: RowPolicy = RowPolicy::Client;
+        }
         let new = encode(&Wrapper(NewRow(7, "x".into(), true), 1));
         assert_eq!(decode::<Wrapper<OldRow>>(&new), Err(TxnError::TooNew));
         let new = encode(&Wrapper(NewMessage::Return { units: 7 }, 1));
@@ -210,6 +256,7 @@ mod tests {
             #[serde(default)] Option<u8>,
         );
         impl Row for Wide {
+            const POLICY: RowPolicy = RowPolicy::Client;
             const ADDITIONS: &'static [Since] =
                 &[Since { previous_count: 16, feature: NEW_FEATURE }];
         }

@@ -16,8 +16,9 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    ChangeCause, ChangeSet, EntityId, Increment, MailboxMessage, OutboxMessage, Row, TimerUpdate,
-    TxnError,
+    ChangeCause, ChangeSet, EntityId, Increment, MailboxMessage, OutboxMessage, Row, RowPolicy,
+    TimerUpdate, TxnError,
+    handler::with_owner,
     index_rows::IndexUpdate,
     read_set::{EntityView, ReadSet, RowRange},
     row,
@@ -45,6 +46,12 @@ pub struct Transaction<'a> {
     outbox: Vec<OutboxMessage>,
     index: IndexUpdate,
     owner: Option<StorageOwner>,
+    /// Whether an operator has requested the transaction.
+    pub(super) is_operator: bool,
+    /// Whether the transaction handles a message or a timer.
+    pub(super) is_handler: bool,
+    /// The policies of the rows that the transaction creates, without duplicates.
+    created: Vec<RowPolicy>,
     generated_ids: u32,
     error: Option<TxnError>,
     missing: Vec<RowRange>,
@@ -138,6 +145,8 @@ impl Transaction<'_> {
 
     /// Writes the row at `key`.
     pub fn put<T: Row>(&mut self, key: impl AsRef<[u8]>, value: &T) {
+        const { assert!(!matches!(T::POLICY, RowPolicy::Message), "a message is not a row") };
+        self.record_policy(key.as_ref(), T::POLICY);
         let value = self.encode(value);
         self.write(key.as_ref(), Some(value));
     }
@@ -170,6 +179,7 @@ impl Transaction<'_> {
     /// the row, so a transaction that only increments counters never conflicts with another
     /// transaction.
     pub fn increment(&mut self, key: impl AsRef<[u8]>, delta: i64, bounds: RangeInclusive<i64>) {
+        self.record_policy(key.as_ref(), i64::POLICY);
         let (min, max) = bounds.into_inner();
         self.increments.push(Increment {
             key: Bytes::copy_from_slice(key.as_ref()),
@@ -262,6 +272,44 @@ impl Transaction<'_> {
             self.abort(error);
             Bytes::new()
         })
+    }
+
+    fn record_policy(&mut self, key: &[u8], policy: RowPolicy) {
+        if self.read_set.get(key).is_none() && !self.created.contains(&policy) {
+            self.created.push(policy);
+        }
+    }
+
+    /// Checks the new rows against their policies, and ensures that client data has an owner.
+    fn enforce_policies(&mut self) {
+        let creates = |policy| self.created.contains(&policy);
+        let needs_timer = creates(RowPolicy::ClientWithTimer);
+        let needs_owner = needs_timer || creates(RowPolicy::Client);
+        // A handler may copy an operator's row after a client has changed it.
+        let is_client_request = self.owner.is_some() && !self.is_handler;
+        if is_client_request && creates(RowPolicy::Operator)
+            || needs_timer && self.timers.values().all(Option::is_none)
+        {
+            self.abort(TxnError::PolicyViolation);
+        }
+        match self.owner {
+            Some(owner) => self.pass_owner_to_handlers(owner),
+            None if needs_owner && !self.is_operator => {
+                self.owner = Some(StorageOwner::UNATTRIBUTED)
+            }
+            None => {}
+        }
+    }
+
+    /// Makes `owner` pay for the rows that this transaction's messages and timers cause.
+    fn pass_owner_to_handlers(&mut self, owner: StorageOwner) {
+        let messages = self.outbox.iter_mut().filter_map(|message| match message {
+            OutboxMessage::Entity(_, body) => Some(body),
+            OutboxMessage::Mailbox(_) => None,
+        });
+        for body in self.timers.values_mut().flatten().map(|(_, body)| body).chain(messages) {
+            *body = with_owner(owner, body);
+        }
     }
 
     fn write(&mut self, key: &[u8], value: Option<Bytes>) {
@@ -404,7 +452,9 @@ pub(super) fn run<T, E>(
     // not once for each closure type.
     let mut result = None;
     let mut capture_result = |txn: &mut Transaction<'_>| {
-        result.get_or_insert(body(txn));
+        if result.get_or_insert(body(txn)).is_ok() {
+            txn.enforce_policies();
+        }
     };
     let (error, missing, change) =
         run_checked(entity, cause, read_set, features, &mut capture_result);
@@ -467,6 +517,9 @@ fn run_checked(
             outbox: Vec::new(),
             index: IndexUpdate::default(),
             owner: None,
+            is_operator: false,
+            is_handler: false,
+            created: Vec::new(),
             generated_ids: 0,
             error: None,
             missing: Vec::new(),

@@ -20,4 +20,7 @@ pub enum TxnError {
     /// The row or message does not have the expected type.
     #[error("a row does not have the expected type")]
     Malformed,
+    /// The transaction creates a row against its [`super::RowPolicy`]. This is a bug.
+    #[error("the transaction creates a row that the policy of its type does not allow")]
+    PolicyViolation,
 }

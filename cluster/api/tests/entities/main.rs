@@ -3,5 +3,6 @@
 #![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod index;
+mod policies;
 mod time;
 mod transactions;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use heliograph_cluster_api::{
     entities::{
-        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction,
-        TxnError,
+        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy,
+        Transaction, TxnError,
     },
     model::DeviceId,
 };
@@ -36,13 +36,17 @@ pub(super) struct TakeoverRequest {
     /// Time of the request in milliseconds since the Unix epoch.
     pub(super) requested_ms: u64,
 }
-impl Row for TakeoverRequest {}
+impl Row for TakeoverRequest {
+    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
+}
 
 /// Timer message that fires when a request to take over a device id expires. Holds the numeric code
 /// that identifies the request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RequestExpired(String);
-impl Row for RequestExpired {}
+impl Row for RequestExpired {
+    const POLICY: RowPolicy = RowPolicy::Message;
+}
 
 /// Returns the id of the entity that lists all takeover requests.
 pub(crate) fn list_entity() -> EntityId {
@@ -144,7 +148,9 @@ mod tests {
                 requested_ms: number as u64,
             };
             let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-                txn.put(format!("{number:08}"), &request);
+                let code = format!("{number:08}");
+                txn.put(&code, &request);
+                txn.set_timer(&code, REQUEST_TTL, &RequestExpired(code.clone()));
                 Ok(())
             };
             entity.transact(put).unwrap();
@@ -170,6 +176,7 @@ mod tests {
         };
         let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
             txn.put("00000002", &bob);
+            txn.set_timer("00000002", REQUEST_TTL, &RequestExpired("00000002".into()));
             Ok(())
         };
         entity.transact(put).unwrap();
