@@ -19,7 +19,6 @@ pub struct OperatorInfo {
     /// the area that they view.
     pub map_tiles: Option<String>,
     /// Attribution shown next to the map, as required by the tile server's terms.
-    #[schemars(extend("x-renamed-from" = "operator.map-credit"))]
     pub map_attribution: Option<String>,
 }
 
