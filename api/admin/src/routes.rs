@@ -49,6 +49,9 @@ impl AdminFrontend {
         let (entities, env) = (&context.cluster.entities, context.cluster.env.clone());
         let (audit_log, audit_writer) = AuditLog::new(entities.clone(), env, self.audit_output);
         context.tasks.spawn_critical("audit-writer", audit_writer);
+        let audit_log = Arc::new(audit_log);
+        let state = (Arc::clone(&audit_log), Arc::clone(&context.cluster.admin));
+        context.tasks.spawn_restarting("audit-admissions", state, AuditLog::record_admissions);
         let credentials = Credentials::new(&context.cluster);
         let task = Credentials::keep_copy_current;
         context.tasks.spawn_restarting("credential-copy", Arc::clone(&credentials), task);
@@ -60,7 +63,7 @@ impl AdminFrontend {
                 let address = ClientContext::of(&request.extensions).addr();
                 Box::pin(async move { guard.authorize(request, address, operation).await })
             })
-            .audit(&Arc::new(audit_log), AuditLog::record)
+            .audit(&audit_log, AuditLog::record)
             .add("admin_audit", entities, routes!(audit::list))
             .add("admin_whoami", &(), routes!(identity::whoami))
             .add(

@@ -7,10 +7,13 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use heliograph_cluster_api::admin::{AdminCommand, AlarmKind};
+use heliograph_cluster_api::admin::{AdminCommand, AlarmKind, NodeAdmission};
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep},
+};
 
 use super::{
     admission_rules::{Decision, check_replacement, decide},
@@ -58,6 +61,9 @@ pub(crate) struct Admission {
     candidates: Mutex<BTreeMap<NodeId, Candidate>>,
     /// The nodes that need an operator, each with the time of its last request.
     blocked: Mutex<BTreeMap<NodeId, (WaitReason, Instant)>>,
+    /// The queue of admissions that the audit log has not recorded yet.
+    audit: mpsc::Sender<NodeAdmission>,
+    unaudited: tokio::sync::Mutex<mpsc::Receiver<NodeAdmission>>,
 }
 
 impl Admission {
@@ -67,6 +73,7 @@ impl Admission {
         health: &Arc<NodeHealth>,
         client: &Arc<AdminClient>,
     ) -> Arc<Self> {
+        let (audit, unaudited) = mpsc::channel(MAX_APPLICANTS);
         Arc::new(Self {
             process: Arc::clone(process),
             membership: Arc::clone(&client.membership),
@@ -75,7 +82,14 @@ impl Admission {
             client: Arc::clone(client),
             candidates: Mutex::default(),
             blocked: Mutex::default(),
+            audit,
+            unaudited: unaudited.into(),
         })
+    }
+
+    /// Waits for an admission that the audit log has not recorded yet.
+    pub(super) async fn next_unaudited(&self) -> NodeAdmission {
+        self.unaudited.lock().await.recv().await.expect("`self` holds a sender")
     }
 
     /// Handles a guest call. Returns `None` if the request cannot be decoded.
@@ -151,7 +165,7 @@ impl Admission {
         };
         let result = match decide(&topology, node, applicant) {
             Decision::Connect => Ok(()),
-            Decision::Enroll => enroll(&metadata, &topology, node, applicant).await,
+            Decision::Enroll => self.enroll(&metadata, &topology, node, applicant).await,
             Decision::Replace => self.replace(&metadata, &topology, node, applicant).await,
             Decision::Erase => return JoinResponse::Erase,
             Decision::Wait(reason) => Err(reason),
@@ -205,7 +219,7 @@ impl Admission {
             return Err(WaitReason::ReplacementDisabled);
         }
         checked?;
-        enroll(metadata, topology, node, applicant).await?;
+        self.enroll(metadata, topology, node, applicant).await?;
         tracing::warn!(%node, "node lost its disk and was replaced, re-seeding its replicas");
         Ok(())
     }
@@ -241,38 +255,61 @@ impl Admission {
             }
         }
     }
+
+    /// Admits the applicant as a member.
+    async fn enroll(
+        &self,
+        metadata: &RaftGroup,
+        topology: &Topology,
+        node: NodeId,
+        applicant: &Applicant,
+    ) -> Result<(), WaitReason> {
+        let member = topology.member(node);
+        let address = applicant.address.clone().or_else(|| Some(member?.address.clone()));
+        let address = address.filter(|address| is_valid(node, address, &applicant.zone));
+        let address = address.ok_or(WaitReason::BadAddress)?;
+        let admission = NodeAdmission {
+            node: node.0,
+            address: address.clone(),
+            replaced_address: member.filter(|it| it.admitted).map(|it| it.address.clone()),
+            is_confirmed: false,
+        };
+        let mut record = AuditOnDrop(&self.audit, Some(admission));
+        let command = MetadataCommand::Enroll(Enrollment {
+            node,
+            address,
+            zone: applicant.zone.clone(),
+            storage_id: applicant.storage_id,
+            replaces: member.and_then(|member| member.storage_id),
+        });
+        let Ok(EntryResponse::Meta(outcome)) = metadata.propose(command.encode()).await else {
+            return Err(WaitReason::NoLeader);
+        };
+        let admitted = record.1.take().filter(|_| outcome == MetadataOutcome::Done);
+        record.1 = admitted.map(|admission| NodeAdmission { is_confirmed: true, ..admission });
+        match outcome {
+            MetadataOutcome::Done => {
+                tracing::info!(%node, "node admitted without a join token");
+                Ok(())
+            }
+            MetadataOutcome::AddressTaken(_) => Err(WaitReason::BadAddress),
+            MetadataOutcome::NotWanted => Err(WaitReason::NotWanted),
+            MetadataOutcome::WouldLoseMajority(_) => Err(WaitReason::DiskLostWithoutMajority),
+            // A replica is still moving away from the node, or another process was admitted first.
+            _ => Err(WaitReason::DiskLost),
+        }
+    }
 }
 
-/// Admits the applicant as a member.
-async fn enroll(
-    metadata: &RaftGroup,
-    topology: &Topology,
-    node: NodeId,
-    applicant: &Applicant,
-) -> Result<(), WaitReason> {
-    let member = topology.member(node);
-    let address = applicant.address.clone().or_else(|| Some(member?.address.clone()));
-    let address = address.filter(|address| is_valid(node, address, &applicant.zone));
-    let command = MetadataCommand::Enroll(Enrollment {
-        node,
-        address: address.ok_or(WaitReason::BadAddress)?,
-        zone: applicant.zone.clone(),
-        storage_id: applicant.storage_id,
-        replaces: member.and_then(|member| member.storage_id),
-    });
-    let Ok(EntryResponse::Meta(outcome)) = metadata.propose(command.encode()).await else {
-        return Err(WaitReason::NoLeader);
-    };
-    match outcome {
-        MetadataOutcome::Done => {
-            tracing::info!(%node, "node admitted without a join token");
-            Ok(())
+/// Reports an admission to the audit log, even if the applicant cancels its call.
+struct AuditOnDrop<'a>(&'a mpsc::Sender<NodeAdmission>, Option<NodeAdmission>);
+
+impl Drop for AuditOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some(admission) = self.1.take() {
+            // The queue fills up only on a node that has no audit log.
+            let _ = self.0.try_send(admission);
         }
-        MetadataOutcome::AddressTaken(_) => Err(WaitReason::BadAddress),
-        MetadataOutcome::NotWanted => Err(WaitReason::NotWanted),
-        MetadataOutcome::WouldLoseMajority(_) => Err(WaitReason::DiskLostWithoutMajority),
-        // A replica is still moving away from the node, or another process was admitted first.
-        _ => Err(WaitReason::DiskLost),
     }
 }
 

@@ -4,7 +4,11 @@ use heliograph_transport::NodeId;
 
 use super::voter_health::{Reports, unhealthy_voters};
 use crate::{
-    metadata::{features, member::MemberState, topology::Topology},
+    metadata::{
+        features,
+        member::{Member, MemberState},
+        topology::Topology,
+    },
     rpc::join_wire::{Applicant, DiskContent, WaitReason},
 };
 
@@ -84,5 +88,9 @@ pub(super) fn check_replacement(
             return Err(WaitReason::DiskLostWithoutMajority);
         }
     }
-    Ok(())
+    // The members measure this time, because any holder of the node's certificate can apply. After
+    // a quorum recovery, an operator has already declared the disk lost.
+    let is_lost = reports.values().all(|report| report.lost_peers.contains(&node))
+        || topology.member(node).is_some_and(Member::is_barred);
+    if is_lost { Ok(()) } else { Err(WaitReason::DiskLost) }
 }

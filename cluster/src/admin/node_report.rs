@@ -98,16 +98,22 @@ impl NodeReporter {
             alarms: self.health.alarms.list(self.membership.local_id().0),
             disk_failed: !self.replicas.is_storage_healthy(),
             sync_pending,
-            silent_peers: self.silent_peers(),
+            silent_peers: self.peers_silent_for(SILENCE_TIMEOUT, Duration::MAX),
+            lost_peers: self.peers_silent_for(
+                self.process.config.replace_after,
+                self.process.started_at.elapsed(),
+            ),
         }
     }
 
-    fn silent_peers(&self) -> Vec<NodeId> {
+    /// Returns the members that have sent no heartbeat for longer than `timeout`. A member that has
+    /// never sent one counts as silent for `default`.
+    fn peers_silent_for(&self, timeout: Duration, default: Duration) -> Vec<NodeId> {
         let Some(topology) = self.membership.topology() else { return Vec::new() };
         let (detector, now) = (self.membership.detector.lock(), Instant::now());
         let is_silent = |node: &NodeId| {
             *node != self.membership.local_id()
-                && detector.silent_for(*node, now).is_none_or(|silence| silence > SILENCE_TIMEOUT)
+                && detector.silent_for(*node, now).unwrap_or(default) > timeout
         };
         topology.members.iter().map(|member| member.id).filter(is_silent).collect()
     }

@@ -6,13 +6,15 @@ use bytes::Bytes;
 use heliograph_cluster_api::admin::{
     AdminCommand, AdminError, AdminOutcome, ApplyReport, BackupSnapshot, BlobChunkRef, ClockAction,
     ClusterAdmin, ClusterStatus, DeadLetterAction, DeadLetterId, DesiredState, GroupStatus,
-    NodeNumber, PendingIssues, PendingSnapshot, SalvageAction, SalvageReport,
+    NodeAdmission, NodeNumber, PendingIssues, PendingSnapshot, SalvageAction, SalvageReport,
 };
 use heliograph_transport::{BoxFuture, Lane};
 use tokio::time::Instant;
 
 use super::{
-    LEADER_RETRY_BACKOFF, backup,
+    LEADER_RETRY_BACKOFF,
+    admission::Admission,
+    backup,
     client::{AdminClient, REPORT_TIMEOUT},
     dead_letters, desired,
     execute::execute_command,
@@ -45,6 +47,7 @@ pub(crate) struct AdminService {
     metadata: Arc<MetadataClient>,
     blobs: Arc<BlobReader>,
     salvager: Arc<Salvager>,
+    admission: Arc<Admission>,
 }
 
 impl AdminService {
@@ -52,7 +55,7 @@ impl AdminService {
         process: &Arc<Process>,
         health: &Arc<NodeHealth>,
         client: &Arc<AdminClient>,
-        handler: &Arc<AdminHandler>,
+        (handler, admission): (&Arc<AdminHandler>, &Arc<Admission>),
         metadata: &Arc<MetadataClient>,
         blobs: &Arc<BlobReader>,
         salvager: &Arc<Salvager>,
@@ -65,6 +68,7 @@ impl AdminService {
             metadata: Arc::clone(metadata),
             blobs: Arc::clone(blobs),
             salvager: Arc::clone(salvager),
+            admission: Arc::clone(admission),
         })
     }
 
@@ -145,6 +149,10 @@ impl ClusterAdmin for AdminService {
                 None => self.collect_status(deadline).await,
             }
         })
+    }
+
+    fn next_admission(&self) -> BoxFuture<'_, NodeAdmission> {
+        Box::pin(self.admission.next_unaudited())
     }
 
     fn execute(

@@ -182,6 +182,8 @@ pub(crate) struct NodeReport {
     pub(crate) sync_pending: bool,
     /// The members from which the node receives no heartbeats.
     pub(crate) silent_peers: Vec<NodeId>,
+    /// The members that have sent this node no heartbeat for the time in `replace_after`.
+    pub(crate) lost_peers: Vec<NodeId>,
 }
 
 /// A node's report on one of its replicas.

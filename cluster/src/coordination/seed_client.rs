@@ -45,9 +45,9 @@ const MAX_SEEDS_PER_ROUND: usize = 4;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for resolving a name. A resolver normally retries a lost query after 5 s.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(6);
-/// Time for which a node with an empty disk waits before it may replace a member. If the member is
-/// only restarting, it normally returns sooner.
-const REPLACEMENT_DELAY: Duration = Duration::from_secs(10);
+/// Time for which a node with an empty disk gives the cluster to elect new leaders. Until then, a
+/// group without a healthy majority raises no alarm about this node.
+const SETTLE_DELAY: Duration = Duration::from_secs(10);
 /// Number of members that must confirm an order to erase, if this node has no record of its own
 /// decommissioning. A member may confirm by redirecting to its leader, so this protects against any
 /// single node except the metadata leader.
@@ -62,8 +62,6 @@ pub(crate) struct SeedClient {
     /// The address that gave the last decision. It is asked first, but only by a node without a
     /// topology. A member must not depend on one node, which may be outdated or may lie.
     preferred: Option<String>,
-    /// The earliest time at which this process may replace a member with the same id.
-    may_replace_at: Instant,
 }
 
 impl SeedClient {
@@ -78,7 +76,6 @@ impl SeedClient {
             replicas: Arc::clone(replicas),
             rng: SmallRng::seed_from_u64(process.env.random_u64()),
             preferred: None,
-            may_replace_at: Instant::now() + REPLACEMENT_DELAY,
         }
     }
 
@@ -223,12 +220,12 @@ impl SeedClient {
             features: config.features,
             has_token: config.join_token.is_some(),
             allows_replacement: config.replace_lost_disks,
-            has_waited: Instant::now() >= self.may_replace_at,
+            has_waited: self.process.started_at.elapsed() >= SETTLE_DELAY,
         }
     }
 
-    fn on_response(&mut self, response: JoinResponse) {
-        let (membership, current) = (&self.membership, self.membership.wait_reason());
+    fn on_response(&self, response: JoinResponse) {
+        let membership = &self.membership;
         match response {
             JoinResponse::Peers(peers) => {
                 membership.set_wait_reason(None);
@@ -238,16 +235,7 @@ impl SeedClient {
             }
             JoinResponse::Erase => self.process.fail(NodeFailure::DataObsolete),
             JoinResponse::Wait(reason) if reason.is_refusal() => {
-                if reason == WaitReason::DuplicateId {
-                    // The member is running, so its next restart must not let this process evict it.
-                    self.may_replace_at = Instant::now() + self.process.config.replace_after;
-                }
-                let is_still_duplicate = reason == WaitReason::DiskLost
-                    && current == Some(WaitReason::DuplicateId)
-                    && Instant::now() < self.may_replace_at;
-                if !is_still_duplicate {
-                    membership.set_wait_reason(Some(reason));
-                }
+                membership.set_wait_reason(Some(reason));
             }
             JoinResponse::Wait(reason) => self.on_no_decision(reason),
             JoinResponse::NoCluster(candidates) => {

@@ -107,11 +107,13 @@ impl Components {
             &controller,
         );
         let client = AdminClient::new(&membership, &replicas, &handler);
+        let admission = Admission::new(&process, &replicas, &health, &client);
+        let handlers = (&handler, &admission);
         Self {
             admin: AdminService::new(
-                &process, &health, &client, &handler, &metadata, &reader, &salvager,
+                &process, &health, &client, handlers, &metadata, &reader, &salvager,
             ),
-            admission: Admission::new(&process, &replicas, &health, &client),
+            admission,
             voter_check: VoterCheck::new(&membership, &client),
             bootstrap: Bootstrap::new(&process, &membership, &replicas, &metadata),
             fail_safe: FailSafe::new(&process, &replicas, &health, &heartbeats),

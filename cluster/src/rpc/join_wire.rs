@@ -67,7 +67,7 @@ pub(crate) struct Applicant {
     pub(crate) has_token: bool,
     /// Whether the node's configuration allows the automatic replacement of a lost disk.
     pub(crate) allows_replacement: bool,
-    /// Whether the process has waited long enough for another process with its id to appear.
+    /// Whether the process has run long enough for the cluster to elect leaders without it.
     pub(crate) has_waited: bool,
 }
 
@@ -141,8 +141,9 @@ impl WaitReason {
                  `node.address` and `node.zone`"
             }
             Self::DiskLost => {
-                "the node's disk is empty, but it is already a cluster member: it is replaced as \
-                 soon as its previous process is known to be gone"
+                "the node's disk is empty, but it is already a cluster member: wait until the old \
+                 process has been gone for `cluster.replace-after`, or run `heliograph cluster \
+                 replace`"
             }
             Self::DiskLostWithoutMajority => {
                 "the node's disk is empty, and a Raft group has no healthy majority without it: \

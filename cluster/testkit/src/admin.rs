@@ -1,6 +1,6 @@
 //! A stub of the admin interface.
 
-use std::future::ready;
+use std::future::{pending, ready};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
@@ -8,7 +8,7 @@ use heliograph_cluster_api::{
     admin::{
         AdminCommand, AdminError, AdminOutcome, ApplyReport, BackupSnapshot, BlobChunkRef,
         ClockAction, ClusterAdmin, ClusterStatus, DeadLetterAction, DeadLetterId, DesiredState,
-        NodeNumber, PendingIssues, PendingSnapshot, SalvageAction, SalvageReport,
+        NodeAdmission, NodeNumber, PendingIssues, PendingSnapshot, SalvageAction, SalvageReport,
     },
 };
 use tokio::time::Instant;
@@ -24,6 +24,10 @@ fn not_bootstrapped<T: Send + 'static>() -> BoxFuture<'static, Result<T, AdminEr
 impl ClusterAdmin for StubAdmin {
     fn status(&self, _: Instant) -> BoxFuture<'_, Result<ClusterStatus, AdminError>> {
         not_bootstrapped()
+    }
+
+    fn next_admission(&self) -> BoxFuture<'_, NodeAdmission> {
+        Box::pin(pending())
     }
 
     fn execute(

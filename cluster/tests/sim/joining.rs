@@ -1,10 +1,11 @@
 //! Tests that nodes join and replace lost disks without an operator, and that this automation never
 //! makes a failure worse.
 
+use futures_util::future::select_all;
 use heliograph_cluster::NodeFailure;
 use heliograph_cluster_api::{
     AckItem, RelayError,
-    admin::{AdminError, AdminOutcome, AlarmKind, DesiredState},
+    admin::{AdminCommand, AdminError, AdminOutcome, AlarmKind, DesiredState},
     model::{DeviceId, Priority},
 };
 use heliograph_testkit::{eventually, secs};
@@ -84,7 +85,7 @@ fn sim_first_node_with_empty_disk_never_creates_a_second_cluster() {
 #[test]
 fn sim_lost_disk_of_configured_member_is_replaced_unless_disabled() {
     run(|seed| async move {
-        let mut world = World::start(seed).await;
+        let mut world = World::start_with_short_replace_after(seed).await;
         send_messages(&mut world).await;
         let old = world.storage_id(1);
         world.configure = |config| {
@@ -172,7 +173,43 @@ fn sim_second_process_does_not_evict_a_member_even_during_its_restart() {
         world.start_node(1).await;
         world.wait_until_ready().await;
         assert_eq!(world.storage_id(1), old);
-        assert!(duplicate.not_ready_reason().unwrap().contains("same node id"));
+        eventually("the duplicate learns the reason", secs(30), async || {
+            duplicate.not_ready_reason().unwrap().contains("same node id")
+        })
+        .await;
+    });
+}
+
+#[test]
+fn sim_stopped_member_is_replaced_only_after_replace_after_and_is_audited() {
+    run(|seed| async move {
+        let mut world = World::start_with_seeds(seed, 3).await;
+        let old = world.storage_id(1);
+        sleep(secs(45)).await;
+        // The other nodes cannot tell this from a copy of the certificate on another machine.
+        world.lose_disks(&[1]).await;
+        sleep(secs(40)).await;
+        assert_eq!(world.storage_id(1), old);
+        world.wait_for_reason(1, "cluster.replace-after").await;
+        world.wait_until_ready().await;
+        let admins = [0, 2].map(|index| world.node(index).admin());
+        let admissions = select_all(admins.iter().map(|admin| admin.next_admission()));
+        let (admission, ..) = timeout(secs(1), admissions).await.unwrap();
+        assert_eq!((admission.node, admission.is_confirmed), (2, true));
+        assert_eq!(admission.replaced_address.as_deref(), Some("node-1:1"));
+    });
+}
+
+#[test]
+fn sim_operator_replaces_a_wanted_member_without_waiting() {
+    run(|seed| async move {
+        let mut world = World::start_with_seeds(seed, 3).await;
+        world.apply(&nodes(3)).await;
+        world.lose_disks(&[1]).await;
+        world.wait_for_reason(1, "cluster replace").await;
+        let (admin, deadline) = (world.node(0).admin(), Instant::now() + secs(10));
+        admin.execute(AdminCommand::Replace { node: 2 }, deadline).await.unwrap();
+        timeout(secs(20), world.wait_until_ready()).await.unwrap();
     });
 }
 

@@ -12,7 +12,10 @@ mod store;
 pub(crate) mod values;
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -20,7 +23,7 @@ use axum::extract::State;
 use heliograph_admin_wire::{AuditCategory, AuditEntries, AuditEntry, AuditQuery, AuditResult};
 use heliograph_cluster_api::{
     Env,
-    admin::NodeNumber,
+    admin::{ClusterAdmin, NodeNumber},
     entities::{ChangeError, Entities},
 };
 use heliograph_server::{AuditEvent, Json, Problem, Query, Rate, RateLimiter, codes};
@@ -99,6 +102,17 @@ impl AuditLog {
             self.denials.overdraw(&entry.actor, DENIAL_COST, DENIAL_RATE, now);
             entry.suppressed = suppressed.swap(0, Ordering::Relaxed);
         }
+        self.write(entry);
+    }
+
+    /// Records each node that this node admits without a join token. Never returns.
+    pub(crate) async fn record_admissions((log, admin): (Arc<Self>, Arc<dyn ClusterAdmin>)) {
+        loop {
+            log.write(record::admission(admin.next_admission().await));
+        }
+    }
+
+    fn write(&self, mut entry: AuditEntry) {
         let time_ms = self.env.clock.wall_ms();
         entry.time = time_ms / 1000;
         entry.id = Some(format!("{:016x}", self.env.random_u64()));

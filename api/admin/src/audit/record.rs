@@ -3,6 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use heliograph_admin_wire::{AuditCategory, AuditEntry, AuditResult, Role};
+use heliograph_cluster_api::admin::NodeAdmission;
 use heliograph_server::{AuditEvent, AuditFields};
 use serde::Serialize;
 use serde_json::Value;
@@ -42,6 +43,22 @@ pub(super) fn entry(event: AuditEvent<'_>) -> Option<AuditEntry> {
         status,
         ..AuditEntry::default()
     })
+}
+
+/// Returns the record for a node that was admitted without a join token.
+pub(super) fn admission(admission: NodeAdmission) -> AuditEntry {
+    let NodeAdmission { node, address, replaced_address, is_confirmed } = admission;
+    AuditEntry {
+        category: AuditCategory::Change,
+        actor: Some(format!("node:{node}")),
+        action: if replaced_address.is_some() { "replace-disk" } else { "admit-node" }.to_owned(),
+        target: Some(format!("node {node}")),
+        node: Some(node),
+        old: replaced_address.map(Value::from),
+        new: Some(address.into()),
+        result: if is_confirmed { AuditResult::Success } else { AuditResult::Unknown },
+        ..AuditEntry::default()
+    }
 }
 
 fn category(event: &AuditEvent<'_>) -> Option<AuditCategory> {

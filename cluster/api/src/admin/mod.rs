@@ -45,6 +45,10 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<AdminOutcome, AdminError>>;
 
+    /// Waits until this node admits another node without a join token. Each admission is returned
+    /// once, so only the audit log may call this method.
+    fn next_admission(&self) -> BoxFuture<'_, NodeAdmission>;
+
     /// Stores a desired state, which the cluster then converges on, and returns what it changes.
     /// With `dry_run`, only validates the state and returns the changes. Safe to retry.
     fn apply(
@@ -144,4 +148,17 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         chunk: BlobChunkRef,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Bytes, AdminError>>;
+}
+
+/// The admission of a node without a join token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeAdmission {
+    /// The id of the admitted node.
+    pub node: NodeNumber,
+    /// The address at which peers reach the admitted process.
+    pub address: String,
+    /// The member's previous address, if the process replaced the disk of a member.
+    pub replaced_address: Option<String>,
+    /// `false` if it is unknown whether the admission was committed.
+    pub is_confirmed: bool,
 }

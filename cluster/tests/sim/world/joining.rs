@@ -17,9 +17,13 @@ use super::{
     ClusterSpec, SETTLE_TIMEOUT, SimClock, SimEntropy, World, empty_disk, node_id, run_disk_sync,
 };
 
+/// The `replace_after` of nodes with seeds. It is longer than any restart in these tests.
+const REPLACE_AFTER: Duration = Duration::from_secs(45);
+
 /// Gives a node seeds in addition to its initial members, as the binary does.
 pub(crate) fn add_seeds(config: &mut Config) {
     config.seeds = (0..3).map(|index| format!("node-{index}:1")).collect();
+    config.replace_after = REPLACE_AFTER;
     config.address = Some(format!("node-{}:1", config.node.0 - 1));
 }
 
@@ -46,6 +50,12 @@ impl World {
         let mut world = Self::start_waiting(seed, nodes).await;
         world.init().await;
         world
+    }
+
+    /// Starts three configured members whose `replace_after` is the same as with seeds.
+    pub(crate) async fn start_with_short_replace_after(seed: u64) -> Self {
+        let spec = ClusterSpec { replace_after: REPLACE_AFTER, ..ClusterSpec::THREE_NODES };
+        Self::start_with(seed, spec, [].into()).await
     }
 
     /// Runs `cluster init` for all nodes on the last node, and waits until they are ready.
