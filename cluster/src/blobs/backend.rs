@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use heliograph_cluster_api::{
     RelayError,
     blobs::{BlobError, BlobService, Upload},
@@ -258,11 +258,9 @@ impl BlobService for ClusterBlobs {
     ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let Ok(shard) = self.shard(owner) else { return };
-            let (group, blob) = (group_of(shard), BlobId(upload.id));
-            let call =
-                BlobCall::new(BlobRequest::Abort { group, blob, chunk_count: chunk_count(bytes) });
-            let nodes = replica_nodes(&self.membership, group).into_iter();
-            join_all(nodes.map(|node| self.server.send(&call, node, deadline))).await;
+            self.server
+                .abort(group_of(shard), (BlobId(upload.id), chunk_count(bytes)), deadline)
+                .await;
         })
     }
 

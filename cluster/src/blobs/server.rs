@@ -4,15 +4,20 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
+use heliograph_storage::GroupId;
 use heliograph_transport::{BoxFuture, NodeId};
 use tokio::time::Instant;
 
 use super::{
     local::LocalBlobs,
     repair::BlobRepairer,
+    replica_nodes,
     wire::{self, BlobCall, BlobRequest, BlobResponse},
 };
-use crate::{membership::Membership, raft::spawn_blocking, replicas::Replicas};
+use crate::{
+    machine::ReleasedBlob, membership::Membership, raft::spawn_blocking, replicas::Replicas,
+};
 
 /// Handles blob requests from peers and from this node.
 pub(crate) struct BlobServer {
@@ -76,11 +81,24 @@ impl BlobServer {
                 Some(BlobResponse::Complete(complete_at.is_some_and(|at| at >= index)))
             }
             BlobRequest::Abort { group, blob, chunk_count } => {
+                self.local.pending_writes.wait_for(blob).await;
                 let replica = self.replicas.group(group)?;
                 self.local.abort_upload(&replica, (blob, chunk_count)).await?;
                 Some(BlobResponse::NotFound)
             }
         }
+    }
+
+    /// Deletes the chunks of an upload from all replicas that respond before `deadline`.
+    pub(super) async fn abort(
+        &self,
+        group: GroupId,
+        (blob, chunk_count): ReleasedBlob,
+        deadline: Instant,
+    ) {
+        let call = BlobCall::new(BlobRequest::Abort { group, blob, chunk_count });
+        let nodes = replica_nodes(&self.membership, group).into_iter();
+        join_all(nodes.map(|node| self.send(&call, node, deadline))).await;
     }
 
     /// Sends a request to `node`, which may be this node. A remote request is queued before this

@@ -39,6 +39,8 @@ const UPLOAD_TTL: Duration = Duration::from_secs(10 * 60);
 /// of both. This node learns of a completed change late, so it cannot tell which of the two sets is
 /// in effect.
 const NEW_VOTER_GRACE_PERIOD: Duration = Duration::from_millis(500);
+/// Time for deleting a discarded upload. Slower replicas delete it after [`UPLOAD_TTL`].
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason why a chunk was not stored on a majority of the replicas.
 pub(super) enum ChunkWriteError {
@@ -84,8 +86,8 @@ impl BlobWriter {
     /// # Errors
     /// Returns [`RelayError::NoSpace`] if the replicas have no space for blobs, and
     /// [`RelayError::Overloaded`] if too many uploads are running. Returns
-    /// [`RelayError::Unavailable`] if no majority responds before `deadline`. Chunks of a failed
-    /// write are garbage collected.
+    /// [`RelayError::Unavailable`] if no majority responds before `deadline`. Chunks of a failed or
+    /// canceled write are deleted.
     pub(crate) async fn write(
         &self,
         shard: ShardId,
@@ -105,6 +107,15 @@ impl BlobWriter {
                 Err(ChunkWriteError::NoQuorum) => tokio::time::sleep(RETRY_BACKOFF).await,
             }
         }
+    }
+
+    /// Deletes an uploaded blob in the background. No command that references the blob may have
+    /// been applied, or may still be on its way.
+    pub(crate) fn discard(&self, shard: ShardId, blob: &Blob) {
+        let (server, blob) = (Arc::clone(&self.server), (BlobId(blob.id), blob.chunk_count()));
+        self.process.tasks.spawn("discard-upload", async move {
+            server.abort(group_of(shard), blob, Instant::now() + DISCARD_TIMEOUT).await;
+        });
     }
 
     /// Generates a random encryption key and an id for a new blob. The id contains the upload's
@@ -130,6 +141,8 @@ impl BlobWriter {
     ) -> Result<UploadedBlob, ChunkWriteError> {
         let topology = self.membership.topology().ok_or(ChunkWriteError::NoQuorum)?;
         let (id, key) = self.generate_id_and_key(shard, UPLOAD_TTL);
+        let blob = Blob { id: id.0, key, bytes: content.len() as u64 };
+        let unfinished = DiscardOnDrop(self, shard, &blob);
         let (mut stored_on, mut checksums) = (None, Vec::new());
         for (index, offset) in (0_u32..).zip((0..content.len()).step_by(CHUNK_BYTES)) {
             let chunk = content.slice(offset..content.len().min(offset + CHUNK_BYTES));
@@ -148,7 +161,7 @@ impl BlobWriter {
                 stored_on.map_or(acked.clone(), |stored_on: BTreeSet<u64>| &stored_on & &acked),
             );
         }
-        let blob = Blob { id: id.0, key, bytes: content.len() as u64 };
+        std::mem::forget(unfinished);
         let stored_on = stored_on.into_iter().flatten().collect();
         Ok(UploadedBlob {
             blob,
@@ -199,6 +212,15 @@ impl BlobWriter {
         } else {
             Ok(stored_on)
         }
+    }
+}
+
+/// Deletes the chunks of a write that fails, or whose client disconnects.
+struct DiscardOnDrop<'a>(&'a BlobWriter, ShardId, &'a Blob);
+
+impl Drop for DiscardOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.discard(self.1, self.2);
     }
 }
 

@@ -286,6 +286,18 @@ impl ReplicaState {
         }
     }
 
+    /// Checks a batch before it is proposed. See [`ShardStateMachine::precheck`].
+    pub(crate) fn precheck<'a>(
+        &self,
+        time_ms: u64,
+        commands: impl Iterator<Item = &'a machine::Command>,
+    ) -> Result<Vec<machine::Verdict>, Error> {
+        match &self.inner.lock().machine {
+            Machine::Shard(machine) => machine.precheck(&self.store.read(), time_ms, commands),
+            Machine::Meta(_) => Ok(Vec::new()),
+        }
+    }
+
     /// Returns the reason why a message was recently removed from its mailbox. Implements
     /// [`crate::ShardHandle::removal_reason`].
     pub(crate) fn recent_removal(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason> {

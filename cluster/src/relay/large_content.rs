@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use heliograph_cluster_api::{NewMessage, RelayError, storage::StorageOwner};
+use heliograph_cluster_api::{Accepted, NewMessage, RelayError, storage::StorageOwner};
 use tokio::time::Instant;
 
 use super::{
@@ -106,6 +106,25 @@ impl LargeContent {
         match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
             RelayResponse::MessageStatus(Some(_)) => Ok(()),
             _ => Err(RelayError::NetworkQuotaExceeded),
+        }
+    }
+
+    /// Deletes the uploaded content of a message unless `result` shows that the shard stored it.
+    /// No quota covers such content. Every attempt to send `request` must have a known outcome.
+    pub(crate) fn discard_unless_stored(
+        &self,
+        request: &RelayRequest,
+        result: &Result<Accepted, RelayError>,
+    ) {
+        if let RelayRequest::Enqueue(enqueue) = request
+            && let Some(uploaded) = &enqueue.blob
+            && !matches!(
+                result,
+                Ok(Accepted { duplicate: false, .. }) | Err(RelayError::Unavailable)
+            )
+            && let Ok(topology) = self.router.topology()
+        {
+            self.blobs.writer.discard(topology.shard_of(enqueue.mailbox.slot()), &uploaded.blob);
         }
     }
 

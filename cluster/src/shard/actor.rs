@@ -1,7 +1,8 @@
 //! The shard actor, which batches commands into Raft entries.
 //!
 //! At most one entry is in flight. Commands that arrive meanwhile go into the next entry, which the
-//! shard proposes in the node's next round (see [`super::rounds`]).
+//! shard proposes in the node's next round (see [`super::rounds`]). Commands that would change
+//! nothing get their response without an entry.
 
 use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
@@ -22,7 +23,9 @@ use super::{
 };
 use crate::{
     health::NodeHealth,
-    machine::{Account, Calendar, Command, CommandBatch, Outcome, RemovalReason, UsageTotals},
+    machine::{
+        Account, Calendar, Command, CommandBatch, Outcome, RemovalReason, UsageTotals, Verdict,
+    },
     metrics,
     model::ShardId,
     raft::{EntryResponse, Leadership, ProposeError, RaftGroup, Role},
@@ -235,14 +238,17 @@ impl ShardState {
             self.proposal = ProposalState::Idle;
             return;
         }
-        let urgent = self.urgent;
-        let (mut commands, mut responders) = self.take_batch();
-        if commands.is_empty() {
-            self.proposal = ProposalState::Idle;
-            return;
-        }
-        metrics::ENTRY_COMMANDS_HISTOGRAM.record(commands.len() as f64);
         let (time_ms, clock) = self.time.next_entry_time();
+        let batch = self.take_batch();
+        let batch = self.precheck(batch, time_ms);
+        if batch.is_empty() {
+            self.proposal = ProposalState::Idle;
+            return self.schedule(myself);
+        }
+        metrics::ENTRY_COMMANDS_HISTOGRAM.record(batch.len() as f64);
+        let clients = batch.iter().filter(|pending| pending.is_urgent()).count();
+        let (mut commands, mut responders): (Vec<_>, Vec<_>) =
+            batch.into_iter().map(|it| (it.command, (it.reply, it.permit))).unzip();
         if let Some(clock) = clock {
             if clock.action.is_some() {
                 tracing::warn!(
@@ -256,7 +262,6 @@ impl ShardState {
             commands.insert(0, Command::Clock(clock));
             responders.insert(0, detached_responder());
         }
-        let clients = urgent - self.urgent;
         let data = CommandBatch { time_ms, commands }.encode();
         self.proposal = ProposalState::InFlight;
         self.proposed_entries += 1;
@@ -276,10 +281,9 @@ impl ShardState {
 
     /// Takes the commands for the next Raft entry from the queue. A command whose deadline has
     /// passed, or that does not fit on the disks, is rejected instead.
-    fn take_batch(&mut self) -> (Vec<Command>, Vec<Responder>) {
+    fn take_batch(&mut self) -> Vec<PendingCommand> {
         let now = Instant::now();
         let mut commands = Vec::with_capacity(self.queue.len().min(MAX_ENTRY_COMMANDS));
-        let mut responders = Vec::with_capacity(commands.capacity());
         let (mut bytes, mut new_bytes, max_new_bytes) = (0, 0, self.group.max_new_data_bytes());
         while let Some(pending) = self.queue.front() {
             let (size, adds_data) =
@@ -304,10 +308,37 @@ impl ShardState {
                 pending.reject(ProposeError::Overloaded);
                 continue;
             }
-            commands.push(pending.command);
-            responders.push((pending.reply, pending.permit));
+            commands.push(pending);
         }
-        (commands, responders)
+        commands
+    }
+
+    /// Removes the commands that would change nothing from a batch, and responds to them.
+    fn precheck(&mut self, batch: Vec<PendingCommand>, time_ms: u64) -> Vec<PendingCommand> {
+        // Without a lease, the local state may be outdated.
+        if self.group.leased_term().is_none() {
+            return batch;
+        }
+        let commands = batch.iter().map(|pending| &pending.command);
+        // Applying the batch runs into the same storage error, and reports it.
+        let Ok(verdicts) = self.group.state.precheck(time_ms, commands) else { return batch };
+        if verdicts.iter().all(|verdict| *verdict == Verdict::Propose) {
+            return batch;
+        }
+        let (mut proposed, mut deferred) = (Vec::new(), Vec::new());
+        for (pending, verdict) in batch.into_iter().zip(verdicts) {
+            match verdict {
+                Verdict::Propose => proposed.push(pending),
+                // The caller may have timed out.
+                Verdict::Respond(outcome) => drop(pending.reply.send(Ok(outcome))),
+                Verdict::Defer => deferred.push(pending),
+            }
+        }
+        for pending in deferred.into_iter().rev() {
+            self.urgent += usize::from(pending.is_urgent());
+            self.queue.push_front(pending);
+        }
+        proposed
     }
 
     /// Runs the periodic work of the shard. On the leader, proposes a log entry if data must

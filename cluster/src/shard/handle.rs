@@ -101,7 +101,8 @@ impl ShardHandle {
     /// Adds `command` to the shard's next log entry and returns its outcome.
     ///
     /// The future resolves once the entry is durable on a majority and applied locally. The command
-    /// is queued immediately, even if the future is never polled.
+    /// is queued immediately, even if the future is never polled. A command that would change
+    /// nothing gets its outcome from the leader's state instead, without an entry.
     ///
     /// # Errors
     /// After [`ProposeError::Unknown`], the command may have been applied. After any other

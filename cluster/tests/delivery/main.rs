@@ -20,6 +20,7 @@ mod phone_week;
 mod receipts;
 mod recovery_codes;
 mod redelivery_and_push;
+mod rejections;
 mod restart;
 mod retention;
 mod rolling_restart;

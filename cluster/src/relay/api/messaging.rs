@@ -71,7 +71,18 @@ impl MessagingApi {
                 Ok(routed)
                     if content.is_some()
                         && reset_if_upload_rejected(&mut request, &routed.response) => {}
-                Ok(routed) => break to_send_result(routed.response),
+                Ok(routed) => {
+                    let result = to_send_result(routed.response);
+                    if !routed.maybe_applied {
+                        self.large_content.discard_unless_stored(&request, &result);
+                    }
+                    break result;
+                }
+                Err(RelayError::Overloaded) => {
+                    let result = Err(RelayError::Overloaded);
+                    self.large_content.discard_unless_stored(&request, &result);
+                    break result;
+                }
                 Err(error) => break Err(error),
             }
         };

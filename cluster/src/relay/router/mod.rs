@@ -64,6 +64,8 @@ pub(crate) struct RoutedResponse {
     /// The time at which the request was sent. If the request was retried, this is the time of the
     /// attempt that succeeded.
     pub(crate) sent_at: Instant,
+    /// Whether an earlier attempt had an unknown outcome, so that it may also take effect.
+    pub(crate) maybe_applied: bool,
 }
 
 /// The destination of a request.
@@ -295,7 +297,14 @@ impl ShardRouter {
                     self.classify_error(shard, node, error)
                 }
                 AttemptResult::Response(response) => {
-                    return Ok(Some(RoutedResponse { response, shard, node, sent_at }));
+                    let maybe_applied = *maybe_applied;
+                    return Ok(Some(RoutedResponse {
+                        response,
+                        shard,
+                        node,
+                        sent_at,
+                        maybe_applied,
+                    }));
                 }
                 AttemptResult::NoResponse => {
                     *maybe_applied = true;

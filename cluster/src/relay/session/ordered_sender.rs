@@ -77,7 +77,7 @@ impl OrderedSender {
                 }
                 SendStep::Resolve(id, abandoned) => {
                     let mut abandoned = InFlightSend::new(self, id, *abandoned, None);
-                    abandoned.is_retry = true;
+                    (abandoned.is_retry, abandoned.maybe_applied) = (true, true);
                     // Resend an earlier message whose outcome is unknown. Its caller no longer
                     // waits for the result, so it does not matter whether the shard accepts or
                     // rejects the message, as long as the outcome is known.
@@ -126,6 +126,8 @@ struct InFlightSend<'a> {
     id: u64,
     /// Whether the message was already sent to the shard's leader at least once.
     is_retry: bool,
+    /// Whether an attempt had an unknown outcome, so that it may still store the message.
+    maybe_applied: bool,
     /// The `Enqueue` request, or `None` once the outcome is known.
     request: Option<RelayRequest>,
     /// Large content that must be uploaded as a blob before the request is sent.
@@ -140,7 +142,7 @@ impl<'a> InFlightSend<'a> {
         content: Option<Box<Bytes>>,
     ) -> Self {
         let request = Some(RelayRequest::Enqueue(enqueue));
-        Self { sender, id, is_retry: false, request, content }
+        Self { sender, id, is_retry: false, maybe_applied: false, request, content }
     }
 
     /// Makes one attempt to send the message to its shard. Returns `None` if the message must be
@@ -171,31 +173,33 @@ impl<'a> InFlightSend<'a> {
         // The first poll must send the request. Without `unconstrained`, a busy task would yield
         // instead, and Tokio resumes such futures in reverse order. The shard would then reject this
         // message and all that follow it.
-        match unconstrained(router.call(&mailbox, RequestClass::Normal, request, deadline)).await {
+        let routed =
+            unconstrained(router.call(&mailbox, RequestClass::Normal, request, deadline)).await;
+        self.maybe_applied |= routed.as_ref().is_ok_and(|routed| routed.maybe_applied);
+        let result = match routed {
             Ok(routed) if routed.response == RelayResponse::Done(Outcome::OutOfOrder) => {
                 self.sender.update(self.id, |sequencer| sequencer.on_out_of_order(self.id));
-                None
+                return None;
             }
             Ok(routed)
                 if self.content.is_some()
                     && reset_if_upload_rejected(request, &routed.response) =>
             {
-                None
+                return None;
             }
-            Ok(routed) => {
-                self.complete();
-                Some(to_send_result(routed.response))
-            }
-            Err(RelayError::Overloaded) if is_first => {
-                self.complete();
-                Some(Err(RelayError::Overloaded))
-            }
+            Ok(routed) => to_send_result(routed.response),
+            Err(RelayError::Overloaded) if is_first => Err(RelayError::Overloaded),
             // This retry was rejected as overloaded, but an earlier attempt may still store the
             // message. Return `Unavailable` (outcome unknown), because `Overloaded` would promise
             // that nothing was stored.
-            Err(RelayError::Overloaded) => Some(Err(RelayError::Unavailable)),
-            Err(error) => Some(Err(error)),
+            Err(RelayError::Overloaded) => return Some(Err(RelayError::Unavailable)),
+            Err(error) => return Some(Err(error)),
+        };
+        if !self.maybe_applied {
+            large_content.discard_unless_stored(request, &result);
         }
+        self.complete();
+        Some(result)
     }
 
     fn complete(&mut self) {

@@ -61,7 +61,7 @@ pub use rows::{
     layout::{RowKind, row_kind, row_slot},
     senders::hash as sender_hash,
 };
-pub use shard::{ApplyResult, ShardStateMachine};
+pub use shard::{ApplyResult, ShardStateMachine, precheck::Verdict};
 pub use shard_quotas::{QuotaOverrides, ShardQuotas};
 pub use time::{
     calendar::{Calendar, ClockCommand},

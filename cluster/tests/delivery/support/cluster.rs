@@ -236,6 +236,17 @@ impl Cluster {
         (index(log.purged) + 1, index(log.last))
     }
 
+    /// Returns the total size of the entries in the first node's shard logs.
+    pub(crate) async fn log_bytes(&self) -> usize {
+        let (log, mut bytes) = (&self.running[0].as_ref().unwrap().log, 0);
+        for group in (1..=SHARDS.into()).map(GroupId) {
+            let last = log.group(group).last.unwrap().index;
+            let entries = log.read(group, 1..last + 1, usize::MAX).await.unwrap();
+            bytes += entries.iter().map(|entry| entry.payload.len()).sum::<usize>();
+        }
+        bytes
+    }
+
     /// Returns a node's applied index for the device's shard.
     pub(crate) fn applied_index(&self, index: usize, device: &DeviceId) -> u64 {
         let shards =

@@ -5,7 +5,7 @@ use heliograph_cluster_api::entities::{
     ChangeCause, CommitOutcome, Increment, MAX_ROW_BYTES, MAX_ROW_KEY_BYTES, RowRange, TimerUpdate,
     decode, index,
 };
-use heliograph_storage::{self as storage, BlobId, RowsWrite};
+use heliograph_storage::{self as storage, BlobId, RowsRead, RowsWrite};
 
 use super::{
     EntityAddress, EntityChange, EntityCommand, EntityOutcome, RoutedMessage, forks, layout,
@@ -96,6 +96,52 @@ pub(crate) fn apply(
     Ok(EntityApplyResult { outcome, mailbox_messages, copies, needs_dispatch, is_changed })
 }
 
+/// Returns the outcome of a change that writes nothing, or else the entity's number of blobs.
+pub(crate) fn check_change(
+    target: &(impl RowsRead + ?Sized),
+    blobs: &BlobTracker,
+    time_ms: u64,
+    change: &EntityChange,
+) -> Result<Result<u32, CommitOutcome>, storage::Error> {
+    let entity = &change.entity;
+    match change.cause {
+        ChangeCause::Request(idempotency_key) => {
+            if let Some(stored) =
+                rows::read::<IdempotencyRow>(target, &layout::idempotency(entity, idempotency_key))?
+            {
+                return Ok(Err(CommitOutcome::Duplicate(stored.response)));
+            }
+        }
+        ChangeCause::Ensure(_) => {}
+        ChangeCause::Message(seq) => {
+            if target.get(&layout::inbox(entity, seq))?.is_none() {
+                return Ok(Err(CommitOutcome::Duplicate(None)));
+            }
+        }
+    }
+    let head: Option<HeadRow> = rows::read(target, &layout::head(entity))?;
+    let version = head.map_or(0, |head| head.version);
+    if change.read_version.is_some_and(|read_version| read_version != version) {
+        return Ok(Err(CommitOutcome::Conflict));
+    }
+    if change.response.is_none() {
+        return Ok(Err(CommitOutcome::Applied));
+    }
+    // Nodes check the size of a change before they propose it. Check again here, so that a bug in
+    // that check cannot stop the shard.
+    if !is_storable(change) {
+        return Ok(Err(CommitOutcome::TooLarge));
+    }
+    for (i, (_, uploaded)) in change.blobs.iter().enumerate() {
+        let is_duplicate =
+            change.blobs[..i].iter().any(|(_, other)| other.blob.id == uploaded.blob.id);
+        if is_duplicate || !blobs.can_acquire(target, time_ms, uploaded)? {
+            return Ok(Err(CommitOutcome::NotUploaded));
+        }
+    }
+    Ok(Ok(head.map_or(0, |head| head.blob_count)))
+}
+
 fn apply_change(
     target: &mut (impl RowsWrite + ?Sized),
     (outbox, blobs): (&mut Outbox, &mut BlobTracker),
@@ -103,41 +149,10 @@ fn apply_change(
     change: &EntityChange,
 ) -> Result<CommitOutcome, storage::Error> {
     let entity = &change.entity;
-    match change.cause {
-        ChangeCause::Request(idempotency_key) => {
-            if let Some(stored) =
-                rows::read::<IdempotencyRow>(target, &layout::idempotency(entity, idempotency_key))?
-            {
-                return Ok(CommitOutcome::Duplicate(stored.response));
-            }
-        }
-        ChangeCause::Ensure(_) => {}
-        ChangeCause::Message(seq) => {
-            if target.get(&layout::inbox(entity, seq))?.is_none() {
-                return Ok(CommitOutcome::Duplicate(None));
-            }
-        }
-    }
-    let head: Option<HeadRow> = rows::read(target, &layout::head(entity))?;
-    let version = head.map_or(0, |head| head.version);
-    if change.read_version.is_some_and(|read_version| read_version != version) {
-        return Ok(CommitOutcome::Conflict);
-    }
-    if change.response.is_none() {
-        return Ok(CommitOutcome::Applied);
-    }
-    // Nodes check the size of a change before they propose it. Check again here, so that a bug in
-    // that check cannot stop the shard.
-    if !is_storable(change) {
-        return Ok(CommitOutcome::TooLarge);
-    }
-    for (i, (_, uploaded)) in change.blobs.iter().enumerate() {
-        let is_duplicate =
-            change.blobs[..i].iter().any(|(_, other)| other.blob.id == uploaded.blob.id);
-        if is_duplicate || !blobs.can_acquire(target, time_ms, uploaded)? {
-            return Ok(CommitOutcome::NotUploaded);
-        }
-    }
+    let blob_count = match check_change(target, blobs, time_ms, change)? {
+        Ok(blob_count) => blob_count,
+        Err(outcome) => return Ok(outcome),
+    };
     let Some(counters) = apply_increments(target, change)? else {
         // A counter would go out of bounds, so reject the change. Store the rejection under the
         // idempotency key. Otherwise, a delayed duplicate of the request could be applied after the
@@ -150,8 +165,7 @@ fn apply_change(
         target.delete(&layout::inbox(entity, seq));
         outbox.counts.inbox_len -= 1;
     }
-    let blob_count =
-        update_blob_refs(target, blobs, time_ms, change, head.map_or(0, |head| head.blob_count))?;
+    let blob_count = update_blob_refs(target, blobs, time_ms, change, blob_count)?;
     write_rows(target, &mut outbox.counts, change, counters, blob_count)?;
     write_index(target, &mut outbox.counts, change)?;
     for timer in &change.timers {
@@ -518,9 +532,7 @@ pub(crate) fn route(
 
 /// Returns the next time, on the shard's replicated clock, at which a timer fires or an idempotency
 /// key expires.
-pub(crate) fn next_due(
-    source: &(impl storage::RowsRead + ?Sized),
-) -> Result<Option<u64>, storage::Error> {
+pub(crate) fn next_due(source: &(impl RowsRead + ?Sized)) -> Result<Option<u64>, storage::Error> {
     let first = source.scan(&layout::due_from(0), &layout::due_end(), 1)?;
     let Some((key, _)) = first.first() else { return Ok(None) };
     let (at_ms, ..) = layout::parse_due(key).ok_or(shard_rows::corruption("due index key"))?;

@@ -86,6 +86,17 @@ impl MailboxCache {
         Ok(cached)
     }
 
+    /// Returns a copy of a mailbox's current row, without loading the mailbox into the cache.
+    pub(crate) fn peek(
+        &self,
+        source: &(impl RowsRead + ?Sized),
+        mailbox: &MailboxKey,
+    ) -> Result<MailboxRow, storage::Error> {
+        self.entries
+            .get(mailbox)
+            .map_or_else(|| read_mailbox(source, mailbox), |cached| Ok(cached.row.clone()))
+    }
+
     /// Returns the total size of the messages not yet written as rows, in bytes.
     pub(crate) fn unflushed_bytes(&self) -> usize {
         self.unflushed_bytes

@@ -117,7 +117,7 @@ pub(crate) struct DedupEntry {
     pub(crate) priority: Priority,
     /// Whether the message is still pending, or why it was removed.
     pub(crate) status: DedupStatus,
-    /// The number that the message had in its connection's send order when it was last sent. See
+    /// The number that the message had in its connection's send order when it was accepted. See
     /// [`crate::machine::SendOrder`].
     send_number: u16,
 }
@@ -317,19 +317,10 @@ impl DedupTable {
     }
 
     /// Returns `true` if the given message had the number `send_number` within its connection when
-    /// it was last processed. The message is identified by `fingerprint` and `sender`.
+    /// it was accepted. The message is identified by `fingerprint` and `sender`.
     pub(crate) fn has_send_number(&self, fingerprint: u128, sender: u64, send_number: u16) -> bool {
         self.locate(fingerprint, |entry| entry.sender == sender && entry.send_number == send_number)
             .is_some()
-    }
-
-    /// Records the new number that a message has within its connection, after the sender has sent
-    /// the message again.
-    pub(crate) fn set_send_number(&mut self, fingerprint: u128, sender: u64, send_number: u16) {
-        let location = self.locate(fingerprint, |entry| entry.sender == sender);
-        if let Some(location) = location {
-            self.update(location, |entry| entry.send_number = send_number);
-        }
     }
 
     /// Removes old entries from the deduplication table. A bucket (group of entries) is removed

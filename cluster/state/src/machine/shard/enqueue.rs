@@ -2,7 +2,7 @@
 //! and enforces quotas.
 
 use bytes::Bytes;
-use heliograph_storage::{self as storage, RowsWrite};
+use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
 use super::{ShardStateMachine, linked_copies::EnqueuePath};
 use crate::{
@@ -30,9 +30,17 @@ const MESSAGE_OVERHEAD_BYTES: usize = 96;
 /// Approximate encoded size of a receipt row, in bytes.
 const RECEIPT_BYTES: usize = 512;
 
+/// A message for which its mailbox has reserved space.
+pub(super) struct ReservedMessage<'a> {
+    pub(super) row: MessageRow<'a>,
+    /// The encoded `row`.
+    pub(super) value: Bytes,
+    charge: SenderCharge,
+}
+
 impl ShardStateMachine {
     /// Stores a message in its mailbox. Rejects the message if the preceding message from the same
-    /// connection has not been processed yet.
+    /// connection has not been stored.
     pub(super) fn enqueue_in_order<R: RowsWrite + ?Sized>(
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
@@ -41,19 +49,55 @@ impl ShardStateMachine {
     ) -> Result<Outcome, storage::Error> {
         if let Some(predecessor) = enqueue.order.predecessor()
             && !self.dedup.has_send_number(predecessor.0, enqueue.sender_fingerprint, predecessor.1)
-            && !self.rejected_in_batch.iter().rev().any(|rejected| *rejected == predecessor)
         {
             return Ok(Outcome::OutOfOrder);
         }
-        let outcome = self.enqueue(ctx, enqueue, quota, EnqueuePath::Direct)?;
-        let is_rejected = matches!(
-            outcome,
-            Outcome::TooLarge | Outcome::MailboxFull | Outcome::SenderNotAccepted
-        );
-        if is_rejected && enqueue.order.number > 0 {
-            self.rejected_in_batch.push((enqueue.fingerprint, enqueue.order.number));
+        self.enqueue(ctx, enqueue, quota, EnqueuePath::Direct)
+    }
+
+    /// Checks a message that arrives at `time_ms`, and adds it to its sender's usage in `mailbox`.
+    /// Returns the outcome instead if the message is rejected or is a duplicate.
+    pub(super) fn reserve<'a>(
+        &self,
+        rows: &(impl RowsRead + ?Sized),
+        mailbox: &mut MailboxRow,
+        enqueue: &'a Enqueue,
+        (quota, path): (&MailboxQuota, EnqueuePath),
+        time_ms: u64,
+    ) -> Result<Result<ReservedMessage<'a>, Outcome>, storage::Error> {
+        let blob = enqueue.blob.as_ref();
+        if enqueue.content.len() > path.max_content_bytes()
+            || blob.is_some_and(|uploaded| uploaded.blob.bytes > MAX_CONTENT_BYTES as u64)
+        {
+            return Ok(Err(Outcome::TooLarge));
         }
-        Ok(outcome)
+        let duplicates = self.dedup.lookup(enqueue.fingerprint, time_ms);
+        if let Some(original) =
+            duplicates.iter().find(|duplicate| duplicate.entry.sender == enqueue.sender_fingerprint)
+        {
+            return Ok(Err(self.duplicate_outcome(enqueue, original)));
+        }
+        if let Some(uploaded) = blob
+            && !path.can_acquire_blob(rows, (&self.blobs, time_ms), uploaded)?
+        {
+            return Ok(Err(Outcome::NotUploaded));
+        }
+        let has_suffix = path.needs_id_suffix(enqueue, &duplicates);
+        let (senders_row, sender) = (mailbox.senders.as_deref(), enqueue.sender_fingerprint);
+        let access = contacts::sender_access(rows, &enqueue.mailbox, senders_row, sender)?;
+        if !access.is_accepted && path.rejects_unaccepted_sender(rows, enqueue)? {
+            return Ok(Err(Outcome::SenderNotAccepted));
+        }
+        let row = self.message_row(enqueue, mailbox.total_accepted, quota, has_suffix);
+        let value = encode_message(&row);
+        let (sender, bytes) = (senders::hash(enqueue.sender.as_str()), row.bytes(&value) as u64);
+        let had_senders = mailbox.senders.is_some();
+        if !quota.try_reserve(mailbox, (sender, enqueue.origin, bytes), access) {
+            // A rejected message must not create the mailbox's row.
+            mailbox.senders.take_if(|_| !had_senders);
+            return Ok(Err(Outcome::MailboxFull));
+        }
+        Ok(Ok(ReservedMessage { row, value, charge: SenderCharge { sender, bytes } }))
     }
 
     /// Stores a message, unless it is a duplicate or the mailbox rejects it.
@@ -64,41 +108,15 @@ impl ShardStateMachine {
         quota: &MailboxQuota,
         path: EnqueuePath,
     ) -> Result<Outcome, storage::Error> {
-        let blob = enqueue.blob.as_ref();
-        if enqueue.content.len() > path.max_content_bytes()
-            || blob.is_some_and(|uploaded| uploaded.blob.bytes > MAX_CONTENT_BYTES as u64)
-        {
-            return Ok(Outcome::TooLarge);
-        }
-        let duplicates = self.dedup.lookup(enqueue.fingerprint, self.time_ms);
-        if let Some(original) =
-            duplicates.iter().find(|duplicate| duplicate.entry.sender == enqueue.sender_fingerprint)
-        {
-            return Ok(self.handle_duplicate(enqueue, original));
-        }
-        if let Some(uploaded) = blob
-            && !path.can_acquire_blob(ctx.rows, (&self.blobs, self.time_ms), uploaded)?
-        {
-            return Ok(Outcome::NotUploaded);
-        }
-        let has_suffix = path.needs_id_suffix(enqueue, &duplicates);
         let mailbox = ctx.mailboxes.get_mut(ctx.rows, &enqueue.mailbox)?;
-        let (senders_row, sender) = (mailbox.row.senders.as_deref(), enqueue.sender_fingerprint);
-        let access = contacts::sender_access(ctx.rows, &enqueue.mailbox, senders_row, sender)?;
-        if !access.is_accepted && path.rejects_unaccepted_sender(ctx.rows, enqueue)? {
-            return Ok(Outcome::SenderNotAccepted);
-        }
-        let ordinal = mailbox.row.total_accepted;
-        let row = self.message_row(enqueue, ordinal, quota, has_suffix);
-        let value = encode_message(&row);
-        let sender_hash = senders::hash(enqueue.sender.as_str());
-        let request = (sender_hash, enqueue.origin, row.bytes(&value) as u64);
-        if !quota.try_reserve(&mut mailbox.row, request, access) {
-            return Ok(Outcome::MailboxFull);
-        }
+
+        let ReservedMessage { row, value, charge } =
+            match self.reserve(ctx.rows, &mut mailbox.row, enqueue, (quota, path), self.time_ms)? {
+                Ok(message) => message,
+                Err(outcome) => return Ok(outcome),
+            };
         if enqueue.origin.counts_toward_sender_quota() {
-            let pending = SenderCharge { sender: sender_hash, bytes: request.2 };
-            self.ledger.add_pending(ctx.rows, pending)?;
+            self.ledger.add_pending(ctx.rows, charge)?;
         }
         self.eviction_queue.extend(mailbox.row.has_retained().then_some((enqueue.mailbox, *quota)));
         let queue = mailbox.row.queue_mut(enqueue.priority);
@@ -116,7 +134,7 @@ impl ShardStateMachine {
             fingerprint,
             value,
             blob,
-            sender_hash,
+            sender_hash: charge.sender,
             dedup_location,
             charge: row.charge,
         };
@@ -193,14 +211,7 @@ impl ShardStateMachine {
 
     /// Handles a message whose id the same sender has already used. Returns a duplicate outcome if
     /// the content is the same, and a conflict if the content differs.
-    ///
-    /// Also records the number that the repeated message has within its connection, so that later
-    /// messages from that connection can follow it.
-    fn handle_duplicate(&mut self, enqueue: &Enqueue, original: &DedupMatch) -> Outcome {
-        if enqueue.order.number > 0 {
-            let Enqueue { fingerprint, sender_fingerprint, order, .. } = *enqueue;
-            self.dedup.set_send_number(fingerprint, sender_fingerprint, order.number);
-        }
+    fn duplicate_outcome(&self, enqueue: &Enqueue, original: &DedupMatch) -> Outcome {
         if original.entry.content != enqueue.content_fingerprint {
             return Outcome::Conflict;
         }

@@ -18,6 +18,7 @@ mod linked_copies;
 #[cfg(test)]
 mod model_tests;
 mod pong_retention;
+pub(super) mod precheck;
 mod split;
 #[cfg(test)]
 mod split_model_tests;
@@ -94,11 +95,6 @@ pub struct ShardStateMachine {
     /// The number of messages that the current batch has added and removed.
     counts: MessageCounts,
     blobs: BlobTracker,
-    /// The messages that were permanently rejected in the current batch of commands. Each entry
-    /// holds a message's fingerprint (hash) and its number within its connection. A message
-    /// normally waits for the previous message from its connection, but it does not wait for a
-    /// message in this list.
-    rejected_in_batch: Vec<(u128, u16)>,
     /// The mailboxes that may be over their quota after the current command, each with that quota.
     /// These mailboxes grew during the command, and hold messages that only a WebSocket Pong has
     /// confirmed. Such messages can be deleted to free space.
@@ -122,7 +118,7 @@ impl ShardStateMachine {
         let dedup = DedupTable::load(rows, &config, clock.next_dedup_bucket)?;
         let mailboxes = MailboxCache::default();
         let seq_floor = read_seq_floor(rows)?.floor;
-        let (blobs, rejected_in_batch) = (BlobTracker::default(), Vec::new());
+        let blobs = BlobTracker::default();
         let (quotas, time_ms) = (ShardQuotas::read(rows, &config)?, clock.time_ms);
         let (quota_overrides, ledger) = (QuotaOverrides::read(rows)?, Ledger::load(rows)?);
         let ownership = Ownership::read(rows)?;
@@ -142,7 +138,6 @@ impl ShardStateMachine {
             backlog,
             counts: MessageCounts::default(),
             blobs,
-            rejected_in_batch,
             eviction_queue: Vec::new(),
         })
     }
@@ -237,7 +232,6 @@ impl ShardStateMachine {
             outcomes.push(outcome);
             self.evict_retained(&mut ctx)?;
         }
-        self.rejected_in_batch = Vec::new();
         let ApplyContext { rows, mut mailboxes, effects } = ctx;
         mailboxes.enforce_limits(rows);
         self.ledger.enforce_limits(rows);
@@ -357,11 +351,7 @@ impl ShardStateMachine {
                 // Check again whether the recipient is unregistered, although the leader has
                 // already checked. The device may have registered since then, or a newly elected
                 // leader may have read outdated state.
-                let is_unregistered = rows::read_device(ctx.rows, &enqueue.mailbox)?.is_none();
-                let quota = match is_unregistered {
-                    true => MailboxQuota::for_unregistered(&self.quotas),
-                    false => self.mailbox_quota(&enqueue.mailbox),
-                };
+                let quota = self.quota_by_registration(ctx.rows, &enqueue.mailbox)?;
                 self.enqueue_in_order(ctx, enqueue, &quota)
             }
             Command::Acknowledge { mailbox, items } => self.acknowledge(ctx, mailbox, items),
@@ -399,6 +389,18 @@ impl ShardStateMachine {
                 Ok(Outcome::QuotasSet)
             }
         }
+    }
+
+    /// Returns the quota of a mailbox whose device may not be registered.
+    fn quota_by_registration(
+        &self,
+        rows: &(impl RowsRead + ?Sized),
+        mailbox: &MailboxKey,
+    ) -> Result<MailboxQuota, storage::Error> {
+        Ok(match rows::read_device(rows, mailbox)? {
+            Some(_) => self.mailbox_quota(mailbox),
+            None => MailboxQuota::for_unregistered(&self.quotas),
+        })
     }
 
     pub(super) fn mailbox_quota(&self, mailbox: &MailboxKey) -> MailboxQuota {

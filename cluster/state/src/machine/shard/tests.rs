@@ -238,35 +238,11 @@ fn message_is_rejected_until_predecessor_is_applied() {
 }
 
 #[test]
-fn resent_message_takes_new_place_in_send_order() {
+fn message_from_earlier_connection_is_not_a_predecessor() {
     let mut shard = TestShard::new(ShardConfig::default());
-    // First store the message "old", as if an earlier connection had sent it. Below, a new
-    // connection sends the same message again, with a different number in its send order.
     expect_enqueued(&enqueue(&mut shard, ordered_message("old", 7, None)));
     let next = ordered_message("3", 13, Some(("old", 12)));
-    assert_eq!(enqueue(&mut shard, next.clone()), Outcome::OutOfOrder);
-    let duplicate = ordered_message("old", 12, Some(("1", 11)));
-    assert_eq!(enqueue(&mut shard, duplicate.clone()), Outcome::OutOfOrder);
-    expect_enqueued(&enqueue(&mut shard, ordered_message("1", 11, None)));
-    assert_eq!(expect_enqueued(&enqueue(&mut shard, duplicate)), (1, true));
-    assert_eq!(expect_enqueued(&enqueue(&mut shard, next)), (3, false));
-}
-
-#[test]
-fn rejected_message_unblocks_successors_only_within_batch() {
-    let mut shard =
-        TestShard::new(ShardConfig { max_mailbox_messages: 0, ..ShardConfig::default() });
-    let first = ordered_message("1", 11, None);
-    let (second, third) =
-        (ordered_message("2", 12, Some(("1", 11))), ordered_message("3", 13, Some(("2", 12))));
-    let commands = [first, second.clone(), third].map(Command::Enqueue);
-    let outcomes = shard.apply(0, commands.to_vec()).outcomes;
-    assert_eq!(outcomes, [Outcome::MailboxFull, Outcome::MailboxFull, Outcome::MailboxFull]);
-    // Send the second message again in a new batch. It must now be rejected as out of order,
-    // because the shard has forgotten that the first message was rejected. The shard forgets
-    // rejections after each batch, because a replica that restarts between batches would not know
-    // about them.
-    assert_eq!(enqueue(&mut shard, second), Outcome::OutOfOrder);
+    assert_eq!(enqueue(&mut shard, next), Outcome::OutOfOrder);
 }
 
 #[test]

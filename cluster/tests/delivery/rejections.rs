@@ -1,0 +1,105 @@
+//! Requests that are rejected, or that change nothing, must use no disk space.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use heliograph_cluster_api::{
+    AckItem, NewMessage, RelayError,
+    model::{DeviceId, Priority},
+};
+use heliograph_testkit::secs;
+use tokio::time::{Duration, sleep, timeout};
+
+use crate::{
+    simulate,
+    support::{
+        cluster::{Cluster, NODES, deadline},
+        device::{Device, WINDOW, ids},
+    },
+};
+
+const INLINE_BYTES: usize = 60_000;
+
+fn message(from: &Device, to: &str, id: usize, bytes: usize) -> NewMessage {
+    let (recipient, content) = (DeviceId::new(to).unwrap(), vec![7; bytes].into());
+    NewMessage { recipient, content, ..from.message(from, &id.to_string(), Priority::Normal) }
+}
+
+#[test]
+fn sim_pipelined_messages_to_full_mailboxes_stay_out_of_the_log() {
+    simulate(1, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let alice = Device::register(&cluster, 0, "alice").await;
+        let (session, before) =
+            (alice.connect(&cluster, 0, WINDOW).await.session, cluster.log_bytes().await);
+        let messages =
+            (0..120).map(|id| message(&alice, &format!("nobody-{}", id % 4), id, INLINE_BYTES));
+        let results =
+            join_all(messages.map(|message| Arc::clone(&session).send(message, deadline()))).await;
+        assert!(results[..16].iter().all(Result::is_ok), "{results:?}");
+        assert!(
+            results[16..].iter().all(|result| *result == Err(RelayError::MailboxFull)),
+            "{results:?}"
+        );
+        sleep(secs(1)).await;
+        assert_eq!((cluster.log_bytes().await - before) / INLINE_BYTES, 16);
+    });
+}
+
+#[test]
+fn sim_duplicates_and_empty_acknowledgments_stay_out_of_the_log() {
+    simulate(2, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let (alice, relay) = (Device::register(&cluster, 0, "alice").await, cluster.relay(0));
+        let send = |bytes| relay.send(message(&alice, "alice", 0, bytes), deadline());
+        let results = join_all((0..20).map(|_| send(INLINE_BYTES))).await;
+        assert_eq!(results.iter().flatten().filter(|accepted| accepted.duplicate).count(), 19);
+        assert_eq!(alice.acknowledge(&cluster, 0, &["0"]).await, 1);
+        sleep(secs(1)).await;
+        let before = cluster.log_bytes().await;
+        assert_eq!(before / INLINE_BYTES, 1);
+
+        assert_eq!(send(INLINE_BYTES - 1).await, Err(RelayError::MessageConflict));
+        let items = (1..1000).map(|seq| AckItem::Seq(Priority::Normal, seq)).collect();
+        assert_eq!(relay.acknowledge(&alice.id, items, deadline()).await, Ok(0));
+        sleep(secs(1)).await;
+        assert_eq!(cluster.log_bytes().await, before);
+    });
+}
+
+#[test]
+fn sim_messages_behind_rejected_messages_keep_their_order() {
+    simulate(3, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let alice = Device::register(&cluster, 0, "alice").await;
+        let session = alice.connect(&cluster, 0, WINDOW).await.session;
+        // Every second message reuses the id 0 with different content.
+        let messages =
+            (0..40).map(|n| message(&alice, "alice", if n % 2 == 0 { n } else { 0 }, n + 1));
+        let results =
+            join_all(messages.map(|message| Arc::clone(&session).send(message, deadline()))).await;
+        assert!(
+            results.iter().skip(1).step_by(2).all(|it| *it == Err(RelayError::MessageConflict))
+        );
+        let expected = Vec::from_iter((0..40).step_by(2).map(|id| id.to_string()));
+        assert_eq!(ids(&alice.receive(&cluster, 0, secs(0)).await), expected);
+    });
+}
+
+#[test]
+fn sim_large_message_that_is_not_stored_leaves_no_chunks() {
+    simulate(4, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let (alice, relay) = (Device::register(&cluster, 0, "alice").await, cluster.relay(0));
+        let session = alice.connect(&cluster, 0, WINDOW).await.session;
+        let large = |id| message(&alice, "nobody", id, 200_000);
+        relay.send(large(0), deadline()).await.unwrap();
+        assert!(relay.send(large(0), deadline()).await.unwrap().duplicate);
+        assert_eq!(relay.send(large(1), deadline()).await, Err(RelayError::MailboxFull));
+        assert_eq!(session.send(large(2), deadline()).await, Err(RelayError::MailboxFull));
+        // The client disconnects during the upload.
+        timeout(Duration::from_millis(1), relay.send(large(3), deadline())).await.unwrap_err();
+        sleep(secs(1)).await;
+        assert_eq!(cluster.chunk_counts(), [1; NODES]);
+    });
+}
