@@ -116,7 +116,12 @@ fn batches() -> Vec<CommandBatch> {
         Command::Ban(Ban { mailbox, device, is_banned: true, deletes_device: false }.into()),
         Command::RotateKey(relay::rotate().into()),
         Command::Delegate(relay::delegate().into()),
-        Command::Cancel { mailbox, position: (Priority::High, 7) },
+        Command::Cancel {
+            mailbox,
+            position: (Priority::High, 7),
+            sender: relay::enqueue().sender,
+            message_id: relay::enqueue().message_id,
+        },
     ]);
     let recovery = relay::recovery().map(|command| Command::Recovery(command.into())).into();
     let shard_quotas = ShardQuotas::from_config(&ShardConfig::default());

@@ -168,7 +168,10 @@ async fn purge_from_mailbox(
         after = Some(last.position());
         let from_sender = page.iter().filter(|message| message.sender == *sender);
         let cancels = from_sender.map(|message| {
-            shard.propose(Command::Cancel { mailbox, position: message.position() }, deadline)
+            let (sender, message_id) = (sender.clone(), message.message_id.clone());
+            let cancel =
+                Command::Cancel { mailbox, position: message.position(), sender, message_id };
+            shard.propose(cancel, deadline)
         });
         for outcome in join_all(cancels).await {
             match outcome {

@@ -90,7 +90,8 @@ impl SenderQueryHandler {
             if !cancel {
                 return Ok(RelayResponse::MessageStatus(Some(MessageStatus::Queued)));
             }
-            let command = Command::Cancel { mailbox, position };
+            let command =
+                Command::Cancel { mailbox, position, sender, message_id: pending.message_id };
             if propose_to(&shard, command, deadline).await? == Outcome::Cancelled(true) {
                 return Ok(RelayResponse::MessageStatus(Some(MessageStatus::Cancelled)));
             }

@@ -142,6 +142,11 @@ pub enum Command {
         mailbox: MailboxKey,
         /// The priority and sequence number of the message to cancel.
         position: (Priority, u64),
+        /// The message's sender. The mailbox of an unregistered id can use a position again, so a
+        /// delayed command must not rely on the position alone.
+        sender: DeviceId,
+        /// The message's id, including any suffix.
+        message_id: MessageId,
     },
     /// Sets a device's recovery code, or redeems a code to move the device to a new phone.
     Recovery(Box<RecoveryCommand>),

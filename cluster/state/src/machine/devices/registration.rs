@@ -196,6 +196,10 @@ pub(crate) fn ban<R: RowsWrite + ?Sized>(
     if was_banned && *deletes_device {
         // The ban has already removed the device's API keys, recovery codes and links.
         contacts::clear_contacts(ctx.rows, &mut ctx.mailboxes, mailbox)?;
+        let row = &mut ctx.mailboxes.get_mut(ctx.rows, mailbox)?.row;
+        if row.total_accepted > 0 {
+            row.senders.get_or_insert_default().had_device = true;
+        }
         ctx.rows.delete(&layout::device(mailbox));
         return Ok(none_revoked);
     }

@@ -185,6 +185,9 @@ impl MailboxCache {
 
     /// Records that the message with this sequence number will never be delivered, and why, so that
     /// the recipient can be told.
+    ///
+    /// If that was the last message for an id that has never registered, deletes the mailbox
+    /// instead. No client has read from it, and no quota covers it.
     pub(crate) fn add_gap(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
@@ -192,7 +195,18 @@ impl MailboxCache {
         ((priority, seq), reason): ((Priority, u64), RemovalReason),
         max_gaps: usize,
     ) -> Result<(), storage::Error> {
-        let queue = self.get_mut(target, mailbox)?.row.queue_mut(priority);
+        let mailbox_row = &mut self.get_mut(target, mailbox)?.row;
+        if mailbox_row.is_idle() && target.get(&layout::device(mailbox))?.is_none() {
+            for priority in Priority::ALL {
+                if mailbox_row.queue_mut(priority).gaps > 0 {
+                    target.delete(&layout::gaps(mailbox, priority));
+                }
+            }
+            target.delete(&layout::mailbox(mailbox));
+            *mailbox_row = MailboxRow::default();
+            return Ok(());
+        }
+        let queue = mailbox_row.queue_mut(priority);
         let key = layout::gaps(mailbox, priority);
         let mut row = match queue.gaps {
             0 => GapsRow::default(),

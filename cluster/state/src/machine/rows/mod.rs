@@ -237,6 +237,13 @@ impl MailboxRow {
         self.total_accepted == 0 && self.senders.is_none()
     }
 
+    /// Returns `true` if the row holds nothing but the history of its sequence numbers.
+    pub(super) fn is_idle(&self) -> bool {
+        self.pending_count() == 0
+            && !self.has_retained()
+            && self.senders.as_deref().is_none_or(SendersRow::is_empty)
+    }
+
     pub(super) fn pending_count(&self) -> u32 {
         self.queues.iter().map(|queue| queue.count).sum()
     }
@@ -350,7 +357,7 @@ impl MessageRow<'_> {
 
     /// Returns the sender's device id and the message id as the recipient sees it. The message id
     /// has a suffix if another sender used the same id.
-    fn sender_and_id(&self) -> Result<(DeviceId, MessageId), storage::Error> {
+    pub(super) fn sender_and_id(&self) -> Result<(DeviceId, MessageId), storage::Error> {
         let sender = DeviceId::new(self.sender).map_err(|_| corruption("sender"))?;
         let id = MessageId::new(self.message_id).map_err(|_| corruption("message id"))?;
         let id = if self.has_suffix { id.with_sender_suffix(&sender) } else { id };

@@ -30,6 +30,9 @@ pub(crate) struct SendersRow {
     pub(crate) push_enabled: bool,
     /// Number of pending messages whose senders requested a receipt.
     pub(crate) pending_receipts: u32,
+    /// Whether an operator has deleted a device with this mailbox. Its client may return, so the
+    /// mailbox must not forget its sequence numbers.
+    pub(crate) had_device: bool,
     /// Whether the device may have links. This is only a hint, and the device's row is
     /// authoritative.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

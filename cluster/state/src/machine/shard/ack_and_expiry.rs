@@ -2,18 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use heliograph_storage::{self as storage, BlobId, RowsWrite};
+use heliograph_storage::{self as storage, BlobId, RowsRead as _, RowsWrite};
 
 use super::ShardStateMachine;
 use crate::{
     machine::{
-        BlobOwner, Effect, Outcome, ReceiptCommand, RemovalReason,
+        BlobOwner, Effect, MergedRows, Outcome, ReceiptCommand, RemovalReason,
         apply_context::ApplyContext,
         entities::{self, RoutedMessage},
         mailbox::{cache::RemovedMessage, contacts},
-        rows::{self, layout},
+        rows::{self, MessageRow, layout},
     },
-    model::{MailboxKey, Priority},
+    model::{DeviceId, MailboxKey, MessageId, Priority},
 };
 
 impl ShardStateMachine {
@@ -88,11 +88,19 @@ impl ShardStateMachine {
         ctx: &mut ApplyContext<'_, R>,
         mailbox: &MailboxKey,
         position: (Priority, u64),
+        (sender, message_id): (&DeviceId, &MessageId),
     ) -> Result<Outcome, storage::Error> {
-        let reason = RemovalReason::Cancelled;
-        if self.remove(ctx, mailbox, position, reason)?.is_none() {
+        let merged = MergedRows::new(&*ctx.rows, &ctx.mailboxes);
+        let value = match merged.get(&layout::message(mailbox, position.0, position.1))? {
+            None => merged.get(&layout::retained(mailbox, position))?,
+            pending => pending,
+        };
+        let names = value.map(|value| rows::decode::<MessageRow<'_>>(&value)?.sender_and_id());
+        if names.transpose()?.is_none_or(|names| names.0 != *sender || names.1 != *message_id) {
             return Ok(Outcome::Cancelled(false));
         }
+        let reason = RemovalReason::Cancelled;
+        self.remove(ctx, mailbox, position, reason)?;
         ctx.mailboxes.add_gap(ctx.rows, mailbox, (position, reason), self.config.max_gaps)?;
         ctx.emit(|| Effect::Removed { mailbox: *mailbox, items: vec![position], reason });
         Ok(Outcome::Cancelled(true))

@@ -19,6 +19,8 @@ mod linked_copies;
 mod model_tests;
 mod pong_retention;
 pub(super) mod precheck;
+#[cfg(test)]
+mod row_bound_tests;
 mod split;
 #[cfg(test)]
 mod split_model_tests;
@@ -377,7 +379,9 @@ impl ShardStateMachine {
             Command::WriteOffBlobs(blobs) => {
                 super::blobs::write_off(ctx.rows, blobs).map(Outcome::BlobsWrittenOff)
             }
-            Command::Cancel { mailbox, position } => self.cancel(ctx, mailbox, *position),
+            Command::Cancel { mailbox, position, sender, message_id } => {
+                self.cancel(ctx, mailbox, *position, (sender, message_id))
+            }
             Command::SetQuotas(quotas) => {
                 self.quotas = **quotas;
                 quotas.write(ctx.rows);

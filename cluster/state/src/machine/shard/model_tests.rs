@@ -249,8 +249,11 @@ proptest! {
 
     #[test]
     fn replicas_match_reference_model(rounds in prop::collection::vec(arb_round(), 1..40)) {
-        let mut leader = TestShard::new(test_config());
-        let mut follower = TestShard::new(test_config());
+        let [mut leader, mut follower] = [(); 2].map(|()| {
+            let mut shard = TestShard::new(test_config());
+            shard.apply(0, (1..4).map(|to| Command::Register(register(to, 7, 1))).collect());
+            shard
+        });
         let mut model = Model::default();
         for Round { elapsed_ms, steps, reload } in rounds {
             model.now_ms += elapsed_ms;

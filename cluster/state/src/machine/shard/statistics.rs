@@ -133,7 +133,7 @@ mod tests {
     #[test]
     fn backlog_is_exact_when_commands_are_applied_between_scan_steps() {
         let mut shard = TestShard::new(ShardConfig::default());
-        let mut sent: Vec<(MailboxKey, (Priority, u64))> = Vec::new();
+        let mut sent = Vec::new();
         for step in 0..1_500_u64 {
             let random = *blake3::hash(&step.to_le_bytes()).as_bytes();
             let time_ms = step * 10_000;
@@ -144,15 +144,16 @@ mod tests {
                 let priority = Priority::ALL[usize::from(random[3] % 4)];
                 let message = message(0, "alice", &step.to_string(), "text");
                 let message = Enqueue { mailbox, priority, ttl_ms: 5_000_000, ..message };
-                let applied = shard.apply(time_ms, vec![Command::Enqueue(message)]);
+                let applied = shard.apply(time_ms, vec![Command::Enqueue(message.clone())]);
                 let Outcome::Enqueued { seq, .. } = applied.outcomes[0] else { panic!() };
-                sent.push((mailbox, (priority, seq)));
+                sent.push((message, (priority, seq)));
             } else {
-                let (mailbox, position) = sent.remove(usize::from(random[1]) % sent.len());
+                let (Enqueue { mailbox, sender, message_id, .. }, position) =
+                    sent.remove(usize::from(random[1]) % sent.len());
                 let command = match random[2] % 4 {
                     0 => Command::Acknowledge { mailbox, items: vec![position] },
                     1 => Command::Retain { mailbox, items: vec![position], retention_ms: 50_000 },
-                    2 => Command::Cancel { mailbox, position },
+                    2 => Command::Cancel { mailbox, position, sender, message_id },
                     _ => Command::Expire { limit: 5 },
                 };
                 shard.apply(time_ms, vec![command]);
