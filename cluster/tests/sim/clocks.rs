@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use heliograph_cluster::model::ShardId;
 use heliograph_cluster_api::{
     FetchOptions, NewMessage,
     admin::{AdminError, ClockAction},
