@@ -25,3 +25,10 @@ pub(crate) fn client_ip(number: u32) -> IpAddr {
 pub fn proxy_ip(id: u16) -> IpAddr {
     IpAddr::V4(Ipv4Addr::new(127, 20, 9, id as u8))
 }
+
+/// Returns the source address of an attack, from `127.64.0.1` up. Each is in its own /24 network.
+pub(crate) fn attacker_ip(number: u32) -> IpAddr {
+    // Wrap around, so that the address stays in the loopback range.
+    let [.., high, low] = number.to_be_bytes();
+    IpAddr::V4(Ipv4Addr::new(127, 64 + high % 64, low, 1))
+}

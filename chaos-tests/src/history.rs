@@ -66,6 +66,12 @@ pub enum Operation {
         /// The message that was sent.
         message: MessageNumber,
     },
+    /// One attempt to send a message failed. The sender may retry, and records the final outcome as
+    /// [`Self::Send`].
+    SendAttempt {
+        /// A short description of the error, such as `429 rate_limited`.
+        error: String,
+    },
     /// A recipient started or finished a session of reading its mailbox. The event's phase is
     /// `Invoke` for the start.
     Read {

@@ -17,6 +17,7 @@
 //!   up.
 //! * [`availability::health`]: the status is `healthy` only while the cluster can lose any one
 //!   node.
+//! * [`availability::fairness`]: honest clients stay fast and get no errors during an attack.
 //! * [`logs`]: no node logs an unexpected error.
 //! * [`resources`]: no node leaks memory, file descriptors or threads.
 //! * [`coverage`]: the required faults were installed and affected both leaders and followers.
@@ -39,7 +40,7 @@ pub(crate) mod test_histories;
 
 pub use self::{
     expectation::{DEFAULT_MEMORY_SLACK, Expectation, RequiredFault},
-    verdict::{Anomaly, CheckResult, CoverageGap, Downtime, Validity, Verdict},
+    verdict::{Anomaly, AttackImpact, CheckResult, CoverageGap, Downtime, Validity, Verdict},
 };
 use crate::history::History;
 
@@ -73,7 +74,7 @@ pub fn has_permanent_anomaly(history: &History) -> bool {
 ///
 /// The verdict always includes the checks for lost messages, message order, duplicates and
 /// downtime. It includes each other check only if that check found events to examine, or if
-/// `expectation` requires all checks.
+/// `expectation` requires all checks. The fairness check applies only to runs with an attack.
 pub fn check(history: &History, expectation: &Expectation) -> Verdict {
     let (liveness, downtimes) = availability::liveness::check(history, expectation);
     // Restoring a backup may lose the writes that were made after the backup started. So mark the
@@ -105,5 +106,7 @@ pub fn check(history: &History, expectation: &Expectation) -> Verdict {
             || !result.coverage_gaps.is_empty()
     };
     checks.extend(optional.into_iter().filter(is_relevant));
-    Verdict { checks, downtimes }
+    let (fairness, attacks) = availability::fairness::check(history);
+    checks.extend((!attacks.is_empty()).then_some(fairness));
+    Verdict { checks, downtimes, attacks }
 }

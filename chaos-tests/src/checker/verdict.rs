@@ -1,11 +1,14 @@
 //! The results of checking a test run: the violations found, the reasons why a check is
 //! inconclusive, and the overall verdict.
 
-use std::{fmt, time::Duration};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 use serde::Serialize;
 
-use crate::history::{Balance, Fault, MailboxNumber, MessageNumber};
+use crate::{
+    faults::Attack,
+    history::{Balance, Fault, MailboxNumber, MessageNumber},
+};
 
 /// The maximum number of anomalies recorded per check. Further ones are only counted, because a
 /// short list is enough to show the pattern.
@@ -135,6 +138,22 @@ pub enum Anomaly {
         downtime: Duration,
         /// The maximum allowed downtime.
         limit: Duration,
+    },
+    /// An attack slowed down honest clients by more than the allowed factor.
+    SlowedByAttack {
+        /// The attack that was running.
+        attack: Attack,
+        /// The p99 latency of the honest clients' sends.
+        p99: Duration,
+        /// The maximum allowed p99 latency.
+        limit: Duration,
+    },
+    /// Honest clients received errors during an attack.
+    FailedByAttack {
+        /// The attack that was running.
+        attack: Attack,
+        /// The number of failed attempts to send, by error.
+        errors: BTreeMap<String, u64>,
     },
     /// A message was neither accepted nor rejected before its sender stopped retrying.
     Incomplete {
@@ -395,6 +414,37 @@ impl fmt::Display for Downtime {
     }
 }
 
+/// The effect of one attack on the honest clients.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct AttackImpact {
+    /// The attack that was running.
+    pub attack: Attack,
+    /// The number of messages that honest clients sent during the attack.
+    pub sends: usize,
+    /// The median latency of those messages.
+    pub p50: Duration,
+    /// The p99 latency of those messages.
+    pub p99: Duration,
+    /// The p99 latency before the first fault of the run.
+    pub quiet_p99: Duration,
+    /// The number of failed attempts to send. Retries inside the client library are not included.
+    pub errors: u64,
+    /// A summary of the responses that the attacker received.
+    pub responses: String,
+}
+
+impl fmt::Display for AttackImpact {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { attack, sends, errors, .. } = self;
+        let [p50, p99, quiet] = [self.p50, self.p99, self.quiet_p99].map(|time| time.as_millis());
+        write!(
+            f,
+            "attack          {attack}: {sends} honest sends, p50 {p50} ms, p99 {p99} ms \
+             (quiet: {quiet} ms), {errors} errors"
+        )
+    }
+}
+
 /// The outcome of all checks of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Verdict {
@@ -402,6 +452,8 @@ pub struct Verdict {
     pub checks: Vec<CheckResult>,
     /// The downtime measured after each fault.
     pub downtimes: Vec<Downtime>,
+    /// The effect of each attack on the honest clients.
+    pub attacks: Vec<AttackImpact>,
 }
 
 impl Verdict {
@@ -420,7 +472,9 @@ impl Verdict {
     /// fail.
     pub fn has_safety_violation(&self) -> bool {
         let mut failed = self.checks.iter().filter(|check| check.anomaly_count > 0);
-        failed.any(|check| !["liveness", "completion", "logs", "resources"].contains(&check.name))
+        failed.any(|check| {
+            !["liveness", "completion", "fairness", "logs", "resources"].contains(&check.name)
+        })
     }
 
     /// Returns the recorded anomalies of all checks.
@@ -451,6 +505,9 @@ impl fmt::Display for Verdict {
         }
         for downtime in &self.downtimes {
             writeln!(f, "{downtime}")?;
+        }
+        for impact in &self.attacks {
+            writeln!(f, "{impact}")?;
         }
         Ok(())
     }

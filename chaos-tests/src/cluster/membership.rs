@@ -133,7 +133,7 @@ impl LocalCluster {
     }
 
     /// Sends an admin POST request, trying each running node in turn until one succeeds.
-    pub(super) async fn admin_post(
+    pub(crate) async fn admin_post(
         &mut self,
         path: &str,
         body: &Value,

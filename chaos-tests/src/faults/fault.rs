@@ -182,7 +182,14 @@ pub enum Fault {
         /// The number of sending clients to add to the normal workload.
         senders: u32,
     },
-    /// Stops the extra clients that an `Overload` or `Storm` fault started.
+    /// Starts a hostile client.
+    Attack {
+        /// The behavior of the hostile client.
+        attack: super::Attack,
+        /// The ids of the nodes that the hostile client connects to.
+        nodes: Vec<u16>,
+    },
+    /// Stops the extra clients that an `Overload`, `Storm` or `Attack` fault started.
     StopLoad,
     /// Ends all remaining faults and waits until the cluster is healthy.
     HealAll,
@@ -263,6 +270,7 @@ impl Fault {
             Self::Backup => "backup",
             Self::Restore { .. } => "restore",
             Self::Overload { .. } => "overload",
+            Self::Attack { .. } => "attack",
             Self::StopLoad => "stop-load",
             Self::Storm { .. } => "storm",
             Self::HealAll => "heal-all",
@@ -320,6 +328,7 @@ impl Fault {
             | Self::PowerCut { nodes, .. }
             | Self::Disk { nodes, .. }
             | Self::RepairDisk { nodes }
+            | Self::Attack { nodes, .. }
             | Self::Restore { nodes } => nodes.clone(),
             Self::Stop { node }
             | Self::Corrupt { node, .. }
@@ -382,13 +391,14 @@ impl Fault {
             | Self::Links { .. }
             | Self::ResetLinks
             | Self::Renew
-| Self::Split { .. }
+            | Self::Split { .. }
             | Self::Backup
             | Self::Clock { .. }
             | Self::Strobe { .. }
             | Self::ResetClocks { .. }
             | Self::Overload { .. }
             | Self::StopLoad
+            | Self::Attack { .. }
             | Self::Storm { .. } => QuorumEffect::Unchanged,
         }
     }
@@ -432,6 +442,7 @@ impl fmt::Display for Fault {
             Self::Links { links } => write!(f, " ({links})"),
             Self::Upgrade { build, .. } => write!(f, " (to the {build:?} build)"),
             Self::Overload { senders } => write!(f, " ({senders} senders)"),
+            Self::Attack { attack, .. } => write!(f, " ({attack})"),
             Self::Storm { clients } => write!(f, " ({clients} clients)"),
             _ => Ok(()),
         }

@@ -7,6 +7,7 @@
 //! * [`LinkProxies`] drop, delay and corrupt datagrams between nodes.
 //! * [`clock`] makes wall clocks jump.
 
+mod attack;
 pub mod clock;
 pub mod corruption;
 pub mod disk;
@@ -17,6 +18,7 @@ pub mod power_cut;
 mod proxy;
 
 pub use self::{
+    attack::Attack,
     clock::FaultyClock,
     corruption::CorruptionKind,
     disk::{DiskSize, FaultyDisk, SmallDisk},

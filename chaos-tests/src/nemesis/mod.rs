@@ -4,6 +4,7 @@
 //! packet or a failed system call. It is *skipped* if this machine cannot inject it, and
 //! *indeterminate* if there is no evidence that it took effect.
 
+mod attacker;
 mod blobs;
 mod connection_storm;
 mod periodic;
@@ -16,6 +17,7 @@ use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
 use self::{
+    attacker::Attacker,
     connection_storm::ConnectionStorm,
     periodic::{PeriodicFault, strobe_clock, throttle_process},
 };
@@ -66,6 +68,9 @@ pub struct Nemesis {
     periodic_faults: BTreeMap<u16, PeriodicFault>,
     file_snapshots: BTreeMap<u16, FileSnapshot>,
     storm: Option<ConnectionStorm>,
+    attacker: Option<Attacker>,
+    /// The number of attacks that have been started.
+    attack_count: u32,
     is_partitioned: bool,
     /// The second binary of an upgrade test.
     upgrade_binary: Option<PathBuf>,
@@ -80,6 +85,8 @@ impl Nemesis {
             periodic_faults: BTreeMap::new(),
             file_snapshots: BTreeMap::new(),
             storm: None,
+            attacker: None,
+            attack_count: 0,
             is_partitioned: false,
             upgrade_binary,
         }
@@ -177,7 +184,10 @@ impl Nemesis {
             Fault::Restore { .. } => cluster.restore().await?,
             Fault::HealAll => self.heal_all(cluster, workload).await?,
             Fault::Upgrade { node, build } => return self.upgrade(cluster, *node, *build).await,
-            Fault::Overload { .. } | Fault::Storm { .. } | Fault::StopLoad => {
+            Fault::Overload { .. }
+            | Fault::Storm { .. }
+            | Fault::Attack { .. }
+            | Fault::StopLoad => {
                 return self.apply_load_fault(cluster, workload, fault).await;
             }
             Fault::Join { .. } | Fault::Leave { .. } | Fault::Replace { .. } => {
@@ -224,7 +234,7 @@ impl Nemesis {
 
     async fn apply_load_fault(
         &mut self,
-        cluster: &LocalCluster,
+        cluster: &mut LocalCluster,
         workload: &mut Workload,
         fault: &Fault,
     ) -> Result<InjectionResult> {
@@ -242,8 +252,16 @@ impl Nemesis {
                     format!("{connected} clients registered and connected in {elapsed:.1?}");
                 return Ok(InjectionResult::Installed(Some(reason)));
             }
+            Fault::Attack { attack, nodes } => {
+                self.attack_count += 1;
+                self.attacker =
+                    Some(Attacker::start(cluster, nodes, *attack, self.attack_count).await?);
+            }
             _ => {
                 workload.end_overload().await?;
+                if let Some(attacker) = self.attacker.take() {
+                    return Ok(InjectionResult::Installed(Some(attacker.stop(cluster).await?)));
+                }
                 if let Some(storm) = self.storm.take() {
                     return stop_storm(storm).await;
                 }
@@ -441,6 +459,7 @@ impl Nemesis {
         if let Some(storm) = self.storm.take() {
             storm.stop().await;
         }
+        self.attacker = None;
         workload.end_overload().await?;
         for node in cluster.ids() {
             match cluster.is_running(node) {

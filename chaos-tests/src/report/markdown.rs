@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::{HISTORY_FILE, RunReport, TIMELINE_FILE, time_series};
-use crate::checker::Validity;
+use crate::checker::{AttackImpact, Validity};
 
 /// The maximum number of violations that the Markdown report lists for each check. The report also
 /// lists at most this many reasons why a check is inconclusive. The file `verdict.json` contains
@@ -17,6 +17,7 @@ impl RunReport<'_> {
         // Writing to a string cannot fail.
         let _ = self.write_header(&mut out);
         let _ = self.write_checks(&mut out);
+        let _ = self.write_attacks(&mut out);
         let _ = self.write_recovery(&mut out);
         let _ = self.write_faults(&mut out);
         out
@@ -79,6 +80,24 @@ impl RunReport<'_> {
             for gap in check.coverage_gaps.iter().take(MAX_LISTED_FINDINGS) {
                 writeln!(out, "- {}: `{gap:?}`", check.name)?;
             }
+        }
+        writeln!(out)
+    }
+
+    fn write_attacks(&self, out: &mut String) -> std::fmt::Result {
+        let Some(first) = self.verdict.attacks.first() else { return Ok(()) };
+        writeln!(
+            out,
+            "## Attacks\n\nThe sends of honest clients during each attack. Their p99 latency on \
+             the quiet cluster was {} ms.\n",
+            first.quiet_p99.as_millis()
+        )?;
+        writeln!(out, "| attack | sends | p50 | p99 | errors | responses to the attacker |")?;
+        writeln!(out, "|---|---|---|---|---|---|")?;
+        for AttackImpact { attack, sends, p50, p99, errors, responses, .. } in &self.verdict.attacks
+        {
+            let (p50, p99) = (p50.as_millis(), p99.as_millis());
+            writeln!(out, "| {attack} | {sends} | {p50} ms | {p99} ms | {errors} | {responses} |")?;
         }
         writeln!(out)
     }

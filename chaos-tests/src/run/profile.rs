@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer};
 use crate::{
     checker::{DEFAULT_MEMORY_SLACK, Expectation, RequiredFault},
     cluster::PeerNetwork,
-    faults::{CorruptionKind, Impairment, UnsyncedWrites},
+    faults::{Attack, CorruptionKind, Impairment, UnsyncedWrites},
     workload::WorkloadConfig,
 };
 
@@ -22,7 +22,7 @@ const REPLICATION_FACTOR: u16 = 3;
 const PARKED_BLOBS: u32 = 8;
 
 /// The name and TOML text of each built-in profile.
-pub const BUILT_IN_PROFILES: [(&str, &str); 12] = [
+pub const BUILT_IN_PROFILES: [(&str, &str); 13] = [
     ("smoke", include_str!("../../profiles/smoke.toml")),
     ("standard", include_str!("../../profiles/standard.toml")),
     ("disk", include_str!("../../profiles/disk.toml")),
@@ -32,6 +32,7 @@ pub const BUILT_IN_PROFILES: [(&str, &str); 12] = [
     ("membership", include_str!("../../profiles/membership.toml")),
     ("splits", include_str!("../../profiles/splits.toml")),
     ("storm", include_str!("../../profiles/storm.toml")),
+    ("hostile", include_str!("../../profiles/hostile.toml")),
     ("upgrade", include_str!("../../profiles/upgrade.toml")),
     ("production", include_str!("../../profiles/production.toml")),
     ("soak", include_str!("../../profiles/soak.toml")),
@@ -76,12 +77,18 @@ pub struct Profile {
     /// Whether disk faults can be injected.
     #[serde(default)]
     pub faulty_disks: bool,
+    /// Whether each node has a disk of the smallest supported size, which clients can fill.
+    #[serde(default)]
+    pub small_disks: bool,
     /// Whether the nodes start with controllable wall clocks, which clock faults require.
     #[serde(default)]
     pub faulty_clocks: bool,
     /// Whether the links between nodes can be impaired.
     #[serde(default)]
     pub proxied_links: bool,
+    /// Whether the nodes keep their default rate limits and quotas, which attacks require.
+    #[serde(default)]
+    pub default_limits: bool,
     /// Fault rules that apply to every disk from the start, in the syntax of `preload/powercut.c`.
     #[serde(default)]
     pub disk_rules: String,
@@ -254,6 +261,13 @@ pub enum FaultSpec {
         /// The number of clients.
         clients: u32,
     },
+    /// Runs a hostile client from one address. Its devices are banned when the step ends.
+    Attack {
+        /// The behavior of the hostile client.
+        attack: Attack,
+        /// The nodes that the hostile client connects to.
+        target: NodeSelector,
+    },
     /// Upgrades or downgrades all nodes, by restarting one node at a time with another build.
     Upgrade {
         /// The build to switch to.
@@ -349,6 +363,10 @@ impl Profile {
     pub fn validate(&self) -> Result<()> {
         ensure!(matches!(self.nodes, 3 | 5), "nodes must be 3 or 5, but is {}", self.nodes);
         ensure!(!self.step.is_empty(), "a profile must have at least one step");
+        ensure!(
+            !(self.small_disks && self.faulty_disks),
+            "set only one of small-disks and faulty-disks"
+        );
         let minutes = 0.1..=7.0 * 24.0 * 60.0;
         ensure!(
             minutes.contains(&self.minutes),
@@ -360,10 +378,19 @@ impl Profile {
             ensure!(self.faulty_disks || !needs_disk, "{spec:?} needs faulty-disks = true");
             let needs_clock = matches!(spec, FaultSpec::Clock { .. } | FaultSpec::Strobe { .. });
             ensure!(self.faulty_clocks || !needs_clock, "{spec:?} needs faulty-clocks = true");
+            let needs_limits = matches!(spec, FaultSpec::Attack { .. });
+            ensure!(self.default_limits || !needs_limits, "{spec:?} needs default-limits = true");
             let needs_links = matches!(spec, FaultSpec::Links { .. });
             ensure!(self.proxied_links || !needs_links, "{spec:?} needs proxied-links = true");
         }
         for step in &self.step {
+            let is_exclusive = |spec: &&FaultSpec| {
+                matches!(spec, FaultSpec::Attack { .. } | FaultSpec::Storm { .. })
+            };
+            ensure!(
+                step.faults.iter().filter(is_exclusive).count() <= 1,
+                "a step can have only one attack or storm: move the others to separate steps"
+            );
             let mut members = self.nodes;
             for spec in &step.faults {
                 match spec {
@@ -439,6 +466,14 @@ impl Profile {
             .any(|spec| matches!(spec, FaultSpec::Corrupt { .. }))
     }
 
+    /// Returns `true` if any step runs a hostile client.
+    pub fn has_attacks(&self) -> bool {
+        self.step
+            .iter()
+            .flat_map(|step| &step.faults)
+            .any(|spec| matches!(spec, FaultSpec::Attack { .. }))
+    }
+
     /// Returns `true` if any step adds a node.
     pub fn has_joins(&self) -> bool {
         self.step
@@ -490,6 +525,7 @@ impl FaultSpec {
             Self::Leave { .. } => "leave",
             Self::Overload { .. } => "overload",
             Self::Storm { .. } => "storm",
+            Self::Attack { .. } => "attack",
             Self::Upgrade { .. } => "upgrade",
             Self::Drain { .. } => "drain",
             Self::Rollback { .. } => "rollback",

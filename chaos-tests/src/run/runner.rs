@@ -17,7 +17,7 @@ use super::{
 use crate::{
     checker::{self, Verdict, check, resources::UsageLimits},
     cluster::{ClientProtocol, ClockMode, ClusterOptions, DiskMode, LocalCluster, READY_TIMEOUT},
-    faults::{Fault, Impairment, clock, disk},
+    faults::{DiskSize, Fault, Impairment, clock, disk},
     fd_limit,
     history::{History, Recorder},
     nemesis::{InjectionResult, Nemesis},
@@ -44,6 +44,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time for which traffic runs before the baseline resource usage is sampled.
 const WARM_UP: Duration = Duration::from_secs(3);
+/// The time for which traffic runs before the first attack. It provides enough sends to measure the
+/// p99 latency of a quiet cluster.
+const QUIET_PERIOD: Duration = Duration::from_secs(30);
 
 /// The configuration of a run.
 #[derive(Clone, Debug)]
@@ -188,6 +191,7 @@ fn cluster_options(config: &RunConfig) -> ClusterOptions {
         zones: profile.zones,
         disks: match profile.faulty_disks && disk::preload_library().is_ok() {
             true => DiskMode::Faulty { seed: config.seed },
+            false if profile.small_disks => DiskMode::Small(DiskSize::SMALLEST_SUPPORTED),
             false => DiskMode::Real,
         },
         peer_network: profile.peer_network(),
@@ -200,7 +204,7 @@ fn cluster_options(config: &RunConfig) -> ClusterOptions {
         settings,
         client_protocol: ClientProtocol::Plain,
         mqtt_enabled: true,
-        production_limits: false,
+        production_limits: profile.default_limits,
         ready_timeout: match config.stop_condition {
             StopCondition::Completed => READY_TIMEOUT,
             StopCondition::FirstViolation => FAIL_FAST_READY_TIMEOUT,
@@ -265,7 +269,7 @@ impl<W: ProgressListener> Runner<'_, W> {
     async fn run_nemesis(&mut self, stop: &CancellationToken) -> Result<()> {
         let profile = &self.config.profile;
         self.listener.on_step("warming up");
-        self.run_traffic(WARM_UP).await?;
+        self.run_traffic(if profile.has_attacks() { QUIET_PERIOD } else { WARM_UP }).await?;
         let memory_slack = profile.expectation().memory_slack;
         self.resource_limits =
             observer::record_initial_resources(&mut self.cluster, &self.recorder, memory_slack);

@@ -121,6 +121,9 @@ pub(super) fn resolve_faults(
         FaultSpec::Strobe { target, seconds } => {
             Fault::Strobe { nodes: choose(*target, rng), seconds: *seconds }
         }
+        FaultSpec::Attack { attack, target } => {
+            Fault::Attack { attack: *attack, nodes: choose(*target, rng) }
+        }
         FaultSpec::Disk { target, rules } => {
             Fault::Disk { nodes: choose(*target, rng), rules: rules.clone() }
         }
@@ -149,9 +152,7 @@ pub(super) fn resolve_faults(
             return each(choose(*target, rng), |node| Fault::LoseDisk { node });
         }
         FaultSpec::Join {} => {
-            let node = picker.nodes + 1;
-            picker.joined = Some(node);
-            return vec![Fault::Join { node }];
+            return vec![Fault::Join { node: *picker.joined.insert(picker.nodes + 1) }];
         }
         FaultSpec::Leave { target } => {
             return each(choose(*target, rng), |node| Fault::Leave { node });
@@ -166,8 +167,7 @@ pub(super) fn resolve_faults(
             return (1..=picker.nodes).map(upgrade).collect();
         }
         FaultSpec::Restore {} => {
-            let nodes = (1..=picker.nodes).collect();
-            return vec![Fault::Backup, Fault::Restore { nodes }];
+            return vec![Fault::Backup, Fault::Restore { nodes: (1..=picker.nodes).collect() }];
         }
         FaultSpec::Partition { shape } => return partition_faults(*shape, picker, rng),
         FaultSpec::Links { links } => return vec![Fault::Links { links: *links }],
@@ -216,7 +216,9 @@ pub(super) fn recovery_for(fault: &Fault) -> Option<Fault> {
             Some(Fault::ResetClocks { nodes: nodes.clone() })
         }
         Fault::Disk { nodes, .. } => Some(Fault::RepairDisk { nodes: nodes.clone() }),
-        Fault::Overload { .. } | Fault::Storm { .. } => Some(Fault::StopLoad),
+        Fault::Overload { .. } | Fault::Attack { .. } | Fault::Storm { .. } => {
+            Some(Fault::StopLoad)
+        }
         _ => None,
     }
 }

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use super::{DialOptions, RestClient, TlsMode};
+use super::{DialOptions, RestClient, TlsMode, tls::BoxedStream};
 use crate::address::client_ip;
 
 /// The address and TLS settings of a node's client port.
@@ -39,6 +39,11 @@ impl ClientEndpoint {
     /// Returns a REST client for this endpoint, authenticated with `api_key` if given.
     pub fn rest_client(&self, api_key: Option<&str>) -> RestClient {
         RestClient::new(self.addr, api_key).with_tls(self.tls.clone()).with_source(self.source)
+    }
+
+    /// Opens a connection on which the caller speaks the protocol itself.
+    pub(crate) async fn connect(&self) -> std::io::Result<BoxedStream> {
+        self.tls.connect(self.addr, self.source).await
     }
 
     /// Returns the options for opening a WebSocket to this endpoint.

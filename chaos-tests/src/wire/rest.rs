@@ -160,8 +160,7 @@ impl RestClient {
         path: &str,
         request_timeout: Duration,
     ) -> Result<RawResponse, WireError> {
-        let request = self.build_request(Method::GET, path, None);
-        self.send(request, request_timeout).await
+        self.request(Method::GET, path, None, request_timeout).await
     }
 
     /// Sends a GET request on a new connection and returns the response with a streaming body.
@@ -192,8 +191,7 @@ impl RestClient {
         body: String,
         request_timeout: Duration,
     ) -> Result<RawResponse, WireError> {
-        let request = self.build_request(Method::POST, path, Some(body));
-        self.send(request, request_timeout).await
+        self.request(Method::POST, path, Some(body), request_timeout).await
     }
 
     /// Sends a POST request and parses the response. An HTTP error status is returned as a normal
@@ -208,17 +206,19 @@ impl RestClient {
         body: &Value,
         request_timeout: Duration,
     ) -> Result<JsonResponse, WireError> {
-        let request = self.build_request(Method::POST, path, Some(body.to_string()));
-        self.send(request, request_timeout).await?.parse()
+        self.post_raw(path, body.to_string(), request_timeout).await?.parse()
     }
 
     /// Sends a request. If the node rejects the request's timestamp, sends the request again with
     /// the time that the node reported. This lets traffic continue while the node's clock is wrong.
-    async fn send(
+    pub(crate) async fn request(
         &mut self,
-        mut request: Request<Full<Bytes>>,
+        method: Method,
+        path: &str,
+        body: Option<String>,
         request_timeout: Duration,
     ) -> Result<RawResponse, WireError> {
+        let mut request = self.build_request(method, path, body);
         for _ in 0..MAX_CLOCK_SKEW_RETRIES {
             let response = self.send_once(request.clone(), request_timeout).await?;
             let is_skewed = response.status == StatusCode::UNAUTHORIZED

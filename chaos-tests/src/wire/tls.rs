@@ -88,10 +88,10 @@ impl TlsMode {
 }
 
 /// A plaintext or TLS connection.
-pub(super) type BoxedStream = Box<dyn AsyncStream>;
+pub(crate) type BoxedStream = Box<dyn AsyncStream>;
 
 /// The traits that a connection must implement.
-pub(super) trait AsyncStream:
+pub(crate) trait AsyncStream:
     AsyncRead + AsyncWrite + fmt::Debug + Send + Sync + Unpin
 {
 }

@@ -34,14 +34,14 @@ pub(super) enum SendMode {
     Sdk,
 }
 
-/// The outcome of one attempt to send a message.
+/// The outcome of one attempt to send a message. A failure has a description of the error.
 #[derive(Debug)]
 enum AttemptOutcome {
     Accepted,
     /// The message was definitely not accepted, but a retry may succeed.
-    Retryable,
+    Retryable(String),
     /// The message may or may not have been accepted.
-    Indeterminate,
+    Indeterminate(String),
     /// The message was permanently rejected, which must never happen to a valid request.
     Rejected(String),
 }
@@ -110,14 +110,21 @@ impl Sender {
             "content": self.generator.content(message),
             "priority": priority,
         });
+        let record_attempt = |phase, error| {
+            self.recorder.record(self.process, phase, Operation::SendAttempt { error });
+        };
         let started = Instant::now();
         let mut is_indeterminate = false;
         while started.elapsed() < RETRY_TIMEOUT {
             match connection.attempt(&body).await {
                 AttemptOutcome::Accepted => return Phase::Ok,
-                AttemptOutcome::Retryable => {}
-                AttemptOutcome::Indeterminate => is_indeterminate = true,
+                AttemptOutcome::Retryable(error) => record_attempt(Phase::Fail, error),
+                AttemptOutcome::Indeterminate(error) => {
+                    record_attempt(Phase::Unknown, error);
+                    is_indeterminate = true;
+                }
                 AttemptOutcome::Rejected(response) => {
+                    record_attempt(Phase::Fail, "rejected".to_owned());
                     self.progress.record_rejection(response);
                     return if is_indeterminate { Phase::Unknown } else { Phase::Fail };
                 }
@@ -162,8 +169,8 @@ impl<'a> NodeConnection<'a> {
             SendMode::Rest | SendMode::Sdk => self.attempt_rest(body).await,
             SendMode::WebSocket => match timeout(ATTEMPT_TIMEOUT, self.attempt_ws(body)).await {
                 Ok(Ok(outcome)) => outcome,
-                Ok(Err(WireError::NotConnected(_))) => AttemptOutcome::Retryable,
-                Ok(Err(_)) | Err(_) => AttemptOutcome::Indeterminate,
+                Ok(Err(error)) => classify_wire_error(&error),
+                Err(_) => classify_wire_error(&WireError::Timeout),
             },
         }
     }
@@ -171,14 +178,17 @@ impl<'a> NodeConnection<'a> {
     async fn attempt_rest(&mut self, body: &Value) -> AttemptOutcome {
         match self.rest.post("/api/v1/messages/send", body, ATTEMPT_TIMEOUT).await {
             Ok(reply) if reply.status == StatusCode::ACCEPTED => AttemptOutcome::Accepted,
-            Ok(reply) if reply.status == StatusCode::TOO_MANY_REQUESTS => AttemptOutcome::Retryable,
+            Ok(reply) if reply.status == StatusCode::TOO_MANY_REQUESTS => {
+                AttemptOutcome::Retryable(reply.into_error().label())
+            }
             Ok(reply) if reply.status.is_server_error() => match reply.code() {
-                "overloaded" | "not_ready" | "connection_limit" => AttemptOutcome::Retryable,
-                _ => AttemptOutcome::Indeterminate,
+                "overloaded" | "not_ready" | "connection_limit" => {
+                    AttemptOutcome::Retryable(reply.into_error().label())
+                }
+                _ => AttemptOutcome::Indeterminate(reply.into_error().label()),
             },
             Ok(reply) => AttemptOutcome::Rejected(format!("{} {}", reply.status, reply.body)),
-            Err(WireError::NotConnected(_)) => AttemptOutcome::Retryable,
-            Err(_) => AttemptOutcome::Indeterminate,
+            Err(error) => classify_wire_error(&error),
         }
     }
 
@@ -194,7 +204,7 @@ impl<'a> NodeConnection<'a> {
                 Err(WireError::UnexpectedResponse { body, .. }) if body["type"] == "auth_error" => {
                     return Ok(classify_error(&body));
                 }
-                Err(_) => return Ok(AttemptOutcome::Retryable),
+                Err(error) => return Ok(AttemptOutcome::Retryable(error.label())),
             },
         };
         let mut frame = body.clone();
@@ -222,13 +232,23 @@ impl<'a> NodeConnection<'a> {
     }
 }
 
+/// Classifies an attempt that received no response.
+fn classify_wire_error(error: &WireError) -> AttemptOutcome {
+    match error {
+        WireError::NotConnected(_) => AttemptOutcome::Retryable(error.label()),
+        _ => AttemptOutcome::Indeterminate(error.label()),
+    }
+}
+
 /// Classifies an error frame by its code.
 fn classify_error(response: &Value) -> AttemptOutcome {
     match response["code"].as_str() {
-        Some("overloaded" | "mailbox_full" | "rate_limited" | "not_ready") => {
-            AttemptOutcome::Retryable
+        Some(code @ ("overloaded" | "mailbox_full" | "rate_limited" | "not_ready")) => {
+            AttemptOutcome::Retryable(code.to_owned())
         }
-        Some("unavailable" | "storage_failed") => AttemptOutcome::Indeterminate,
+        Some(code @ ("unavailable" | "storage_failed")) => {
+            AttemptOutcome::Indeterminate(code.to_owned())
+        }
         _ => AttemptOutcome::Rejected(response.to_string()),
     }
 }

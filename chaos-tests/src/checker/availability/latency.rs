@@ -1,6 +1,6 @@
 //! Measures the latency from a message's first send attempt until it is accepted.
 
-use std::{collections::HashMap, fmt, time::Duration};
+use std::{collections::HashMap, fmt, ops::Range, time::Duration};
 
 use crate::history::{History, MessageNumber, Operation, Phase};
 
@@ -36,12 +36,19 @@ impl fmt::Display for AcceptLatency {
 /// Measures the latency of sends invoked at or after `from`. A send that never completed counts as
 /// lasting until the end of the history.
 pub fn accept_latency(history: &History, from: Duration) -> AcceptLatency {
+    accept_latency_during(history, from..Duration::MAX)
+}
+
+/// Measures the latency of sends invoked during `period`, even if they completed later.
+pub(super) fn accept_latency_during(history: &History, period: Range<Duration>) -> AcceptLatency {
     let mut in_flight: HashMap<MessageNumber, Duration> = HashMap::new();
     let mut latencies = Vec::new();
     for event in &history.events {
         let Operation::Send { message, .. } = event.operation else { continue };
         match event.phase {
-            Phase::Invoke if event.at >= from => drop(in_flight.insert(message, event.at)),
+            Phase::Invoke if period.contains(&event.at) => {
+                in_flight.insert(message, event.at);
+            }
             Phase::Ok | Phase::Fail => {
                 latencies
                     .extend(in_flight.remove(&message).map(|started_at| event.at - started_at));
@@ -49,7 +56,7 @@ pub fn accept_latency(history: &History, from: Duration) -> AcceptLatency {
             Phase::Invoke | Phase::Unknown => {}
         }
     }
-    let end = history.events.last().map_or(from, |event| event.at);
+    let end = history.events.last().map_or(period.start, |event| event.at);
     latencies.extend(in_flight.values().map(|started_at| end - *started_at));
     latencies.sort();
     let Some(max) = latencies.last().copied() else { return AcceptLatency::default() };

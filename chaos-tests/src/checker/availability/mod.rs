@@ -2,6 +2,7 @@
 //! status.
 
 pub mod completion;
+pub mod fairness;
 pub mod health;
 pub mod latency;
 pub mod liveness;
