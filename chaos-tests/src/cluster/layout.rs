@@ -249,7 +249,7 @@ impl ClusterLayout {
              {mesh_section}[client]\nlisten = \"{http}\"\nregistration = \"open\"\n{client_section}\n\
              [admin]\nlisten = \"{admin}\"\ntoken-file = {token:?}\n\n\
              [limits]\n{limits}\n\
-             [shutdown]\ndeadline = \"10s\"\n",
+             [shutdown]\ntimeout = \"10s\"\n",
             limits = self.limits_section(),
             data = dir.join("data"),
             cluster = self.cluster_id,

@@ -68,10 +68,10 @@ impl LocalCluster {
         let cert_files = self.nodes().iter().map(|node| node.data_dir.join("node.pem"));
         cert_files.filter(|path| path.exists()).try_for_each(fs::remove_file)?;
         // Remove the certificate authority from the cluster and add it again. This change makes the
-        // nodes check their certificates immediately. The flags used here work in both release 0.2
-        // and the current release, because the cluster may have started with 0.2.
-        self.run_cluster_command(&["certificates", "--forget"]).await?;
-        self.run_cluster_command(&["certificates", "--keep", &tls_dir.to_string_lossy()]).await?;
+        // nodes check their certificates immediately.
+        self.run_cluster_command(&["certificates", "--delete-ca"]).await?;
+        self.run_cluster_command(&["certificates", "--store-ca", &tls_dir.to_string_lossy()])
+            .await?;
         let deadline = Instant::now() + OPERATION_TIMEOUT;
         for &(id, old_expiry) in &expiries {
             while !is_renewed(old_expiry, self.peer_cert_expiry(id).await?) {

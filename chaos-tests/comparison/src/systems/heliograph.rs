@@ -196,7 +196,8 @@ fn node_config(directory: &Path, first_port: u16, node: usize, cluster_id: &str)
          private-key-file = {key:?}\nca-file = {ca:?}\n\n\
          [client]\nlisten = \"127.0.0.1:{http}\"\ntls = \"off\"\nregistration = \"open\"\n\
          websocket-url = \"ws://127.0.0.1:{http}/ws\"\n\n\
-         [limits]\nregistrations-per-hour = 0\nconnections-per-address = 10000\n\n\
+         [limits]\nregistrations-per-hour = 0\nconnections-per-address = 10000\n\
+         network-disk-share = 100\n\n\
          [admin]\nlisten = \"127.0.0.1:{admin}\"\ntoken-file = {token:?}\n",
         data = directory.join(format!("data-{node}")),
         members = members.join(", "),
