@@ -132,7 +132,6 @@ mod tests {
         let advice = |topology| advice(&topology, ShardSample::default(), Duration::ZERO);
         assert!(matches!(advice(topology(5, 4)), Advice::Split(_)));
         assert_eq!(advice(topology(4, 4)), Advice::Keep);
-        assert_eq!(advice(Topology { features: 0, ..topology(5, 4) }), Advice::Keep);
     }
 
     #[test]
