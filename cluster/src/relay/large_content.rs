@@ -13,14 +13,44 @@ use tokio::time::Instant;
 use super::{
     enqueue::build_enqueue,
     leader::sender_quotas::SenderQuotas,
-    router::{RequestClass, ShardRouter},
-    wire::{MessageStatusRequest, RelayRequest, RelayResponse},
+    router::ShardRouter,
+    wire::{RelayRequest, RelayResponse},
 };
 use crate::{
     blobs::{BlobLocation, BlobReadError, ClusterBlobs},
     machine::{Enqueue, MessageOrigin, Outcome},
-    model::{MAX_CONTENT_BYTES, MAX_INLINE_CONTENT_BYTES, MailboxKey, Message},
+    model::{Blob, MAX_CONTENT_BYTES, MAX_INLINE_CONTENT_BYTES, MailboxKey, Message, UploadedBlob},
 };
+
+/// The content of a large message that is being sent.
+///
+/// If the send ends with an unknown outcome, for example because the client disconnects, the blob
+/// cannot be deleted. Dropping this value then charges the blob to the sender.
+pub(crate) struct ContentUpload {
+    content: Bytes,
+    owner: StorageOwner,
+    quotas: Arc<SenderQuotas>,
+    state: UploadState,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UploadState {
+    NotStarted,
+    /// The sender's network had no room, so the request has a [`missing_blob`].
+    Skipped,
+    /// The blob is on disk, and no row is known to reference it.
+    Unreferenced,
+    /// The blob belongs to a stored message, or is being deleted.
+    Finished,
+}
+
+impl Drop for ContentUpload {
+    fn drop(&mut self) {
+        if self.state == UploadState::Unreferenced {
+            self.quotas.charge_abandoned_blob(self.owner, self.content.len() as u64);
+        }
+    }
+}
 
 /// Moves large message contents to and from blob storage.
 pub(crate) struct LargeContent {
@@ -45,7 +75,7 @@ impl LargeContent {
     pub(crate) fn prepare_enqueue(
         &self,
         message: NewMessage,
-    ) -> Result<(Enqueue, Option<Box<Bytes>>), RelayError> {
+    ) -> Result<(Enqueue, Option<Box<ContentUpload>>), RelayError> {
         let (bytes, topology) = (message.content.len(), self.router.topology()?);
         if bytes > MAX_CONTENT_BYTES {
             return Err(RelayError::TooLarge);
@@ -59,72 +89,67 @@ impl LargeContent {
         let owner = StorageOwner::device(message.network, &message.sender);
         let mut enqueue = build_enqueue(message, origin, &topology);
         enqueue.set_payer(Some(owner.into()));
-        let content = is_large.then(|| Box::new(std::mem::take(&mut enqueue.content)));
+        let content = is_large.then(|| {
+            Box::new(ContentUpload {
+                content: std::mem::take(&mut enqueue.content),
+                owner,
+                quotas: Arc::clone(&self.quotas),
+                state: UploadState::NotStarted,
+            })
+        });
         Ok((enqueue, content))
     }
 
-    /// Uploads `content` as a blob and attaches it to an enqueue request, unless the request
+    /// Uploads the content as a blob and attaches it to an enqueue request, unless the request
     /// already has a blob.
+    ///
+    /// If the sender's network has no room, the request is sent once without an upload, because a
+    /// retry of an accepted message must get the original response.
     pub(crate) async fn upload(
         &self,
         request: &mut RelayRequest,
-        content: &Bytes,
+        upload: &mut ContentUpload,
         deadline: Instant,
     ) -> Result<(), RelayError> {
-        if let RelayRequest::Enqueue(enqueue) = request
-            && enqueue.blob.is_none()
-        {
-            self.check_room(enqueue, content.len() as u64, deadline).await?;
-            let shard = self.router.topology()?.shard_of(enqueue.mailbox.slot());
-            let uploaded = self.blobs.writer.write(shard, content, deadline).await?;
-            enqueue.blob = Some(Box::new(uploaded));
+        let RelayRequest::Enqueue(Enqueue { blob: blob @ None, mailbox, .. }) = request else {
+            return Ok(());
+        };
+        let bytes = upload.content.len() as u64;
+        if upload.state == UploadState::Skipped {
+            return Err(RelayError::NetworkQuotaExceeded);
+        }
+        if self.quotas.has_room_for_blob(upload.owner, bytes) {
+            let shard = self.router.topology()?.shard_of(mailbox.slot());
+            *blob =
+                Some(Box::new(self.blobs.writer.write(shard, &upload.content, deadline).await?));
+            upload.state = UploadState::Unreferenced;
+        } else {
+            *blob = Some(Box::new(missing_blob(bytes)));
+            upload.state = UploadState::Skipped;
         }
         Ok(())
     }
 
-    /// Fails if the sender's network has no room for the blob, unless the message is a retry. A
-    /// retry must get the original response.
-    async fn check_room(
+    /// Ends an upload with the `result` of its message, and deletes the blob if the shard has not
+    /// stored the message. `maybe_applied` means that an earlier attempt had an unknown outcome.
+    pub(crate) fn finish_upload(
         &self,
-        enqueue: &Enqueue,
-        bytes: u64,
-        deadline: Instant,
-    ) -> Result<(), RelayError> {
-        if enqueue.payer.is_none_or(|payer| self.quotas.has_room_for_blob(payer.owner, bytes)) {
-            return Ok(());
-        }
-        let Enqueue { mailbox, sender_fingerprint, fingerprint, .. } = *enqueue;
-        let sender = enqueue.sender.clone();
-        let status = MessageStatusRequest {
-            mailbox,
-            sender,
-            sender_fingerprint,
-            fingerprint,
-            cancel: false,
-        };
-        let request = RelayRequest::MessageStatus(Box::new(status));
-        match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
-            RelayResponse::MessageStatus(Some(_)) => Ok(()),
-            _ => Err(RelayError::NetworkQuotaExceeded),
-        }
-    }
-
-    /// Deletes the uploaded content of a message unless `result` shows that the shard stored it.
-    /// No quota covers such content. Every attempt to send `request` must have a known outcome.
-    pub(crate) fn discard_unless_stored(
-        &self,
+        upload: &mut ContentUpload,
         request: &RelayRequest,
         result: &Result<Accepted, RelayError>,
+        maybe_applied: bool,
     ) {
-        if let RelayRequest::Enqueue(enqueue) = request
+        if matches!(result, Ok(Accepted { duplicate: false, .. })) {
+            upload.state = UploadState::Finished;
+        } else if upload.state == UploadState::Unreferenced
+            && !maybe_applied
+            && *result != Err(RelayError::Unavailable)
+            && let RelayRequest::Enqueue(enqueue) = request
             && let Some(uploaded) = &enqueue.blob
-            && !matches!(
-                result,
-                Ok(Accepted { duplicate: false, .. }) | Err(RelayError::Unavailable)
-            )
             && let Ok(topology) = self.router.topology()
         {
             self.blobs.writer.discard(topology.shard_of(enqueue.mailbox.slot()), &uploaded.blob);
+            upload.state = UploadState::Finished;
         }
     }
 
@@ -159,6 +184,13 @@ impl LargeContent {
             Err(BlobReadError::Unavailable) => Err(RelayError::Unavailable),
         }
     }
+}
+
+/// Returns a reference to an expired upload that no replica has. A shard recognizes a duplicate
+/// message with this reference, but never stores a new one.
+fn missing_blob(bytes: u64) -> UploadedBlob {
+    let blob = Blob { id: [0; 16], key: [0; 32], bytes };
+    UploadedBlob { blob, root: [0; 32], replicas: Vec::new(), child_shard: None }
 }
 
 /// Checks whether the shard rejected the uploaded content (the blob) of a message. If so, removes

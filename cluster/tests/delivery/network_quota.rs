@@ -9,7 +9,7 @@ use heliograph_cluster_api::{
     model::{DeviceId, Priority},
     storage::{NetworkId, StorageOwner},
 };
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::{
     simulate,
@@ -114,6 +114,28 @@ fn sim_one_byte_chunks_are_limited_like_inodes_and_can_be_deleted() {
         }
         sleep(REPORT_DELAY).await;
         assert_eq!(cluster.relay(0).check_storage(owner, MIB as u64), Ok(()));
+    });
+}
+
+#[test]
+fn sim_client_that_disconnects_before_the_rejection_pays_for_its_uploads() {
+    const BYTES: usize = 200_000;
+    simulate(59, |seed| async move {
+        let cluster = start(seed, SMALL_DISK).await;
+        let device = register_hostile(&cluster, 0).await.unwrap();
+        send(&cluster, &device, 0, BYTES).await.unwrap();
+        // The shard stores none of these duplicates. Some of the delays end after the upload, but
+        // before the shard's response.
+        for number in 0..400 {
+            let mut message = device.message(&device, &format!("{BYTES}-0"), Priority::Normal);
+            message.content = vec![7; BYTES].into();
+            let (relay, delay) = (cluster.relay(number % NODES), 1 + number as u64 % 20);
+            let _ = timeout(Duration::from_millis(delay), relay.send(message, deadline())).await;
+        }
+        sleep(REPORT_DELAY).await;
+        let chunks = cluster.chunk_counts()[0];
+        assert!((2..=SMALL_DISK / 20 / BYTES).contains(&chunks), "{chunks} chunks are on disk");
+        assert_eq!(send(&cluster, &device, 1, 100).await, Ok(()));
     });
 }
 

@@ -57,35 +57,28 @@ impl MessagingApi {
             // Box this rarely used future so that it does not enlarge the future of every send.
             Box::pin(self.sessions.contacts.record(&self.router, &message, deadline)).await?;
         }
-        let (enqueue, content) = self.large_content.prepare_enqueue(message)?;
+        let (enqueue, mut content) = self.large_content.prepare_enqueue(message)?;
         let mailbox = enqueue.mailbox;
         let mut request = RelayRequest::Enqueue(enqueue);
-        let result = loop {
-            if let Some(content) = &content {
+        let (result, maybe_applied) = loop {
+            if let Some(content) = &mut content {
                 let upload = self.large_content.upload(&mut request, content, deadline);
                 if let Err(error) = Box::pin(upload).await {
-                    break Err(error);
+                    break (Err(error), false);
                 }
             }
             match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await {
                 Ok(routed)
                     if content.is_some()
                         && reset_if_upload_rejected(&mut request, &routed.response) => {}
-                Ok(routed) => {
-                    let result = to_send_result(routed.response);
-                    if !routed.maybe_applied {
-                        self.large_content.discard_unless_stored(&request, &result);
-                    }
-                    break result;
-                }
-                Err(RelayError::Overloaded) => {
-                    let result = Err(RelayError::Overloaded);
-                    self.large_content.discard_unless_stored(&request, &result);
-                    break result;
-                }
-                Err(error) => break Err(error),
+                Ok(routed) => break (to_send_result(routed.response), routed.maybe_applied),
+                Err(RelayError::Overloaded) => break (Err(RelayError::Overloaded), false),
+                Err(error) => break (Err(error), true),
             }
         };
+        if let Some(content) = &mut content {
+            self.large_content.finish_upload(content, &request, &result, maybe_applied);
+        }
         if let Some(trace) = trace {
             trace.end_send(&result);
         }

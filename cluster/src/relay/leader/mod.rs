@@ -16,7 +16,6 @@
 mod auth;
 pub(crate) mod calls;
 mod contacts;
-mod dedup_usage;
 pub(super) mod device_admin;
 mod disk_admission;
 pub(crate) mod dispatch_signal;
@@ -38,3 +37,4 @@ mod sender_queries;
 pub(crate) mod sender_quotas;
 mod sender_usage;
 mod subscriptions;
+mod transient_usage;

@@ -22,12 +22,12 @@ use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
 use super::{
-    dedup_usage::{DedupUsage, Totals, add_usage, subtract_totals},
     disk_admission,
     led_shards::{LedShards, storage_error},
     network_allowance::{AccountView, MIN_DEVICE_BYTES, NetworkAllowance, WriteKind},
     notifier::Notifier,
     sender_usage::{ClusterSenderUsage, MAX_REPORTED_ACCOUNTS, SenderLimit},
+    transient_usage::{Totals, TransientUsage, add_usage, subtract_totals},
 };
 use crate::{
     Topology,
@@ -63,7 +63,7 @@ struct LedgerView {
     unreported: Totals,
     /// The part of `unreported` whose requests have ended, so the next report includes it.
     finished: Totals,
-    dedup: DedupUsage,
+    transient: TransientUsage,
 }
 
 impl LedgerView {
@@ -78,7 +78,7 @@ impl LedgerView {
         let get = |totals: &Totals| totals.get(&account).copied().unwrap_or_default();
         AccountView {
             reported: get(&self.reported),
-            unreported: get(&self.unreported).saturating_add(get(&self.dedup.totals)),
+            unreported: get(&self.unreported).saturating_add(get(&self.transient.totals)),
         }
     }
 
@@ -214,7 +214,7 @@ impl SenderQuotas {
         subtract_totals(&mut view.unreported, &finished);
         let window = Duration::from_millis(topology.settings.shard_config.dedup_window_ms);
         let negligible = allowance.map_or(u64::MAX, |limit| limit.bytes / NEGLIGIBLE_DIVISOR);
-        view.dedup.advance(now, window, negligible);
+        view.transient.advance(now, window, negligible);
         handled + view.reported.len()
     }
 
@@ -257,7 +257,7 @@ impl SenderQuotas {
         let cost = enqueue.cost();
         let decide = |view: &mut LedgerView| {
             let payer = view.find_payer(owner, (WriteKind::Message, cost))?;
-            view.dedup.count_message(payer);
+            view.transient.count_message(payer);
             Some(Charge::new(payer, cost))
         };
         let rejection = if !self.has_space(blob_bytes + enqueue.content.len() as u64) {
@@ -395,6 +395,11 @@ impl SenderQuotas {
         let mut view = self.view.lock();
         let payer = view.find_common_payer(owner, blob_cost(bytes));
         view.record(payer).is_some()
+    }
+
+    /// Charges `owner` for an uploaded blob of `bytes` that may never be referenced by a row.
+    pub(crate) fn charge_abandoned_blob(&self, owner: StorageOwner, bytes: u64) {
+        self.view.lock().transient.count_upload(Charge::new(owner.into(), blob_cost(bytes)));
     }
 
     /// Returns the approximate total size of a device's files.

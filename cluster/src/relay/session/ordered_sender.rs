@@ -8,7 +8,6 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use bytes::Bytes;
 use heliograph_cluster_api::{Accepted, NewMessage, RelayError};
 use parking_lot::Mutex;
 use tokio::{
@@ -21,7 +20,7 @@ use crate::{
     machine::{Enqueue, Outcome, SendOrder},
     relay::{
         enqueue::to_send_result,
-        large_content::{LargeContent, reset_if_upload_rejected},
+        large_content::{ContentUpload, LargeContent, reset_if_upload_rejected},
         router::{RequestClass, ShardRouter},
         wire::{RelayRequest, RelayResponse},
     },
@@ -131,7 +130,7 @@ struct InFlightSend<'a> {
     /// The `Enqueue` request, or `None` once the outcome is known.
     request: Option<RelayRequest>,
     /// Large content that must be uploaded as a blob before the request is sent.
-    content: Option<Box<Bytes>>,
+    content: Option<Box<ContentUpload>>,
 }
 
 impl<'a> InFlightSend<'a> {
@@ -139,7 +138,7 @@ impl<'a> InFlightSend<'a> {
         sender: &'a OrderedSender,
         id: u64,
         enqueue: Enqueue,
-        content: Option<Box<Bytes>>,
+        content: Option<Box<ContentUpload>>,
     ) -> Self {
         let request = Some(RelayRequest::Enqueue(enqueue));
         Self { sender, id, is_retry: false, maybe_applied: false, request, content }
@@ -156,7 +155,7 @@ impl<'a> InFlightSend<'a> {
         deadline: Instant,
     ) -> Option<Result<Accepted, RelayError>> {
         let Some(request) = &mut self.request else { return None };
-        let uploaded = match &self.content {
+        let uploaded = match &mut self.content {
             Some(content) => Box::pin(large_content.upload(request, content, deadline)).await,
             None => Ok(()),
         };
@@ -195,8 +194,8 @@ impl<'a> InFlightSend<'a> {
             Err(RelayError::Overloaded) => return Some(Err(RelayError::Unavailable)),
             Err(error) => return Some(Err(error)),
         };
-        if !self.maybe_applied {
-            large_content.discard_unless_stored(request, &result);
+        if let Some(content) = &mut self.content {
+            large_content.finish_upload(content, request, &result, self.maybe_applied);
         }
         self.complete();
         Some(result)

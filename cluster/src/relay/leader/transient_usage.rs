@@ -1,8 +1,11 @@
-//! Estimates the space that each account uses in the deduplication tables. This module does no I/O.
+//! Estimates each account's short-lived data that no ledger records. This module does no I/O.
 //!
 //! A message's deduplication entry outlives its acknowledgement, so a fast sender could fill a
 //! small disk without waiting messages. The entries are too small to store an owner. Instead, each
 //! leader remembers the fast senders whose messages it has admitted.
+//!
+//! The same applies to the uploaded content of a message whose outcome is unknown. It may stay on
+//! disk until the hourly garbage collection, so the node that uploaded it remembers the sender.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -38,9 +41,9 @@ pub(super) fn subtract_totals(totals: &mut Totals, removed: &Totals) {
     });
 }
 
-/// The deduplication entries of the messages that this node has admitted.
+/// The deduplication entries and abandoned uploads that this node has caused.
 #[derive(Default)]
-pub(super) struct DedupUsage {
+pub(super) struct TransientUsage {
     sample: Totals,
     sampled_at: Option<Instant>,
     /// The start and the usage of each generation, oldest first.
@@ -49,11 +52,20 @@ pub(super) struct DedupUsage {
     pub(super) totals: Totals,
 }
 
-impl DedupUsage {
+impl TransientUsage {
     pub(super) fn count_message(&mut self, payer: Payer) {
         let charge = Charge::new(payer, ENTRY_COST);
         for account in charge.accounts() {
             add_usage(&mut self.sample, account, charge.usage());
+        }
+    }
+
+    /// Counts an abandoned upload at once, because a single sample could fill a small disk.
+    pub(super) fn count_upload(&mut self, charge: Charge) {
+        let Some((_, generation)) = self.generations.back_mut() else { return };
+        for account in charge.accounts() {
+            add_usage(generation, account, charge.usage());
+            add_usage(&mut self.totals, account, charge.usage());
         }
     }
 
@@ -91,7 +103,7 @@ mod tests {
     #[test]
     fn only_fast_senders_are_remembered_for_one_window() {
         let (mut usage, start, window) =
-            (DedupUsage::default(), Instant::now(), Duration::from_secs(80));
+            (TransientUsage::default(), Instant::now(), Duration::from_secs(80));
         for second in 0..160 {
             for network in [1, 2, 2] {
                 usage.count_message(StorageOwner::anonymous(NetworkId(network)).into());
