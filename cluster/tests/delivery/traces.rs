@@ -76,9 +76,9 @@ fn sim_message_has_one_trace_across_all_nodes() {
         let mut expected =
             vec![(TraceStage::Accept, 0), (TraceStage::Duplicate, 1), (TraceStage::Store, leader)];
         // Alice sent the same message twice, and both requests reached the leader. The trace
-        // therefore contains the `Store` stage twice.
+        // therefore contains the `Store` stage twice. The duplicate is not written to disk.
         expected.push((TraceStage::Store, leader));
-        expected.extend((0..NODES).flat_map(|node| [(TraceStage::Disk, node); 2]));
+        expected.extend((0..NODES).map(|node| (TraceStage::Disk, node)));
         expected.extend([(TraceStage::Deliver, 2), (TraceStage::Acknowledge, 2)]);
         eventually("all stages of the trace are recorded", TEST_TIMEOUT, async || {
             recorder.traces().into_values().collect::<Vec<_>>() == [expected.clone()]
