@@ -102,16 +102,16 @@ fn offer_entity(code: &str) -> EntityId {
 }
 
 /// Redeems a link code for `device`. The same device may redeem it again, so retries are safe.
-fn redeem(txn: &mut Transaction<'_>, device: &DeviceId) -> Result<LinkOffer, Problem> {
+fn redeem(txn: &mut Transaction<'_>, device: &DeviceId) -> Result<Option<LinkOffer>, TxnError> {
     let available = txn.get::<LinkOffer>("")?.filter(|offer| {
         offer.device != *device
             && offer.redeemed_by.as_ref().is_none_or(|redeemed_by| redeemed_by == device)
     });
-    let offer = available.ok_or(codes::LINK_INVALID)?;
+    let Some(offer) = available else { return Ok(None) };
     if offer.redeemed_by.is_none() {
         txn.put("", &LinkOffer { redeemed_by: Some(device.clone()), ..offer.clone() });
     }
-    Ok(offer)
+    Ok(Some(offer))
 }
 
 /// One of the two devices that are being linked. The device has already proven that it owns
@@ -185,7 +185,8 @@ impl LinkService {
         let other = self
             .entities
             .transact(&offer_entity(code), self.entities.new_idempotency_key(), deadline, redeem_op)
-            .await?;
+            .await?
+            .ok_or(codes::LINK_INVALID)?;
         let id = other.link_id;
         let party = |owner: &DeviceId, peer: &DeviceId, peer_data: &str| DeviceLink {
             id,
@@ -347,7 +348,8 @@ mod tests {
             Ok(())
         };
         entity.transact(store_op).unwrap();
-        let mut redeem_as = |name| entity.transact(|txn| redeem(txn, &device(name))).is_ok();
+        let mut redeem_as =
+            |name| entity.transact(|txn| redeem(txn, &device(name))).unwrap().is_some();
         assert!(!redeem_as("phone"), "a device should not be able to link to itself");
         assert!(redeem_as("tablet") && redeem_as("tablet") && !redeem_as("mallory"));
     }
