@@ -24,7 +24,11 @@ use crate::metrics::THROTTLED;
 
 /// Client work per worker thread and round, and the length of a turn. A message needs about five
 /// task wakeups, and each can wait for one round. Shorter rounds would make batches too small.
-pub(super) const TIME_SLICE: Duration = Duration::from_micros(250);
+///
+/// A development build is about 10 times slower, so it needs longer rounds for the same batches.
+/// Unit tests simulate their CPU time, and use the value of the release build.
+pub(super) const TIME_SLICE: Duration =
+    Duration::from_micros(if cfg!(all(debug_assertions, not(test))) { 2_500 } else { 250 });
 /// Maximum turns per worker thread and round. This many small frames fill a time slice.
 const MAX_TURNS_PER_WORKER: u64 = 16;
 /// Shortest wait that the metric counts. Shorter waits also occur on a lightly loaded node.
