@@ -3,16 +3,15 @@
 //! The cluster charges a blob only when it is attached. Until then, this node counts the upload
 //! against its network's allowance. It deletes the chunks if the upload ends early.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use heliograph_cluster_api::{
     Cluster,
     blobs::Upload,
     entities::{EntityError, EntityId},
-    storage::{NetworkId, StorageOwner},
+    storage::{StorageOwner, UploadReservation},
 };
 use heliograph_tasks::Supervisor;
-use parking_lot::Mutex;
 
 use crate::{error::MosaicError, timeout::ClusterTimeout};
 
@@ -21,14 +20,12 @@ pub(crate) struct PendingUploads {
     cluster: Cluster,
     tasks: Supervisor,
     timeout: ClusterTimeout,
-    /// The total size of each network's uploads. Only networks with an upload have an entry.
-    bytes: Mutex<BTreeMap<NetworkId, u64>>,
 }
 
 /// An upload in progress. Dropping it deletes its chunks, unless they may be attached to a row.
 pub(crate) struct PendingUpload {
     uploads: Arc<PendingUploads>,
-    network: NetworkId,
+    reservation: UploadReservation,
     pub(crate) entity: EntityId,
     pub(crate) upload: Upload,
     /// The size of the complete blob.
@@ -39,7 +36,7 @@ pub(crate) struct PendingUpload {
 
 impl PendingUploads {
     pub(crate) fn new(cluster: &Cluster, tasks: &Supervisor, timeout: ClusterTimeout) -> Self {
-        Self { cluster: cluster.clone(), tasks: tasks.clone(), timeout, bytes: Mutex::default() }
+        Self { cluster: cluster.clone(), tasks: tasks.clone(), timeout }
     }
 
     /// Starts an upload if the client's network has room for it and for its other uploads.
@@ -50,35 +47,26 @@ impl PendingUploads {
     ) -> Result<PendingUpload, MosaicError> {
         let Cluster { entities, relay, blobs, .. } = &self.cluster;
         let owner = entities.default_owner()?.unwrap_or(StorageOwner::UNATTRIBUTED);
-        let (network, mut pending) = (owner.network, self.bytes.lock());
-        let total = pending.get(&network).unwrap_or(&0) + bytes;
-        relay.check_storage(owner, total).or(Err(EntityError::NetworkQuotaExceeded))?;
+        let reservation =
+            relay.reserve_upload(owner, bytes).or(Err(EntityError::NetworkQuotaExceeded))?;
         let (uploads, upload) = (Arc::clone(self), blobs.start_upload(entity)?);
-        pending.insert(network, total);
         let entity = entity.clone();
-        Ok(PendingUpload { uploads, network, entity, upload, bytes, may_be_attached: false })
-    }
-
-    fn release(&self, network: NetworkId, bytes: u64) {
-        let mut pending = self.bytes.lock();
-        if let Some(total) = pending.remove(&network).filter(|total| *total > bytes) {
-            pending.insert(network, total - bytes);
-        }
+        Ok(PendingUpload { uploads, reservation, entity, upload, bytes, may_be_attached: false })
     }
 }
 
 impl Drop for PendingUpload {
     fn drop(&mut self) {
-        let Self { network, bytes, .. } = *self;
         if self.may_be_attached {
-            return self.uploads.release(network, bytes);
+            return;
         }
+        let (bytes, reservation) = (self.bytes, std::mem::take(&mut self.reservation));
         let (uploads, entity, upload) =
             (Arc::clone(&self.uploads), self.entity.clone(), self.upload.clone());
         self.uploads.tasks.spawn("mosaic-abort-upload", async move {
             let deadline = uploads.timeout.deadline();
             uploads.cluster.blobs.abort_upload(&entity, &upload, bytes, deadline).await;
-            uploads.release(network, bytes);
+            drop(reservation);
         });
     }
 }

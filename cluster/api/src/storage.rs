@@ -152,3 +152,24 @@ pub fn device_hash(device: &str) -> u64 {
 pub(crate) fn truncate_hash(hash: &[u8]) -> u64 {
     u64::from_le_bytes(*hash.first_chunk().expect("a hash has at least 8 bytes"))
 }
+
+/// The room for a blob that is on disk before a row is charged for it. Dropping this value releases
+/// the room. The default reserves nothing.
+#[derive(Default)]
+#[must_use]
+pub struct UploadReservation(Option<Box<dyn FnOnce() + Send + Sync>>);
+
+impl UploadReservation {
+    /// Creates a reservation that calls `release` when it is dropped.
+    pub fn new(release: impl FnOnce() + Send + Sync + 'static) -> Self {
+        Self(Some(Box::new(release)))
+    }
+}
+
+impl Drop for UploadReservation {
+    fn drop(&mut self) {
+        if let Some(release) = self.0.take() {
+            release();
+        }
+    }
+}

@@ -7,7 +7,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use heliograph_cluster_api::{Accepted, NewMessage, RelayError, storage::StorageOwner};
+use heliograph_cluster_api::{
+    Accepted, NewMessage, RelayError,
+    storage::{StorageOwner, UploadReservation},
+};
 use tokio::time::Instant;
 
 use super::{
@@ -31,6 +34,7 @@ pub(crate) struct ContentUpload {
     owner: StorageOwner,
     quotas: Arc<SenderQuotas>,
     state: UploadState,
+    reservation: Option<UploadReservation>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -95,6 +99,7 @@ impl LargeContent {
                 owner,
                 quotas: Arc::clone(&self.quotas),
                 state: UploadState::NotStarted,
+                reservation: None,
             })
         });
         Ok((enqueue, content))
@@ -118,7 +123,9 @@ impl LargeContent {
         if upload.state == UploadState::Skipped {
             return Err(RelayError::NetworkQuotaExceeded);
         }
-        if self.quotas.has_room_for_blob(upload.owner, bytes) {
+        upload.reservation =
+            upload.reservation.take().or_else(|| self.quotas.reserve_upload(upload.owner, bytes));
+        if upload.reservation.is_some() {
             let shard = self.router.topology()?.shard_of(mailbox.slot());
             *blob =
                 Some(Box::new(self.blobs.writer.write(shard, &upload.content, deadline).await?));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use heliograph_cluster_api::{
-    ContactChange, ContactState, RelayError,
+    ContactChange, ContactState, DeviceLink, RelayError,
     entities::{ChangeError, EntityError, EntityId, EntityKind, Transaction, TxnError},
     model::{DeviceId, Priority},
     storage::{NetworkId, StorageOwner},
@@ -100,7 +100,7 @@ fn sim_one_byte_chunks_are_limited_like_inodes_and_can_be_deleted() {
         }
         sleep(REPORT_DELAY).await;
         assert_eq!(cluster.relay(0).file_bytes(&device), stored as u64);
-        assert_eq!(cluster.relay(0).check_storage(owner, MIB as u64), FULL);
+        assert_eq!(cluster.relay(0).reserve_upload(owner, MIB as u64).map(drop), FULL);
         let entities = cluster.node(0).entities().charged_to(owner);
         for number in 0..stored {
             let delete = |txn: &mut Transaction<'_>| {
@@ -113,7 +113,7 @@ fn sim_one_byte_chunks_are_limited_like_inodes_and_can_be_deleted() {
                 .unwrap();
         }
         sleep(REPORT_DELAY).await;
-        assert_eq!(cluster.relay(0).check_storage(owner, MIB as u64), Ok(()));
+        assert_eq!(cluster.relay(0).reserve_upload(owner, MIB as u64).map(drop), Ok(()));
     });
 }
 
@@ -136,6 +136,37 @@ fn sim_client_that_disconnects_before_the_rejection_pays_for_its_uploads() {
         let chunks = cluster.chunk_counts()[0];
         assert!((2..=SMALL_DISK / 20 / BYTES).contains(&chunks), "{chunks} chunks are on disk");
         assert_eq!(send(&cluster, &device, 1, 100).await, Ok(()));
+    });
+}
+
+#[test]
+fn sim_concurrent_uploads_of_one_network_share_its_allowance() {
+    simulate(60, |seed| async move {
+        let cluster = start(seed, 256 * MIB).await;
+        let reserve = |network, user: u8| {
+            cluster.relay(0).reserve_upload(StorageOwner::user(network, &[user]), MIB as u64)
+        };
+        let uploads: Vec<_> = (0..100).filter_map(|user| reserve(HOSTILE, user).ok()).collect();
+        assert!((2..=25 / NODES).contains(&uploads.len()), "{} uploads", uploads.len());
+        assert!(reserve(NetworkId(1), 0).is_ok());
+        drop(uploads);
+        assert!(reserve(HOSTILE, 0).is_ok());
+    });
+}
+
+#[test]
+fn sim_message_is_rejected_if_its_copies_exceed_the_allowance() {
+    simulate(61, |seed| async move {
+        let cluster = start(seed, SMALL_DISK).await;
+        let linked = register_hostile(&cluster, 0).await.unwrap();
+        let unlinked = register_hostile(&cluster, 1).await.unwrap();
+        for id in 0..8 {
+            let device = DeviceId::new(&format!("tablet-{id}")).unwrap();
+            let link = DeviceLink { id, device, content_prefix: "".into(), peer_data: "".into() };
+            cluster.relay(0).link(&linked.id, [9; 32], link, deadline()).await.unwrap();
+        }
+        assert_eq!(send(&cluster, &linked, 0, PHOTO).await, FULL);
+        assert_eq!(send(&cluster, &unlinked, 0, PHOTO).await, Ok(()));
     });
 }
 

@@ -230,6 +230,11 @@ impl FileStore {
         if let Some(progress) = existing.filter(|progress| progress.is_duplicate) {
             return Ok(progress);
         }
+        let owner = StorageOwner::device(incoming.network, &incoming.sender);
+        let _reservation = existing
+            .is_none()
+            .then(|| self.relay.reserve_upload(owner, incoming.bytes))
+            .transpose()?;
         let max_ttl = self.check_quota(&incoming, existing.is_some()).await?;
         if existing.is_some() {
             let op = |txn: &mut Transaction<'_>| add_chunk(txn, &incoming, max_ttl, None);
@@ -315,9 +320,6 @@ impl FileStore {
                 window_secs: None,
             };
             return Err(Problem::from(codes::FILES_FULL).limit_exceeded(limit));
-        }
-        if !is_stored {
-            self.relay.check_storage(StorageOwner::device(incoming.network, sender), *bytes)?;
         }
         let quota_check = QuotaCheck {
             sender: sender.clone(),

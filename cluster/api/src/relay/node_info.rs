@@ -6,7 +6,12 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::RelayError;
-use crate::{Quota, client_policy::ClientPolicy, model::DeviceId, storage::StorageOwner};
+use crate::{
+    Quota,
+    client_policy::ClientPolicy,
+    model::DeviceId,
+    storage::{StorageOwner, UploadReservation},
+};
 
 /// Reports this node's health and current settings without contacting other nodes.
 pub trait NodeInfo: Send + Sync + 'static {
@@ -19,12 +24,18 @@ pub trait NodeInfo: Send + Sync + 'static {
     /// if the usage is unknown, or if the operator has turned off limits based on disk usage.
     fn disk_used_percent(&self) -> u8;
 
-    /// Checks whether `owner` has room for a blob of `bytes`. Call this before writing the chunks.
-    /// The transaction that attaches the blob can still be rejected.
+    /// Reserves room for a blob of `bytes` in the allowance of `owner`.
+    ///
+    /// Call this before writing the chunks, and keep the reservation until the blob is attached or
+    /// deleted. The transaction that attaches the blob can still be rejected.
     ///
     /// # Errors
     /// Returns [`RelayError::NetworkQuotaExceeded`] if the blob does not fit.
-    fn check_storage(&self, owner: StorageOwner, bytes: u64) -> Result<(), RelayError>;
+    fn reserve_upload(
+        &self,
+        owner: StorageOwner,
+        bytes: u64,
+    ) -> Result<UploadReservation, RelayError>;
 
     /// Returns this node's estimate of the total size of a device's files, in bytes.
     fn file_bytes(&self, device: &DeviceId) -> u64;

@@ -19,7 +19,7 @@ use heliograph_cluster_api::{
     Messaging, NewMessage, NodeInfo, Principal, PushSink, Quota, QuotaCheck, RecoveryCode,
     RecoveryProof, Registration, RelayError, RelayStatus, ResumeHint, ResumeTicket, RevokeScope,
     SenderUsage, Session, SignalKind, WakeReason, WakeUp,
-    storage::{StorageOwner, StorageUsage},
+    storage::{StorageOwner, StorageUsage, UploadReservation},
 };
 use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
@@ -383,11 +383,12 @@ impl NodeInfo for RelayHandle {
         self.quotas.disk_used_percent()
     }
 
-    fn check_storage(&self, owner: StorageOwner, bytes: u64) -> Result<(), RelayError> {
-        self.quotas
-            .has_room_for_blob(owner, bytes)
-            .then_some(())
-            .ok_or(RelayError::NetworkQuotaExceeded)
+    fn reserve_upload(
+        &self,
+        owner: StorageOwner,
+        bytes: u64,
+    ) -> Result<UploadReservation, RelayError> {
+        self.quotas.reserve_upload(owner, bytes).ok_or(RelayError::NetworkQuotaExceeded)
     }
 
     fn file_bytes(&self, device: &DeviceId) -> u64 {

@@ -9,6 +9,7 @@
 
 use std::{
     cmp::Reverse,
+    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicU8, Ordering::Relaxed},
@@ -16,7 +17,11 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster_api::{AcceptPolicy, Quota, entities::ChangeCause, storage::StorageOwner};
+use heliograph_cluster_api::{
+    AcceptPolicy, Quota,
+    entities::ChangeCause,
+    storage::{NetworkId, StorageOwner, UploadReservation},
+};
 use heliograph_storage::{self as storage, RowsRead};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
@@ -64,6 +69,8 @@ struct LedgerView {
     /// The part of `unreported` whose requests have ended, so the next report includes it.
     finished: Totals,
     transient: TransientUsage,
+    /// The total cost of each network's uploads that are in progress on this node.
+    uploads: BTreeMap<NetworkId, u64>,
 }
 
 impl LedgerView {
@@ -254,7 +261,7 @@ impl SenderQuotas {
             return Ok(Admitted::default());
         };
         let blob_bytes = enqueue.blob.as_ref().map_or(0, |uploaded| uploaded.blob.bytes);
-        let cost = enqueue.cost();
+        let cost = enqueue.cost() * (1 + self.linked_copies(enqueue, owner));
         let decide = |view: &mut LedgerView| {
             let payer = view.find_payer(owner, (WriteKind::Message, cost))?;
             view.transient.count_message(payer);
@@ -272,6 +279,25 @@ impl SenderQuotas {
         };
         let shard = topology.shard_of(enqueue.mailbox.slot());
         self.is_duplicate(shard, enqueue).then(Admitted::default).ok_or(rejection)
+    }
+
+    /// Returns the number of copies that the recipient's linked devices get at the sender's cost.
+    /// To save a read, returns 0 while the sender's network uses a negligible part of its allowance.
+    fn linked_copies(&self, enqueue: &Enqueue, owner: StorageOwner) -> u64 {
+        let is_significant = {
+            let view = self.view.lock();
+            let AccountView { reported, unreported } =
+                view.account(Account::network(owner.network));
+            let used = reported.disk_bytes + unreported.disk_bytes + enqueue.cost();
+            view.allowance.is_some_and(|allowance| used > allowance.bytes / NEGLIGIBLE_DIVISOR)
+        };
+        if !is_significant {
+            return 0;
+        }
+        // If the read fails, the proposal fails for the same reason.
+        let links =
+            self.read(enqueue.mailbox.slot(), |rows| queries::links(rows, &enqueue.mailbox));
+        links.iter().flatten().filter(|link| link.device != enqueue.sender).count() as u64
     }
 
     /// Checks a request that stores anything but a message against the quota of its network.
@@ -390,11 +416,25 @@ impl SenderQuotas {
         self.shards.require_slot_leader(slot)?.0.read(query).map_err(storage_error)
     }
 
-    /// Returns `true` if a leader would currently admit a blob of `bytes` from `owner`.
-    pub(crate) fn has_room_for_blob(&self, owner: StorageOwner, bytes: u64) -> bool {
-        let mut view = self.view.lock();
-        let payer = view.find_common_payer(owner, blob_cost(bytes));
-        view.record(payer).is_some()
+    /// Reserves room for a blob of `bytes`. Returns `None` unless a leader would currently admit it
+    /// together with the other uploads of its network on this node.
+    pub(crate) fn reserve_upload(
+        self: &Arc<Self>,
+        owner: StorageOwner,
+        bytes: u64,
+    ) -> Option<UploadReservation> {
+        let (mut view, cost) = (self.view.lock(), blob_cost(bytes));
+        let total = view.uploads.get(&owner.network).unwrap_or(&0) + cost;
+        let payer = view.find_common_payer(owner, total);
+        view.record(payer)?;
+        view.uploads.insert(owner.network, total);
+        let quotas = Arc::clone(self);
+        Some(UploadReservation::new(move || {
+            let uploads = &mut quotas.view.lock().uploads;
+            if let Some(total) = uploads.remove(&owner.network).filter(|total| *total > cost) {
+                uploads.insert(owner.network, total - cost);
+            }
+        }))
     }
 
     /// Charges `owner` for an uploaded blob of `bytes` that may never be referenced by a row.

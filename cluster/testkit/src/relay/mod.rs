@@ -23,7 +23,7 @@ use heliograph_cluster_api::{
     RelayError, RelayHealth, RelayStatus, ResumeHint, ResumeTicket, RevokeScope, SenderUsage,
     Session, SignalKind, Subnet, WakeReason, WakeUp,
     model::{DeviceId, MAX_CONTENT_BYTES, Message, MessageId, Priority},
-    storage::{NetworkUsage, StorageOwner, StorageUsage, device_hash},
+    storage::{NetworkUsage, StorageOwner, StorageUsage, UploadReservation, device_hash},
 };
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
@@ -982,9 +982,13 @@ impl NodeInfo for InMemoryRelay {
         self.state.lock().disk_used_percent
     }
 
-    fn check_storage(&self, _: StorageOwner, _: u64) -> Result<(), RelayError> {
+    fn reserve_upload(&self, _: StorageOwner, _: u64) -> Result<UploadReservation, RelayError> {
         let is_quota_error = |error: &mut RelayError| *error == RelayError::NetworkQuotaExceeded;
-        self.state.lock().fail_next.pop_front_if(is_quota_error).map_or(Ok(()), Err)
+        self.state
+            .lock()
+            .fail_next
+            .pop_front_if(is_quota_error)
+            .map_or(Ok(UploadReservation::default()), Err)
     }
 
     fn file_bytes(&self, device: &DeviceId) -> u64 {
