@@ -126,15 +126,24 @@ impl LargeContent {
         upload.reservation =
             upload.reservation.take().or_else(|| self.quotas.reserve_upload(upload.owner, bytes));
         if upload.reservation.is_some() {
-            let shard = self.router.topology()?.shard_of(mailbox.slot());
-            *blob =
-                Some(Box::new(self.blobs.writer.write(shard, &upload.content, deadline).await?));
+            *blob = Some(self.write_blob(mailbox, &upload.content, deadline).await?);
             upload.state = UploadState::Unreferenced;
         } else {
             *blob = Some(Box::new(missing_blob(bytes)));
             upload.state = UploadState::Skipped;
         }
         Ok(())
+    }
+
+    /// Writes `content` to the replicas of the mailbox's shard, without checking any quota.
+    pub(super) async fn write_blob(
+        &self,
+        mailbox: &MailboxKey,
+        content: &Bytes,
+        deadline: Instant,
+    ) -> Result<Box<UploadedBlob>, RelayError> {
+        let shard = self.router.topology()?.shard_of(mailbox.slot());
+        self.blobs.writer.write(shard, content, deadline).await.map(Box::new)
     }
 
     /// Ends an upload with the `result` of its message, and deletes the blob if the shard has not

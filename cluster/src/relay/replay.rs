@@ -72,8 +72,8 @@ pub(crate) async fn replay(
         payer: None,
     });
     loop {
-        if let Some(content) = &blob_content {
-            large_content.upload(&mut request, content, deadline).await?;
+        if let (Some(content), RelayRequest::Enqueue(enqueue)) = (&blob_content, &mut request) {
+            enqueue.blob = Some(large_content.write_blob(&mailbox, content, deadline).await?);
         }
         let response =
             router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response;
