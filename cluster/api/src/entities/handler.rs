@@ -8,11 +8,8 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{EntityId, EntityKind, Row, Transaction, TxnError, row};
+use super::{EntityId, EntityKind, Row, Transaction, TxnError, message_owner::split_owner, row};
 use crate::storage::StorageOwner;
-
-/// The first byte of a stored message that names its owner. No encoded row starts with this byte.
-const OWNER_MARKER: u8 = 0;
 
 /// An error from an entity handler. Operators see it if the message is dead-lettered, so it must
 /// not contain identities or message contents.
@@ -77,17 +74,6 @@ impl EntityMessage {
     pub(super) fn decode_error(&self) -> Option<TxnError> {
         self.decode_error.get().copied()
     }
-}
-
-/// Prefixes an encoded message with its owner. [`EntityMessage::new`] removes the prefix.
-pub(super) fn with_owner(owner: StorageOwner, body: &[u8]) -> Bytes {
-    let owner = rmp_serde::to_vec(&owner).expect("encoding integers into memory cannot fail");
-    [&[OWNER_MARKER], &owner[..], body].concat().into()
-}
-
-fn split_owner(stored: &[u8]) -> Option<(StorageOwner, &[u8])> {
-    let mut rest = stored.strip_prefix(&[OWNER_MARKER])?;
-    Some((rmp_serde::from_read(&mut rest).ok()?, rest))
 }
 
 /// Processes the messages and timers of one entity kind.

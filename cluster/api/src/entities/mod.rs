@@ -17,6 +17,7 @@ mod handler;
 mod id;
 pub mod index;
 mod index_rows;
+mod message_owner;
 mod read_set;
 mod row;
 mod schema_version;

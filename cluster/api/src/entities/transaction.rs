@@ -18,8 +18,8 @@ use bytes::Bytes;
 use super::{
     ChangeCause, ChangeSet, EntityId, Increment, MailboxMessage, OutboxMessage, Row, RowPolicy,
     TimerUpdate, TxnError,
-    handler::with_owner,
     index_rows::IndexUpdate,
+    message_owner::with_owner,
     read_set::{EntityView, ReadSet, RowRange},
     row,
 };
