@@ -136,8 +136,10 @@ pub(super) fn open(
     let keyring = crate::serve::open_keyring_read_only(&keys_dir)?;
     // A missing digest is reported last, because a missing manifest or key explains more.
     expected_digest
-        .with_context(|| format!("cannot read {}", digest_file.display()))
-        .or_exit(ExitReason::Configuration)?;
+        .with_context(|| {
+            format!("cannot read {}: pass the backup's keys with --keys", digest_file.display())
+        })
+        .or_exit(ExitReason::DataDirectory)?;
     let blobs = dir.join(BLOBS_DIR);
     let blobs = blobs
         .exists()
