@@ -60,7 +60,8 @@ pub(super) fn scan(data_dir: &Path, matcher: &Matcher) -> ScanResult {
         DiskScanner { keys, matcher, blob_keys: BTreeMap::new(), result: ScanResult::default() };
     let (chunks, others): (Vec<_>, Vec<_>) =
         list_files(data_dir).into_iter().partition(|path| path.starts_with(data_dir.join("blobs")));
-    for path in others {
+    // The ballast files are allocated but never written. Scanning them would keep the node paused.
+    for path in others.into_iter().filter(|path| !path.starts_with(data_dir.join("ballast"))) {
         // The file may have been deleted since the directory was listed.
         let Ok(file) = fs::read(&path) else { continue };
         scanner.scan_plaintext(&path, &file);

@@ -137,7 +137,7 @@ fn known_attacks_fail_without_disrupting_delivery() {
 /// Attack: fills storage with large, long-lived messages to device ids that are not registered.
 fn flood_unregistered_ids(fixture: &Fixture) {
     let hoarder = fixture.nodes[0].register("hoarder");
-    let content = "A".repeat(400_000);
+    let content = "A".repeat(100_000);
     let mut sent = 0;
     let mut send = |to: &str| {
         sent += 1;
@@ -162,14 +162,14 @@ fn flood_unregistered_ids(fixture: &Fixture) {
     });
 }
 
-/// Attack: uploads files to an unregistered id. Each file fits the quota, but together they exceed
-/// it.
+/// Attack: uploads files to an unregistered id. Each file fits the sender's share of the quota, but
+/// together they exceed it.
 fn upload_to_unregistered_id(fixture: &Fixture) {
     let key = fixture.nodes[0].register("uploader");
     let send = |(index, node): (usize, &HttpClient)| {
         let file = json!({
             "recipient_id": "ghost", "message_id": format!("file {index}"), "file_name": "a",
-            "mime_type": "image/jpeg", "file_data": "A".repeat(600_000),
+            "mime_type": "image/jpeg", "file_data": "A".repeat(60_000),
         });
         let (status, response) = node.post("/api/v1/files/send", &key, &file.to_string()).unwrap();
         if status < 300 { Value::Null } else { response["code"].clone() }
