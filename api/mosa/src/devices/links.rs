@@ -349,7 +349,7 @@ mod tests {
         };
         entity.transact(store_op).unwrap();
         let mut redeem_as =
-            |name| entity.transact(|txn| redeem(txn, &device(name))).unwrap().is_some();
+            |name| entity.transact(|txn| redeem(txn, &device(name))).unwrap().0.is_some();
         assert!(!redeem_as("phone"), "a device should not be able to link to itself");
         assert!(redeem_as("tablet") && redeem_as("tablet") && !redeem_as("mallory"));
     }
