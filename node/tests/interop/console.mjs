@@ -103,7 +103,7 @@ function checkVerdicts() {
   old.nodes[0].certificates = ["peer", "acme"].map((kind) => ({ kind, end: NOW + 12 * DAY }));
   old.nodes[2].version = "0.10.0";
   assert.match(summarize(old).headline, /; the peer certificate of node 1 expires in 12 days\.$/);
-  assert.match(summarize(old).all, /Nodes 1 and 2 run 0\.2\.0\. The other nodes run 0\.10\.0/);
+  assert.match(summarize(old).all, /Nodes 1 and 2 run 0\.3\.0\. The other nodes run 0\.10\.0/);
   assert.doesNotMatch(summarize(old).all, /ACME/, "an ACME certificate is not due for renewal yet");
   assert.match(summarize(old, { now: NOW + 13 * DAY }).all, /ACME certificate of node 1 has expired/);
   const unfinished = summarize({ ...cluster(3, [2]), upgrade: { older: [], silent: [2] } }).all;

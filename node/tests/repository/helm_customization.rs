@@ -232,9 +232,11 @@ fn nodes_backup_and_restore_trust_the_private_ca() {
 #[ignore = "requires helm"]
 fn chart_works_as_dependency_with_aliases() {
     let parent = tempfile::tempdir().unwrap();
+    // The range `*` would not match a prerelease.
+    let version = env!("CARGO_PKG_VERSION");
     let dependencies = ["relayEU", "other", "unused"].map(|alias| {
         let condition = format!("{alias}.enabled");
-        json!({ "name": "heliograph", "version": "*", "alias": alias, "condition": condition })
+        json!({ "name": "heliograph", "version": version, "alias": alias, "condition": condition })
     });
     let chart = json!({ "apiVersion": "v2", "name": "a", "version": "1.0.0", "dependencies": dependencies });
     fs::write(parent.path().join("Chart.yaml"), chart.to_string()).unwrap();
