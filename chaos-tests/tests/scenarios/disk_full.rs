@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, ensure};
 use heliograph_chaos_tests::{
     cluster::{ClusterOptions, DiskMode, LocalCluster},
     faults::DiskSize,
-    wire::{Device, RestClient, register},
+    wire::{Device, RestClient, register, register_with_secret},
 };
 use heliograph_testkit::eventually;
 use hyper::StatusCode;
@@ -400,8 +400,12 @@ async fn nodes_start_and_serve_without_free_bytes_or_inodes() -> Result<()> {
         for id in NODES {
             cluster.small_disk(id)?.remove_filler()?;
         }
-        traffic.sender =
-            register(&mut RestClient::new(traffic.addresses[0], None), "next", TIMEOUT).await?;
+        // The nodes notice the free space at their next measurement.
+        let (mut rest, secret) = (RestClient::new(traffic.addresses[0], None), rand::random());
+        traffic.sender = eventually("a new device can register", TIMEOUT, async || {
+            register_with_secret(&mut rest, "next", &secret, REQUEST_TIMEOUT).await
+        })
+        .await;
         traffic.send_until_accepted(&NODES, MAILBOXES, "the disks have space again").await?;
         check_no_disk_failed(cluster)
     })
