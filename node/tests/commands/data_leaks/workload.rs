@@ -272,15 +272,19 @@ fn exercise_recovery_and_linking(node: &DevNode, canaries: &mut Canaries) {
     // with the signature. The device's key pair is derived from `seed`.
     let signed_request = |(id, seed): (&str, u8), method, path, key: &Value, mut body: Value| {
         let pair = Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).unwrap();
-        let challenge = format!("/api/v1/auth/challenge?device_id={}", percent_encode(id));
-        let (_, challenge) = client.get(&challenge, "").unwrap();
-        let signature = pair.sign(challenge["text"].as_str().unwrap().as_bytes());
-        body["device_id"] = id.into();
-        body["public_key"] = STANDARD.encode(pair.public_key()).into();
-        body["signature"] = STANDARD.encode(signature).into();
-        body["challenge"] = challenge["challenge"].clone();
-        let key = key["api_key"].as_str().unwrap_or_default();
-        let (status, response) = client.request(method, path, key, &body.to_string()).unwrap();
+        // The nodes log at the highest level, so a request can time out on a busy machine.
+        let (status, response) = eventually_blocking(secs(300), || {
+            let challenge = format!("/api/v1/auth/challenge?device_id={}", percent_encode(id));
+            let (_, challenge) = client.get(&challenge, "").unwrap();
+            let signature = pair.sign(challenge["text"].as_str().unwrap().as_bytes());
+            body["device_id"] = id.into();
+            body["public_key"] = STANDARD.encode(pair.public_key()).into();
+            body["signature"] = STANDARD.encode(signature).into();
+            body["challenge"] = challenge["challenge"].clone();
+            let key = key["api_key"].as_str().unwrap_or_default();
+            let (status, response) = client.request(method, path, key, &body.to_string()).unwrap();
+            if status == 503 { Err(response) } else { Ok((status, response)) }
+        });
         assert_eq!(status, 200, "{path}: {response}");
         response
     };
