@@ -13,7 +13,7 @@ use crate::{
     machine::{
         Command, DeliveryInput, DeliveryLimits, DeliveryOutput, DeliveryState, Effect, Enqueue,
         RemovalReason, ShardConfig, SubscriptionId, SubscriptionResume, queries,
-        test_support::{TestShard, mailbox, message},
+        test_support::{TestShard, mailbox, message, register},
     },
     model::{Message, PRIORITY_COUNT, Priority},
 };
@@ -143,7 +143,9 @@ struct Simulation {
 
 impl Simulation {
     fn new() -> Self {
-        let shard = TestShard::new(ShardConfig::default());
+        let mut shard = TestShard::new(ShardConfig::default());
+        // Only a registered device can subscribe, and only its mailbox keeps its sequence numbers.
+        shard.apply_one(Command::Register(register(1, 1, 1)));
         let counts = queries::mailbox_counts(&shard.merged_rows(), &mailbox(1)).unwrap();
         Self {
             shard,
