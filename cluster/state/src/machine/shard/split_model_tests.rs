@@ -569,6 +569,13 @@ proptest! {
         steps in prop::collection::vec((operation(), event()), 1..80),
     ) {
         let [mut whole, mut split] = [(); 2].map(|()| Cluster::new());
+        // Only registered devices get receipts. Otherwise a receipt's timing would decide whether
+        // its mailbox becomes empty and is deleted.
+        for number in 0..COUNT {
+            let command = Command::Register(register(mailbox_byte(number), 1, 1));
+            whole.apply(&command);
+            split.apply(&command);
+        }
         for cluster in [&mut whole, &mut split] {
             cluster.perform(&Operation::Wait(1));
             cluster.link_devices();
