@@ -74,6 +74,11 @@ impl Transaction<'_> {
         self.owner = Some(owner);
     }
 
+    /// Returns the owner that this transaction's writes are charged to, if the client is known.
+    pub fn owner(&self) -> Option<StorageOwner> {
+        self.owner
+    }
+
     /// Returns the row at `key`.
     ///
     /// # Errors
