@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeSet,
     fs,
-    net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
 };
 
@@ -18,7 +18,7 @@ use heliograph_server::{
     ListenerConfig, Port, Security, Server, ServerConfig,
     cpu::{Class, Usage},
 };
-use heliograph_testkit::{InMemoryRelay, cluster_with, eventually, secs};
+use heliograph_testkit::{InMemoryRelay, cluster_with, eventually, free_addr, secs};
 use http_body_util::BodyExt as _;
 use hyper::{Request, Response, body::Incoming};
 use hyper_util::rt::TokioIo;
@@ -54,8 +54,7 @@ struct Node {
 
 impl Node {
     fn start() -> Self {
-        let listeners = [(); 2].map(|()| TcpListener::bind((LOOPBACK, 0)).unwrap());
-        let [mqtt, mosaic] = listeners.map(|listener| listener.local_addr().unwrap());
+        let (mqtt, mosaic) = (free_addr(), free_addr());
         let text = toml::toml! {
             cluster = { id = "0123456789abcdef0123456789abcdef", seeds = ["127.0.0.1:1"] }
             node = { id = 1, address = "127.0.0.1:2", data-dir = "data" }

@@ -8,6 +8,7 @@
 //! - [`TestEntity`] runs transactions synchronously on one entity.
 //! - [`with_lost_responses`] repeats proposals to check that transactions are idempotent.
 //! - [`eventually`] and [`eventually_blocking`] poll until a condition holds.
+//! - [`free_addr`] and [`free_ports`] reserve loopback ports.
 //!
 //! # Examples
 //!
@@ -32,6 +33,7 @@ mod blobs;
 mod entities;
 mod flaky_backend;
 mod ledger;
+mod ports;
 mod relay;
 mod test_entity;
 mod wait;
@@ -48,6 +50,7 @@ pub use admin::StubAdmin;
 pub use blobs::InMemoryBlobs;
 pub use entities::InMemoryEntities;
 pub use flaky_backend::with_lost_responses;
+pub use ports::{free_addr, free_ports};
 pub use relay::{FakeSession, InMemoryRelay, PANIC_MESSAGE_ID};
 pub use test_entity::TestEntity;
 pub use wait::{Attempt, eventually, eventually_blocking, secs};

@@ -2,19 +2,16 @@
 
 use std::{
     io::{BufRead as _, BufReader, Read, Write as _},
-    net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket},
+    net::TcpStream,
     path::Path,
     process::{Child, Command, Output, Stdio},
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicU16, Ordering},
-    },
+    sync::{Arc, Mutex},
     thread,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use bytes::Bytes;
-use heliograph_testkit::{eventually_blocking, secs};
+use heliograph_testkit::{eventually_blocking, free_ports, secs};
 use http_body_util::{BodyExt as _, Full};
 use hyper::Request;
 use hyper_util::rt::TokioIo;
@@ -296,23 +293,6 @@ fn spawn_output_reader(
 /// Returns a loopback port that is free for both TCP and UDP.
 pub(crate) fn free_port() -> u16 {
     free_ports(1)
-}
-
-/// Returns the first of `count` consecutive free ports.
-///
-/// The ports start at 10000, below the ranges that `heliograph dev` and the chaos tests use. They
-/// are also below the kernel's ephemeral ports, which start at 32768.
-fn free_ports(count: u16) -> u16 {
-    static NEXT_OFFSET: AtomicU16 = AtomicU16::new(0);
-    // Derive the range from the process id, so that concurrent test runs rarely collide.
-    let base = 10_000 + 240 * u16::try_from(std::process::id() % 8).unwrap();
-    eventually_blocking(secs(10), || {
-        let first = base + NEXT_OFFSET.fetch_add(count, Ordering::Relaxed);
-        let mut addresses = (first..first + count).map(|port| (Ipv4Addr::LOCALHOST, port));
-        let is_free =
-            |address| TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok();
-        if addresses.all(is_free) { Ok(first) } else { Err(first) }
-    })
 }
 
 /// Converts process output to a string. Panics if the output is not UTF-8.

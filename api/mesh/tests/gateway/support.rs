@@ -1,14 +1,7 @@
 //! Shared test helpers: an in-memory cluster, its nodes, and web users.
 #![allow(unreachable_pub, reason = "a test binary exports nothing")]
 
-use std::{
-    net::{SocketAddr, TcpListener},
-    sync::{
-        Arc,
-        atomic::{AtomicU16, Ordering},
-    },
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use ed25519_dalek::{Signer as _, SigningKey};
@@ -20,6 +13,7 @@ use heliograph_server::{
     Subnet,
 };
 use heliograph_testkit::eventually;
+pub use heliograph_testkit::free_addr;
 use http::{Request, Response, header};
 use http_body_util::{BodyExt as _, Full};
 use hyper::{
@@ -51,14 +45,6 @@ impl Frontend for NoAdminAuth {
     fn register(self: Box<Self>, _: &FrontendContext, builder: &mut ServerBuilder<'_>) {
         builder.routes(Port::Admin).guard(&Arc::new(()), |_, _, _| Box::pin(async { Ok(()) }));
     }
-}
-
-/// Returns an unused loopback address whose port is below the ephemeral port range.
-pub fn free_addr() -> SocketAddr {
-    static NEXT: AtomicU16 = AtomicU16::new(20_000);
-    let mut ports = std::iter::repeat_with(|| NEXT.fetch_add(1, Ordering::Relaxed));
-    let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
-    ports.find(|port| TcpListener::bind(address(*port)).is_ok()).map(address).unwrap()
 }
 
 pub fn fake_cluster() -> Cluster {

@@ -113,7 +113,7 @@ async fn connect_failure_and_timeout_are_distinct_errors() {
 async fn send_until_accepted_fails_over_and_retries() {
     let server = TestServer::start();
     let key = server.relay.device("alice");
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let listener = heliograph_testkit::free_addr();
     let dead = Client::new(&format!("http://{listener}"), &ClientConfig::default()).unwrap();
     let clients = [dead.with_key(key.clone()), client(&server).with_key(key)];
     let outgoing = OutgoingMessage::new(device("bob"), "x");
@@ -241,7 +241,7 @@ async fn websocket_resumes_on_next_node_without_loss_or_duplicates() {
     // The draining node now tells the client to reconnect to an unreachable URL. The client must
     // fall back to its original URL and its API key.
     server.inner().cancel_drain();
-    let dead_address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let dead_address = heliograph_testkit::free_addr();
     server.relay.set_resume_url(&format!("ws://{dead_address}/ws"));
     next.inner().close_connections(Duration::ZERO).await;
     assert_eq!(

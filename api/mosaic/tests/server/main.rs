@@ -25,7 +25,7 @@ mod web;
 mod withdraw;
 
 use std::{
-    net::{SocketAddr, TcpListener, UdpSocket},
+    net::SocketAddr,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -47,7 +47,7 @@ use heliograph_mosaic_wire::{
 use heliograph_server::{
     Frontend, FrontendContext, ListenerConfig, Port, Security, Server, ServerBuilder,
 };
-use heliograph_testkit::{InMemoryBlobs, InMemoryRelay};
+use heliograph_testkit::{InMemoryBlobs, InMemoryRelay, free_addr};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -98,7 +98,7 @@ impl TestNode {
         configure: impl FnOnce(MosaicConfig) -> MosaicConfig,
         wrap: impl FnOnce(Entities) -> Entities,
     ) -> Self {
-        let address = free_address();
+        let address = free_addr();
         let frontend: Box<dyn Frontend> =
             Box::new(MosaicFrontend(configure(MosaicConfig::new(address))));
         let relay = Arc::default();
@@ -182,16 +182,6 @@ impl TestNode {
     pub(crate) async fn shut_down(self) {
         drop(self.shutdown);
         with_timeout(self.server.stopped()).await;
-    }
-}
-
-/// Returns a loopback address that is free for both UDP and TCP.
-fn free_address() -> SocketAddr {
-    loop {
-        let udp = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        if TcpListener::bind(udp).is_ok() {
-            return udp;
-        }
     }
 }
 

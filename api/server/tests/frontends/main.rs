@@ -18,6 +18,7 @@ use heliograph_server::{
     Frontend, HealthFrontend, ListenerConfig, ListenerLimits, PemSource, Port, Security, Server,
     ServerConfig, ServerStartError, Subnet, TlsConfig,
 };
+use heliograph_testkit::free_addr;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::{
@@ -40,10 +41,6 @@ struct TestNode {
     root: CertificateDer<'static>,
     dedicated_addr: SocketAddr,
     stop: tokio_util::sync::DropGuard,
-}
-
-fn free_addr() -> SocketAddr {
-    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
 
 fn start_server(

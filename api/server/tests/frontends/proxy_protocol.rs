@@ -6,7 +6,7 @@ use heliograph_server::{
     ConnectionContext, Frontend, FrontendContext, HealthFrontend, Io, ListenerConfig,
     ProxyProtocolConfig, Security, Server, ServerBuilder, ServerConfig,
 };
-use heliograph_testkit::InMemoryRelay;
+use heliograph_testkit::{InMemoryRelay, free_addr};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
@@ -14,7 +14,7 @@ use tokio::{
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::{exchange, free_addr, with_timeout};
+use crate::{exchange, with_timeout};
 
 /// A frontend whose port responds to the first line with the client's address and that line.
 struct AddressFrontend(SocketAddr);
