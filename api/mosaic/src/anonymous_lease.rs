@@ -15,15 +15,20 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use heliograph_cluster_api::entities::{
-    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy, Transaction,
-    TxnError,
+use heliograph_cluster_api::{
+    entities::{
+        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy,
+        Transaction, TxnError,
+    },
+    storage::NetworkId,
 };
 use heliograph_mosaic_wire::Record;
 use serde::{Deserialize, Serialize};
 
-/// Kind of the entity that counts the bytes of all anonymously submitted data. Its only row, at the
-/// empty key, holds the total.
+use crate::shared_quota;
+
+/// Kind of the entity that counts the bytes of all anonymously submitted data. Its rows are the
+/// counters of a [`shared_quota`].
 const LEDGER: EntityKind = EntityKind(38);
 /// Extra bytes that each record, record tag and blob counts toward the quota for anonymous data.
 /// The value estimates the size of their rows and index entries. Without these extra bytes,
@@ -43,6 +48,8 @@ pub(crate) struct Lease {
     /// Number of bytes that the record or blob counts toward the quota for anonymously submitted
     /// data.
     cost: u64,
+    /// The network whose share of the quota the data uses.
+    network: NetworkId,
     /// Mosaic address (nonce, kind and author) of the record that expires. Empty if a blob expires.
     pub(crate) address: Bytes,
 }
@@ -58,8 +65,14 @@ impl Row for Expiry {
     const POLICY: RowPolicy = RowPolicy::Message;
 }
 
-/// Handler that updates the total size of anonymously submitted data. Each message holds the number
-/// of bytes to add, which may be negative.
+/// Message that adds a number of bytes, which may be negative, to a network's anonymous data.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct UsageChange(NetworkId, pub(crate) i64);
+impl Row for UsageChange {
+    const POLICY: RowPolicy = RowPolicy::Message;
+}
+
+/// Handler that updates the size of anonymously submitted data.
 pub(crate) struct LedgerHandler;
 
 impl EntityHandler for LedgerHandler {
@@ -67,13 +80,17 @@ impl EntityHandler for LedgerHandler {
         LEDGER
     }
 
+    fn is_large(&self) -> bool {
+        true
+    }
+
     fn on_message(
         &self,
         txn: &mut Transaction<'_>,
         message: &EntityMessage,
     ) -> Result<(), HandlerError> {
-        txn.increment("", message.decode()?, i64::MIN..=i64::MAX);
-        Ok(())
+        let UsageChange(network, bytes) = message.decode()?;
+        Ok(shared_quota::add(txn, network, bytes)?)
     }
 }
 
@@ -81,11 +98,6 @@ impl EntityHandler for LedgerHandler {
 /// cluster.
 pub(crate) fn ledger_entity() -> EntityId {
     EntityId::new(LEDGER, "anonymous").expect("a constant ASCII word is a valid entity key")
-}
-
-/// Reads the total number of bytes that count toward the quota for anonymously submitted data.
-pub(crate) fn total(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {
-    Ok(txn.get::<i64>("")?.map_or(0, |total| total.max(0).cast_unsigned()))
 }
 
 /// Returns the number of bytes that a record counts toward the quota for anonymously submitted
@@ -105,7 +117,13 @@ impl Lease {
     /// number of bytes that the data counts toward the quota. The expiry time is set later, by
     /// `grant`.
     pub(crate) fn new(cost: u64) -> Self {
-        Self { expires_ms: 0, expiry_date_ms: 0, cost, address: Bytes::new() }
+        Self {
+            expires_ms: 0,
+            expiry_date_ms: 0,
+            cost,
+            network: NetworkId::default(),
+            address: Bytes::new(),
+        }
     }
 
     /// Stores this expiry row (lease) at `key`, so that the anonymously submitted record or blob
@@ -117,8 +135,14 @@ impl Lease {
         key: &[u8],
         retention: Duration,
     ) -> Result<(), TxnError> {
-        if txn.get::<Self>(key)?.is_none() {
-            txn.send_to_entity(&ledger_entity(), &self.cost.cast_signed());
+        if let Some(existing) = txn.get::<Self>(key)? {
+            self.network = existing.network;
+        } else {
+            self.network = shared_quota::network_of(txn.owner());
+            txn.send_to_entity(
+                &ledger_entity(),
+                &UsageChange(self.network, self.cost.cast_signed()),
+            );
         }
         let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
         self.expires_ms = txn.shard_time()?.saturating_add(retention_ms);
@@ -136,7 +160,10 @@ impl Lease {
         if let Some(lease) = &lease {
             txn.delete(key);
             txn.cancel_timer(key);
-            txn.send_to_entity(&ledger_entity(), &-lease.cost.cast_signed());
+            txn.send_to_entity(
+                &ledger_entity(),
+                &UsageChange(lease.network, -lease.cost.cast_signed()),
+            );
         }
         Ok(lease)
     }

@@ -17,7 +17,7 @@ use std::{sync::Arc, time::Duration};
 use heliograph_cluster_api::{
     Cluster, QuotaCheck, Relay,
     admin::{AlarmKind, Alarms},
-    entities::Entities,
+    entities::{Entities, Transaction},
     model::DeviceId,
     storage,
 };
@@ -32,6 +32,7 @@ use crate::{
     limits::write::WriteLimiter,
     metrics::ANONYMOUS_BYTES,
     publishing_policy::UserService,
+    shared_quota,
     timeout::ClusterTimeout,
 };
 
@@ -181,13 +182,12 @@ impl StorageAdmission {
         self.limits.anonymous_retention
     }
 
-    /// Checks that the quota for anonymously submitted data has space for `cost` more bytes.
+    /// Checks that the client's network may store `cost` more bytes of anonymous data.
     ///
     /// The total is updated a moment after data is stored, so concurrent submissions can exceed the
     /// quota.
     pub(crate) async fn check_anonymous_quota(&self, cost: u64) -> Result<(), ResultCode> {
-        let used = self.anonymous_bytes().await.map_err(error_to_outcome)?;
-        if used.saturating_add(cost) > self.limits.anonymous_bytes {
+        if !self.has_anonymous_room(cost).await.map_err(error_to_outcome)? {
             return Err(ResultCode::REQUIRES_AUTHENTICATION);
         }
         Ok(())
@@ -204,14 +204,19 @@ impl StorageAdmission {
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 
+    async fn has_anonymous_room(&self, cost: u64) -> Result<bool, MosaicError> {
+        let network = shared_quota::network_of(self.entities.default_owner()?);
+        let check = |txn: &mut Transaction<'_>| {
+            shared_quota::has_room(txn, network, cost, self.limits.anonymous_bytes)
+        };
+        let ledger = anonymous_lease::ledger_entity();
+        Ok(self.entities.read(&ledger, self.timeout.deadline(), check).await?)
+    }
+
     async fn anonymous_bytes(&self) -> Result<u64, MosaicError> {
         Ok(self
             .entities
-            .read(
-                &anonymous_lease::ledger_entity(),
-                self.timeout.deadline(),
-                anonymous_lease::total,
-            )
+            .read(&anonymous_lease::ledger_entity(), self.timeout.deadline(), shared_quota::total)
             .await?)
     }
 

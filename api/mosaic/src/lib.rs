@@ -14,7 +14,8 @@
 //!   limits.
 //! - `disk_admission`, `anonymous_lease`: Mosaic's share of the disk, and the quota and expiry of
 //!   anonymous data.
-//! - `usage_routes`: admin endpoints that list and prune stored data.
+//! - `shared_quota`: each network's share of a cluster-wide quota.
+//! - `usage_routes`, `origin`: admin endpoints that list and prune stored data, also by network.
 //! - `admin_api`: parameter parsing and problems that all admin endpoints share.
 //! - `publishing_policy`: the users that this server serves, and which records it stores.
 //! - `dht`: publication and lookup of server lists and URLs in the BitTorrent DHT.
@@ -64,6 +65,7 @@ mod limits;
 mod metrics;
 mod moderation;
 mod net;
+mod origin;
 mod pending_uploads;
 mod publishing_policy;
 mod read_access;
@@ -72,6 +74,7 @@ mod requests;
 mod response_writer;
 mod routes;
 mod services;
+mod shared_quota;
 mod signature_verifier;
 mod timeout;
 mod usage_routes;

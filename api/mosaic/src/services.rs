@@ -89,7 +89,7 @@ impl Services {
             pages: PageService::new(&read_limiter, &blocklist, &records, &access, &queries).into(),
             moderation: ModerationService::new(&blocklist, &records, &blobs, &users).into(),
             approvals: ApprovalQueue::new(&blocklist, &records).into(),
-            usage: UsageService::new(cluster, config, &records, &users, &blobs).into(),
+            usage: UsageService::new(cluster, config, &records, &users).into(),
             handlers: Arc::new(Handlers {
                 gets: GetHandler::new(&read_limiter, &records, &access),
                 subscriptions: SubscriptionHandler::new(cluster, config, &read_limiter, &queries),

@@ -23,15 +23,13 @@ use utoipa::IntoParams;
 
 use crate::{
     admin_api::{AdminProblems, TAG, parse_param},
-    blobs::{
-        rows::{ANONYMOUS_OWNER, BLOB},
-        store::BlobStore,
-    },
+    blobs::rows::{ANONYMOUS_OWNER, BLOB, owner_origin, remove_owners},
     config::MosaicConfig,
     error::MosaicError,
+    origin::OriginFilter,
     publishing_policy::UserService,
     records::{
-        replace_and_remove,
+        counters, replace_and_remove,
         rows::{
             AUTHOR, ArrivalRow, MarkerRow, RecordContent, RecordPosition, RecordRow, arrival_key,
             author_entity, record_key,
@@ -60,6 +58,11 @@ pub(crate) struct SelectorParams {
     /// The minimum age, in seconds.
     #[param(value_type = Option<u64>)]
     older_than: Option<String>,
+    /// The id of a network. Skips the authors and blobs that another network has also submitted.
+    network: Option<String>,
+    /// The maximum time since the author's first record and the blob's first upload, in seconds.
+    #[param(value_type = Option<u64>)]
+    first_seen_within: Option<String>,
     /// The `next` field of the previous page.
     cursor: Option<String>,
 }
@@ -78,6 +81,7 @@ struct Selector {
     owner: Option<PublicKey>,
     kind: Option<KindFilter>,
     min_age: Option<Duration>,
+    origin: OriginFilter,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -140,7 +144,33 @@ impl Selector {
                 "must be a number of seconds",
                 age,
             )?,
+            origin: OriginFilter {
+                network: parse_param(
+                    "network",
+                    params.network.as_deref(),
+                    "must be a network id from `heliograph devices usage`",
+                    |text| text.parse().ok(),
+                )?,
+                first_seen_within: parse_param(
+                    "first_seen_within",
+                    params.first_seen_within.as_deref(),
+                    "must be a number of seconds",
+                    age,
+                )?,
+            },
         })
+    }
+
+    /// Returns `true` if the data of `owner` in the transaction's entity has another origin.
+    fn excludes(&self, txn: &mut Transaction<'_>, owner: &PublicKey) -> Result<bool, TxnError> {
+        if self.origin.is_empty() {
+            return Ok(false);
+        }
+        let origin = match txn.entity().kind {
+            BLOB => owner_origin(txn, owner)?,
+            _ => counters::origin(txn)?,
+        };
+        Ok(self.origin.excludes(origin, txn.now()?))
     }
 
     fn selects(&self, item: &Item) -> bool {
@@ -164,7 +194,6 @@ pub(crate) struct UsageService {
     timeout: ClusterTimeout,
     records: Arc<RecordStore>,
     users: Arc<UserService>,
-    blobs: Arc<BlobStore>,
 }
 
 impl UsageService {
@@ -173,14 +202,12 @@ impl UsageService {
         config: &MosaicConfig,
         records: &Arc<RecordStore>,
         users: &Arc<UserService>,
-        blobs: &Arc<BlobStore>,
     ) -> Self {
         Self {
             entities: cluster.entities.clone(),
             timeout: ClusterTimeout(config.cluster_timeout),
             records: Arc::clone(records),
             users: Arc::clone(users),
-            blobs: Arc::clone(blobs),
         }
     }
 
@@ -203,19 +230,28 @@ impl UsageService {
         {
             return Ok(None);
         }
-        match item.record {
-            _ if is_dry_run => {}
-            None => self.blobs.remove_owners(&item.entity, Some(&item.owner)).await?,
-            Some((position, _)) => {
-                let Some(stored) = self.records.load_record(&item.entity, &position).await? else {
-                    return Ok(None);
-                };
-                let remove =
-                    |txn: &mut Transaction<'_>| replace_and_remove::prune(txn, &stored.record);
-                self.entities.ensure(&item.entity, self.timeout.deadline(), remove).await?;
-            }
+        if is_dry_run {
+            return Ok(Some(item));
         }
-        Ok(Some(item))
+        // Check the origin again, because another network may have submitted the data since the scan.
+        let is_removed = if let Some((position, _)) = item.record {
+            let Some(stored) = self.records.load_record(&item.entity, &position).await? else {
+                return Ok(None);
+            };
+            let remove = |txn: &mut Transaction<'_>| match selector.excludes(txn, &item.owner)? {
+                true => Ok(false),
+                false => replace_and_remove::prune(txn, &stored.record).map(|()| true),
+            };
+            self.entities.ensure(&item.entity, self.timeout.deadline(), remove).await?
+        } else {
+            let remove = |txn: &mut Transaction<'_>| match selector.excludes(txn, &item.owner)? {
+                true => Ok(false),
+                false => remove_owners(txn, Some(&item.owner)).map(|()| true),
+            };
+            let key = self.entities.new_idempotency_key();
+            self.entities.transact(&item.entity, key, self.timeout.deadline(), remove).await?
+        };
+        Ok(is_removed.then_some(item))
     }
 
     /// Scans one page of records and blobs, starting at `cursor`. Returns
@@ -246,11 +282,11 @@ impl UsageService {
             None => (scan_index + 1 < scans.len()).then(|| format!("{}-", scan_index + 1)),
         };
         let items: Vec<_> = stream::iter(keys)
-            .map(|(key, entity)| self.read_item(key, entity))
+            .map(|(key, entity)| self.read_item(selector, key, entity))
             .buffered(CONCURRENCY)
             .try_collect()
             .await?;
-        Ok((items.into_iter().flatten().filter(|item| selector.selects(item)).collect(), next))
+        Ok((items.into_iter().flatten().collect(), next))
     }
 
     fn scans(selector: &Selector) -> Vec<Scan> {
@@ -297,13 +333,28 @@ impl UsageService {
     }
 
     /// Reads the owner, size and age of the record or blob that a key from `scan_keys` refers to.
-    /// Returns `None` if it has been removed since the scan.
-    async fn read_item(&self, key: Bytes, entity: EntityId) -> Result<Option<Item>, MosaicError> {
+    /// Returns `None` if it has been removed since the scan, or does not match `selector`.
+    async fn read_item(
+        &self,
+        selector: &Selector,
+        key: Bytes,
+        entity: EntityId,
+    ) -> Result<Option<Item>, MosaicError> {
         let read = |txn: &mut Transaction<'_>| match entity.kind {
             BLOB => read_blob(txn, &key),
             _ => read_record(txn, &key),
         };
-        Ok(self.entities.read(&entity, self.timeout.deadline(), read).await?)
+        let item = self.entities.read(&entity, self.timeout.deadline(), read).await?;
+        let Some(item) = item.filter(|item| selector.selects(item)) else { return Ok(None) };
+        // An established author keeps its new blobs, even if it shares the attacker's network.
+        let uploader = item.record.is_none().then(|| author_entity(&item.owner));
+        for entity in uploader.iter().chain([&entity]) {
+            let excludes = |txn: &mut Transaction<'_>| selector.excludes(txn, &item.owner);
+            if self.entities.read(entity, self.timeout.deadline(), excludes).await? {
+                return Ok(None);
+            }
+        }
+        Ok(Some(item))
     }
 }
 
@@ -327,9 +378,9 @@ pub(crate) async fn get_mosaic_usage(
 
 /// Delete stored Mosaic data permanently
 ///
-/// At least one of `key`, `kind` and `older_than` is required. Key schedules are deleted only if
-/// `kind` names them, and the data of added users only if `key` names the user. Each request scans
-/// at most 200 items. Repeat it with the new cursor until `next` is null.
+/// At least one condition is required. Key schedules are deleted only if `kind` names them, and the
+/// data of added users only if `key` names the user. Each request scans at most 200 items. Repeat it
+/// with the new cursor until `next` is null.
 #[utoipa::path(
     post, path = "/admin/v1/mosaic/prune", tag = TAG, params(SelectorParams, PruneParams),
     responses((status = 200, description = "The deleted data.", body = MosaicUsagePage), AdminProblems),
@@ -341,18 +392,22 @@ pub(crate) async fn prune_mosaic_data(
     Query(PruneParams { dry_run }): Query<PruneParams>,
 ) -> Result<Json<MosaicUsagePage>, Problem> {
     let selector = Selector::parse(&params)?;
-    if selector.owner.is_none() && selector.kind.is_none() && selector.min_age.is_none() {
-        let detail =
-            "is required unless `kind` or `older_than` is given, because pruning needs at \
-                 least one condition to select the data to delete"
-                .into();
+    if selector.owner.is_none()
+        && selector.kind.is_none()
+        && selector.min_age.is_none()
+        && selector.origin.is_empty()
+    {
+        let detail = "is required unless another condition selects the data to delete".into();
         return Err(vec![FieldError { field: "key", code: "missing", detail }].into());
     }
     let is_dry_run = parse_param("dry_run", dry_run.as_deref(), "must be true or false", |text| {
         text.parse().ok()
     })?;
-    let SelectorParams { key, kind, older_than, .. } = &params;
-    audit.new_value(json!({ "kind": kind, "older_than": older_than, "dry_run": is_dry_run }));
+    let SelectorParams { key, kind, older_than, network, first_seen_within, .. } = &params;
+    audit.new_value(json!({
+        "kind": kind, "older_than": older_than, "network": network,
+        "first_seen_within": first_seen_within, "dry_run": is_dry_run,
+    }));
     if let Some(key) = key {
         audit.identity(key);
     }

@@ -6,7 +6,7 @@
 //! ```text
 //! (empty key)      Blob
 //! l                Lease, if the blob was uploaded without a key
-//! o  key (32)      MarkerRow for an owner, indexed by the owner's key and the hex hash
+//! o  key (32)      Origin of an owner, indexed by the owner's key and the hex hash
 //! ```
 
 use std::time::Duration;
@@ -21,7 +21,7 @@ use heliograph_mosaic_wire::PublicKey;
 
 use crate::{
     anonymous_lease::{Expiry, Lease, blob_cost},
-    records::rows::MarkerRow,
+    origin::Origin,
 };
 
 /// The entity kind that stores one blob and its owners.
@@ -62,8 +62,16 @@ pub(super) fn blob_entity(hash: &[u8; 32]) -> EntityId {
 }
 
 pub(super) fn load_owners(txn: &mut Transaction<'_>) -> Result<Vec<PublicKey>, TxnError> {
-    let markers = txn.scan::<MarkerRow>(b"o", b"p", usize::MAX)?;
-    Ok(markers.iter().filter_map(|(key, _)| key.last_chunk().copied().map(PublicKey)).collect())
+    let rows = txn.scan::<Origin>(b"o", b"p", usize::MAX)?;
+    Ok(rows.iter().filter_map(|(key, _)| key.last_chunk().copied().map(PublicKey)).collect())
+}
+
+/// Returns the origin of the uploads of `owner`, or `None` if that user does not own the blob.
+pub(crate) fn owner_origin(
+    txn: &mut Transaction<'_>,
+    owner: &PublicKey,
+) -> Result<Option<Origin>, TxnError> {
+    txn.get(owner_keys(txn, owner).0)
 }
 
 /// Returns the two keys that record a user as an owner of the blob. The first is a row key in the
@@ -102,18 +110,22 @@ pub(super) fn add_owner(
         // expires, but a user's upload must not, so remove the expiry time.
         Lease::release(txn, LEASE_KEY)?;
     }
-    if !owners.contains(&owner) {
-        let (row_key, index_key) =
-            owner_keys(txn, if owners.len() < MAX_OWNERS { &owner } else { &ANONYMOUS_OWNER });
-        txn.put(row_key, &MarkerRow(true));
-        txn.index(index_key);
-    }
+    let has_own_row = owners.len() < MAX_OWNERS || owners.contains(&owner);
+    let (row_key, index_key) = owner_keys(txn, if has_own_row { &owner } else { &ANONYMOUS_OWNER });
+    let origin = match txn.get::<Origin>(&row_key)? {
+        Some(origin) => origin.updated(txn),
+        None => {
+            txn.index(index_key);
+            Origin::new(txn)?
+        }
+    };
+    txn.put(row_key, &origin);
     Ok(Some(owners.is_empty()))
 }
 
 /// Removes the user `only` from the blob's owners, or removes all owners if `only` is `None`.
 /// Deletes the blob if no owner remains.
-pub(super) fn remove_owners(
+pub(crate) fn remove_owners(
     txn: &mut Transaction<'_>,
     only: Option<&PublicKey>,
 ) -> Result<(), TxnError> {
@@ -137,6 +149,7 @@ mod tests {
     use heliograph_testkit::TestEntity;
 
     use super::*;
+    use crate::anonymous_lease::UsageChange;
 
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
     const DAY_MS: u64 = DAY.as_secs() * 1000;
@@ -154,7 +167,7 @@ mod tests {
         fn record_ledger_delta(&mut self, change: &ChangeSet) {
             for message in &change.outbox {
                 let OutboxMessage::Entity(_, body) = message else { panic!("{message:?}") };
-                self.1 += decode::<i64>(body).unwrap();
+                self.1 += decode::<UsageChange>(body).unwrap().1;
             }
         }
 

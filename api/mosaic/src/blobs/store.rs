@@ -183,7 +183,7 @@ impl BlobStore {
 
     /// Removes the user `only` from the blob's owners, or removes all owners if `only` is `None`.
     /// Deletes the blob if no owner remains.
-    pub(crate) async fn remove_owners(
+    async fn remove_owners(
         &self,
         entity: &EntityId,
         only: Option<&PublicKey>,

@@ -5,18 +5,21 @@
 //! `subject` says whether the entry describes a server or a user.
 //!
 //! ```text
-//! (empty key)                        CountRow: the number of publications
+//! (empty key), n  network (8)        i64: the `shared_quota` counters for the entries of users
 //! b  subject (1)  key (32)           PublicationRow: a signed text
 //! d  subject (1)  time (8)  key (32) DueRow: the publication is due at that time
 //! ```
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{
-    EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError,
+use heliograph_cluster_api::{
+    entities::{EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError},
+    storage::NetworkId,
 };
 use heliograph_mosaic_wire::{Bootstrap, BootstrapKind, PublicKey};
 use serde::{Deserialize, Serialize};
+
+use crate::shared_quota;
 
 /// Kind of the entity that stores all entries that the cluster publishes in the DHT.
 pub(crate) const DHT_PUBLICATIONS: EntityKind = EntityKind(37);
@@ -41,12 +44,6 @@ pub(crate) fn publications_entity() -> EntityId {
     EntityId::new(DHT_PUBLICATIONS, "all").expect("a constant ASCII word is a valid entity key")
 }
 
-#[derive(Clone, Copy, Default, Serialize, Deserialize)]
-struct CountRow(u64);
-impl Row for CountRow {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row" };
-}
-
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct DueRow(bool);
 impl Row for DueRow {
@@ -65,6 +62,8 @@ struct PublicationRow {
     /// Time at which the entry's owner last asked for it to be published in the DHT, in
     /// milliseconds since the Unix epoch.
     requested_ms: u64,
+    /// The network whose share of `MAX_PUBLICATIONS` the entry uses.
+    network: NetworkId,
 }
 impl Row for PublicationRow {
     const POLICY: RowPolicy = RowPolicy::Client;
@@ -112,8 +111,8 @@ pub(super) enum ScheduleResult {
     /// The DHT entry was not stored, because a newer version (with a higher sequence number) is
     /// already scheduled for publication.
     Superseded,
-    /// The entry was rejected, because the cluster already publishes `MAX_PUBLICATIONS` entries in
-    /// the DHT.
+    /// The entry was rejected, because the client's network has used its share of
+    /// `MAX_PUBLICATIONS`.
     Full,
 }
 
@@ -128,15 +127,16 @@ pub(super) fn schedule(
     if existing.as_ref().is_some_and(|existing| existing.seq > *seq) {
         return Ok(ScheduleResult::Superseded);
     }
+    let client = shared_quota::network_of(txn.owner());
+    let network = existing.as_ref().map_or(client, |existing| existing.network);
     match &existing {
         Some(existing) => txn.delete(due_key(*kind, existing.due_ms, &key.0)),
-        None => {
-            let CountRow(count) = txn.get("")?.unwrap_or_default();
-            if count >= MAX_PUBLICATIONS {
-                return Ok(ScheduleResult::Full);
-            }
-            txn.put("", &CountRow(count + 1));
+        // Users must not be able to keep the cluster from publishing its own URLs.
+        None if *kind == BootstrapKind::Server => {}
+        None if shared_quota::has_room(txn, network, 1, MAX_PUBLICATIONS)? => {
+            shared_quota::add(txn, network, 1)?
         }
+        None => return Ok(ScheduleResult::Full),
     }
     // If this version of the DHT entry is already stored, keep its scheduled publication time. A
     // client therefore cannot cause extra DHT traffic by repeating its request.
@@ -146,7 +146,7 @@ pub(super) fn schedule(
     txn.put(due_key(*kind, due_ms, &key.0), &DueRow(true));
     txn.put(
         publication_key(&id),
-        &PublicationRow { seq: *seq, text, signature, due_ms, requested_ms: now },
+        &PublicationRow { seq: *seq, text, signature, due_ms, requested_ms: now, network },
     );
     Ok(ScheduleResult::Scheduled)
 }
@@ -252,8 +252,9 @@ pub(super) fn remove(
     {
         txn.delete(due_key(kind, publication.due_ms, &key.0));
         txn.delete(row_key);
-        let CountRow(count) = txn.get("")?.unwrap_or_default();
-        txn.put("", &CountRow(count.saturating_sub(1)));
+        if kind == BootstrapKind::User {
+            shared_quota::add(txn, publication.network, -1)?;
+        }
     }
     Ok(())
 }
@@ -262,6 +263,7 @@ pub(super) fn remove(
 mod tests {
     use std::slice;
 
+    use heliograph_cluster_api::storage::StorageOwner;
     use heliograph_mosaic_wire::SecretKey;
     use heliograph_testkit::TestEntity;
 
@@ -329,5 +331,30 @@ mod tests {
         assert_eq!([due(&mut entity), due(&mut entity)], [1, 0]);
         entity.offsets.confirmed_ms = -86_400_000;
         assert_eq!([due(&mut entity), due(&mut entity)], [1, 0]);
+    }
+
+    #[test]
+    fn one_network_cannot_take_all_publications() {
+        use {BootstrapKind::*, ScheduleResult::*};
+
+        let mut entity = TestEntity::new(publications_entity());
+        let key = |seed| SecretKey::new(&[seed; 32]);
+        let request = |entity: &mut TestEntity, network, kind, seed| {
+            let bootstrap = Bootstrap::sign(&key(seed), kind, 1, "U".into());
+            let result = entity.transact(|txn| {
+                txn.charge_to(StorageOwner::anonymous(NetworkId(network)));
+                schedule(txn, &bootstrap)
+            });
+            result.unwrap().0
+        };
+        entity.transact(|txn| shared_quota::add(txn, NetworkId(1), 4_999)).unwrap();
+        assert_eq!(request(&mut entity, 1, User, 1), Scheduled);
+        assert_eq!(request(&mut entity, 1, User, 2), Full);
+        // A renewal from another network must not change which network gets the refund.
+        assert_eq!(request(&mut entity, 2, User, 1), Scheduled);
+        entity.transact(|txn| remove(txn, User, &key(1).public_key(), None)).unwrap();
+        assert_eq!(request(&mut entity, 1, User, 2), Scheduled);
+        assert_eq!(request(&mut entity, 2, User, 3), Scheduled);
+        assert_eq!(request(&mut entity, 1, Server, 4), Scheduled);
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 
 use super::rows::{AUTHOR, ArrivalRow, CountersRow, EphemeralExpiry, arrival_key};
+use crate::origin::Origin;
 
 /// Sequence numbers per millisecond. No list receives records at this rate.
 const SEQS_PER_MS: u64 = 1_000;
@@ -22,14 +23,31 @@ pub(super) fn load(txn: &mut Transaction<'_>) -> Result<CountersRow, TxnError> {
     Ok(match txn.get("")? {
         Some(counters) => counters,
         // An author keeps its counters, because they show that it has published here.
-        None if txn.entity().kind == AUTHOR => CountersRow::default(),
-        None => CountersRow { next_seq: txn.shard_time()? * SEQS_PER_MS, stored: 0 },
+        None if txn.entity().kind == AUTHOR => {
+            CountersRow { origin: Some(Origin::new(txn)?), ..CountersRow::default() }
+        }
+        None => CountersRow { next_seq: txn.shard_time()? * SEQS_PER_MS, stored: 0, origin: None },
     })
+}
+
+/// Returns the origin of the author's records, or `None` if the author has never published here.
+pub(crate) fn origin(txn: &mut Transaction<'_>) -> Result<Option<Origin>, TxnError> {
+    Ok(txn.get::<CountersRow>("")?.and_then(|counters| counters.origin))
+}
+
+/// Records that the transaction's client has submitted one of the author's records.
+pub(super) fn update_origin(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
+    let counters: CountersRow = txn.get("")?.unwrap_or_default();
+    let origin = counters.origin.map(|origin| origin.updated(txn));
+    if origin != counters.origin {
+        txn.put("", &CountersRow { origin, ..counters });
+    }
+    Ok(())
 }
 
 /// Deletes the counters of a tag list or an inbox that lists no record.
 pub(super) fn delete_if_unused(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
-    let Some(CountersRow { next_seq, stored: 0 }) = txn.get("")? else { return Ok(()) };
+    let Some(CountersRow { next_seq, stored: 0, .. }) = txn.get("")? else { return Ok(()) };
     // `stored` does not count ephemeral records.
     if txn.scan::<ArrivalRow>(arrival_key(0), arrival_key(u64::MAX), 1)?.is_empty() {
         match (next_seq / SEQS_PER_MS + MIN_LIFETIME_MS).saturating_sub(txn.shard_time()?) {

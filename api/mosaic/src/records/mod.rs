@@ -1,6 +1,6 @@
 //! Record storage, with one entity per author, per tag and per inbox.
 
-mod counters;
+pub(crate) mod counters;
 pub(crate) mod inbox;
 pub(crate) mod key_schedule;
 pub(crate) mod replace_and_remove;

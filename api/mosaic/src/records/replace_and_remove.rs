@@ -172,6 +172,10 @@ pub(crate) fn check_and_renew(
     options: &StoreOptions,
 ) -> Result<Option<StoreResult>, TxnError> {
     let (result, position) = (check(txn, record)?, RecordPosition::from_id(&record.id()));
+    // Duplicates count too, because an attacker may have submitted the author's record first.
+    if result != Some(StoreResult::UnauthorizedSigner) {
+        counters::update_origin(txn)?;
+    }
     if result == Some(StoreResult::Duplicate) && has_lease(txn, &position, record.kind())? {
         match options.retention {
             Some(retention) => grant_lease(txn, record, retention)?,
@@ -536,8 +540,8 @@ fn remove_from_lists(
         if txn.entity().kind == INBOX {
             row.index_prefixes.iter().for_each(|prefix| txn.delete(position.to_key(prefix)));
         }
-        let CountersRow { next_seq, stored } = txn.get("")?.unwrap_or_default();
-        txn.put("", &CountersRow { next_seq, stored: stored.saturating_sub(1) });
+        let CountersRow { next_seq, stored, origin } = txn.get("")?.unwrap_or_default();
+        txn.put("", &CountersRow { next_seq, stored: stored.saturating_sub(1), origin });
     }
     Ok(())
 }
@@ -568,13 +572,14 @@ pub(crate) fn expire_ephemeral(
 /// Appends a record to the list that orders records by when they were stored, and returns its
 /// sequence number in that list.
 fn record_arrival(txn: &mut Transaction<'_>, arrival_row: ArrivalRow) -> Result<u64, TxnError> {
-    let CountersRow { next_seq, stored } = counters::load(txn)?;
+    let CountersRow { next_seq, stored, origin } = counters::load(txn)?;
     txn.put(arrival_key(next_seq), &arrival_row);
     txn.put(
         "",
         &CountersRow {
             next_seq: next_seq + 1,
             stored: stored + u64::from(!arrival_row.is_ephemeral),
+            origin,
         },
     );
     Ok(next_seq)
@@ -750,7 +755,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        anonymous_lease::ledger_entity,
+        anonymous_lease::{UsageChange, ledger_entity},
         records::{AuthorHandler, rows::author_entity, scan_plan::ScanPlan},
     };
 
@@ -1023,7 +1028,7 @@ mod tests {
     fn ledger_delta(change: &ChangeSet) -> i64 {
         let deltas = change.outbox.iter().filter_map(|message| match message {
             OutboxMessage::Entity(to, body) if *to == ledger_entity() => {
-                Some(decode::<i64>(body).unwrap())
+                Some(decode::<UsageChange>(body).unwrap().1)
             }
             _ => None,
         });

@@ -62,6 +62,8 @@ use heliograph_cluster_api::{
 use heliograph_mosaic_wire::{Kind, PublicKey, ReadAccess, Record, Reference, Tag, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use crate::origin::Origin;
+
 /// The entity kind that stores one user's records.
 pub(crate) const AUTHOR: EntityKind = EntityKind(30);
 /// The entity kind that stores the server key.
@@ -226,6 +228,8 @@ pub(crate) struct CountersRow {
     pub(crate) next_seq: u64,
     /// The number of stored records, excluding ephemeral records.
     pub(crate) stored: u64,
+    /// The origin of an author's records. `None` in a tag list or an inbox.
+    pub(crate) origin: Option<Origin>,
 }
 impl Row for CountersRow {
     const POLICY: RowPolicy = RowPolicy::Client;

@@ -103,7 +103,7 @@ impl RecordStore {
     /// `MAX_INLINE_BYTES`, must be the only record in the call.
     ///
     /// On success, the records are on disk on a majority of replicas and readable from every node.
-    /// Rejected and duplicate records do not add Raft log entries.
+    /// Rejected and duplicate records usually add no Raft log entries.
     pub(crate) async fn store_records(
         &self,
         records: &[(Record, StoreOptions)],

@@ -8,6 +8,7 @@ use std::{
 
 use heliograph_cluster_api::{admin::AlarmKind, model::CHUNK_BYTES, storage::StorageOwner};
 use heliograph_mosaic::{InProcessServer, MosaicConfig, StorageLimits};
+use heliograph_mosaic_client::MessageStream;
 use heliograph_mosaic_wire::{FilterElement, Kind, MosaicMessage, RecordDraft, ResultCode, Tag};
 use heliograph_testkit::{eventually, secs};
 use serde_json::Value;
@@ -21,12 +22,36 @@ use crate::{
 const AUTHOR_ONLY: Kind = Kind(0);
 const OK: ResultCode = ResultCode::ACCEPTED;
 const FULL: ResultCode = ResultCode::TEMPORARY_ERROR;
+const OTHER_NETWORK: [u8; 4] = [192, 0, 2, 1];
+
+fn blob_submission(fill: u8, bytes: usize) -> MosaicMessage {
+    let blob = vec![fill; bytes];
+    MosaicMessage::BlobSubmission(blake3::hash(&blob).into(), blob.into())
+}
+
+/// Sends a submission from `OTHER_NETWORK`, without authentication.
+async fn submit_remotely(
+    node: &TestNode,
+    storage: StorageLimits,
+    message: &MosaicMessage,
+) -> ResultCode {
+    let config = MosaicConfig { storage, ..MosaicConfig::new(node.address) };
+    let server = InProcessServer::open(&config, node.cluster.clone()).await;
+    let (client, stream) = tokio::io::duplex(1 << 20);
+    tokio::spawn(server.serve(Box::new(stream), OTHER_NETWORK.into()));
+    let mut client = MessageStream::new(client);
+    client.send(message).await.unwrap();
+    match with_timeout(client.recv()).await.unwrap() {
+        MosaicMessage::SubmissionResult(outcome, _)
+        | MosaicMessage::BlobSubmissionResult(outcome, _) => outcome,
+        other => panic!("{other:?}"),
+    }
+}
 
 /// Uploads a blob of length `bytes` in which every byte is `fill`. `client` selects the test user
 /// to authenticate as.
 async fn upload(node: &TestNode, client: Option<u8>, fill: u8, bytes: usize) -> ResultCode {
-    let blob = vec![fill; bytes];
-    let submission = MosaicMessage::BlobSubmission(blake3::hash(&blob).into(), blob.into());
+    let submission = blob_submission(fill, bytes);
     let connection = node.connect(client.map(user_key).as_ref()).await;
     match with_timeout(connection.request(&submission).await.unwrap().recv()).await.unwrap() {
         MosaicMessage::BlobSubmissionResult(outcome, _) => outcome,
@@ -75,7 +100,7 @@ async fn count(node: &TestNode, request: &str) -> u64 {
 
 #[tokio::test]
 async fn anonymous_quota_applies_only_to_anonymous_data() {
-    let storage = StorageLimits { anonymous_bytes: 100_000, ..StorageLimits::default() };
+    let storage = StorageLimits { anonymous_bytes: 200_000, ..StorageLimits::default() };
     let node = TestNode::start_with(|config| MosaicConfig { storage, ..config }).await;
     node.admin_request(&format!("PUT users/{}", user_key(9).public_key()), "").await;
     assert_eq!(upload(&node, None, 1, 50_000).await, OK);
@@ -101,7 +126,13 @@ async fn anonymous_quota_applies_only_to_anonymous_data() {
 
     assert_eq!(count(&node, "POST prune?key=anonymous").await, 1);
     assert_eq!(count(&node, &format!("POST prune?key={}", user_key(1).public_key())).await, 1);
-    assert_eq!(upload(&node, None, 2, 99_000).await, OK, "pruning should free the whole quota");
+    assert_eq!(upload(&node, None, 2, 99_000).await, OK, "pruning should free the whole share");
+    assert_eq!(upload(&node, None, 4, 10_000).await, rejected);
+    assert_eq!(
+        submit_remotely(&node, storage, &blob_submission(4, 10_000)).await,
+        OK,
+        "another network should have its own share"
+    );
 }
 
 #[tokio::test]
@@ -244,4 +275,56 @@ async fn abandoned_upload_leaves_no_chunks() {
     eventually("a chunk is written", secs(20), async || node.blobs.total_bytes() > 0).await;
     connection.abort();
     eventually("the chunk is deleted", secs(20), async || node.blobs.total_bytes() == 0).await;
+}
+
+fn prune_loopback(node: &TestNode, seconds: u64) -> String {
+    let network = node.cluster.entities.network_id(node.address.ip()).unwrap();
+    format!("POST prune?network={network}&first_seen_within={seconds}")
+}
+
+#[tokio::test]
+async fn prune_by_network_frees_rows_of_throwaway_keys() {
+    let node = TestNode::start().await;
+    let rows_before = node.relay.row_owners().len();
+    for seed in 1..=3 {
+        assert_eq!(upload(&node, Some(seed), seed, 1_000).await, OK);
+        assert_eq!(upload(&node, None, seed, 2_000).await, OK);
+        assert_eq!(store(&node, None, seed, AUTHOR_ONLY, 50_000).await, OK);
+        assert_eq!(store(&node, None, seed, Kind::MICROBLOG_ROOT, 1).await, OK);
+    }
+    assert_eq!(count(&node, "POST prune?network=1").await, 0);
+    assert_eq!(count(&node, &prune_loopback(&node, 3_600)).await, 12);
+    assert_eq!(node.relay.row_owners().len(), rows_before + 3, "each author keeps its counters");
+}
+
+#[tokio::test]
+async fn prune_by_network_keeps_data_that_attacker_copied() {
+    let (node, limits) = (TestNode::start().await, StorageLimits::default());
+    let attacker = node.connect(None).await;
+    for (seed, is_attacker_first) in [(1, true), (2, false)] {
+        let author = user_key(seed);
+        let record = draft(&author, 1, b"post").sign(&author).unwrap();
+        for is_attacker in [is_attacker_first, !is_attacker_first] {
+            if is_attacker {
+                submit(&attacker, &record).await;
+                upload(&node, None, seed, 100).await;
+            } else {
+                submit_remotely(&node, limits, &MosaicMessage::Submission(record.bytes().clone()))
+                    .await;
+                submit_remotely(&node, limits, &blob_submission(seed, 100)).await;
+            }
+        }
+    }
+    assert_eq!(count(&node, &prune_loopback(&node, 3_600)).await, 0);
+    assert_eq!(count(&node, "GET usage?").await, 4);
+}
+
+#[tokio::test]
+async fn prune_by_network_keeps_new_data_of_established_neighbor() {
+    let node = TestNode::start().await;
+    assert_eq!(store(&node, None, 1, Kind::MICROBLOG_ROOT, 1).await, OK);
+    sleep(Duration::from_millis(1_100)).await;
+    assert_eq!(store(&node, None, 1, Kind::MICROBLOG_ROOT, 1).await, OK);
+    assert_eq!(upload(&node, Some(1), 1, 100).await, OK);
+    assert_eq!(count(&node, &prune_loopback(&node, 1)).await, 0);
 }

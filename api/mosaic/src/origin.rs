@@ -1,0 +1,59 @@
+//! The network and the time by which operators select the data of throwaway keys.
+//!
+//! Any client can submit another user's records and blobs. An attacker must not be able to get such
+//! data pruned with its own, so a later submission can only remove an origin from a selection.
+
+use std::time::Duration;
+
+use heliograph_cluster_api::{
+    entities::{Row, RowPolicy, Transaction, TxnError},
+    storage::NetworkId,
+};
+use serde::{Deserialize, Serialize};
+
+/// The source of all records of one author, or of one owner's uploads of a blob.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Origin {
+    /// The network of all submissions, or `None` if they came from several networks.
+    network: Option<NetworkId>,
+    /// The time of the first submission, in milliseconds since the Unix epoch.
+    first_seen_ms: u64,
+}
+impl Row for Origin {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
+
+/// An operator's conditions for an [`Origin`].
+#[derive(Clone, Copy)]
+pub(crate) struct OriginFilter {
+    pub(crate) network: Option<NetworkId>,
+    pub(crate) first_seen_within: Option<Duration>,
+}
+
+impl Origin {
+    /// Returns the origin of the submission that `txn` stores.
+    pub(crate) fn new(txn: &mut Transaction<'_>) -> Result<Self, TxnError> {
+        Ok(Self { network: txn.owner().map(|owner| owner.network), first_seen_ms: txn.now()? })
+    }
+
+    /// Returns this origin after the further submission that `txn` handles.
+    pub(crate) fn updated(self, txn: &Transaction<'_>) -> Self {
+        let current = txn.owner().map(|owner| owner.network);
+        Self { network: self.network.filter(|_| self.network == current), ..self }
+    }
+}
+
+impl OriginFilter {
+    pub(crate) fn is_empty(self) -> bool {
+        self.network.is_none() && self.first_seen_within.is_none()
+    }
+
+    /// Returns `true` if there is an origin and it fails a condition.
+    pub(crate) fn excludes(self, origin: Option<Origin>, now_ms: u64) -> bool {
+        origin.is_some_and(|Origin { network, first_seen_ms }| {
+            let age = Duration::from_millis(now_ms.saturating_sub(first_seen_ms));
+            (self.network.is_some() && self.network != network)
+                || self.first_seen_within.is_some_and(|max_age| age > max_age)
+        })
+    }
+}
