@@ -40,6 +40,8 @@ heliograph_server::codes! {
     TOO_MANY_BLOCKS = 409 "too_many_blocks", "Too many blocked radios", "Unblock a radio with DELETE /api/v1/mesh/blocks/….";
     /// The account has the maximum number of webhooks.
     TOO_MANY_WEBHOOKS = 409 "too_many_webhooks", "The account's webhook limit is reached", "Remove a webhook with DELETE /api/v1/mesh/webhooks/….";
+    /// The client's network has placed too many orders that are not paid.
+    TOO_MANY_ORDERS = 409 "too_many_orders", "Too many unpaid orders were placed from this network", "Pay an open order, or order from another network. An unpaid order counts for 3 days.";
     /// The plan requires an allowlist of radios, and the recipient is not on it.
     NODE_NOT_ALLOWED = 403 "node_not_allowed", "The radio is not on the account's allowlist", "Add the radio with POST /api/v1/mesh/account/nodes.";
     /// The allowlist has as many radios as the plan permits.

@@ -50,7 +50,8 @@
 //! - `packets`: decoding and construction of Meshtastic packets.
 //! - `model`: the stored rows and entity messages that the domains share.
 //! - `channel_catalog`: the channels that the cluster serves.
-//! - `cluster`, `lease`, `request`, `word_filter`, `codes`, `metrics`: small shared helpers.
+//! - `cluster`, `lease`, `network_count`, `request`, `word_filter`, `codes`, `metrics`: small
+//!   shared helpers.
 
 mod accounts;
 mod auth;
@@ -71,6 +72,7 @@ mod messages;
 mod metrics;
 mod model;
 mod mqtt;
+mod network_count;
 mod nodes;
 mod packets;
 mod plans;

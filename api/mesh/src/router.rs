@@ -238,6 +238,7 @@ impl HttpServices {
             .add(NAME, &self.gateways, routes!(get_gateway, remove_gateway))
             .add(NAME, &self.gateways, routes!(set_gateway_paused))
             .add(NAME, &self.cluster, routes!(forget_key, replace_key))
+            .add(NAME, &self.cluster, routes!(accounts::prune::prune_accounts))
             .add(NAME, &self.billing, routes!(billing::routes::list_orders))
             .add(NAME, &self.webhooks, routes!(webhooks::routes::list_failing_webhooks))
             .add(NAME, &self.plans, routes!(plans::routes::grant_plan))

@@ -15,6 +15,7 @@ use crate::{
     nodes::NodeHandler,
     plans::refunds::RefundsHandler,
     posts::ChannelHandler,
+    webhooks::retry_and_disable::WebhookListHandler,
 };
 
 /// Sort key of a scheduled message or timer: its due time in milliseconds, then a counter that
@@ -80,17 +81,18 @@ impl TestWorld {
     }
 
     fn deliver(&mut self, from: &EntityId, to: &EntityId, body: Bytes) {
-        let handlers: [&dyn EntityHandler; 6] = [
+        let handlers: [&dyn EntityHandler; 7] = [
             &AccountHandler,
             &NodeHandler,
             &GatewayHandler,
             &GatewayListHandler,
             &RefundsHandler,
             &ChannelHandler,
+            &WebhookListHandler,
         ];
         let handler = handlers.into_iter().find(|handler| handler.kind() == to.kind).unwrap();
         let message = EntityMessage::new(from.clone(), body);
-        let result = self.entity(to).transact(|txn| handler.on_message(txn, &message));
+        let result = self.entity(to).transact(|txn| message.handle(handler, txn));
         let ((), changes) = result.unwrap();
         self.schedule_effects(to, changes);
     }

@@ -9,7 +9,7 @@ use crate::{
     messages::{self, deletion},
     model::account::{ACCOUNT_KIND, AccountMessage},
     plans::{self, grants},
-    posts,
+    posts, webhooks,
 };
 
 /// Handles messages sent to account entities.
@@ -60,6 +60,7 @@ fn handle_message(
         AccountMessage::RefundPost(period_start_ms) => {
             posts::submission::refund(txn, period_start_ms)
         }
+        AccountMessage::DisableWebhook(id) => webhooks::retry_and_disable::disable(txn, id),
         AccountMessage::ResumePlan => grants::resume_if_expired(txn),
         AccountMessage::ExpireInboundRate(gateway) => {
             txn.delete(format!("i/{gateway:08x}"));

@@ -10,6 +10,7 @@ use crate::{
         account::{AccountMessage, AccountRow, UsedChallengeRow, VirtualNode},
         blocklist::BLOCKED_NODES,
         node::{NodeMessage, node_entity},
+        origin,
         radio_keys::AcceptedKeysRow,
     },
     plans::{self, grants::PLAN_EXPIRY_TIMER, quota::ALLOWED_NODES},
@@ -35,10 +36,10 @@ pub(crate) fn consume_challenge(txn: &mut Transaction<'_>, nonce: &str) -> Resul
 /// Maximum number of mesh node numbers that one account may try to reserve. A low limit is enough,
 /// because a number is rarely taken. Even with 65,000 existing mesh nodes, only 1 attempt in 65,000
 /// fails.
-const MAX_NODE_ATTEMPTS: u32 = 32;
+const MAX_NODE_ATTEMPTS: usize = 32;
 
 /// Counts an attempt by the account to reserve a mesh node number. Returns `false` if the account
-/// has no attempts left. Attempts are limited because a reserved number is never released.
+/// has no attempts left. Attempts are limited because only pruning releases a reserved number.
 pub(crate) fn record_node_attempt(
     txn: &mut Transaction<'_>,
     number: u32,
@@ -47,10 +48,10 @@ pub(crate) fn record_node_attempt(
     if account.node.as_ref().is_some_and(|node| node.number == number) {
         return Ok(true);
     }
-    if account.node_attempts >= MAX_NODE_ATTEMPTS {
+    if account.node_attempts.len() >= MAX_NODE_ATTEMPTS {
         return Ok(false);
     }
-    account.node_attempts += 1;
+    account.node_attempts.push(number);
     txn.put("", &account);
     Ok(true)
 }
@@ -95,6 +96,7 @@ pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> 
             set.remove(txn, number);
         }
     }
+    origin::remove(txn)?;
     plans::members::remove_all(txn)?;
     webhooks::retry_and_disable::remove_all(txn)?;
     txn.delete(AcceptedKeysRow::KEY);

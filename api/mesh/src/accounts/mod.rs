@@ -3,6 +3,7 @@
 
 mod entity_handler;
 pub(crate) mod lifecycle;
+pub(crate) mod prune;
 pub(crate) mod routes;
 pub(crate) mod sign_in;
 

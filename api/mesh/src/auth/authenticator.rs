@@ -6,17 +6,25 @@ use axum::{
     extract::State,
     middleware::{Next, from_fn_with_state},
 };
-use heliograph_cluster_api::{entities::Transaction, storage};
+use heliograph_cluster_api::{
+    entities::{Transaction, TxnError},
+    storage,
+};
 use heliograph_server::{
     BearerToken, ClientContext, HttpResponse, Problem, Rate, RateLimiter, RequestBody, cpu,
     problems,
 };
+use http::Method;
 use tokio::{sync::OnceCell, time::Instant};
 use utoipa::{IntoResponses as _, openapi::security::SecurityRequirement};
 use utoipa_axum::router::UtoipaMethodRouter;
 
 use super::{oidc::ExternalIssuers, revocation, token::TokenIssuer};
-use crate::{cluster::ClusterClient, codes, model::account::account_entity};
+use crate::{
+    cluster::ClusterClient,
+    codes,
+    model::{account::account_entity, origin},
+};
 
 /// Request rate limit per account.
 const REQUEST_RATE: Rate = Rate { per_second: 10, burst: 100 };
@@ -94,12 +102,19 @@ async fn authenticate(
     limit.write_headers(&mut client.response_headers());
     limit.check()?;
     let mut request = body.buffer().await?;
-    let check = |txn: &mut Transaction<'_>| revocation::is_revoked(txn, &token);
-    if auth.cluster.read(&account_entity(&token.account), check).await? {
+    let check = |txn: &mut Transaction<'_>| {
+        Ok::<_, TxnError>((revocation::is_revoked(txn, &token)?, origin::index_key(txn)?.is_some()))
+    };
+    let account = account_entity(&token.account);
+    let (is_revoked, has_origin) = auth.cluster.read(&account, check).await?;
+    if is_revoked {
         return Err(codes::SESSION_INVALID.into());
     }
     // Any key can sign in, so the accounts of one network share their storage.
     storage::identify_group("mesh accounts");
+    if !has_origin && matches!(*request.method(), Method::POST | Method::PUT) {
+        auth.cluster.transact(&account, origin::record).await?;
+    }
     request.extensions_mut().insert(token);
     Ok(next.run(request).await)
 }

@@ -10,9 +10,12 @@ use heliograph_mesh_wire::api::OrderStatus;
 
 use super::{
     btcpay::{Invoice, InvoiceStatus},
-    rows::{IsOpen, OPEN_ORDERS_KIND, OrderRow, open_orders_entity},
+    rows::{IsOpen, OPEN_ORDERS_KIND, OpenOrderRow, OrderRow, open_orders_entity},
 };
-use crate::model::account::{AccountMessage, account_entity};
+use crate::{
+    model::account::{AccountMessage, account_entity},
+    network_count,
+};
 
 /// How long the cluster keeps checking whether an order was paid, counted from the order's
 /// creation. This is long enough because BTCPay monitors an invoice for only a day, and manual
@@ -128,8 +131,8 @@ pub(super) fn list_open_orders(
     cursor: &str,
 ) -> Result<Vec<String>, TxnError> {
     let next = format!("{cursor}\0");
-    let later = txn.scan::<IsOpen>(&next, "g", MAX_LISTED_ORDERS)?;
-    let earlier = txn.scan::<IsOpen>("", &next, MAX_LISTED_ORDERS - later.len())?;
+    let later = txn.scan::<OpenOrderRow>(&next, "g", MAX_LISTED_ORDERS)?;
+    let earlier = txn.scan::<OpenOrderRow>("", &next, MAX_LISTED_ORDERS - later.len())?;
     let entries = earlier.iter().chain(&later);
     Ok(entries.map(|(id, _)| String::from_utf8_lossy(id).into_owned()).collect())
 }
@@ -142,6 +145,10 @@ impl EntityHandler for OpenOrdersHandler {
         OPEN_ORDERS_KIND
     }
 
+    fn is_large(&self) -> bool {
+        true
+    }
+
     fn on_message(
         &self,
         txn: &mut Transaction<'_>,
@@ -149,9 +156,17 @@ impl EntityHandler for OpenOrdersHandler {
     ) -> Result<(), HandlerError> {
         let IsOpen(is_open) = message.decode()?;
         let id = message.from.key.as_str();
-        match is_open {
-            true => txn.put(id, &IsOpen(true)),
-            false => txn.delete(id),
+        match (is_open, txn.get(id)?) {
+            (true, None) => {
+                let network = network_count::network_of(txn.owner());
+                txn.put(id, &OpenOrderRow(network));
+                network_count::add(txn, network, 1)?;
+            }
+            (false, Some(OpenOrderRow(network))) => {
+                txn.delete(id);
+                network_count::add(txn, network, -1)?;
+            }
+            _ => {}
         }
         Ok(())
     }

@@ -26,6 +26,7 @@ use crate::{
     cluster::ClusterClient,
     codes,
     model::account::{AccountRow, account_entity},
+    network_count,
     plans::{self, PlanCatalog, quota::MAX_GRANT_MONTHS},
     request::{BodyProblems, invalid_field},
     webhooks,
@@ -33,6 +34,9 @@ use crate::{
 
 /// Maximum size of a BTCPay webhook body.
 const MAX_WEBHOOK_BYTES: usize = 64 * 1024;
+/// Maximum number of open orders from one network. Each costs one request to the billing server per
+/// minute, and delays the polling of other orders.
+const MAX_ORDERS_PER_NETWORK: i64 = 100;
 
 /// A webhook request from BTCPay. Only the order id is read, because the rest is not trusted.
 #[derive(Deserialize, ToSchema)]
@@ -110,6 +114,21 @@ impl BillingService {
         Ok(self.cluster.transact(entity, update).await?)
     }
 
+    /// Checks that the client's network may place `order`. A retry of an existing order passes.
+    ///
+    /// An order is counted a moment after it is stored, so concurrent orders can exceed the limit.
+    async fn check_order_limit(&self, order: &EntityId) -> Result<(), Problem> {
+        let entities = self.cluster.entities.for_large_entities();
+        let network = network_count::network_of(entities.default_owner()?);
+        let count = |txn: &mut Transaction<'_>| network_count::get(txn, network);
+        let count = entities.read(&open_orders_entity(), self.cluster.deadline(), count).await?;
+        let read = |txn: &mut Transaction<'_>| txn.get::<OrderRow>("");
+        if count >= MAX_ORDERS_PER_NETWORK && self.cluster.read(order, read).await?.is_none() {
+            return Err(codes::TOO_MANY_ORDERS.into());
+        }
+        Ok(())
+    }
+
     /// Returns the ids of the open orders. See [`order_status::list_open_orders`] for `cursor`.
     pub(super) async fn open_order_ids(&self, cursor: &str) -> Result<Vec<String>, Problem> {
         let list = |txn: &mut Transaction<'_>| order_status::list_open_orders(txn, cursor);
@@ -174,6 +193,7 @@ pub(crate) async fn get_subscription(
     responses(
         (status = 201, description = "The new order", body = CreatedOrder),
         BodyProblems, codes::NOT_FOUND, codes::BILLING_UNAVAILABLE, codes::INVALID_HEADER,
+        codes::TOO_MANY_ORDERS,
     ),
 )]
 pub(crate) async fn create_order(
@@ -214,6 +234,7 @@ pub(crate) async fn create_order(
             .0,
     );
     let entity = order_entity(&id).expect("the generated order id has 32 hex digits");
+    service.check_order_limit(&entity).await?;
     let new_order = OrderRow {
         account: token.account,
         plan,

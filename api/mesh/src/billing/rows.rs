@@ -1,6 +1,9 @@
 //! The stored data of customers' orders for plans.
 
-use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, RowPolicy};
+use heliograph_cluster_api::{
+    entities::{EntityId, EntityKind, Row, RowPolicy},
+    storage::NetworkId,
+};
 use heliograph_mesh_wire::api::OrderStatus;
 use serde::{Deserialize, Serialize};
 
@@ -47,6 +50,13 @@ impl Row for OrderRow {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct IsOpen(pub(super) bool);
 impl Row for IsOpen {
+    const POLICY: RowPolicy = RowPolicy::Message;
+}
+
+/// An entry in the list of open orders, with the network that placed the order.
+#[derive(Serialize, Deserialize)]
+pub(super) struct OpenOrderRow(pub(super) NetworkId);
+impl Row for OpenOrderRow {
     const POLICY: RowPolicy = RowPolicy::Client;
 }
 

@@ -13,8 +13,8 @@ use crate::model::{
 };
 
 /// Maximum number of messages that one transaction deletes. Deleting a message takes 5 operations
-/// in the transaction.
-const DELETE_BATCH_SIZE: usize = 150;
+/// in the transaction, and the deletion of an account needs room for its other rows.
+const DELETE_BATCH_SIZE: usize = 140;
 
 /// Result of a request to delete a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

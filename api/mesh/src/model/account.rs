@@ -40,8 +40,8 @@ pub(crate) struct AccountRow {
     pub(crate) last_change_seq: u64,
     /// Number of stored messages.
     pub(crate) message_count: u32,
-    /// Number of times that the account has tried to reserve a mesh node number.
-    pub(crate) node_attempts: u32,
+    /// The mesh node numbers that the account has tried to reserve, one for each attempt.
+    pub(crate) node_attempts: Vec<u32>,
     /// The plan that the account bought or was granted, if any.
     pub(crate) grant: Option<PlanGrant>,
     /// Plans that were paused because the account switched to another plan. When the current plan
@@ -147,6 +147,8 @@ pub(crate) enum AccountMessage {
     RefundPost(u64),
     /// The plaintext message with this id is resent under this further packet id.
     PacketIdAdded(String, u32),
+    /// Disables the webhook with this id, because its network has too many enabled webhooks.
+    DisableWebhook(String),
 }
 impl Row for AccountMessage {
     const POLICY: RowPolicy = RowPolicy::Message;

@@ -14,6 +14,7 @@ pub(crate) mod link_report;
 pub(crate) mod message;
 pub(crate) mod node;
 pub(crate) mod node_set;
+pub(crate) mod origin;
 pub(crate) mod radio_keys;
 pub(crate) mod send_options;
 pub(crate) mod weather;

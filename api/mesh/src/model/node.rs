@@ -252,6 +252,8 @@ pub(crate) enum NodeMessage {
     Expired(DeliveryId),
     /// The account that owns this mesh node number was deleted.
     AccountDeleted,
+    /// An operator has pruned the account with this name. Frees the number if the account owns it.
+    ReleaseNumber(String),
     /// No gateway has received a packet from the radio for `RADIO_TTL`, so the radio's data can be
     /// removed.
     ExpireRadio,

@@ -654,6 +654,11 @@ impl EntityHandler for NodeHandler {
             }
             NodeMessage::ExpireUsedKey(key) => used_keys::expire(txn, key)?,
             NodeMessage::ExpireRadio => expire_radio(txn)?,
+            NodeMessage::ReleaseNumber(account) => {
+                if txn.get::<NodeRow>("")?.is_some_and(|node| node.account == Some(account)) {
+                    txn.delete("");
+                }
+            }
             NodeMessage::AccountDeleted => {
                 let node: NodeRow = txn.get("")?.unwrap_or_default();
                 txn.put("", &NodeRow { account: Some(DELETED_ACCOUNT.to_owned()), ..node });

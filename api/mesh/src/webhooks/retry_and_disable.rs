@@ -11,7 +11,11 @@ use super::rows::{
 };
 use crate::{
     messages,
-    model::{account::AccountRow, message::MessageRow},
+    model::{
+        account::{AccountMessage, AccountRow},
+        message::MessageRow,
+    },
+    network_count,
     plans::PlanCatalog,
 };
 
@@ -20,6 +24,9 @@ pub(super) const MAX_WEBHOOKS_PER_ACCOUNT: usize = 5;
 /// Maximum number of enabled webhooks to which the cluster delivers events. Any further webhooks
 /// get no events until others are removed.
 const MAX_LISTED_WEBHOOKS: usize = 10_000;
+/// Maximum number of webhooks that one network may enable, which is 5% of the list. Further
+/// webhooks are disabled, so that their owners can see that they get no events.
+const MAX_WEBHOOKS_PER_NETWORK: i64 = 500;
 /// Prefix of the row keys of enabled webhooks in the cluster-wide list. Disabled webhooks use
 /// `DISABLED_PREFIX`, so they do not count toward `MAX_LISTED_WEBHOOKS`.
 const ENABLED_PREFIX: &str = "on/";
@@ -125,6 +132,15 @@ pub(super) fn replay(txn: &mut Transaction<'_>, id: &str, cursor: u64) -> Result
     Ok(true)
 }
 
+/// Disables a webhook until its owner requests a replay.
+pub(crate) fn disable(txn: &mut Transaction<'_>, id: String) -> Result<(), TxnError> {
+    if let Some(webhook) = txn.get::<WebhookRow>(webhook_key(&id))? {
+        txn.put(webhook_key(&id), &WebhookRow { is_disabled: true, ..webhook });
+        txn.send_to_entity(&webhook_list_entity(), &WebhookListUpdate(id, Some(false)));
+    }
+    Ok(())
+}
+
 /// Returns the number of the account's webhooks that were disabled automatically.
 pub(crate) fn count_disabled(txn: &mut Transaction<'_>) -> Result<usize, TxnError> {
     Ok(list_for_account(txn)?.iter().filter(|(_, webhook)| webhook.is_disabled).count())
@@ -209,7 +225,7 @@ pub(super) fn list_all(
     // hexadecimal digit.
     let entries = txn.scan::<WebhookOwnerRow>(prefix, format!("{prefix}~"), MAX_LISTED_WEBHOOKS)?;
     let id = |key: &[u8]| String::from_utf8_lossy(&key[prefix.len()..]).into_owned();
-    Ok(entries.into_iter().map(|(key, WebhookOwnerRow(account))| (id(&key), account)).collect())
+    Ok(entries.into_iter().map(|(key, WebhookOwnerRow(account, _))| (id(&key), account)).collect())
 }
 
 /// Maintains the cluster-wide webhook list from the updates that accounts send.
@@ -220,21 +236,36 @@ impl EntityHandler for WebhookListHandler {
         WEBHOOK_LIST_KIND
     }
 
+    fn is_large(&self) -> bool {
+        true
+    }
+
     fn on_message(
         &self,
         txn: &mut Transaction<'_>,
         message: &EntityMessage,
     ) -> Result<(), HandlerError> {
         let WebhookListUpdate(id, is_enabled) = message.decode()?;
-        for (prefix, should_list) in [
-            (ENABLED_PREFIX, is_enabled == Some(true)),
-            (DISABLED_PREFIX, is_enabled == Some(false)),
-        ] {
-            let key = format!("{prefix}{id}");
-            match should_list {
-                true => txn.put(key, &WebhookOwnerRow(message.from.key.as_str().to_owned())),
-                false => txn.delete(key),
+        let [enabled_key, disabled_key] =
+            [ENABLED_PREFIX, DISABLED_PREFIX].map(|prefix| format!("{prefix}{id}"));
+        let mut network = network_count::network_of(txn.owner());
+        if let Some(WebhookOwnerRow(_, previous)) = txn.get(&enabled_key)? {
+            network = previous;
+            network_count::add(txn, network, -1)?;
+        }
+        txn.delete(&enabled_key);
+        txn.delete(&disabled_key);
+        let row = WebhookOwnerRow(message.from.key.as_str().to_owned(), network);
+        match is_enabled {
+            Some(true) if network_count::get(txn, network)? >= MAX_WEBHOOKS_PER_NETWORK => {
+                txn.send_to_entity(&message.from, &AccountMessage::DisableWebhook(id));
             }
+            Some(true) => {
+                network_count::add(txn, network, 1)?;
+                txn.put(enabled_key, &row);
+            }
+            Some(false) => txn.put(disabled_key, &row),
+            None => {}
         }
         Ok(())
     }
@@ -242,7 +273,10 @@ impl EntityHandler for WebhookListHandler {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::encode;
+    use heliograph_cluster_api::{
+        entities::encode,
+        storage::{NetworkId, StorageOwner},
+    };
     use heliograph_testkit::TestEntity;
 
     use super::*;
@@ -255,6 +289,7 @@ mod tests {
             send_options::SendOptions,
         },
         plans::{Plan, grants::grant_plan},
+        test_world::TestWorld,
     };
 
     /// Returns an account that has one webhook, and one new message that the webhook has not
@@ -392,5 +427,26 @@ mod tests {
         assert!(
             alice.transact(|txn| send(txn, ("alice", &PlanCatalog::default()), &requests)).is_ok()
         );
+    }
+
+    #[test]
+    fn webhook_beyond_network_share_is_disabled() {
+        let mut world = TestWorld::default();
+        let is_enabled = |world: &mut TestWorld, network, number: i64| {
+            let (id, account) = (number.to_string(), account_entity(&number.to_string()));
+            let create = |txn: &mut Transaction<'_>| {
+                txn.charge_to(StorageOwner::anonymous(NetworkId(network)));
+                add(txn, &id, ("https://a.example", [0; 32]))
+            };
+            world.transact(&account, create).unwrap();
+            world.transact(&account, count_disabled).unwrap() == 0
+        };
+        assert!((0..500).all(|number| is_enabled(&mut world, 1, number)));
+        assert!(!is_enabled(&mut world, 1, 500));
+        assert!(is_enabled(&mut world, 2, 501));
+        world.transact(&account_entity("0"), remove_all).unwrap();
+        assert!(is_enabled(&mut world, 1, 502));
+        let listed = world.transact(&webhook_list_entity(), |txn| list_all(txn, true));
+        assert_eq!(listed.unwrap().len(), 501);
     }
 }

@@ -1,6 +1,9 @@
 //! Stored rows of webhooks.
 
-use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, RowPolicy};
+use heliograph_cluster_api::{
+    entities::{EntityId, EntityKind, Row, RowPolicy},
+    storage::NetworkId,
+};
 use serde::{Deserialize, Serialize};
 
 /// Type id of the entity that lists the webhooks of all accounts.
@@ -36,10 +39,10 @@ impl Row for WebhookListUpdate {
     const POLICY: RowPolicy = RowPolicy::Message;
 }
 
-/// The name of the account that owns a webhook. This row is part of the cluster-wide list of
-/// webhooks, and its key contains the webhook's id.
+/// The name of the account that owns a webhook, and the network that enabled the webhook. This row
+/// is part of the cluster-wide list of webhooks, and its key contains the webhook's id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct WebhookOwnerRow(pub(super) String);
+pub(super) struct WebhookOwnerRow(pub(super) String, pub(super) NetworkId);
 impl Row for WebhookOwnerRow {
     const POLICY: RowPolicy = RowPolicy::Client;
 }

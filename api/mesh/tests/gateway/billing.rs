@@ -234,8 +234,8 @@ async fn reconciler_grants_plan_despite_another_failing_order() {
 #[tokio::test]
 async fn reconciler_reaches_order_behind_10_000_open_orders() {
     #[derive(Serialize, Deserialize)]
-    struct IsOpen(bool);
-    impl Row for IsOpen {
+    struct OpenOrderRow(u64);
+    impl Row for OpenOrderRow {
         const POLICY: RowPolicy = RowPolicy::Client;
     }
 
@@ -244,7 +244,8 @@ async fn reconciler_reaches_order_behind_10_000_open_orders() {
     let open_orders = EntityId::new(EntityKind(26), "all").unwrap();
     for batch in 0..20 {
         let fill = |txn: &mut Transaction<'_>| {
-            (0..500).for_each(|index| txn.put(format!("{batch:016x}{index:016x}"), &IsOpen(true)));
+            (0..500)
+                .for_each(|index| txn.put(format!("{batch:016x}{index:016x}"), &OpenOrderRow(0)));
             Ok::<_, TxnError>(())
         };
         let key = cluster.entities.new_idempotency_key();
@@ -361,4 +362,17 @@ async fn retry_after_lost_response_creates_no_second_invoice() {
     server.store.lock().unwrap().is_down = true;
     assert_eq!(current_plan(&user).await, ("wanderer".into(), 1));
     assert_eq!(buy(&user, 1).await.0, StatusCode::SERVICE_UNAVAILABLE.as_u16());
+}
+
+#[tokio::test]
+async fn throwaway_accounts_share_limit_on_unpaid_orders() {
+    let (server, node, first) = setup().await;
+    let second = TestUser::sign_in(node.client_addr, 77).await;
+    for user in [&first, &second].repeat(50) {
+        assert_eq!(buy(user, 1).await.0, 201);
+    }
+    assert_eq!(buy(&second, 1).await.1["code"], "too_many_orders");
+    server.update_invoice(0, &json!({ "status": "Settled" }));
+    assert_eq!(server.send_webhook(&node, 0, "InvoiceSettled", SECRET).await, 200);
+    assert_eq!(buy(&second, 1).await.0, 201);
 }

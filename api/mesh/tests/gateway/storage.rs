@@ -1,11 +1,14 @@
-//! Tests that the rows of accounts, radios and gateways are charged to the client's network.
+//! Tests that the rows of accounts, radios and gateways are charged to the client's network, and
+//! that operators can remove a network's accounts.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use heliograph_cluster_api::storage::StorageOwner;
+use heliograph_mesh::{MeshConfig, Plan};
 use heliograph_mesh_sim::{RadioSimConfig, Seed};
+use serde_json::{Value, json};
 
-use crate::support::{MeshTestNode, TestSender, fake_cluster_with};
+use crate::support::{MeshTestNode, TestSender, TestUser, fake_cluster_with, free_addr};
 
 #[tokio::test]
 async fn throwaway_accounts_and_gateways_each_share_one_storage_account() {
@@ -30,4 +33,63 @@ async fn throwaway_accounts_and_gateways_each_share_one_storage_account() {
         first.user.wait_for_radio(radios.node_numbers()[0]).await;
         assert_eq!(accounts(), 2);
     }
+}
+
+#[tokio::test]
+async fn prune_frees_rows_of_recent_accounts_without_plan() {
+    let relay = Arc::default();
+    let cluster = fake_cluster_with(Arc::clone(&relay));
+    let plans = ["free", "plus"].map(|name| Plan { name: name.into(), ..Plan::default() });
+    let start = || {
+        MeshTestNode::start_with(
+            &cluster,
+            MeshConfig { plans: plans.to_vec(), ..MeshConfig::new(free_addr()) },
+        )
+    };
+    // Each node has its own rate limit for sign-ins.
+    let nodes = [start(), start(), start()];
+    let (node, addr) = (&nodes[0], nodes[0].client_addr);
+    let network = cluster.entities.network_id(addr.ip()).unwrap();
+    // The anonymous rows are used challenges, which expire.
+    let rows = || {
+        relay
+            .row_owners()
+            .iter()
+            .filter(|it| it.network == network && **it != StorageOwner::anonymous(network))
+            .count()
+    };
+    let customer = TestSender::register(addr, 1).await;
+    let grant = json!({ "account": customer.number, "plan": "plus", "months": 1 });
+    assert_eq!(node.admin_post("grants", grant).await.0, 200);
+    let (_, account) = customer.user.request("GET", "account", Value::Null).await;
+    let rows_before = rows();
+
+    for (secret, node) in (2..=70).zip(nodes.iter().cycle()) {
+        TestSender::register(node.client_addr, secret).await;
+    }
+    // A failed claim of the customer's number must not release that number.
+    let claim = json!({ "public_key": account["public_key"], "name": "Mallory" });
+    let thief = TestUser::sign_in(addr, 71).await;
+    assert_eq!(thief.request("PUT", "account/node", claim).await.0, 409);
+
+    let prune = async |network: &str, seconds: u64, dry_run: bool| {
+        let mut request =
+            json!({ "network": network, "first_seen_within": seconds, "dry_run": dry_run });
+        let mut deleted = 0;
+        loop {
+            let (_, page) = node.admin_post("prune", request.clone()).await;
+            deleted += page["deleted"].as_u64().unwrap();
+            if page["next"].is_null() {
+                return deleted;
+            }
+            request["cursor"] = page["next"].clone();
+        }
+    };
+    let id = &network.to_string();
+    assert_eq!(prune("0000000000000001", 3_600, false).await, 0);
+    assert_eq!(prune(id, 3_600, true).await, 70);
+    assert_eq!(prune(id, 0, false).await, 0);
+    assert_eq!(prune(id, 3_600, false).await, 70);
+    assert_eq!(rows(), rows_before);
+    assert_eq!(customer.user.request("GET", "account", Value::Null).await.1, account);
 }

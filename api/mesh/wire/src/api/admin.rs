@@ -160,3 +160,31 @@ pub struct FailingWebhookList {
     /// The webhooks.
     pub webhooks: Vec<FailingWebhook>,
 }
+
+/// A request to delete the accounts that were recently created from one network.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PruneAccountsRequest {
+    /// The id of the network, as listed by `GET /admin/v1/networks`.
+    #[schema(example = "5f0c2a9be1d47386", pattern = "^[0-9a-f]{16}$")]
+    pub network: String,
+    /// The maximum time since an account's first write, in seconds.
+    pub first_seen_within: u64,
+    /// Whether to only count the accounts.
+    #[serde(default)]
+    pub dry_run: bool,
+    /// The `next` field of the previous response.
+    pub cursor: Option<String>,
+}
+
+/// The result of pruning one page of accounts.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct PrunedAccounts {
+    /// Number of deleted accounts.
+    pub deleted: u64,
+    /// Number of accounts that were kept because they have a plan.
+    pub kept: u64,
+    /// The cursor for the next request, or null after the last page.
+    #[schema(required)]
+    pub next: Option<String>,
+}
