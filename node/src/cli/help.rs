@@ -98,6 +98,7 @@ const EXAMPLES: &[&str] = &[
     "mesh refund --account ACCOUNT --messages 5",
     "mesh message --account ACCOUNT MESSAGE",
     "mesh forget-key '!a1b2c3d4'",
+    "mesh prune --network 5f0c2a9be1d47386 --first-seen-within 2days --dry-run",
     "mesh orders",
     "mesh webhooks",
     "backup --to backup-1 --keys backup-1-keys",

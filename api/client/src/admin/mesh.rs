@@ -5,7 +5,7 @@ use std::time::Duration;
 use heliograph_mesh_wire::api::{
     FailingWebhookList, ForgottenRadioKey, GatewayCredentials, GatewayInfo, GatewayList,
     GatewayPauseRequest, GrantRequest, GrantResponse, MessageStatus, NodeIdRequest, OrderList,
-    RadioKeyRequest, RefundRequest,
+    PruneAccountsRequest, PrunedAccounts, RadioKeyRequest, RefundRequest,
 };
 use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -132,6 +132,17 @@ impl AdminClient {
         };
         let body = RadioKeyRequest { public_key };
         parse(&self.call_json(Method::PUT, &path, &body, Duration::ZERO).await?)
+    }
+
+    /// Deletes one page of the Meshtastic accounts that were recently created from a network.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
+    pub async fn prune_mesh_accounts(
+        &self,
+        request: &PruneAccountsRequest,
+    ) -> Result<PrunedAccounts, ClientError> {
+        parse(&self.call_json(Method::POST, "/admin/v1/mesh/prune", request, Duration::ZERO).await?)
     }
 
     /// Adds `messages` back to the number of Meshtastic messages that a web user may send this

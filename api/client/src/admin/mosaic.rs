@@ -25,6 +25,10 @@ pub struct MosaicSelector {
     pub kind: Option<String>,
     /// Selects only the Mosaic data that the server received at least this long ago.
     pub older_than: Option<Duration>,
+    /// Selects only the authors and blobs whose submissions all came from the network with this id.
+    pub network: Option<String>,
+    /// Selects only the authors and blobs that the server first saw within this time.
+    pub first_seen_within: Option<Duration>,
 }
 
 impl MosaicSelector {
@@ -32,10 +36,13 @@ impl MosaicSelector {
         // Round the minimum age up to whole seconds. Rounding down could select data that is newer
         // than the caller asked for.
         let seconds = self.older_than.map(|age| age.as_millis().div_ceil(1000).to_string());
+        let within = self.first_seen_within.map(|age| age.as_secs().to_string());
         let fields = [
             ("key", self.key.as_deref()),
             ("kind", self.kind.as_deref()),
             ("older_than", seconds.as_deref()),
+            ("network", self.network.as_deref()),
+            ("first_seen_within", within.as_deref()),
             ("cursor", cursor),
         ];
         let fields = fields.into_iter().filter_map(|(name, value)| {

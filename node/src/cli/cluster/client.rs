@@ -22,7 +22,7 @@ use heliograph_cluster_api::{
 };
 use heliograph_mesh_wire::api::{
     FailingWebhookList, ForgottenRadioKey, GatewayCredentials, GatewayInfo, GatewayList,
-    MessageStatus, OrderList,
+    MessageStatus, OrderList, PruneAccountsRequest, PrunedAccounts,
 };
 
 use super::{args::AdminArgs, endpoints::Endpoints};
@@ -196,6 +196,15 @@ impl ClusterClient {
         id: &str,
     ) -> Result<MessageStatus, ExitError> {
         self.call(can_retry_idempotent, async |client| client.mesh_message(name, id).await).await
+    }
+
+    /// Deletes one page of the Meshtastic accounts that match `request`.
+    pub(crate) async fn prune_mesh_accounts(
+        &self,
+        request: &PruneAccountsRequest,
+    ) -> Result<PrunedAccounts, ExitError> {
+        let prune = async |client: AdminClient| client.prune_mesh_accounts(request).await;
+        self.call_with_backoff(prune).await.map_err(|error| self.remote_error(error))
     }
 
     /// Forgets the key that is pinned for a Meshtastic radio, and pins `replacement` if it is set.

@@ -83,12 +83,22 @@ pub(super) async fn ban_network(args: &BanNetworkArgs) -> Result<(), ExitError> 
         }
     }
     match args.admin.output {
-        OutputFormat::Text => outln!(
-            "done: banned {}, and dropped {} and {}",
-            plural(devices, "device"),
-            plural(messages, "message"),
-            plural(files, "file")
-        ),
+        OutputFormat::Text => {
+            outln!(
+                "done: banned {}, and dropped {} and {}",
+                plural(devices, "device"),
+                plural(messages, "message"),
+                plural(files, "file")
+            );
+            outln!("If Mosaic or Meshtastic is enabled, remove the network's other data with:");
+            let within = humantime::format_duration(args.registered_within).to_string();
+            let (network, within) = (&args.network, within.replace(' ', ""));
+            for frontend in ["mosaic", "mesh"] {
+                outln!(
+                    "  heliograph {frontend} prune --network {network} --first-seen-within {within}"
+                );
+            }
+        }
         OutputFormat::Json => {
             let outcome = json!({ "outcome": "done", "devices": devices, "messages": messages, "files": files });
             outln!("{outcome}");

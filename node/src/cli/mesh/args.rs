@@ -32,6 +32,10 @@ pub(super) enum MeshCommand {
     /// The cluster then pins the next key that is announced for the radio. Web users who have
     /// already written to the radio still have to accept the new key themselves.
     ForgetKey(ForgetKeyArgs),
+    /// Permanently delete the accounts of web users that were recently created from one network
+    ///
+    /// Accounts with a paid, granted or shared plan are kept.
+    Prune(PruneArgs),
     /// List the subscription orders that are unpaid, only partly paid, or overpaid
     Orders(ListArgs),
     /// List webhooks whose deliveries are failing
@@ -47,6 +51,24 @@ pub(super) struct ForgetKeyArgs {
     /// Public key to pin instead, in Base64, as shown in the Meshtastic app of the radio's owner
     #[arg(long, value_name = "KEY")]
     pub(super) replace_with: Option<String>,
+    /// Options for connecting to the admin API.
+    #[command(flatten)]
+    pub(super) admin: AdminArgs,
+}
+
+/// Arguments of `mesh prune`.
+#[derive(Debug, Args)]
+pub(super) struct PruneArgs {
+    /// Id of the network, as shown by `heliograph devices usage`
+    #[arg(long, value_name = "NETWORK")]
+    pub(super) network: String,
+    /// Delete only the accounts that were created within this time, such as 2days; legitimate users
+    /// may share the network
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    pub(super) first_seen_within: Duration,
+    /// Only count the accounts, without deleting them
+    #[arg(long)]
+    pub(super) dry_run: bool,
     /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_mesh_wire::api::GatewayCredentials;
+use heliograph_mesh_wire::api::{GatewayCredentials, PruneAccountsRequest};
 use serde_json::json;
 
 pub(crate) use args::MeshArgs;
@@ -17,14 +17,14 @@ pub(crate) use args::MeshArgs;
 use self::{
     args::{
         AddGatewayArgs, GatewayArgs, GatewayCommand, GatewayConnection, GrantArgs, ListArgs,
-        MeshCommand, MessageArgs, RefundArgs,
+        MeshCommand, MessageArgs, PruneArgs, RefundArgs,
     },
     gateway_status::{label, print_wrapped, show_status, wait_until_working},
 };
 use crate::{
     cli::{
         cluster::ClusterClient,
-        console::{OutputFormat, format_duration, outln, print_done, shell_quote},
+        console::{OutputFormat, format_duration, outln, plural, print_done, shell_quote},
         runtime::block_on,
     },
     clock,
@@ -54,6 +54,7 @@ pub(crate) fn run(args: &MeshArgs) -> Result<(), ExitError> {
         MeshCommand::Refund(args) => block_on(refund(args)),
         MeshCommand::Message(args) => block_on(show_message(args)),
         MeshCommand::ForgetKey(args) => block_on(forget_key::run(args)),
+        MeshCommand::Prune(args) => block_on(prune_accounts(args)),
         MeshCommand::Orders(args) => block_on(list_orders(args)),
         MeshCommand::Webhooks(args) => block_on(list_failing_webhooks(args)),
     }
@@ -66,6 +67,34 @@ async fn grant_plan(args: &GrantArgs) -> Result<(), ExitError> {
     match args.admin.output {
         OutputFormat::Text => outln!("done: plan {} is active for {remaining}", args.plan),
         OutputFormat::Json => outln!("{}", json!({ "outcome": "done", "until": until })),
+    }
+    Ok(())
+}
+
+async fn prune_accounts(args: &PruneArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(&args.admin)?;
+    let mut request = PruneAccountsRequest {
+        network: args.network.clone(),
+        first_seen_within: args.first_seen_within.as_secs(),
+        dry_run: args.dry_run,
+        cursor: None,
+    };
+    let (mut deleted, mut kept) = (0_u64, 0_u64);
+    loop {
+        let page = client.prune_mesh_accounts(&request).await?;
+        deleted += page.deleted;
+        kept += page.kept;
+        request.cursor = page.next;
+        if request.cursor.is_none() {
+            break;
+        }
+    }
+    let label = if args.dry_run { "Would remove" } else { "Removed" };
+    match args.admin.output {
+        OutputFormat::Text => {
+            outln!("{label}: {} ({kept} with a plan kept)", plural(deleted, "account"))
+        }
+        OutputFormat::Json => outln!("{}", json!({ "deleted": deleted, "kept": kept })),
     }
     Ok(())
 }

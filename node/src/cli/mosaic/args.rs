@@ -210,9 +210,12 @@ pub(super) enum MosaicCommand {
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Permanently remove the stored Mosaic data that matches filters for author, type and age
+    /// Permanently remove the Mosaic data that matches filters for author, type, age and network
     #[command(
-        group = ArgGroup::new("selection").args(["key", "kind", "older_than"]).required(true).multiple(true),
+        group = ArgGroup::new("selection")
+            .args(["key", "kind", "older_than", "network", "first_seen_within"])
+            .required(true)
+            .multiple(true),
         after_help = "Two types of data are protected. The data of a user from \
             `mosaic user list` is removed only if you pass that user's key with --key. Records \
             that list a user's additional signing keys are removed only if you pass --kind \
@@ -252,6 +255,13 @@ pub(super) struct SelectorArgs {
     /// Select only the data that the server received at least this long ago, such as 30d
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(super) older_than: Option<Duration>,
+    /// Select only the users and files whose data all came from this network, as shown by
+    /// `heliograph devices usage`
+    #[arg(long, value_name = "NETWORK")]
+    pub(super) network: Option<String>,
+    /// Select only the users and files that the server first saw within this time, such as 2days
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    pub(super) first_seen_within: Option<Duration>,
 }
 
 /// Options that select a part of a list of records.

@@ -51,8 +51,14 @@ pub(super) async fn prune(
 }
 
 impl From<&SelectorArgs> for MosaicSelector {
-    fn from(SelectorArgs { key, kind, older_than }: &SelectorArgs) -> Self {
-        Self { key: key.clone(), kind: kind.clone(), older_than: *older_than }
+    fn from(args: &SelectorArgs) -> Self {
+        Self {
+            key: args.key.clone(),
+            kind: args.kind.clone(),
+            older_than: args.older_than,
+            network: args.network.clone(),
+            first_seen_within: args.first_seen_within,
+        }
     }
 }
 

@@ -74,7 +74,7 @@ fn anonymous_mosaic_data_expires_and_frees_its_quota() {
     let temp = tempfile::tempdir().unwrap();
     let settings = [
         ("HELIOGRAPH_MOSAIC__ANONYMOUS_RETENTION", "1s"),
-        ("HELIOGRAPH_MOSAIC__ANONYMOUS_SIZE", "100KiB"),
+        ("HELIOGRAPH_MOSAIC__ANONYMOUS_SIZE", "200KiB"),
     ];
     let (dir, mut dev) = (temp.path(), DevCluster::start_with_env(temp.path(), 1, &settings));
     dev.wait_until_ready();
@@ -123,6 +123,8 @@ fn full_mosaic_disk_share_degrades_status_until_raised() {
     assert!(run(dir, "mosaic usage --kind blob").contains("anonymous"));
     assert!(run(dir, "mosaic prune").contains("required"));
     for (options, expected) in [
+        ("--network 5f0c2a9be1d47386", "Removed: 0 items"),
+        ("--first-seen-within 1h --dry-run", "Would remove: 1 item, 100 B"),
         ("--older-than 1h", "Removed: 0 items"),
         ("--older-than 0s --dry-run", "Would remove: 1 item, 100 B"),
         ("--key anonymous", "Removed: 1 item, 100 B"),
