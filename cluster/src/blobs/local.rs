@@ -10,7 +10,7 @@ use heliograph_storage::{BlobId, GroupId};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::{pending_writes::PendingWrites, wire::BlobResponse};
+use super::{deleted::DeletedBlobs, pending_writes::PendingWrites, wire::BlobResponse};
 use crate::{
     disk_space::WriteKind,
     health::NodeHealth,
@@ -48,6 +48,7 @@ pub(crate) struct LocalBlobs {
     disk_permits: Semaphore,
     /// The uploaded chunks that are not on disk yet.
     pub(super) pending_writes: PendingWrites,
+    deleted: Arc<DeletedBlobs>,
     /// For each replica, the blobs that it should have but could not read. The next run of the blob
     /// repair removes them from this map and repairs them.
     pub(super) suspects: Mutex<BTreeMap<ReplicaKey, BTreeSet<BlobId>>>,
@@ -60,6 +61,7 @@ impl LocalBlobs {
             health: Arc::clone(health),
             disk_permits: Semaphore::new(MAX_CONCURRENT_DISK_OPS),
             pending_writes: PendingWrites::default(),
+            deleted: Arc::default(),
             suspects: Mutex::default(),
         })
     }
@@ -123,10 +125,11 @@ impl LocalBlobs {
         let _permit = self.disk_permits.acquire().await.ok()?;
         let _blob_guard = replica.state.blob_lock().await?;
         let store = Arc::clone(&self.replicas.stores.blobs);
+        let deleted = Arc::clone(&self.deleted);
         let result = spawn_blocking(move || {
             // The write continues if the caller stops waiting for it.
             let _guards = (pending_write, reservation);
-            store.put(group, blob, index, &chunk)
+            deleted.put_unless_deleted(&*store, (group, blob, index), &chunk)
         })
         .await;
         if result.as_ref().is_err_and(heliograph_storage::Error::is_out_of_space) {
@@ -135,8 +138,7 @@ impl LocalBlobs {
         }
         // The blob store reports write failures through its health status, so the error is not
         // logged here.
-        result.ok()?;
-        Some(BlobResponse::Stored { replica: *replica.raft.node_id() })
+        result.ok()?.then(|| BlobResponse::Stored { replica: *replica.raft.node_id() })
     }
 
     /// Stores a chunk that was fetched from another replica.
@@ -150,7 +152,13 @@ impl LocalBlobs {
         let _blob_guard = group.state.blob_lock().await?;
         let (store, id) = (Arc::clone(&self.replicas.stores.blobs), group.id);
         let _space = self.health.disk.space.reserve(WriteKind::Repair, chunk.len() as u64)?;
-        spawn_blocking(move || store.put(id, blob, index, &chunk)).await.ok().map(drop)
+        let deleted = Arc::clone(&self.deleted);
+        // An abort that reached this replica before the blob's row must not prevent a repair.
+        if read_rows(group, |rows| is_referenced(rows, blob))? {
+            deleted.forget(id, blob);
+        }
+        let put = move || deleted.put_unless_deleted(&*store, (id, blob, index), &chunk);
+        spawn_blocking(put).await.ok()?.then_some(())
     }
 
     /// Adds the chunks of a blob that the replica lacks, but that this node stores for one of the
@@ -302,6 +310,7 @@ impl LocalBlobs {
 
     async fn remove_blobs(&self, group: &RaftGroup, blobs: Vec<ReleasedBlob>) {
         let (store, id) = (Arc::clone(&self.replicas.stores.blobs), group.id);
+        blobs.iter().for_each(|(blob, _)| self.deleted.insert(id, *blob));
         spawn_blocking(move || {
             for (blob, chunk_count) in blobs {
                 (0..chunk_count).for_each(|index| store.remove(id, blob, index));

@@ -16,6 +16,7 @@
 //! - `voter_change`: keeps a replica that lacks blobs from becoming a voter.
 
 mod backend;
+mod deleted;
 mod local;
 mod pending_writes;
 mod read;

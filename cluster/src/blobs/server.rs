@@ -81,7 +81,6 @@ impl BlobServer {
                 Some(BlobResponse::Complete(complete_at.is_some_and(|at| at >= index)))
             }
             BlobRequest::Abort { group, blob, chunk_count } => {
-                self.local.pending_writes.wait_for(blob).await;
                 let replica = self.replicas.group(group)?;
                 self.local.abort_upload(&replica, (blob, chunk_count)).await?;
                 Some(BlobResponse::NotFound)
