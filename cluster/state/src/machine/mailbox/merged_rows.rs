@@ -159,6 +159,27 @@ mod tests {
     }
 
     #[test]
+    fn id_lookups_follow_insertions_removals_and_flushes() {
+        let (mut stored, mut mailboxes) = mailboxes();
+        let (from, to) = layout::id_index_range(&key(2), 0);
+        let count = |stored: &MemoryRows, mailboxes: &MailboxCache| {
+            MergedRows::new(stored, mailboxes).scan(&from, &to, 99).unwrap().len()
+        };
+        assert_eq!(count(&stored, &mailboxes), 6);
+        enqueue(&mut mailboxes, &stored, 2, 20);
+        assert_eq!(count(&stored, &mailboxes), 7);
+        mailboxes
+            .get_mut(&stored, &key(2))
+            .unwrap()
+            .unflushed
+            .remove((Priority::ALL[1], 1))
+            .unwrap();
+        assert_eq!(count(&stored, &mailboxes), 6);
+        mailboxes.flush(&mut stored);
+        assert_eq!(count(&stored, &mailboxes), 6);
+    }
+
+    #[test]
     fn uncached_row_kinds_are_read_from_storage() {
         let (mut stored, mailboxes) = mailboxes();
         let gaps = layout::gaps(&key(1), Priority::Low);

@@ -2,7 +2,12 @@
 //!
 //! Most messages are acknowledged before the next flush, so they never need a row.
 
-use std::{cmp::Reverse, collections::VecDeque};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeSet, VecDeque},
+    ops::Bound,
+    sync::OnceLock,
+};
 
 use bytes::Bytes;
 use heliograph_storage::RowsWrite;
@@ -27,7 +32,7 @@ pub(crate) struct UnflushedMessage {
     pub(crate) value: Bytes,
     /// The blob that holds the content, if the content is too large for a row.
     pub(crate) blob: Option<Box<Blob>>,
-    /// The hash of the sender's device id, from [`crate::machine::sender_hash`].
+    /// The hash under which the message counts as pending, from `MessageRow::sender_hash`.
     pub(crate) sender_hash: u64,
     /// The message's location in the deduplication table, as returned by
     /// [`super::dedup::DedupTable::insert`].
@@ -59,37 +64,57 @@ impl UnflushedMessage {
 
 /// The unflushed messages of one mailbox, sorted in delivery order.
 #[derive(Debug, Default)]
-pub(crate) struct UnflushedMessages(VecDeque<UnflushedMessage>);
+pub(crate) struct UnflushedMessages {
+    messages: VecDeque<UnflushedMessage>,
+    /// Built by the first lookup by id, because most mailboxes never get one. Without the index, a
+    /// client could make the leader search thousands of messages for each request.
+    ids: OnceLock<Box<IdIndex>>,
+}
+
+/// The keys that a mailbox's unflushed messages will have in the index of message ids.
+#[derive(Debug)]
+struct IdIndex {
+    mailbox: MailboxKey,
+    keys: BTreeSet<[u8; 36]>,
+}
 
 impl UnflushedMessages {
     /// Inserts a message. Panics if there is already a message with the same priority and sequence
     /// number.
     pub(crate) fn insert(&mut self, message: UnflushedMessage) {
+        if let Some(ids) = self.ids.get_mut() {
+            ids.keys.insert(message.id_key(&ids.mailbox));
+        }
         match self.find((message.priority, message.seq)) {
-            Err(index) => self.0.insert(index, message),
+            Err(index) => self.messages.insert(index, message),
             Ok(_) => unreachable!("each sequence number is assigned only once"),
         }
     }
 
     /// Removes and returns the message with the given priority and sequence number.
     pub(crate) fn remove(&mut self, position: (Priority, u64)) -> Option<UnflushedMessage> {
-        self.find(position).ok().and_then(|index| self.0.remove(index))
+        let message = self.messages.remove(self.find(position).ok()?)?;
+        if let Some(ids) = self.ids.get_mut() {
+            ids.keys.remove(&message.id_key(&ids.mailbox));
+        }
+        Some(message)
     }
 
     /// Returns the message at `position`.
     pub(crate) fn get(&self, position: (Priority, u64)) -> Option<&UnflushedMessage> {
-        self.find(position).ok().map(|index| &self.0[index])
+        self.find(position).ok().map(|index| &self.messages[index])
     }
 
     fn find(&self, (priority, seq): (Priority, u64)) -> Result<usize, usize> {
-        self.0.binary_search_by_key(&(Reverse(priority), seq), |message| {
+        self.messages.binary_search_by_key(&(Reverse(priority), seq), |message| {
             (Reverse(message.priority), message.seq)
         })
     }
 
     /// Writes all unflushed messages as rows.
     pub(crate) fn flush(&mut self, mailbox: &MailboxKey, target: &mut (impl RowsWrite + ?Sized)) {
-        for message in self.0.drain(..) {
+        self.ids.take();
+        for message in self.messages.drain(..) {
             target.put_new(&message.key(mailbox), message.value.clone());
             target.put_new(&message.expiry_key(mailbox), KEY_ONLY);
             target.put_new(&message.id_key(mailbox), KEY_ONLY);
@@ -103,30 +128,34 @@ impl UnflushedMessages {
         from: &[u8],
         to: &[u8],
     ) -> impl Iterator<Item = (Bytes, Bytes)> {
-        let first = self.0.partition_point(|message| &message.key(mailbox)[..] < from);
-        let rows = self.0.range(first..).map(|message| (message.key(mailbox), &message.value));
+        let first = self.messages.partition_point(|message| &message.key(mailbox)[..] < from);
+        let rows =
+            self.messages.range(first..).map(|message| (message.key(mailbox), &message.value));
         let in_range = rows.take_while(move |(key, _)| &key[..] < to);
         in_range.map(|(key, value)| (Bytes::copy_from_slice(&key), value.clone()))
     }
 
     /// Returns the entries that these cached messages will have in the index of message ids. The
-    /// entries have `from <= key < to`, and are in no particular order.
+    /// entries have `from <= key < to`, and are in key order.
     pub(crate) fn id_index_rows(
         &self,
         mailbox: &MailboxKey,
         from: &[u8],
         to: &[u8],
     ) -> impl Iterator<Item = (Bytes, Bytes)> {
-        let keys = self.0.iter().map(|message| message.id_key(mailbox));
-        let in_range = keys.filter(move |key| from <= &key[..] && &key[..] < to);
-        in_range.map(|key| (Bytes::copy_from_slice(&key), KEY_ONLY))
+        let ids = self.ids.get_or_init(|| {
+            let keys = self.messages.iter().map(|message| message.id_key(mailbox)).collect();
+            Box::new(IdIndex { mailbox: *mailbox, keys })
+        });
+        let keys = ids.keys.range::<[u8], _>((Bound::Included(from), Bound::Unbounded));
+        keys.take_while(move |key| &key[..] < to).map(|key| (Bytes::copy_from_slice(key), KEY_ONLY))
     }
 
     /// Returns the rows that a flush would write for these cached messages, in no particular order.
     /// Each message has three rows: the message itself, its entry in the index of expiry times, and
     /// its entry in the index of message ids.
     pub(crate) fn rows(&self, mailbox: &MailboxKey) -> impl Iterator<Item = (Bytes, Bytes)> {
-        self.0.iter().flat_map(|message| {
+        self.messages.iter().flat_map(|message| {
             let key = Bytes::copy_from_slice(&message.key(mailbox));
             let expiry = Bytes::copy_from_slice(&message.expiry_key(mailbox));
             let id = Bytes::copy_from_slice(&message.id_key(mailbox));
@@ -137,6 +166,6 @@ impl UnflushedMessages {
     /// Returns the earliest expiry time among the cached messages that have not been written as
     /// rows yet.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
-        self.0.iter().map(|message| message.expires_ms).min()
+        self.messages.iter().map(|message| message.expires_ms).min()
     }
 }
