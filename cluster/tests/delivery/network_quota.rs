@@ -51,6 +51,13 @@ async fn send(
     cluster.relay(number % NODES).send(message, deadline()).await.map(drop)
 }
 
+/// Stores one device's side of a link.
+async fn link(cluster: &Cluster, id: u64, from: &DeviceId, to: &DeviceId) {
+    let link =
+        DeviceLink { id, device: to.clone(), content_prefix: "".into(), peer_data: "".into() };
+    cluster.relay(0).link(from, [9; 32], link, deadline()).await.unwrap();
+}
+
 fn file(number: usize) -> EntityId {
     EntityId::new(EntityKind(1), &number.to_string()).unwrap()
 }
@@ -162,11 +169,46 @@ fn sim_message_is_rejected_if_its_copies_exceed_the_allowance() {
         let unlinked = register_hostile(&cluster, 1).await.unwrap();
         for id in 0..8 {
             let device = DeviceId::new(&format!("tablet-{id}")).unwrap();
-            let link = DeviceLink { id, device, content_prefix: "".into(), peer_data: "".into() };
-            cluster.relay(0).link(&linked.id, [9; 32], link, deadline()).await.unwrap();
+            link(&cluster, id, &linked.id, &device).await;
         }
         assert_eq!(send(&cluster, &linked, 0, PHOTO).await, FULL);
         assert_eq!(send(&cluster, &unlinked, 0, PHOTO).await, Ok(()));
+    });
+}
+
+#[test]
+fn sim_recipient_with_linked_devices_cannot_exhaust_the_allowance_of_a_sender() {
+    simulate(62, |seed| async move {
+        let cluster = start(seed, 256 * MIB).await;
+        let victim = Device::register(&cluster, 0, "victim").await;
+        let attacker = register_hostile(&cluster, 0).await.unwrap();
+        for id in 1..=8 {
+            let tablet = register_hostile(&cluster, id).await.unwrap();
+            link(&cluster, id as u64, &attacker.id, &tablet.id).await;
+            link(&cluster, id as u64, &tablet.id, &attacker.id).await;
+        }
+        let mut result = Ok(());
+        for (number, bytes) in [58_000, 4_000].iter().flat_map(|size| [*size; 20]).enumerate() {
+            let mut message = victim.message(&attacker, &number.to_string(), Priority::Normal);
+            message.content = vec![7; bytes].into();
+            result = cluster.relay(0).send(message, deadline()).await.map(drop);
+            sleep(Duration::from_secs(1)).await;
+        }
+        assert_eq!(send(&cluster, &victim, 0, PHOTO).await, Ok(()));
+        assert_eq!(result, Err(RelayError::MailboxFull));
+    });
+}
+
+#[test]
+fn sim_chunk_that_arrives_after_its_upload_was_aborted_is_not_kept() {
+    simulate(63, |seed| async move {
+        let cluster = start(seed, 256 * MIB).await;
+        let (blobs, file) = (cluster.node(0).blobs(), file(0));
+        let upload = blobs.start_upload(&file).unwrap();
+        blobs.abort_upload(&file, &upload, 1, deadline()).await;
+        let result = blobs.write_chunk(&file, &upload, 0, "x".into(), deadline()).await;
+        assert_eq!(cluster.chunk_counts(), [0; NODES]);
+        assert!(result.is_err());
     });
 }
 

@@ -39,10 +39,10 @@ use crate::{
     health::NodeHealth,
     machine::{
         Account, CONTACT_COST, Charge, ContactsChange, Enqueue, EntityChange, EntityCommand,
-        LinkCommand, Outcome, Payer, RecoveryCommand, Register, UpdateContacts, UsageTotals,
-        blob_cost, entities, queries, row_cost, sender_hash,
+        LinkCommand, MAX_LINKS, Outcome, Payer, RecoveryCommand, Register, UpdateContacts,
+        UsageTotals, blob_cost, entities, queries, row_cost, sender_hash,
     },
-    model::{DeviceId, ShardId, Slot},
+    model::{DeviceId, MailboxKey, ShardId, Slot},
     relay::wire::{LeaderError, RelayNotice, RelayRequest, ShardUsageReport},
 };
 
@@ -93,6 +93,24 @@ impl LedgerView {
         let Some(allowance) = self.allowance else { return Some(owner.into()) };
         let accounts = [Account::network(owner.network), Account::user(owner.user)];
         allowance.admit(owner, write, accounts.map(|account| self.account(account)))
+    }
+
+    /// Like [`Self::find_payer`], for a message that is copied to the recipient's linked devices.
+    ///
+    /// The recipient chooses the number of copies, so the conversation has its own account in the
+    /// sender's network. When that account is full, the sender can still write to other devices.
+    fn find_conversation_payer(
+        &self,
+        (sender, recipient): (StorageOwner, &MailboxKey),
+        cost: u64,
+    ) -> Result<Payer, Outcome> {
+        let identity = [&sender.user.to_le_bytes()[..], &recipient.0].concat();
+        let conversation = StorageOwner::user(sender.network, &identity);
+        match self.find_payer(sender, (WriteKind::Message, cost)) {
+            None => Err(Outcome::NetworkQuotaExceeded),
+            Some(payer) if payer.uses_reserve => Ok(payer),
+            Some(_) => self.find_common_payer(conversation, cost).ok_or(Outcome::MailboxFull),
+        }
     }
 
     /// Like [`Self::find_payer`], for permanent data that must not occupy a reserve.
@@ -261,9 +279,15 @@ impl SenderQuotas {
             return Ok(Admitted::default());
         };
         let blob_bytes = enqueue.blob.as_ref().map_or(0, |uploaded| uploaded.blob.bytes);
-        let cost = enqueue.cost() * (1 + self.linked_copies(enqueue, owner));
+        let copies = self.linked_copies(enqueue, owner);
+        let (cost, mut refusal) = (enqueue.cost() * (1 + copies), Outcome::NetworkQuotaExceeded);
         let decide = |view: &mut LedgerView| {
-            let payer = view.find_payer(owner, (WriteKind::Message, cost))?;
+            let payer = if copies == 0 {
+                view.find_payer(owner, (WriteKind::Message, cost))?
+            } else {
+                let payer = view.find_conversation_payer((owner, &enqueue.mailbox), cost);
+                payer.map_err(|outcome| refusal = outcome).ok()?
+            };
             view.transient.count_message(payer);
             Some(Charge::new(payer, cost))
         };
@@ -275,20 +299,21 @@ impl SenderQuotas {
             enqueue.set_payer(admitted.payer());
             return Ok(admitted);
         } else {
-            Outcome::NetworkQuotaExceeded
+            refusal
         };
         let shard = topology.shard_of(enqueue.mailbox.slot());
         self.is_duplicate(shard, enqueue).then(Admitted::default).ok_or(rejection)
     }
 
-    /// Returns the number of copies that the recipient's linked devices get at the sender's cost.
+    /// Returns the number of copies that the recipient's linked devices get.
     /// To save a read, returns 0 while the sender's network uses a negligible part of its allowance.
     fn linked_copies(&self, enqueue: &Enqueue, owner: StorageOwner) -> u64 {
         let is_significant = {
             let view = self.view.lock();
             let AccountView { reported, unreported } =
                 view.account(Account::network(owner.network));
-            let used = reported.disk_bytes + unreported.disk_bytes + enqueue.cost();
+            let unchecked = (unreported.disk_bytes + enqueue.cost()) * (1 + MAX_LINKS as u64);
+            let used = reported.disk_bytes + unchecked;
             view.allowance.is_some_and(|allowance| used > allowance.bytes / NEGLIGIBLE_DIVISOR)
         };
         if !is_significant {

@@ -74,8 +74,9 @@ mod tests {
     use super::*;
     use crate::{
         machine::{
-            Ban, Command, ContactsChange, EntityCommand, EntityOutcome, OutboxEpoch, ReleaseDevice,
-            RoutedMessage, ShardConfig, UpdateContacts, blobs, entities, queries,
+            Account, Ban, Command, ContactsChange, EntityCommand, EntityOutcome, OutboxEpoch,
+            ReleaseDevice, RoutedMessage, ShardConfig, UpdateContacts, blobs, entities, queries,
+            sender_hash,
             test_support::{TestShard, mailbox, message, register, with_blob},
         },
         model::{DeviceId, MAX_INLINE_CONTENT_BYTES, Message, Priority, ShardId},
@@ -228,6 +229,28 @@ mod tests {
             "copies from a linked device should fill at most 25% of the mailbox, but \
              {copy_count} copies were stored"
         );
+    }
+
+    #[test]
+    fn copies_do_not_count_toward_cluster_wide_sender_quota() {
+        let (mut shard, mut sent) = (shard(), message(1, "bob", "m~0123456789abcdef", "x"));
+        sent.origin = crate::machine::MessageOrigin::EstablishedDevice;
+        let (sender, accounts) = (sent.sender.clone(), [Account::user(sender_hash("bob"))]);
+        let counted =
+            |shard: &TestShard| shard.machine.usage(&shard.rows, &accounts).unwrap()[0].messages;
+        let is_found_by_ban = |shard: &TestShard| {
+            let found =
+                queries::mailboxes_with_sender(&shard.merged_rows(), mailbox(2).slot(), &sender);
+            found.unwrap().contains(&mailbox(2))
+        };
+        shard.apply_one(Command::Enqueue(sent));
+        shard.reload();
+        assert_eq!((counted(&shard), is_found_by_ban(&shard)), (1, true));
+        acknowledge(&mut shard, 2);
+        shard.reload();
+        assert_eq!((counted(&shard), is_found_by_ban(&shard)), (1, false));
+        acknowledge(&mut shard, 1);
+        assert_eq!(counted(&shard), 0);
     }
 
     #[test]

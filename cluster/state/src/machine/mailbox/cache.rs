@@ -15,7 +15,7 @@ use crate::{
         rows::{
             self, GapsRow, KEY_ONLY, MailboxRow, MessageRow,
             layout::{self, MailboxRowKind},
-            senders::{self, SenderCharge},
+            senders::SenderCharge,
         },
     },
     model::{Blob, MailboxKey, MailboxMap, Priority},
@@ -160,8 +160,7 @@ impl MailboxCache {
         target.delete(&layout::expiry(row.expires_ms, mailbox, position.0, position.1));
         target.delete(&layout::id_index(mailbox, row.fingerprint, position));
         cached.row.remove(position.0, row.bytes(&value));
-        let pending =
-            cached.row.release_sender_charge(senders::hash(row.sender), row.bytes(&value));
+        let pending = cached.row.release_sender_charge(row.sender_hash(), row.bytes(&value));
         let bytes = row.bytes(&value) as u64;
         let blob = row.blob.map(Box::new);
         Ok(Some(RemovedMessage {

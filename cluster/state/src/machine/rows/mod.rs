@@ -320,6 +320,16 @@ impl MessageRow<'_> {
         value.len() + self.blob.as_ref().map_or(0, blob_bytes)
     }
 
+    /// Returns the hash under which the mailbox and the ledger count this message as pending.
+    pub(super) fn sender_hash(&self) -> u64 {
+        // Any other id that ends in a suffix gets a second suffix.
+        let is_linked_copy = !self.has_suffix
+            && self.message_id.contains('~')
+            && MessageId::new(self.message_id).is_ok_and(|id| id.suffix().is_some());
+        let hash = senders::hash(self.sender);
+        if is_linked_copy { senders::counterpart(hash) } else { hash }
+    }
+
     /// Converts the row to a [`Message`] whose content shares the buffer of `value`.
     pub(super) fn to_message(
         &self,

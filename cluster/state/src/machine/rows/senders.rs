@@ -57,6 +57,14 @@ pub(crate) struct SenderCharge {
     pub(crate) bytes: u64,
 }
 
+/// Converts the hash of a sender to the hash for the linked copies of its messages, and back.
+///
+/// The recipient chooses the number of copies, so they do not count toward the sender's
+/// cluster-wide quota. Within one mailbox, both hashes have one share.
+pub(crate) fn counterpart(sender: u64) -> u64 {
+    !sender
+}
+
 impl SendersRow {
     /// Returns `true` if all fields have their default values. The mailbox then has the default
     /// contact settings and stores nothing about its senders.
@@ -93,6 +101,9 @@ impl SendersRow {
             }
             Err(_) => (0, 0),
         };
+        let usage = self.find(counterpart(sender)).map_or(usage, |index| {
+            (usage.0 + self.usage[index].messages, usage.1 + self.usage[index].bytes)
+        });
         fits(usage, shares.sender_percent)
             && (!is_new_device || fits(self.new_device_usage(), shares.new_devices_percent))
     }
@@ -103,7 +114,7 @@ impl SendersRow {
 
     /// Returns `true` if the mailbox has pending messages from the sender.
     pub(crate) fn has_messages_from(&self, sender: u64) -> bool {
-        self.find(sender).is_ok()
+        self.find(sender).is_ok() || self.find(counterpart(sender)).is_ok()
     }
 
     /// Returns each sender's number of pending messages, and their total charge.

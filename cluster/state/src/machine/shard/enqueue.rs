@@ -18,7 +18,7 @@ use crate::{
         quota::mailbox_quota::MailboxQuota,
         rows::{
             self, MailboxRow, MessageRow, layout,
-            senders::{self, SenderCharge, SendersRow},
+            senders::{SenderCharge, SendersRow},
         },
     },
     model::{MAX_CONTENT_BYTES, MailboxKey, Message, Priority},
@@ -90,7 +90,7 @@ impl ShardStateMachine {
         }
         let row = self.message_row(enqueue, mailbox.total_accepted, quota, has_suffix);
         let value = encode_message(&row);
-        let (sender, bytes) = (senders::hash(enqueue.sender.as_str()), row.bytes(&value) as u64);
+        let (sender, bytes) = (row.sender_hash(), row.bytes(&value) as u64);
         let had_senders = mailbox.senders.is_some();
         if !quota.try_reserve(mailbox, (sender, enqueue.origin, bytes), access) {
             // A rejected message must not create the mailbox's row.
