@@ -5,6 +5,7 @@ mod connection;
 mod frames;
 mod handshake;
 mod msgpack;
+mod pipelining;
 mod send_queue;
 mod shared;
 mod signals;

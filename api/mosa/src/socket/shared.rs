@@ -5,6 +5,7 @@ use std::sync::Arc;
 use heliograph_cluster_api::{Cluster, Env, Relay};
 use heliograph_server::Pacer;
 
+use super::pipelining::PipelineLimiter;
 use crate::{
     bandwidth::DeviceBandwidth,
     config::{MosaConfig, SocketConfig},
@@ -27,6 +28,7 @@ pub(crate) struct SocketService {
     /// Paces logins with an API key, and therefore the subscriptions and deliveries that follow.
     /// Resume tickets need no pacing, because a draining node issues them gradually.
     pub(super) logins: Pacer,
+    pub(super) pipelines: PipelineLimiter,
 }
 
 impl SocketService {
@@ -48,6 +50,7 @@ impl SocketService {
             public_urls: Arc::clone(public_urls),
             message_builder: Arc::clone(message_builder),
             logins: Pacer::for_current_runtime(),
+            pipelines: PipelineLimiter::default(),
         }
     }
 }

@@ -323,6 +323,33 @@ async fn pipelined_sends_keep_order() {
 }
 
 #[tokio::test]
+async fn network_with_many_requests_in_flight_gets_one_more_per_connection() {
+    let server = TestServer::start();
+    let started = || server.relay.sends_started.load(Ordering::SeqCst);
+    // The second round checks that finished requests no longer count.
+    for round in 0..2 {
+        let guard = server.relay.send_gate.clone().write_owned().await;
+        let (before, mut clients) = (started(), Vec::new());
+        for expected in [256, 512, 768, 1024, 1025, 1026] {
+            let name = format!("device-{round}-{expected}");
+            let mut client = WsClient::open(server.address, &server.relay.device(&name)).await;
+            for number in 0..256 {
+                client.send(&message(&format!("to-{name}"), &number.to_string())).await;
+            }
+            server.relay.wait_until(|_| started() >= before + expected).await;
+            assert_eq!(started(), before + expected);
+            clients.push(client);
+        }
+        drop(guard);
+        for client in &mut clients {
+            for _ in 0..256 {
+                assert_eq!(client.next_json().await["type"], "accepted");
+            }
+        }
+    }
+}
+
+#[tokio::test]
 async fn error_frame_names_message_and_keeps_connection_open() {
     let server = TestServer::start();
     let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;

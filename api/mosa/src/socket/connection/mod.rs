@@ -175,6 +175,8 @@ pub(super) struct ConnectionActor {
     unwritten: Vec<(Priority, u64)>,
     /// Requests in flight to the cluster, or `None` if there are none.
     in_flight: Option<Box<FuturesUnordered<RequestFuture>>>,
+    /// Number of requests that count toward the limit of the device's network.
+    pipelined: usize,
     /// Memory reserved for this connection's unfinished requests to the cluster.
     reservation: MemoryReservation,
     unavailable_notices: HashMap<(Option<DeviceId>, DeviceId), Instant>,
@@ -233,6 +235,7 @@ impl ConnectionActor {
             offer_ping: None,
             unwritten: Vec::new(),
             in_flight: None,
+            pipelined: 0,
             reservation,
             unavailable_notices: HashMap::new(),
             attached_devices: None,
@@ -247,10 +250,10 @@ impl ConnectionActor {
     /// Returns `true` if the connection can process another WebSocket frame from the client now. If
     /// it is `false`, reading from the socket pauses.
     pub(super) fn is_ready_for_input(&self) -> bool {
-        let in_flight = self.in_flight.as_ref().map_or(0, |in_flight| in_flight.len());
-        // When memory for clients is low, allow only one unfinished cluster request per connection.
-        // The client's further frames stay unread in the socket.
-        let is_under_pressure = self.reservation.budget().is_under_pressure();
+        // When memory is low or the network has many unfinished cluster requests, allow only one
+        // per connection. The client's further frames stay unread in the socket.
+        let is_under_pressure = self.reservation.budget().is_under_pressure()
+            || self.service.pipelines.is_full(self.principal.network);
         let max_in_flight = if is_under_pressure { 1 } else { self.service.config.max_in_flight };
         let has_deferred = self
             .attached_devices
@@ -259,7 +262,7 @@ impl ConnectionActor {
         let can_process = self.key_check.is_none()
             && !has_deferred
             && matches!(self.drain_phase, DrainPhase::NotDraining | DrainPhase::Quiescing(_));
-        can_process && in_flight < max_in_flight
+        can_process && self.pipelined < max_in_flight
     }
 
     /// Starts a graceful shutdown: stops delivery, and closes the connection once pending work is
@@ -487,7 +490,11 @@ impl ConnectionActor {
     ) {
         match future.as_mut().poll(cx) {
             Poll::Ready(completion) => self.on_completed(completion, out),
-            Poll::Pending => self.in_flight.get_or_insert_default().push(future),
+            Poll::Pending => {
+                self.in_flight.get_or_insert_default().push(future);
+                self.service.pipelines.start(self.principal.network);
+                self.pipelined += 1;
+            }
         }
     }
 
@@ -771,7 +778,11 @@ impl ConnectionActor {
     fn poll_in_flight(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) {
         while let Some(in_flight) = &mut self.in_flight {
             match in_flight.poll_next_unpin(cx) {
-                Poll::Ready(Some(completion)) => self.on_completed(completion, out),
+                Poll::Ready(Some(completion)) => {
+                    self.service.pipelines.finish(self.principal.network, 1);
+                    self.pipelined -= 1;
+                    self.on_completed(completion, out);
+                }
                 Poll::Ready(None) => self.in_flight = None,
                 Poll::Pending => break,
             }
@@ -803,6 +814,7 @@ fn close_code(reason: CloseReason) -> CloseCode {
 
 impl Drop for ConnectionActor {
     fn drop(&mut self) {
+        self.service.pipelines.finish(self.principal.network, self.pipelined);
         self.send_queue.close();
     }
 }
