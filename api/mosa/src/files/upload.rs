@@ -15,7 +15,7 @@ use heliograph_mosa_wire::{
     files::{Chunk, OutgoingFile, SentFile, UploadMetadata, UploadStatus},
     messages::Sent,
 };
-use heliograph_server::{ClientContext, FieldError, Json, Problem, RequestBody};
+use heliograph_server::{ClientContext, FieldError, Json, Problem, RequestBody, cpu};
 use http::{Method, StatusCode};
 
 use super::{
@@ -121,8 +121,8 @@ pub(crate) async fn send_file(
     let sent_at = RequestTime::new(body.headers(), service.env.clock.wall_ms());
     let (principal, body) = service.authorize_upload(&client, body).await?;
     let policy = service.relay.client_policy();
-    let OutgoingFile { recipient_id: recipient, metadata, file_data: data } =
-        parse_file(&JsonObject::parse(&body)?, &policy)?;
+    let (file, hash) = parse_upload(&body, policy, parse_file, |file| &file.file_data).await?;
+    let OutgoingFile { recipient_id: recipient, metadata, file_data: data } = file;
     service.contacts.auto_approve_recipient(&principal, Some(&recipient)).await?;
     let is_new_device = principal.is_new_device(service.env.clock.wall_ms());
     let sender = principal.device;
@@ -138,7 +138,7 @@ pub(crate) async fn send_file(
         total_chunks: 1,
         index: 0,
         bytes: data.len() as u64,
-        hash: hash_chunk(&data),
+        hash,
         sent_at,
         attributes: attributes(metadata, Some(recipient), &policy),
     };
@@ -174,8 +174,9 @@ pub(crate) async fn send_chunk(
     let sent_at = RequestTime::new(body.headers(), service.env.clock.wall_ms());
     let (principal, body) = service.authorize_upload(&client, body).await?;
     let policy = service.relay.client_policy();
+    let (chunk, hash) = parse_upload(&body, policy, parse_chunk, |chunk| &chunk.chunk_data).await?;
     let Chunk { total_chunks, chunk_index, recipient_id, is_last, metadata, chunk_data: data } =
-        parse_chunk(&JsonObject::parse(&body)?, &policy)?;
+        chunk;
     service.contacts.auto_approve_recipient(&principal, recipient_id.as_ref()).await?;
     let is_new_device = principal.is_new_device(service.env.clock.wall_ms());
     let sender = principal.device;
@@ -194,7 +195,7 @@ pub(crate) async fn send_chunk(
         total_chunks,
         index: chunk_index,
         bytes: data.len() as u64,
-        hash: hash_chunk(&data),
+        hash,
         sent_at,
         attributes: attributes(metadata, recipient_id, &policy),
     };
@@ -232,6 +233,21 @@ pub(super) fn single_upload_file_id(
 ) -> Option<FileId> {
     let name = format!("file\n{}\n{}", recipient.as_str(), message_id.as_str());
     entities.derive_idempotency_key(sender.as_str(), &name).ok().map(|id| id.0)
+}
+
+/// Parses an upload and hashes its `data`. For the largest body, this takes several milliseconds.
+async fn parse_upload<T: Send + 'static>(
+    body: &Bytes,
+    policy: ClientPolicy,
+    parse: fn(&JsonObject<'_>, &ClientPolicy) -> Result<T, Problem>,
+    data: fn(&T) -> &[u8],
+) -> Result<(T, [u8; 16]), Problem> {
+    cpu::parse(body.clone(), move |body| {
+        let upload = parse(&JsonObject::parse(body)?, &policy)?;
+        let hash = hash_chunk(data(&upload));
+        Ok((upload, hash))
+    })
+    .await
 }
 
 fn parse_file(object: &JsonObject<'_>, policy: &ClientPolicy) -> Result<OutgoingFile, Problem> {

@@ -15,7 +15,7 @@ use serde::{
 };
 use serde_json::value::RawValue;
 
-use crate::wire::{base64, message::write_json_string};
+use crate::wire::{base64, complexity::ParseBudget, message::write_json_string};
 
 /// Name of the field that is binary in MessagePack and Base64 in JSON.
 const CONTENT_FIELD: &str = "content";
@@ -181,19 +181,25 @@ impl<'de> Visitor<'de> for ToMsgpack<'_> {
     }
 }
 
-/// Converts a client's MessagePack frame to JSON. Returns `None` if the frame is invalid.
+/// Converts a client's MessagePack frame to JSON. Returns `None` if the frame is invalid or
+/// exceeds its [`ParseBudget`].
 pub(super) fn msgpack_to_json(frame: &[u8]) -> Option<String> {
     let mut json = Vec::with_capacity(frame.len() * 3 / 2);
+    let mut budget = ParseBudget::new(frame.len());
     let mut frame = rmp_serde::Deserializer::new(frame);
     frame.set_max_depth(MAX_DEPTH);
-    ToJson(&mut json).deserialize(&mut frame).ok()?;
+    ToJson(&mut json, &mut budget).deserialize(&mut frame).ok()?;
     frame.into_inner().is_empty().then(|| String::from_utf8(json).expect("JSON is valid UTF-8"))
 }
 
 /// Visitor that writes each deserialized value as JSON.
-struct ToJson<'a>(&'a mut Vec<u8>);
+struct ToJson<'a>(&'a mut Vec<u8>, &'a mut ParseBudget);
 
 impl ToJson<'_> {
+    fn spend<E: serde::de::Error>(&mut self, values: usize, escapes: usize) -> Result<(), E> {
+        self.1.spend(values, escapes).ok_or_else(|| E::custom("the frame is too complex"))
+    }
+
     fn write_display(self, value: impl fmt::Display) {
         write!(self.0, "{value}").expect("writing to a Vec cannot fail");
     }
@@ -202,7 +208,8 @@ impl ToJson<'_> {
 impl<'de> DeserializeSeed<'de> for ToJson<'_> {
     type Value = ();
 
-    fn deserialize<D: Deserializer<'de>>(self, value: D) -> Result<(), D::Error> {
+    fn deserialize<D: Deserializer<'de>>(mut self, value: D) -> Result<(), D::Error> {
+        self.spend(1, 0)?;
         value.deserialize_any(self)
     }
 }
@@ -238,11 +245,16 @@ impl<'de> Visitor<'de> for ToJson<'_> {
         if !value.is_finite() {
             return Err(E::custom("number is not finite"));
         }
-        self.write_display(value);
+        // Without an exponent, a number can have over 300 digits.
+        match value == 0.0 || (1e-7..1e21).contains(&value.abs()) {
+            true => self.write_display(value),
+            false => self.write_display(format_args!("{value:e}")),
+        }
         Ok(())
     }
 
-    fn visit_str<E>(self, text: &str) -> Result<(), E> {
+    fn visit_str<E: serde::de::Error>(mut self, text: &str) -> Result<(), E> {
+        self.spend(0, text.bytes().filter(|byte| matches!(byte, ..b' ' | b'"' | b'\\')).count())?;
         write_json_string(self.0, text);
         Ok(())
     }
@@ -258,7 +270,7 @@ impl<'de> Visitor<'de> for ToJson<'_> {
         let out = self.0;
         let start = out.len();
         out.push(b'[');
-        while items.next_element_seed(ToJson(out))?.is_some() {
+        while items.next_element_seed(ToJson(out, self.1))?.is_some() {
             out.push(b',');
         }
         close_container(out, start, b']');
@@ -270,9 +282,9 @@ impl<'de> Visitor<'de> for ToJson<'_> {
         let start = out.len();
         out.push(b'{');
         while let Some(name) = map.next_key::<String>().map_err(A::Error::custom)? {
-            write_json_string(out, &name);
+            ToJson(out, self.1).visit_str::<A::Error>(&name)?;
             out.push(b':');
-            map.next_value_seed(ToJson(out))?;
+            map.next_value_seed(ToJson(out, self.1))?;
             out.push(b',');
         }
         close_container(out, start, b'}');
@@ -325,6 +337,16 @@ mod tests {
                 "content that is not canonical Base64 should remain a string"
             );
         }
+    }
+
+    #[test]
+    fn frame_that_would_expand_to_much_json_is_rejected() {
+        let convert = |value: Value| msgpack_to_json(&rmp_serde::to_vec(&value).unwrap());
+        let escaped = "\0".repeat(100_000);
+        for value in [json!(vec![json!([]); 100_000]), json!(escaped), json!({ escaped: 1 })] {
+            assert!(convert(value).is_none());
+        }
+        assert_eq!(convert(json!([1e300, 1e-300, 7.0])).unwrap(), "[1e300,1e-300,7]");
     }
 
     #[test]

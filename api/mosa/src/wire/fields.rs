@@ -14,7 +14,7 @@ use heliograph_server::{FieldError, Problem, exact_integer};
 use crate::{
     codes,
     wire::{
-        base64,
+        base64, complexity,
         loose::{self, CowStr},
     },
 };
@@ -60,6 +60,10 @@ impl<'de: 'a, 'a> Deserialize<'de> for JsonObject<'a> {
 impl<'a> JsonObject<'a> {
     /// Parses a request body or a frame as a JSON object.
     pub(crate) fn parse(bytes: &'a [u8]) -> Result<Self, Problem> {
+        if complexity::is_too_complex(bytes) {
+            let detail = "The JSON has too many values or escape sequences. Send data as Base64.";
+            return Err(Problem::from(codes::BAD_JSON).detail(detail));
+        }
         serde_json::from_slice(bytes).map_err(|error| {
             Problem::from(codes::BAD_JSON).detail(format!(
                 "Invalid JSON at line {}, column {}. Send a single JSON object encoded as UTF-8.",
@@ -340,6 +344,21 @@ impl FieldErrors {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn object_with_too_many_values_or_escapes_is_rejected() {
+        let parses =
+            |value: String| JsonObject::parse(format!(r#"{{"x":{value}}}"#).as_bytes()).is_ok();
+        for item in ["0,", "[],", "{},", r#""\\","#] {
+            assert!(!parses(format!("[{}0]", item.repeat(100_000))), "{item}");
+        }
+        assert!(!parses("[".repeat(100_000) + &"]".repeat(100_000)));
+        assert!(!parses(format!(r#""{}""#, r"\n".repeat(100_000))));
+
+        assert!(parses(format!("[{}0]", r#"{"priority": "normal", "seq": 1}, "#.repeat(1_000))));
+        assert!(parses(format!(r#""\"{}""#, "[,".repeat(100_000))));
+        assert!(parses(format!(r#""{}""#, format!(r"{:A<20}\/", "").repeat(100_000))));
+    }
 
     #[test]
     fn integer_fields_accept_floats_without_fraction() {

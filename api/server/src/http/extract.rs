@@ -11,6 +11,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::{
     FieldError, JSON_CONTENT_TYPE, Problem, bytes_response, codes,
     http::{json_numbers::normalize_integers, request_body::RequestBody},
+    limits::cpu,
 };
 
 /// Maximum length of an idempotency key. A UUID takes 36 bytes.
@@ -31,7 +32,7 @@ impl<T: DeserializeOwned> Json<T> {
     ///
     /// # Errors
     /// Returns a 400 `bad_json` problem if the body is not a valid `T`.
-    pub fn from_bytes(body: &[u8]) -> Result<Self, Problem> {
+    fn from_bytes(body: &[u8]) -> Result<Self, Problem> {
         let parsed = serde_json::from_slice(body).and_then(|mut value| {
             normalize_integers(&mut value);
             serde_json::from_value(value)
@@ -44,7 +45,7 @@ impl<T: DeserializeOwned> Json<T> {
     }
 }
 
-impl<T: DeserializeOwned, S: Sync> FromRequest<S> for Json<T> {
+impl<T: DeserializeOwned + Send + 'static, S: Sync> FromRequest<S> for Json<T> {
     type Rejection = Problem;
 
     async fn from_request(request: Request, _: &S) -> Result<Self, Problem> {
@@ -52,7 +53,7 @@ impl<T: DeserializeOwned, S: Sync> FromRequest<S> for Json<T> {
     }
 }
 
-impl<T: DeserializeOwned, S: Sync> OptionalFromRequest<S> for Json<T> {
+impl<T: DeserializeOwned + Send + 'static, S: Sync> OptionalFromRequest<S> for Json<T> {
     type Rejection = Problem;
 
     async fn from_request(request: Request, _: &S) -> Result<Option<Self>, Problem> {
@@ -76,9 +77,9 @@ impl RequestBody {
     /// # Errors
     /// Returns a 400 problem if the body is not a valid `T`, and otherwise fails like
     /// [`RequestBody::bytes_or_empty`].
-    pub async fn json<T: DeserializeOwned>(self) -> Result<T, Problem> {
+    pub async fn json<T: DeserializeOwned + Send + 'static>(self) -> Result<T, Problem> {
         let max_bytes = self.max_bytes();
-        Ok(Json::from_bytes(&self.bytes_or_empty(max_bytes).await?)?.0)
+        Ok(cpu::parse(self.bytes_or_empty(max_bytes).await?, Json::from_bytes).await?.0)
     }
 }
 

@@ -14,6 +14,7 @@
 //!
 //! - [`identify`] when it has verified who the client is.
 //! - [`run_blocking`] for a computation that takes more than 500 µs.
+//! - [`parse`] for input that may be large.
 //! - [`turn`] in a loop that does much work for little input.
 //! - [`inherit`] for a task in its own `JoinSet`.
 //!
@@ -31,4 +32,4 @@ mod tests;
 
 pub use account::Usage;
 pub use ledger::Class;
-pub use task::{identify, inherit, run_blocking, turn};
+pub use task::{identify, inherit, parse, run_blocking, turn};

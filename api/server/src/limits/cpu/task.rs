@@ -10,6 +10,7 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
+use bytes::Bytes;
 use heliograph_tasks::{PollWrapper, Supervisor};
 use tokio::{runtime::Handle, time::Instant};
 
@@ -24,6 +25,9 @@ use crate::limits::{connections::ClientAddr, table::KeyHash};
 /// Number of reads for a proxied request's head that need no turn. A proxy sends the head at once,
 /// and TLS reads 4 KiB at a time.
 const PROXIED_HEAD_READS: u8 = 4;
+
+/// Largest input that is parsed on a worker thread. The worst JSON of this size takes about 500 µs.
+const MAX_INLINE_PARSE_BYTES: usize = 16 * 1024;
 
 thread_local! {
     static CURRENT: RefCell<Option<CurrentPoll>> = const { RefCell::new(None) };
@@ -214,6 +218,17 @@ pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
     let (pool, account) = current.unwrap_or_else(|| (BlockingPool::new(1).into(), Arc::default()));
     let result = pool.submit(&account, work).await.expect("the pool runs every awaited job");
     result.unwrap_or_else(|panic| resume_unwind(panic))
+}
+
+/// Runs `parser` on a client's input. Large input is parsed with [`run_blocking`].
+pub async fn parse<T: Send + 'static>(
+    input: Bytes,
+    parser: impl FnOnce(&[u8]) -> T + Send + 'static,
+) -> T {
+    if input.len() <= MAX_INLINE_PARSE_BYTES {
+        return parser(&input);
+    }
+    run_blocking(move || parser(&input)).await
 }
 
 /// Like [`inherit`], for the jobs of a [`Supervisor`].

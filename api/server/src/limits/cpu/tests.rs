@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Class::{self, Anonymous, Authenticated},
-    identify, inherit, run_blocking,
+    identify, inherit, parse, run_blocking,
     task::{CpuBudget, inherit_in_job, start_request},
     turn,
 };
@@ -192,6 +192,15 @@ async fn spawned_and_blocking_work_is_charged_to_the_client() {
     });
     request.await.unwrap();
     assert_eq!(node.budget.usage(Anonymous, addr(HONEST)).time, 7 * STEP);
+}
+
+#[tokio::test]
+async fn only_small_input_is_parsed_on_the_worker_thread() {
+    let worker = std::thread::current().id();
+    for (bytes, is_inline) in [(1_000, true), (100_000, false)] {
+        let thread = parse(vec![0; bytes].into(), |_| std::thread::current().id()).await;
+        assert_eq!(thread == worker, is_inline);
+    }
 }
 
 #[tokio::test(start_paused = true)]
