@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, ensure};
 use heliograph_chaos_tests::{
     cluster::{ClusterOptions, DiskMode, LocalCluster},
     faults::DiskSize,
-    wire::{Device, RestClient, register, register_with_secret},
+    wire::{ClientEndpoint, Device, RestClient, register, register_with_secret},
 };
 use heliograph_testkit::eventually;
 use hyper::StatusCode;
@@ -71,19 +71,37 @@ async fn start_nodes(cluster: &mut LocalCluster) -> Result<()> {
     Ok(())
 }
 
-/// Bans a device. The request is repeated, because it can fail while leaders change.
-async fn ban(cluster: &LocalCluster, device: &Device) -> Result<()> {
+/// Sends an admin request. The request is repeated, because it can fail while leaders change.
+async fn admin_request(cluster: &LocalCluster, path: &str, body: Option<Value>) -> Result<Value> {
     let address = cluster.node(1)?.admin.context("the node has no admin address")?;
     let mut admin = RestClient::new(address, Some(cluster.admin_token()));
-    let body = json!({"device": device.id, "banned": true});
-    eventually("the device is banned", TIMEOUT, async || {
-        match admin.post("/admin/v1/devices/ban", &body, REQUEST_TIMEOUT).await {
-            Ok(reply) if reply.status == StatusCode::OK => Ok(()),
+    let response = eventually(path, TIMEOUT, async || {
+        let reply = match &body {
+            Some(body) => admin.post(path, body, REQUEST_TIMEOUT).await,
+            None => admin.get(path, REQUEST_TIMEOUT).await,
+        };
+        match reply {
+            Ok(reply) if reply.status == StatusCode::OK => Ok(reply.body),
             other => Err(other),
         }
-    })
-    .await;
-    Ok(())
+    });
+    Ok(response.await)
+}
+
+/// Finds the network that uses the most space, and bans its devices. Returns their number.
+async fn ban_largest_network(cluster: &LocalCluster) -> Result<u64> {
+    let usage = admin_request(cluster, "/admin/v1/networks", None).await?;
+    let (network, mut after, mut devices) = (&usage["networks"][0]["network"], Value::Null, 0);
+    for _ in 0..MAILBOXES {
+        let body = json!({"network": network, "registered_since": 0, "after": after});
+        let mut page = admin_request(cluster, "/admin/v1/networks/ban", Some(body)).await?;
+        devices += page["devices"].as_u64().context("the response has no device count")?;
+        after = page["next"].take();
+        if after.is_null() {
+            break;
+        }
+    }
+    Ok(devices)
 }
 
 /// The test's sender and recipients, and the messages that are accepted but not yet acknowledged.
@@ -365,7 +383,8 @@ async fn one_byte_chunks_leave_inodes_for_messages_and_ban_frees_them() -> Resul
 
         cluster.kill(&NODES).await?;
         start_nodes(cluster).await?;
-        ban(cluster, &attacker).await?;
+        let ban = json!({"device": attacker.id, "banned": true});
+        admin_request(cluster, "/admin/v1/devices/ban", Some(ban)).await?;
         let disk = cluster.small_disk(1)?;
         eventually("the chunks are deleted", TIMEOUT, async || {
             disk.free().is_ok_and(|free| free.inodes > size.inodes / 4 * 3)
@@ -383,6 +402,14 @@ async fn one_byte_chunks_leave_inodes_for_messages_and_ban_frees_them() -> Resul
 async fn nodes_start_and_serve_without_free_bytes_or_inodes() -> Result<()> {
     run("no-space", DISK, async |cluster, mut traffic| {
         traffic.send_until_accepted(&NODES, MAILBOXES, "the disks are empty").await?;
+        let source = Some([127, 64, 0, 1].into());
+        let endpoint = ClientEndpoint { source, ..ClientEndpoint::plain(traffic.addresses[0]) };
+        let attacker = register(&mut endpoint.rest_client(None), "attacker", TIMEOUT).await?;
+        let message = json!({"recipient_id": attacker.id, "message_id": "m",
+            "content": "A".repeat(900_000)});
+        let mut rest = attacker.rest_client(traffic.addresses[0]);
+        let reply = rest.post("/api/v1/messages/send", &message, REQUEST_TIMEOUT).await?;
+        ensure!(reply.status.is_success(), "{reply:?}");
         cluster.kill(&NODES).await?;
         // Node 1 has no bytes, node 3 has no inodes, and node 2 has neither.
         for id in [1, 2] {
@@ -395,7 +422,7 @@ async fn nodes_start_and_serve_without_free_bytes_or_inodes() -> Result<()> {
         wait_for_alarm(cluster).await;
         ensure!(traffic.send_round(1).await? == 0, "a full disk should accept no messages");
         traffic.drain(2).await?;
-        ban(cluster, &traffic.sender).await?;
+        ensure!(ban_largest_network(cluster).await? == 1, "the ban should find the attacker");
 
         for id in NODES {
             cluster.small_disk(id)?.remove_filler()?;
