@@ -373,12 +373,15 @@ impl LocalCluster {
         Ok(())
     }
 
+    /// Returns a command that can read the disk of node `id`, which may be in a mount namespace.
+    pub(super) fn command_on_disk(&self, id: u16, binary: &Path) -> Command {
+        self.small_disks.get(&id).map_or_else(|| Command::new(binary), |disk| disk.command(binary))
+    }
+
     /// Returns a command that runs the binary of node `id` with that node's environment.
     pub(super) fn command(&self, id: u16) -> Result<Command> {
         let binary = self.binaries.get(&id).context("no binary is set for the node")?;
-        let small_disk = self.small_disks.get(&id);
-        let mut command =
-            small_disk.map_or_else(|| Command::new(binary), |disk| disk.command(binary));
+        let mut command = self.command_on_disk(id, binary);
         let mut preload = Vec::new();
         if let (Some(disk), DiskMode::Faulty { seed }) = (self.disks.get(&id), self.options.disks) {
             preload.push(disk::preload_library()?);

@@ -1,6 +1,6 @@
 //! Reads and compares the state of all replicas after they have caught up.
 
-use std::{collections::BTreeMap, process::Command, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use serde::Deserialize;
@@ -236,7 +236,7 @@ impl LocalCluster {
     /// # Errors
     /// Returns an error if `heliograph state-digest` fails or its output cannot be parsed.
     pub fn read_digests(&self, id: u16) -> Result<Vec<ReplicaDigest>> {
-        let mut command = Command::new(self.initial_binary()?);
+        let mut command = self.command_on_disk(id, &self.initial_binary()?);
         let output = command.arg("state-digest").arg(&self.node(id)?.data_dir).output()?;
         let stderr = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "`state-digest` failed for node {id}: {stderr}");

@@ -455,6 +455,7 @@ impl Profile {
             streams,
             registrations,
             parked_blobs,
+            separate_networks: self.default_limits,
         }
     }
 

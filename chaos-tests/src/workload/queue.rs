@@ -21,8 +21,9 @@ use super::{
     sender::{SendMode, Sender},
 };
 use crate::{
+    address::client_ip,
     history::{MailboxNumber, Operation, Phase, Recorder},
-    wire::{Device, RestClient, WireError, register_with_secret},
+    wire::{ClientEndpoint, Device, WireError, register_with_secret},
 };
 
 /// Maximum time to register a device, including retries.
@@ -72,6 +73,9 @@ pub struct WorkloadConfig {
     /// The number of large messages that the test sends but never reads. Nodes store large messages
     /// in separate files (blobs), so these messages ensure that such files exist during the test.
     pub parked_blobs: u32,
+    /// Whether each device registers from its own loopback address, and so has its own storage
+    /// allowance.
+    pub separate_networks: bool,
 }
 
 impl WorkloadConfig {
@@ -86,6 +90,7 @@ impl WorkloadConfig {
             streams: 0,
             registrations: 0,
             parked_blobs: 0,
+            separate_networks: false,
         }
     }
 }
@@ -353,14 +358,10 @@ impl Workload {
         let secret = rand::random();
         loop {
             let node = self.nodes[node_index % self.nodes.len()];
-            match register_with_secret(
-                &mut RestClient::new(node, None),
-                &id,
-                &secret,
-                REQUEST_TIMEOUT,
-            )
-            .await
-            {
+            let source = self.config.separate_networks.then(|| client_ip(number));
+            let mut rest =
+                ClientEndpoint { source, ..ClientEndpoint::plain(node) }.rest_client(None);
+            match register_with_secret(&mut rest, &id, &secret, REQUEST_TIMEOUT).await {
                 Ok(device) => return Ok(device),
                 Err(error) if Instant::now() >= deadline => {
                     return Err(error).context("cannot register a device");

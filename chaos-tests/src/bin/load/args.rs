@@ -338,7 +338,7 @@ pub(crate) struct ClosedLoopFlags {
     #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(1..))]
     in_flight: u32,
     /// Number of sending devices. Over WebSocket, each device has one connection, and the relay
-    /// processes up to 1,024 messages at a time per connection. Over REST, each concurrent message
+    /// processes up to 256 messages at a time per connection. Over REST, each concurrent message
     /// has its own connection
     #[arg(long, default_value_t = traffic::DEFAULT_SENDERS, value_parser = value_parser!(u32).range(1..))]
     connections: u32,
