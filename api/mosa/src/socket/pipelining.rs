@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use heliograph_cluster_api::storage::NetworkId;
+use heliograph_cluster_api::{RelayError, storage::NetworkId};
 
 /// Number of requests at which each of a network's connections may have only one. It is 1/8 of a
 /// node's limit, and allows 200,000 requests per second at a latency of 5 ms.
@@ -13,6 +13,19 @@ const MAX_REQUESTS_PER_NETWORK: usize = 1024;
 /// Number of counters. Network ids are keyed hashes, so a client cannot choose whose counter it
 /// shares.
 const COUNTERS: usize = 4096;
+/// Smallest window. A few slow requests must not stall the other devices of a shared connection.
+const MIN_WINDOW: usize = 4;
+
+/// Returns the number of requests that a connection may have in flight after a send with this
+/// `error`. No quota counts rejected messages, so each rejection halves the window, as in TCP.
+pub(super) fn next_window(window: usize, max: usize, error: Option<&RelayError>) -> usize {
+    match error {
+        None => window + 1,
+        Some(RelayError::Unavailable) => window,
+        Some(_) => (window / 2).max(MIN_WINDOW),
+    }
+    .min(max)
+}
 
 /// The number of unfinished requests of each network.
 pub(crate) struct PipelineLimiter(Box<[AtomicUsize]>);

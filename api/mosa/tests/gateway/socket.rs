@@ -350,6 +350,28 @@ async fn network_with_many_requests_in_flight_gets_one_more_per_connection() {
 }
 
 #[tokio::test]
+async fn rejected_messages_reduce_pipelining_until_messages_are_accepted() {
+    let server = TestServer::start();
+    let started = || server.relay.sends_started.load(Ordering::SeqCst);
+    let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
+    server.relay.fail_next([const { RelayError::MailboxFull }; 20]);
+    for (round, (window, response)) in
+        [(20, "error"), (4, "accepted"), (20, "accepted")].into_iter().enumerate()
+    {
+        let (guard, before) = (server.relay.send_gate.clone().write_owned().await, started());
+        for number in 0..20 {
+            alice.send(&message("bob", &format!("{round}-{number}"))).await;
+        }
+        server.relay.wait_until(|_| started() >= before + window).await;
+        assert_eq!(started(), before + window);
+        drop(guard);
+        for _ in 0..20 {
+            assert_eq!(alice.next_json().await["type"], response);
+        }
+    }
+}
+
+#[tokio::test]
 async fn error_frame_names_message_and_keeps_connection_open() {
     let server = TestServer::start();
     let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;

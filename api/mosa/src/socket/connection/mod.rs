@@ -35,6 +35,7 @@ use super::{
     attached::{AttachedDevices, Attachment},
     frames::{self, AuthMethod, ErrorContext},
     msgpack::send_frame,
+    pipelining::next_window,
     send_queue::{AttachedDevice, ConnectionMessage, SendQueue},
     signals,
 };
@@ -177,6 +178,8 @@ pub(super) struct ConnectionActor {
     in_flight: Option<Box<FuturesUnordered<RequestFuture>>>,
     /// Number of requests that count toward the limit of the device's network.
     pipelined: usize,
+    /// Maximum for `pipelined`, which shrinks while messages are rejected.
+    request_window: usize,
     /// Memory reserved for this connection's unfinished requests to the cluster.
     reservation: MemoryReservation,
     unavailable_notices: HashMap<(Option<DeviceId>, DeviceId), Instant>,
@@ -225,6 +228,7 @@ impl ConnectionActor {
             AuthMethod::Ticket => Some(KeyCheck::for_ticket(&service, &principal, implicit_acks)),
         };
         Self {
+            request_window: socket.max_in_flight,
             service,
             principal,
             session,
@@ -254,7 +258,7 @@ impl ConnectionActor {
         // per connection. The client's further frames stay unread in the socket.
         let is_under_pressure = self.reservation.budget().is_under_pressure()
             || self.service.pipelines.is_full(self.principal.network);
-        let max_in_flight = if is_under_pressure { 1 } else { self.service.config.max_in_flight };
+        let max_in_flight = if is_under_pressure { 1 } else { self.request_window };
         let has_deferred = self
             .attached_devices
             .as_ref()
@@ -500,6 +504,10 @@ impl ConnectionActor {
 
     fn on_completed(&mut self, (completion, bytes): (Completion, usize), out: &mut SendBuffer) {
         self.reservation.shrink(bytes);
+        if let Completion::Sent(.., result) = &completion {
+            let max = self.service.config.max_in_flight;
+            self.request_window = next_window(self.request_window, max, result.as_ref().err());
+        }
         match completion {
             Completion::Sent(message_id, device_id, Ok(accepted)) => {
                 let receipt = send_receipt(accepted.accepted_ms, accepted.duplicate);
