@@ -68,11 +68,12 @@ admissionPolicy:
 
 # Recovery after a majority of the volumes was lost. See docs/guides/kubernetes.md.
 quorumRecovery:
-  # Ids of the nodes whose volumes survived, for example [1]. While this list is not empty, ALL NODES
-  # ARE STOPPED, and a Job prints the recovery plan.
+  # Ids of the nodes whose volumes survived, for example [1]. If the cluster is unavailable, ALL NODES
+  # ARE STOPPED until this list is empty again, and a Job prints the recovery plan.
   survivors: []
-  # Applies the recovery plan. Messages that only the lost nodes had stored are lost.
-  loseData: false
+  # Id of the printed recovery plan, which applies that plan once. Messages that only the lost nodes
+  # had stored are lost.
+  confirmPlan: ""
 
 # The certificate authorities (CAs) with which nodes issue their own certificates.
 tls:

@@ -122,6 +122,7 @@ hash covers all values. With Helm, it also changes on every upgrade.
 heliograph/plan: {{ dict
   "revision" (include "heliograph.revision" .)
   "pods" (include "heliograph.podCount" . | int)
+  "confirmsRecovery" (not (empty (.Values.quorumRecovery).confirmPlan))
   "volumeSize" (toString .Values.persistence.size)
   "adminUrls" (include "heliograph.adminUrls" . | trimAll "\"")
   | toJson | squote }}

@@ -78,7 +78,7 @@ spec:
       containers:
         - name: recover
           {{- include "heliograph.container" $ | nindent 10 }}
-          args: ["cluster", "recover"{{ range . }}, "--data-dir", "/nodes/{{ int . }}"{{ end }}{{ if $.Values.quorumRecovery.loseData }}, "--yes-lose-data"{{ end }}]
+          args: ["cluster", "recover"{{ range . }}, "--data-dir", "/nodes/{{ int . }}"{{ end }}{{ with $.Values.quorumRecovery.confirmPlan }}, "--confirm-plan", {{ quote . }}{{ end }}]
           resources:
             {{- toYaml $.Values.resources | nindent 12 }}
           volumeMounts:

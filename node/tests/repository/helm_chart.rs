@@ -125,7 +125,7 @@ pub(crate) fn automatic_values() -> Value {
         "admin": { "secretName": "admin" },
         "nodeZones": { "1": "east" },
         "settings": { "message-size": "32KiB" },
-        "quorumRecovery": { "survivors": [1, 3], "loseData": true },
+        "quorumRecovery": { "survivors": [1, 3], "confirmPlan": "plan-0123456789ab" },
         "tls": { "certManager": { "enabled": true } },
         "networkPolicy": { "enabled": true },
         "client": { "tlsSecretName": "relay" },

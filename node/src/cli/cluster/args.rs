@@ -454,7 +454,7 @@ pub(super) struct SplitArgs {
 #[derive(Debug, Args)]
 #[command(
     after_help = "Stop all nodes first. Mount or copy the data directories of all surviving nodes on one \
-         machine, and pass them all in one command. Without --yes-lose-data, the command only \
+         machine, and pass them all in one command. Without --confirm-plan, the command only \
          prints the recovery plan and the possible data loss. See docs/guides/lost-quorum.md."
 )]
 pub(super) struct RecoverQuorumArgs {
@@ -462,10 +462,10 @@ pub(super) struct RecoverQuorumArgs {
     /// node
     #[arg(long, value_name = "DIR", required = true)]
     pub(super) data_dir: Vec<PathBuf>,
-    /// Perform the quorum recovery and accept that data is lost; without this flag, only the plan
-    /// is printed
-    #[arg(long)]
-    pub(super) yes_lose_data: bool,
+    /// Apply the plan with this id and accept that data is lost; the id is valid only while the
+    /// survivors' data is unchanged
+    #[arg(long, value_name = "ID")]
+    pub(super) confirm_plan: Option<String>,
     /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     pub(super) output: OutputFormat,

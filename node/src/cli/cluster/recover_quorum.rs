@@ -25,12 +25,19 @@ use heliograph_cluster::{
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum RecoverArgsError {
-    /// The operator did not confirm the quorum recovery with `--yes-lose-data`.
+    /// The operator did not confirm the quorum recovery with `--confirm-plan`.
     #[error(
         "nothing was changed: review the recovery plan, make sure that the lost nodes can never \
-         start again, then run the command with --yes-lose-data"
+         start again, then run the command with --confirm-plan {0}"
     )]
-    NotConfirmed,
+    NotConfirmed(String),
+    /// The operator confirmed a plan for another state of the survivors.
+    #[error(
+        "nothing was changed: {0} is not the id of the current plan. The id is mistyped, or the \
+         survivors have changed since it was printed. If you still need a recovery, review the \
+         current plan and confirm its id"
+    )]
+    OutdatedPlan(String),
     /// Two data directories belong to the same node.
     #[error("two data directories belong to node {0}: specify each surviving node once")]
     DuplicateNode(NodeId),
@@ -42,8 +49,8 @@ enum RecoverArgsError {
 /// Runs `heliograph cluster recover`.
 pub(super) fn run(args: &RecoverQuorumArgs) -> Result<(), ExitError> {
     block_on(async {
-        let (survivors, _locks) = open_survivors(args)?;
-        let result = recover(args, &survivors).await;
+        let (survivors, cluster_id, _locks) = open_survivors(args)?;
+        let result = recover(args, &cluster_id, &survivors).await;
         for survivor in &survivors {
             survivor.stores.log.close();
         }
@@ -51,19 +58,29 @@ pub(super) fn run(args: &RecoverQuorumArgs) -> Result<(), ExitError> {
     })
 }
 
-async fn recover(args: &RecoverQuorumArgs, survivors: &[Survivor]) -> Result<(), ExitError> {
+async fn recover(
+    args: &RecoverQuorumArgs,
+    cluster_id: &str,
+    survivors: &[Survivor],
+) -> Result<(), ExitError> {
     let survey = quorum_recovery::survey(survivors).await.map_err(to_exit_error)?;
     let nodes: Vec<NodeId> = survivors.iter().map(|survivor| survivor.node).collect();
     let plan = quorum_recovery::plan(&survey, &nodes).map_err(to_exit_error)?;
+    let id = plan_id(cluster_id, &plan);
     match args.output {
-        OutputFormat::Text => outln!("{}", format_plan(&plan)),
+        OutputFormat::Text => outln!("{}\nPlan id: {id}", format_plan(&plan)),
         OutputFormat::Json => {
-            outln!("{}", serde_json::to_string(&plan).context("cannot serialize JSON")?)
+            let mut json = serde_json::to_value(&plan).context("cannot serialize JSON")?;
+            json["id"] = id.as_str().into();
+            outln!("{json}")
         }
     }
-    if !args.yes_lose_data {
-        return Err(ExitError::new(ExitReason::Configuration, RecoverArgsError::NotConfirmed));
+    match args.confirm_plan.clone() {
+        None => Err(RecoverArgsError::NotConfirmed(id)),
+        Some(confirmed) if confirmed != id => Err(RecoverArgsError::OutdatedPlan(confirmed)),
+        Some(_) => Ok(()),
     }
+    .or_exit(ExitReason::Configuration)?;
     quorum_recovery::apply(&plan, survivors).await.map_err(to_exit_error)?;
     if args.output == OutputFormat::Text {
         outln!("Recovery applied. Start all surviving nodes, then replace the lost nodes.");
@@ -71,9 +88,26 @@ async fn recover(args: &RecoverQuorumArgs, survivors: &[Survivor]) -> Result<(),
     Ok(())
 }
 
-/// Locks and opens the data directory of each surviving node, for quorum recovery. Fails if one of
-/// those nodes is still running.
-fn open_survivors(args: &RecoverQuorumArgs) -> Result<(Vec<Survivor>, Vec<DataDir>), ExitError> {
+/// Returns an id for the exact state that `plan` was made for. A recovery raises the terms, so an id
+/// is valid only once.
+///
+/// The id omits the applied indexes, because opening a replica can advance them. Its prefix keeps
+/// YAML from reading it as a number.
+fn plan_id(cluster_id: &str, plan: &RecoveryPlan) -> String {
+    let logs = plan.groups.iter().flat_map(|group| {
+        group.replica_reports.iter().map(|replica| {
+            (&group.name, replica.node, replica.term, replica.last_term, replica.last_index)
+        })
+    });
+    let state = serde_json::json!([cluster_id, plan.removed, logs.collect::<Vec<_>>()]);
+    format!("plan-{:.12}", blake3::hash(state.to_string().as_bytes()).to_hex().as_str())
+}
+
+/// Locks and opens the data directory of each surviving node, and reads their cluster id. Fails
+/// if one of those nodes is still running.
+fn open_survivors(
+    args: &RecoverQuorumArgs,
+) -> Result<(Vec<Survivor>, String, Vec<DataDir>), ExitError> {
     let (mut survivors, mut locks): (Vec<Survivor>, Vec<DataDir>) = (Vec::new(), Vec::new());
     let mut cluster_id = None;
     for path in &args.data_dir {
@@ -96,7 +130,7 @@ fn open_survivors(args: &RecoverQuorumArgs) -> Result<(Vec<Survivor>, Vec<DataDi
         survivors.push(Survivor { node, stores });
         locks.push(dir);
     }
-    Ok((survivors, locks))
+    Ok((survivors, hex::encode(cluster_id.context("no data directory was specified")?), locks))
 }
 
 fn to_exit_error(error: RecoveryError) -> ExitError {

@@ -14,6 +14,8 @@ use std::{env, process::Stdio, time::Duration};
 
 use anyhow::{Context as _, anyhow, ensure};
 use clap::{Args, Subcommand};
+use futures_util::future::try_join_all;
+use heliograph_cluster_api::admin::{ClusterHealth, ClusterStatus};
 use tokio::{io::AsyncWriteExt as _, process::Command, time::timeout};
 
 use self::{
@@ -104,6 +106,20 @@ struct ClusterCommands {
 }
 
 impl Cluster for ClusterCommands {
+    async fn is_available(&self, plan: &Plan) -> anyhow::Result<bool> {
+        let program = env::current_exe()?;
+        // Ask each node, because a node that is cut off reports that the cluster is unavailable.
+        let outputs = plan.admin_urls.split(',').map(|url| {
+            let args = ["cluster", "status", "--output", "json", "--url", url];
+            Command::new(&program).args(args).kill_on_drop(true).output()
+        });
+        let outputs = try_join_all(outputs).await.context("cannot start a process")?;
+        Ok(outputs.iter().any(|output| {
+            serde_json::from_slice::<ClusterStatus>(&output.stdout)
+                .is_ok_and(|status| status.health != ClusterHealth::Unavailable)
+        }))
+    }
+
     async fn run(&self, step: ClusterStep, plan: &Plan) -> anyhow::Result<()> {
         let args: &[&str] = match step {
             ClusterStep::Init => &["cluster", "init"],

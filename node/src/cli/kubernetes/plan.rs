@@ -17,6 +17,9 @@ pub(super) struct Plan {
     pub(super) revision: String,
     /// The number of pods, which is the highest wanted node id. It is 0 during a quorum recovery.
     pub(super) pods: u64,
+    /// Whether the values confirm a quorum recovery plan.
+    #[serde(default)]
+    pub(super) confirms_recovery: bool,
     /// The minimum size of each node's volume, as a Kubernetes quantity.
     pub(super) volume_size: String,
     /// Comma-separated admin API URLs of nodes that stay in the cluster.

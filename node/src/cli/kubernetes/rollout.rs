@@ -4,7 +4,8 @@
 //! older plan. Two Jobs that run at once therefore work toward the same state.
 //!
 //! **Invariant:** the number of pods is lowered only after the cluster has removed the nodes that
-//! the current plan does not want. The only exception is a quorum recovery, which stops all pods.
+//! the current plan does not want. The only exception is a quorum recovery, which stops all pods
+//! of a cluster that is unavailable.
 
 use std::time::Duration;
 
@@ -24,6 +25,9 @@ use crate::cli::{
 
 /// Interval between reads of the StatefulSet. It is short compared with the start of a pod.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Number of checks in which the cluster must be unavailable before a quorum recovery stops it. They
+/// take at least 30 s, which is longer than an election or the restart of a pod.
+const AVAILABILITY_CHECKS: usize = 15;
 /// The label of the chart's Jobs that names their StatefulSet.
 const OWNER_LABEL: &str = "heliograph/statefulset";
 /// The label of the chart's Jobs that holds [`Plan::revision`].
@@ -44,6 +48,9 @@ pub(super) enum ClusterStep {
 pub(super) trait Cluster {
     /// Returns when `step` is complete. Dropping the future stops waiting.
     async fn run(&self, step: ClusterStep, plan: &Plan) -> anyhow::Result<()>;
+
+    /// Returns `true` if any node reports that every group has a leader.
+    async fn is_available(&self, plan: &Plan) -> anyhow::Result<bool>;
 }
 
 /// One run of the chart's Job.
@@ -77,6 +84,7 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
 
     async fn carry_out(&self, plan: &Plan) -> anyhow::Result<()> {
         if plan.pods == 0 {
+            self.check_recovery_is_needed(plan).await?;
             self.scale(plan, |_| 0).await?;
             while self.read().await?.existing_pods != Some(0) {
                 sleep(POLL_INTERVAL).await;
@@ -102,6 +110,28 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
         self.scale(plan, |_| plan.pods).await?;
         self.cluster.run(ClusterStep::Converge, plan).await?;
         self.grow_volumes(plan).await
+    }
+
+    /// Fails if the values come from an earlier quorum recovery, for example after a rollback.
+    async fn check_recovery_is_needed(&self, plan: &Plan) -> anyhow::Result<()> {
+        for _ in 0..AVAILABILITY_CHECKS {
+            if self.read().await?.replicas == 0 {
+                break;
+            }
+            ensure!(
+                !plan.confirms_recovery,
+                "no node was stopped, because nodes have run since the plan in \
+                 quorumRecovery.confirmPlan was printed: remove quorumRecovery from the values"
+            );
+            outln!("checking that the cluster is unavailable");
+            ensure!(
+                !self.cluster.is_available(plan).await?,
+                "no node was stopped, because every group has a quorum: remove quorumRecovery \
+                 from the values"
+            );
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     async fn read(&self) -> anyhow::Result<StatefulSet> {

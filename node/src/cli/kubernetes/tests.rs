@@ -18,6 +18,9 @@ struct Release {
     planned_pods: u64,
     /// The desired state, if it does not list all planned pods.
     state: Option<&'static str>,
+    confirms_recovery: bool,
+    /// The number of checks after which the cluster is available, if it ever is.
+    available_after: Option<u32>,
     replicas: u64,
     resource_version: u64,
     /// The size of the claim of node 1, which is the only claim.
@@ -63,6 +66,7 @@ impl Release {
         let pods = self.planned_pods;
         let plan = json!({
             "revision": format!("for-{pods}"), "pods": pods, "volumeSize": "1Ti", "adminUrls": "",
+            "confirmsRecovery": self.confirms_recovery,
         });
         let state = self.state.map_or_else(|| format!("nodes = {pods}"), str::to_owned);
         let job = |name| json!({ "metadata": { "name": name, "labels": { "heliograph/revision": name } } });
@@ -119,6 +123,12 @@ impl Namespace for Fake {
 }
 
 impl Cluster for Fake {
+    async fn is_available(&self, _: &Plan) -> anyhow::Result<bool> {
+        let Some(checks) = &mut self.0.borrow_mut().available_after else { return Ok(false) };
+        *checks = checks.saturating_sub(1);
+        Ok(*checks == 0)
+    }
+
     async fn run(&self, step: ClusterStep, plan: &Plan) -> anyhow::Result<()> {
         let event = format!("{step:?} {}", plan.pods);
         self.0.borrow_mut().begin(&event)?;
@@ -141,6 +151,18 @@ async fn pods_start_before_nodes_join_and_stop_after_nodes_are_removed() {
         result.unwrap();
         assert_eq!(events, expected);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn values_of_an_earlier_quorum_recovery_stop_no_pod() {
+    for (confirms_recovery, available_after) in [(true, None), (false, Some(0)), (false, Some(5))] {
+        let release = Release { confirms_recovery, available_after, ..Release::new(3, 0) };
+        let (result, events) = Fake::run_job(release).await;
+        assert_eq!(events, [""; 0]);
+        assert!(result.unwrap_err().to_string().contains("remove quorumRecovery"));
+    }
+    let stopped = Release { confirms_recovery: true, ..Release::new(0, 0) };
+    Fake::run_job(stopped).await.0.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

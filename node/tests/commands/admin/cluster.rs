@@ -277,6 +277,10 @@ fn wait_for_pending(node: &HttpClient, key: &str, expected: usize) {
     });
 }
 
+fn plan_id(output: &std::process::Output) -> String {
+    utf8(&output.stdout).split_once("Plan id: ").unwrap().1.trim().to_owned()
+}
+
 #[test]
 fn sole_survivor_serves_after_quorum_recovery() {
     let dir = tempfile::tempdir().unwrap();
@@ -292,12 +296,18 @@ fn sole_survivor_serves_after_quorum_recovery() {
         let args = ["cluster", "recover", "--data-dir", &data_dir];
         support::heliograph(&[&args[..], extra_args].concat())
     };
-    let running = recover(&["--yes-lose-data"]);
+    let running = recover(&[]);
     assert_eq!(
         running.status.code(),
         Some(4),
         "recovery should fail while the node holds its data directory lock"
     );
+    dev.interrupt();
+    assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
+
+    let outdated_id = plan_id(&recover(&[]));
+    dev = DevCluster::start(dir.path(), 3);
+    let nodes = dev.wait_until_ready();
     dev.interrupt();
     assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
 
@@ -319,12 +329,15 @@ fn sole_survivor_serves_after_quorum_recovery() {
         "{}",
         utf8(&unconfirmed.stderr)
     );
-    let recovered = recover(&["--yes-lose-data", "--output", "json"]);
+    let id = plan_id(&unconfirmed);
+    let outdated = recover(&["--confirm-plan", &outdated_id]);
+    assert!(utf8(&outdated.stderr).contains("not the id of the current plan"), "{outdated:?}");
+    let recovered = recover(&["--confirm-plan", &id, "--output", "json"]);
     let plan = json(&recovered);
     assert_eq!((&plan["survivors"], &plan["removed"]), (&[3].into(), &[1, 2].into()));
 
     // A second recovery fails, because every group has a quorum again.
-    let again = recover(&["--yes-lose-data"]);
+    let again = recover(&["--confirm-plan", &id]);
     assert_eq!(again.status.code(), Some(6), "{}", utf8(&again.stdout));
     assert!(utf8(&again.stderr).contains("every group still has a quorum"));
 
@@ -333,14 +346,18 @@ fn sole_survivor_serves_after_quorum_recovery() {
     wait_for_pending(&c, &bob, 3);
     send(&c, &alice, "m4");
     wait_for_pending(&c, &bob, 4);
-    let config = fs::read_to_string(&nodes[2].config).unwrap();
+    assert_is_only_member(dir.path(), &fs::read_to_string(&nodes[2].config).unwrap());
+    drop(survivor);
+}
+
+/// Checks the status of the node with the configuration `config`.
+fn assert_is_only_member(dir: &std::path::Path, config: &str) {
     let admin = config.split("[admin]").nth(1).unwrap().split('"').nth(1).unwrap().to_owned();
-    let token = dir.path().join("admin-token");
+    let token = dir.join("admin-token");
     let url = format!("http://{admin}");
     let args = ["cluster", "status", "--url", &url, "--token-file", token.to_str().unwrap()];
     let status = json(&support::heliograph(&[&args[..], &["--output", "json"]].concat()));
     assert_eq!(status["nodes"].as_array().unwrap().len(), 1, "{status}");
     assert_eq!(status["health"], "degraded", "{status}");
     assert!(status["reasons"].to_string().contains("only 1 of 3 configured voters"), "{status}");
-    drop(survivor);
 }
