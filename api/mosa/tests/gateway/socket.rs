@@ -337,9 +337,11 @@ async fn network_with_many_requests_in_flight_gets_one_more_per_connection() {
                 client.send(&message(&format!("to-{name}"), &number.to_string())).await;
             }
             server.relay.wait_until(|_| started() >= before + expected).await;
-            assert_eq!(started(), before + expected);
             clients.push(client);
         }
+        // The remaining frames may still be on their way, so give the server time to read them.
+        let more = server.relay.wait_until(|_| started() > before + 1026);
+        assert!(tokio::time::timeout(Duration::from_millis(500), more).await.is_err());
         drop(guard);
         for client in &mut clients {
             for _ in 0..256 {
