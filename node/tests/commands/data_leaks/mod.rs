@@ -82,6 +82,30 @@ fn collect_traces(traces: &mpsc::Receiver<Vec<u8>>) -> (String, Vec<u8>) {
     ("traces".to_owned(), bytes)
 }
 
+/// Waits until the node's disk has all expected canaries, and checks how they are stored.
+fn wait_until_stored(node: &DevNode, canaries: &Canaries, matcher: &Matcher) {
+    let (message_canaries, device_canaries) =
+        (canaries.names_with(Retention::Message), canaries.names_with(Retention::Device));
+    let expected: BTreeSet<_> = message_canaries.union(&device_canaries).copied().collect();
+    eventually_blocking(secs(120), || {
+        let scan = scan_node(node, matcher);
+        assert!(
+            scan.plaintext.is_subset(&device_canaries),
+            "message data is stored unencrypted: {:?}",
+            scan.locations
+        );
+        let never_stored = canaries.names_with(Retention::Never);
+        assert!(scan.decrypted.is_disjoint(&never_stored), "{:?}", scan.locations);
+        let missing: Vec<_> = expected.difference(&scan.decrypted).copied().collect();
+        if missing.is_empty() {
+            return Ok(());
+        }
+        // A scan pauses the node, so give the node time to catch up before the next scan.
+        support::idle(secs(5));
+        Err(missing)
+    });
+}
+
 #[test]
 fn client_data_never_leaks_and_is_erased_after_ack() {
     let dir = tempfile::tempdir().unwrap();
@@ -94,21 +118,9 @@ fn client_data_never_leaks_and_is_erased_after_ack() {
     let devices = workload::run_workload(&nodes, token, &mut canaries);
     let matcher = canaries.matcher();
 
-    let (message_canaries, device_canaries) =
-        (canaries.names_with(Retention::Message), canaries.names_with(Retention::Device));
+    let device_canaries = canaries.names_with(Retention::Device);
     for node in &nodes {
-        let expected: BTreeSet<_> = message_canaries.union(&device_canaries).copied().collect();
-        eventually_blocking(secs(120), || {
-            let scan = scan_node(node, &matcher);
-            assert!(
-                scan.plaintext.is_subset(&device_canaries),
-                "message data is stored unencrypted: {:?}",
-                scan.locations
-            );
-            let never_stored = canaries.names_with(Retention::Never);
-            assert!(scan.decrypted.is_disjoint(&never_stored), "{:?}", scan.locations);
-            if scan.decrypted.is_superset(&expected) { Ok(()) } else { Err(scan) }
-        });
+        wait_until_stored(node, &canaries, &matcher);
     }
 
     devices.iter().for_each(TestDevice::cancel_sent);

@@ -176,17 +176,23 @@ fn exercise_files(alice: &mut TestDevice, bob: &TestDevice, canaries: &mut Canar
 
     let id = canaries.add("id of a chunked upload", Retention::Message);
     let name = canaries.add("file name of a chunked upload", Retention::Message);
+    let mut uploaded = Value::Null;
     for (index, data) in [first, last].into_iter().enumerate() {
         file = json!({
             "message_id": id, "chunk_index": index, "total_chunks": 2, "chunk_data": data,
             "file_name": name,
         });
-        alice.post(200, "/api/v1/files/chunk", &file);
+        uploaded = alice.post(200, "/api/v1/files/chunk", &file);
     }
     // Give a recipient access to the uploaded file, by sending the recipient a message that has the
     // same id as the upload.
     let reader = canaries.add("unregistered file recipient", Retention::Message);
     alice.post(202, "/api/v1/messages/send", &message_body(&reader, &id, "a film"));
+    // Alice's node adds the recipient in the background, and cannot do so while scans pause it. Wait
+    // for the message that announces the file.
+    let (file_id, recipient) = (uploaded["file_id"].as_str().unwrap(), percent_encode(&reader));
+    let path = format!("/api/v1/messages/{file_id}/status?recipient_id={recipient}");
+    assert_eq!(alice.call(200, "GET", &path, &Value::Null)["status"], "queued");
     alice.sent.push((id, reader));
 }
 
