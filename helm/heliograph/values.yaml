@@ -368,7 +368,7 @@ chaos:
 # Restores a backup into a new cluster during `helm install`. See docs/guides/kubernetes.md.
 restore:
   # Location of the backup: s3://bucket/folder/time, or a directory on the volume restore.claimName.
-  # Clear restore.from as soon as all pods are ready, or recreated pods cannot start.
+  # Node 1 restores it if its volume is empty. Clear restore.from with the next upgrade.
   from: ""
   # Secret with the encryption key files of the backup in restore.from.
   keysSecretName: ""

@@ -73,10 +73,7 @@ pub(crate) enum DataDirError {
     #[error("{0} is not the data directory of a node")]
     Uninitialized(PathBuf),
     /// Restoring a backup into this data directory was interrupted, so the data is incomplete.
-    #[error(
-        "a restore into {0} was interrupted; empty this directory and `storage.key-dir` (if \
-         set), then restore again"
-    )]
+    #[error("a restore into {0} was interrupted; run `heliograph restore` again")]
     RestoreIncomplete(PathBuf),
     /// A backup cannot be restored into this data directory, because it already contains data.
     #[error(
@@ -228,15 +225,35 @@ impl DataDir {
         Ok((Self { path: path.to_owned(), incarnation, _lock: lock }, owner))
     }
 
+    /// Makes the next [`DataDir::open`] delete what an interrupted restore has left in `path`.
+    ///
+    /// # Errors
+    /// Fails if the directory is locked or inaccessible.
+    pub(crate) fn discard_incomplete_restore(path: &Path) -> Result<(), DataDirError> {
+        let _lock = create_and_lock(path)?;
+        match std::fs::rename(path.join(RESTORE_MARKER_FILE), path.join(ERASE_MARKER_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result.and_then(|()| File::open(path)?.sync_all()).map_err(io_error(path)),
+        }
+    }
+
+    /// Returns `true` unless the directories of all stores are missing or empty.
+    pub(crate) fn has_data(&self) -> bool {
+        let has_files = |dir: &PathBuf| match std::fs::read_dir(dir) {
+            Ok(mut entries) => entries.next().is_some(),
+            Err(error) => error.kind() != io::ErrorKind::NotFound,
+        };
+        [self.log_dir(), self.state_dir(), self.snapshots_dir(), self.blobs_dir()]
+            .iter()
+            .any(has_files)
+    }
+
     /// Writes the restore marker, which prevents a node from starting until the restore finishes.
     ///
     /// # Errors
     /// Fails if the directory already contains data or the marker cannot be written.
     pub(crate) fn start_restore(&self) -> Result<(), DataDirError> {
-        if [self.log_dir(), self.state_dir(), self.snapshots_dir(), self.blobs_dir()]
-            .iter()
-            .any(|path| path.exists())
-        {
+        if self.has_data() {
             return Err(DataDirError::NotEmpty(self.path.clone()));
         }
         let path = self.path.join(RESTORE_MARKER_FILE);
@@ -413,18 +430,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = DataDir::open(dir.path(), OWNER).unwrap();
         data_dir.start_restore().unwrap();
+        std::fs::create_dir_all(data_dir.log_dir().join("partial")).unwrap();
         drop(data_dir);
         let error = DataDir::open(dir.path(), OWNER).unwrap_err();
         assert!(matches!(error, DataDirError::RestoreIncomplete(_)), "{error}");
-        std::fs::remove_file(dir.path().join(RESTORE_MARKER_FILE)).unwrap();
+        DataDir::discard_incomplete_restore(dir.path()).unwrap();
         let data_dir = DataDir::open(dir.path(), OWNER).unwrap();
         data_dir.start_restore().unwrap();
         data_dir.finish_restore().unwrap();
-        std::fs::create_dir(data_dir.log_dir()).unwrap();
-        let error = data_dir.start_restore().unwrap_err();
-        assert!(matches!(error, DataDirError::NotEmpty(_)), "{error}");
+        std::fs::create_dir_all(data_dir.log_dir().join("complete")).unwrap();
         drop(data_dir);
-        DataDir::open(dir.path(), OWNER).unwrap();
+        DataDir::discard_incomplete_restore(dir.path()).unwrap();
+        let error = DataDir::open(dir.path(), OWNER).unwrap().start_restore().unwrap_err();
+        assert!(matches!(error, DataDirError::NotEmpty(_)), "{error}");
     }
 
     #[test]

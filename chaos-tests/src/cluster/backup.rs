@@ -30,11 +30,11 @@ impl LocalCluster {
         spawn_blocking(move || run_checked(&mut command)).await.context("the backup task failed")?
     }
 
-    /// Kills all nodes, wipes their disks and restores the last backup as a new cluster with the
-    /// same addresses. Does not start the nodes.
+    /// Kills all nodes, wipes their disks and restores the last backup on the first node of a new
+    /// cluster with the same addresses. Does not start the nodes.
     ///
     /// # Errors
-    /// Returns an error if there is no backup or a node's data directory cannot be restored.
+    /// Returns an error if there is no backup or the restore fails.
     pub async fn restore(&mut self) -> Result<()> {
         let [backup_dir, keys_dir] = self.backup_dirs();
         ensure!(
@@ -47,16 +47,16 @@ impl LocalCluster {
         let binary = self.initial_binary()?;
         self.layout.init_cluster(&binary)?;
         self.join_tokens.clear();
-        for id in ids {
-            self.wipe_disk(id)?;
-            let mut command = self.command(id)?;
-            command.arg("restore").arg("--from").arg(&backup_dir).arg("--keys").arg(&keys_dir);
-            command.arg("--config").arg(&self.node(id)?.config);
-            spawn_blocking(move || run_checked(&mut command))
-                .await
-                .context("the restore task failed")??;
+        for id in &ids {
+            self.wipe_disk(*id)?;
         }
-        Ok(())
+        let first = *ids.first().context("the cluster has no nodes")?;
+        let mut command = self.command(first)?;
+        command.arg("restore").arg("--from").arg(&backup_dir).arg("--keys").arg(&keys_dir);
+        command.arg("--config").arg(&self.node(first)?.config);
+        spawn_blocking(move || run_checked(&mut command))
+            .await
+            .context("the restore task failed")?
     }
 
     /// Returns the directories of the backup and of its keys.

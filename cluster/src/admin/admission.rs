@@ -33,8 +33,8 @@ use crate::{
     replicas::Replicas,
     rpc::{
         join_wire::{
-            Applicant, Candidate, DiskContent, InitialCluster, JoinRequest, JoinResponse,
-            WaitReason,
+            Announcement, Applicant, Candidate, DiskContent, InitialCluster, JoinRequest,
+            JoinResponse, WaitReason,
         },
         node_wire, service_tag,
     },
@@ -96,6 +96,10 @@ impl Admission {
     pub(crate) async fn handle_call(self: Arc<Self>, from: NodeId, call: Bytes) -> Option<Bytes> {
         let (_, body) = service_tag::split(call).filter(|(tag, _)| *tag == service_tag::NODE)?;
         let response = match (node_wire::decode(&body)?, self.membership.topology()) {
+            (JoinRequest::Announce(announcement), topology) => {
+                self.on_announcement(from, announcement, topology.as_deref());
+                JoinResponse::InCluster
+            }
             (JoinRequest::Init(initial), None) => match self.check_init(&initial).await {
                 Ok(()) => self.respond_without_cluster(from, JoinRequest::Init(initial)),
                 Err(response) => response,
@@ -112,6 +116,25 @@ impl Admission {
         Some(node_wire::encode(&response).slice(1..))
     }
 
+    /// Handles the announcement of a cluster that lists this node as a member.
+    fn on_announcement(&self, from: NodeId, announced: Announcement, own: Option<&Topology>) {
+        let Some(own) = own else {
+            if is_valid(from, &announced.address, "") {
+                self.membership.set_announced_by(announced.address);
+            }
+            return;
+        };
+        if own.extensions.first_storage_id.is_none_or(|id| id == announced.first_storage_id) {
+            return;
+        }
+        // One forgotten node of an earlier cluster must not stop a whole cluster. An operator must
+        // decide which cluster is the right one.
+        match own.members.len() {
+            1 => self.membership.set_wait_reason(Some(WaitReason::SecondCluster)),
+            _ => self.mark_blocked(from, WaitReason::OtherCluster),
+        }
+    }
+
     /// Checks a request to create a cluster. Returns the response to a request that is rejected.
     async fn check_init(&self, initial: &InitialCluster) -> Result<(), JoinResponse> {
         if !initial.members.iter().all(|it| is_valid(it.id, &it.address, &it.zone)) {
@@ -122,11 +145,16 @@ impl Admission {
 
     fn respond_without_cluster(&self, from: NodeId, request: JoinRequest) -> JoinResponse {
         let (config, mut candidates) = (&self.process.config, self.candidates.lock());
-        match request {
-            // The cluster that has refused this node exists, even if it is unreachable now.
-            JoinRequest::Status | JoinRequest::Init(_) if self.membership.is_refused() => {
+        if matches!(request, JoinRequest::Status | JoinRequest::Init(_)) {
+            if let Some(restore) = self.membership.pending_restore() {
+                return JoinResponse::Restored(restore.backup);
+            }
+            // A cluster that has contacted this node exists, even if it is unreachable now.
+            if self.membership.is_refused() || self.membership.announced_by().is_some() {
                 return JoinResponse::InCluster;
             }
+        }
+        match request {
             JoinRequest::Init(initial) => self.membership.set_initial_cluster(initial),
             JoinRequest::Join(Applicant { address: Some(address), zone, disk, .. })
                 if is_valid(from, &address, &zone)
@@ -135,7 +163,7 @@ impl Admission {
                 let has_data = disk != DiskContent::Empty;
                 candidates.insert(from, Candidate { id: from, address, zone, has_data });
             }
-            JoinRequest::Status | JoinRequest::Join(_) => {}
+            JoinRequest::Status | JoinRequest::Join(_) | JoinRequest::Announce(_) => {}
         }
         let own = config.address.clone().map(|address| Candidate {
             id: config.node,
@@ -225,17 +253,22 @@ impl Admission {
     }
 
     fn track_blocked(&self, node: NodeId, applicant: &Applicant, response: &JoinResponse) {
-        let mut blocked = self.blocked.lock();
-        let has_room = blocked.len() < MAX_APPLICANTS || blocked.contains_key(&node);
         match response {
-            JoinResponse::Wait(reason) if reason.needs_operator() && has_room => {
-                blocked.insert(node, (*reason, Instant::now()));
+            JoinResponse::Wait(reason) if reason.needs_operator() => {
+                self.mark_blocked(node, *reason);
             }
             // A member that has data is not the process that was blocked.
             JoinResponse::Peers(_) if applicant.disk == DiskContent::Empty => {
-                blocked.remove(&node);
+                self.blocked.lock().remove(&node);
             }
             _ => {}
+        }
+    }
+
+    fn mark_blocked(&self, node: NodeId, reason: WaitReason) {
+        let mut blocked = self.blocked.lock();
+        if blocked.len() < MAX_APPLICANTS || blocked.contains_key(&node) {
+            blocked.insert(node, (reason, Instant::now()));
         }
     }
 

@@ -30,6 +30,12 @@ pub(super) fn decide(topology: &Topology, node: NodeId, applicant: &Applicant) -
     if features::missing(applicant.features, topology) != 0 {
         return Decision::Wait(WaitReason::OlderRelease);
     }
+    if let DiskContent::Restored(backup) = applicant.disk {
+        return match topology.extensions.restore.is_some_and(|restore| restore.backup == backup) {
+            true => Decision::Erase,
+            false => Decision::Wait(WaitReason::OtherBackup),
+        };
+    }
     let (member, is_empty) = (topology.member(node), applicant.disk == DiskContent::Empty);
     let is_own_disk = member.is_some_and(|member| match member.admitted {
         true => member.storage_id == Some(applicant.storage_id),

@@ -27,6 +27,9 @@ pub enum RestoreError {
          confuse the two: create a new id and certificates with `heliograph init-tls`"
     )]
     SameCluster,
+    /// The configuration does not contain the node's own address.
+    #[error("the configuration has no address for this node: set `node.address`")]
+    NoAddress,
     /// The new cluster's configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),

@@ -9,9 +9,9 @@
 //! consistent with each other (see `admin::backup`), so each message that one shard sent to another
 //! appears exactly once.
 //!
-//! Each node of a new cluster restores independently, from the same backup and the same list of
-//! initial members. All nodes thus get the same metadata and log positions. A node with a different
-//! backup or member list gets different terms, so Raft detects that its log differs.
+//! One node restores all groups and becomes their only voter. The other nodes join with empty disks
+//! and copy the data like any new node, so an empty replica can never outvote a restored one.
+//! `coordination::restore_start` decides when the restored node starts the cluster.
 
 mod blobs;
 mod error;

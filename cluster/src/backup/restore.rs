@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use heliograph_cluster_api::admin::DesiredState;
 use heliograph_storage::{
     BlobStore, GroupId, GroupState, MAX_SNAPSHOT_CHUNK_BYTES, MemoryStateDisk, MemoryStore,
     SnapshotInfo, SnapshotStore,
@@ -17,18 +18,21 @@ use crate::{
     Config, Stores,
     machine::ShardStateMachine,
     metadata::{
-        MetadataStateMachine, features::SUPPORTED_FEATURES, group_ids::METADATA_GROUP,
-        group_placement::Placement, member::Member, topology::Topology,
+        MetadataStateMachine,
+        features::SUPPORTED_FEATURES,
+        group_ids::METADATA_GROUP,
+        group_placement::Placement,
+        member::Member,
+        topology::{Restore, Topology},
     },
-    placement,
+    process::pending_restore::PendingRestore,
     raft::{AppliedState, GroupLog, forced_membership, log_id, position, raft_id},
 };
 
 /// Size in bits of the offset that a restore adds to every Raft term in the backup.
 ///
-/// The offset is a hash of the backup id and the cluster configuration. Nodes that are restored
-/// from different backups or configurations therefore get different terms. With this size, two
-/// hashes are equal with a probability of 1 in 16 million.
+/// The offset is a hash of the backup id, the cluster id and the node id, so different restores
+/// get different terms. With this size, two hashes are equal with a probability of 1 in 16 million.
 const TERM_OFFSET_BITS: u32 = 24;
 
 /// The result of restoring one node.
@@ -43,7 +47,7 @@ pub struct RestoreSummary {
     pub local_messages: u64,
 }
 
-/// Restores the metadata group and the shards placed on `config.node` into the node's empty stores.
+/// Restores all groups into the empty stores of `config.node`, which becomes their only voter.
 ///
 /// `blobs` holds the backup's blobs, if it has any. `on_progress` is called with the name of each
 /// restored group. This function blocks the thread. If it fails or is interrupted, the stores are
@@ -76,14 +80,15 @@ pub async fn restore(
                 "the manifest lists a group that the cluster does not have",
             ));
         };
-        if !placement.involves(config.node) {
-            continue;
-        }
         plan.restore_group(entry, placement, (backup, blobs), stores).await?;
         summary.groups += 1;
         summary.local_messages += entry.stats.messages;
         on_progress(&entry.name);
     }
+    let others = config.members.iter().filter(|member| member.id != config.node);
+    let others = others.map(|member| (member.id, member.address.clone())).collect();
+    let pending = PendingRestore { backup: backup_hash(manifest), others };
+    pending.save(stores.log.as_ref()).await.map_err(map_storage_error(METADATA_GROUP))?;
     Ok(summary)
 }
 
@@ -100,11 +105,42 @@ pub fn validate_restore(manifest: &Manifest, config: &Config) -> Result<(), Rest
     if hex::encode(config.cluster_id) == manifest.cluster_id {
         return Err(RestoreError::SameCluster);
     }
+    own_member(config)?;
     Ok(config.validate()?)
 }
 
+/// Returns the member record of the node that is restored.
+fn own_member(config: &Config) -> Result<Member, RestoreError> {
+    let listed = config.members.iter().find(|member| member.id == config.node);
+    let listed = listed.map(|member| (member.address.clone(), member.zone.clone()));
+    let own = listed.or_else(|| Some((config.address.clone()?, config.zone.clone())));
+    let (address, zone) = own.ok_or(RestoreError::NoAddress)?;
+    Ok(Member::initial(config.node, address, zone))
+}
+
+/// Returns the hash by which nodes compare the backups that they were restored from.
+fn backup_hash(manifest: &Manifest) -> u64 {
+    first_bits(blake3::hash(manifest.backup_id.as_bytes()))
+}
+
+fn first_bits(hash: blake3::Hash) -> u64 {
+    u64::from_be_bytes(*hash.as_bytes().first_chunk().expect("a BLAKE3 hash has 32 bytes"))
+}
+
+/// Returns the desired state that makes the other configured members join and copy the data.
+fn desired_state(config: &Config) -> DesiredState {
+    if config.members.len() < 2 {
+        return DesiredState::default();
+    }
+    let nodes = config.members.iter().map(|member| member.id).chain([config.node]);
+    DesiredState {
+        replicas: Some(config.replicas),
+        nodes: Some(nodes.map(|node| node.0).collect()),
+        ..DesiredState::default()
+    }
+}
+
 /// The topology of the restored cluster, and the number that is added to the backup's Raft terms.
-/// Every node computes the same values.
 struct RestorePlan {
     topology: Topology,
     /// The offset added to the Raft terms in the backup.
@@ -145,41 +181,26 @@ impl RestorePlan {
                 "the cluster metadata and the manifest disagree on the number of shards",
             ));
         }
-        let node_zones = config.members.iter().map(|member| (member.id, member.zone.clone()));
-        let mut node_zones: Vec<(NodeId, String)> = node_zones.collect();
-        node_zones.sort_unstable();
-        let nodes: Vec<NodeId> = node_zones.iter().map(|(id, _)| *id).collect();
-        let mut members = config.members.clone();
-        members.sort_unstable_by_key(|member| member.id);
         let mut hasher = blake3::Hasher::new();
         hasher.update(manifest.backup_id.as_bytes());
         hasher.update(&config.cluster_id);
-        hasher.update(&[config.replicas]);
-        hasher.update(&SUPPORTED_FEATURES.to_be_bytes());
-        for member in &members {
-            hasher
-                .update(format!("{}\n{}\n{}\n", member.id, member.address, member.zone).as_bytes());
-        }
-        let hash = hasher.finalize();
-        let bits =
-            u64::from_be_bytes(*hash.as_bytes().first_chunk().expect("a BLAKE3 hash has 32 bytes"));
-        let placements =
-            placement::initial_placement(&node_zones, manifest.shards, config.replicas);
-        let to_member =
-            |m: &crate::InitialMember| Member::initial(m.id, m.address.clone(), m.zone.clone());
+        hasher.update(&config.node.0.to_be_bytes());
+        let bits = first_bits(hasher.finalize());
         let mut settings = old.settings;
         settings.replicas = config.replicas;
         let mut extensions = old.extensions.clone();
-        // The desired state describes the nodes of the original cluster.
-        extensions.desired = Default::default();
+        extensions.desired = desired_state(config);
+        extensions.first_storage_id = None;
+        extensions.restore =
+            Some(Restore { backup: backup_hash(manifest), is_copying: config.replicas > 1 });
         // A backup can contain only a split that is still being prepared, which is abandoned.
         extensions.pending_split = None;
         extensions.removed.clear();
         let topology = Topology {
             version: old.version + 1,
-            members: members.iter().map(to_member).collect(),
-            metadata: Placement::initial(&nodes),
-            shards: placements.iter().map(|nodes| Placement::initial(nodes)).collect(),
+            members: vec![own_member(config)?],
+            metadata: Placement::initial(&[config.node]),
+            shards: vec![Placement::initial(&[config.node]); shards],
             settings,
             // Enable all features that this release supports. That is safe because a restored
             // cluster cannot be downgraded to an earlier release.
@@ -411,47 +432,39 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nodes_restored_into_larger_cluster_agree_on_metadata() {
+    async fn restored_node_is_the_only_voter_of_every_group() {
         let (manifest, store) = sample_backup();
-        let (mut replica_counts, mut topologies) = ([0, 0], Vec::new());
-        for node_id in 1..=5 {
-            let (summary, stores) =
-                run_restore(&manifest, &store, &config(node_id, 5)).await.unwrap();
-            let metadata = load_topology(&stores);
-            for shard in 0..2 {
-                let group = GroupId(shard + 1);
-                let log_state = stores.log.group(group);
-                let state = GroupState::open(Arc::clone(&stores.state), group).unwrap();
-                let has_replica = metadata.placement_of(group).unwrap().involves(node(node_id));
-                assert_eq!(log_state.last.is_some(), has_replica);
-                assert_eq!(state.read().get(b"row").unwrap().is_some(), has_replica);
-                assert_eq!(state.read().get(b"\xff\xff\x04").unwrap().is_some(), has_replica);
-                assert_eq!(stores.snapshots.current(group).is_some(), has_replica);
-                replica_counts[shard as usize] += usize::from(has_replica);
-            }
-            let meta = stores.log.group(METADATA_GROUP);
-            assert_eq!((meta.purged, meta.last.unwrap().index), (meta.last, 40));
-            assert!(meta.last.unwrap().term > 5 && meta.vote.is_some());
-            assert_eq!(summary.groups, stores.log.groups().len());
-            topologies.push((metadata, meta.last));
+        let (summary, stores) = run_restore(&manifest, &store, &config(2, 5)).await.unwrap();
+        assert_eq!(summary.groups, 3);
+        for group in [GroupId(1), GroupId(2)] {
+            let state = GroupState::open(Arc::clone(&stores.state), group).unwrap();
+            assert!(stores.log.group(group).last.is_some());
+            assert!(state.read().get(b"row").unwrap().is_some());
+            assert!(state.read().get(b"\xff\xff\x04").unwrap().is_some());
+            assert!(stores.snapshots.current(group).is_some());
         }
-        assert_eq!(replica_counts, [3, 3]);
-        assert!(topologies.windows(2).all(|pair| pair[0] == pair[1]));
-        let metadata = &topologies[0].0;
+        let meta = stores.log.group(METADATA_GROUP);
+        assert_eq!((meta.purged, meta.last.unwrap().index), (meta.last, 40));
+        assert!(meta.last.unwrap().term > 5 && meta.vote.is_some());
+        let metadata = load_topology(&stores);
+        assert!(metadata.placements().all(|(_, it)| it.voter_nodes() == [node(2)]));
+        assert!(metadata.is_copying_restore());
+        assert_eq!(metadata.extensions.desired.nodes, Some((1..=5).collect()));
         assert_eq!(
             (metadata.version, metadata.features, metadata.members.len()),
-            (10, crate::SUPPORTED_FEATURES, 5)
+            (10, crate::SUPPORTED_FEATURES, 1)
         );
         assert_eq!((metadata.settings.secret_key, metadata.settings.replicas), ([7; 32], 3));
+        assert_eq!(PendingRestore::load(stores.log.as_ref()).unwrap().others.len(), 4);
     }
 
     #[tokio::test]
-    async fn different_backups_or_member_lists_yield_different_terms() {
+    async fn different_backups_or_nodes_yield_different_terms() {
         let (manifest, store) = sample_backup();
         let other = Manifest { backup_id: "c".into(), ..manifest.clone() };
         let mut terms = BTreeSet::new();
         for (manifest, config) in
-            [(&manifest, config(1, 1)), (&manifest, config(1, 3)), (&other, config(1, 1))]
+            [(&manifest, config(1, 3)), (&manifest, config(2, 3)), (&other, config(1, 3))]
         {
             let (_, stores) = run_restore(manifest, &store, &config).await.unwrap();
             terms.insert(stores.log.group(METADATA_GROUP).last.unwrap().term);

@@ -8,7 +8,7 @@ use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use tokio::time::Instant;
 
 use super::metadata_client::{MetadataClient, ProposeResult};
-use super::own_address;
+use super::{announcer::ANNOUNCEMENT_WAIT, own_address, restore_start};
 use crate::{
     config::{Config, InitialMember},
     membership::Membership,
@@ -17,7 +17,7 @@ use crate::{
         member::Member, settings::ClusterSettings, topology::Topology,
     },
     placement,
-    process::{JoinRejection, NodeFailure, Process},
+    process::{JoinRejection, NodeFailure, Process, pending_restore::PendingRestore},
     raft::{EntryResponse, RaftGroup, Role, raft_id},
     replicas::{ReplicaRequest, Replicas},
     rpc::{
@@ -67,6 +67,7 @@ impl Bootstrap {
         let mut rng = SmallRng::seed_from_u64(self.process.env.random_u64());
         let mut topology = self.membership.topology.subscribe();
         let mut rounds = 0_u32;
+        self.start_restored_cluster().await?;
         loop {
             match (self.membership.topology(), self.replicas.group(METADATA_GROUP)) {
                 (Some(current), metadata) => match current.member(self.membership.local_id()) {
@@ -91,6 +92,8 @@ impl Bootstrap {
                     Some(_) => self.join().await?,
                     None => {}
                 },
+                // The restored metadata replica is being opened.
+                (None, _) if self.membership.pending_restore().is_some() => {}
                 (None, Some(metadata)) if !metadata.log.is_uninitialized() => {
                     self.bootstrap_if_leader(&metadata).await;
                 }
@@ -120,6 +123,21 @@ impl Bootstrap {
         }
     }
 
+    /// Starts a cluster from this node's restored data as soon as that is safe. Does nothing if the
+    /// node has no such data.
+    async fn start_restored_cluster(&self) -> Result<(), NodeFailure> {
+        let Some(restore) = self.membership.pending_restore() else { return Ok(()) };
+        restore_start::wait_for_turn(&self.process, &self.membership, restore).await;
+        // Delete the marker first, because a node with the marker obeys an order to erase its data.
+        let deleted = PendingRestore::delete(self.replicas.stores.log.as_ref()).await;
+        deleted.map_err(|error| NodeFailure::DiskUnusable { reason: error.to_string().into() })?;
+        tracing::info!("starting the cluster from the restored data");
+        // Any cluster that has refused this node no longer exists.
+        self.membership.set_wait_reason(None);
+        self.replicas.request(ReplicaRequest::StartMetadata(0));
+        Ok(())
+    }
+
     /// Decides whether a node with an empty disk bootstraps a new cluster or joins an existing one,
     /// by querying all initial members.
     ///
@@ -130,8 +148,14 @@ impl Bootstrap {
     /// disk would reuse its old Raft id, and could vote twice in one term.
     async fn bootstrap_or_join(&self, metadata: Option<&RaftGroup>) -> Result<(), NodeFailure> {
         let members = self.membership.initial_members();
-        if members.iter().all(|member| member.id != self.membership.local_id()) {
+        if !self.membership.is_initial_member() || self.membership.announced_by().is_some() {
             return self.join().await;
+        }
+        // The only configured member has no other node to ask, but its cluster may have grown.
+        if self.process.config.members.len() == 1
+            && self.process.started_at.elapsed() < ANNOUNCEMENT_WAIT
+        {
+            return Ok(());
         }
         let (mut all_empty, mut all_unformed) = (true, true);
         for member in &members {
@@ -163,6 +187,7 @@ impl Bootstrap {
         if !all_empty
             || lowest != Some(self.membership.local_id())
             || !metadata.log.is_uninitialized()
+            || self.membership.announced_by().is_some()
         {
             return Ok(());
         }

@@ -31,6 +31,8 @@ const SEEDS_PER_BATCH: usize = 8;
 struct Survey {
     /// Whether any node is part of a cluster.
     has_cluster: bool,
+    /// A node that is about to start a cluster from a backup.
+    restored: Option<NodeId>,
     /// The nodes that responded, as they described themselves.
     responded: BTreeMap<NodeId, Candidate>,
     /// The addresses of the nodes that have contacted a node that responded.
@@ -59,6 +61,7 @@ impl Survey {
                 Ok((_, JoinResponse::Wait(_))) if *request != JoinRequest::Status => {
                     self.rejected = Some(address);
                 }
+                Ok((node, JoinResponse::Restored(_))) => self.restored = Some(node),
                 Ok(_) => self.has_cluster = true,
                 Err(error) => self.failed.push((address, error)),
             }
@@ -67,6 +70,12 @@ impl Survey {
 
     /// Fails if a node that was asked may belong to a cluster other than a new one of `nodes`.
     fn check_no_other_cluster(&self, nodes: &[NodeId]) -> Result<(), String> {
+        if let Some(node) = self.restored {
+            return Err(format!(
+                "node {node} was restored from a backup, and starts the cluster by itself. Check \
+                 its log"
+            ));
+        }
         if let Some((address, error)) = self.failed.first() {
             return Err(format!(
                 "the node at {address} may be part of a cluster ({error}). Start that node, or \
@@ -106,6 +115,9 @@ pub(crate) async fn initialize(
     let (config, network) = (&process.config, membership.network.as_ref());
     if membership.topology().is_some() {
         return Ok(AdminOutcome::Done);
+    }
+    if membership.pending_restore().is_some() {
+        return Ok(AdminOutcome::Started);
     }
     if !config.members.is_empty() {
         return Err(AdminError::NotBootstrapped);

@@ -2,12 +2,15 @@
 //!
 //! - `bootstrap`: bootstraps a new cluster, or joins an existing one.
 //! - `seed_client`, `cluster_init`: find or create a cluster through seed addresses.
+//! - `restore_start`: decides whether a restored node starts a new cluster.
+//! - `announcer`: keeps a node that has lost its disk from creating a second cluster.
 //! - `metadata_client`: sends requests to the leader of the metadata group.
 //! - `heartbeat`: exchanges heartbeats and runs the failure detector.
 //! - `election`, `drain`: replace a failed leader, and hand leaderships to other nodes.
 //! - `disk_fail_safe`, `disk_watchdog`: give up leaderships when the disk fails, fills up or
 //!   stalls.
 
+pub(crate) mod announcer;
 pub(crate) mod bootstrap;
 pub(crate) mod cluster_init;
 pub(crate) mod disk_fail_safe;
@@ -17,4 +20,5 @@ pub(crate) mod election;
 pub(crate) mod heartbeat;
 pub(crate) mod metadata_client;
 mod own_address;
+mod restore_start;
 pub(crate) mod seed_client;

@@ -132,6 +132,7 @@ impl SeedClient {
         if let Some(topology) = self.membership.topology() {
             addresses.extend(topology.members.iter().map(|member| member.address.clone()));
         }
+        addresses.extend(self.membership.announced_by());
         let mut addresses = Vec::from_iter(addresses);
         addresses.shuffle(&mut self.rng);
         addresses.truncate(MAX_SEEDS_PER_ROUND);
@@ -188,6 +189,10 @@ impl SeedClient {
     /// too little, because a removed node that has the CA's key can claim any id.
     async fn check_erase(&self) -> Result<(), WaitReason> {
         let (membership, members) = (&self.membership, self.other_members());
+        // Unused restored data knows no members, and the backup still exists.
+        if membership.pending_restore().is_some() {
+            return Ok(());
+        }
         let request = &JoinRequest::Join(self.applicant());
         let confirms = members.iter().map(|(node, address)| async move {
             let result = ask(membership.network.as_ref(), address, request).await;
@@ -250,7 +255,7 @@ impl SeedClient {
                 }
                 self.on_no_decision(WaitReason::NoCluster);
             }
-            JoinResponse::InCluster | JoinResponse::Redirect(_) => {}
+            JoinResponse::InCluster | JoinResponse::Restored(_) | JoinResponse::Redirect(_) => {}
         }
     }
 
@@ -260,6 +265,7 @@ impl SeedClient {
         if !membership.is_refused() {
             let is_alone = membership.topology().is_none()
                 && !membership.is_initial_member()
+                && membership.pending_restore().is_none()
                 && membership.peers().is_empty();
             membership.set_wait_reason(
                 (is_alone || reason == WaitReason::UnknownMembers).then_some(reason),
@@ -276,6 +282,9 @@ impl SeedClient {
 
 /// Returns what this node's disk holds.
 pub(crate) fn disk_content(membership: &Membership, replicas: &Replicas) -> DiskContent {
+    if let Some(restore) = membership.pending_restore() {
+        return DiskContent::Restored(restore.backup);
+    }
     let groups = replicas.stores.log.groups();
     if groups.iter().any(|group| QUARANTINE_GROUPS.contains(&group.0)) {
         return DiskContent::Quarantined;

@@ -8,7 +8,9 @@ use crate::{
     machine::{BlobRow, blobs::list_blobs, queries},
     metadata::{
         MetadataStateMachine,
-        group_ids::{METADATA_GROUP, QUARANTINE_GROUPS, group_of, is_reserved},
+        group_ids::{
+            METADATA_GROUP, PENDING_RESTORE_GROUP, QUARANTINE_GROUPS, group_of, is_reserved,
+        },
     },
     process::storage_id::STORAGE_ID_GROUPS,
     raft::AppliedState,
@@ -36,6 +38,7 @@ pub fn group_name(group: GroupId) -> String {
         None => "metadata".to_owned(),
         Some(_) if STORAGE_ID_GROUPS.contains(&group) => "the storage id".to_owned(),
         Some(_) if QUARANTINE_GROUPS.contains(&group.0) => "a quarantined copy".to_owned(),
+        Some(_) if group == PENDING_RESTORE_GROUP => "the marker of a restore".to_owned(),
         Some(_) if is_reserved(group) => "the progress counters".to_owned(),
         Some(shard) => format!("shard {shard}"),
     }

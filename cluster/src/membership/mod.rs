@@ -9,7 +9,7 @@ pub(crate) mod peer_table;
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -24,7 +24,7 @@ use crate::{
     config::InitialMember,
     metadata::{group_placement::Placement, member::MemberState, topology::Topology},
     model::ShardId,
-    process::Process,
+    process::{Process, pending_restore::PendingRestore},
     rpc::join_wire::{InitialCluster, WaitReason},
     watch,
 };
@@ -52,6 +52,11 @@ pub(crate) struct Membership {
     discovered_peers: Mutex<BTreeMap<NodeId, String>>,
     /// The cluster that an operator has asked this node to create.
     initial_cluster: Mutex<Option<InitialCluster>>,
+    /// The restore that filled this node's disk, if its cluster had not started when this process
+    /// started.
+    pending_restore: OnceLock<PendingRestore>,
+    /// The address of a member that announced its cluster while this node had no topology.
+    announced_by: Mutex<Option<String>>,
     /// The reason why this node cannot join the cluster.
     wait_reason: Mutex<Option<WaitReason>>,
     /// Whether this process has started to drain, for example to shut down.
@@ -71,6 +76,8 @@ impl Membership {
             peer_metadata_versions: Mutex::default(),
             discovered_peers: Mutex::default(),
             initial_cluster: Mutex::default(),
+            pending_restore: OnceLock::new(),
+            announced_by: Mutex::default(),
             wait_reason: Mutex::default(),
             is_draining: AtomicBool::new(false),
         })
@@ -85,9 +92,10 @@ impl Membership {
     }
 
     /// Returns all peers and their addresses, from the configuration, the topology and join
-    /// redirects. A node that the cluster has refused has no peers.
+    /// redirects. A node that the cluster has refused has no peers, and neither has a node whose
+    /// restored data is not in use yet.
     pub(crate) fn peers(&self) -> Vec<(NodeId, String)> {
-        if self.is_refused() {
+        if self.is_refused() || self.pending_restore().is_some() {
             return Vec::new();
         }
         let initial = self.initial_members().into_iter();
@@ -137,13 +145,44 @@ impl Membership {
 
     /// Records why this node cannot join the cluster, and connects or disconnects its peers.
     pub(crate) fn set_wait_reason(&self, reason: Option<WaitReason>) {
-        if std::mem::replace(&mut *self.wait_reason.lock(), reason) == reason {
+        let mut current = self.wait_reason.lock();
+        // A second cluster would overrule this reason, because it is its own metadata leader.
+        if *current == reason || *current == Some(WaitReason::SecondCluster) {
             return;
         }
+        *current = reason;
+        drop(current);
         if let Some(reason) = reason {
             tracing::warn!(reason = reason.describe(), "waiting to join the cluster");
         }
         self.network.set_peers(self.peers());
+    }
+
+    /// Returns `true` if a message that this node accepted now would be less safe than promised.
+    pub(crate) fn rejects_new_data(&self) -> bool {
+        let is_copying = self.topology.borrow().as_ref().is_some_and(|it| it.is_copying_restore());
+        is_copying || self.is_refused()
+    }
+
+    /// Records that this node's disk holds restored data that is not in use yet.
+    pub(crate) fn set_pending_restore(&self, restore: PendingRestore) {
+        self.pending_restore.get_or_init(|| restore);
+    }
+
+    /// Returns the restore that filled this node's disk, until the restored cluster has started.
+    pub(crate) fn pending_restore(&self) -> Option<&PendingRestore> {
+        self.pending_restore.get().filter(|_| self.topology().is_none())
+    }
+
+    /// Records that the member at `address` belongs to a cluster that lists this node. From then
+    /// on, this process never creates a cluster.
+    pub(crate) fn set_announced_by(&self, address: String) {
+        self.announced_by.lock().replace(address);
+    }
+
+    /// Returns the address of a member that has announced its cluster to this node.
+    pub(crate) fn announced_by(&self) -> Option<String> {
+        self.announced_by.lock().clone()
     }
 
     /// Makes this node take part in creating `initial`, unless its configuration lists the members.

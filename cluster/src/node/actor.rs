@@ -449,8 +449,9 @@ impl NodeState {
             reason: error.to_string().into(),
         })?;
         self.shards.insert(shard, actor.clone());
-        let (health, tracer) = (Arc::clone(&self.health), self.process.config.tracer.clone());
-        let backend = RaftShard::new(shard, health, tracer, Arc::clone(&group), time, inbox, actor);
+        let node = (Arc::clone(&self.health), Arc::clone(&self.membership));
+        let tracer = self.process.config.tracer.clone();
+        let backend = RaftShard::new(shard, node, tracer, Arc::clone(&group), time, inbox, actor);
         self.replicas.shards.insert(ShardHandle::new(Arc::new(backend)));
         self.watch_group(Arc::clone(&group), Some((shard, Arc::clone(&self.observer))));
         if let Some(placement) = topology.placement(shard)

@@ -28,13 +28,13 @@ use tokio::{sync::oneshot, time::Instant};
 use self::components::Components;
 use crate::{
     config::{Config, ConfigError, Stores},
-    coordination::{disk_watchdog::DiskWatchdog, drain, seed_client::SeedClient},
+    coordination::{announcer, disk_watchdog::DiskWatchdog, drain, seed_client::SeedClient},
     integrity,
     maintenance::{checkpointer::Checkpointer, key_rotation::KeyRotator, scrubber::Scrubber},
     membership::Membership,
     metadata::{features, group_ids::METADATA_GROUP, topology::Topology},
     node::{actor::NodeActor, heartbeat_loop::HeartbeatLoop, rpc_handler::RpcHandler},
-    process::{NodeFailure, Process, storage_id},
+    process::{NodeFailure, Process, pending_restore::PendingRestore, storage_id},
     raft::GroupLog,
     readiness::monitor,
     replica_moves::{
@@ -108,7 +108,9 @@ impl Node {
         let node =
             Arc::new(Components::new(Process::new(config, env, storage_id), stores, network));
         let actor = spawn_actor(&node).await?;
-        if let Some(incarnation) = stored_metadata_incarnation(&node.replicas) {
+        if let Some(restore) = PendingRestore::load(node.replicas.stores.log.as_ref()) {
+            node.membership.set_pending_restore(restore);
+        } else if let Some(incarnation) = stored_metadata_incarnation(&node.replicas) {
             let (started_tx, started_rx) = oneshot::channel();
             actor
                 .cast(ReplicaRequest::OpenMetadata(incarnation, started_tx))
@@ -372,6 +374,10 @@ fn spawn_loops(node: &Arc<Components>) {
     tasks.spawn_permanent("admission-alarm", Arc::clone(&node.admission).run_alarm());
     if !process.config.seeds.is_empty() {
         tasks.spawn_permanent("seed-client", SeedClient::new(process, membership, replicas).run());
+        let state = (Arc::clone(process), Arc::clone(membership));
+        tasks.spawn_restarting("announcer", state, |(process, membership)| {
+            announcer::run(process, membership)
+        });
     }
     tasks.spawn_restarting("compare-digests", Arc::clone(checker), integrity::compare_periodically);
     tasks.spawn_restarting("health-monitor", Arc::clone(&node.readiness), monitor::run);

@@ -50,9 +50,10 @@ pub enum NodeFailure {
          directory, or get a join token with `heliograph cluster replace`"
     )]
     DiskLost,
-    /// The node was removed from the cluster and is wanted again. The caller must erase the node's
-    /// data, and then start the node again.
-    #[error("this node's data is from before its removal, and must be erased before it rejoins")]
+    /// The node was removed from the cluster and is wanted again, or it holds an unused copy of the
+    /// backup from which the cluster was restored. The caller must erase the node's data, and then
+    /// start the node again.
+    #[error("the cluster does not need this node's data, which must be erased before it joins")]
     DataObsolete,
     /// The cluster has enabled features that this older release does not support.
     #[error(

@@ -1,6 +1,7 @@
 //! The identity, configuration and lifetime of this node's process.
 
 mod failure;
+pub(crate) mod pending_restore;
 pub(crate) mod storage_id;
 
 use std::sync::Arc;

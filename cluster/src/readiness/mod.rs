@@ -61,7 +61,16 @@ impl Readiness {
             self.health.disk.is_stalled().then_some(HealthProblem::Alarm(AlarmKind::DiskStalled));
         let unhealthy = || self.voter_problem().map(HealthProblem::describe);
         let reason = stalled.map(HealthProblem::describe).or_else(|| self.base_not_ready_reason());
-        reason.or_else(catching_up).or_else(unhealthy).or_else(|| self.certificate_reason())
+        let reason = reason.or_else(catching_up).or_else(unhealthy);
+        reason.or_else(|| self.restore_reason()).or_else(|| self.certificate_reason())
+    }
+
+    /// Returns a reason while restored data has too few replicas.
+    fn restore_reason(&self) -> Option<&'static str> {
+        self.membership.topology()?.is_copying_restore().then_some(
+            "the other nodes are copying the restored data: start them with empty data \
+             directories, and list them with `heliograph cluster apply` if they use seeds",
+        )
     }
 
     /// Returns a reason while clients cannot complete a TLS handshake with this node.
@@ -96,6 +105,12 @@ impl Readiness {
     fn base_not_ready_reason(&self) -> Option<&'static str> {
         if let Some(reason) = self.membership.wait_reason() {
             return Some(reason.describe());
+        }
+        if self.membership.pending_restore().is_some() {
+            return Some(
+                "the restored data is used only when all other nodes run and have no other data: \
+                 see the log of this node for details",
+            );
         }
         // Check for corrupt replicas first, because the checks below need a working metadata
         // replica.

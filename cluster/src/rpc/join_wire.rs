@@ -14,6 +14,8 @@ pub(crate) enum JoinRequest {
     Init(InitialCluster),
     /// Asks for admission to the cluster.
     Join(Applicant),
+    /// Informs a silent member that its cluster exists.
+    Announce(Announcement),
 }
 
 /// The response to a [`JoinRequest`].
@@ -23,14 +25,27 @@ pub(crate) enum JoinResponse {
     NoCluster(Vec<Candidate>),
     /// The receiver is or was part of a cluster. The response to `Status` and `Init`.
     InCluster,
+    /// The receiver holds an unused copy of the backup with this hash. The response to `Status` and
+    /// `Init`.
+    Restored(u64),
     /// The metadata leader, which listens at this address, must decide.
     Redirect(String),
     /// The applicant is a member or has a join token, and may connect to these peers.
     Peers(Vec<(NodeId, String)>),
-    /// The applicant is wanted, but must first erase the data of its earlier membership.
+    /// The applicant is wanted, but must first erase data that the cluster does not need.
     Erase,
     /// The applicant cannot join at the moment.
     Wait(WaitReason),
+}
+
+/// A member's description of its cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Announcement {
+    /// The sender's address.
+    pub(crate) address: String,
+    /// The id of the first data directory that the cluster admitted.
+    #[serde(with = "serde_bytes")]
+    pub(crate) first_storage_id: [u8; 16],
 }
 
 /// A node that waits for a cluster to be created.
@@ -82,6 +97,8 @@ pub(crate) enum DiskContent {
     Replicas,
     /// The disk has a saved copy of a diverged replica, whose messages may exist nowhere else.
     Quarantined,
+    /// The disk has only an unused copy of the backup with this hash.
+    Restored(u64),
 }
 
 /// The reason why a node is not a working member of a cluster.
@@ -104,10 +121,14 @@ pub(crate) enum WaitReason {
     UnknownData,
     QuarantinedData,
     UnknownMembers,
+    OtherBackup,
+    OtherCluster,
+    SecondCluster,
 }
 
 impl WaitReason {
     /// Returns the reason and the remedy, for the node's readiness check and log.
+    #[expect(clippy::too_many_lines, reason = "one match arm for each reason")]
     pub(crate) fn describe(self) -> &'static str {
         match self {
             Self::NoSeed => {
@@ -176,6 +197,20 @@ impl WaitReason {
             Self::UnknownMembers => {
                 "no member that the node knows responds, and it takes no orders from other nodes: \
                  start those members, or empty the data directory if the cluster is healthy without it"
+            }
+            Self::OtherBackup => {
+                "the node was restored from a backup, but a cluster with other data is running: to \
+                 use the backup, stop the other nodes and empty their data directories, or else \
+                 empty this node's data directory"
+            }
+            Self::OtherCluster => {
+                "it belongs to another cluster with the same `cluster.id`, which may have the only \
+                 copy of messages: stop the nodes of one cluster, see docs/guides/lost-quorum.md"
+            }
+            Self::SecondCluster => {
+                "the node created a second cluster after losing its disk, but its first cluster \
+                 still exists: take a backup if clients have used the node since then, empty its \
+                 data directory, and replace `cluster.members` with `cluster.seeds`"
             }
         }
     }

@@ -26,6 +26,7 @@ use crate::{
     machine::{
         Account, Calendar, Command, CommandBatch, Outcome, RemovalReason, UsageTotals, Verdict,
     },
+    membership::Membership,
     metrics,
     model::ShardId,
     raft::{EntryResponse, Leadership, ProposeError, RaftGroup, Role},
@@ -417,6 +418,7 @@ fn estimated_bytes(command: &Command) -> usize {
 pub(crate) struct RaftShard {
     shard: ShardId,
     health: Arc<NodeHealth>,
+    membership: Arc<Membership>,
     tracer: Option<Tracer>,
     group: Arc<RaftGroup>,
     time: Arc<ShardTime>,
@@ -428,7 +430,7 @@ pub(crate) struct RaftShard {
 impl RaftShard {
     pub(crate) fn new(
         shard: ShardId,
-        health: Arc<NodeHealth>,
+        (health, membership): (Arc<NodeHealth>, Arc<Membership>),
         tracer: Option<Tracer>,
         group: Arc<RaftGroup>,
         time: Arc<ShardTime>,
@@ -436,7 +438,7 @@ impl RaftShard {
         actor: ActorRef<ShardMessage>,
     ) -> Self {
         let permits = Arc::new(Semaphore::new(MAX_QUEUED_COMMANDS));
-        Self { shard, health, tracer, group, time, inbox, actor, permits }
+        Self { shard, health, membership, tracer, group, time, inbox, actor, permits }
     }
 }
 
@@ -460,7 +462,9 @@ impl ShardBackend for RaftShard {
             return Box::pin(std::future::ready(Err(ProposeError::NotLeader { leader: None })));
         }
         // Reject new data before it takes a place in the queue from commands that free space.
-        if command.adds_data() && self.health.disk.is_low_on_space() {
+        if command.adds_data()
+            && (self.health.disk.is_low_on_space() || self.membership.rejects_new_data())
+        {
             return Box::pin(std::future::ready(Err(ProposeError::Overloaded)));
         }
         let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {

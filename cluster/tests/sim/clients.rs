@@ -26,16 +26,20 @@ pub(crate) fn device(mailbox: usize) -> DeviceId {
     DeviceId::new(&format!("device-{mailbox}")).unwrap()
 }
 
-/// Registers the mailbox's device.
-pub(crate) async fn register(relay: &dyn Relay, mailbox: usize) -> Principal {
-    let request = Registration {
+/// Returns a signed registration of the mailbox's device.
+pub(crate) fn registration(mailbox: usize) -> Registration {
+    Registration {
         device: device(mailbox),
         public_key: [1; 32],
         proof: RegistrationProof::Signature,
         network: Default::default(),
-    };
+    }
+}
+
+/// Registers the mailbox's device.
+pub(crate) async fn register(relay: &dyn Relay, mailbox: usize) -> Principal {
     let deadline = Instant::now() + Duration::from_secs(30);
-    let key = relay.register(request, deadline).await.unwrap();
+    let key = relay.register(registration(mailbox), deadline).await.unwrap();
     relay.authenticate(&key, deadline).await.unwrap()
 }
 

@@ -15,11 +15,11 @@ use crate::{
     for_each_seed,
     seeds::seeds_or,
     simulate,
-    world::{World, add_seeds, node_id, use_only_seeds},
+    world::{ClusterSpec, World, add_seeds, node_id, use_only_seeds},
 };
 
 /// Runs `scenario` with one seed by default. The nightly CI job runs more seeds.
-fn run<F: Future<Output = ()>>(scenario: impl Fn(u64) -> F + Sync) {
+pub(crate) fn run<F: Future<Output = ()>>(scenario: impl Fn(u64) -> F + Sync) {
     for_each_seed(seeds_or([0]), |seed| simulate(seed, &scenario));
 }
 
@@ -78,6 +78,57 @@ fn sim_first_node_with_empty_disk_never_creates_a_second_cluster() {
         assert!(world.node(0).topology().is_none());
         world.fabric.heal();
         assert_eq!(world.try_init(0, 1).await, Ok(AdminOutcome::Done));
+        finish(&mut world).await;
+    });
+}
+
+/// Grows a cluster from one node to three. The first node keeps its original configuration.
+async fn grow_from_sole_member(seed: u64) -> World {
+    let spec = ClusterSpec { zones: &[""], ..ClusterSpec::THREE_NODES };
+    let mut world = World::start_with_spec(seed, spec).await;
+    world.configure = |config| match config.node == node_id(0) {
+        true => {
+            add_seeds(config);
+            config.seeds.truncate(1);
+        }
+        false => use_only_seeds(config),
+    };
+    world.crash(0);
+    world.start_node(0).await;
+    world.start_new_node().await;
+    world.start_new_node().await;
+    world.apply(&DesiredState { replicas: Some(3), ..nodes(3) }).await;
+    world.wait_until_ready().await;
+    world.wait_until_replicated().await;
+    send_messages(&mut world).await;
+    world
+}
+
+#[test]
+fn sim_sole_configured_member_rejoins_its_grown_cluster_after_losing_its_disk() {
+    run(|seed| async move {
+        let mut world = grow_from_sole_member(seed).await;
+        world.lose_disks(&[0]).await;
+        world.wait_for_reason(0, "disk is empty").await;
+        finish(&mut world).await;
+        assert_eq!(world.node(0).topology().unwrap().members.len(), 3);
+    });
+}
+
+#[test]
+fn sim_second_cluster_that_formed_during_a_partition_stops_serving() {
+    run(|seed| async move {
+        let mut world = grow_from_sole_member(seed).await;
+        world.fabric.isolate(node_id(0));
+        world.lose_disks(&[0]).await;
+        world.node(0).ready().await.unwrap();
+        world.fabric.heal();
+        world.wait_for_reason(0, "second cluster").await;
+        for _ in 0..20 {
+            sleep(secs(1) / 2).await;
+            assert!(!world.try_register(0).await && world.node(0).not_ready_reason().is_some());
+        }
+        world.lose_disks(&[0]).await;
         finish(&mut world).await;
     });
 }

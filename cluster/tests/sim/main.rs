@@ -17,6 +17,7 @@ mod faults;
 mod health;
 mod joining;
 mod lifecycle;
+mod restore;
 mod rollback;
 mod seeds;
 mod splits;

@@ -13,7 +13,10 @@ mod rollback;
 mod splits;
 mod workload;
 
-pub(crate) use self::joining::{add_seeds, use_only_seeds};
+pub(crate) use self::{
+    backup::Backup,
+    joining::{add_seeds, use_only_seeds},
+};
 
 use std::{
     cell::{Cell, RefCell},

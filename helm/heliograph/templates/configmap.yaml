@@ -63,7 +63,7 @@ data:
     {{- if .Values.automatic }}
     seeds = ["{{ include "heliograph.peerDomain" . }}:7400"]
     {{- end }}
-    {{- /* A restore needs the list of nodes, because it places the replicas. */}}
+    {{- /* The restored node waits for the listed nodes, and then gives them replicas. */}}
     {{- if or (not .Values.automatic) .Values.restore.from }}
     replicas = {{ int .Values.replicas }}
     members = [

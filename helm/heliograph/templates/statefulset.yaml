@@ -74,11 +74,11 @@ spec:
             matchLabels:
               {{- include "heliograph.selectorLabels" . | nindent 14 }}
       {{- if .Values.restore.from }}
-      # The restore fails if the volume already contains data.
+      # Only node 1 restores, and only onto an empty volume. The other nodes copy its data.
       initContainers:
         - name: restore
           {{- $from := printf "%s%s" (ternary "" "/restore/from/" (empty .Values.restore.claimName)) .Values.restore.from }}
-          args: ["restore", "--from", {{ $from | quote }}, "--keys", "/restore/keys", "--scratch", "/restore/scratch", "--config", "/etc/heliograph/heliograph.toml"]
+          args: ["restore", "--only-on-node", "1", "--from", {{ $from | quote }}, "--keys", "/restore/keys", "--scratch", "/restore/scratch", "--config", "/etc/heliograph/heliograph.toml"]
           {{- with .Values.restore.secretName }}
           envFrom:
             - secretRef: { name: {{ . | quote }} }
@@ -226,6 +226,8 @@ spec:
           secret:
             secretName: {{ .Values.restore.keysSecretName | quote }}
             defaultMode: 0440
+            # Pods must start after the Secret is deleted, also after a rollback to this revision.
+            optional: true
         {{- with include "heliograph.objectStoreVolume" . }}{{ nindent 8 . }}{{ end }}
         - name: restore-scratch
           emptyDir: {}

@@ -96,7 +96,7 @@ pub(crate) enum Command {
     Doctor(DoctorArgs),
     /// Back up a running cluster to a directory or an S3 bucket
     Backup(BackupArgs),
-    /// Restore one node of a new cluster from a backup
+    /// Restore a backup on one node of a new cluster
     Restore(RestoreArgs),
     /// Inspect and manage a running cluster
     Cluster(ClusterArgs),

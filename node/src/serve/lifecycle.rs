@@ -158,7 +158,7 @@ pub(super) async fn run(
                 tracing::warn!("timed out stopping the node");
             }
             if failure == NodeFailure::DataObsolete {
-                tracing::warn!("removed node is wanted again, restarting to erase its old data");
+                tracing::warn!("the cluster does not need the local data, restarting to erase it");
                 running.data_dir.erase_at_next_start().or_exit(ExitReason::DataDirectory)?;
                 return Ok(ExitAction::Reexec { restarts: 0 });
             }

@@ -20,6 +20,9 @@ pub const LOCAL_COUNTER_GROUP: GroupId = GroupId(0xF_FFFD);
 /// A reserved group id in the log store, which belongs to no Raft group. Its vote record stores the
 /// highest progress counter seen from each peer, to detect that a peer's disk was rolled back.
 pub const PEER_COUNTERS_GROUP: GroupId = GroupId(0xF_FFFC);
+/// A reserved group id in the log store. Its vote record marks data that was restored from a backup
+/// and has not been used yet.
+pub const PENDING_RESTORE_GROUP: GroupId = GroupId(0xF_FFF0);
 
 /// Returns `true` if a group id is reserved for data that the node keeps for itself in the log
 /// store. No active Raft group has such an id.

@@ -70,6 +70,7 @@ impl MetadataStateMachine {
         }
         if let (Some(topology), Some(before)) = (&mut self.topology, &before) {
             desired::follow_members(topology, before);
+            topology.update_restore();
         }
         if let Some(topology) = &mut self.topology
             && before.as_ref() != Some(topology)
@@ -247,6 +248,7 @@ impl Topology {
         // already has a replica.
         self.metadata.add_learner(node);
         self.extensions.removed.remove(&node);
+        self.extensions.first_storage_id = self.extensions.first_storage_id.or(storage_id);
         Ok(())
     }
 

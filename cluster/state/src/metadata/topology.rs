@@ -48,6 +48,21 @@ pub struct Extensions {
     pub desired: DesiredState,
     /// The former members whose ids are not in use again.
     pub removed: BTreeMap<NodeId, Removal>,
+    /// The id of the first data directory that the cluster admitted. It never changes, so it
+    /// distinguishes two clusters that were created with the same configuration.
+    #[serde(with = "serde_bytes")]
+    pub first_storage_id: Option<[u8; 16]>,
+    /// The restore that created the cluster.
+    pub restore: Option<Restore>,
+}
+
+/// The record of the restore that created a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restore {
+    /// A hash of the backup's id.
+    pub backup: u64,
+    /// Whether the other nodes are still copying the data from the restored node.
+    pub is_copying: bool,
 }
 
 /// The record of how a shard was split off from another shard.
@@ -75,6 +90,25 @@ impl Topology {
     /// Returns `true` if the voters of any Raft group do not yet match its desired replicas.
     pub fn is_moving(&self) -> bool {
         !self.shards.iter().chain([&self.metadata]).all(Placement::is_settled)
+    }
+
+    /// Returns `true` while the other nodes copy the data from a restored node. New data would have
+    /// fewer replicas than the operator has configured.
+    pub fn is_copying_restore(&self) -> bool {
+        self.extensions.restore.is_some_and(|restore| restore.is_copying)
+    }
+
+    /// Ends the copying after a restore if every group has enough voters.
+    pub(super) fn update_restore(&mut self) {
+        /// Three voters tolerate a failure, so clients need not wait for five.
+        const ENOUGH_VOTERS: u8 = 3;
+        let required = usize::from(self.settings.replicas.min(ENOUGH_VOTERS));
+        if self.is_copying_restore()
+            && self.placements().all(|(_, placement)| placement.voters.len() >= required)
+            && let Some(restore) = &mut self.extensions.restore
+        {
+            restore.is_copying = false;
+        }
     }
 
     /// Returns every Raft group with its placement, the metadata group first.

@@ -94,10 +94,8 @@ impl World {
 
     /// Restores a new cluster from a backup and starts it.
     pub(crate) async fn from_backup(seed: u64, backup: &Backup) -> Self {
-        let mut world = Self::new(seed, ClusterSpec::THREE_NODES, RESTORED_CLUSTER_ID);
-        for index in 0..world.node_count() {
-            world.restore(index, backup).await;
-        }
+        let mut world = Self::for_restore(seed, ClusterSpec::THREE_NODES);
+        world.restore(0, backup).await;
         for index in 0..world.node_count() {
             world.start_node(index).await;
         }
@@ -105,8 +103,15 @@ impl World {
         world
     }
 
+    /// Creates the stopped, empty nodes of a cluster that is to be restored.
+    pub(crate) fn for_restore(seed: u64, spec: ClusterSpec) -> Self {
+        let mut world = Self::new(seed, spec, RESTORED_CLUSTER_ID);
+        world.configure = super::add_seeds;
+        world
+    }
+
     /// Restores one node's storage from the backup.
-    async fn restore(&mut self, index: usize, backup: &Backup) {
+    pub(crate) async fn restore(&mut self, index: usize, backup: &Backup) {
         let disk = &self.disks[index];
         let log = Arc::new(MemoryLog::new(Arc::clone(&disk.log), Box::new(|| ())));
         let entropy = SimEntropy(Mutex::new(SmallRng::seed_from_u64(self.rng.random())));
@@ -158,7 +163,7 @@ async fn take_backup(admins: &[Arc<dyn ClusterAdmin>]) -> Backup {
         if let Some(entries) = download_snapshots(&**admin, &groups).await {
             let manifest = Manifest {
                 format: BACKUP_FORMAT,
-                backup_id: "b".into(),
+                backup_id: entries[1].blake3.clone(),
                 release: "0".into(),
                 cluster_id: "another".into(),
                 started_ms: 1,

@@ -10,12 +10,13 @@ use heliograph_cluster_api::{
 use heliograph_storage::{Keyring, MemoryBlobStore, MemoryLog, MemorySnapshots, MemoryStore};
 use heliograph_testkit::eventually;
 use parking_lot::Mutex;
-use rand::{SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::{sync::Notify, time::Instant};
 
 use super::{
     ClusterSpec, SETTLE_TIMEOUT, SimClock, SimEntropy, World, empty_disk, node_id, run_disk_sync,
 };
+use crate::clients::registration;
 
 /// The `replace_after` of nodes with seeds. It is longer than any restart in these tests.
 const REPLACE_AFTER: Duration = Duration::from_secs(45);
@@ -43,6 +44,13 @@ impl World {
             world.start_node(index).await;
         }
         world
+    }
+
+    /// Registers a new device through the node. Returns `true` if the node accepts it.
+    pub(crate) async fn try_register(&mut self, index: usize) -> bool {
+        let request = registration(self.rng.random_range(1_000..1_000_000));
+        let deadline = Instant::now() + Duration::from_secs(3);
+        self.node(index).relay().register(request, deadline).await.is_ok()
     }
 
     /// Creates a cluster of nodes that have only seeds, and waits until it is ready.

@@ -47,10 +47,10 @@ pub(crate) struct BackupArgs {
 /// Arguments of `restore`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Run this command on every node of the new cluster, each time with the same \
-        backup. Then start all nodes. The new cluster has its own id and certificates. It can \
-        have a different number of nodes than the old cluster, but it keeps the number of \
-        shards. See docs/guides/backup.md."
+    after_help = "Run this command on one node of the new cluster. Then start all nodes. The \
+        other nodes start with empty data directories and copy the data. The new cluster has its \
+        own id and certificates. It can have a different number of nodes than the old cluster, but \
+        it keeps the number of shards. See docs/guides/backup.md."
 )]
 pub(crate) struct RestoreArgs {
     /// Backup to restore: a directory or `s3://BUCKET/FOLDER/TIME`
@@ -66,6 +66,11 @@ pub(crate) struct RestoreArgs {
     /// Configuration file (TOML) of the node to restore, whose data directory must be empty
     #[arg(long, value_name = "FILE")]
     pub(crate) config: PathBuf,
+    /// Succeed without restoring, unless this is the given node and its data directory is empty
+    ///
+    /// With this option, the command can run before every start of every node.
+    #[arg(long, value_name = "ID")]
+    pub(crate) only_on_node: Option<u16>,
     /// Format of the command's output
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     pub(crate) output: OutputFormat,

@@ -15,6 +15,7 @@ use crate::{
         runtime::block_on,
     },
     config::Config,
+    data_dir::DataDir,
     exit::{ExitError, ExitReason, OrExit as _},
     serve,
 };
@@ -23,12 +24,16 @@ use crate::{
 pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
     let config = serve::load_config(&args.config)?;
     serve::validate_files(&config)?;
+    if let Some(reason) = reason_to_skip(args, &config)? {
+        console::print_done(args.output, &format!("nothing was restored, because {reason}"));
+        return Ok(());
+    }
     let download_dir = download_if_remote(args)?;
     let backup_dir = download_dir.as_ref().map_or(args.from.as_path(), TempDir::path);
     let (manifest, store, blobs) = directory::open(backup_dir, args.keys.as_deref())?;
     let cluster = serve::cluster_config(&config)?;
     backup::validate_restore(&manifest, &cluster).map_err(to_exit_error)?;
-    let dir = serve::open_data_dir(&config)?;
+    let dir = open_data_dir(&config)?;
     dir.start_restore().or_exit(ExitReason::DataDirectory)?;
     let stores = serve::open_stores(&config.storage, &dir)?;
     let bar = console::progress_bar(
@@ -52,6 +57,22 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
         OutputFormat::Json => outln!("{}", json_report(&manifest, &summary, &config)),
     }
     Ok(())
+}
+
+/// Opens the data directory, after deleting what an interrupted restore has left in it.
+fn open_data_dir(config: &Config) -> Result<DataDir, ExitError> {
+    DataDir::discard_incomplete_restore(&config.node.data_dir)
+        .or_exit(ExitReason::DataDirectory)?;
+    serve::open_data_dir(config)
+}
+
+/// Returns the reason why `--only-on-node` excludes this node.
+fn reason_to_skip(args: &RestoreArgs, config: &Config) -> Result<Option<String>, ExitError> {
+    let Some(node) = args.only_on_node else { return Ok(None) };
+    if node != config.node.id {
+        return Ok(Some(format!("this node copies its data from node {node}")));
+    }
+    Ok(open_data_dir(config)?.has_data().then(|| "this node already has data".to_owned()))
 }
 
 /// Downloads the backup that will be restored to a temporary directory, if `--from` is an S3 URL.
@@ -117,8 +138,14 @@ fn json_report(manifest: &Manifest, summary: &RestoreSummary, config: &Config) -
 }
 
 fn text_report(manifest: &Manifest, summary: &RestoreSummary, config: &Config) -> String {
-    let members = config.cluster.members.iter().map(|member| member.id.to_string());
-    let members: Vec<String> = members.collect();
+    let next_step = match config.cluster.members.len() {
+        0 => {
+            "Start all nodes, the others with empty data directories. Then run\n\
+             `heliograph cluster apply` on this node to list them, so that they copy its data."
+        }
+        1 => "Start this node.",
+        _ => "Start all nodes, the others with empty data directories. They copy this node's data.",
+    };
     let total = manifest.total;
     let (started, finished) =
         (format_timestamp(manifest.started_ms), format_timestamp(manifest.finished_ms));
@@ -129,8 +156,8 @@ fn text_report(manifest: &Manifest, summary: &RestoreSummary, config: &Config) -
          {started}.\nMISSING: messages accepted and devices registered after {finished}, and \
          some from\nwhile the backup was running. Senders do not resend messages that were \
          accepted.\nVALID AGAIN: up to {}, if revoked after \
-         {started}.\n\nRestore every initial member (nodes {}) from this backup, then start \
-         them all.\nMake sure that the nodes of the old cluster no longer serve clients.",
+         {started}.\n\n{next_step}\n\
+         Make sure that the nodes of the old cluster no longer serve clients.",
         summary.node,
         config.cluster.id,
         summary.groups,
@@ -141,6 +168,5 @@ fn text_report(manifest: &Manifest, summary: &RestoreSummary, config: &Config) -
         plural(manifest.shards, "shard"),
         plural(total.messages, "message"),
         plural(total.api_keys, "API key"),
-        members.join(", "),
     )
 }

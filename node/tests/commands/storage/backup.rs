@@ -113,7 +113,8 @@ fn run_backup(dev: &Path, to: &Path, keys: &Path) -> Value {
 }
 
 /// Restores a backup to a new cluster of `nodes` nodes. First runs an empty cluster to generate the
-/// configuration files, then replaces that cluster's data with the backup.
+/// configuration files, then replaces that cluster's data with the backup. Restores every second
+/// node, although one is enough.
 fn restore_cluster(dir: &Path, nodes: u16, from: &Path, keys: &Path) -> (DevCluster, Vec<Value>) {
     let mut dev = DevCluster::start(dir, nodes);
     let initial_nodes = dev.wait_until_ready();
@@ -135,10 +136,20 @@ fn restore_cluster(dir: &Path, nodes: u16, from: &Path, keys: &Path) -> (DevClus
     let rejected = run_restore(empty.to_str().unwrap(), &initial_nodes[0].config);
     let stderr = String::from_utf8_lossy(&rejected.stderr).into_owned();
     assert_eq!(rejected.status.code(), Some(4), "{stderr}");
-    let reports = initial_nodes.iter().map(|node| {
-        fs::remove_dir_all(&node.data_dir).unwrap();
-        parse_json(&run_restore(keys, &node.config))
-    });
+    // With `--only-on-node`, it must leave that data alone and succeed.
+    let restore_only_node_1 = |config: &str| {
+        let args = ["restore", "--from", from, "--keys", keys, "--config", config];
+        let output = heliograph(&[&args[..], &["--only-on-node", "1"]].concat());
+        assert!(output.status.success(), "{output:?}");
+        utf8(&output.stdout)
+    };
+    assert!(restore_only_node_1(&initial_nodes[0].config).contains("already has data"));
+    initial_nodes.iter().for_each(|node| fs::remove_dir_all(&node.data_dir).unwrap());
+    for node in &initial_nodes[1..] {
+        assert!(restore_only_node_1(&node.config).contains("copies its data from node 1"));
+    }
+    let restored = initial_nodes.iter().step_by(2);
+    let reports = restored.map(|node| parse_json(&run_restore(keys, &node.config)));
     let reports = reports.collect();
     fs::remove_file(dir.join("cluster.json")).ok();
     (DevCluster::start(dir, nodes), reports)
@@ -196,7 +207,7 @@ fn backup_under_load_restores_to_different_cluster_sizes() {
     for size in [1, 5] {
         let new = path_of(&format!("new-{size}"));
         let (mut dev, reports) = restore_cluster(&new, size, &path_of("backup"), &path_of("keys"));
-        assert_eq!(reports.len(), usize::from(size));
+        assert_eq!(reports.len(), usize::from(size).div_ceil(2));
         for report in &reports {
             assert_eq!(report["may_be_delivered_again_max"], backed_up);
         }
