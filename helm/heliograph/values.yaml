@@ -333,7 +333,7 @@ backup:
   schedule: ""
   # Object store location for the backups, for example s3://bucket/folder.
   destination: ""
-  # Number of backups to keep. Older backups are deleted, and their keys are destroyed.
+  # Number of backups to keep. Older backups are deleted.
   keep: 14
   # Secret with the object store's credentials: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Also
   # add either AWS_REGION or AWS_ENDPOINT_URL. Leave this empty to use workload identity.
@@ -343,9 +343,9 @@ backup:
   tokenSecretName: ""
   # Name of an existing ServiceAccount for the backup job. If this is empty, the chart creates one.
   serviceAccountName: ""
-  # PersistentVolumeClaim that stores the encryption keys of the backups. Keep this volume private
-  # from anyone who can read the backups.
-  keysClaimName: ""
+  # Public keys (age1...) to encrypt the backups to, from `heliograph backup keygen`. Any one of
+  # their private keys restores a backup. Keep the private keys outside Kubernetes.
+  publicKeys: []
 
 # A Job that checks for loss, duplicates, reordering and downtime while you inject faults. See
 # docs/guides/chaos-external.md.
@@ -370,8 +370,8 @@ restore:
   # Location of the backup: s3://bucket/folder/time, or a directory on the volume restore.claimName.
   # Node 1 restores it if its volume is empty. Clear restore.from with the next upgrade.
   from: ""
-  # Secret with the encryption key files of the backup in restore.from.
-  keysSecretName: ""
+  # Secret whose key `private-key` holds the private key of the backup in restore.from.
+  privateKeySecretName: ""
   # To restore from an object store: a Secret with the same keys as backup.secretName.
   secretName: ""
   # PersistentVolumeClaim that holds the backup, if you restore from a volume. All pods must be able
@@ -476,6 +476,9 @@ persistence:
   # Storage class. Defaults to the Kubernetes cluster's default class. Local disks work best,
   # because Heliograph replicates the data itself.
   storageClass: ""
+  # Secret whose key `wrapping-key` encrypts the storage keys, so that a stolen volume is unreadable.
+  # Once it is set, the nodes do not start without it. See docs/guides/wrapping-key.md.
+  wrappingKeySecretName: ""
 
 # CPU and memory for each node. See docs/design/capacity.md.
 resources:

@@ -28,7 +28,7 @@ pub(crate) enum ExitReason {
     RuntimeFailure = 7,
     /// The command sent a request to a server, and the server rejected it or was unreachable.
     Remote = 8,
-    /// `verify` found corrupt data.
+    /// A data directory or a backup is corrupt.
     Corruption = 9,
     /// The cluster's status is degraded: it serves requests, but is not fully healthy.
     Degraded = 10,

@@ -72,7 +72,7 @@ fn run(command: Command) -> Result<(), ExitError> {
         Command::Context(command) => cli::context::command::run(&command),
         Command::Verify(args) => cli::verify::run(&args),
         Command::Doctor(args) => cli::doctor::run(&args),
-        Command::Backup(args) => cli::backup::create::run(&args),
+        Command::Backup(args) => cli::backup::run(&args),
         Command::Restore(args) => cli::backup::restore::run(&args),
         Command::Cluster(args) => cli::cluster::run(&args),
         Command::Top(args) => cli::cluster::top::run(&args.admin),

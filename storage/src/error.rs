@@ -87,6 +87,18 @@ pub enum Error {
         /// Path of the encrypted data.
         path: PathBuf,
     },
+    /// A key file is intact, but it is wrapped and no wrapping key was given.
+    #[error("{path} is encrypted with a wrapping key, but no wrapping key was given")]
+    WrappingKeyMissing {
+        /// Path of the key file.
+        path: PathBuf,
+    },
+    /// A key file is intact, but none of the given wrapping keys decrypts it.
+    #[error("{path} is encrypted with a different wrapping key")]
+    WrappingKeyMismatch {
+        /// Path of the key file.
+        path: PathBuf,
+    },
     /// The store was closed.
     #[error("the store is closed")]
     Closed,

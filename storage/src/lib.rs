@@ -71,7 +71,9 @@ pub use blobs::{
     BLOB_KEY_BYTES, BlobId, BlobKey, BlobStore, Checksum, FileBlobStore, MAX_BLOB_CHUNK_BYTES,
     MemoryBlobDisk, MemoryBlobStore, checksum_of, compute_root_checksum,
 };
-pub use encryption::{KeyEntropy, KeyStatus, Keyring, MemoryKeyDisk, RetirementProgress};
+pub use encryption::{
+    KeyEntropy, KeyStatus, Keyring, MemoryKeyDisk, RetirementProgress, WrappingKeys,
+};
 pub use error::{Error, is_disk_failure};
 pub use log::{
     Corruption, DEFAULT_SEGMENT_BYTES, LogExpectations, MAX_APPEND_BYTES, MAX_SEGMENT_BYTES,

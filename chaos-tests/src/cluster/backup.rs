@@ -13,10 +13,17 @@ impl LocalCluster {
     /// # Errors
     /// Returns an error if the previous backup cannot be removed or `heliograph backup` fails.
     pub async fn back_up(&mut self) -> Result<()> {
-        let [backup_dir, keys_dir] = self.backup_dirs();
-        for old in [&backup_dir, &keys_dir].into_iter().filter(|old| old.exists()) {
-            fs::remove_dir_all(old)?;
+        let [backup_dir, key_file] = self.backup_paths();
+        if backup_dir.exists() {
+            fs::remove_dir_all(&backup_dir)?;
         }
+        if key_file.exists() {
+            fs::remove_file(&key_file)?;
+        }
+        let mut keygen = tokio::process::Command::new(self.initial_binary()?);
+        let keygen = keygen.args(["backup", "keygen", "--private-key-file"]).arg(key_file);
+        let keygen = keygen.output().await?;
+        ensure!(keygen.status.success(), "{}", String::from_utf8_lossy(&keygen.stderr));
         let admins = self.nodes().iter().filter_map(|node| node.admin);
         let urls: Vec<String> = admins.map(|admin| format!("http://{admin}")).collect();
         let mut command = std::process::Command::new(self.initial_binary()?);
@@ -25,8 +32,8 @@ impl LocalCluster {
             .arg(self.layout.admin_token_file())
             .arg("--to")
             .arg(backup_dir)
-            .arg("--keys")
-            .arg(keys_dir);
+            .arg("--public-key")
+            .arg(String::from_utf8(keygen.stdout)?.trim());
         spawn_blocking(move || run_checked(&mut command)).await.context("the backup task failed")?
     }
 
@@ -36,7 +43,7 @@ impl LocalCluster {
     /// # Errors
     /// Returns an error if there is no backup or the restore fails.
     pub async fn restore(&mut self) -> Result<()> {
-        let [backup_dir, keys_dir] = self.backup_dirs();
+        let [backup_dir, key_file] = self.backup_paths();
         ensure!(
             backup_dir.join("manifest.json").exists(),
             "cannot restore: no backup has been taken"
@@ -52,15 +59,16 @@ impl LocalCluster {
         }
         let first = *ids.first().context("the cluster has no nodes")?;
         let mut command = self.command(first)?;
-        command.arg("restore").arg("--from").arg(&backup_dir).arg("--keys").arg(&keys_dir);
+        command.arg("restore").arg("--from").arg(&backup_dir);
+        command.arg("--private-key-file").arg(&key_file);
         command.arg("--config").arg(&self.node(first)?.config);
         spawn_blocking(move || run_checked(&mut command))
             .await
             .context("the restore task failed")?
     }
 
-    /// Returns the directories of the backup and of its keys.
-    fn backup_dirs(&self) -> [PathBuf; 2] {
-        ["backup", "backup-keys"].map(|name| self.data_dir().join(name))
+    /// Returns the directory of the backup and the file with its private key.
+    fn backup_paths(&self) -> [PathBuf; 2] {
+        ["backup", "backup.key"].map(|name| self.data_dir().join(name))
     }
 }

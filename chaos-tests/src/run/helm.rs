@@ -304,15 +304,15 @@ impl<W: ProgressListener> ChartRunner<'_, W> {
     async fn restore(&mut self, dir: &Path) -> Result<()> {
         self.listener.on_step("deleting the cluster and restoring it from a backup");
         let sent = self.pods.helm_test_send().await?;
-        let (claim, backup_name, keys) = ("backups", "monday", "backup-keys");
-        self.pods.back_up(claim, backup_name, keys).await?;
+        let (claim, backup_name, key) = ("backups", "monday", "backup-key");
+        self.pods.back_up(claim, backup_name, key).await?;
         self.pods.uninstall().await?;
         // Configure the new cluster without availability zones. In that configuration, the
         // StatefulSet creates the persistent volume claims itself.
         self.operator = Operator::prepare(self.operator.binary, dir)?;
         self.operator.install_certificates(&self.pods, INITIAL_NODES)?;
         self.operator.values["restore"] =
-            json!({ "from": backup_name, "claimName": claim, "keysSecretName": keys });
+            json!({ "from": backup_name, "claimName": claim, "privateKeySecretName": key });
         self.upgrade().await?;
         self.operator.values["restore"]["from"] = json!("");
         self.upgrade().await?;

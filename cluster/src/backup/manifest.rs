@@ -61,8 +61,8 @@ impl Manifest {
     pub const NOTICE: &str = "This backup contains every message that was accepted and not yet acknowledged when it \
          was taken, still encrypted by the devices, with its sender, recipient and time. It \
          also contains the devices' public keys, hashes of their API keys, and the cluster's \
-         secret key. The backup is encrypted with the keys in the key directory that was given \
-         when it was taken, and remains readable until those keys are destroyed. Rotating \
-         storage keys, acknowledging, expiring and revoking in the cluster do not affect this \
-         backup.";
+         secret key. Only the private keys of the public keys that were given when it was taken \
+         can decrypt it. It remains readable until it is deleted or those private keys are \
+         destroyed. Rotating storage keys, acknowledging, expiring and revoking in the cluster do \
+         not affect this backup.";
 }

@@ -21,8 +21,8 @@
 {{- fail "admin.service.enabled cannot be combined with acme.names, because the CLI could not verify the admin API's certificate: set admin.service.enabled to false, and use `kubectl exec` or `kubectl port-forward`" -}}
 {{- end -}}
 {{- if $.Values.backup.schedule -}}
-{{- if not (and $.Values.backup.destination $.Values.backup.keysClaimName) -}}
-{{- fail "backup.schedule requires backup.destination (s3://bucket/folder) and backup.keysClaimName (a volume for the encryption keys)" -}}
+{{- if not (and $.Values.backup.destination $.Values.backup.publicKeys) -}}
+{{- fail "backup.schedule requires backup.destination (s3://bucket/folder) and backup.publicKeys (from `heliograph backup keygen`)" -}}
 {{- end -}}
 {{- if not (include "heliograph.isAdminExposed" .) -}}
 {{- fail "backup.schedule requires admin.service.enabled: the backup job downloads the data from the admin API" -}}
@@ -32,8 +32,8 @@
 {{- if $.Release.IsUpgrade -}}
 {{- fail "restore.from can only be used with `helm install` on empty volumes: after the pods are ready, upgrade with --set restore.from=" -}}
 {{- end -}}
-{{- if not $.Values.restore.keysSecretName -}}
-{{- fail "restore.from requires restore.keysSecretName: set it to a Secret with the key files of this backup" -}}
+{{- if not $.Values.restore.privateKeySecretName -}}
+{{- fail "restore.from requires restore.privateKeySecretName: set it to a Secret with the backup's private key in the key `private-key`" -}}
 {{- end -}}
 {{- if ne (hasPrefix "s3://" .) (empty $.Values.restore.claimName) -}}
 {{- fail "restore.from must be either s3://bucket/folder/time with restore.claimName empty, or a directory on the volume in restore.claimName" -}}

@@ -105,3 +105,24 @@ app.kubernetes.io/instance: {{ (index . 0).Release.Name }}
 - { name: outbound-ca, configMap: { name: {{ . | quote }} } }
 {{- end -}}
 {{- end -}}
+
+{{- /* The `env` entry of a container that opens a node's volume. */ -}}
+{{- define "heliograph.wrappingKeyEnv" -}}
+{{- if .Values.persistence.wrappingKeySecretName -}}
+- { name: HELIOGRAPH_STORAGE__WRAPPING_KEY_FILE, value: /wrapping-key/wrapping-key }
+{{- end -}}
+{{- end -}}
+
+{{- /* The `volumeMounts` entry for the volume below. */ -}}
+{{- define "heliograph.wrappingKeyMount" -}}
+{{- if .Values.persistence.wrappingKeySecretName -}}
+- { name: wrapping-key, mountPath: /wrapping-key, readOnly: true }
+{{- end -}}
+{{- end -}}
+
+{{- /* The volume with the key that encrypts the storage keys. */ -}}
+{{- define "heliograph.wrappingKeyVolume" -}}
+{{- with .Values.persistence.wrappingKeySecretName -}}
+- { name: wrapping-key, secret: { secretName: {{ . | quote }}, defaultMode: 0440 } }
+{{- end -}}
+{{- end -}}

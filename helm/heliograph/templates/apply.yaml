@@ -79,14 +79,20 @@ spec:
         - name: recover
           {{- include "heliograph.container" $ | nindent 10 }}
           args: ["cluster", "recover"{{ range . }}, "--data-dir", "/nodes/{{ int . }}"{{ end }}{{ with $.Values.quorumRecovery.confirmPlan }}, "--confirm-plan", {{ quote . }}{{ end }}]
+          {{- with include "heliograph.wrappingKeyEnv" $ }}
+          env:
+            {{- nindent 12 . }}
+          {{- end }}
           resources:
             {{- toYaml $.Values.resources | nindent 12 }}
           volumeMounts:
+            {{- with include "heliograph.wrappingKeyMount" $ }}{{ nindent 12 . }}{{ end }}
             {{- range . }}
             - { name: data-{{ int . }}, mountPath: /nodes/{{ int . }} }
             {{- end }}
       volumes:
         {{- include "heliograph.applyVolumes" $ | nindent 8 }}
+        {{- with include "heliograph.wrappingKeyVolume" $ }}{{ nindent 8 . }}{{ end }}
         {{- range . }}
         - name: data-{{ int . }}
           persistentVolumeClaim: { claimName: data-{{ $name }}-{{ int . }} }

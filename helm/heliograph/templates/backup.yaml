@@ -4,6 +4,8 @@
 {{- with .Values.backup }}
 {{- if .schedule }}
 {{- $name := include "heliograph.fullname" $ }}
+{{- /* Clients trust the CA in tls.secretName only if no other certificate is configured. */}}
+{{- $hasClientCa := and (include "heliograph.isAutomatic" $) (not (or ($.Values.tls.certManager).enabled $.Values.client.tlsSecretName $.Values.acme.names)) }}
 {{- if not .serviceAccountName }}
 # A separate identity, so that the nodes get no access to the backups.
 apiVersion: v1
@@ -43,7 +45,7 @@ spec:
           containers:
             - name: backup
               {{- include "heliograph.container" $ | nindent 14 }}
-              args: ["backup", "--into", {{ .destination | quote }}, "--keep", {{ int .keep | quote }}, "--keys", "/keys/backups", "--scratch", "/scratch"]
+              args: ["backup", "--into", {{ .destination | quote }}, "--keep", {{ int .keep | quote }}, "--public-key", {{ join "," .publicKeys | quote }}, "--scratch", "/scratch"{{ if $hasClientCa }}, "--client-ca-dir", "/client-ca"{{ end }}]
               env:
                 - name: HELIOGRAPH_ADMIN_URL
                   value: {{ include "heliograph.adminUrls" $ }}
@@ -60,7 +62,9 @@ spec:
                 requests: { cpu: 50m, memory: 128Mi }
                 limits: { memory: 512Mi }
               volumeMounts:
-                - { name: keys, mountPath: /keys }
+                {{- if $hasClientCa }}
+                - { name: client-ca, mountPath: /client-ca, readOnly: true }
+                {{- end }}
                 - { name: scratch, mountPath: /scratch }
                 - { name: admin, mountPath: /admin, readOnly: true }
                 - { name: tls, mountPath: /tls, readOnly: true }
@@ -69,8 +73,13 @@ spec:
           volumes:
             {{- with include "heliograph.outboundCaVolume" $ }}{{ nindent 12 . }}{{ end }}
             {{- with include "heliograph.objectStoreVolume" $ }}{{ nindent 12 . }}{{ end }}
-            - name: keys
-              persistentVolumeClaim: { claimName: {{ .keysClaimName | quote }} }
+            {{- if $hasClientCa }}
+            - name: client-ca
+              secret:
+                secretName: {{ $.Values.tls.secretName | quote }}
+                items: [{ key: client-ca.crt, path: client-ca.crt }, { key: client-ca.key, path: client-ca.key }]
+                defaultMode: 0440
+            {{- end }}
             - name: scratch
               emptyDir: {}
             - name: admin

@@ -78,14 +78,14 @@ spec:
       initContainers:
         - name: restore
           {{- $from := printf "%s%s" (ternary "" "/restore/from/" (empty .Values.restore.claimName)) .Values.restore.from }}
-          args: ["restore", "--only-on-node", "1", "--from", {{ $from | quote }}, "--keys", "/restore/keys", "--scratch", "/restore/scratch", "--config", "/etc/heliograph/heliograph.toml"]
+          args: ["restore", "--only-on-node", "1", "--from", {{ $from | quote }}, "--private-key-file", "/restore/key/private-key", "--scratch", "/restore/scratch", "--config", "/etc/heliograph/heliograph.toml"]
           {{- with .Values.restore.secretName }}
           envFrom:
             - secretRef: { name: {{ . | quote }} }
           {{- end }}
           {{- include "heliograph.nodeContainer" (merge (dict "usesObjectStore" true) (pick . "Values" "Chart" "Release" "Capabilities")) | nindent 10 }}
             {{- with include "heliograph.objectStoreMount" . }}{{ nindent 12 . }}{{ end }}
-            - { name: restore-keys, mountPath: /restore/keys, readOnly: true }
+            - { name: restore-key, mountPath: /restore/key, readOnly: true }
             - { name: restore-scratch, mountPath: /restore/scratch }
             {{- if .Values.restore.claimName }}
             - { name: restore-from, mountPath: /restore/from, readOnly: true }
@@ -135,6 +135,7 @@ spec:
           {{- include "heliograph.nodeContainer" . | nindent 10 }}
       volumes:
         {{- with include "heliograph.outboundCaVolume" . }}{{ nindent 8 . }}{{ end }}
+        {{- with include "heliograph.wrappingKeyVolume" . }}{{ nindent 8 . }}{{ end }}
         - name: config
           configMap:
             name: {{ $name }}
@@ -222,9 +223,9 @@ spec:
               {{- end }}
         {{- end }}
         {{- if .Values.restore.from }}
-        - name: restore-keys
+        - name: restore-key
           secret:
-            secretName: {{ .Values.restore.keysSecretName | quote }}
+            secretName: {{ .Values.restore.privateKeySecretName | quote }}
             defaultMode: 0440
             # Pods must start after the Secret is deleted, also after a rollback to this revision.
             optional: true
@@ -285,6 +286,7 @@ env:
   - { name: HELIOGRAPH_ADMIN_TOKEN_FILE, value: /etc/heliograph/admin/token }
   {{- end }}
   {{- with include "heliograph.outboundCaEnv" . }}{{ nindent 2 . }}{{ end }}
+  {{- with include "heliograph.wrappingKeyEnv" . }}{{ nindent 2 . }}{{ end }}
   {{- if .usesObjectStore }}
   {{- with include "heliograph.objectStoreEnv" . | trim }}{{ nindent 2 . }}{{ end }}
   {{- end }}
@@ -295,6 +297,7 @@ resources:
   {{- toYaml .Values.resources | nindent 2 }}
 volumeMounts:
   {{- with include "heliograph.outboundCaMount" . }}{{ nindent 2 . }}{{ end }}
+  {{- with include "heliograph.wrappingKeyMount" . }}{{ nindent 2 . }}{{ end }}
   - { name: data, mountPath: /var/lib/heliograph }
   {{- if $isAutomatic }}
   - { name: config, mountPath: /etc/heliograph/heliograph.toml, subPath: automatic.toml, readOnly: true }

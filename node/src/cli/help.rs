@@ -101,9 +101,12 @@ const EXAMPLES: &[&str] = &[
     "mesh prune --network 5f0c2a9be1d47386 --first-seen-within 2days --dry-run",
     "mesh orders",
     "mesh webhooks",
-    "backup --to backup-1 --keys backup-1-keys",
-    "backup --into s3://backups/relay --keep 14 --keys /var/lib/heliograph-backup",
-    "restore --from backup-1 --keys backup-1-keys --config node-1.toml",
+    "backup keygen --private-key-file backup.key",
+    "backup --to backup-1 --public-key {public-key}",
+    "backup --into s3://backups/relay --keep 14 --public-key {public-key}",
+    "backup verify --from backup-1 --private-key-file backup.key",
+    "backup restore-ca --from backup-1 --private-key-file backup.key --dir tls-new",
+    "restore --from backup-1 --private-key-file backup.key --config node-1.toml",
     "verify /var/lib/heliograph",
     "send bob hello",
     "send --device bob alice --file reply.txt",
@@ -173,7 +176,8 @@ const EXAMPLES: &[&str] = &[
 
 /// Placeholders that occur in [`EXAMPLES`], each with the long command-line arguments that replace
 /// it.
-const SUBSTITUTIONS: [(&str, &str); 3] = [
+const SUBSTITUTIONS: [(&str, &str); 4] = [
+    ("{public-key}", "age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p"),
     ("{device}", "--url http://127.0.0.1:8080 --device alice --key-file alice.key"),
     ("{user}", "mopub03kj4afafdba8diu5oxd96dz6orrqt5nfgbmi473go6ju8s64z36y"),
     (

@@ -30,7 +30,7 @@ code. Each command's `--help` also shows examples. Without a command, `heliograp
 | 6 | The cluster refused this node, or did not become ready | Read the node's log |
 | 7 | A disk, shard or listener failed on a running node | Restart the node |
 | 8 | The server rejected a request, or was unreachable | Read the error message |
-| 9 | `verify` found corrupt data | Follow the printed advice |
+| 9 | A data directory or a backup is corrupt | Follow the printed advice |
 | 10 | The cluster is degraded | Read the printed reasons |
 | 11 | The cluster is unavailable | Start the nodes that are down |
 | 130 | A second signal interrupted the shutdown | |

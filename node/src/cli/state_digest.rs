@@ -24,6 +24,10 @@ pub(crate) struct StateDigestArgs {
     /// Data directory of the stopped node
     #[arg(value_name = "DIR")]
     pub(crate) data_dir: PathBuf,
+    /// File with the key that encrypts the storage keys; needed only if the node's configuration
+    /// sets `storage.wrapping-key-file`
+    #[arg(long, value_name = "FILE", env = crate::serve::WRAPPING_KEY_VARIABLE)]
+    pub(crate) wrapping_key_file: Option<PathBuf>,
 }
 
 /// Runs `heliograph state-digest`.
@@ -35,7 +39,7 @@ pub(crate) fn run(args: &StateDigestArgs) -> Result<(), ExitError> {
         let error = anyhow::anyhow!("{} is not a data directory", args.data_dir.display());
         return Err(ExitError::new(ExitReason::DataDirectory, error));
     }
-    let keys = serve::open_keyring(&args.data_dir.join("keys"))?;
+    let keys = serve::open_keyring(&args.data_dir.join("keys"), args.wrapping_key_file.as_deref())?;
     let (store, _) = SledStore::open_encrypted(&dir, SledConfig::default(), &keys)
         .context("cannot open the state store")
         .or_exit(ExitReason::DataDirectory)?;

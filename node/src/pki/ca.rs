@@ -6,6 +6,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
+use serde::{Deserialize, Serialize};
 
 use super::{ca_key::CaKey, certificate};
 use crate::clock::SECS_PER_DAY;
@@ -23,7 +24,7 @@ pub(crate) const RENEWAL_WINDOW_SECS: u64 = LEAF_VALIDITY_DAYS / 3 * SECS_PER_DA
 const BACKDATE: Duration = Duration::from_secs(3_600);
 
 /// A certificate and its private key, in PEM format.
-#[derive(Clone)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct CertifiedKeyPem {
     /// The X.509 certificate, in PEM format.
     pub(crate) certificate: String,

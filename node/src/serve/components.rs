@@ -26,7 +26,7 @@ use heliograph_transport::{
     quic::{BindError, QuicConfig, QuicLimits, QuicNetwork},
 };
 
-use super::{certificate_renewal, disk_limits::DiskLimits, self_issued};
+use super::{certificate_renewal, disk_limits::DiskLimits, self_issued, storage_keys};
 use crate::{
     config::{ClientTls, Config, StorageSection},
     data_dir::{DataDir, DataDirOwner},
@@ -41,6 +41,7 @@ pub(crate) fn validate_files(config: &Config) -> Result<(), ExitError> {
     load_identity(config)?;
     self_issued::issue_https(config).or_exit(ExitReason::Configuration)?;
     load_join_token(config)?;
+    storage_keys::load_wrapping_keys(config.storage.wrapping_key_file.as_deref())?;
     frontends::validate_config(config)
 }
 
@@ -84,7 +85,17 @@ pub(crate) fn open_data_dir(config: &Config) -> Result<DataDir, ExitError> {
 /// Opens the log, state, snapshot and blob stores. Blocks, possibly for a long time on a large data
 /// directory.
 pub(crate) fn open_stores(config: &StorageSection, dir: &DataDir) -> Result<Stores, ExitError> {
-    let keys = open_keyring(&config.key_dir.clone().unwrap_or_else(|| dir.keys_dir()))?;
+    let key_dir = config.key_dir.clone().unwrap_or_else(|| dir.keys_dir());
+    let keys = storage_keys::open_keyring(&key_dir, config.wrapping_key_file.as_deref())?;
+    open_stores_with_keys(config, dir, keys)
+}
+
+/// Opens the stores like [`open_stores`], but with the given storage keys.
+pub(crate) fn open_stores_with_keys(
+    config: &StorageSection,
+    dir: &DataDir,
+    keys: Keyring,
+) -> Result<Stores, ExitError> {
     let snapshots = FileSnapshots::open_encrypted(&dir.snapshots_dir(), keys.clone())
         .context("cannot open the snapshot files")
         .or_exit(ExitReason::DataDirectory)?;
@@ -174,26 +185,6 @@ fn open_state(
         );
     }
     Ok(state)
-}
-
-/// Opens the keys that encrypt a stopped node's data on disk, without modifying their directory.
-pub(crate) fn open_keyring_read_only(dir: &Path) -> Result<Keyring, ExitError> {
-    Keyring::inspect(dir, Box::new(fill_random))
-        .context("cannot read the storage keys")
-        .or_exit(ExitReason::DataDirectory)
-}
-
-fn fill_random(bytes: &mut [u8]) {
-    getrandom::fill(bytes).expect("the OS random number generator is available after boot");
-}
-
-/// Opens the keys in `dir` that encrypt data on disk. Also generates a new key, which this process
-/// uses for the data that it writes.
-pub(crate) fn open_keyring(dir: &Path) -> Result<Keyring, ExitError> {
-    let now_ms = Env::system().clock.wall_ms();
-    Keyring::open(dir, Box::new(fill_random), now_ms)
-        .context("cannot open the storage keys")
-        .or_exit(ExitReason::DataDirectory)
 }
 
 /// Returns the error for a listen address that cannot be bound, with advice for the operator.

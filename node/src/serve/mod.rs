@@ -16,6 +16,7 @@
 //! - [`resource_limits`]: fits client limits to the available file descriptors and memory.
 //! - [`self_issued`]: the certificates that the node issues to itself.
 //! - [`startup_events`]: reports the steps of startup that an operator waits for.
+//! - [`storage_keys`]: opens the keys that encrypt the data on disk.
 //! - [`systemd`]: status notifications for systemd.
 
 mod args;
@@ -36,19 +37,23 @@ mod self_issued;
 #[cfg(test)]
 mod self_issued_tests;
 mod startup_events;
+mod storage_keys;
 mod systemd;
 
 pub(crate) use args::ServeArgs;
 pub(crate) use certificate_reload::certificate_files;
 pub(crate) use components::{
-    cluster_config, load_identity, open_data_dir, open_keyring, open_keyring_read_only,
-    open_stores, validate_files,
+    cluster_config, load_identity, open_data_dir, open_stores, open_stores_with_keys,
+    validate_files,
 };
 pub(crate) use disk_limits::{DiskLimits, MIN_DISK_BYTES, has_room, measure_disk};
 pub(crate) use domain::Domain;
 pub(crate) use join_status::join_blocked_reason;
 pub(crate) use resource_limits::max_client_connections;
 pub(crate) use startup_events::StartupEvent;
+pub(crate) use storage_keys::{
+    WRAPPING_KEY_VARIABLE, open_keyring, open_keyring_read_only, open_memory_keyring,
+};
 
 use std::path::Path;
 

@@ -307,6 +307,22 @@ pub(crate) fn init_tls(dir: &Path) {
     assert!(output.status.success(), "{output:?}");
 }
 
+/// A key pair from `heliograph backup keygen`.
+pub(crate) struct BackupKey {
+    pub(crate) public: String,
+    pub(crate) private_file: String,
+}
+
+impl BackupKey {
+    /// Generates a key pair, and writes its private key to `DIR/backup.key`.
+    pub(crate) fn generate(dir: &Path) -> Self {
+        let private_file = dir.join("backup.key").to_str().unwrap().to_owned();
+        let output = heliograph(&["backup", "keygen", "--private-key-file", &private_file]);
+        assert!(output.status.success(), "{output:?}");
+        Self { public: utf8(&output.stdout).trim().to_owned(), private_file }
+    }
+}
+
 /// Node configuration that removes the limits for newly registered devices and for each client IP
 /// address. Tests would otherwise reach these limits: all test devices are new, all connect from
 /// loopback, and a developer's disk may be nearly full.

@@ -14,6 +14,9 @@ use std::{
 
 use serde_json::{Value, json};
 
+/// The public key from the documentation of age.
+pub(crate) const BACKUP_PUBLIC_KEY: &str =
+    "age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p";
 pub(crate) const CHART_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../helm/heliograph");
 const PYTHON_PACKAGES_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/interop/python");
 /// The oldest Kubernetes version that the chart supports, and the newest that the validator
@@ -91,10 +94,11 @@ pub(crate) fn all_features_values() -> Value {
             "schedule": "30 2 * * *",
             "destination": "s3://backups/relay",
             "secretName": "store",
-            "keysClaimName": "backup-keys",
+            "publicKeys": [BACKUP_PUBLIC_KEY],
         },
         "chaos": { "enabled": true },
-        "restore": { "from": "s3://backups/relay/a", "secretName": "store", "keysSecretName": "k" },
+        "restore": { "from": "s3://a/b/c", "secretName": "store", "privateKeySecretName": "k" },
+        "persistence": { "wrappingKeySecretName": "wrapping-key" },
         "zones": [{ "name": "east", "storageClass": "e" }, { "name": "west", "storageClass": "w" }],
         "service": { "type": "LoadBalancer", "port": 443, "annotations": { "a": "b" } },
         "ingress": { "enabled": true, "className": "outside", "tlsSecretName": "relay" },
@@ -223,13 +227,13 @@ fn chart_rejects_invalid_values() {
         (json!({ "admin": { "service": { "enabled": true } } }), "requires admin.secretName"),
         (json!({ "admin": exposed_admin, "acme": names }), "set admin.service.enabled to false"),
         (json!({ "admin": { "oidc": { "issuer": "https://a" } } }), "admin.oidc.clientId"),
-        (json!({ "backup": { "schedule": "@daily" } }), "backup.keysClaimName"),
+        (json!({ "backup": { "schedule": "@daily" } }), "backup.publicKeys"),
         (json!({ "chaos": { "enabled": true } }), "requires admin.service.enabled"),
         (json!({ "ingress": { "enabled": true } }), "set it to the URL that clients use"),
         (json!({ "ingress": { "enabled": true }, "client": proxied }), "client.trustedProxies"),
         (json!({ "gateway": { "enabled": true }, "client": proxied }), "requires gateway.name"),
-        (json!({ "restore": { "from": "s3://a/b" } }), "requires restore.keysSecretName"),
-        (json!({ "restore": { "from": "a", "keysSecretName": "k" } }), "restore.claimName"),
+        (json!({ "restore": { "from": "s3://a/b" } }), "requires restore.privateKeySecretName"),
+        (json!({ "restore": { "from": "a", "privateKeySecretName": "k" } }), "restore.claimName"),
         (json!({ "zones": [{ "name": "east" }] }), "storageClass is required"),
         (json!({ "membership": "automatic" }), "admin.secretName is required"),
         (json!({ "settings": { "files": false } }), "settings requires automatic membership"),
@@ -270,7 +274,7 @@ fn volume_claim_matches_configured_node_zone() {
 #[ignore = "requires helm"]
 fn chart_rejects_restore_on_upgrade() {
     let id = "ab".repeat(16);
-    let values = format!("clusterId={id},restore.from=s3://a/b,restore.keysSecretName=k");
+    let values = format!("clusterId={id},restore.from=s3://a/b,restore.privateKeySecretName=k");
     let output = run("helm", &["template", CHART_DIR, "--is-upgrade", "--set", &values]);
     assert!(
         combined_output(&output).contains("can only be used with `helm install`"),
@@ -343,14 +347,9 @@ fn chart_container_commands_are_accepted_by_cli() {
         6,
         "expected one restore, one backup, one send per node, and one receive"
     );
-    let dir = tempfile::tempdir().unwrap();
     for command in commands {
-        let localize =
-            |argument: &String| argument.replace("/keys/", &format!("{}/", dir.path().display()));
-        let heliograph = Command::new(env!("CARGO_BIN_EXE_heliograph"))
-            .args(command.iter().map(localize))
-            .output()
-            .unwrap();
+        let heliograph =
+            Command::new(env!("CARGO_BIN_EXE_heliograph")).args(&command).output().unwrap();
         // The arguments must parse. Each command then fails only because the pod's files or
         // services are missing.
         let expected_error = match &*command[0] {

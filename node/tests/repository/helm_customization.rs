@@ -4,7 +4,9 @@ use std::{fs, os::unix::fs::symlink};
 
 use serde_json::{Value, json};
 
-use crate::helm_chart::{CHART_DIR, all_features_values, automatic_values, combined_output, run};
+use crate::helm_chart::{
+    BACKUP_PUBLIC_KEY, CHART_DIR, all_features_values, automatic_values, combined_output, run,
+};
 
 const YAML_TO_JSON: &str = "import json, sys, yaml
 json.dump([it for it in yaml.load_all(open(sys.argv[1]), yaml.CSafeLoader) if it], sys.stdout)";
@@ -185,8 +187,8 @@ fn pods_leave_ids_to_openshift() {
 #[ignore = "requires helm"]
 fn only_backup_and_restore_get_the_web_identity_token() {
     let values = json!({
-        "backup": { "schedule": "@daily", "destination": "s3://a/b", "keysClaimName": "keys" },
-        "restore": { "from": "s3://a/b/c", "keysSecretName": "keys" },
+        "backup": { "schedule": "@daily", "destination": "s3://a", "publicKeys": [BACKUP_PUBLIC_KEY] },
+        "restore": { "from": "s3://a/b/c", "privateKeySecretName": "key" },
         "objectStore": { "roleArn": "role", "tokenAudience": "store" },
     });
     let objects = render(&values, &[]);
@@ -225,6 +227,64 @@ fn nodes_backup_and_restore_trust_the_private_ca() {
         let dir = named(&container["volumeMounts"], "outbound-ca")["mountPath"].as_str().unwrap();
         let variable = named(&container["env"], "HELIOGRAPH_OUTBOUND__CA_FILE");
         assert_eq!(variable["value"], format!("{dir}/bundle.pem"), "{name}");
+    }
+}
+
+/// Renders the chart with automatic membership and `changes`.
+fn render_automatic(changes: &Value) -> Vec<Value> {
+    let mut values = json!({
+        "admin": { "secretName": "admin" },
+        "backup": { "schedule": "@daily", "destination": "s3://a", "publicKeys": [BACKUP_PUBLIC_KEY] },
+    });
+    values.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+    render_objects(CHART_DIR, &values, &[])
+}
+
+#[test]
+#[ignore = "requires helm"]
+fn exactly_the_containers_with_a_data_volume_get_the_wrapping_key() {
+    let persistence = json!({ "wrappingKeySecretName": "wrap" });
+    let mut users = Vec::new();
+    for (name, value) in [
+        ("restore", json!({ "from": "s3://a/b/c", "privateKeySecretName": "key" })),
+        ("quorumRecovery", json!({ "survivors": [3] })),
+    ] {
+        let objects = render_automatic(&json!({ "persistence": persistence, name: value }));
+        for pod in pods(&objects) {
+            for container in containers(pod) {
+                let mounts = &container["volumeMounts"];
+                let has_data =
+                    items(mounts).any(|it| it["name"].as_str().unwrap().starts_with("data"));
+                let dir = named(mounts, "wrapping-key")["mountPath"].as_str();
+                assert_eq!(dir.is_some(), has_data, "{container}");
+                let Some(dir) = dir else { continue };
+                let variable = named(&container["env"], "HELIOGRAPH_STORAGE__WRAPPING_KEY_FILE");
+                assert_eq!(variable["value"], format!("{dir}/wrapping-key"));
+                let volume = named(&pod["spec"]["volumes"], "wrapping-key");
+                assert_eq!(volume["secret"]["secretName"], "wrap");
+                users.push(container["name"].as_str().unwrap().to_owned());
+            }
+        }
+    }
+    users.sort_unstable();
+    users.dedup();
+    assert_eq!(users, ["heliograph", "recover", "restore"]);
+}
+
+#[test]
+#[ignore = "requires helm"]
+fn backup_job_gets_the_client_ca_only_if_clients_trust_it() {
+    for (values, is_included) in [
+        (json!({}), true),
+        (json!({ "acme": { "names": ["relay.example.org"] } }), false),
+        (json!({ "client": { "tlsSecretName": "public" } }), false),
+        (json!({ "tls": { "certManager": { "enabled": true } } }), false),
+    ] {
+        let job = find(&render_automatic(&values), "CronJob", "heliograph-backup").to_string();
+        for text in ["--client-ca-dir", "client-ca.key"] {
+            assert_eq!(job.contains(text), is_included, "{text} with {values}");
+        }
+        assert!(!job.contains("cluster-ca.key"));
     }
 }
 

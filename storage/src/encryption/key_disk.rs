@@ -35,7 +35,7 @@ pub(super) trait KeyDisk: Send + Sync {
     /// Returns all key files with their ids, and deletes leftover temporary files.
     fn list(&self) -> Result<Vec<RawKeyFile>, Error>;
 
-    /// Creates a key file, which is durable when this returns.
+    /// Creates or atomically replaces a key file, which is durable when this returns.
     fn create(&self, key_id: u32, content: &[u8]) -> Result<(), Error>;
 
     /// Durably overwrites a key file with `filler`, then deletes it. Succeeds if the file does not
@@ -156,9 +156,9 @@ fn read_key_file(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
     Ok(content)
 }
 
-/// A simulated disk that holds key files in memory, for tests and simulations. The files remain
-/// after their [`Keyring`](super::Keyring) is dropped, so a test can inspect them or open them
-/// again.
+/// A simulated disk that holds key files in memory, for backups, tests and simulations. The files
+/// remain after their [`Keyring`](super::Keyring) is dropped, so the caller can inspect them or open
+/// them again.
 #[derive(Clone, Default)]
 pub struct MemoryKeyDisk {
     inner: Arc<Mutex<MemoryKeys>>,
@@ -177,6 +177,11 @@ impl MemoryKeyDisk {
         Self::default()
     }
 
+    /// Creates a disk with the key files that [`MemoryKeyDisk::files`] returned.
+    pub fn from_files(files: BTreeMap<u32, Vec<u8>>) -> Self {
+        Self { inner: Arc::new(Mutex::new(MemoryKeys { files, writes_until_power_loss: None })) }
+    }
+
     /// Returns a copy of the key files, indexed by key id.
     pub fn files(&self) -> BTreeMap<u32, Vec<u8>> {
         self.inner.lock().files.clone()
@@ -184,8 +189,7 @@ impl MemoryKeyDisk {
 
     /// Returns an independent copy of the disk, as a volume snapshot would.
     pub fn duplicate(&self) -> Self {
-        let keys = MemoryKeys { files: self.files(), writes_until_power_loss: None };
-        Self { inner: Arc::new(Mutex::new(keys)) }
+        Self::from_files(self.files())
     }
 
     /// Deletes a key file to simulate data loss.

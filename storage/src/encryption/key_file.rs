@@ -2,17 +2,23 @@
 
 use zeroize::Zeroizing;
 
-use super::cipher::{KEY_BYTES, Secret};
+use super::{
+    cipher::{KEY_BYTES, Secret},
+    wrapping::{WRAPPED_KEY_BYTES, WrappingKeys},
+};
 
-/// Length of a key file in bytes.
-pub(super) const KEY_FILE_BYTES: usize = CRC_OFFSET + 4;
+/// Length in bytes of a key file that is not wrapped.
+const KEY_FILE_BYTES: usize = KEY_OFFSET + KEY_BYTES + CRC_BYTES;
+/// Length of a wrapped key file in bytes.
+const WRAPPED_FILE_BYTES: usize = KEY_OFFSET + WRAPPED_KEY_BYTES + CRC_BYTES;
 /// Magic bytes of a key file that has been overwritten but not yet deleted.
 pub(super) const DESTROYED_MAGIC: [u8; 8] = *b"HELIOGON";
 
 const MAGIC: [u8; 8] = *b"HELIOKEY";
+const WRAPPED_MAGIC: [u8; 8] = *b"HELIOWRP";
 const VERSION: u32 = 1;
 const KEY_OFFSET: usize = 32;
-const CRC_OFFSET: usize = KEY_OFFSET + KEY_BYTES;
+const CRC_BYTES: usize = 4;
 
 /// The decoded contents of a key file.
 #[derive(Clone, PartialEq, Eq)]
@@ -39,47 +45,76 @@ pub(super) enum KeyFileError {
     Destroyed,
     /// The file is intact, but this build does not support its version.
     UnsupportedVersion(u32),
+    /// The file is intact and wrapped, but no wrapping key decrypts it.
+    CannotUnwrap,
 }
 
 impl KeyFile {
-    pub(super) fn encode(&self) -> Zeroizing<Vec<u8>> {
+    /// Returns the length of the files that [`KeyFile::encode`] writes with `wrapping`.
+    pub(super) fn encoded_bytes(wrapping: &WrappingKeys) -> usize {
+        if wrapping.is_empty() { KEY_FILE_BYTES } else { WRAPPED_FILE_BYTES }
+    }
+
+    /// Encodes the file, and wraps the key if there is a wrapping key.
+    pub(super) fn encode(
+        &self,
+        wrapping: &WrappingKeys,
+        entropy: &dyn Fn(&mut [u8]),
+    ) -> Zeroizing<Vec<u8>> {
         // Allocate the full size first, because a reallocation would leave copies of the key in
         // memory.
-        let mut out = Zeroizing::new(Vec::with_capacity(KEY_FILE_BYTES));
-        out.extend_from_slice(&MAGIC);
+        let mut out = Zeroizing::new(Vec::with_capacity(Self::encoded_bytes(wrapping)));
+        out.extend_from_slice(if wrapping.is_empty() { &MAGIC } else { &WRAPPED_MAGIC });
         out.extend_from_slice(&VERSION.to_le_bytes());
         out.extend_from_slice(&self.id.to_le_bytes());
         out.extend_from_slice(&self.epoch.to_le_bytes());
         out.extend_from_slice(&[0; 4]);
         out.extend_from_slice(&self.epoch_start_ms.to_le_bytes());
-        out.extend_from_slice(&self.secret[..]);
+        let wrapped = wrapping.wrap(&out, &self.secret, entropy);
+        out.extend_from_slice(wrapped.as_deref().unwrap_or(&self.secret[..]));
         let crc = crc32c::crc32c(&out);
         out.extend_from_slice(&crc.to_le_bytes());
         out
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<KeyFile, KeyFileError> {
+    /// Decodes a file. Also returns `true` if the file must be written again, because the first
+    /// wrapping key does not protect it yet.
+    ///
+    /// The checksum covers the wrapped key, so a wrong wrapping key never looks like corruption.
+    pub(super) fn decode(
+        bytes: &[u8],
+        wrapping: &WrappingKeys,
+    ) -> Result<(KeyFile, bool), KeyFileError> {
         if bytes.starts_with(&DESTROYED_MAGIC) {
             return Err(KeyFileError::Destroyed);
         }
-        let bytes: &[u8; KEY_FILE_BYTES] = bytes.try_into().map_err(|_| KeyFileError::Invalid)?;
-        if bytes[..8] != MAGIC || crc32c::crc32c(&bytes[..CRC_OFFSET]) != u32_at(bytes, CRC_OFFSET)
-        {
+        let is_wrapped = match (bytes.first_chunk(), bytes.len()) {
+            (Some(&MAGIC), KEY_FILE_BYTES) => false,
+            (Some(&WRAPPED_MAGIC), WRAPPED_FILE_BYTES) => true,
+            _ => return Err(KeyFileError::Invalid),
+        };
+        let (content, crc) = bytes.split_at(bytes.len() - CRC_BYTES);
+        if crc32c::crc32c(content) != u32_at(crc, 0) {
             return Err(KeyFileError::Invalid);
         }
-        let mut secret = Zeroizing::new([0; KEY_BYTES]);
-        secret.copy_from_slice(&bytes[KEY_OFFSET..CRC_OFFSET]);
-        match u32_at(bytes, 8) {
-            VERSION => Ok(KeyFile {
-                id: u32_at(bytes, 12),
-                epoch: u32_at(bytes, 16),
-                epoch_start_ms: u64::from_le_bytes(
-                    bytes[24..32].try_into().expect("the slice is 8 bytes long"),
-                ),
-                secret,
-            }),
-            version => Err(KeyFileError::UnsupportedVersion(version)),
+        let (header, key) = content.split_at(KEY_OFFSET);
+        match u32_at(header, 8) {
+            VERSION => {}
+            version => return Err(KeyFileError::UnsupportedVersion(version)),
         }
+        let (secret, needs_wrapping) = if is_wrapped {
+            let (secret, position) =
+                wrapping.unwrap(header, key).ok_or(KeyFileError::CannotUnwrap)?;
+            (secret, position > 0)
+        } else {
+            let mut secret = Zeroizing::new([0; KEY_BYTES]);
+            secret.copy_from_slice(key);
+            (secret, !wrapping.is_empty())
+        };
+        let epoch_start_ms =
+            u64::from_le_bytes(header[24..32].try_into().expect("the slice is 8 bytes long"));
+        let (id, epoch) = (u32_at(header, 12), u32_at(header, 16));
+        Ok((KeyFile { id, epoch, epoch_start_ms, secret }, needs_wrapping))
     }
 }
 
@@ -97,43 +132,55 @@ mod tests {
         KeyFile { id: 7, epoch: 3, epoch_start_ms: 1_700_000_000_000, secret }
     }
 
+    /// Returns no wrapping key, and the wrapping key of the documented example.
+    fn wrappings() -> [WrappingKeys; 2] {
+        [WrappingKeys::default(), WrappingKeys::new([&[0x11; KEY_BYTES]])]
+    }
+
+    fn encode(wrapping: &WrappingKeys) -> Zeroizing<Vec<u8>> {
+        file().encode(wrapping, &|nonce| nonce.fill(0x22))
+    }
+
     #[test]
     fn key_file_round_trips_and_rejects_invalid_bytes() {
-        let bytes = file().encode();
-        assert!(KeyFile::decode(&bytes).is_ok_and(|decoded| decoded == file()));
-        for offset in 0..bytes.len() {
-            let mut flipped = bytes.clone();
-            flipped[offset] ^= 1;
-            assert!(
-                KeyFile::decode(&flipped).is_err(),
-                "a flipped bit in byte {offset} should be detected"
-            );
-            assert!(
-                KeyFile::decode(&bytes[..offset]).is_err(),
-                "a file truncated to {offset} bytes should be rejected"
-            );
+        for wrapping in wrappings() {
+            let bytes = encode(&wrapping);
+            let decode = |bytes: &[u8]| KeyFile::decode(bytes, &wrapping);
+            assert_eq!(bytes.len(), KeyFile::encoded_bytes(&wrapping));
+            assert!(decode(&bytes).is_ok_and(|decoded| decoded == (file(), false)));
+            for offset in 0..bytes.len() {
+                let mut flipped = bytes.clone();
+                flipped[offset] ^= 1;
+                assert_eq!(
+                    decode(&flipped).err(),
+                    Some(KeyFileError::Invalid),
+                    "a flipped bit in byte {offset} should be detected"
+                );
+                assert!(
+                    decode(&bytes[..offset]).is_err(),
+                    "a file truncated to {offset} bytes should be rejected"
+                );
+            }
+            let destroyed = [&DESTROYED_MAGIC[..], &bytes[8..]].concat();
+            assert_eq!(decode(&destroyed).err(), Some(KeyFileError::Destroyed));
+            let mut newer_version = bytes.clone();
+            newer_version[8] = 2;
+            let (content, crc) = newer_version.split_at_mut(bytes.len() - CRC_BYTES);
+            crc.copy_from_slice(&crc32c::crc32c(content).to_le_bytes());
+            assert_eq!(decode(&newer_version).err(), Some(KeyFileError::UnsupportedVersion(2)));
         }
-        let destroyed = [&DESTROYED_MAGIC[..], &[0; KEY_FILE_BYTES - 8]].concat();
-        assert_eq!(KeyFile::decode(&destroyed).err(), Some(KeyFileError::Destroyed));
-        let mut newer_version = bytes.clone();
-        newer_version[8] = 2;
-        let crc = crc32c::crc32c(&newer_version[..CRC_OFFSET]);
-        newer_version[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
-        assert_eq!(
-            KeyFile::decode(&newer_version).err(),
-            Some(KeyFileError::UnsupportedVersion(2))
-        );
     }
 
     #[test]
     fn key_file_matches_documented_format() {
-        let rows = file().encode();
-        let hex: String = rows
-            .chunks(16)
-            .map(|row| row.iter().map(|byte| format!("{byte:02x} ")).collect::<String>())
-            .map(|row| format!("{}\n", row.trim_end()))
-            .collect();
-        let reference = include_str!("../../../docs/reference/key-format.md");
-        assert!(reference.contains(&hex), "key-format.md should contain these bytes:\n{hex}");
+        for wrapping in wrappings() {
+            let hex: String = encode(&wrapping)
+                .chunks(16)
+                .map(|row| row.iter().map(|byte| format!("{byte:02x} ")).collect::<String>())
+                .map(|row| format!("{}\n", row.trim_end()))
+                .collect();
+            let reference = include_str!("../../../docs/reference/key-format.md");
+            assert!(reference.contains(&hex), "key-format.md should contain these bytes:\n{hex}");
+        }
     }
 }

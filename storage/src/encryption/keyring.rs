@@ -13,8 +13,9 @@ use super::{
     NO_KEY,
     cipher::{ENCRYPTION_OVERHEAD_BYTES, KEY_BYTES, StorageKey},
     key_disk::{KeyDir, KeyDisk, MemoryKeyDisk, load_into_memory},
-    key_file::{DESTROYED_MAGIC, KEY_FILE_BYTES, KeyFile, KeyFileError},
+    key_file::{DESTROYED_MAGIC, KeyFile, KeyFileError},
     reencrypt::{EncryptedStore, ReencryptProgress},
+    wrapping::WrappingKeys,
 };
 use crate::{Error, metrics};
 
@@ -45,6 +46,7 @@ pub struct Keyring {
 
 struct Inner {
     disk: Box<dyn KeyDisk>,
+    wrapping: WrappingKeys,
     entropy: KeyEntropy,
     state: RwLock<State>,
     stores: Mutex<Vec<Weak<dyn EncryptedStore>>>,
@@ -128,16 +130,34 @@ impl Keyring {
     /// Returns [`Error::Io`] if the files cannot be read or written, or another process holds the
     /// lock. Returns [`Error::UnsupportedVersion`] if a newer build wrote a key file.
     pub fn open(dir: &Path, entropy: KeyEntropy, now_ms: u64) -> Result<Keyring, Error> {
-        Keyring::open_with_disk(Box::new(KeyDir::open(dir)?), entropy, now_ms)
+        Keyring::open_wrapped(dir, WrappingKeys::default(), entropy, now_ms)
+    }
+
+    /// Opens the keyring like [`Keyring::open`], but encrypts all key files with the first key of
+    /// `wrapping`, including the files that already exist.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Keyring::open`]. Returns [`Error::WrappingKeyMissing`] or
+    /// [`Error::WrappingKeyMismatch`] if a key file cannot be unwrapped. No key file is changed then.
+    pub fn open_wrapped(
+        dir: &Path,
+        wrapping: WrappingKeys,
+        entropy: KeyEntropy,
+        now_ms: u64,
+    ) -> Result<Keyring, Error> {
+        Keyring::open_with_disk(Box::new(KeyDir::open(dir)?), wrapping, entropy, now_ms)
     }
 
     /// Loads a stopped node's keys for reading its data, without modifying `dir`.
     ///
     /// # Errors
-    /// Returns [`Error::Io`] if the files cannot be read, or [`Error::UnsupportedVersion`] if a
-    /// newer build wrote a key file.
-    pub fn inspect(dir: &Path, entropy: KeyEntropy) -> Result<Keyring, Error> {
-        Keyring::open_with_disk(Box::new(load_into_memory(dir)?), entropy, 0)
+    /// Returns the errors of [`Keyring::open_wrapped`], but takes no lock.
+    pub fn inspect(
+        dir: &Path,
+        wrapping: WrappingKeys,
+        entropy: KeyEntropy,
+    ) -> Result<Keyring, Error> {
+        Keyring::open_with_disk(Box::new(load_into_memory(dir)?), wrapping, entropy, 0)
     }
 
     /// Opens a keyring on an in-memory disk.
@@ -149,28 +169,37 @@ impl Keyring {
         entropy: KeyEntropy,
         now_ms: u64,
     ) -> Result<Keyring, Error> {
-        Keyring::open_with_disk(Box::new(disk.clone()), entropy, now_ms)
+        Keyring::open_with_disk(Box::new(disk.clone()), WrappingKeys::default(), entropy, now_ms)
     }
 
-    fn open_with_disk(
+    pub(super) fn open_with_disk(
         disk: Box<dyn KeyDisk>,
+        wrapping: WrappingKeys,
         entropy: KeyEntropy,
         now_ms: u64,
     ) -> Result<Keyring, Error> {
         let mut keys = BTreeMap::new();
         let mut epochs = BTreeMap::new();
         let mut stale_files = BTreeSet::new();
+        let mut to_wrap = Vec::new();
         let mut last_id = None;
         for (key_id, content) in disk.list()? {
             if key_id == NO_KEY || key_id >= MAX_KEY_ID {
                 continue;
             }
             last_id = last_id.max(Some(key_id));
-            match KeyFile::decode(&content) {
-                Ok(file) if file.id == key_id => {
+            match KeyFile::decode(&content, &wrapping) {
+                Ok((file, needs_wrapping)) if file.id == key_id => {
                     keys.insert(key_id, Arc::new(StorageKey::new(key_id, &file.secret)));
                     let epoch = Epoch { number: file.epoch, start_ms: file.epoch_start_ms };
                     epochs.insert(key_id, epoch);
+                    to_wrap.extend(needs_wrapping.then_some(file));
+                }
+                Err(KeyFileError::CannotUnwrap) if wrapping.is_empty() => {
+                    return Err(Error::WrappingKeyMissing { path: disk.path(key_id) });
+                }
+                Err(KeyFileError::CannotUnwrap) => {
+                    return Err(Error::WrappingKeyMismatch { path: disk.path(key_id) });
                 }
                 Err(KeyFileError::Destroyed) => drop(stale_files.insert(key_id)),
                 Err(KeyFileError::UnsupportedVersion(version)) => {
@@ -183,6 +212,9 @@ impl Keyring {
                 }
             }
         }
+        for file in to_wrap {
+            disk.create(file.id, &file.encode(&wrapping, &entropy))?;
+        }
         let epoch = epochs.values().copied().max_by_key(|epoch: &Epoch| epoch.number);
         let epoch = epoch.unwrap_or(Epoch { number: 1, start_ms: now_ms });
         let key_id = match last_id {
@@ -193,14 +225,15 @@ impl Keyring {
                 u32::from_le_bytes(random) % MAX_FIRST_KEY_ID + 1
             }
         };
-        let current = generate_key(&*disk, &entropy, key_id, epoch)?;
+        let current = generate_key(&*disk, &wrapping, &entropy, key_id, epoch)?;
         keys.insert(key_id, current.clone());
         epochs.insert(key_id, epoch);
         metrics::storage_keys(keys.len());
         let state = State { keys: Arc::new(keys), current, epochs, stale_files };
         let (state, stores) = (RwLock::new(state), Mutex::new(Vec::new()));
         let is_new = last_id.is_none();
-        let inner = Inner { disk, entropy, state, stores, rotation_lock: Mutex::new(()), is_new };
+        let rotation_lock = Mutex::new(());
+        let inner = Inner { disk, wrapping, entropy, state, stores, rotation_lock, is_new };
         Ok(Keyring { inner: Some(Arc::new(inner)) })
     }
 
@@ -237,7 +270,7 @@ impl Keyring {
             let epoch = state.epochs[&current].number.saturating_add(1);
             (last_id + 1, Epoch { number: epoch, start_ms: now_ms })
         };
-        let key = generate_key(&*inner.disk, &inner.entropy, key_id, epoch)?;
+        let key = generate_key(&*inner.disk, &inner.wrapping, &inner.entropy, key_id, epoch)?;
         let mut state = inner.state.write();
         Arc::make_mut(&mut state.keys).insert(key_id, key.clone());
         state.epochs.insert(key_id, epoch);
@@ -361,7 +394,7 @@ impl Inner {
         };
         let mut destroyed = 0;
         for key_id in to_destroy {
-            let mut filler = Zeroizing::new([0; KEY_FILE_BYTES]);
+            let mut filler = Zeroizing::new(vec![0; KeyFile::encoded_bytes(&self.wrapping)]);
             (self.entropy)(&mut filler[..]);
             filler[..DESTROYED_MAGIC.len()].copy_from_slice(&DESTROYED_MAGIC);
             self.disk.destroy(key_id, &filler[..])?;
@@ -380,6 +413,7 @@ impl Inner {
 /// Generates a random key and writes it durably to disk.
 fn generate_key(
     disk: &dyn KeyDisk,
+    wrapping: &WrappingKeys,
     entropy: &KeyEntropy,
     key_id: u32,
     epoch: Epoch,
@@ -387,7 +421,7 @@ fn generate_key(
     let mut secret = Zeroizing::new([0; KEY_BYTES]);
     entropy(&mut secret[..]);
     let file = KeyFile { id: key_id, epoch: epoch.number, epoch_start_ms: epoch.start_ms, secret };
-    disk.create(key_id, &file.encode())?;
+    disk.create(key_id, &file.encode(wrapping, entropy))?;
     Ok(Arc::new(StorageKey::new(key_id, &file.secret)))
 }
 

@@ -212,7 +212,7 @@ fn unencrypted_keyring_passes_bytes_through() {
 fn inspect_decrypts_without_modifying_files() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("keys");
-    assert!(Keyring::inspect(&path, entropy(9)).unwrap().is_new());
+    assert!(Keyring::inspect(&path, WrappingKeys::default(), entropy(9)).unwrap().is_new());
     assert!(!path.exists());
     let files = || {
         let entries = std::fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path());
@@ -222,7 +222,59 @@ fn inspect_decrypts_without_modifying_files() {
     let encrypted = encrypt(&keyring, b"body");
     drop(keyring);
     let before = files();
-    let keyring = Keyring::inspect(&path, entropy(9)).unwrap();
+    let keyring = Keyring::inspect(&path, WrappingKeys::default(), entropy(9)).unwrap();
     assert!(can_decrypt(&keyring, &encrypted) && !keyring.is_new());
     assert_eq!(files(), before);
+}
+
+/// Opens a keyring with one wrapping key for each byte of `wrapping`.
+fn open_wrapped(disk: &MemoryKeyDisk, wrapping: &[u8], seed: u64) -> Result<Keyring, Error> {
+    let keys = Vec::from_iter(wrapping.iter().map(|byte| [*byte; 32]));
+    Keyring::open_with_disk(Box::new(disk.clone()), WrappingKeys::new(&keys), entropy(seed), seed)
+}
+
+#[test]
+fn wrapping_key_hides_existing_and_rotated_keys() {
+    let disk = MemoryKeyDisk::new();
+    let old = encrypt(&open(&disk, 1), b"body");
+    let secret = disk.files()[&old.0][32..64].to_vec();
+    let keyring = open_wrapped(&disk, &[1], 2).unwrap();
+    keyring.rotate(3).unwrap();
+    let new = encrypt(&keyring, b"body");
+    assert_eq!(disk.files().len(), 3);
+    for file in disk.files().values() {
+        assert!(file.starts_with(b"HELIOWRP") && !file.windows(32).any(|bytes| bytes == secret));
+    }
+    let keyring = open_wrapped(&disk, &[1], 4).unwrap();
+    assert!(can_decrypt(&keyring, &old) && can_decrypt(&keyring, &new));
+}
+
+#[test]
+fn wrong_or_missing_wrapping_key_fails_and_changes_no_file() {
+    let disk = MemoryKeyDisk::new();
+    let first = encrypt(&open(&disk, 1), b"body");
+    let unwrapped = disk.files();
+    open_wrapped(&disk, &[1], 2).unwrap();
+    // An unwrapped file that comes first must not be wrapped with the wrong key.
+    let disk = MemoryKeyDisk::from_files(disk.files().into_iter().chain(unwrapped).collect());
+    let files = disk.files();
+    assert!(matches!(open_wrapped(&disk, &[], 3), Err(Error::WrappingKeyMissing { .. })));
+    assert!(matches!(open_wrapped(&disk, &[2, 3], 4), Err(Error::WrappingKeyMismatch { .. })));
+    assert_eq!(disk.files(), files);
+    assert!(can_decrypt(&open_wrapped(&disk, &[1], 5).unwrap(), &first));
+}
+
+#[test]
+fn replacing_wrapping_key_survives_power_loss_after_each_write() {
+    for writes in 0..3 {
+        let disk = MemoryKeyDisk::new();
+        let data = [1, 2].map(|seed| encrypt(&open_wrapped(&disk, &[1], seed).unwrap(), b"body"));
+        disk.power_off_after(writes);
+        assert!(matches!(open_wrapped(&disk, &[2, 1], 3), Err(Error::Closed)));
+        disk.power_on();
+        open_wrapped(&disk, &[2, 1], 4).unwrap();
+        let keyring = open_wrapped(&disk, &[2], 5).unwrap();
+        assert!(data.iter().all(|body| can_decrypt(&keyring, body)));
+        assert!(matches!(open_wrapped(&disk, &[1], 6), Err(Error::WrappingKeyMismatch { .. })));
+    }
 }

@@ -9,6 +9,7 @@
 //!
 //! - A key is durable before it encrypts anything.
 //! - A key is destroyed only after every store confirms that no live data needs it.
+//! - No file is changed unless every intact key file can be unwrapped.
 //! - A nonce is never used twice with the same key.
 //!
 //! See `docs/adr/0003-storage-keys.md` for the rationale and `docs/reference/key-format.md` for the
@@ -18,6 +19,7 @@
 //! - `key_file`, `key_disk`: the format and storage of key files.
 //! - `keyring`: all keys of a node.
 //! - `reencrypt`: the trait that stores implement to support key rotation.
+//! - `wrapping`: the operator's keys that encrypt the key files.
 
 mod cipher;
 mod key_disk;
@@ -26,12 +28,14 @@ mod keyring;
 #[cfg(test)]
 mod keyring_tests;
 mod reencrypt;
+mod wrapping;
 
 pub(crate) use cipher::{CIPHERTEXT_OFFSET, ENCRYPTION_OVERHEAD_BYTES};
 pub use key_disk::MemoryKeyDisk;
 pub(crate) use keyring::{Encryptor, KeyView};
 pub use keyring::{KeyEntropy, KeyStatus, Keyring, RetirementProgress};
 pub(crate) use reencrypt::{EncryptedStore, ReencryptProgress};
+pub use wrapping::WrappingKeys;
 
 /// Key id that marks data as unencrypted.
 pub(crate) const NO_KEY: u32 = 0;

@@ -42,7 +42,16 @@ impl FileSnapshots {
     /// Opens the store like [`FileSnapshots::open`], but encrypts new snapshots with `keys`.
     pub fn open_encrypted(dir: &Path, keys: Keyring) -> Result<Self, Error> {
         fs::create_dir_all(dir).map_err(|error| io_error("create", dir, error))?;
-        let backend = FileBackend { dir: dir.to_path_buf() };
+        Self::open_backend(FileBackend { dir: dir.to_path_buf(), is_read_only: false }, keys)
+    }
+
+    /// Opens an existing store, such as a backup, for reading. Opening leaves partial, old and
+    /// corrupt files in place.
+    pub fn open_read_only(dir: &Path, keys: Keyring) -> Result<Self, Error> {
+        Self::open_backend(FileBackend { dir: dir.to_path_buf(), is_read_only: true }, keys)
+    }
+
+    fn open_backend(backend: FileBackend, keys: Keyring) -> Result<Self, Error> {
         let engine = SnapshotEngine::open(Box::new(backend), keys)?;
         Ok(Self { engine, first_error: Mutex::new(None) })
     }
@@ -124,6 +133,7 @@ impl SnapshotStore for FileSnapshots {
 
 struct FileBackend {
     dir: PathBuf,
+    is_read_only: bool,
 }
 
 impl SnapshotBackend for FileBackend {
@@ -137,7 +147,7 @@ impl SnapshotBackend for FileBackend {
             let Ok(name) = entry.file_name().into_string() else {
                 continue;
             };
-            if name.ends_with(".part") {
+            if name.ends_with(".part") && !self.is_read_only {
                 fs::remove_file(&path).map_err(|error| io_error("remove", &path, error))?;
             } else if name.ends_with(".snapshot") {
                 let file = open(&path).map_err(|error| io_error("open", &path, error))?;
@@ -158,6 +168,9 @@ impl SnapshotBackend for FileBackend {
     }
 
     fn remove(&self, name: &str) {
+        if self.is_read_only {
+            return;
+        }
         let path = self.dir.join(name);
         if let Err(error) = fs::remove_file(&path) {
             tracing::warn!(
@@ -168,6 +181,9 @@ impl SnapshotBackend for FileBackend {
     }
 
     fn quarantine(&self, name: &str) {
+        if self.is_read_only {
+            return;
+        }
         let path = self.dir.join(name);
         if let Err(error) = fs::rename(&path, path.with_extension("damaged")) {
             tracing::warn!(%error, ?path, "failed to quarantine corrupt snapshot");

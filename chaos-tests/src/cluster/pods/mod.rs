@@ -185,18 +185,21 @@ impl PodCluster {
     }
 
     /// Takes a backup inside the first pod. Moves it to `path` in a claim that all pods can read,
-    /// and stores its keys in `secret`.
+    /// and stores its private key in `secret`.
     ///
     /// # Errors
     /// Returns an error if the backup fails or cannot be moved.
     pub async fn back_up(&self, claim: &str, path: &str, secret: &str) -> Result<()> {
-        let [to, keys] =
-            ["--to=/var/lib/heliograph/taken", "--keys=/var/lib/heliograph/taken-keys"];
-        self.exec_heliograph(1, &["backup", to, keys]).await?;
+        let keygen = ["backup", "keygen", "--private-key-file=/var/lib/heliograph/backup.key"];
+        let public_key = self.exec_heliograph(1, &keygen).await?;
+        let to = "--to=/var/lib/heliograph/taken";
+        self.exec_heliograph(1, &["backup", to, "--public-key", public_key.trim()]).await?;
         let data = self.claim_dir(&self.data_claim(1));
         fs::create_dir(self.claim_dir(claim))?;
         fs::rename(data.join("taken"), self.claim_dir(claim).join(path))?;
-        fs::rename(data.join("taken-keys"), self.dir.join("secrets").join(secret))?;
+        let secret = self.dir.join("secrets").join(secret);
+        fs::create_dir(&secret)?;
+        fs::rename(data.join("backup.key"), secret.join("private-key"))?;
         self.control_plane
             .as_ref()
             .map_or(Ok(()), |control_plane| control_plane.create_shared_claim(claim))

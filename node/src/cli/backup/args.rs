@@ -2,19 +2,44 @@
 
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::{Args, Subcommand};
 
+use super::keys::PublicKey;
 use crate::cli::{cluster::AdminArgs, console::OutputFormat};
 
 /// Arguments of `backup`.
 #[derive(Debug, Args)]
 #[command(
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
     after_help = "The backup contains every message that waited for its recipient from the start \
-        of the backup to its end. Each backup is encrypted with its own keys. A message that the \
-        cluster deletes later remains readable in the backup until you destroy the backup's \
-        keys. See docs/guides/backup.md."
+        of the backup to its end. Only the private key that belongs to --public-key can decrypt \
+        the backup. A message that the cluster deletes later remains readable in the backup until \
+        you delete the backup or destroy the private key. See docs/guides/backup.md."
 )]
 pub(crate) struct BackupArgs {
+    /// The subcommand to run instead of taking a backup.
+    #[command(subcommand)]
+    pub(super) command: Option<BackupCommand>,
+    /// Options for taking a backup.
+    #[command(flatten)]
+    pub(super) create: CreateArgs,
+}
+
+/// The subcommands of `backup`.
+#[derive(Debug, Subcommand)]
+pub(super) enum BackupCommand {
+    /// Generate a key pair for backups, and print the public key
+    Keygen(KeygenArgs),
+    /// Check that a backup can be restored, without a cluster
+    Verify(VerifyBackupArgs),
+    /// Put a backup's client CA into a new cluster's certificates, so that clients keep their trust
+    RestoreCa(RestoreCaArgs),
+}
+
+/// Arguments of `backup` without a subcommand.
+#[derive(Debug, Args)]
+pub(super) struct CreateArgs {
     /// Directory to write the backup to, which must be empty or not exist
     #[arg(long, value_name = "DIR", required_unless_present = "into")]
     pub(crate) to: Option<PathBuf>,
@@ -24,17 +49,26 @@ pub(crate) struct BackupArgs {
     /// environment.
     #[arg(long, value_name = "LOCATION", conflicts_with = "to")]
     pub(crate) into: Option<PathBuf>,
-    /// Number of backups to keep in the location given by --into; older backups and their
-    /// encryption keys are deleted
+    /// Number of backups to keep in the location given by --into; older backups of the same
+    /// cluster are deleted
     #[arg(long, value_name = "COUNT", requires = "into", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) keep: Option<u16>,
-    /// Directory to write the backup's encryption keys to (default: the directory `keys` inside the
-    /// backup)
+    /// Public key (`age1...`) to encrypt the backup to; repeat the flag or use commas for several
+    /// keys
     ///
-    /// A backup to S3 requires this option. With --into, each backup's keys get their own
-    /// subdirectory.
-    #[arg(long, value_name = "DIR")]
-    pub(crate) keys: Option<PathBuf>,
+    /// `heliograph backup keygen` and `age-keygen` create such keys.
+    #[arg(
+        long,
+        value_name = "KEY",
+        required = true,
+        value_delimiter = ',',
+        env = "HELIOGRAPH_BACKUP_PUBLIC_KEY"
+    )]
+    pub(crate) public_key: Vec<PublicKey>,
+    /// Directory with client-ca.crt and client-ca.key, to include in the backup (default: the CA of
+    /// the `serve --domain` server on this machine)
+    #[arg(long, value_name = "DIR", env = "HELIOGRAPH_BACKUP_CLIENT_CA_DIR")]
+    pub(crate) client_ca_dir: Option<PathBuf>,
     /// Directory in which to stage the backup before an S3 upload (default: the system's temporary
     /// directory)
     #[arg(long, value_name = "DIR")]
@@ -42,6 +76,57 @@ pub(crate) struct BackupArgs {
     /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(crate) admin: AdminArgs,
+}
+
+/// Arguments of `backup keygen`.
+#[derive(Debug, Args)]
+pub(super) struct KeygenArgs {
+    /// File to write the private key to, which must not exist
+    #[arg(long, value_name = "FILE")]
+    pub(super) private_key_file: PathBuf,
+}
+
+/// The options that select an existing backup and decrypt it.
+#[derive(Debug, Args)]
+pub(super) struct SourceArgs {
+    /// Location of the backup: a directory or `s3://BUCKET/FOLDER/TIME`
+    #[arg(long, value_name = "LOCATION")]
+    pub(super) from: PathBuf,
+    /// File with the private key that belongs to a public key of the backup
+    #[arg(long, value_name = "FILE")]
+    pub(super) private_key_file: PathBuf,
+}
+
+/// Arguments of `backup verify`.
+#[derive(Debug, Args)]
+#[command(after_help = "Restores the whole backup into a temporary directory, and then deletes \
+    that directory. Exits with 0 if the restore succeeds and 9 if the backup is corrupt. The \
+    backup is never modified.")]
+pub(super) struct VerifyBackupArgs {
+    /// The backup to check.
+    #[command(flatten)]
+    pub(super) source: SourceArgs,
+    /// Directory for temporary files of about three times the backup's size (default: the system's
+    /// temporary directory)
+    #[arg(long, value_name = "DIR")]
+    pub(super) scratch: Option<PathBuf>,
+    /// Format of the command's output
+    #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
+    pub(super) output: OutputFormat,
+}
+
+/// Arguments of `backup restore-ca`.
+#[derive(Debug, Args)]
+#[command(after_help = "Replaces the client CA in the directory, and issues the nodes' \
+    certificates again. A server of `serve --domain` does not need this command, because \
+    `heliograph restore` restores its CA.")]
+pub(super) struct RestoreCaArgs {
+    /// The backup that contains the CA.
+    #[command(flatten)]
+    pub(super) source: SourceArgs,
+    /// Directory that `heliograph init-tls` created for the new cluster
+    #[arg(long, value_name = "DIR")]
+    pub(super) dir: PathBuf,
 }
 
 /// Arguments of `restore`.
@@ -53,16 +138,13 @@ pub(crate) struct BackupArgs {
         it keeps the number of shards. See docs/guides/backup.md."
 )]
 pub(crate) struct RestoreArgs {
-    /// Backup to restore: a directory or `s3://BUCKET/FOLDER/TIME`
-    #[arg(long, value_name = "LOCATION")]
-    pub(crate) from: PathBuf,
+    /// The backup to restore.
+    #[command(flatten)]
+    pub(super) source: SourceArgs,
     /// Directory in which to store a backup temporarily after downloading it from S3 (default: the
     /// system's temporary directory)
     #[arg(long, value_name = "DIR")]
     pub(crate) scratch: Option<PathBuf>,
-    /// Directory that contains the backup's encryption keys (default: `keys` in the backup)
-    #[arg(long, value_name = "DIR")]
-    pub(crate) keys: Option<PathBuf>,
     /// Configuration file (TOML) of the node to restore, whose data directory must be empty
     #[arg(long, value_name = "FILE")]
     pub(crate) config: PathBuf,

@@ -1,6 +1,6 @@
 //! `heliograph backup`: downloads a snapshot of every Raft group from a running cluster.
 
-use std::{path::Path, time::Duration};
+use std::{env, path::Path, time::Duration};
 
 use anyhow::Context as _;
 use bytes::Bytes;
@@ -17,7 +17,8 @@ use heliograph_storage::{
 use indicatif::HumanBytes;
 
 use super::{
-    args::BackupArgs,
+    args::CreateArgs,
+    client_ca,
     directory::{self, BackupWriter},
     retention::{self, BackupRepository},
     s3::S3Location,
@@ -37,6 +38,8 @@ use crate::{
 const MAX_ATTEMPTS: u32 = 5;
 /// Delay between backup attempts, long enough for a leader election to finish.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Start of the name of the directory that holds a backup until it is uploaded.
+const STAGING_PREFIX: &str = "heliograph-backup-";
 
 /// An error that prevents a backup from being created.
 #[derive(Debug, thiserror::Error)]
@@ -49,10 +52,6 @@ enum BackupError {
     /// An S3 URL was passed to `--to`, but S3 backups require `--into`.
     #[error("`--to` accepts only a directory: use `--into` to create a timestamped backup in S3")]
     S3RequiresInto,
-    /// The user requested a backup to S3 without `--keys`. Without that flag, the encryption keys
-    /// would be stored next to the encrypted data.
-    #[error("`--keys` is required for S3: the encryption keys must be stored outside the bucket")]
-    S3RequiresKeysDir,
     /// Every attempt at the backup failed, because a node lost or replaced a snapshot before its
     /// download finished.
     #[error(
@@ -64,18 +63,20 @@ enum BackupError {
 }
 
 /// Runs `heliograph backup`.
-pub(crate) fn run(args: &BackupArgs) -> Result<(), ExitError> {
+pub(super) fn run(args: &CreateArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
     let (manifest, location) = block_on(async {
+        let cluster_id = client.status().await?.cluster_id;
         let Some(into) = &args.into else {
             let to = args.to.as_deref().context("either --to or --into is required")?;
             if S3Location::is_s3_url(to) {
                 return Err(ExitError::new(ExitReason::Configuration, BackupError::S3RequiresInto));
             }
-            let manifest = create_backup(to, args.keys.as_deref(), &client).await?;
+            let backup = BackupWriter::create(to, &cluster_id)?;
+            let manifest = write_backup(args, &backup, &cluster_id, &client).await?;
             return Ok((manifest, to.display().to_string()));
         };
-        create_in_repository(args, into, &client).await
+        create_in_repository(args, into, &cluster_id, &client).await
     })?;
     match args.admin.output {
         OutputFormat::Json => {
@@ -101,69 +102,68 @@ pub(crate) fn run(args: &BackupArgs) -> Result<(), ExitError> {
 /// Creates a backup, named after the current time, in the location given by `--into`. Then deletes
 /// old backups if `--keep` is set. Returns the manifest and the location of the new backup.
 async fn create_in_repository(
-    args: &BackupArgs,
+    args: &CreateArgs,
     into: &Path,
+    cluster_id: &str,
     client: &ClusterClient,
 ) -> Result<(Manifest, String), ExitError> {
     let (repository, name) = (BackupRepository::open(into)?, retention::new_backup_name());
-    let keys = args.keys.as_ref().map(|keys| keys.join(&name));
-    let result = async {
-        match &repository {
-            BackupRepository::Directory(dir) => {
-                let dir = dir.join(&name);
-                Ok((create_backup(&dir, keys.as_deref(), client).await?, dir.display().to_string()))
+    // Do this first, because the new backup may need the space.
+    warn("a failed backup could not be deleted", repository.remove_failed(cluster_id).await);
+    let (manifest, location) = match &repository {
+        BackupRepository::Directory(dir) => {
+            let dir = dir.join(&name);
+            let backup = BackupWriter::create(&dir, cluster_id)?;
+            (write_backup(args, &backup, cluster_id, client).await?, dir.display().to_string())
+        }
+        BackupRepository::S3(bucket) => {
+            let scratch = args.scratch.clone().unwrap_or_else(env::temp_dir);
+            retention::remove_staged(&scratch, STAGING_PREFIX);
+            let staging = directory::create_scratch_dir(Some(&scratch), STAGING_PREFIX)?;
+            // The writer's lock protects the directory until the upload has finished.
+            let backup = BackupWriter::create(staging.path(), cluster_id)?;
+            let manifest = write_backup(args, &backup, cluster_id, client).await?;
+            let bucket = bucket.join(&name);
+            if let Err(failure) = bucket.upload(staging.path()).await {
+                // If this fails too, a later backup deletes the objects.
+                let _ = bucket.remove().await;
+                return Err(failure);
             }
-            BackupRepository::S3(bucket) => {
-                let keys = keys.as_deref().ok_or(BackupError::S3RequiresKeysDir);
-                let keys = keys.or_exit(ExitReason::Configuration)?;
-                let scratch = directory::create_scratch_dir(args.scratch.as_deref())?;
-                let bucket = bucket.join(&name);
-                let manifest = create_backup(scratch.path(), Some(keys), client).await?;
-                bucket.upload(scratch.path()).await?;
-                Ok((manifest, bucket.to_string()))
-            }
+            (manifest, bucket.to_string())
         }
     };
-    let result = result.await;
-    if let (Err(_), Some(keys)) = (&result, &keys) {
-        // The backup failed, so destroy its encryption keys, but keep their empty directory. From
-        // that directory, the next `heliograph backup` knows that the partial backup belongs to
-        // this cluster and may be deleted.
-        retention::destroy_keys(keys)?;
+    // The backup succeeded, so the following errors are only warnings. Retrying the command would
+    // create a redundant backup.
+    warn(
+        "the backup is complete, but the cluster did not record it and may report an overdue backup",
+        client.record_backup(manifest.started_ms).await,
+    );
+    if let Some(keep) = args.keep {
+        warn(
+            "the backup is complete, but an older backup could not be deleted",
+            repository.prune(keep.into(), &name, cluster_id).await,
+        );
     }
-    if let Ok((manifest, _)) = &result
-        && let Err(failure) = client.record_backup(manifest.started_ms).await
-    {
-        console::print_stderr(format_args!(
-            "the backup is complete, but the cluster did not record it and may report an \
-             overdue backup: {failure}"
-        ));
-    }
-    if let (Ok((manifest, _)), Some(keep)) = (&result, args.keep) {
-        // The backup succeeded, so a pruning error is only a warning. Retrying the command would
-        // create a redundant backup.
-        let errors =
-            repository.prune(keep.into(), &name, args.keys.as_deref(), &manifest.cluster_id).await;
-        for failure in errors.unwrap_or_else(|failure| vec![failure]) {
-            console::print_stderr(format_args!(
-                "the backup is complete, but an older backup could not be deleted: {failure}"
-            ));
-        }
-    }
-    result
+    Ok((manifest, location))
 }
 
-async fn create_backup(
-    dir: &Path,
-    keys: Option<&Path>,
+fn warn(problem: &str, result: Result<(), ExitError>) {
+    if let Err(failure) = result {
+        console::print_stderr(format_args!("{problem}: {failure}"));
+    }
+}
+
+async fn write_backup(
+    args: &CreateArgs,
+    backup: &BackupWriter,
+    cluster_id: &str,
     client: &ClusterClient,
 ) -> Result<Manifest, ExitError> {
-    let status = client.status().await?;
-    let backup = BackupWriter::create(dir, keys)?;
+    let client_ca = client_ca::find(args, cluster_id)?;
     let mut attempts = 1;
     let (started_ms, groups) = loop {
         let started_ms = wall_ms();
-        match download_groups(client, &backup).await? {
+        match download_groups(client, backup).await? {
             Ok(groups) => break (started_ms, groups),
             Err(group) if attempts == MAX_ATTEMPTS => {
                 return Err(ExitError::new(ExitReason::Remote, BackupError::SnapshotLost(group)));
@@ -180,7 +180,7 @@ async fn create_backup(
         format: BACKUP_FORMAT,
         backup_id: hex::encode(id),
         release: env!("CARGO_PKG_VERSION").to_owned(),
-        cluster_id: status.cluster_id,
+        cluster_id: cluster_id.to_owned(),
         started_ms,
         finished_ms: wall_ms(),
         shards: u16::try_from(groups.len().saturating_sub(1))
@@ -189,7 +189,7 @@ async fn create_backup(
         notice: Manifest::NOTICE.to_owned(),
         groups,
     };
-    backup.finish(&manifest)?;
+    backup.finish(&manifest, client_ca, &args.public_key)?;
     Ok(manifest)
 }
 

@@ -1,196 +1,190 @@
 //! The on-disk layout of a backup.
 //!
-//! - `manifest.json`: describes the backup. It is written last, so it marks the backup as complete.
+//! - `cluster-id`: names the cluster. It is written first and deleted last, so that it identifies
+//!   the remains of a failed backup. The process that writes the backup holds a lock on it.
 //! - `groups/`: one snapshot file per Raft group.
 //! - `blobs/`: data that is too large for a row, encrypted with keys that are stored in the rows.
-//! - `keys/`: the keys that encrypt the snapshots, unless `--keys` names another directory.
+//! - `keys.age`: the keys of the snapshots, encrypted to the operator's public keys.
+//! - `manifest.json`: describes the backup. It is written last, so it marks the backup as complete.
 
 use std::{
-    fs, io,
+    fs::{self, File},
+    io::{self, Read as _, Write as _},
     path::{Path, PathBuf},
 };
 
-use anyhow::Context as _;
-use heliograph_cluster::backup::{BACKUP_FORMAT, Manifest};
-use heliograph_storage::{FileBlobStore, FileSnapshots, Keyring};
-use serde::Deserialize;
+use anyhow::{Context as _, ensure};
+use heliograph_cluster::backup::Manifest;
+use heliograph_storage::{FileBlobStore, FileSnapshots, MemoryKeyDisk};
 use tempfile::TempDir;
 
+use super::keys::{BackupKeys, PublicKey};
 use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
     fs_util::{self, FileMode},
+    pki::ca::CertifiedKeyPem,
+    serve,
 };
 
 pub(super) const MANIFEST_FILE: &str = "manifest.json";
-/// The file in the backup's keys directory that holds the hash of `manifest.json`.
-///
-/// The manifest holds the hash of every snapshot. If an attacker can write to the backup but not to
-/// the keys directory, every modification is therefore detected.
-const MANIFEST_DIGEST_FILE: &str = "manifest.blake3";
-const GROUPS_DIR: &str = "groups";
-const KEYS_DIR: &str = "keys";
-/// The subdirectory of a backup that holds the large messages and files (blobs) that the snapshots
-/// refer to.
-const BLOBS_DIR: &str = "blobs";
+pub(super) const OWNER_FILE: &str = "cluster-id";
+pub(super) const KEYS_FILE: &str = "keys.age";
+pub(super) const GROUPS_DIR: &str = "groups";
+pub(super) const BLOBS_DIR: &str = "blobs";
+/// The files of a backup, other than [`OWNER_FILE`], in the order in which they are deleted. A
+/// partly deleted backup is thus neither complete nor readable.
+const FILES: [&str; 4] = [MANIFEST_FILE, KEYS_FILE, "manifest.json.tmp", "keys.age.tmp"];
 
-/// An error in creating or opening a backup directory.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-enum BackupDirError {
-    /// The directory for the new backup already contains files.
-    #[error("{0} is not empty: specify an empty directory or a path that does not exist")]
-    NotEmpty(PathBuf),
-    /// The backup is incomplete, because its directory has no `manifest.json`.
-    #[error(
-        "{0} is not a complete backup: manifest.json is missing. If you used `backup --into`, \
-         choose one of the subdirectories"
-    )]
-    Incomplete(PathBuf),
-    /// The backup's manifest does not match the hash stored with the keys. Either the manifest was
-    /// modified, or the keys belong to a different backup.
-    #[error("{0} was modified after it was created, or the keys belong to a different backup")]
-    DigestMismatch(PathBuf),
-    /// The backup's `manifest.json` has a format version that this release cannot read.
-    #[error(
-        "backup {path} has format {found}, but this release reads format {BACKUP_FORMAT}: use \
-         the release that created the backup, or a newer one"
-    )]
-    UnsupportedFormat {
-        /// The backup directory.
-        path: PathBuf,
-        /// The unsupported format version in the backup's `manifest.json`.
-        found: u32,
-    },
-}
-
-/// Only the format version in a backup's `manifest.json`. It is parsed before the other fields, so
-/// that a backup from a newer release is not reported as corrupt.
-#[derive(Deserialize)]
-struct FormatHeader {
-    format: u32,
-}
-
-/// A backup that is being written.
+/// A backup that is being written. Its files are deleted if it is dropped unfinished.
 pub(super) struct BackupWriter {
-    dir: PathBuf,
-    keys_dir: PathBuf,
+    /// The storage keys, which never reach the disk unencrypted.
+    keys: MemoryKeyDisk,
     /// The part of the backup that stores one snapshot file per Raft group.
     pub(super) snapshots: FileSnapshots,
     /// The store for the blobs that the snapshots reference.
     pub(super) blobs: FileBlobStore,
+    dir: LockedDir,
+}
+
+/// The directory of a backup that this process is writing.
+struct LockedDir {
+    path: PathBuf,
+    _lock: File,
+}
+
+impl Drop for LockedDir {
+    fn drop(&mut self) {
+        if !self.path.join(MANIFEST_FILE).exists() {
+            // If this fails, the next backup removes the files.
+            let _ = remove(&self.path);
+        }
+    }
 }
 
 impl BackupWriter {
-    /// Creates the backup and keys directories with owner-only permissions, and generates an
-    /// encryption key.
-    pub(super) fn create(dir: &Path, keys_dir: Option<&Path>) -> Result<Self, ExitError> {
-        let create_dir = |path: &Path| {
-            create_empty_dir(path)
-                .with_context(|| format!("cannot use {}", path.display()))
-                .or_exit(ExitReason::Configuration)
+    /// Starts a backup of the cluster `cluster_id` in `dir`, with owner-only permissions and a new
+    /// storage key. The directory may hold a failed backup, which is deleted.
+    pub(super) fn create(dir: &Path, cluster_id: &str) -> Result<Self, ExitError> {
+        let dir = lock_empty_dir(dir, cluster_id)
+            .with_context(|| format!("cannot use {}", dir.display()))
+            .or_exit(ExitReason::Configuration)?;
+        let keys = MemoryKeyDisk::new();
+        let open = || -> Result<_, heliograph_storage::Error> {
+            let keyring = serve::open_memory_keyring(&keys)?;
+            let snapshots = FileSnapshots::open_encrypted(&dir.path.join(GROUPS_DIR), keyring)?;
+            Ok((snapshots, FileBlobStore::open(&dir.path.join(BLOBS_DIR))?))
         };
-        create_dir(dir)?;
-        let keys_dir = keys_dir.map_or_else(|| dir.join(KEYS_DIR), Path::to_owned);
-        create_dir(&keys_dir)?;
-        let keyring = crate::serve::open_keyring(&keys_dir)?;
-        let snapshots = open_snapshots(dir, keyring)?;
-        let blobs = map_blobs_error(FileBlobStore::open(&dir.join(BLOBS_DIR)))?;
-        Ok(Self { dir: dir.to_owned(), keys_dir, snapshots, blobs })
+        let (snapshots, blobs) =
+            open().context("cannot create the backup").or_exit(ExitReason::DataDirectory)?;
+        Ok(Self { keys, snapshots, blobs, dir })
     }
 
-    /// Completes the backup by writing the manifest and its hash.
-    pub(super) fn finish(&self, manifest: &Manifest) -> Result<(), ExitError> {
+    /// Completes the backup by writing its encrypted keys and its manifest.
+    pub(super) fn finish(
+        &self,
+        manifest: &Manifest,
+        client_ca: Option<CertifiedKeyPem>,
+        public_keys: &[PublicKey],
+    ) -> Result<(), ExitError> {
         let mut bytes = serde_json::to_vec_pretty(manifest).context("cannot serialize JSON")?;
         bytes.push(b'\n');
-        let write = |path: &Path, bytes: &[u8]| {
-            fs_util::write_atomic(path, bytes, FileMode::Private)
+        let keys = BackupKeys::new(&bytes, &self.keys, client_ca).encrypt(public_keys);
+        let keys = keys.context("cannot encrypt the backup's keys")?;
+        for (name, bytes) in [(KEYS_FILE, keys), (MANIFEST_FILE, bytes)] {
+            let path = self.dir.path.join(name);
+            fs_util::write_atomic(&path, &bytes, FileMode::Private)
                 .with_context(|| format!("cannot write {}", path.display()))
-                .or_exit(ExitReason::DataDirectory)
-        };
-        write(&self.keys_dir.join(MANIFEST_DIGEST_FILE), blake3::hash(&bytes).to_hex().as_bytes())?;
-        write(&self.dir.join(MANIFEST_FILE), &bytes)
+                .or_exit(ExitReason::DataDirectory)?;
+        }
+        Ok(())
     }
 }
 
-/// Creates a temporary directory for an S3 upload or download. The directory is deleted when the
+fn lock_empty_dir(dir: &Path, cluster_id: &str) -> anyhow::Result<LockedDir> {
+    if !dir.join(MANIFEST_FILE).exists()
+        && let Some((_lock, _)) = lock_owner_file(dir)
+        // The writer may have finished since the first check.
+        && !dir.join(MANIFEST_FILE).exists()
+    {
+        remove(dir)?;
+    }
+    fs_util::create_private_dir(dir)?;
+    ensure!(
+        fs::read_dir(dir)?.next().is_none(),
+        "the directory is not empty: specify an empty directory or a path that does not exist"
+    );
+    let mut file = File::create_new(dir.join(OWNER_FILE))?;
+    file.lock()?;
+    file.write_all(cluster_id.as_bytes())?;
+    file.sync_all()?;
+    Ok(LockedDir { path: dir.to_owned(), _lock: file })
+}
+
+/// Locks the backup in `dir`, and returns the lock with the id of the backup's cluster. Returns
+/// `None` if `dir` holds no backup, or if another process is still writing the backup.
+pub(super) fn lock_owner_file(dir: &Path) -> Option<(File, String)> {
+    // NFS grants an exclusive lock only on a file that is open for writing.
+    let mut file = File::options().read(true).write(true).open(dir.join(OWNER_FILE)).ok()?;
+    file.try_lock().ok()?;
+    let mut cluster_id = String::new();
+    file.read_to_string(&mut cluster_id).ok()?;
+    Some((file, cluster_id))
+}
+
+/// Deletes the backup in `dir`. Keeps files that do not belong to a backup.
+pub(super) fn remove(dir: &Path) -> io::Result<()> {
+    let ignore_missing = |result: io::Result<()>| match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    };
+    for name in FILES {
+        ignore_missing(fs::remove_file(dir.join(name)))?;
+    }
+    for name in [GROUPS_DIR, BLOBS_DIR] {
+        ignore_missing(fs::remove_dir_all(dir.join(name)))?;
+    }
+    ignore_missing(fs::remove_file(dir.join(OWNER_FILE)))
+}
+
+/// Creates a temporary directory whose name starts with `prefix`. The directory is deleted when the
 /// returned value is dropped.
-pub(super) fn create_scratch_dir(parent: Option<&Path>) -> Result<TempDir, ExitError> {
+pub(super) fn create_scratch_dir(
+    parent: Option<&Path>,
+    prefix: &str,
+) -> Result<TempDir, ExitError> {
     let mut dir = tempfile::Builder::new();
-    let dir = dir.prefix("heliograph-backup-");
+    let dir = dir.prefix(prefix);
     parent
         .map_or_else(|| dir.tempdir(), |parent| dir.tempdir_in(parent))
         .context("`--scratch`: cannot create a temporary directory for the backup")
         .or_exit(ExitReason::DataDirectory)
 }
 
-/// Opens a backup for reading. The blob store is `None` if the backup has no `blobs/` directory.
-/// Object stores and some archive tools do not keep empty directories.
-pub(super) fn open(
-    dir: &Path,
-    keys_dir: Option<&Path>,
-) -> Result<(Manifest, FileSnapshots, Option<FileBlobStore>), ExitError> {
-    let keys_dir = keys_dir.map_or_else(|| dir.join(KEYS_DIR), Path::to_owned);
-    let digest_file = keys_dir.join(MANIFEST_DIGEST_FILE);
-    let expected_digest = fs::read_to_string(&digest_file);
-    let manifest = read_manifest(dir, expected_digest.as_deref().ok())?;
-    let keyring = crate::serve::open_keyring_read_only(&keys_dir)?;
-    // A missing digest is reported last, because a missing manifest or key explains more.
-    expected_digest
-        .with_context(|| {
-            format!("cannot read {}: pass the backup's keys with --keys", digest_file.display())
-        })
-        .or_exit(ExitReason::DataDirectory)?;
-    let blobs = dir.join(BLOBS_DIR);
-    let blobs = blobs
-        .exists()
-        .then(|| map_blobs_error(FileBlobStore::open_read_only(&blobs)))
-        .transpose()?;
-    Ok((manifest, open_snapshots(dir, keyring)?, blobs))
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-fn map_blobs_error(
-    result: Result<FileBlobStore, heliograph_storage::Error>,
-) -> Result<FileBlobStore, ExitError> {
-    result.context("cannot open the backup's blobs").or_exit(ExitReason::DataDirectory)
-}
+    #[test]
+    fn failed_backup_is_replaced_but_running_and_complete_backups_are_not() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
+        let running = BackupWriter::create(dir, "a").unwrap();
+        assert!(BackupWriter::create(dir, "a").is_err());
+        assert!(dir.join(GROUPS_DIR).exists());
+        drop(running);
+        assert_eq!(fs::read_dir(dir).unwrap().count(), 0);
 
-fn open_snapshots(dir: &Path, keyring: Keyring) -> Result<FileSnapshots, ExitError> {
-    FileSnapshots::open_encrypted(&dir.join(GROUPS_DIR), keyring)
-        .context("cannot open the backup's snapshots")
-        .or_exit(ExitReason::DataDirectory)
-}
+        // A killed process leaves its files, but no lock.
+        fs::create_dir(dir.join(GROUPS_DIR)).unwrap();
+        fs::write(dir.join("groups/1.part"), "half").unwrap();
+        assert!(BackupWriter::create(dir, "a").is_err(), "unknown files should be kept");
+        fs::write(dir.join(OWNER_FILE), "a").unwrap();
+        let retry = BackupWriter::create(dir, "a").unwrap();
+        assert!(!dir.join("groups/1.part").exists());
 
-fn read_manifest(dir: &Path, expected_digest: Option<&str>) -> Result<Manifest, ExitError> {
-    let path = dir.join(MANIFEST_FILE);
-    let bytes = match fs::read(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let error = BackupDirError::Incomplete(dir.to_owned());
-            return Err(ExitError::new(ExitReason::Configuration, error));
-        }
-        result => result
-            .with_context(|| format!("cannot read {}", path.display()))
-            .or_exit(ExitReason::Configuration)?,
-    };
-    if expected_digest
-        .is_some_and(|expected_digest| expected_digest != blake3::hash(&bytes).to_hex().as_str())
-    {
-        let error = BackupDirError::DigestMismatch(dir.to_owned());
-        return Err(ExitError::new(ExitReason::Configuration, error));
-    }
-    let context = || format!("{} is corrupt", path.display());
-    let FormatHeader { format: found } =
-        serde_json::from_slice(&bytes).with_context(context).or_exit(ExitReason::Configuration)?;
-    if found != BACKUP_FORMAT {
-        let error = BackupDirError::UnsupportedFormat { path: dir.to_owned(), found };
-        return Err(ExitError::new(ExitReason::Configuration, error));
-    }
-    serde_json::from_slice(&bytes).with_context(context).or_exit(ExitReason::Configuration)
-}
-
-fn create_empty_dir(path: &Path) -> anyhow::Result<()> {
-    fs_util::create_private_dir(path)?;
-    match fs::read_dir(path)?.next() {
-        None => Ok(()),
-        Some(_) => Err(BackupDirError::NotEmpty(path.to_owned()).into()),
+        fs::write(dir.join(MANIFEST_FILE), "{}").unwrap();
+        drop(retry);
+        assert!(BackupWriter::create(dir, "a").is_err());
+        assert!(dir.join(MANIFEST_FILE).exists());
     }
 }

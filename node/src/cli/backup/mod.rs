@@ -1,17 +1,37 @@
 //! `heliograph backup` and `heliograph restore`.
 //!
 //! - [`args`]: command-line arguments.
+//! - [`keys`]: the secrets of a backup, encrypted to the operator's public keys.
 //! - [`directory`]: the on-disk layout of a backup.
 //! - [`s3`]: transfers to and from an S3-compatible object store.
-//! - [`retention`]: timestamped backups, and deletion of the oldest ones.
+//! - [`retention`]: timestamped backups, and deletion of the oldest and the failed ones.
+//! - [`source`]: opens an existing backup.
+//! - [`client_ca`]: backs up and restores the CA that clients trust.
 //! - [`create`]: backs up a running cluster through the admin API.
+//! - [`verify`]: checks that a backup can be restored.
 //! - [`restore`]: restores one node of a new cluster from a backup, offline.
 
 mod args;
-pub(crate) mod create;
+mod client_ca;
+mod create;
 mod directory;
+mod keys;
 pub(crate) mod restore;
 mod retention;
 mod s3;
+mod source;
+mod verify;
 
+use self::args::BackupCommand;
 pub(crate) use self::args::{BackupArgs, RestoreArgs};
+use crate::exit::ExitError;
+
+/// Runs `heliograph backup` or one of its subcommands.
+pub(crate) fn run(args: &BackupArgs) -> Result<(), ExitError> {
+    match &args.command {
+        None => create::run(&args.create),
+        Some(BackupCommand::Keygen(args)) => keys::generate(args),
+        Some(BackupCommand::Verify(args)) => verify::run(args),
+        Some(BackupCommand::RestoreCa(args)) => client_ca::restore(args),
+    }
+}

@@ -2,13 +2,10 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use anyhow::anyhow;
 use heliograph_cluster::backup::{self, Manifest, RestoreError, RestoreSummary};
-use heliograph_storage::BlobStore;
 use serde_json::{Value, json};
-use tempfile::TempDir;
 
-use super::{args::RestoreArgs, directory, retention::BackupRepository, s3::S3Location};
+use super::{args::RestoreArgs, client_ca, source::OpenBackup};
 use crate::{
     cli::{
         console::{self, OutputFormat, outln, plural},
@@ -28,11 +25,10 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
         console::print_done(args.output, &format!("nothing was restored, because {reason}"));
         return Ok(());
     }
-    let download_dir = download_if_remote(args)?;
-    let backup_dir = download_dir.as_ref().map_or(args.from.as_path(), TempDir::path);
-    let (manifest, store, blobs) = directory::open(backup_dir, args.keys.as_deref())?;
+    let source = OpenBackup::open(&args.source, args.scratch.as_deref())?;
+    let (manifest, store, blobs) = (&source.manifest, &source.snapshots, source.blobs());
     let cluster = serve::cluster_config(&config)?;
-    backup::validate_restore(&manifest, &cluster).map_err(to_exit_error)?;
+    backup::validate_restore(manifest, &cluster).map_err(to_exit_error)?;
     let dir = open_data_dir(&config)?;
     dir.start_restore().or_exit(ExitReason::DataDirectory)?;
     let stores = serve::open_stores(&config.storage, &dir)?;
@@ -40,21 +36,21 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
         "{spinner} {bar:30} {pos} of {len} groups {msg}",
         manifest.groups.len() as u64,
     );
-    let blobs = blobs.as_ref().map(|blobs| blobs as &dyn BlobStore);
     let summary = block_on(async {
         let progress = |group: &str| {
             bar.set_message(group.to_owned());
             bar.inc(1);
         };
-        let summary = backup::restore(&manifest, &store, blobs, &cluster, &stores, progress).await;
+        let summary = backup::restore(manifest, store, blobs, &cluster, &stores, progress).await;
         stores.log.close();
         summary.map_err(to_exit_error)
     })?;
     bar.finish_and_clear();
+    client_ca::restore_for_server(&config, source.client_ca.as_ref())?;
     dir.finish_restore().or_exit(ExitReason::DataDirectory)?;
     match args.output {
-        OutputFormat::Text => outln!("{}", text_report(&manifest, &summary, &config)),
-        OutputFormat::Json => outln!("{}", json_report(&manifest, &summary, &config)),
+        OutputFormat::Text => outln!("{}", text_report(manifest, &summary, &config)),
+        OutputFormat::Json => outln!("{}", json_report(manifest, &summary, &config)),
     }
     Ok(())
 }
@@ -73,36 +69,6 @@ fn reason_to_skip(args: &RestoreArgs, config: &Config) -> Result<Option<String>,
         return Ok(Some(format!("this node copies its data from node {node}")));
     }
     Ok(open_data_dir(config)?.has_data().then(|| "this node already has data".to_owned()))
-}
-
-/// Downloads the backup that will be restored to a temporary directory, if `--from` is an S3 URL.
-/// Returns `None` for a local backup.
-fn download_if_remote(args: &RestoreArgs) -> Result<Option<TempDir>, ExitError> {
-    let Some(bucket) = S3Location::parse(&args.from)? else { return Ok(None) };
-    if args.keys.is_none() {
-        let error = anyhow!(
-            "`--keys` is required for S3: specify the directory that contains this backup's keys"
-        );
-        return Err(ExitError::new(ExitReason::Configuration, error));
-    }
-    let scratch = directory::create_scratch_dir(args.scratch.as_deref())?;
-    block_on(async {
-        if bucket.has_manifest().await? {
-            return bucket.download(scratch.path()).await;
-        }
-        let backups = BackupRepository::S3(bucket.clone()).list().await?.into_iter();
-        let names: Vec<_> =
-            backups.filter_map(|(name, is_complete)| is_complete.then_some(name)).collect();
-        let hint = match names.is_empty() {
-            true => "no backups were found under that prefix".to_owned(),
-            false => format!("specify one of the backups under that prefix: {}", names.join(", ")),
-        };
-        Err(ExitError::new(
-            ExitReason::Configuration,
-            anyhow!("{bucket} is not a complete backup; {hint}"),
-        ))
-    })?;
-    Ok(Some(scratch))
 }
 
 fn to_exit_error(error: RestoreError) -> ExitError {

@@ -1,21 +1,26 @@
 //! Manages a directory or S3 location that holds several backups: names each backup after its
-//! creation time, and deletes old backups.
+//! creation time, and deletes old and failed backups.
 
 use std::{
     fs, io,
-    os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
-    time::UNIX_EPOCH,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use anyhow::Context as _;
-use serde_json::Value;
 
-use super::{directory::MANIFEST_FILE, s3::S3Location};
+use super::{
+    directory::{self, MANIFEST_FILE, OWNER_FILE},
+    s3::S3Location,
+};
 use crate::{
     clock,
     exit::{ExitError, ExitReason, OrExit as _},
 };
+
+/// Age at which an incomplete backup in S3 counts as failed, because S3 has no lock that shows a
+/// running upload. The systemd unit and the chart stop a backup after half of this time.
+const MAX_UPLOAD_AGE: Duration = Duration::from_secs(12 * 60 * 60);
 
 /// A directory or S3 prefix that holds several backups, each named after the time at which it was
 /// created.
@@ -29,8 +34,11 @@ pub(super) enum BackupRepository {
 /// Returns the name for a new backup: the current UTC time, in a format that sorts chronologically.
 /// Millisecond precision keeps the names of concurrent backups distinct.
 pub(super) fn new_backup_name() -> String {
-    let now = humantime::format_rfc3339_millis(UNIX_EPOCH + clock::since_epoch());
-    now.to_string().replace(':', "-")
+    backup_name(clock::since_epoch())
+}
+
+fn backup_name(since_epoch: Duration) -> String {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + since_epoch).to_string().replace(':', "-")
 }
 
 fn is_backup_name(name: &str) -> bool {
@@ -85,160 +93,155 @@ impl BackupRepository {
         Ok(backups)
     }
 
-    /// Deletes old backups, keeping the `keep` most recent complete backups and everything newer
-    /// than the oldest of them. Backups that are newer than the backup named `newest` are ignored.
+    /// Deletes the incomplete backups of `cluster` that no process is writing.
     ///
-    /// The keys in `keys_dir` are destroyed first, so that a partly deleted backup is unreadable.
+    /// Returns the last error, if a deletion fails. The next run retries that deletion.
+    pub(super) async fn remove_failed(&self, cluster: &str) -> Result<(), ExitError> {
+        let oldest_upload = backup_name(clock::since_epoch().saturating_sub(MAX_UPLOAD_AGE));
+        let mut result = Ok(());
+        for (name, _) in self.list().await?.into_iter().filter(|(_, is_complete)| !is_complete) {
+            let removed = match self {
+                Self::Directory(dir) => remove_dir_if_failed(&dir.join(&name), cluster),
+                Self::S3(bucket) if name < oldest_upload && self.owns(cluster, &name).await? => {
+                    bucket.join(&name).remove().await
+                }
+                Self::S3(_) => Ok(()),
+            };
+            result = removed.and(result);
+        }
+        result
+    }
+
+    /// Deletes the complete backups of `cluster`, except for the `keep` most recent ones. Other
+    /// clusters may store backups in the same location.
     ///
-    /// Other clusters may store backups in the same location. If `keys_dir` is set, a backup is
-    /// deleted only if it has a subdirectory in `keys_dir`. Otherwise, a backup is kept if its
-    /// manifest names a cluster other than `cluster`.
-    ///
-    /// Returns the errors of the deletions that failed. The next run retries those deletions.
+    /// Returns the last error, if a deletion fails. The next run retries that deletion.
     pub(super) async fn prune(
         &self,
         keep: usize,
         newest: &str,
-        keys_dir: Option<&Path>,
         cluster: &str,
-    ) -> Result<Vec<ExitError>, ExitError> {
-        let mut backups = self.list().await?;
-        // A backup can have a timestamp in the future if a clock was wrong. Until that time
-        // arrives, the backup does not count toward `keep` and is not deleted.
-        backups.retain(|(name, _)| name.as_str() <= newest);
-        backups.retain(|(name, _)| match (keys_dir, self) {
-            (Some(keys_dir), _) => keys_dir.join(name).exists(),
-            (None, Self::Directory(dir)) => belongs_to_cluster(cluster, &dir.join(name)),
-            // A backup in S3 always has a separate keys directory, so `keys_dir` is never `None`
-            // for S3 in practice. If it is, delete no backups.
-            (None, Self::S3(_)) => false,
-        });
-        let complete = backups.iter().rev().filter(|(_, is_complete)| *is_complete);
-        let Some((oldest, _)) = complete.take(keep).last() else { return Ok(Vec::new()) };
-        let expired: Vec<_> =
-            backups.iter().map(|(name, _)| name).take_while(|name| *name < oldest).collect();
-        let mut errors = Vec::new();
-        for name in &expired {
-            errors.extend(keys_dir.and_then(|keys_dir| destroy_keys(&keys_dir.join(name)).err()));
+    ) -> Result<(), ExitError> {
+        let mut names = Vec::new();
+        for (name, is_complete) in self.list().await? {
+            // A backup can have a timestamp in the future if a clock was wrong. Until that time
+            // arrives, the backup does not count toward `keep` and is not deleted.
+            if is_complete && name.as_str() <= newest && self.owns(cluster, &name).await? {
+                names.push(name);
+            }
         }
-        for name in &expired {
-            let expired = match self {
-                Self::Directory(dir) => remove_dir_if_exists(&dir.join(name)),
+        let mut result = Ok(());
+        for name in &names[..names.len().saturating_sub(keep)] {
+            let removed = match self {
+                Self::Directory(dir) => remove_dir(&dir.join(name)),
                 Self::S3(bucket) => bucket.join(name).remove().await,
             };
-            // Remove the backup's keys directory only after the backup itself. If the deletion
-            // fails, that directory shows the next run that the remaining files belong to this
-            // cluster.
-            let expired = expired.and_then(|()| {
-                keys_dir.map_or(Ok(()), |keys_dir| remove_dir_if_exists(&keys_dir.join(name)))
-            });
-            errors.extend(expired.err());
+            result = removed.and(result);
         }
-        Ok(errors)
+        result
+    }
+
+    /// Returns `true` if the backup `name` was taken from `cluster`.
+    async fn owns(&self, cluster: &str, name: &str) -> Result<bool, ExitError> {
+        let owner = match self {
+            Self::Directory(dir) => fs::read(dir.join(name).join(OWNER_FILE)).ok(),
+            Self::S3(bucket) => bucket.join(name).read(OWNER_FILE).await?,
+        };
+        Ok(owner.is_some_and(|owner| owner == cluster.as_bytes()))
     }
 }
 
-/// Returns `true` if the backup's manifest names `cluster`, or if the backup has no readable
-/// manifest.
-fn belongs_to_cluster(cluster: &str, dir: &Path) -> bool {
-    let manifest = fs::read(dir.join(MANIFEST_FILE)).ok();
-    let manifest = manifest.and_then(|bytes| serde_json::from_slice::<Value>(&bytes).ok());
-    manifest.is_none_or(|manifest| manifest["cluster_id"] == cluster)
-}
-
-/// Removes a directory and its contents, if the directory exists.
-fn remove_dir_if_exists(dir: &Path) -> Result<(), ExitError> {
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error)
-            .with_context(|| format!("cannot remove {}", dir.display()))
-            .or_exit(ExitReason::DataDirectory),
-        _ => Ok(()),
+/// Deletes the backups that killed processes have left in the directory `scratch` before an upload.
+/// Ignores errors, because the directory may be shared with other users.
+pub(super) fn remove_staged(scratch: &Path, prefix: &str) {
+    for entry in fs::read_dir(scratch).into_iter().flatten().flatten() {
+        let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
+        if is_dir
+            && entry.file_name().to_string_lossy().starts_with(prefix)
+            && let Some(_lock) = directory::lock_owner_file(&entry.path())
+        {
+            let _ = fs::remove_dir_all(entry.path());
+        }
     }
 }
 
-/// Overwrites a backup's key files with zeros and deletes them, leaving the directory empty.
-pub(super) fn destroy_keys(dir: &Path) -> Result<(), ExitError> {
-    let destroy = || {
-        for entry in fs::read_dir(dir)? {
-            let path = entry?.path();
-            let file = fs::File::options().write(true).open(&path)?;
-            let bytes = usize::try_from(file.metadata()?.len()).unwrap_or_default();
-            file.write_all_at(&vec![0; bytes], 0)?;
-            file.sync_all()?;
-            fs::remove_file(&path)?;
-        }
-        fs::File::open(dir)?.sync_all()
+fn remove_dir_if_failed(dir: &Path, cluster: &str) -> Result<(), ExitError> {
+    let Some((_lock, owner)) = directory::lock_owner_file(dir) else {
+        // A backup that reported an error has left only an empty directory. Removing any other
+        // directory fails.
+        let _ = fs::remove_dir(dir);
+        return Ok(());
     };
-    match destroy() {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error)
-            .with_context(|| format!("cannot destroy the keys in {}", dir.display()))
-            .or_exit(ExitReason::DataDirectory),
-        _ => Ok(()),
-    }
+    // The backup may have finished since it was listed.
+    if owner == cluster && !dir.join(MANIFEST_FILE).exists() { remove_dir(dir) } else { Ok(()) }
+}
+
+/// Deletes a backup and its directory.
+fn remove_dir(dir: &Path) -> Result<(), ExitError> {
+    directory::remove(dir)
+        .and_then(|()| fs::remove_dir_all(dir))
+        .with_context(|| format!("cannot remove {}", dir.display()))
+        .or_exit(ExitReason::DataDirectory)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{directory::BackupWriter, *};
 
-    fn create_backup(dir: &Path, name: &str, is_complete: bool) {
+    fn day(day: u8) -> String {
+        format!("2026-12-0{day}T02-30-00.000Z")
+    }
+
+    fn create_backup(dir: &Path, name: &str, cluster: &str, is_complete: bool) {
         fs::create_dir_all(dir.join(name)).unwrap();
+        fs::write(dir.join(name).join(OWNER_FILE), cluster).unwrap();
         if is_complete {
             fs::write(dir.join(name).join(MANIFEST_FILE), "{}").unwrap();
         }
     }
 
-    #[tokio::test]
-    async fn prune_without_keys_dir_removes_only_own_cluster_backups() {
-        let dir = tempfile::tempdir().unwrap();
-        let hour = |hour: u8| format!("2026-12-01T0{hour}-00-00.000Z");
-        for (number, cluster) in [(1, "a"), (2, "b"), (3, "a"), (4, "b"), (5, "a")] {
-            create_backup(dir.path(), &hour(number), false);
-            let manifest = format!("{{\"cluster_id\":\"{cluster}\"}}");
-            fs::write(dir.path().join(hour(number)).join(MANIFEST_FILE), manifest).unwrap();
-        }
-        let series = BackupRepository::open(dir.path()).unwrap();
-        assert!(series.prune(1, &hour(5), None, "a").await.unwrap().is_empty());
-        let mut remaining = list_backup_names(dir.path()).unwrap();
-        remaining.sort_unstable();
-        assert_eq!(remaining, [hour(2), hour(4), hour(5)]);
+    async fn names(repository: &BackupRepository) -> Vec<String> {
+        repository.list().await.unwrap().into_iter().map(|(name, _)| name).collect()
     }
 
     #[tokio::test]
-    async fn prune_keeps_newest_complete_and_foreign_backups() {
-        let (dir, keys_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    async fn prune_keeps_newest_incomplete_future_and_foreign_backups() {
+        let dir = tempfile::tempdir().unwrap();
         assert!(is_backup_name(&new_backup_name()));
-        let day = |day: u8| format!("2026-12-0{day}T02-30-00.000Z");
-        for (number, is_complete) in [(1, true), (2, false), (3, true), (4, true), (5, false)] {
-            create_backup(dir.path(), &day(number), is_complete);
-            create_backup(keys_dir.path(), &day(number), false);
+        for number in 1..=7 {
+            let cluster = if number == 2 { "b" } else { "a" };
+            create_backup(dir.path(), &day(number), cluster, number != 5);
         }
-        create_backup(dir.path(), "before-the-flood", true);
-        // Add a backup that has no keys in `keys_dir`, as if another cluster used the same
-        // location. Pruning must keep this backup.
-        create_backup(dir.path(), "2026-12-01T03-00-00.000Z", true);
-        // Add a backup with a timestamp in the future, and a keys directory whose backup is stored
-        // in another location. Pruning must keep both.
-        create_backup(dir.path(), "2031-01-01T02-30-00.000Z", true);
-        fs::create_dir(keys_dir.path().join("2020-01-01T02-30-00.000Z")).unwrap();
-        fs::write(keys_dir.path().join(day(1)).join("1.key"), "secret").unwrap();
-        let series = BackupRepository::open(dir.path()).unwrap();
-        let prune = async |keep| {
-            let errors = series.prune(keep, &day(5), Some(keys_dir.path()), "").await.unwrap();
-            assert!(errors.is_empty(), "{}", errors[0]);
-            series.list().await.unwrap().into_iter().map(|(name, _)| name).collect::<Vec<_>>()
-        };
-        assert_eq!(prune(4).await.len(), 7);
-        let remaining = prune(2).await;
-        assert_eq!(
-            remaining[1..4],
-            [day(3), day(4), day(5)],
-            "an incomplete backup that may still be running should be kept"
-        );
-        assert_eq!((remaining.len(), &*remaining[0]), (5, "2026-12-01T03-00-00.000Z"));
+        create_backup(dir.path(), "before-the-flood", "a", true);
+        let repository = BackupRepository::open(dir.path()).unwrap();
+        repository.prune(4, &day(6), "a").await.unwrap();
+        assert_eq!(names(&repository).await.len(), 7);
+        repository.prune(2, &day(6), "a").await.unwrap();
+        assert_eq!(names(&repository).await, [2, 4, 5, 6, 7].map(day));
         assert!(dir.path().join("before-the-flood").exists());
-        let mut remaining_keys: Vec<_> = list_backup_names(keys_dir.path()).unwrap();
-        remaining_keys.sort_unstable();
-        assert_eq!(remaining_keys, ["2020-01-01T02-30-00.000Z".to_owned(), day(3), day(4), day(5)]);
+    }
+
+    #[tokio::test]
+    async fn failed_backups_are_removed_but_running_and_foreign_backups_are_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        create_backup(dir.path(), &day(1), "a", true);
+        create_backup(dir.path(), &day(2), "a", false);
+        create_backup(dir.path(), &day(3), "b", false);
+        drop(BackupWriter::create(&dir.path().join(day(4)), "a").unwrap());
+        let _running = BackupWriter::create(&dir.path().join(day(5)), "a").unwrap();
+        let repository = BackupRepository::open(dir.path()).unwrap();
+        repository.remove_failed("a").await.unwrap();
+        assert_eq!(names(&repository).await, [1, 3, 5].map(day));
+    }
+
+    #[test]
+    fn staged_backup_is_removed_unless_it_is_being_uploaded() {
+        let dir = tempfile::tempdir().unwrap();
+        create_backup(dir.path(), "staged-killed", "a", true);
+        create_backup(dir.path(), "other", "a", true);
+        let _running = BackupWriter::create(&dir.path().join("staged-running"), "a").unwrap();
+        remove_staged(dir.path(), "staged-");
+        let exists = |name| dir.path().join(name).exists();
+        assert_eq!(["staged-killed", "other", "staged-running"].map(exists), [false, true, true]);
     }
 }

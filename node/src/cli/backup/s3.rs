@@ -2,7 +2,7 @@
 
 use std::{
     fmt, fs,
-    io::Write as _,
+    io::{Read as _, Write as _},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -17,14 +17,13 @@ use indicatif::{HumanBytes, ProgressBar};
 use object_store::{
     ClientOptions, ObjectStore, ObjectStoreExt as _,
     aws::AmazonS3Builder,
-    buffered::BufWriter,
     client::{
         HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
     },
     path::Path as Key,
 };
 
-use super::directory::MANIFEST_FILE;
+use super::directory::{KEYS_FILE, MANIFEST_FILE, OWNER_FILE};
 use crate::{
     cli::console,
     exit::{ExitError, ExitReason, OrExit as _},
@@ -35,6 +34,8 @@ use crate::{
 const SCHEME: &str = "s3://";
 /// Number of bytes to download per range request.
 const DOWNLOAD_CHUNK_BYTES: u64 = 8 * 1024 * 1024;
+/// Size of each part of a multipart upload. S3 allows 10,000 parts, so a file can have 100 GB.
+const UPLOAD_PART_BYTES: usize = 10 * 1024 * 1024;
 /// The timeout and the maximum response size of one S3 request.
 ///
 /// The timeout is long enough to transfer one part of a file over a slow link. It is a third of the
@@ -109,15 +110,27 @@ impl S3Location {
         }
     }
 
-    /// Deletes all objects under this location. The manifest is deleted first, so that a partly
-    /// deleted backup never appears complete.
-    pub(super) async fn remove(&self) -> Result<(), ExitError> {
-        let manifest = self.prefix.clone().join(MANIFEST_FILE);
-        match self.store.delete(&manifest).await {
-            Err(object_store::Error::NotFound { .. }) => {}
+    /// Reads the small object `name` in this location. Returns `None` if it does not exist.
+    pub(super) async fn read(&self, name: &str) -> Result<Option<Vec<u8>>, ExitError> {
+        let object = match self.store.get(&self.prefix.clone().join(name)).await {
+            Err(object_store::Error::NotFound { .. }) => return Ok(None),
             result => map_store_error(&self.url, result)?,
-        }
-        for object in self.list_objects().await? {
+        };
+        map_store_error(&self.url, object.bytes().await).map(|bytes| Some(bytes.into()))
+    }
+
+    /// Deletes all objects under this location. The manifest and the keys are deleted first, so that
+    /// a partly deleted backup is neither complete nor readable. `cluster-id` is deleted last, so
+    /// that a later run can finish the deletion.
+    pub(super) async fn remove(&self) -> Result<(), ExitError> {
+        let mut objects = self.list_objects().await?;
+        objects.sort_by_key(|object| match object.location.filename() {
+            Some(MANIFEST_FILE) => 0,
+            Some(KEYS_FILE) => 1,
+            Some(OWNER_FILE) => 3,
+            _ => 2,
+        });
+        for object in objects {
             map_store_error(&self.url, self.store.delete(&object.location).await)?;
         }
         Ok(())
@@ -127,35 +140,61 @@ impl S3Location {
         map_store_error(&self.url, self.store.list(Some(&self.prefix)).try_collect().await)
     }
 
-    /// Uploads the backup in `dir` to this S3 location. `manifest.json` is uploaded last, because
-    /// it marks the backup as complete.
+    /// Uploads the backup in `dir` to this S3 location. `cluster-id` is uploaded first, and
+    /// `manifest.json` last, because it marks the backup as complete.
     pub(super) async fn upload(&self, dir: &Path) -> Result<(), ExitError> {
         let files = fs_util::list_recursive(dir).or_exit(ExitReason::DataDirectory)?;
         let mut files: Vec<_> = files.into_iter().collect();
-        files.sort_by_key(|(path, _)| path.ends_with(MANIFEST_FILE));
+        files.sort_by_key(|(path, _)| (path.ends_with(MANIFEST_FILE), !path.ends_with(OWNER_FILE)));
+        let other_files = files.len().saturating_sub(1);
         let bar = transfer_progress_bar(files.iter().map(|(_, bytes)| bytes).sum());
         for (path, bytes) in files {
+            // Another backup deletes this one if the upload takes too long, or if a clock is wrong.
+            if path.ends_with(MANIFEST_FILE) && self.list_objects().await?.len() < other_files {
+                let error = anyhow!("objects in {self} were deleted during the upload");
+                return Err(ExitError::new(ExitReason::Remote, error));
+            }
             let key = path
                 .iter()
                 .fold(self.prefix.clone(), |key, part| key.join(part.to_string_lossy().as_ref()));
-            let open_result = tokio::fs::File::open(dir.join(&path)).await;
-            let mut file = open_result
-                .with_context(|| format!("cannot read {}", path.display()))
-                .or_exit(ExitReason::DataDirectory)?;
-            let mut writer = BufWriter::new(Arc::clone(&self.store), key);
-            let mut result = tokio::io::copy(&mut file, &mut writer).await.map(drop);
-            match &result {
-                Ok(()) => result = tokio::io::AsyncWriteExt::shutdown(&mut writer).await,
-                // The upload failed, so abort it. Otherwise S3 would keep the parts that were
-                // already uploaded, and charge for them.
-                Err(_) => drop(writer.abort().await),
-            }
-            let result = result.map_err(|error| anyhow!("{}: {error}", self.url));
-            result.or_exit(ExitReason::Remote)?;
+            self.upload_file(&dir.join(&path), &key).await?;
             bar.inc(bytes);
         }
         bar.finish_and_clear();
         Ok(())
+    }
+
+    /// Uploads one file, in several parts if it is large.
+    ///
+    /// The `BufWriter` of `object_store` is unsuitable. If it cannot abort a failed upload, it
+    /// reports that error instead of the cause, such as a full bucket.
+    async fn upload_file(&self, path: &Path, key: &Key) -> Result<(), ExitError> {
+        let cannot_read = || format!("cannot read {}", path.display());
+        let file = fs::File::open(path).with_context(cannot_read);
+        let file = file.or_exit(ExitReason::DataDirectory)?;
+        let read_part = || {
+            let mut part = Vec::new();
+            let result = (&file).take(UPLOAD_PART_BYTES as u64).read_to_end(&mut part);
+            result.map(|_| part).with_context(cannot_read).or_exit(ExitReason::DataDirectory)
+        };
+        let mut part = read_part()?;
+        if part.len() < UPLOAD_PART_BYTES {
+            return map_store_error(&self.url, self.store.put(key, part.into()).await).map(drop);
+        }
+        let mut upload = map_store_error(&self.url, self.store.put_multipart(key).await)?;
+        let result = async {
+            while !part.is_empty() {
+                map_store_error(&self.url, upload.put_part(part.into()).await)?;
+                part = read_part()?;
+            }
+            map_store_error(&self.url, upload.complete().await).map(drop)
+        };
+        let result = result.await;
+        if result.is_err() {
+            // Otherwise S3 would keep the parts that were already uploaded, and charge for them.
+            let _ = upload.abort().await;
+        }
+        result
     }
 
     /// Downloads the backup from this S3 location into the local directory `dir`.

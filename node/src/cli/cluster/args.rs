@@ -462,6 +462,10 @@ pub(super) struct RecoverQuorumArgs {
     /// node
     #[arg(long, value_name = "DIR", required = true)]
     pub(super) data_dir: Vec<PathBuf>,
+    /// File with the key that encrypts the storage keys; needed only if the node's configuration
+    /// sets `storage.wrapping-key-file`
+    #[arg(long, value_name = "FILE", env = crate::serve::WRAPPING_KEY_VARIABLE)]
+    pub(super) wrapping_key_file: Option<PathBuf>,
     /// Apply the plan with this id and accept that data is lost; the id is valid only while the
     /// survivors' data is unchanged
     #[arg(long, value_name = "ID")]

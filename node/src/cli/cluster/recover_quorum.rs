@@ -126,7 +126,9 @@ fn open_survivors(
         // Open the node's stores with the default storage settings, without reading its
         // configuration file. The default limits are sufficient, because quorum recovery writes
         // only a few bytes.
-        let stores = serve::open_stores(&StorageSection::default(), &dir)?;
+        let wrapping_key_file = args.wrapping_key_file.clone();
+        let storage = StorageSection { wrapping_key_file, ..StorageSection::default() };
+        let stores = serve::open_stores(&storage, &dir)?;
         survivors.push(Survivor { node, stores });
         locks.push(dir);
     }

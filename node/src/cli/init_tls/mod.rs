@@ -15,7 +15,7 @@ use std::{
 
 use heliograph_transport::{NodeId, identity::node_dns_name};
 
-pub(crate) use self::args::InitTlsArgs;
+pub(crate) use self::{args::InitTlsArgs, renewal::replace_client_ca};
 use crate::{
     cli::console::{outln, plural, shell_word},
     clock,

@@ -27,6 +27,19 @@ pub(crate) fn renew(dir: &Path, validity: Validity) -> Result<Vec<u16>, InitTlsE
     Ok(nodes.iter().map(|node| node.id).collect())
 }
 
+/// Replaces the client CA in `dir` with `client_ca`, and renews the nodes' certificates with it. The
+/// call can be repeated if it is interrupted.
+pub(crate) fn replace_client_ca(
+    dir: &Path,
+    client_ca: &CertifiedKeyPem,
+    now: Duration,
+) -> Result<(), InitTlsError> {
+    // Change nothing in a directory that `init-tls` did not create.
+    read_cluster_file(dir)?;
+    replace_pair(dir, CLIENT_CA, client_ca)?;
+    renew(dir, now.into()).map(drop)
+}
+
 /// Returns the id and host names of every node that has a certificate in `dir`.
 pub(super) fn list_nodes(dir: &Path) -> Result<Vec<NodeSpec>, InitTlsError> {
     let spec = |id: &u16| {

@@ -79,7 +79,7 @@ fn serving(dir: &ServerDir, domain: &Domain, config: &Config) -> String {
     for (purpose, command) in [
         ("Check the server", "cluster status"),
         ("Require invitations", "cluster set registration invite"),
-        ("Back up the only copy", "backup --into backups"),
+        ("Back up the only copy", "backup --into backups --public-key KEY"),
     ] {
         lines.push(format!("  {purpose:<22} {sudo}heliograph {command}{flag}"));
     }

@@ -23,6 +23,10 @@ pub(crate) struct VerifyArgs {
     /// configuration sets `storage.key-dir`
     #[arg(long, value_name = "DIR")]
     pub(crate) key_dir: Option<PathBuf>,
+    /// File with the key that encrypts the storage keys; needed only if the node's configuration
+    /// sets `storage.wrapping-key-file`
+    #[arg(long, value_name = "FILE", env = crate::serve::WRAPPING_KEY_VARIABLE)]
+    pub(crate) wrapping_key_file: Option<PathBuf>,
     /// Directory for a temporary copy of the node's database (default: the system's temporary
     /// directory)
     #[arg(long, value_name = "DIR")]

@@ -56,7 +56,7 @@ pub(crate) fn run(args: &VerifyArgs) -> Result<(), ExitError> {
     let files = fs_util::list_recursive(dir).or_exit(ExitReason::DataDirectory)?;
     let progress = Progress::new(&files);
     let keys = args.key_dir.clone().unwrap_or_else(|| dir.join(data_dir::KEYS_DIR));
-    let keys = serve::open_keyring_read_only(&keys)?;
+    let keys = serve::open_keyring_read_only(&keys, args.wrapping_key_file.as_deref())?;
     let report = Verifier { dir, scratch: args.scratch.as_deref(), keys, progress: &progress };
     let report = report.verify(files)?;
     progress.finish();

@@ -106,12 +106,12 @@ fn every_admin_operation_allows_exactly_the_expected_roles() {
 fn assert_backup_role_cannot_read_ca(node: &HttpClient, admin: &str, dir: &Path) {
     let file = dir.join("backup-token");
     fs::write(&file, create_token(node, admin, "nightly", "backup")).unwrap();
+    let key = support::BackupKey::generate(dir);
     let backup = |name: &str| {
-        let (to, keys) = (dir.join(name), dir.join(format!("{name}-keys")));
         let mut command = support::command();
         command.args(["backup", "--url", &format!("http://{}", node.address())]);
-        command.arg("--token-file").arg(&file).arg("--to").arg(to).arg("--keys").arg(keys);
-        command.output().unwrap()
+        command.arg("--token-file").arg(&file).arg("--to").arg(dir.join(name));
+        command.args(["--public-key", &key.public]).output().unwrap()
     };
     let output = backup("first");
     assert!(output.status.success(), "{output:?}");

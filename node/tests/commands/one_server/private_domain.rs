@@ -88,18 +88,24 @@ fn internal_certificates_are_renewed_at_startup_and_while_running() {
 }
 
 #[test]
-fn backup_is_restored_into_a_new_server() {
+fn backup_is_restored_into_a_new_server_that_clients_still_trust() {
     let site = Site::new();
     let server = site.serve();
     site.client("send --to alice --unencrypted --text kept");
     succeed(&mut site.heliograph("doctor --data-dir relay"));
-    succeed(&mut site.heliograph("backup --to backup --data-dir relay"));
+    let key = support::BackupKey::generate(site.dir.path()).public;
+    let backup = format!("backup --to backup --data-dir relay --public-key {key}");
+    succeed(&mut site.heliograph(&backup));
     server.stop();
     succeed(&mut site.heliograph("verify relay"));
 
+    let ca_file = site.dir.path().join("relay/tls/client-ca.crt");
+    let trusted_ca = std::fs::read_to_string(&ca_file).unwrap();
     std::fs::remove_dir_all(site.dir.path().join("relay")).unwrap();
     succeed(&mut site.heliograph(&format!("{SERVE} --check")));
-    succeed(&mut site.heliograph("restore --from backup --config relay/heliograph.toml"));
+    let source = "--from backup --private-key-file backup.key";
+    succeed(&mut site.heliograph(&format!("restore {source} --config relay/heliograph.toml")));
     let _server = site.serve();
+    assert_eq!(std::fs::read_to_string(&ca_file).unwrap(), trusted_ca);
     assert!(site.client("receive").contains("kept"));
 }

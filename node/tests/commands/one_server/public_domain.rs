@@ -84,7 +84,9 @@ fn assert_operator_commands_need_no_flags(machine: &Machine) {
     let run = |line: &str| succeed(&mut machine.command(&format!("heliograph {line}")));
     eventually_succeed(&mut machine.command("heliograph cluster status"));
     assert!(run("doctor").contains("relay.example.org points to 127.0.0.1"));
-    assert!(run("backup --into backups").contains("2 devices, 1 message"));
+    let public_key = run("backup keygen --private-key-file backup.key");
+    let backup = run(&format!("backup --into backups --public-key {}", public_key.trim()));
+    assert!(backup.contains("2 devices, 1 message"), "{backup}");
     run("cluster set registration invite");
     assert!(curl(machine, "http://127.0.0.1:7401").contains("Admin token"));
 }

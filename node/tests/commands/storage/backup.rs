@@ -16,7 +16,7 @@ use std::{
 
 use crate::{
     interop,
-    support::{self, DevCluster, HttpClient, heliograph, utf8},
+    support::{self, BackupKey, DevCluster, HttpClient, heliograph, utf8},
 };
 use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::Value;
@@ -45,14 +45,14 @@ fn content(id: &str) -> String {
 }
 
 /// Sends a message once. Returns `None` if the message is not accepted.
-fn send(node: &HttpClient, key: &str, to: &str, id: &str) -> Option<()> {
+pub(super) fn send(node: &HttpClient, key: &str, to: &str, id: &str) -> Option<()> {
     let content = content(id);
     let body = format!(r#"{{"recipient_id":"{to}","content":"{content}","message_id":"{id}"}}"#);
     matches!(node.post("/api/v1/messages/send", key, &body)?.0, 200..=202).then_some(())
 }
 
 /// Returns the id and sequence number of each of a device's pending messages.
-fn fetch_pending(node: &HttpClient, name: &str, key: &str) -> Vec<(String, u64)> {
+pub(super) fn fetch_pending(node: &HttpClient, name: &str, key: &str) -> Vec<(String, u64)> {
     let mut messages: Vec<(String, u64)> = Vec::new();
     loop {
         let after =
@@ -101,28 +101,33 @@ fn spawn_sender(
     })
 }
 
-fn parse_json(output: &Output) -> Value {
+pub(super) fn parse_json(output: &Output) -> Value {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-fn run_backup(dev: &Path, to: &Path, keys: &Path) -> Value {
-    let [dev, to, keys] = [dev, to, keys].map(|path| path.to_str().unwrap());
-    let args = ["backup", "--data-dir", dev, "--to", to, "--keys", keys, "--output", "json"];
-    parse_json(&heliograph(&args))
+pub(super) fn run_backup(dev: &Path, to: &Path, key: &BackupKey) -> Value {
+    let [dev, to] = [dev, to].map(|path| path.to_str().unwrap());
+    let args = ["backup", "--data-dir", dev, "--to", to, "--public-key", &key.public];
+    parse_json(&heliograph(&[&args[..], &["--output", "json"]].concat()))
 }
 
 /// Restores a backup to a new cluster of `nodes` nodes. First runs an empty cluster to generate the
 /// configuration files, then replaces that cluster's data with the backup. Restores every second
 /// node, although one is enough.
-fn restore_cluster(dir: &Path, nodes: u16, from: &Path, keys: &Path) -> (DevCluster, Vec<Value>) {
+fn restore_cluster(
+    dir: &Path,
+    nodes: u16,
+    from: &Path,
+    key: &BackupKey,
+) -> (DevCluster, Vec<Value>) {
     let mut dev = DevCluster::start(dir, nodes);
     let initial_nodes = dev.wait_until_ready();
     dev.interrupt();
     assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
-    let [from, keys] = [from, keys].map(|path| path.to_str().unwrap());
+    let (from, keys) = (from.to_str().unwrap(), &*key.private_file);
     let run_restore = |keys: &str, config: &str| {
-        let args = ["restore", "--from", from, "--keys", keys, "--config", config];
+        let args = ["restore", "--from", from, "--private-key-file", keys, "--config", config];
         heliograph(&[&args[..], &["--output", "json"]].concat())
     };
     // `restore` must not overwrite a data directory that already has data.
@@ -130,15 +135,12 @@ fn restore_cluster(dir: &Path, nodes: u16, from: &Path, keys: &Path) -> (DevClus
     assert_eq!(rejected.status.code(), Some(4));
     let stderr = String::from_utf8_lossy(&rejected.stderr).into_owned();
     assert!(stderr.contains("already contains a node's data"), "{stderr}");
-    // `restore` must fail without the backup's keys.
-    let empty = dir.join("no-keys");
-    fs::create_dir(&empty).unwrap();
-    let rejected = run_restore(empty.to_str().unwrap(), &initial_nodes[0].config);
-    let stderr = String::from_utf8_lossy(&rejected.stderr).into_owned();
-    assert_eq!(rejected.status.code(), Some(4), "{stderr}");
+    // `restore` must fail with another private key.
+    let rejected = run_restore(&BackupKey::generate(dir).private_file, &initial_nodes[0].config);
+    assert!(utf8(&rejected.stderr).contains("was not encrypted to a key in"), "{rejected:?}");
     // With `--only-on-node`, it must leave that data alone and succeed.
     let restore_only_node_1 = |config: &str| {
-        let args = ["restore", "--from", from, "--keys", keys, "--config", config];
+        let args = ["restore", "--from", from, "--private-key-file", keys, "--config", config];
         let output = heliograph(&[&args[..], &["--only-on-node", "1"]].concat());
         assert!(output.status.success(), "{output:?}");
         utf8(&output.stdout)
@@ -159,6 +161,7 @@ fn restore_cluster(dir: &Path, nodes: u16, from: &Path, keys: &Path) -> (DevClus
 fn backup_under_load_restores_to_different_cluster_sizes() {
     let dir = tempfile::tempdir().unwrap();
     let path_of = |name: &str| dir.path().join(name);
+    let key = BackupKey::generate(dir.path());
     let mut dev = DevCluster::start(&path_of("old"), 3);
     let nodes = dev.wait_until_ready();
     let node = HttpClient::new(&nodes[1].url);
@@ -184,7 +187,7 @@ fn backup_under_load_restores_to_different_cluster_sizes() {
     };
     let acknowledged_before = acknowledge(0);
     let before = count.load(Ordering::Relaxed);
-    let manifest = run_backup(&path_of("old"), &path_of("backup"), &path_of("keys"));
+    let manifest = run_backup(&path_of("old"), &path_of("backup"), &key);
     let acknowledged_after = acknowledge(0);
     let after = count.load(Ordering::Relaxed);
     stop.store(true, Ordering::Relaxed);
@@ -206,7 +209,7 @@ fn backup_under_load_restores_to_different_cluster_sizes() {
 
     for size in [1, 5] {
         let new = path_of(&format!("new-{size}"));
-        let (mut dev, reports) = restore_cluster(&new, size, &path_of("backup"), &path_of("keys"));
+        let (mut dev, reports) = restore_cluster(&new, size, &path_of("backup"), &key);
         assert_eq!(reports.len(), usize::from(size).div_ceil(2));
         for report in &reports {
             assert_eq!(report["may_be_delivered_again_max"], backed_up);
@@ -323,19 +326,15 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
     let mut dev = DevCluster::start(&dir.path().join("old"), 1);
     let node = HttpClient::new(&dev.wait_until_ready()[0].url);
     let [alice, bob] = ["alice", "bob"].map(|name| node.register(name));
-    let (from, keys) = (path_of("old"), path_of("keys"));
+    let (from, key) = (path_of("old"), BackupKey::generate(dir.path()));
     let into = ["backup", "--data-dir", &from, "--into", "s3://backups/heliograph", "--keep", "2"];
-    let with_keys = [&into[..], &["--keys", &keys]].concat();
-
-    let rejected = store.run(&ACCESS_KEY, &into);
-    let stderr = utf8(&rejected.stderr);
-    assert!(stderr.contains("must be stored outside the bucket"), "{stderr}");
-    store.assert_errors_are_explained(&with_keys);
+    let with_key = [&into[..], &["--public-key", &key.public]].concat();
+    store.assert_errors_are_explained(&with_key);
     // Take a backup after each of three messages. Message `m10` is so large that its content is
     // stored outside the Raft log, so this also tests the backup of such content.
     for (number, id) in ["m1", "m2", "m10"].into_iter().enumerate() {
         eventually_blocking(secs(60), || send(&node, &alice, "bob", id).ok_or(()));
-        let output = store.run(&store.environments()[number], &with_keys);
+        let output = store.run(&store.environments()[number], &with_key);
         let output = (utf8(&output.stdout), utf8(&output.stderr));
         let count = ["1 message", "2 messages", "3 messages"][number];
         assert!(output.0.contains(&format!("{count} in s3://backups/")), "{output:?}");
@@ -355,19 +354,19 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
     dev.wait_for_exit();
 
     // Restoring from the S3 prefix without naming a backup must fail and list the available
-    // backups. The oldest backup must have been deleted, together with its keys.
+    // backups. The oldest backup must have been deleted.
     support::init_tls(dir.path());
     let address = format!("127.0.0.1:{}", support::free_port());
     let client = format!("[client]\nlisten = \"{address}\"\ntls = \"off\"\n");
     let sections = format!("{client}[outbound]\nca-file = {:?}\n", store.ca_file);
     let config = support::configure_single_node(dir.path(), "", &sections);
-    let restore = |from: &str, keys: &str| {
-        let args = ["restore", "--from", from, "--keys", keys, "--config", &config];
-        store.run(&ACCESS_KEY, &[&args[..], &["--output", "json"]].concat())
+    let restore = |from: &str| {
+        let args = ["restore", "--from", from, "--private-key-file", &key.private_file];
+        store.run(&ACCESS_KEY, &[&args[..], &["--config", &config, "--output", "json"]].concat())
     };
-    let stderr = utf8(&restore("s3://backups/heliograph", &keys).stderr);
+    let stderr = utf8(&restore("s3://backups/heliograph").stderr);
     let (_, names) =
-        stderr.split_once("specify one of the backups under that prefix: ").expect(&stderr);
+        stderr.split_once("specify one of the backups in that location: ").expect(&stderr);
     let names: Vec<_> = names.trim().split(", ").collect();
     assert_eq!(names.len(), 2, "{names:?}");
     let newest = names[1];
@@ -376,15 +375,13 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
     let manifest = fs::read_to_string(dir.path().join(&object)).unwrap();
     fs::write(dir.path().join(&object), manifest.replace("\"messages\": 2", "\"messages\": 0"))
         .unwrap();
-    let rejected =
-        restore(&format!("s3://backups/heliograph/{}", names[0]), &format!("{keys}/{}", names[0]));
+    let rejected = restore(&format!("s3://backups/heliograph/{}", names[0]));
     assert!(
         utf8(&rejected.stderr).contains("was modified after it was created"),
         "{}",
         utf8(&rejected.stderr)
     );
-    let restored =
-        restore(&format!("s3://backups/heliograph/{newest}"), &format!("{keys}/{newest}"));
+    let restored = restore(&format!("s3://backups/heliograph/{newest}"));
     assert_eq!(parse_json(&restored)["messages_here"], 3);
     let _node = support::TestProcess::serve(&config);
     let node = HttpClient::new(&format!("http://{address}"));
@@ -393,8 +390,6 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
         other => Err(other),
     });
     assert_eq!(fetch_pending(&node, "bob", &bob).len(), 3);
-    // Two backups are kept, and each of the two failed uploads leaves an empty directory.
-    assert!(fs::read_dir(&keys).unwrap().count() <= 4);
 }
 
 /// Environment variable that names a release. If it is set, the test writes that release's backup
@@ -414,8 +409,8 @@ fn write_fixture(release: &Path) {
     }
     let to = release.join("backup");
     fs::remove_dir_all(&to).ok();
-    run_backup(dir.path(), &to, &to.join("keys"));
-    fs::remove_file(to.join("keys/lock")).unwrap();
+    fs::remove_file(release.join("backup.key")).ok();
+    run_backup(dir.path(), &to, &BackupKey::generate(release));
     fs::write(release.join(BOB_API_KEY_FILE), bob).unwrap();
 }
 
@@ -442,7 +437,9 @@ fn backups_of_past_releases_are_restored_and_served() {
         let client = format!("[client]\nlisten = \"{address}\"\ntls = \"off\"\n");
         let config = support::configure_single_node(dir.path(), "", &client);
         let from = from.to_str().unwrap();
-        let args = ["restore", "--from", from, "--config", &config, "--output", "json"];
+        let key_file = format!("{from}.key");
+        let args = ["restore", "--from", from, "--private-key-file", &key_file];
+        let args = [&args[..], &["--config", &config, "--output", "json"]].concat();
         let report = parse_json(&heliograph(&args));
         assert_eq!((&report["messages"], &report["devices"]), (&2.into(), &2.into()), "{from}");
         let manifest = fs::read(release.join("backup/manifest.json")).unwrap();

@@ -137,13 +137,11 @@ fn deleted_blobs_are_repaired_and_lost_blobs_are_reported() {
 /// `heliograph cluster accept-blob-loss`. Then restores a new backup, and checks that Bob is still
 /// told that his message's content is lost.
 fn accept_loss_and_restore(dir: &Path, dev: DevCluster, http: &HttpClient, bob: &str) {
-    let backup_paths =
-        |name: &str| ["", "-keys"].map(|suffix| format!("{}/{name}{suffix}", dir.display()));
-    let backup = |name: &str| {
-        let [into, keys] = backup_paths(name);
-        run(dir, &["backup", "--to", &into, "--keys", &keys])
-    };
-    let failed = backup("first");
+    let key = support::BackupKey::generate(dir);
+    let path = format!("{}/backup", dir.display());
+    // Both attempts use the same directory, because a failed backup must not block the next one.
+    let backup = || run(dir, &["backup", "--to", &path, "--public-key", &key.public]);
+    let failed = backup();
     assert!(utf8(&failed.stderr).contains("accept-blob-loss"), "{failed:?}");
     assert!(!run(dir, &["cluster", "accept-blob-loss"]).status.success());
     eventually_blocking(TIMEOUT, || {
@@ -152,7 +150,7 @@ fn accept_loss_and_restore(dir: &Path, dev: DevCluster, http: &HttpClient, bob: 
         if status.contains(": healthy, ") { Ok(()) } else { Err(status) }
     });
     assert_lost(&http.get("/api/v1/messages/receive/bob", bob).unwrap().1[0]);
-    let succeeded = backup("second");
+    let succeeded = backup();
     assert!(succeeded.status.success(), "{succeeded:?}");
     drop(dev);
 
@@ -163,8 +161,8 @@ fn accept_loss_and_restore(dir: &Path, dev: DevCluster, http: &HttpClient, bob: 
     let address = format!("127.0.0.1:{}", support::free_port());
     let client = format!("[client]\nlisten = \"{address}\"\ntls = \"off\"\n");
     let config = support::configure_single_node(restored.path(), "", &client);
-    let [from, keys] = backup_paths("second");
-    let restore = heliograph(&["restore", "--from", &from, "--keys", &keys, "--config", &config]);
+    let source = ["restore", "--from", &path, "--private-key-file", &key.private_file];
+    let restore = heliograph(&[&source[..], &["--config", &config]].concat());
     assert!(restore.status.success(), "{restore:?}");
     let _node = support::TestProcess::serve(&config);
     let http = HttpClient::new(&format!("http://{address}"));

@@ -17,7 +17,7 @@ fn verify(dir: &Path, args: &[&str]) -> Output {
 }
 
 /// Returns the path and content of every file under `dir`, except for the large ballast.
-fn read_all_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+pub(super) fn read_all_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();

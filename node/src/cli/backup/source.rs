@@ -1,0 +1,124 @@
+//! Opens an existing backup, in a directory or in S3, with the operator's private key.
+
+use std::{fs, io, path::Path};
+
+use anyhow::{Context as _, anyhow};
+use heliograph_cluster::backup::{BACKUP_FORMAT, Manifest, RestoreError};
+use heliograph_storage::{BlobStore, FileBlobStore, FileSnapshots};
+use serde::Deserialize;
+use tempfile::TempDir;
+
+use super::{
+    args::SourceArgs,
+    directory::{self, BLOBS_DIR, GROUPS_DIR, KEYS_FILE, MANIFEST_FILE},
+    keys::BackupKeys,
+    retention::BackupRepository,
+    s3::S3Location,
+};
+use crate::{
+    cli::runtime::block_on,
+    exit::{ExitError, ExitReason, OrExit as _},
+    pki::ca::CertifiedKeyPem,
+};
+
+/// Only the format version in a backup's `manifest.json`. It is parsed before anything else, so that
+/// a backup from a newer release is not reported as corrupt.
+#[derive(Deserialize)]
+struct FormatHeader {
+    format: u32,
+}
+
+/// A complete backup that is open for reading.
+pub(super) struct OpenBackup {
+    /// The manifest, which matches the hash in the backup's keys.
+    pub(super) manifest: Manifest,
+    /// One snapshot per Raft group.
+    pub(super) snapshots: FileSnapshots,
+    /// The CA that the clients of the backed-up cluster trust.
+    pub(super) client_ca: Option<CertifiedKeyPem>,
+    /// `None` if the backup has no `blobs/` directory. Object stores and some archive tools do not
+    /// keep empty directories.
+    blobs: Option<FileBlobStore>,
+    _download: Option<TempDir>,
+}
+
+impl OpenBackup {
+    /// Opens a backup without modifying it. A backup in S3 is downloaded to `scratch`, after the
+    /// private key has been checked.
+    pub(super) fn open(args: &SourceArgs, scratch: Option<&Path>) -> Result<Self, ExitError> {
+        let (manifest, keys) = read_manifest_and_keys(args)?;
+        let download = |bucket: S3Location| {
+            let dir = directory::create_scratch_dir(scratch, "heliograph-download-")?;
+            block_on(bucket.download(dir.path())).map(|()| dir)
+        };
+        let download = S3Location::parse(&args.from)?.map(download).transpose()?;
+        let dir = download.as_ref().map_or(args.from.as_path(), TempDir::path);
+        let snapshots = FileSnapshots::open_read_only(&dir.join(GROUPS_DIR), keys.keyring()?)
+            .context("cannot open the backup's snapshots")
+            .or_exit(ExitReason::DataDirectory)?;
+        let blobs = dir.join(BLOBS_DIR);
+        let blobs = blobs.exists().then(|| FileBlobStore::open_read_only(&blobs)).transpose();
+        let blobs =
+            blobs.context("cannot open the backup's blobs").or_exit(ExitReason::DataDirectory)?;
+        Ok(Self { manifest, snapshots, client_ca: keys.client_ca, blobs, _download: download })
+    }
+
+    /// Returns the backup's blobs, if it has any.
+    pub(super) fn blobs(&self) -> Option<&dyn BlobStore> {
+        self.blobs.as_ref().map(|blobs| blobs as &dyn BlobStore)
+    }
+}
+
+/// Reads a backup's manifest and decrypts its keys, and checks that they belong together.
+pub(super) fn read_manifest_and_keys(
+    args: &SourceArgs,
+) -> Result<(Manifest, BackupKeys), ExitError> {
+    let (manifest, keys) = block_on(async {
+        let Some(manifest) = read_file(&args.from, MANIFEST_FILE).await? else {
+            return Err(incomplete_error(&args.from).await?);
+        };
+        Ok((manifest, read_file(&args.from, KEYS_FILE).await?))
+    })?;
+    let invalid = "the backup is corrupt: manifest.json is invalid";
+    let FormatHeader { format } =
+        serde_json::from_slice(&manifest).context(invalid).or_exit(ExitReason::Corruption)?;
+    if format != BACKUP_FORMAT {
+        return Err(RestoreError::UnsupportedFormat(format)).or_exit(ExitReason::Configuration);
+    }
+    let keys = keys.context("the backup is corrupt: keys.age is missing");
+    let keys = BackupKeys::decrypt(&keys.or_exit(ExitReason::Corruption)?, &args.private_key_file)?;
+    if keys.manifest_blake3 != blake3::hash(&manifest).to_hex().as_str() {
+        let error = anyhow!("{} was modified after it was created", args.from.display());
+        return Err(ExitError::new(ExitReason::Corruption, error));
+    }
+    let manifest = serde_json::from_slice(&manifest).context(invalid);
+    Ok((manifest.or_exit(ExitReason::Corruption)?, keys))
+}
+
+/// Reads a small file of the backup at `location`. Returns `None` if the file does not exist.
+async fn read_file(location: &Path, name: &str) -> Result<Option<Vec<u8>>, ExitError> {
+    if let Some(bucket) = S3Location::parse(location)? {
+        return bucket.read(name).await;
+    }
+    let path = location.join(name);
+    match fs::read(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result
+            .map(Some)
+            .with_context(|| format!("cannot read {}", path.display()))
+            .or_exit(ExitReason::Configuration),
+    }
+}
+
+/// Returns the error for a location without a manifest. It lists the backups inside the location.
+async fn incomplete_error(location: &Path) -> Result<ExitError, ExitError> {
+    let backups = BackupRepository::open(location)?.list().await?.into_iter();
+    let names: Vec<_> =
+        backups.filter_map(|(name, is_complete)| is_complete.then_some(name)).collect();
+    let hint = match names.is_empty() {
+        true => "no backups were found in that location".to_owned(),
+        false => format!("specify one of the backups in that location: {}", names.join(", ")),
+    };
+    let error = anyhow!("{} is not a complete backup; {hint}", location.display());
+    Ok(ExitError::new(ExitReason::Configuration, error))
+}

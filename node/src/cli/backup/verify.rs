@@ -1,0 +1,84 @@
+//! `heliograph backup verify`: restores a backup into a temporary directory, and deletes the result.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::Context as _;
+use heliograph_cluster::{
+    Config, InitialMember, NodeId,
+    backup::{self, RestoreError},
+};
+use heliograph_storage::MemoryKeyDisk;
+use serde_json::json;
+
+use super::{args::VerifyBackupArgs, directory, source::OpenBackup};
+use crate::{
+    cli::{
+        console::{self, OutputFormat, outln, plural},
+        runtime::block_on,
+    },
+    config::StorageSection,
+    data_dir::{DataDir, DataDirOwner},
+    exit::{ExitError, ExitReason, OrExit as _},
+    serve,
+};
+
+/// Runs `heliograph backup verify`.
+pub(super) fn run(args: &VerifyBackupArgs) -> Result<(), ExitError> {
+    let source = OpenBackup::open(&args.source, args.scratch.as_deref())?;
+    let scratch = directory::create_scratch_dir(args.scratch.as_deref(), "heliograph-verify-")?;
+    let mut cluster_id = [0; 16];
+    getrandom::fill(&mut cluster_id)
+        .context("cannot get random bytes from the operating system")?;
+    // A cluster of one node has a replica of every group, so the restore reads the whole backup.
+    let member = InitialMember::new(NodeId(1), "localhost:7400".to_owned());
+    let config = Config { replicas: 1, ..Config::new(NodeId(1), cluster_id, vec![member]) };
+    let dir = DataDir::open(scratch.path(), DataDirOwner { node: 1, cluster_id })
+        .or_exit(ExitReason::DataDirectory)?;
+    // The storage keys stay in memory, so the data is unreadable if this process is killed.
+    let keys = serve::open_memory_keyring(&MemoryKeyDisk::new()).context("cannot create a key")?;
+    let stores = serve::open_stores_with_keys(&StorageSection::default(), &dir, keys)?;
+    let (manifest, snapshots) = (&source.manifest, &source.snapshots);
+    let bar = console::progress_bar("{bar:30} {pos} of {len} groups", manifest.groups.len() as u64);
+    block_on(async {
+        let progress = |_: &str| bar.inc(1);
+        let result =
+            backup::restore(manifest, snapshots, source.blobs(), &config, &stores, progress).await;
+        stores.log.close();
+        result.map_err(to_exit_error)
+    })?;
+    bar.finish_and_clear();
+    let has_client_ca = source.client_ca.is_some();
+    match args.output {
+        OutputFormat::Json => {
+            outln!("{}", json!({ "manifest": manifest, "has_client_ca": has_client_ca }));
+        }
+        OutputFormat::Text => outln!(
+            "Backup {} can be restored.\nIt was taken from cluster {} at {}.\nIt contains {}, {}, \
+             {} and {} client CA.",
+            manifest.backup_id,
+            manifest.cluster_id,
+            humantime::format_rfc3339_seconds(
+                UNIX_EPOCH + Duration::from_millis(manifest.started_ms)
+            ),
+            plural(manifest.shards, "shard"),
+            plural(manifest.total.devices, "device"),
+            plural(manifest.total.messages, "message"),
+            if has_client_ca { "the" } else { "no" },
+        ),
+    }
+    Ok(())
+}
+
+fn to_exit_error(error: RestoreError) -> ExitError {
+    let reason = match &error {
+        RestoreError::Corrupt { .. } => ExitReason::Corruption,
+        RestoreError::Storage { source, .. } => {
+            match source.get_ref().and_then(|source| source.downcast_ref()) {
+                Some(heliograph_storage::Error::Corruption { .. }) => ExitReason::Corruption,
+                _ => ExitReason::DataDirectory,
+            }
+        }
+        _ => ExitReason::Configuration,
+    };
+    ExitError::new(reason, anyhow::Error::new(error).context("the backup cannot be restored"))
+}

@@ -1,0 +1,93 @@
+//! Opens a node's storage keys, and loads the wrapping keys that protect them.
+
+use std::{fs, path::Path};
+
+use anyhow::{Context as _, ensure};
+use heliograph_cluster_api::Env;
+use heliograph_storage::{Error as StorageError, Keyring, MemoryKeyDisk, WrappingKeys};
+use zeroize::Zeroizing;
+
+use crate::exit::{ExitError, ExitReason, OrExit as _};
+
+/// The environment variable of the configuration key `storage.wrapping-key-file`.
+pub(crate) const WRAPPING_KEY_VARIABLE: &str = "HELIOGRAPH_STORAGE__WRAPPING_KEY_FILE";
+
+/// Opens the keys in `dir` that encrypt data on disk. Also generates a new key, which this process
+/// uses for the data that it writes.
+pub(crate) fn open_keyring(
+    dir: &Path,
+    wrapping_key_file: Option<&Path>,
+) -> Result<Keyring, ExitError> {
+    let (wrapping, now_ms) =
+        (load_wrapping_keys(wrapping_key_file)?, Env::system().clock.wall_ms());
+    Keyring::open_wrapped(dir, wrapping, Box::new(fill_random), now_ms).map_err(to_exit_error)
+}
+
+/// Opens the keys that encrypt a stopped node's data on disk, without modifying their directory.
+pub(crate) fn open_keyring_read_only(
+    dir: &Path,
+    wrapping_key_file: Option<&Path>,
+) -> Result<Keyring, ExitError> {
+    let wrapping = load_wrapping_keys(wrapping_key_file)?;
+    Keyring::inspect(dir, wrapping, Box::new(fill_random)).map_err(to_exit_error)
+}
+
+/// Opens keys that exist only in memory, and generates a new key.
+pub(crate) fn open_memory_keyring(disk: &MemoryKeyDisk) -> Result<Keyring, StorageError> {
+    Keyring::open_memory(disk, Box::new(fill_random), Env::system().clock.wall_ms())
+}
+
+/// Loads the wrapping keys from `file`. Without a file, the storage keys are not wrapped.
+pub(super) fn load_wrapping_keys(file: Option<&Path>) -> Result<WrappingKeys, ExitError> {
+    let Some(path) = file else { return Ok(WrappingKeys::default()) };
+    let load = || parse_wrapping_keys(&Zeroizing::new(fs::read_to_string(path)?));
+    load()
+        .with_context(|| format!("cannot read the wrapping key in {}", path.display()))
+        .or_exit(ExitReason::Configuration)
+}
+
+fn parse_wrapping_keys(text: &str) -> anyhow::Result<WrappingKeys> {
+    let words = Vec::from_iter(text.split_whitespace());
+    let mut keys = Zeroizing::new(vec![[0; 32]; words.len()]);
+    let mut pairs = words.iter().zip(keys.iter_mut());
+    ensure!(
+        !words.is_empty() && pairs.all(|(word, key)| hex::decode_to_slice(word, key).is_ok()),
+        "expected 64 hexadecimal digits on each line, such as the output of `openssl rand -hex 32`"
+    );
+    Ok(WrappingKeys::new(keys.iter()))
+}
+
+fn to_exit_error(error: StorageError) -> ExitError {
+    let advice = match error {
+        StorageError::WrappingKeyMissing { .. } => {
+            "Set `storage.wrapping-key-file` (or --wrapping-key-file) to the file with that key"
+        }
+        StorageError::WrappingKeyMismatch { .. } => {
+            "Add the previous wrapping key to the wrapping key file, on a line after the new key"
+        }
+        _ => {
+            let error = anyhow::Error::new(error).context("cannot open the storage keys");
+            return ExitError::new(ExitReason::DataDirectory, error);
+        }
+    };
+    let error = anyhow::anyhow!("{error}. The node's data is unchanged. {advice}");
+    ExitError::new(ExitReason::Configuration, error)
+}
+
+fn fill_random(bytes: &mut [u8]) {
+    getrandom::fill(bytes).expect("the OS random number generator is available after boot");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn empty_or_short_wrapping_key_is_rejected() {
+        let key = "ab".repeat(32);
+        parse_wrapping_keys(&format!("{key}\r\n\n{key}\n")).unwrap();
+        for text in ["", "\n", "password", &key[2..], &format!("{key}\nab")] {
+            parse_wrapping_keys(text).unwrap_err();
+        }
+    }
+}
