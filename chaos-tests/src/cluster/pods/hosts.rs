@@ -219,17 +219,36 @@ impl Hosts {
         spec["volumes"] = json!([]);
         for list in ["initContainers", "containers"] {
             let containers = spec.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
-            let lists = containers.filter_map(|container| container.get_mut("env")?.as_array_mut());
-            for variable in lists.flatten() {
-                let source = &variable["valueFrom"]["secretKeyRef"];
-                let Some(secret) = source["name"].as_str() else { continue };
-                let key = expect_str(&source["key"])?;
-                let value = volumes::read(&self.api, "secret", secret)?.remove(key);
-                let value = value.with_context(|| format!("secret {secret} has no key {key}"))?;
-                *variable = json!({ "name": variable["name"], "value": String::from_utf8(value)? });
+            for container in containers.filter_map(Value::as_object_mut) {
+                let [sources, variables] =
+                    ["envFrom", "env"].map(|field| container.remove(field).unwrap_or_default());
+                container.insert("env".to_owned(), self.resolve_variables(&sources, &variables)?);
             }
         }
         Ok(PodSpec::deserialize(&spec)?)
+    }
+
+    /// Merges a container's `envFrom` and `env` into one `env` that refers to no Secret.
+    fn resolve_variables(&self, sources: &Value, variables: &Value) -> Result<Value> {
+        let mut resolved = Vec::new();
+        for source in items(sources) {
+            let secret = expect_str(&source["secretRef"]["name"])?;
+            for (name, value) in volumes::read(&self.api, "secret", secret)? {
+                resolved.push(json!({ "name": name, "value": String::from_utf8(value)? }));
+            }
+        }
+        for variable in items(variables) {
+            let source = &variable["valueFrom"]["secretKeyRef"];
+            let Some(secret) = source["name"].as_str() else {
+                resolved.push(variable.clone());
+                continue;
+            };
+            let key = expect_str(&source["key"])?;
+            let value = volumes::read(&self.api, "secret", secret)?.remove(key);
+            let value = value.with_context(|| format!("secret {secret} has no key {key}"))?;
+            resolved.push(json!({ "name": variable["name"], "value": String::from_utf8(value)? }));
+        }
+        Ok(resolved.into())
     }
 }
 
