@@ -38,8 +38,9 @@ mod resolver;
 
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
-use heliograph_cluster_api::entities::{
-    ChangeError, Entities, EntityHandler, Transaction, TxnError,
+use heliograph_cluster_api::{
+    Secret, SecretName,
+    entities::{ChangeError, Entities, EntityHandler, Transaction, TxnError},
 };
 use heliograph_egress::{EgressClient, EgressPolicy, parse_roots};
 use heliograph_server::{Frontend, FrontendContext, Security, ServerBuilder};
@@ -228,6 +229,7 @@ impl Frontend for AcmeFrontend {
             names: self.0.config.names.clone(),
             directory_url: self.0.config.directory_url.clone(),
             configured_at_ms: context.cluster.env.clock.wall_ms(),
+            secret_version: Secret::FIRST_VERSION,
         };
         let state = (self.0, entities, Arc::new(desired));
         context.tasks.spawn_restarting(
@@ -275,12 +277,18 @@ impl Inner {
             sleep(RETRY_INTERVAL).await;
         }
         loop {
+            let Some(secret_version) = secret_version(entities) else {
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            };
+            let desired = &DesiredCert { secret_version, ..desired.clone() };
             let Ok((wait, names)) = self.poll_renewal(entities, desired).await else {
                 sleep(RETRY_INTERVAL).await;
                 continue;
             };
             if !wait.is_zero() {
-                sleep(wait.clamp(RETRY_INTERVAL, MAX_SLEEP)).await;
+                let replaced = wait_for_replacement(entities, secret_version);
+                _ = timeout(wait.clamp(RETRY_INTERVAL, MAX_SLEEP), replaced).await;
                 continue;
             }
             tracing::info!(
@@ -290,7 +298,8 @@ impl Inner {
             );
             // Only the node that holds the renewal lease may order a certificate. Stop the order
             // before that lease expires, so that two nodes never order at the same time.
-            let result = order_certificate(&self.config, names, &self.https, entities);
+            let result =
+                order_certificate(&self.config, names, secret_version, &self.https, entities);
             let result = timeout(LEASE_DURATION - RETRY_INTERVAL, result).await;
             match result.unwrap_or(Err(AcmeError::Timeout)) {
                 Ok(()) => tracing::info!("new ACME certificate issued and stored"),
@@ -341,6 +350,18 @@ impl Inner {
                 .await?;
         }
         Ok((Duration::from_millis(schedule.0), schedule.1))
+    }
+}
+
+/// Returns the version of the cluster secret `acme`, if this node has the current secrets.
+fn secret_version(entities: &Entities) -> Option<u32> {
+    entities.secret(SecretName::Acme).ok().map(|secret| secret.version)
+}
+
+/// Returns when an operator has replaced `version` of the cluster secret `acme`.
+async fn wait_for_replacement(entities: &Entities, version: u32) {
+    while secret_version(entities) == Some(version) {
+        sleep(RETRY_INTERVAL).await;
     }
 }
 

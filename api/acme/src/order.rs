@@ -9,14 +9,16 @@ use http::{Request, uri::Scheme};
 use http_body_util::{BodyExt as _, Full};
 use instant_acme::{
     Account, AuthorizationStatus, BodyWrapper, BytesResponse, Challenge, ChallengeType, HttpClient,
-    Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
+    Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy, RevocationReason,
+    RevocationRequest,
 };
+use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 use tokio::time::{Instant, sleep};
 use x509_parser::pem::parse_x509_pem;
 
 use crate::{
     AcmeConfig, AcmeError,
-    renewal_state::{self, CertificateRow, ChallengeResponse, entity_id},
+    renewal_state::{self, AccountRow, CertificateRow, ChallengeResponse, entity_id},
 };
 
 /// Timeout for reading or writing the ACME state in the cluster.
@@ -57,13 +59,17 @@ impl HttpClient for HttpsClient {
 }
 
 /// Orders a certificate and stores it in the cluster, so that all nodes serve it.
+///
+/// An account or a certificate from before `secret_version` counts as leaked. Once all nodes have
+/// the new certificate, this function revokes the old certificate and deactivates the old account.
 pub(crate) async fn order_certificate(
     config: &AcmeConfig,
     names: Vec<String>,
+    secret_version: u32,
     https: &HttpsClient,
     entities: &Entities,
 ) -> Result<(), AcmeError> {
-    let account = load_or_create_account(config, https, entities).await?;
+    let (account, row) = load_or_create_account(config, secret_version, https, entities).await?;
     let identifiers: Vec<_> = names.iter().cloned().map(Identifier::Dns).collect();
     let order = account.new_order(&NewOrder::new(&identifiers)).await;
     if let Err(instant_acme::Error::Api(problem)) = &order
@@ -85,26 +91,80 @@ pub(crate) async fn order_certificate(
     let chain = order.poll_certificate(&POLL_POLICY).await?;
     let validity_ms = validity_ms(&chain).ok_or(AcmeError::Malformed)?;
     let directory_url = config.directory_url.clone();
-    let issued =
-        CertificateRow { names, directory_url, requested_at_ms: 0, chain, key, validity_ms };
+    let issued = CertificateRow {
+        names,
+        directory_url,
+        requested_at_ms: 0,
+        chain,
+        key,
+        validity_ms,
+        secret_version,
+    };
+    let old = entities.read(&entity_id(), deadline(), renewal_state::certificate).await?;
     let store = |txn: &mut Transaction<'_>| renewal_state::put_certificate(txn, &issued);
+    entities.transact(&entity_id(), entities.new_idempotency_key(), deadline(), store).await?;
+    if row.replaced.is_empty() {
+        return Ok(());
+    }
+    sleep(PROPAGATION_DELAY).await;
+    let old = old.filter(|old| old.secret_version < secret_version);
+    retire(https, &row.replaced, old.as_ref()).await;
+    let row = AccountRow { replaced: Vec::new(), ..row };
+    let store = |txn: &mut Transaction<'_>| renewal_state::put_account(txn, &row);
     Ok(entities.transact(&entity_id(), entities.new_idempotency_key(), deadline(), store).await?)
 }
 
-/// Loads the cluster's ACME account, or creates one if none is stored.
+/// Revokes a replaced certificate with the oldest of the replaced accounts, which ordered it. Then
+/// deactivates those accounts, whose authorizations would let a thief order further certificates.
+///
+/// Failures are only logged. A thief may have changed an account's key, and a retry cannot help then.
+async fn retire(https: &HttpsClient, accounts: &[String], certificate: Option<&CertificateRow>) {
+    if let (Some(credentials), Some(certificate)) = (accounts.first(), certificate) {
+        match revoke(https, credentials, &certificate.chain).await {
+            Ok(()) => tracing::info!("revoked the replaced ACME certificate"),
+            Err(error) => tracing::error!(%error, "failed to revoke the replaced ACME certificate"),
+        }
+    }
+    for credentials in accounts {
+        match deactivate(https, credentials).await {
+            Ok(()) => tracing::info!("deactivated the replaced ACME account"),
+            Err(error) => tracing::error!(%error, "failed to deactivate the replaced ACME account"),
+        }
+    }
+}
+
+async fn revoke(https: &HttpsClient, credentials: &str, chain: &str) -> Result<(), AcmeError> {
+    let leaf =
+        CertificateDer::from_pem_slice(chain.as_bytes()).map_err(|_| AcmeError::Malformed)?;
+    let request =
+        RevocationRequest { certificate: &leaf, reason: Some(RevocationReason::KeyCompromise) };
+    Ok(open_account(https, credentials).await?.revoke(&request).await?)
+}
+
+async fn deactivate(https: &HttpsClient, credentials: &str) -> Result<(), AcmeError> {
+    Ok(open_account(https, credentials).await?.deactivate().await?)
+}
+
+async fn open_account(https: &HttpsClient, credentials: &str) -> Result<Account, AcmeError> {
+    let credentials = serde_json::from_str(credentials).map_err(|_| AcmeError::Malformed)?;
+    Ok(Account::builder_with_http(Box::new(https.clone())).from_credentials(credentials).await?)
+}
+
+/// Loads the cluster's ACME account, or creates one if none is stored for `secret_version`.
 async fn load_or_create_account(
     config: &AcmeConfig,
+    secret_version: u32,
     https: &HttpsClient,
     entities: &Entities,
-) -> Result<Account, AcmeError> {
+) -> Result<(Account, AccountRow), AcmeError> {
     let stored = |txn: &mut Transaction<'_>| renewal_state::account(txn, &config.directory_url);
-    let stored = entities.read(&entity_id(), deadline(), stored).await?;
-    let builder = Account::builder_with_http(Box::new(https.clone()));
-    if let Some(stored) = stored {
-        let credentials =
-            serde_json::from_str(&stored.credentials).map_err(|_| AcmeError::Malformed)?;
-        return Ok(builder.from_credentials(credentials).await?);
-    }
+    let replaced = match entities.read(&entity_id(), deadline(), stored).await? {
+        Some(stored) if stored.secret_version >= secret_version => {
+            return Ok((open_account(https, &stored.credentials).await?, stored));
+        }
+        Some(stored) => [stored.replaced, vec![stored.credentials]].concat(),
+        None => Vec::new(),
+    };
     let contact = config.contact.as_ref().map(|contact| format!("mailto:{contact}"));
     let contact: Vec<&str> = contact.iter().map(String::as_str).collect();
     let new_account = NewAccount {
@@ -112,14 +172,15 @@ async fn load_or_create_account(
         terms_of_service_agreed: true,
         only_return_existing: false,
     };
+    let builder = Account::builder_with_http(Box::new(https.clone()));
     let (account, credentials) =
         builder.create(&new_account, config.directory_url.clone(), None).await?;
     let credentials = serde_json::to_string(&credentials).map_err(|_| AcmeError::Malformed)?;
-    let row =
-        renewal_state::AccountRow { directory_url: config.directory_url.clone(), credentials };
+    let directory_url = config.directory_url.clone();
+    let row = AccountRow { directory_url, credentials, secret_version, replaced };
     let store = |txn: &mut Transaction<'_>| renewal_state::put_account(txn, &row);
     entities.transact(&entity_id(), entities.new_idempotency_key(), deadline(), store).await?;
-    Ok(account)
+    Ok((account, row))
 }
 
 /// Chooses the challenge type. Prefers HTTP-01 if a plain HTTP listener is configured, because the

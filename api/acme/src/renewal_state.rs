@@ -34,6 +34,8 @@ pub(crate) struct DesiredCert {
     pub(crate) directory_url: String,
     /// Time at which the node loaded this configuration, in milliseconds since the Unix epoch.
     pub(crate) configured_at_ms: u64,
+    /// The current version of the cluster secret `acme`.
+    pub(crate) secret_version: u32,
 }
 
 /// A certificate and its private key, stored under the empty row key.
@@ -52,6 +54,8 @@ pub(crate) struct CertificateRow {
     pub(crate) key: String,
     /// Start and end of the validity period, in milliseconds since the Unix epoch.
     pub(crate) validity_ms: (u64, u64),
+    /// The version of the cluster secret `acme` when the key was created.
+    pub(crate) secret_version: u32,
 }
 impl Row for CertificateRow {
     const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row" };
@@ -88,6 +92,10 @@ pub(crate) struct AccountRow {
     pub(crate) directory_url: String,
     /// Account credentials as JSON, including the private key.
     pub(crate) credentials: String,
+    /// The version of the cluster secret `acme` when the account was created.
+    pub(crate) secret_version: u32,
+    /// The credentials of the accounts that this account replaces, until they are deactivated.
+    pub(crate) replaced: Vec<String>,
 }
 impl Row for AccountRow {
     const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row" };
@@ -140,6 +148,9 @@ pub(crate) fn next_renewal(
     // from a wrong clock.
     let recent = desired.configured_at_ms..=now_ms.saturating_add(MAX_BACKOFF.as_millis() as u64);
     let (due_ms, names) = match txn.get::<CertificateRow>("")? {
+        Some(certificate) if certificate.secret_version < desired.secret_version => {
+            (0, desired.names.clone())
+        }
         Some(certificate) if recent.contains(&certificate.requested_at_ms) => {
             (certificate.renew_at_ms(), certificate.names)
         }
@@ -267,7 +278,12 @@ mod tests {
 
     fn desired(names: &[&str], configured_at_ms: u64) -> DesiredCert {
         let names = names.iter().map(|name| (*name).to_owned()).collect();
-        DesiredCert { names, directory_url: "https://a".into(), configured_at_ms }
+        DesiredCert {
+            names,
+            directory_url: "https://a".into(),
+            configured_at_ms,
+            secret_version: 1,
+        }
     }
 
     fn certificate(names: &[&str]) -> CertificateRow {
@@ -280,6 +296,7 @@ mod tests {
             chain,
             key,
             validity_ms: (0, 90 * DAY_MS),
+            secret_version: 1,
         }
     }
 
@@ -342,6 +359,20 @@ mod tests {
         );
         entity.now_ms = 60 * DAY_MS;
         assert_eq!(next_renewal(&mut entity, &desired(&["c.org"], 9)), (0, "a.org b.org".into()));
+    }
+
+    #[test]
+    fn certificate_is_due_when_its_secret_is_replaced() {
+        let mut entity = TestEntity::new(entity_id());
+        entity.now_ms = 10;
+        let wait_ms = |entity: &mut TestEntity, secret_version| {
+            let desired = DesiredCert { secret_version, ..desired(&["a.org"], 0) };
+            entity.transact(|txn| next_renewal(txn, &desired)).unwrap().0.0
+        };
+        let issued = CertificateRow { secret_version: 2, ..certificate(&["a.org"]) };
+        entity.transact(|txn| put_certificate(txn, &issued)).unwrap();
+        assert!(wait_ms(&mut entity, 1) > 0 && wait_ms(&mut entity, 2) > 0);
+        assert_eq!(wait_ms(&mut entity, 3), 0);
     }
 
     #[test]

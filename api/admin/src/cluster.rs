@@ -413,7 +413,7 @@ async fn adjust_clock(
 }
 
 /// Executes an admin command and logs its action, target node and outcome.
-async fn execute(
+pub(crate) async fn execute(
     admin: &dyn ClusterAdmin,
     command: AdminCommand,
 ) -> Result<Json<Outcome>, Problem> {

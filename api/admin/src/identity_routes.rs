@@ -112,6 +112,24 @@ pub(crate) async fn revoke_token(
     Ok(Json(Outcome::DONE))
 }
 
+/// Revoke all named tokens.
+///
+/// All tokens end in one step, so a stolen token cannot create another one in between.
+#[utoipa::path(
+    delete, path = "/admin/v1/tokens", operation_id = "revokeAllTokens", tag = "access",
+    responses(
+        (status = 200, description = "The number of revoked tokens", body = CountOutcome),
+        ChangeProblems,
+    ),
+)]
+pub(crate) async fn revoke_all_tokens(
+    State(credentials): Store,
+    audit: AuditDetails,
+) -> Result<Json<CountOutcome>, Problem> {
+    audit.target("all tokens");
+    Ok(Json(CountOutcome::done(credentials.delete(Kind::Token, |_, _| true).await?)))
+}
+
 /// Sign out of the console.
 ///
 /// Ends the session of the request's cookie.

@@ -5,6 +5,7 @@
 //! - `credentials` and `identity_routes`: named tokens and console sessions.
 //! - `oidc` and `cookies`: single sign-on for the console.
 //! - `cluster`: the cluster's status and the changes to it.
+//! - `secrets`: the versions of the cluster's secrets, and their replacement.
 //! - `console`: the web console, served on the same port.
 //! - `backup` and `last_backup`: backup endpoints and the time of the last backup.
 //! - `audit`: the audit log.
@@ -70,6 +71,7 @@ mod last_backup;
 mod metrics;
 mod oidc;
 mod routes;
+mod secrets;
 mod token;
 
 pub use audit::AuditOutput;

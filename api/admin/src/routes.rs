@@ -17,6 +17,7 @@ use crate::{
     desired, identity_routes as identity,
     last_backup::{self, LAST_BACKUP},
     oidc::{self, OidcConfig},
+    secrets,
 };
 
 /// The frontend that serves the admin API and the web console.
@@ -69,7 +70,7 @@ impl AdminFrontend {
             .add(
                 "admin_tokens",
                 &credentials,
-                routes!(identity::list_tokens, identity::create_token),
+                routes!(identity::list_tokens, identity::create_token, identity::revoke_all_tokens),
             )
             .add("admin_tokens", &credentials, routes!(identity::revoke_token))
             .add("admin_sessions", &credentials, routes!(identity::sign_out))
@@ -122,6 +123,8 @@ impl Frontend for AdminFrontend {
             .add("admin_split", admin, routes!(cluster::split_shard))
             .add("admin_finish_upgrade", admin, routes!(cluster::finish_upgrade))
             .add("admin_settings", admin, routes!(cluster::update_setting))
+            .add("admin_secrets", &context.cluster, routes!(secrets::list))
+            .add("admin_secrets", &context.cluster, routes!(secrets::replace))
             .add("admin_quota", &context.cluster, routes!(cluster::set_quota))
             .add("admin_cut", admin, routes!(backup::start_backup))
             .add("admin_copy", admin, routes!(backup::wait_for_snapshot))

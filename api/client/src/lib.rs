@@ -68,7 +68,8 @@ pub use error::{ApiError, ClientError};
 pub use files::FileUpload;
 pub use heliograph_admin_wire::{
     AuditCategory, AuditEntry, AuditQuery, AuditResult, Caller, Completion, CountOutcome,
-    CreatedToken, Outcome, Role, TokenInfo, TokenRequest,
+    CreatedToken, Outcome, ReplaceSecretsRequest, Role, SecretInfo, SecretList, TokenInfo,
+    TokenRequest,
 };
 pub use mesh_user::{MeshUser, RadioMessage};
 pub use rest::{Client, ClientConfig};

@@ -16,7 +16,6 @@ use crate::{
     gateways,
     maintenance::Maintenance,
     metrics,
-    model::account::SECRET_KIND,
     mqtt::{self, SessionRegistry, websocket},
     nodes,
     plans::{self, PlanCatalog},
@@ -139,7 +138,6 @@ impl MeshFrontend {
 pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
     vec![
         Arc::new(accounts::AccountHandler),
-        Arc::new(NoopHandler(SECRET_KIND)),
         Arc::new(nodes::NodeHandler),
         Arc::new(NoopHandler(billing::rows::ORDER_KIND)),
         Arc::new(billing::OpenOrdersHandler),

@@ -10,12 +10,11 @@ use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
 use heliograph_mesh_wire::api::{Success, WebPushServerKey, WebPushSubscription};
 use heliograph_push::{
     InvalidSubscription, Notification, PushClient, PushSender, PushSubscription, Recipient,
-    VapidKey,
+    VapidKey, VapidKeyCache,
 };
 use heliograph_server::{Json, Problem};
 use heliograph_tasks::Supervisor;
 use serde::{Deserialize, Serialize};
-use tokio::sync::OnceCell;
 
 use crate::{
     auth::VerifiedToken,
@@ -104,7 +103,7 @@ pub(crate) async fn delete_push_subscription(
 pub(crate) struct PushNotifier {
     cluster: Arc<ClusterClient>,
     sender: PushSender,
-    identity: OnceCell<VapidKey>,
+    identity: VapidKeyCache,
     tasks: Supervisor,
 }
 
@@ -116,12 +115,11 @@ impl PushNotifier {
         tasks: Supervisor,
     ) -> Self {
         let sender = PushSender::new(client, cluster.env.clone(), contact);
-        Self { cluster, sender, identity: OnceCell::new(), tasks }
+        Self { cluster, sender, identity: VapidKeyCache::default(), tasks }
     }
 
-    async fn identity(&self) -> Result<&VapidKey, Problem> {
-        let load = || VapidKey::load_or_generate(&self.cluster.entities, self.cluster.deadline());
-        Ok(self.identity.get_or_try_init(load).await?)
+    async fn identity(&self) -> Result<Arc<VapidKey>, Problem> {
+        Ok(self.identity.current(&self.cluster.entities, self.cluster.deadline()).await?)
     }
 
     async fn store_subscription(
@@ -176,7 +174,7 @@ struct Browser {
 impl Recipient for Browser {
     type Error = Problem;
 
-    async fn vapid_key(&self) -> Result<&VapidKey, Problem> {
+    async fn vapid_key(&self) -> Result<Arc<VapidKey>, Problem> {
         self.notifier.identity().await
     }
 

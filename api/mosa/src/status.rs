@@ -94,8 +94,8 @@ impl StatusService {
         let deadline = Instant::now() + AUTH_TIMEOUT;
         let principal =
             self.relay.authenticate(&bearer_token(headers).ok()?, deadline).await.ok()?;
-        let name = self.entities.derive_idempotency_key(principal.device.as_str(), "calls").ok()?;
-        Some(hex::encode(&name.0[..8]))
+        let secret = self.entities.secret(heliograph_cluster_api::SecretName::Pseudonyms).ok()?;
+        Some(hex::encode(&secret.mac(principal.device.as_str(), "calls")[..8]))
     }
 }
 

@@ -124,7 +124,7 @@ pub(crate) async fn serve(
     let page = HomePage {
         language,
         labels: *labels,
-        server_key: info.identity.load_or_create().await?,
+        server_key: info.identity.public_key()?,
         server_url: info.urls.iter().find(|url| !url.starts_with("mosaicwss:")),
         is_key_invalid: author.is_some(),
     };

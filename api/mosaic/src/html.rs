@@ -131,8 +131,7 @@ impl PageService {
                 // If a limit has stopped the search, show the records that were found so far.
                 Err(MosaicError::FilterTooBroad) => break,
                 Err(MosaicError::RateLimited)
-                    if search.continuation().await?
-                        != *filter.cursor().unwrap_or(&Cursor::START) =>
+                    if search.continuation()? != *filter.cursor().unwrap_or(&Cursor::START) =>
                 {
                     break;
                 }
@@ -147,10 +146,10 @@ impl PageService {
             }
             records.push(RecordView::from_record(&record));
             if records.len() == RECORDS_PER_PAGE {
-                page_end = Some(search.continuation().await?);
+                page_end = Some(search.continuation()?);
             }
         }
-        Ok((records, Some(search.continuation().await?)))
+        Ok((records, Some(search.continuation()?)))
     }
 }
 

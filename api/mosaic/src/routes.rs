@@ -31,7 +31,7 @@ use crate::{
     publishing_policy::{self, USERS},
     records::{
         AuthorHandler, ListHandler,
-        rows::{self, INBOX, SERVER},
+        rows::{self, INBOX},
     },
     services::Services,
     usage_routes,
@@ -172,7 +172,6 @@ pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
         Arc::new(AuthorHandler),
         Arc::new(ListHandler(rows::TAG)),
         Arc::new(ListHandler(INBOX)),
-        Arc::new(NoopHandler(SERVER)),
         Arc::new(NoopHandler(MODERATION)),
         Arc::new(BlobHandler),
         Arc::new(LedgerHandler),
@@ -184,7 +183,7 @@ pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
 /// Retries until the server key is loaded, then signals `key_ready`. Clients cannot connect before
 /// that.
 async fn load_server_key(identity: Arc<ServerIdentity>, key_ready: CancellationToken) {
-    while identity.load_or_create().await.is_err() {
+    while identity.public_key().is_err() {
         tokio::time::sleep(KEY_RETRY_INTERVAL).await;
     }
     key_ready.cancel();
@@ -201,6 +200,6 @@ async fn load_server_key(identity: Arc<ServerIdentity>, key_ready: CancellationT
 async fn get_mosaic_server(
     State(info): State<Arc<ServerInfo>>,
 ) -> Result<Json<MosaicServerInfo>, Problem> {
-    let server_key = info.identity.load_or_create().await?.to_string();
+    let server_key = info.identity.public_key()?.to_string();
     Ok(Json(MosaicServerInfo { server_key, urls: info.urls.clone() }))
 }

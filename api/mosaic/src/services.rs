@@ -47,7 +47,7 @@ impl Services {
         // Mosaic's entities can be very large, so use the storage interface for large entities. One
         // entity holds all records of an author, and an author can have a million records.
         let cluster = &Cluster { entities: cluster.entities.for_large_entities(), ..cluster };
-        let identity = Arc::new(ServerIdentity::new(cluster, config));
+        let identity = Arc::new(ServerIdentity::new(cluster));
         let dht = Arc::new(DhtClient::new(&config.dht_bootstrap_nodes));
         let read_limiter = Arc::new(ReadLimiter::new(cluster));
         let write_limiter = Arc::new(WriteLimiter::new());

@@ -53,7 +53,7 @@ use tokio::time::Instant;
 
 pub use heliograph_egress::{EgressClient, EgressPolicy};
 pub use sender::{PushSender, Recipient};
-pub use vapid::{VAPID_KEY, VapidKey};
+pub use vapid::{VAPID_KEY, VapidKey, VapidKeyCache};
 
 /// Time for which a message's notification is retried, or kept by the push service for an offline
 /// phone. The message itself stays in the mailbox for longer.

@@ -1,6 +1,6 @@
 //! Sends a notification until the push service accepts it, it expires, or it is no longer needed.
 
-use std::{collections::HashMap, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use heliograph_cluster_api::Env;
 use parking_lot::Mutex;
@@ -37,7 +37,7 @@ pub trait Recipient: Sync {
     type Error: Send;
 
     /// Returns the key with which the recipient has subscribed.
-    fn vapid_key(&self) -> impl Future<Output = Result<&VapidKey, Self::Error>> + Send;
+    fn vapid_key(&self) -> impl Future<Output = Result<Arc<VapidKey>, Self::Error>> + Send;
 
     /// Returns the current subscription. Returns `None` if there is none, or if the notification is
     /// no longer needed. Called before each attempt.
@@ -209,7 +209,7 @@ impl PushSender {
             return Ok(Attempt::Finished);
         }
         let (contact, wall_secs) = (self.contact.as_deref(), self.env.clock.wall_ms() / 1000);
-        match self.client.send(&subscription, notification, vapid_key, contact, wall_secs).await {
+        match self.client.send(&subscription, notification, &vapid_key, contact, wall_secs).await {
             Ok(()) => Ok(Attempt::Finished),
             Err(PushError::Gone) => {
                 recipient.remove(&subscription).await?;

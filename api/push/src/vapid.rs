@@ -1,10 +1,11 @@
 //! VAPID (RFC 8292): the key and tokens that identify this server to push services.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, sync::Arc};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use heliograph_cluster_api::entities::{
-    ChangeError, Entities, EntityError, EntityId, EntityKind, Row, RowPolicy, TxnError,
+use heliograph_cluster_api::{
+    SecretCache, SecretName,
+    entities::{ChangeError, Entities, EntityId, EntityKind, Row, RowPolicy, TxnError},
 };
 use http::Uri;
 use parking_lot::Mutex;
@@ -14,7 +15,7 @@ use ring::{
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tokio::time::Instant;
+use tokio::{sync::OnceCell, time::Instant};
 
 /// The kind of entity (a group of replicated rows) that stores the cluster's VAPID key for Web
 /// Push. All nodes and frontends share one key, because a browser's push subscription works with
@@ -48,25 +49,40 @@ impl std::fmt::Debug for VapidKey {
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct KeyRow(#[serde(with = "serde_bytes")] Vec<u8>);
 impl Row for KeyRow {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row" };
+    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row per version of the secret" };
 }
 
-impl VapidKey {
-    /// Loads the cluster's VAPID key, and generates it on first use.
+/// A node's copy of the cluster's current [`VapidKey`].
+#[derive(Debug, Default)]
+pub struct VapidKeyCache(SecretCache<OnceCell<Arc<VapidKey>>>);
+
+impl VapidKeyCache {
+    /// Returns the key that belongs to the current cluster secret `vapid`, and generates it on
+    /// first use.
     ///
     /// # Errors
     /// Fails if the cluster is unavailable until `deadline` or the stored key is malformed. A retry
     /// is safe.
-    pub async fn load_or_generate(
+    pub async fn current(
+        &self,
         entities: &Entities,
         deadline: Instant,
-    ) -> Result<Self, ChangeError<TxnError>> {
-        let entity =
-            EntityId::new(VAPID_KEY, "gateway").expect("the constant is a valid entity key");
-        let KeyRow(pkcs8) = entities.get_or_init(&entity, deadline, KeyRow::generate).await?;
-        Self::from_pkcs8(&pkcs8).ok_or(ChangeError::Failed(EntityError::from(TxnError::Malformed)))
+    ) -> Result<Arc<VapidKey>, ChangeError<TxnError>> {
+        let secret = entities.secret(SecretName::Vapid)?;
+        // `ring` cannot derive a P-256 key from a seed, so the secret names a stored random key.
+        let load = || async {
+            let name = URL_SAFE_NO_PAD.encode(secret.mac("vapid", "entity"));
+            let entity = EntityId::new(VAPID_KEY, &name).expect("Base64 is a valid entity key");
+            let KeyRow(pkcs8) = entities.get_or_init(&entity, deadline, KeyRow::generate).await?;
+            let key = VapidKey::from_pkcs8(&pkcs8).ok_or(TxnError::Malformed)?;
+            Ok::<_, ChangeError<TxnError>>(Arc::new(key))
+        };
+        let cell = self.0.get_or_derive(&secret, OnceCell::new);
+        cell.get_or_try_init(load).await.cloned()
     }
+}
 
+impl VapidKey {
     fn from_pkcs8(pkcs8: &[u8]) -> Option<Self> {
         let rng = SystemRandom::new();
         let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8, &rng).ok()?;

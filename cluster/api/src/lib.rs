@@ -10,6 +10,7 @@
 //! - [`storage`]: the owners to which stored data is charged.
 //! - [`admin`]: cluster status and operator commands.
 //! - [`settings`]: the definitions of the cluster settings.
+//! - [`Secrets`]: the replaceable keys that authenticate clients and the relay.
 //! - [`model`]: identifiers, priorities and messages.
 //! - [`base64`]: the encoding of binary data in JSON.
 //!
@@ -41,6 +42,7 @@ pub mod model;
 mod quota;
 mod recovery_codes;
 mod relay;
+mod secrets;
 pub mod settings;
 mod size;
 pub mod storage;
@@ -59,6 +61,10 @@ pub use join_token::{JoinToken, ParseJoinTokenError};
 pub use quota::Quota;
 pub use recovery_codes::{RecoveryCode, RecoveryCodes, RecoveryProof, SetCodeError};
 pub use relay::*;
+pub use secrets::{
+    ParseSecretNameError, Secret, SecretCache, SecretName, SecretReplacement, Secrets,
+    WrongSecretVersion,
+};
 pub use settings::{AckPolicy, RegistrationPolicy, Setting, SettingError};
 pub use size::{Size, SizeError};
 pub use subnet::{ParseSubnetError, Subnet};

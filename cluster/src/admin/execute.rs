@@ -1,7 +1,9 @@
 //! Validates an operator's command and proposes it to the metadata group.
 
+use std::time::Duration;
+
 use heliograph_cluster_api::{
-    Entropy, JoinToken,
+    Env, JoinToken, SecretReplacement, WrongSecretVersion,
     admin::{AdminCommand, AdminError, AdminOutcome, DrainUntil, is_zone_name},
 };
 use heliograph_transport::NodeId;
@@ -14,6 +16,7 @@ use super::{
 };
 use crate::{
     coordination::metadata_client::{MetadataClient, ProposeResult},
+    membership::Membership,
     metadata::shard_map::{SplitRejection, SplitStep},
     metadata::{
         MetadataCommand, MetadataOutcome, member::MemberState, settings, topology::Topology,
@@ -24,6 +27,10 @@ use crate::{
 
 /// Maximum length of a node address: a DNS name, a colon and a port.
 const MAX_ADDRESS_BYTES: usize = 253 + 6;
+/// Time to wait until all nodes confirm new secrets. A running node needs a few heartbeats.
+const SECRETS_CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between checks for those confirmations, which is shorter than that of heartbeats.
+const SECRETS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Values that this node must fetch from other nodes before it can turn an operator's command into
 /// a command for the metadata group.
@@ -76,9 +83,37 @@ pub(super) async fn execute_command(
         }
         _ => {}
     }
-    let entropy = process.env.entropy.as_ref();
-    let (command, outcome) = to_metadata_command(command, &topology, inputs, entropy);
-    propose(metadata, &command, deadline).await.map(|()| outcome)
+    let (proposal, outcome) = to_metadata_command(command.clone(), &topology, inputs, &process.env);
+    propose(metadata, &proposal, deadline).await?;
+    Ok(match command {
+        AdminCommand::ReplaceSecrets { version, .. } => {
+            wait_for_secrets(&client.membership, version, deadline).await
+        }
+        _ => outcome,
+    })
+}
+
+/// Waits until every node has applied `version` of the secrets. Returns [`AdminOutcome::Started`]
+/// if a node does not confirm that in time.
+async fn wait_for_secrets(
+    membership: &Membership,
+    version: u32,
+    deadline: Instant,
+) -> AdminOutcome {
+    let deadline = deadline.min(Instant::now() + SECRETS_CONFIRM_TIMEOUT);
+    let version_of = |node| match node == membership.local_id() {
+        true => membership.secrets_version(),
+        false => membership.peer_secrets.version_of(node),
+    };
+    while Instant::now() < deadline {
+        if let Some(topology) = membership.topology()
+            && topology.members.iter().all(|it| !it.admitted || version_of(it.id) >= version)
+        {
+            return AdminOutcome::Done;
+        }
+        tokio::time::sleep(SECRETS_POLL_INTERVAL).await;
+    }
+    AdminOutcome::Started
 }
 
 /// Proposes `command` to the metadata group, and retries while the group has no leader.
@@ -179,6 +214,7 @@ fn to_admin_error(outcome: MetadataOutcome) -> AdminError {
         O::WouldLoseMajority(group) => AdminError::WouldLoseQuorum(group.0),
         O::StillHostsReplica(group) => AdminError::StillHasReplica(group.0),
         O::RemovedByRecovery(node) => AdminError::RemovedByRecovery(node.0),
+        O::WrongSecretVersion(next) => AdminError::SecretVersion(WrongSecretVersion(next)),
         O::BadState => AdminError::NotJoined,
         // This node validated the settings before it proposed the command. `BadSetting` can
         // therefore only mean that too many devices have an individual quota.
@@ -200,8 +236,9 @@ fn to_metadata_command(
     command: AdminCommand,
     topology: &Topology,
     CommandInputs { boot_id, features }: CommandInputs,
-    entropy: &dyn Entropy,
+    env: &Env,
 ) -> (MetadataCommand, AdminOutcome) {
+    let entropy = env.entropy.as_ref();
     let state = |node, state| MetadataCommand::SetState { node: NodeId(node), state };
     match command {
         AdminCommand::Invite { node, address, zone } => {
@@ -225,6 +262,10 @@ fn to_metadata_command(
             (state(node, drain_state), AdminOutcome::Done)
         }
         AdminCommand::Set { setting } => (MetadataCommand::Set { setting }, AdminOutcome::Done),
+        AdminCommand::ReplaceSecrets { names, version } => {
+            let new = SecretReplacement::generate(&names, version, env.clock.wall_ms(), entropy);
+            (MetadataCommand::ReplaceSecrets(new), AdminOutcome::Done)
+        }
         AdminCommand::SetQuota { device, quota } => {
             let mailbox = topology.key_hasher().mailbox(&device);
             (MetadataCommand::SetQuota { mailbox, quota }, AdminOutcome::Done)

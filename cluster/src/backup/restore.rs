@@ -330,7 +330,7 @@ mod tests {
             members: vec![Member::initial(node(1), "old:1".into(), String::new())],
             metadata: Placement::initial(&[node(1)]),
             shards: vec![Placement::initial(&[node(1)]); 2],
-            settings: ClusterSettings { secret_key: [7; 32], ..ClusterSettings::default() },
+            settings: ClusterSettings { digest_key: [7; 32], ..ClusterSettings::default() },
             features: 1,
             extensions: Default::default(),
         };
@@ -454,7 +454,7 @@ mod tests {
             (metadata.version, metadata.features, metadata.members.len()),
             (10, crate::SUPPORTED_FEATURES, 1)
         );
-        assert_eq!((metadata.settings.secret_key, metadata.settings.replicas), ([7; 32], 3));
+        assert_eq!((metadata.settings.digest_key, metadata.settings.replicas), ([7; 32], 3));
         assert_eq!(PendingRestore::load(stores.log.as_ref()).unwrap().others.len(), 4);
     }
 

@@ -243,7 +243,8 @@ impl Bootstrap {
             initial.settings.into_iter().for_each(|setting| settings.set(setting));
         }
         self.process.env.entropy.fill(&mut settings.routing_key);
-        self.process.env.entropy.fill(&mut settings.secret_key);
+        self.process.env.entropy.fill(&mut settings.digest_key);
+        settings.secrets = heliograph_cluster_api::Secrets::generate(&*self.process.env.entropy);
         let members = members
             .iter()
             .map(|member| Member::initial(member.id, member.address.clone(), member.zone.clone()));

@@ -78,6 +78,7 @@ impl Heartbeats {
             suspects,
             info: self.heartbeat_info(),
             metadata_version: self.membership.topology().map_or(0, |topology| topology.version),
+            secrets_version: self.membership.secrets_version(),
         };
         let heartbeat = node_wire::encode(&heartbeat);
         for (peer, _) in self.membership.peers() {
@@ -129,6 +130,9 @@ impl Heartbeats {
         if heartbeat.metadata_version > 0 {
             self.record_metadata_version(from, heartbeat.metadata_version);
         }
+        // Record this version before the leaders, so that no request reaches a leader with a secret
+        // that the leader knows to be replaced.
+        self.membership.peer_secrets.record(from, heartbeat.secrets_version);
         for (shard, term) in heartbeat.led_shards {
             self.membership.leaders.update(shard, term, from);
         }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use heliograph_cluster_api::{
-    Env, RelayError,
+    Env, RelayError, Secrets,
     entities::{
         ChangeCause, CommitOutcome, EntityBackend, EntityError, EntityId, EntityKind,
         EntityProposal, EntityView, EntityWatch, IdempotencyKey, RowRange, index::IndexId,
@@ -20,6 +20,7 @@ use super::{
 use crate::{
     Topology,
     machine::{EntityCommand, EntityOutcome, Outcome},
+    membership::Membership,
     metrics,
     relay::{
         router::{RequestClass, ShardRouter},
@@ -30,6 +31,7 @@ use crate::{
 /// The [`EntityBackend`] that forwards entity reads, changes and watches to shard leaders.
 pub(crate) struct ClusterEntityBackend {
     pub(crate) router: Arc<ShardRouter>,
+    pub(crate) membership: Arc<Membership>,
     pub(crate) env: Env,
     pub(crate) watches: Arc<WatchClient>,
 }
@@ -137,6 +139,10 @@ impl EntityBackend for ClusterEntityBackend {
         self.router.topology().map_or(0, |topology| topology.features)
     }
 
+    fn secrets(&self) -> Result<Secrets, EntityError> {
+        self.membership.secrets().ok_or(EntityError::Unavailable)
+    }
+
     fn new_idempotency_key(&self) -> IdempotencyKey {
         let mut key = IdempotencyKey::default();
         self.env.entropy.fill(&mut key.0);
@@ -148,7 +154,7 @@ impl EntityBackend for ClusterEntityBackend {
         caller: &str,
         name: &str,
     ) -> Result<IdempotencyKey, EntityError> {
-        Ok(IdempotencyKey::derive(&self.topology()?.settings.secret_key, caller, name))
+        Ok(IdempotencyKey::derive(&self.topology()?.settings.digest_key, caller, name))
     }
 }
 

@@ -21,8 +21,8 @@ use self::{
     watch_client::WatchClient,
 };
 use crate::{
-    blobs::ClusterBlobs, health::NodeHealth, process::Process, relay::RelayService,
-    shard::backup_barrier::BackupBarrier,
+    blobs::ClusterBlobs, health::NodeHealth, membership::Membership, process::Process,
+    relay::RelayService, shard::backup_barrier::BackupBarrier,
 };
 
 /// Returns the client for the cluster's entities, and starts the tasks that dispatch entity
@@ -30,14 +30,19 @@ use crate::{
 pub(crate) fn start(
     relay: &RelayService,
     process: &Process,
+    membership: &Arc<Membership>,
     health: &Arc<NodeHealth>,
     blobs: &Arc<ClusterBlobs>,
     backup_barrier: &Arc<BackupBarrier>,
 ) -> Entities {
     let (RelayService { shards, router, .. }, tasks) = (relay, &process.tasks);
     let watches = WatchClient::new(Arc::clone(router), tasks.clone());
-    let backend =
-        ClusterEntityBackend { router: Arc::clone(router), env: process.env.clone(), watches };
+    let backend = ClusterEntityBackend {
+        router: Arc::clone(router),
+        membership: Arc::clone(membership),
+        env: process.env.clone(),
+        watches,
+    };
     let entities = Entities::new(Arc::new(backend));
     let dispatcher = OutboxDispatcher {
         shards: Arc::clone(shards),

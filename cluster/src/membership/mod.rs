@@ -4,6 +4,7 @@
 
 pub(crate) mod failure_detector;
 pub(crate) mod leader_table;
+pub(crate) mod peer_secrets;
 pub(crate) mod peer_table;
 
 use std::{
@@ -15,11 +16,15 @@ use std::{
     time::Duration,
 };
 
+use heliograph_cluster_api::Secrets;
 use heliograph_transport::{Network, NodeId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use self::{failure_detector::FailureDetector, leader_table::LeaderTable, peer_table::PeerTable};
+use self::{
+    failure_detector::FailureDetector, leader_table::LeaderTable, peer_secrets::PeerSecrets,
+    peer_table::PeerTable,
+};
 use crate::{
     config::InitialMember,
     metadata::{group_placement::Placement, member::MemberState, topology::Topology},
@@ -47,6 +52,7 @@ pub(crate) struct Membership {
     pub(crate) peer_table: PeerTable,
     /// The metadata version that each peer reported in its last heartbeat.
     pub(crate) peer_metadata_versions: Mutex<BTreeMap<NodeId, u64>>,
+    pub(crate) peer_secrets: PeerSecrets,
     /// Peer addresses learned from redirects while joining. The local metadata may be too old to
     /// contain these peers.
     discovered_peers: Mutex<BTreeMap<NodeId, String>>,
@@ -74,6 +80,7 @@ impl Membership {
             peer_clocks: Mutex::default(),
             peer_table: PeerTable::default(),
             peer_metadata_versions: Mutex::default(),
+            peer_secrets: PeerSecrets::default(),
             discovered_peers: Mutex::default(),
             initial_cluster: Mutex::default(),
             pending_restore: OnceLock::new(),
@@ -89,6 +96,17 @@ impl Membership {
 
     pub(crate) fn topology(&self) -> Option<Arc<Topology>> {
         self.topology.borrow().clone()
+    }
+
+    /// Returns the cluster's secrets, or `None` if this node has none or a peer has newer secrets.
+    pub(crate) fn secrets(&self) -> Option<Secrets> {
+        let secrets = self.topology.borrow().as_ref()?.settings.secrets.clone();
+        (secrets.version() >= self.peer_secrets.newest()).then_some(secrets)
+    }
+
+    /// Returns the highest version of this node's secrets, or 0 if it has none.
+    pub(crate) fn secrets_version(&self) -> u32 {
+        self.topology().map_or(0, |topology| topology.settings.secrets.version())
     }
 
     /// Returns all peers and their addresses, from the configuration, the topology and join

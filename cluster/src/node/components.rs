@@ -87,7 +87,7 @@ impl Components {
         let barrier = Arc::default();
         let relay =
             RelayService::start(&process, &membership, &replicas, &health, &readiness, &blobs);
-        let entities = entities::start(&relay, &process, &health, &blobs, &barrier);
+        let entities = entities::start(&relay, &process, &membership, &health, &blobs, &barrier);
         let checker = Arc::new(IntegrityChecker::load(&process, &membership, &replicas, &health));
         let salvager = Salvager::new(&membership, &replicas, &checker, &shard_time, &relay);
 

@@ -89,7 +89,7 @@ impl KeyParts {
     }
 
     /// Returns the hash of this API key that the shard stores. It is the BLAKE3 hash of the key's
-    /// fields, keyed with the cluster's secret key.
+    /// fields, keyed with the cluster secret `api-keys`.
     ///
     /// The key id acts as a salt, so equal secrets have different hashes. The hash covers a
     /// token's expiry time, so a gateway can neither extend the token nor turn it into an API key.

@@ -61,7 +61,7 @@ impl CallSignals {
         deadline: Instant,
     ) -> Result<EphemeralOutcome, RelayError> {
         let topology = self.router.topology()?;
-        let hash = |device| fingerprint::hash_sender(device, &topology.settings.secret_key);
+        let hash = |device| fingerprint::hash_sender(device, &topology.settings.digest_key);
         let (mailbox, sender) =
             (topology.key_hasher().mailbox(&frame.recipient), hash(&frame.sender));
         if frame.sender != frame.recipient {

@@ -71,7 +71,7 @@ impl ContactCache {
     ) -> Result<(), RelayError> {
         let topology = router.topology()?;
         let mailbox = topology.key_hasher().mailbox(&message.sender);
-        let contact = fingerprint::hash_sender(&message.recipient, &topology.settings.secret_key);
+        let contact = fingerprint::hash_sender(&message.recipient, &topology.settings.digest_key);
         let now = Instant::now();
         let is_cached = |cached_at: &Instant| now.duration_since(*cached_at) < CONTACT_CACHE_TTL;
         if self.0.lock().get(&(mailbox, contact)).is_some_and(is_cached) {

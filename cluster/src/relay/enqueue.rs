@@ -16,7 +16,7 @@ pub(crate) fn build_enqueue(
     origin: MessageOrigin,
     topology: &Topology,
 ) -> Enqueue {
-    let fingerprints = Fingerprints::new(&message, &topology.settings.secret_key);
+    let fingerprints = Fingerprints::new(&message, &topology.settings.digest_key);
     let mailbox = topology.key_hasher().mailbox(&message.recipient);
     Enqueue {
         receipt: build_receipt(&message, (mailbox, fingerprints.message), topology),

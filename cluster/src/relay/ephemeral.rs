@@ -75,7 +75,7 @@ impl EphemeralRouter {
         let topology = self.router.topology()?;
         let mailbox = topology.key_hasher().mailbox(&frame.recipient);
         let shard = topology.shard_of(mailbox.slot());
-        let sender = fingerprint::hash_sender(&frame.sender, &topology.settings.secret_key);
+        let sender = fingerprint::hash_sender(&frame.sender, &topology.settings.digest_key);
         let entry = self.cache_entry((mailbox, sender));
         // Concurrent frames with the same recipient and sender share one request for the nodes to
         // which the recipient is connected.

@@ -17,7 +17,7 @@ pub(crate) struct Fingerprints {
 }
 
 impl Fingerprints {
-    /// Computes the hashes of a message's id, sender and content, keyed with the cluster's secret
+    /// Computes the hashes of a message's id, sender and content, keyed with the cluster's digest
     /// key. Every node gets the same result.
     pub(crate) fn new(message: &NewMessage, key: &[u8; 32]) -> Self {
         Self {

@@ -25,7 +25,7 @@ pub(crate) async fn contains_message(
     message: &StoredMessage,
     deadline: Instant,
 ) -> Result<bool, RelayError> {
-    let key = router.topology()?.settings.secret_key;
+    let key = router.topology()?.settings.digest_key;
     let request = RelayRequest::MessageStatus(Box::new(MessageStatusRequest {
         mailbox: message.mailbox,
         sender: message.sender.clone(),
@@ -47,7 +47,7 @@ pub(crate) async fn replay(
     ttl_ms: u64,
     deadline: Instant,
 ) -> Result<Accepted, RelayError> {
-    let key = router.topology()?.settings.secret_key;
+    let key = router.topology()?.settings.digest_key;
     let StoredMessage { mailbox, priority, sender, message_id, fingerprint, mut content, .. } =
         message;
     let content_fingerprint = fingerprint::hash_content(&content, &key);

@@ -34,7 +34,7 @@ impl MessageTracer {
     /// Starts a span for a message to `recipient`, if the message is sampled.
     fn start_message_span(&self, recipient: &DeviceId, id: &MessageId) -> Option<ActiveSpan> {
         let tracer = self.process.config.tracer.as_ref()?;
-        let key = &self.membership.topology()?.settings.secret_key;
+        let key = &self.membership.topology()?.settings.digest_key;
         tracer.start_span(fingerprint::hash_message_id(recipient, id, key))
     }
 
@@ -56,10 +56,10 @@ impl MessageTracer {
     /// Returns the device's pseudonym for today's traces.
     fn pseudonym(&self, device: &DeviceId) -> AttributeValue {
         let day = self.process.env.clock.wall_ms() / PSEUDONYM_ROTATION_MS;
-        let hash = self
-            .membership
-            .topology()
-            .map(|topology| fingerprint::pseudonym(device, day, &topology.settings.secret_key));
+        let hash = self.membership.secrets().map(|secrets| {
+            let secret = secrets.get(heliograph_cluster_api::SecretName::Pseudonyms);
+            fingerprint::pseudonym(device, day, secret.key())
+        });
         AttributeValue::Text(hash.map_or_else(String::new, |pseudonym| format!("{pseudonym:016x}")))
     }
 

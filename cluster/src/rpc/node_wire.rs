@@ -92,6 +92,8 @@ pub(crate) struct Heartbeat {
     ///
     /// It is 0 while the sender has no metadata.
     pub(crate) metadata_version: u64,
+    /// The highest version of the sender's cluster secrets, or 0 while it has no metadata.
+    pub(crate) secrets_version: u32,
 }
 
 /// Status that a node reports about itself in each heartbeat.
@@ -151,10 +153,11 @@ mod tests {
                 client_url: Some("w".into()),
             },
             metadata_version: 0,
+            secrets_version: 0,
         };
         let bytes = encode(&heartbeat);
-        let mut expected = vec![3, 1, 0x95, 0xCD, 3, 0xE8, 0x91, 0x92, 3, 7, 0x91, 2, 0x94, 5, 6];
-        expected.extend_from_slice(b"\xA8Draining\xA1w\x00");
+        let mut expected = vec![3, 1, 0x96, 0xCD, 3, 0xE8, 0x91, 0x92, 3, 7, 0x91, 2, 0x94, 5, 6];
+        expected.extend_from_slice(b"\xA8Draining\xA1w\x00\x00");
         assert_eq!(bytes.as_ref(), expected);
         let (tag, body) = service_tag::split(bytes).unwrap();
         assert_eq!(tag, service_tag::NODE);

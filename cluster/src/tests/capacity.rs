@@ -68,10 +68,10 @@ fn stored_bytes(rows: &MemoryRows) -> usize {
 #[test]
 fn topology_size_matches_capacity_model() {
     // Each test case holds a number of nodes, a number of shards, and the maximum size in bytes of
-    // the stored metadata.
+    // the stored metadata. The cluster's secrets take about 400 of these bytes.
     let sizes = [
-        (3, 16, 1_000),
-        (10, 64, 3_500),
+        (3, 16, 1_400),
+        (10, 64, 3_900),
         (100, 256, 20_000),
         (100, 4096, 125_000),
         (1000, 4096, 320_000),
@@ -117,6 +117,7 @@ fn heartbeat(led_shards: u16, suspects: BTreeSet<NodeId>) -> Heartbeat {
             client_url: Some("wss://heliograph-123.relay.example.net/ws".to_owned()),
         },
         metadata_version: 1_000_000,
+        secrets_version: 2,
     }
 }
 

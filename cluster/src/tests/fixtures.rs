@@ -204,8 +204,15 @@ fn heartbeats() -> Vec<Heartbeat> {
         client_url: Some("wss://node-1/ws".into()),
     };
     let led_shards = vec![(ShardId(3), 7)];
-    let heartbeat = Heartbeat { wall_ms: 1000, led_shards, suspects, info, metadata_version: 0 };
-    vec![Heartbeat { metadata_version: 9, ..heartbeat.clone() }, heartbeat]
+    let heartbeat = Heartbeat {
+        wall_ms: 1000,
+        led_shards,
+        suspects,
+        info,
+        metadata_version: 0,
+        secrets_version: 0,
+    };
+    vec![Heartbeat { metadata_version: 9, secrets_version: 2, ..heartbeat.clone() }, heartbeat]
 }
 
 fn join_token() -> JoinToken {

@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use heliograph_cluster_api::{
-    BoxFuture, Clock, Env,
+    BoxFuture, Clock, Env, SecretName, SecretReplacement, Secrets,
     entities::{
         ChangeCause, ChangeSet, CommitOutcome, EntityBackend, EntityError, EntityId, EntityKind,
         EntityMessage, EntityProposal, EntityView, EntityWatch, HandlerRegistry, IdempotencyKey,
@@ -56,6 +56,14 @@ impl InMemoryEntities {
         let simulation = Simulation { clock, timers: BTreeMap::new(), watchers: BTreeMap::new() };
         let state = State { simulation: Some(simulation), ..State::default() };
         Self { state: Mutex::new(state), handlers }
+    }
+
+    /// Replaces a secret with a random key, as `heliograph cluster secrets replace` does.
+    pub fn replace_secret(&self, name: SecretName) {
+        let secrets = &mut self.state.lock().secrets;
+        let (version, entropy) = (secrets.version() + 1, Env::system().entropy);
+        let replacement = SecretReplacement::generate(&[name], version, 0, &*entropy);
+        secrets.replace(replacement).expect("the replacement has the next version");
     }
 
     /// Fires each timer when it is due. Never returns.
@@ -108,6 +116,7 @@ struct State {
     /// The ids of the blobs that have been attached to a row.
     attached_blobs: BTreeSet<[u8; 16]>,
     keys_generated: u128,
+    secrets: Secrets,
     /// Notifies all watchers when any entity changes. A watcher may therefore be notified even
     /// though its own entity has not changed.
     changes: watch::Sender<()>,
@@ -240,6 +249,10 @@ impl EntityBackend for InMemoryEntities {
 
     fn features(&self) -> u64 {
         heliograph_cluster_api::SUPPORTED_FEATURES
+    }
+
+    fn secrets(&self) -> Result<Secrets, EntityError> {
+        Ok(self.state.lock().secrets.clone())
     }
 
     fn new_idempotency_key(&self) -> IdempotencyKey {

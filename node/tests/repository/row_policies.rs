@@ -11,7 +11,7 @@ use crate::sources::production_sources;
 const ENFORCED: [&str; 4] = ["Message", "Client", "ClientWithTimer", "Operator"];
 /// The row types that need no owner. Before you add one, check that its declared bound holds for a
 /// client with any number of requests and identities.
-const UNOWNED: [&str; 16] = [
+const UNOWNED: [&str; 14] = [
     "api/acme AccountRow",
     "api/acme CertificateRow",
     "api/acme ChallengeResponse",
@@ -23,8 +23,6 @@ const UNOWNED: [&str; 16] = [
     "api/mesh HeartbeatRow",
     "api/mesh Lease",
     "api/mesh RefundCount",
-    "api/mesh SecretRow",
-    "api/mosaic SecretKeyRow",
     "api/push KeyRow",
     "cluster/api FeedEntry",
     "cluster/api IndexEntry",

@@ -5,6 +5,7 @@
 
 mod audit;
 mod identity;
+mod secrets;
 
 use std::fmt;
 
@@ -18,6 +19,7 @@ use utoipa::ToSchema;
 pub use self::{
     audit::{AuditCategory, AuditEntries, AuditEntry, AuditQuery, AuditResult},
     identity::{Caller, CreatedToken, ParseRoleError, Role, TokenInfo, TokenList, TokenRequest},
+    secrets::{ReplaceSecretsRequest, SecretInfo, SecretList},
 };
 
 /// Whether an accepted change is complete.

@@ -52,6 +52,16 @@ impl AdminClient {
         self.client.call_authenticated(Method::DELETE, &path, None, Duration::ZERO).await.map(drop)
     }
 
+    /// Revokes all named tokens, and returns their number.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
+    pub async fn revoke_all_tokens(&self) -> Result<u64, ClientError> {
+        let call =
+            self.client.call_authenticated(Method::DELETE, TOKENS_PATH, None, Duration::ZERO);
+        parse(&call.await?).map(|CountOutcome { count, .. }| count)
+    }
+
     /// Ends all console sessions, and returns their number.
     ///
     /// # Errors

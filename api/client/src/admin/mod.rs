@@ -5,6 +5,7 @@ mod identity;
 pub(crate) mod maintenance;
 mod mesh;
 pub(crate) mod mosaic;
+mod secrets;
 
 use std::time::Duration;
 

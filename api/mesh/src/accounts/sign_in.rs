@@ -45,11 +45,10 @@ impl SignInService {
     /// Builds a sign-in challenge, which is the nonce followed by a message authentication code
     /// (MAC). The MAC proves that the cluster issued the challenge for this account.
     fn build_challenge(&self, account_name: &str, nonce: &str) -> Result<String, Problem> {
-        let mac = self
-            .cluster
-            .entities
-            .derive_idempotency_key(account_name, &format!("mesh challenge\n{nonce}"))?;
-        Ok(format!("{nonce}{}", hex::encode(mac.0)))
+        let secret =
+            self.cluster.entities.secret(heliograph_cluster_api::SecretName::Challenges)?;
+        let mac = secret.mac(account_name, &format!("mesh challenge\n{nonce}"));
+        Ok(format!("{nonce}{}", hex::encode(mac)))
     }
 
     /// Returns the text that the client signs. It includes the host, so a signature made for
@@ -159,6 +158,6 @@ pub(crate) async fn create_token(
         .read(&account_entity(&account_name), deadline, revocation::last_deletion)
         .await?;
     let token =
-        service.auth.issuer().await?.issue(&account_name, last_deletion, service.cluster.now_ms());
+        service.auth.issuer()?.issue(&account_name, last_deletion, service.cluster.now_ms());
     Ok(Json(AccessToken { token, expires_in: TOKEN_TTL_SECS, account: account_name }))
 }

@@ -7,6 +7,7 @@ use axum::{
     middleware::{Next, from_fn_with_state},
 };
 use heliograph_cluster_api::{
+    SecretCache, SecretName,
     entities::{Transaction, TxnError},
     storage,
 };
@@ -15,7 +16,7 @@ use heliograph_server::{
     problems,
 };
 use http::Method;
-use tokio::{sync::OnceCell, time::Instant};
+use tokio::time::Instant;
 use utoipa::{IntoResponses as _, openapi::security::SecurityRequirement};
 use utoipa_axum::router::UtoipaMethodRouter;
 
@@ -41,7 +42,7 @@ problems!(
 pub(crate) struct TokenAuthenticator {
     cluster: Arc<ClusterClient>,
     external_issuers: Arc<ExternalIssuers>,
-    issuer: OnceCell<TokenIssuer>,
+    issuer: SecretCache<TokenIssuer>,
     request_limiter: RateLimiter<String>,
 }
 
@@ -50,15 +51,15 @@ impl TokenAuthenticator {
         Self {
             cluster,
             external_issuers,
-            issuer: OnceCell::new(),
+            issuer: SecretCache::default(),
             request_limiter: RateLimiter::new(),
         }
     }
 
-    /// Returns the token issuer, loading its key on first use.
-    pub(crate) async fn issuer(&self) -> Result<&TokenIssuer, Problem> {
-        let load = || TokenIssuer::load_or_create(&self.cluster);
-        Ok(self.issuer.get_or_try_init(load).await?)
+    /// Returns the token issuer for the current cluster secret.
+    pub(crate) fn issuer(&self) -> Result<Arc<TokenIssuer>, Problem> {
+        let secret = self.cluster.entities.secret(SecretName::MeshTokens)?;
+        Ok(self.issuer.get_or_derive(&secret, || TokenIssuer::from_secret(&secret)))
     }
 
     /// Makes `routes` require a bearer token, and says so in their OpenAPI description. Their
@@ -81,7 +82,7 @@ impl TokenAuthenticator {
 /// Middleware that verifies the request's token and applies the account's rate limit.
 ///
 /// Revocation is checked after the whole body has arrived, so a client cannot keep a request open
-/// to use a token after its account is deleted.
+/// to use a token after its account is deleted or the signing key is replaced.
 async fn authenticate(
     State(auth): State<Arc<TokenAuthenticator>>,
     client: ClientContext,
@@ -89,7 +90,7 @@ async fn authenticate(
     body: RequestBody,
     next: Next,
 ) -> Result<HttpResponse, Problem> {
-    let token = match auth.issuer().await?.verify(bearer.expose(), auth.cluster.now_ms()) {
+    let token = match auth.issuer()?.verify(bearer.expose(), auth.cluster.now_ms()) {
         Some(token) => token,
         None => auth
             .external_issuers
@@ -107,7 +108,7 @@ async fn authenticate(
     };
     let account = account_entity(&token.account);
     let (is_revoked, has_origin) = auth.cluster.read(&account, check).await?;
-    if is_revoked {
+    if is_revoked || token.is_outdated(&auth.cluster.entities.secrets()?) {
         return Err(codes::SESSION_INVALID.into());
     }
     // Any key can sign in, so the accounts of one network share their storage.

@@ -46,7 +46,7 @@ pub(crate) fn is_revoked(
         // stored time is different now, the account was deleted after that sign-in. This check
         // needs no clock, so it works even if the sign-in and the deletion happened in the same
         // second.
-        (deleted_at, TokenOrigin::Cluster { last_deletion }) => last_deletion != deleted_at,
+        (deleted_at, TokenOrigin::Cluster { last_deletion, .. }) => last_deletion != deleted_at,
         (deleted_at, TokenOrigin::External) => token.issued_at <= deleted_at,
     })
 }

@@ -2,15 +2,10 @@
 //! locally.
 
 use ed25519_dalek::SigningKey;
-use heliograph_cluster_api::entities::{EntityId, time_until};
+use heliograph_cluster_api::{Secret, SecretName, Secrets, entities::time_until};
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
-
-use crate::{
-    cluster::{ClusterClient, ClusterError},
-    model::account::{SECRET_KIND, SecretRow},
-};
 
 /// Lifetime of a token. Browsers sign in again automatically when it expires.
 pub(crate) const TOKEN_TTL_SECS: u64 = 24 * 60 * 60;
@@ -32,6 +27,14 @@ pub(crate) struct VerifiedToken {
     pub(crate) origin: TokenOrigin,
 }
 
+impl VerifiedToken {
+    /// Returns `true` if the key that signed the token has been replaced since it was verified.
+    pub(crate) fn is_outdated(&self, secrets: &Secrets) -> bool {
+        let current = secrets.get(SecretName::MeshTokens).version;
+        matches!(self.origin, TokenOrigin::Cluster { secret_version, .. } if secret_version != current)
+    }
+}
+
 /// The issuer of a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TokenOrigin {
@@ -40,6 +43,8 @@ pub(crate) enum TokenOrigin {
         /// The time of the account's last deletion, which was read with
         /// [`last_deletion`](super::revocation::last_deletion) when the user signed in.
         last_deletion: u64,
+        /// The version of the cluster secret that signed the token.
+        secret_version: u32,
     },
     /// A configured external issuer.
     External,
@@ -62,20 +67,16 @@ pub(crate) struct TokenIssuer {
     encoding_key: EncodingKey,
     decoding_key: DecodingKey,
     validation: Validation,
+    secret_version: u32,
 }
 
 impl TokenIssuer {
-    /// Loads the cluster's signing key, generating it if no node has done so yet.
-    pub(crate) async fn load_or_create(cluster: &ClusterClient) -> Result<Self, ClusterError> {
-        let entity =
-            EntityId::new(SECRET_KIND, "mesh").expect("the constant is a valid entity key");
-        let generate = || SecretRow::generate(&cluster.env);
-        let SecretRow(secret) =
-            cluster.entities.get_or_init(&entity, cluster.deadline(), generate).await?;
-        Ok(Self::new(&secret))
+    /// Creates an issuer whose signing key is the given cluster secret.
+    pub(crate) fn from_secret(secret: &Secret) -> Self {
+        Self::new(secret.key(), secret.version)
     }
 
-    fn new(secret: &[u8; 32]) -> Self {
+    fn new(secret: &[u8; 32], secret_version: u32) -> Self {
         let public_key = SigningKey::from_bytes(secret).verifying_key();
         let pkcs8 = Zeroizing::new([&PKCS8_PREFIX[..], secret].concat());
         let mut validation = Validation::new(Algorithm::EdDSA);
@@ -88,6 +89,7 @@ impl TokenIssuer {
             encoding_key: EncodingKey::from_ed_der(&pkcs8),
             decoding_key: DecodingKey::from_ed_der(public_key.as_bytes()),
             validation,
+            secret_version,
         }
     }
 
@@ -117,7 +119,7 @@ impl TokenIssuer {
         (time_until(exp.saturating_mul(1000), now_ms, lifetime) > 0).then(|| VerifiedToken {
             account: sub,
             issued_at: exp.saturating_sub(TOKEN_TTL_SECS),
-            origin: TokenOrigin::Cluster { last_deletion },
+            origin: TokenOrigin::Cluster { last_deletion, secret_version: self.secret_version },
         })
     }
 }
@@ -128,17 +130,17 @@ mod tests {
 
     #[test]
     fn token_verifies_only_with_issuer_key_before_expiry() {
-        let issuer = TokenIssuer::new(&[7; 32]);
+        let issuer = TokenIssuer::new(&[7; 32], 1);
         let token = issuer.issue("alice", 0, 1_000);
         assert_eq!(issuer.verify(&token, 1_000).unwrap().account, "alice");
         assert_eq!(issuer.verify(&token, 1_000 + TOKEN_TTL_SECS * 1000), None);
-        assert_eq!(TokenIssuer::new(&[8; 32]).verify(&token, 1_000), None);
+        assert_eq!(TokenIssuer::new(&[8; 32], 1).verify(&token, 1_000), None);
         assert_eq!(issuer.verify("x", 1_000), None);
     }
 
     #[test]
     fn token_issued_far_in_future_is_rejected() {
-        let issuer = TokenIssuer::new(&[7; 32]);
+        let issuer = TokenIssuer::new(&[7; 32], 1);
         assert!(issuer.verify(&issuer.issue("alice", 0, 61_000), 1_000).is_some());
         assert_eq!(issuer.verify(&issuer.issue("alice", 0, 86_400_000), 1_000), None);
     }

@@ -297,6 +297,9 @@ async fn wait_for_changes(
             Ok(Some((messages, push::is_retrying(txn)?)))
         };
         let page = cluster.read(&account_entity(&token.account), read).await?;
+        if token.is_outdated(&cluster.entities.secrets()?) {
+            return Err(codes::SESSION_INVALID.into());
+        }
         let (messages, is_push_retrying) = page.ok_or(codes::SESSION_INVALID)?;
         if is_push_retrying {
             push::cancel_retries(cluster, &token.account).await;

@@ -1,9 +1,6 @@
 //! The stored data of an account, and the internal messages that update it.
 
-use heliograph_cluster_api::{
-    Env,
-    entities::{EntityId, EntityKind, Row, RowPolicy},
-};
+use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, RowPolicy};
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
 
@@ -12,8 +9,6 @@ use super::grant::{PaidPeriod, PlanGrant, QuotaUsage, SuspendedGrant};
 /// Entity kind of accounts. The entity key is the account name: the sign-in public key in URL-safe
 /// Base64.
 pub(crate) const ACCOUNT_KIND: EntityKind = EntityKind(20);
-/// Entity kind of cluster-wide secrets: the token signing key and the service node's key seed.
-pub(crate) const SECRET_KIND: EntityKind = EntityKind(21);
 
 /// Account name of the relay's own mesh node, which receives STOP and START commands. No user can
 /// have this name, because the account names of users are longer.
@@ -152,19 +147,4 @@ pub(crate) enum AccountMessage {
 }
 impl Row for AccountMessage {
     const POLICY: RowPolicy = RowPolicy::Message;
-}
-
-/// A stored random secret that all cluster nodes share, such as the key that signs access tokens.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SecretRow(#[serde(with = "serde_bytes")] pub(crate) [u8; 32]);
-impl Row for SecretRow {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row per secret" };
-}
-
-impl SecretRow {
-    pub(crate) fn generate(env: &Env) -> Self {
-        let mut bytes = [0; 32];
-        env.entropy.fill(&mut bytes);
-        Self(bytes)
-    }
 }

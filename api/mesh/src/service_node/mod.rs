@@ -8,8 +8,9 @@ mod command;
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::entities::{
-    ChangeError, EntityId, IdempotencyKey, Transaction, TxnError,
+use heliograph_cluster_api::{
+    Secret, SecretCache, SecretName,
+    entities::{ChangeError, IdempotencyKey, Transaction, TxnError},
 };
 use heliograph_mesh_wire::{Data, NodeNum, SecretKey};
 use tokio::sync::OnceCell;
@@ -19,7 +20,7 @@ use crate::{
     accounts,
     cluster::{ClusterClient, ClusterError},
     model::{
-        account::{SECRET_KIND, SERVICE_ACCOUNT, SecretRow, VirtualNode, account_entity},
+        account::{SERVICE_ACCOUNT, VirtualNode, account_entity},
         message::PacketContent,
         node::{DeliveryRequest, NodeMessage, SenderInfo, node_entity},
         send_options::SendOptions,
@@ -44,15 +45,11 @@ struct ServiceIdentity {
 }
 
 impl ServiceIdentity {
-    /// Loads the cluster's service node, generating its key if no node has done so yet.
-    async fn load_or_create(cluster: &ClusterClient) -> Result<Self, ClusterError> {
+    /// Derives the service node's key from a cluster secret, and claims its node number.
+    async fn claim(cluster: &ClusterClient, secret: &Secret) -> Result<Self, ClusterError> {
         let (entities, deadline) = (&cluster.entities, cluster.deadline());
-        let entity = EntityId::new(SECRET_KIND, SERVICE_ACCOUNT)
-            .expect("the constant is a valid entity key");
-        let generate = || SecretRow::generate(&cluster.env);
-        let SecretRow(seed) = entities.get_or_init(&entity, deadline, generate).await?;
         for attempt in 0..MAX_KEY_ATTEMPTS {
-            let mut hasher = blake3::Hasher::new_keyed(&seed);
+            let mut hasher = blake3::Hasher::new_keyed(secret.key());
             let key = SecretKey::new(hasher.update(&[attempt]).finalize().into());
             let public_key = key.public_key();
             let number = NodeNum::from_public_key(&public_key);
@@ -108,17 +105,20 @@ struct CommandSource<'a> {
 /// Executes the commands of radio users and replies to them.
 pub(crate) struct ServiceNode {
     cluster: Arc<ClusterClient>,
-    identity: OnceCell<ServiceIdentity>,
+    identity: SecretCache<OnceCell<Arc<ServiceIdentity>>>,
 }
 
 impl ServiceNode {
     pub(crate) fn new(cluster: Arc<ClusterClient>) -> Self {
-        Self { cluster, identity: OnceCell::new() }
+        Self { cluster, identity: SecretCache::default() }
     }
 
-    /// Returns the key and node number, loading them on first use.
-    async fn identity(&self) -> Result<&ServiceIdentity, ClusterError> {
-        self.identity.get_or_try_init(|| ServiceIdentity::load_or_create(&self.cluster)).await
+    /// Returns the key and node number that belong to the current cluster secret.
+    async fn identity(&self) -> Result<Arc<ServiceIdentity>, ClusterError> {
+        let secret = self.cluster.entities.secret(SecretName::MeshServiceNode)?;
+        let claim = || async { ServiceIdentity::claim(&self.cluster, &secret).await.map(Arc::new) };
+        let cell = self.identity.get_or_derive(&secret, OnceCell::new);
+        cell.get_or_try_init(claim).await.cloned()
     }
 
     /// Returns the service node's number.
@@ -270,5 +270,34 @@ impl ServiceNode {
                 send_reply,
             )
             .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use heliograph_cluster_api::{
+        Env,
+        entities::{Entities, HandlerRegistry},
+    };
+    use heliograph_testkit::InMemoryEntities;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn replaced_secret_gives_all_nodes_the_same_new_identity() {
+        let handlers = HandlerRegistry::new(crate::entity_handlers()).unwrap();
+        let backend = Arc::new(InMemoryEntities::new(handlers));
+        let (entities, request_timeout) = (Entities::new(backend.clone()), Duration::from_secs(60));
+        let cluster = Arc::new(ClusterClient { entities, env: Env::system(), request_timeout });
+        let [first, second] = [cluster.clone(), cluster].map(ServiceNode::new);
+        let old = first.announcement().await.unwrap();
+        assert_eq!(second.number().await.unwrap(), old.number);
+
+        backend.replace_secret(SecretName::MeshServiceNode);
+        let new = first.announcement().await.unwrap();
+        assert!(new.key != old.key && new.number != old.number);
+        assert_eq!(second.number().await.unwrap(), new.number);
     }
 }

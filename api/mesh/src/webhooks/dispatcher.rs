@@ -5,7 +5,7 @@ use std::{collections::HashMap, convert::Infallible, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use heliograph_cluster_api::entities::Transaction;
+use heliograph_cluster_api::{SecretName, entities::Transaction};
 use heliograph_egress::{EgressClient, RequestLimits};
 use heliograph_mesh_wire::api::WebhookEvent;
 use heliograph_tasks::Supervisor;
@@ -129,7 +129,11 @@ impl WebhookDispatcher {
                     drop(tokio::time::timeout(wait, watch.changed()).await)
                 }
                 WebhookAction::Deliver(webhook, message_id, row) => {
-                    let outcome = self.deliver(id, &webhook, &message_id, &row).await;
+                    let current = self.cluster.entities.secret(SecretName::MeshWebhooks)?;
+                    let outcome = match webhook.secret_version < current.version {
+                        true => DeliveryOutcome::Gone,
+                        false => self.deliver(id, &webhook, &message_id, &row).await,
+                    };
                     let seq_range = (webhook.cursor, row.change_seq);
                     let record = |txn: &mut Transaction<'_>| {
                         retry_and_disable::record_attempt(txn, id, seq_range, outcome)

@@ -88,14 +88,21 @@ pub(super) fn list_for_account(
 pub(super) fn add(
     txn: &mut Transaction<'_>,
     id: &str,
-    (url, secret): (&str, [u8; 32]),
+    (url, secret, secret_version): (&str, [u8; 32], u32),
 ) -> Result<bool, TxnError> {
     let has_capacity = list_for_account(txn)?.len() < MAX_WEBHOOKS_PER_ACCOUNT;
     if has_capacity {
         let cursor = messages::send_and_receive::last_change_seq(txn)?;
         let url = url.to_owned();
-        let webhook =
-            WebhookRow { url, secret, cursor, failures: 0, retry_at_ms: 0, is_disabled: false };
+        let webhook = WebhookRow {
+            url,
+            secret,
+            secret_version,
+            cursor,
+            failures: 0,
+            retry_at_ms: 0,
+            is_disabled: false,
+        };
         txn.put(webhook_key(id), &webhook);
         txn.send_to_entity(&webhook_list_entity(), &WebhookListUpdate(id.to_owned(), Some(true)));
     }
@@ -298,7 +305,7 @@ mod tests {
         let mut alice = TestEntity::new(account_entity("alice"));
         let node = VirtualNode { number: 7, key: [1; 32], name: "Alice".into() };
         alice.transact(|txn| set_node(txn, &node)).unwrap();
-        assert!(alice.transact(|txn| add(txn, "1", ("https://a.example", [0; 32]))).unwrap().0);
+        assert!(alice.transact(|txn| add(txn, "1", ("https://a.example", [0; 32], 1))).unwrap().0);
         let contents = vec![PacketContent::encrypted(5, vec![7; 40])];
         let request = ValidatedSend {
             id: "m".into(),
@@ -402,7 +409,7 @@ mod tests {
     fn account_has_at_most_five_webhooks() {
         let mut alice = account_with_pending_change();
         let added = ["2", "3", "4", "5", "6"].map(|id| {
-            alice.transact(|txn| add(txn, id, ("https://a.example", [0; 32]))).unwrap().0
+            alice.transact(|txn| add(txn, id, ("https://a.example", [0; 32], 1))).unwrap().0
         });
         assert_eq!(added, [true, true, true, true, false]);
     }
@@ -436,7 +443,7 @@ mod tests {
             let (id, account) = (number.to_string(), account_entity(&number.to_string()));
             let create = |txn: &mut Transaction<'_>| {
                 txn.charge_to(StorageOwner::anonymous(NetworkId(network)));
-                add(txn, &id, ("https://a.example", [0; 32]))
+                add(txn, &id, ("https://a.example", [0; 32], 1))
             };
             world.transact(&account, create).unwrap();
             world.transact(&account, count_disabled).unwrap() == 0

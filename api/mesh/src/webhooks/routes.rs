@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use axum::{Extension, extract::State};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use heliograph_cluster_api::entities::{Transaction, TxnError};
+use heliograph_cluster_api::{
+    SecretName,
+    entities::{Transaction, TxnError},
+};
 use heliograph_egress::EgressClient;
 use heliograph_mesh_wire::api::{
     CreatedWebhook, FailingWebhook, FailingWebhookList, Success, Webhook, WebhookList,
@@ -71,6 +74,7 @@ pub(crate) async fn add_webhook(
     if url.len() > MAX_URL_BYTES || !uri.is_some_and(|uri| service.egress.is_allowed(&uri)) {
         return Err(invalid_field("url", "invalid", "must be a public https:// URL"));
     }
+    let version = service.cluster.entities.secret(SecretName::MeshWebhooks)?.version;
     let (mut id, mut secret) = ([0; 8], [0; 32]);
     service.cluster.env.entropy.fill(&mut id);
     service.cluster.env.entropy.fill(&mut secret);
@@ -80,7 +84,7 @@ pub(crate) async fn add_webhook(
         let now = txn.now()?;
         match service.plans.for_account(&account, now) {
             Some(plan) if !plan.api => Ok(Err(())),
-            _ => retry_and_disable::add(txn, &id, (&url, secret)).map(Ok),
+            _ => retry_and_disable::add(txn, &id, (&url, secret, version)).map(Ok),
         }
     };
     match service.cluster.transact(&account_entity(&token.account), add).await? {

@@ -17,6 +17,9 @@ pub(crate) struct WebhookRow {
     /// The HMAC key that signs the requests.
     #[serde(with = "serde_bytes")]
     pub(super) secret: [u8; 32],
+    /// The version of the cluster secret `mesh-webhooks` when `secret` was created. After that
+    /// version is replaced, `secret` counts as leaked and signs no further request.
+    pub(super) secret_version: u32,
     /// Sequence number of the last message change that was delivered successfully to this webhook.
     /// Delivery continues with the next change.
     pub(super) cursor: u64,

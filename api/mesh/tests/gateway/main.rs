@@ -17,6 +17,7 @@ mod json_bridge;
 mod messaging;
 mod posts;
 mod scripted_gateway;
+mod secrets;
 mod storage;
 mod support;
 mod weather;

@@ -58,6 +58,14 @@ pub fn fake_cluster_with(relay: Arc<heliograph_testkit::InMemoryRelay>) -> Clust
     heliograph_testkit::cluster_with(relay, handlers)
 }
 
+/// Returns a cluster and its entity backend, through which a test replaces secrets.
+pub fn fake_cluster_with_secrets() -> (Cluster, Arc<heliograph_testkit::InMemoryEntities>) {
+    let handlers = HandlerRegistry::new(heliograph_mesh::entity_handlers()).unwrap();
+    let backend = Arc::new(heliograph_testkit::InMemoryEntities::new(handlers));
+    let entities = heliograph_cluster_api::entities::Entities::new(backend.clone());
+    (Cluster { entities, ..fake_cluster() }, backend)
+}
+
 /// A test node that serves web users, operators and radios.
 pub struct MeshTestNode {
     _server: Server,
@@ -197,13 +205,18 @@ impl TestUser {
         .await;
     }
 
-    /// Returns the id and data of the first server-sent event whose id is greater than `after`.
-    pub async fn next_event(&self, after: u64) -> (u64, Value) {
+    /// Opens a stream of the server-sent events whose ids are greater than `after`.
+    pub async fn open_stream(&self, after: u64) -> Incoming {
         let request = Request::get("/api/v1/mesh/messages/stream")
             .header(header::HOST, "localhost")
             .header(header::AUTHORIZATION, format!("Bearer {}", self.token))
             .header("last-event-id", after);
-        let mut body = send_raw(self.addr, request.body(Full::default()).unwrap()).await;
+        send_raw(self.addr, request.body(Full::default()).unwrap()).await.into_body()
+    }
+
+    /// Returns the id and data of the first server-sent event whose id is greater than `after`.
+    pub async fn next_event(&self, after: u64) -> (u64, Value) {
+        let mut body = self.open_stream(after).await;
         let frame = timeout(TEST_TIMEOUT, body.frame()).await.unwrap().unwrap().unwrap();
         let text = String::from_utf8(frame.into_data().unwrap().to_vec()).unwrap();
         let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)).unwrap();

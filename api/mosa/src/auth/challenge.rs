@@ -14,15 +14,15 @@
 //! The device proves that it owns the key by decrypting the challenge. Encryption uses HPKE
 //! (RFC 9180) in Base mode with DHKEM(X25519, HKDF-SHA256), HKDF-SHA256 and AES-256-GCM.
 //!
-//! The plaintext is the normal text to sign, followed by a secret line. That line is derived from a
-//! cluster secret, so any node can verify it.
+//! The plaintext is the normal text to sign, followed by a secret line. That line is derived from the
+//! cluster secret `challenges`, so any node can verify it.
 
 use std::{sync::Arc, time::Duration};
 
 use ::base64::{Engine as _, engine::general_purpose::STANDARD};
 use axum::extract::{RawQuery, State};
 use heliograph_cluster_api::{
-    Cluster, Env,
+    Cluster, Env, SecretName,
     entities::{
         Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy,
         Transaction, TxnError,
@@ -229,7 +229,10 @@ impl ChallengeService {
         if blake3::hash(decrypted.trim_end().as_bytes()) != blake3::hash(expected.as_bytes()) {
             return Err(codes::SIGNATURE_INVALID.into());
         }
-        self.consume_challenge(challenge).await
+        self.consume_challenge(challenge).await?;
+        // The secret may have been replaced during the write. The old secret then proves nothing.
+        self.validate_challenge(device, challenge)?.ok_or(codes::SIGNATURE_INVALID)?;
+        Ok(())
     }
 
     fn challenge_plaintext(
@@ -239,7 +242,7 @@ impl ChallengeService {
         challenge: &str,
     ) -> Result<String, Problem> {
         let name = format!("opened\n{challenge}\n{}", hex::encode(key));
-        let secret = hex::encode(self.entities.derive_idempotency_key(device.as_str(), &name)?.0);
+        let secret = hex::encode(self.mac(device, &name)?);
         Ok(format!("{}\n{secret}", self.text_to_sign(device, challenge)?))
     }
 
@@ -264,10 +267,12 @@ impl ChallengeService {
         nonce: &str,
         host: &str,
     ) -> Result<String, Problem> {
-        let mac = self
-            .entities
-            .derive_idempotency_key(device.as_str(), &format!("challenge\n{nonce}{host}"))?;
-        Ok(format!("{nonce}{}{host}", hex::encode(mac.0)))
+        let mac = self.mac(device, &format!("challenge\n{nonce}{host}"))?;
+        Ok(format!("{nonce}{}{host}", hex::encode(mac)))
+    }
+
+    fn mac(&self, device: &DeviceId, text: &str) -> Result<[u8; 16], Problem> {
+        Ok(self.entities.secret(SecretName::Challenges)?.mac(device.as_str(), text))
     }
 
     fn text_to_sign(&self, device: &DeviceId, challenge: &str) -> Result<String, Problem> {

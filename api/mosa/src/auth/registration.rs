@@ -234,6 +234,7 @@ pub(crate) async fn register(
     {
         return Err(codes::REGISTRATION_CLOSED.into());
     }
+    let secrets_version = service.entities.secrets()?.version();
     let proof = service.registration_proof(api_key, &request, &timestamp, deadline).await?;
     if proof == RegistrationProof::None && policy.registration == RegistrationPolicy::Signed {
         return Err(match request.proof.signature {
@@ -274,6 +275,10 @@ pub(crate) async fn register(
             service.register_device(&client, registration, confusable_check, deadline).await?
         }
     };
+    // A proof that relied on a replaced secret must not yield a key that is valid under the new one.
+    if service.entities.secrets()?.version() != secrets_version {
+        return Err(RelayError::Unavailable.into());
+    }
     let api_key = key.expose().to_owned();
     Ok(Json(Registered { success: true, device_id: Some(device), api_key }))
 }

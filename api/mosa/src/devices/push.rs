@@ -15,12 +15,11 @@ use heliograph_mosa_wire::devices::{
 };
 use heliograph_push::{
     EgressClient, EgressPolicy, InvalidSubscription, Notification, PushClient, PushSender,
-    PushSubscription, Recipient, VapidKey,
+    PushSubscription, Recipient, VapidKey, VapidKeyCache,
 };
 use heliograph_server::{Json, Problem};
 use heliograph_tasks::Supervisor;
 use serde::{Deserialize, Serialize};
-use tokio::sync::OnceCell;
 
 use crate::{
     codes,
@@ -53,7 +52,7 @@ pub(crate) struct PushService {
     entities: Entities,
     timeout: RequestTimeout,
     sender: PushSender,
-    vapid_key: OnceCell<VapidKey>,
+    vapid_key: VapidKeyCache,
     contacts: Arc<ContactService>,
 }
 
@@ -72,14 +71,13 @@ impl PushService {
                 cluster.env.clone(),
                 config.push.contact.clone(),
             ),
-            vapid_key: OnceCell::new(),
+            vapid_key: VapidKeyCache::default(),
             contacts: Arc::clone(contacts),
         }
     }
 
-    async fn vapid_key(&self) -> Result<&VapidKey, Problem> {
-        let load = || VapidKey::load_or_generate(&self.entities, self.timeout.deadline());
-        Ok(self.vapid_key.get_or_try_init(load).await?)
+    async fn vapid_key(&self) -> Result<Arc<VapidKey>, Problem> {
+        Ok(self.vapid_key.current(&self.entities, self.timeout.deadline()).await?)
     }
 
     fn require_push_enabled(&self) -> Result<(), Problem> {
@@ -154,7 +152,7 @@ struct SleepingDevice {
 impl Recipient for SleepingDevice {
     type Error = Problem;
 
-    async fn vapid_key(&self) -> Result<&VapidKey, Problem> {
+    async fn vapid_key(&self) -> Result<Arc<VapidKey>, Problem> {
         self.service.vapid_key().await
     }
 

@@ -74,7 +74,7 @@ impl DhtLookup {
             return Ok(Err(ResultCode::PERSISTENT_ERROR));
         }
         if kind == BootstrapKind::Server
-            && self.identity.public_key() == Some(key)
+            && self.identity.public_key() == Ok(key)
             && !self.urls.is_empty()
         {
             return Ok(Ok(Some(format_server_urls(&self.urls).into())));

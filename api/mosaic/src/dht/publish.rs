@@ -99,7 +99,7 @@ impl DhtPublisher {
         let (Ok(bootstrap), Ok(Ok(servers))) = (&bootstrap, servers) else {
             return Ok(ResultCode::INVALID);
         };
-        let server = self.identity.load_or_create().await?;
+        let server = self.identity.public_key()?;
         let roles_match = |servers: &ServerUsage| {
             servers.server != server || servers.roles.is_subset(&self.roles)
         };
@@ -203,7 +203,8 @@ impl DhtPublisher {
 
     /// Schedules the cluster's URLs for publication in the DHT, if they have changed.
     async fn publish_server_urls(&self) -> Result<(), MosaicError> {
-        let (key, text) = (self.identity.load_or_create().await?, format_server_urls(&self.urls));
+        let keys = self.identity.keys()?;
+        let (key, text) = (keys.signing_key.public_key(), format_server_urls(&self.urls));
         let existing = self.load_publication(BootstrapKind::Server, key).await?;
         if existing.as_ref().is_some_and(|existing| existing.text == text) {
             return Ok(());
@@ -212,7 +213,7 @@ impl DhtPublisher {
         // increases after an old backup is restored.
         let now = i64::try_from(self.env.clock.wall_ms() / 1000).unwrap_or(i64::MAX);
         let seq = existing.map_or(now, |existing| now.max(existing.seq + 1));
-        let Some(bootstrap) = self.identity.sign_bootstrap(seq, text) else { return Ok(()) };
+        let bootstrap = Bootstrap::sign(&keys.signing_key, BootstrapKind::Server, seq, text);
         let schedule = |txn: &mut Transaction<'_>| rows::schedule(txn, &bootstrap);
         self.entities
             .transact(
@@ -263,6 +264,7 @@ impl DhtPublisher {
             BootstrapKind::User if !is_served || self.blocklist.blocks_user(&key) => {
                 PutResult::Superseded
             }
+            BootstrapKind::Server if key != self.identity.public_key()? => PutResult::Superseded,
             _ => self.dht.put(&bootstrap).await,
         };
         match result {

@@ -76,7 +76,7 @@ pub(crate) fn accept(
     }
     response_headers.insert(VERSION_HEADER, u16::from(VERSION).into());
     if let Some(nonce) = header(SERVER_NONCE_HEADER) {
-        let signature = endpoint.identity.sign(nonce.as_bytes()).ok_or(codes::UNAVAILABLE)?;
+        let signature = endpoint.identity.keys()?.signing_key.sign(nonce.as_bytes());
         response_headers
             .insert(SERVER_SIGNATURE_HEADER, to_header_value(&STANDARD.encode(signature)));
     }
@@ -87,14 +87,14 @@ pub(crate) fn accept(
         // Do not let a client authenticate with the server's own key. The server signs any nonce on
         // request. A client could therefore get the server to sign the client's challenge, and then
         // pose as the server.
-        if endpoint.identity.public_key() == Some(key) {
+        let server = endpoint.identity.public_key()?;
+        if server == key {
             return Err(reject("Clients cannot authenticate with the server's own key."));
         }
         let mut nonce = [0; 32];
         endpoint.env.entropy.fill(&mut nonce);
         // Put the server's public key in the nonce that the client must sign. The client can then
         // detect a malicious server that forwards another server's nonce.
-        let server = endpoint.identity.public_key().ok_or(codes::UNAVAILABLE)?;
         let nonce = format!("{server} {}", STANDARD.encode(nonce));
         Ok::<_, Problem>(AuthChallenge { key, nonce })
     });

@@ -66,8 +66,6 @@ use crate::origin::Origin;
 
 /// The entity kind that stores one user's records.
 pub(crate) const AUTHOR: EntityKind = EntityKind(30);
-/// The entity kind that stores the server key.
-pub(crate) const SERVER: EntityKind = EntityKind(32);
 /// Kind of the stored entities that each list all records that have one particular tag.
 pub(crate) const TAG: EntityKind = EntityKind(33);
 /// The entity kind that lists the private records that one user may read.

@@ -96,7 +96,7 @@ impl<'a> QueryPlan<'a> {
         let (scan, matcher) = (ScanPlan::from_filter(filter), FilterMatcher::new(filter));
         let after = match filter.cursor().filter(|cursor| **cursor != Cursor::START) {
             Some(cursor) => {
-                let position = handler.identity.cursor_cipher().await?.decrypt(*cursor);
+                let position = handler.identity.keys()?.cursor_cipher.decrypt(*cursor);
                 Some(position.ok_or(MosaicError::InvalidCursor)?)
             }
             None => None,
@@ -219,8 +219,8 @@ impl<'a> MergeCursor<'a> {
 
     /// Returns the cursor with which another query continues where this one has stopped, also after
     /// an error.
-    pub(crate) async fn continuation(&self) -> Result<Cursor, MosaicError> {
-        let cipher = self.handler.identity.cursor_cipher().await?;
+    pub(crate) fn continuation(&self) -> Result<Cursor, MosaicError> {
+        let cipher = &self.handler.identity.keys()?.cursor_cipher;
         Ok(self.examined.map_or(Cursor::START, |position| cipher.encrypt(position)))
     }
 
@@ -445,7 +445,7 @@ impl QueryHandler {
             remaining -= 1;
         };
         if filter.cursor().is_some() {
-            let next = cursor.continuation().await?;
+            let next = cursor.continuation()?;
             writer.send(&MosaicMessage::Continuation(query_id, next)).await?;
         }
         outcome

@@ -86,7 +86,7 @@ impl WithdrawalHandler {
         // The deletion request must be signed by the author's master key. It must also contain this
         // server's public key. Otherwise, another server that received the request could replay it
         // here.
-        if request.signer() != user || *server != self.identity.load_or_create().await?.0 {
+        if request.signer() != user || *server != self.identity.public_key()?.0 {
             return Ok(ResultCode::UNAUTHORIZED);
         }
         let (references, rest) = references.as_chunks();

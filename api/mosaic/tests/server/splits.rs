@@ -127,6 +127,10 @@ impl EntityBackend for SplittingBackend {
         self.inner.features()
     }
 
+    fn secrets(&self) -> Result<heliograph_cluster_api::Secrets, EntityError> {
+        self.inner.secrets()
+    }
+
     fn new_idempotency_key(&self) -> IdempotencyKey {
         self.inner.new_idempotency_key()
     }

@@ -26,7 +26,7 @@ type Seen = (u64, String, HeaderMap);
 
 struct Fixture {
     sender: PushSender,
-    key: VapidKey,
+    key: Arc<VapidKey>,
     subscription: Mutex<Option<PushSubscription>>,
     requests: Arc<Mutex<Vec<Seen>>>,
 }
@@ -56,7 +56,7 @@ impl Fixture {
         let env = Env { clock: Arc::new(TestClock(start)), ..Env::system() };
         Self {
             sender: PushSender::new(client, env, None),
-            key: VapidKey::generate(),
+            key: Arc::new(VapidKey::generate()),
             subscription: Mutex::new(Some(subscription("old"))),
             requests,
         }
@@ -79,8 +79,8 @@ impl Fixture {
 impl Recipient for Fixture {
     type Error = ();
 
-    async fn vapid_key(&self) -> Result<&VapidKey, ()> {
-        Ok(&self.key)
+    async fn vapid_key(&self) -> Result<Arc<VapidKey>, ()> {
+        Ok(Arc::clone(&self.key))
     }
 
     async fn subscription(&self) -> Result<Option<PushSubscription>, ()> {
@@ -212,8 +212,8 @@ struct Phone<'a>(&'a Fixture, PushSubscription);
 impl Recipient for Phone<'_> {
     type Error = ();
 
-    async fn vapid_key(&self) -> Result<&VapidKey, ()> {
-        Ok(&self.0.key)
+    async fn vapid_key(&self) -> Result<Arc<VapidKey>, ()> {
+        Ok(Arc::clone(&self.0.key))
     }
 
     async fn subscription(&self) -> Result<Option<PushSubscription>, ()> {

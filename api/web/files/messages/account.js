@@ -13,6 +13,21 @@ async function initNotifications({ relay }) {
   if (!registration) return;
   let subscription = await registration.pushManager.getSubscription();
   const render = () => (button.ariaPressed = String(Boolean(subscription)));
+  const subscribe = async (applicationServerKey) => {
+    subscription = await registration.pushManager.subscribe({ userVisibleOnly: true, applicationServerKey });
+    await relay.request("PUT", "push", subscription.toJSON());
+  };
+  // A subscription works with only one key, and the operator may have replaced the relay's key.
+  const renewSubscription = async () => {
+    const usedKey = subscription?.options?.applicationServerKey;
+    if (!usedKey) return;
+    const { push_key } = await relay.request("GET", "push");
+    const currentKey = atob(push_key.replaceAll("-", "+").replaceAll("_", "/"));
+    if (currentKey === String.fromCharCode(...new Uint8Array(usedKey))) return;
+    await subscription.unsubscribe();
+    subscription = undefined;
+    await subscribe(push_key);
+  };
   const toggleSubscription = async () => {
     if (subscription) {
       await relay.request("DELETE", "push");
@@ -20,11 +35,7 @@ async function initNotifications({ relay }) {
       subscription = undefined;
     } else {
       const { push_key } = await relay.request("GET", "push");
-      subscription = await registration.pushManager.subscribe({
-        userVisibleOnly: true,
-        applicationServerKey: push_key,
-      });
-      await relay.request("PUT", "push", subscription.toJSON());
+      await subscribe(push_key);
     }
   };
   button.onclick = async () => {
@@ -33,6 +44,9 @@ async function initNotifications({ relay }) {
     );
     render();
   };
+  render();
+  // After a failure, the toggle shows whether a subscription remains, and the next visit tries again.
+  await renewSubscription().catch(() => {});
   render();
 }
 

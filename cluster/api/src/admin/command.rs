@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{DesiredState, NodeNumber};
-use crate::{JoinToken, Quota, Setting, model::DeviceId};
+use crate::{JoinToken, Quota, SecretName, Setting, model::DeviceId};
 
 /// A change to the cluster, requested by an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,6 +41,14 @@ pub enum AdminCommand {
     Set {
         /// The setting and its new value.
         setting: Setting,
+    },
+    /// Replaces cluster secrets with new random keys. The outcome is [`AdminOutcome::Started`] if a
+    /// node has not confirmed the new keys yet.
+    ReplaceSecrets {
+        /// The secrets to replace.
+        names: Vec<SecretName>,
+        /// The version of the new keys. See [`crate::Secrets::replace`].
+        version: u32,
     },
     /// Sets a quota for one device, which replaces the cluster's default limits for that device.
     SetQuota {
@@ -128,6 +136,7 @@ impl AdminCommand {
             | Self::Undrain { node }
             | Self::Remove { node } => Some(*node),
             Self::Set { .. }
+            | Self::ReplaceSecrets { .. }
             | Self::SetQuota { .. }
             | Self::Split { .. }
             | Self::Init { .. }
@@ -145,6 +154,7 @@ impl AdminCommand {
             Self::Undrain { .. } => "undrain",
             Self::Remove { .. } => "remove",
             Self::Set { .. } => "set",
+            Self::ReplaceSecrets { .. } => "replace-secrets",
             Self::SetQuota { .. } => "grant",
             Self::Split { .. } => "split",
             Self::FinishUpgrade => "finish-upgrade",

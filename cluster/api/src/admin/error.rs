@@ -132,6 +132,9 @@ pub enum AdminError {
          then retry"
     )]
     Conflict,
+    /// A replacement of secrets does not have the next version.
+    #[error(transparent)]
+    SecretVersion(crate::WrongSecretVersion),
     /// The nodes' wall clocks disagree: there is no majority of nodes that report the same time.
     #[error(
         "no majority of the nodes agrees on the time to within 1 minute. Synchronize their clocks, start any stopped nodes, and retry."

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use super::{
     ChangeCause, ChangeSet, EntityId, EntityKind, EntityView, EntityWatch, IdempotencyKey, RowRange,
 };
+use crate::Secrets;
 
 /// A proposed change to an entity.
 #[derive(Clone, Debug, PartialEq)]
@@ -131,6 +132,12 @@ pub trait EntityBackend: Send + Sync + 'static {
 
     /// Returns the mask of enabled [`crate::Feature`]s.
     fn features(&self) -> u64;
+
+    /// Returns the cluster's secrets. See [`super::Entities::secrets`].
+    ///
+    /// # Errors
+    /// Returns [`EntityError::Unavailable`] if this node does not have the current secrets.
+    fn secrets(&self) -> Result<Secrets, EntityError>;
 
     /// Generates a unique idempotency key.
     fn new_idempotency_key(&self) -> IdempotencyKey;

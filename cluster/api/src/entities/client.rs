@@ -18,7 +18,7 @@ use super::{
     transaction::{RunOutcome, run},
 };
 use crate::{
-    Feature,
+    Feature, Secret, SecretName, Secrets,
     storage::{self, Client, NetworkId, StorageOwner},
 };
 
@@ -89,7 +89,7 @@ impl Entities {
         Self { owner: Some(owner), ..self.clone() }
     }
 
-    /// Hashes a client's network with the cluster's secret key.
+    /// Hashes a client's network with the cluster's permanent digest key.
     ///
     /// # Errors
     /// Returns [`EntityError::Unavailable`] if this node is not part of a cluster yet.
@@ -126,6 +126,23 @@ impl Entities {
         self.backend.features() & feature.bit() != 0
     }
 
+    /// Returns the cluster's current secrets. The call is cheap enough to make for every request.
+    ///
+    /// # Errors
+    /// Returns [`EntityError::Unavailable`] if this node is not part of a cluster yet, or if it
+    /// knows of a replacement that it has not applied yet.
+    pub fn secrets(&self) -> Result<Secrets, EntityError> {
+        self.backend.secrets()
+    }
+
+    /// Returns the current version of one secret.
+    ///
+    /// # Errors
+    /// Fails like [`Entities::secrets`].
+    pub fn secret(&self, name: SecretName) -> Result<Secret, EntityError> {
+        Ok(self.secrets()?.get(name).clone())
+    }
+
     /// Generates a unique idempotency key, for a request that has no key from its client.
     pub fn new_idempotency_key(&self) -> IdempotencyKey {
         self.backend.new_idempotency_key()
@@ -133,6 +150,9 @@ impl Entities {
 
     /// Derives an idempotency key from a client-chosen `name`, such as an `Idempotency-Key` header.
     /// The key is scoped to `owner` and is the same on every node.
+    ///
+    /// The result never changes, and anyone who has an old backup can compute it. It must therefore
+    /// not grant access to anything. Use [`Secret::mac`] for a value that authenticates.
     ///
     /// # Errors
     /// Returns [`EntityError::Unavailable`] if this node is not part of a cluster yet.

@@ -252,6 +252,9 @@ pub struct Principal {
     pub device: DeviceId,
     /// The id of the API key that the device used.
     pub key_id: u64,
+    /// The version of the secret [`crate::SecretName::ApiKeys`] that verified the API key. The
+    /// device is no longer authenticated after that secret is replaced.
+    pub secret_version: u32,
     /// The device's registration time, in milliseconds since the Unix epoch. 0 if unknown.
     pub registered_ms: u64,
     /// Whether sending a message approves its recipient as a contact. See

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
     ApiKey, DelegationToken, Principal, RecoveryCode, RecoveryProof, Registration,
-    RegistrationProof, RelayError, ResumeHint, ResumeTicket,
+    RegistrationProof, RelayError, ResumeHint, ResumeTicket, Secret, SecretName, Secrets,
 };
 use tokio::time::Instant;
 
@@ -35,14 +35,21 @@ const MAX_KEY_ID_ATTEMPTS: usize = 3;
 /// while the lookup was running.
 const MAX_AUTHENTICATE_ATTEMPTS: usize = 8;
 
-/// Returns the hash that the shard stores for a recovery code: BLAKE3 keyed with the cluster's
-/// secret key and salted with the mailbox key.
-fn hash_code(code: &RecoveryCode, mailbox: &MailboxKey, secret_key: &[u8; 32]) -> [u8; 32] {
-    let mut hasher = blake3::Hasher::new_keyed(secret_key);
+/// Returns the hash that the shard stores for a recovery code: BLAKE3 keyed with the cluster
+/// secret `recovery-codes` and salted with the mailbox key.
+fn hash_code(code: &RecoveryCode, mailbox: &MailboxKey, secret: &Secret) -> [u8; 32] {
+    let mut hasher = blake3::Hasher::new_keyed(secret.key());
     hasher.update(b"heliograph recovery code v1");
     hasher.update(&mailbox.0);
     hasher.update(code.digits().as_bytes());
     *hasher.finalize().as_bytes()
+}
+
+/// Returns the key of resume tickets. A ticket stands in for an API key, so replacing either of the
+/// two secrets invalidates it.
+fn ticket_key(secrets: &Secrets) -> [u8; 32] {
+    let [challenges, api_keys] = [SecretName::Challenges, SecretName::ApiKeys];
+    blake3::keyed_hash(secrets.get(challenges).key(), secrets.get(api_keys).key()).into()
 }
 
 /// Converts the error of a request in which an API key issues another credential. `DeviceTaken`
@@ -68,6 +75,17 @@ pub(crate) struct AuthApi {
 }
 
 impl AuthApi {
+    fn secret(&self, name: SecretName) -> Result<Secret, RelayError> {
+        Ok(self.membership.secrets().ok_or(RelayError::Unavailable)?.get(name).clone())
+    }
+
+    /// Returns the secret of API keys, or fails if it was replaced after `principal` authenticated.
+    fn secret_of(&self, principal: &Principal) -> Result<Secret, RelayError> {
+        let secret = self.secret(SecretName::ApiKeys)?;
+        let is_current = secret.version == principal.secret_version;
+        is_current.then_some(secret).ok_or(RelayError::Unauthenticated)
+    }
+
     pub(super) async fn register_device(
         &self,
         request: Registration,
@@ -78,7 +96,8 @@ impl AuthApi {
         let register = |key_id, key_hash| {
             RelayRequest::Register(Register { key_id, key_hash, ..command.clone() })
         };
-        Ok(self.issue_key(&mailbox, None, register, deadline).await?.to_api_key())
+        let secret = self.secret(SecretName::ApiKeys)?;
+        Ok(self.issue_key(&mailbox, &secret, None, register, deadline).await?.to_api_key())
     }
 
     /// Builds the `Register` command for a device. The caller fills in the API key's id and hash.
@@ -107,14 +126,14 @@ impl AuthApi {
     async fn issue_key(
         &self,
         mailbox: &MailboxKey,
+        secret: &Secret,
         expires_ms: Option<u64>,
         request: impl Fn(u64, [u8; 32]) -> RelayRequest,
         deadline: Instant,
     ) -> Result<KeyParts, RelayError> {
-        let topology = self.router.topology()?;
         for _ in 0..MAX_KEY_ID_ATTEMPTS {
             let key = KeyParts::generate(mailbox.slot(), expires_ms, &self.process.env);
-            let request = request(key.key_id, key.hash(&topology.settings.secret_key));
+            let request = request(key.key_id, key.hash(secret.key()));
             match self
                 .router
                 .call(mailbox, RequestClass::Normal, &request, deadline)
@@ -149,7 +168,8 @@ impl AuthApi {
             let old_key_id = principal.key_id;
             RelayRequest::Rotate(Box::new(RotateKey { mailbox, old_key_id, key_id, key_hash }))
         };
-        let key = self.issue_key(&mailbox, None, rotate, deadline).await;
+        let secret = self.secret_of(&principal)?;
+        let key = self.issue_key(&mailbox, &secret, None, rotate, deadline).await;
         Ok(key.map_err(caller_key_error)?.to_api_key())
     }
 
@@ -164,7 +184,8 @@ impl AuthApi {
             let issuer = principal.key_id;
             RelayRequest::Delegate(Box::new(Delegate { mailbox, issuer, key_id, key_hash }))
         };
-        let token = self.issue_key(&mailbox, Some(expires_ms), delegate, deadline).await;
+        let secret = self.secret_of(&principal)?;
+        let token = self.issue_key(&mailbox, &secret, Some(expires_ms), delegate, deadline).await;
         token.map(|token| (token.key_id, token.to_token())).map_err(caller_key_error)
     }
 
@@ -205,14 +226,21 @@ impl AuthApi {
         key: KeyParts,
         deadline: Instant,
     ) -> Result<Principal, RelayError> {
-        let topology = self.router.topology()?;
         let record = self.find_key(key.slot, key.key_id, deadline).await?;
-        if !key.matches(&record, &topology.settings.secret_key) {
+        let secret = self.secret(SecretName::ApiKeys)?;
+        if !key.matches(&record, secret.key()) {
             return Err(RelayError::Unauthenticated);
         }
         let SenderRecord { registered_ms, auto_approves_contacts, network } = record.sender;
-        let (device, key_id) = (record.device, key.key_id);
-        Ok(Principal { device, key_id, registered_ms, auto_approves_contacts, network })
+        let (device, key_id, secret_version) = (record.device, key.key_id, secret.version);
+        Ok(Principal {
+            device,
+            key_id,
+            secret_version,
+            registered_ms,
+            auto_approves_contacts,
+            network,
+        })
     }
 
     /// Returns an API key's record from the cache, or fetches it from the shard's leader.
@@ -279,15 +307,15 @@ impl AuthApi {
         code: RecoveryCode,
         deadline: Instant,
     ) -> Result<ApiKey, RelayError> {
-        let topology = self.router.topology()?;
+        let secret = self.secret(SecretName::ApiKeys)?;
         let command = self.build_register_command(request)?;
         let mailbox = command.mailbox;
-        let code = hash_code(&code, &mailbox, &topology.settings.secret_key);
+        let code = hash_code(&code, &mailbox, &self.secret(SecretName::RecoveryCodes)?);
         let recover = |key_id, key_hash| {
             let register = Register { key_id, key_hash, ..command.clone() };
             RelayRequest::Recovery(RecoveryCommand::Redeem { code, register }.into())
         };
-        Ok(self.issue_key(&mailbox, None, recover, deadline).await?.to_api_key())
+        Ok(self.issue_key(&mailbox, &secret, None, recover, deadline).await?.to_api_key())
     }
 
     pub(super) async fn store_recovery_code(
@@ -299,8 +327,8 @@ impl AuthApi {
     ) -> Result<(), RelayError> {
         let topology = self.router.topology()?;
         let mailbox = topology.key_hasher().mailbox(&device);
-        let hash_code =
-            |code: &RecoveryCode| hash_code(code, &mailbox, &topology.settings.secret_key);
+        let secret = self.secret(SecretName::RecoveryCodes)?;
+        let hash_code = |code: &RecoveryCode| hash_code(code, &mailbox, &secret);
         let proof = match proof {
             RecoveryProof::Code(current) => RecoveryProofHash::Code(hash_code(&current)),
             RecoveryProof::PublicKey(key) => RecoveryProofHash::PublicKey(key),
@@ -325,7 +353,10 @@ impl AuthApi {
     /// Returns `None` if the chosen node has no URL of its own, for example behind a load balancer.
     /// The ticket is valid on only one node, so the client must be able to reach exactly that node.
     pub(super) fn issue_resume_hint(&self, principal: &Principal) -> Option<ResumeHint> {
-        let topology = self.router.topology().ok()?;
+        let secrets = self.membership.secrets()?;
+        if secrets.get(SecretName::ApiKeys).version != principal.secret_version {
+            return None;
+        }
         let target = self.membership.peer_table.next_redirect_target(Instant::now())?;
         let url = target
             .url
@@ -338,7 +369,7 @@ impl AuthApi {
             key_id: principal.key_id,
             network: principal.network,
         };
-        let ticket = tickets::issue(&topology.settings.secret_key, &target, &bearer, nonce);
+        let ticket = tickets::issue(&ticket_key(&secrets), &target, &bearer, nonce);
         ::metrics::counter!(metrics::TICKETS_ISSUED_TOTAL).increment(1);
         Some(ResumeHint { url, ticket, expires_in: TICKET_TTL })
     }
@@ -347,9 +378,9 @@ impl AuthApi {
         &self,
         ticket: &ResumeTicket,
     ) -> Result<Principal, RelayError> {
-        let topology = self.router.topology()?;
-        let secret_key = &topology.settings.secret_key;
-        let bearer = self.tickets.redeem(secret_key, ticket, self.process.uptime_ms());
+        let secrets = self.membership.secrets().ok_or(RelayError::Unavailable)?;
+        let secret_version = secrets.get(SecretName::ApiKeys).version;
+        let bearer = self.tickets.redeem(&ticket_key(&secrets), ticket, self.process.uptime_ms());
         let outcome = if bearer.is_some() { "accepted" } else { "rejected" };
         ::metrics::counter!(metrics::TICKETS_TOTAL, "outcome" => outcome).increment(1);
         let Bearer { device, key_id, network } = bearer.ok_or(RelayError::Unauthenticated)?;
@@ -357,7 +388,14 @@ impl AuthApi {
         // use defaults for both. The limits for new devices do not apply until the device
         // reconnects. The recipients of its messages are approved as contacts until the mailbox
         // subscription reports the real policy.
-        Ok(Principal { device, key_id, registered_ms: 0, auto_approves_contacts: true, network })
+        Ok(Principal {
+            device,
+            key_id,
+            secret_version,
+            registered_ms: 0,
+            auto_approves_contacts: true,
+            network,
+        })
     }
 
     pub(super) async fn confirm_key(
@@ -367,6 +405,7 @@ impl AuthApi {
     ) -> Result<(), RelayError> {
         let mailbox = self.router.topology()?.key_hasher().mailbox(&principal.device);
         let record = self.find_key(mailbox.slot(), principal.key_id, deadline).await?;
+        self.secret_of(&principal)?;
         if record.device == principal.device { Ok(()) } else { Err(RelayError::Unauthenticated) }
     }
 }

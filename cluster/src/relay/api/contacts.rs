@@ -32,9 +32,9 @@ impl ContactsApi {
         deadline: Instant,
     ) -> Result<(), RelayError> {
         let topology = self.router.topology()?;
-        let secret_key = &topology.settings.secret_key;
+        let digest_key = &topology.settings.digest_key;
         let mailbox = topology.key_hasher().mailbox(&device);
-        let to_fingerprint = |device: &DeviceId| fingerprint::hash_sender(device, secret_key);
+        let to_fingerprint = |device: &DeviceId| fingerprint::hash_sender(device, digest_key);
         let change = match change {
             ContactChange::SetPolicy(accepts) => {
                 ContactsChange::SetPolicy(accepts, to_fingerprint(&device))
@@ -58,7 +58,7 @@ impl ContactsApi {
     ) -> Result<(AcceptPolicy, Option<ContactState>), RelayError> {
         let topology = self.router.topology()?;
         let mailbox = topology.key_hasher().mailbox(&device);
-        let contact = fingerprint::hash_sender(&contact, &topology.settings.secret_key);
+        let contact = fingerprint::hash_sender(&contact, &topology.settings.digest_key);
         let request = RelayRequest::Contact { mailbox, contact };
         match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
             RelayResponse::Contact(accepts, state) => Ok((accepts, state)),

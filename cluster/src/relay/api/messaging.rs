@@ -200,12 +200,12 @@ impl MessagingApi {
     ) -> Result<Option<MessageStatus>, RelayError> {
         let topology = self.router.topology()?;
         let MessageRef { sender, recipient, message_id } = message;
-        let secret_key = &topology.settings.secret_key;
+        let digest_key = &topology.settings.digest_key;
         let mailbox = topology.key_hasher().mailbox(&recipient);
         let request = RelayRequest::MessageStatus(Box::new(MessageStatusRequest {
             mailbox,
-            sender_fingerprint: fingerprint::hash_sender(&sender, secret_key),
-            fingerprint: fingerprint::hash_message_id(&recipient, &message_id, secret_key),
+            sender_fingerprint: fingerprint::hash_sender(&sender, digest_key),
+            fingerprint: fingerprint::hash_message_id(&recipient, &message_id, digest_key),
             sender,
             cancel,
         }));
@@ -238,7 +238,7 @@ impl MessagingApi {
         let request = RelayRequest::CheckQuota(Box::new(machine::QuotaQuery {
             mailbox,
             sender: sender_hash(sender.as_str()),
-            sender_fingerprint: fingerprint::hash_sender(&sender, &topology.settings.secret_key),
+            sender_fingerprint: fingerprint::hash_sender(&sender, &topology.settings.digest_key),
             origin,
             bytes,
         }));

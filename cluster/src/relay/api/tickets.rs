@@ -14,7 +14,7 @@
 //! | API key id | 8 |
 //! | Hash of the device's network | 8 |
 //! | Device id | variable |
-//! | BLAKE3 MAC of the preceding fields, with a key derived from the cluster's secret | 32 |
+//! | BLAKE3 MAC of the preceding fields, with a key derived from cluster secrets | 32 |
 //!
 //! Expiry uses the target's monotonic clock, so tickets do not depend on wall clocks. A restarted
 //! target rejects all earlier tickets, so used nonces need not be persisted.

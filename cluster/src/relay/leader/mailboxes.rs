@@ -162,7 +162,7 @@ impl MailboxHost for Mailboxes {
 
     fn fingerprint(&self, recipient: &DeviceId, id: &MessageId) -> Option<u128> {
         let topology = self.shards.topology.borrow();
-        let key = &topology.as_ref()?.settings.secret_key;
+        let key = &topology.as_ref()?.settings.digest_key;
         Some(fingerprint::hash_message_id(recipient, id, key))
     }
 

@@ -11,7 +11,9 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster_api::{AckItem, CloseReason, DeliveryWindow, Principal, Push, PushSink};
+use heliograph_cluster_api::{
+    AckItem, CloseReason, DeliveryWindow, Principal, Push, PushSink, SecretName,
+};
 use heliograph_tasks::Supervisor;
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;
@@ -112,6 +114,30 @@ impl SessionManager {
         self.tasks.spawn_permanent("leader-watch", watch);
         let follow = Arc::clone(self).follow_splits(membership.topology.subscribe());
         self.tasks.spawn_permanent("split-watch", follow);
+        let follow = Arc::clone(self).follow_secrets(membership.topology.subscribe());
+        self.tasks.spawn_permanent("secret-watch", follow);
+    }
+
+    /// Closes the sessions of replaced API keys, until the future is dropped.
+    async fn follow_secrets(self: Arc<Self>, mut changes: watch::Receiver<Option<Arc<Topology>>>) {
+        let mut version = None;
+        while changes.changed().await.is_ok() {
+            let current = self.api_key_version();
+            if std::mem::replace(&mut version, current) != current {
+                self.index.all().iter().for_each(|entry| self.close_if_secret_replaced(entry));
+            }
+        }
+        std::future::pending().await
+    }
+
+    fn api_key_version(&self) -> Option<u32> {
+        Some(self.router.topology().ok()?.settings.secrets.get(SecretName::ApiKeys).version)
+    }
+
+    fn close_if_secret_replaced(&self, entry: &Arc<SessionEntry>) {
+        if self.api_key_version().is_some_and(|version| entry.secret_version < version) {
+            self.index.close(entry, CloseReason::KeyRevoked);
+        }
     }
 
     /// Moves sessions to their new shard after each split, until the future is dropped.
@@ -154,6 +180,7 @@ impl SessionManager {
             id: self.next_id.fetch_add(1, Ordering::Relaxed),
             mailbox,
             key_id: principal.key_id,
+            secret_version: principal.secret_version,
             window,
             connected_ms,
             device,
@@ -168,6 +195,7 @@ impl SessionManager {
         self.index.register(&entry);
         shard_sessions.add(Arc::clone(&entry));
         self.move_if_split(&entry);
+        self.close_if_secret_replaced(&entry);
         Some(entry)
     }
 

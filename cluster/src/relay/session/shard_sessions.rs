@@ -55,6 +55,8 @@ pub(crate) struct SessionEntry {
     pub(crate) id: u64,
     pub(crate) mailbox: MailboxKey,
     pub(crate) key_id: u64,
+    /// The version of the cluster secret that verified the API key.
+    pub(crate) secret_version: u32,
     pub(crate) window: DeliveryWindow,
     pub(crate) connected_ms: u64,
     /// The connection's device id. Set only if message tracing is enabled.
@@ -526,6 +528,7 @@ mod tests {
             id: 1,
             mailbox: MailboxKey([0; 16]),
             key_id: 1,
+            secret_version: 1,
             window: DeliveryWindow { messages: 1, bytes: 1 },
             connected_ms: 0,
             device: None,

@@ -1,7 +1,7 @@
 //! Commands in the metadata group's log, and their outcomes.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use heliograph_cluster_api::{Quota, Setting, admin::DesiredState};
+use heliograph_cluster_api::{Quota, SecretReplacement, Setting, admin::DesiredState};
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
@@ -145,6 +145,8 @@ pub enum MetadataCommand {
         /// The setting and its new value.
         setting: Setting,
     },
+    /// Replaces cluster secrets. The command is idempotent.
+    ReplaceSecrets(SecretReplacement),
     /// Overrides the default quotas for one device.
     SetQuota {
         /// The device's mailbox.
@@ -244,6 +246,8 @@ pub enum MetadataOutcome {
     BadState,
     /// The value is not valid for the setting.
     BadSetting,
+    /// A replacement of secrets does not have the next version, which is given.
+    WrongSecretVersion(u32),
     /// The step of a shard split was rejected.
     SplitRejected(SplitRejection),
     /// The desired state is invalid or unsafe.

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, fmt, mem::swap, time::Duration};
 
 use heliograph_cluster_api::{
-    AckPolicy, ClientPolicy, Quota, RegistrationPolicy, Setting, SettingError, Subnet,
+    AckPolicy, ClientPolicy, Quota, RegistrationPolicy, Secrets, Setting, SettingError, Subnet,
     settings::{DEFINITIONS, Unit, defaults},
 };
 use serde::{Deserialize, Serialize};
@@ -24,12 +24,13 @@ pub(crate) const MAX_DEVICE_QUOTAS: usize = 1_000;
 /// Cluster-wide settings, replicated to every node through the metadata group.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSettings {
-    /// The key for hashing device ids to mailbox keys.
+    /// The key for hashing device ids to mailbox keys. It never changes, and authenticates nothing.
     #[serde(with = "serde_bytes")]
     pub routing_key: [u8; 32],
-    /// The key for hashing API keys and fingerprinting messages.
+    /// The key for the hashes that identify messages, senders, files, requests and networks. It
+    /// never changes, and authenticates nothing.
     #[serde(with = "serde_bytes")]
-    pub secret_key: [u8; 32],
+    pub digest_key: [u8; 32],
     /// Retention time in milliseconds for messages whose sender specifies none.
     pub default_ttl_ms: u64,
     /// Limits for shards and mailboxes.
@@ -40,18 +41,21 @@ pub struct ClusterSettings {
     pub client_limits: ClientLimits,
     /// Further settings that operators can change at run time.
     pub runtime: RuntimeSettings,
+    /// The replaceable keys that authenticate clients and the relay.
+    pub secrets: Secrets,
 }
 
 impl Default for ClusterSettings {
     fn default() -> Self {
         Self {
             routing_key: [0; 32],
-            secret_key: [0; 32],
+            digest_key: [0; 32],
             default_ttl_ms: defaults::DEFAULT_TTL,
             shard_config: ShardConfig::default(),
             replicas: 0,
             client_limits: ClientLimits::default(),
             runtime: RuntimeSettings::default(),
+            secrets: Secrets::default(),
         }
     }
 }

@@ -3,7 +3,7 @@
 //! The topology is stored in one row. With hundreds of nodes, it continues in further rows.
 
 use bytes::Bytes;
-use heliograph_cluster_api::Quota;
+use heliograph_cluster_api::{Quota, SecretReplacement};
 use heliograph_storage::{Error, GroupId, MAX_VALUE_BYTES, RowsRead, RowsWrite};
 use heliograph_transport::NodeId;
 
@@ -119,6 +119,7 @@ impl MetadataStateMachine {
                 topology.settings.set(setting);
                 topology.settings.validate().map_err(|_| MetadataOutcome::BadSetting)
             }
+            C::ReplaceSecrets(replacement) => topology.replace_secrets(replacement),
             C::SetQuota { mailbox, quota } => topology.set_quota(mailbox, quota),
             C::Split { parent, child, step } => topology
                 .apply_split_step(parent, child, step)
@@ -395,6 +396,11 @@ impl Topology {
             }
         }
         Ok(())
+    }
+
+    fn replace_secrets(&mut self, replacement: SecretReplacement) -> Result<(), MetadataOutcome> {
+        let result = self.settings.secrets.replace(replacement);
+        result.map_err(|error| MetadataOutcome::WrongSecretVersion(error.0))
     }
 
     fn set_quota(&mut self, mailbox: MailboxKey, quota: Quota) -> Result<(), MetadataOutcome> {

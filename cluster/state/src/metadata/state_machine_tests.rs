@@ -37,7 +37,7 @@ fn topology() -> Topology {
         shards: vec![Placement::initial(&[A, B, C3]), Placement::initial(&[B, C3, A])],
         settings: ClusterSettings {
             routing_key: [0xAA; 32],
-            secret_key: [0xBB; 32],
+            digest_key: [0xBB; 32],
             // Use a maximum TTL of 90 days, because the fixture was written with that value.
             shard_config: ShardConfig { max_ttl_ms: 90 * 86_400_000, ..ShardConfig::default() },
             ..ClusterSettings::default()

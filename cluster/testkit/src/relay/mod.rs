@@ -227,7 +227,8 @@ impl State {
         let registered_ms = self.devices.all[&device].registered_ms;
         let auto_approves_contacts = self.mailbox(&device).accept_policy == AcceptPolicy::Contacted;
         let network = self.devices.all[&device].network.unwrap_or_default();
-        Principal { device, key_id, registered_ms, network, auto_approves_contacts }
+        let secret_version = heliograph_cluster_api::Secret::FIRST_VERSION;
+        Principal { device, key_id, secret_version, registered_ms, network, auto_approves_contacts }
     }
 
     fn mailbox(&mut self, device: &DeviceId) -> &mut Mailbox {

@@ -26,6 +26,14 @@ pub(super) async fn run(command: &TokensCommand) -> Result<(), ExitError> {
             print_done(admin.output, &format!("token {name} is revoked"));
             Ok(())
         }
+        TokensCommand::RevokeAll(StatusArgs { admin }) => {
+            let count = ClusterClient::from_args(admin)?.revoke_all_tokens().await?;
+            match admin.output {
+                OutputFormat::Text => outln!("done: revoked {}", plural(count, "named token")),
+                OutputFormat::Json => outln!("{}", json!(CountOutcome::done(count))),
+            }
+            Ok(())
+        }
         TokensCommand::EndSessions(StatusArgs { admin }) => {
             let count = ClusterClient::from_args(admin)?.end_sessions().await?;
             match admin.output {
@@ -97,6 +105,7 @@ fn format_expiry(expires: Option<u64>) -> String {
     }
 }
 
-fn format_time(seconds: u64) -> String {
+/// Formats a time in Unix seconds.
+pub(super) fn format_time(seconds: u64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds)).to_string()
 }

@@ -8,6 +8,7 @@ use clap::{
 };
 use heliograph_client::{AuditCategory, Role};
 use heliograph_cluster_api::{
+    SecretName,
     admin::{DeadLetterId, ParseDeadLetterIdError},
     settings::{DEFINITIONS, Definition},
 };
@@ -62,6 +63,9 @@ pub(super) enum ClusterCommand {
     /// Create, list or revoke named tokens for the admin API
     #[command(subcommand)]
     Tokens(TokensCommand),
+    /// List or replace the secrets that all nodes share
+    #[command(subcommand)]
+    Secrets(SecretsCommand),
     /// Show the name and the role of your admin token
     Whoami(StatusArgs),
     /// Show the audit log of changes, sign-ins and denied requests, newest first
@@ -239,8 +243,38 @@ pub(super) enum TokensCommand {
         #[command(flatten)]
         admin: AdminArgs,
     },
+    /// Revoke all named tokens in one step, including the token that you use
+    RevokeAll(StatusArgs),
     /// End all single sign-on sessions of the console, so that every user must sign in again
     EndSessions(StatusArgs),
+}
+
+/// The subcommands of `cluster secrets`.
+#[derive(Debug, Subcommand)]
+pub(super) enum SecretsCommand {
+    /// List the version of each secret, and the effect of replacing it
+    List(StatusArgs),
+    /// Replace secrets with new random keys on all nodes
+    Replace(ReplaceSecretsArgs),
+}
+
+/// Arguments of `cluster secrets replace`.
+#[derive(Debug, Args)]
+#[command(after_help = "Some replacements sign out every client. Run `heliograph cluster secrets \
+    list` first, and see docs/guides/secrets.md. Repeating the command changes nothing.")]
+pub(super) struct ReplaceSecretsArgs {
+    /// Names of the secrets, as shown by `secrets list`
+    #[arg(value_name = "NAME", required_unless_present = "all")]
+    pub(super) names: Vec<SecretName>,
+    /// Replace every secret
+    #[arg(long, conflicts_with = "names")]
+    pub(super) all: bool,
+    /// Version of the new secrets, as shown by `secrets list`
+    #[arg(long, value_name = "VERSION")]
+    pub(super) to_version: u32,
+    /// Options for connecting to the admin API.
+    #[command(flatten)]
+    pub(super) admin: AdminArgs,
 }
 
 /// Arguments of `cluster tokens create`.

@@ -9,8 +9,8 @@ use heliograph_client::{
     AdminClient, AdminDeviceInfo, AuditEntry, AuditQuery, BanOutcome, BlocklistEntry, Caller,
     ClientConfig, ClientError, CreatedToken, DeviceList, ImportOutcome, Invitation,
     ModerationLogEntry, MosaicSelector, MosaicUsagePage, MosaicUserPage, NetworkBanOutcome,
-    NetworkBanRequest, NetworkList, NodeChange, Outcome, TakeoverRequest, TokenInfo, TokenRequest,
-    UnapprovedRecord,
+    NetworkBanRequest, NetworkList, NodeChange, Outcome, ReplaceSecretsRequest, SecretList,
+    TakeoverRequest, TokenInfo, TokenRequest, UnapprovedRecord,
 };
 use heliograph_cluster_api::{
     Quota, Setting,
@@ -452,6 +452,24 @@ impl ClusterClient {
     /// Revokes a named token.
     pub(super) async fn revoke_token(&self, name: &str) -> Result<(), ExitError> {
         self.call(was_not_executed, async |client| client.revoke_token(name).await).await
+    }
+
+    /// Revokes all named tokens, and returns their number.
+    pub(super) async fn revoke_all_tokens(&self) -> Result<u64, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.revoke_all_tokens().await).await
+    }
+
+    /// Lists the versions of the cluster's secrets.
+    pub(super) async fn secrets(&self) -> Result<SecretList, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.secrets().await).await
+    }
+
+    /// Replaces cluster secrets.
+    pub(super) async fn replace_secrets(
+        &self,
+        request: &ReplaceSecretsRequest,
+    ) -> Result<Outcome, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.replace_secrets(request).await).await
     }
 
     /// Ends all console sessions, and returns their number.

@@ -8,6 +8,7 @@
 //! - [`dead_letters`]: lists, retries and drops dead letters.
 //! - [`certificates`]: shows certificate expiry and configures automatic renewal.
 //! - [`access`]: manages named tokens.
+//! - [`secrets`]: lists and replaces the cluster's secrets.
 //! - [`audit`]: shows the audit log.
 //! - [`top`]: the terminal dashboard.
 //! - [`wait_condition`], [`wait`]: implement `--wait`.
@@ -27,6 +28,7 @@ mod init;
 mod recover_quorum;
 mod render;
 mod salvage;
+mod secrets;
 pub(crate) mod top;
 mod wait;
 mod wait_condition;
@@ -76,6 +78,7 @@ pub(crate) fn run(args: &ClusterArgs) -> Result<(), ExitError> {
         ClusterCommand::Certificates(args) => block_on(certificates::run(args)),
         ClusterCommand::Clock(command) => block_on(adjust_clock(command)),
         ClusterCommand::Tokens(command) => block_on(access::run(command)),
+        ClusterCommand::Secrets(command) => block_on(secrets::run(command)),
         ClusterCommand::Whoami(args) => block_on(access::whoami(&args.admin)),
         ClusterCommand::Audit(args) => block_on(audit::run(args)),
         ClusterCommand::Init(args) => block_on(init::run(args)),

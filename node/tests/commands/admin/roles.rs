@@ -18,7 +18,7 @@ use crate::support::{self, DevCluster, HttpClient, heliograph, utf8};
 const OPERATIONS: [(&str, &str); 3] = [
     (
         "viewer",
-        "getClusterStatus listPendingIssues getLastBackup getCaStatus whoami signOut \
+        "getClusterStatus listPendingIssues getLastBackup getCaStatus whoami signOut listSecrets \
          mesh_list_gateways mesh_get_gateway",
     ),
     ("backup", "startBackup waitForSnapshot readSnapshotChunk readBlobChunk recordBackup"),

@@ -3,3 +3,4 @@
 mod attacks;
 mod cpu_isolation;
 mod crypto_shredding;
+mod stolen_backup;

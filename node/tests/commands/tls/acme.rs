@@ -138,6 +138,22 @@ fn cluster_obtains_certificate_with_tls_alpn_challenge() {
         !nodes[0].log().contains("BEGIN"),
         "the log should not contain a PEM key or certificate"
     );
+
+    // Replacing the secret ends the old account and certificate at the CA, with one further order.
+    let replace = ["cluster", "secrets", "replace", "acme", "--to-version", "2"];
+    let count = |text| nodes.iter().map(|node| node.log().matches(text).count()).sum::<usize>();
+    let orders = count("ordering ACME certificate");
+    eventually_blocking(secs(60), || {
+        let output = support::heliograph(&[&replace[..], &args[2..]].concat());
+        if output.status.success() { Ok(()) } else { Err(output) }
+    });
+    eventually_blocking(secs(120), || match count("deactivated the replaced ACME account") {
+        1 => Ok(()),
+        _ => Err(Vec::from_iter(nodes.iter().map(TlsNode::log))),
+    });
+    assert_eq!(count("revoked the replaced ACME certificate"), 1);
+    assert_eq!(count("ordering ACME certificate"), orders + 1);
+    nodes.iter().for_each(TlsNode::wait_until_ready);
 }
 
 #[test]

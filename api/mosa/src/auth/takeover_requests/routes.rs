@@ -84,9 +84,8 @@ impl TakeoverService {
     /// so clients cannot compute another phone's code.
     fn release_code(&self, registration: &Registration) -> Result<String, Problem> {
         let name = format!("release\n{}", hex::encode(registration.public_key));
-        let digest = u128::from_be_bytes(
-            self.entities.derive_idempotency_key(registration.device.as_str(), &name)?.0,
-        );
+        let secret = self.entities.secret(heliograph_cluster_api::SecretName::Challenges)?;
+        let digest = u128::from_be_bytes(secret.mac(registration.device.as_str(), &name));
         Ok(format!("{:08}", digest % 100_000_000))
     }
 

@@ -1,0 +1,75 @@
+//! `heliograph cluster secrets`: lists and replaces the secrets that all nodes share.
+
+use heliograph_client::{Completion, ReplaceSecretsRequest, SecretInfo, SecretList};
+use heliograph_cluster_api::SecretName;
+use serde_json::json;
+
+use super::{
+    access::format_time,
+    args::{AdminArgs, ReplaceSecretsArgs, SecretsCommand},
+    client::ClusterClient,
+    render::format_table,
+};
+use crate::{
+    cli::console::{OutputFormat, outln, plural, sanitize},
+    exit::ExitError,
+};
+
+/// Runs `heliograph cluster secrets`.
+pub(super) async fn run(command: &SecretsCommand) -> Result<(), ExitError> {
+    match command {
+        SecretsCommand::List(args) => list(&args.admin).await,
+        SecretsCommand::Replace(args) => replace(args).await,
+    }
+}
+
+async fn list(args: &AdminArgs) -> Result<(), ExitError> {
+    let list = ClusterClient::from_args(args)?.secrets().await?;
+    match args.output {
+        OutputFormat::Text => {
+            let header = ["NAME", "VERSION", "REPLACED", "EFFECT OF A REPLACEMENT"];
+            let mut rows = vec![header.map(str::to_owned).to_vec()];
+            rows.extend(list.secrets.iter().map(
+                |SecretInfo { name, version, replaced, effect }| {
+                    let replaced = replaced.map_or_else(|| "never".to_owned(), format_time);
+                    vec![name.to_string(), version.to_string(), replaced, sanitize(effect)]
+                },
+            ));
+            outln!("{}", format_table(&rows).trim_end());
+            outln!("\nThe next replacement needs --to-version {}.", list.next_version);
+        }
+        OutputFormat::Json => outln!("{}", json!(list)),
+    }
+    Ok(())
+}
+
+async fn replace(args: &ReplaceSecretsArgs) -> Result<(), ExitError> {
+    let is_selected = |name: &SecretName| args.all || args.names.contains(name);
+    let names = SecretName::ALL.into_iter().filter(is_selected).collect();
+    let request = ReplaceSecretsRequest { names, version: args.to_version };
+    let client = ClusterClient::from_args(&args.admin)?;
+    let SecretList { next_version, .. } = client.secrets().await?;
+    let outcome = client.replace_secrets(&request).await?;
+    if args.admin.output == OutputFormat::Json {
+        outln!("{}", json!(outcome));
+        return Ok(());
+    }
+    let version = request.version;
+    if version < next_version {
+        outln!(
+            "nothing changed: an earlier command created version {version}. To replace the \
+             secrets again, use --to-version {next_version}."
+        );
+    } else {
+        let count = plural(request.names.len(), "secret");
+        outln!("done: replaced {count} with version {version}");
+    }
+    match outcome.outcome {
+        Completion::Done => outln!("Every node uses the new secrets."),
+        Completion::Started => outln!(
+            "Not every node has confirmed the new secrets. Such a node stops using the old secrets \
+             as soon as it reaches another node. Repeat this command to check again."
+        ),
+    }
+    Ok(())
+}
