@@ -13,7 +13,7 @@ pub struct SecretInfo {
     pub version: u32,
     /// The time of the last replacement in Unix seconds, or null if there was none.
     pub replaced: Option<u64>,
-    /// What clients notice when the secret is replaced.
+    /// The effect that a replacement has on clients.
     pub effect: String,
 }
 
