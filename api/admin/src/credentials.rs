@@ -3,6 +3,9 @@
 //! Every request looks its credential up on the shard's leader, so a revocation takes effect on all
 //! nodes at once. Each node also keeps a copy of all credentials. The copy lets callers read the
 //! cluster's status while that shard has no quorum, and never authorizes anything else.
+//!
+//! A credential is valid only in the epoch in which it was created. A shard that starts a new epoch
+//! has lost its latest changes, and one of them may have revoked the credential.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -11,7 +14,7 @@ use heliograph_admin_wire::{Caller, Role, TokenInfo};
 use heliograph_cluster_api::{
     Cluster, Env,
     entities::{
-        ChangeError, Entities, EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError,
+        ChangeError, Entities, EntityId, EntityKind, Epoch, Row, RowPolicy, Transaction, TxnError,
     },
 };
 use heliograph_server::{Problem, codes};
@@ -66,7 +69,28 @@ impl Kind {
         Key([self.prefix().as_bytes(), blake3::hash(secret.as_bytes()).as_bytes()].concat().into())
     }
 
+    /// Returns the credentials of this kind that belong to the current epoch.
     fn rows(self, txn: &mut Transaction<'_>) -> Result<Vec<(Bytes, Credential)>, TxnError> {
+        let (rows, epoch) = (self.stored_rows(txn)?.into_iter(), txn.epoch()?);
+        Ok(rows.filter_map(|(key, row)| Some((key, row.valid_in(epoch)?))).collect())
+    }
+
+    /// Stores a credential of this kind, and deletes those of earlier epochs.
+    fn put(self, txn: &mut Transaction<'_>, key: &Key, new: &Credential) -> Result<(), TxnError> {
+        let epoch = txn.epoch()?;
+        for (key, row) in self.stored_rows(txn)? {
+            if row.epoch != epoch {
+                txn.delete(key);
+            }
+        }
+        txn.put(&key.0, &CredentialRow { credential: new.clone(), epoch });
+        Ok(())
+    }
+
+    fn stored_rows(
+        self,
+        txn: &mut Transaction<'_>,
+    ) -> Result<Vec<(Bytes, CredentialRow)>, TxnError> {
         // In ASCII, '`' follows '_'.
         txn.scan(self.prefix(), self.prefix().replace('_', "`"), usize::MAX)
     }
@@ -89,8 +113,21 @@ pub(crate) struct Credential {
     /// The time of expiry, in Unix seconds.
     pub(crate) expires: Option<u64>,
 }
-impl Row for Credential {
+
+/// A stored credential, with the epoch in which it was created.
+#[derive(Serialize, Deserialize)]
+struct CredentialRow {
+    credential: Credential,
+    epoch: Epoch,
+}
+impl Row for CredentialRow {
     const POLICY: RowPolicy = RowPolicy::Operator;
+}
+
+impl CredentialRow {
+    fn valid_in(self, epoch: Epoch) -> Option<Credential> {
+        (self.epoch == epoch).then_some(self.credential)
+    }
 }
 
 impl Credential {
@@ -169,7 +206,10 @@ impl Credentials {
     ) -> Result<Option<Credential>, Problem> {
         let stale = || self.stale_copy_of(key).filter(|_| may_be_stale);
         let until = if stale().is_some() { Instant::now() + FALLBACK_TIMEOUT } else { deadline() };
-        let get = |txn: &mut Transaction<'_>| txn.get::<Credential>(&key.0);
+        let get = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
+            let (row, epoch) = (txn.get::<CredentialRow>(&key.0)?, txn.epoch()?);
+            Ok(row.and_then(|row| row.valid_in(epoch)))
+        };
         let entities = self.entities.for_large_entities();
         if self.is_in_cluster()
             && let Ok(found) = entities.read(&entity_id(), until, get).await
@@ -315,8 +355,7 @@ fn insert_token(txn: &mut Transaction<'_>, key: &Key, new: &Credential) -> Resul
     if tokens.len() >= MAX_TOKENS {
         return Err(WriteError::TooManyTokens);
     }
-    txn.put(&key.0, new);
-    Ok(())
+    Ok(Kind::Token.put(txn, key, new)?)
 }
 
 /// Stores a session, and deletes the sessions that have expired or exceed a limit.
@@ -334,13 +373,13 @@ fn insert_session(txn: &mut Transaction<'_>, key: &Key, new: &Credential) -> Res
             of_user += usize::from(is_same_user);
         }
     }
-    txn.put(&key.0, new);
-    Ok(())
+    Kind::Session.put(txn, key, new)
 }
 
 #[cfg(test)]
 mod tests {
-    use heliograph_testkit::TestEntity;
+    use heliograph_cluster_api::entities::HandlerRegistry;
+    use heliograph_testkit::{InMemoryEntities, TestEntity, cluster_around};
 
     use super::*;
 
@@ -390,5 +429,31 @@ mod tests {
         assert_eq!(Kind::Token.key(&secret), None);
         let as_token = Kind::Token.key(&secret.replace("hgs_", "hgt_")).unwrap();
         assert_eq!(credentials.find(&as_token, false).await.unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn restore_ends_all_tokens_and_sessions() {
+        for kind in [Kind::Token, Kind::Session] {
+            let (mut entities, ada) =
+                (Arc::new(InMemoryEntities::new(HandlerRegistry::default())), credential("ada", 0));
+            let mut earlier = None;
+            for restore_ms in 1..=3 {
+                let cluster = cluster_around(&entities);
+                let credentials = Credentials::new(&cluster);
+                credentials.refresh().await.unwrap();
+                if let Some(key) = &earlier {
+                    assert_eq!(credentials.known(key), None);
+                    assert_eq!(credentials.find(key, true).await.unwrap(), None);
+                }
+                assert_eq!(credentials.list(kind).await.unwrap(), []);
+                // The name is free again, and the new credential replaces the ended one.
+                let key = kind.key(&credentials.create(kind, &ada).await.unwrap()).unwrap();
+                assert_eq!(credentials.find(&key, false).await.unwrap().as_ref(), Some(&ada));
+                let read = |txn: &mut Transaction<'_>| kind.stored_rows(txn);
+                let rows = cluster.entities.read(&entity_id(), deadline(), read).await.unwrap();
+                assert_eq!(rows.len(), 1);
+                (earlier, entities) = (Some(key), Arc::new(entities.restored_at(restore_ms)));
+            }
+        }
     }
 }

@@ -98,7 +98,10 @@ mod tests {
             |message| Anomaly::Lost { mailbox: A, message: crate::history::MessageNumber(message) };
         assert_eq!(anomalies_after_restore(&[10], &[(NEW_EPOCH + 3, 13)]), [lost(11)]);
         assert_eq!(anomalies_after_restore(&[], &[(1, 10), (2, 11)]), [lost(13)]);
-        let gap = Anomaly::Gap { mailbox: A, priority: 1, expected: 3, seq: 2 * NEW_EPOCH };
-        assert_eq!(anomalies_after_restore(&[], &[(1, 10), (2, 11), (2 * NEW_EPOCH, 13)]), [gap]);
+        // One restore explains only one jump.
+        let (expected, seq) = (NEW_EPOCH + 1, 2 * NEW_EPOCH);
+        let deliveries = [(1, 10), (2, 11), (NEW_EPOCH, 12), (seq, 13)];
+        let gap = Anomaly::Gap { mailbox: A, priority: 1, expected, seq };
+        assert_eq!(anomalies_after_restore(&[], &deliveries), [gap]);
     }
 }

@@ -234,8 +234,8 @@ impl Queue {
             self.missing_seqs = self.missing_seqs.saturating_sub(1);
             return Some("arrived after a message with the same or a higher sequence number");
         }
-        // A restore from a backup raises the upper half of all later sequence numbers.
-        if seq >> 32 == self.highest_seq >> 32 {
+        // A restore from a backup makes the sequence numbers jump to a new epoch.
+        if seq - self.highest_seq <= crate::checker::safety::order::MIN_EPOCH_JUMP {
             self.missing_seqs += seq - self.highest_seq - 1;
         }
         self.highest_seq = seq;

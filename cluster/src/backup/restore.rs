@@ -49,6 +49,8 @@ pub struct RestoreSummary {
 
 /// Restores all groups into the empty stores of `config.node`, which becomes their only voter.
 ///
+/// The shards start a new epoch at `wall_ms`, the current time in milliseconds since 1970.
+///
 /// `blobs` holds the backup's blobs, if it has any. `on_progress` is called with the name of each
 /// restored group. This function blocks the thread. If it fails or is interrupted, the stores are
 /// unusable and must be emptied.
@@ -64,6 +66,7 @@ pub async fn restore(
     blobs: Option<&dyn BlobStore>,
     config: &Config,
     stores: &Stores,
+    wall_ms: u64,
     on_progress: impl Fn(&str),
 ) -> Result<RestoreSummary, RestoreError> {
     validate_restore(manifest, config)?;
@@ -80,7 +83,7 @@ pub async fn restore(
                 "the manifest lists a group that the cluster does not have",
             ));
         };
-        plan.restore_group(entry, placement, (backup, blobs), stores).await?;
+        plan.restore_group(entry, placement, (backup, blobs), stores, wall_ms).await?;
         summary.groups += 1;
         summary.local_messages += entry.stats.messages;
         on_progress(&entry.name);
@@ -217,6 +220,7 @@ impl RestorePlan {
         placement: &Placement,
         (backup, blobs): (&dyn SnapshotStore, Option<&dyn BlobStore>),
         stores: &Stores,
+        wall_ms: u64,
     ) -> Result<(), RestoreError> {
         let group = GroupId(entry.snapshot.group);
         let info = find_snapshot(entry, backup)?;
@@ -246,7 +250,7 @@ impl RestorePlan {
                 let (limits, stores) =
                     (self.topology.settings.shard_config, (blobs, &*stores.blobs));
                 super::blobs::restore_blobs(group, &mut rows, limits, entry.blobs, stores)?;
-                ShardStateMachine::advance_seq_floor(&mut rows)
+                ShardStateMachine::advance_seq_floor(&mut rows, wall_ms)
                     .map_err(map_storage_error(group))?;
             }
         }
@@ -412,7 +416,7 @@ mod tests {
         config: &Config,
     ) -> Result<(RestoreSummary, Stores), RestoreError> {
         let (stores, log) = new_stores();
-        let mut restoring = Box::pin(restore(manifest, store, None, config, &stores, |_| {}));
+        let mut restoring = Box::pin(restore(manifest, store, None, config, &stores, 3, |_| {}));
         let summary = loop {
             tokio::select! {
                 biased; // Check whether the restore has finished before syncing the log again.

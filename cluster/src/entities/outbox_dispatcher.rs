@@ -254,7 +254,7 @@ impl OutboxDispatcher {
                 "entity messages between shards were lost, restarting the message numbering of \
                  the sending shard"
             );
-            propose(sender, EntityCommand::StartEpoch).await?;
+            propose(sender, EntityCommand::StartOutboxEpoch).await?;
         }
         match last.is_some_and(|last| last >= last_sent) {
             true => Ok(()),

@@ -54,6 +54,8 @@ pub(super) struct CopyHeader {
     /// The number of pages, counted from the start of the copy, whose messages have all been
     /// recovered into the cluster.
     pub(super) salvaged_pages: u64,
+    /// Whether a salvage of this copy has already started a new epoch.
+    pub(super) has_started_epoch: bool,
 }
 
 /// Lists the saved copies of diverged replicas, leaving out unfinished copies. Returns each copy's
@@ -104,7 +106,14 @@ pub(super) async fn copy_replica(
     checker.replicas.drop_group(target).await.map_err(io::Error::other)?;
 
     let state = replay_log(checker, observer, group).await?;
-    let mut header = CopyHeader { group, incarnation, messages: 0, pages: 0, salvaged_pages: 0 };
+    let mut header = CopyHeader {
+        group,
+        incarnation,
+        messages: 0,
+        pages: 0,
+        salvaged_pages: 0,
+        has_started_epoch: false,
+    };
     let ownership = Ownership::read(&state.read()).map_err(io::Error::other)?;
     let mut from = Vec::new();
     loop {

@@ -22,6 +22,7 @@ use crate::{
     blobs::ShardTimeEstimator,
     machine::queries::{self, StoredMessage},
     membership::Membership,
+    metadata::group_ids::shard_of,
     model::Blob,
     raft::spawn_blocking,
     relay::RelayService,
@@ -108,7 +109,10 @@ impl Salvager {
                 .to_owned());
         }
         let mut report = SalvageReport { copies: copies.len() as u64, ..SalvageReport::default() };
-        for (id, copy) in copies {
+        for (id, mut copy) in copies {
+            self.start_epoch(id, &mut copy, deadline).await.map_err(|error| {
+                format!("cannot start a new epoch: {error}. It is safe to run the command again")
+            })?;
             let result = match action {
                 SalvageAction::Replay if !is_pending(&copy) => Ok(()),
                 SalvageAction::Replay => self.replay((id, copy), &mut report, deadline).await,
@@ -120,6 +124,22 @@ impl Salvager {
         }
         update_alarms(&self.checker);
         Ok(report)
+    }
+
+    /// Starts a new epoch in the copy's shard, once per copy. Clients may have seen sequence
+    /// numbers that only the diverged replica has, so new and salvaged messages need higher ones.
+    async fn start_epoch(
+        &self,
+        id: GroupId,
+        copy: &mut CopyHeader,
+        deadline: Instant,
+    ) -> Result<(), BoxError> {
+        let Some(shard) = shard_of(copy.group).filter(|_| !copy.has_started_epoch) else {
+            return Ok(());
+        };
+        self.relay.start_epoch(shard, self.checker.process.env.clock.wall_ms(), deadline).await?;
+        copy.has_started_epoch = true;
+        Ok(write_record(self.replicas.stores.log.as_ref(), id, &*copy).await?)
     }
 
     /// Recovers the messages from a saved copy of a diverged replica, by storing them in the

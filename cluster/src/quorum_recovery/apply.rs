@@ -16,15 +16,22 @@ use crate::{
 /// nodes. The metadata group is written last, so an interrupted recovery can be repeated with a new
 /// plan.
 ///
+/// Each recovered shard starts a new epoch at `wall_ms`, the current time in milliseconds since
+/// 1970.
+///
 /// # Errors
 /// Returns [`RecoveryError::Storage`] if a log cannot be written.
-pub async fn apply(plan: &RecoveryPlan, survivors: &[Survivor]) -> Result<(), RecoveryError> {
+pub async fn apply(
+    plan: &RecoveryPlan,
+    survivors: &[Survivor],
+    wall_ms: u64,
+) -> Result<(), RecoveryError> {
     for Survivor { node, stores } in survivors {
         let cleared = integrity::clear_counters(stores.log.as_ref()).await;
         cleared.map_err(|error| storage_error(*node, METADATA_GROUP, &error))?;
     }
     for group in plan.lost_groups().filter(|group| group.group != METADATA_GROUP) {
-        force_append(group, survivors, vec![membership_payload(group), new_epoch_payload()])
+        force_append(group, survivors, vec![membership_payload(group), new_epoch_payload(wall_ms)])
             .await?;
     }
     let meta = plan.meta();
@@ -49,11 +56,10 @@ fn membership_payload(group: &GroupPlan) -> Payload {
     EntryPayload::Membership(forced_membership(&group.voters, &group.learners))
 }
 
-/// Returns a log entry that restarts the numbering of the messages that this shard sends to other
-/// shards (a new epoch). The restart is needed because the latest message numbers may have been
-/// lost with the failed nodes.
-fn new_epoch_payload() -> Payload {
-    let commands = vec![Command::Entities(Box::new(EntityCommand::StartEpoch))];
+/// Returns a log entry that starts a new epoch, because the shard's latest sequence numbers may
+/// have been lost with the failed nodes.
+fn new_epoch_payload(wall_ms: u64) -> Payload {
+    let commands = vec![Command::Entities(Box::new(EntityCommand::StartEpoch { wall_ms }))];
     // With `time_ms` set to 0, applying the entry does not change the shard's clock.
     EntryPayload::Normal(EntryData(CommandBatch { time_ms: 0, commands }.encode()))
 }

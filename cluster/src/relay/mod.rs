@@ -181,6 +181,16 @@ impl RelayService {
         replay::contains_message(&self.router, message, deadline).await
     }
 
+    /// Starts a new epoch in the shards that may lack changes of a diverged replica of `shard`.
+    pub(crate) async fn start_epoch(
+        &self,
+        shard: ShardId,
+        wall_ms: u64,
+        deadline: Instant,
+    ) -> Result<(), RelayError> {
+        replay::start_epoch(&self.router, shard, wall_ms, deadline).await
+    }
+
     /// Puts a recovered message back into its mailbox. The message comes from a saved copy of a
     /// replica whose data differed from the majority.
     pub(crate) async fn replay(

@@ -12,9 +12,35 @@ use super::{
     wire::{MessageStatusRequest, RelayRequest, RelayResponse},
 };
 use crate::{
-    machine::{Enqueue, MessageOrigin, SendOrder, queries::StoredMessage},
-    model::MAX_INLINE_CONTENT_BYTES,
+    machine::{Enqueue, EntityCommand, MessageOrigin, Outcome, SendOrder, queries::StoredMessage},
+    model::{MAX_INLINE_CONTENT_BYTES, ShardId},
 };
+
+/// Starts a new epoch in every shard that may own data of a diverged replica of `diverged`.
+///
+/// The replica may have missed splits, so these are all shards with the same initial shard. If the
+/// cluster does not know `diverged`, its data can belong to any shard.
+pub(crate) async fn start_epoch(
+    router: &ShardRouter,
+    diverged: ShardId,
+    wall_ms: u64,
+    deadline: Instant,
+) -> Result<(), RelayError> {
+    let topology = router.topology()?;
+    let initial = topology.placement(diverged).map(|_| topology.original_shard(diverged));
+    for shard in topology.shards() {
+        if initial.is_some_and(|initial| initial != topology.original_shard(shard)) {
+            continue;
+        }
+        let command = Box::new(EntityCommand::StartEpoch { wall_ms });
+        let request = RelayRequest::Entities { shard, command };
+        let call = router.call_shard_in(&topology, shard, RequestClass::Normal, &request, deadline);
+        if !matches!(call.await?.response, RelayResponse::Done(Outcome::Entities(_))) {
+            return Err(RelayError::Unavailable);
+        }
+    }
+    Ok(())
+}
 
 /// Returns whether a recovered message is still in its mailbox or was recently removed from it.
 ///

@@ -959,6 +959,7 @@ pub(crate) mod tests {
             RelayResponse::UnknownLease,
             RelayResponse::View(EntityView {
                 offsets: Default::default(),
+                epoch: Default::default(),
                 version: 1,
                 now_ms: 2,
                 ranges: vec![RowRange::new("a", "b", 3)],

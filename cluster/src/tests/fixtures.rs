@@ -78,7 +78,7 @@ fn entity_commands() -> Vec<Command> {
             scope: Default::default(),
         },
         EntityCommand::TruncateOutbox { to: ShardId(1), last_seq: 3 },
-        EntityCommand::StartEpoch,
+        EntityCommand::StartOutboxEpoch,
         EntityCommand::DeadLetter {
             entity: relay::entity(),
             seq: 5,
@@ -87,6 +87,7 @@ fn entity_commands() -> Vec<Command> {
             detail: "why".into(),
         },
         EntityCommand::ResolveDeadLetters { seqs: vec![5], resolution: DeadLetterAction::Retry },
+        EntityCommand::StartEpoch { wall_ms: 7 },
     ];
     entities.map(|command| Command::Entities(Box::new(command))).into()
 }

@@ -13,8 +13,8 @@ use heliograph_cluster_api::{
     BoxFuture, Clock, Env, SecretName, SecretReplacement, Secrets,
     entities::{
         ChangeCause, ChangeSet, CommitOutcome, EntityBackend, EntityError, EntityId, EntityKind,
-        EntityMessage, EntityProposal, EntityView, EntityWatch, HandlerRegistry, IdempotencyKey,
-        OutboxMessage, RowRange,
+        EntityMessage, EntityProposal, EntityView, EntityWatch, Epoch, HandlerRegistry,
+        IdempotencyKey, OutboxMessage, RowRange,
         index::{self, IndexUpdate},
     },
 };
@@ -64,6 +64,32 @@ impl InMemoryEntities {
         let (version, entropy) = (secrets.version() + 1, Env::system().entropy);
         let replacement = SecretReplacement::generate(&[name], version, 0, &*entropy);
         secrets.replace(replacement).expect("the replacement has the next version");
+    }
+
+    /// Returns a copy of all entities in a new epoch, as if a backup were taken now and restored at
+    /// `wall_ms`. The copy has no timers.
+    #[must_use]
+    pub fn restored_at(&self, wall_ms: u64) -> Self {
+        let state = self.state.lock();
+        let restored = State {
+            entities: state.entities.clone(),
+            responses: state.responses.clone(),
+            keys_generated: u128::from(wall_ms) << 64,
+            secrets: state.secrets.clone(),
+            epoch: state.epoch.next(wall_ms),
+            ..State::default()
+        };
+        Self { state: Mutex::new(restored), handlers: self.handlers.clone() }
+    }
+
+    /// Replaces the entities of one kind with those of `other`, as if their shard had lost more or
+    /// fewer changes than the other shards.
+    pub fn copy_kind_from(&self, other: &Self, kind: EntityKind) {
+        let mut copied = other.state.lock().entities.clone();
+        copied.retain(|id, _| id.kind == kind);
+        let entities = &mut self.state.lock().entities;
+        entities.retain(|id, _| id.kind != kind);
+        entities.extend(copied);
     }
 
     /// Fires each timer when it is due. Never returns.
@@ -117,6 +143,7 @@ struct State {
     attached_blobs: BTreeSet<[u8; 16]>,
     keys_generated: u128,
     secrets: Secrets,
+    epoch: Epoch,
     /// Notifies all watchers when any entity changes. A watcher may therefore be notified even
     /// though its own entity has not changed.
     changes: watch::Sender<()>,
@@ -139,6 +166,7 @@ impl State {
             Some(simulation) => simulation.clock.wall_ms(),
             None => Env::system().clock.wall_ms(),
         };
+        stored.epoch = self.epoch;
         stored
     }
 

@@ -64,9 +64,19 @@ pub fn cluster() -> Cluster {
 /// Creates an in-memory cluster with the given relay and entity handlers.
 pub fn cluster_with(relay: Arc<InMemoryRelay>, handlers: HandlerRegistry) -> Cluster {
     let entities = InMemoryEntities::new(handlers).with_ledger_of(&relay);
+    assemble(relay, Arc::new(entities))
+}
+
+/// Creates an in-memory cluster around `entities`, for example those from
+/// [`InMemoryEntities::restored_at`].
+pub fn cluster_around(entities: &Arc<InMemoryEntities>) -> Cluster {
+    assemble(Arc::default(), Arc::clone(entities))
+}
+
+fn assemble(relay: Arc<InMemoryRelay>, entities: Arc<InMemoryEntities>) -> Cluster {
     Cluster {
         relay,
-        entities: with_lost_responses(&Entities::new(Arc::new(entities))),
+        entities: with_lost_responses(&Entities::new(entities)),
         blobs: Arc::new(InMemoryBlobs::default()),
         admin: Arc::new(StubAdmin),
         alarms: Alarms::default(),

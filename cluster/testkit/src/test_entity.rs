@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use heliograph_cluster_api::entities::{
-    ChangeCause, ChangeSet, ClockOffsets, EntityId, EntityView, IdempotencyKey, Increment, Row,
-    RowRange, Transaction, TxnError, decode, encode, run_locally,
+    ChangeCause, ChangeSet, ClockOffsets, EntityId, EntityView, Epoch, IdempotencyKey, Increment,
+    Row, RowRange, Transaction, TxnError, decode, encode, run_locally,
 };
 
 /// An in-memory entity for testing transactions. It gives a transaction as few rows as possible at
@@ -18,6 +18,8 @@ pub struct TestEntity {
     /// The simulated differences between the shard's replicated clock and the wall clock. Zero by
     /// default.
     pub offsets: ClockOffsets,
+    /// The simulated epoch of the shard.
+    pub epoch: Epoch,
     /// The mask of enabled [`heliograph_cluster_api::Feature`]s. All are enabled by default.
     pub features: u64,
     rows: BTreeMap<Bytes, Bytes>,
@@ -28,8 +30,8 @@ impl TestEntity {
     /// Creates an entity with no rows.
     pub fn new(entity: EntityId) -> Self {
         let (now_ms, features) = (1_800_000_000_000, u64::MAX);
-        let offsets = ClockOffsets::default();
-        Self { entity, now_ms, offsets, features, rows: BTreeMap::new(), version: 0 }
+        let (offsets, epoch) = (ClockOffsets::default(), Epoch::FIRST);
+        Self { entity, now_ms, offsets, epoch, features, rows: BTreeMap::new(), version: 0 }
     }
 
     /// Runs `body` and applies its writes. Also returns the change set, so tests can inspect timers
@@ -88,6 +90,7 @@ impl TestEntity {
             ranges: covered,
             rows,
             offsets: self.offsets,
+            epoch: self.epoch,
         }
     }
 

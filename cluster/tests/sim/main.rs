@@ -13,6 +13,7 @@ mod checker;
 mod clients;
 mod clocks;
 mod desired;
+mod epoch;
 mod faults;
 mod health;
 mod joining;

@@ -84,6 +84,9 @@ async fn rejoin_diverged_node(world: &mut World) {
 async fn salvage_and_verify(world: &World) {
     let report = world.salvage(0, Replay).await.unwrap();
     assert_eq!((report.salvaged, report.rejected), (27, 0), "{report:?}");
+    // A client's cursor may hold any of the sequence numbers that were assigned before.
+    let seqs = world.pending_seqs(2).await;
+    assert!((3..30).all(|number| seqs[&number] > 42), "{seqs:?}");
     assert_eq!(world.receive_all(2).await, numbers(42));
     assert_eq!(world.salvage(0, Replay).await.unwrap().salvaged, 0);
     assert_eq!(world.receive_all(2).await, numbers(0));

@@ -231,13 +231,23 @@ async function testDeliveryStates(browser) {
     message("First", ["TRANSMITTED"], { is_waiting_for_radio: true }),
     message("Second", ["QUEUED"], { is_waiting_for_radio: true }),
   ];
-  // The first poll returns the messages, also if the page repeats it. Later polls get no response.
+  // The first poll returns the messages, also if the page repeats it. The second reports a restore,
+  // after which the page must check its registration. Later polls get no response.
+  let hasCheckedAccount = false;
+  page.on("request", (request) => (hasCheckedAccount ||= request.url().endsWith("/mesh/account")));
+  const thirdPoll = page.waitForRequest(/messages\/changes\?after=2&/, { timeout: 120_000 });
   await page.route("**/messages/changes?*", (route) => {
-    if (new URL(route.request().url()).searchParams.get("after") === "0")
-      route.fulfill({ json: { messages, after: 1 } });
+    const after = new URL(route.request().url()).searchParams.get("after");
+    if (after === "0") route.fulfill({ json: { messages, after: 1, epoch: 0 } });
+    if (after === "1") {
+      hasCheckedAccount = false;
+      route.fulfill({ json: { messages: [], after: 2, epoch: 7 } });
+    }
   });
   await page.route(`**/nodes/${node_id}`, (route) => route.fulfill({ json: { node_id } }));
   await signUp(page, "Ben");
+  await thirdPoll;
+  assert(hasCheckedAccount, "the page checks its registration in a new epoch");
   await page.getByRole("link", { name: node_id }).click();
   for (const [text, label, notes] of [
     ["Late", "Delivered late", /Refunded/],

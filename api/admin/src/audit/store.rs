@@ -2,14 +2,15 @@
 //!
 //! Each category is a ring of fixed size. The entity `log` has these rows:
 //!
-//! - `count`, `count/CATEGORY`: the number of entries ever appended, in total and per category.
+//! - `count`: the position of the newest entry.
+//! - `count/CATEGORY`: the number of entries ever appended to the category.
 //! - `entry/CATEGORY/KEY`: an entry. `KEY` is its inverted position, so the newest entry is first.
 //! - `slot/CATEGORY/INDEX`: the position of the entry that occupies this place in the ring.
 
 use heliograph_admin_wire::{AuditCategory, AuditEntry, AuditQuery};
 use heliograph_cluster_api::entities::{
-    ChangeError, Entities, EntityId, EntityKind, IdempotencyKey, Row, RowPolicy, Transaction,
-    TxnError,
+    ChangeError, Entities, EntityId, EntityKind, Epoch, IdempotencyKey, Row, RowPolicy,
+    Transaction, TxnError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -78,8 +79,10 @@ fn entry_key(category: AuditCategory, position: u64) -> String {
 fn append_to_ring(txn: &mut Transaction<'_>, entry: &AuditEntry) -> Result<(), TxnError> {
     let category = entry.category;
     let capacity = if category == AuditCategory::Change { MAX_CHANGES } else { MAX_OTHER_ENTRIES };
-    let position = increment(txn, "count")?;
-    let index = increment(txn, &format!("count/{}", category.name()))? % capacity;
+    let epoch = txn.epoch()?;
+    let position = increment(txn, "count", epoch)?;
+    // The index never leaves the cluster, and the ring must stay in order across epochs.
+    let index = increment(txn, &format!("count/{}", category.name()), Epoch::FIRST)? % capacity;
     let slot = format!("slot/{}/{index}", category.name());
     if let Some(RingCounter(oldest)) = txn.get(&slot)? {
         txn.delete(entry_key(category, oldest));
@@ -91,8 +94,8 @@ fn append_to_ring(txn: &mut Transaction<'_>, entry: &AuditEntry) -> Result<(), T
     Ok(())
 }
 
-fn increment(txn: &mut Transaction<'_>, key: &str) -> Result<u64, TxnError> {
-    let count = txn.get::<RingCounter>(key)?.unwrap_or_default().0 + 1;
+fn increment(txn: &mut Transaction<'_>, key: &str, epoch: Epoch) -> Result<u64, TxnError> {
+    let count = epoch.next_seq(txn.get::<RingCounter>(key)?.unwrap_or_default().0);
     txn.put(key, &RingCounter(count));
     Ok(count)
 }
@@ -148,5 +151,25 @@ mod tests {
         assert!(first.iter().chain(&second).map(|entry| entry.time).eq((2..=6).rev()));
         let category = Some(AuditCategory::Session);
         assert_eq!(read(&entities, AuditQuery { category, ..query }).await.unwrap().len(), 1);
+    }
+
+    #[test]
+    fn positions_do_not_repeat_after_restores_of_same_backup() {
+        let append = |entity: &mut TestEntity| {
+            entity.transact(|txn| append_to_ring(txn, &entry(AuditCategory::Change, 7))).unwrap();
+            let scan = entity.transact(|txn| scan_ring(txn, AuditCategory::Change, u64::MAX, 9));
+            Vec::from_iter(scan.unwrap().0.into_iter().map(|entry| entry.position))
+        };
+        let mut original = TestEntity::new(entity_id());
+        append(&mut original);
+        let backup = original.clone();
+        let mut highest = append(&mut original)[0];
+        for delay_ms in [1000, 2000] {
+            let mut restored = backup.clone();
+            restored.epoch = backup.epoch.next(backup.now_ms + delay_ms);
+            let positions = append(&mut restored);
+            assert!(positions[0] > highest && positions[1..] == [1], "{positions:?}");
+            highest = positions[0];
+        }
     }
 }

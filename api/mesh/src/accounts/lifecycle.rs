@@ -80,7 +80,8 @@ pub(crate) fn allocate_packet_ids(
     count: u32,
 ) -> Result<Vec<u32>, TxnError> {
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
-    let ids = (0..count).map(|_| account.next_packet_id()).collect();
+    let epoch = txn.epoch()?;
+    let ids = (0..count).map(|_| account.next_packet_id(epoch)).collect();
     txn.put("", &account);
     Ok(ids)
 }
@@ -113,6 +114,7 @@ pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> 
 
 #[cfg(test)]
 mod tests {
+    use heliograph_cluster_api::entities::Epoch;
     use heliograph_testkit::TestEntity;
 
     use super::*;
@@ -156,6 +158,6 @@ mod tests {
     #[test]
     fn packet_id_skips_zero_on_wraparound() {
         let mut account = AccountRow { last_packet_id: u32::MAX, ..AccountRow::default() };
-        assert_eq!((account.next_packet_id(), account.next_packet_id()), (1, 2));
+        assert_eq!([Epoch::FIRST; 2].map(|epoch| account.next_packet_id(epoch)), [1, 2]);
     }
 }

@@ -136,7 +136,7 @@ fn read_owner(txn: &mut Transaction<'_>) -> Result<Option<String>, TxnError> {
 fn sender_info(txn: &mut Transaction<'_>) -> Result<Option<SenderInfo>, TxnError> {
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
     let Some(node) = account.node.clone() else { return Ok(None) };
-    let announcement_id = account.next_packet_id();
+    let announcement_id = account.next_packet_id(txn.epoch()?);
     txn.put("", &account);
     Ok(Some(SenderInfo { number: node.number, key: node.key, name: node.name, announcement_id }))
 }

@@ -8,7 +8,7 @@ use axum::{
 };
 use bytes::Bytes;
 use futures_util::{Stream, stream};
-use heliograph_cluster_api::entities::{EntityWatch, Transaction, TxnError};
+use heliograph_cluster_api::entities::{EntityWatch, Epoch, Transaction, TxnError};
 use heliograph_mesh_wire::{
     NodeNum,
     api::{
@@ -105,7 +105,7 @@ impl FeedService {
                 }
                 let poll = &drain.long_poll(SSE_KEEP_ALIVE_INTERVAL);
                 // End the stream on error. The client reconnects and may reach a healthy node.
-                let messages =
+                let (messages, _) =
                     wait_for_changes(&cluster, &token, &mut watch, after, poll).await.ok()?;
                 let last = messages.last().map_or(after, |(_, row)| row.change_seq);
                 let event = |entry: &(String, MessageRow)| {
@@ -139,10 +139,11 @@ pub(crate) async fn list_changes(
     let PollQuery { after, wait } = PollQuery::parse(query)?;
     let poll = &service.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
     let mut watch = service.cluster.entities.watch(&account_entity(&token.account))?;
-    let messages = wait_for_changes(&service.cluster, &token, &mut watch, after, poll).await?;
+    let (messages, Epoch(epoch)) =
+        wait_for_changes(&service.cluster, &token, &mut watch, after, poll).await?;
     let last = messages.last().map_or(after, |(_, row)| row.change_seq);
     let messages = messages.iter().map(radio_message).collect();
-    Ok(Json(RadioMessageChanges { messages, after: last }))
+    Ok(Json(RadioMessageChanges { messages, after: last, epoch }))
 }
 
 /// Lists the messages that were received from radios, oldest first.
@@ -162,16 +163,17 @@ pub(crate) async fn list_inbox(
     let PollQuery { mut after, wait } = PollQuery::parse(query)?;
     let poll = &service.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
     let mut watch = service.cluster.entities.watch(&account_entity(&token.account))?;
-    let mut messages = Vec::new();
     // Skip pages that contain only outgoing messages. The loop always ends, because each
     // iteration moves `after` forward and an account has a limited number of messages.
-    while messages.is_empty() {
-        let changed = wait_for_changes(&service.cluster, &token, &mut watch, after, poll).await?;
-        let Some((_, last)) = changed.last() else { break };
-        after = last.change_seq;
-        messages.extend(changed.iter().filter_map(inbound_message));
+    loop {
+        let (changed, Epoch(epoch)) =
+            wait_for_changes(&service.cluster, &token, &mut watch, after, poll).await?;
+        after = changed.last().map_or(after, |(_, last)| last.change_seq);
+        let messages: Vec<_> = changed.iter().filter_map(inbound_message).collect();
+        if changed.is_empty() || !messages.is_empty() {
+            return Ok(Json(RadioInbox { messages, after, epoch }));
+        }
     }
-    Ok(Json(RadioInbox { messages, after }))
 }
 
 /// Streams message changes as Server-Sent Events.
@@ -181,7 +183,7 @@ pub(crate) async fn list_inbox(
     get, path = "/api/v1/mesh/messages/stream", tag = "Mesh",
     operation_id = "stream_radio_messages",
     params(
-        ("Last-Event-ID" = Option<String>, Header, nullable = false, pattern = "^[0-9]{1,15}$",
+        ("Last-Event-ID" = Option<String>, Header, nullable = false, pattern = "^[0-9]{1,16}$",
             description = "The `id` of the last event received. The stream resumes after it."),
     ),
     responses(
@@ -280,27 +282,29 @@ pub(crate) async fn delete_conversation(
 }
 
 /// Waits for messages changed after sequence number `after`. Returns an empty page if the long
-/// poll ends first.
+/// poll ends first. Also returns the epoch in which the page was read.
 async fn wait_for_changes(
     cluster: &ClusterClient,
     token: &VerifiedToken,
     watch: &mut EntityWatch,
     after: u64,
     poll: &LongPoll,
-) -> Result<MessagePage, Problem> {
+) -> Result<(MessagePage, Epoch), Problem> {
     loop {
         let read = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
             if revocation::is_revoked(txn, token)? {
                 return Ok(None);
             }
+            let epoch = txn.epoch()?;
+            let after = epoch.resume_after(after, send_and_receive::last_change_seq(txn)?);
             let messages = send_and_receive::list_changes(txn, after, PAGE_SIZE)?;
-            Ok(Some((messages, push::is_retrying(txn)?)))
+            Ok(Some((messages, epoch, push::is_retrying(txn)?)))
         };
         let page = cluster.read(&account_entity(&token.account), read).await?;
         if token.is_outdated(&cluster.entities.secrets()?) {
             return Err(codes::SESSION_INVALID.into());
         }
-        let (messages, is_push_retrying) = page.ok_or(codes::SESSION_INVALID)?;
+        let (messages, epoch, is_push_retrying) = page.ok_or(codes::SESSION_INVALID)?;
         if is_push_retrying {
             push::cancel_retries(cluster, &token.account).await;
         }
@@ -310,7 +314,7 @@ async fn wait_for_changes(
                 () = poll.finished() => true,
             };
         if is_done {
-            return Ok(messages);
+            return Ok((messages, epoch));
         }
     }
 }

@@ -208,11 +208,12 @@ fn request_delivery(
     let radio_key = accepted_keys::accepted_key(txn, request.to)?;
     let options = SendOptions { radio_key, ..request.options };
     let VirtualNode { number, key, name } = node.clone();
+    let announcement_id = account.next_packet_id(txn.epoch()?);
     let delivery = DeliveryRequest {
         to: request.to,
         account: account_name.to_owned(),
         message_id: request.id.clone(),
-        sender: SenderInfo { number, key, name, announcement_id: account.next_packet_id() },
+        sender: SenderInfo { number, key, name, announcement_id },
         contents: request.contents.clone(),
         hops: request.hops,
     };
@@ -265,7 +266,7 @@ pub(crate) fn receive(
         return Ok(ReceiveOutcome::default());
     }
     let mut id = format!("{:08x}{:08x}", inbound.from, inbound.content.packet_id);
-    let ack_id = Some(account.next_packet_id());
+    let ack_id = Some(account.next_packet_id(txn.epoch()?));
     let mut existing = txn.get::<MessageRow>(message_key(&id))?;
     if existing.as_ref().is_some_and(|existing| existing.content != inbound.content) {
         // A stored message has the same sender and packet id but a different payload, so one of the
@@ -373,11 +374,10 @@ fn insert_message(
     mut row: MessageRow,
 ) -> Result<(), TxnError> {
     account.message_count += 1;
-    row.created_seq = account.last_change_seq + 1;
+    row.created_seq = txn.epoch()?.next_seq(account.last_change_seq);
     conversations::add_message(txn, id, &row)?;
     txn.set_timer(message_key(id), MESSAGE_TTL, &AccountMessage::ExpireMessage(id.to_owned()));
-    record_change(txn, account, id, row);
-    Ok(())
+    record_change(txn, account, id, row)
 }
 
 /// Stores a new or changed message and gives it the account's next sequence number, so that clients
@@ -387,14 +387,15 @@ fn record_change(
     account: &mut AccountRow,
     id: &str,
     mut row: MessageRow,
-) {
+) -> Result<(), TxnError> {
     if row.change_seq > 0 {
         txn.delete(change_key(row.change_seq));
     }
-    account.last_change_seq += 1;
+    account.last_change_seq = txn.epoch()?.next_seq(account.last_change_seq);
     row.change_seq = account.last_change_seq;
     txn.put(change_key(row.change_seq), &MessageIdRow(id.to_owned()));
     txn.put(message_key(id), &row);
+    Ok(())
 }
 
 /// Records that a message is now queued at a gateway. `radio_key` is the radio's pinned key, which
@@ -475,7 +476,7 @@ fn update_message(
     if was_charged && row.charged_period.is_none() {
         refunds::record(txn, 1);
     }
-    record_change(txn, &mut account, id, row);
+    record_change(txn, &mut account, id, row)?;
     txn.put("", &account);
     Ok(())
 }

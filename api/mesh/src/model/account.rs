@@ -1,6 +1,6 @@
 //! The stored data of an account, and the internal messages that update it.
 
-use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, RowPolicy};
+use heliograph_cluster_api::entities::{EntityId, EntityKind, Epoch, Row, RowPolicy};
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
 
@@ -51,6 +51,8 @@ pub(crate) struct AccountRow {
     pub(crate) usage: QuotaUsage,
     /// Time of the last push notification, in milliseconds since the Unix epoch.
     pub(crate) last_push_ms: u64,
+    /// The epoch in which `last_packet_id` was allocated.
+    pub(crate) packet_id_epoch: Epoch,
 }
 impl Row for AccountRow {
     const POLICY: RowPolicy = RowPolicy::Client;
@@ -66,7 +68,16 @@ impl AccountRow {
 
     /// Allocates the id for the account's next mesh packet. Never returns 0, which is not a valid
     /// packet id.
-    pub(crate) fn next_packet_id(&mut self) -> u32 {
+    ///
+    /// A packet id has only 32 bits, so it cannot continue above the epoch like other counters.
+    /// Instead, each epoch continues at another pseudorandom id, as a radio does after a reboot.
+    pub(crate) fn next_packet_id(&mut self, epoch: Epoch) -> u32 {
+        if self.packet_id_epoch != epoch {
+            let [a, b, c, d, ..] = *blake3::hash(&epoch.0.to_le_bytes()).as_bytes();
+            self.last_packet_id =
+                self.last_packet_id.wrapping_add(u32::from_le_bytes([a, b, c, d]));
+            self.packet_id_epoch = epoch;
+        }
         self.last_packet_id = self.last_packet_id.wrapping_add(1).max(1);
         self.last_packet_id
     }

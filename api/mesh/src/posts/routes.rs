@@ -124,8 +124,10 @@ pub(crate) async fn list_posts(
     let poll = service.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
     let mut watch = cluster.entities.watch(&entity)?;
     loop {
-        let read = |txn: &mut Transaction<'_>| timeline::list_changes(txn, after);
-        let (mut posts, last_seq) = cluster.read(&entity, read).await?;
+        let read = |txn: &mut Transaction<'_>| {
+            Ok::<_, TxnError>((timeline::list_changes(txn, after)?, txn.epoch()?.0))
+        };
+        let ((mut posts, last_seq), epoch) = cluster.read(&entity, read).await?;
         after = last_seq;
         if !posts.is_empty() {
             let reader = service.reader(&token).await?;
@@ -137,7 +139,11 @@ pub(crate) async fn list_posts(
                 () = poll.finished() => true,
             };
         if is_done {
-            return Ok(Json(ChannelPosts { posts: posts.into_iter().map(view).collect(), after }));
+            return Ok(Json(ChannelPosts {
+                posts: posts.into_iter().map(view).collect(),
+                after,
+                epoch,
+            }));
         }
     }
 }

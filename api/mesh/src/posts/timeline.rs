@@ -25,8 +25,8 @@ use crate::model::{
     send_options::SendOptions,
 };
 
-/// Number of changes after which a post is deleted. This also limits the number of stored posts.
-/// All of them fit in one response of about 200 KB.
+/// Number of changes after which a post is deleted. This also limits the number of stored posts per
+/// epoch. All of them fit in one response of about 200 KB.
 const MAX_POSTS: u64 = 500;
 /// Retention time of a post. Channel traffic is conversation, and its authors expect no archive.
 const POST_TTL: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -117,14 +117,21 @@ pub(super) fn receive(
 }
 
 /// Returns the posts whose latest change has a sequence number greater than `after`, and the
-/// sequence number of the channel's latest change.
+/// value of `after` for the next call.
 pub(super) fn list_changes(
     txn: &mut Transaction<'_>,
     after: u64,
 ) -> Result<(Vec<PostRow>, u64), TxnError> {
     let channel: ChannelRow = txn.get("")?.unwrap_or_default();
+    let after = txn.epoch()?.resume_after(after, channel.last_seq);
     let posts = txn.scan::<PostRow>(post_key(after.saturating_add(1)), "p0", MAX_POSTS as usize)?;
-    Ok((posts.into_iter().map(|(_, post)| post).collect(), channel.last_seq))
+    // The posts of earlier epochs stay until they expire, so more posts may follow a full page.
+    let last_of_full_page = match posts.get(MAX_POSTS as usize - 1) {
+        Some((_, last)) => find(txn, last.id)?.map(|(seq, _)| seq),
+        None => None,
+    };
+    let posts = posts.into_iter().map(|(_, post)| post).collect();
+    Ok((posts, last_of_full_page.unwrap_or(channel.last_seq)))
 }
 
 fn post_key(seq: u64) -> String {
@@ -143,7 +150,7 @@ fn append(
     mut channel: ChannelRow,
     post: &PostRow,
 ) -> Result<(), TxnError> {
-    channel.last_seq += 1;
+    channel.last_seq = txn.epoch()?.next_seq(channel.last_seq);
     let oldest_seq = channel.last_seq.saturating_sub(MAX_POSTS);
     if let Some(oldest) = txn.get::<PostRow>(post_key(oldest_seq))?.filter(|it| it.id != post.id) {
         remove(txn, oldest_seq, oldest);
@@ -280,5 +287,45 @@ impl EntityHandler for ChannelHandler {
             ChannelMessage::GatewayLeft(gateway) => set_gateway(txn, gateway, false)?,
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_testkit::TestEntity;
+
+    use super::*;
+    use crate::{channel_catalog::ChannelNumber, model::channel::channel_entity};
+
+    fn hear(channel: &mut TestEntity, packet_id: u32) {
+        channel.now_ms += 2000;
+        let (id, text) = (PostId(7, packet_id), PostText("Hello".into()));
+        channel.transact(|txn| receive(txn, id, "Bob", &text, None)).unwrap();
+    }
+
+    /// Returns the packet ids of the posts after the cursor, and advances the cursor.
+    fn read(channel: &mut TestEntity, after: &mut u64) -> Vec<u32> {
+        let ((posts, next), _) = channel.transact(|txn| list_changes(txn, *after)).unwrap();
+        *after = next;
+        posts.iter().map(|post| post.id.1).collect()
+    }
+
+    #[test]
+    fn readers_miss_no_post_after_restores_of_same_backup() {
+        let (mut original, mut after) = (TestEntity::new(channel_entity(ChannelNumber(1))), 0);
+        (1..=500).for_each(|packet_id| hear(&mut original, packet_id));
+        let backup = original.clone();
+        hear(&mut original, 501);
+        read(&mut original, &mut after);
+        assert_eq!(read(&mut backup.clone(), &mut { after }).len(), 500, "the cursor is ahead");
+        for packet_id in [502, 503] {
+            let mut restored = backup.clone();
+            restored.epoch = backup.epoch.next(backup.now_ms + u64::from(packet_id));
+            hear(&mut restored, packet_id);
+            assert_eq!(read(&mut restored, &mut after), [packet_id]);
+            let mut new_reader = 0;
+            assert_eq!(read(&mut restored, &mut new_reader).len(), 500);
+            assert_eq!(read(&mut restored, &mut new_reader), [packet_id]);
+        }
     }
 }

@@ -16,6 +16,7 @@ mod integrations;
 mod json_bridge;
 mod messaging;
 mod posts;
+mod restore;
 mod scripted_gateway;
 mod secrets;
 mod storage;

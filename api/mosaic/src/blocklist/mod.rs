@@ -102,8 +102,9 @@ impl Blocklist {
             let count = usize::try_from(end - applied).unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
             let before = applied + 1 + count as u64;
             let entries = self.read(|txn| rows::load_log(txn, before, count)).await?;
-            if entries.len() < count {
-                // The log has already discarded entries that this node has not applied.
+            if !entries.iter().map(|entry| entry.number).eq((applied + 1..before).rev()) {
+                // The log has already discarded entries that this node has not applied, or a new
+                // epoch has skipped numbers.
                 self.load_all().await?;
                 continue;
             }
@@ -199,14 +200,17 @@ impl Blocklist {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use heliograph_cluster_api::entities::HandlerRegistry;
+    use heliograph_testkit::{InMemoryEntities, cluster_around};
 
     use super::*;
 
     #[tokio::test]
     async fn nodes_load_and_follow_a_list_of_several_pages() {
         let handlers = HandlerRegistry::new([]).unwrap();
-        let cluster = heliograph_testkit::cluster_with(std::sync::Arc::default(), handlers);
+        let cluster = heliograph_testkit::cluster_with(Arc::default(), handlers);
         let cluster = Cluster { entities: cluster.entities.for_large_entities(), ..cluster };
         let config = MosaicConfig::new("127.0.0.1:0".parse().unwrap());
         let (running, starting) =
@@ -230,6 +234,37 @@ mod tests {
             node.reload().await;
             let visible: Vec<_> = kinds.iter().filter(|kind| !node.blocks_kind(**kind)).collect();
             assert_eq!(visible, [&Kind(0)]);
+        }
+    }
+
+    #[tokio::test]
+    async fn log_numbers_do_not_repeat_and_nodes_follow_after_restore() {
+        let config = MosaicConfig::new("127.0.0.1:0".parse().unwrap());
+        let hide = async |node: &Blocklist, kind| {
+            let target = ModerationTarget::Kind(Kind(kind));
+            node.record_moderation(ModerationAction::Hidden, &target, "").await.unwrap();
+            node.read(rows::last_log_number).await.unwrap()
+        };
+        let entities = Arc::new(InMemoryEntities::new(HandlerRegistry::default()));
+        let mut node = Blocklist::new(&cluster_around(&entities), &config);
+        // Fill one page of the log, so that a page is still full after the numbers have jumped.
+        for _ in 0..PAGE_SIZE / 100 {
+            let approve = |txn: &mut Transaction<'_>| {
+                (0..100)
+                    .try_for_each(|_| rows::apply_action(txn, ModerationAction::Approved, "", ""))
+            };
+            let (key, deadline) = (node.entities.new_idempotency_key(), node.timeout.deadline());
+            node.entities.transact(&moderation_entity(), key, deadline, approve).await.unwrap();
+        }
+        let restored = [1, 2].map(|day| Arc::new(entities.restored_at(day * 86_400_000)));
+        let mut highest = hide(&node, 0).await;
+        for (kind, entities) in (1..).zip(&restored) {
+            // The node keeps its copy of the list, as it does during a salvage.
+            node.entities = cluster_around(entities).entities;
+            let number = hide(&node, kind).await;
+            assert!(number > highest, "{number} should be above {highest}");
+            assert!(node.blocks_kind(Kind(kind)) && !node.blocks_kind(Kind(kind - 1)));
+            highest = number;
         }
     }
 }

@@ -75,11 +75,15 @@ pub(super) fn apply_action(
         ModerationAction::Shown => txn.delete(key),
         ModerationAction::Approved | ModerationAction::Declined => {}
     }
-    let number = last_log_number(txn)? + 1;
+    let epoch = txn.epoch()?;
+    let number = epoch.next_seq(last_log_number(txn)?);
     let (key, reason) = (target.to_owned(), reason.to_owned());
     txn.put(log_key(number), &LogEntryRow { number, time: now / 1000, action, key, reason });
-    if number > MAX_LOG_ENTRIES {
-        txn.delete(log_key(number - MAX_LOG_ENTRIES));
+    if number > epoch.0 + MAX_LOG_ENTRIES {
+        // Delete up to two entries, so that those of earlier epochs also disappear over time.
+        for (key, _) in txn.scan::<LogEntryRow>(log_key(number - MAX_LOG_ENTRIES), "m", 2)? {
+            txn.delete(key);
+        }
     }
     Ok(())
 }

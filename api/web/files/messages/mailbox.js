@@ -167,10 +167,14 @@ export class Mailbox extends EventTarget {
       await this.refresh();
       this.isReady = true;
     }
-    // After an error, poll without waiting so that the offline notice clears immediately.
-    const wait = this.lastError ? 0 : LONG_POLL_SECONDS;
+    // After an error, poll without waiting so that the offline notice clears immediately. The first
+    // poll does not wait either, so that it returns the epoch in which the page was loaded.
+    const wait = this.lastError || !("epoch" in this) ? 0 : LONG_POLL_SECONDS;
     const path = `messages/changes?after=${this.after}&wait=${wait}`;
-    const { messages, after } = await this.relay.request("GET", path, undefined, 1000 * wait);
+    const { messages, after, epoch } = await this.relay.request("GET", path, undefined, 1000 * wait);
+    // In a new epoch, the relay may have lost this account's registration, plan or block list.
+    if (epoch !== (this.epoch ?? epoch)) this.isReady = false;
+    this.epoch = epoch;
     const decrypted = await Promise.all(messages.map((message) => this.decryptMessage(message)));
     await this.saveMessages(decrypted, { after });
     this.after = after;

@@ -7,14 +7,18 @@ use crate::{
     history::{Event, Fault, History, MailboxNumber, MessageNumber, Operation, Phase},
 };
 
+/// The smallest jump of a sequence number that counts as a new epoch. An epoch is a time in
+/// microseconds, and two restores are more than 1 s apart.
+pub(crate) const MIN_EPOCH_JUMP: u64 = 1_000_000;
+
 /// Identifies a queue by its mailbox and priority.
 type QueueKey = (MailboxNumber, u8);
 
 /// Checks the order of messages, separately for each mailbox and priority.
 ///
 /// * Messages arrive with consecutive sequence numbers, starting at 1. Numbers may be missing only
-///   if the relay reported them as skipped. After a restore from a backup, the numbers continue 2³²
-///   higher.
+///   if the relay reported them as skipped. After a restore from a backup, the numbers jump once
+///   to a new epoch.
 /// * If message B was sent after message A was accepted, B has the higher sequence number.
 ///
 /// Only the first delivery of each message is checked. Redeliveries are allowed, because delivery
@@ -54,6 +58,8 @@ struct SeqTracker {
     /// The ranges of sequence numbers that this check has already reported as missing. Maps the
     /// first number of each range to the last.
     missing: BTreeMap<u64, u64>,
+    /// The number of times that the sequence numbers have jumped to a new epoch.
+    epochs: u64,
 }
 
 impl SeqTracker {
@@ -75,7 +81,8 @@ impl SeqTracker {
         }
         result.checked_count += 1;
         let expected = self.highest + 1;
-        let is_new_epoch = seq >> 32 > self.highest >> 32 && seq >> 32 <= restores;
+        let is_new_epoch = seq - self.highest > MIN_EPOCH_JUMP && self.epochs < restores;
+        self.epochs += u64::from(is_new_epoch);
         if seq > expected && !is_new_epoch {
             result.add_anomaly(Anomaly::Gap { mailbox, priority, expected, seq });
             self.missing.insert(expected, seq - 1);

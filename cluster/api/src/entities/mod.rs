@@ -13,6 +13,7 @@
 mod backend;
 mod change_set;
 mod client;
+mod epoch;
 mod handler;
 mod id;
 pub mod index;
@@ -32,6 +33,7 @@ pub use change_set::{
     MAX_ROW_KEY_BYTES, MailboxMessage, OutboxMessage, TimerUpdate,
 };
 pub use client::{ChangeError, Entities};
+pub use epoch::Epoch;
 pub use handler::{
     DuplicateKindError, EntityHandler, EntityMessage, HandlerError, HandlerPanicked,
     HandlerRegistry, NoopHandler,

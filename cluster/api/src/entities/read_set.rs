@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::ClockOffsets;
+use super::{ClockOffsets, Epoch};
 
 /// A key that sorts after every valid row key.
 pub(super) const KEY_SPACE_END: Bytes = Bytes::from_static(&[0xff; super::MAX_ROW_KEY_BYTES + 1]);
@@ -76,6 +76,8 @@ pub struct EntityView {
     /// The offsets that convert `now_ms`, which is a time on the shard's replicated clock, to a
     /// calendar date.
     pub offsets: ClockOffsets,
+    /// The epoch of the shard.
+    pub epoch: Epoch,
 }
 
 /// The rows that a transaction has fetched, normally all from one version of the entity.
@@ -86,6 +88,7 @@ pub(super) struct ReadSet {
     /// first fetch.
     pub(super) now_ms: Option<u64>,
     pub(super) offsets: ClockOffsets,
+    pub(super) epoch: Epoch,
     /// Whether the entity has too many rows to fetch all of them.
     pub(super) is_large: bool,
     /// Whether rows that were fetched before a change to the entity may be combined with rows that
@@ -120,6 +123,7 @@ impl ReadSet {
         self.version = view.version;
         self.now_ms = Some(view.now_ms);
         self.offsets = view.offsets;
+        self.epoch = view.epoch;
         self.rows.extend(view.rows);
         self.ranges.extend(view.ranges);
         self.ranges.sort_by(|a, b| a.from.cmp(&b.from));
@@ -188,6 +192,7 @@ mod tests {
             ranges,
             rows: rows.collect(),
             offsets: ClockOffsets::default(),
+            epoch: Epoch::FIRST,
         }
     }
 

@@ -16,8 +16,8 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    ChangeCause, ChangeSet, EntityId, Increment, MailboxMessage, OutboxMessage, Row, RowPolicy,
-    TimerUpdate, TxnError,
+    ChangeCause, ChangeSet, EntityId, Epoch, Increment, MailboxMessage, OutboxMessage, Row,
+    RowPolicy, TimerUpdate, TxnError,
     index_rows::IndexUpdate,
     message_owner::with_owner,
     read_set::{EntityView, ReadSet, RowRange},
@@ -238,6 +238,15 @@ impl Transaction<'_> {
     /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
     pub fn shard_time(&mut self) -> Result<u64, TxnError> {
         self.read_set.now_ms.ok_or_else(|| self.request_fetch(vec![RowRange::single([])]))
+    }
+
+    /// Returns the shard's epoch. A counter that clients see must get its values from
+    /// [`Epoch::next_seq`], so that it does not repeat after a restore.
+    ///
+    /// # Errors
+    /// Returns [`TxnError::NotFetched`] if nothing is fetched from the shard yet.
+    pub fn epoch(&mut self) -> Result<Epoch, TxnError> {
+        self.shard_time().map(|_| self.read_set.epoch)
     }
 
     /// Generates a unique id that is the same in every rerun of this transaction. Do not use it as

@@ -124,7 +124,8 @@ impl World {
         let stores = Stores { log: log.clone(), state, snapshots, blobs, keys };
         let config = self.config(index);
         let Backup { manifest, groups } = backup;
-        let mut restoring = pin!(restore(manifest, groups, None, &config, &stores, |_| ()));
+        let now_ms = self.wall_ms();
+        let mut restoring = pin!(restore(manifest, groups, None, &config, &stores, now_ms, |_| ()));
         loop {
             tokio::select! {
                 biased; // Check whether the restore has finished before syncing the log again.

@@ -69,7 +69,7 @@ impl World {
         let nodes = Vec::from_iter(survivors.iter().map(|survivor| survivor.node));
         let survey = quorum_recovery::survey(&survivors).await.unwrap();
         let plan = quorum_recovery::plan(&survey, &nodes).unwrap();
-        quorum_recovery::apply(&plan, &survivors).await.unwrap();
+        quorum_recovery::apply(&plan, &survivors, self.wall_ms()).await.unwrap();
     }
 
     fn open_survivor(&self, index: usize) -> Survivor {
@@ -159,6 +159,25 @@ impl World {
         }
         numbers.sort_unstable();
         numbers
+    }
+
+    /// Returns the sequence number of each pending message, by message number.
+    pub(crate) async fn pending_seqs(
+        &self,
+        index: usize,
+    ) -> std::collections::BTreeMap<usize, u64> {
+        let relay = self.relays.borrow()[index].clone().unwrap();
+        let mut seqs = std::collections::BTreeMap::new();
+        for device in (0..MAILBOXES).map(clients::device) {
+            let fetch = FetchOptions { limit: 100, wait: Duration::ZERO, after: None };
+            for message in &relay.receive(&device, fetch, deadline()).await.unwrap() {
+                seqs.insert(
+                    message.message_id.as_str()["m-".len()..].parse().unwrap(),
+                    message.seq,
+                );
+            }
+        }
+        seqs
     }
 
     /// Returns whether the running node has an alarm of this kind.

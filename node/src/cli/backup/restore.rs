@@ -3,6 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use heliograph_cluster::backup::{self, Manifest, RestoreError, RestoreSummary};
+use heliograph_cluster_api::Env;
 use serde_json::{Value, json};
 
 use super::{args::RestoreArgs, client_ca, source::OpenBackup};
@@ -16,6 +17,16 @@ use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
     serve,
 };
+
+/// The changes since the backup that a restore undoes, apart from those to messages and API keys.
+const UNDONE: [&str; 6] = [
+    "bans, users' block lists and radios' opt-outs",
+    "revocations of invitations and gateway passwords, and uses of invitations",
+    "new and deleted accounts and files",
+    "new, hidden and withdrawn Mosaic records",
+    "changes to settings and quotas, and plans that an operator granted",
+    "replacements of cluster secrets",
+];
 
 /// Runs `heliograph restore`.
 pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
@@ -41,7 +52,9 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
             bar.set_message(group.to_owned());
             bar.inc(1);
         };
-        let summary = backup::restore(manifest, store, blobs, &cluster, &stores, progress).await;
+        let now_ms = Env::system().clock.wall_ms();
+        let summary =
+            backup::restore(manifest, store, blobs, &cluster, &stores, now_ms, progress).await;
         stores.log.close();
         summary.map_err(to_exit_error)
     })?;
@@ -100,6 +113,8 @@ fn json_report(manifest: &Manifest, summary: &RestoreSummary, config: &Config) -
         "may_be_delivered_again_max": total.messages,
         "api_keys_valid_again_max": total.api_keys,
         "accepted_after_ms_is_missing": manifest.started_ms,
+        "ended": ["named admin tokens", "console sessions"],
+        "undone": UNDONE,
     })
 }
 
@@ -122,7 +137,9 @@ fn text_report(manifest: &Manifest, summary: &RestoreSummary, config: &Config) -
          {started}.\nMISSING: messages accepted and devices registered after {finished}, and \
          some from\nwhile the backup was running. Senders do not resend messages that were \
          accepted.\nVALID AGAIN: up to {}, if revoked after \
-         {started}.\n\n{next_step}\n\
+         {started}.\nALSO UNDONE, if made after {started}:\n  - {}\nENDED: all named admin tokens \
+         and console sessions. Use the admin token file to\ncreate new tokens.\nRECOVERED: plans \
+         that were paid through BTCPay, a few minutes after the start.\n\n{next_step}\n\
          Make sure that the nodes of the old cluster no longer serve clients.",
         summary.node,
         config.cluster.id,
@@ -134,5 +151,6 @@ fn text_report(manifest: &Manifest, summary: &RestoreSummary, config: &Config) -
         plural(manifest.shards, "shard"),
         plural(total.messages, "message"),
         plural(total.api_keys, "API key"),
+        UNDONE.join("\n  - "),
     )
 }

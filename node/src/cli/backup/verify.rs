@@ -41,8 +41,10 @@ pub(super) fn run(args: &VerifyBackupArgs) -> Result<(), ExitError> {
     let bar = console::progress_bar("{bar:30} {pos} of {len} groups", manifest.groups.len() as u64);
     block_on(async {
         let progress = |_: &str| bar.inc(1);
+        // No client ever sees this copy, so the time of its epoch does not matter.
         let result =
-            backup::restore(manifest, snapshots, source.blobs(), &config, &stores, progress).await;
+            backup::restore(manifest, snapshots, source.blobs(), &config, &stores, 0, progress)
+                .await;
         stores.log.close();
         result.map_err(to_exit_error)
     })?;

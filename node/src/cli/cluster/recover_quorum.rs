@@ -81,9 +81,11 @@ async fn recover(
         Some(_) => Ok(()),
     }
     .or_exit(ExitReason::Configuration)?;
-    quorum_recovery::apply(&plan, survivors).await.map_err(to_exit_error)?;
+    let wall_ms = heliograph_cluster_api::Env::system().clock.wall_ms();
+    quorum_recovery::apply(&plan, survivors, wall_ms).await.map_err(to_exit_error)?;
     if args.output == OutputFormat::Text {
         outln!("Recovery applied. Start all surviving nodes, then replace the lost nodes.");
+        outln!("Named admin tokens may have ended. Check `heliograph cluster tokens list`.");
     }
     Ok(())
 }

@@ -157,6 +157,59 @@ fn restore_cluster(
     (DevCluster::start(dir, nodes), reports)
 }
 
+/// Sends a request to the admin API of a ready node, and returns the final status and body.
+fn call_admin(url: &str, token: &str, (method, path): (&str, &str), body: &str) -> (u16, Value) {
+    let node = HttpClient::new(url);
+    eventually_blocking(secs(60), || match node.request(method, path, token, body) {
+        Some((status, body)) if status != 429 && status != 503 => Ok((status, body)),
+        other => Err(other),
+    })
+}
+
+/// Creates a named token in the cluster whose files are in `dir`, and checks that it works.
+fn create_named_token(dir: &Path, admin_url: &str) -> String {
+    let admin = fs::read_to_string(dir.join("admin-token")).unwrap();
+    let body = r#"{"name":"ada","role":"admin"}"#;
+    let (status, created) = call_admin(admin_url, admin.trim(), ("POST", "/admin/v1/tokens"), body);
+    assert_eq!(status, 200, "{created}");
+    let token = created["token"].as_str().unwrap().to_owned();
+    assert_eq!(list_tokens_status(admin_url, &token), 200);
+    token
+}
+
+fn list_tokens_status(admin_url: &str, token: &str) -> u16 {
+    call_admin(admin_url, token, ("GET", "/admin/v1/tokens"), "").0
+}
+
+#[test]
+fn each_restore_of_one_backup_ends_named_tokens_and_skips_used_sequence_numbers() {
+    let dir = tempfile::tempdir().unwrap();
+    let path_of = |name: &str| dir.path().join(name);
+    let mut dev = DevCluster::start(&path_of("old"), 1);
+    let nodes = dev.wait_until_ready();
+    let bob = HttpClient::new(&nodes[0].url).register("bob");
+    let token = create_named_token(&path_of("old"), &nodes[0].admin_url);
+    let key = BackupKey::generate(dir.path());
+    run_backup(&path_of("old"), &path_of("backup"), &key);
+    let send_to_self = |url: &str| {
+        let node = HttpClient::new(url);
+        eventually_blocking(secs(60), || send(&node, &bob, "bob", "new").ok_or(()));
+        fetch_pending(&node, "bob", &bob).pop().unwrap().1
+    };
+    let mut last_seq = send_to_self(&nodes[0].url);
+    for name in ["first", "second"] {
+        dev.interrupt();
+        assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
+        dev = restore_cluster(&path_of(name), 1, &path_of("backup"), &key).0;
+        let nodes = dev.wait_until_ready();
+        assert_eq!(list_tokens_status(&nodes[0].admin_url, &token), 401);
+        create_named_token(&path_of(name), &nodes[0].admin_url);
+        let seq = send_to_self(&nodes[0].url);
+        assert!(seq > last_seq, "the sequence number {seq} should be above {last_seq}");
+        last_seq = seq;
+    }
+}
+
 #[test]
 fn backup_under_load_restores_to_different_cluster_sizes() {
     let dir = tempfile::tempdir().unwrap();

@@ -59,6 +59,9 @@ pub struct ChannelPosts {
     pub posts: Vec<ChannelPost>,
     /// The cursor to pass as `after` in the next request.
     pub after: u64,
+    /// A number that changes when the relay has lost data, for example in a restore from a backup.
+    /// Cursors stay valid, but the client should reload the other data that it has cached.
+    pub epoch: u64,
 }
 
 /// A request to post to a channel.

@@ -242,6 +242,9 @@ pub struct RadioMessageChanges {
     pub messages: Vec<RadioMessage>,
     /// The `after` value for the next request.
     pub after: u64,
+    /// A number that changes when the relay has lost data, for example in a restore from a backup.
+    /// Cursors stay valid, but the client should reload the other data that it has cached.
+    pub epoch: u64,
 }
 
 /// A page of messages from radios.
@@ -251,6 +254,9 @@ pub struct RadioInbox {
     pub messages: Vec<InboundRadioMessage>,
     /// The `after` value for the next request.
     pub after: u64,
+    /// A number that changes when the relay has lost data, for example in a restore from a backup.
+    /// Cursors stay valid, but the client should reload the other data that it has cached.
+    pub epoch: u64,
 }
 
 /// A summary of the conversation with one radio.

@@ -72,7 +72,7 @@ pub enum EntityCommand {
     /// Starts a new generation (epoch) of sequence numbers for messages to other shards. This is
     /// needed when a shard resumes from an older state, because other shards may already have seen
     /// the numbers that it will assign next.
-    StartEpoch,
+    StartOutboxEpoch,
     /// Retries or drops dead letters at an operator's request.
     ResolveDeadLetters {
         /// The sequence numbers of the dead letters. Unknown numbers are ignored.
@@ -83,6 +83,13 @@ pub enum EntityCommand {
     /// Starts a separate outbox for the child of a destination shard. The command has no effect if
     /// that outbox exists, or if the parent's outbox is too long to copy.
     ForkOutbox(OutboxFork),
+    /// Starts a new [`Epoch`](heliograph_cluster_api::entities::Epoch) in a shard that may have
+    /// lost changes. This includes [`EntityCommand::StartOutboxEpoch`].
+    StartEpoch {
+        /// The proposer's wall clock time, in milliseconds since 1970. The shard's own clock is
+        /// unsuitable, because it went back together with the rest of the shard's state.
+        wall_ms: u64,
+    },
 }
 
 /// A generation (epoch) of the sequence numbers that one shard assigns to its messages for another
@@ -187,7 +194,8 @@ impl EntityCommand {
             }
             Self::Receive { .. }
             | Self::TruncateOutbox { .. }
-            | Self::StartEpoch
+            | Self::StartOutboxEpoch
+            | Self::StartEpoch { .. }
             | Self::ResolveDeadLetters { .. }
             | Self::ForkOutbox(_) => None,
         }
@@ -200,7 +208,10 @@ impl EntityCommand {
             Self::Receive { messages, .. } => {
                 messages.iter().map(RoutedMessage::content_bytes).sum()
             }
-            Self::TruncateOutbox { .. } | Self::StartEpoch | Self::ForkOutbox(_) => 0,
+            Self::TruncateOutbox { .. }
+            | Self::StartOutboxEpoch
+            | Self::StartEpoch { .. }
+            | Self::ForkOutbox(_) => 0,
             Self::DeadLetter { detail, .. } => detail.len(),
             Self::ResolveDeadLetters { seqs, .. } => seqs.len() * 9,
         }
@@ -214,7 +225,8 @@ impl EntityCommand {
             Self::Receive { .. }
             | Self::TruncateOutbox { .. }
             | Self::DeadLetter { .. }
-            | Self::StartEpoch
+            | Self::StartOutboxEpoch
+            | Self::StartEpoch { .. }
             | Self::ForkOutbox(_)
             | Self::ResolveDeadLetters { .. } => false,
         }

@@ -71,8 +71,12 @@ pub(crate) fn apply(
         EntityCommand::ResolveDeadLetters { seqs, resolution } => {
             outbox.resolve_dead_letters(target, seqs, *resolution)?
         }
-        EntityCommand::StartEpoch => {
+        EntityCommand::StartOutboxEpoch => {
             outbox.counts.epoch += 1;
+            EntityOutcome::Done
+        }
+        EntityCommand::StartEpoch { wall_ms } => {
+            start_epoch(target, &mut outbox.counts, *wall_ms)?;
             EntityOutcome::Done
         }
         EntityCommand::ForkOutbox(fork) => {
@@ -483,13 +487,18 @@ impl Outbox {
     }
 }
 
-/// Starts a new generation (epoch) of sequence numbers for messages to other shards, like
-/// [`EntityCommand::StartEpoch`]. Called when a shard is restored from a backup, before any command
-/// is applied.
-pub(crate) fn start_epoch(target: &mut (impl RowsWrite + ?Sized)) -> Result<(), storage::Error> {
-    let mut counts = rows::read_counts(target)?;
+/// Applies [`EntityCommand::StartEpoch`].
+fn start_epoch(
+    target: &mut (impl RowsWrite + ?Sized),
+    counts: &mut CountsRow,
+    wall_ms: u64,
+) -> Result<(), storage::Error> {
+    let epoch = shard_rows::read_epoch(target)?.next(wall_ms);
+    shard_rows::write_epoch(target, epoch);
     counts.epoch += 1;
-    rows::write(target, &layout::counts(), &counts);
+    // Inbox numbers leave the cluster in the ids of dead letters, and in the ids that handlers
+    // generate.
+    counts.last_inbox_seq = counts.last_inbox_seq.max(epoch.0);
     Ok(())
 }
 

@@ -22,7 +22,7 @@ pub use super::command::entities::{
 
 pub(super) use apply::{
     apply, check_change, count_rejected, fire_skipped_timers, next_due, process_due, route,
-    stamp_timers, start_epoch,
+    stamp_timers,
 };
 pub use charges::change_cost;
 pub(super) use charges::charge_change;

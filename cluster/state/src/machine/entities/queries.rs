@@ -116,8 +116,9 @@ pub fn view(
     };
     let stored_index = split::stored_index(&ownership, entity);
     let (entity, filter) = (stored_index.as_ref().unwrap_or(entity), &ownership);
-    let offsets = Default::default();
-    let mut view = EntityView { version: 0, now_ms, ranges: Vec::new(), rows: Vec::new(), offsets };
+    let (offsets, epoch) = (Default::default(), shard_rows::read_epoch(source)?);
+    let mut view =
+        EntityView { version: 0, now_ms, ranges: Vec::new(), rows: Vec::new(), offsets, epoch };
     let Some(HeadRow { version, .. }) = rows::read(source, &layout::head(entity))? else {
         return Ok(EntityView { ranges: vec![RowRange::all()], ..view });
     };

@@ -252,7 +252,7 @@ fn restored_shard_resumes_delivery_in_new_epoch() {
     assert_eq!(send(&source, &mut destination), EntityOutcome::Received { last_seq: 3 });
     source.rows = backup;
     source.reload();
-    apply(&mut source, EntityCommand::StartEpoch);
+    apply(&mut source, EntityCommand::StartOutboxEpoch);
     enqueue(&mut source, 4, "b");
     assert_eq!(send(&source, &mut destination), EntityOutcome::Received { last_seq: 2 });
     assert_eq!(send(&source, &mut destination), EntityOutcome::Received { last_seq: 2 });
@@ -283,6 +283,17 @@ fn timers_fire_once_unless_canceled_or_reset() {
     assert_eq!(drain_inbox(&mut shard, "x"), ["early"]);
     shard.apply(30, vec![Command::Expire { limit: 9 }]);
     assert_eq!(drain_inbox(&mut shard, "x"), ["new"]);
+}
+
+#[test]
+fn inbox_numbers_and_thus_dead_letter_ids_continue_above_new_epoch() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    apply(&mut shard, EntityCommand::StartEpoch { wall_ms: 5 });
+    let messages = vec![(None, entity_message("y", "hello"))];
+    apply_change(&mut shard, EntityChange { messages, ..change("x", 1) });
+    let (seq, _) = queries::first_inbox_message(&shard.rows, &address("y")).unwrap().unwrap();
+    let view = queries::view(&shard.rows, &address("unknown"), &[], 0).unwrap();
+    assert_eq!((view.epoch.0, seq), (5000, 5001));
 }
 
 #[test]

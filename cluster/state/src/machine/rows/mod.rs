@@ -10,7 +10,7 @@ pub(crate) mod senders;
 use std::{path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
-use heliograph_cluster_api::RecoveryCodes;
+use heliograph_cluster_api::{RecoveryCodes, entities::Epoch};
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
 
@@ -442,13 +442,21 @@ pub(super) struct ClockRow {
     pub(super) next_dedup_bucket: u64,
 }
 
-/// The stored lower bound for new message sequence numbers. Restoring a cluster from a backup
-/// raises this bound, so that no sequence number is used twice.
+/// The stored epoch of the shard, which is the lower bound for all new sequence numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SeqFloorRow {
-    /// After a restore from a backup, newly accepted messages get sequence numbers above this
-    /// value.
-    pub(super) floor: u64,
+struct SeqFloorRow {
+    floor: Epoch,
+}
+
+/// Reads the shard's epoch.
+pub(super) fn read_epoch(rows: &(impl RowsRead + ?Sized)) -> Result<Epoch, storage::Error> {
+    let row = rows.get(&layout::seq_floor())?;
+    Ok(row.map_or(Ok(SeqFloorRow::default()), |value| decode(&value))?.floor)
+}
+
+/// Stores the shard's epoch.
+pub(super) fn write_epoch(rows: &mut (impl RowsWrite + ?Sized), floor: Epoch) {
+    rows.put(&layout::seq_floor(), encode(&SeqFloorRow { floor }, 16));
 }
 
 /// Encodes a row's value as a version byte followed by MessagePack.

@@ -120,7 +120,7 @@ impl ShardStateMachine {
         }
         self.eviction_queue.extend(mailbox.row.has_retained().then_some((enqueue.mailbox, *quota)));
         let queue = mailbox.row.queue_mut(enqueue.priority);
-        queue.last_seq = queue.last_seq.max(self.seq_floor) + 1;
+        queue.last_seq = self.seq_floor.next_seq(queue.last_seq);
         let (priority, seq, expires_ms) = (enqueue.priority, queue.last_seq, row.expires_ms);
         store_blob_and_receipt(ctx.rows, &mut mailbox.row, enqueue, (priority, seq))?;
         let (fingerprint, blob) = (enqueue.fingerprint, row.blob.map(Box::new));

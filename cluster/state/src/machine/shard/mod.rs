@@ -28,6 +28,7 @@ mod statistics;
 
 use std::collections::BTreeSet;
 
+use heliograph_cluster_api::entities::Epoch;
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
 use self::{clock_jumps::ClockJumpState, linked_copies::EnqueuePath};
@@ -41,7 +42,7 @@ use super::{
     entities::{self, EntityCommand},
     mailbox::{backlog::BacklogTracker, cache::MailboxCache, contacts, dedup::DedupTable},
     quota::{ledger::Ledger, mailbox_quota::MailboxQuota},
-    rows::{self, ClockRow, SeqFloorRow, layout},
+    rows::{self, ClockRow, layout},
 };
 use crate::model::{MailboxKey, ShardId};
 
@@ -53,15 +54,6 @@ const MAX_EXPIRE_BATCH: u32 = 4096;
 /// keys. One command adds fewer keys than this, so expired keys are deleted faster than new ones
 /// are added.
 const DUE_ROWS_PER_COMMAND: usize = 2;
-
-/// The step by which message sequence numbers jump forward each time the cluster is restored from a
-/// backup.
-///
-/// The step must exceed the number of messages that a mailbox received between the backup and the
-/// restore. 2^32 is enough for 2 years at 57 messages per second. The step is also small enough for
-/// clients that store sequence numbers as 64-bit floats: the numbers stay exact for 2 million
-/// restores.
-const RESTORE_SEQ_STEP: u64 = 1 << 32;
 
 /// The result of applying a batch of commands: the outcome of each command, and the state changes
 /// to report to the leader's tasks.
@@ -88,9 +80,8 @@ pub struct ShardStateMachine {
     ledger: Ledger,
     time_ms: u64,
     clock_jumps: ClockJumpState,
-    /// The lower bound for new message sequence numbers after a restore from a backup. It is the
-    /// highest number that the original cluster may have assigned.
-    seq_floor: u64,
+    /// The lower bound for the sequence numbers of new messages.
+    seq_floor: Epoch,
     dedup: DedupTable,
     mailboxes: MailboxCache,
     backlog: BacklogTracker,
@@ -119,7 +110,7 @@ impl ShardStateMachine {
         };
         let dedup = DedupTable::load(rows, &config, clock.next_dedup_bucket)?;
         let mailboxes = MailboxCache::default();
-        let seq_floor = read_seq_floor(rows)?.floor;
+        let seq_floor = rows::read_epoch(rows)?;
         let blobs = BlobTracker::default();
         let (quotas, time_ms) = (ShardQuotas::read(rows, &config)?, clock.time_ms);
         let (quota_overrides, ledger) = (QuotaOverrides::read(rows)?, Ledger::load(rows)?);
@@ -162,17 +153,17 @@ impl ShardStateMachine {
     /// Prepares a shard that is restored from a backup. Call this before applying any command.
     ///
     /// Clients and other shards detect duplicates by sequence number, so a restored cluster must
-    /// not reuse the original cluster's numbers. This function therefore raises the lower bound for
-    /// the sequence numbers of mailboxes. It also starts a new generation (epoch) of sequence
-    /// numbers for messages to other shards.
+    /// not reuse the original cluster's numbers. This function therefore starts a new [`Epoch`] at
+    /// `wall_ms`, the time of the restore.
     ///
     /// # Errors
     /// Returns a storage error if a row is unreadable or corrupt.
-    pub fn advance_seq_floor(rows: &mut (impl RowsWrite + ?Sized)) -> Result<(), storage::Error> {
-        let floor = read_seq_floor(rows)?.floor + RESTORE_SEQ_STEP;
-        let row = rows::encode(&SeqFloorRow { floor }, 16);
-        rows.put(&layout::seq_floor(), row);
-        entities::start_epoch(rows)
+    pub fn advance_seq_floor(
+        rows: &mut (impl RowsWrite + ?Sized),
+        wall_ms: u64,
+    ) -> Result<(), storage::Error> {
+        let command = EntityCommand::StartEpoch { wall_ms };
+        entities::apply(rows, &mut BlobTracker::default(), 0, &command).map(drop)
     }
 
     /// Applies a committed batch. No other code may modify the rows between calls.
@@ -428,6 +419,9 @@ impl ShardStateMachine {
         if let EntityCommand::Change(change) = command {
             entities::charge_change(ctx.rows, &mut self.ledger, change, &applied.outcome)?;
         }
+        if let EntityCommand::StartEpoch { .. } = command {
+            self.seq_floor = rows::read_epoch(ctx.rows)?;
+        }
         self.stamp_timers(ctx.rows, command, &applied.outcome)?;
         self.enqueue_internal(ctx, &applied.mailbox_messages)?;
         self.enqueue_copies(ctx, &applied.copies)?;
@@ -469,11 +463,6 @@ impl ShardStateMachine {
         }
         Ok(())
     }
-}
-
-fn read_seq_floor(rows: &(impl RowsRead + ?Sized)) -> Result<SeqFloorRow, storage::Error> {
-    let row = rows.get(&layout::seq_floor())?;
-    row.map_or(Ok(SeqFloorRow::default()), |value| rows::decode(&value))
 }
 
 #[cfg(test)]

@@ -537,7 +537,7 @@ enum Step {
     Dispatch { outbox: usize, attempt: Attempt },
     CommitSplit(usize),
     ApplySplit,
-    StartEpoch(u16),
+    StartOutboxEpoch(u16),
     CleanUp,
 }
 
@@ -556,7 +556,7 @@ fn step() -> impl Strategy<Value = Step> {
         16 => (0..64_usize, attempt).prop_map(|(outbox, attempt)| Step::Dispatch { outbox, attempt }),
         2 => (0..64_usize).prop_map(Step::CommitSplit),
         2 => Just(Step::ApplySplit),
-        1 => (0..4_u16).prop_map(Step::StartEpoch),
+        1 => (0..4_u16).prop_map(Step::StartOutboxEpoch),
         1 => Just(Step::CleanUp),
     ]
 }
@@ -643,8 +643,8 @@ proptest! {
                 }
                 Step::CommitSplit(shard) => cluster.commit_split(shard),
                 Step::ApplySplit => cluster.apply_split(),
-                Step::StartEpoch(shard) => {
-                    cluster.apply_to(ShardId(shard), EntityCommand::StartEpoch);
+                Step::StartOutboxEpoch(shard) => {
+                    cluster.apply_to(ShardId(shard), EntityCommand::StartOutboxEpoch);
                 }
                 Step::CleanUp => cluster.clean_up(),
             }

@@ -63,29 +63,39 @@ fn sequence_numbers_are_per_mailbox_and_priority() {
 
 #[test]
 fn restored_shard_never_reuses_sequence_numbers() {
-    const STEP: u64 = 1 << 32;
+    const RESTORE_MS: u64 = 1_800_000_000_000;
+    const FIRST: u64 = RESTORE_MS * 1000;
+    const SECOND: u64 = FIRST + 1_000_000;
     let mut shard = TestShard::new(ShardConfig::default());
     enqueue(&mut shard, message(1, "a", "1", "x"));
-    let restore = |shard: &mut TestShard| {
-        shard.machine.flush(&mut shard.rows).unwrap();
-        ShardStateMachine::advance_seq_floor(&mut shard.rows).unwrap();
-        shard.reload();
-    };
-    restore(&mut shard);
+    shard.machine.flush(&mut shard.rows).unwrap();
+    ShardStateMachine::advance_seq_floor(&mut shard.rows, RESTORE_MS).unwrap();
+    shard.reload();
     assert_eq!(
         pending(&shard, 1),
         [(NORMAL, 1)],
         "a pending message should keep its sequence number"
     );
-    assert_eq!(expect_enqueued(&enqueue(&mut shard, message(1, "a", "2", "x"))), (STEP + 1, false));
-    assert_eq!(expect_enqueued(&enqueue(&mut shard, message(1, "a", "3", "x"))), (STEP + 2, false));
-    assert_eq!(expect_enqueued(&enqueue(&mut shard, message(2, "a", "1", "x"))), (STEP + 1, false));
-    restore(&mut shard);
+    assert_eq!(
+        expect_enqueued(&enqueue(&mut shard, message(1, "a", "2", "x"))),
+        (FIRST + 1, false)
+    );
+    assert_eq!(
+        expect_enqueued(&enqueue(&mut shard, message(1, "a", "3", "x"))),
+        (FIRST + 2, false)
+    );
+    assert_eq!(
+        expect_enqueued(&enqueue(&mut shard, message(2, "a", "1", "x"))),
+        (FIRST + 1, false)
+    );
+    // The command takes effect in a running replica, without a reload.
+    let start_epoch = crate::machine::EntityCommand::StartEpoch { wall_ms: RESTORE_MS + 1000 };
+    shard.apply(0, vec![Command::Entities(Box::new(start_epoch))]);
     assert_eq!(
         expect_enqueued(&enqueue(&mut shard, message(1, "a", "4", "x"))),
-        (2 * STEP + 1, false)
+        (SECOND + 1, false)
     );
-    let positions = [1, STEP + 1, STEP + 2, 2 * STEP + 1].map(|seq| (NORMAL, seq));
+    let positions = [1, FIRST + 1, FIRST + 2, SECOND + 1].map(|seq| (NORMAL, seq));
     assert_eq!(pending(&shard, 1), positions);
     assert_eq!(acknowledge(&mut shard, 1, &positions), 4);
 }
