@@ -11,7 +11,7 @@ use crate::sources::production_sources;
 const ENFORCED: [&str; 4] = ["Message", "Client", "ClientWithTimer", "Operator"];
 /// The row types that need no owner. Before you add one, check that its declared bound holds for a
 /// client with any number of requests and identities.
-const UNOWNED: [&str; 14] = [
+const UNOWNED: [&str; 15] = [
     "api/acme AccountRow",
     "api/acme CertificateRow",
     "api/acme ChallengeResponse",
@@ -21,6 +21,7 @@ const UNOWNED: [&str; 14] = [
     "api/mesh FailedLoginRow",
     "api/mesh GatewayCountRow",
     "api/mesh HeartbeatRow",
+    "api/mesh InvoiceScanRow",
     "api/mesh Lease",
     "api/mesh RefundCount",
     "api/push KeyRow",

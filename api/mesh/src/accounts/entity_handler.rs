@@ -53,6 +53,8 @@ fn handle_message(
             txn.delete(key);
             Ok(())
         }
+        // After a restore, an order can report the same payment again.
+        AccountMessage::OrderPaid(..) if grants::has_payment(txn, source)? => Ok(()),
         AccountMessage::OrderPaid(plan, months) => {
             grants::apply_payment(txn, source, (&plan, months))
         }

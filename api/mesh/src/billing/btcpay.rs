@@ -80,6 +80,11 @@ impl Invoice {
         self.metadata["orderId"].as_str()
     }
 
+    /// Returns the encrypted copy of the order that the invoice belongs to.
+    pub(super) fn order_copy(&self) -> Option<&str> {
+        self.metadata["orderCopy"].as_str()
+    }
+
     /// Returns the invoiced amount.
     pub(super) fn amount(&self) -> Option<Amount> {
         match &self.amount {
@@ -164,13 +169,13 @@ impl BtcPayClient {
     pub(super) async fn create_invoice(
         &self,
         order_id: &str,
-        order: &OrderRow,
+        (order, order_copy): (&OrderRow, &str),
         redirect_url: Option<&str>,
     ) -> Result<Invoice, BtcPayError> {
         let body = json!({
             "amount": order.amount.to_string(),
             "currency": order.currency,
-            "metadata": { "orderId": order_id, "itemDesc": order.plan },
+            "metadata": { "orderId": order_id, "itemDesc": order.plan, "orderCopy": order_copy },
             "checkout": { "redirectURL": redirect_url, "redirectAutomatically": redirect_url.is_some() },
         });
         self.request(Method::POST, "", Some(&body)).await
@@ -179,6 +184,19 @@ impl BtcPayClient {
     /// Lists an order's invoices. There can be several if a creation response was lost.
     pub(super) async fn list_invoices(&self, order_id: &str) -> Result<Vec<Invoice>, BtcPayError> {
         self.request(Method::GET, &format!("?orderId={order_id}"), None).await
+    }
+
+    /// Lists up to `take` invoices of the store, newest first, after the first `skip`. Also returns
+    /// the length of the page, which includes any invoices that cannot be parsed.
+    pub(super) async fn list_page(
+        &self,
+        skip: usize,
+        take: usize,
+    ) -> Result<(Vec<Invoice>, usize), BtcPayError> {
+        // Include archived invoices, so that archiving one does not shift the later pages.
+        let query = format!("?skip={skip}&take={take}&includeArchived=true");
+        let page: Vec<Value> = self.request(Method::GET, &query, None).await?;
+        Ok((page.iter().filter_map(|it| Invoice::deserialize(it).ok()).collect(), page.len()))
     }
 
     async fn request<T: DeserializeOwned>(

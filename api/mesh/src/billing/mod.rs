@@ -4,8 +4,13 @@
 //! invoice for it and sends a webhook when the invoice changes. The webhook only triggers a new
 //! fetch of the invoice, and `order_status::classify_invoice` decides from that data. A paid order
 //! grants its plan exactly once.
+//!
+//! Each invoice holds an encrypted copy of its order (`order_copy`). After a restore, the cluster
+//! reads all invoices (`invoice_scan`) and recreates the orders that it has lost.
 
 mod btcpay;
+mod invoice_scan;
+mod order_copy;
 mod order_status;
 mod reconcile;
 pub(crate) mod routes;

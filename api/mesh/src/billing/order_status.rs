@@ -21,6 +21,9 @@ use crate::{
 /// creation. This is long enough because BTCPay monitors an invoice for only a day, and manual
 /// corrections usually follow soon after.
 const ORDER_TRACKING_PERIOD: Duration = Duration::from_secs(3 * 24 * 60 * 60);
+/// Maximum age of an order whose status is sent to its account again. The period is shorter than a
+/// billing month, for which the account remembers a payment and so does not apply it twice.
+const RESEND_PERIOD: Duration = Duration::from_secs(28 * 24 * 60 * 60);
 /// Maximum number of open orders that are listed at once. Their ids take about 350 KB.
 pub(super) const MAX_LISTED_ORDERS: usize = 10_000;
 
@@ -66,6 +69,43 @@ pub(super) fn create_order(
     let order = OrderRow { created_at_ms: txn.latest_date()?, ..new_order.clone() };
     txn.put("", &order);
     txn.send_to_entity(&open_orders_entity(), &IsOpen(true));
+    Ok(order)
+}
+
+/// Repairs an order after a shard has lost changes, and returns the order. `copy` is the order as
+/// its invoice records it, and `observed` is the status that the invoice implies.
+///
+/// A missing order is created again, and an order with another status is polled again. The account
+/// and the list of open orders may be on shards that lost more, so they get their messages again.
+pub(super) fn repair_order(
+    txn: &mut Transaction<'_>,
+    copy: &OrderRow,
+    observed: OrderStatus,
+) -> Result<OrderRow, TxnError> {
+    let Some(stored) = txn.get::<OrderRow>("")? else {
+        let order = OrderRow { status: OrderStatus::Open, is_listed: true, ..copy.clone() };
+        return create_order(txn, &order);
+    };
+    let order = OrderRow {
+        invoice: stored.invoice.clone().or_else(|| copy.invoice.clone()),
+        is_listed: stored.is_listed || stored.status != observed,
+        ..stored.clone()
+    };
+    if order != stored {
+        txn.put("", &order);
+    }
+    let age_ms = txn.latest_date()?.saturating_sub(order.created_at_ms);
+    let is_recent = age_ms < RESEND_PERIOD.as_millis() as u64;
+    if order.is_listed || is_recent {
+        txn.send_to_entity(&open_orders_entity(), &IsOpen(order.is_listed));
+    }
+    if is_recent && order.status == observed {
+        let notification = match observed {
+            OrderStatus::Paid => AccountMessage::OrderPaid(order.plan.clone(), order.months),
+            _ => AccountMessage::OrderReversed,
+        };
+        txn.send_to_entity(&account_entity(&order.account), &notification);
+    }
     Ok(order)
 }
 

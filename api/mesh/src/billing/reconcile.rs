@@ -6,7 +6,9 @@ use std::collections::BTreeSet;
 use heliograph_mesh_wire::api::OrderStatus;
 use heliograph_server::Problem;
 
-use super::{order_status::MAX_LISTED_ORDERS, routes::BillingService, rows::order_entity};
+use super::{
+    invoice_scan, order_status::MAX_LISTED_ORDERS, routes::BillingService, rows::order_entity,
+};
 
 /// Number of consecutive failed requests to the billing server after which polling of orders stops
 /// until the next round. The server is then probably down. Each further request could take 10 s,
@@ -31,6 +33,10 @@ impl OrderReconciler {
     /// Polls the billing server for the next [`MAX_LISTED_ORDERS`] open orders. Returns the number
     /// of orders that need an operator's review.
     pub(crate) async fn run_round(&mut self, billing: &BillingService) -> Result<usize, Problem> {
+        if let Err(problem) = invoice_scan::run_round(billing).await {
+            let code = problem.code().as_str();
+            tracing::warn!(code, "failed to search the invoices for lost payments, will retry");
+        }
         let ids = billing.open_order_ids(&self.cursor).await?;
         let (mut failed, mut last_error) = (0_u32, None);
         for id in self.start_round(ids) {

@@ -18,7 +18,7 @@ use utoipa::ToSchema;
 
 use super::{
     btcpay::{BtcPayClient, Invoice},
-    order_status,
+    order_copy, order_status,
     rows::{OrderRow, open_orders_entity, order_entity},
 };
 use crate::{
@@ -64,7 +64,7 @@ pub(crate) struct BillingService {
 }
 
 impl BillingService {
-    fn btcpay(&self) -> Result<&BtcPayClient, Problem> {
+    pub(super) fn btcpay(&self) -> Result<&BtcPayClient, Problem> {
         self.btcpay.as_ref().ok_or_else(|| {
             Problem::from(codes::NOT_FOUND)
                 .detail("Billing is not enabled on this server. Ask the operator for a plan.")
@@ -86,7 +86,8 @@ impl BillingService {
                 let redirect_url = self.public_url.as_ref();
                 let redirect_url =
                     redirect_url.map(|url| format!("{}/messages", url.trim_end_matches('/')));
-                btcpay.create_invoice(id, order, redirect_url.as_deref()).await?
+                let copy = order_copy::encrypt(&self.cluster, id, order)?;
+                btcpay.create_invoice(id, (order, &copy), redirect_url.as_deref()).await?
             }
         };
         let invoice = invoice.into_id_and_checkout_link();
@@ -103,15 +104,34 @@ impl BillingService {
     ) -> Result<OrderStatus, Problem> {
         let btcpay = self.btcpay()?;
         let read = |txn: &mut Transaction<'_>| txn.get::<OrderRow>("");
-        let stored = self.cluster.read(entity, read).await?;
-        let Some(order) = stored else { return Ok(OrderStatus::Closed) };
+        let mut stored = self.cluster.read(entity, read).await?;
         let invoices = btcpay.list_invoices(id).await?;
+        for invoice in &invoices {
+            if stored.is_none() {
+                stored = self.repair_order(invoice).await?;
+            }
+        }
+        let Some(order) = stored else { return Ok(OrderStatus::Closed) };
         let statuses =
             invoices.iter().map(|invoice| order_status::classify_invoice(&order, id, invoice));
         let observed =
             (order_status::combine_statuses(statuses), invoices.iter().any(Invoice::is_overpaid));
         let update = |txn: &mut Transaction<'_>| order_status::update_status(txn, observed);
         Ok(self.cluster.transact(entity, update).await?)
+    }
+
+    /// Repairs what the cluster may have lost of an invoice's order, and returns the order. Returns
+    /// `None` if the invoice does not belong to this cluster.
+    pub(super) async fn repair_order(
+        &self,
+        invoice: &Invoice,
+    ) -> Result<Option<OrderRow>, Problem> {
+        let order = invoice.order_id().and_then(|id| Some((id, order_entity(id)?)));
+        let Some((id, entity)) = order else { return Ok(None) };
+        let Some(copy) = order_copy::decrypt(&self.cluster, id, invoice)? else { return Ok(None) };
+        let observed = order_status::classify_invoice(&copy, id, invoice);
+        let repair = |txn: &mut Transaction<'_>| order_status::repair_order(txn, &copy, observed);
+        Ok(Some(self.cluster.transact(&entity, repair).await?))
     }
 
     /// Checks that the client's network may place `order`. A retry of an existing order passes.

@@ -79,6 +79,13 @@ pub(crate) fn apply_payment(
     Ok(())
 }
 
+/// Returns whether the payment for an order is already applied. The account remembers a payment at
+/// least until the period that it bought has ended.
+pub(crate) fn has_payment(txn: &mut Transaction<'_>, order_id: &str) -> Result<bool, TxnError> {
+    let account: AccountRow = txn.get("")?.unwrap_or_default();
+    Ok(account.paid_periods.iter().any(|paid| paid.order_id == order_id))
+}
+
 /// Removes the unused time of an order whose payment was reversed.
 pub(crate) fn reverse_payment(txn: &mut Transaction<'_>, order_id: &str) -> Result<(), TxnError> {
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();

@@ -14,7 +14,7 @@ use heliograph_cluster_api::{
 };
 use heliograph_mesh::{BillingConfig, MeshConfig, Plan};
 use heliograph_mesh_sim::{RadioSimConfig, Seed, start};
-use heliograph_testkit::eventually;
+use heliograph_testkit::{InMemoryEntities, cluster_around, eventually};
 use http::{Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Bytes;
@@ -23,8 +23,12 @@ use ring::hmac;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::support::{
-    MeshTestNode, TEST_TIMEOUT, TestSender, TestUser, fake_cluster, free_addr, spawn_http_server,
+use crate::{
+    restore::{new_entities, restored},
+    support::{
+        MeshTestNode, TEST_TIMEOUT, TestSender, TestUser, fake_cluster, free_addr,
+        spawn_http_server,
+    },
 };
 
 const SECRET: &str = "a secret of the webhook";
@@ -101,6 +105,11 @@ fn handle_request(
         return Err("away".into());
     }
     let response = match request.uri().query() {
+        Some(query) if query.starts_with("skip=") => {
+            let mut values = query.split(['=', '&']).filter_map(|value| value.parse().ok());
+            let (skip, take) = (values.next().unwrap(), values.next().unwrap());
+            store.invoices.iter().rev().skip(skip).take(take).cloned().collect()
+        }
         Some(query) => {
             let id = query.strip_prefix("orderId=").unwrap();
             if store.garbled_order.as_deref() == Some(id) {
@@ -133,6 +142,11 @@ async fn setup() -> (FakeBtcPay, MeshTestNode, TestUser) {
 
 async fn setup_on(cluster: &Cluster) -> (FakeBtcPay, MeshTestNode, TestUser) {
     let server = FakeBtcPay::start().await;
+    let (node, user) = start_node(&server, cluster).await;
+    (server, node, user)
+}
+
+async fn start_node(server: &FakeBtcPay, cluster: &Cluster) -> (MeshTestNode, TestUser) {
     let plan = |name: &str, messages, price: Option<&str>| Plan {
         name: name.into(),
         messages: Some(messages),
@@ -150,7 +164,7 @@ async fn setup_on(cluster: &Cluster) -> (FakeBtcPay, MeshTestNode, TestUser) {
     let config = MeshConfig { plans, billing: Some(billing), ..MeshConfig::new(free_addr()) };
     let node = MeshTestNode::start_with(cluster, config);
     let user = TestUser::sign_in(node.client_addr, 1).await;
-    (server, node, user)
+    (node, user)
 }
 
 /// Returns the name of the account's plan and the number of months that remain.
@@ -375,4 +389,96 @@ async fn throwaway_accounts_share_limit_on_unpaid_orders() {
     server.update_invoice(0, &json!({ "status": "Settled" }));
     assert_eq!(server.send_webhook(&node, 0, "InvoiceSettled", SECRET).await, 200);
     assert_eq!(buy(&second, 1).await.0, 201);
+}
+
+/// Buys a plan for `months`, and reports the payment with a webhook.
+async fn buy_and_pay(server: &FakeBtcPay, (node, user): (&MeshTestNode, &TestUser), months: u32) {
+    assert_eq!(buy(user, months).await.0, 201);
+    let index = server.invoice_count() - 1;
+    server.update_invoice(index, &json!({ "status": "Settled" }));
+    assert_eq!(server.send_webhook(node, index, "InvoiceSettled", SECRET).await, 200);
+}
+
+/// Lets the periodic task run until the user's plan has `months` left.
+async fn wait_for_months(user: &TestUser, months: u64) {
+    // A clock jump can time out a request of the task, so allow several rounds.
+    for _ in 0..10 {
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(60)).await;
+        tokio::time::resume();
+        for _ in 0..20 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            if current_plan(user).await.1 == months {
+                return;
+            }
+        }
+    }
+    panic!("expected {months} months, found {:?}", current_plan(user).await);
+}
+
+#[tokio::test]
+async fn repeated_webhook_grants_order_that_restore_has_lost() {
+    let entities = new_entities();
+    let (server, node, user) = setup_on(&cluster_around(&entities)).await;
+    let backup = restored(&entities, 1);
+    buy_and_pay(&server, (&node, &user), 3).await;
+    let (node, user) = start_node(&server, &cluster_around(&backup)).await;
+    // The copy of an order is valid only for that order's id.
+    let mut forged = server.store.lock().unwrap().invoices[0].clone();
+    forged["metadata"]["orderId"] = "0".repeat(32).into();
+    server.store.lock().unwrap().invoices.push(forged);
+    for (index, months) in [(1, 0), (0, 3), (0, 3)] {
+        assert_eq!(server.send_webhook(&node, index, "InvoiceSettled", SECRET).await, 200);
+        assert_eq!(current_plan(&user).await.1, months);
+    }
+}
+
+#[tokio::test]
+async fn each_restore_finds_payments_and_reversals_without_webhook() {
+    let entities = new_entities();
+    let (server, node, user) = setup_on(&cluster_around(&entities)).await;
+    buy_and_pay(&server, (&node, &user), 1).await;
+    buy_and_pay(&server, (&node, &user), 2).await;
+    let backups = [1, 2].map(|day| restored(&entities, day));
+    server.update_invoice(1, &json!({ "status": "Invalid" }));
+    buy_and_pay(&server, (&node, &user), 4).await;
+    let (_, partial) = buy(&user, 8).await;
+    server.update_invoice(3, &json!({ "status": "Expired", "additionalStatus": "PaidPartial" }));
+    // Move these invoices beyond the first page, behind the invoices of another shop.
+    server.store.lock().unwrap().invoices.extend(vec![json!({ "id": "other" }); 150]);
+    drop(node);
+    for backup in &backups {
+        let (node, user) = start_node(&server, &cluster_around(backup)).await;
+        wait_for_months(&user, 1 + 4).await;
+        eventually("the partial payment is listed", TEST_TIMEOUT, async || {
+            let orders = node.admin_get("orders").await;
+            let order = &orders["orders"][0];
+            order["order_id"] == partial["order_id"] && order["state"] == "odd"
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn payment_counts_once_if_order_and_account_lose_different_changes() {
+    const ACCOUNTS: EntityKind = EntityKind(20);
+    const ORDERS: EntityKind = EntityKind(25);
+    let entities = new_entities();
+    let (server, node, user) = setup_on(&cluster_around(&entities)).await;
+    let before: Arc<InMemoryEntities> = restored(&entities, 1);
+    buy_and_pay(&server, (&node, &user), 1).await;
+    let copies = [ACCOUNTS, ORDERS].map(|kind| {
+        let copy = restored(&entities, 2);
+        copy.copy_kind_from(&before, kind);
+        copy
+    });
+    // This payment is missing in both copies. It shows when the search has finished.
+    buy_and_pay(&server, (&node, &user), 4).await;
+    drop(node);
+    for copy in &copies {
+        let (node, user) = start_node(&server, &cluster_around(copy)).await;
+        wait_for_months(&user, 1 + 4).await;
+        assert_eq!(server.send_webhook(&node, 0, "InvoiceSettled", SECRET).await, 200);
+        assert_eq!(current_plan(&user).await.1, 1 + 4);
+    }
 }

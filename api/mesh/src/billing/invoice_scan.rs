@@ -1,0 +1,68 @@
+//! Compares all invoices with their orders after a shard has started a new epoch.
+//!
+//! BTCPay does not send a webhook again once the cluster has confirmed it, so this scan is the only
+//! way to find the payments that a restore has lost. The scan only lists the affected orders as
+//! open. The polling of open orders then updates them.
+
+use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
+use heliograph_server::Problem;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    routes::BillingService,
+    rows::{ORDER_KIND, open_orders_entity},
+};
+
+/// Number of invoices per request. A page of about 200 KB stays well below the response limit.
+const PAGE_SIZE: usize = 100;
+/// Maximum number of pages per round, so that a round takes less than the 60 s between rounds.
+const MAX_PAGES_PER_ROUND: usize = 10;
+/// Key of the [`InvoiceScanRow`] in the list of open orders. It sorts after all order ids.
+const SCAN_KEY: &str = "scan";
+
+/// The progress of the latest scan. The default value means that no scan was ever needed.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+struct InvoiceScanRow {
+    /// The sum of the epochs of all shards when the scan started.
+    epochs: u64,
+    /// The number of invoices that are already compared, or `None` if the scan is complete.
+    position: Option<usize>,
+}
+impl Row for InvoiceScanRow {
+    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row" };
+}
+
+/// Starts a scan if any shard has a new epoch, and continues an incomplete scan.
+///
+/// BTCPay lists the newest invoice first. A new invoice therefore makes the scan repeat an invoice,
+/// and never skip one.
+pub(super) async fn run_round(billing: &BillingService) -> Result<(), Problem> {
+    let (cluster, list) = (&billing.cluster, open_orders_entity());
+    let entities = cluster.entities.for_large_entities();
+    let mut epochs = 0_u64;
+    // Each shard has one index, which provides access to that shard's epoch.
+    for index in entities.indexes(ORDER_KIND)? {
+        let read = |txn: &mut Transaction<'_>| txn.epoch();
+        epochs = epochs.wrapping_add(entities.read(&index, cluster.deadline(), read).await?.0);
+    }
+    let read = |txn: &mut Transaction<'_>| txn.get::<InvoiceScanRow>(SCAN_KEY);
+    let stored = entities.read(&list, cluster.deadline(), read).await?.unwrap_or_default();
+    let mut position = if stored.epochs == epochs { stored.position } else { Some(0) };
+    for _ in 0..MAX_PAGES_PER_ROUND {
+        let Some(skip) = position else { break };
+        let (invoices, count) = billing.btcpay()?.list_page(skip, PAGE_SIZE).await?;
+        for invoice in &invoices {
+            billing.repair_order(invoice).await?;
+        }
+        position = (count > 0).then_some(skip + count);
+        let store = |txn: &mut Transaction<'_>| {
+            txn.put(SCAN_KEY, &InvoiceScanRow { epochs, position });
+            Ok::<_, TxnError>(())
+        };
+        entities.transact(&list, entities.new_idempotency_key(), cluster.deadline(), store).await?;
+        if position.is_none() {
+            tracing::info!(invoices = skip, "compared all invoices with their orders");
+        }
+    }
+    Ok(())
+}
