@@ -48,7 +48,8 @@ zones: []
 # { "1": eu-west-1b, "2": eu-west-1a }.
 nodeZones: {}
 # Cluster settings, with the names and values of `heliograph cluster set`. Example:
-# { message-size: 32KiB }. A change restarts no pod. A setting that you delete here keeps its value.
+# { message-size: 32KiB }. A change restarts no pod. A setting that you delete here returns to the
+# value that it had before you added it.
 settings: {}
 
 # Who adds and removes nodes: the chart (automatic), or you (manual). The default is automatic, but
@@ -61,10 +62,12 @@ clusterId: ""
 # node's token. Create the Secret when you need the first token.
 joinSecretName: heliograph-join
 
-# A ValidatingAdmissionPolicy that stops `kubectl scale` and edits from removing the nodes' pods.
+# ValidatingAdmissionPolicies that keep the nodes' pods running if the StatefulSet is scaled down,
+# edited or created again.
 admissionPolicy:
-  # Creates the policy, which requires Kubernetes 1.30 and permission to create cluster-wide objects.
-  enabled: false
+  # Creates the policies, which requires permission to create cluster-wide objects. By default, they
+  # are created on Kubernetes 1.30 or later, unless membership is manual.
+  enabled: null
 
 # Recovery after a majority of the volumes was lost. See docs/guides/kubernetes.md.
 quorumRecovery:
@@ -551,6 +554,10 @@ overrides:
   applyJob: {}
   # The ServiceAccount of the Job that applies the values.
   applyServiceAccount: {}
+  # The Deployment that restores the number of pods.
+  guardDeployment: {}
+  # The ServiceAccount of the Deployment that restores the number of pods.
+  guardServiceAccount: {}
   # The Job that recovers from a lost quorum.
   recoverJob: {}
   # The Certificate for cert-manager.

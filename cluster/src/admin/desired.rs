@@ -27,8 +27,11 @@ pub(super) async fn apply(
     deadline: Instant,
 ) -> Result<ApplyReport, AdminError> {
     let topology = membership.topology().ok_or(AdminError::NotBootstrapped)?;
-    desired::apply(&mut Topology::clone(&topology), &state).map_err(AdminError::DesiredState)?;
-    let changes = state.changes_from(&desired::current_state(&topology));
+    let mut changed = Topology::clone(&topology);
+    desired::apply(&mut changed, &state).map_err(AdminError::DesiredState)?;
+    // A setting also changes if `state` no longer lists it.
+    let effect = DesiredState { settings: Some(changed.settings.all()), ..state.clone() };
+    let changes = effect.changes_from(&desired::current_state(&topology));
     if dry_run {
         return Ok(ApplyReport { changes, stored: false, topology_version: topology.version });
     }

@@ -77,12 +77,11 @@ nodes = [{{ replace "," ", " $ids }}]
 {{- end }}
 {{- end }}
 {{- end }}
-{{- with include "heliograph.settings" . | fromJson }}
+{{- /* An empty table undoes the settings of other revisions, but an absent table would not. */}}
 
 [settings]
-{{- range $name, $value := . }}
+{{- range $name, $value := include "heliograph.settings" . | fromJson }}
 {{ $name }} = {{ toJson $value }}
-{{- end }}
 {{- end }}
 {{- end -}}
 

@@ -1,7 +1,11 @@
 {{- include "heliograph.objects" (list . "heliograph.admissionPolicy") }}
 
 {{- define "heliograph.admissionPolicy" -}}
-{{- if (.Values.admissionPolicy).enabled -}}
+{{- $enabled := (.Values.admissionPolicy).enabled -}}
+{{- if not (kindIs "bool" $enabled) -}}
+{{- $enabled = and (include "heliograph.isAutomatic" .) (semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version) -}}
+{{- end -}}
+{{- if $enabled -}}
 {{- $name := include "heliograph.fullname" . -}}
 {{- /* These objects have no namespace, so their name includes it. */ -}}
 {{- $policy := printf "%s.%s" $name .Release.Namespace -}}
@@ -38,14 +42,45 @@ spec:
         chart value `removedNodes` instead
       reason: Forbidden
 ---
+# A StatefulSet that is created again wants one pod until the guard has scaled it. Its controller
+# must not delete the other pods meanwhile.
 apiVersion: admissionregistration.k8s.io/v1
-kind: ValidatingAdmissionPolicyBinding
+kind: ValidatingAdmissionPolicy
 metadata:
-  name: {{ $policy }}
+  name: {{ $policy }}.pods
   labels:
     {{- include "heliograph.labels" . | nindent 4 }}
 spec:
-  policyName: {{ $policy }}
+  failurePolicy: Fail
+  matchConstraints:
+    namespaceSelector:
+      matchLabels: { kubernetes.io/metadata.name: {{ .Release.Namespace | quote }} }
+    objectSelector:
+      matchLabels:
+        {{- include "heliograph.selectorLabels" . | nindent 8 }}
+    resourceRules:
+      - { apiGroups: [""], apiVersions: [v1], operations: [DELETE], resources: [pods] }
+  matchConditions:
+    - name: statefulset-controller
+      expression: request.userInfo.username == 'system:serviceaccount:kube-system:statefulset-controller'
+  validations:
+    # The controller must delete a pod that has ended before it can replace that pod.
+    - expression: >-
+        int(oldObject.metadata.labels['apps.kubernetes.io/pod-index']) > {{ include "heliograph.nodeIds" . | splitList "," | last }} ||
+        oldObject.status.?phase.orValue('') in ['Failed', 'Succeeded']
+      message: the chart value `nodes` includes this Heliograph node, so its pod keeps running
+      reason: Forbidden
+{{- range list $policy (print $policy ".pods") }}
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: {{ . }}
+  labels:
+    {{- include "heliograph.labels" $ | nindent 4 }}
+spec:
+  policyName: {{ . }}
   validationActions: [Deny]
+{{- end }}
 {{- end }}
 {{- end }}

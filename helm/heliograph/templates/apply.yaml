@@ -29,6 +29,14 @@ rules:
       - data-{{ $name }}-{{ . }}
       {{- end }}
     verbs: [get, patch]
+  - { apiGroups: [""], resources: [pods], verbs: [list] }
+  - apiGroups: [""]
+    resources: [pods]
+    resourceNames:
+      {{- range untilStep 1 (int (add1 (int .Values.nodes))) 1 }}
+      - {{ $name }}-{{ . }}
+      {{- end }}
+    verbs: [delete]
   - { apiGroups: [batch], resources: [jobs], verbs: [list] }
   - apiGroups: [batch]
     resources: [jobs]

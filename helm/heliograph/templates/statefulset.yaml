@@ -24,7 +24,12 @@ spec:
   # A new cluster forms only when all initial members are running.
   podManagementPolicy: Parallel
   updateStrategy:
+    {{- if $isAutomatic }}
+    # The Job restarts each pod when the cluster can spare it.
+    type: OnDelete
+    {{- else }}
     type: RollingUpdate
+    {{- end }}
   # A volume may hold the only copy of some data, so only an operator deletes it.
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain

@@ -173,6 +173,7 @@ const EXAMPLES: &[&str] = &[
     "config schema > heliograph.schema.json",
     "completions bash > /etc/bash_completion.d/heliograph",
     "kubernetes apply --namespace relay --statefulset heliograph --revision 5f0c6e1d",
+    "kubernetes guard --namespace relay --statefulset heliograph",
     "kubernetes check-rollback --namespace relay --statefulset heliograph --pods 3",
     "manual man",
     "state-digest /var/lib/heliograph",

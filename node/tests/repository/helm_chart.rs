@@ -127,6 +127,7 @@ pub(crate) fn automatic_values() -> Value {
     json!({
         "membership": "automatic",
         "admin": { "secretName": "admin" },
+        "admissionPolicy": { "enabled": false },
         "nodeZones": { "1": "east" },
         "settings": { "message-size": "32KiB" },
         "quorumRecovery": { "survivors": [1, 3], "confirmPlan": "plan-0123456789ab" },

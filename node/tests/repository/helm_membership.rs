@@ -89,6 +89,30 @@ fn plan_contains_the_values() {
 
 #[test]
 #[ignore = "requires helm"]
+fn values_without_settings_undo_the_settings_of_other_revisions() {
+    let objects = render(&json!({}), &[]);
+    let state: Value = toml::from_str(annotation(&objects, "heliograph/desired-state")).unwrap();
+    assert_eq!(state["settings"], json!({}));
+}
+
+#[test]
+#[ignore = "requires helm"]
+fn kubernetes_stops_no_pod_by_itself_unless_policies_are_unavailable() {
+    let disabled = json!({ "admissionPolicy": { "enabled": false } });
+    for (values, version, policies) in
+        [(json!({}), "1.30.1-eks-1", 2), (json!({}), "1.29.9", 0), (disabled, "1.30.1", 0)]
+    {
+        let objects = render(&values, &["--kube-version", version]);
+        for kind in ["ValidatingAdmissionPolicy", "ValidatingAdmissionPolicyBinding"] {
+            assert_eq!(objects.iter().filter(|it| it["kind"] == kind).count(), policies);
+        }
+        assert_eq!(stateful_set(&objects)["spec"]["updateStrategy"]["type"], "OnDelete");
+        find(&objects, "Deployment", "heliograph-guard");
+    }
+}
+
+#[test]
+#[ignore = "requires helm"]
 fn upgrade_never_lowers_replicas_or_changes_the_claim_template() {
     let resources = json!({ "requests": { "storage": "7Gi" } });
     let claim = json!({ "metadata": { "name": "data" }, "spec": { "resources": resources } });
@@ -113,8 +137,10 @@ fn upgrade_never_lowers_replicas_or_changes_the_claim_template() {
 #[ignore = "requires helm"]
 fn job_may_change_only_named_objects_and_no_pod_template() {
     let objects = render(&json!({}), &[]);
-    let role = objects.iter().find(|object| object["kind"] == "Role").unwrap();
-    for rule in items(&role["rules"]) {
+    let roles = objects.iter().filter(|object| object["kind"] == "Role");
+    let rules = Vec::from_iter(roles.flat_map(|role| items(&role["rules"])));
+    assert!(!rules.is_empty());
+    for rule in rules {
         assert!(rule["resourceNames"].is_array() || rule["verbs"] == json!(["list"]), "{rule}");
         assert!(rule["resources"] != json!(["statefulsets"]) || rule["verbs"] == json!(["get"]));
     }
@@ -126,10 +152,13 @@ fn job_commands_are_accepted_by_cli() {
     let mut values = automatic_values();
     values["clusterId"] = json!("ab".repeat(16));
     let objects = render_upgrade(&values, json!({ "spec": { "replicas": 3 } }));
-    for (name, expected_error) in
-        [("apply", "in a pod"), ("check", "in a pod"), ("recover", "/nodes/1")]
-    {
-        let containers = jobs(&objects).into_iter().map(|job| &job["spec"]["template"]["spec"]);
+    for (name, expected_error) in [
+        ("apply", "in a pod"),
+        ("guard", "in a pod"),
+        ("check", "in a pod"),
+        ("recover", "/nodes/1"),
+    ] {
+        let containers = objects.iter().map(|object| &object["spec"]["template"]["spec"]);
         let mut args = containers.map(|pod| &named(&pod["containers"], name)["args"]);
         let args = items(args.find(|args| args.is_array()).unwrap()).filter_map(Value::as_str);
         let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));

@@ -181,6 +181,10 @@ impl Hosts {
         let index = pod["metadata"]["labels"]["apps.kubernetes.io/pod-index"].as_str();
         let ordinal: Option<u16> = index.map(str::parse).transpose()?;
         let spec = self.resolve_spec(&pod["spec"])?;
+        // Like a pod whose image cannot be pulled, such a pod stays pending and gets no address.
+        for container in spec.init_containers.iter().chain(&spec.containers) {
+            ensure!(self.image_dir(&container.image)?.exists(), "no image {}", container.image);
+        }
         let (disks, dir) = (self.dir.join("disks"), self.dir.join("pods").join(uid));
         let group = spec.security_context.fs_group;
         let volumes = volumes::create(&self.api, &pod["spec"], group, (&disks, &dir))?;
@@ -199,8 +203,7 @@ impl Hosts {
             environment.insert("KUBERNETES_SERVICE_PORT".to_owned(), API_SERVER_PORT.to_string());
             // Makes the C library return all addresses of a name in the hosts file, as DNS does.
             environment.insert("RESOLV_MULTI".to_owned(), "on".to_owned());
-            let (_, tag) = container.image.rsplit_once(':').context("the image has no tag")?;
-            let image = self.dir.join("images").join(tag);
+            let image = self.image_dir(&container.image)?;
             let root = dir.join(&netns).join(&container.name);
             let mut instance = sandbox.prepare(container, environment, &image, &root)?;
             instance.log = self.dir.join("logs").join(format!("{name}.log"));
@@ -211,6 +214,11 @@ impl Hosts {
         let task = tokio::spawn(run_pod(spec, instances, node, shutdown.clone()));
         let name = name.to_owned();
         Ok(StartedPod { name, ordinal, netns, hostname, shutdown, task, reported_ready: None })
+    }
+
+    fn image_dir(&self, image: &str) -> Result<PathBuf> {
+        let (_, tag) = image.rsplit_once(':').context("the image has no tag")?;
+        Ok(self.dir.join("images").join(tag))
     }
 
     /// Parses a pod spec without its volumes, and fills in the variables that come from Secrets.

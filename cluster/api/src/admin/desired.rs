@@ -28,7 +28,8 @@ pub struct DesiredState {
     /// The zones of nodes, by node id. A node that is not listed keeps its zone.
     #[schema(value_type = Option<BTreeMap<String, String>>, examples(json!({"1": "east"})))]
     pub zones: Option<BTreeMap<NodeNumber, String>>,
-    /// Cluster settings. A setting that is not listed keeps its value.
+    /// Cluster settings. A setting that is deleted from the list returns to the value that it had
+    /// before it was listed. Other settings keep their values.
     pub settings: Option<Vec<Setting>>,
     /// Confirms that `replicas` may be lowered to 1, which deletes all other copies of the data. The
     /// cluster does not store this field.

@@ -5,8 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use heliograph_cluster_api::admin::{
-    Comparison, DesiredState, DesiredStateError, NodeNumber, format_nodes,
+use heliograph_cluster_api::{
+    Setting,
+    admin::{Comparison, DesiredState, DesiredStateError, NodeNumber, format_nodes},
 };
 use heliograph_transport::NodeId;
 
@@ -48,8 +49,8 @@ pub fn apply(topology: &mut Topology, desired: &DesiredState) -> Result<(), Desi
         return Err(DesiredStateError::SingleReplicaUnconfirmed(topology.settings.replicas));
     }
     topology.settings.replicas = replicas.unwrap_or(topology.settings.replicas);
-    for setting in settings.iter().flatten() {
-        topology.settings.set(setting.clone());
+    if let Some(settings) = &settings {
+        replace_settings(topology, settings);
     }
     topology.settings.validate()?;
     let stored = std::mem::take(&mut topology.extensions.desired);
@@ -79,6 +80,29 @@ pub fn apply(topology: &mut Topology, desired: &DesiredState) -> Result<(), Desi
     }
     enforce_zones(topology);
     Ok(())
+}
+
+/// Puts `settings` in force. A setting that only the previous list contained returns to the value
+/// that it had before it was listed, so that applying an earlier document undoes a later one.
+///
+/// The default would be the wrong value for that: it could open a registration that was closed.
+fn replace_settings(topology: &mut Topology, settings: &[Setting]) {
+    let contains = |list: &[Setting], setting: &Setting| {
+        list.iter().any(|other| other.name() == setting.name())
+    };
+    let previous = topology.extensions.desired.settings.as_deref().unwrap_or_default();
+    for setting in &topology.extensions.replaced_settings {
+        // A restore clears the desired state, and keeps the settings of the backup.
+        if contains(previous, setting) {
+            topology.settings.set(setting.clone());
+        }
+    }
+    let mut replaced = topology.settings.all();
+    replaced.retain(|setting| contains(settings, setting));
+    topology.extensions.replaced_settings = replaced;
+    for setting in settings {
+        topology.settings.set(setting.clone());
+    }
 }
 
 /// Updates the desired state after a command has changed the members from `before`.

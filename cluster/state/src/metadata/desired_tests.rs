@@ -122,6 +122,23 @@ fn document_is_applied_as_a_whole_and_only_once() {
 }
 
 #[test]
+fn earlier_document_undoes_the_settings_that_a_later_one_added() {
+    let mut cluster = Cluster::new();
+    cluster.run(C::Set { setting: Setting::Files(false) });
+    let earlier = settings(&[Setting::SenderShare(30)]);
+    cluster.run(apply(earlier.clone()));
+    let before = cluster.topology().settings.clone();
+    for size in [32 << 10, 64 << 10] {
+        cluster.run(apply(settings(&[Setting::Files(true), Setting::MessageBytes(size)])));
+    }
+    // A document without a list of settings changes none.
+    cluster.run(apply(nodes(&[1, 2, 3])));
+    assert!(cluster.topology().settings.all().contains(&Setting::Files(true)));
+    cluster.run(apply(earlier));
+    assert_eq!(cluster.topology().settings, before);
+}
+
+#[test]
 fn late_decommissioning_commands_spare_node_that_is_wanted_again() {
     let mut cluster = Cluster::new();
     let start = C::StartLeaving { nodes: [3, 4, 5].map(NodeId).into() };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use heliograph_cluster_api::{Feature, Quota, admin::DesiredState};
+use heliograph_cluster_api::{Feature, Quota, Setting, admin::DesiredState};
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
@@ -54,6 +54,8 @@ pub struct Extensions {
     pub first_storage_id: Option<[u8; 16]>,
     /// The restore that created the cluster.
     pub restore: Option<Restore>,
+    /// The value that each setting in `desired` had before a desired state listed it.
+    pub replaced_settings: Vec<Setting>,
 }
 
 /// The record of the restore that created a cluster.

@@ -31,7 +31,7 @@ mod salvage;
 mod secrets;
 pub(crate) mod top;
 mod wait;
-mod wait_condition;
+pub(crate) mod wait_condition;
 
 use anyhow::Context as _;
 use heliograph_client::{Completion, CountOutcome, NodeChange, Outcome};

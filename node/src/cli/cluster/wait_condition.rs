@@ -200,14 +200,18 @@ fn is_restarting(status: &ClusterStatus, id: NodeNumber) -> bool {
 
 /// Returns `true` if a majority of the Raft group's voters would still be healthy after node `id`
 /// stops.
-fn has_majority_without(status: &ClusterStatus, group: &GroupStatus, id: NodeNumber) -> bool {
+pub(crate) fn has_majority_without(
+    status: &ClusterStatus,
+    group: &GroupStatus,
+    id: NodeNumber,
+) -> bool {
     let others = group.healthy().filter(|node| *node != id && !is_restarting(status, *node));
     others.count() > group.voters.len() / 2
 }
 
 /// Returns `true` if node `id` is a voter in a Raft group with at most 2 voters. Such a group
 /// always loses its majority when the node stops.
-fn always_needs_node(group: &GroupStatus, id: NodeNumber) -> bool {
+pub(crate) fn always_needs_node(group: &GroupStatus, id: NodeNumber) -> bool {
     group.voters.len().max(group.configured_voters) <= 2
         && group.voters.iter().any(|replica| replica.node == id)
 }

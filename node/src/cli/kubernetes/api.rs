@@ -13,7 +13,7 @@ use crate::cli::console::outln;
 
 /// The directory in which Kubernetes mounts the credentials of a pod's service account.
 const CREDENTIALS_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// Limits of one request. etcd limits an object to 1.5 MiB, and the only list has a few Jobs.
+/// Limits of one request. etcd limits an object to 1.5 MiB, and the longest list has one pod per node.
 const LIMITS: RequestLimits =
     RequestLimits { timeout: Duration::from_secs(30), max_body_bytes: 16 << 20 };
 /// Number of attempts of one request. With `RETRY_DELAY`, they outlast a restart of the API server.

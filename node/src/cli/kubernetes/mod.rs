@@ -1,7 +1,8 @@
-//! `heliograph kubernetes`: the commands that the Helm chart's Jobs run (ADR 29).
+//! `heliograph kubernetes`: the commands that the Helm chart's Jobs and its guard run (ADR 29).
 //!
 //! - [`plan`]: the state that the chart's values ask for.
 //! - [`rollout`]: the steps that lead to that state.
+//! - [`update`]: the rules for restarting pods.
 //! - [`api`]: the client for the Kubernetes API.
 
 mod api;
@@ -9,13 +10,13 @@ mod plan;
 mod rollout;
 #[cfg(test)]
 mod tests;
+mod update;
 
 use std::{env, process::Stdio, time::Duration};
 
 use anyhow::{Context as _, anyhow, ensure};
 use clap::{Args, Subcommand};
-use futures_util::future::try_join_all;
-use heliograph_cluster_api::admin::{ClusterHealth, ClusterStatus};
+use heliograph_cluster_api::admin::ClusterStatus;
 use tokio::{io::AsyncWriteExt as _, process::Command, time::timeout};
 
 use self::{
@@ -42,6 +43,11 @@ pub(crate) enum KubernetesCommand {
         /// Maximum time for all steps
         #[arg(long, default_value = "24h", value_parser = humantime::parse_duration)]
         timeout: Duration,
+    },
+    /// Keep running, and raise the number of pods whenever it is below the chart's values
+    Guard {
+        #[command(flatten)]
+        target: Target,
     },
     /// Fail if a rollback would stop the pods of nodes that were not decommissioned
     CheckRollback {
@@ -72,7 +78,7 @@ pub(crate) fn run(command: &KubernetesCommand) -> Result<(), ExitError> {
         tokio::select! {
             biased; // A Job that was deleted must not take another step.
             () = async { while signals.recv().await != SignalEvent::Shutdown {} } => {
-                Err(ExitError::new(ExitReason::Interrupted, anyhow!("the Job was stopped")))
+                Err(ExitError::new(ExitReason::Interrupted, anyhow!("the pod was stopped")))
             }
             result = execute(command) => result,
         }
@@ -80,8 +86,9 @@ pub(crate) fn run(command: &KubernetesCommand) -> Result<(), ExitError> {
 }
 
 async fn execute(command: &KubernetesCommand) -> Result<(), ExitError> {
-    let (KubernetesCommand::Apply { target, .. } | KubernetesCommand::CheckRollback { target, .. }) =
-        command;
+    let (KubernetesCommand::Apply { target, .. }
+    | KubernetesCommand::Guard { target }
+    | KubernetesCommand::CheckRollback { target, .. }) = command;
     let namespace = &ApiServer::in_cluster(&target.namespace).or_exit(ExitReason::Configuration)?;
     let name = target.statefulset.as_str();
     let result = match command {
@@ -92,6 +99,7 @@ async fn execute(command: &KubernetesCommand) -> Result<(), ExitError> {
                 Err(anyhow!("timed out: `heliograph cluster status` shows what is missing"))
             })
         }
+        KubernetesCommand::Guard { .. } => match rollout::guard(namespace, name).await {},
         KubernetesCommand::CheckRollback { pods, .. } => {
             rollout::check_rollback(namespace, name, *pods).await
         }
@@ -106,18 +114,11 @@ struct ClusterCommands {
 }
 
 impl Cluster for ClusterCommands {
-    async fn is_available(&self, plan: &Plan) -> anyhow::Result<bool> {
-        let program = env::current_exe()?;
-        // Ask each node, because a node that is cut off reports that the cluster is unavailable.
-        let outputs = plan.admin_urls.split(',').map(|url| {
-            let args = ["cluster", "status", "--output", "json", "--url", url];
-            Command::new(&program).args(args).kill_on_drop(true).output()
-        });
-        let outputs = try_join_all(outputs).await.context("cannot start a process")?;
-        Ok(outputs.iter().any(|output| {
-            serde_json::from_slice::<ClusterStatus>(&output.stdout)
-                .is_ok_and(|status| status.health != ClusterHealth::Unavailable)
-        }))
+    async fn status(&self, urls: &str) -> anyhow::Result<Option<ClusterStatus>> {
+        let mut command = Command::new(env::current_exe()?);
+        command.args(["cluster", "status", "--output", "json", "--url", urls]).kill_on_drop(true);
+        let output = command.output().await.context("cannot start a process")?;
+        Ok(serde_json::from_slice(&output.stdout).ok())
     }
 
     async fn run(&self, step: ClusterStep, plan: &Plan) -> anyhow::Result<()> {

@@ -1,8 +1,13 @@
 //! The plan that the chart stores in the annotations of its StatefulSet.
 
+use std::collections::BTreeSet;
+
 use anyhow::Context as _;
+use heliograph_cluster_api::admin::NodeNumber;
 use serde::Deserialize;
 use serde_json::Value;
+
+use crate::cli::cluster::desired_document;
 
 /// The annotation with all fields of a [`Plan`] except the desired state, as JSON.
 pub(super) const PLAN_ANNOTATION: &str = "heliograph/plan";
@@ -22,11 +27,18 @@ pub(super) struct Plan {
     pub(super) confirms_recovery: bool,
     /// The minimum size of each node's volume, as a Kubernetes quantity.
     pub(super) volume_size: String,
-    /// Comma-separated admin API URLs of nodes that stay in the cluster.
+    /// Comma-separated admin API URLs of the nodes that stay in the cluster, ordered by node id.
     pub(super) admin_urls: String,
     /// The document for `cluster apply`.
     #[serde(skip)]
     pub(super) desired_state: String,
+}
+
+impl Plan {
+    /// Returns the ids of the nodes that the values list.
+    pub(super) fn nodes(&self) -> anyhow::Result<BTreeSet<NodeNumber>> {
+        Ok(desired_document::parse(&self.desired_state)?.nodes.unwrap_or_default())
+    }
 }
 
 /// The parts of the chart's StatefulSet that the Job needs.
@@ -37,6 +49,10 @@ pub(super) struct StatefulSet {
     pub(super) replicas: u64,
     /// The number of pods that exist, or `None` until Kubernetes has seen the latest change.
     pub(super) existing_pods: Option<u64>,
+    /// The hash of the pod template, or `None` until Kubernetes has seen the latest change.
+    pub(super) template_hash: Option<String>,
+    /// The label selector of the pods, encoded for a URL.
+    pub(super) selector: String,
     pub(super) resource_version: Value,
 }
 
@@ -52,10 +68,14 @@ impl StatefulSet {
             .with_context(|| format!("the annotation {PLAN_ANNOTATION} is invalid"))?;
         annotation(STATE_ANNOTATION)?.clone_into(&mut plan.desired_state);
         let is_current = status["observedGeneration"] == metadata["generation"];
+        let labels = object["spec"]["selector"]["matchLabels"].as_object().into_iter().flatten();
+        let labels = labels.filter_map(|(key, value)| Some(format!("{key}%3D{}", value.as_str()?)));
         Ok(Self {
             plan,
             replicas: replicas(object)?,
             existing_pods: status["replicas"].as_u64().filter(|_| is_current),
+            template_hash: status["updateRevision"].as_str().filter(|_| is_current).map(Into::into),
+            selector: Vec::from_iter(labels).join(","),
             resource_version: metadata["resourceVersion"].clone(),
         })
     }

@@ -7,9 +7,11 @@
 //! the current plan does not want. The only exception is a quorum recovery, which stops all pods
 //! of a cluster that is unavailable.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, convert::Infallible, time::Duration};
 
 use anyhow::{Context as _, ensure};
+use futures_util::future::{try_join, try_join_all};
+use heliograph_cluster_api::admin::{ClusterHealth, ClusterStatus, NodeNumber, NodeState};
 use http::Method;
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -17,14 +19,15 @@ use tokio::time::sleep;
 use super::{
     api::Namespace,
     plan::{self, Plan, StatefulSet, parse_quantity},
+    update::{self, Pod, Progress},
 };
-use crate::cli::{
-    cluster::desired_document,
-    console::{outln, plural},
-};
+use crate::cli::console::{outln, plural};
 
 /// Interval between reads of the StatefulSet. It is short compared with the start of a pod.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between attempts to apply the desired state to outdated nodes. It is about the time that
+/// one pod needs to restart.
+const RETRY_INTERVAL: Duration = Duration::from_secs(15);
 /// Number of checks in which the cluster must be unavailable before a quorum recovery stops it. They
 /// take at least 30 s, which is longer than an election or the restart of a pod.
 const AVAILABILITY_CHECKS: usize = 15;
@@ -49,8 +52,8 @@ pub(super) trait Cluster {
     /// Returns when `step` is complete. Dropping the future stops waiting.
     async fn run(&self, step: ClusterStep, plan: &Plan) -> anyhow::Result<()>;
 
-    /// Returns `true` if any node reports that every group has a leader.
-    async fn is_available(&self, plan: &Plan) -> anyhow::Result<bool>;
+    /// Returns the status from the first of the comma-separated `urls` that reports one.
+    async fn status(&self, urls: &str) -> anyhow::Result<Option<ClusterStatus>>;
 }
 
 /// One run of the chart's Job.
@@ -86,7 +89,14 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
         if plan.pods == 0 {
             self.check_recovery_is_needed(plan).await?;
             self.scale(plan, |_| 0).await?;
+            let nodes = plan.nodes()?;
             while self.read().await?.existing_pods != Some(0) {
+                // The admission policy keeps Kubernetes from deleting the pods of listed nodes.
+                for pod in self.read_pods(plan).await?.unwrap_or_default() {
+                    if !pod.is_terminating && Some(&pod.node) <= nodes.last() {
+                        self.delete(&pod).await?;
+                    }
+                }
                 sleep(POLL_INTERVAL).await;
             }
             outln!("done: all nodes are stopped");
@@ -97,19 +107,134 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
         if let Err(error) = self.grow_volumes(plan).await {
             outln!("warning: {error:#}");
         }
+        let pods = self.scale(plan, |current| current.max(plan.pods)).await?;
+        let nodes = plan.nodes()?;
+        // Each may depend on the other: a new pod is ready only after its node has joined, and the
+        // cluster may have no quorum until its pods are updated.
+        let change_members = async {
+            loop {
+                let is_updating = self.read_pods(plan).await?.is_none_or(|all| {
+                    all.iter().any(|pod| pod.is_outdated && nodes.contains(&pod.node))
+                });
+                match self.change_members(plan, &nodes, pods).await {
+                    // Outdated nodes may reject a new admin token or an unknown setting.
+                    Err(error) if is_updating => outln!("retrying during the update: {error:#}"),
+                    result => return result,
+                }
+                sleep(RETRY_INTERVAL).await;
+            }
+        };
+        try_join(change_members, self.update_pods(plan, &nodes)).await?;
+        self.grow_volumes(plan).await
+    }
+
+    /// Brings the cluster to the desired state, and stops the pods of the removed nodes.
+    async fn change_members(
+        &self,
+        plan: &Plan,
+        nodes: &BTreeSet<NodeNumber>,
+        pods: u64,
+    ) -> anyhow::Result<()> {
         // `Init` waits only for the listed nodes. Any other pod may hold the only copy of the
         // cluster's data, even if it is not running.
-        let pods = self.scale(plan, |current| current.max(plan.pods)).await?;
-        let nodes = desired_document::parse(&plan.desired_state)?.nodes.unwrap_or_default();
-        if nodes.into_iter().map(u64::from).eq(1..=pods) {
+        if nodes.iter().copied().map(u64::from).eq(1..=pods) {
             self.cluster.run(ClusterStep::Init, plan).await?;
         } else {
             outln!("expecting an existing cluster, because the values remove nodes");
         }
-        self.cluster.run(ClusterStep::RemoveNodes, plan).await?;
+        tokio::select! {
+            biased; // Start no pod for a node that has been removed.
+            result = self.cluster.run(ClusterStep::RemoveNodes, plan) => result?,
+            result = self.start_members(plan) => match result? {},
+        }
         self.scale(plan, |_| plan.pods).await?;
-        self.cluster.run(ClusterStep::Converge, plan).await?;
-        self.grow_volumes(plan).await
+        self.cluster.run(ClusterStep::Converge, plan).await
+    }
+
+    /// Keeps starting the pods of members that have none, as after an installation on the volumes
+    /// of a larger cluster. Their groups may need them for the quorum that removes them.
+    async fn start_members(&self, plan: &Plan) -> anyhow::Result<Infallible> {
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let Some(status) = self.cluster.status(&plan.admin_urls).await? else { continue };
+            let members = status.nodes.iter().filter(|node| node.state != NodeState::Invited);
+            let highest = members.map(|node| u64::from(node.id)).max().unwrap_or(0);
+            if highest > self.read().await?.replicas {
+                outln!(
+                    "node {highest} is a member without a pod, so its pod runs until the node is \
+                     decommissioned: to keep the node, set the value `nodes` to {highest}"
+                );
+                self.scale(plan, |current| current.max(highest)).await?;
+            }
+        }
+    }
+
+    /// Restarts the outdated pods of `nodes`, and waits until all their pods are ready.
+    async fn update_pods(&self, plan: &Plan, nodes: &BTreeSet<NodeNumber>) -> anyhow::Result<()> {
+        let mut printed = None;
+        loop {
+            if let Some(pods) = self.read_pods(plan).await? {
+                let progress = Progress::new(nodes, &pods);
+                if progress.is_complete() {
+                    return Ok(());
+                }
+                let mut reason = Some(progress.describe_unready());
+                for pod in progress.candidates {
+                    // Ask the node itself first. Another node may be unable to reach it.
+                    let mut urls = Vec::from_iter(plan.admin_urls.split(','));
+                    let position = nodes.range(..pod.node).count().min(urls.len());
+                    urls.rotate_left(position);
+                    let status = self.cluster.status(&urls.join(",")).await?;
+                    // Without a status, readiness alone decides. The update may be the step that
+                    // exposes the admin API, or that gives the nodes the Job's token.
+                    reason = status.and_then(|status| update::blocker(pod, &pods, status));
+                    if reason.is_none() {
+                        self.restart(plan, pod, &pods).await?;
+                        break;
+                    }
+                }
+                if let Some(text) = reason.as_ref().filter(|_| reason != printed) {
+                    outln!("waiting: {text}");
+                }
+                printed = reason;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Deletes `pod`, unless the pods have changed since the decision was made from `pods`.
+    async fn restart(&self, plan: &Plan, pod: &Pod, pods: &[Pod]) -> anyhow::Result<()> {
+        if self.read_pods(plan).await?.as_deref() == Some(pods) {
+            outln!("restarting node {} with the current pod template", pod.node);
+            self.delete(pod).await?;
+        }
+        Ok(())
+    }
+
+    async fn delete(&self, pod: &Pod) -> anyhow::Result<()> {
+        let resource = format!("pods/{}-{}", self.name, pod.node);
+        let options = json!({ "preconditions": { "uid": pod.uid } });
+        self.namespace.call(Method::DELETE, &resource, Some(options)).await.map(drop)
+    }
+
+    /// Returns `None` until Kubernetes has seen the current pod template. Fails if `plan` is no
+    /// longer the current plan.
+    async fn read_pods(&self, plan: &Plan) -> anyhow::Result<Option<Vec<Pod>>> {
+        let current = self.read().await?;
+        ensure!(current.plan == *plan, "the values changed while the Job was running");
+        let Some(hash) = current.template_hash else { return Ok(None) };
+        let resource = format!("pods?labelSelector={}", current.selector);
+        let list = self.namespace.call(Method::GET, &resource, None).await?.unwrap_or_default();
+        let objects = list["items"].as_array().into_iter().flatten();
+        Ok(Some(objects.filter_map(|object| Pod::parse(object, &hash)).collect()))
+    }
+
+    /// Returns `true` if any node reports that every group has a leader.
+    async fn is_available(&self, plan: &Plan) -> anyhow::Result<bool> {
+        // Ask each node, because a node that is cut off reports that the cluster is unavailable.
+        let requests = plan.admin_urls.split(',').map(|url| self.cluster.status(url));
+        let statuses = try_join_all(requests).await?;
+        Ok(statuses.iter().flatten().any(|status| status.health != ClusterHealth::Unavailable))
     }
 
     /// Fails if the values come from an earlier quorum recovery, for example after a rollback.
@@ -125,7 +250,7 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
             );
             outln!("checking that the cluster is unavailable");
             ensure!(
-                !self.cluster.is_available(plan).await?,
+                !self.is_available(plan).await?,
                 "no node was stopped, because every group has a quorum: remove quorumRecovery \
                  from the values"
             );
@@ -135,7 +260,7 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
     }
 
     async fn read(&self) -> anyhow::Result<StatefulSet> {
-        StatefulSet::parse(&get_stateful_set(self.namespace, self.name).await?)
+        read(self.namespace, self.name).await
     }
 
     async fn wait_for_new_plan(&self, plan: &Plan) -> anyhow::Result<()> {
@@ -147,28 +272,8 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
         }
     }
 
-    /// Sets the number of pods to `target` of the current number, and returns the new number. Fails
-    /// if `plan` is no longer the current plan.
     async fn scale(&self, plan: &Plan, target: impl Fn(u64) -> u64) -> anyhow::Result<u64> {
-        let resource = format!("statefulsets/{}/scale", self.name);
-        loop {
-            let current = self.read().await?;
-            ensure!(current.plan == *plan, "the values changed while the Job was running");
-            let replicas = target(current.replicas);
-            if replicas == current.replicas {
-                return Ok(replicas);
-            }
-            // The resource version makes the request fail if a new plan has arrived meanwhile.
-            let patch = json!({
-                "metadata": { "resourceVersion": current.resource_version },
-                "spec": { "replicas": replicas },
-            });
-            if self.namespace.call(Method::PATCH, &resource, Some(patch)).await?.is_some() {
-                outln!("scaled from {} to {}", current.replicas, plural(replicas, "pod"));
-                return Ok(replicas);
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+        scale(self.namespace, self.name, plan, target).await
     }
 
     /// Requests the planned size for each volume that is smaller.
@@ -232,6 +337,35 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
     }
 }
 
+/// Raises the number of pods whenever it is below the plan, and never lowers it.
+///
+/// A StatefulSet that is created again from the same manifest has one pod. No Job corrects that,
+/// because the manifest's Job is already complete.
+pub(super) async fn guard(namespace: &impl Namespace, name: &str) -> Infallible {
+    let mut printed = None;
+    loop {
+        let attempt = async {
+            let StatefulSet { plan, replicas, .. } = read(namespace, name).await?;
+            let wanted = plan.nodes()?.last().copied().map_or(0, u64::from);
+            // A quorum recovery stops either all pods or none.
+            let target = |current: u64| match (current, plan.pods) {
+                (0, 0) => 0,
+                _ => current.max(wanted),
+            };
+            if target(replicas) != replicas {
+                scale(namespace, name, &plan, target).await?;
+            }
+            anyhow::Ok(())
+        };
+        let problem = attempt.await.err().map(|error| format!("{error:#}"));
+        if let Some(text) = problem.as_ref().filter(|_| problem != printed) {
+            outln!("waiting: {text}");
+        }
+        printed = problem;
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
 /// Fails if the StatefulSet `name` has more than `replicas` pods.
 pub(super) async fn check_rollback(
     namespace: &impl Namespace,
@@ -247,6 +381,39 @@ pub(super) async fn check_rollback(
         plural(replicas, "pod")
     );
     Ok(())
+}
+
+/// Sets the number of pods to `target` of the current number, and returns the new number. Fails
+/// if `plan` is no longer the current plan.
+async fn scale(
+    namespace: &impl Namespace,
+    name: &str,
+    plan: &Plan,
+    target: impl Fn(u64) -> u64,
+) -> anyhow::Result<u64> {
+    let resource = format!("statefulsets/{name}/scale");
+    loop {
+        let current = read(namespace, name).await?;
+        ensure!(current.plan == *plan, "the values changed while the Job was running");
+        let replicas = target(current.replicas);
+        if replicas == current.replicas {
+            return Ok(replicas);
+        }
+        // The resource version makes the request fail if a new plan has arrived meanwhile.
+        let patch = json!({
+            "metadata": { "resourceVersion": current.resource_version },
+            "spec": { "replicas": replicas },
+        });
+        if namespace.call(Method::PATCH, &resource, Some(patch)).await?.is_some() {
+            outln!("scaled from {} to {}", current.replicas, plural(replicas, "pod"));
+            return Ok(replicas);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn read(namespace: &impl Namespace, name: &str) -> anyhow::Result<StatefulSet> {
+    StatefulSet::parse(&get_stateful_set(namespace, name).await?)
 }
 
 async fn get_stateful_set(namespace: &impl Namespace, name: &str) -> anyhow::Result<Value> {

@@ -1,16 +1,21 @@
 //! Tests of the Job's steps against a fake Kubernetes namespace and a fake cluster.
 
-use std::cell::RefCell;
+use std::{cell::RefCell, time::Duration};
 
 use anyhow::ensure;
+use heliograph_cluster_api::admin::ClusterStatus;
 use http::Method;
 use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
 
 use super::{
     api::Namespace,
     plan::{PLAN_ANNOTATION, Plan, STATE_ANNOTATION, parse_quantity},
-    rollout::{Cluster, ClusterStep, Rollout, check_rollback},
+    rollout::{Cluster, ClusterStep, Rollout, check_rollback, guard},
 };
+
+/// The time after which a Job counts as waiting forever. The tests' clock is paused.
+const JOB_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A release whose plan has the revision `for-N` if it asks for N pods.
 #[derive(Default)]
@@ -33,6 +38,20 @@ struct Release {
     hanging: Option<&'static str>,
     /// An event, and the number of pods in a plan that arrives just before that event takes effect.
     upgrade: Option<(&'static str, u64)>,
+    /// The nodes whose pods have an earlier template.
+    outdated: Vec<u64>,
+    /// The nodes whose pods are not ready.
+    unready: Vec<u64>,
+    /// The nodes whose pods are being deleted, but still respond.
+    terminating: Vec<u64>,
+    /// The nodes that do not respond.
+    down: Vec<u64>,
+    /// Whether a pod with the current template fails to start.
+    has_broken_template: bool,
+    /// Whether the cluster rejects the Job's admin token until all pods are updated.
+    has_new_token: bool,
+    /// The number of members, if they do not all have a pod. They are removed only if they run.
+    members: Option<u64>,
     /// The changes that were made, in order.
     events: Vec<String>,
 }
@@ -43,14 +62,54 @@ impl Fake {
     async fn run_job(release: Release) -> (anyhow::Result<()>, Vec<String>) {
         let revision = &format!("for-{}", release.planned_pods);
         let fake = &Self(RefCell::new(release));
-        let result = Rollout { namespace: fake, cluster: fake, name: "hg", revision }.run().await;
-        (result, fake.0.take().events)
+        let rollout = Rollout { namespace: fake, cluster: fake, name: "hg", revision };
+        let result = timeout(JOB_TIMEOUT, rollout.run()).await;
+        (result.unwrap_or_else(|elapsed| Err(elapsed.into())), fake.0.take().events)
+    }
+
+    /// Returns whether the Job completes, and the nodes that it restarts.
+    async fn run_update(release: Release) -> (bool, Vec<u64>) {
+        let (result, events) = Self::run_job(release).await;
+        let nodes = events.iter().filter_map(|event| event.strip_prefix("restart ")?.parse().ok());
+        (result.is_ok(), nodes.collect())
     }
 }
 
 impl Release {
     fn new(replicas: u64, planned_pods: u64) -> Self {
         Self { replicas, planned_pods, ..Self::default() }
+    }
+
+    /// Returns a release of three nodes whose pods all have an earlier template.
+    fn with_new_template() -> Self {
+        Self { outdated: vec![1, 2, 3], ..Self::new(3, 3) }
+    }
+
+    fn rejects_token(&self) -> bool {
+        self.has_new_token && !self.outdated.is_empty()
+    }
+
+    fn pod(&self, node: u64) -> Value {
+        let hash = if self.outdated.contains(&node) { "old" } else { "new" };
+        let ready = if self.unready.contains(&node) { "False" } else { "True" };
+        let labels = json!({
+            "apps.kubernetes.io/pod-index": node.to_string(), "controller-revision-hash": hash,
+        });
+        let deleted = self.terminating.contains(&node).then_some("now");
+        json!({
+            "metadata": { "labels": labels, "deletionTimestamp": deleted },
+            "status": { "conditions": [{ "type": "Ready", "status": ready }] },
+        })
+    }
+
+    fn restart(&mut self, node: u64) {
+        for list in [&mut self.outdated, &mut self.unready, &mut self.down] {
+            list.retain(|other| *other != node);
+        }
+        if self.has_broken_template {
+            self.unready.push(node);
+            self.down.push(node);
+        }
     }
 
     fn begin(&mut self, event: &str) -> anyhow::Result<()> {
@@ -68,7 +127,9 @@ impl Release {
             "revision": format!("for-{pods}"), "pods": pods, "volumeSize": "1Ti", "adminUrls": "",
             "confirmsRecovery": self.confirms_recovery,
         });
-        let state = self.state.map_or_else(|| format!("nodes = {pods}"), str::to_owned);
+        let state = self
+            .state
+            .map_or_else(|| format!("nodes = {}", if pods == 0 { 3 } else { pods }), str::to_owned);
         let job = |name| json!({ "metadata": { "name": name, "labels": { "heliograph/revision": name } } });
         match resource {
             "statefulsets/hg" => Some(json!({
@@ -76,9 +137,12 @@ impl Release {
                     "resourceVersion": self.resource_version,
                     "annotations": { PLAN_ANNOTATION: plan.to_string(), STATE_ANNOTATION: state },
                 },
-                "spec": { "replicas": self.replicas },
-                "status": { "replicas": self.replicas },
+                "spec": { "replicas": self.replicas, "selector": { "matchLabels": { "a": "b" } } },
+                "status": { "replicas": self.replicas, "updateRevision": "new" },
             })),
+            "pods?labelSelector=a%3Db" => {
+                Some(json!({ "items": Vec::from_iter((1..=self.replicas).map(|it| self.pod(it))) }))
+            }
             "jobs?labelSelector=heliograph/statefulset%3Dhg" => {
                 Some(json!({ "items": Vec::from_iter(self.jobs.iter().map(job)) }))
             }
@@ -109,6 +173,9 @@ impl Namespace for Fake {
             }
             release.replicas = replicas;
             event
+        } else if let Some(node) = resource.strip_prefix("pods/hg-") {
+            release.restart(node.parse()?);
+            format!("restart {node}")
         } else if let Some(job) = resource.strip_prefix("jobs/") {
             release.jobs.retain(|other| *other != job);
             format!("delete {job}")
@@ -123,17 +190,36 @@ impl Namespace for Fake {
 }
 
 impl Cluster for Fake {
-    async fn is_available(&self, _: &Plan) -> anyhow::Result<bool> {
-        let Some(checks) = &mut self.0.borrow_mut().available_after else { return Ok(false) };
-        *checks = checks.saturating_sub(1);
-        Ok(*checks == 0)
+    /// Reports one group, which has a voter on every member.
+    async fn status(&self, _: &str) -> anyhow::Result<Option<ClusterStatus>> {
+        let mut release = self.0.borrow_mut();
+        release.available_after = release.available_after.map(|checks| checks.saturating_sub(1));
+        let health = if release.available_after == Some(0) { "degraded" } else { "unavailable" };
+        let members = 1..=release.members.unwrap_or(release.replicas);
+        let live = Vec::from_iter((1..=release.replicas).filter(|id| !release.down.contains(id)));
+        let nodes = Vec::from_iter(members.clone().map(|id| {
+            json!({ "id": id, "address": "", "zone": "", "state": "active", "liveness": "live",
+                "ready": true, "leads": 0, "holds": 1 })
+        }));
+        let voters = Vec::from_iter(members.map(|id| json!({ "node": id, "incarnation": 0 })));
+        let group = json!({ "id": 0, "name": "metadata", "term": 1, "target": [], "held": voters,
+            "learners": [], "live": live });
+        let status = json!({ "cluster_id": "", "topology_version": 1, "answered_by": 1,
+            "health": health, "nodes": nodes, "groups": [group], "moves": [] });
+        Ok(Some(serde_json::from_value(status)?)
+            .filter(|_| !live.is_empty() && !release.rejects_token()))
     }
 
     async fn run(&self, step: ClusterStep, plan: &Plan) -> anyhow::Result<()> {
         let event = format!("{step:?} {}", plan.pods);
+        ensure!(!self.0.borrow().rejects_token(), "unauthorized");
         self.0.borrow_mut().begin(&event)?;
         if self.0.borrow().hanging == Some(&event) {
             std::future::pending::<()>().await;
+        }
+        let lacks_pods = |release: &Release| release.members > Some(release.replicas);
+        while step == ClusterStep::RemoveNodes && lacks_pods(&self.0.borrow()) {
+            sleep(Duration::from_secs(1)).await;
         }
         self.0.borrow_mut().events.push(event);
         Ok(())
@@ -218,6 +304,82 @@ async fn volume_that_cannot_grow_fails_the_job_after_the_other_steps() {
     let (result, events) = Fake::run_job(release).await;
     assert!(result.unwrap_err().to_string().contains("allowVolumeExpansion"));
     assert_eq!(events.last().unwrap(), "Converge 3");
+}
+
+#[tokio::test(start_paused = true)]
+async fn installation_on_the_volumes_of_more_nodes_starts_and_removes_them() {
+    let (result, events) = Fake::run_job(Release { members: Some(5), ..Release::new(1, 3) }).await;
+    result.unwrap();
+    assert_eq!(events, ["scale 3", "Init 3", "scale 5", "RemoveNodes 3", "scale 3", "Converge 3"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn update_restarts_each_outdated_pod_once() {
+    assert_eq!(Fake::run_update(Release::with_new_template()).await, (true, vec![3, 2, 1]));
+    let single = Release { outdated: vec![1], ..Release::new(1, 1) };
+    assert_eq!(Fake::run_update(single).await, (true, vec![1]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn update_completes_if_outdated_nodes_reject_the_job() {
+    let release = Release { has_new_token: true, ..Release::with_new_template() };
+    assert_eq!(Fake::run_update(release).await, (true, vec![3, 2, 1]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn template_that_does_not_start_stops_only_one_pod() {
+    // Five voters could spare a second pod.
+    let outdated = vec![1, 2, 3, 4, 5];
+    let release = Release { has_broken_template: true, outdated, ..Release::new(5, 5) };
+    assert_eq!(Fake::run_update(release).await, (false, vec![5]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn update_stops_no_second_pod_while_one_is_down() {
+    let down = || Release { unready: vec![1], down: vec![1], ..Release::with_new_template() };
+    assert_eq!(Fake::run_update(down()).await, (true, vec![1, 3, 2]));
+    let broken = Release { has_broken_template: true, ..down() };
+    assert_eq!(Fake::run_update(broken).await, (false, vec![1]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn update_keeps_a_pod_that_a_majority_needs() {
+    let base = Release::with_new_template;
+    for release in [
+        // Kubernetes has not noticed yet that the host of node 1 has failed.
+        Release { down: vec![1], ..base() },
+        Release { terminating: vec![1], ..base() },
+        // Node 3 is not ready, but it votes.
+        Release { terminating: vec![1], unready: vec![3], ..base() },
+        Release { down: vec![1], unready: vec![1, 3], outdated: vec![2, 3], ..base() },
+    ] {
+        assert_eq!(Fake::run_update(release).await, (false, vec![]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn update_repairs_pods_while_the_cluster_has_no_quorum() {
+    for down in [vec![1, 2, 3], vec![1, 2]] {
+        let (unready, hanging) = (vec![1, 2, 3], Some("Init 3"));
+        let release = Release { down, unready, hanging, ..Release::with_new_template() };
+        assert_eq!(Fake::run_update(release).await.1, [3, 2, 1]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn guard_only_adds_pods() {
+    for (replicas, planned, expected) in
+        [(1, 3, &["scale 3"][..]), (5, 3, &[]), (0, 0, &[]), (1, 0, &["scale 3"])]
+    {
+        let fake = Fake(RefCell::new(Release::new(planned, planned)));
+        let recreate = async {
+            sleep(JOB_TIMEOUT / 2).await;
+            fake.0.borrow_mut().replicas = replicas;
+        };
+        let (result, ()) = tokio::join!(timeout(JOB_TIMEOUT, guard(&fake, "hg")), recreate);
+        assert!(result.is_err());
+        assert_eq!(fake.0.take().events, expected);
+    }
 }
 
 #[tokio::test]

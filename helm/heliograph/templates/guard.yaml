@@ -1,0 +1,65 @@
+{{- include "heliograph.objects" (list . "heliograph.guard") }}
+
+{{- /* The pod that restores the StatefulSet's `replicas` between two Jobs. See ADR 29. */ -}}
+{{- define "heliograph.guard" -}}
+{{- if include "heliograph.isAutomatic" . -}}
+{{- $name := include "heliograph.fullname" . -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $name }}-guard
+  labels:
+    {{- include "heliograph.labels" . | nindent 4 }}
+automountServiceAccountToken: false
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ $name }}-guard
+  labels:
+    {{- include "heliograph.labels" . | nindent 4 }}
+rules:
+  - { apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}], verbs: [get] }
+  - { apiGroups: [apps], resources: [statefulsets/scale], resourceNames: [{{ $name }}], verbs: [patch] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ $name }}-guard
+  labels:
+    {{- include "heliograph.labels" . | nindent 4 }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-guard }
+subjects:
+  - { kind: ServiceAccount, name: {{ $name }}-guard, namespace: {{ .Release.Namespace | quote }} }
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}-guard
+  labels:
+    {{- include "heliograph.labels" . | nindent 4 }}
+spec:
+  replicas: 1
+  selector:
+    matchLabels:
+      {{- include "heliograph.jobLabels" (list . "guard") | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "heliograph.jobLabels" (list . "guard") | nindent 8 }}
+    spec:
+      serviceAccountName: {{ $name }}-guard
+      automountServiceAccountToken: true
+      {{- with .Values.priorityClassName }}
+      priorityClassName: {{ . }}
+      {{- end }}
+      {{- include "heliograph.podSpec" . | nindent 6 }}
+      containers:
+        - name: guard
+          {{- include "heliograph.container" . | nindent 10 }}
+          args: ["kubernetes", "guard", "--namespace", {{ .Release.Namespace | quote }}, "--statefulset", {{ $name | quote }}]
+          resources:
+            requests: { cpu: 10m, memory: 32Mi }
+            limits: { memory: 128Mi }
+{{- end }}
+{{- end }}
