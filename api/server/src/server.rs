@@ -62,7 +62,9 @@ impl Server {
         frontends: impl IntoIterator<Item = Box<dyn Frontend>>,
         shutdown: CancellationToken,
     ) -> Result<Self, ServerStartError> {
-        let (drain, relay) = (DrainController::new(shutdown), Arc::clone(&cluster.relay));
+        let relay = Arc::clone(&cluster.relay);
+        let drain = DrainController::new(shutdown, relay.clone());
+        drain.tasks.spawn_permanent("connectivity-watch", Arc::clone(&drain).watch_connectivity());
         let context =
             FrontendContext { cluster, drain: Arc::clone(&drain), tasks: drain.tasks.clone() };
         let mut registrations = Registrations::default();

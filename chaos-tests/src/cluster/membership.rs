@@ -72,11 +72,12 @@ impl LocalCluster {
                 Ok(response) if response.body["outcome"] == "done" => break,
                 // An earlier request already removed the node, but its response was lost.
                 Err(WireError::UnexpectedResponse { status: 404, .. }) => break,
-                Ok(response) => response.body.to_string(),
-                Err(error) => error.to_string(),
+                Ok(response) => Ok(response.body),
+                // The cluster refuses a removal while too many of the other nodes are down.
+                Err(error) => Err(error.to_string()),
             };
-            ensure!(Instant::now() < deadline, "cannot remove node {id}: {last_seen}");
-            while remaining > 0 {
+            ensure!(Instant::now() < deadline, "cannot remove node {id}: {last_seen:?}");
+            while last_seen.is_ok() && remaining > 0 {
                 let replica_count = |status: &StatusSummary| status.replica_count(id).unwrap_or(0);
                 let progress = self
                     .wait_for_status(REPLICA_MOVE_TIMEOUT, |status| {

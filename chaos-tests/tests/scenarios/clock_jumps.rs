@@ -164,17 +164,17 @@ async fn temporary_one_year_clock_jump_deletes_nothing() -> Result<()> {
 async fn nightly_operator_confirms_outage_and_resets_future_shard_time() -> Result<()> {
     let mut fixture = Fixture::start("clocks-confirm").await?;
     fixture.send("m-short", DAY_SECONDS, 0).await?;
-    fixture.send("m-long", 3 * DAY_SECONDS, 0).await?;
+    fixture.send("m-long", 20 * DAY_SECONDS, 0).await?;
     let old_files = fixture.send_files("before").await?;
 
     fixture.cluster.kill(&NODES).await?;
-    fixture.set_clocks(2 * DAY_SECONDS).await?;
+    fixture.set_clocks(10 * DAY_SECONDS).await?;
     fixture.cluster.restart(&NODES)?;
     for node in NODES {
         fixture.cluster.wait_ready(node).await?;
     }
     fixture.wait_for_alarm(true).await;
-    fixture.send("m-during", DAY_SECONDS, 2 * DAY_SECONDS).await?;
+    fixture.send("m-during", DAY_SECONDS, 10 * DAY_SECONDS).await?;
     let new_files = fixture.send_files("during").await?;
     ensure!(fixture.pending_ids().await? == ["m-short", "m-long", "m-during"]);
 

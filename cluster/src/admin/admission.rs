@@ -257,6 +257,15 @@ impl Admission {
             JoinResponse::Wait(reason) if reason.needs_operator() => {
                 self.mark_blocked(node, *reason);
             }
+            // The applicant checks an order to erase by itself, and has declined the last one.
+            JoinResponse::Erase => {
+                let is_declined = |reason: &WaitReason| {
+                    reason.needs_operator() || *reason == WaitReason::UnknownMembers
+                };
+                if let Some(reason) = applicant.wait_reason.filter(is_declined) {
+                    self.mark_blocked(node, reason);
+                }
+            }
             // A member that has data is not the process that was blocked.
             JoinResponse::Peers(_) if applicant.disk == DiskContent::Empty => {
                 self.blocked.lock().remove(&node);

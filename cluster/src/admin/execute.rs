@@ -77,6 +77,9 @@ pub(super) async fn execute_command(
         AdminCommand::Replace { node } => {
             check_replacement(client, &topology, NodeId(node), deadline).await?;
         }
+        AdminCommand::Remove { node } if !is_leaving(node) => {
+            check_removal(client, &topology, NodeId(node), deadline).await?;
+        }
         AdminCommand::FinishUpgrade => {
             let observations = client.observe_members(&topology, deadline).await;
             inputs.features = feature_activation::features_to_activate(&topology, &observations)?;
@@ -160,6 +163,42 @@ async fn check_replacement(
         }
     }
     Ok(())
+}
+
+/// Checks that the replicas of `node` can move to other nodes.
+///
+/// A node stops serving clients when its removal starts, so a removal that cannot finish would only
+/// take the node out of service.
+async fn check_removal(
+    client: &AdminClient,
+    topology: &Topology,
+    node: NodeId,
+    deadline: Instant,
+) -> Result<(), AdminError> {
+    if topology.placements().all(|(_, placement)| !placement.involves(node)) {
+        return Ok(());
+    }
+    let observations = client.observe_members(topology, deadline).await;
+    let responds = |id: &NodeId| observations.get(id).is_some_and(|it| it.report.is_some());
+    for (group, placement) in topology.placements().filter(|(_, it)| it.involves(node)) {
+        let voters = placement.voter_nodes();
+        if voters.iter().filter(|voter| responds(voter)).count() <= voters.len() / 2 {
+            return Err(AdminError::GroupWithoutLeader(group.0));
+        }
+    }
+    // Read the topology again, because another removal may have started just before this one.
+    let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
+    // A node that is drained for a restart returns to service by itself.
+    let staying = topology.members.iter().filter(|member| {
+        let is_restarting = matches!(member.state, MemberState::Restarting { .. });
+        member.id != node && (member.can_host_replicas() || is_restarting)
+    });
+    let remaining = staying.filter(|member| responds(&member.id)).count();
+    let replicas = topology.settings.replicas;
+    match remaining < usize::from(replicas) {
+        true => Err(AdminError::TooFewNodes { remaining, replicas }),
+        false => Ok(()),
+    }
 }
 
 /// Returns the boot id of `node`, a random number that identifies its current process.

@@ -167,7 +167,8 @@ impl AdminHandler {
         let Some(wall_ms) = WallClocks::read(&self.process, &self.membership).majority_ms() else {
             return Some(AdminResponse::ClocksDisagree);
         };
-        let command = Command::Clock(ClockCommand { wall_ms, action: Some(action) });
+        let command =
+            Command::Clock(ClockCommand { wall_ms, action: Some(action), downtime: None });
         match shard.propose(command, deadline).await {
             Ok(Outcome::ClockAdjusted(is_adjusted)) => {
                 Some(AdminResponse::ClockAdjusted(is_adjusted))

@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt as _, future::join_all, stream};
 use heliograph_transport::{GuestCallError, Network, NodeId};
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
 use tokio::time::{Instant, sleep, timeout};
@@ -137,9 +137,20 @@ impl SeedClient {
         addresses.shuffle(&mut self.rng);
         addresses.truncate(MAX_SEEDS_PER_ROUND);
         let (mut reason, mut candidates) = (WaitReason::NoSeed, Vec::new());
-        let mut has_only_strangers = false;
-        for address in self.preferred.take().into_iter().chain(addresses) {
-            match ask(network.as_ref(), &address, &request).await {
+        let (mut has_only_strangers, mut unconfirmed) = (false, None);
+        // A node with a topology asks all addresses at once, so that stopped nodes do not delay the
+        // news of its removal. Any other node may be admitted by its request, and asks in turn.
+        let concurrency =
+            if self.membership.topology().is_some() { MAX_SEEDS_PER_ROUND } else { 1 };
+        let addresses = self.preferred.take().into_iter().chain(addresses);
+        let (network, request) = (network.as_ref(), &request);
+        let calls = Vec::from_iter(
+            addresses
+                .map(|address| async move { (ask(network, &address, request).await, address) }),
+        );
+        let mut responses = stream::iter(calls).buffer_unordered(concurrency);
+        while let Some((response, address)) = responses.next().await {
+            match response {
                 Ok((_, JoinResponse::NoCluster(known))) => candidates.extend(known),
                 Ok((_, JoinResponse::Redirect(_) | JoinResponse::Wait(WaitReason::NoLeader))) => {
                     reason = WaitReason::NoLeader;
@@ -151,7 +162,12 @@ impl SeedClient {
                 Ok((responders, decision)) => {
                     let members = self.other_members();
                     if responders.iter().any(|node| members.contains_key(node)) {
-                        return decision;
+                        if responders.len() > 1 || !matches!(decision, JoinResponse::Peers(_)) {
+                            return decision;
+                        }
+                        // This may come from a node that was removed too, and does not know it.
+                        unconfirmed = Some(decision);
+                        continue;
                     }
                     // The cluster may have replaced all other members while this node was down. It
                     // may still need this node's replicas, so connect, but accept no other order.
@@ -168,11 +184,11 @@ impl SeedClient {
                 Err(_) => {}
             }
         }
-        match reason {
+        unconfirmed.unwrap_or(match reason {
             _ if has_only_strangers => JoinResponse::Wait(WaitReason::UnknownMembers),
             WaitReason::NoSeed if !candidates.is_empty() => JoinResponse::NoCluster(candidates),
             _ => JoinResponse::Wait(reason),
-        }
+        })
     }
 
     /// Returns the addresses of the other members in this node's topology.
@@ -187,23 +203,36 @@ impl SeedClient {
     ///
     /// Members must confirm the order at the addresses that this node has stored. An id alone proves
     /// too little, because a removed node that has the CA's key can claim any id.
+    ///
+    /// A node that crashed before it saved a topology knows no members, and no leader replicates to
+    /// it any more. Different nodes at its seed addresses must confirm the order instead.
     async fn check_erase(&self) -> Result<(), WaitReason> {
-        let (membership, members) = (&self.membership, self.other_members());
+        let (membership, config) = (&self.membership, &self.process.config);
         // Unused restored data knows no members, and the backup still exists.
         if membership.pending_restore().is_some() {
             return Ok(());
         }
+        let (network, topology) = (membership.network.as_ref(), membership.topology());
+        let witnesses: Vec<(Option<NodeId>, String)> = match topology {
+            Some(_) => self.other_members().into_iter().map(|(id, at)| (Some(id), at)).collect(),
+            None => {
+                let seeds = resolve_seeds(network, &config.seeds).await.into_iter();
+                let others = seeds.filter(|seed| Some(seed) != config.address.as_ref());
+                others.map(|seed| (None, seed)).collect()
+            }
+        };
         let request = &JoinRequest::Join(self.applicant());
-        let confirms = members.iter().map(|(node, address)| async move {
-            let result = ask(membership.network.as_ref(), address, request).await;
-            matches!(result, Ok((responders, JoinResponse::Erase)) if responders[0] == *node)
+        let confirms = witnesses.iter().map(|(node, address)| async move {
+            let (responders, response) = ask(network, address, request).await.ok()?;
+            let is_expected = node.is_none_or(|node| node == responders[0]);
+            (response == JoinResponse::Erase && is_expected).then_some(responders[0])
         });
-        let confirmations = join_all(confirms).await.into_iter().filter(|it| *it).count();
-        let state =
-            membership.topology().and_then(|it| Some(it.member(membership.local_id())?.state));
-        let required = match state {
-            None | Some(MemberState::Leaving) => 1,
-            Some(_) => members.len().clamp(1, ERASE_CONFIRMATIONS),
+        let confirmations =
+            BTreeSet::from_iter(join_all(confirms).await.into_iter().flatten()).len();
+        let required = match topology.map(|it| it.member(membership.local_id()).map(|it| it.state))
+        {
+            Some(None | Some(MemberState::Leaving)) => 1,
+            _ => witnesses.len().clamp(1, ERASE_CONFIRMATIONS),
         };
         if disk_content(membership, &self.replicas) == DiskContent::Quarantined {
             return Err(WaitReason::QuarantinedData);
@@ -226,6 +255,7 @@ impl SeedClient {
             has_token: config.join_token.is_some(),
             allows_replacement: config.replace_lost_disks,
             has_waited: self.process.started_at.elapsed() >= SETTLE_DELAY,
+            wait_reason: self.membership.wait_reason(),
         }
     }
 

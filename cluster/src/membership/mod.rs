@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster_api::Secrets;
+use heliograph_cluster_api::{Connectivity, Secrets};
 use heliograph_transport::{Network, NodeId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -276,6 +276,24 @@ impl Membership {
     pub(crate) fn can_lead(&self, node: NodeId) -> bool {
         let is_staying = !self.peer_table.is_draining(node) && !self.is_drain_requested(node);
         is_staying && !self.peer_table.is_low_on_space(node) && self.detector.lock().is_live(node)
+    }
+
+    /// Returns how much of the cluster this node reaches at this moment.
+    pub(crate) fn connectivity(&self) -> Connectivity {
+        let is_member = |topology: &Arc<Topology>| {
+            !self.is_refused() && topology.member(self.local_id()).is_some_and(|it| it.admitted)
+        };
+        let Some(topology) = self.topology().filter(is_member) else { return Connectivity::CutOff };
+        let shards = topology.shards().filter(|shard| !topology.is_being_created(*shard));
+        if self.shards_without_leader() >= shards.count() {
+            return Connectivity::CutOff;
+        }
+        let (detector, voters) = (self.detector.lock(), &topology.metadata.voters);
+        let is_live = |node| node == self.local_id() || detector.is_live(node);
+        match voters.iter().filter(|voter| is_live(voter.node)).count() > voters.len() / 2 {
+            true => Connectivity::Connected,
+            false => Connectivity::Minority,
+        }
     }
 
     /// Returns the number of shards without a known, reachable leader. A node that is cut off from

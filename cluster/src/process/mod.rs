@@ -23,6 +23,8 @@ pub(crate) struct Process {
     pub(crate) boot_id: u64,
     /// The time at which this node started.
     pub(crate) started_at: Instant,
+    /// The wall clock at `started_at`, in milliseconds since the Unix epoch.
+    pub(crate) started_at_wall_ms: u64,
     /// Random id of this node's data directory.
     pub(crate) storage_id: [u8; 16],
     /// The first fatal failure, if there was one.
@@ -39,6 +41,7 @@ impl Process {
         Arc::new(Self {
             config,
             boot_id: env.random_u64(),
+            started_at_wall_ms: env.clock.wall_ms(),
             env,
             started_at: Instant::now(),
             storage_id,

@@ -6,9 +6,18 @@
 pub(crate) mod monitor;
 pub(crate) mod replica_health;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
-use heliograph_cluster_api::admin::{AlarmKind, NO_CLIENT_CERTIFICATE};
+use heliograph_cluster_api::{
+    Connectivity,
+    admin::{AlarmKind, NO_CLIENT_CERTIFICATE},
+};
 use heliograph_storage::GroupId;
 
 use self::replica_health::{NodeCondition, ReplicaCondition};
@@ -37,6 +46,8 @@ pub(crate) struct Readiness {
     membership: Arc<Membership>,
     replicas: Arc<Replicas>,
     health: Arc<NodeHealth>,
+    /// Whether this node has been out of touch with its cluster for the whole grace period.
+    is_out_of_touch: AtomicBool,
 }
 
 impl Readiness {
@@ -51,7 +62,17 @@ impl Readiness {
             membership: Arc::clone(membership),
             replicas: Arc::clone(replicas),
             health: Arc::clone(health),
+            is_out_of_touch: AtomicBool::new(false),
         })
+    }
+
+    /// Returns how much of the cluster this node reaches. A loss counts after a grace period, and a
+    /// recovery counts at once, so that a node which reports ready never refuses its clients.
+    pub(crate) fn connectivity(&self) -> Connectivity {
+        match self.is_out_of_touch.load(Ordering::Relaxed) {
+            true => self.membership.connectivity(),
+            false => Connectivity::Connected,
+        }
     }
 
     /// Returns the reason why this node is not ready, or `None` if it is ready.

@@ -1,20 +1,29 @@
-//! Logs changes of quorum, leader availability and readiness, and raises the quorum alarm.
+//! Logs changes of quorum, leader availability and readiness, and raises the quorum alarm. Also
+//! times the grace period after which a node counts as cut off.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
-use heliograph_cluster_api::admin::AlarmKind;
+use heliograph_cluster_api::{Connectivity, admin::AlarmKind};
 use heliograph_transport::NodeId;
 
 use super::Readiness;
 use crate::{
     health::NodeHealth,
     membership::{Membership, failure_detector::HEARTBEAT_INTERVAL},
+    metadata::{member::MemberState, topology::Topology},
 };
 
 /// Number of heartbeat intervals (3 s in total) for which a group must lack a quorum before the
 /// alarm is raised. This gives a process that was paused time to read the heartbeats that arrived
 /// in the meantime.
 const QUORUM_GRACE_TICKS: u32 = 6;
+/// Number of heartbeat intervals (8 s in total) for which a node must be out of touch with its
+/// cluster before it closes its clients' connections. The slowest election takes 4 s.
+const DISCONNECT_GRACE_TICKS: u32 = 16;
 /// A node that has just started gives its peers this long to start and connect.
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
@@ -32,9 +41,16 @@ impl QuorumStatus {
     /// Computes the quorum as it would be without the node `excluded`.
     fn compute(membership: &Membership, health: &NodeHealth, excluded: Option<NodeId>) -> Self {
         let mut quorum = Self::default();
-        let Some(topology) = membership.topology().filter(|_| !membership.is_refused()) else {
-            return quorum;
+        // The members disconnect a node that they have removed, so their silence means nothing. That
+        // can happen before the node learns of it, as soon as a leaving node has no replicas left.
+        let is_member = |topology: &Arc<Topology>| {
+            let local = membership.local_id();
+            let member = topology.member(local);
+            membership.wait_reason().is_none()
+                && (member.is_some_and(|member| member.state != MemberState::Leaving)
+                    || topology.placements().any(|(_, placement)| placement.involves(local)))
         };
+        let Some(topology) = membership.topology().filter(is_member) else { return quorum };
         let is_disk_operational = health.disk.is_operational();
         let detector = membership.detector.lock();
         let is_available = |node: NodeId| match node == membership.local_id() {
@@ -62,6 +78,7 @@ struct HealthMonitor {
     unavailable: BTreeSet<u16>,
     ticks_without_quorum: u32,
     ticks_without_leaders: u32,
+    ticks_out_of_touch: u32,
 }
 
 impl HealthMonitor {
@@ -110,6 +127,18 @@ impl HealthMonitor {
         }
     }
 
+    fn check_connectivity(&mut self, readiness: &Readiness) {
+        self.ticks_out_of_touch = match readiness.membership.connectivity() {
+            Connectivity::Connected => 0,
+            _ => self.ticks_out_of_touch.saturating_add(1),
+        };
+        if self.ticks_out_of_touch == DISCONNECT_GRACE_TICKS && self.was_ready {
+            tracing::warn!("out of touch with the cluster, closing long-lived client connections");
+        }
+        let is_out_of_touch = self.ticks_out_of_touch >= DISCONNECT_GRACE_TICKS;
+        readiness.is_out_of_touch.store(is_out_of_touch, Ordering::Relaxed);
+    }
+
     fn check_readiness(&mut self, membership: &Membership, readiness: &Readiness) {
         let not_ready_reason = readiness.redirect_reason();
         if !self.was_ready {
@@ -138,6 +167,7 @@ pub(crate) async fn run(readiness: Arc<Readiness>) {
             monitor.check_quorum(membership, health);
             monitor.check_leaders(membership);
         }
+        monitor.check_connectivity(&readiness);
         monitor.check_readiness(membership, &readiness);
     }
 }

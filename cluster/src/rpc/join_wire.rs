@@ -84,6 +84,8 @@ pub(crate) struct Applicant {
     pub(crate) allows_replacement: bool,
     /// Whether the process has run long enough for the cluster to elect leaders without it.
     pub(crate) has_waited: bool,
+    /// The reason why the process is not a working member, as it reports to its operator.
+    pub(crate) wait_reason: Option<WaitReason>,
 }
 
 /// The data on an applicant's disk.

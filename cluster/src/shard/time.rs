@@ -3,6 +3,7 @@
 //!
 //! In each term, the leader uses a [`ShardClock`] that follows the clocks of this node and its
 //! peers. If the wall clock jumps, the leader records the jump in the shard and raises an alarm.
+//! A gap that arose while the shard was stopped is recorded as downtime, without an alarm.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,7 +13,10 @@ use tokio::time::Instant;
 
 use crate::{
     health::NodeHealth,
-    machine::{ClockCommand, ClockReadings, LARGE_JUMP_THRESHOLD_MS, ShardClock},
+    machine::{
+        Calendar, ClockCommand, ClockReadings, DowntimeStep, JUMP_THRESHOLD_MS,
+        LARGE_JUMP_THRESHOLD_MS, ShardClock,
+    },
     membership::Membership,
     process::Process,
     raft::{RaftGroup, Role},
@@ -98,23 +102,36 @@ impl ShardTime {
     /// Returns the timestamp for the shard's next log entry. Also returns a `ClockCommand` if the
     /// entry must start with one.
     ///
-    /// That command is needed in three cases: the wall clock has jumped, it has returned from a
-    /// jump, or a jump has lasted a day and must be confirmed.
+    /// That command is needed if the wall clock has jumped or has returned from a jump, if the shard
+    /// was stopped, or if a jump or a downtime has lasted a day and must be confirmed.
     pub(crate) fn next_entry_time(&self) -> (u64, Option<ClockCommand>) {
         let clocks = WallClocks::read(&self.process, &self.membership);
         let time_ms = self.advance(&clocks);
         let calendar = self.group.state.calendar();
         let command = clocks.readings().observed_wall_ms().and_then(|wall_ms| {
             if !calendar.has_recorded(time_ms, wall_ms) {
-                return Some(ClockCommand { wall_ms, action: None });
+                let downtime = self.downtime_step(&clocks, wall_ms);
+                return Some(ClockCommand { wall_ms, action: None, downtime });
             }
-            let confirm_delay_ms = millis(self.process.config.clock_jump_confirm_delay);
-            let is_confirmed = calendar.is_jump_stable(time_ms, confirm_delay_ms)
+            let delay_ms = millis(self.process.config.clock_jump_confirm_delay);
+            let action = calendar.is_jump_stable(time_ms, delay_ms).then_some(ClockAction::Confirm);
+            let downtime =
+                calendar.is_downtime_stable(time_ms, delay_ms).then_some(DowntimeStep::Confirm);
+            let is_confirmed = (action.is_some() || downtime.is_some())
                 && self.group.current_leadership().role == Role::Leader
                 && clocks.majority_ms().is_some();
-            is_confirmed.then_some(ClockCommand { wall_ms, action: Some(ClockAction::Confirm) })
+            is_confirmed.then_some(ClockCommand { wall_ms, action, downtime })
         });
         (time_ms, command)
+    }
+
+    /// Returns [`DowntimeStep::Record`] if `wall_ms` is this node's own time, and this process has
+    /// not seen its wall clock jump. Any gap then arose while the shard was not running.
+    fn downtime_step(&self, clocks: &WallClocks, wall_ms: u64) -> Option<DowntimeStep> {
+        let expected_ms = self.process.started_at_wall_ms.saturating_add(self.process.uptime_ms());
+        let is_steady = clocks.local_ms.abs_diff(expected_ms) < LARGE_JUMP_THRESHOLD_MS / 2;
+        (is_steady && clocks.local_ms.abs_diff(wall_ms) < JUMP_THRESHOLD_MS)
+            .then_some(DowntimeStep::Record)
     }
 
     /// Raises or clears the alarm for a jump of the wall clock. The alarm is active while the wall
@@ -127,7 +144,10 @@ impl ShardTime {
         let clocks = WallClocks::read(&self.process, &self.membership);
         let time_ms = self.advance(&clocks);
         let wall_ms = clocks.readings().observed_wall_ms().unwrap_or(clocks.local_ms);
-        let skew_ms = self.group.state.calendar().skew_ms(time_ms, wall_ms);
+        // The next log entry records any downtime, so do not raise the alarm until then.
+        let mut calendar = Calendar::clone(&self.group.state.calendar());
+        calendar.update_downtime(time_ms, wall_ms, self.downtime_step(&clocks, wall_ms));
+        let skew_ms = calendar.skew_ms(time_ms, wall_ms);
         if skew_ms.unsigned_abs() <= LARGE_JUMP_THRESHOLD_MS {
             return self.clear_alarm();
         }
@@ -142,7 +162,7 @@ impl ShardTime {
     fn advance(&self, clocks: &WallClocks) -> u64 {
         let (leadership, applied_ms) =
             (self.group.current_leadership(), self.group.state.time_ms());
-        let offset_ms = self.group.state.calendar().offsets().confirmed_ms;
+        let offset_ms = self.group.state.calendar().expected_offset_ms();
         let monotonic_ms = millis(self.origin.elapsed());
         let mut term = self.term.lock();
         if term.number != leadership.term {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use heliograph_cluster_api::{
     FetchOptions, NewMessage,
-    admin::{AdminError, ClockAction},
+    admin::{AdminError, ClockAction, ClusterHealth},
     model::{MessageId, Priority},
 };
 use tokio::time::{Instant, sleep, sleep_until};
@@ -14,7 +14,7 @@ use crate::{
     for_each_seed,
     seeds::seeds_or,
     simulate,
-    world::{NODES, World},
+    world::{ClusterSpec, World},
 };
 
 /// Time for which a jump of the wall clock must last before a shard accepts the new time. The real
@@ -22,7 +22,8 @@ use crate::{
 pub(crate) const JUMP_HOLD: Duration = Duration::from_secs(60);
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
-const DAY_MS: i64 = 24 * 60 * 60 * 1000;
+const HOUR_MS: i64 = 60 * 60 * 1000;
+const DAY_MS: i64 = 24 * HOUR_MS;
 const YEAR_MS: i64 = 365 * DAY_MS;
 
 fn deadline() -> Instant {
@@ -62,7 +63,7 @@ async fn send(world: &World, id: &str, ttl: Duration) -> u64 {
 /// messages that remain in the mailbox.
 async fn pending_messages(world: &World) -> (Vec<String>, Vec<u64>) {
     sleep(Duration::from_secs(3)).await;
-    let relay = world.running_node(1).relay();
+    let relay = world.running_node(1 % world.node_count()).relay();
     let messages = relay
         .receive(
             &device(0),
@@ -83,9 +84,9 @@ async fn adjust_clock(world: &World, action: ClockAction) -> Result<u64, AdminEr
 
 /// Crashes all nodes and starts them with their clocks at `offset_ms` from the correct time.
 async fn restart_with_clocks(world: &mut World, offset_ms: i64) {
-    (0..NODES).for_each(|index| world.crash(index));
+    (0..world.node_count()).for_each(|index| world.crash(index));
     world.set_clocks(offset_ms);
-    for index in 0..NODES {
+    for index in 0..world.node_count() {
         world.start_node(index).await;
     }
     world.wait_until_ready().await;
@@ -139,8 +140,8 @@ fn sim_operator_confirms_clock_jump_and_later_resets_it() {
     simulate(2, |seed| async move {
         let mut world = wait_for_first_entries(World::start(seed).await).await;
         send(&world, "short", HOUR).await;
-        let long_ms = send(&world, "long", 72 * HOUR).await;
-        restart_with_clocks(&mut world, 2 * DAY_MS).await;
+        let long_ms = send(&world, "long", 20 * 24 * HOUR).await;
+        restart_with_clocks(&mut world, 10 * DAY_MS).await;
         world.wait_for_clock_alarms(true).await;
         let during_ms = send(&world, "during", HOUR).await;
         assert_eq!(adjust_clock(&world, ClockAction::Reset).await, Ok(0));
@@ -181,6 +182,77 @@ fn sim_clock_jump_is_confirmed_after_persisting_across_restart() {
         sleep_until(jumped_at + JUMP_HOLD + Duration::from_secs(15)).await;
         assert_eq!(pending_messages(&world).await.0, ["during"]);
         world.wait_for_clock_alarms(false).await;
+    });
+}
+
+/// Checks that no node raises the clock alarm, even briefly, and that the cluster is healthy.
+async fn assert_no_alarm(world: &World) {
+    for _ in 0..100 {
+        assert_eq!(world.clock_alarms(), 0);
+        sleep(Duration::from_millis(50)).await;
+    }
+    world.wait_for_status(0, |status| status.health == ClusterHealth::Healthy).await;
+}
+
+#[test]
+fn sim_ordinary_stops_raise_no_alarm_and_delete_nothing() {
+    for nodes in [1, 3] {
+        simulate(4, |seed| async move {
+            let world = World::start_with_seeds(seed, nodes).await;
+            let mut world = wait_for_first_entries(world).await;
+            let mut dates = vec![send(&world, "m0", HOUR).await];
+            // Together, the stops are longer than a single stop may be.
+            for (id, offset_ms) in [("m1", 2 * HOUR_MS), ("m2", 5 * DAY_MS), ("m3", 10 * DAY_MS)] {
+                restart_with_clocks(&mut world, offset_ms).await;
+                assert_no_alarm(&world).await;
+                dates.push(send(&world, id, HOUR).await);
+            }
+            sleep(JUMP_HOLD).await;
+            assert_no_alarm(&world).await;
+            assert_eq!(pending_messages(&world).await.1, dates);
+            // The stops are final now, so a clock that takes one of them back is wrong.
+            world.set_clocks(8 * DAY_MS);
+            world.wait_for_clock_alarms(true).await;
+        });
+    }
+}
+
+#[test]
+fn sim_restore_of_an_older_backup_raises_no_alarm() {
+    simulate(0, |seed| async move {
+        let mut world = wait_for_first_entries(World::start(seed).await).await;
+        let backup = world.back_up().await;
+        (0..world.node_count()).for_each(|index| world.crash(index));
+        let mut world = World::for_restore(seed, ClusterSpec::THREE_NODES);
+        world.restore(0, &backup).await;
+        world.set_clocks(2 * DAY_MS);
+        for index in 0..world.node_count() {
+            world.start_node(index).await;
+        }
+        world.wait_until_ready().await;
+        assert_no_alarm(&world).await;
+    });
+}
+
+#[test]
+fn sim_wrong_clock_that_looks_like_a_stop_is_harmless() {
+    simulate(6, |seed| async move {
+        let mut world = wait_for_first_entries(World::start(seed).await).await;
+        let before_ms = send(&world, "before", HOUR).await;
+        restart_with_clocks(&mut world, 2 * DAY_MS).await;
+        assert_no_alarm(&world).await;
+        send(&world, "during", HOUR).await;
+        world.set_clocks(0);
+        assert_no_alarm(&world).await;
+        let (ids, dates) = pending_messages(&world).await;
+        assert_eq!(ids, ["before", "during"]);
+        assert!(dates[0] == before_ms && dates[1].abs_diff(world.wall_ms()) < 60_000, "{dates:?}");
+
+        // A jump that running nodes have seen is no stop, and a restart does not make it one.
+        world.set_clocks(2 * HOUR_MS);
+        world.wait_for_clock_alarms(true).await;
+        restart_with_clocks(&mut world, 2 * HOUR_MS).await;
+        world.wait_for_clock_alarms(true).await;
     });
 }
 

@@ -2,8 +2,10 @@
 
 use std::{ops::Range, time::Duration};
 
-use heliograph_cluster_api::admin::{
-    AdminCommand, AlarmKind, ClusterHealth, ClusterStatus, DrainUntil, NodeState,
+use heliograph_cluster::model::ShardId;
+use heliograph_cluster_api::{
+    Connectivity,
+    admin::{AdminCommand, AlarmKind, ClusterHealth, ClusterStatus, DrainUntil, NodeState},
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -12,7 +14,7 @@ use crate::{
     for_each_seed,
     seeds::seeds_or,
     simulate,
-    world::{NODES, World, node_id},
+    world::{ClusterSpec, NODES, World, node_id},
 };
 
 /// Maximum time until the status must show a stalled disk or a partition. A crash must show
@@ -270,5 +272,50 @@ fn sim_impaired_replicas_fail_readiness_and_postpone_removal() {
             alarms.clear(AlarmKind::DiskRollback, Some(group));
         }
         world.finish_removal(0).await;
+    });
+}
+
+/// Checks for `duration` that all nodes in `indexes` keep their clients.
+async fn assert_connected(world: &World, indexes: &[usize], duration: Duration) {
+    for _ in 0..duration.as_millis() / 100 {
+        for &index in indexes {
+            assert_eq!(world.node(index).relay().connectivity(), Connectivity::Connected);
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[test]
+fn sim_only_an_isolated_node_gives_up_its_clients() {
+    simulate(0, |seed| async move {
+        // With a single shard, each election leaves the nodes without any leader.
+        let spec = ClusterSpec::THREE_NODES;
+        let mut world = World::start_configured(seed, spec, |config| config.shards = 1).await;
+        world.wait_until_balanced().await;
+        let leader = world.leader_of(ShardId(0));
+        let others = Vec::from_iter((0..3).filter(|index| *index != leader));
+        world.fabric.isolate(node_id(leader));
+        assert_connected(&world, &[0, 1, 2], Duration::from_secs(7)).await;
+        assert_connected(&world, &others, Duration::from_secs(5)).await;
+        assert_eq!(world.node(leader).relay().connectivity(), Connectivity::CutOff);
+        world.fabric.heal();
+        world.wait_until_ready().await;
+        assert_connected(&world, &[0, 1, 2], Duration::from_secs(2)).await;
+        world.crash(others[0]);
+        assert_connected(&world, &[leader, others[1]], Duration::from_secs(12)).await;
+    });
+}
+
+#[test]
+fn sim_nodes_that_keep_a_shard_in_a_minority_are_not_cut_off() {
+    simulate(0, |seed| async move {
+        let mut world = World::start_with_spec(seed, ClusterSpec::FIVE_NODES).await;
+        let voters = world.topology().shards[0].voter_nodes();
+        let kept = [voters[0], voters[1]].map(|node| usize::from(node.0) - 1);
+        (0..5).filter(|index| !kept.contains(index)).for_each(|index| world.crash(index));
+        sleep(Duration::from_secs(12)).await;
+        for index in kept {
+            assert_eq!(world.node(index).relay().connectivity(), Connectivity::Minority);
+        }
     });
 }

@@ -1,11 +1,15 @@
 //! Tests that nodes join and replace lost disks without an operator, and that this automation never
 //! makes a failure worse.
 
+use std::time::Duration;
+
 use futures_util::future::select_all;
-use heliograph_cluster::NodeFailure;
+use heliograph_cluster::{Config, NodeFailure};
 use heliograph_cluster_api::{
-    AckItem, RelayError,
-    admin::{AdminCommand, AdminError, AdminOutcome, AlarmKind, DesiredState},
+    AckItem, Connectivity, RelayError,
+    admin::{
+        AdminCommand, AdminError, AdminOutcome, AlarmKind, ClusterHealth, DesiredState, DrainUntil,
+    },
     model::{DeviceId, Priority},
 };
 use heliograph_testkit::{eventually, secs};
@@ -302,10 +306,189 @@ fn sim_node_joins_only_while_wanted_and_erases_old_data_to_rejoin() {
         world.wait_for_reason(index, "was removed").await;
         sleep(secs(8)).await;
         assert!(!world.node(index).alarms().is_active(AlarmKind::QuorumLost));
+        sleep(secs(1)).await;
+        assert_eq!(world.node(index).relay().connectivity(), Connectivity::CutOff);
         // Its clients must get an error at once, so that they can try another node.
         let (relay, device) = (world.node(index).relay(), DeviceId::new("bob").unwrap());
         let items = vec![AckItem::Seq(Priority::Normal, 1)];
         let request = relay.acknowledge(&device, items, Instant::now() + secs(60));
         assert_eq!(timeout(secs(1), request).await, Ok(Err(RelayError::Unavailable)));
+    });
+}
+
+/// Removes the nodes 4 and 5 of five while they are down.
+async fn remove_stopped_nodes(world: &mut World) {
+    world.crash(3);
+    world.crash(4);
+    world.apply(&nodes(3)).await;
+    eventually("the nodes are removed", secs(120), async || world.topology().members.len() == 3)
+        .await;
+}
+
+/// Starts five nodes. The nodes 4 and 5 share a zone, so they are no majority of any group.
+async fn start_five_nodes(seed: u64, configure: fn(&mut Config)) -> World {
+    let spec = ClusterSpec { zones: &["a", "b", "c", "a", "a"], ..ClusterSpec::FIVE_NODES };
+    let mut world = World::start_configured(seed, spec, configure).await;
+    send_messages(&mut world).await;
+    world
+}
+
+/// Gives a node seeds. Node 5 also keeps its whole log, as a real node does in its first hour.
+fn with_rare_checkpoints(config: &mut Config) {
+    add_seeds(config);
+    if config.node == node_id(4) {
+        config.checkpoint.max_snapshot_age = secs(3600);
+        config.key_rotation_interval = secs(3600);
+    }
+}
+
+/// Checks for `duration` that none of the nodes raises the alarm `quorum-lost`, even briefly.
+async fn assert_no_quorum_alarm(world: &World, indexes: &[usize], duration: Duration) {
+    let end = Instant::now() + duration;
+    while Instant::now() < end {
+        for &index in indexes {
+            assert!(!world.has_alarm(index, AlarmKind::QuorumLost), "node index {index}");
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[test]
+fn sim_removed_nodes_rejoin_even_if_they_never_saved_the_member_list() {
+    run(|seed| async move {
+        let mut world = start_five_nodes(seed, with_rare_checkpoints).await;
+        remove_stopped_nodes(&mut world).await;
+        let (admin, deadline) = (world.node(0).admin(), Instant::now() + secs(10));
+        admin.execute(AdminCommand::Split { shard: 0 }, deadline).await.unwrap();
+        eventually("the shard is split", secs(60), async || world.shard_count() == 5).await;
+        world.lose_checkpoints(4);
+        for index in [3, 4] {
+            world.start_node(index).await;
+            world.wait_for_reason(index, "was removed").await;
+        }
+        assert!(world.node(3).topology().is_some() && world.node(4).topology().is_none());
+        world.apply(&nodes(5)).await;
+        for index in [3, 4] {
+            assert_eq!(world.wait_for_failure(index).await, NodeFailure::DataObsolete);
+            world.lose_disks(&[index]).await;
+        }
+        finish(&mut world).await;
+    });
+}
+
+#[test]
+fn sim_wanted_node_that_refuses_to_erase_its_data_degrades_the_status() {
+    run(|seed| async move {
+        let mut world = start_five_nodes(seed, with_rare_checkpoints).await;
+        remove_stopped_nodes(&mut world).await;
+        // With a single known address that responds, the node cannot verify the order.
+        world.lose_checkpoints(4);
+        world.configure = |config| {
+            use_only_seeds(config);
+            config.seeds = vec!["node-0:1".into(), "node-3:1".into()];
+        };
+        world.start_node(4).await;
+        world.apply(&nodes(5)).await;
+        world.wait_for_reason(4, "has old data").await;
+        eventually("the alarm is raised", secs(30), async || world.has_blocked_alarm()).await;
+        assert_eq!(world.status(0).await.health, ClusterHealth::Degraded);
+    });
+}
+
+/// Starts five nodes that have only seeds, so that the members disconnect a node that they remove.
+async fn start_five_nodes_with_only_seeds(seed: u64) -> World {
+    let mut world = start_five_nodes(seed, add_seeds).await;
+    world.configure = use_only_seeds;
+    for index in 0..5 {
+        world.crash(index);
+        world.start_node(index).await;
+    }
+    world.wait_until_ready().await;
+    world
+}
+
+#[test]
+fn sim_nodes_removed_while_running_report_no_lost_quorum() {
+    run(|seed| async move {
+        let mut world = start_five_nodes_with_only_seeds(seed).await;
+        world.apply(&nodes(3)).await;
+        assert_no_quorum_alarm(&world, &[3, 4], secs(20)).await;
+        world.wait_for_reason(4, "was removed").await;
+    });
+}
+
+#[test]
+fn sim_nodes_removed_while_down_report_no_lost_quorum() {
+    run(|seed| async move {
+        let mut world = start_five_nodes_with_only_seeds(seed).await;
+        remove_stopped_nodes(&mut world).await;
+        // These nodes still list each other as members, and know nothing of their removal.
+        world.start_node(3).await;
+        world.start_node(4).await;
+        assert_no_quorum_alarm(&world, &[3, 4], secs(20)).await;
+        world.wait_for_reason(4, "was removed").await;
+    });
+}
+
+#[test]
+fn sim_removal_that_cannot_finish_is_refused() {
+    run(|seed| async move {
+        let mut world = World::start(seed).await;
+        let admin = world.node(0).admin();
+        let remove = async |node| {
+            let result = admin.execute(AdminCommand::Remove { node }, Instant::now() + secs(10));
+            result.await.map_err(|error| error.to_string())
+        };
+        let is_refused = |result: Result<_, String>| result.is_err_and(|it| it.contains("only 2"));
+        assert!(is_refused(remove(3).await), "no node can take the replicas");
+        let added = world.add_node().await;
+        world.crash(added);
+        assert!(is_refused(remove(3).await), "the only node that can take the replicas is down");
+        world.start_node(added).await;
+        world.wait_until_ready().await;
+        let run = async |command| admin.execute(command, Instant::now() + secs(10)).await.unwrap();
+        run(AdminCommand::Drain { node: 4, until: DrainUntil::Undrain }).await;
+        sleep(secs(1)).await;
+        assert!(is_refused(remove(3).await), "a drained node takes no replicas");
+        run(AdminCommand::Undrain { node: 4 }).await;
+        world.wait_until_ready().await;
+        assert_eq!(remove(3).await, Ok(AdminOutcome::Started));
+        assert!(is_refused(remove(2).await), "a leaving node takes no replicas");
+        world.finish_removal(2).await;
+    });
+}
+
+/// Checks that a node opens all its shards if it replaces a lost disk while the placement changes.
+#[test]
+fn sim_node_replaced_during_splits_and_faults_becomes_ready() {
+    run(|seed| async move {
+        let mut world = World::start_configured(seed, ClusterSpec::FIVE_NODES, add_seeds).await;
+        let (index, splits) = ((seed % 5) as usize, world.split_in_background(8));
+        sleep(Duration::from_millis(seed % 13 * 400)).await;
+        world.crash(index);
+        world.replace_node(index).await;
+        world.wipe_disk(index);
+        world.start_node(index).await;
+        if seed % 2 == 1 {
+            // Interrupt the node while it copies the metadata and opens its first replicas.
+            sleep(Duration::from_millis(seed % 11 * 150)).await;
+            world.crash(index);
+            world.start_node(index).await;
+        }
+        world.run_with_faults(secs(3)).await;
+        splits.abort();
+        world.heal_and_settle().await;
+        finish(&mut world).await;
+    });
+}
+
+#[test]
+fn sim_running_node_that_is_replaced_is_cut_off() {
+    run(|seed| async move {
+        let mut world = World::start_configured(seed, ClusterSpec::THREE_NODES, add_seeds).await;
+        world.replace_node(1).await;
+        let relay = world.node(1).relay();
+        let is_cut_off = async || relay.connectivity() == Connectivity::CutOff;
+        eventually("the node is cut off", secs(15), is_cut_off).await;
     });
 }

@@ -311,7 +311,7 @@ async fn wait_for_changes(
         let is_done = !messages.is_empty()
             || tokio::select! {
                 () = watch.changed() => false,
-                () = poll.finished() => true,
+                result = poll.finished() => result.map(|()| true)?,
             };
         if is_done {
             return Ok((messages, epoch));

@@ -136,7 +136,7 @@ pub(crate) async fn list_posts(
         let is_done = !posts.is_empty()
             || tokio::select! {
                 () = watch.changed() => false,
-                () = poll.finished() => true,
+                result = poll.finished() => result.map(|()| true)?,
             };
         if is_done {
             return Ok(Json(ChannelPosts {

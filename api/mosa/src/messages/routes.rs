@@ -202,7 +202,7 @@ pub(crate) async fn receive_messages(
         // poll is cancelled at the same moment.
         biased;
         messages = service.fetch_after_cursor(&device, options, cursor, deadline) => messages?,
-        () = poll.cancelled(), if is_long_poll => Vec::new(),
+        result = poll.cancelled(), if is_long_poll => result.map(|()| Vec::new())?,
         () = client.eviction_requested(), if is_long_poll => {
             let close = HeaderValue::from_static("close");
             client.response_headers().insert(header::CONNECTION, close);

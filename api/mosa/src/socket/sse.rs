@@ -125,7 +125,7 @@ impl EventStream {
             cursor,
             last_yielded: None,
             keepalive: interval(KEEPALIVE_INTERVAL),
-            draining: Box::pin(async move { poll.finished().await }),
+            draining: Box::pin(async move { drop(poll.finished().await) }),
             _connected_gauge: GaugeGuard::new(CONNECTED_DEVICES),
         }
     }

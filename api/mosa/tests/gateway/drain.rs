@@ -3,7 +3,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use heliograph_cluster_api::ApiKey;
+use heliograph_cluster_api::{ApiKey, Connectivity};
 use serde_json::{Value, json};
 
 use super::support::{
@@ -231,4 +231,27 @@ async fn draining_server_serves_requests_with_connection_close() {
     let sent = post(SEND, &message_frame("bob", "m3")).bearer(&alice).send(server.address).await;
     assert_eq!((sent.status, sent.header("connection")), (202, None));
     server.stop().await;
+}
+
+#[tokio::test]
+async fn cut_off_node_ends_websockets_long_polls_and_event_streams() {
+    let server = TestServer::start();
+    let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
+    let mut ws = WsClient::open(server.address, &alice).await;
+    let poll = || get("/api/v1/messages/receive/bob?wait=60").bearer(&bob).send(server.address);
+    let running = tokio::spawn(poll());
+    server.relay.wait_until(|relay| relay.polls_started.load(Ordering::SeqCst) == 1).await;
+    server.relay.set_connectivity(Connectivity::CutOff);
+    assert_eq!(ws.wait_for_close().await, 1012);
+    for polled in [with_timeout(running).await.unwrap(), with_timeout(poll()).await] {
+        assert_eq!((polled.status, polled.header("connection")), (503, Some("close")));
+    }
+    let stream = get("/api/v1/messages/stream").bearer(&bob).send_raw(server.address);
+    assert!(with_timeout(stream).await.starts_with("HTTP/1.1 200"));
+    assert_eq!(get("/api/v1/gateway/status").send(server.address).await.status, 200);
+
+    server.relay.set_connectivity(Connectivity::Connected);
+    let mut ws = WsClient::open(server.address, &alice).await;
+    ws.send(&message_frame("bob", "m1")).await;
+    assert_eq!(ws.next_json().await["type"], "accepted");
 }

@@ -13,7 +13,10 @@ use tokio::{
 use crate::{
     ForwardingHeader, LimitPolicy, ListenerConfig, ListenerLimits, MemoryBudget, Problem,
     ProxyProtocolConfig, Scheme, Subnet, codes,
-    connection::forwarded::{self, Proxies},
+    connection::{
+        drain,
+        forwarded::{self, Proxies},
+    },
     limits::{
         connections::{
             ClientAddr, ConnectionLimiter, ConnectionPermit, is_nearly_full, per_client_limit,
@@ -145,6 +148,12 @@ impl ListenerState {
     /// Returns the class that pays for the CPU time of this listener's unidentified clients.
     pub(crate) fn cpu_class(&self) -> Class {
         if self.relay.is_some() { Class::Anonymous } else { Class::Operator }
+    }
+
+    /// Fails if this listener serves clients and the node is cut off from its cluster. The admin and
+    /// health ports are never affected.
+    pub(crate) fn check_not_cut_off(&self) -> Result<(), Problem> {
+        self.relay.as_ref().map_or(Ok(()), |relay| drain::check_not_cut_off(relay.as_ref()))
     }
 
     /// Returns `true` if an operator has banned the address.

@@ -2,20 +2,24 @@
 //!
 //! HTTP connections close after their next response. WebSockets close one at a time, so that
 //! clients reconnect to other nodes at a bounded rate.
+//!
+//! A node that has lost touch with its cluster ends its long-lived connections in the same way.
+//! Otherwise its clients could not tell the silence from an empty mailbox.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
+use heliograph_cluster_api::{Connectivity, NodeInfo};
 use heliograph_tasks::Supervisor;
 use parking_lot::{Mutex, RwLock};
 use rustls_pki_types::CertificateDer;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::{
     sync::{CancellationToken, WaitForCancellationFutureOwned},
     task::{TaskTracker, task_tracker::TaskTrackerToken},
 };
 
 use crate::{
-    ClientAddr, MemoryBudget, connection::readiness_probers::ReadinessProbers,
+    ClientAddr, MemoryBudget, Problem, codes, connection::readiness_probers::ReadinessProbers,
     limits::cpu::task::inherit_in_job,
 };
 
@@ -29,26 +33,52 @@ const MAX_CLOSE_INTERVAL: Duration = Duration::from_millis(10);
 /// timeout of zero, clients would poll in a tight loop for all that time.
 const DRAINING_POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The time limit of a long poll or event stream. A drain ends the wait early.
-#[derive(Debug)]
+/// Interval at which the server checks whether the node has lost touch with its cluster. It is also
+/// the longest time for which a cut-off node keeps a new connection, which limits reconnect loops.
+const CONNECTIVITY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time over which a node that has lost touch with its cluster spreads the closing of connections.
+/// It is shorter than a drain, because the clients receive nothing while they wait.
+const DISCONNECT_WINDOW: Duration = Duration::from_secs(5);
+
+/// Fails if the node is cut off from its cluster.
+pub(crate) fn check_not_cut_off(node: &dyn NodeInfo) -> Result<(), Problem> {
+    match node.connectivity() {
+        Connectivity::CutOff => Err(Problem::from(codes::UNAVAILABLE)
+            .detail("This node is cut off from its cluster. Retry, on another node if possible.")),
+        Connectivity::Connected | Connectivity::Minority => Ok(()),
+    }
+}
+
+/// The time limit of a long poll or event stream. A drain or a loss of the cluster ends the wait
+/// early.
 pub struct LongPoll {
     /// Maximum time that the long poll waits before it responds.
     pub wait: Duration,
     started_at: Instant,
-    /// Canceled when a drain or shutdown requires the long poll to respond before its timeout.
+    /// Canceled when the long poll must respond before its timeout.
     cancelled: CancellationToken,
+    node: Arc<dyn NodeInfo>,
 }
 
 impl LongPoll {
-    /// Waits until a drain or shutdown requires the poll to return early.
-    pub async fn cancelled(&self) {
+    /// Waits until the poll must return early.
+    ///
+    /// # Errors
+    /// Fails if the node is cut off from its cluster, because an empty response would be misleading.
+    pub async fn cancelled(&self) -> Result<(), Problem> {
         self.cancelled.cancelled().await;
+        check_not_cut_off(self.node.as_ref())
     }
 
-    /// Waits until the long poll times out, or until a drain or shutdown ends it early.
-    pub async fn finished(&self) {
-        let _ =
-            timeout(self.wait.saturating_sub(self.started_at.elapsed()), self.cancelled()).await;
+    /// Waits until the long poll times out or must return early.
+    ///
+    /// # Errors
+    /// Fails if the node is cut off from its cluster, because an empty response would be misleading.
+    pub async fn finished(&self) -> Result<(), Problem> {
+        let remaining = self.wait.saturating_sub(self.started_at.elapsed());
+        let _ = timeout(remaining, self.cancelled.cancelled()).await;
+        check_not_cut_off(self.node.as_ref())
     }
 
     /// Returns `true` if the poll has been canceled or has timed out.
@@ -63,11 +93,9 @@ struct CloseSchedule {
     interval: Duration,
 }
 
-/// The cancellation tokens and the WebSocket closing schedule for one drain of the node's client
-/// connections. If a drain is canceled, a new `DrainRound` is created for the next drain.
+/// The signal and the schedule for closing the long-lived connections that share this round. If the
+/// node keeps serving afterward, later connections get a new round.
 pub(crate) struct DrainRound {
-    /// Canceled when HTTP connections must close.
-    draining: CancellationToken,
     /// Canceled when WebSockets must close.
     closing: CancellationToken,
     /// Schedule that spreads the closing of WebSockets over time during a drain. If `None`, all
@@ -77,8 +105,13 @@ pub(crate) struct DrainRound {
 
 impl DrainRound {
     fn new(shutdown: &CancellationToken) -> Arc<Self> {
-        let (draining, closing) = (shutdown.child_token(), shutdown.child_token());
-        Arc::new(Self { draining, closing, schedule: Mutex::default() })
+        Arc::new(Self { closing: shutdown.child_token(), schedule: Mutex::default() })
+    }
+
+    /// Starts to close one connection per `interval`.
+    fn close(&self, interval: Duration) {
+        self.schedule.lock().get_or_insert(CloseSchedule { next: Instant::now(), interval });
+        self.closing.cancel();
     }
 
     /// Returns a future that completes when WebSockets must start closing.
@@ -142,10 +175,19 @@ impl ConnectionContext {
     }
 }
 
+/// The signals that new requests and connections receive.
+struct Signals {
+    is_draining: bool,
+    /// Canceled when the running long polls must return.
+    polls: CancellationToken,
+    round: Arc<DrainRound>,
+}
+
 /// Tracks long-lived connections and coordinates draining across all listeners.
 pub struct DrainController {
     shutdown: CancellationToken,
-    current: RwLock<Arc<DrainRound>>,
+    node: Arc<dyn NodeInfo>,
+    current: RwLock<Signals>,
     /// Proxies and other callers that regularly probe `/readyz`. They should see that the node is
     /// not ready before the node stops.
     pub(crate) probers: ReadinessProbers,
@@ -156,11 +198,13 @@ pub struct DrainController {
 
 impl DrainController {
     /// Creates a controller. Canceling `shutdown` closes all connections immediately.
-    pub(crate) fn new(shutdown: CancellationToken) -> Arc<Self> {
-        let current = RwLock::new(DrainRound::new(&shutdown));
+    pub(crate) fn new(shutdown: CancellationToken, node: Arc<dyn NodeInfo>) -> Arc<Self> {
+        let (polls, round) = (shutdown.child_token(), DrainRound::new(&shutdown));
+        let current = RwLock::new(Signals { is_draining: false, polls, round });
         Arc::new(Self {
             tasks: Supervisor::with_job_wrapper(shutdown.clone(), inherit_in_job),
             shutdown,
+            node,
             current,
             probers: ReadinessProbers::default(),
             connections: TaskTracker::new(),
@@ -168,7 +212,7 @@ impl DrainController {
     }
 
     pub(crate) fn current(&self) -> Arc<DrainRound> {
-        Arc::clone(&self.current.read())
+        Arc::clone(&self.current.read().round)
     }
 
     /// Tracks a long-lived connection until the returned token is dropped.
@@ -179,18 +223,16 @@ impl DrainController {
     /// Returns `true` if the node is draining, which means that HTTP connections close after their
     /// next response.
     pub fn is_draining(&self) -> bool {
-        self.current.read().draining.is_cancelled()
+        self.current.read().is_draining || self.is_shutting_down()
     }
 
     /// Starts a long poll that lasts for `wait` or until a drain begins. During a drain, the wait
     /// is limited to 1 second.
     pub fn long_poll(&self, wait: Duration) -> LongPoll {
-        let draining = self.current.read().draining.clone();
-        let (wait, cancelled) = match draining.is_cancelled() {
-            true => (wait.min(DRAINING_POLL_TIMEOUT), self.shutdown()),
-            false => (wait, draining),
-        };
-        LongPoll { wait, started_at: Instant::now(), cancelled }
+        let current = self.current.read();
+        let wait = if current.is_draining { wait.min(DRAINING_POLL_TIMEOUT) } else { wait };
+        let (cancelled, node) = (current.polls.clone(), Arc::clone(&self.node));
+        LongPoll { wait, started_at: Instant::now(), cancelled, node }
     }
 
     /// Returns the token that is canceled when the server shuts down.
@@ -205,18 +247,57 @@ impl DrainController {
 
     /// Starts draining HTTP connections.
     pub(crate) fn start(&self) {
-        self.current.read().draining.cancel();
+        let mut current = self.current.write();
+        current.is_draining = true;
+        self.end_polls(&mut current);
+    }
+
+    fn end_polls(&self, current: &mut Signals) {
+        std::mem::replace(&mut current.polls, self.shutdown.child_token()).cancel();
+    }
+
+    /// Returns the time between two closes that fits all connections into `window`, and the number
+    /// of connections.
+    fn close_interval(&self, window: Duration) -> (Duration, u32) {
+        let count = u32::try_from(self.connections.len()).unwrap_or(u32::MAX).max(1);
+        (MAX_CLOSE_INTERVAL.min(window / count), count)
+    }
+
+    /// Ends the long-lived connections whenever the node loses touch with its cluster. Never
+    /// returns.
+    ///
+    /// A node in a minority does so only once. It may be all that is left of the cluster, so clients
+    /// of its remaining shards may come back. The other clients then fail to authenticate.
+    pub(crate) async fn watch_connectivity(self: Arc<Self>) {
+        let mut previous = Connectivity::Connected;
+        loop {
+            sleep(CONNECTIVITY_INTERVAL).await;
+            let connectivity = self.node.connectivity();
+            match (std::mem::replace(&mut previous, connectivity), connectivity) {
+                (_, Connectivity::CutOff) | (Connectivity::Connected, Connectivity::Minority) => {
+                    self.disconnect();
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Ends the long polls and closes the long-lived connections that exist now.
+    fn disconnect(&self) {
+        let mut current = self.current.write();
+        self.end_polls(&mut current);
+        // A drain that is closing connections must also close the later ones.
+        if !current.round.closing.is_cancelled() {
+            let round = std::mem::replace(&mut current.round, DrainRound::new(&self.shutdown));
+            round.close(self.close_interval(DISCONNECT_WINDOW).0);
+        }
     }
 
     /// Closes WebSockets gradually over `window`. Returns when all are closed, or `grace_period`
     /// after the last scheduled close.
     pub(crate) async fn close_connections(&self, window: Duration, grace_period: Duration) {
-        let now = Instant::now();
-        let current = self.current();
-        let count = u32::try_from(self.connections.len()).unwrap_or(u32::MAX).max(1);
-        let interval = MAX_CLOSE_INTERVAL.min(window / count);
-        current.schedule.lock().get_or_insert(CloseSchedule { next: now, interval });
-        current.closing.cancel();
+        let (now, (interval, count)) = (Instant::now(), self.close_interval(window));
+        self.current.read().round.close(interval);
         self.connections.close();
         let deadline = now + interval * count + grace_period;
         if timeout_at(deadline, self.connections.wait()).await.is_err() {
@@ -229,22 +310,67 @@ impl DrainController {
 
     /// Stops draining the node, so that new client connections are no longer asked to close.
     pub(crate) fn cancel(&self) {
-        *self.current.write() = DrainRound::new(&self.shutdown);
+        let mut current = self.current.write();
+        current.is_draining = false;
+        // Keep a round that has closed nothing, or its connections would miss the next signal.
+        if current.round.closing.is_cancelled() {
+            current.round = DrainRound::new(&self.shutdown);
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use heliograph_testkit::InMemoryRelay;
+
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
+
+    fn relay() -> Arc<InMemoryRelay> {
+        Arc::default()
+    }
+
+    /// Returns whether a connection that opens now is asked to close within 5 s.
+    async fn is_closed(drain: &DrainController) -> bool {
+        timeout(5 * SECOND, drain.current().closing()).await.is_ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn minority_closes_connections_once_and_cut_off_node_until_it_recovers() {
+        let relay = relay();
+        let drain = DrainController::new(CancellationToken::new(), relay.clone());
+        drain.tasks.spawn_permanent("watch", Arc::clone(&drain).watch_connectivity());
+        for (connectivity, expected) in [
+            (Connectivity::Connected, [false, false]),
+            (Connectivity::Minority, [true, false]),
+            (Connectivity::CutOff, [true, true]),
+            (Connectivity::Connected, [false, false]),
+        ] {
+            relay.set_connectivity(connectivity);
+            assert_eq!([is_closed(&drain).await, is_closed(&drain).await], expected);
+            let result = drain.long_poll(5 * SECOND).finished().await;
+            assert_eq!(result.is_err(), connectivity == Connectivity::CutOff);
+            assert!(!drain.is_draining());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connection_that_outlives_a_canceled_drain_is_closed_later() {
+        let drain = DrainController::new(CancellationToken::new(), relay());
+        let round = drain.current();
+        drain.start();
+        drain.cancel();
+        drain.disconnect();
+        assert!(round.closing.is_cancelled());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn closes_are_spread_over_window_with_capped_interval() {
         for (count, window, max_ms) in
             [(100_u32, SECOND, 1000), (1000, SECOND, 1000), (5, SECOND, 50)]
         {
-            let drain = DrainController::new(CancellationToken::new());
+            let drain = DrainController::new(CancellationToken::new(), relay());
             let (round, start) = (drain.current(), Instant::now());
             let sockets: Vec<_> = (0..count).map(|_| drain.track_connection()).collect();
             let draining = async {
@@ -278,7 +404,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn drain_stops_waiting_after_grace_period() {
-        let drain = DrainController::new(CancellationToken::new());
+        let drain = DrainController::new(CancellationToken::new(), relay());
         let (socket, start) = (drain.track_connection(), Instant::now());
         drain.close_connections(SECOND, SECOND).await;
         assert_eq!(start.elapsed(), SECOND + MAX_CLOSE_INTERVAL);
@@ -288,7 +414,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn cancel_resets_drain_and_shutdown_closes_immediately() {
         let shutdown = CancellationToken::new();
-        let drain = DrainController::new(shutdown.clone());
+        let drain = DrainController::new(shutdown.clone(), relay());
         drain.start();
         assert!(drain.is_draining());
         drain.cancel();

@@ -288,6 +288,7 @@ impl Policy {
         permit: Option<ConnectionPermit>,
     ) -> Result<Response, Problem> {
         let mut response = upgrade::accept(parts)?;
+        client.listener().check_not_cut_off()?;
         let (protocol, is_negotiated) =
             upgrade::select_protocol(&parts.headers, &resource.protocols);
         let (budget, origin) = (client.budget().clone(), client.origin().clone());

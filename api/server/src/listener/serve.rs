@@ -137,7 +137,9 @@ impl HttpConnection {
         let must_close = response.headers().contains_key(header::CONNECTION)
             || !(body.is_end_stream() || (!awaits_continue && Box::pin(body.discard()).await));
         self.linger.store(must_close, Ordering::Relaxed);
-        if must_close || self.shared.drain.is_draining() {
+        // A new connection lets a load balancer choose another node.
+        let is_cut_off = self.shared.state.check_not_cut_off().is_err();
+        if must_close || is_cut_off || self.shared.drain.is_draining() {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         if self.is_proxied {

@@ -14,11 +14,12 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use echo::EchoFrontend;
 use futures_util::{SinkExt as _, StreamExt as _};
 
+use heliograph_cluster_api::Connectivity;
 use heliograph_server::{
     Frontend, HealthFrontend, ListenerConfig, ListenerLimits, PemSource, Port, Security, Server,
     ServerConfig, ServerStartError, Subnet, TlsConfig,
 };
-use heliograph_testkit::free_addr;
+use heliograph_testkit::{InMemoryRelay, free_addr};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::{
@@ -29,7 +30,7 @@ use tokio::{
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_tungstenite::{
     client_async,
-    tungstenite::{Message, client::IntoClientRequest as _},
+    tungstenite::{Error as WsError, Message, client::IntoClientRequest as _},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -302,4 +303,38 @@ async fn start_rejects_duplicate_routes_missing_guard_and_plaintext_quic() {
     assert!(matches!(unguarded, Err(ServerStartError::MissingAdminGuard)));
     let plaintext = start_server(vec![echo()], port()).unwrap_err();
     assert!(matches!(plaintext, ServerStartError::QuicWithoutTls("patient")), "{plaintext}");
+}
+
+#[tokio::test]
+async fn cut_off_node_closes_and_refuses_websockets_but_serves_its_other_ports() {
+    let (relay, stop) = (Arc::<InMemoryRelay>::default(), CancellationToken::new());
+    let cluster = heliograph_testkit::cluster_with(Arc::clone(&relay), Default::default());
+    let listen = "127.0.0.1:0".parse().unwrap();
+    let generated = rcgen::generate_simple_self_signed(vec![SERVER_NAME.to_owned()]).unwrap();
+    let tls = Security::Tls(TlsConfig {
+        certificate: PemSource::Bytes(generated.cert.pem().into_bytes()),
+        key: PemSource::Bytes(generated.signing_key.serialize_pem().into_bytes()),
+    });
+    let (dedicated_addr, metrics) = (free_addr(), PrometheusBuilder::new().build_recorder());
+    let frontends: [Box<dyn Frontend>; 2] = [
+        Box::new(EchoFrontend(dedicated_addr, tls.clone())),
+        Box::new(HealthFrontend::new(metrics.handle(), Vec::new())),
+    ];
+    let client = ListenerConfig::new(listen, tls);
+    let config = ServerConfig { client, admin: None, health: Some(listen) };
+    let server = Server::start(config, cluster, frontends, stop.clone()).unwrap();
+    let root = generated.cert.der().clone();
+    let node = TestNode { server, root, dedicated_addr, stop: stop.drop_guard() };
+    let url = format!("wss://{SERVER_NAME}/echo");
+    let open = async || client_async(url.as_str(), node.connect("http/1.1").await).await;
+    let (mut socket, _) = open().await.unwrap();
+
+    relay.set_connectivity(Connectivity::CutOff);
+    let message = with_timeout(socket.next()).await.unwrap().unwrap();
+    assert!(matches!(message, Message::Close(Some(frame)) if u16::from(frame.code) == 1012));
+    assert!(matches!(open().await, Err(WsError::Http(response)) if response.status() == 503));
+    let health = TcpStream::connect(node.server.address(Port::Health).unwrap()).await.unwrap();
+    assert_eq!(exchange(health, "GET /livez").await.0, 200);
+    relay.set_connectivity(Connectivity::Connected);
+    open().await.unwrap();
 }

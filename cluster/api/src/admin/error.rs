@@ -54,6 +54,18 @@ pub enum AdminError {
          id, and first restore the group's other nodes"
     )]
     WouldLoseQuorum(u32),
+    /// The node cannot be removed, because too few running nodes would remain for its replicas.
+    #[error(
+        "the removal could not finish, because only {remaining} other nodes are in service for \
+         {replicas} replicas: first add a node, start or undrain the other nodes, or lower \
+         `replicas`"
+    )]
+    TooFewNodes {
+        /// The number of other nodes that respond and can take replicas.
+        remaining: usize,
+        /// The configured number of replicas of a shard.
+        replicas: u8,
+    },
     /// The node still has a replica of this Raft group.
     #[error(
         "the node still holds a replica of group {0}: wait until the replica has moved to \

@@ -18,6 +18,10 @@ pub trait NodeInfo: Send + Sync + 'static {
     /// Returns this node's health and readiness.
     fn status(&self) -> RelayStatus;
 
+    /// Returns whether this node has lost touch with its cluster. The call is cheap enough to make
+    /// for every request.
+    fn connectivity(&self) -> Connectivity;
+
     /// Returns how full this node's disk is, in percent.
     ///
     /// Frontends that store data permanently use this to leave space for messages. The result is 0
@@ -70,6 +74,19 @@ pub enum RelayHealth {
     Degraded,
     /// This node is shutting down.
     Draining,
+}
+
+/// The part of its cluster that a node reaches. An interruption counts only after a grace period that
+/// is longer than an election.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Connectivity {
+    /// The node reaches a majority of the cluster.
+    #[default]
+    Connected,
+    /// The node reaches only a minority of the cluster, but can still serve some shards.
+    Minority,
+    /// The node can serve no shard, or the cluster has removed or replaced the node.
+    CutOff,
 }
 
 /// The result of [`NodeInfo::status`].

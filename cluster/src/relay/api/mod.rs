@@ -13,12 +13,12 @@ pub(super) mod tickets;
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    AcceptPolicy, Accepted, AckItem, ApiKey, Auth, ClientPolicy, ContactChange, ContactState,
-    Contacts, DelegationToken, DeliveryWindow, DeviceAdmin, DeviceCursor, DeviceInfo, DeviceLink,
-    DevicePage, EphemeralFrame, EphemeralOutcome, FetchOptions, MessageRef, MessageStatus,
-    Messaging, NewMessage, NodeInfo, Principal, PushSink, Quota, QuotaCheck, RecoveryCode,
-    RecoveryProof, Registration, RelayError, RelayStatus, ResumeHint, ResumeTicket, RevokeScope,
-    SenderUsage, Session, SignalKind, WakeReason, WakeUp,
+    AcceptPolicy, Accepted, AckItem, ApiKey, Auth, ClientPolicy, Connectivity, ContactChange,
+    ContactState, Contacts, DelegationToken, DeliveryWindow, DeviceAdmin, DeviceCursor, DeviceInfo,
+    DeviceLink, DevicePage, EphemeralFrame, EphemeralOutcome, FetchOptions, MessageRef,
+    MessageStatus, Messaging, NewMessage, NodeInfo, Principal, PushSink, Quota, QuotaCheck,
+    RecoveryCode, RecoveryProof, Registration, RelayError, RelayStatus, ResumeHint, ResumeTicket,
+    RevokeScope, SenderUsage, Session, SignalKind, WakeReason, WakeUp,
     storage::{StorageOwner, StorageUsage, UploadReservation},
 };
 use heliograph_transport::BoxFuture;
@@ -397,6 +397,10 @@ impl NodeInfo for RelayHandle {
 
     fn status(&self) -> RelayStatus {
         self.node_info.status()
+    }
+
+    fn connectivity(&self) -> Connectivity {
+        self.node_info.readiness.connectivity()
     }
 
     fn websocket_urls(&self) -> Vec<String> {

@@ -64,7 +64,7 @@ pub use rows::{
 pub use shard::{ApplyResult, ShardStateMachine, precheck::Verdict};
 pub use shard_quotas::{QuotaOverrides, ShardQuotas};
 pub use time::{
-    calendar::{Calendar, ClockCommand},
+    calendar::{Calendar, ClockCommand, DowntimeStep},
     clock::{ClockReadings, JUMP_THRESHOLD_MS, LARGE_JUMP_THRESHOLD_MS, ShardClock},
 };
 pub use types::{

@@ -16,8 +16,8 @@ use std::{
 
 use heliograph_cluster_api::{
     AcceptPolicy, Accepted, AckItem, ApiKey, Auth, BoxFuture, CALL_OFFER_TTL, ClientPolicy,
-    CloseReason, ContactChange, ContactState, Contacts, DelegationToken, DeliveryWindow,
-    DeviceAdmin, DeviceCursor, DeviceInfo, DeviceLink, DevicePage, EphemeralFrame,
+    CloseReason, Connectivity, ContactChange, ContactState, Contacts, DelegationToken,
+    DeliveryWindow, DeviceAdmin, DeviceCursor, DeviceInfo, DeviceLink, DevicePage, EphemeralFrame,
     EphemeralOutcome, FetchOptions, MessageRef, MessageStatus, Messaging, NewMessage, NodeInfo,
     Principal, Push, PushSink, Quota, QuotaCheck, RecoveryCode, RecoveryProof, Registration,
     RelayError, RelayHealth, RelayStatus, ResumeHint, ResumeTicket, RevokeScope, SenderUsage,
@@ -90,6 +90,11 @@ impl InMemoryRelay {
     /// Marks the node as not ready for the given reason, or as ready if `reason` is `None`.
     pub fn set_not_ready(&self, reason: Option<&'static str>) {
         self.state.lock().not_ready_reason = reason;
+    }
+
+    /// Sets how much of its cluster the node reaches.
+    pub fn set_connectivity(&self, connectivity: Connectivity) {
+        self.state.lock().connectivity = connectivity;
     }
 
     /// Sets how full the disk is, in percent.
@@ -214,6 +219,7 @@ struct State {
     sent_order: Vec<MessageId>,
     fail_next: VecDeque<RelayError>,
     not_ready_reason: Option<&'static str>,
+    connectivity: Connectivity,
     disk_used_percent: u8,
     client_policy: ClientPolicy,
     quotas: HashMap<DeviceId, Quota>,
@@ -977,6 +983,10 @@ impl NodeInfo for InMemoryRelay {
         let not_ready_reason = self.state.lock().not_ready_reason;
         let health = not_ready_reason.map_or(RelayHealth::Online, |_| RelayHealth::Degraded);
         RelayStatus { health, shards_without_leader: 0, not_ready_reason }
+    }
+
+    fn connectivity(&self) -> Connectivity {
+        self.state.lock().connectivity
     }
 
     fn disk_used_percent(&self) -> u8 {

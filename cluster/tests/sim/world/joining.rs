@@ -66,6 +66,22 @@ impl World {
         Self::start_with(seed, spec, [].into()).await
     }
 
+    /// Starts configured members whose configuration is changed by `configure`.
+    pub(crate) async fn start_configured(
+        seed: u64,
+        spec: ClusterSpec,
+        configure: fn(&mut Config),
+    ) -> Self {
+        let mut world = Self::new(seed, spec, [7; 16]);
+        world.configure = configure;
+        for index in 0..world.node_count() {
+            world.start_node(index).await;
+        }
+        world.wait_until_ready().await;
+        world.register_devices().await;
+        world
+    }
+
     /// Runs `cluster init` for all nodes on the last node, and waits until they are ready.
     pub(crate) async fn init(&mut self) {
         let (last, nodes) = (self.node_count() - 1, u16::try_from(self.node_count()).unwrap());
@@ -109,6 +125,12 @@ impl World {
         for &index in indexes {
             self.start_node(index).await;
         }
+    }
+
+    /// Puts a stopped node into the state that it has after a crash before its first checkpoint.
+    pub(crate) fn lose_checkpoints(&mut self, index: usize) {
+        assert!(!self.is_up(index));
+        self.disks[index].state = empty_disk().state;
     }
 
     /// Starts a second process with the id of a running node and an empty disk.

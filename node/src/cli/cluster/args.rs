@@ -89,7 +89,7 @@ pub(super) enum ClockCommand {
     /// expired
     ///
     /// If the system clock jumps ahead by more than 1 hour, the cluster delays the expiry of data.
-    /// An outage of more than 1 hour also counts as a jump. Check the time on the nodes before you
+    /// An outage of more than 7 days also counts as a jump. Check the time on the nodes before you
     /// confirm, because deleted data cannot be recovered.
     Confirm(StatusArgs),
     /// Move the cluster's date back to the system time, if the cluster's date is in the future

@@ -116,38 +116,46 @@ fn node_status(dir: &Path, id: u64) -> Value {
     nodes.iter().find(|node| node["id"] == id).cloned().unwrap_or(Value::Null)
 }
 
-/// Asserts that node 3 cannot be removed from a cluster of three nodes.
-fn assert_removal_blocked(dir: &Path) {
+#[test]
+fn removal_waits_for_a_restarting_node_and_can_be_canceled() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path();
+    let mut dev = DevCluster::start(dir, 4);
+    dev.wait_until_ready();
     let run = |args: &[&str]| run_cluster(dir, args);
-    // With three nodes and three replicas, no replica can move, so `--wait` never finishes.
-    // Interrupting the command must be harmless.
-    let waiter = support::spawn_with_data_dir(&["cluster", "remove", "3", "--wait"], dir);
-    eventually_blocking(secs(60), || match node_status(dir, 3)["state"].as_str() {
-        Some("leaving") => Ok(()),
-        other => Err(other.map(str::to_owned)),
-    });
-    let reason = "node 3 cannot leave: too few other nodes can take its replicas; add a node";
-    assert!(utf8(&run(&["status"]).stdout).contains(reason));
-    // The removal of node 3 is still pending. Draining the node, as an operator does before an
-    // upgrade, must not cancel the removal. The two commands also take long enough to show that no
-    // replica leaves the node.
-    assert!(run(&["drain", "3", "--wait"]).status.success());
     assert!(run(&["rebalance", "--wait"]).status.success());
-    let status = node_status(dir, 3);
-    assert_eq!((&status["state"], &status["holds"]), (&"leaving".into(), &GROUPS.into()));
+    let status = json(&run(&["status", "--output", "json"]));
+    let replicas = status["groups"][1]["target"].as_array().unwrap().iter();
+    let hosts = Vec::from_iter(replicas.map(|replica| replica["node"].as_u64().unwrap()));
+    let (leaving, spare) = (hosts[0], (1..=4).find(|node| !hosts.contains(node)).unwrap());
+    let id = leaving.to_string();
+
+    // One shard can move only to the spare node, so `--wait` does not finish until that node has
+    // restarted. Interrupting the command must be harmless.
+    assert!(run(&["drain", &spare.to_string(), "--wait"]).status.success());
+    let waiter = support::spawn_with_data_dir(&["cluster", "remove", &id, "--wait"], dir);
+    let reason = format!("node {id} cannot leave: waiting for node {spare}, which is drained");
+    eventually_blocking(secs(60), || {
+        let status = utf8(&run(&["status"]).stdout);
+        if status.contains(&reason) { Ok(()) } else { Err(status) }
+    });
+    // Draining the node, as an operator does before an upgrade, must not cancel the removal.
+    assert!(run(&["drain", &id, "--wait"]).status.success());
+    assert_eq!(node_status(dir, leaving)["state"], "leaving");
     let (code, stderr) = support::interrupt(waiter);
     assert_eq!(code, Some(130), "{stderr}");
     assert!(stderr.contains("stopped waiting, but the operation continues"), "{stderr}");
     // A waiting command prints why the removal is blocked, and reports when the removal is
     // canceled.
-    let mut waiter = support::spawn_with_data_dir(&["cluster", "remove", "3", "--wait"], dir);
+    let mut waiter = support::spawn_with_data_dir(&["cluster", "remove", &id, "--wait"], dir);
     let mut lines = BufReader::new(waiter.stderr.take().unwrap()).lines().map(Result::unwrap);
     let (tx, rx) = std::sync::mpsc::channel();
     std::thread::spawn(move || lines.try_for_each(|line| tx.send(line)));
     let mut stderr_lines = std::iter::from_fn(|| rx.recv_timeout(Duration::from_secs(60)).ok());
-    assert!(stderr_lines.any(|line| line.contains(reason)));
-    assert!(run(&["undrain", "3"]).status.success());
-    assert!(stderr_lines.any(|line| line.contains("the removal of node 3 was canceled")));
+    assert!(stderr_lines.any(|line| line.contains(&reason)));
+    assert!(run(&["undrain", &id]).status.success());
+    let canceled = format!("the removal of node {id} was canceled");
+    assert!(stderr_lines.any(|line| line.contains(&canceled)));
     assert_eq!(waiter.wait().unwrap().code(), Some(8));
 }
 
@@ -202,7 +210,10 @@ fn join_drain_and_remove_change_node_state() {
     );
     assert_eq!(node_status(dir.path(), 2)["state"], "active");
 
-    assert_removal_blocked(dir.path());
+    // No other node can take the replicas of node 3, so it stays in service.
+    let refusal = run_rejected(&["remove", "3", "--wait"]);
+    assert!(refusal.contains("only 2 other nodes are in service for 3 replicas"), "{refusal}");
+    assert_eq!(node_status(dir.path(), 3)["state"], "active");
 
     // Admin commands are logged, but join tokens are not.
     dev.interrupt();

@@ -73,12 +73,13 @@ impl ShardStateMachine {
     pub(super) fn adjust_clock(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
-        ClockCommand { wall_ms, action }: ClockCommand,
+        ClockCommand { wall_ms, action, downtime }: ClockCommand,
     ) -> Outcome {
         // Advance the shard's clock by 1 ms. Timestamps then show whether data was written before
         // or after this command.
         self.time_ms = self.time_ms.saturating_add(1);
         let calendar = Arc::make_mut(&mut self.clock_jumps.calendar);
+        calendar.update_downtime(self.time_ms, wall_ms, downtime);
         calendar.observe(self.time_ms, wall_ms);
         let is_adjusted = match action {
             None => false,
@@ -103,7 +104,7 @@ impl ShardStateMachine {
     /// Converts the time of an operator's request to reassign a device id from a wall clock date to
     /// the shard's replicated clock. Device rows store their times on that clock.
     pub(super) fn release_in_shard_time(&self, release: &ReleaseDevice) -> ReleaseDevice {
-        let offset_ms = self.calendar().offsets().confirmed_ms;
+        let offset_ms = self.calendar().expected_offset_ms();
         let requested_ms = match release.requested_ms {
             0 => 0,
             date_ms => date_ms.saturating_sub_signed(offset_ms).max(1),
@@ -208,8 +209,8 @@ mod tests {
     use super::*;
     use crate::{
         machine::{
-            Command, Enqueue, EntityAddress, EntityChange, Register, RegistrationRules,
-            ShardConfig, queries,
+            Command, DowntimeStep, Enqueue, EntityAddress, EntityChange, Register,
+            RegistrationRules, ShardConfig, queries,
             test_support::{TestShard, mailbox, message},
         },
         model::{DeviceId, Priority, Slot},
@@ -232,7 +233,8 @@ mod tests {
     /// Reports a wall clock time to the shard, and then reloads the state machine from its rows.
     /// Returns whether the shard changed its date.
     fn report_clock(shard: &mut TestShard, wall_ms: u64, action: Option<ClockAction>) -> bool {
-        let outcome = shard.apply_one(Command::Clock(ClockCommand { wall_ms, action }));
+        let outcome =
+            shard.apply_one(Command::Clock(ClockCommand { wall_ms, action, downtime: None }));
         shard.reload();
         outcome == Outcome::ClockAdjusted(true)
     }
@@ -404,6 +406,26 @@ mod tests {
     }
 
     #[test]
+    fn downtime_moves_the_confirmed_date_only_later_and_expires_nothing() {
+        let mut shard = shard_at(BASE_MS);
+        send(&mut shard, "before", HOUR);
+        set_timer(&mut shard, 1, HOUR);
+        let mut offsets_after = |wall_ms, step| {
+            let command = ClockCommand { wall_ms, action: None, downtime: Some(step) };
+            shard.apply_one(Command::Clock(command));
+            shard.reload();
+            let offsets = shard.machine.calendar().offsets();
+            [offsets.confirmed_ms, offsets.jump_ms].map(|ms| ms.unsigned_abs() / DAY)
+        };
+        assert_eq!(offsets_after(BASE_MS + 1 + DAY, DowntimeStep::Record), [0, 1]);
+        assert_eq!(offsets_after(BASE_MS + 2 + 3 * DAY, DowntimeStep::Record), [0, 3]);
+        assert_eq!(offsets_after(BASE_MS + 3 + 3 * DAY, DowntimeStep::Confirm), [1, 2]);
+        assert_eq!(offsets_after(BASE_MS + 4 + 3 * DAY, DowntimeStep::Confirm), [3, 0]);
+        expire(&mut shard, BASE_MS + 1_000);
+        assert_eq!((pending(&shard).1, timers_fired(&shard)), (vec![BASE_MS], 0));
+    }
+
+    #[test]
     fn jump_is_stable_one_day_after_last_large_change() {
         let mut calendar = Calendar::default();
         calendar.observe(BASE_MS, BASE_MS + YEAR);
@@ -455,14 +477,15 @@ mod tests {
 
     #[test]
     fn clock_command_and_calendar_encodings_are_stable() {
-        let command = Command::Clock(ClockCommand { wall_ms: 100_000, action: CONFIRM });
+        let command =
+            Command::Clock(ClockCommand { wall_ms: 100_000, action: CONFIRM, downtime: None });
         assert_eq!(
             rmp_serde::to_vec(&command).unwrap(),
-            b"\x81\xa5Clock\x92\xce\0\x01\x86\xa0\xa7confirm"
+            b"\x81\xa5Clock\x93\xce\0\x01\x86\xa0\xa7confirm\xc0"
         );
         let mut shard = shard_at(9);
         shard.apply_one(command);
         let row = shard.rows.get(&layout::calendar()).unwrap().unwrap();
-        assert_eq!(hex::encode(&row[1..]), "929391920ace00018696c00093920ace000186a0c400c400");
+        assert_eq!(hex::encode(&row[1..]), "929491920ace00018696c0009093920ace000186a0c400c400");
     }
 }

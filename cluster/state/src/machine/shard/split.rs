@@ -329,7 +329,11 @@ mod tests {
         let mut parent = shard_with_messages(1);
         parent.split_in_half();
         for action in [None, Some(ClockAction::Confirm)] {
-            parent.apply_one(Command::Clock(ClockCommand { wall_ms: 1 << 40, action }));
+            parent.apply_one(Command::Clock(ClockCommand {
+                wall_ms: 1 << 40,
+                action,
+                downtime: None,
+            }));
         }
         parent.apply_one(Command::Expire { limit: 9 });
         let has_message =

@@ -5,6 +5,9 @@
 //! changes only through a [`ClockCommand`].
 //!
 //! The *confirmed date* is shard time plus the jumps that have been accepted as correct.
+//!
+//! A forward gap that no running node has seen is *downtime*: the shard was probably just stopped.
+//! Downtime moves the date without an operator, and never makes data expire.
 //! `docs/adr/0020-clock-jumps.md` explains the design.
 
 use std::sync::Arc;
@@ -20,6 +23,20 @@ use crate::model::Message;
 /// the dates that are shown for older data.
 const MAX_PERIODS: usize = 64;
 
+/// The longest stop that needs no confirmation. A week covers a weekend or a vacation. A longer gap
+/// is more likely a wrong clock, which would end paid plans and invitations early.
+const MAX_DOWNTIME_MS: i64 = 7 * 24 * 60 * 60 * 1000;
+
+/// A step in the handling of a shard's downtime.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DowntimeStep {
+    /// Records a forward gap as downtime, if it is short enough. The leader has not seen its clock
+    /// jump.
+    Record,
+    /// Adds the oldest downtime to the confirmed date, because the wall clock has not taken it back.
+    Confirm,
+}
+
 /// A command in which the leader reports the time of the nodes' wall clocks to the shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockCommand {
@@ -29,6 +46,8 @@ pub struct ClockCommand {
     /// jump of the wall clock, and `Reset` accepts a backward jump. With `None`, the shard only
     /// records the difference between `wall_ms` and its current date.
     pub action: Option<ClockAction>,
+    /// The step that the shard takes for its downtime, if any.
+    pub downtime: Option<DowntimeStep>,
 }
 
 /// A jump of the wall clock that the shard has seen but has not yet accepted as correct.
@@ -74,16 +93,28 @@ pub struct Calendar {
     /// the wall clock later jumps forward again by about that much or more, and the jump is
     /// confirmed.
     last_reset_ms: u64,
+    /// The stops that are not part of the confirmed date yet, oldest first. Each pair is
+    /// `(start, length)`, with the start on the shard's replicated clock.
+    downtimes: Vec<(u64, i64)>,
 }
 
 impl Calendar {
     /// Returns how far the wall clock is ahead of the shard's replicated clock, in two parts: the
-    /// jumps that the shard has accepted, and the jump that is waiting for confirmation.
+    /// jumps that the shard has accepted, and the jump and the downtime that it has not accepted yet.
     pub fn offsets(&self) -> ClockOffsets {
         ClockOffsets {
             confirmed_ms: self.periods.last().map_or(0, |(_, offset_ms)| *offset_ms),
-            jump_ms: self.jump.map_or(0, |jump| jump.skew_ms),
+            jump_ms: self.jump.map_or(0, |jump| jump.skew_ms).saturating_add(self.downtime_ms()),
         }
+    }
+
+    /// Returns how far a correct wall clock is expected to be ahead of the shard's replicated clock.
+    pub fn expected_offset_ms(&self) -> i64 {
+        self.offsets().confirmed_ms.saturating_add(self.downtime_ms())
+    }
+
+    fn downtime_ms(&self) -> i64 {
+        self.downtimes.iter().map(|(_, length_ms)| length_ms).sum()
     }
 
     /// Converts `time_ms`, a time on the shard's replicated clock, to the wall clock date to show
@@ -91,7 +122,9 @@ impl Calendar {
     pub fn to_date_ms(&self, time_ms: u64) -> u64 {
         let period = self.periods.iter().rev().find(|(from_ms, _)| *from_ms <= time_ms);
         let jump = self.jump.filter(|jump| jump.since_ms <= time_ms);
+        let downtimes = self.downtimes.iter().filter(|(from_ms, _)| *from_ms <= time_ms);
         time_ms
+            .saturating_add_signed(downtimes.map(|(_, length_ms)| length_ms).sum())
             .saturating_add_signed(period.map_or(0, |(_, offset_ms)| *offset_ms))
             .saturating_add_signed(jump.map_or(0, |jump| jump.skew_ms))
     }
@@ -116,7 +149,7 @@ impl Calendar {
     /// Returns by how many milliseconds `wall_ms` is ahead of the date that the shard accepts as
     /// correct. `time_ms` is the time on the shard's replicated clock at the same moment.
     pub fn skew_ms(&self, time_ms: u64, wall_ms: u64) -> i64 {
-        let date_ms = time_ms.saturating_add_signed(self.offsets().confirmed_ms);
+        let date_ms = time_ms.saturating_add_signed(self.expected_offset_ms());
         let to_signed = |ms| i64::try_from(ms).unwrap_or(i64::MAX);
         to_signed(wall_ms) - to_signed(date_ms)
     }
@@ -143,6 +176,47 @@ impl Calendar {
         })
     }
 
+    /// Returns `true` if the oldest unconfirmed downtime was recorded at least `duration_ms` ago,
+    /// and the wall clock has not jumped since.
+    pub fn is_downtime_stable(&self, time_ms: u64, duration_ms: u64) -> bool {
+        let is_old = |(from_ms, _): &(u64, i64)| time_ms.saturating_sub(*from_ms) >= duration_ms;
+        self.jump.is_none() && self.downtimes.first().is_some_and(is_old)
+    }
+
+    /// Changes the recorded downtime as far as that explains `wall_ms`. A wall clock that goes back
+    /// by no more than the unconfirmed downtime shows that the downtime was a wrong clock.
+    pub fn update_downtime(&mut self, time_ms: u64, wall_ms: u64, step: Option<DowntimeStep>) {
+        let skew_ms = self.skew_ms(time_ms, wall_ms);
+        let is_large = |skew_ms: i64| skew_ms.unsigned_abs() > LARGE_JUMP_THRESHOLD_MS;
+        let is_stop = step == Some(DowntimeStep::Record)
+            && (0..=MAX_DOWNTIME_MS).contains(&skew_ms)
+            && is_large(skew_ms)
+            && !self.jump.is_some_and(|jump| is_large(jump.skew_ms));
+        let tolerance_ms = JUMP_THRESHOLD_MS.cast_signed();
+        if is_stop {
+            self.downtimes.push((time_ms, skew_ms));
+        } else if (-self.downtime_ms() - tolerance_ms..=-tolerance_ms).contains(&skew_ms) {
+            let mut excess_ms = -skew_ms;
+            for (_, length_ms) in self.downtimes.iter_mut().rev() {
+                let taken_ms = excess_ms.min(*length_ms);
+                *length_ms -= taken_ms;
+                excess_ms -= taken_ms;
+            }
+            self.downtimes.retain(|(_, length_ms)| *length_ms > 0);
+        }
+        if step == Some(DowntimeStep::Confirm) || self.downtimes.len() > MAX_PERIODS {
+            self.confirm_downtimes(1);
+        }
+    }
+
+    /// Adds up to `count` of the oldest downtimes to the confirmed date. No data expires.
+    fn confirm_downtimes(&mut self, count: usize) {
+        let later = self.downtimes.split_off(count.min(self.downtimes.len()));
+        for (from_ms, length_ms) in std::mem::replace(&mut self.downtimes, later) {
+            self.start_period(from_ms, self.offsets().confirmed_ms.saturating_add(length_ms));
+        }
+    }
+
     /// Compares a wall clock reading with the date that the shard accepts as correct. Records a
     /// large difference as a clock jump, and clears the recorded jump if the difference is small.
     pub(crate) fn observe(&mut self, time_ms: u64, wall_ms: u64) {
@@ -165,6 +239,7 @@ impl Calendar {
     /// the jump skipped. Returns `None` if no forward jump is recorded.
     pub(crate) fn confirm(&mut self, time_ms: u64) -> Option<SkippedTime> {
         let jump = self.jump.take_if(|jump| jump.skew_ms > 0)?;
+        self.confirm_downtimes(usize::MAX);
         self.start_period(jump.since_ms, self.offsets().confirmed_ms.saturating_add(jump.skew_ms));
         let mut skipped_ms = jump.skew_ms.unsigned_abs();
         // The shard's date may have been moved back earlier because the wall clock was wrong. This
@@ -185,6 +260,7 @@ impl Calendar {
     /// became wrong.
     pub(crate) fn reset(&mut self, wall_ms: u64) -> bool {
         let Some(jump) = self.jump.take_if(|jump| jump.skew_ms < 0) else { return false };
+        self.confirm_downtimes(usize::MAX);
         let starts = std::iter::once((0, 0)).chain(self.periods.iter().copied());
         let ends = self.periods.iter().map(|(from_ms, _)| *from_ms).chain([u64::MAX]);
         let first_in_future = starts.zip(ends).find_map(|((from_ms, offset_ms), end_ms)| {
