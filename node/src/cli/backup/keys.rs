@@ -16,7 +16,6 @@ use heliograph_storage::{Keyring, MemoryKeyDisk};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::args::KeygenArgs;
 use crate::{
     cli::console::{self, outln},
     exit::{ExitError, ExitReason, OrExit as _},
@@ -101,9 +100,9 @@ fn read_private_keys(path: &Path) -> anyhow::Result<Vec<Box<dyn age::Identity>>>
     Ok(IdentityFile::from_buffer(&content[..])?.into_identities()?)
 }
 
-/// Runs `heliograph backup keygen`.
-pub(super) fn generate(args: &KeygenArgs) -> Result<(), ExitError> {
-    let (identity, path) = (Identity::generate(), &args.private_key_file);
+/// Runs `heliograph backup keygen`, which writes the private key to `path`.
+pub(super) fn generate(path: &Path) -> Result<(), ExitError> {
+    let identity = Identity::generate();
     let (public_key, private_key) = (identity.to_public(), identity.to_string());
     // This is the layout that `age-keygen` writes.
     let text = format!("# public key: {public_key}\n{}\n", private_key.expose_secret());

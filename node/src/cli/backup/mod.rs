@@ -30,7 +30,7 @@ use crate::exit::ExitError;
 pub(crate) fn run(args: &BackupArgs) -> Result<(), ExitError> {
     match &args.command {
         None => create::run(&args.create),
-        Some(BackupCommand::Keygen(args)) => keys::generate(args),
+        Some(BackupCommand::Keygen(args)) => keys::generate(&args.private_key_file),
         Some(BackupCommand::Verify(args)) => verify::run(args),
         Some(BackupCommand::RestoreCa(args)) => client_ca::restore(args),
     }
