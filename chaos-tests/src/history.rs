@@ -143,6 +143,22 @@ pub enum Operation {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<String>,
     },
+    /// A period whose writes an incident removes from a majority of the nodes. The event's phase is
+    /// `Invoke` for the start, and `Ok` for the end.
+    AtRisk {
+        /// The number that identifies the incident within the test run.
+        incident: u32,
+    },
+    /// An operator gave up the writes that an incident put at risk, and the program accepted that
+    /// confirmation. This event is always recorded as successful.
+    ConfirmLoss {
+        /// The incident during which the operator decided to accept the loss.
+        incident: u32,
+        /// The kinds of writes that the operator gave up.
+        scope: LossScope,
+        /// The plan id that the operator passed to the command, if the command needed one.
+        plan: Option<String>,
+    },
     /// A client wrote a frame of a live audio stream to its socket. This event is always recorded
     /// as successful.
     SendLive {
@@ -279,6 +295,16 @@ pub enum Operation {
         /// The number of lines scanned.
         lines: u64,
     },
+}
+
+/// The kinds of writes whose loss an operator has confirmed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum LossScope {
+    /// All writes.
+    Everything,
+    /// All writes except messages, which `heliograph cluster salvage` recovers.
+    ExceptMessages,
 }
 
 /// The message credits of a web user's account, in the test that spends credits and expects

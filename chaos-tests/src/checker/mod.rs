@@ -12,6 +12,8 @@
 //! * [`safety::entity_delivery`]: messages between entities on different shards arrive exactly
 //!   once.
 //! * [`safety::bank`]: transfers between entities on different shards preserve the total.
+//! * [`safety::confirmed_loss`]: a confirmation to lose data works only once, and excuses only the
+//!   loss that it describes.
 //! * [`availability::liveness`]: downtime after a fault is within the limit, and nodes recover.
 //! * [`availability::completion`]: every message is accepted or rejected before its sender gives
 //!   up.
@@ -29,8 +31,8 @@
 pub mod coverage;
 mod expectation;
 pub mod logs;
+mod loss_window;
 pub mod resources;
-mod restore_window;
 mod verdict;
 
 pub mod availability;
@@ -40,6 +42,7 @@ pub(crate) mod test_histories;
 
 pub use self::{
     expectation::{DEFAULT_MEMORY_SLACK, Expectation, RequiredFault},
+    loss_window::abandoned_writes,
     verdict::{Anomaly, AttackImpact, CheckResult, CoverageGap, Downtime, Validity, Verdict},
 };
 use crate::history::History;
@@ -56,10 +59,10 @@ pub fn has_anomaly_so_far(history: &History) -> bool {
 /// happens later. A node that failed to recover does not count, because a slow machine can also
 /// cause that.
 pub fn has_permanent_anomaly(history: &History) -> bool {
-    let adjusted = &restore_window::mark_indeterminate(history);
+    let adjusted = &loss_window::mark_indeterminate(history);
     let checks = [
         safety::total_queue::check(adjusted),
-        safety::order::check(adjusted),
+        safety::order::check(&loss_window::mark_unordered(history)),
         safety::duplicates::check(history),
         safety::single_leader::check(history),
         safety::registration::check(adjusted),
@@ -74,15 +77,16 @@ pub fn has_permanent_anomaly(history: &History) -> bool {
 ///
 /// The verdict always includes the checks for lost messages, message order, duplicates and
 /// downtime. It includes each other check only if that check found events to examine, or if
-/// `expectation` requires all checks. The fairness check applies only to runs with an attack.
+/// `expectation` requires all checks. The fairness check applies only to runs with an attack, and
+/// the check of confirmations only to runs in which an operator confirmed a loss.
 pub fn check(history: &History, expectation: &Expectation) -> Verdict {
     let (liveness, downtimes) = availability::liveness::check(history, expectation);
-    // Restoring a backup may lose the writes that were made after the backup started. So mark the
-    // outcome of those writes as unknown, to keep the checks from reporting them as lost.
-    let adjusted = &restore_window::mark_indeterminate(history);
+    // Mark the outcome of the writes that an operator gave up as unknown, to keep the checks from
+    // reporting them as lost.
+    let adjusted = &loss_window::mark_indeterminate(history);
     let mut checks = vec![
         safety::total_queue::check(adjusted),
-        safety::order::check(adjusted),
+        safety::order::check(&loss_window::mark_unordered(history)),
         safety::duplicates::check(history),
         liveness,
     ];
@@ -106,6 +110,8 @@ pub fn check(history: &History, expectation: &Expectation) -> Verdict {
             || !result.coverage_gaps.is_empty()
     };
     checks.extend(optional.into_iter().filter(is_relevant));
+    let confirmations = safety::confirmed_loss::check(history);
+    checks.extend((confirmations.checked_count > 0).then_some(confirmations));
     let (fairness, attacks) = availability::fairness::check(history);
     checks.extend((!attacks.is_empty()).then_some(fairness));
     Verdict { checks, downtimes, attacks }

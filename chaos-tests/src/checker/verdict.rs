@@ -252,6 +252,11 @@ pub enum Anomaly {
         /// The measured usage.
         usage: u64,
     },
+    /// A command that loses data accepted the same confirmation a second time.
+    ConfirmationReused {
+        /// The plan id that was accepted again.
+        plan: String,
+    },
     /// A recovery action, such as a restart, or a change to the cluster did not complete.
     RecoveryFailed {
         /// A description of the action that failed.

@@ -43,7 +43,7 @@ impl LocalCluster {
     /// # Errors
     /// Returns an error if there is no backup or the restore fails.
     pub async fn restore(&mut self) -> Result<()> {
-        let [backup_dir, key_file] = self.backup_paths();
+        let [backup_dir, _] = self.backup_paths();
         ensure!(
             backup_dir.join("manifest.json").exists(),
             "cannot restore: no backup has been taken"
@@ -51,20 +51,25 @@ impl LocalCluster {
         let ids = self.ids();
         let running: Vec<u16> = ids.iter().copied().filter(|id| self.is_running(*id)).collect();
         self.kill(&running).await?;
-        let binary = self.initial_binary()?;
-        self.layout.init_cluster(&binary)?;
-        self.join_tokens.clear();
+        self.install_new_identity()?;
         for id in &ids {
             self.wipe_disk(*id)?;
         }
         let first = *ids.first().context("the cluster has no nodes")?;
-        let mut command = self.command(first)?;
-        command.arg("restore").arg("--from").arg(&backup_dir);
-        command.arg("--private-key-file").arg(&key_file);
-        command.arg("--config").arg(&self.node(first)?.config);
+        let mut command = self.restore_command(first)?;
         spawn_blocking(move || run_checked(&mut command))
             .await
             .context("the restore task failed")?
+    }
+
+    /// Returns the command that restores the last backup on node `id`.
+    pub(super) fn restore_command(&self, id: u16) -> Result<std::process::Command> {
+        let [backup_dir, key_file] = self.backup_paths();
+        let mut command = self.command(id)?;
+        command.arg("restore").arg("--from").arg(backup_dir);
+        command.arg("--private-key-file").arg(key_file);
+        command.arg("--config").arg(&self.node(id)?.config);
+        Ok(command)
     }
 
     /// Returns the directory of the backup and the file with its private key.

@@ -40,6 +40,17 @@ pub(crate) const LIMIT_OVERRIDES: [(&str, &str); 5] = [
     ("connections-per-address", "0"),
 ];
 
+/// The way in which a node's configuration names the other nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Discovery {
+    /// `cluster.members` lists all initial members.
+    InitialMembers,
+    /// `cluster.members` lists only the node itself, as on a single server.
+    OnlyItself,
+    /// `cluster.seeds` lists the addresses of the initial members.
+    Seeds,
+}
+
 /// The files and addresses of a local cluster.
 #[derive(Debug)]
 pub(super) struct ClusterLayout {
@@ -96,17 +107,22 @@ impl ClusterLayout {
         if tls_dir.exists() {
             fs::remove_dir_all(&tls_dir)?;
         }
-        let mut command = Command::new(binary);
-        command.arg("init-tls").arg("--dir").arg(&tls_dir);
-        for id in &self.members {
-            command.arg("--node").arg(init_tls_node_arg(*id));
-        }
-        run_checked(&mut command)?;
+        run_checked(&mut self.init_tls_command(binary))?;
         let cluster_file: toml::Table =
             fs::read_to_string(tls_dir.join("cluster.toml"))?.parse()?;
         self.cluster_id =
             find_cluster_id(&cluster_file).context("cluster.toml contains no cluster id")?;
-        self.members.iter().try_for_each(|id| self.write_config(*id))
+        self.members.iter().try_for_each(|id| self.write_config(*id, Discovery::InitialMembers))
+    }
+
+    /// Returns the command that creates the id and the certificates of a new cluster.
+    pub(super) fn init_tls_command(&self, binary: &Path) -> Command {
+        let mut command = Command::new(binary);
+        command.arg("init-tls").arg("--dir").arg(self.tls_dir());
+        for id in &self.members {
+            command.arg("--node").arg(init_tls_node_arg(*id));
+        }
+        command
     }
 
     /// Writes the configuration of an additional node, and issues its certificate if it has none.
@@ -122,7 +138,7 @@ impl ClusterLayout {
                 .arg(init_tls_node_arg(id));
             run_checked(&mut command)?;
         }
-        self.write_config(id)
+        self.write_config(id, Discovery::InitialMembers)
     }
 
     /// Returns a node's addresses and file locations. The process id is 0 until the node is
@@ -208,19 +224,35 @@ impl ClusterLayout {
         overrides + "shared-networks = [\"127.0.0.0/8\"]\n"
     }
 
-    fn write_config(&self, id: u16) -> Result<()> {
-        let dir = self.node_dir(id);
-        fs::create_dir_all(&dir)?;
-        let tls_dir = self.tls_dir();
-        let members: Vec<String> = self
-            .members
+    /// Returns the keys for `discovery` in the sections `[node]` and `[cluster]`.
+    fn discovery_keys(&self, id: u16, discovery: Discovery) -> (String, String) {
+        let ids = match discovery {
+            Discovery::InitialMembers => self.members.clone(),
+            Discovery::OnlyItself => vec![id],
+            Discovery::Seeds => {
+                let seeds = self.members.iter().map(|id| self.peer_address(*id).to_string());
+                let seeds: Vec<String> = seeds.collect();
+                let address = self.peer_address(id);
+                return (format!("address = \"{address}\"\n"), format!("seeds = {seeds:?}\n"));
+            }
+        };
+        let members: Vec<String> = ids
             .iter()
             .map(|id| {
                 let (address, zone) = (self.peer_address(*id), self.zone(*id));
                 format!("{{ id = {id}, address = \"{address}\", zone = {zone:?} }}")
             })
             .collect();
-        let replicas = self.members.len().min(3);
+        let replicas = if ids.len() < 3 { 1 } else { 3 };
+        (String::new(), format!("members = [{}]\nreplicas = {replicas}\n", members.join(", ")))
+    }
+
+    /// Writes the configuration file of node `id`.
+    pub(super) fn write_config(&self, id: u16, discovery: Discovery) -> Result<()> {
+        let dir = self.node_dir(id);
+        fs::create_dir_all(&dir)?;
+        let tls_dir = self.tls_dir();
+        let (node_keys, cluster_keys) = self.discovery_keys(id, discovery);
         let http = self.socket_addr(id, HTTP_PORT_OFFSET);
         let client_section = match self.client_protocol {
             ClientProtocol::Plain => {
@@ -241,9 +273,9 @@ impl ClusterLayout {
             false => String::new(),
         };
         let text = format!(
-            "[node]\nid = {id}\ndata-dir = {data:?}\n\n\
-             [cluster]\nid = \"{cluster}\"\nmembers = [{members}]\nshards = 6\n\
-             replicas = {replicas}\nreplace-after = \"60s\"\n\n\
+            "[node]\nid = {id}\ndata-dir = {data:?}\n{node_keys}\n\
+             [cluster]\nid = \"{cluster}\"\n{cluster_keys}shards = 6\n\
+             replace-after = \"60s\"\n\n\
              [peer]\nlisten = \"{peer}\"\ncertificate-file = {certificate:?}\n\
              private-key-file = {key:?}\nca-file = {ca:?}\n\n\
              {mesh_section}[client]\nlisten = \"{http}\"\nregistration = \"open\"\n{client_section}\n\
@@ -253,8 +285,6 @@ impl ClusterLayout {
             limits = self.limits_section(),
             data = dir.join("data"),
             cluster = self.cluster_id,
-            members = members.join(", "),
-            replicas = if replicas == 2 { 1 } else { replicas },
             peer = self.socket_addr(id, PEER_PORT_OFFSET),
             certificate = tls_dir.join(format!("node-{id}.crt")),
             key = tls_dir.join(format!("node-{id}.key")),

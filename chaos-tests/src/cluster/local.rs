@@ -170,7 +170,7 @@ impl LocalCluster {
 
     /// Wipes the disk of a stopped node that has left the cluster, and removes it from the node
     /// list.
-    pub(super) fn decommission_node(&mut self, id: u16) -> Result<()> {
+    pub(crate) fn decommission_node(&mut self, id: u16) -> Result<()> {
         self.wipe_disk(id)?;
         let index = self.nodes.iter().position(|node| node.id == id);
         let node = self.nodes.remove(index.with_context(|| format!("unknown node {id}"))?);
@@ -188,7 +188,7 @@ impl LocalCluster {
         self.layout.node(self.layout.spare_node_id())
     }
 
-    pub(super) async fn start_nodes(&mut self, ids: &[u16]) -> Result<()> {
+    pub(crate) async fn start_nodes(&mut self, ids: &[u16]) -> Result<()> {
         self.restart(ids)?;
         for id in ids {
             self.wait_ready(*id).await?;

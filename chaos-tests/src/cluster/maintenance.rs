@@ -98,7 +98,12 @@ impl LocalCluster {
     /// # Errors
     /// Fails if the binary cannot be found.
     pub fn cluster_command(&self, args: &[&str]) -> Result<Command> {
-        let admins = self.nodes().iter().filter_map(|node| node.admin);
+        self.cluster_command_via(&self.ids(), args)
+    }
+
+    /// Returns the command `heliograph cluster` with these arguments, directed at the given nodes.
+    pub(super) fn cluster_command_via(&self, ids: &[u16], args: &[&str]) -> Result<Command> {
+        let admins = ids.iter().filter_map(|id| self.node(*id).ok()?.admin);
         let urls: Vec<String> = admins.map(|admin| format!("http://{admin}")).collect();
         let mut command = Command::new(self.initial_binary()?);
         command.arg("cluster").args(args).args(["--url", &urls.join(","), "--token-file"]);

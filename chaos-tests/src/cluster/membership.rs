@@ -170,7 +170,7 @@ impl LocalCluster {
     }
 
     /// Saves the join token that node `id` presents from its next start.
-    fn set_join_token(&mut self, id: u16, token: &str) -> Result<()> {
+    pub(crate) fn set_join_token(&mut self, id: u16, token: &str) -> Result<()> {
         let path = self.node(id)?.config.with_file_name("join-token");
         fs::write(&path, token)?;
         fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o600))?;

@@ -11,6 +11,7 @@ mod local;
 mod maintenance;
 mod membership;
 mod metrics;
+mod operator;
 mod options;
 pub mod pods;
 mod ports;
@@ -33,6 +34,7 @@ pub use crate::{
     address::{node_ip, proxy_ip},
     binary::{heliograph_binary, run_directory},
 };
-pub(crate) use layout::{LIMIT_OVERRIDES, run_checked};
+pub(crate) use layout::{Discovery, LIMIT_OVERRIDES, run_checked};
+pub(crate) use operator::CommandOutput;
 pub(crate) use options::READY_TIMEOUT;
 pub(crate) use status::admin_client;

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt};
 
 use serde::{Deserialize, Serialize};
 
-use super::UnsyncedWrites;
+use super::{Action, GUIDE_NODES, Guide, UnsyncedWrites};
 
 /// A fault that a test can inject, or a recovery action that ends a fault. For example, `Pause`
 /// lasts until `Resume`.
@@ -177,6 +177,20 @@ pub enum Fault {
         /// The ids of the target nodes.
         nodes: Vec<u16>,
     },
+    /// Causes the incident that a recovery guide is for.
+    Incident {
+        /// The guide that the operator needs afterward.
+        guide: Guide,
+        /// The ids of all nodes. The order determines each node's part in the incident.
+        nodes: [u16; 3],
+    },
+    /// Performs one step of a recovery guide, possibly at the wrong time.
+    GuideStep {
+        /// The operator's action.
+        action: Action,
+    },
+    /// Completes the recovery guide correctly, and waits until the cluster is healthy.
+    FollowGuide,
     /// Adds senders that send as fast as they can.
     Overload {
         /// The number of sending clients to add to the normal workload.
@@ -269,6 +283,9 @@ impl Fault {
             Self::Split { .. } => "split",
             Self::Backup => "backup",
             Self::Restore { .. } => "restore",
+            Self::Incident { guide, .. } => guide.name(),
+            Self::GuideStep { .. } => "guide-step",
+            Self::FollowGuide => "follow-guide",
             Self::Overload { .. } => "overload",
             Self::Attack { .. } => "attack",
             Self::StopLoad => "stop-load",
@@ -288,6 +305,7 @@ impl Fault {
                 | Self::ResetClocks { .. }
                 | Self::RepairDisk { .. }
                 | Self::Replace { .. }
+                | Self::FollowGuide
                 | Self::StopLoad
                 | Self::HealAll
         )
@@ -310,6 +328,8 @@ impl Fault {
                 | Self::Leave { .. }
                 | Self::Backup
                 | Self::Restore { .. }
+                | Self::Incident { .. }
+                | Self::GuideStep { .. }
         );
         is_operation || self.is_recovery()
     }
@@ -330,6 +350,7 @@ impl Fault {
             | Self::RepairDisk { nodes }
             | Self::Attack { nodes, .. }
             | Self::Restore { nodes } => nodes.clone(),
+            Self::Incident { nodes, .. } => nodes.to_vec(),
             Self::Stop { node }
             | Self::Corrupt { node, .. }
             | Self::LoseBlobs { node }
@@ -351,6 +372,8 @@ impl Fault {
             | Self::Renew
             | Self::Split { .. }
             | Self::Backup
+            | Self::GuideStep { .. }
+            | Self::FollowGuide
             | Self::Overload { .. }
             | Self::StopLoad
             | Self::HealAll
@@ -374,6 +397,11 @@ impl Fault {
             Self::Restart { nodes } | Self::RepairDisk { nodes } | Self::Resume { nodes } => {
                 QuorumEffect::Up(nodes.clone())
             }
+            // An operator who makes mistakes may stop any node.
+            Self::Incident { .. } | Self::GuideStep { .. } => {
+                QuorumEffect::Down(GUIDE_NODES.to_vec())
+            }
+            Self::FollowGuide => QuorumEffect::Up(GUIDE_NODES.to_vec()),
             Self::Replace { node } => QuorumEffect::Up(vec![*node]),
             Self::Partition { cuts, .. } => QuorumEffect::Down(isolated_nodes(nodes, cuts)),
             Self::Heal | Self::HealAll => QuorumEffect::Reconnected,
@@ -443,6 +471,7 @@ impl fmt::Display for Fault {
             Self::Upgrade { build, .. } => write!(f, " (to the {build:?} build)"),
             Self::Overload { senders } => write!(f, " ({senders} senders)"),
             Self::Attack { attack, .. } => write!(f, " ({attack})"),
+            Self::GuideStep { action } => write!(f, " {action:?}"),
             Self::Storm { clients } => write!(f, " ({clients} clients)"),
             _ => Ok(()),
         }

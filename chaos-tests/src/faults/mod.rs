@@ -5,6 +5,7 @@
 //! * [`power_cut`] simulates power loss, and [`corruption`] corrupts the files of a stopped node.
 //! * [`netfilter`] creates partitions inside a private network namespace.
 //! * [`LinkProxies`] drop, delay and corrupt datagrams between nodes.
+//! * [`Guide`] lists the steps of each recovery guide.
 //! * [`clock`] makes wall clocks jump.
 
 mod attack;
@@ -12,6 +13,7 @@ pub mod clock;
 pub mod corruption;
 pub mod disk;
 mod fault;
+mod guide;
 mod impairment;
 pub mod netfilter;
 pub mod power_cut;
@@ -23,6 +25,7 @@ pub use self::{
     corruption::CorruptionKind,
     disk::{DiskSize, FaultyDisk, SmallDisk},
     fault::{Build, Fault, QuorumEffect, SplitPhase},
+    guide::{Action, GUIDE_NODES, Guide},
     impairment::{DatagramPlan, Impairment},
     power_cut::{PowerCutReport, UnsyncedWrites},
     proxy::{LinkProxies, LinkStats},

@@ -7,6 +7,7 @@
 mod attacker;
 mod blobs;
 mod connection_storm;
+mod operator;
 mod periodic;
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
@@ -19,6 +20,7 @@ use tokio::time::{Instant, sleep};
 use self::{
     attacker::Attacker,
     connection_storm::ConnectionStorm,
+    operator::Operator,
     periodic::{PeriodicFault, strobe_clock, throttle_process},
 };
 use crate::{
@@ -72,6 +74,7 @@ pub struct Nemesis {
     /// The number of attacks that have been started.
     attack_count: u32,
     is_partitioned: bool,
+    operator: Operator,
     /// The second binary of an upgrade test.
     upgrade_binary: Option<PathBuf>,
 }
@@ -88,6 +91,7 @@ impl Nemesis {
             attacker: None,
             attack_count: 0,
             is_partitioned: false,
+            operator: Operator::new(recorder),
             upgrade_binary,
         }
     }
@@ -162,17 +166,13 @@ impl Nemesis {
                 return blobs::delete_and_await_repair(cluster, *node).await;
             }
             Fault::Drain { node } => {
-                let reason = format!(
-                    "the node led {} groups before the drain and none after",
-                    cluster.drain(*node).await?
-                );
+                let led = cluster.drain(*node).await?;
+                let reason = format!("the node led {led} groups before the drain and none after");
                 return Ok(InjectionResult::Installed(Some(reason)));
             }
             Fault::Renew => {
-                let reason = format!(
-                    "{} nodes renewed their certificates",
-                    cluster.renew_certificates().await?
-                );
+                let count = cluster.renew_certificates().await?;
+                let reason = format!("{count} nodes renewed their certificates");
                 return Ok(InjectionResult::Installed(Some(reason)));
             }
             Fault::Split { until, seed } => {
@@ -182,6 +182,11 @@ impl Nemesis {
             Fault::Rollback { node } => cluster.roll_back(*node).await?,
             Fault::Backup => cluster.back_up().await?,
             Fault::Restore { .. } => cluster.restore().await?,
+            Fault::Incident { guide, nodes } => {
+                self.operator.cause_incident(cluster, *guide, *nodes).await?;
+            }
+            Fault::GuideStep { action } => return self.operator.perform(cluster, action).await,
+            Fault::FollowGuide => self.operator.follow_guide(cluster).await?,
             Fault::HealAll => self.heal_all(cluster, workload).await?,
             Fault::Upgrade { node, build } => return self.upgrade(cluster, *node, *build).await,
             Fault::Overload { .. }

@@ -2,11 +2,13 @@
 //!
 //! * [`profile`] defines the TOML format for faults, workload and limits.
 //! * `schedule` chooses the order and targets of faults from the seed.
+//! * `mistakes` chooses an operator's mistakes in the recovery guides from the seed.
 //! * `observer` records leadership, health, resource usage and logged errors.
 //! * `runner` combines the cluster, workload, nemesis and checkers.
 //! * [`run_helm_chart`] tests the Helm chart's pods, with operator actions instead of faults.
 
 mod helm;
+mod mistakes;
 mod observer;
 pub mod profile;
 mod runner;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer};
 use crate::{
     checker::{DEFAULT_MEMORY_SLACK, Expectation, RequiredFault},
     cluster::PeerNetwork,
-    faults::{Attack, CorruptionKind, Impairment, UnsyncedWrites},
+    faults::{Attack, CorruptionKind, Guide, Impairment, UnsyncedWrites},
     workload::WorkloadConfig,
 };
 
@@ -22,7 +22,7 @@ const REPLICATION_FACTOR: u16 = 3;
 const PARKED_BLOBS: u32 = 8;
 
 /// The name and TOML text of each built-in profile.
-pub const BUILT_IN_PROFILES: [(&str, &str); 13] = [
+pub const BUILT_IN_PROFILES: [(&str, &str); 14] = [
     ("smoke", include_str!("../../profiles/smoke.toml")),
     ("standard", include_str!("../../profiles/standard.toml")),
     ("disk", include_str!("../../profiles/disk.toml")),
@@ -33,6 +33,7 @@ pub const BUILT_IN_PROFILES: [(&str, &str); 13] = [
     ("splits", include_str!("../../profiles/splits.toml")),
     ("storm", include_str!("../../profiles/storm.toml")),
     ("hostile", include_str!("../../profiles/hostile.toml")),
+    ("mistakes", include_str!("../../profiles/mistakes.toml")),
     ("upgrade", include_str!("../../profiles/upgrade.toml")),
     ("production", include_str!("../../profiles/production.toml")),
     ("soak", include_str!("../../profiles/soak.toml")),
@@ -288,6 +289,11 @@ pub enum FaultSpec {
     },
     /// Backs up the cluster, destroys it a little later and restores it from the backup.
     Restore {},
+    /// Causes an incident, and lets an operator make mistakes in its recovery guide.
+    Mistakes {
+        /// The guide whose steps the operator skips, repeats and reorders.
+        guide: Guide,
+    },
 }
 
 /// Selects the nodes that a fault targets.
@@ -384,6 +390,12 @@ impl Profile {
             ensure!(self.proxied_links || !needs_links, "{spec:?} needs proxied-links = true");
         }
         for step in &self.step {
+            let has_mistakes =
+                step.faults.iter().any(|spec| matches!(spec, FaultSpec::Mistakes { .. }));
+            ensure!(
+                !has_mistakes || step.faults.len() == 1 && self.nodes == 3,
+                "mistakes need nodes = 3, and a step without other faults"
+            );
             let is_exclusive = |spec: &&FaultSpec| {
                 matches!(spec, FaultSpec::Attack { .. } | FaultSpec::Storm { .. })
             };
@@ -477,10 +489,9 @@ impl Profile {
 
     /// Returns `true` if any step adds a node.
     pub fn has_joins(&self) -> bool {
-        self.step
-            .iter()
-            .flat_map(|step| &step.faults)
-            .any(|spec| matches!(spec, FaultSpec::Join {}))
+        self.step.iter().flat_map(|step| &step.faults).any(|spec| {
+            matches!(spec, FaultSpec::Join {} | FaultSpec::Mistakes { guide: Guide::RemoveNode })
+        })
     }
 
     /// Returns whether nodes connect to each other directly or through proxies.
@@ -533,6 +544,7 @@ impl FaultSpec {
             Self::Renew {} => "renew",
             Self::Split { .. } => "split",
             Self::Restore {} => "restore",
+            Self::Mistakes { guide } => guide.name(),
         }
     }
 }

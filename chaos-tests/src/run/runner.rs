@@ -5,11 +5,13 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, bail};
+use rand::{RngExt as _, rngs::SmallRng};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    mistakes::Mistakes,
     observer::{self, Observer},
     profile::{FaultSpec, Profile, Step},
     schedule::{self, NodePicker, Schedule},
@@ -17,7 +19,7 @@ use super::{
 use crate::{
     checker::{self, Verdict, check, resources::UsageLimits},
     cluster::{ClientProtocol, ClockMode, ClusterOptions, DiskMode, LocalCluster, READY_TIMEOUT},
-    faults::{DiskSize, Fault, Impairment, clock, disk},
+    faults::{DiskSize, Fault, Guide, Impairment, clock, disk},
     fd_limit,
     history::{History, Recorder},
     nemesis::{InjectionResult, Nemesis},
@@ -134,6 +136,7 @@ pub async fn run(
         nemesis: Nemesis::new(&recorder, config.upgrade_binary.clone()),
         cluster,
         resource_limits: None,
+        mistakes: Mistakes::default(),
         workload,
         recorder,
         listener,
@@ -149,7 +152,9 @@ pub async fn run(
         is_healthy = settled.is_ok();
         abort_reason = abort_reason.or(settled.err());
     }
-    abort_reason = abort_reason.or(invitations.finish(is_healthy).await.err());
+    let abandoned = checker::abandoned_writes(&runner.recorder.history());
+    runner.workload.abandon(&abandoned);
+    abort_reason = abort_reason.or(invitations.finish(is_healthy, &abandoned).await.err());
     abort_reason = abort_reason.or(bank.finish(is_healthy).await.err());
     let Runner { cluster, resource_limits, workload, recorder, listener, .. } = runner;
     listener.on_step("waiting for the remaining messages to be delivered");
@@ -159,11 +164,8 @@ pub async fn run(
     let is_violation_certain = failed_fast && checker::has_permanent_anomaly(&recorder.history());
     let drain_timeout = if is_violation_certain { FAIL_FAST_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT };
     let finished = workload.finish_with_timeout(drain_timeout).await;
-    let (report, error) = match finished {
-        Ok(report) => (Some(report), None),
-        Err(error) => (None, Some(error)),
-    };
-    abort_reason = abort_reason.or(error);
+    let report = finished.as_ref().ok().cloned();
+    abort_reason = abort_reason.or(finished.err());
     let compared = collect_final_state(
         (cluster, resource_limits),
         config,
@@ -251,6 +253,7 @@ struct Runner<'a, W> {
     /// The limits on the nodes' resource usage at the end of the run. `None` until the usage before
     /// the first fault has been measured.
     resource_limits: Option<UsageLimits>,
+    mistakes: Mistakes,
     workload: Workload,
     recorder: Recorder,
     listener: &'a mut W,
@@ -296,11 +299,14 @@ impl<W: ProgressListener> Runner<'_, W> {
         }
     }
 
-    async fn run_step(&mut self, step: &Step, rng: &mut rand::rngs::SmallRng) -> Result<()> {
+    async fn run_step(&mut self, step: &Step, rng: &mut SmallRng) -> Result<()> {
+        let fault_duration = step.fault_duration.unwrap_or(self.config.profile.fault_duration);
+        if let [FaultSpec::Mistakes { guide }] = step.faults[..] {
+            return self.run_guide(guide, fault_duration, rng).await;
+        }
         let leader = self.cluster.status().await.ok().and_then(|status| status.metadata_leader());
         let nodes = self.config.profile.nodes;
         let mut picker = NodePicker { nodes, leader, targeted: Vec::new(), joined: None };
-        let fault_duration = step.fault_duration.unwrap_or(self.config.profile.fault_duration);
         let (mut recoveries, mut corrupted) = (Vec::<Fault>::new(), Vec::new());
         for spec in &step.faults {
             let faults = schedule::resolve_faults(spec, &mut picker, rng);
@@ -332,6 +338,28 @@ impl<W: ProgressListener> Runner<'_, W> {
         if !corrupted.is_empty() {
             self.wait_for_repair(&corrupted).await?;
         }
+        Ok(())
+    }
+
+    /// Lets an operator make mistakes in `guide`, with at most `max_pause` between two actions.
+    ///
+    /// The recipients are offline meanwhile. Otherwise, they would receive each message before a
+    /// mistake could destroy it.
+    async fn run_guide(
+        &mut self,
+        guide: Guide,
+        max_pause: Duration,
+        rng: &mut SmallRng,
+    ) -> Result<()> {
+        self.workload.pause_recipients().await?;
+        self.wait(max_pause).await;
+        for fault in self.mistakes.next_round(guide, rng) {
+            if let InjectionResult::Indeterminate(reason) = self.inject(fault.clone()).await {
+                bail!("{fault}: {reason}");
+            }
+            self.wait(max_pause.mul_f64(rng.random())).await;
+        }
+        self.workload.start_recipients();
         Ok(())
     }
 

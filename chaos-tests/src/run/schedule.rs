@@ -158,9 +158,8 @@ pub(super) fn resolve_faults(
             return each(choose(*target, rng), |node| Fault::Leave { node });
         }
         FaultSpec::Corrupt { target, corruption } => {
-            let seed = rng.random();
-            let corrupt = |node| Fault::Corrupt { node, corruption: *corruption, seed };
-            return each(choose(*target, rng), corrupt);
+            let (corruption, seed) = (*corruption, rng.random());
+            return each(choose(*target, rng), |node| Fault::Corrupt { node, corruption, seed });
         }
         FaultSpec::Upgrade { build } => {
             let upgrade = |node| Fault::Upgrade { node, build: *build };
@@ -169,6 +168,8 @@ pub(super) fn resolve_faults(
         FaultSpec::Restore {} => {
             return vec![Fault::Backup, Fault::Restore { nodes: (1..=picker.nodes).collect() }];
         }
+        // The runner gets these faults from `Mistakes`, because they depend on earlier steps.
+        FaultSpec::Mistakes { .. } => return Vec::new(),
         FaultSpec::Partition { shape } => return partition_faults(*shape, picker, rng),
         FaultSpec::Links { links } => return vec![Fault::Links { links: *links }],
         FaultSpec::Overload { senders } => return vec![Fault::Overload { senders: *senders }],

@@ -143,21 +143,20 @@ async fn read_balance(account: u32, user: &WebUser) -> Result<Balance> {
     // Derive the number of refunds from the account's change counter. The counter increases once
     // when a message is charged, and once more when the message is refunded. So the number of
     // refunds is the counter minus the number of messages.
-    let (mut debited, mut changes) = (0, 0);
+    let (mut debited, mut failed, mut changes) = (0, 0, 0);
     loop {
         let page = user.get(&format!("messages/changes?after={changes}")).await?;
         let messages =
             page["messages"].as_array().context("the page of changes has no `messages` array")?;
         if messages.is_empty() {
-            return Ok(Balance {
-                account,
-                initial,
-                remaining,
-                debited,
-                refunded: changes - debited,
-            });
+            // The counter jumps in a new epoch, so count the failed messages instead. A double
+            // refund then shows only in the remaining credits.
+            let has_new_epoch = page["epoch"].as_u64() > Some(0);
+            let refunded = if has_new_epoch { failed } else { changes - debited };
+            return Ok(Balance { account, initial, remaining, debited, refunded });
         }
         debited += messages.len() as u64;
+        failed += messages.iter().filter(|message| message["state"] == "FAILED").count() as u64;
         changes = page["after"]
             .as_u64()
             .context("the response from `messages/changes` has no `after` cursor")?;

@@ -60,15 +60,21 @@ impl InvitationWorkload {
     }
 
     /// Stops creating invitations. If the cluster is healthy, waits until the list of invitations
-    /// has the expected content or a timeout passes, and records the list.
+    /// has the expected content or a timeout passes, and records the list. Does not wait for the
+    /// invitations among the `abandoned` writes.
     ///
     /// # Errors
     /// Returns an error if the client task failed or no node returns the list.
-    pub async fn finish(self, is_healthy: bool) -> Result<()> {
+    pub async fn finish(self, is_healthy: bool, abandoned: &[Operation]) -> Result<()> {
         self.stop.cancel();
-        let expected = self.task.await.context("the invitation workload task failed")?;
+        let mut expected = self.task.await.context("the invitation workload task failed")?;
         if !is_healthy {
             return Ok(());
+        }
+        for write in abandoned {
+            if let Operation::Invite { invitation, outlives_run: true } = write {
+                expected.remove(invitation);
+            }
         }
         let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
         for admin in self.admins.iter().cycle() {

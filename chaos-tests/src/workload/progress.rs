@@ -71,6 +71,11 @@ impl Progress {
         });
     }
 
+    /// Stops waiting for the delivery of a message.
+    pub(super) fn abandon(&self, message: MessageNumber) {
+        self.update(|state| state.undelivered.remove(&message));
+    }
+
     /// Returns `true` if the recipient has received the message.
     pub(super) fn is_delivered(&self, message: MessageNumber) -> bool {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).delivered.contains(&message)

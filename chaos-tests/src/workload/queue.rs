@@ -120,7 +120,7 @@ pub struct Workload {
     mailboxes: Vec<(MailboxNumber, Device)>,
     senders: JoinSet<()>,
     unstarted_recipients: Vec<Recipient>,
-    recipients: JoinSet<()>,
+    recipients: JoinSet<Recipient>,
     /// The live stream and registration tasks.
     background: JoinSet<()>,
     /// The tasks of the extra senders that an overload fault has started.
@@ -199,6 +199,27 @@ impl Workload {
     pub fn start_recipients(&mut self) {
         for recipient in std::mem::take(&mut self.unstarted_recipients) {
             self.recipients.spawn(recipient.run(self.stop_recipients.clone()));
+        }
+    }
+
+    /// Disconnects the recipients until [`Self::start_recipients`], so that messages wait on disk.
+    ///
+    /// # Errors
+    /// Returns an error if a recipient task failed.
+    pub async fn pause_recipients(&mut self) -> Result<()> {
+        std::mem::take(&mut self.stop_recipients).cancel();
+        while let Some(result) = self.recipients.join_next().await {
+            self.unstarted_recipients.push(result.context("a recipient task failed")?);
+        }
+        Ok(())
+    }
+
+    /// Stops waiting for the messages among `writes`, which an operator has given up.
+    pub fn abandon(&self, writes: &[Operation]) {
+        for write in writes {
+            if let Operation::Send { message, .. } = write {
+                self.progress.abandon(*message);
+            }
         }
     }
 
@@ -383,7 +404,8 @@ impl Workload {
     /// Returns an error if that takes longer than `timeout`, or if a client task has ended.
     pub async fn wait_for_accepted(&mut self, count: u64, timeout: Duration) -> Result<()> {
         self.progress.wait_for_accepted(count, timeout).await?;
-        match self.senders.try_join_next().or_else(|| self.recipients.try_join_next()) {
+        let ended_recipient = || Some(self.recipients.try_join_next()?.map(drop));
+        match self.senders.try_join_next().or_else(ended_recipient) {
             None => Ok(()),
             Some(result) => {
                 result.context("a workload client task failed")?;
@@ -432,10 +454,7 @@ impl Workload {
             let operation = Operation::FinalRead { mailbox: *mailbox, pending };
             self.recorder.record(0, Phase::Ok, operation);
         }
-        self.stop_recipients.cancel();
-        while let Some(result) = self.recipients.join_next().await {
-            result.context("a recipient task failed")?;
-        }
+        self.pause_recipients().await?;
         let rejections = self.progress.rejections();
         let resumed = self.progress.resume_counts();
         Ok(WorkloadReport {

@@ -90,13 +90,14 @@ pub(super) struct Recipient {
 }
 
 impl Recipient {
-    /// Reads the mailbox until `stop` is canceled.
-    pub(super) async fn run(self, stop: CancellationToken) {
+    /// Reads the mailbox until `stop` is canceled. Returns the recipient, which can run again.
+    pub(super) async fn run(self, stop: CancellationToken) -> Self {
         if self.mode == ReceiveMode::PongAck {
             tokio::join!(self.read_loop(&stop), stop.run_until_cancelled(self.sweep_retained()));
         } else {
             self.read_loop(&stop).await;
         }
+        self
     }
 
     /// Periodically uses REST to acknowledge messages that the relay still stores after a WebSocket

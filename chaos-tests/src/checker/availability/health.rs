@@ -11,6 +11,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     checker::verdict::{Anomaly, CheckResult},
+    faults::Guide,
     history::{Event, Fault, History, Operation, Phase},
 };
 
@@ -28,6 +29,8 @@ const DETECTION_DELAY: Duration = Duration::from_secs(10);
 struct Outages {
     nodes: BTreeMap<u16, Duration>,
     links: BTreeMap<(u16, u16), Duration>,
+    /// Whether the operator has asked for a single server, which is healthy without redundancy.
+    is_single_server: bool,
 }
 
 impl Outages {
@@ -37,6 +40,7 @@ impl Outages {
         match fault {
             Fault::HealAll | Fault::Restore { .. } => *self = Self::default(),
             Fault::Heal | Fault::Partition { .. } => self.links.clear(),
+            Fault::Incident { guide: Guide::GrowOneServer, .. } => self.is_single_server = true,
             Fault::Restart { .. }
             | Fault::Resume { .. }
             | Fault::RepairDisk { .. }
@@ -59,6 +63,10 @@ impl Outages {
             Fault::Partition { cuts, .. } => {
                 return self.links.extend(cuts.iter().map(|cut| (*cut, at + DETECTION_DELAY)));
             }
+            Fault::FollowGuide => {
+                self.is_single_server = false;
+                return;
+            }
             _ => return,
         };
         self.nodes.extend(fault.nodes().into_iter().map(|node| (node, at + detection_delay)));
@@ -67,6 +75,9 @@ impl Outages {
     /// Returns a voter that the Raft group depends on at `time`, if there is one. Without that
     /// voter, none of the remaining voters could reach a majority.
     fn critical_voter(&self, voters: &[u16], time: Duration) -> Option<u16> {
+        if self.is_single_server && voters.len() < 3 {
+            return None;
+        }
         let is_down = |node: u16| self.nodes.get(&node).is_some_and(|since| *since <= time);
         let is_cut = |from, to| self.links.get(&(from, to)).is_some_and(|since| *since <= time);
         voters.iter().copied().find(|lost| {

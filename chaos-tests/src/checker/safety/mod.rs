@@ -2,6 +2,7 @@
 //! leaders are consistent.
 
 pub mod bank;
+pub mod confirmed_loss;
 pub mod duplicates;
 pub mod entity_delivery;
 pub mod live_stream;

@@ -33,7 +33,7 @@ pub fn check(history: &History) -> CheckResult {
                 let tracker = queues.entry((*mailbox, *priority)).or_default();
                 tracker.on_delivered(&mut result, (*mailbox, *priority), (*seq, restores));
             }
-            Operation::Fault { fault: Fault::Restore { .. }, .. } => {
+            Operation::Fault { fault: Fault::Restore { .. }, .. } | Operation::AtRisk { .. } => {
                 restores += u64::from(event.phase == Phase::Invoke);
             }
             Operation::Skipped { mailbox, priority, from, to, .. } => {

@@ -26,6 +26,10 @@ pub fn check(history: &History) -> CheckResult {
     // first observation.
     let mut terms_by_group: HashMap<u32, Vec<(u64, Duration)>> = HashMap::new();
     for Event { at, operation, .. } in &history.events {
+        // The terms are among the data that an incident destroys.
+        if matches!(operation, Operation::AtRisk { .. }) {
+            terms_by_group.clear();
+        }
         let Operation::Leadership { node, requested_at, groups } = operation else { continue };
         for (group, term) in groups {
             result.checked_count += 1;

@@ -1,46 +1,76 @@
-//! Adjusts the history of a test run in which the cluster was restored from a backup. A restore may
-//! lose writes that were confirmed after the backup started, so the checks must not expect those
-//! writes.
+//! Adjusts the history of a test run in which an operator gave up some writes, so that the checks
+//! do not expect those writes. A restore gives up the writes since the start of the backup. The
+//! other recovery guides give up the writes that the operator confirmed.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, ops::Range};
 
-use crate::history::{Fault, History, Operation, Phase};
+use super::safety::confirmed_loss;
+use crate::history::{Event, Fault, History, LossScope, Operation, Phase};
 
-/// Returns the history, with the outcome changed to unknown for every write that a restore may have
-/// lost. These are the writes between the start of a backup and the restore from that backup.
+/// The indexes of some events, and the kinds of writes among them that may be lost.
+type Window = (Range<usize>, LossScope);
+
+/// Returns the history, with the outcome changed to unknown for every write that was given up.
 pub(super) fn mark_indeterminate(history: &History) -> Cow<'_, History> {
-    let (mut backup_start, mut windows) = (None, Vec::new());
+    mark(history, loss_windows(history))
+}
+
+/// Returns the history for the check of the order. It also has an unknown outcome for each message
+/// that an incident put at risk, because a salvaged message arrives late.
+pub(super) fn mark_unordered(history: &History) -> Cow<'_, History> {
+    let at_risk = confirmed_loss::periods_at_risk(history).into_values();
+    let mut windows = loss_windows(history);
+    windows.extend(at_risk.map(|range| (range, LossScope::Everything)));
+    mark(history, windows)
+}
+
+/// Returns the successful writes that the operator gave up.
+pub fn abandoned_writes(history: &History) -> Vec<Operation> {
+    let writes = loss_windows(history).into_iter().flat_map(|(range, scope)| {
+        history.events[range].iter().filter(move |event| is_covered(event, scope))
+    });
+    writes.map(|event| event.operation.clone()).collect()
+}
+
+fn loss_windows(history: &History) -> Vec<Window> {
+    let (mut backup_start, mut windows) = (None, confirmed_loss::confirmed_periods(history));
     for (index, event) in history.events.iter().enumerate() {
         match (&event.operation, event.phase) {
             (Operation::Fault { fault: Fault::Backup, .. }, Phase::Invoke) => {
                 backup_start = Some(index)
             }
             (Operation::Fault { fault: Fault::Restore { .. }, .. }, Phase::Ok) => {
-                windows.extend(backup_start.map(|backup_start| backup_start..index));
+                windows.extend(backup_start.map(|start| (start..index, LossScope::Everything)));
             }
             _ => {}
         }
     }
-    if windows.is_empty() {
-        return Cow::Borrowed(history);
-    }
-    let mut history = history.clone();
-    for range in windows {
-        for event in &mut history.events[range] {
-            let is_write = matches!(
-                event.operation,
-                Operation::Send { .. }
-                    | Operation::Acknowledge { .. }
-                    | Operation::Register { .. }
-                    | Operation::Invite { .. }
-                    | Operation::Spend { .. }
-            );
-            if is_write && event.phase == Phase::Ok {
+    windows
+}
+
+fn mark(history: &History, windows: Vec<Window>) -> Cow<'_, History> {
+    let mut history = Cow::Borrowed(history);
+    for (range, scope) in windows {
+        for event in &mut history.to_mut().events[range] {
+            if is_covered(event, scope) {
                 event.phase = Phase::Unknown;
             }
         }
     }
-    Cow::Owned(history)
+    history
+}
+
+/// Returns `true` if `event` is a successful write of a kind that `scope` includes.
+fn is_covered(event: &Event, scope: LossScope) -> bool {
+    let is_in_scope = match event.operation {
+        Operation::Send { .. } => scope == LossScope::Everything,
+        Operation::Acknowledge { .. }
+        | Operation::Register { .. }
+        | Operation::Invite { .. }
+        | Operation::Spend { .. } => true,
+        _ => false,
+    };
+    is_in_scope && event.phase == Phase::Ok
 }
 
 #[cfg(test)]
