@@ -13,8 +13,12 @@ use crate::{
     config::{Config, InitialMember},
     membership::Membership,
     metadata::{
-        MetadataCommand, MetadataOutcome, group_ids::METADATA_GROUP, group_placement::Placement,
-        member::Member, settings::ClusterSettings, topology::Topology,
+        MetadataCommand, MetadataOutcome,
+        group_ids::{METADATA_GROUP, is_reserved},
+        group_placement::Placement,
+        member::Member,
+        settings::ClusterSettings,
+        topology::Topology,
     },
     placement,
     process::{JoinRejection, NodeFailure, Process, pending_restore::PendingRestore},
@@ -312,9 +316,14 @@ impl Bootstrap {
             .replicas
             .group(METADATA_GROUP)
             .is_none_or(|metadata| metadata.log.is_uninitialized());
+        // A node that crashed before a checkpoint saved the topology needs a quorum to learn it
+        // again. Its shard logs prove that the cluster exists, so empty nodes must not vote.
+        let groups = self.replicas.stores.log.groups();
+        let has_shards = groups.iter().any(|id| *id != METADATA_GROUP && !is_reserved(*id));
         let probe = match member {
             Some(Some(member)) if member.admitted => ProbeResult::CallerAdmitted,
             Some(_) => ProbeResult::Formed,
+            None if has_shards => ProbeResult::Formed,
             None if is_pristine => ProbeResult::Empty,
             None => ProbeResult::Forming,
         };

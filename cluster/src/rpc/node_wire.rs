@@ -69,7 +69,7 @@ pub(crate) enum ProbeResult {
     /// The cluster is being bootstrapped. The responding node's metadata log is initialized, but
     /// the node does not know the cluster's topology yet.
     Forming,
-    /// The cluster already exists, and has not admitted the requesting node as a member.
+    /// The cluster already exists, and is not known to have admitted the requesting node.
     Formed,
     /// The cluster already exists, and admitted the requesting node earlier. To rejoin, that node
     /// must present the id of its original data directory.

@@ -180,6 +180,28 @@ fn sim_two_lost_disks_in_one_group_are_not_replaced() {
 }
 
 #[test]
+fn sim_empty_members_do_not_outvote_survivor_that_has_no_checkpoint() {
+    run(|seed| async move {
+        // Without snapshots, a node that has lost its checkpoints knows no topology.
+        let mut world = World::start_configured(seed, ClusterSpec::THREE_NODES, |config| {
+            config.checkpoint.max_snapshot_age = secs(3600);
+            config.key_rotation_interval = secs(3600);
+        })
+        .await;
+        (0..3).for_each(|index| world.crash(index));
+        world.wipe_checkpoints(1);
+        world.start_node(1).await;
+        sleep(secs(1)).await;
+        assert!(world.node(1).topology().is_none(), "the survivor should have no checkpoint");
+        world.lose_disks(&[0, 2]).await;
+        sleep(secs(20)).await;
+        for index in [0, 2] {
+            assert!(world.node(index).topology().is_none(), "seed {seed}: node {index} joined");
+        }
+    });
+}
+
+#[test]
 fn sim_nodes_that_recovery_could_not_remove_rejoin_with_empty_disks() {
     run(|seed| async move {
         let mut world = World::start_with_seeds(seed, 4).await;

@@ -82,6 +82,11 @@ impl World {
         world
     }
 
+    /// Deletes the checkpoints of a stopped node, which must then apply its logs again.
+    pub(crate) fn wipe_checkpoints(&mut self, index: usize) {
+        self.disks[index].state = empty_disk().state;
+    }
+
     /// Runs `cluster init` for all nodes on the last node, and waits until they are ready.
     pub(crate) async fn init(&mut self) {
         let (last, nodes) = (self.node_count() - 1, u16::try_from(self.node_count()).unwrap());
