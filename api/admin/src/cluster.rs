@@ -4,7 +4,8 @@ use std::{str::FromStr, sync::Arc};
 
 use axum::extract::{FromRequestParts, State};
 use heliograph_admin_wire::{
-    CountOutcome, DrainRequest, NodeInviteRequest, Outcome, QuotaRequest, SalvageRequest,
+    BlobLossRequest, CountOutcome, DrainRequest, NodeInviteRequest, Outcome, QuotaRequest,
+    SalvageRequest,
 };
 use heliograph_cluster_api::{
     Cluster, Setting,
@@ -196,11 +197,11 @@ pub(crate) async fn salvage(
     State(admin): Admin,
     NodeParam(node): NodeParam,
     audit: AuditDetails,
-    Json(SalvageRequest { action }): Json<SalvageRequest>,
+    Json(SalvageRequest { action, confirm_plan }): Json<SalvageRequest>,
 ) -> Result<Json<SalvageReport>, Problem> {
     audit.new_value(action);
     let deadline = Instant::now() + SNAPSHOT_TIMEOUT;
-    let report = admin.salvage(node, action, deadline).await.map_err(to_problem)?;
+    let report = admin.salvage(node, action, confirm_plan, deadline).await.map_err(to_problem)?;
     tracing::info!(node, ?action, ?report, "salvage finished");
     Ok(Json(report))
 }
@@ -257,16 +258,22 @@ pub(crate) async fn drop_dead_letter(
 
 /// Stop repairing blobs that every replica has lost.
 ///
-/// One request handles one batch. Repeat it until the count is 0.
+/// If any blob is lost, the request needs the plan id of exactly that loss.
 #[utoipa::path(
     post, path = "/admin/v1/blobs/accept-loss", operation_id = "acceptBlobLoss", tag = "cluster",
+    request_body = Option<BlobLossRequest>,
     responses(
         (status = 200, description = "The number of blobs", body = CountOutcome),
-        ChangeProblems,
+        codes::BAD_JSON, ChangeProblems,
     ),
 )]
-pub(crate) async fn accept_blob_loss(State(admin): Admin) -> Result<Json<CountOutcome>, Problem> {
-    let count = admin.accept_blob_loss(deadline()).await.map_err(to_problem)?;
+pub(crate) async fn accept_blob_loss(
+    State(admin): Admin,
+    request: Option<Json<Option<BlobLossRequest>>>,
+) -> Result<Json<CountOutcome>, Problem> {
+    let confirm_plan = request.and_then(|Json(request)| request?.confirm_plan);
+    let deadline = Instant::now() + SNAPSHOT_TIMEOUT;
+    let count = admin.accept_blob_loss(confirm_plan, deadline).await.map_err(to_problem)?;
     tracing::info!(count, "operator accepted the loss of blobs (stored files or large messages)");
     Ok(Json(CountOutcome::done(count)))
 }

@@ -146,6 +146,6 @@ async fn salvage_after_divergence(fixture: &mut Fixture) -> Result<()> {
     fixture.cluster.restart(&[1])?;
     fixture.cluster.wait_ready(1).await?;
     let premature = fixture.cluster.run_cluster_command(&["salvage", "1", "--discard"]).await;
-    ensure!(premature.is_err_and(|error| error.to_string().contains("--yes-lose-data")));
+    ensure!(premature.is_err_and(|error| error.to_string().contains("--confirm-plan")));
     fixture.salvage_and_receive().await
 }

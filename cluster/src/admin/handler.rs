@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use heliograph_cluster_api::admin::{ClockAction, DeadLetter, DeadLetterAction};
-use heliograph_storage::{Error as StorageError, RowsRead};
+use heliograph_storage::{BlobId, Error as StorageError, RowsRead};
 use tokio::time::{Instant, timeout_at};
 
 use super::{
@@ -23,10 +23,9 @@ use crate::{
     shard::{handle::ShardHandle, time::WallClocks},
 };
 
-/// Maximum number of blobs per shard that one request marks as permanently lost. The limit lets the
-/// request finish before its deadline, because asking all replicas about one blob takes a few
-/// milliseconds.
-const MAX_WRITE_OFF_BATCH_SIZE: usize = 64;
+/// Maximum number of lost blobs per shard that one plan covers. Their list takes about 300 KB. The
+/// next plan covers any further blobs.
+const MAX_LOST_BLOBS_LISTED: usize = 16_384;
 
 /// Maximum number of dead-lettered messages that one node lists in its report of pending issues
 /// (about 300 KB). The report only counts any further messages.
@@ -98,8 +97,11 @@ impl AdminHandler {
             AdminRequest::ReadChunk { snapshot, offset } => {
                 self.snapshots.read_snapshot_chunk(&snapshot, offset).await
             }
-            AdminRequest::AcceptBlobLoss { shard } => {
-                self.accept_blob_loss(ShardId(shard), deadline).await?
+            AdminRequest::ListLostBlobs { shard } => {
+                timeout_at(deadline, self.list_lost_blobs(ShardId(shard))).await.ok()??
+            }
+            AdminRequest::AcceptBlobLoss { shard, blobs } => {
+                self.accept_blob_loss(ShardId(shard), &blobs, deadline).await?
             }
             AdminRequest::AdjustClock { shard, action } => {
                 self.adjust_clock(shard, action, deadline).await?
@@ -132,16 +134,26 @@ impl AdminHandler {
         }
     }
 
-    /// Finds blobs that are missing from every replica of the shard, and marks a batch of these
-    /// blobs as permanently lost. This node must lead the shard.
-    async fn accept_blob_loss(&self, shard: ShardId, deadline: Instant) -> Option<AdminResponse> {
+    /// Lists the blobs that are missing from every replica of a shard that this node leads.
+    async fn list_lost_blobs(&self, shard: ShardId) -> Option<AdminResponse> {
+        let group = self.replicas.group(group_of(shard)).filter(|it| it.leased_term().is_some());
+        let Some(group) = group else { return Some(AdminResponse::NotLeader) };
+        self.repairer.list_lost(&group, MAX_LOST_BLOBS_LISTED).await.map(AdminResponse::LostBlobs)
+    }
+
+    /// Marks those of `blobs` that are still missing from every replica as permanently lost. This
+    /// node must lead the shard.
+    async fn accept_blob_loss(
+        &self,
+        shard: ShardId,
+        blobs: &[BlobId],
+        deadline: Instant,
+    ) -> Option<AdminResponse> {
         let handle = self.replicas.shards.get(shard).filter(|shard| shard.fence().is_some());
         let Some((handle, group)) = handle.zip(self.replicas.group(group_of(shard))) else {
             return Some(AdminResponse::NotLeader);
         };
-        let lost =
-            timeout_at(deadline, self.repairer.confirm_lost(&group, MAX_WRITE_OFF_BATCH_SIZE))
-                .await;
+        let lost = timeout_at(deadline, self.repairer.confirm_lost(&group, blobs)).await;
         let count = match lost.ok().flatten() {
             None => None,
             Some(lost) if lost.is_empty() => Some(0),

@@ -203,17 +203,22 @@ impl ClusterAdmin for AdminService {
         Box::pin(dead_letters::resolve(&self.client, message, action, deadline))
     }
 
-    fn accept_blob_loss(&self, deadline: Instant) -> BoxFuture<'_, Result<u64, AdminError>> {
-        Box::pin(leader_operations::accept_blob_loss(&self.client, deadline))
+    fn accept_blob_loss(
+        &self,
+        confirm_plan: Option<String>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<u64, AdminError>> {
+        Box::pin(leader_operations::accept_blob_loss(&self.client, confirm_plan, deadline))
     }
 
     fn salvage(
         &self,
         node: NodeNumber,
         action: SalvageAction,
+        confirm_plan: Option<String>,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<SalvageReport, AdminError>> {
-        Box::pin(self.salvager.salvage(node, action, deadline))
+        Box::pin(self.salvager.salvage(node, action, confirm_plan, deadline))
     }
 
     fn start_backup(

@@ -8,6 +8,7 @@ use heliograph_cluster_api::admin::{
     Alarm, Backlog, BackupSnapshot, CertificateExpiry, ClockAction, ClusterStatus, DeadLetter,
     DeadLetterAction, DiskUsage, PendingSnapshot, RebalanceProgress,
 };
+use heliograph_storage::BlobId;
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_bytes::ByteBuf;
@@ -60,11 +61,18 @@ pub(crate) enum AdminRequest {
         /// The byte offset of the chunk in the snapshot.
         offset: u64,
     },
-    /// Accepts the loss of blobs that are missing from every replica. The shard's leader receives
-    /// this request and marks one batch of such blobs as permanently lost.
+    /// Lists the blobs that are missing from every replica. Sent to the shard's leader.
+    ListLostBlobs {
+        /// The id of the shard.
+        shard: u16,
+    },
+    /// Marks blobs as permanently lost, if they are still missing from every replica. Sent to the
+    /// shard's leader.
     AcceptBlobLoss {
         /// The id of the shard.
         shard: u16,
+        /// The blobs whose loss the operator has confirmed.
+        blobs: Vec<BlobId>,
     },
     /// Resolves a jump of the wall clock. The request confirms or resets the date by which a shard
     /// expires data. Sent to the shard's leader.
@@ -119,6 +127,8 @@ pub(crate) enum AdminResponse {
     Chunk(ByteBuf),
     /// The requested backup snapshot does not exist on this node, or has been deleted.
     SnapshotNotFound,
+    /// The response to [`AdminRequest::ListLostBlobs`], in ascending order.
+    LostBlobs(Vec<BlobId>),
     /// The number of blobs that [`AdminRequest::AcceptBlobLoss`] marked as permanently lost.
     /// Contains `None` if a replica that may have a copy did not respond.
     BlobLossAccepted(Option<u64>),

@@ -141,7 +141,7 @@ impl RepairState {
         let detail = format!(
             "No replica has a copy of {} blob(s) in each listed shard. Blobs are large messages \
              or files. Copy the files back from a backup. To accept their loss instead, run \
-             `heliograph cluster accept-blob-loss --yes-lose-data`.",
+             `heliograph cluster accept-blob-loss`.",
             self.lost.len()
         );
         self.alarms.raise(AlarmKind::BlobsLost, self.group, detail);
@@ -306,20 +306,32 @@ impl BlobRepairer {
         }
     }
 
-    /// Returns up to `limit` blobs of the group that no replica has. Queries every replica again
-    /// for each blob before including it.
+    /// Returns up to `limit` blobs of the group that no replica had at the last check, and whose
+    /// loss has not been accepted.
+    pub(crate) async fn list_lost(&self, group: &RaftGroup, limit: usize) -> Option<Vec<BlobId>> {
+        let repair_state = self.repair_state(group);
+        let repair_state = repair_state.lock().await;
+        let mut lost = Vec::new();
+        for &blob in &repair_state.lost {
+            if lost.len() == limit {
+                break;
+            }
+            let row = read_rows(group, |rows| blobs::read(rows, blob))?;
+            lost.extend(row.is_some_and(|row| !row.is_written_off()).then_some(blob));
+        }
+        Some(lost)
+    }
+
+    /// Queries every replica again for each of `candidates`, and returns those that no replica has.
     pub(crate) async fn confirm_lost(
         &self,
         group: &Arc<RaftGroup>,
-        limit: usize,
+        candidates: &[BlobId],
     ) -> Option<Vec<BlobId>> {
         let repair_state = self.repair_state(group);
         let mut repair_state = repair_state.lock().await;
-        let (mut confirmed, mut from) = (Vec::new(), blob_id(0, 0));
-        while confirmed.len() < limit
-            && let Some(blob) = repair_state.lost.range(from..).next().copied()
-        {
-            from = next_id(blob);
+        let mut confirmed = Vec::new();
+        for &blob in candidates {
             let outcome = match read_rows(group, |rows| blobs::read(rows, blob))? {
                 Some(row) if !row.is_written_off() => self.repair_blob(group, (blob, &row)).await?,
                 _ => RepairOutcome::Done,

@@ -150,7 +150,7 @@ async fn compare_with_peer(
 
 /// Requests a summary of the log entries that a peer's replica has applied. The peer builds it with
 /// [`describe_replica`].
-async fn fetch_history(
+pub(super) async fn fetch_history(
     checker: &IntegrityChecker,
     group: GroupId,
     peer: NodeId,

@@ -1,13 +1,14 @@
 //! Detects and repairs disks that were rolled back to an older state, and replicas whose data
 //! differs from the majority (*diverged* replicas).
 //!
-//! `docs/adr/0019-disk-rollback.md` explains the design. There are three checks:
+//! `docs/adr/0019-disk-rollback.md` explains the design. There are four checks:
 //!
 //! - [`progress_counter`]: each node increases a counter on its disk, and its peers remember the
 //!   value. If a node returns with a lower value, its replicas are re-seeded before they vote.
 //! - [`divergence`]: before a replica follows a leader, it checks that both have applied the same
 //!   log entries.
 //! - [`digests`]: running replicas compare hashes of their rows.
+//! - [`forgotten`]: a node looks for replicas on its disk that the metadata does not know.
 //!
 //! Before a diverged replica is re-seeded, [`quarantine`] saves a copy of it. [`salvage`] later
 //! recovers the messages in that copy.
@@ -15,10 +16,12 @@
 mod checker;
 mod digests;
 mod divergence;
+mod forgotten;
 pub(crate) mod inspect;
 mod monitor;
 mod progress_counter;
 mod quarantine;
+pub(crate) mod replay;
 mod salvage;
 mod wire;
 
@@ -35,6 +38,7 @@ pub(crate) use self::{
     checker::{IntegrityChecker, clear_counters},
     digests::compare_periodically,
     divergence::{has_diverged, should_accept_rpc},
+    forgotten::{forgotten_replicas, is_in_active_group},
     monitor::{on_peer_connected, run_monitor, save_copy},
     salvage::Salvager,
 };
@@ -58,8 +62,8 @@ pub(crate) async fn handle_rpc(
         IntegrityRequest::Digests { group } => {
             IntegrityResponse::Digests(checker.replicas.group(group)?.state.digests())
         }
-        IntegrityRequest::Salvage(action) => {
-            IntegrityResponse::Salvage(salvager.salvage_local(action, deadline).await)
+        IntegrityRequest::Salvage { action, confirm_plan } => {
+            IntegrityResponse::Salvage(salvager.salvage_local(action, confirm_plan, deadline).await)
         }
     };
     // Responses have no service tag, so strip the first byte.

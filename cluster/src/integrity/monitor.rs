@@ -9,7 +9,6 @@ use heliograph_transport::NodeId;
 use tokio::time::{Instant, sleep};
 
 use super::{checker::IntegrityChecker, progress_counter, quarantine};
-use crate::raft::ShardObserver;
 
 /// Time between two passes of the integrity monitor when no event wakes it.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
@@ -108,17 +107,10 @@ pub(super) fn update_alarms(checker: &IntegrityChecker) {
 ///
 /// The caller must have added `group` to `IntegrityChecker::copying`. This function removes `group`
 /// from that set on success.
-pub(crate) async fn save_copy(
-    checker: &IntegrityChecker,
-    observer: Arc<dyn ShardObserver>,
-    group: GroupId,
-    incarnation: u32,
-) {
+pub(crate) async fn save_copy(checker: &IntegrityChecker, group: GroupId, incarnation: u32) {
     update_alarms(checker);
     let attempts = async {
-        while let Err(error) =
-            quarantine::copy_replica(checker, Arc::clone(&observer), group, incarnation).await
-        {
+        while let Err(error) = quarantine::copy_replica(checker, group, incarnation).await {
             tracing::error!(group = group.0, %error, "failed to copy diverged replica, retrying");
             tokio::time::sleep(COPY_RETRY_BACKOFF).await;
         }

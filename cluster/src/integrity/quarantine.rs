@@ -13,16 +13,16 @@ use heliograph_storage::{
     BlobStore, Error, GroupId, GroupState, LogEntry, LogPosition, LogStore, MAX_KEY_BYTES,
     RowsRead as _,
 };
-use openraft::RaftLogReader as _;
 use serde::{Deserialize, Serialize};
 
-use super::checker::{IntegrityChecker, read_record, write_record};
+use super::{
+    checker::{IntegrityChecker, read_record, write_record},
+    replay::{OnSplit, open_stopped, open_stopped_shard, replay},
+};
 use crate::{
-    machine::{Ownership, RowKind, row_kind},
-    metadata::group_ids::{QUARANTINE_GROUPS, shard_of},
-    raft::{
-        GroupKind, GroupLog, Proposer, ReplicaState, ShardObserver, spawn_blocking, write_durably,
-    },
+    machine::{Ownership, RowKind, Split, row_kind},
+    metadata::group_ids::{QUARANTINE_GROUPS, group_of, shard_of},
+    raft::{GroupKind, GroupLog, spawn_blocking, write_durably},
     watch,
 };
 
@@ -45,6 +45,9 @@ pub(super) struct CopyHeader {
     /// The incarnation of the diverged replica, a number that increases each time the replica is
     /// re-seeded.
     pub(super) incarnation: u32,
+    /// The term and the index of the last entry in the replica's log. They tell replicas apart if a
+    /// cluster that was rolled back has used a shard id or an incarnation twice.
+    pub(super) last_entry: Option<(u64, u64)>,
     /// The number of messages that were waiting in the diverged replica's mailboxes when it was
     /// copied.
     pub(super) messages: u64,
@@ -79,7 +82,6 @@ pub(super) async fn read_page(log: &dyn LogStore, copy: GroupId, page: u64) -> i
 /// Copies a stopped replica, unless a complete copy exists.
 pub(super) async fn copy_replica(
     checker: &IntegrityChecker,
-    observer: Arc<dyn ShardObserver>,
     group: GroupId,
     incarnation: u32,
 ) -> io::Result<()> {
@@ -88,7 +90,9 @@ pub(super) async fn copy_replica(
     let copies = list(log);
     // A copy may already exist, if the node restarted after copying the replica but before deleting
     // the replica's data.
-    if copies.iter().any(|(_, header)| (header.group, header.incarnation) == (group, incarnation)) {
+    let last_entry = log.group(group).last.map(|last| (last.term, last.index));
+    let replica = (group, incarnation, last_entry);
+    if copies.iter().any(|(_, it)| (it.group, it.incarnation, it.last_entry) == replica) {
         return Ok(());
     }
     if checker.health.disk.is_low_on_space() {
@@ -105,10 +109,11 @@ pub(super) async fn copy_replica(
     // left a partial copy of a replica there.
     checker.replicas.drop_group(target).await.map_err(io::Error::other)?;
 
-    let state = replay_log(checker, observer, group).await?;
+    let state = replay_log(checker, group).await?;
     let mut header = CopyHeader {
         group,
         incarnation,
+        last_entry,
         messages: 0,
         pages: 0,
         salvaged_pages: 0,
@@ -145,47 +150,34 @@ pub(super) async fn copy_replica(
 /// The replica does not know exactly which of its last entries were committed, so this function
 /// applies all of them. In the worst case, an operator later recovers a message that the cluster
 /// never confirmed to its sender.
-async fn replay_log(
-    checker: &IntegrityChecker,
-    observer: Arc<dyn ShardObserver>,
-    group: GroupId,
-) -> io::Result<GroupState> {
+async fn replay_log(checker: &IntegrityChecker, group: GroupId) -> io::Result<GroupState> {
     let stores = &checker.replicas.stores;
-    let kind = match shard_of(group) {
-        None => GroupKind::Meta(watch::Sender::new(None)),
+    let replica_state = match shard_of(group) {
+        None => {
+            let log = GroupLog::open_existing(Arc::clone(&stores.log), group)?;
+            open_stopped(stores, group, GroupKind::Meta(watch::Sender::new(None)), log).await?
+        }
         Some(shard) => {
             let topology = checker.membership.topology();
             let topology = topology
                 .ok_or_else(|| io::Error::other("the cluster metadata is not available yet"))?;
-            GroupKind::Shard { shard, limits: topology.settings.shard_config, observer }
+            open_stopped_shard(stores, &topology, shard).await?
         }
     };
-    let store = Arc::clone(&stores.state);
-    let state =
-        spawn_blocking(move || GroupState::open(store, group)).await.map_err(io::Error::other)?;
-    let mut log = GroupLog::open_existing(Arc::clone(&stores.log), group)?;
-    log.close_history();
-    let snapshots = Arc::clone(&stores.snapshots);
-    let replica_state =
-        ReplicaState::open(kind, state.clone(), group, snapshots, log.clone(), Arc::default());
-    let replica_state = replica_state.await?;
-    let end = log.last_index().map_or(0, |last| last + 1);
-    let mut next = replica_state.applied().log_id.map_or(0, |applied| applied.index + 1);
-    while next < end {
-        let entries = log.limited_get_log_entries(next, end).await?;
-        let last = entries.last().ok_or_else(|| {
-            io::Error::other("the log has a gap: the diverged replica is missing Raft log entries")
-        })?;
-        next = last.log_id.index + 1;
-        for entry in entries {
-            replica_state.apply(entry, Proposer::Remote)?;
-        }
-    }
+    // If the node stopped before it created the child of a split, the parent has the only copy of
+    // the child's messages.
+    let on_split = |split: &Split| {
+        let (log, child) = (stores.log.as_ref(), group_of(split.child));
+        let has_child = matches!(GroupLog::stored_incarnation(log, child), Ok(Some(_)))
+            || list(log).iter().any(|(_, copy)| copy.group == child);
+        if has_child { OnSplit::Apply } else { OnSplit::Skip }
+    };
+    replay(&replica_state, on_split).await?;
     // Make the state machine flush its cached changes to the in-memory rows, which `freeze` does as
     // a side effect. Discard the checkpoint that `freeze` returns, because nothing must be written
     // to disk.
     drop(replica_state.freeze().map_err(io::Error::other)?);
-    Ok(state)
+    Ok(replica_state.store().clone())
 }
 
 fn scan_page(state: &GroupState, mut from: Vec<u8>) -> Result<Page, Error> {

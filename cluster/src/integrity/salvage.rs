@@ -1,22 +1,23 @@
 //! Recovers messages from the saved copies of diverged replicas by storing them in the cluster
 //! again. Also deletes those copies when an operator requests it.
 
-use std::{error::Error, sync::Arc};
+use std::{error::Error, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
     RelayError,
-    admin::{AdminError, NodeNumber, SalvageAction, SalvageReport},
+    admin::{AdminError, NodeNumber, PlanError, SalvageAction, SalvageReport, check_plan, plan_id},
 };
 use heliograph_storage::{BlobId, BlobKey, GroupId};
 use heliograph_transport::NodeId;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::{
     checker::{IntegrityChecker, write_record},
+    forgotten::has_checked_all_replicas,
     monitor::update_alarms,
     quarantine::{self, CopyHeader},
-    wire::{self, IntegrityRequest, IntegrityResponse},
+    wire::{self, IntegrityRequest, IntegrityResponse, SalvageError},
 };
 use crate::{
     blobs::ShardTimeEstimator,
@@ -28,6 +29,12 @@ use crate::{
     relay::RelayService,
     replicas::Replicas,
 };
+
+/// Time for which a salvage waits until the node has compared all its replicas with the cluster.
+/// This is enough for an election and the new leader's first heartbeat.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which a salvage checks that condition, which needs no I/O.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
@@ -64,66 +71,108 @@ impl Salvager {
 
         node: NodeNumber,
         action: SalvageAction,
+        confirm_plan: Option<String>,
         deadline: Instant,
     ) -> Result<SalvageReport, AdminError> {
         let topology = self.membership.topology().ok_or(AdminError::NotBootstrapped)?;
         let target = topology.member(NodeId(node)).ok_or(AdminError::UnknownNode(node))?.id;
         let result = if target == self.membership.local_id() {
-            self.salvage_local(action, deadline).await
+            self.salvage_local(action, confirm_plan, deadline).await
         } else {
-            match wire::call(
-                &*self.membership.network,
-                target,
-                &IntegrityRequest::Salvage(action),
-                deadline,
-            )
-            .await
-            {
+            let request = IntegrityRequest::Salvage { action, confirm_plan };
+            match wire::call(&*self.membership.network, target, &request, deadline).await {
                 Some(IntegrityResponse::Salvage(result)) => result,
-                _ => {
-                    Err("the node did not respond. Check that it is running, then retry".to_owned())
-                }
+                _ => Err(SalvageError::Failed(
+                    "the node did not respond. Check that it is running, then retry".to_owned(),
+                )),
             }
         };
-        result.map_err(|reason| AdminError::SalvageFailed { node, reason: reason.into() })
+        result.map_err(|error| match error {
+            SalvageError::Plan(error) => error.into(),
+            SalvageError::Failed(reason) => {
+                AdminError::SalvageFailed { node, reason: reason.into() }
+            }
+        })
     }
 
     /// Recovers the messages in this node's saved copies of diverged replicas, or deletes the
-    /// copies, as `action` specifies. On failure, returns a message for the operator.
+    /// copies, as `action` specifies.
     pub(super) async fn salvage_local(
         &self,
-
         action: SalvageAction,
+        confirm_plan: Option<String>,
         deadline: Instant,
-    ) -> Result<SalvageReport, String> {
+    ) -> Result<SalvageReport, SalvageError> {
+        let may_miss_copies = action == SalvageAction::Replay && !self.wait_for_all_copies().await;
         let _exclusive = self.checker.quarantine_lock.lock().await;
         if !self.checker.copying.lock().is_empty() {
-            return Err("a diverged replica is still being copied. Retry in a moment".to_owned());
+            let reason = "a diverged replica is still being copied. Retry in a moment";
+            return Err(SalvageError::Failed(reason.to_owned()));
         }
         let copies = quarantine::list(self.replicas.stores.log.as_ref());
-        let is_pending = |copy: &CopyHeader| copy.messages > 0 && copy.salvaged_pages < copy.pages;
-        if action == SalvageAction::Discard && copies.iter().any(|(_, copy)| is_pending(copy)) {
-            return Err("a saved copy of a diverged replica has messages that were not salvaged. \
-                 Salvage the messages first, or add --yes-lose-data to delete the copy with its \
-                 messages"
-                .to_owned());
+        if action == SalvageAction::Discard {
+            self.check_discard(&copies, confirm_plan.as_deref()).map_err(SalvageError::Plan)?;
         }
         let mut report = SalvageReport { copies: copies.len() as u64, ..SalvageReport::default() };
         for (id, mut copy) in copies {
             self.start_epoch(id, &mut copy, deadline).await.map_err(|error| {
-                format!("cannot start a new epoch: {error}. It is safe to run the command again")
+                SalvageError::Failed(format!(
+                    "cannot start a new epoch: {error}. It is safe to run the command again"
+                ))
             })?;
             let result = match action {
                 SalvageAction::Replay if !is_pending(&copy) => Ok(()),
                 SalvageAction::Replay => self.replay((id, copy), &mut report, deadline).await,
-                SalvageAction::Discard | SalvageAction::ForceDiscard => {
+                SalvageAction::Discard => {
                     self.replicas.drop_group(id).await.map_err(BoxError::from)
                 }
             };
-            result.map_err(|error| format!("{error}. It is safe to run the command again"))?;
+            result.map_err(|error| {
+                SalvageError::Failed(format!("{error}. It is safe to run the command again"))
+            })?;
         }
         update_alarms(&self.checker);
+        if may_miss_copies {
+            return Err(SalvageError::Failed(format!(
+                "{} messages were salvaged, but the node may hold more, because it has not \
+                 compared all its replicas with their leaders yet. Run the command again when \
+                 every shard has a leader",
+                report.salvaged
+            )));
+        }
         Ok(report)
+    }
+
+    /// Checks that deleting `copies` loses no messages, or that the operator has confirmed the loss
+    /// of exactly these copies.
+    fn check_discard(
+        &self,
+        copies: &[(GroupId, CopyHeader)],
+        confirm_plan: Option<&str>,
+    ) -> Result<(), PlanError> {
+        let pending = copies.iter().filter(|(_, copy)| is_pending(copy));
+        let messages: u64 = pending.map(|(_, copy)| copy.messages).sum();
+        if messages == 0 && confirm_plan.is_none() {
+            return Ok(());
+        }
+        let node = self.membership.local_id();
+        let warning = format!(
+            "the saved copies on node {node} hold up to {messages} messages that were not \
+             salvaged, and deleting the copies loses those messages permanently. Run \
+             `heliograph cluster salvage {node}` first to recover them"
+        );
+        check_plan(plan_id(&(node, copies)), confirm_plan, warning)
+    }
+
+    /// Waits until the node has saved every copy that it needs to save. Returns `false` after a
+    /// timeout.
+    async fn wait_for_all_copies(&self) -> bool {
+        let wait = async {
+            while !has_checked_all_replicas(&self.checker) {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(COMPARISON_TIMEOUT, wait).await.is_ok()
     }
 
     /// Starts a new epoch in the copy's shard, once per copy. Clients may have seen sequence
@@ -216,4 +265,9 @@ impl Salvager {
         })
         .await
     }
+}
+
+/// Returns `true` if the copy may hold messages that were not salvaged.
+fn is_pending(copy: &CopyHeader) -> bool {
+    copy.messages > 0 && copy.salvaged_pages < copy.pages
 }

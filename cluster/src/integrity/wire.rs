@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use heliograph_cluster_api::admin::{SalvageAction, SalvageReport};
+use heliograph_cluster_api::admin::{PlanError, SalvageAction, SalvageReport};
 use heliograph_storage::GroupId;
 use heliograph_transport::{Lane, Network, NodeId};
 use serde::{Deserialize, Serialize};
@@ -40,7 +40,7 @@ pub(super) enum IntegrityRequest {
     Digests { group: GroupId },
     /// Asks the peer to process its saved copies of diverged replicas. The action says whether to
     /// recover the messages in the copies or to delete the copies.
-    Salvage(SalvageAction),
+    Salvage { action: SalvageAction, confirm_plan: Option<String> },
 }
 
 /// The response to an [`IntegrityRequest`]. Each variant responds to the request variant that has
@@ -53,7 +53,16 @@ pub(super) enum IntegrityResponse {
     History(PeerHistory),
     /// Pairs of applied index and digest, oldest first.
     Digests(Vec<(u64, u128)>),
-    Salvage(Result<SalvageReport, String>),
+    Salvage(Result<SalvageReport, SalvageError>),
+}
+
+/// The reason why a node did not process all its saved copies of diverged replicas.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum SalvageError {
+    /// The operator has not confirmed the loss of the messages in the copies.
+    Plan(PlanError),
+    /// Any other failure, as a message for the operator.
+    Failed(String),
 }
 
 /// Information about a peer's replica that shows whether it has applied the same log entries as the

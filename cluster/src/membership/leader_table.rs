@@ -52,6 +52,11 @@ impl LeaderTable {
         }
     }
 
+    /// Removes the entry of `shard`, so that a leader with an earlier term can be recorded.
+    pub(crate) fn forget(&self, shard: ShardId) {
+        self.leaders.write().remove(&shard);
+    }
+
     /// Returns a receiver that is notified whenever a leader is recorded or cleared.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()

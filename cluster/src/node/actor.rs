@@ -188,6 +188,13 @@ impl NodeState {
             // its disk and its Raft votes.
             return Ok(());
         }
+        if is_current {
+            for (group, incarnation) in
+                integrity::forgotten_replicas(&self.checker, &topology).await
+            {
+                self.retire_forgotten(myself, &topology, group, incarnation).await;
+            }
+        }
         let mut starts = Vec::new();
         let groups = topology.shards().map(|shard| (group_of(shard), Some(shard)));
         for (group, shard) in std::iter::once((METADATA_GROUP, None)).chain(groups) {
@@ -214,6 +221,40 @@ impl NodeState {
             }
         }
         self.start_shards(myself, &topology, starts).await
+    }
+
+    /// Quarantines a replica that the cluster has forgotten, and deletes it on a later call. If the
+    /// node should have a replica of the group, the re-seed deletes the forgotten one instead.
+    async fn retire_forgotten(
+        &mut self,
+        myself: &ActorRef<ReplicaRequest>,
+        topology: &Topology,
+        group: GroupId,
+        incarnation: u32,
+    ) {
+        let Some(mut slot) = self.forker.try_lock(group) else { return };
+        slot.take_complete();
+        let local_replica = self.local_replica(topology, group, true);
+        if local_replica.is_corrupt {
+            if local_replica.desired.is_none() {
+                self.drop_data(group).await;
+            }
+            return;
+        }
+        let has_diverged = match topology.placement_of(group) {
+            Some(_) => integrity::has_diverged(&self.checker, group).await,
+            None => Some(true),
+        };
+        let is_active =
+            self.replicas.group(group).is_some_and(|it| integrity::is_in_active_group(&it));
+        let reason = match has_diverged {
+            Some(true) => QuarantineReason::Divergence,
+            Some(false) if !is_active => QuarantineReason::Rollback,
+            // Only the metadata may have forgotten the replica, and its group may still need it.
+            Some(false) | None => return,
+        };
+        self.stop_replica(myself, group).await;
+        self.quarantine(group, incarnation, reason);
     }
 
     /// Prepares the start of an empty replica, by deleting what an incomplete split has left
@@ -374,15 +415,18 @@ impl NodeState {
             "replica quarantined because it was rolled back or has diverged, re-seeding from \
              the leader"
         );
-        let (checker, observer) = (Arc::clone(&self.checker), Arc::clone(&self.observer));
-        let bootstrap = Arc::clone(&self.bootstrap);
-        self.replicas.corrupt.lock().insert(group, incarnation);
+        let (checker, bootstrap) = (Arc::clone(&self.checker), Arc::clone(&self.bootstrap));
         if reason == QuarantineReason::Divergence {
             self.checker.copying.lock().insert(group);
+            // The replica may have seen later terms than the majority has reached.
+            if let Some(shard) = shard_of(group) {
+                self.membership.leaders.forget(shard);
+            }
         }
+        self.replicas.corrupt.lock().insert(group, incarnation);
         self.process.tasks.spawn_critical("quarantine", async move {
             if reason == QuarantineReason::Divergence {
-                integrity::save_copy(&checker, observer, group, incarnation).await;
+                integrity::save_copy(&checker, group, incarnation).await;
             }
             bootstrap.request_reseed(group, incarnation).await;
         });

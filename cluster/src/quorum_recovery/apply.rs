@@ -4,12 +4,19 @@ use std::sync::Arc;
 
 use openraft::EntryPayload;
 
-use super::{GroupPlan, RecoveryError, RecoveryPlan, Survivor, survey::storage_error};
+use super::{
+    GroupPlan, RecoveryError, RecoveryPlan, Survivor, splits,
+    survey::{find_survivor, storage_error},
+};
 use crate::{
     integrity,
     machine::{Command, CommandBatch, EntityCommand},
-    metadata::{MetadataCommand, group_ids::METADATA_GROUP, group_placement::Replica},
-    raft::{EntryData, GroupLog, Payload, forced_membership, raft_id},
+    metadata::{
+        MetadataCommand,
+        group_ids::{METADATA_GROUP, shard_of},
+        group_placement::Replica,
+    },
+    raft::{EntryData, GroupLog, Payload, encode_split, forced_membership, raft_id},
 };
 
 /// Carries out a quorum recovery by appending the planned entries to the logs of the surviving
@@ -31,19 +38,28 @@ pub async fn apply(
         cleared.map_err(|error| storage_error(*node, METADATA_GROUP, &error))?;
     }
     for group in plan.lost_groups().filter(|group| group.group != METADATA_GROUP) {
-        force_append(group, survivors, vec![membership_payload(group), new_epoch_payload(wall_ms)])
-            .await?;
+        if group.rebuilt_from.is_some()
+            && let Some(split) = shard_of(group.group).and_then(|it| plan.topology.split_of(it))
+        {
+            let Survivor { node, stores } = find_survivor(survivors, group.source_node);
+            let forked = splits::fork(stores, &plan.topology, &split).await;
+            forked.map_err(|error| storage_error(*node, group.group, &error))?;
+        }
+        let splits = group.missing_splits.iter().cloned().map(encode_split);
+        let mut entries = vec![membership_payload(group)];
+        entries.extend(splits.map(|split| EntryPayload::Normal(EntryData(split))));
+        entries.push(new_epoch_payload(wall_ms));
+        force_append(group, survivors, entries).await?;
     }
     let meta = plan.meta();
     let command = MetadataCommand::Recover {
         removed: plan.removed.clone(),
         groups: plan.lost_groups().map(|group| (group.group, replicas(group))).collect(),
     };
-    let command = EntryPayload::Normal(EntryData(command.encode()));
-    let entries = match meta.lost_quorum {
-        true => vec![membership_payload(meta), command],
-        false => vec![command],
-    };
+    let steps = plan.split_steps.iter();
+    let steps = steps.map(|&(parent, child, step)| MetadataCommand::Split { parent, child, step });
+    let mut entries = Vec::from_iter(meta.lost_quorum.then(|| membership_payload(meta)));
+    entries.extend(steps.chain([command]).map(|it| EntryPayload::Normal(EntryData(it.encode()))));
     force_append(meta, survivors, entries).await
 }
 
@@ -70,8 +86,7 @@ async fn force_append(
     payloads: Vec<Payload>,
 ) -> Result<(), RecoveryError> {
     let node = group.source_node;
-    let survivor = survivors.iter().find(|survivor| survivor.node == node);
-    let survivor = survivor.expect("the source node is a survivor");
+    let survivor = find_survivor(survivors, node);
     let replica =
         group.surviving_voters().into_iter().find(|(replica_node, _)| *replica_node == node);
     let (_, incarnation) = replica.expect("the source node is a voter");

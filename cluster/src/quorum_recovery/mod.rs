@@ -5,6 +5,7 @@
 //!
 //! - `survey`: reads the survivors' logs and metadata.
 //! - `plan`: decides which groups have lost their quorum and how to recover them.
+//! - `splits`: brings the metadata and the shards to the same stage of each shard split.
 //! - `apply`: writes the plan to the survivors' logs.
 //!
 //! In each group without a quorum, the survivor with the most up-to-date log gets a new membership
@@ -14,6 +15,7 @@
 
 mod apply;
 mod plan;
+mod splits;
 mod survey;
 
 use heliograph_transport::NodeId;

@@ -6,10 +6,17 @@ use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use serde::Serialize;
 
-use super::{RecoveryError, ReplicaReport, Survey};
+use super::{RecoveryError, ReplicaReport, Survey, splits::add_unknown_splits};
 use crate::{
+    Topology,
     integrity::inspect::group_name,
-    metadata::group_ids::METADATA_GROUP,
+    machine::Split,
+    metadata::{
+        group_ids::{METADATA_GROUP, group_of},
+        group_placement::Replica,
+        shard_map::SplitStep,
+    },
+    model::ShardId,
     raft::{incarnation_of, node_of},
 };
 
@@ -43,6 +50,12 @@ pub struct GroupPlan {
     /// The state of each surviving replica, with the most up-to-date log first.
     #[serde(rename = "holdings")]
     pub replica_reports: Vec<ReplicaReport>,
+    /// The display name of the parent shard, if no survivor has a replica of this shard and the
+    /// recovery creates one from the parent.
+    pub rebuilt_from: Option<String>,
+    /// The splits that the recovery appends to the group's log, oldest first.
+    #[serde(skip)]
+    pub(super) missing_splits: Vec<Split>,
     /// The Raft ids of the surviving voters.
     #[serde(skip)]
     pub(super) voters: BTreeSet<u64>,
@@ -60,6 +73,12 @@ pub struct RecoveryPlan {
     pub removed: Vec<NodeId>,
     /// The plan for the metadata group, followed by the plans for the shards.
     pub groups: Vec<GroupPlan>,
+    /// The cluster topology, including the splits that the surviving metadata has missed.
+    #[serde(skip)]
+    pub(super) topology: Topology,
+    /// The steps that the recovery appends to the metadata log, each with its parent and its child.
+    #[serde(skip)]
+    pub(super) split_steps: Vec<(ShardId, ShardId, SplitStep)>,
 }
 
 impl RecoveryPlan {
@@ -81,18 +100,28 @@ impl RecoveryPlan {
 /// [`RecoveryError::UnknownNode`], [`RecoveryError::NoSurvivor`] or
 /// [`RecoveryError::TooManyMetadataSurvivors`] if these survivors cannot be recovered.
 pub fn plan(survey: &Survey, survivors: &[NodeId]) -> Result<RecoveryPlan, RecoveryError> {
-    let topology = &survey.topology;
+    let mut topology = survey.topology.clone();
     if let Some(unknown) = survivors.iter().find(|node| topology.member(**node).is_none()) {
         return Err(RecoveryError::UnknownNode(*unknown));
     }
     let removed = topology.members.iter().map(|member| member.id);
     let removed: Vec<_> = removed.filter(|node| !survivors.contains(node)).collect();
-    let shards = topology.shards().map(crate::metadata::group_ids::group_of);
-    let groups: Result<Vec<_>, _> = std::iter::once(METADATA_GROUP)
-        .chain(shards)
-        .map(|group| group_plan(group, survey.groups.get(&group)))
-        .collect();
-    let plan = RecoveryPlan { survivors: survivors.to_vec(), removed, groups: groups? };
+    let added = add_unknown_splits(&mut topology, &survey.splits);
+    let added = added.map_err(|child| no_survivor(group_of(child)))?;
+    let mut groups = vec![group_plan(METADATA_GROUP, survey, &BTreeSet::new())?];
+    for shard in topology.shards() {
+        groups.push(shard_plan(survey, &topology, shard, &groups)?);
+    }
+    let forced = added.into_iter().map(|(parent, child)| (parent, child, SplitStep::Force));
+    let mut split_steps = Vec::from_iter(forced);
+    // A running cluster finishes a split only if both shards have kept their voters.
+    if let Some(split) = topology.splitting().filter(|split| split.is_committed)
+        && [split.parent, split.child].iter().any(|shard| plan_of(&groups, *shard).lost_quorum)
+    {
+        split_steps.push((split.parent, split.child, SplitStep::Finish));
+    }
+    let plan =
+        RecoveryPlan { survivors: survivors.to_vec(), removed, groups, topology, split_steps };
     if plan.lost_groups().next().is_none() {
         return Err(RecoveryError::QuorumNotLost);
     }
@@ -102,18 +131,81 @@ pub fn plan(survey: &Survey, survivors: &[NodeId]) -> Result<RecoveryPlan, Recov
     Ok(plan)
 }
 
+fn no_survivor(group: GroupId) -> RecoveryError {
+    RecoveryError::NoSurvivor { group: group_name(group) }
+}
+
+/// Returns the plan of `shard` from a list in which the metadata group is first.
+fn plan_of(groups: &[GroupPlan], shard: ShardId) -> &GroupPlan {
+    &groups[usize::from(shard.0) + 1]
+}
+
+/// Plans the recovery of `shard`. `earlier` has the plans of all groups with lower ids, which
+/// include the shard's parent.
+fn shard_plan(
+    survey: &Survey,
+    topology: &Topology,
+    shard: ShardId,
+    earlier: &[GroupPlan],
+) -> Result<GroupPlan, RecoveryError> {
+    let group = group_of(shard);
+    let progress = |shard| survey.splits.get(&shard).cloned().unwrap_or_default();
+    let origin = topology.split_of(shard).map(|split| (plan_of(earlier, split.parent), split));
+    // If the parent of an unfinished split has a quorum, each of its surviving voters creates its
+    // replica of the child after it starts.
+    let forking = origin.as_ref().map(|(parent, _)| *parent);
+    let forking = forking.filter(|parent| !parent.lost_quorum && topology.is_being_created(shard));
+    let mut plan = match origin.filter(|_| !survey.groups.contains_key(&group)) {
+        Some((parent, split)) if progress(split.parent).can_fork(&split) => match forking {
+            Some(_) => {
+                GroupPlan { name: group_name(group), group, rebuilt_from: None, ..parent.clone() }
+            }
+            None => rebuilt_plan(group, parent),
+        },
+        _ => group_plan(group, survey, forking.map_or(&BTreeSet::new(), |it| &it.voters))?,
+    };
+    // After an interrupted recovery, a shard's log lists only survivors, but the metadata does not.
+    let lacks_quorum = |replicas: &Vec<Replica>| {
+        replicas.iter().filter(|it| plan.survivors.contains(&it.node)).count() <= replicas.len() / 2
+    };
+    let is_interrupted = plan.lost.is_empty()
+        && !can_elect_without_source(&plan)
+        && topology
+            .placement(shard)
+            .is_some_and(|it| lacks_quorum(&it.voters) && lacks_quorum(&it.target));
+    plan.lost_quorum |= is_interrupted;
+    plan.missing_splits = progress(shard).missing_splits(topology, shard);
+    Ok(plan)
+}
+
+/// Plans to create the only replica of `group` from the replica that its parent continues from.
+fn rebuilt_plan(group: GroupId, parent: &GroupPlan) -> GroupPlan {
+    let mut plan = parent.clone();
+    plan.voters.retain(|voter| node_of(*voter) == parent.source_node);
+    plan.replica_reports.retain(|report| report.node == parent.source_node);
+    GroupPlan {
+        name: group_name(group),
+        group,
+        lost_quorum: true,
+        survivors: vec![parent.source_node],
+        // The copy includes the entries that the recovery appends to the parent's log.
+        forced_term: parent.forced_term + FORCED_TERM_OFFSET,
+        rebuilt_from: Some(parent.name.clone()),
+        learners: BTreeSet::new(),
+        ..plan
+    }
+}
+
+/// Plans the recovery of a group from its surviving replicas. `expected` has the Raft ids of the
+/// replicas that a split will create after the survivors start.
 fn group_plan(
     group: GroupId,
-    replica_reports: Option<&Vec<ReplicaReport>>,
+    survey: &Survey,
+    expected: &BTreeSet<u64>,
 ) -> Result<GroupPlan, RecoveryError> {
-    let no_survivor = || RecoveryError::NoSurvivor { group: group_name(group) };
-    let replica_reports = replica_reports.ok_or_else(no_survivor)?;
-    // Consider only replicas that are voters according to their own log. Any other replica was
-    // never part of a quorum, so its log may be out of date.
-    let is_voter = |report: &&ReplicaReport| {
-        report.voters.iter().flatten().any(|voter| node_of(*voter) == report.node)
-    };
-    let best = replica_reports.iter().find(is_voter).ok_or_else(no_survivor)?;
+    let replica_reports = survey.groups.get(&group).ok_or_else(|| no_survivor(group))?;
+    let best = replica_reports.iter().find(|report| report.is_voter());
+    let best = best.ok_or_else(|| no_survivor(group))?;
     let reporting_nodes: BTreeSet<NodeId> =
         replica_reports.iter().map(|report| report.node).collect();
     let survives = |replica: &u64| reporting_nodes.contains(&node_of(*replica));
@@ -128,13 +220,15 @@ fn group_plan(
     Ok(GroupPlan {
         name: group_name(group),
         group,
-        lost_quorum: !is_quorum(&best.voters, &voters),
+        lost_quorum: !is_quorum(&best.voters, &(&voters | expected)),
         source_node: best.node,
         survivors: voters.iter().map(|replica| node_of(*replica)).collect(),
         lost: lost.into_iter().collect(),
         forced_term: term + FORCED_TERM_OFFSET,
         learners: best.learners.iter().copied().filter(survives).collect(),
         replica_reports: replica_reports.clone(),
+        rebuilt_from: None,
+        missing_splits: Vec::new(),
         voters,
     })
 }
@@ -209,7 +303,7 @@ mod tests {
         if !shard.is_empty() {
             groups.insert(GroupId(1), shard);
         }
-        Survey { groups, topology }
+        Survey { groups, topology, splits: Default::default() }
     }
 
     const ALL_NODES: [u16; 5] = [1, 2, 3, 4, 5];
@@ -261,6 +355,13 @@ mod tests {
         assert!(matches!(no_survivor, Err(RecoveryError::NoSurvivor { .. })), "{no_survivor:?}");
         let unknown = plan(&survey(three(), shard()), &[node(1), node(9)]);
         assert!(matches!(unknown, Err(RecoveryError::UnknownNode(NodeId(9)))), "{unknown:?}");
+    }
+
+    #[test]
+    fn shard_that_interrupted_recovery_has_forced_is_recovered_again() {
+        let meta = vec![replica_report(1, (4, 8), &ALL_NODES)];
+        let shard = vec![replica_report(1, (1007, 52), &[1])];
+        assert!(plan(&survey(meta, shard), &[node(1)]).unwrap().groups[1].lost_quorum);
     }
 
     #[test]

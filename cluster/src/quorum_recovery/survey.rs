@@ -12,12 +12,16 @@ use heliograph_transport::NodeId;
 use openraft::{EntryPayload, RaftLogReader as _};
 use serde::Serialize;
 
-use super::RecoveryError;
+use super::{RecoveryError, splits::SplitProgress};
 use crate::{
     Stores, Topology,
-    integrity::inspect::group_name,
-    metadata::group_ids::{METADATA_GROUP, is_reserved},
-    raft::{AppliedState, GroupKind, GroupLog, Proposer, ReplicaState},
+    integrity::{
+        inspect::group_name,
+        replay::{OnSplit, open_stopped, replay},
+    },
+    metadata::group_ids::{METADATA_GROUP, is_reserved, shard_of},
+    model::ShardId,
+    raft::{AppliedState, GroupKind, GroupLog, node_of},
     watch,
 };
 
@@ -51,6 +55,14 @@ pub struct ReplicaReport {
     pub learners: BTreeSet<u64>,
 }
 
+impl ReplicaReport {
+    /// Returns `true` if the replica is a voter according to its own log. Any other replica was
+    /// never part of a quorum, so its log may be out of date.
+    pub(super) fn is_voter(&self) -> bool {
+        self.voters.iter().flatten().any(|voter| node_of(*voter) == self.node)
+    }
+}
+
 /// The state of all surviving replicas.
 #[derive(Clone, Debug)]
 pub struct Survey {
@@ -58,6 +70,8 @@ pub struct Survey {
     pub groups: BTreeMap<GroupId, Vec<ReplicaReport>>,
     /// The cluster topology, according to the most up-to-date surviving metadata log.
     pub topology: Topology,
+    /// The splits that the most up-to-date surviving voter of each shard has seen.
+    pub(super) splits: BTreeMap<ShardId, SplitProgress>,
 }
 
 /// Reads the state of all survivors. Makes no changes other than those that their next start would
@@ -88,10 +102,21 @@ pub async fn survey(survivors: &[Survivor]) -> Result<Survey, RecoveryError> {
     }
     let best = groups.get(&METADATA_GROUP).and_then(|reports| reports.first());
     let best = best.ok_or(RecoveryError::NotBootstrapped)?.node;
-    let source = survivors.iter().find(|survivor| survivor.node == best);
-    let topology =
-        load_topology(source.expect("every replica report comes from a surviving node")).await?;
-    Ok(Survey { groups, topology })
+    let topology = load_topology(find_survivor(survivors, best)).await?;
+    let mut splits = BTreeMap::new();
+    for (group, reports) in &groups {
+        let best = reports.iter().find(|report| report.is_voter());
+        let Some((shard, best)) = shard_of(*group).zip(best) else { continue };
+        let stores = &find_survivor(survivors, best.node).stores;
+        let progress = SplitProgress::read(stores, &topology, shard).await;
+        splits.insert(shard, progress.map_err(|error| storage_error(best.node, *group, &error))?);
+    }
+    Ok(Survey { groups, topology, splits })
+}
+
+pub(super) fn find_survivor(survivors: &[Survivor], node: NodeId) -> &Survivor {
+    let survivor = survivors.iter().find(|survivor| survivor.node == node);
+    survivor.expect("every replica report comes from a surviving node")
 }
 
 async fn inspect_replica(
@@ -138,25 +163,13 @@ pub(super) fn storage_error(node: NodeId, group: GroupId, error: &dyn Display) -
 async fn load_topology(survivor: &Survivor) -> Result<Topology, RecoveryError> {
     let stores = &survivor.stores;
     let to_error = |error: &dyn Display| storage_error(survivor.node, METADATA_GROUP, error);
-    let state = GroupState::open(Arc::clone(&stores.state), METADATA_GROUP);
-    let state = state.map_err(|error| to_error(&error))?;
     let topology_tx = watch::Sender::new(None);
     let kind = GroupKind::Meta(topology_tx.clone());
     let log = GroupLog::open_existing(Arc::clone(&stores.log), METADATA_GROUP);
-    let mut log = log.map_err(|error| to_error(&error))?;
-    let replica_state = ReplicaState::open(
-        kind,
-        state,
-        METADATA_GROUP,
-        Arc::clone(&stores.snapshots),
-        log.clone(),
-        Arc::default(),
-    );
-    let replica_state = replica_state.await.map_err(|error| to_error(&error))?;
-    let entries = log.try_get_log_entries(replica_state.applied().index() + 1..).await;
-    for entry in entries.map_err(|error| to_error(&error))? {
-        replica_state.apply(entry, Proposer::Remote).map_err(|error| to_error(&error))?;
-    }
+    let log = log.map_err(|error| to_error(&error))?;
+    let state = open_stopped(stores, METADATA_GROUP, kind, log).await;
+    let state = state.map_err(|error| to_error(&error))?;
+    replay(&state, |_| OnSplit::Apply).await.map_err(|error| to_error(&error))?;
     let topology = topology_tx.borrow().clone().ok_or(RecoveryError::NotBootstrapped)?;
     Ok(Topology::clone(&topology))
 }

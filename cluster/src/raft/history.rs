@@ -59,6 +59,17 @@ impl AppliedHistory {
         true
     }
 
+    /// Returns the summary of the same log from its start to the entry at `last`.
+    pub(super) fn up_to(mut self, last: LogPosition) -> Self {
+        self.0.retain(|span| span.first <= last.index);
+        if let Some(span) = self.0.last_mut() {
+            span.last = span.last.min(last.index);
+            span.sample.take_if(|(index, _)| *index > last.index);
+        }
+        self.record(last, None);
+        self
+    }
+
     /// Returns `true` if the two summaries of applied entries contradict each other, so that they
     /// cannot come from the same Raft log.
     pub(crate) fn conflicts_with(&self, other: &Self) -> bool {
@@ -143,6 +154,15 @@ mod tests {
             &AppliedHistory::from_entries(&[(1, ""), (1, "a"), (1, "b"), (1, "c")])
         ));
         assert!(conflicts(&seeded, &AppliedHistory::from_entries(&[(1, ""), (2, "")])));
+    }
+
+    #[test]
+    fn shortened_history_equals_history_of_shorter_log() {
+        let log = [(1, ""), (1, "a"), (3, ""), (3, "b"), (4, "")];
+        for (index, (term, _)) in (1..).zip(log) {
+            let shortened = AppliedHistory::from_entries(&log).up_to(LogPosition { term, index });
+            assert_eq!(shortened, AppliedHistory::from_entries(&log[..index as usize]));
+        }
     }
 
     #[test]

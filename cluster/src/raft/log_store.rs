@@ -230,8 +230,15 @@ impl GroupLog {
 
     /// Turns a copied log into the log of a replica, by writing a vote after its entries. The vote
     /// is for no replica, so the group's first leader has a higher term than the copied entries.
-    pub(crate) async fn complete_fork(&self) -> Result<(), io::Error> {
-        let term = self.state().last.map_or(0, |last| last.term);
+    ///
+    /// The replica inherits the history of `parent`. If a cluster forgets a split and creates
+    /// another shard with the same id, the histories of the two shards therefore conflict.
+    pub(crate) async fn complete_fork(&self, parent: &Self) -> Result<(), io::Error> {
+        let last = self.state().last;
+        if let Some(history) = last.map(|last| parent.history().up_to(last)) {
+            self.record.lock().history = history;
+        }
+        let term = last.map_or(0, |last| last.term);
         self.clone().save_vote(&Vote::new(term, 0)).await
     }
 

@@ -41,7 +41,7 @@ pub(crate) use self::{
     rollback_gate::{ReplicaGate, RollbackGate},
     rpc::{RpcKind, decode_header, peek_vote},
     runtime::{HEARTBEAT_LEAD_TIME, MIN_HEARTBEAT_INTERVAL, seed_thread_rng},
-    split_entry::{SplitHook, encode_split},
+    split_entry::{SplitHook, decode_split, encode_split},
     types::{
         EntryData, EntryResponse, Payload, forced_membership, incarnation_of, node_of, raft_id,
     },

@@ -29,7 +29,7 @@ pub(crate) fn encode_split(split: Split) -> Bytes {
 }
 
 /// Returns the split in a log entry from [`encode_split`], or `None` for any other entry.
-pub(super) fn decode_split(entry: &[u8]) -> Option<Split> {
+pub(crate) fn decode_split(entry: &[u8]) -> Option<Split> {
     entry.get(1..)?.starts_with(&ZERO_TIME_PREFIX).then_some(())?;
     match CommandBatch::decode(entry).ok()?.commands.pop()? {
         Command::Split(split) => Some(split),

@@ -124,15 +124,7 @@ impl Replicas {
     /// Deletes all data that this node stores for a group whose replica is stopped. The log is
     /// deleted last, so that the node can resume an interrupted deletion after a restart.
     pub(crate) async fn drop_group(&self, group: GroupId) -> Result<(), StorageError> {
-        let Stores { state, snapshots, blobs, .. } = self.stores.clone();
-        spawn_blocking(move || {
-            blobs.drop_group(group)?;
-            GroupState::open(state, group)?.erase()?;
-            snapshots.remove(group);
-            Ok::<_, StorageError>(())
-        })
-        .await?;
-        write_durably(self.stores.log.as_ref(), |log, done| log.drop_group(group, done)).await
+        drop_group(&self.stores, group).await
     }
 
     /// Stops a corrupt replica and requests a re-seed.
@@ -150,4 +142,17 @@ impl Replicas {
             let _ = actor.cast(request);
         }
     }
+}
+
+/// Deletes all data of a group that is not running.
+pub(crate) async fn drop_group(stores: &Stores, group: GroupId) -> Result<(), StorageError> {
+    let Stores { state, snapshots, blobs, .. } = stores.clone();
+    spawn_blocking(move || {
+        blobs.drop_group(group)?;
+        GroupState::open(state, group)?.erase()?;
+        snapshots.remove(group);
+        Ok::<_, StorageError>(())
+    })
+    .await?;
+    write_durably(stores.log.as_ref(), |log, done| log.drop_group(group, done)).await
 }

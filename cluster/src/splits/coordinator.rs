@@ -17,7 +17,7 @@ use super::{
 use crate::{
     blobs::BlobServer,
     coordination::metadata_client::{MetadataClient, ProposeResult},
-    machine::{Command, Split},
+    machine::Command,
     membership::Membership,
     metadata::{
         MetadataCommand, MetadataOutcome,
@@ -217,14 +217,7 @@ impl SplitCoordinator {
 
     /// Proposes the parent's `Split` entry.
     async fn divide_slots(&self, topology: &Topology, split: PendingSplit, parent: &RaftGroup) {
-        let entry = encode_split(Split {
-            parent: split.parent,
-            child: split.child,
-            first_slot: topology.first_slot(split.parent),
-            child_first_slot: topology.first_slot(split.child),
-            end_slot: topology.slots(split.child).end,
-            hasher: topology.key_hasher(),
-        });
+        let Some(entry) = topology.split_of(split.child).map(encode_split) else { return };
         // Bypass the shard actor, because the command must be alone in its entry.
         if matches!(timeout(REQUEST_TIMEOUT, parent.propose(entry)).await, Ok(Ok(_))) {
             // Make the followers apply the split at once, because the child needs their votes.

@@ -362,7 +362,7 @@ impl Forker {
         let Some(mut fork) = fork else { return Ok(()) };
         self.link_blobs(&mut fork, parent).await?;
         fork.follow(parent, index).await?;
-        fork.state.log().complete_fork().await?;
+        fork.state.log().complete_fork(parent.log()).await?;
         tracing::info!(
             parent = split.parent.0,
             child = split.child.0,

@@ -68,7 +68,11 @@ impl ClusterAdmin for StubAdmin {
         not_bootstrapped()
     }
 
-    fn accept_blob_loss(&self, _: Instant) -> BoxFuture<'_, Result<u64, AdminError>> {
+    fn accept_blob_loss(
+        &self,
+        _: Option<String>,
+        _: Instant,
+    ) -> BoxFuture<'_, Result<u64, AdminError>> {
         not_bootstrapped()
     }
 
@@ -76,6 +80,7 @@ impl ClusterAdmin for StubAdmin {
         &self,
         _: NodeNumber,
         _: SalvageAction,
+        _: Option<String>,
         _: Instant,
     ) -> BoxFuture<'_, Result<SalvageReport, AdminError>> {
         not_bootstrapped()

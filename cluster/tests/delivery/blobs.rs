@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use heliograph_cluster_api::{
     CloseReason, FetchOptions, NewMessage, Push, PushSink, RelayError, SUPPORTED_FEATURES,
-    admin::{AdminError, AlarmKind, BlobChunkRef, ClusterHealth},
+    admin::{AdminError, AlarmKind, BlobChunkRef, ClusterHealth, PlanError},
     blobs::BlobError,
     entities::{ChangeError, EntityError, EntityId, EntityKind, Transaction, TxnError},
     model::{Blob, CHUNK_BYTES, MAX_CONTENT_BYTES, Priority, UploadedBlob},
@@ -412,29 +412,61 @@ fn sim_lost_blob_copied_back_to_one_node_is_repaired_everywhere() {
     });
 }
 
+/// Returns the plan id that confirms the current loss of blobs.
+async fn blob_loss_plan(cluster: &Cluster) -> String {
+    match cluster.node(0).admin().accept_blob_loss(None, deadline()).await {
+        Err(AdminError::Plan(PlanError::NotConfirmed { id, .. })) => id,
+        other => panic!("the loss should need a confirmation: {other:?}"),
+    }
+}
+
+#[test]
+fn sim_confirmed_blob_loss_does_not_cover_blob_that_is_lost_later() {
+    simulate(79, |seed| async move {
+        let (cluster, bob) = start_with_pending_messages(seed).await;
+        lose_every_copy(&cluster).await;
+        let plan = blob_loss_plan(&cluster).await;
+        let message = large_message(&bob, &bob, "later", 90_000);
+        cluster.relay(0).send(message, deadline()).await.unwrap();
+        tokio::time::sleep(REPAIR_DELAY).await;
+        lose_every_copy(&cluster).await;
+        tokio::time::sleep(2 * REPAIR_DELAY).await;
+
+        let admin = cluster.node(0).admin();
+        let outdated = admin.accept_blob_loss(Some(plan.clone()), deadline()).await;
+        assert_eq!(outdated, Err(PlanError::Outdated(plan).into()));
+        let plan = blob_loss_plan(&cluster).await;
+        assert_eq!(admin.accept_blob_loss(Some(plan), deadline()).await, Ok(2));
+    });
+}
+
 #[test]
 fn sim_accepted_blob_loss_clears_alarm_but_recipient_sees_loss() {
     simulate(79, |seed| async move {
         let (mut cluster, bob) = start_with_pending_messages(seed).await;
         let ((group, blob, chunk), _) = cluster.blob_disk(0).files().pop_first().unwrap();
         let admin = cluster.node(0).admin();
-        assert_eq!(admin.accept_blob_loss(deadline()).await, Ok(0));
+        assert_eq!(admin.accept_blob_loss(None, deadline()).await, Ok(0));
         lose_every_copy(&cluster).await;
         let blob = format!("{:032x}", u128::from_be_bytes(blob.0));
         let backed_up =
             admin.read_blob_chunk(BlobChunkRef { group: group.0, blob, chunk }, deadline()).await;
         assert_eq!(backed_up, Err(AdminError::BlobLost(group.0)));
 
+        let plan = Some(blob_loss_plan(&cluster).await);
+
         // While a node is down, the command that declares missing message content permanently lost
         // must fail. The missing files may have been restored on that node.
         cluster.crash(2);
         tokio::time::sleep(REPAIR_DELAY).await;
-        assert!(admin.accept_blob_loss(deadline()).await.is_err());
+        assert!(admin.accept_blob_loss(plan.clone(), deadline()).await.is_err());
         cluster.start_node(2).await;
         cluster.wait_until_ready().await;
         tokio::time::sleep(REPAIR_DELAY).await;
 
-        assert_eq!(admin.accept_blob_loss(deadline()).await, Ok(1));
+        assert_eq!(admin.accept_blob_loss(plan.clone(), deadline()).await, Ok(1));
+        let repeated = admin.accept_blob_loss(plan, deadline()).await;
+        assert!(matches!(repeated, Err(AdminError::Plan(PlanError::Outdated(_)))), "{repeated:?}");
         wait_for_alarms_to_clear(&cluster).await;
         cluster.stop(1).await;
         cluster.start_node(1).await;

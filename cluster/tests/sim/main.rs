@@ -18,6 +18,7 @@ mod faults;
 mod health;
 mod joining;
 mod lifecycle;
+mod quorum_recovery;
 mod restore;
 mod rollback;
 mod seeds;

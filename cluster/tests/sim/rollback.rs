@@ -6,8 +6,8 @@ use heliograph_cluster::model::ShardId;
 use heliograph_cluster_api::admin::{
     AdminError,
     AlarmKind::{DiskRollback, ReplicaDiverged},
-    ClusterHealth,
-    SalvageAction::{Discard, ForceDiscard, Replay},
+    ClusterHealth, PlanError,
+    SalvageAction::{Discard, Replay},
 };
 use heliograph_testkit::{eventually, secs};
 use rand::RngExt as _;
@@ -169,7 +169,7 @@ fn sim_messages_of_diverged_replica_are_salvaged() {
             world.crash(0);
             rejoin_diverged_node(&mut world).await;
             let premature = world.salvage(0, Discard).await;
-            assert!(matches!(premature, Err(AdminError::SalvageFailed { .. })), "{premature:?}");
+            assert!(matches!(premature, Err(AdminError::Plan(_))), "{premature:?}");
             salvage_and_verify(&world).await;
             assert_eq!(world.health().await, ClusterHealth::Healthy, "seed {seed}");
         });
@@ -225,6 +225,96 @@ fn sim_replaced_replica_with_later_term_than_leader_is_quarantined() {
     });
 }
 
+/// Makes nodes 1 and 2 forget the effects of `change`, by putting back their disks. Node 0 stays
+/// down afterward.
+async fn forget_on_majority(world: &mut World, change: impl AsyncFnOnce(&mut World)) {
+    sleep(Duration::from_secs(1)).await;
+    let snapshots = [1, 2].map(|index| (index, world.snapshot_disk(index)));
+    change(world).await;
+    sleep(Duration::from_secs(2)).await;
+    (0..3).for_each(|index| world.crash(index));
+    for (index, snapshot) in snapshots {
+        world.restore_disk(index, snapshot);
+        world.start_node(index).await;
+    }
+    world.wait_until_ready().await;
+}
+
+/// Starts a cluster in which nodes 1 and 2 forget the effects of `change` and messages 3 to 29.
+/// They then accept messages 30 to 41. Node 0 stays down.
+async fn start_cluster_that_forgot(seed: u64, change: impl AsyncFnOnce(&mut World)) -> World {
+    let mut world = World::start(seed).await;
+    world.send_all(0, 0..3).await;
+    forget_on_majority(&mut world, async |world| {
+        change(world).await;
+        world.send_all(0, 3..30).await;
+    })
+    .await;
+    world.send_all(1, 30..42).await;
+    world
+}
+
+async fn move_mailbox_to_new_shard(world: &mut World) {
+    world.split(world.shard_with_mailbox_in_upper_half().await).await;
+}
+
+#[test]
+fn sim_shard_that_majority_forgot_is_salvaged_and_can_be_created_again() {
+    for_each_seed(seeds_or(SEEDS), |seed| {
+        simulate(seed, |seed| async move {
+            let mut world = start_cluster_that_forgot(seed, move_mailbox_to_new_shard).await;
+            world.start_node(0).await;
+            // The first salvage that succeeds must be complete, however early the operator runs it.
+            world.wait_for_alarm(0, ReplicaDiverged).await;
+            eventually("the salvage succeeds", secs(100), async || world.salvage(0, Replay).await)
+                .await;
+            assert_eq!(world.receive_all(2).await, numbers(42), "seed {seed}");
+            world.wait_until_reseeded().await;
+            world.salvage(0, Discard).await.unwrap();
+            move_mailbox_to_new_shard(&mut world).await;
+            world.send_all(0, 42..50).await;
+            assert_eq!(world.receive_all(0).await, Vec::from_iter(42..50), "seed {seed}");
+            assert_eq!(world.health().await, ClusterHealth::Healthy, "seed {seed}");
+        });
+    });
+}
+
+#[test]
+fn sim_forgotten_shard_whose_id_was_reused_is_salvaged() {
+    for_each_seed(seeds_or(SEEDS), |seed| {
+        simulate(seed, |seed| async move {
+            let mut world = start_cluster_that_forgot(seed, move_mailbox_to_new_shard).await;
+            world.add_node().await;
+            world.start_removal(0).await;
+            eventually("all replicas have moved", secs(100), async || !world.has_replicas(0)).await;
+            // Make the new child's log start after the end of the forgotten child's log.
+            world.send_all(1, 42..200).await;
+            move_mailbox_to_new_shard(&mut world).await;
+            rejoin_diverged_node(&mut world).await;
+            assert_eq!(world.salvage(0, Replay).await.unwrap().salvaged, 27, "seed {seed}");
+        });
+    });
+}
+
+#[test]
+fn sim_replica_whose_raft_id_majority_forgot_is_salvaged_and_reseeded() {
+    for_each_seed(seeds_or(SEEDS), |seed| {
+        simulate(seed, |seed| async move {
+            let mut world = start_cluster_that_forgot(seed, async |world| {
+                let shard = world.shard_of_first_mailbox();
+                world.stop(0).await;
+                world.truncate_log_silently(0, shard, 1);
+                world.start_node(0).await;
+                world.wait_for_reseed(shard, 0).await;
+                world.wait_until_reseeded().await;
+            })
+            .await;
+            rejoin_diverged_node(&mut world).await;
+            salvage_and_verify(&world).await;
+        });
+    });
+}
+
 #[test]
 fn sim_cluster_with_most_nodes_rolled_back_waits_for_recovery() {
     for_each_seed(seeds_or(SEEDS), |seed| {
@@ -264,14 +354,30 @@ fn sim_cluster_with_most_nodes_rolled_back_waits_for_recovery() {
     });
 }
 
+/// Returns the plan id that confirms the loss of the messages in node 0's saved copies.
+async fn discard_plan(world: &World) -> Option<String> {
+    match world.salvage(0, Discard).await {
+        Err(AdminError::Plan(PlanError::NotConfirmed { id, .. })) => Some(id),
+        other => panic!("the loss should need a confirmation: {other:?}"),
+    }
+}
+
 #[test]
-fn sim_forced_discard_clears_alarm_without_salvage() {
+fn sim_confirmed_discard_clears_alarm_but_does_not_apply_to_later_copies() {
     simulate(1, |seed| async move {
         let mut world = start_forked_cluster(seed).await;
         rejoin_diverged_node(&mut world).await;
-        assert!(world.salvage(0, ForceDiscard).await.unwrap().copies > 0);
+        let plan = discard_plan(&world).await;
+        assert!(world.salvage_with_plan(0, Discard, plan.clone()).await.unwrap().copies > 0);
         assert_eq!(world.health().await, ClusterHealth::Healthy);
         assert_eq!(world.receive_all(0).await.len(), 15);
+
+        forget_on_majority(&mut world, async |world| world.send_all(0, 42..50).await).await;
+        world.send_all(1, 50..55).await;
+        rejoin_diverged_node(&mut world).await;
+        let repeated = world.salvage_with_plan(0, Discard, plan).await;
+        assert!(matches!(repeated, Err(AdminError::Plan(PlanError::Outdated(_)))), "{repeated:?}");
+        assert_eq!(world.salvage(0, Replay).await.unwrap().salvaged, 8);
     });
 }
 

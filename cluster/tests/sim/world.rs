@@ -16,6 +16,7 @@ mod workload;
 pub(crate) use self::{
     backup::Backup,
     joining::{add_seeds, use_only_seeds},
+    rollback::DiskSnapshot,
 };
 
 use std::{

@@ -115,7 +115,7 @@ groups:
           runbook: docs/runbooks/HeliographBlobsLost.md
           action: >-
             Copy the files back from a backup, or run
-            `heliograph cluster accept-blob-loss --yes-lose-data`.
+            `heliograph cluster accept-blob-loss`.
       # The threshold is twice the `storage.key-rotation-interval` that each node reports.
       - alert: HeliographKeyRotationOverdue
         expr: heliograph_storage_oldest_key_age_seconds > 2 * heliograph_node_key_rotation_interval_seconds

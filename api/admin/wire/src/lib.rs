@@ -109,11 +109,27 @@ pub struct DrainRequest {
 }
 
 /// A decision about a node's quarantined copies of diverged replicas.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SalvageRequest {
     /// Whether to recover the messages or to delete the copies.
     pub action: SalvageAction,
+    /// The plan id that confirms a deletion that loses messages. Without it, such a request fails
+    /// with a `conflict` problem that describes the loss and ends with the id.
+    #[serde(default)]
+    #[schema(examples("plan-5f0c2a9be1d4"))]
+    pub confirm_plan: Option<String>,
+}
+
+/// The confirmation that lost blobs are gone permanently.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BlobLossRequest {
+    /// The plan id of the loss. Without it, the request fails with a `conflict` problem that
+    /// describes the loss and ends with the id.
+    #[serde(default)]
+    #[schema(examples("plan-5f0c2a9be1d4"))]
+    pub confirm_plan: Option<String>,
 }
 
 /// The quotas of one device, which replace the cluster's defaults.

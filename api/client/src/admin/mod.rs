@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_admin_wire::{
-    ApplyRequest, CountOutcome, DrainRequest, NodeInviteRequest, Outcome, QuotaRequest,
-    SalvageRequest, SnapshotChunkRequest,
+    ApplyRequest, BlobLossRequest, CountOutcome, DrainRequest, NodeInviteRequest, Outcome,
+    QuotaRequest, SalvageRequest, SnapshotChunkRequest,
 };
 use heliograph_cluster_api::{
     ApiKey, Quota, Setting,
@@ -126,21 +126,21 @@ impl AdminClient {
     }
 
     /// Tells the cluster to stop trying to repair blobs (large messages and files) that every
-    /// replica has lost. One call handles one batch of blobs, and returns the number of blobs in
-    /// the batch.
+    /// replica has lost. Returns the number of blobs.
     ///
     /// # Errors
-    /// Returns a [`ClientError`] if the node or a replica is unreachable. A retry is safe.
-    pub async fn accept_blob_loss(&self) -> Result<u64, ClientError> {
+    /// Returns a [`ClientError`] if the node or a replica is unreachable, or if `confirm_plan` is
+    /// not the id of the current loss. The error for `None` contains that id. A retry is safe.
+    pub async fn accept_blob_loss(&self, confirm_plan: Option<&str>) -> Result<u64, ClientError> {
+        let request = BlobLossRequest { confirm_plan: confirm_plan.map(str::to_owned) };
         let path = "/admin/v1/blobs/accept-loss";
-        let response =
-            self.client.call_authenticated(Method::POST, path, None, Duration::ZERO).await?;
+        let response = self.call_json(Method::POST, path, &request, SNAPSHOT_TIMEOUT).await?;
         parse(&response).map(|CountOutcome { count, .. }| count)
     }
 
     /// Recovers the messages from the replica copies that `node` has saved, or deletes those
     /// copies. A node saves a copy of a replica when the replica's data has diverged from the
-    /// majority of its Raft group.
+    /// majority of its Raft group. A deletion that loses messages needs `confirm_plan`.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if a node is unreachable or rejects the request. The call is safe
@@ -149,13 +149,11 @@ impl AdminClient {
         &self,
         node: NodeNumber,
         action: SalvageAction,
+        confirm_plan: Option<&str>,
     ) -> Result<SalvageReport, ClientError> {
         let path = format!("/admin/v1/nodes/{node}/salvage");
-        parse(
-            &self
-                .call_json(Method::POST, &path, &SalvageRequest { action }, SNAPSHOT_TIMEOUT)
-                .await?,
-        )
+        let request = SalvageRequest { action, confirm_plan: confirm_plan.map(str::to_owned) };
+        parse(&self.call_json(Method::POST, &path, &request, SNAPSHOT_TIMEOUT).await?)
     }
 
     /// Asks the leader of every Raft group to write a snapshot. The metadata group, which stores

@@ -104,6 +104,9 @@ pub enum AdminError {
         /// action.
         reason: std::sync::Arc<str>,
     },
+    /// The command would lose data, and the operator has not confirmed that exact loss.
+    #[error(transparent)]
+    Plan(#[from] super::PlanError),
     /// No consistent set of snapshots could be taken, because leaders changed or were busy writing.
     #[error(
         "cannot take a consistent snapshot of all Raft groups, because some leaders changed or \
@@ -134,7 +137,7 @@ pub enum AdminError {
     /// A backup needs a blob (a file or a large message), but every copy of that blob is lost.
     #[error(
         "Raft group {0} needs a blob (a file or large message), but every copy is lost. Restore \
-         the blob's files, or run `heliograph cluster accept-blob-loss --yes-lose-data`, then \
+         the blob's files, or run `heliograph cluster accept-blob-loss`, then \
          retry."
     )]
     BlobLost(u32),

@@ -2,6 +2,7 @@
 
 mod alarm;
 mod command;
+mod confirmation;
 mod dead_letters;
 mod desired;
 mod error;
@@ -16,6 +17,7 @@ use tokio::time::Instant;
 
 pub use alarm::{Alarm, AlarmKind, Alarms};
 pub use command::{AdminCommand, AdminOutcome, ClockAction, DrainUntil};
+pub use confirmation::{PlanError, check_plan, plan_id};
 pub use dead_letters::*;
 pub use desired::*;
 pub use error::AdminError;
@@ -93,20 +95,26 @@ pub trait ClusterAdmin: Send + Sync + 'static {
     /// Accepts that some blobs (files or large messages) are permanently lost, because no replica
     /// has a copy. This clears the alarm about those blobs.
     ///
-    /// Each call handles a limited number of blobs per shard, and returns the number that it
-    /// handled. Repeat the call until it returns 0. Recipients are still notified that the content
-    /// is lost.
-    fn accept_blob_loss(&self, deadline: Instant) -> BoxFuture<'_, Result<u64, AdminError>>;
+    /// Fails with [`AdminError::Plan`] unless `confirm_plan` is the id of exactly this loss, or no
+    /// blob is lost. Returns the number of blobs. Recipients are still notified that the content is
+    /// lost.
+    fn accept_blob_loss(
+        &self,
+        confirm_plan: Option<String>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<u64, AdminError>>;
 
     /// Processes the replica copies that `node` has saved. A node saves such a copy when a
     /// replica's data differs from the leader's data. `action` selects whether to recover the
-    /// messages in the copies or to delete the copies.
+    /// messages in the copies or to delete the copies. A deletion that would lose messages fails
+    /// with [`AdminError::Plan`], unless `confirm_plan` is the id of exactly this loss.
     ///
     /// The call is safe to repeat. If a recovery times out, the next call continues the recovery.
     fn salvage(
         &self,
         node: NodeNumber,
         action: SalvageAction,
+        confirm_plan: Option<String>,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<SalvageReport, AdminError>>;
 

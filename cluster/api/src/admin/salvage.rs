@@ -14,12 +14,9 @@ pub enum SalvageAction {
     /// Finds the undelivered messages in the saved replica copies, and stores those that the
     /// cluster lacks. The copies are kept.
     Replay,
-    /// Deletes the saved replica copies and clears their alarms. Fails if a copy contains a message
-    /// that has not been recovered.
+    /// Deletes the saved replica copies and clears their alarms. If a copy contains a message that
+    /// has not been recovered, the operator must confirm the loss with a plan id.
     Discard,
-    /// Deletes the saved replica copies and clears their alarms, even if they contain messages that
-    /// have not been recovered.
-    ForceDiscard,
 }
 
 /// The result of a [`SalvageAction`] on a node's saved replica copies. An action that deletes the

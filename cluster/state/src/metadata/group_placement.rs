@@ -188,7 +188,9 @@ impl Placement {
     /// Replaces both the current voters and the desired replicas with `voters`, without a Raft
     /// membership change. This is used to recover a group that has lost its quorum.
     pub(crate) fn force_voters(&mut self, voters: Vec<Replica>) {
-        self.version += 1;
+        // The surviving metadata may be older than the voters.
+        let incarnations = voters.iter().map(|voter| u64::from(voter.incarnation));
+        self.version = incarnations.fold(self.version, u64::max) + 1;
         self.abandoned.clear();
         self.reseeding.clear();
         self.learners.retain(|learner| !contains_node(&voters, learner.node));

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::topology::{PendingSplit, ShardOrigin, Topology};
 use crate::{
-    machine::OutboxFork,
+    machine::{OutboxFork, Split},
     model::{SLOT_COUNT, ShardId, Slot},
 };
 
@@ -32,6 +32,9 @@ pub enum SplitStep {
     Cancel,
     /// Reports that a majority of the child's replicas has the child's data.
     Finish,
+    /// Commits a split that the parent has already logged, whatever state the metadata is in. Only
+    /// the offline quorum recovery writes this step.
+    Force,
 }
 
 /// The reason why a step of a split was rejected. Append new variants at the end.
@@ -82,6 +85,21 @@ impl Topology {
     /// Returns the shard from which `shard` was split off, or `None` for an initial shard.
     pub fn parent_of(&self, shard: ShardId) -> Option<ShardId> {
         self.origin(shard).map(|origin| origin.parent)
+    }
+
+    /// Returns the log command of the split that created `child`, or `None` for an initial shard.
+    pub fn split_of(&self, child: ShardId) -> Option<Split> {
+        let ShardOrigin { parent, first_slot: child_first_slot } = *self.origin(child)?;
+        // Later splits may have divided the child, so consider only the older shards.
+        let starts = (0..child.0).map(|older| self.first_slot(ShardId(older)).0);
+        Some(Split {
+            parent,
+            child,
+            first_slot: self.first_slot(parent),
+            child_first_slot,
+            end_slot: starts.filter(|it| *it > child_first_slot.0).min().unwrap_or(SLOT_COUNT),
+            hasher: self.key_hasher(),
+        })
     }
 
     /// Returns the initial shard from which `shard` descends, which may be `shard` itself.
@@ -152,7 +170,10 @@ impl Topology {
     }
 
     /// Applies one step of the split of `parent` that creates `child`.
-    pub(super) fn apply_split_step(
+    ///
+    /// # Errors
+    /// Returns the reason why the step is not possible in the current state.
+    pub fn apply_split_step(
         &mut self,
         parent: ShardId,
         child: ShardId,
@@ -163,28 +184,37 @@ impl Topology {
         let pending = self.extensions.pending_split;
         let was_committed = self.parent_of(child) == Some(parent);
         self.extensions.pending_split = match step {
-            SplitStep::Begin | SplitStep::Commit { .. } if was_committed => pending,
+            SplitStep::Begin | SplitStep::Commit { .. } | SplitStep::Force if was_committed => {
+                pending
+            }
             SplitStep::Begin if pending == Some(preparing) => pending,
             SplitStep::Begin if child.0 == self.shard_count() => {
                 self.check_splittable(parent)?;
                 Some(preparing)
             }
             SplitStep::Commit { placement_version } if pending == Some(preparing) => {
-                self.add_child(parent, placement_version)?;
+                let placement = self.placement(parent).ok_or(SplitRejection::UnknownShard)?;
+                if placement.version != placement_version || !placement.is_settled() {
+                    return Err(SplitRejection::Moving);
+                }
+                self.add_child(parent)?;
                 Some(committed)
             }
-            SplitStep::Begin | SplitStep::Commit { .. } => return Err(SplitRejection::Conflict),
+            SplitStep::Force if child.0 == self.shard_count() && child.0 < MAX_SHARDS => {
+                self.add_child(parent)?;
+                Some(committed)
+            }
+            SplitStep::Begin | SplitStep::Commit { .. } | SplitStep::Force => {
+                return Err(SplitRejection::Conflict);
+            }
             SplitStep::Cancel => pending.filter(|pending| *pending != preparing),
             SplitStep::Finish => pending.filter(|pending| *pending != committed),
         };
         Ok(())
     }
 
-    fn add_child(&mut self, parent: ShardId, placement_version: u64) -> Result<(), SplitRejection> {
+    fn add_child(&mut self, parent: ShardId) -> Result<(), SplitRejection> {
         let mut placement = self.placement(parent).ok_or(SplitRejection::UnknownShard)?.clone();
-        if placement.version != placement_version || !placement.is_settled() {
-            return Err(SplitRejection::Moving);
-        }
         // With version 0, a replica without data would initialize the child as an empty group.
         placement.version += 1;
         let slots = self.slots(parent);
@@ -244,6 +274,7 @@ mod tests {
     #[test]
     fn every_slot_has_one_owner_after_each_split() {
         let mut topology = topology(3);
+        let mut ends = Vec::new();
         for parent in [1, 3, 1, 0, 4, 2, 8, 3].map(ShardId) {
             let (before, count) = (topology.slots(parent), topology.shard_count());
             split(&mut topology, parent).unwrap();
@@ -259,6 +290,9 @@ mod tests {
             }
             let owned: usize = topology.shards().map(|shard| topology.slots(shard).len()).sum();
             assert_eq!(owned, usize::from(SLOT_COUNT));
+            ends.push(before.end);
+            let splits = topology.shards().filter_map(|shard| topology.split_of(shard));
+            assert_eq!(Vec::from_iter(splits.map(|split| split.end_slot)), ends);
         }
     }
 

@@ -315,8 +315,10 @@ impl Topology {
         match placement.replica_of(node) {
             // The replica has already been replaced by a newer one, so this command is a duplicate.
             Some(replica) if replica.incarnation > incarnation => return Ok(()),
-            Some(replica) if replica.incarnation == incarnation => {}
-            _ => return Err(MetadataOutcome::NotTargeted),
+            // A rollback may have made the metadata forget this incarnation. The new replica must
+            // get a higher one.
+            Some(_) => placement.version = placement.version.max(incarnation.into()),
+            None => return Err(MetadataOutcome::NotTargeted),
         }
         reseed_replica(placement, group, node)
     }

@@ -14,8 +14,8 @@ use heliograph_cluster_api::{
     model::{DeviceId, MessageId, Priority},
 };
 use heliograph_storage::{
-    GroupId, GroupState, Keyring, MemoryBlobStore, MemoryLog, MemorySnapshots, MemoryStore,
-    RowsWrite as _,
+    GroupId, GroupState, Keyring, LogStore as _, MemoryBlobStore, MemoryLog, MemorySnapshots,
+    MemoryStore, RowsWrite as _,
 };
 use heliograph_testkit::eventually;
 use tokio::{
@@ -29,14 +29,8 @@ use crate::clients;
 /// A point-in-time copy of a node's disk.
 pub(crate) struct DiskSnapshot(Disk);
 
-fn deadline() -> Instant {
-    Instant::now() + Duration::from_secs(10)
-}
-
-impl World {
-    /// Takes an atomic snapshot of the node's disk. The node may be running.
-    pub(crate) fn snapshot_disk(&self, index: usize) -> DiskSnapshot {
-        let source = &self.disks[index];
+impl DiskSnapshot {
+    fn of(source: &Disk) -> Self {
         let copy =
             Disk { log: source.log.duplicate(), keys: source.keys.duplicate(), ..empty_disk() };
         for (key, value) in source.state.rows() {
@@ -48,7 +42,50 @@ impl World {
         for (chunk_id, file) in source.blobs.files() {
             copy.blobs.overwrite(chunk_id, file);
         }
-        DiskSnapshot(copy)
+        Self(copy)
+    }
+
+    fn open_log(&self) -> MemoryLog {
+        MemoryLog::new(Arc::clone(&self.0.log), Box::new(|| ()))
+    }
+
+    /// Returns a copy in which the replica of `group` has received only the entries that it has in
+    /// `earlier`. The replica must not have written a checkpoint in between.
+    pub(crate) fn with_lagging(&self, group: GroupId, earlier: &Self) -> Self {
+        let (copy, earlier) = (self.clone(), earlier.open_log().group(group));
+        let (log, done) = (copy.open_log(), || Box::new(Result::unwrap));
+        match earlier.vote {
+            Some(vote) => {
+                log.truncate_after(group, earlier.last.map(|last| last.index), done());
+                log.save_vote(group, vote, done());
+            }
+            None => log.drop_group(group, done()),
+        }
+        log.sync();
+        copy
+    }
+}
+
+impl Clone for DiskSnapshot {
+    fn clone(&self) -> Self {
+        Self::of(&self.0)
+    }
+}
+
+fn deadline() -> Instant {
+    Instant::now() + Duration::from_secs(10)
+}
+
+impl World {
+    /// Takes an atomic snapshot of the node's disk. The node may be running.
+    pub(crate) fn snapshot_disk(&self, index: usize) -> DiskSnapshot {
+        DiskSnapshot::of(&self.disks[index])
+    }
+
+    /// Returns whether a running node has voted in each group, and the end of the group's log.
+    pub(crate) fn log_progress(&self, index: usize, groups: [GroupId; 3]) -> [(bool, u64); 3] {
+        let states = groups.map(|group| self.running[index].as_ref().unwrap().log.group(group));
+        states.map(|state| (state.vote.is_some(), state.last.map_or(0, |last| last.index)))
     }
 
     /// Replaces the disk of a stopped node with a snapshot.
@@ -218,8 +255,18 @@ impl World {
         index: usize,
         action: SalvageAction,
     ) -> Result<SalvageReport, AdminError> {
+        self.salvage_with_plan(index, action, None).await
+    }
+
+    /// Runs the command like [`Self::salvage`], and confirms the plan with this id.
+    pub(crate) async fn salvage_with_plan(
+        &self,
+        index: usize,
+        action: SalvageAction,
+        plan: Option<String>,
+    ) -> Result<SalvageReport, AdminError> {
         let admin = self.running.iter().flatten().next_back().unwrap().node.admin();
-        admin.salvage(node_id(index).0, action, Instant::now() + SETTLE_TIMEOUT).await
+        admin.salvage(node_id(index).0, action, plan, Instant::now() + SETTLE_TIMEOUT).await
     }
 
     /// Checks that the replicas of every shard hold the same rows.

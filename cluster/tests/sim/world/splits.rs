@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_cluster::{Topology, model::ShardId};
+use heliograph_cluster::{
+    Topology,
+    model::{ShardId, Slot},
+};
 use heliograph_cluster_api::admin::{AdminCommand, ClusterAdmin};
 use heliograph_testkit::eventually;
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
@@ -100,6 +103,49 @@ impl World {
                 }
             }
         })
+    }
+
+    /// Returns the shard that stores the first mailbox.
+    pub(crate) fn shard_of_first_mailbox(&self) -> ShardId {
+        self.topology().shard_of(self.slot_of_first_mailbox())
+    }
+
+    fn slot_of_first_mailbox(&self) -> Slot {
+        self.topology().key_hasher().mailbox(&self.principals[0].device).slot()
+    }
+
+    /// Returns a shard whose next split moves the first mailbox to the child. Splits shards until
+    /// there is such a shard.
+    pub(crate) async fn shard_with_mailbox_in_upper_half(&self) -> ShardId {
+        for _ in 0..10 {
+            let shard = self.shard_of_first_mailbox();
+            let slots = self.topology().slots(shard);
+            if self.slot_of_first_mailbox().0 >= slots.start.midpoint(slots.end) {
+                return shard;
+            }
+            self.split(shard).await;
+        }
+        panic!("seed {}: the mailbox is in the first slot of its shard", self.seed)
+    }
+
+    /// Splits `shard`, and waits until the split has finished.
+    pub(crate) async fn split(&self, shard: ShardId) {
+        self.wait_for_splits().await;
+        let count = self.shard_count();
+        eventually("the split is committed", SETTLE_TIMEOUT, async || {
+            let topology = self.topology();
+            if topology.shard_count() > count {
+                return Ok(());
+            }
+            let (command, deadline) =
+                (AdminCommand::Split { shard: shard.0 }, Instant::now() + STEP_TIMEOUT);
+            Err(match topology.splitting() {
+                Some(_) => None,
+                None => Some(self.admin().execute(command, deadline).await),
+            })
+        })
+        .await;
+        self.wait_for_splits().await;
     }
 
     /// Waits until every running node knows that no split is in progress.

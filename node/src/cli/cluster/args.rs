@@ -428,10 +428,10 @@ impl FromStr for DeadLetterSelector {
         docs/runbooks/HeliographBlobsLost.md."
 )]
 pub(super) struct AcceptBlobLossArgs {
-    /// Confirm that the lost messages and files are gone permanently; the cluster stops trying to
-    /// repair them
-    #[arg(long, required = true)]
-    yes_lose_data: bool,
+    /// Accept the loss with this id, which the command prints if you omit the flag; the id is valid
+    /// only while the same blobs are lost
+    #[arg(long, value_name = "ID")]
+    pub(super) confirm_plan: Option<String>,
     /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
@@ -451,10 +451,10 @@ pub(super) struct SalvageArgs {
     /// `replica-diverged` alarm
     #[arg(long)]
     pub(super) discard: bool,
-    /// Let --discard proceed even if some messages are not yet recovered; those messages are lost
-    /// permanently
-    #[arg(long, requires = "discard")]
-    pub(super) yes_lose_data: bool,
+    /// Let --discard delete messages that were not recovered; --discard prints the id, which is
+    /// valid only while the saved data is unchanged
+    #[arg(long, value_name = "ID", requires = "discard")]
+    pub(super) confirm_plan: Option<String>,
     /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,

@@ -402,8 +402,10 @@ impl ClusterClient {
         &self,
         node: NodeNumber,
         action: SalvageAction,
+        confirm_plan: Option<&str>,
     ) -> Result<SalvageReport, ExitError> {
-        self.call(was_not_executed, async |client| client.salvage(node, action).await).await
+        self.call(was_not_executed, async |client| client.salvage(node, action, confirm_plan).await)
+            .await
     }
 
     /// Stores the CA in the cluster, so that nodes renew their certificates automatically.
@@ -477,10 +479,14 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.end_sessions().await).await
     }
 
-    /// Marks one batch of blobs (large messages and files) that no replica has as permanently lost.
-    /// Returns the number of blobs in the batch.
-    pub(super) async fn accept_blob_loss(&self) -> Result<u64, ExitError> {
-        self.call(can_retry_idempotent, async |client| client.accept_blob_loss().await).await
+    /// Marks the blobs (large messages and files) that no replica has as permanently lost, and
+    /// returns their number.
+    pub(super) async fn accept_blob_loss(
+        &self,
+        confirm_plan: Option<&str>,
+    ) -> Result<u64, ExitError> {
+        self.call(was_not_executed, async |client| client.accept_blob_loss(confirm_plan).await)
+            .await
     }
 
     /// Starts distributing replicas and Raft leaders evenly over the nodes.

@@ -41,15 +41,16 @@ use heliograph_cluster_api::admin::{
 use heliograph_cluster_api::settings::Definition;
 use serde_json::json;
 
+use self::{
+    args::{
+        AcceptBlobLossArgs, ClockCommand, ClusterCommand, JoinArgs, NodeChangeArgs, RebalanceArgs,
+        SetArgs, SplitArgs,
+    },
+    wait_condition::WaitCondition,
+};
 pub(crate) use self::{
     args::{AdminArgs, ClusterArgs},
     client::ClusterClient,
-};
-use self::{
-    args::{
-        ClockCommand, ClusterCommand, JoinArgs, NodeChangeArgs, RebalanceArgs, SetArgs, SplitArgs,
-    },
-    wait_condition::WaitCondition,
 };
 use crate::{
     cli::{
@@ -73,7 +74,7 @@ pub(crate) fn run(args: &ClusterArgs) -> Result<(), ExitError> {
         ClusterCommand::Set(args) => block_on(update_setting(args)),
         ClusterCommand::Settings(args) => block_on(show_settings(&args.admin)),
         ClusterCommand::DeadLetters(args) => block_on(dead_letters::run(&args.command)),
-        ClusterCommand::AcceptBlobLoss(args) => block_on(accept_blob_loss(&args.admin)),
+        ClusterCommand::AcceptBlobLoss(args) => block_on(accept_blob_loss(args)),
         ClusterCommand::Salvage(args) => block_on(salvage::run(args)),
         ClusterCommand::Certificates(args) => block_on(certificates::run(args)),
         ClusterCommand::Clock(command) => block_on(adjust_clock(command)),
@@ -157,14 +158,10 @@ async fn update_setting(args: &SetArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
-async fn accept_blob_loss(args: &AdminArgs) -> Result<(), ExitError> {
-    let (client, mut count) = (ClusterClient::from_args(args)?, 0);
-    // Each request marks one batch of blobs as permanently lost, and no blob is counted twice.
-    // Repeat the request until a batch is empty.
-    while let batch @ 1.. = client.accept_blob_loss().await? {
-        count += batch;
-    }
-    match args.output {
+async fn accept_blob_loss(args: &AcceptBlobLossArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(&args.admin)?;
+    let count = client.accept_blob_loss(args.confirm_plan.as_deref()).await?;
+    match args.admin.output {
         OutputFormat::Text => {
             outln!("done: accepted the loss of {} (large messages or files)", plural(count, "blob"))
         }

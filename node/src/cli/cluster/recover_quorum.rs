@@ -20,24 +20,12 @@ use heliograph_cluster::{
     NodeId,
     quorum_recovery::{self, GroupPlan, RecoveryError, RecoveryPlan, Survivor},
 };
+use heliograph_cluster_api::admin::{self, check_plan};
 
 /// An error in the arguments of `cluster recover`.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum RecoverArgsError {
-    /// The operator did not confirm the quorum recovery with `--confirm-plan`.
-    #[error(
-        "nothing was changed: review the recovery plan, make sure that the lost nodes can never \
-         start again, then run the command with --confirm-plan {0}"
-    )]
-    NotConfirmed(String),
-    /// The operator confirmed a plan for another state of the survivors.
-    #[error(
-        "nothing was changed: {0} is not the id of the current plan. The id is mistyped, or the \
-         survivors have changed since it was printed. If you still need a recovery, review the \
-         current plan and confirm its id"
-    )]
-    OutdatedPlan(String),
     /// Two data directories belong to the same node.
     #[error("two data directories belong to node {0}: specify each surviving node once")]
     DuplicateNode(NodeId),
@@ -75,12 +63,9 @@ async fn recover(
             outln!("{json}")
         }
     }
-    match args.confirm_plan.clone() {
-        None => Err(RecoverArgsError::NotConfirmed(id)),
-        Some(confirmed) if confirmed != id => Err(RecoverArgsError::OutdatedPlan(confirmed)),
-        Some(_) => Ok(()),
-    }
-    .or_exit(ExitReason::Configuration)?;
+    let warning =
+        "review the recovery plan, and make sure that the lost nodes can never start again";
+    check_plan(id, args.confirm_plan.as_deref(), warning).or_exit(ExitReason::Configuration)?;
     let wall_ms = heliograph_cluster_api::Env::system().clock.wall_ms();
     quorum_recovery::apply(&plan, survivors, wall_ms).await.map_err(to_exit_error)?;
     if args.output == OutputFormat::Text {
@@ -93,16 +78,14 @@ async fn recover(
 /// Returns an id for the exact state that `plan` was made for. A recovery raises the terms, so an id
 /// is valid only once.
 ///
-/// The id omits the applied indexes, because opening a replica can advance them. Its prefix keeps
-/// YAML from reading it as a number.
+/// The id omits the applied indexes, because opening a replica can advance them.
 fn plan_id(cluster_id: &str, plan: &RecoveryPlan) -> String {
     let logs = plan.groups.iter().flat_map(|group| {
         group.replica_reports.iter().map(|replica| {
             (&group.name, replica.node, replica.term, replica.last_term, replica.last_index)
         })
     });
-    let state = serde_json::json!([cluster_id, plan.removed, logs.collect::<Vec<_>>()]);
-    format!("plan-{:.12}", blake3::hash(state.to_string().as_bytes()).to_hex().as_str())
+    admin::plan_id(&(cluster_id, &plan.removed, logs.collect::<Vec<_>>()))
 }
 
 /// Locks and opens the data directory of each surviving node, and reads their cluster id. Fails
@@ -157,9 +140,16 @@ fn format_plan(plan: &RecoveryPlan) -> String {
     let mut rows = vec![header.map(str::to_owned).to_vec()];
     rows.extend(plan.lost_groups().map(group_row));
     let intact = plan.groups.len() - plan.lost_groups().count();
+    let rebuilt = plan.lost_groups().filter_map(|group| {
+        let (name, parent) = (&group.name, group.rebuilt_from.as_ref()?);
+        Some(format!(
+            "\nNo survivor has a replica of {name}, so it is split off from {parent} again. Any \
+             data that\n{name} accepted after the original split IS LOST.\n"
+        ))
+    });
     format!(
         "QUORUM RECOVERY PLAN\n\nSurviving nodes: {}. Permanently removed nodes: {}.\nQuorum is \
-         lost in {} and intact in {intact}.\n\n{}\nIn each group above, data that was \
+         lost in {} and intact in {intact}.\n\n{}{}\nIn each group above, data that was \
          accepted after the log position shown (term:index) and\nstored only on lost voters IS \
          LOST. The amount is unknown, because the survivors never\nreceived that data. Clients \
          do not resend messages that were accepted.\nDestroy the disks of the lost nodes. If a \
@@ -168,6 +158,7 @@ fn format_plan(plan: &RecoveryPlan) -> String {
         format_nodes(&plan.removed),
         plural(plan.lost_groups().count(), "group"),
         format_table(&rows),
+        String::from_iter(rebuilt),
     )
 }
 

@@ -13,12 +13,9 @@ use crate::{
 
 /// Runs `heliograph cluster salvage`. Fails if any message was rejected.
 pub(super) async fn run(args: &SalvageArgs) -> Result<(), ExitError> {
-    let action = match (args.discard, args.yes_lose_data) {
-        (false, _) => SalvageAction::Replay,
-        (true, false) => SalvageAction::Discard,
-        (true, true) => SalvageAction::ForceDiscard,
-    };
-    let report = ClusterClient::from_args(&args.admin)?.salvage(args.node, action).await?;
+    let action = if args.discard { SalvageAction::Discard } else { SalvageAction::Replay };
+    let client = ClusterClient::from_args(&args.admin)?;
+    let report = client.salvage(args.node, action, args.confirm_plan.as_deref()).await?;
     match args.admin.output {
         OutputFormat::Text => outln!("{}", format_report(args.node, action, &report)),
         OutputFormat::Json => {
@@ -56,6 +53,8 @@ fn format_report(node: u16, action: SalvageAction, report: &SalvageReport) -> St
             }
             text
         }
-        _ => format!("Deleted {} on node {node}.", plural(copies, "quarantined copy")),
+        SalvageAction::Discard => {
+            format!("Deleted {} on node {node}.", plural(copies, "quarantined copy"))
+        }
     }
 }

@@ -143,9 +143,15 @@ fn accept_loss_and_restore(dir: &Path, dev: DevCluster, http: &HttpClient, bob: 
     let backup = || run(dir, &["backup", "--to", &path, "--public-key", &key.public]);
     let failed = backup();
     assert!(utf8(&failed.stderr).contains("accept-blob-loss"), "{failed:?}");
-    assert!(!run(dir, &["cluster", "accept-blob-loss"]).status.success());
+    let accept = |id: &str| run(dir, &["cluster", "accept-blob-loss", "--confirm-plan", id]);
+    // The shards notice their losses at different times, so one plan may not cover all of them.
     eventually_blocking(TIMEOUT, || {
-        run(dir, &["cluster", "accept-blob-loss", "--yes-lose-data"]);
+        let unconfirmed = utf8(&run(dir, &["cluster", "accept-blob-loss"]).stderr);
+        let id = unconfirmed.split_whitespace().find(|word| word.starts_with("plan-"));
+        if let Some(id) = id.filter(|id| accept(id).status.success()) {
+            let repeated = utf8(&accept(id).stderr);
+            assert!(repeated.contains("not the id of the current plan"), "{repeated}");
+        }
         let status = utf8(&run(dir, &["cluster", "status"]).stdout);
         if status.contains(": healthy, ") { Ok(()) } else { Err(status) }
     });

@@ -1,0 +1,163 @@
+//! Quorum recovery at each stage of a shard split.
+
+use std::time::Duration;
+
+use heliograph_cluster::model::ShardId;
+use heliograph_cluster_api::admin::AlarmKind;
+use heliograph_storage::GroupId;
+use tokio::time::sleep;
+
+use crate::{
+    for_each_seed,
+    seeds::seeds_or,
+    simulate,
+    world::{ClusterSpec, DiskSnapshot, World},
+};
+
+const METADATA: GroupId = GroupId(0);
+/// The number of messages that all replicas have before the split. Some of them are large.
+const MESSAGES: usize = 40;
+
+fn group_of(shard: ShardId) -> GroupId {
+    GroupId(u32::from(shard.0) + 1)
+}
+
+/// Starts a cluster with waiting messages, and returns a shard whose split moves some of them.
+async fn start(seed: u64, spec: ClusterSpec) -> (World, ShardId) {
+    let mut world = World::start_with_spec(seed, spec).await;
+    // `DiskSnapshot::with_lagging` cannot undo a checkpoint.
+    world.configure = |config| {
+        let never = Duration::from_secs(3600);
+        (config.checkpoint.max_age, config.checkpoint.max_snapshot_age) = (never, never);
+        config.key_rotation_interval = never;
+    };
+    for index in 0..world.node_count() {
+        world.crash(index);
+        world.start_node(index).await;
+    }
+    world.wait_until_ready().await;
+    let parent = world.shard_with_mailbox_in_upper_half().await;
+    world.send_all(0, 0..MESSAGES).await;
+    sleep(Duration::from_secs(5)).await;
+    (world, parent)
+}
+
+/// Splits `parent`, and returns the survivors' disks after each step that has changed their logs.
+/// Stops recording if the replicas of `watched` start to move.
+async fn record_split(
+    world: &World,
+    [parent, watched]: [ShardId; 2],
+    survivors: &[usize],
+) -> Vec<Vec<DiskSnapshot>> {
+    let groups = [METADATA, group_of(parent), group_of(ShardId(world.shard_count()))];
+    let (mut stages, mut previous) = (Vec::new(), Vec::new());
+    let record = async {
+        while world.topology().placement(watched).unwrap().is_settled() {
+            let progress = survivors.iter().map(|index| world.log_progress(*index, groups));
+            let progress = Vec::from_iter(progress);
+            if std::mem::replace(&mut previous, progress) != previous {
+                stages.push(survivors.iter().map(|index| world.snapshot_disk(*index)).collect());
+            }
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::select! {
+        biased; // A fixed polling order keeps the simulation deterministic.
+        () = record => {}
+        () = async { world.split(parent).await; sleep(Duration::from_secs(1)).await } => {}
+    }
+    stages
+}
+
+/// Recovers the cluster from these disks. Checks that no message is missing, and that the shard of
+/// the first mailbox can be split.
+async fn recover_and_verify(world: &mut World, survivors: &[usize], disks: Vec<DiskSnapshot>) {
+    (0..world.node_count()).for_each(|index| world.crash(index));
+    survivors.iter().zip(disks).for_each(|(index, disk)| world.restore_disk(*index, disk));
+    world.recover_from_all(survivors).await;
+    for index in survivors {
+        world.start_node(*index).await;
+    }
+    world.wait_until_ready().await;
+    world.split(world.shard_of_first_mailbox()).await;
+    world.send_all(survivors[0], MESSAGES..MESSAGES + 5).await;
+    assert_eq!(world.receive_all(survivors[0]).await, Vec::from_iter(0..MESSAGES + 5));
+    assert!(!world.has_alarm_on_any_node(AlarmKind::ReplicaDiverged));
+}
+
+#[test]
+fn sim_quorum_is_recovered_at_every_stage_of_a_split() {
+    for_each_seed(seeds_or(0..2), |seed| {
+        simulate(seed, |seed| async move {
+            let (mut world, parent) = start(seed, ClusterSpec::THREE_NODES).await;
+            // The parent's leader survives if the seed is a multiple of 3.
+            let survivors = [(world.leader_of(parent) + seed as usize) % 3];
+            let stages = record_split(&world, [parent; 2], &survivors).await;
+            assert!(stages.len() > 5, "seed {seed}: only {} stages", stages.len());
+            for (stage, disks) in stages.into_iter().enumerate() {
+                eprintln!("seed {seed}: stage {stage}");
+                recover_and_verify(&mut world, &survivors, disks).await;
+            }
+        });
+    });
+}
+
+/// Each group replicates on its own, so a survivor's metadata can be at another stage of the split
+/// than its shards.
+#[test]
+fn sim_quorum_is_recovered_if_metadata_or_shards_missed_a_split() {
+    for_each_seed(seeds_or(0..1), |seed| {
+        simulate(seed, |seed| async move {
+            let (mut world, parent) = start(seed, ClusterSpec::THREE_NODES).await;
+            let (parent_group, child) = (group_of(parent), group_of(ShardId(world.shard_count())));
+            let stages = record_split(&world, [parent; 2], &[0]).await;
+            let stages = Vec::from_iter(stages.into_iter().flatten());
+            let (first, last) = (&stages[0], &stages[stages.len() - 1]);
+            let without_child = last.with_lagging(child, first);
+            let cases = [
+                last.with_lagging(METADATA, first),
+                last.with_lagging(METADATA, &stages[1]),
+                last.with_lagging(parent_group, first),
+                without_child.with_lagging(METADATA, first),
+                without_child.with_lagging(parent_group, first),
+                without_child,
+            ];
+            for (case, disk) in cases.into_iter().enumerate() {
+                eprintln!("seed {seed}: case {case}");
+                recover_and_verify(&mut world, &[0], vec![disk]).await;
+            }
+        });
+    });
+}
+
+/// Two of five nodes are lost. With an even seed, the parent loses its quorum. With an odd seed,
+/// the parent loses one replica, and another shard loses its quorum.
+#[test]
+fn sim_quorum_of_some_shards_is_recovered_during_a_split() {
+    for_each_seed(seeds_or(0..2), |seed| {
+        simulate(seed, |seed| async move {
+            let (mut world, parent) = start(seed, ClusterSpec::FIVE_NODES).await;
+            let topology = world.topology();
+            let of_parent = topology.replicas(parent);
+            let mut pairs = topology.shards().flat_map(|shard| {
+                let it = topology.replicas(shard);
+                [[it[0], it[1]], [it[0], it[2]], [it[1], it[2]]].map(|pair| (shard, pair))
+            });
+            let lost = pairs.find(|(_, pair)| {
+                let shared = pair.iter().filter(|node| of_parent.contains(node)).count();
+                shared == if seed.is_multiple_of(2) { 2 } else { 1 }
+            });
+            let (lost_shard, lost) = lost.unwrap();
+            let lost = lost.map(|node| usize::from(node.0) - 1);
+            let survivors = Vec::from_iter((0..5).filter(|index| !lost.contains(index)));
+            let stages = record_split(&world, [parent, lost_shard], &survivors).await;
+            assert!(stages.len() > 5, "seed {seed}: only {} stages", stages.len());
+            // Check only a sample, mostly from before the cleanup, to keep the test short.
+            let sample = stages.into_iter().enumerate();
+            for (stage, disks) in sample.filter(|(stage, _)| [4, 7, 10, 16, 31].contains(stage)) {
+                eprintln!("seed {seed}: stage {stage}");
+                recover_and_verify(&mut world, &survivors, disks).await;
+            }
+        });
+    });
+}
