@@ -159,6 +159,23 @@ impl DataDir {
         if path.join(RESTORE_MARKER_FILE).exists() {
             return Err(DataDirError::RestoreIncomplete(path.to_owned()));
         }
+        Self::open_locked(path, owner, lock)
+    }
+
+    /// Opens the directory like [`DataDir::open`], and deletes what an interrupted restore has left
+    /// in it. The restore marker stays, so that the node cannot start with the emptied directory.
+    ///
+    /// # Errors
+    /// Fails if the directory is locked, inaccessible, or owned by another node.
+    pub(crate) fn open_for_restore(path: &Path, owner: DataDirOwner) -> Result<Self, DataDirError> {
+        let dir = Self::open_locked(path, owner, create_and_lock(path)?)?;
+        if path.join(RESTORE_MARKER_FILE).exists() {
+            dir.empty_stores().map_err(io_error(path))?;
+        }
+        Ok(dir)
+    }
+
+    fn open_locked(path: &Path, owner: DataDirOwner, lock: File) -> Result<Self, DataDirError> {
         let incarnation = match read_identity(path)? {
             Some(identity) => {
                 check_owner(path, &identity, owner)?;
@@ -182,8 +199,15 @@ impl DataDir {
         fs_util::write_atomic(&path, b"", FileMode::Public).map_err(io_error(&path))
     }
 
-    /// Empties the directories of the stores, which may be mount points, and then removes the marker.
+    /// Empties the stores, and then removes the erase marker.
     fn erase(&self) -> io::Result<()> {
+        self.empty_stores()?;
+        std::fs::remove_file(self.path.join(ERASE_MARKER_FILE))?;
+        File::open(&self.path)?.sync_all()
+    }
+
+    /// Empties the directories of the stores, which may be mount points.
+    fn empty_stores(&self) -> io::Result<()> {
         let stores = [
             self.log_dir(),
             self.state_dir(),
@@ -201,8 +225,7 @@ impl DataDir {
             }
             File::open(dir)?.sync_all()?;
         }
-        std::fs::remove_file(self.path.join(ERASE_MARKER_FILE))?;
-        File::open(&self.path)?.sync_all()
+        Ok(())
     }
 
     /// Returns `true` if `path` is already a node's data directory, which means that it contains
@@ -223,18 +246,6 @@ impl DataDir {
         let owner = DataDirOwner { node: identity.node, cluster_id };
         let incarnation = identity.incarnation;
         Ok((Self { path: path.to_owned(), incarnation, _lock: lock }, owner))
-    }
-
-    /// Makes the next [`DataDir::open`] delete what an interrupted restore has left in `path`.
-    ///
-    /// # Errors
-    /// Fails if the directory is locked or inaccessible.
-    pub(crate) fn discard_incomplete_restore(path: &Path) -> Result<(), DataDirError> {
-        let _lock = create_and_lock(path)?;
-        match std::fs::rename(path.join(RESTORE_MARKER_FILE), path.join(ERASE_MARKER_FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            result => result.and_then(|()| File::open(path)?.sync_all()).map_err(io_error(path)),
-        }
     }
 
     /// Returns `true` unless the directories of all stores are missing or empty.
@@ -432,16 +443,20 @@ mod tests {
         data_dir.start_restore().unwrap();
         std::fs::create_dir_all(data_dir.log_dir().join("partial")).unwrap();
         drop(data_dir);
-        let error = DataDir::open(dir.path(), OWNER).unwrap_err();
-        assert!(matches!(error, DataDirError::RestoreIncomplete(_)), "{error}");
-        DataDir::discard_incomplete_restore(dir.path()).unwrap();
-        let data_dir = DataDir::open(dir.path(), OWNER).unwrap();
+        // The second attempt is interrupted after it has deleted the files of the first one.
+        for _ in 0..2 {
+            let error = DataDir::open(dir.path(), OWNER).unwrap_err();
+            assert!(matches!(error, DataDirError::RestoreIncomplete(_)), "{error}");
+            assert!(!DataDir::open_for_restore(dir.path(), OWNER).unwrap().has_data());
+        }
+        let data_dir = DataDir::open_for_restore(dir.path(), OWNER).unwrap();
         data_dir.start_restore().unwrap();
         data_dir.finish_restore().unwrap();
         std::fs::create_dir_all(data_dir.log_dir().join("complete")).unwrap();
         drop(data_dir);
-        DataDir::discard_incomplete_restore(dir.path()).unwrap();
-        let error = DataDir::open(dir.path(), OWNER).unwrap().start_restore().unwrap_err();
+        DataDir::open(dir.path(), OWNER).unwrap();
+        let data_dir = DataDir::open_for_restore(dir.path(), OWNER).unwrap();
+        let error = data_dir.start_restore().unwrap_err();
         assert!(matches!(error, DataDirError::NotEmpty(_)), "{error}");
     }
 

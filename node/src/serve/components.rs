@@ -77,9 +77,12 @@ pub(crate) fn load_identity(config: &Config) -> Result<Identity, ExitError> {
 
 /// Opens the data directory.
 pub(crate) fn open_data_dir(config: &Config) -> Result<DataDir, ExitError> {
-    let owner =
-        DataDirOwner { node: config.node.id, cluster_id: ClusterFile::from(config).cluster_id };
-    DataDir::open(&config.node.data_dir, owner).or_exit(ExitReason::DataDirectory)
+    DataDir::open(&config.node.data_dir, data_dir_owner(config)).or_exit(ExitReason::DataDirectory)
+}
+
+/// Returns the node and the cluster to which the data directory must belong.
+pub(crate) fn data_dir_owner(config: &Config) -> DataDirOwner {
+    DataDirOwner { node: config.node.id, cluster_id: ClusterFile::from(config).cluster_id }
 }
 
 /// Opens the log, state, snapshot and blob stores. Blocks, possibly for a long time on a large data

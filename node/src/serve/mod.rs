@@ -43,7 +43,7 @@ mod systemd;
 pub(crate) use args::ServeArgs;
 pub(crate) use certificate_reload::certificate_files;
 pub(crate) use components::{
-    cluster_config, load_identity, open_data_dir, open_stores, open_stores_with_keys,
+    cluster_config, data_dir_owner, load_identity, open_stores, open_stores_with_keys,
     validate_files,
 };
 pub(crate) use disk_limits::{DiskLimits, MIN_DISK_BYTES, has_room, measure_disk};

@@ -70,9 +70,8 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
 
 /// Opens the data directory, after deleting what an interrupted restore has left in it.
 fn open_data_dir(config: &Config) -> Result<DataDir, ExitError> {
-    DataDir::discard_incomplete_restore(&config.node.data_dir)
-        .or_exit(ExitReason::DataDirectory)?;
-    serve::open_data_dir(config)
+    DataDir::open_for_restore(&config.node.data_dir, serve::data_dir_owner(config))
+        .or_exit(ExitReason::DataDirectory)
 }
 
 /// Returns the reason why `--only-on-node` excludes this node.
