@@ -29,7 +29,7 @@ use heliograph_transport::{
 use super::{certificate_renewal, disk_limits::DiskLimits, self_issued, storage_keys};
 use crate::{
     config::{ClientTls, Config, StorageSection},
-    data_dir::{DataDir, DataDirOwner},
+    data_dir::{DataDir, DataDirOwner, KEYS_DIR},
     exit::{ExitError, ExitReason, OrExit as _},
     frontends::{self, AcmeFrontend},
     pki::cluster_file::ClusterFile,
@@ -41,7 +41,9 @@ pub(crate) fn validate_files(config: &Config) -> Result<(), ExitError> {
     load_identity(config)?;
     self_issued::issue_https(config).or_exit(ExitReason::Configuration)?;
     load_join_token(config)?;
-    storage_keys::load_wrapping_keys(config.storage.wrapping_key_file.as_deref())?;
+    let key_dir = config.storage.key_dir.clone();
+    let key_dir = key_dir.unwrap_or_else(|| config.node.data_dir.join(KEYS_DIR));
+    storage_keys::check_wrapping_keys(&key_dir, config.storage.wrapping_key_file.as_deref())?;
     frontends::validate_config(config)
 }
 

@@ -37,8 +37,20 @@ pub(crate) fn open_memory_keyring(disk: &MemoryKeyDisk) -> Result<Keyring, Stora
     Keyring::open_memory(disk, Box::new(fill_random), Env::system().clock.wall_ms())
 }
 
+/// Checks that the wrapping keys in `file` can decrypt the storage keys in `dir`, if there are any.
+pub(super) fn check_wrapping_keys(dir: &Path, file: Option<&Path>) -> Result<(), ExitError> {
+    match Keyring::inspect(dir, load_wrapping_keys(file)?, Box::new(fill_random)) {
+        Err(
+            error @ (StorageError::WrappingKeyMissing { .. }
+            | StorageError::WrappingKeyMismatch { .. }),
+        ) => Err(to_exit_error(error)),
+        // The directory may not exist yet, or a running node may be changing it.
+        _ => Ok(()),
+    }
+}
+
 /// Loads the wrapping keys from `file`. Without a file, the storage keys are not wrapped.
-pub(super) fn load_wrapping_keys(file: Option<&Path>) -> Result<WrappingKeys, ExitError> {
+fn load_wrapping_keys(file: Option<&Path>) -> Result<WrappingKeys, ExitError> {
     let Some(path) = file else { return Ok(WrappingKeys::default()) };
     let load = || parse_wrapping_keys(&Zeroizing::new(fs::read_to_string(path)?));
     load()

@@ -53,6 +53,9 @@ fn data_directory_is_unreadable_without_its_replaceable_wrapping_key() {
     let serve = |digits| heliograph(&["serve", "--config", &configure(digits)]);
     assert_rejected(&serve(&[]), "Set `storage.wrapping-key-file`");
     assert_rejected(&serve(&["2"]), "Add the previous wrapping key");
+    let check = |digits| heliograph(&["serve", "--check", "--config", &configure(digits)]);
+    assert_rejected(&check(&["2"]), "Add the previous wrapping key");
+    assert!(check(&["1"]).status.success());
     assert_eq!(read_all_files(&data.join("keys")), keys);
 
     assert_message_is_served(&["2", "1"]);
