@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use super::keys::PublicKey;
+use super::keys::{PublicKey, PublicKeyParser};
 use crate::cli::{cluster::AdminArgs, console::OutputFormat};
 
 /// Arguments of `backup`.
@@ -62,6 +62,7 @@ pub(super) struct CreateArgs {
         value_name = "KEY",
         required = true,
         value_delimiter = ',',
+        value_parser = PublicKeyParser,
         env = "HELIOGRAPH_BACKUP_PUBLIC_KEY"
     )]
     pub(crate) public_key: Vec<PublicKey>,

@@ -3,6 +3,7 @@
 
 use std::{
     collections::BTreeMap,
+    ffi::OsStr,
     fs,
     io::{Read as _, Write as _},
     path::Path,
@@ -12,6 +13,7 @@ use age::{
     DecryptError, Decryptor, Encryptor, IdentityFile, secrecy::ExposeSecret as _, x25519::Identity,
 };
 use anyhow::{Context as _, anyhow};
+use clap::{builder::TypedValueParser, error::ErrorKind};
 use heliograph_storage::{Keyring, MemoryKeyDisk};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -26,6 +28,26 @@ use crate::{
 
 /// A public key of the operator.
 pub(super) type PublicKey = age::x25519::Recipient;
+
+/// A parser of `--public-key` whose errors omit the value, because it may be a private key.
+#[derive(Clone)]
+pub(super) struct PublicKeyParser;
+
+impl TypedValueParser for PublicKeyParser {
+    type Value = PublicKey;
+
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        _: Option<&clap::Arg>,
+        value: &OsStr,
+    ) -> Result<PublicKey, clap::Error> {
+        let message = "--public-key must be a public key that starts with `age1`, as printed by \
+                       `heliograph backup keygen`. Do not pass the private key.\n";
+        let key = value.to_str().and_then(|text| text.parse().ok());
+        key.ok_or_else(|| clap::Error::raw(ErrorKind::ValueValidation, message).with_cmd(command))
+    }
+}
 
 /// The decrypted content of a backup's `keys.age`.
 #[derive(Serialize, Deserialize)]
@@ -121,6 +143,15 @@ pub(super) fn generate(path: &Path) -> Result<(), ExitError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn private_key_is_rejected_as_public_key_without_being_printed() {
+        let private_key = Identity::generate().to_string();
+        let value = private_key.expose_secret();
+        let result = PublicKeyParser.parse_ref(&clap::Command::new("backup"), None, value.as_ref());
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains("age1") && !error.contains(value), "{error}");
+    }
 
     #[test]
     fn each_listed_key_decrypts_and_other_keys_and_changed_files_are_rejected() {
