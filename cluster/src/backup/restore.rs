@@ -273,7 +273,7 @@ fn find_snapshot(
     let group = GroupId(entry.snapshot.group);
     let info = backup
         .current(group)
-        .ok_or_else(|| corrupt_error(group, "the snapshot file is missing"))?;
+        .ok_or_else(|| corrupt_error(group, "the snapshot file is missing or damaged"))?;
     if info.bytes != entry.snapshot.bytes || hex::encode(&info.applied) != entry.snapshot.applied {
         return Err(corrupt_error(group, "the snapshot file does not match the manifest"));
     }

@@ -89,8 +89,8 @@ fn obstacle(
             Ok((node, response)) => (*node, response),
             Err(error) => {
                 return Some(format!(
-                    "the node at {address} does not respond ({error}): start it with an empty \
-                     data directory"
+                    "the node at {address} does not respond ({error}): start it, and keep any \
+                     data that it has"
                 ));
             }
         };
@@ -108,7 +108,11 @@ fn obstacle(
             }
             JoinResponse::Restored(_) if node > local => continue,
             JoinResponse::Restored(_) => "was restored too, and will start the cluster",
-            _ => "is already part of a cluster",
+            _ => {
+                "is already part of a cluster, and may have newer data than the backup: to keep \
+                 that data, follow docs/guides/lost-quorum.md; to discard it, stop that node and \
+                 empty its data directory"
+            }
         };
         return Some(format!("node {node} {problem}"));
     }

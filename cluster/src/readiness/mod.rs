@@ -130,7 +130,7 @@ impl Readiness {
         if self.membership.pending_restore().is_some() {
             return Some(
                 "the restored data is used only when all other nodes run and have no other data: \
-                 see the log of this node for details",
+                 the warning `waiting to start the restored cluster` names the node to check",
             );
         }
         // Check for corrupt replicas first, because the checks below need a working metadata

@@ -68,7 +68,8 @@ async fn replace(args: &ReplaceSecretsArgs) -> Result<(), ExitError> {
         Completion::Done => outln!("Every node uses the new secrets."),
         Completion::Started => outln!(
             "Not every node has confirmed the new secrets. Such a node stops using the old secrets \
-             as soon as it reaches another node. Repeat this command to check again."
+             as soon as it reaches another node. Find it with `heliograph cluster status`, and \
+             repeat this command to check again."
         ),
     }
     Ok(())
