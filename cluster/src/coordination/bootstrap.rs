@@ -13,12 +13,8 @@ use crate::{
     config::{Config, InitialMember},
     membership::Membership,
     metadata::{
-        MetadataCommand, MetadataOutcome,
-        group_ids::{METADATA_GROUP, is_reserved},
-        group_placement::Placement,
-        member::Member,
-        settings::ClusterSettings,
-        topology::Topology,
+        MetadataCommand, MetadataOutcome, group_ids::METADATA_GROUP, group_placement::Placement,
+        member::Member, settings::ClusterSettings, topology::Topology,
     },
     placement,
     process::{JoinRejection, NodeFailure, Process, pending_restore::PendingRestore},
@@ -318,8 +314,7 @@ impl Bootstrap {
             .is_none_or(|metadata| metadata.log.is_uninitialized());
         // A node that crashed before a checkpoint saved the topology needs a quorum to learn it
         // again. Its shard logs prove that the cluster exists, so empty nodes must not vote.
-        let groups = self.replicas.stores.log.groups();
-        let has_shards = groups.iter().any(|id| *id != METADATA_GROUP && !is_reserved(*id));
+        let has_shards = self.replicas.has_shard_logs();
         let probe = match member {
             Some(Some(member)) if member.admitted => ProbeResult::CallerAdmitted,
             Some(_) => ProbeResult::Formed,

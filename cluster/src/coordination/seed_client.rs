@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::{
     membership::Membership,
     metadata::{
-        group_ids::{METADATA_GROUP, QUARANTINE_GROUPS, is_reserved},
+        group_ids::{METADATA_GROUP, QUARANTINE_GROUPS},
         member::MemberState,
     },
     process::{NodeFailure, Process},
@@ -319,8 +319,7 @@ pub(crate) fn disk_content(membership: &Membership, replicas: &Replicas) -> Disk
     if groups.iter().any(|group| QUARANTINE_GROUPS.contains(&group.0)) {
         return DiskContent::Quarantined;
     }
-    let has_shards = groups.iter().any(|group| *group != METADATA_GROUP && !is_reserved(*group));
-    if has_shards || !replicas.corrupt.lock().is_empty() {
+    if replicas.has_shard_logs() || !replicas.corrupt.lock().is_empty() {
         return DiskContent::Replicas;
     }
     if let Some(topology) = membership.topology() {

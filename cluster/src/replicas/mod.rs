@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use crate::{
     config::Stores,
     membership::Membership,
-    metadata::group_ids::shard_of,
+    metadata::group_ids::{METADATA_GROUP, is_reserved, shard_of},
     model::ShardId,
     process::NodeFailure,
     raft::{RaftGroup, spawn_blocking, write_durably},
@@ -83,6 +83,11 @@ impl Replicas {
             corrupt: Mutex::default(),
             node_actor: OnceLock::new(),
         })
+    }
+
+    /// Returns `true` if the log store has a log of any shard, even one that is not running.
+    pub(crate) fn has_shard_logs(&self) -> bool {
+        self.stores.log.groups().iter().any(|id| *id != METADATA_GROUP && !is_reserved(*id))
     }
 
     pub(crate) fn group(&self, group: GroupId) -> Option<Arc<RaftGroup>> {

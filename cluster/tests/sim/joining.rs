@@ -62,16 +62,21 @@ fn sim_nodes_with_seeds_form_a_cluster_only_on_command_and_survive_a_power_cut()
     });
 }
 
+/// Adds two nodes to a cluster of one node, and then sends messages.
+async fn grow_to_three_nodes(world: &mut World) {
+    world.start_new_node().await;
+    world.start_new_node().await;
+    world.apply(&DesiredState { replicas: Some(3), ..nodes(3) }).await;
+    world.wait_until_ready().await;
+    world.wait_until_replicated().await;
+    send_messages(world).await;
+}
+
 #[test]
 fn sim_first_node_with_empty_disk_never_creates_a_second_cluster() {
     run(|seed| async move {
         let mut world = World::start_with_seeds(seed, 1).await;
-        world.start_new_node().await;
-        world.start_new_node().await;
-        world.apply(&DesiredState { replicas: Some(3), ..nodes(3) }).await;
-        world.wait_until_ready().await;
-        world.wait_until_replicated().await;
-        send_messages(&mut world).await;
+        grow_to_three_nodes(&mut world).await;
         world.fabric.isolate(node_id(0));
         world.lose_disks(&[0]).await;
         for count in [1, 3] {
@@ -99,12 +104,7 @@ async fn grow_from_sole_member(seed: u64) -> World {
     };
     world.crash(0);
     world.start_node(0).await;
-    world.start_new_node().await;
-    world.start_new_node().await;
-    world.apply(&DesiredState { replicas: Some(3), ..nodes(3) }).await;
-    world.wait_until_ready().await;
-    world.wait_until_replicated().await;
-    send_messages(&mut world).await;
+    grow_to_three_nodes(&mut world).await;
     world
 }
 
