@@ -208,7 +208,7 @@ impl<W: ProgressListener> ChartRunner<'_, W> {
 
         if self.pods.has_control_plane() {
             self.listener.on_step("evicting a pod and checking that a second eviction is blocked");
-            self.pods.evict(3)?;
+            self.pods.evict_when_allowed(3).await?;
             ensure_rejected(self.pods.evict(1), "disruption budget")?;
             self.pods.wait_for_rollout().await?;
             self.run_traffic().await?;

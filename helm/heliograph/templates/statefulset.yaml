@@ -24,12 +24,10 @@ spec:
   # A new cluster forms only when all initial members are running.
   podManagementPolicy: Parallel
   updateStrategy:
-    {{- if $isAutomatic }}
-    # The Job restarts each pod when the cluster can spare it.
+    # Kubernetes' own rolling update would restart a healthy pod while another pod is down. The Job
+    # restarts each pod when the cluster can spare it. With manual membership, the operator evicts
+    # the pods, and the PodDisruptionBudget rejects an unsafe eviction.
     type: OnDelete
-    {{- else }}
-    type: RollingUpdate
-    {{- end }}
   # A volume may hold the only copy of some data, so only an operator deletes it.
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain

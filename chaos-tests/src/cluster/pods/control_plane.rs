@@ -123,6 +123,19 @@ impl PodCluster {
             .map(drop)
     }
 
+    /// Evicts a pod as soon as the disruption budget, which lags behind the pods, allows it.
+    ///
+    /// # Errors
+    /// Returns an error if the API server still rejects the eviction after a timeout.
+    pub async fn evict_when_allowed(&mut self, ordinal: u16) -> Result<()> {
+        let deadline = Instant::now() + SYNC_TIMEOUT;
+        while let Err(error) = self.evict(ordinal) {
+            ensure!(Instant::now() < deadline, error);
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     /// Syncs pods with the control plane until exactly the release's pods exist and are ready.
     ///
     /// # Errors

@@ -124,25 +124,31 @@ impl PodCluster {
         Ok(self.ingress.insert(ingress).address)
     }
 
-    /// Applies a release like `helm upgrade --install --wait`. Creates and deletes pods until they
-    /// match the release and are all ready.
+    /// Applies a release like `helm upgrade --install --wait`, and restarts outdated pods as the
+    /// guide for manual membership describes. Returns when all pods are ready.
     ///
     /// # Errors
     /// Returns an error if a pod cannot be created or is not ready in time.
     pub async fn apply(&mut self, release: HelmRelease) -> Result<()> {
         let template_changed = !self.release.has_same_template(&release);
         let previous = std::mem::replace(&mut self.release, release);
+        let desired = self.release.ordinals();
+        let outdated: Vec<u16> = (self.running.keys().rev().copied())
+            .filter(|ordinal| template_changed && desired.contains(ordinal))
+            .collect();
         if self.has_control_plane() {
             let upgrade = ["upgrade", "--install", RELEASE_NAME, CHART_DIR, "--wait", "--values=-"];
             let result = self.helm(&upgrade, self.release.values.to_string()).await;
             result.inspect_err(|_| self.release = previous)?;
-            return self.wait_for_rollout().await;
+            self.wait_for_rollout().await?;
+            for ordinal in outdated {
+                self.evict_when_allowed(ordinal).await?;
+                self.wait_for_rollout().await?;
+            }
+            return Ok(());
         }
-        let desired = self.release.ordinals();
         let surplus: Vec<u16> =
             self.running.keys().copied().filter(|ordinal| !desired.contains(ordinal)).collect();
-        let old: Vec<u16> =
-            self.running.keys().copied().filter(|ordinal| desired.contains(ordinal)).collect();
         self.terminate_pods(&surplus).await?;
         // Create all missing pods without waiting for any to become ready, as Kubernetes does with
         // the `Parallel` pod management policy.
@@ -151,14 +157,11 @@ impl PodCluster {
                 self.create_pod(ordinal, &self.release.pod_spec()?).await?;
             }
         }
-        // If the pod template changed, recreate the pods one at a time, starting with the highest
-        // ordinal. Before recreating a pod, wait until the pods that were already updated are
-        // ready. Like Kubernetes, do not wait for the other pods.
-        for ordinal in old.into_iter().rev().filter(|_| template_changed) {
-            self.wait_ready_from(ordinal + 1).await?;
+        for ordinal in outdated {
+            self.wait_until_ready().await?;
             self.recreate_pod(ordinal).await?;
         }
-        self.wait_ready_from(0).await
+        self.wait_until_ready().await
     }
 
     /// Runs `helm uninstall` and deletes the nodes' persistent volume claims. Also stops recording
@@ -247,7 +250,7 @@ impl PodCluster {
 
     async fn wait_restarted(&self, ordinal: u16) -> Result<()> {
         self.record_fault(Phase::Invoke, Fault::Restart { nodes: vec![ordinal] });
-        self.wait_ready_from(ordinal).await?;
+        self.wait_until_ready().await?;
         self.record_fault(Phase::Ok, Fault::Restart { nodes: vec![ordinal] });
         Ok(())
     }
@@ -265,10 +268,9 @@ impl PodCluster {
         self.pod(ordinal)?.exec_heliograph(args).await
     }
 
-    /// Waits until all pods with an ordinal of at least `ordinal` are ready.
-    async fn wait_ready_from(&self, ordinal: u16) -> Result<()> {
+    async fn wait_until_ready(&self) -> Result<()> {
         let mut endpoints = self.endpoints.subscribe();
-        let desired = || self.release.ordinals().filter(|pod| *pod >= ordinal);
+        let desired = || self.release.ordinals();
         let all_ready =
             endpoints.wait_for(|ready| desired().all(|ordinal| ready.contains_key(&ordinal)));
         if timeout(READY_TIMEOUT, all_ready).await.is_ok() {
