@@ -122,7 +122,7 @@ pub enum ClientError {
     #[error("the server rejected the request: {0}")]
     Rejected(ApiError),
     /// The gateway closed the WebSocket with the given close code.
-    #[error("the server closed the connection with code {0}")]
+    #[error("the server closed the connection with code {0}{cause}", cause = close_cause(*.0))]
     Closed(u16),
     /// The server sent a challenge (a text that the device must sign) that contains the name of
     /// another server. With the signature, this server could register the device on that other
@@ -145,6 +145,15 @@ pub enum ClientError {
     /// The gateway URL is invalid.
     #[error(transparent)]
     Endpoint(#[from] super::EndpointError),
+}
+
+/// Explains a WebSocket close code that users meet in normal operation.
+fn close_cause(code: u16) -> &'static str {
+    match code {
+        1012 => " (the node is restarting, or has lost contact with its cluster)",
+        1013 => " (the node is overloaded)",
+        _ => "",
+    }
 }
 
 impl ClientError {

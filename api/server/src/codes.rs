@@ -80,22 +80,22 @@ crate::codes! {
     /// The request headers exceed the size or count limit.
     HEAD_TOO_LARGE = 431 "headers_too_large", "The header fields are too large", "Send fewer or shorter header fields.";
     /// The request failed because of a bug in the server.
-    INTERNAL = 500 "internal", "Internal server error", "Retry with the same message_id. Contact the operator if the error persists.";
+    INTERNAL = 500 "internal", "Internal server error", "Repeat the same request. A message must keep its message_id. Contact the operator if the error persists.";
     /// The request uses a transfer coding other than `chunked`.
     NOT_IMPLEMENTED = 501 "not_implemented", "The transfer coding is not supported", "Send the body with Content-Length or with `Transfer-Encoding: chunked`.";
     /// The node is overloaded. The request had no effect.
     OVERLOADED = 503 "overloaded", "The node is overloaded", "The request had no effect. Retry after the time given in Retry-After.";
     /// No quorum responded in time. The outcome of the request is unknown.
-    UNAVAILABLE = 503 "unavailable", "The cluster did not reach a quorum in time", "The outcome of the request is unknown. Retry with the same message_id after the time \
-         given in Retry-After.";
+    UNAVAILABLE = 503 "unavailable", "The cluster did not reach a quorum in time", "The outcome of the request is unknown. Repeat the same request after the time \
+         given in Retry-After. A message must keep its message_id.";
     /// Storage is too full for large messages. The request had no effect.
     NO_SPACE = 507 "no_space", "Not enough storage to accept large messages", "The request had no effect. Retry later, or split the message into smaller ones.";
     /// The client's network has used its share of the disks. The request had no effect.
     NETWORK_FULL = 507 "network_quota_exceeded", "The storage quota of your network is used up", "Clients with the same IP address share a storage quota. Retry after recipients have fetched \
          your messages and files, or ask the operator to raise the setting network-disk-share.";
     /// A disk failed. The outcome of the request is unknown.
-    STORAGE_FAILED = 503 "storage_failed", "A node's storage failed", "The outcome of the request is unknown. Retry with the same message_id, on another node \
-         if possible.";
+    STORAGE_FAILED = 503 "storage_failed", "A node's storage failed", "The outcome of the request is unknown. Repeat the same request, on another node \
+         if possible. A message must keep its message_id.";
     /// The node has reached its connection limit.
     CONNECTION_LIMIT = 503 "connection_limit", "The node has too many connections", "Connect to another node, or retry after the time given in Retry-After.";
     /// The node is not ready to serve requests.

@@ -93,7 +93,10 @@ pub(super) enum ValidationError {
         key: &'static str,
     },
     /// A file that the configuration refers to is missing or unreadable.
-    #[error("`{key}` is set to {path}, which is not a readable file")]
+    #[error(
+        "`{key}` is set to {path}, which is not a readable file; correct the path, or let this \
+         user read the file"
+    )]
     UnreadableFile {
         /// The configuration key that refers to the unreadable file.
         key: &'static str,
