@@ -34,9 +34,9 @@ nodes: 3
 removedNodes: []
 # Initial. Number of nodes that store each mailbox: 1 (for evaluation), 3 or 5.
 replicas: 3
-# Confirms that `replicas` may be lowered to 1, which deletes all other copies of the data. Set this
-# only for that one upgrade.
-confirmSingleReplica: false
+# Confirms that `replicas` may be lowered to 1, which deletes all other copies of the data. Copy the
+# plan id from the log of the Job that rejected the change. The id is valid only once.
+confirmSingleReplica: ""
 # Number of shards that a new cluster starts with. Leave this unset, because shards split
 # automatically as the cluster grows.
 shards: null

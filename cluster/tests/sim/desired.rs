@@ -3,7 +3,9 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use heliograph_cluster::MemberState;
-use heliograph_cluster_api::admin::DesiredState;
+use heliograph_cluster_api::admin::{
+    AdminCommand, AdminError, DesiredState, DesiredStateError, DrainUntil,
+};
 use heliograph_testkit::{eventually, secs};
 use tokio::time::{Instant, sleep};
 
@@ -51,6 +53,39 @@ async fn wait_until_leaving(world: &World, index: usize) {
     .await;
 }
 
+/// Applies `desired` with the confirmation that the cluster asks for.
+async fn lower_to_one_replica(world: &mut World, desired: DesiredState) {
+    let index = usize::from(*desired.nodes.as_ref().unwrap().first().unwrap() - 1);
+    let rejection = world.try_apply(index, &desired).await.unwrap_err();
+    let AdminError::DesiredState(DesiredStateError::SingleReplicaUnconfirmed { plan, .. }) =
+        rejection
+    else {
+        panic!("{rejection}");
+    };
+    world.apply(&DesiredState { confirm_single_replica: Some(plan), ..desired }).await;
+}
+
+#[test]
+fn sim_node_is_removed_although_all_other_nodes_were_drained() {
+    simulate(0, |seed| async move {
+        let mut world = World::start(seed).await;
+        let admin = world.node(0).admin();
+        let run = async |command| admin.execute(command, Instant::now() + secs(10)).await.unwrap();
+        for node in [1, 2] {
+            run(AdminCommand::Drain { node, until: DrainUntil::Undrain }).await;
+        }
+        sleep(secs(5)).await;
+        lower_to_one_replica(&mut world, state(1, [1, 2])).await;
+        sleep(secs(20)).await;
+        // These commands need a leader of the metadata group.
+        for node in [1, 2] {
+            run(AdminCommand::Undrain { node }).await;
+        }
+        world.converge().await;
+        assert_eq!(members(&world), [1, 2]);
+    });
+}
+
 /// Grows a single node to 3 and 5 replicas, and shrinks the cluster to a different single node.
 async fn grow_and_shrink(world: &mut World) {
     world.apply(&state(3, 1..=3)).await;
@@ -65,7 +100,7 @@ async fn grow_and_shrink(world: &mut World) {
     converge_on(world, 5).await;
     world.apply(&state(3, [2, 4, 5])).await;
     converge_on(world, 3).await;
-    world.apply(&DesiredState { confirm_single_replica: true, ..state(1, [4]) }).await;
+    lower_to_one_replica(world, state(1, [4])).await;
     converge_on(world, 1).await;
     assert_eq!(members(world), [4]);
 }

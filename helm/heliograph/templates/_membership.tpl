@@ -60,8 +60,8 @@ render templates find nothing with `lookup`; docs/guides/kubernetes-manual.md ha
 {{- define "heliograph.desiredState" -}}
 {{- $ids := include "heliograph.nodeIds" . -}}
 replicas = {{ int .Values.replicas }}
-{{- if .Values.confirmSingleReplica }}
-confirm-single-replica = true
+{{- with .Values.confirmSingleReplica }}
+confirm-single-replica = {{ toJson . }}
 {{- end }}
 nodes = [{{ replace "," ", " $ids }}]
 {{- if or .Values.zones .Values.nodeZones }}

@@ -380,7 +380,7 @@ mod tests {
             nodes: Some([1].into()),
             zones: Some([(1, String::new())].into()),
             settings: Some(vec![Setting::Registration(RegistrationPolicy::Open)]),
-            confirm_single_replica: false,
+            confirm_single_replica: None,
         };
         assert_eq!(drift(&topology, &config), []);
     }

@@ -38,7 +38,7 @@ fn changed_values() -> Value {
         "nodes": 8,
         "removedNodes": [2, 8],
         "replicas": 5,
-        "confirmSingleReplica": true,
+        "confirmSingleReplica": "plan-0123456789ab",
         "zones": [{ "name": "east", "storageClass": "e" }, { "name": "west", "storageClass": "w" }],
         "nodeZones": { "1": "north" },
         "settings": { "message-size": "32KiB", "requests-burst": 1_000_000 },
@@ -67,7 +67,7 @@ fn plan_contains_the_values() {
     let state: Value = toml::from_str(annotation(&objects, "heliograph/desired-state")).unwrap();
     let expected = json!({
         "replicas": 5,
-        "confirm-single-replica": true,
+        "confirm-single-replica": "plan-0123456789ab",
         "nodes": [1, 3, 4, 5, 6, 7],
         "zones": { "1": "north", "3": "east", "4": "west", "5": "east", "6": "west", "7": "east" },
         "settings": {
@@ -109,6 +109,8 @@ fn kubernetes_stops_no_pod_by_itself_unless_policies_are_unavailable() {
         assert_eq!(stateful_set(&objects)["spec"]["updateStrategy"]["type"], "OnDelete");
         find(&objects, "Deployment", "heliograph-guard");
     }
+    let manual = render(&json!({ "clusterId": "0123456789abcdef0123456789abcdef" }), &[]);
+    assert_eq!(stateful_set(&manual)["spec"]["updateStrategy"]["type"], "OnDelete");
 }
 
 #[test]

@@ -147,7 +147,10 @@ async fn wait_for_replication(cluster: &LocalCluster, node: u16) -> Result<()> {
 /// Turns the cluster into a single server whose configuration lists only itself. The other servers
 /// are empty, and are configured as the guide describes.
 async fn shrink_to_one_server(cluster: &mut LocalCluster, [first, b, c]: [u16; 3]) -> Result<()> {
-    let desired = format!("nodes = [{first}]\nreplicas = 1\nconfirm-single-replica = true\n");
+    let desired = format!("nodes = [{first}]\nreplicas = 1\n");
+    let rejected = cluster.run_apply(&desired, RECOVERY_TIMEOUT).await?.text;
+    let confirmation = rejected.split('`').find(|part| part.starts_with("confirm-single-replica"));
+    let desired = desired + confirmation.unwrap_or_default();
     let applied = cluster.run_apply(&desired, RECOVERY_TIMEOUT).await?;
     ensure!(applied.is_success, "cannot shrink the cluster: {}", applied.text);
     cluster.stop().await?;

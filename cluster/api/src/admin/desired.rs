@@ -32,11 +32,12 @@ pub struct DesiredState {
     /// before it was listed. Other settings keep their values.
     pub settings: Option<Vec<Setting>>,
     /// Confirms that `replicas` may be lowered to 1, which deletes all other copies of the data. The
-    /// cluster does not store this field.
+    /// value is the plan id from the rejection of the same request without this field. It is valid
+    /// once, and the cluster does not store it.
     // A skipped field shifts the position of later ones, so remove this attribute before you
     // append a field.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub confirm_single_replica: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub confirm_single_replica: Option<String>,
 }
 
 /// The reason why a desired state is invalid or unsafe.
@@ -74,12 +75,18 @@ pub enum DesiredStateError {
     /// A setting's value is out of range.
     #[error(transparent)]
     Setting(#[from] SettingError),
-    /// The replica count would be lowered from this number to 1 without a confirmation.
+    /// The replica count would be lowered to 1 without a valid confirmation.
     #[error(
-        "lowering `replicas` from {0} to 1 deletes all but one copy of every message: if you intend \
-         that, add `confirm-single-replica = true` (Helm: `confirmSingleReplica: true`)"
+        "lowering `replicas` from {from} to 1 deletes all but one copy of every message: if you \
+         intend that, set `confirm-single-replica = \"{plan}\"` (Helm: `confirmSingleReplica`). \
+         Each confirmation is valid only once"
     )]
-    SingleReplicaUnconfirmed(u8),
+    SingleReplicaUnconfirmed {
+        /// The current replica count.
+        from: u8,
+        /// The plan id that confirms the change.
+        plan: String,
+    },
 }
 
 impl DesiredState {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use heliograph_cluster_api::{
     Setting,
-    admin::{Comparison, DesiredState, DesiredStateError, NodeNumber, format_nodes},
+    admin::{Comparison, DesiredState, DesiredStateError, NodeNumber, format_nodes, plan_id},
 };
 use heliograph_transport::NodeId;
 
@@ -31,7 +31,7 @@ pub fn current_state(topology: &Topology) -> DesiredState {
         nodes: Some(wanted_nodes(topology)),
         zones: Some(zones),
         settings: Some(topology.settings.all()),
-        confirm_single_replica: false,
+        confirm_single_replica: None,
     }
 }
 
@@ -45,8 +45,13 @@ pub fn apply(topology: &mut Topology, desired: &DesiredState) -> Result<(), Desi
     desired.validate()?;
     let previous_size = (wanted_nodes(topology), topology.settings.replicas);
     let DesiredState { replicas, nodes, zones, settings, confirm_single_replica } = desired.clone();
-    if replicas == Some(1) && topology.settings.replicas > 1 && !confirm_single_replica {
-        return Err(DesiredStateError::SingleReplicaUnconfirmed(topology.settings.replicas));
+    if replicas == Some(1) && topology.settings.replicas > 1 {
+        let plan = single_replica_plan(topology);
+        if confirm_single_replica.as_ref() != Some(&plan) {
+            let from = topology.settings.replicas;
+            return Err(DesiredStateError::SingleReplicaUnconfirmed { from, plan });
+        }
+        topology.extensions.single_replica_confirmations += 1;
     }
     topology.settings.replicas = replicas.unwrap_or(topology.settings.replicas);
     if let Some(settings) = &settings {
@@ -59,7 +64,7 @@ pub fn apply(topology: &mut Topology, desired: &DesiredState) -> Result<(), Desi
         nodes: nodes.or(stored.nodes),
         zones: zones.or(stored.zones),
         settings: settings.or(stored.settings),
-        confirm_single_replica: false,
+        confirm_single_replica: None,
     };
     let size = (wanted_nodes(topology), topology.settings.replicas);
     // A cluster may already have too few nodes, for example after a quorum recovery. That must not
@@ -80,6 +85,12 @@ pub fn apply(topology: &mut Topology, desired: &DesiredState) -> Result<(), Desi
     }
     enforce_zones(topology);
     Ok(())
+}
+
+/// Returns the plan id that confirms lowering the replica count to 1.
+pub fn single_replica_plan(topology: &Topology) -> String {
+    let extensions = &topology.extensions;
+    plan_id(&(extensions.first_storage_id, extensions.single_replica_confirmations))
 }
 
 /// Puts `settings` in force. A setting that only the previous list contained returns to the value

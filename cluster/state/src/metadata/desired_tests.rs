@@ -6,7 +6,7 @@ use heliograph_transport::NodeId;
 
 use super::{
     MetadataCommand as C, MetadataOutcome as O, MetadataStateMachine,
-    desired::Convergence,
+    desired::{Convergence, single_replica_plan},
     features::SUPPORTED_FEATURES,
     group_placement::Placement,
     member::{Member, MemberState},
@@ -102,9 +102,15 @@ fn only_lowering_to_one_replica_needs_a_confirmation_each_time() {
         cluster.run(apply(replicas(5)));
         cluster.run(apply(replicas(count)));
         assert_eq!(cluster.try_run(&apply(replicas(1))), O::BadDesiredState);
-        cluster.run(apply(DesiredState { confirm_single_replica: true, ..replicas(1) }));
+        let confirm_single_replica = Some(single_replica_plan(cluster.topology()));
+        let confirmed = apply(DesiredState { confirm_single_replica, ..replicas(1) });
+        cluster.run(confirmed.clone());
         assert_eq!(cluster.topology().settings.replicas, 1);
+        cluster.run(confirmed.clone());
         cluster.run(apply(replicas(1)));
+        // A rollback applies the confirmed document again.
+        cluster.run(apply(replicas(count)));
+        assert_eq!(cluster.try_run(&confirmed), O::BadDesiredState);
     }
 }
 

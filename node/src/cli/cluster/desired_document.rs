@@ -18,8 +18,7 @@ struct Document {
     nodes: Option<Nodes>,
     zones: Option<BTreeMap<String, String>>,
     settings: Option<toml::Table>,
-    #[serde(default)]
-    confirm_single_replica: bool,
+    confirm_single_replica: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -59,12 +58,12 @@ pub(crate) fn parse(text: &str) -> anyhow::Result<DesiredState> {
     };
     let zones = zones.map(|zones| zones.into_iter().map(parse_zone).collect()).transpose()?;
     let settings = settings.map(|all| all.into_iter().map(parse_setting).collect()).transpose()?;
-    let desired = DesiredState { replicas, nodes, zones, settings, confirm_single_replica };
-    if desired == (DesiredState { confirm_single_replica, ..DesiredState::default() }) {
+    let desired = DesiredState { replicas, nodes, zones, settings, confirm_single_replica: None };
+    if desired == DesiredState::default() {
         bail!("the document is empty: set `nodes`, `replicas`, `[zones]` or `[settings]`");
     }
     desired.validate()?;
-    Ok(desired)
+    Ok(DesiredState { confirm_single_replica, ..desired })
 }
 
 fn parse_zone((node, zone): (String, String)) -> anyhow::Result<(NodeNumber, String)> {
@@ -104,13 +103,12 @@ mod tests {
                 Setting::SenderShare(30),
                 Setting::StunUrls(vec!["stun:a".to_owned()]),
             ]),
-            confirm_single_replica: false,
+            confirm_single_replica: None,
         };
         assert_eq!(desired.unwrap(), expected);
         assert_eq!(parse("nodes = [4, 1]").unwrap().nodes, Some([1, 4].into()));
-        assert!(
-            parse("replicas = 1\nconfirm-single-replica = true").unwrap().confirm_single_replica
-        );
+        let confirmed = parse("replicas = 1\nconfirm-single-replica = 'plan-1'").unwrap();
+        assert_eq!(confirmed.confirm_single_replica.as_deref(), Some("plan-1"));
     }
 
     #[test]
