@@ -1,6 +1,6 @@
 //! Fuzz targets for data received from peers or read from disk.
 //!
-//! Each function accepts arbitrary bytes and panics if an invariant is violated. The `fuzz/`
+//! Each function accepts arbitrary bytes and panics if an invariant is violated. The `chaos-tests/fuzz/`
 //! directory runs the targets under libFuzzer, and the tests below run them on a saved corpus.
 
 use bytes::Bytes;
@@ -67,7 +67,7 @@ pub fn log_payload(input: &[u8]) {
 }
 
 #[cfg(test)]
-#[path = "../../fuzz/corpus.rs"]
+#[path = "../../chaos-tests/fuzz/corpus.rs"]
 mod corpus;
 
 #[cfg(test)]

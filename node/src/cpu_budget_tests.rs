@@ -166,7 +166,7 @@ impl Node {
 
 /// Returns the frame types that the MOSA connection dispatches on. No enum lists all of them.
 fn mosa_frame_types() -> BTreeSet<&'static str> {
-    let source = include_str!("../../api/mosa/src/socket/connection/mod.rs");
+    let source = include_str!("../../api/frontends/mosa/src/socket/connection/mod.rs");
     let arms =
         source.lines().filter_map(|line| line.trim().strip_prefix("Some(")?.split_once("=>"));
     let types: BTreeSet<_> = arms.flat_map(|(arm, _)| arm.split('"').skip(1).step_by(2)).collect();

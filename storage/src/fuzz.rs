@@ -1,6 +1,6 @@
 //! Fuzz targets for the storage file formats.
 //!
-//! Each target treats its input as file contents and panics if an invariant is violated. `fuzz/`
+//! Each target treats its input as file contents and panics if an invariant is violated. `chaos-tests/fuzz/`
 //! runs the targets under libFuzzer, and this module's tests run them on a saved corpus.
 //!
 //! A fuzzer cannot guess checksums, so the targets fix them in most inputs to reach the parsing
@@ -147,7 +147,7 @@ pub fn page(input: &[u8]) {
 }
 
 #[cfg(test)]
-#[path = "../../fuzz/corpus.rs"]
+#[path = "../../chaos-tests/fuzz/corpus.rs"]
 mod corpus;
 
 #[cfg(test)]

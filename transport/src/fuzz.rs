@@ -1,6 +1,6 @@
 //! Fuzz targets for the wire formats.
 //!
-//! Each function accepts arbitrary bytes and panics if an invariant is violated. `fuzz/` runs them
+//! Each function accepts arbitrary bytes and panics if an invariant is violated. `chaos-tests/fuzz/` runs them
 //! under libFuzzer, and the tests below run them on the saved corpus.
 
 use bytes::Bytes;
@@ -44,7 +44,7 @@ pub fn hello(input: &[u8]) {
 }
 
 #[cfg(test)]
-#[path = "../../fuzz/corpus.rs"]
+#[path = "../../chaos-tests/fuzz/corpus.rs"]
 mod corpus;
 
 #[cfg(test)]

@@ -80,7 +80,7 @@ fn nightly_dart_client_transfers_300_kb_at_64_kbit_per_second() {
 #[test]
 #[ignore = "requires Node.js"]
 fn web_app_encryption_interoperates_with_meshtastic() {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/web/files");
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/frontends/web/files");
     let output = run_script("node", "web_crypto.mjs", &[page], Path::new(""));
     assert_eq!(output, "passed");
 }

@@ -287,7 +287,9 @@ fn frontend_crates_are_referenced_in_one_file() {
         words.any(|word| frontends.iter().any(|frontend| frontend == word))
     };
     let mut mentioning_files = BTreeSet::new();
-    for folder in ["node/src", "chaos-tests/src", "cluster", "api/server/src", "api/client/src"] {
+    for folder in
+        ["node/src", "chaos-tests/src", "cluster", "api/http/server/src", "api/clients/rust/src"]
+    {
         for file in rust_files(&root.join(folder)) {
             let text = fs::read_to_string(&file).unwrap();
             if mentions_frontend(&text) {

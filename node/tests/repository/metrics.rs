@@ -6,19 +6,19 @@ use std::{collections::BTreeSet, fs, path::Path};
 /// The crate folders to search for metrics. The last path segment is the crate's name in its metric
 /// prefix.
 const CRATES: [&str; 13] = [
-    "api/admin",
-    "api/mesh",
-    "api/mosa",
-    "api/mosaic",
-    "api/web",
-    "api/server",
-    "api/websocket",
+    "api/frontends/admin",
+    "api/frontends/mesh",
+    "api/frontends/mosa",
+    "api/frontends/mosaic",
+    "api/frontends/web",
+    "api/http/server",
+    "api/http/websocket",
     "cluster",
     "cluster/api",
-    "cluster/tasks",
     "node",
     "storage",
     "transport",
+    "transport/tasks",
 ];
 const METRICS_REFERENCE: &str = include_str!("../../../docs/reference/metrics.md");
 

@@ -4,9 +4,9 @@ use crate::sources::production_sources;
 
 /// Code that never runs in a node, and may therefore spawn detached tasks.
 const EXEMPT: [&str; 5] = [
-    "api/client",
-    "api/mesh/sim",
-    "api/mesh/src/simulated_week",
+    "api/clients/rust",
+    "api/frontends/mesh/sim",
+    "api/frontends/mesh/src/simulated_week",
     "cluster/testkit",
     "transport/src/sim",
 ];
@@ -55,11 +55,12 @@ fn production_code_spawns_no_detached_tasks() {
 fn frontends_start_no_work_outside_the_cpu_budget() {
     let mut found = check(uncharged_spawns);
     // The bridge is a separate program.
-    found.retain(|place| place.starts_with("api/") && !place.starts_with("api/mesh/bridge/"));
+    found.retain(|place| place.starts_with("api/") && !place.starts_with("api/clients/bridge/"));
     found.sort();
     let files: Vec<_> = found.iter().filter_map(|place| place.split(':').next()).collect();
     // A node joins the DHT only once, and the other file implements the budget.
-    let expected = ["api/mosaic/src/dht/client.rs", "api/server/src/limits/cpu/blocking.rs"];
+    let expected =
+        ["api/frontends/mosaic/src/dht/client.rs", "api/http/server/src/limits/cpu/blocking.rs"];
     assert_eq!(files, expected, "use `cpu::run_blocking` or `cpu::inherit`: {found:#?}");
 }
 

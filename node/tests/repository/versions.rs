@@ -11,11 +11,11 @@ fn chart_and_sdks_have_version_of_binary() {
     for (file, prefix, expected) in [
         ("helm/heliograph/Chart.yaml", "version:", VERSION),
         ("helm/heliograph/Chart.yaml", "appVersion:", VERSION),
-        ("api/sdk/dart/pubspec.yaml", "version:", VERSION),
-        ("api/sdk/dart/CHANGELOG.md", "##", VERSION),
-        ("api/sdk/python/pyproject.toml", "version =", &python),
-        ("api/sdk/typescript/package.json", "  \"version\":", VERSION),
-        ("api/sdk/typescript/package-lock.json", "  \"version\":", VERSION),
+        ("api/clients/dart/pubspec.yaml", "version:", VERSION),
+        ("api/clients/dart/CHANGELOG.md", "##", VERSION),
+        ("api/clients/python/pyproject.toml", "version =", &python),
+        ("api/clients/typescript/package.json", "  \"version\":", VERSION),
+        ("api/clients/typescript/package-lock.json", "  \"version\":", VERSION),
     ] {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file);
         let text = fs::read_to_string(path).unwrap();

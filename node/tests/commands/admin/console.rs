@@ -21,7 +21,7 @@ fn console_shows_problems_and_remedies_in_browser() {
         listed.lines().skip(1).filter_map(|line| line.split_whitespace().next()).collect();
     assert!(names.contains(&"message-size"), "{listed}");
 
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/admin/files");
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/frontends/admin/files");
     let cluster = dir.path().join("cluster.json");
     let args = [page, cluster.to_str().unwrap(), &names.join(",")];
     let output = run_script("node", "console.mjs", &args, Path::new(""));

@@ -1,6 +1,0 @@
-// Translations. The server embeds the user's language in the page, from api/web/files/locales.
-
-const translations = JSON.parse(document.querySelector("#translations").textContent);
-
-// Returns the text for `key`, with each `{name}` placeholder replaced by `values[name]`.
-export const translate = (key, values) => translations[key].replace(/{(\w+)}/g, (_, name) => values[name]);
