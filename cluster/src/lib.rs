@@ -145,7 +145,7 @@ pub use metadata::{
 };
 pub use node::{Node, StartError};
 pub use process::{JoinRejection, NodeFailure};
-pub use raft::{Leadership, ProposeError, Role, ShardObserver};
+pub use raft::{Leadership, ProposeError, RaftRole, ShardObserver};
 pub use shard::{
     handle::{Fence, ShardBackend, ShardHandle, Urgency},
     local_shards::LocalShards,

@@ -32,7 +32,6 @@ pub mod admin;
 pub mod base64;
 pub mod blobs;
 mod client_policy;
-mod cluster;
 mod device_link;
 pub mod entities;
 mod env;
@@ -43,6 +42,7 @@ mod quota;
 mod recovery_codes;
 mod relay;
 mod secrets;
+mod services;
 pub mod settings;
 mod size;
 pub mod storage;
@@ -54,7 +54,6 @@ pub use futures_util::future::BoxFuture;
 pub use features::{Feature, SUPPORTED_FEATURES};
 
 pub use client_policy::ClientPolicy;
-pub use cluster::Cluster;
 pub use device_link::DeviceLink;
 pub use env::{Clock, Entropy, Env};
 pub use join_token::{JoinToken, ParseJoinTokenError};
@@ -65,6 +64,7 @@ pub use secrets::{
     ParseSecretNameError, Secret, SecretCache, SecretName, SecretReplacement, Secrets,
     WrongSecretVersion,
 };
+pub use services::ClusterServices;
 pub use settings::{AckPolicy, RegistrationPolicy, Setting, SettingError};
 pub use size::{Size, SizeError};
 pub use subnet::{ParseSubnetError, Subnet};

@@ -14,7 +14,9 @@ use super::{
 };
 use crate::{
     blobs::BlobRepairer,
-    machine::{ClockCommand, Command, EntityCommand, EntityOutcome, Outcome, entities::queries},
+    machine::{
+        ClockCommand, Command, CommandOutcome, EntityCommand, EntityOutcome, entities::queries,
+    },
     membership::Membership,
     metadata::group_ids::{METADATA_GROUP, group_of},
     model::ShardId,
@@ -158,7 +160,7 @@ impl AdminHandler {
             None => None,
             Some(lost) if lost.is_empty() => Some(0),
             Some(lost) => match handle.propose(Command::WriteOffBlobs(lost), deadline).await {
-                Ok(Outcome::BlobsWrittenOff(count)) => Some(count.into()),
+                Ok(CommandOutcome::BlobsWrittenOff(count)) => Some(count.into()),
                 _ => return None,
             },
         };
@@ -182,7 +184,7 @@ impl AdminHandler {
         let command =
             Command::Clock(ClockCommand { wall_ms, action: Some(action), downtime: None });
         match shard.propose(command, deadline).await {
-            Ok(Outcome::ClockAdjusted(is_adjusted)) => {
+            Ok(CommandOutcome::ClockAdjusted(is_adjusted)) => {
                 Some(AdminResponse::ClockAdjusted(is_adjusted))
             }
             _ => None,
@@ -235,7 +237,7 @@ impl AdminHandler {
             let command = EntityCommand::ResolveDeadLetters { seqs, resolution: action };
             let outcome =
                 shard.propose(Command::Entities(Box::new(command)), deadline).await.ok()?;
-            if let Outcome::Entities(EntityOutcome::Resolved { count: resolved }) = outcome {
+            if let CommandOutcome::Entities(EntityOutcome::Resolved { count: resolved }) = outcome {
                 count += u64::from(resolved);
             }
             // Continue after the last dead letter of this batch, so that a retried message that

@@ -18,7 +18,7 @@ use crate::{
     },
     placement,
     process::{JoinRejection, NodeFailure, Process, pending_restore::PendingRestore},
-    raft::{EntryResponse, RaftGroup, Role, raft_id},
+    raft::{EntryResponse, RaftGroup, RaftRole, raft_id},
     replicas::{ReplicaRequest, Replicas},
     rpc::{
         join_wire::WaitReason,
@@ -198,7 +198,7 @@ impl Bootstrap {
     }
 
     async fn bootstrap_if_leader(&self, metadata: &RaftGroup) {
-        if metadata.current_leadership().role != Role::Leader {
+        if metadata.current_leadership().role != RaftRole::Leader {
             return;
         }
         // After a restart, a node with seeds knows the members only when `cluster init` is repeated.

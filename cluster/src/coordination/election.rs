@@ -17,7 +17,7 @@ use crate::{
     metadata::{group_placement::Placement, member::Member, topology::Topology},
     metrics,
     process::Process,
-    raft::{RaftGroup, Role, node_of},
+    raft::{RaftGroup, RaftRole, node_of},
     replicas::Replicas,
 };
 
@@ -121,7 +121,7 @@ impl Elections {
             let leadership = group.current_leadership();
             let has_leader = group.has_leader_commit() || leadership.term != term;
             if has_leader
-                || leadership.role != Role::Follower
+                || leadership.role != RaftRole::Follower
                 || self.process.stopping.is_cancelled()
             {
                 return;
@@ -239,7 +239,7 @@ impl Elections {
     /// voter.
     pub(crate) async fn transfer_if_ready(&self, group: &RaftGroup, transferee: NodeId) {
         let leadership = group.current_leadership();
-        if leadership.role != Role::Leader
+        if leadership.role != RaftRole::Leader
             || transferee == self.membership.local_id()
             || !self.membership.detector.lock().is_live(transferee)
         {

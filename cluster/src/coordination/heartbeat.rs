@@ -15,7 +15,7 @@ use crate::{
     },
     metrics,
     process::Process,
-    raft::{Role, node_of},
+    raft::{RaftRole, node_of},
     readiness::Readiness,
     replicas::Replicas,
     rpc::node_wire::{self, Heartbeat, HeartbeatInfo, PeerStatus},
@@ -57,7 +57,7 @@ impl Heartbeats {
         let is_disk_operational = self.health.disk.is_operational();
         for shard in self.replicas.shards.all() {
             let leadership = *shard.leadership().borrow();
-            if leadership.role == Role::Leader && is_disk_operational {
+            if leadership.role == RaftRole::Leader && is_disk_operational {
                 led_shards.push((shard.id(), leadership.term));
             }
         }

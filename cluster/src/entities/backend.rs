@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     Topology,
-    machine::{EntityCommand, EntityOutcome, Outcome},
+    machine::{CommandOutcome, EntityCommand, EntityOutcome},
     membership::Membership,
     metrics,
     relay::{
@@ -105,10 +105,10 @@ impl EntityBackend for ClusterEntityBackend {
             let command = Box::new(EntityCommand::Change(change));
             let request = RelayRequest::Entities { shard, command };
             let result = match self.call(entity, request, deadline).await {
-                Ok(RelayResponse::Done(Outcome::Entities(EntityOutcome::Change(result)))) => {
-                    Ok(result)
-                }
-                Ok(RelayResponse::Done(Outcome::NetworkQuotaExceeded)) => {
+                Ok(RelayResponse::Done(CommandOutcome::Entities(EntityOutcome::Change(
+                    result,
+                )))) => Ok(result),
+                Ok(RelayResponse::Done(CommandOutcome::NetworkQuotaExceeded)) => {
                     Err(EntityError::NetworkQuotaExceeded)
                 }
                 Ok(_) => Err(EntityError::Unavailable),

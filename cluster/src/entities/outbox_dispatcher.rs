@@ -20,7 +20,8 @@ use crate::{
     Fence, ShardHandle, Topology,
     blobs::ClusterBlobs,
     machine::{
-        Command, EntityAddress, EntityCommand, EntityOutcome, Outcome, ReceiveScope, RoutedMessage,
+        Command, CommandOutcome, EntityAddress, EntityCommand, EntityOutcome, ReceiveScope,
+        RoutedMessage,
         entities::queries::{self, OutboxBatch},
     },
     model::ShardId,
@@ -237,10 +238,10 @@ impl OutboxDispatcher {
             .call_shard_in(topology, to, RequestClass::Internal, &request, deadline)
             .await;
         let last = match routed.map_err(|_| JobError::Unavailable)?.response {
-            RelayResponse::Done(Outcome::Entities(EntityOutcome::Received { last_seq })) => {
+            RelayResponse::Done(CommandOutcome::Entities(EntityOutcome::Received { last_seq })) => {
                 Some(last_seq)
             }
-            RelayResponse::Done(Outcome::Entities(EntityOutcome::StaleEpoch)) => None,
+            RelayResponse::Done(CommandOutcome::Entities(EntityOutcome::StaleEpoch)) => None,
             _ => return Err(JobError::Unavailable),
         };
         if last.is_none_or(|last| last + 1 < first_seq) {
@@ -397,7 +398,10 @@ async fn fork_outbox(
 
 /// Proposes an entity command to the shard. Skips the check of the shard's limits on queued
 /// messages and idempotency keys.
-async fn propose(shard: &ShardHandle, command: EntityCommand) -> Result<Outcome, LeaderError> {
+async fn propose(
+    shard: &ShardHandle,
+    command: EntityCommand,
+) -> Result<CommandOutcome, LeaderError> {
     propose_to(shard, Command::Entities(Box::new(command)), Instant::now() + STEP_TIMEOUT).await
 }
 

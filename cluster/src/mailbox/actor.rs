@@ -33,7 +33,7 @@ use super::{
     },
 };
 use crate::{
-    Role, ShardHandle,
+    RaftRole, ShardHandle,
     machine::{
         DeliveryInput, DeliveryLimits, DeliveryOutput, DeliveryState, DeviceRow, MessageSummary,
         SubscriptionId, queries,
@@ -203,7 +203,7 @@ impl MailboxState {
             return LeaseState::Held;
         }
         let leadership = *self.shard.leadership().borrow();
-        if leadership.term == fence.term && leadership.role == Role::Leader {
+        if leadership.term == fence.term && leadership.role == RaftRole::Leader {
             return LeaseState::Pending;
         }
         LeaseState::Lost

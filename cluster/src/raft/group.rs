@@ -21,7 +21,7 @@ use super::{
     log_store::GroupLog,
     network::GroupNetworkFactory,
     replica_state::ReplicaState,
-    roles_and_events::{Leadership, ProposeError, Role},
+    roles_and_events::{Leadership, ProposeError, RaftRole},
     rollback_gate::ReplicaGate,
     rpc::{self, RpcKind, SnapshotBegin, SnapshotChunk, SnapshotEnd, SnapshotOffset},
     state_machine::GroupStateMachine,
@@ -227,7 +227,7 @@ impl RaftGroup {
     /// Returns `true` if this replica is the leader, or has applied the latest commit index that it
     /// received from the leader.
     pub(crate) fn is_up_to_date(&self) -> bool {
-        if self.current_leadership().role == Role::Leader {
+        if self.current_leadership().role == RaftRole::Leader {
             return true;
         }
         let committed = self.raft.data_metrics().borrow_watched().cluster_committed;
@@ -291,7 +291,7 @@ impl RaftGroup {
         }
         // Raft has stopped, so report this replica as a follower without a leader.
         let term = self.current_leadership().term;
-        let stopped = Leadership { term, leader: None, role: Role::Follower };
+        let stopped = Leadership { term, leader: None, role: RaftRole::Follower };
         self.leadership.send_replace(stopped);
         on_change(&stopped);
     }
@@ -302,9 +302,9 @@ impl RaftGroup {
         let term = metrics.vote.leader_id.term;
         let is_leader = metrics.state.is_leader();
         let role = match is_leader {
-            true if *self.state.applied_term().borrow() == term => Role::Leader,
-            true => Role::LeaderElect,
-            false => Role::Follower,
+            true if *self.state.applied_term().borrow() == term => RaftRole::Leader,
+            true => RaftRole::LeaderElect,
+            false => RaftRole::Follower,
         };
         Leadership { term, leader: metrics.current_leader.map(node_of), role }
     }
@@ -313,7 +313,7 @@ impl RaftGroup {
     pub(crate) fn leased_term(&self) -> Option<u64> {
         let leadership = self.current_leadership();
         let is_transferring = self.transfer_term.load(Ordering::Relaxed) == leadership.term;
-        if leadership.role != Role::Leader || is_transferring || self.is_retired() {
+        if leadership.role != RaftRole::Leader || is_transferring || self.is_retired() {
             return None;
         }
         let metrics = self.raft.data_metrics();
@@ -327,7 +327,7 @@ impl RaftGroup {
     /// Returns `true` if this replica has been elected leader and its disk works. The replica may
     /// not hold a lease yet.
     pub(crate) fn is_leader(&self) -> bool {
-        self.current_leadership().role != Role::Follower && !self.is_retired()
+        self.current_leadership().role != RaftRole::Follower && !self.is_retired()
     }
 
     /// Returns `true` if this replica is the only voter. A sole voter needs no lease: no other

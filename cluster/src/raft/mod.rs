@@ -27,7 +27,7 @@ mod storage_suite_tests;
 mod types;
 mod write_stall;
 
-pub use self::roles_and_events::{Leadership, ProposeError, Role, ShardObserver};
+pub use self::roles_and_events::{Leadership, ProposeError, RaftRole, ShardObserver};
 pub(crate) use self::{
     applied::AppliedState,
     blocking::spawn_blocking,

@@ -11,7 +11,7 @@ use crate::{
 
 /// A replica's role in its shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Role {
+pub enum RaftRole {
     /// The replica is not the leader.
     #[default]
     Follower,
@@ -30,7 +30,7 @@ pub struct Leadership {
     /// The leader's node, if known.
     pub leader: Option<NodeId>,
     /// This replica's role.
-    pub role: Role,
+    pub role: RaftRole,
 }
 
 /// The reason why a proposal returned no outcome.

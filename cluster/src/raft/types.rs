@@ -6,7 +6,7 @@ use bytes::Bytes;
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::{machine::Outcome, metadata::MetadataOutcome};
+use crate::{machine::CommandOutcome, metadata::MetadataOutcome};
 
 /// The payload of one Raft log entry: an encoded batch of commands that Raft does not interpret.
 /// Clones share the same bytes.
@@ -33,7 +33,7 @@ pub(crate) enum EntryResponse {
     #[default]
     None,
     /// One outcome for each command of a shard's batch.
-    Shard(Vec<Outcome>),
+    Shard(Vec<CommandOutcome>),
     /// The outcome of a metadata command.
     Meta(MetadataOutcome),
 }

@@ -16,7 +16,7 @@ use super::{
     wire::{RelayRequest, RelayResponse},
 };
 use crate::{
-    machine::{ContactsChange, Outcome, UpdateContacts},
+    machine::{CommandOutcome, ContactsChange, UpdateContacts},
     model::MailboxKey,
 };
 
@@ -36,10 +36,12 @@ pub(crate) async fn propose_change(
     let mailbox = contacts.mailbox;
     let request = RelayRequest::Contacts(contacts);
     match router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
-        RelayResponse::Done(Outcome::ContactsChanged) => Ok(()),
-        RelayResponse::Done(Outcome::NetworkQuotaExceeded) => Err(RelayError::NetworkQuotaExceeded),
-        RelayResponse::Done(Outcome::TooManyContacts) => Err(RelayError::TooManyContacts),
-        RelayResponse::Done(Outcome::DeviceTaken) => Err(RelayError::Unauthenticated),
+        RelayResponse::Done(CommandOutcome::ContactsChanged) => Ok(()),
+        RelayResponse::Done(CommandOutcome::NetworkQuotaExceeded) => {
+            Err(RelayError::NetworkQuotaExceeded)
+        }
+        RelayResponse::Done(CommandOutcome::TooManyContacts) => Err(RelayError::TooManyContacts),
+        RelayResponse::Done(CommandOutcome::DeviceTaken) => Err(RelayError::Unauthenticated),
         _ => Err(RelayError::Unavailable),
     }
 }

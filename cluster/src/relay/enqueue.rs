@@ -5,7 +5,7 @@ use heliograph_cluster_api::{Accepted, NewMessage, Receipt, RelayError};
 use super::{fingerprint::Fingerprints, wire::RelayResponse};
 use crate::{
     ClusterSettings, Topology,
-    machine::{self, Enqueue, MessageOrigin, Outcome, SendOrder},
+    machine::{self, CommandOutcome, Enqueue, MessageOrigin, SendOrder},
     model::{MailboxKey, MessageId},
 };
 
@@ -71,16 +71,20 @@ fn build_receipt(
 /// Converts a shard's response to the result of a send.
 pub(crate) fn to_send_result(response: RelayResponse) -> Result<Accepted, RelayError> {
     match response {
-        RelayResponse::Done(Outcome::Enqueued { seq, accepted_ms, duplicate }) => {
+        RelayResponse::Done(CommandOutcome::Enqueued { seq, accepted_ms, duplicate }) => {
             Ok(Accepted { seq, accepted_ms, duplicate })
         }
-        RelayResponse::Done(Outcome::Conflict) => Err(RelayError::MessageConflict),
-        RelayResponse::Done(Outcome::MailboxFull) => Err(RelayError::MailboxFull),
-        RelayResponse::Done(Outcome::InsufficientStorage) => Err(RelayError::NoSpace),
-        RelayResponse::Done(Outcome::SenderQuotaExceeded) => Err(RelayError::SenderQuotaExceeded),
-        RelayResponse::Done(Outcome::NetworkQuotaExceeded) => Err(RelayError::NetworkQuotaExceeded),
-        RelayResponse::Done(Outcome::TooLarge) => Err(RelayError::TooLarge),
-        RelayResponse::Done(Outcome::SenderNotAccepted) => Err(RelayError::NotAccepted),
+        RelayResponse::Done(CommandOutcome::Conflict) => Err(RelayError::MessageConflict),
+        RelayResponse::Done(CommandOutcome::MailboxFull) => Err(RelayError::MailboxFull),
+        RelayResponse::Done(CommandOutcome::InsufficientStorage) => Err(RelayError::NoSpace),
+        RelayResponse::Done(CommandOutcome::SenderQuotaExceeded) => {
+            Err(RelayError::SenderQuotaExceeded)
+        }
+        RelayResponse::Done(CommandOutcome::NetworkQuotaExceeded) => {
+            Err(RelayError::NetworkQuotaExceeded)
+        }
+        RelayResponse::Done(CommandOutcome::TooLarge) => Err(RelayError::TooLarge),
+        RelayResponse::Done(CommandOutcome::SenderNotAccepted) => Err(RelayError::NotAccepted),
         _ => Err(RelayError::Unavailable),
     }
 }

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     blobs::{BlobLocation, BlobReadError, ClusterBlobs},
-    machine::{Enqueue, MessageOrigin, Outcome},
+    machine::{CommandOutcome, Enqueue, MessageOrigin},
     model::{Blob, MAX_CONTENT_BYTES, MAX_INLINE_CONTENT_BYTES, MailboxKey, Message, UploadedBlob},
 };
 
@@ -218,7 +218,7 @@ pub(crate) fn reset_if_upload_rejected(
     request: &mut RelayRequest,
     response: &RelayResponse,
 ) -> bool {
-    let is_rejected = *response == RelayResponse::Done(Outcome::NotUploaded);
+    let is_rejected = *response == RelayResponse::Done(CommandOutcome::NotUploaded);
     if let RelayRequest::Enqueue(enqueue) = request
         && is_rejected
     {

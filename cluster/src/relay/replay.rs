@@ -12,7 +12,9 @@ use super::{
     wire::{MessageStatusRequest, RelayRequest, RelayResponse},
 };
 use crate::{
-    machine::{Enqueue, EntityCommand, MessageOrigin, Outcome, SendOrder, queries::StoredMessage},
+    machine::{
+        CommandOutcome, Enqueue, EntityCommand, MessageOrigin, SendOrder, queries::StoredMessage,
+    },
     model::{MAX_INLINE_CONTENT_BYTES, ShardId},
 };
 
@@ -35,7 +37,7 @@ pub(crate) async fn start_epoch(
         let command = Box::new(EntityCommand::StartEpoch { wall_ms });
         let request = RelayRequest::Entities { shard, command };
         let call = router.call_shard_in(&topology, shard, RequestClass::Normal, &request, deadline);
-        if !matches!(call.await?.response, RelayResponse::Done(Outcome::Entities(_))) {
+        if !matches!(call.await?.response, RelayResponse::Done(CommandOutcome::Entities(_))) {
             return Err(RelayError::Unavailable);
         }
     }

@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
     machine::{
-        Account, Ban, Delegate, Enqueue, EntityAddress, EntityCommand, LinkCommand, LinkRow,
-        Outcome, QuotaQuery, RecoveryCommand, Register, ReleaseDevice, RotateKey, UpdateContacts,
+        Account, Ban, CommandOutcome, Delegate, Enqueue, EntityAddress, EntityCommand, LinkCommand,
+        LinkRow, QuotaQuery, RecoveryCommand, Register, ReleaseDevice, RotateKey, UpdateContacts,
         UsageTotals,
     },
     model::{DeviceId, MailboxKey, Message, Priority, ShardId, Slot},
@@ -408,7 +408,7 @@ pub(crate) enum RelayResponse {
     /// The request failed, or its outcome is unknown.
     Failed(LeaderError),
     /// The outcome that the shard's state machine returned.
-    Done(Outcome),
+    Done(CommandOutcome),
     /// Pending messages read from a mailbox.
     Messages(Vec<Arc<Message>>),
     /// The result of an API key lookup.
@@ -945,7 +945,11 @@ pub(crate) mod tests {
         vec![
             RelayResponse::Failed(LeaderError::NotLeader { leader: Some((NodeId(1), 2)) }),
             RelayResponse::Failed(LeaderError::NotReady),
-            RelayResponse::Done(Outcome::Enqueued { seq: 1, accepted_ms: 2, duplicate: false }),
+            RelayResponse::Done(CommandOutcome::Enqueued {
+                seq: 1,
+                accepted_ms: 2,
+                duplicate: false,
+            }),
             RelayResponse::Messages(vec![message()]),
             RelayResponse::Key { lease: Some(1), term: 2, key: Some(key) },
             RelayResponse::Revoked,
@@ -965,17 +969,17 @@ pub(crate) mod tests {
                 ranges: vec![RowRange::new("a", "b", 3)],
                 rows: vec![("a".into(), "value".into())],
             }),
-            RelayResponse::Done(Outcome::Entities(EntityOutcome::Change(
+            RelayResponse::Done(CommandOutcome::Entities(EntityOutcome::Change(
                 CommitOutcome::Duplicate(None),
             ))),
             RelayResponse::Changed(EntityChanges { last_seq: 1, entities: vec![entity()] }),
             RelayResponse::Located { nodes: vec![NodeId(1)], is_presence_visible: true },
             RelayResponse::MessageStatus(Some(MessageStatus::Delivered)),
-            RelayResponse::Done(Outcome::SenderNotAccepted),
+            RelayResponse::Done(CommandOutcome::SenderNotAccepted),
             RelayResponse::Purged(1, Some(Slot(7))),
             RelayResponse::Devices { devices: vec![info], next: Some(mailbox()) },
             RelayResponse::Contact(AcceptPolicy::Contacted, Some(ContactState::Blocked)),
-            RelayResponse::Done(Outcome::Recovered { key_ids: vec![1] }),
+            RelayResponse::Done(CommandOutcome::Recovered { key_ids: vec![1] }),
             RelayResponse::Links(vec![link]),
             RelayResponse::QuotaAvailable(1),
             RelayResponse::SenderUsage(vec![UsageTotals {

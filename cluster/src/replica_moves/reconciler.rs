@@ -25,7 +25,7 @@ use crate::{
         group_ids::{METADATA_GROUP, group_of},
         group_placement::Placement,
     },
-    raft::{RaftGroup, RevertedReplicas, Role, incarnation_of, node_of},
+    raft::{RaftGroup, RaftRole, RevertedReplicas, incarnation_of, node_of},
     replica_moves::membership_steps::{self, ObservedMembership, ReconcileStep},
     replicas::Replicas,
 };
@@ -97,7 +97,7 @@ impl Reconciler {
         let Some(topology) = self.membership.topology() else { return };
         let mut catching_up = 0;
         for group in self.replicas.all_groups() {
-            if group.current_leadership().role != Role::Leader
+            if group.current_leadership().role != RaftRole::Leader
                 || self.in_flight.lock().contains(&group.id)
             {
                 continue;

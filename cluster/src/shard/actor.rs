@@ -24,12 +24,13 @@ use super::{
 use crate::{
     health::NodeHealth,
     machine::{
-        Account, Calendar, Command, CommandBatch, Outcome, RemovalReason, UsageTotals, Verdict,
+        Account, Calendar, Command, CommandBatch, CommandOutcome, RemovalReason, UsageTotals,
+        Verdict,
     },
     membership::Membership,
     metrics,
     model::ShardId,
-    raft::{EntryResponse, Leadership, ProposeError, RaftGroup, Role},
+    raft::{EntryResponse, Leadership, ProposeError, RaftGroup, RaftRole},
     shard::handle::{Fence, ShardBackend, Urgency},
     ticks::send_ticks,
     traces::Tracer,
@@ -231,7 +232,7 @@ impl ShardState {
     fn propose_batch(&mut self, myself: &ActorRef<ShardMessage>, turn: Option<Turn>) {
         self.take_inbox();
         let leadership = self.group.current_leadership();
-        if leadership.role == Role::Follower {
+        if leadership.role == RaftRole::Follower {
             for pending in self.queue.drain(..) {
                 pending.reject(ProposeError::NotLeader { leader: leadership.leader });
             }
@@ -347,7 +348,7 @@ impl ShardState {
     fn tick(&mut self, myself: &ActorRef<ShardMessage>) {
         self.time.update_alarm();
         let leadership = self.group.current_leadership();
-        if leadership.role != Role::Leader || self.proposal == ProposalState::InFlight {
+        if leadership.role != RaftRole::Leader || self.proposal == ProposalState::InFlight {
             return;
         }
         let due = match self.group.state.next_expiry() {
@@ -374,7 +375,7 @@ impl ShardState {
     }
 }
 
-type Responder = (oneshot::Sender<Result<Outcome, ProposeError>>, OwnedSemaphorePermit);
+type Responder = (oneshot::Sender<Result<CommandOutcome, ProposeError>>, OwnedSemaphorePermit);
 
 /// Returns a `Responder` that discards the outcome, for a command that the shard actor proposes
 /// itself.
@@ -452,9 +453,9 @@ impl ShardBackend for RaftShard {
         command: Command,
         urgency: Urgency,
         deadline: Instant,
-    ) -> BoxFuture<'static, Result<Outcome, ProposeError>> {
+    ) -> BoxFuture<'static, Result<CommandOutcome, ProposeError>> {
         let leadership = self.group.current_leadership();
-        if leadership.role == Role::Follower {
+        if leadership.role == RaftRole::Follower {
             let error = ProposeError::NotLeader { leader: leadership.leader };
             return Box::pin(std::future::ready(Err(error)));
         }

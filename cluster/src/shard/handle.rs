@@ -7,7 +7,7 @@ use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
 
 use crate::{
-    machine::{Account, Calendar, Command, Outcome, RemovalReason, UsageTotals},
+    machine::{Account, Calendar, Command, CommandOutcome, RemovalReason, UsageTotals},
     model::{ShardId, Slot},
     raft::{Leadership, ProposeError},
     watch,
@@ -43,7 +43,7 @@ pub trait ShardBackend: Send + Sync + 'static {
         command: Command,
         urgency: Urgency,
         deadline: Instant,
-    ) -> BoxFuture<'static, Result<Outcome, ProposeError>>;
+    ) -> BoxFuture<'static, Result<CommandOutcome, ProposeError>>;
     /// Returns a receiver for the shard's current leader and this replica's role.
     fn leadership(&self) -> watch::Receiver<Leadership>;
     /// Returns the fencing token if this replica holds the leader lease.
@@ -111,7 +111,7 @@ impl ShardHandle {
         &self,
         command: Command,
         deadline: Instant,
-    ) -> BoxFuture<'static, Result<Outcome, ProposeError>> {
+    ) -> BoxFuture<'static, Result<CommandOutcome, ProposeError>> {
         self.0.propose(command, Urgency::Urgent, deadline)
     }
 
@@ -121,7 +121,7 @@ impl ShardHandle {
         &self,
         command: Command,
         deadline: Instant,
-    ) -> BoxFuture<'static, Result<Outcome, ProposeError>> {
+    ) -> BoxFuture<'static, Result<CommandOutcome, ProposeError>> {
         self.0.propose(command, Urgency::Background, deadline)
     }
 
@@ -130,7 +130,7 @@ impl ShardHandle {
         self.0.leadership()
     }
 
-    /// Returns the fencing token if this replica is `Role::Leader` and a quorum has responded to
+    /// Returns the fencing token if this replica is `RaftRole::Leader` and a quorum has responded to
     /// it within the last second.
     pub fn fence(&self) -> Option<Fence> {
         self.0.fence()

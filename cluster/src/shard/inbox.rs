@@ -13,7 +13,7 @@ use tokio::{
 
 use super::{handle::Urgency, rounds::ProposalRounds};
 use crate::{
-    machine::{Command, Outcome},
+    machine::{Command, CommandOutcome},
     raft::ProposeError,
 };
 
@@ -22,7 +22,7 @@ pub(crate) struct PendingCommand {
     pub(crate) command: Command,
     pub(crate) urgency: Urgency,
     pub(crate) deadline: Instant,
-    pub(crate) reply: oneshot::Sender<Result<Outcome, ProposeError>>,
+    pub(crate) reply: oneshot::Sender<Result<CommandOutcome, ProposeError>>,
     /// The semaphore permit that bounds the number of queued and in-flight commands.
     pub(crate) permit: OwnedSemaphorePermit,
 }
@@ -46,7 +46,7 @@ impl PendingCommand {
         match &self.command {
             Command::Acknowledge { items, .. } if InjectedBug::AcksNotReplicated.is_enabled() => {
                 let count = u32::try_from(items.len()).unwrap_or(u32::MAX);
-                let _ = self.reply.send(Ok(Outcome::Acknowledged { count }));
+                let _ = self.reply.send(Ok(CommandOutcome::Acknowledged { count }));
                 None
             }
             _ => Some(self),

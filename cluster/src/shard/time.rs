@@ -19,7 +19,7 @@ use crate::{
     },
     membership::Membership,
     process::Process,
-    raft::{RaftGroup, Role},
+    raft::{RaftGroup, RaftRole},
 };
 
 /// Time for which a peer's wall clock reading stays valid after its last heartbeat.
@@ -118,7 +118,7 @@ impl ShardTime {
             let downtime =
                 calendar.is_downtime_stable(time_ms, delay_ms).then_some(DowntimeStep::Confirm);
             let is_confirmed = (action.is_some() || downtime.is_some())
-                && self.group.current_leadership().role == Role::Leader
+                && self.group.current_leadership().role == RaftRole::Leader
                 && clocks.majority_ms().is_some();
             is_confirmed.then_some(ClockCommand { wall_ms, action, downtime })
         });
@@ -138,7 +138,7 @@ impl ShardTime {
     /// clock is far from the date that the shard uses to expire data. Only the shard's leader
     /// raises this alarm.
     pub(crate) fn update_alarm(&self) {
-        if self.group.current_leadership().role != Role::Leader {
+        if self.group.current_leadership().role != RaftRole::Leader {
             return self.clear_alarm();
         }
         let clocks = WallClocks::read(&self.process, &self.membership);

@@ -2,7 +2,7 @@
 //! durability. Use this crate only as a dev-dependency. The tests in
 //! `cluster/tests/delivery/contract` run against both the fakes and a real cluster.
 //!
-//! - [`cluster`] and [`cluster_with`] bundle all fakes into a [`Cluster`].
+//! - [`cluster`] and [`cluster_with`] bundle all fakes into a [`ClusterServices`].
 //! - [`InMemoryRelay`], [`InMemoryEntities`], [`InMemoryBlobs`] and [`StubAdmin`] each replace one
 //!   service.
 //! - [`TestEntity`] runs transactions synchronously on one entity.
@@ -41,7 +41,7 @@ mod wait;
 use std::sync::Arc;
 
 use heliograph_cluster_api::{
-    Cluster, Env,
+    ClusterServices, Env,
     admin::Alarms,
     entities::{Entities, HandlerRegistry},
 };
@@ -57,24 +57,24 @@ pub use wait::{Attempt, eventually, eventually_blocking, secs};
 
 /// Creates an in-memory cluster. Every third entity proposal is repeated to simulate a lost
 /// response.
-pub fn cluster() -> Cluster {
+pub fn cluster() -> ClusterServices {
     cluster_with(Arc::default(), HandlerRegistry::default())
 }
 
 /// Creates an in-memory cluster with the given relay and entity handlers.
-pub fn cluster_with(relay: Arc<InMemoryRelay>, handlers: HandlerRegistry) -> Cluster {
+pub fn cluster_with(relay: Arc<InMemoryRelay>, handlers: HandlerRegistry) -> ClusterServices {
     let entities = InMemoryEntities::new(handlers).with_ledger_of(&relay);
     assemble(relay, Arc::new(entities))
 }
 
 /// Creates an in-memory cluster around `entities`, for example those from
 /// [`InMemoryEntities::restored_at`].
-pub fn cluster_around(entities: &Arc<InMemoryEntities>) -> Cluster {
+pub fn cluster_around(entities: &Arc<InMemoryEntities>) -> ClusterServices {
     assemble(Arc::default(), Arc::clone(entities))
 }
 
-fn assemble(relay: Arc<InMemoryRelay>, entities: Arc<InMemoryEntities>) -> Cluster {
-    Cluster {
+fn assemble(relay: Arc<InMemoryRelay>, entities: Arc<InMemoryEntities>) -> ClusterServices {
+    ClusterServices {
         relay,
         entities: with_lost_responses(&Entities::new(entities)),
         blobs: Arc::new(InMemoryBlobs::default()),

@@ -29,7 +29,7 @@ use std::{
 };
 
 use heliograph_cluster::{
-    Config, InitialMember, Node, NodeFailure, Role, SUPPORTED_FEATURES, ShardHandle, Stores,
+    Config, InitialMember, Node, NodeFailure, RaftRole, SUPPORTED_FEATURES, ShardHandle, Stores,
     model::ShardId,
 };
 use heliograph_cluster_api::{
@@ -590,7 +590,7 @@ impl World {
                     continue;
                 };
                 let leadership = *handle.leadership().borrow();
-                if leadership.role == Role::Leader {
+                if leadership.role == RaftRole::Leader {
                     let other = leaders.insert(leadership.term, index);
                     assert_eq!(
                         other, None,

@@ -4,7 +4,7 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use heliograph_cluster::{Node, NodeFailure, StartError};
-use heliograph_cluster_api::{Cluster, Env, entities::Entities};
+use heliograph_cluster_api::{ClusterServices, Env, entities::Entities};
 use heliograph_server::{Server, ServerStartError};
 use heliograph_tasks::Supervisor;
 use heliograph_transport::QuicNetwork;
@@ -215,7 +215,7 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
     tasks.spawn_restarting("certificate-monitor", state, |(monitor, alarms)| monitor.run(alarms));
     tasks.spawn_restarting("ballast", Ballast::new(config), Ballast::maintain);
     tasks.spawn_restarting("metrics-upkeep", recorder, telemetry::run_metrics_upkeep);
-    let cluster = Cluster {
+    let cluster = ClusterServices {
         alarms: node.alarms(),
         relay: node.relay(),
         entities: node.entities(),

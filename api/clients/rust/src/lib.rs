@@ -67,8 +67,8 @@ pub use endpoint::{Endpoint, EndpointError};
 pub use error::{ApiError, ClientError};
 pub use files::FileUpload;
 pub use heliograph_admin_wire::{
-    AuditCategory, AuditEntry, AuditQuery, AuditResult, Caller, Completion, CountOutcome,
-    CreatedToken, Outcome, ReplaceSecretsRequest, Role, SecretInfo, SecretList, TokenInfo,
+    AuditCategory, AuditEntry, AuditQuery, AuditResult, Caller, ChangeResponse, Completion,
+    CountOutcome, CreatedToken, ReplaceSecretsRequest, Role, SecretInfo, SecretList, TokenInfo,
     TokenRequest,
 };
 pub use mesh_user::{MeshUser, RadioMessage};

@@ -5,7 +5,7 @@
 use std::fmt;
 
 use axum::extract::State;
-use heliograph_admin_wire::{CaRequest, CaStatus, Outcome};
+use heliograph_admin_wire::{CaRequest, CaStatus, ChangeResponse};
 use heliograph_cluster_api::entities::{
     Entities, EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError,
 };
@@ -71,14 +71,14 @@ pub(crate) async fn status(State(entities): State<Entities>) -> Result<Json<CaSt
     put, path = "/admin/v1/authority", operation_id = "storeCa", tag = "certificates",
     request_body = CaRequest,
     responses(
-        (status = 200, description = "The change was accepted", body = Outcome),
+        (status = 200, description = "The change was accepted", body = ChangeResponse),
         codes::BAD_JSON, ClusterProblems,
     ),
 )]
 pub(crate) async fn store(
     State(entities): State<Entities>,
     Json(CaRequest { certificate, key }): Json<CaRequest>,
-) -> Result<Json<Outcome>, Problem> {
+) -> Result<Json<ChangeResponse>, Problem> {
     write(&entities, Some(&ClusterCa { certificate, key })).await
 }
 
@@ -86,15 +86,20 @@ pub(crate) async fn store(
 #[utoipa::path(
     delete, path = "/admin/v1/authority", operation_id = "deleteCa", tag = "certificates",
     responses(
-        (status = 200, description = "The change was accepted", body = Outcome),
+        (status = 200, description = "The change was accepted", body = ChangeResponse),
         ClusterProblems,
     ),
 )]
-pub(crate) async fn remove(State(entities): State<Entities>) -> Result<Json<Outcome>, Problem> {
+pub(crate) async fn remove(
+    State(entities): State<Entities>,
+) -> Result<Json<ChangeResponse>, Problem> {
     write(&entities, None).await
 }
 
-async fn write(entities: &Entities, ca: Option<&ClusterCa>) -> Result<Json<Outcome>, Problem> {
+async fn write(
+    entities: &Entities,
+    ca: Option<&ClusterCa>,
+) -> Result<Json<ChangeResponse>, Problem> {
     let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
         match ca {
             Some(ca) => txn.put("", ca),
@@ -105,5 +110,5 @@ async fn write(entities: &Entities, ca: Option<&ClusterCa>) -> Result<Json<Outco
     entities
         .transact(&ClusterCa::entity_id(), entities.new_idempotency_key(), deadline(), put)
         .await?;
-    Ok(Json(Outcome::DONE))
+    Ok(Json(ChangeResponse::DONE))
 }

@@ -4,11 +4,11 @@ use std::{str::FromStr, sync::Arc};
 
 use axum::extract::{FromRequestParts, State};
 use heliograph_admin_wire::{
-    BlobLossRequest, CountOutcome, DrainRequest, NodeInviteRequest, Outcome, QuotaRequest,
+    BlobLossRequest, ChangeResponse, CountOutcome, DrainRequest, NodeInviteRequest, QuotaRequest,
     SalvageRequest,
 };
 use heliograph_cluster_api::{
-    Cluster, Setting,
+    ClusterServices, Setting,
     admin::{
         AdminCommand, AdminOutcome, ClockAction, ClusterAdmin, ClusterStatus, DeadLetterAction,
         DeadLetterId, DesiredState, DrainUntil, NodeState, PendingIssues, SalvageReport,
@@ -65,7 +65,7 @@ pub(crate) async fn status(State(admin): Admin) -> Result<Json<ClusterStatus>, P
     post, path = "/admin/v1/init", operation_id = "initCluster", tag = "cluster",
     request_body = DesiredState,
     responses(
-        (status = 200, description = "The cluster is forming or exists", body = Outcome),
+        (status = 200, description = "The cluster is forming or exists", body = ChangeResponse),
         codes::BAD_JSON, codes::VALIDATION_FAILED, ChangeProblems,
     ),
 )]
@@ -73,7 +73,7 @@ pub(crate) async fn init(
     State(admin): Admin,
     audit: AuditDetails,
     Json(initial): Json<DesiredState>,
-) -> Result<Json<Outcome>, Problem> {
+) -> Result<Json<ChangeResponse>, Problem> {
     values::desired_state(&audit, &initial, false);
     execute(&*admin, AdminCommand::Init { initial }).await
 }
@@ -85,7 +85,7 @@ pub(crate) async fn init(
     post, path = "/admin/v1/nodes/{node}/invite", operation_id = "inviteNode", tag = "nodes",
     params(NodeParam), request_body = NodeInviteRequest,
     responses(
-        (status = 200, description = "The change was accepted", body = Outcome),
+        (status = 200, description = "The change was accepted", body = ChangeResponse),
         codes::BAD_JSON, codes::VALIDATION_FAILED, codes::NOT_FOUND, ChangeProblems,
     ),
 )]
@@ -94,7 +94,7 @@ pub(crate) async fn invite(
     NodeParam(node): NodeParam,
     audit: AuditDetails,
     Json(request): Json<NodeInviteRequest>,
-) -> Result<Json<Outcome>, Problem> {
+) -> Result<Json<ChangeResponse>, Problem> {
     audit.new_value(&request);
     let NodeInviteRequest { address, zone } = request;
     execute(&*admin, AdminCommand::Invite { node, address, zone }).await
@@ -107,14 +107,14 @@ pub(crate) async fn invite(
     post, path = "/admin/v1/nodes/{node}/replace", operation_id = "replaceNode", tag = "nodes",
     params(NodeParam),
     responses(
-        (status = 200, description = "The change was accepted", body = Outcome),
+        (status = 200, description = "The change was accepted", body = ChangeResponse),
         codes::NOT_FOUND, ChangeProblems,
     ),
 )]
 pub(crate) async fn replace(
     State(admin): Admin,
     NodeParam(node): NodeParam,
-) -> Result<Json<Outcome>, Problem> {
+) -> Result<Json<ChangeResponse>, Problem> {
     execute(&*admin, AdminCommand::Replace { node }).await
 }
 
@@ -126,7 +126,7 @@ pub(crate) async fn replace(
     security(("admin_token" = ["operator"])),
     params(NodeParam), request_body = Option<DrainRequest>,
     responses(
-        (status = 200, description = "The change was accepted", body = Outcome),
+        (status = 200, description = "The change was accepted", body = ChangeResponse),
         codes::BAD_JSON, codes::NOT_FOUND, ChangeProblems,
     ),
 )]
@@ -135,7 +135,7 @@ pub(crate) async fn drain(
     NodeParam(node): NodeParam,
     audit: AuditDetails,
     request: Option<Json<Option<DrainRequest>>>,
-) -> Result<Json<Outcome>, Problem> {
+) -> Result<Json<ChangeResponse>, Problem> {
     let DrainRequest { until } = request.and_then(|Json(request)| request).unwrap_or_default();
     let state = match until {
         DrainUntil::Restart => NodeState::Restarting,
@@ -151,7 +151,7 @@ pub(crate) async fn drain(
     security(("admin_token" = ["operator"])),
     params(NodeParam),
     responses(
-        (status = 200, description = "The change was accepted", body = Outcome),
+        (status = 200, description = "The change was accepted", body = ChangeResponse),
         codes::NOT_FOUND, ChangeProblems,
     ),
 )]
@@ -159,7 +159,7 @@ pub(crate) async fn undrain(
     State(admin): Admin,
     NodeParam(node): NodeParam,
     audit: AuditDetails,
-) -> Result<Json<Outcome>, Problem> {
+) -> Result<Json<ChangeResponse>, Problem> {
     values::node_state(&*admin, &audit, node, NodeState::Active).await;
     execute(&*admin, AdminCommand::Undrain { node }).await
 }
@@ -171,7 +171,7 @@ pub(crate) async fn undrain(
     post, path = "/admin/v1/nodes/{node}/remove", operation_id = "removeNode", tag = "nodes",
     params(NodeParam),
     responses(
-        (status = 200, description = "The change was accepted", body = Outcome),
+        (status = 200, description = "The change was accepted", body = ChangeResponse),
         codes::NOT_FOUND, ChangeProblems,
     ),
 )]
@@ -179,7 +179,7 @@ pub(crate) async fn remove(
     State(admin): Admin,
     NodeParam(node): NodeParam,
     audit: AuditDetails,
-) -> Result<Json<Outcome>, Problem> {
+) -> Result<Json<ChangeResponse>, Problem> {
     values::node_state(&*admin, &audit, node, NodeState::Leaving).await;
     execute(&*admin, AdminCommand::Remove { node }).await
 }
@@ -309,14 +309,14 @@ pub(crate) async fn reset_clock(State(admin): Admin) -> Result<Json<CountOutcome
     post, path = "/admin/v1/rebalance", operation_id = "rebalance", tag = "cluster",
     security(("admin_token" = ["operator"])),
     responses(
-        (status = 200, description = "The change was accepted", body = Outcome),
+        (status = 200, description = "The change was accepted", body = ChangeResponse),
         ChangeProblems,
     ),
 )]
-pub(crate) async fn rebalance(State(admin): Admin) -> Result<Json<Outcome>, Problem> {
+pub(crate) async fn rebalance(State(admin): Admin) -> Result<Json<ChangeResponse>, Problem> {
     admin.rebalance(deadline()).await.map_err(to_problem)?;
     tracing::info!(action = "rebalance", "admin command accepted");
-    Ok(Json(Outcome::STARTED))
+    Ok(Json(ChangeResponse::STARTED))
 }
 
 /// Split a shard.
@@ -326,7 +326,7 @@ pub(crate) async fn rebalance(State(admin): Admin) -> Result<Json<Outcome>, Prob
     post, path = "/admin/v1/shards/{shard}/split", operation_id = "splitShard", tag = "cluster",
     params(("shard" = u16, Path, description = "The shard's number", maximum = 255, example = 0)),
     responses(
-        (status = 200, description = "The split has started", body = Outcome),
+        (status = 200, description = "The split has started", body = ChangeResponse),
         codes::NOT_FOUND, ChangeProblems,
     ),
 )]
@@ -334,7 +334,7 @@ pub(crate) async fn split_shard(
     State(admin): Admin,
     Path(shard): Path<String>,
     audit: AuditDetails,
-) -> Result<Json<Outcome>, Problem> {
+) -> Result<Json<ChangeResponse>, Problem> {
     let shard = parse_number(&shard)?;
     audit.target(format_args!("shard {shard}"));
     execute(&*admin, AdminCommand::Split { shard }).await
@@ -346,11 +346,11 @@ pub(crate) async fn split_shard(
 #[utoipa::path(
     post, path = "/admin/v1/finish-upgrade", operation_id = "finishUpgrade", tag = "cluster",
     responses(
-        (status = 200, description = "The change was accepted", body = Outcome),
+        (status = 200, description = "The change was accepted", body = ChangeResponse),
         ChangeProblems,
     ),
 )]
-pub(crate) async fn finish_upgrade(State(admin): Admin) -> Result<Json<Outcome>, Problem> {
+pub(crate) async fn finish_upgrade(State(admin): Admin) -> Result<Json<ChangeResponse>, Problem> {
     execute(&*admin, AdminCommand::FinishUpgrade).await
 }
 
@@ -359,7 +359,7 @@ pub(crate) async fn finish_upgrade(State(admin): Admin) -> Result<Json<Outcome>,
     post, path = "/admin/v1/settings", operation_id = "updateSetting", tag = "cluster",
     request_body = Setting,
     responses(
-        (status = 200, description = "The change was accepted", body = Outcome),
+        (status = 200, description = "The change was accepted", body = ChangeResponse),
         codes::BAD_JSON, codes::VALIDATION_FAILED, ChangeProblems,
     ),
 )]
@@ -367,7 +367,7 @@ pub(crate) async fn update_setting(
     State(admin): Admin,
     audit: AuditDetails,
     Json(setting): Json<Setting>,
-) -> Result<Json<Outcome>, Problem> {
+) -> Result<Json<ChangeResponse>, Problem> {
     values::setting(&*admin, &audit, &setting).await;
     execute(&*admin, AdminCommand::Set { setting }).await
 }
@@ -378,15 +378,15 @@ pub(crate) async fn update_setting(
     security(("admin_token" = ["operator"])),
     request_body = QuotaRequest,
     responses(
-        (status = 200, description = "The change was accepted", body = Outcome),
+        (status = 200, description = "The change was accepted", body = ChangeResponse),
         codes::BAD_JSON, codes::VALIDATION_FAILED, ChangeProblems,
     ),
 )]
 pub(crate) async fn set_quota(
-    State(cluster): State<Cluster>,
+    State(cluster): State<ClusterServices>,
     audit: AuditDetails,
     Json(QuotaRequest { device, quota }): Json<QuotaRequest>,
-) -> Result<Json<Outcome>, Problem> {
+) -> Result<Json<ChangeResponse>, Problem> {
     let device = DeviceId::new(&device).map_err(|error| {
         Problem::from(codes::BAD_JSON).detail(format!("Invalid device: {error}."))
     })?;
@@ -423,7 +423,7 @@ async fn adjust_clock(
 pub(crate) async fn execute(
     admin: &dyn ClusterAdmin,
     command: AdminCommand,
-) -> Result<Json<Outcome>, Problem> {
+) -> Result<Json<ChangeResponse>, Problem> {
     let (action, node) = (command.name(), command.node());
     let outcome = admin.execute(command, deadline()).await.map_err(|error| {
         tracing::info!(action, node, %error, "admin command failed");
@@ -432,10 +432,10 @@ pub(crate) async fn execute(
     tracing::info!(action, node, "admin command accepted");
     Ok(Json(match outcome {
         AdminOutcome::Token(token) => {
-            Outcome { token: Some(token.expose().to_owned()), ..Outcome::DONE }
+            ChangeResponse { token: Some(token.expose().to_owned()), ..ChangeResponse::DONE }
         }
-        AdminOutcome::Started => Outcome::STARTED,
-        AdminOutcome::Done => Outcome::DONE,
+        AdminOutcome::Started => ChangeResponse::STARTED,
+        AdminOutcome::Done => ChangeResponse::DONE,
     }))
 }
 

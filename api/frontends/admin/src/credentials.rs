@@ -12,7 +12,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use heliograph_admin_wire::{Caller, Role, TokenInfo};
 use heliograph_cluster_api::{
-    Cluster, Env,
+    ClusterServices, Env,
     entities::{
         ChangeError, Entities, EntityId, EntityKind, Epoch, Row, RowPolicy, Transaction, TxnError,
     },
@@ -182,7 +182,7 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
-    pub(crate) fn new(cluster: &Cluster) -> Arc<Self> {
+    pub(crate) fn new(cluster: &ClusterServices) -> Arc<Self> {
         let (entities, env) = (cluster.entities.clone(), cluster.env.clone());
         Arc::new(Self { entities, env, copy: Mutex::default() })
     }

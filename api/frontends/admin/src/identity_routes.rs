@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::{Extension, extract::State, response::IntoResponse};
 use heliograph_admin_wire::{
-    Caller, CountOutcome, CreatedToken, Outcome, TokenInfo, TokenList, TokenRequest,
+    Caller, ChangeResponse, CountOutcome, CreatedToken, TokenInfo, TokenList, TokenRequest,
 };
 use heliograph_server::{AuditDetails, FieldError, Json, Path, Problem, codes};
 use http::header;
@@ -88,7 +88,7 @@ pub(crate) async fn create_token(
     delete, path = "/admin/v1/tokens/{name}", operation_id = "revokeToken", tag = "access",
     params(("name" = String, Path, description = "The token's name", example = "grafana")),
     responses(
-        (status = 200, description = "The token is revoked", body = Outcome),
+        (status = 200, description = "The token is revoked", body = ChangeResponse),
         codes::NOT_FOUND, ChangeProblems,
     ),
 )]
@@ -96,7 +96,7 @@ pub(crate) async fn revoke_token(
     State(credentials): Store,
     Path(name): Path<String>,
     audit: AuditDetails,
-) -> Result<Json<Outcome>, Problem> {
+) -> Result<Json<ChangeResponse>, Problem> {
     let not_found = || {
         Problem::from(codes::NOT_FOUND).detail(
             "No token has this name. Run `heliograph cluster tokens list` to see the names.",
@@ -109,7 +109,7 @@ pub(crate) async fn revoke_token(
     audit.target(format_args!("token {name}"));
     audit.change(json!({ "role": old.role, "expires": old.expires }), ());
     credentials.delete(Kind::Token, |_, token| token.name == name).await?;
-    Ok(Json(Outcome::DONE))
+    Ok(Json(ChangeResponse::DONE))
 }
 
 /// Revoke all named tokens.
@@ -136,7 +136,7 @@ pub(crate) async fn revoke_all_tokens(
 #[utoipa::path(
     delete, path = "/admin/v1/session", operation_id = "signOut", tag = "access",
     security(("admin_token" = ["viewer"])),
-    responses((status = 200, description = "The session has ended", body = Outcome), ChangeProblems),
+    responses((status = 200, description = "The session has ended", body = ChangeResponse), ChangeProblems),
 )]
 pub(crate) async fn sign_out(
     State(credentials): Store,
@@ -147,7 +147,7 @@ pub(crate) async fn sign_out(
         return Err(Problem::from(codes::CONFLICT).detail(detail));
     };
     credentials.delete(Kind::Session, |key, _| *key == session.key).await?;
-    Ok(([(header::SET_COOKIE, session.cookie.clear())], Json(Outcome::DONE)))
+    Ok(([(header::SET_COOKIE, session.cookie.clear())], Json(ChangeResponse::DONE)))
 }
 
 /// End all console sessions.

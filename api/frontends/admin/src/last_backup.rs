@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use axum::extract::State;
-use heliograph_admin_wire::{CompletedBackup, LastBackup, Outcome};
+use heliograph_admin_wire::{ChangeResponse, CompletedBackup, LastBackup};
 use heliograph_cluster_api::entities::{
     Entities, EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError,
 };
@@ -46,7 +46,7 @@ fn last_backup(txn: &mut Transaction<'_>) -> Result<Option<BackupRow>, TxnError>
     security(("admin_token" = ["backup"])),
     request_body = CompletedBackup,
     responses(
-        (status = 200, description = "The change was accepted", body = Outcome),
+        (status = 200, description = "The change was accepted", body = ChangeResponse),
         codes::BAD_JSON, ClusterProblems,
     ),
 )]
@@ -54,14 +54,14 @@ pub(crate) async fn record(
     State(entities): State<Entities>,
     audit: AuditDetails,
     Json(CompletedBackup { started_ms }): Json<CompletedBackup>,
-) -> Result<Json<Outcome>, Problem> {
+) -> Result<Json<ChangeResponse>, Problem> {
     audit.new_value(CompletedBackup { started_ms });
     let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
         txn.put("", &BackupRow { started_ms });
         Ok(())
     };
     entities.transact(&entity_id(), entities.new_idempotency_key(), deadline(), put).await?;
-    Ok(Json(Outcome::DONE))
+    Ok(Json(ChangeResponse::DONE))
 }
 
 /// Get the most recent backup.

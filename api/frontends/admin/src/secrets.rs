@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use axum::extract::State;
-use heliograph_admin_wire::{Outcome, ReplaceSecretsRequest, SecretInfo, SecretList};
-use heliograph_cluster_api::{Cluster, SecretName, admin::AdminCommand};
+use heliograph_admin_wire::{ChangeResponse, ReplaceSecretsRequest, SecretInfo, SecretList};
+use heliograph_cluster_api::{ClusterServices, SecretName, admin::AdminCommand};
 use heliograph_server::{AuditDetails, FieldError, Json, Problem, codes};
 
 use crate::{
@@ -18,7 +18,9 @@ use crate::{
     security(("admin_token" = ["viewer"])),
     responses((status = 200, description = "The secrets", body = SecretList), ClusterProblems),
 )]
-pub(crate) async fn list(State(cluster): State<Cluster>) -> Result<Json<SecretList>, Problem> {
+pub(crate) async fn list(
+    State(cluster): State<ClusterServices>,
+) -> Result<Json<SecretList>, Problem> {
     let current = cluster.entities.secrets()?;
     let secrets = SecretName::ALL.map(|name| SecretInfo {
         name,
@@ -38,15 +40,15 @@ pub(crate) async fn list(State(cluster): State<Cluster>) -> Result<Json<SecretLi
     post, path = "/admin/v1/secrets/replace", operation_id = "replaceSecrets", tag = "access",
     request_body = ReplaceSecretsRequest,
     responses(
-        (status = 200, description = "The secrets are replaced", body = Outcome),
+        (status = 200, description = "The secrets are replaced", body = ChangeResponse),
         codes::BAD_JSON, codes::VALIDATION_FAILED, ChangeProblems,
     ),
 )]
 pub(crate) async fn replace(
-    State(cluster): State<Cluster>,
+    State(cluster): State<ClusterServices>,
     audit: AuditDetails,
     Json(ReplaceSecretsRequest { names, version }): Json<ReplaceSecretsRequest>,
-) -> Result<Json<Outcome>, Problem> {
+) -> Result<Json<ChangeResponse>, Problem> {
     if names.is_empty() {
         let detail = "must name at least one secret".into();
         return Err(vec![FieldError { field: "names", code: "invalid", detail }].into());

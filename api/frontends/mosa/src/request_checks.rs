@@ -5,7 +5,7 @@ use std::{convert::Infallible, sync::Arc};
 
 use axum::extract::{FromRef, FromRequest, FromRequestParts, RawPathParams, Request};
 use bytes::Bytes;
-use heliograph_cluster_api::{Cluster, Env, Principal, Relay, model::DeviceId, storage};
+use heliograph_cluster_api::{ClusterServices, Env, Principal, Relay, model::DeviceId, storage};
 use heliograph_server::{
     ClientContext, FieldError, Problem, RateLimitStatus, RateLimiter, RequestBody, bearer_token,
     check_content_length, cpu, has_body, problems,
@@ -58,7 +58,7 @@ pub(crate) struct Authorizer {
 
 impl Authorizer {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaConfig,
         bandwidth: &Arc<DeviceBandwidth>,
     ) -> Self {

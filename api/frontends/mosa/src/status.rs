@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use axum::extract::State;
 use heliograph_cluster_api::{
-    ClientPolicy, Cluster, Env, Relay,
+    ClientPolicy, ClusterServices, Env, Relay,
     entities::Entities,
     model::{MAX_DEVICE_ID_BYTES, MAX_MESSAGE_ID_BYTES},
 };
@@ -42,7 +42,7 @@ pub(crate) struct StatusService {
 
 impl StatusService {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaConfig,
         public_urls: &Arc<PublicUrlCache>,
         drain: &Arc<DrainController>,

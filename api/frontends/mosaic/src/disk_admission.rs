@@ -15,7 +15,7 @@
 use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    Cluster, QuotaCheck, Relay,
+    ClusterServices, QuotaCheck, Relay,
     admin::{AlarmKind, Alarms},
     entities::{Entities, Transaction},
     model::DeviceId,
@@ -85,7 +85,7 @@ pub(crate) struct StorageAdmission {
 
 impl StorageAdmission {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaicConfig,
         write_limiter: &Arc<WriteLimiter>,
         users: &Arc<UserService>,

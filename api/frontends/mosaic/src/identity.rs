@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use heliograph_cluster_api::{
-    Cluster, SecretCache, SecretName,
+    ClusterServices, SecretCache, SecretName,
     entities::{ChangeError, Entities, TxnError},
 };
 use heliograph_mosaic_wire::{PublicKey, SecretKey, self_signed_cert};
@@ -49,7 +49,7 @@ pub(crate) struct ServerIdentity {
 }
 
 impl ServerIdentity {
-    pub(crate) fn new(cluster: &Cluster) -> Self {
+    pub(crate) fn new(cluster: &ClusterServices) -> Self {
         Self { entities: cluster.entities.clone(), keys: SecretCache::default() }
     }
 

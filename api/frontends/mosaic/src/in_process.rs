@@ -2,7 +2,7 @@
 
 use std::{fmt, net::IpAddr, sync::Arc};
 
-use heliograph_cluster_api::Cluster;
+use heliograph_cluster_api::ClusterServices;
 use heliograph_server::{Io, MemoryBudget};
 use heliograph_tasks::Supervisor;
 
@@ -25,7 +25,7 @@ pub struct InProcessServer(Arc<Handlers>);
 impl InProcessServer {
     /// Creates the server and waits until it has loaded the blocklist. Later changes to the
     /// blocklist are not applied.
-    pub async fn open(config: &MosaicConfig, cluster: Cluster) -> Self {
+    pub async fn open(config: &MosaicConfig, cluster: ClusterServices) -> Self {
         let Services { handlers, .. } = Services::new(config, &Supervisor::default(), cluster);
         handlers.blocklist.reload().await;
         Self(handlers)

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use heliograph_cluster_api::{
-    Cluster,
+    ClusterServices,
     blobs::Upload,
     entities::{EntityError, EntityId},
     storage::{StorageOwner, UploadReservation},
@@ -17,7 +17,7 @@ use crate::{error::MosaicError, timeout::ClusterTimeout};
 
 /// The uploads that are in progress on this node.
 pub(crate) struct PendingUploads {
-    cluster: Cluster,
+    cluster: ClusterServices,
     tasks: Supervisor,
     timeout: ClusterTimeout,
 }
@@ -35,7 +35,11 @@ pub(crate) struct PendingUpload {
 }
 
 impl PendingUploads {
-    pub(crate) fn new(cluster: &Cluster, tasks: &Supervisor, timeout: ClusterTimeout) -> Self {
+    pub(crate) fn new(
+        cluster: &ClusterServices,
+        tasks: &Supervisor,
+        timeout: ClusterTimeout,
+    ) -> Self {
         Self { cluster: cluster.clone(), tasks: tasks.clone(), timeout }
     }
 
@@ -45,7 +49,7 @@ impl PendingUploads {
         entity: &EntityId,
         bytes: u64,
     ) -> Result<PendingUpload, MosaicError> {
-        let Cluster { entities, relay, blobs, .. } = &self.cluster;
+        let ClusterServices { entities, relay, blobs, .. } = &self.cluster;
         let owner = entities.default_owner()?.unwrap_or(StorageOwner::UNATTRIBUTED);
         let reservation =
             relay.reserve_upload(owner, bytes).or(Err(EntityError::NetworkQuotaExceeded))?;

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use axum::extract::State;
 use heliograph_cluster_api::{
-    Cluster,
+    ClusterServices,
     entities::{Entities, EntityId, EntityKind, Row, RowPolicy, RowRange, Transaction, TxnError},
 };
 use heliograph_mosaic_wire::{
@@ -80,7 +80,7 @@ pub(crate) struct UserService {
 
 impl UserService {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaicConfig,
         write_limiter: &Arc<WriteLimiter>,
     ) -> Self {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use heliograph_cluster_api::{
-    Cluster, Env,
+    ClusterServices, Env,
     entities::{Entities, RowRange, Transaction},
 };
 use heliograph_mosaic_wire::{PublicKey, Tag};
@@ -66,7 +66,7 @@ pub(crate) struct AccessControl {
 
 impl AccessControl {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaicConfig,
         read_limiter: &Arc<ReadLimiter>,
         blocklist: &Arc<Blocklist>,

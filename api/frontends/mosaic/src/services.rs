@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::Cluster;
+use heliograph_cluster_api::ClusterServices;
 use heliograph_tasks::Supervisor;
 
 use crate::{
@@ -43,10 +43,11 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    pub(crate) fn new(config: &MosaicConfig, tasks: &Supervisor, cluster: Cluster) -> Self {
+    pub(crate) fn new(config: &MosaicConfig, tasks: &Supervisor, cluster: ClusterServices) -> Self {
         // Mosaic's entities can be very large, so use the storage interface for large entities. One
         // entity holds all records of an author, and an author can have a million records.
-        let cluster = &Cluster { entities: cluster.entities.for_large_entities(), ..cluster };
+        let cluster =
+            &ClusterServices { entities: cluster.entities.for_large_entities(), ..cluster };
         let identity = Arc::new(ServerIdentity::new(cluster));
         let dht = Arc::new(DhtClient::new(&config.dht_bootstrap_nodes));
         let read_limiter = Arc::new(ReadLimiter::new(cluster));

@@ -8,7 +8,7 @@ use axum::extract::State;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
-    Cluster,
+    ClusterServices,
     entities::{Entities, EntityId, RowRange, Transaction, TxnError},
     model::Blob,
 };
@@ -198,7 +198,7 @@ pub(crate) struct UsageService {
 
 impl UsageService {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaicConfig,
         records: &Arc<RecordStore>,
         users: &Arc<UserService>,

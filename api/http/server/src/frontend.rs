@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    Cluster,
+    ClusterServices,
     entities::{EntityHandler, EntityId},
 };
 use heliograph_tasks::Supervisor;
@@ -37,7 +37,7 @@ pub trait Frontend: Send + Sync + 'static {
 #[derive(Clone)]
 pub struct FrontendContext {
     /// Handle to the cluster.
-    pub cluster: Cluster,
+    pub cluster: ClusterServices,
     /// Signals when client connections must close for a drain or shutdown.
     pub drain: Arc<DrainController>,
     /// Supervisor for background tasks, which are canceled when the server shuts down.

@@ -98,7 +98,7 @@ pub use http::{
     extract::{IdempotencyHeader, Json, Path, Query},
     html::{page_response, preferred_language},
     json_numbers::exact_integer,
-    operation::Operation,
+    operation::HttpOperation,
     request_body::{RequestBody, check_content_length, has_body},
     routes::{DuplicateRegistration, GuardFuture, Routes},
     upgrade::UpgradeRequest,

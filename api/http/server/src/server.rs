@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use heliograph_cluster_api::Cluster;
+use heliograph_cluster_api::ClusterServices;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -58,7 +58,7 @@ impl Server {
     /// the same resource.
     pub fn start(
         config: ServerConfig,
-        cluster: Cluster,
+        cluster: ClusterServices,
         frontends: impl IntoIterator<Item = Box<dyn Frontend>>,
         shutdown: CancellationToken,
     ) -> Result<Self, ServerStartError> {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use heliograph_cluster::{Config, InitialMember, Node, SUPPORTED_FEATURES, Stores};
-use heliograph_cluster_api::{Clock, Cluster, Entropy, Env, entities::HandlerRegistry};
+use heliograph_cluster_api::{Clock, ClusterServices, Entropy, Env, entities::HandlerRegistry};
 use heliograph_mosaic::{self as mosaic, InProcessServer};
 use heliograph_mosaic_client::MessageStream;
 use heliograph_storage::{
@@ -127,7 +127,7 @@ impl SimNode {
         let node = Node::start(config, stores, network, env.clone()).await?;
         node.ready().await?;
         let (relay, entities) = (node.relay(), node.entities());
-        let cluster = Cluster {
+        let cluster = ClusterServices {
             relay,
             entities,
             blobs: node.blobs(),

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::tickets::{self, Bearer, TICKET_TTL, TicketVerifier};
 use crate::{
     machine::{
-        Delegate, Outcome, RecoveryCommand, RecoveryProofHash, Register, RegistrationRules,
+        CommandOutcome, Delegate, RecoveryCommand, RecoveryProofHash, Register, RegistrationRules,
         ReleaseDevice, RotateKey, SetRecoveryCode,
     },
     membership::Membership,
@@ -140,18 +140,22 @@ impl AuthApi {
                 .await?
                 .response
             {
-                RelayResponse::Done(Outcome::Registered | Outcome::Recovered { .. }) => {
+                RelayResponse::Done(
+                    CommandOutcome::Registered | CommandOutcome::Recovered { .. },
+                ) => {
                     return Ok(key);
                 }
-                RelayResponse::Done(Outcome::RecoveryInvalid) => {
+                RelayResponse::Done(CommandOutcome::RecoveryInvalid) => {
                     return Err(RelayError::InvalidRecoveryCode);
                 }
-                RelayResponse::Done(Outcome::DeviceTaken) => return Err(RelayError::DeviceTaken),
-                RelayResponse::Done(Outcome::Banned) => return Err(RelayError::Banned),
-                RelayResponse::Done(Outcome::NetworkQuotaExceeded) => {
+                RelayResponse::Done(CommandOutcome::DeviceTaken) => {
+                    return Err(RelayError::DeviceTaken);
+                }
+                RelayResponse::Done(CommandOutcome::Banned) => return Err(RelayError::Banned),
+                RelayResponse::Done(CommandOutcome::NetworkQuotaExceeded) => {
                     return Err(RelayError::NetworkQuotaExceeded);
                 }
-                RelayResponse::Done(Outcome::KeyIdTaken) => {}
+                RelayResponse::Done(CommandOutcome::KeyIdTaken) => {}
                 _ => return Err(RelayError::Unavailable),
             }
         }
@@ -213,10 +217,10 @@ impl AuthApi {
         let release =
             RelayRequest::Release(ReleaseDevice { mailbox, device, public_key, requested_ms });
         match self.router.call(&mailbox, RequestClass::Normal, &release, deadline).await?.response {
-            RelayResponse::Done(Outcome::KeysRevoked { .. }) => Ok(false),
-            RelayResponse::Done(Outcome::Registered) => Ok(true),
-            RelayResponse::Done(Outcome::DeviceTaken) => Err(RelayError::DeviceTaken),
-            RelayResponse::Done(Outcome::Banned) => Err(RelayError::Banned),
+            RelayResponse::Done(CommandOutcome::KeysRevoked { .. }) => Ok(false),
+            RelayResponse::Done(CommandOutcome::Registered) => Ok(true),
+            RelayResponse::Done(CommandOutcome::DeviceTaken) => Err(RelayError::DeviceTaken),
+            RelayResponse::Done(CommandOutcome::Banned) => Err(RelayError::Banned),
             _ => Err(RelayError::Unavailable),
         }
     }
@@ -336,13 +340,15 @@ impl AuthApi {
         let set = SetRecoveryCode { mailbox, code: hash_code(&code), proof };
         let request = RelayRequest::Recovery(RecoveryCommand::Set(set).into());
         match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
-            RelayResponse::Done(Outcome::RecoverySet) => Ok(()),
-            RelayResponse::Done(Outcome::RecoveryInvalid) => Err(RelayError::InvalidRecoveryCode),
-            RelayResponse::Done(Outcome::TooManyRecoveryCodes) => {
+            RelayResponse::Done(CommandOutcome::RecoverySet) => Ok(()),
+            RelayResponse::Done(CommandOutcome::RecoveryInvalid) => {
+                Err(RelayError::InvalidRecoveryCode)
+            }
+            RelayResponse::Done(CommandOutcome::TooManyRecoveryCodes) => {
                 Err(RelayError::TooManyRecoveryCodes)
             }
-            RelayResponse::Done(Outcome::DeviceTaken) => Err(RelayError::DeviceTaken),
-            RelayResponse::Done(Outcome::Banned) => Err(RelayError::Banned),
+            RelayResponse::Done(CommandOutcome::DeviceTaken) => Err(RelayError::DeviceTaken),
+            RelayResponse::Done(CommandOutcome::Banned) => Err(RelayError::Banned),
             _ => Err(RelayError::Unavailable),
         }
     }

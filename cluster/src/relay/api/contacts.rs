@@ -8,7 +8,7 @@ use heliograph_cluster_api::{AcceptPolicy, ContactChange, ContactState, DeviceLi
 use tokio::time::Instant;
 
 use crate::{
-    machine::{ContactsChange, LinkCommand, LinkRow, Outcome, UpdateContacts},
+    machine::{CommandOutcome, ContactsChange, LinkCommand, LinkRow, UpdateContacts},
     model::DeviceId,
     relay::{
         contact_cache::propose_change,
@@ -100,13 +100,13 @@ impl ContactsApi {
         let mailbox = command.mailbox();
         let request = RelayRequest::Link(command.into());
         match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
-            RelayResponse::Done(Outcome::LinkUpdated) => Ok(()),
-            RelayResponse::Done(Outcome::NetworkQuotaExceeded) => {
+            RelayResponse::Done(CommandOutcome::LinkUpdated) => Ok(()),
+            RelayResponse::Done(CommandOutcome::NetworkQuotaExceeded) => {
                 Err(RelayError::NetworkQuotaExceeded)
             }
-            RelayResponse::Done(Outcome::TooManyLinks) => Err(RelayError::TooManyLinks),
-            RelayResponse::Done(Outcome::DeviceTaken) => Err(RelayError::DeviceTaken),
-            RelayResponse::Done(Outcome::Banned) => Err(RelayError::Banned),
+            RelayResponse::Done(CommandOutcome::TooManyLinks) => Err(RelayError::TooManyLinks),
+            RelayResponse::Done(CommandOutcome::DeviceTaken) => Err(RelayError::DeviceTaken),
+            RelayResponse::Done(CommandOutcome::Banned) => Err(RelayError::Banned),
             _ => Err(RelayError::Unavailable),
         }
     }

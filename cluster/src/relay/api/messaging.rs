@@ -9,7 +9,7 @@ use heliograph_cluster_api::{
 use tokio::time::Instant;
 
 use crate::{
-    machine::{self, MessageOrigin, Outcome, sender_hash},
+    machine::{self, CommandOutcome, MessageOrigin, sender_hash},
     membership::Membership,
     model::{DeviceId, MailboxKey, Message, Priority},
     relay::{
@@ -101,7 +101,7 @@ impl MessagingApi {
                 .await?
                 .response
             {
-                RelayResponse::Done(Outcome::Acknowledged { count }) => total += count,
+                RelayResponse::Done(CommandOutcome::Acknowledged { count }) => total += count,
                 _ => return Err(RelayError::Unavailable),
             }
             if self.tracer.is_enabled() {

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     ShardHandle,
-    machine::{ApiKeyRow, Ban, Command, Outcome, RecoveryCommand, queries},
+    machine::{ApiKeyRow, Ban, Command, CommandOutcome, RecoveryCommand, queries},
     model::{MailboxKey, Slot},
     relay::wire::{KeyRecord, LeaderError, RelayResponse, SenderRecord},
 };
@@ -87,7 +87,7 @@ impl AuthHandler {
         let (shard, fence) = self.shards.require_slot_leader(mailbox.slot())?;
         let leader_since = self.grantor.enter_term(fence);
         let outcome = propose_to(&shard, command, deadline).await?;
-        let Outcome::KeysRevoked { key_ids } = outcome else {
+        let CommandOutcome::KeysRevoked { key_ids } = outcome else {
             return Ok(RelayResponse::Done(outcome));
         };
         // Revoking one API key also revokes the delegation tokens that the key issued.
@@ -117,7 +117,7 @@ impl AuthHandler {
         let (shard, fence) = self.shards.require_slot_leader(mailbox.slot())?;
         let leader_since = self.grantor.enter_term(fence);
         let outcome = propose_to(&shard, Command::Recovery(command), deadline).await?;
-        if let Outcome::Recovered { key_ids } = &outcome {
+        if let CommandOutcome::Recovered { key_ids } = &outcome {
             // Notify the nodes of each revoked API key by its id, instead of revoking all of the
             // device's keys. A delayed notification for all keys could close connections that use
             // the device's new key.

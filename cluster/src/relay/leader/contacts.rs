@@ -11,7 +11,7 @@ use super::{
     mailboxes::Mailboxes,
 };
 use crate::{
-    machine::{Command, ContactsChange, LinkCommand, Outcome, UpdateContacts, queries},
+    machine::{Command, CommandOutcome, ContactsChange, LinkCommand, UpdateContacts, queries},
     model::MailboxKey,
     relay::wire::{LeaderError, RelayResponse},
 };
@@ -50,7 +50,7 @@ impl ContactHandler {
         let outcome =
             propose_to(&shard, Command::UpdateContacts(Box::new(contacts)), deadline).await?;
         let is_policy_change = matches!(change, ContactsChange::SetPolicy(..));
-        if outcome != Outcome::ContactsChanged
+        if outcome != CommandOutcome::ContactsChanged
             || !is_policy_change && !matches!(change, ContactsChange::Set(_, None))
         {
             return Ok(RelayResponse::Done(outcome));

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     ShardHandle,
-    machine::{Account, Command, DeviceRow, Outcome, OwnershipProof, queries},
+    machine::{Account, Command, CommandOutcome, DeviceRow, OwnershipProof, queries},
     model::{DeviceId, MailboxKey, SLOT_COUNT, ShardId, Slot},
     relay::wire::{LeaderError, RelayResponse},
 };
@@ -175,7 +175,7 @@ async fn purge_from_mailbox(
         });
         for outcome in join_all(cancels).await {
             match outcome {
-                Ok(Outcome::Cancelled(is_removed)) => purged += u32::from(is_removed),
+                Ok(CommandOutcome::Cancelled(is_removed)) => purged += u32::from(is_removed),
                 _ => return Err(LeaderError::Unknown),
             }
         }

@@ -15,7 +15,7 @@ use super::{
     notifier::Notifier,
 };
 use crate::{
-    Fence, Role,
+    Fence, RaftRole,
     model::ShardId,
     relay::wire::{LeaderError, RelayResponse, Route},
 };
@@ -125,7 +125,7 @@ impl LeaseGrantor {
             Some(handle) => {
                 let leadership = *handle.leadership().borrow();
                 leadership.term != term
-                    || leadership.role != Role::Leader
+                    || leadership.role != RaftRole::Leader
                     || !self.shards.is_current(Route { shard, shard_count })
             }
             None => true,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use crate::{
-    Fence, LeaderTable, LocalShards, ProposeError, Role, ShardHandle, Topology,
-    machine::{Command, Outcome},
+    Fence, LeaderTable, LocalShards, ProposeError, RaftRole, ShardHandle, Topology,
+    machine::{Command, CommandOutcome},
     model::{SLOT_COUNT, ShardId, Slot},
     relay::wire::{LeaderError, RelayResponse, Route},
     watch,
@@ -91,19 +91,19 @@ pub(crate) async fn propose_to(
     handle: &ShardHandle,
     command: Command,
     deadline: Instant,
-) -> Result<Outcome, LeaderError> {
+) -> Result<CommandOutcome, LeaderError> {
     let outcome = handle.propose(command, deadline).await.map_err(|error| match error {
         ProposeError::NotLeader { .. } => not_leader(handle),
         ProposeError::Overloaded => LeaderError::Overloaded,
         ProposeError::Storage => LeaderError::Storage,
         ProposeError::Unknown => LeaderError::Unknown,
     })?;
-    if outcome == Outcome::WrongShard { Err(LeaderError::WrongShard) } else { Ok(outcome) }
+    if outcome == CommandOutcome::WrongShard { Err(LeaderError::WrongShard) } else { Ok(outcome) }
 }
 
 fn not_leader(handle: &ShardHandle) -> LeaderError {
     let leadership = *handle.leadership().borrow();
-    if leadership.role == Role::Follower {
+    if leadership.role == RaftRole::Follower {
         let leader = leadership.leader.map(|leader| (leader, leadership.term));
         return LeaderError::NotLeader { leader };
     }

@@ -19,7 +19,7 @@ use tokio::{sync::Notify, time::Instant};
 
 use super::{granted_leases::GrantedLeases, led_shards::LedShards};
 use crate::{
-    Role, ShardHandle,
+    RaftRole, ShardHandle,
     machine::queries,
     mailbox::event::MessagePosition,
     model::{MailboxKey, MailboxMap, SLOT_COUNT, ShardId, Slot},
@@ -342,7 +342,7 @@ impl PushTriggers {
     fn led_replica(&self, shard: ShardId) -> Option<ShardHandle> {
         let handle = self.shards.replicas.get(shard)?;
         let role = handle.leadership().borrow().role;
-        (role == Role::Leader).then_some(handle)
+        (role == RaftRole::Leader).then_some(handle)
     }
 
     fn replica_of(&self, mailbox: &MailboxKey) -> Option<ShardHandle> {

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::led_shards::LedShards;
 use crate::{
     ShardHandle, Topology,
-    machine::{Command, Outcome, Ownership, QuotaOverrides, ShardQuotas},
+    machine::{Command, CommandOutcome, Ownership, QuotaOverrides, ShardQuotas},
     model::ShardId,
 };
 
@@ -83,5 +83,5 @@ async fn sync_overrides(shard: &ShardHandle, desired: &QuotaOverrides) -> bool {
 
 async fn try_propose(shard: &ShardHandle, command: Command) -> bool {
     let outcome = shard.propose(command, Instant::now() + PROPOSE_TIMEOUT).await;
-    matches!(outcome, Ok(Outcome::QuotasSet))
+    matches!(outcome, Ok(CommandOutcome::QuotasSet))
 }

@@ -34,9 +34,9 @@ use super::{
     subscriptions::SubscriptionHandler,
 };
 use crate::{
-    Fence, Leadership, Role, ShardObserver,
+    Fence, Leadership, RaftRole, ShardObserver,
     health::NodeHealth,
-    machine::{Command, Effect, Outcome},
+    machine::{Command, CommandOutcome, Effect},
     mailbox::event::MailboxEvent,
     model::ShardId,
     relay::wire::{LeaderError, RelayRequest, RelayResponse, Route},
@@ -172,7 +172,7 @@ impl ShardService {
             Ok(Some(admitted)) => admitted,
             Ok(None) => {
                 self.entities.release_write_lock(&request);
-                return RelayResponse::Done(Outcome::NetworkQuotaExceeded);
+                return RelayResponse::Done(CommandOutcome::NetworkQuotaExceeded);
             }
             Err(error) => return RelayResponse::Failed(error),
         };
@@ -335,7 +335,7 @@ impl ShardObserver for ShardService {
     }
 
     fn on_leadership_change(&self, shard: ShardId, leadership: &Leadership) {
-        if leadership.role == Role::Leader {
+        if leadership.role == RaftRole::Leader {
             let fence = Fence { shard, term: leadership.term };
             self.mailboxes.registry.close_shard(shard, Some(fence));
             self.entities.watch_registry.remove_shard(shard, Some(fence));

@@ -7,7 +7,7 @@ use tokio::{sync::oneshot, time::Instant};
 
 use super::{led_shards::LedShards, mailboxes::Mailboxes, push_triggers::PushTriggers};
 use crate::{
-    machine::{Command, Outcome},
+    machine::{Command, CommandOutcome},
     mailbox::event::{FetchMode, MailboxEvent, PendingFetch},
     model::{MailboxKey, Message},
     relay::wire::{LeaderError, MAX_ACK_ITEMS, MAX_RECEIVE_WAIT, MessagePosition, RelayResponse},
@@ -99,7 +99,7 @@ impl PullHandler {
         let positions = tokio::time::timeout_at(deadline, reply_rx).await;
         let Ok(Ok(items)) = positions else { return Err(LeaderError::NotReady) };
         if items.is_empty() {
-            return Ok(RelayResponse::Done(Outcome::Acknowledged { count: 0 }));
+            return Ok(RelayResponse::Done(CommandOutcome::Acknowledged { count: 0 }));
         }
         self.shards.propose(mailbox.slot(), Command::Acknowledge { mailbox, items }, deadline).await
     }

@@ -12,7 +12,7 @@ use super::{
     mailboxes::Mailboxes,
 };
 use crate::{
-    machine::{Command, Outcome, QuotaQuery, RemovalReason, queries},
+    machine::{Command, CommandOutcome, QuotaQuery, RemovalReason, queries},
     mailbox::event::MailboxEvent,
     model::MailboxKey,
     relay::wire::{LeaderError, MessagePosition, MessageStatusRequest, RelayResponse},
@@ -92,7 +92,7 @@ impl SenderQueryHandler {
             }
             let command =
                 Command::Cancel { mailbox, position, sender, message_id: pending.message_id };
-            if propose_to(&shard, command, deadline).await? == Outcome::Cancelled(true) {
+            if propose_to(&shard, command, deadline).await? == CommandOutcome::Cancelled(true) {
                 return Ok(RelayResponse::MessageStatus(Some(MessageStatus::Cancelled)));
             }
         }

@@ -38,8 +38,8 @@ use crate::{
     Topology,
     health::NodeHealth,
     machine::{
-        Account, CONTACT_COST, Charge, ContactsChange, Enqueue, EntityChange, EntityCommand,
-        LinkCommand, MAX_LINKS, Outcome, Payer, RecoveryCommand, Register, UpdateContacts,
+        Account, CONTACT_COST, Charge, CommandOutcome, ContactsChange, Enqueue, EntityChange,
+        EntityCommand, LinkCommand, MAX_LINKS, Payer, RecoveryCommand, Register, UpdateContacts,
         UsageTotals, blob_cost, entities, queries, row_cost, sender_hash,
     },
     model::{DeviceId, MailboxKey, ShardId, Slot},
@@ -103,13 +103,15 @@ impl LedgerView {
         &self,
         (sender, recipient): (StorageOwner, &MailboxKey),
         cost: u64,
-    ) -> Result<Payer, Outcome> {
+    ) -> Result<Payer, CommandOutcome> {
         let identity = [&sender.user.to_le_bytes()[..], &recipient.0].concat();
         let conversation = StorageOwner::user(sender.network, &identity);
         match self.find_payer(sender, (WriteKind::Message, cost)) {
-            None => Err(Outcome::NetworkQuotaExceeded),
+            None => Err(CommandOutcome::NetworkQuotaExceeded),
             Some(payer) if payer.uses_reserve => Ok(payer),
-            Some(_) => self.find_common_payer(conversation, cost).ok_or(Outcome::MailboxFull),
+            Some(_) => {
+                self.find_common_payer(conversation, cost).ok_or(CommandOutcome::MailboxFull)
+            }
         }
     }
 
@@ -273,14 +275,18 @@ impl SenderQuotas {
     ///
     /// # Errors
     /// Returns the reason for rejecting the message.
-    pub(super) fn admit_message(&self, enqueue: &mut Enqueue) -> Result<Admitted<'_>, Outcome> {
+    pub(super) fn admit_message(
+        &self,
+        enqueue: &mut Enqueue,
+    ) -> Result<Admitted<'_>, CommandOutcome> {
         let (Some(Payer { owner, .. }), Some(topology)) = (enqueue.payer, self.shards.topology())
         else {
             return Ok(Admitted::default());
         };
         let blob_bytes = enqueue.blob.as_ref().map_or(0, |uploaded| uploaded.blob.bytes);
         let copies = self.linked_copies(enqueue, owner);
-        let (cost, mut refusal) = (enqueue.cost() * (1 + copies), Outcome::NetworkQuotaExceeded);
+        let (cost, mut refusal) =
+            (enqueue.cost() * (1 + copies), CommandOutcome::NetworkQuotaExceeded);
         let decide = |view: &mut LedgerView| {
             let payer = if copies == 0 {
                 view.find_payer(owner, (WriteKind::Message, cost))?
@@ -292,9 +298,9 @@ impl SenderQuotas {
             Some(Charge::new(payer, cost))
         };
         let rejection = if !self.has_space(blob_bytes + enqueue.content.len() as u64) {
-            Outcome::InsufficientStorage
+            CommandOutcome::InsufficientStorage
         } else if self.is_over_quota(&topology, &enqueue.sender) {
-            Outcome::SenderQuotaExceeded
+            CommandOutcome::SenderQuotaExceeded
         } else if let Some(admitted) = self.admit(decide) {
             enqueue.set_payer(admitted.payer());
             return Ok(admitted);

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     Fence, ProposeError, ShardHandle,
-    machine::{Command, Outcome, SubscriptionId, SubscriptionResume, queries},
+    machine::{Command, CommandOutcome, SubscriptionId, SubscriptionResume, queries},
     mailbox::event::MailboxEvent,
     metadata::settings::RuntimeSettings,
     model::{MailboxKey, ShardId},
@@ -39,7 +39,7 @@ enum PendingUpdate {
     Proposed([Option<Proposal>; 2]),
 }
 
-type Proposal = BoxFuture<'static, Result<Outcome, ProposeError>>;
+type Proposal = BoxFuture<'static, Result<CommandOutcome, ProposeError>>;
 
 impl PendingUpdate {
     async fn result(self) -> UpdateResult {

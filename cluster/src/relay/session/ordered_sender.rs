@@ -17,7 +17,7 @@ use tokio::{
 
 use super::sequencer::{self, SendSequencer, SendStep};
 use crate::{
-    machine::{Enqueue, Outcome, SendOrder},
+    machine::{CommandOutcome, Enqueue, SendOrder},
     relay::{
         enqueue::to_send_result,
         large_content::{ContentUpload, LargeContent, reset_if_upload_rejected},
@@ -176,7 +176,7 @@ impl<'a> InFlightSend<'a> {
             unconstrained(router.call(&mailbox, RequestClass::Normal, request, deadline)).await;
         self.maybe_applied |= routed.as_ref().is_ok_and(|routed| routed.maybe_applied);
         let result = match routed {
-            Ok(routed) if routed.response == RelayResponse::Done(Outcome::OutOfOrder) => {
+            Ok(routed) if routed.response == RelayResponse::Done(CommandOutcome::OutOfOrder) => {
                 self.sender.update(self.id, |sequencer| sequencer.on_out_of_order(self.id));
                 return None;
             }

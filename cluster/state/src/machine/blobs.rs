@@ -261,7 +261,7 @@ mod tests {
     use super::*;
     use crate::{
         machine::{
-            Command, Enqueue, Outcome, ShardConfig, queries,
+            Command, CommandOutcome, Enqueue, ShardConfig, queries,
             test_support::{TestShard, mailbox, message, with_blob},
         },
         model::MAX_CONTENT_BYTES,
@@ -276,14 +276,14 @@ mod tests {
         shard
     }
 
-    fn send(shard: &mut TestShard, message: Enqueue) -> Outcome {
+    fn send(shard: &mut TestShard, message: Enqueue) -> CommandOutcome {
         shard.apply_one(Command::Enqueue(message))
     }
 
     fn acknowledge(shard: &mut TestShard, seq: u64) {
         let (mailbox, items) = (mailbox(1), vec![(NORMAL, seq)]);
         let outcome = shard.apply_one(Command::Acknowledge { mailbox, items });
-        assert_eq!(outcome, Outcome::Acknowledged { count: 1 });
+        assert_eq!(outcome, CommandOutcome::Acknowledged { count: 1 });
     }
 
     fn blob_ids(shard: &TestShard) -> Vec<BlobId> {
@@ -297,8 +297,14 @@ mod tests {
             let mut shard = shard(&[&[1, 2, 3]]);
             let enqueue = with_blob(message(1, "a", "1", "x"), 50, 500_000);
             let id = BlobId(enqueue.blob.as_ref().unwrap().blob.id);
-            assert!(matches!(send(&mut shard, enqueue.clone()), Outcome::Enqueued { seq: 1, .. }));
-            assert!(matches!(send(&mut shard, enqueue), Outcome::Enqueued { duplicate: true, .. }));
+            assert!(matches!(
+                send(&mut shard, enqueue.clone()),
+                CommandOutcome::Enqueued { seq: 1, .. }
+            ));
+            assert!(matches!(
+                send(&mut shard, enqueue),
+                CommandOutcome::Enqueued { duplicate: true, .. }
+            ));
             if reload {
                 shard.reload();
             }
@@ -346,8 +352,12 @@ mod tests {
         ] {
             let mut shard = shard(voters);
             let outcome = send(&mut shard, enqueue.clone());
-            assert_eq!(matches!(outcome, Outcome::Enqueued { .. }), is_accepted, "{voters:?}");
-            assert_eq!(outcome == Outcome::NotUploaded, !is_accepted);
+            assert_eq!(
+                matches!(outcome, CommandOutcome::Enqueued { .. }),
+                is_accepted,
+                "{voters:?}"
+            );
+            assert_eq!(outcome == CommandOutcome::NotUploaded, !is_accepted);
             assert_eq!(blob_ids(&shard).len(), usize::from(is_accepted));
         }
     }
@@ -357,19 +367,19 @@ mod tests {
         let mut shard = shard(&[&[1, 2, 3]]);
         shard.advance_to(51);
         let enqueue = with_blob(message(1, "a", "1", "x"), 50, 1);
-        assert_eq!(send(&mut shard, enqueue), Outcome::NotUploaded);
+        assert_eq!(send(&mut shard, enqueue), CommandOutcome::NotUploaded);
         let enqueue = with_blob(message(1, "a", "1", "x"), 60, 1);
         let copy = Enqueue { blob: enqueue.blob.clone(), ..message(1, "a", "2", "") };
         send(&mut shard, enqueue);
         assert_eq!(
             send(&mut shard, copy.clone()),
-            Outcome::NotUploaded,
+            CommandOutcome::NotUploaded,
             "a blob owned by another message must be rejected"
         );
         acknowledge(&mut shard, 1);
         assert_eq!(
             send(&mut shard, copy.clone()),
-            Outcome::NotUploaded,
+            CommandOutcome::NotUploaded,
             "a message that refers to an already deleted blob must be rejected"
         );
         let tombstone_count = |shard: &TestShard| {
@@ -383,7 +393,7 @@ mod tests {
         shard.advance_to(61);
         assert_eq!(
             send(&mut shard, copy),
-            Outcome::NotUploaded,
+            CommandOutcome::NotUploaded,
             "a blob must be rejected after the deadline in its id has passed"
         );
         send(&mut shard, with_blob(message(1, "a", "3", "x"), 70, 1));
@@ -400,10 +410,10 @@ mod tests {
         let mut shard = shard(&[&[1, 2, 3]]);
         let max_bytes = MAX_CONTENT_BYTES as u64;
         let outcome = send(&mut shard, with_blob(message(1, "a", "1", "x"), 50, max_bytes + 1));
-        assert_eq!(outcome, Outcome::TooLarge);
+        assert_eq!(outcome, CommandOutcome::TooLarge);
         assert!(matches!(
             send(&mut shard, with_blob(message(1, "a", "2", "x"), 50, max_bytes)),
-            Outcome::Enqueued { .. }
+            CommandOutcome::Enqueued { .. }
         ));
     }
 
@@ -414,8 +424,8 @@ mod tests {
         let id = BlobId(message.blob.as_ref().unwrap().blob.id);
         send(&mut shard, message);
         let write_off = || Command::WriteOffBlobs(vec![id, blob_id(1_000, 8)]);
-        assert_eq!(shard.apply_one(write_off()), Outcome::BlobsWrittenOff(1));
-        assert_eq!(shard.apply_one(write_off()), Outcome::BlobsWrittenOff(0));
+        assert_eq!(shard.apply_one(write_off()), CommandOutcome::BlobsWrittenOff(1));
+        assert_eq!(shard.apply_one(write_off()), CommandOutcome::BlobsWrittenOff(0));
         assert!(read(&shard.merged_rows(), id).unwrap().unwrap().is_written_off());
         acknowledge(&mut shard, 1);
         assert_eq!(blob_ids(&shard), []);

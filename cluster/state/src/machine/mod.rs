@@ -44,7 +44,7 @@ pub use command::{
     entities::{
         EntityAddress, EntityChange, EntityCommand, EntityOutcome, OutboxEpoch, RoutedMessage,
     },
-    outcome::{Effect, Outcome},
+    outcome::{CommandOutcome, Effect},
     split::{OutboxFork, ReceiveScope, Split},
 };
 pub use config::{SenderShares, ShardConfig};

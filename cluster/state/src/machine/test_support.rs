@@ -7,9 +7,9 @@ use heliograph_cluster_api::storage::{NetworkId, StorageOwner};
 use heliograph_storage::MemoryRows;
 
 use super::{
-    Account, ApplyResult, Command, CommandBatch, Enqueue, MergedRows, MessageOrigin, Outcome,
-    Payer, Register, RegistrationRules, SendOrder, ShardConfig, ShardStateMachine, Split,
-    UsageTotals,
+    Account, ApplyResult, Command, CommandBatch, CommandOutcome, Enqueue, MergedRows,
+    MessageOrigin, Payer, Register, RegistrationRules, SendOrder, ShardConfig, ShardStateMachine,
+    Split, UsageTotals,
 };
 use crate::model::{
     Blob, DeviceId, MailboxKey, MessageId, Priority, RoutingHasher, SLOT_COUNT, ShardId, Slot,
@@ -38,7 +38,7 @@ impl TestShard {
     }
 
     /// Applies one command at the current shard time and returns its outcome.
-    pub fn apply_one(&mut self, command: Command) -> Outcome {
+    pub fn apply_one(&mut self, command: Command) -> CommandOutcome {
         let mut applied = self.apply(0, vec![command]);
         assert_eq!(applied.outcomes.len(), 1);
         applied.outcomes.remove(0)
@@ -70,7 +70,7 @@ impl TestShard {
         child.machine = ShardStateMachine::load(&child.rows, self.config).unwrap();
         child.machine.set_shard(split.child);
         for shard in [&mut *self, &mut child] {
-            assert_eq!(shard.apply_one(Command::Split(split.clone())), Outcome::Split);
+            assert_eq!(shard.apply_one(Command::Split(split.clone())), CommandOutcome::Split);
         }
         child
     }

@@ -7,10 +7,10 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use heliograph_client::{
     AdminClient, AdminDeviceInfo, AuditEntry, AuditQuery, BanOutcome, BlocklistEntry, Caller,
-    ClientConfig, ClientError, CreatedToken, DeviceList, ImportOutcome, Invitation,
+    ChangeResponse, ClientConfig, ClientError, CreatedToken, DeviceList, ImportOutcome, Invitation,
     ModerationLogEntry, MosaicSelector, MosaicUsagePage, MosaicUserPage, NetworkBanOutcome,
-    NetworkBanRequest, NetworkList, NodeChange, Outcome, ReplaceSecretsRequest, SecretList,
-    TakeoverRequest, TokenInfo, TokenRequest, UnapprovedRecord,
+    NetworkBanRequest, NetworkList, NodeChange, ReplaceSecretsRequest, SecretList, TakeoverRequest,
+    TokenInfo, TokenRequest, UnapprovedRecord,
 };
 use heliograph_cluster_api::{
     Quota, Setting,
@@ -100,12 +100,12 @@ impl ClusterClient {
         &self,
         node: NodeNumber,
         change: &NodeChange,
-    ) -> Result<Outcome, ExitError> {
+    ) -> Result<ChangeResponse, ExitError> {
         self.call(was_not_executed, async |client| client.change_node(node, change).await).await
     }
 
     /// Starts to create the cluster, unless it exists.
-    pub(super) async fn init(&self, initial: &DesiredState) -> Result<Outcome, ClientError> {
+    pub(super) async fn init(&self, initial: &DesiredState) -> Result<ChangeResponse, ClientError> {
         self.try_call(can_retry_idempotent, async |client| client.init(initial).await).await
     }
 
@@ -470,7 +470,7 @@ impl ClusterClient {
     pub(super) async fn replace_secrets(
         &self,
         request: &ReplaceSecretsRequest,
-    ) -> Result<Outcome, ExitError> {
+    ) -> Result<ChangeResponse, ExitError> {
         self.call(can_retry_idempotent, async |client| client.replace_secrets(request).await).await
     }
 

@@ -34,7 +34,7 @@ mod wait;
 pub(crate) mod wait_condition;
 
 use anyhow::Context as _;
-use heliograph_client::{Completion, CountOutcome, NodeChange, Outcome};
+use heliograph_client::{ChangeResponse, Completion, CountOutcome, NodeChange};
 use heliograph_cluster_api::admin::{
     ClockAction, ClusterHealth, ClusterStatus, DrainUntil, NodeNumber,
 };
@@ -218,7 +218,7 @@ async fn rebalance(args: &RebalanceArgs) -> Result<(), ExitError> {
     client.rebalance().await?;
     match args.admin.output {
         OutputFormat::Text => outln!("rebalancing started"),
-        OutputFormat::Json => outln!("{}", json!(Outcome::STARTED)),
+        OutputFormat::Json => outln!("{}", json!(ChangeResponse::STARTED)),
     }
     if args.wait {
         let status = wait::wait_for(&client, WaitCondition::Balanced, &mut signals).await?;
@@ -234,7 +234,7 @@ async fn split(args: &SplitArgs) -> Result<(), ExitError> {
     client.split_shard(args.shard).await?;
     match args.admin.output {
         OutputFormat::Text => outln!("splitting shard {}", args.shard),
-        OutputFormat::Json => outln!("{}", json!(Outcome::STARTED)),
+        OutputFormat::Json => outln!("{}", json!(ChangeResponse::STARTED)),
     }
     if !args.wait {
         return Ok(());
@@ -286,7 +286,7 @@ async fn change_node(
     Ok(())
 }
 
-fn print_change(output: OutputFormat, node: NodeNumber, outcome: &Outcome, message: &str) {
+fn print_change(output: OutputFormat, node: NodeNumber, outcome: &ChangeResponse, message: &str) {
     #[derive(serde::Serialize)]
     struct Change<'a> {
         node: NodeNumber,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_admin_wire::{
-    ApplyRequest, BlobLossRequest, CountOutcome, DrainRequest, NodeInviteRequest, Outcome,
+    ApplyRequest, BlobLossRequest, ChangeResponse, CountOutcome, DrainRequest, NodeInviteRequest,
     QuotaRequest, SalvageRequest, SnapshotChunkRequest,
 };
 use heliograph_cluster_api::{
@@ -279,12 +279,12 @@ impl AdminClient {
     }
 
     /// Creates the cluster from nodes that have seed addresses. Repeat the call until it returns
-    /// [`Outcome::DONE`], which means that a cluster exists.
+    /// [`ChangeResponse::DONE`], which means that a cluster exists.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if `initial` is invalid, or while a node does not respond. The call
     /// is safe to retry.
-    pub async fn init(&self, initial: &DesiredState) -> Result<Outcome, ClientError> {
+    pub async fn init(&self, initial: &DesiredState) -> Result<ChangeResponse, ClientError> {
         parse(&self.call_json(Method::POST, "/admin/v1/init", initial, Duration::ZERO).await?)
     }
 
@@ -308,7 +308,7 @@ impl AdminClient {
         &self,
         node: NodeNumber,
         change: &NodeChange,
-    ) -> Result<Outcome, ClientError> {
+    ) -> Result<ChangeResponse, ClientError> {
         let (name, body) = match change.clone() {
             NodeChange::Invite { address, zone } => {
                 ("invite", Some(to_json(&NodeInviteRequest { address, zone })))

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_admin_wire::{Outcome, ReplaceSecretsRequest, SecretList};
+use heliograph_admin_wire::{ChangeResponse, ReplaceSecretsRequest, SecretList};
 use http::Method;
 
 use crate::{AdminClient, ClientError, rest::parse};
@@ -24,7 +24,7 @@ impl AdminClient {
     pub async fn replace_secrets(
         &self,
         request: &ReplaceSecretsRequest,
-    ) -> Result<Outcome, ClientError> {
+    ) -> Result<ChangeResponse, ClientError> {
         let path = "/admin/v1/secrets/replace";
         parse(&self.call_json(Method::POST, path, request, Duration::ZERO).await?)
     }

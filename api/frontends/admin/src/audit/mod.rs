@@ -171,7 +171,7 @@ pub(crate) async fn list(
 mod tests {
     use std::net::Ipv4Addr;
 
-    use heliograph_server::{AuditFields, Operation};
+    use heliograph_server::{AuditFields, HttpOperation};
 
     use super::*;
 
@@ -180,7 +180,7 @@ mod tests {
         let (queue, mut entries) = mpsc::channel(QUEUE_CAPACITY);
         let (denials, suppressed) = (RateLimiter::new(), Default::default());
         let log = AuditLog { queue, output: None, env: Env::system(), denials, suppressed };
-        let operation = Operation { id: "rebalance".into(), role: None };
+        let operation = HttpOperation { id: "rebalance".into(), role: None };
         let record = |actor: Option<&str>, denial| {
             log.record(AuditEvent {
                 operation: Some(&operation),

@@ -143,14 +143,14 @@ pub(super) fn log_line(entry: &AuditEntry, time_ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_server::Operation;
+    use heliograph_server::HttpOperation;
     use serde_json::json;
 
     use super::*;
 
     #[test]
     fn log_line_has_stable_schema_and_no_identity() {
-        let operation = Operation { id: "mesh_pauseGateway".into(), role: None };
+        let operation = HttpOperation { id: "mesh_pauseGateway".into(), role: None };
         let event = AuditEvent {
             operation: Some(&operation),
             is_change: true,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use heliograph_admin_wire::{Caller, Role};
 use heliograph_cluster_api::entities::Entities;
 use heliograph_server::{
-    AuditDetails, ClientAddr, Operation, Problem, Rate, RateLimiter, bearer_token, codes,
+    AuditDetails, ClientAddr, HttpOperation, Problem, Rate, RateLimiter, bearer_token, codes,
 };
 use http::{HeaderValue, header, request::Parts};
 use tokio::time::Instant;
@@ -129,7 +129,7 @@ impl Authorizer {
         &self,
         request: &mut Parts,
         address: ClientAddr,
-        operation: Option<&Operation>,
+        operation: Option<&HttpOperation>,
     ) -> Result<(), Problem> {
         let (audit, required) = (AuditDetails::of(request), required_role(operation));
         let caller = self.authenticate(request, address, required).await?;
@@ -239,12 +239,12 @@ impl Authorizer {
 }
 
 /// Returns the lowest role that may call `operation`.
-fn required_role(operation: Option<&Operation>) -> Role {
+fn required_role(operation: Option<&HttpOperation>) -> Role {
     match operation {
         // No handler runs, so the caller only learns that the path does not exist.
         None => Role::Viewer,
-        Some(Operation { id, .. }) if id == "openapi" => Role::Viewer,
-        Some(Operation { role, .. }) => {
+        Some(HttpOperation { id, .. }) if id == "openapi" => Role::Viewer,
+        Some(HttpOperation { role, .. }) => {
             role.as_deref().and_then(|role| role.parse().ok()).unwrap_or(Role::Admin)
         }
     }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use heliograph_cluster_api::{
-    BoxFuture, Cluster,
+    BoxFuture, ClusterServices,
     entities::{
         ChangeCause, CommitOutcome, EntityBackend, EntityError, EntityId, EntityKind,
         EntityProposal, EntityView, EntityWatch, IdempotencyKey, RowRange,
@@ -93,7 +93,7 @@ impl Fixture {
             reads: 0.into(),
         });
         let other_node = Credentials::new(&cluster);
-        let cluster = Cluster { entities: Entities::new(backend.clone()), ..cluster };
+        let cluster = ClusterServices { entities: Entities::new(backend.clone()), ..cluster };
         let (token, cookie) = (AdminToken::from_text(FILE_TOKEN).unwrap(), Cookie::session(false));
         let credentials = Credentials::new(&cluster);
         let guard = Authorizer::new(token, credentials, cluster.entities, Some(cookie));
@@ -115,7 +115,7 @@ impl Fixture {
         let request = Request::builder().method(method);
         let request = headers.iter().fold(request, |it, (name, value)| it.header(*name, *value));
         let (mut parts, ()) = request.body(()).unwrap().into_parts();
-        let operation = Operation { id: "test".into(), role: role.map(str::to_owned) };
+        let operation = HttpOperation { id: "test".into(), role: role.map(str::to_owned) };
         let address = IpAddr::from([192, 0, 2, 1]).into();
         let result = self.guard.authorize(&mut parts, address, Some(&operation)).await;
         result.map_err(|problem| problem.code())

@@ -35,7 +35,7 @@ pub enum Completion {
 
 /// The result of a change that the cluster accepted.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Outcome {
+pub struct ChangeResponse {
     /// `done` if the change is complete, or `begun` if it continues in the background.
     pub outcome: Completion,
     /// The single-use token with which an invited or replaced node joins the cluster. It cannot be
@@ -45,14 +45,14 @@ pub struct Outcome {
     pub token: Option<String>,
 }
 
-impl Outcome {
+impl ChangeResponse {
     /// A change that is complete.
     pub const DONE: Self = Self { outcome: Completion::Done, token: None };
     /// A change that continues in the background.
     pub const STARTED: Self = Self { outcome: Completion::Started, token: None };
 }
 
-impl fmt::Debug for Outcome {
+impl fmt::Debug for ChangeResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Outcome").field("outcome", &self.outcome).finish_non_exhaustive()
     }

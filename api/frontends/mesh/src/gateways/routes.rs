@@ -11,7 +11,7 @@ use heliograph_mesh_wire::{
     NodeNum,
     api::{
         GatewayChannel, GatewayCredentials, GatewayInfo, GatewayList, GatewayPauseRequest,
-        NodeIdRequest, Outcome,
+        MeshOutcome, NodeIdRequest,
     },
 };
 use heliograph_server::{AuditDetails, Json, Problem};
@@ -125,17 +125,17 @@ pub(crate) async fn add_gateway(
     operation_id = "mesh_remove_gateway",
     params(NodePath),
     responses(
-        (status = 200, description = "The password was revoked", body = Outcome),
+        (status = 200, description = "The password was revoked", body = MeshOutcome),
         codes::NOT_FOUND, codes::VALIDATION_FAILED, codes::UNAVAILABLE,
     ),
 )]
 pub(crate) async fn remove_gateway(
     State(service): State<Arc<GatewayService>>,
     NodePath(number): NodePath,
-) -> Result<Json<Outcome>, Problem> {
+) -> Result<Json<MeshOutcome>, Problem> {
     let revoke = |txn: &mut Transaction<'_>| jobs_and_neighbors::set_password(txn, None);
     match service.cluster.transact(&gateway_entity(number), revoke).await? {
-        true => Ok(Json(Outcome::Done)),
+        true => Ok(Json(MeshOutcome::Done)),
         false => {
             Err(Problem::from(codes::NOT_FOUND).detail("The gateway has no password to revoke."))
         }
@@ -152,7 +152,7 @@ pub(crate) async fn remove_gateway(
     params(NodePath),
     request_body = GatewayPauseRequest,
     responses(
-        (status = 200, description = "The setting was saved", body = Outcome),
+        (status = 200, description = "The setting was saved", body = MeshOutcome),
         BodyProblems, codes::UNAVAILABLE,
     ),
 )]
@@ -161,12 +161,12 @@ pub(crate) async fn set_gateway_paused(
     NodePath(number): NodePath,
     audit: AuditDetails,
     Json(GatewayPauseRequest { is_paused }): Json<GatewayPauseRequest>,
-) -> Result<Json<Outcome>, Problem> {
+) -> Result<Json<MeshOutcome>, Problem> {
     audit.new_value(if is_paused { "paused" } else { "active" });
     let pause = |txn: &mut Transaction<'_>| jobs_and_neighbors::set_paused(txn, is_paused);
     service.cluster.transact(&gateway_entity(number), pause).await?;
     tracing::info!(is_paused, "gateway pause state changed");
-    Ok(Json(Outcome::Done))
+    Ok(Json(MeshOutcome::Done))
 }
 
 /// Lists the gateways that have a password or have logged in.

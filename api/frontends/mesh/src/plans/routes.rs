@@ -7,8 +7,8 @@ use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::{
     NodeNum,
     api::{
-        GrantRequest, GrantResponse, NodeIdRequest, NodeIdResponse, Outcome, PlanInfo, PlanList,
-        PlanMember, PlanMemberList, RefundRequest,
+        GrantRequest, GrantResponse, MeshOutcome, NodeIdRequest, NodeIdResponse, PlanInfo,
+        PlanList, PlanMember, PlanMemberList, RefundRequest,
     },
 };
 use heliograph_server::{AuditDetails, IdempotencyHeader, Json, Path, Problem};
@@ -207,7 +207,7 @@ pub(crate) async fn grant_plan(
     params(IdempotencyHeader),
     request_body = RefundRequest,
     responses(
-        (status = 200, description = "The messages were refunded", body = Outcome),
+        (status = 200, description = "The messages were refunded", body = MeshOutcome),
         BodyProblems, codes::INVALID_HEADER, codes::UNAVAILABLE,
     ),
 )]
@@ -216,7 +216,7 @@ pub(crate) async fn refund_messages(
     idempotency: IdempotencyHeader,
     audit: AuditDetails,
     Json(RefundRequest { account, messages }): Json<RefundRequest>,
-) -> Result<Json<Outcome>, Problem> {
+) -> Result<Json<MeshOutcome>, Problem> {
     audit.identity(&account);
     audit.new_value(serde_json::json!({ "messages": messages }));
     let account_name = service.accounts.resolve_account_or_subject(&account).await?;
@@ -229,5 +229,5 @@ pub(crate) async fn refund_messages(
         .transact(&account_entity(&account_name), idempotency_key, deadline, apply)
         .await?;
     tracing::info!(messages, "messages refunded by operator");
-    Ok(Json(Outcome::Done))
+    Ok(Json(MeshOutcome::Done))
 }

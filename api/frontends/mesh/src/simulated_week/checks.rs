@@ -22,7 +22,7 @@ const EXCHANGE_DURATION: Duration = Duration::from_secs(60);
 
 /// The ways in which a message can end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Outcome {
+pub(super) enum MeshOutcome {
     DeliveredAtOnce,
     DeliveredAfterHours,
     DeliveredThroughOtherGateway,
@@ -38,12 +38,12 @@ pub(super) enum Outcome {
 /// The outcomes of a run, and the broken promises.
 #[derive(Default)]
 pub(super) struct Report {
-    pub(super) outcomes: BTreeMap<Outcome, usize>,
+    pub(super) outcomes: BTreeMap<MeshOutcome, usize>,
     pub(super) violations: Vec<String>,
 }
 
 impl Report {
-    fn count(&mut self, outcome: Outcome) {
+    fn count(&mut self, outcome: MeshOutcome) {
         *self.outcomes.entry(outcome).or_default() += 1;
     }
 
@@ -89,22 +89,22 @@ impl Report {
         let has_old_key = key_replaced_at(message, radio) < message.at + HOLD_TIME;
         let Some(shown) = shown else {
             if failed_at(status).is_some_and(has_waited) {
-                self.count(Outcome::ExpiredAndRefunded);
+                self.count(MeshOutcome::ExpiredAndRefunded);
             }
             if has_old_key {
-                self.count(Outcome::RefundedAfterKeyChange);
+                self.count(MeshOutcome::RefundedAfterKeyChange);
             }
             return;
         };
         if status.state != MessageState::Delivered {
-            return self.count(Outcome::ShownAndRefunded);
+            return self.count(MeshOutcome::ShownAndRefunded);
         }
         let delay = shown.at - message.at;
         for (outcome, applies) in [
-            (Outcome::DeliveredAtOnce, delay < EXCHANGE_DURATION),
-            (Outcome::DeliveredAfterHours, delay > Duration::from_hours(2)),
-            (Outcome::DeliveredThroughOtherGateway, shown.was_roaming),
-            (Outcome::DeliveredWithNewKey, message.key != radio.keys[0].1),
+            (MeshOutcome::DeliveredAtOnce, delay < EXCHANGE_DURATION),
+            (MeshOutcome::DeliveredAfterHours, delay > Duration::from_hours(2)),
+            (MeshOutcome::DeliveredThroughOtherGateway, shown.was_roaming),
+            (MeshOutcome::DeliveredWithNewKey, message.key != radio.keys[0].1),
         ] {
             if applies {
                 self.count(outcome);
@@ -128,7 +128,9 @@ impl Report {
                 self.violations.push(format!("the inbox has {copies} copies of {sent:.0?}"));
             }
             matched += copies;
-            self.count([Outcome::NotReceivedFromRadio, Outcome::ReceivedFromRadio][copies.min(1)]);
+            self.count(
+                [MeshOutcome::NotReceivedFromRadio, MeshOutcome::ReceivedFromRadio][copies.min(1)],
+            );
         }
         if matched != inbox.len() {
             self.violations.push(format!("the inbox has texts that were not sent: {inbox:?}"));

@@ -22,7 +22,7 @@ use heliograph_mesh_wire::{Data, Position};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use self::{
-    checks::{HOLD_TIME, Outcome, Report},
+    checks::{HOLD_TIME, MeshOutcome, Report},
     radios::{Fault, Radios},
     relay::Relay,
     user::User,
@@ -47,15 +47,15 @@ const FAULTS: [Fault; 11] = [
     Fault::RadioRestarts,
 ];
 /// The outcomes that every run must have.
-const REQUIRED_OUTCOMES: [Outcome; 8] = [
-    Outcome::DeliveredAtOnce,
-    Outcome::DeliveredAfterHours,
-    Outcome::DeliveredThroughOtherGateway,
-    Outcome::DeliveredWithNewKey,
-    Outcome::ExpiredAndRefunded,
-    Outcome::RefundedAfterKeyChange,
-    Outcome::ReceivedFromRadio,
-    Outcome::NotReceivedFromRadio,
+const REQUIRED_OUTCOMES: [MeshOutcome; 8] = [
+    MeshOutcome::DeliveredAtOnce,
+    MeshOutcome::DeliveredAfterHours,
+    MeshOutcome::DeliveredThroughOtherGateway,
+    MeshOutcome::DeliveredWithNewKey,
+    MeshOutcome::ExpiredAndRefunded,
+    MeshOutcome::RefundedAfterKeyChange,
+    MeshOutcome::ReceivedFromRadio,
+    MeshOutcome::NotReceivedFromRadio,
 ];
 
 /// Something that happens during the week. The numbers are indexes of users or radios.

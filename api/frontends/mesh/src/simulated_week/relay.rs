@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    Clock, Cluster, Entropy, Env,
+    Clock, ClusterServices, Entropy, Env,
     entities::{Entities, HandlerRegistry},
 };
 use heliograph_server::{
@@ -87,7 +87,7 @@ impl Relay {
         let backend = Arc::new(InMemoryEntities::with_timers(handlers, Arc::clone(&clock)));
         tokio::spawn(Arc::clone(&backend).run_timers());
         let entropy = Arc::new(SeededEntropy(Mutex::new(StdRng::seed_from_u64(seed))));
-        let cluster = Cluster {
+        let cluster = ClusterServices {
             entities: with_lost_responses(&Entities::new(backend)),
             env: Env { clock, entropy },
             ..heliograph_testkit::cluster()

@@ -9,7 +9,7 @@ use std::{
 };
 
 use heliograph_cluster_api::{
-    Cluster,
+    ClusterServices,
     entities::{EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError},
 };
 use heliograph_mesh::{BillingConfig, MeshConfig, Plan};
@@ -140,13 +140,13 @@ async fn setup() -> (FakeBtcPay, MeshTestNode, TestUser) {
     setup_on(&fake_cluster()).await
 }
 
-async fn setup_on(cluster: &Cluster) -> (FakeBtcPay, MeshTestNode, TestUser) {
+async fn setup_on(cluster: &ClusterServices) -> (FakeBtcPay, MeshTestNode, TestUser) {
     let server = FakeBtcPay::start().await;
     let (node, user) = start_node(&server, cluster).await;
     (server, node, user)
 }
 
-async fn start_node(server: &FakeBtcPay, cluster: &Cluster) -> (MeshTestNode, TestUser) {
+async fn start_node(server: &FakeBtcPay, cluster: &ClusterServices) -> (MeshTestNode, TestUser) {
     let plan = |name: &str, messages, price: Option<&str>| Plan {
         name: name.into(),
         messages: Some(messages),

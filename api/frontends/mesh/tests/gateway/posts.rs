@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::Cluster;
+use heliograph_cluster_api::ClusterServices;
 use heliograph_mesh::{ChannelConfig, MeshConfig, WebAccess};
 use heliograph_mesh_wire::{Channel, Data, NodeNum};
 use heliograph_testkit::eventually;
@@ -22,7 +22,7 @@ fn hikers() -> Channel {
 }
 
 /// Starts a node whose channel `Hikers` has enough airtime for one post per hour.
-fn start_node(cluster: &Cluster, web_access: WebAccess) -> MeshTestNode {
+fn start_node(cluster: &ClusterServices, web_access: WebAccess) -> MeshTestNode {
     let post_airtime = Duration::from_millis(100);
     let hikers = ChannelConfig { web_access, post_airtime, ..ChannelConfig::new("Hikers", "Ag==") };
     let config = MeshConfig {

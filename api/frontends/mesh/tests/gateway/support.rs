@@ -5,7 +5,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use ed25519_dalek::{Signer as _, SigningKey};
-use heliograph_cluster_api::{Cluster, entities::HandlerRegistry};
+use heliograph_cluster_api::{ClusterServices, entities::HandlerRegistry};
 use heliograph_mesh::{MeshConfig, MeshFrontend};
 use heliograph_mesh_wire::{Data, NodeNum, SecretKey};
 use heliograph_server::{
@@ -47,11 +47,11 @@ impl Frontend for NoAdminAuth {
     }
 }
 
-pub fn fake_cluster() -> Cluster {
+pub fn fake_cluster() -> ClusterServices {
     fake_cluster_with(Arc::default())
 }
 
-pub fn fake_cluster_with(relay: Arc<heliograph_testkit::InMemoryRelay>) -> Cluster {
+pub fn fake_cluster_with(relay: Arc<heliograph_testkit::InMemoryRelay>) -> ClusterServices {
     let handlers =
         HandlerRegistry::new(mesh_frontend(MeshConfig::new(free_addr())).entity_handlers())
             .unwrap();
@@ -59,11 +59,11 @@ pub fn fake_cluster_with(relay: Arc<heliograph_testkit::InMemoryRelay>) -> Clust
 }
 
 /// Returns a cluster and its entity backend, through which a test replaces secrets.
-pub fn fake_cluster_with_secrets() -> (Cluster, Arc<heliograph_testkit::InMemoryEntities>) {
+pub fn fake_cluster_with_secrets() -> (ClusterServices, Arc<heliograph_testkit::InMemoryEntities>) {
     let handlers = HandlerRegistry::new(heliograph_mesh::entity_handlers()).unwrap();
     let backend = Arc::new(heliograph_testkit::InMemoryEntities::new(handlers));
     let entities = heliograph_cluster_api::entities::Entities::new(backend.clone());
-    (Cluster { entities, ..fake_cluster() }, backend)
+    (ClusterServices { entities, ..fake_cluster() }, backend)
 }
 
 /// A test node that serves web users, operators and radios.
@@ -75,21 +75,25 @@ pub struct MeshTestNode {
 }
 
 impl MeshTestNode {
-    pub fn start(cluster: &Cluster) -> Self {
+    pub fn start(cluster: &ClusterServices) -> Self {
         Self::start_with(cluster, MeshConfig::new(free_addr()))
     }
 
-    pub fn start_with(cluster: &Cluster, config: MeshConfig) -> Self {
+    pub fn start_with(cluster: &ClusterServices, config: MeshConfig) -> Self {
         Self::start_frontend(cluster, config.listen, mesh_frontend(config))
     }
 
     /// Starts a node that requires a password from every gateway.
-    pub fn start_untrusting(cluster: &Cluster) -> Self {
+    pub fn start_untrusting(cluster: &ClusterServices) -> Self {
         let config = MeshConfig::new(free_addr());
         Self::start_frontend(cluster, config.listen, Box::new(MeshFrontend::new(config).unwrap()))
     }
 
-    fn start_frontend(cluster: &Cluster, mqtt_addr: SocketAddr, mesh: Box<dyn Frontend>) -> Self {
+    fn start_frontend(
+        cluster: &ClusterServices,
+        mqtt_addr: SocketAddr,
+        mesh: Box<dyn Frontend>,
+    ) -> Self {
         let port = || ListenerConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
         let ports = ServerConfig { client: port(), admin: Some(port()), health: None };
         let shutdown = CancellationToken::new();

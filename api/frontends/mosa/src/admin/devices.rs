@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use axum::extract::{RawQuery, State};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
-    Cluster, DeviceCursor, DeviceInfo, Relay, SenderUsage, model::DeviceId,
+    ClusterServices, DeviceCursor, DeviceInfo, Relay, SenderUsage, model::DeviceId,
 };
 use heliograph_mosa_wire::admin::{
     AdminDeviceInfo, BanOutcome, BanRequest, DeviceList, NetworkBanOutcome, NetworkBanRequest,
@@ -40,7 +40,7 @@ pub(crate) struct DeviceAdminService {
 
 impl DeviceAdminService {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaConfig,
         sent_files: &Arc<SentFiles>,
         push: &Arc<PushService>,

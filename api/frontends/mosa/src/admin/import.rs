@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use futures_util::{StreamExt as _, stream};
-use heliograph_cluster_api::{Auth, Cluster, RelayError, model::DeviceId};
+use heliograph_cluster_api::{Auth, ClusterServices, RelayError, model::DeviceId};
 use heliograph_mosa_wire::admin::{ImportOutcome, ImportRequest, ImportedDevice, RejectedImport};
 use heliograph_server::{AuditDetails, Json, Problem};
 
@@ -46,7 +46,7 @@ pub(crate) struct ImportService {
 }
 
 impl ImportService {
-    pub(crate) fn new(cluster: &Cluster, config: &MosaConfig) -> Self {
+    pub(crate) fn new(cluster: &ClusterServices, config: &MosaConfig) -> Self {
         Self {
             relay: cluster.relay.clone(),
             timeout: RequestTimeout(config.request_timeout),

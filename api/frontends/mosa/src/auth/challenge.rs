@@ -22,7 +22,7 @@ use std::{sync::Arc, time::Duration};
 use ::base64::{Engine as _, engine::general_purpose::STANDARD};
 use axum::extract::{RawQuery, State};
 use heliograph_cluster_api::{
-    Cluster, Env, SecretName,
+    ClusterServices, Env, SecretName,
     entities::{
         Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy,
         Transaction, TxnError,
@@ -125,7 +125,7 @@ pub(crate) struct ChallengeService {
 
 impl ChallengeService {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaConfig,
         authorizer: &Arc<Authorizer>,
     ) -> Self {

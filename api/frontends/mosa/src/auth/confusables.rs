@@ -7,7 +7,7 @@
 use std::{iter::once, sync::Arc};
 
 use heliograph_cluster_api::{
-    Cluster, DeviceAdmin,
+    ClusterServices, DeviceAdmin,
     entities::{Entities, EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError, time_until},
     model::DeviceId,
 };
@@ -207,7 +207,7 @@ pub(crate) struct ConfusableIds {
 }
 
 impl ConfusableIds {
-    pub(crate) fn new(cluster: &Cluster) -> Self {
+    pub(crate) fn new(cluster: &ClusterServices) -> Self {
         Self { relay: cluster.relay.clone(), entities: cluster.entities.clone() }
     }
 

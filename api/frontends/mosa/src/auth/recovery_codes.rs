@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use heliograph_cluster_api::{
-    ApiKey, Auth, Cluster, RecoveryCode, RecoveryProof, Registration, RelayError,
+    ApiKey, Auth, ClusterServices, RecoveryCode, RecoveryProof, Registration, RelayError,
 };
 use heliograph_mosa_wire::{auth::NewRecoveryCode, devices::DeviceChanged};
 use heliograph_server::{ClientContext, FieldError, Json, Problem};
@@ -44,7 +44,7 @@ pub(crate) struct RecoveryService {
 
 impl RecoveryService {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaConfig,
         key_verifier: &Arc<KeyVerifier>,
         code_attempts: &Arc<CodeAttemptLimiter>,

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use heliograph_cluster_api::{
-    ApiKey, Cluster, DeviceInfo, Env, Registration, RegistrationPolicy, RegistrationProof, Relay,
-    RelayError,
+    ApiKey, ClusterServices, DeviceInfo, Env, Registration, RegistrationPolicy, RegistrationProof,
+    Relay, RelayError,
     entities::{Entities, EntityId, Transaction},
     model::DeviceId,
 };
@@ -56,7 +56,7 @@ pub(crate) struct RegistrationService {
 
 impl RegistrationService {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaConfig,
         authorizer: &Arc<Authorizer>,
         key_verifier: &Arc<KeyVerifier>,

@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    ClientPolicy, Cluster, Relay,
+    ClientPolicy, ClusterServices, Relay,
     entities::{
         Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy,
         Transaction, TxnError,
@@ -132,7 +132,7 @@ pub(crate) struct RegistrationLimiter {
 }
 
 impl RegistrationLimiter {
-    pub(crate) fn new(cluster: &Cluster) -> Self {
+    pub(crate) fn new(cluster: &ClusterServices) -> Self {
         Self {
             relay: Arc::clone(&cluster.relay),
             entities: cluster.entities.clone(),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::extract::State;
-use heliograph_cluster_api::{Auth, Cluster, Env, RevokeScope};
+use heliograph_cluster_api::{Auth, ClusterServices, Env, RevokeScope};
 use heliograph_mosa_wire::auth::{
     Delegation, DelegationRevoked, NewDelegation, Registered, RevokeRequest, Revoked,
 };
@@ -36,7 +36,7 @@ pub(crate) struct ApiKeyService {
 
 impl ApiKeyService {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaConfig,
         authorizer: &Arc<Authorizer>,
         push: &Arc<PushService>,

@@ -8,7 +8,8 @@ use axum::{
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
-    AcceptPolicy, Cluster, ContactChange, ContactState, Contacts, Principal, model::DeviceId,
+    AcceptPolicy, ClusterServices, ContactChange, ContactState, Contacts, Principal,
+    model::DeviceId,
 };
 use heliograph_mosa_wire::devices::{
     Contact, ContactChanged, DeviceChanged, PolicyChanged, SetContact, SetPolicy,
@@ -37,7 +38,7 @@ pub(crate) struct ContactService {
 }
 
 impl ContactService {
-    pub(crate) fn new(cluster: &Cluster, config: &MosaConfig) -> Self {
+    pub(crate) fn new(cluster: &ClusterServices, config: &MosaConfig) -> Self {
         Self { relay: cluster.relay.clone(), timeout: RequestTimeout(config.request_timeout) }
     }
 

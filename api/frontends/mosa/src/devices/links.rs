@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use axum::extract::State;
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    Cluster, Contacts, DeviceLink, Env, RelayError,
+    ClusterServices, Contacts, DeviceLink, Env, RelayError,
     entities::{
         Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy,
         Transaction, TxnError,
@@ -134,7 +134,7 @@ pub(crate) struct LinkService {
 
 impl LinkService {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaConfig,
         key_verifier: &Arc<KeyVerifier>,
         code_attempts: &Arc<CodeAttemptLimiter>,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use heliograph_cluster_api::{
-    Cluster, ContactChange, Relay, WakeReason, WakeUp,
+    ClusterServices, ContactChange, Relay, WakeReason, WakeUp,
     entities::{Entities, EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError},
     model::DeviceId,
 };
@@ -58,7 +58,7 @@ pub(crate) struct PushService {
 
 impl PushService {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaConfig,
         contacts: &Arc<ContactService>,
     ) -> Self {

@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    Cluster, Env, NewMessage, QuotaCheck, Relay, RelayError,
+    ClusterServices, Env, NewMessage, QuotaCheck, Relay, RelayError,
     blobs::{BlobError, BlobService, Upload},
     entities::{ChangeError, Entities, EntityError, EntityId, IdempotencyKey, Transaction},
     is_new_device,
@@ -140,7 +140,7 @@ impl LostChunks {
 }
 
 impl FileStore {
-    pub(crate) fn new(cluster: &Cluster, step_timeout: Duration) -> Self {
+    pub(crate) fn new(cluster: &ClusterServices, step_timeout: Duration) -> Self {
         Self {
             entities: cluster.entities.clone(),
             blobs: Arc::clone(&cluster.blobs),

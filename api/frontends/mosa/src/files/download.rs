@@ -15,7 +15,7 @@ use axum::{extract::State, response::IntoResponse as _};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use heliograph_cluster_api::{
-    Cluster, Principal,
+    ClusterServices, Principal,
     blobs::BlobError,
     entities::{Entities, EntityId, Transaction},
     model::{Blob, CHUNK_BYTES, DeviceId},
@@ -52,7 +52,7 @@ pub(crate) struct DownloadService {
 
 impl DownloadService {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaConfig,
         links: &Arc<LinkService>,
         file_store: FileStore,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use heliograph_cluster_api::{
-    Cluster, Env, MessageRef, MessageStatus, Relay,
+    ClusterServices, Env, MessageRef, MessageStatus, Relay,
     entities::{Entities, EntityId, Transaction},
     model::{DeviceId, MessageId},
 };
@@ -29,7 +29,7 @@ pub(crate) struct SentFiles {
 }
 
 impl SentFiles {
-    pub(crate) fn new(cluster: &Cluster, config: &MosaConfig) -> Self {
+    pub(crate) fn new(cluster: &ClusterServices, config: &MosaConfig) -> Self {
         Self {
             relay: cluster.relay.clone(),
             entities: cluster.entities.clone(),

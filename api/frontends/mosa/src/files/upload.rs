@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    ClientPolicy, Cluster, Env, NodeInfo, Principal,
+    ClientPolicy, ClusterServices, Env, NodeInfo, Principal,
     entities::{Entities, EntityId},
     model::{DeviceId, MessageId},
 };
@@ -57,7 +57,7 @@ pub(crate) struct UploadService {
 
 impl UploadService {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         authorizer: &Arc<Authorizer>,
         contacts: &Arc<ContactService>,
         file_store: FileStore,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::{Cluster, Env, NewMessage, Principal};
+use heliograph_cluster_api::{ClusterServices, Env, NewMessage, Principal};
 
 use crate::{
     files::UploadMatcher,
@@ -20,7 +20,7 @@ pub(crate) struct MessageBuilder {
 }
 
 impl MessageBuilder {
-    pub(crate) fn new(cluster: &Cluster, upload_matcher: &Arc<UploadMatcher>) -> Self {
+    pub(crate) fn new(cluster: &ClusterServices, upload_matcher: &Arc<UploadMatcher>) -> Self {
         Self { env: cluster.env.clone(), upload_matcher: Arc::clone(upload_matcher) }
     }
 

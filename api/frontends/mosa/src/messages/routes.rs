@@ -7,7 +7,7 @@ use axum::{
     response::Response,
 };
 use heliograph_cluster_api::{
-    Cluster, FetchOptions, MessageRef, MessageStatus, Relay, RelayError,
+    ClusterServices, FetchOptions, MessageRef, MessageStatus, Relay, RelayError,
     model::{DeviceId, Message, Priority},
 };
 use heliograph_mosa_wire::messages::{
@@ -64,7 +64,7 @@ pub(crate) struct MessageService {
 
 impl MessageService {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaConfig,
         public_urls: &Arc<PublicUrlCache>,
         sent_files: &Arc<SentFiles>,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::{Cluster, Env, Relay};
+use heliograph_cluster_api::{ClusterServices, Env, Relay};
 use heliograph_server::Pacer;
 
 use super::pipelining::PipelineLimiter;
@@ -33,7 +33,7 @@ pub(crate) struct SocketService {
 
 impl SocketService {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaConfig,
         authorizer: &Arc<Authorizer>,
         bandwidth: &Arc<DeviceBandwidth>,

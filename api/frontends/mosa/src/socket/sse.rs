@@ -13,7 +13,7 @@ use axum::extract::State;
 use bytes::Bytes;
 use futures_util::{Stream, future::BoxFuture};
 use heliograph_cluster_api::{
-    Cluster, DeliveryWindow, Messaging, Principal, Session,
+    ClusterServices, DeliveryWindow, Messaging, Principal, Session,
     model::{Message, Priority},
 };
 use heliograph_server::{
@@ -49,7 +49,7 @@ pub(crate) struct SseService {
 
 impl SseService {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaConfig,
         public_urls: &Arc<PublicUrlCache>,
         drain: &Arc<DrainController>,

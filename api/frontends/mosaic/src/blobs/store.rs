@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    Cluster,
+    ClusterServices,
     blobs::{BlobError, BlobService},
     entities::{Entities, EntityId, RowRange, Transaction, TxnError},
     model::Blob,
@@ -43,7 +43,7 @@ pub(crate) struct BlobStore {
 
 impl BlobStore {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaicConfig,
         read_limiter: &Arc<ReadLimiter>,
         blocklist: &Arc<Blocklist>,

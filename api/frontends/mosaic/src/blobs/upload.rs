@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    Cluster,
+    ClusterServices,
     blobs::BlobService,
     entities::{Entities, EntityId, Transaction},
     model::UploadedBlob,
@@ -55,7 +55,7 @@ pub(crate) struct BlobUploader {
 
 impl BlobUploader {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaicConfig,
         records: &Arc<RecordStore>,
         access: &Arc<AccessControl>,

@@ -12,7 +12,7 @@ pub(crate) mod target;
 use std::{collections::BTreeSet, time::Duration};
 
 use heliograph_cluster_api::{
-    Cluster,
+    ClusterServices,
     entities::{Entities, Transaction, TxnError},
 };
 use heliograph_mosaic_wire::{
@@ -71,7 +71,7 @@ impl State {
 }
 
 impl Blocklist {
-    pub(crate) fn new(cluster: &Cluster, config: &MosaicConfig) -> Self {
+    pub(crate) fn new(cluster: &ClusterServices, config: &MosaicConfig) -> Self {
         Self {
             entities: cluster.entities.clone(),
             timeout: ClusterTimeout(config.cluster_timeout),
@@ -211,7 +211,8 @@ mod tests {
     async fn nodes_load_and_follow_a_list_of_several_pages() {
         let handlers = HandlerRegistry::new([]).unwrap();
         let cluster = heliograph_testkit::cluster_with(Arc::default(), handlers);
-        let cluster = Cluster { entities: cluster.entities.for_large_entities(), ..cluster };
+        let cluster =
+            ClusterServices { entities: cluster.entities.for_large_entities(), ..cluster };
         let config = MosaicConfig::new("127.0.0.1:0".parse().unwrap());
         let (running, starting) =
             (Blocklist::new(&cluster, &config), Blocklist::new(&cluster, &config));

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
 use heliograph_cluster_api::{
-    Cluster, Env,
+    ClusterServices, Env,
     entities::{Entities, Transaction},
 };
 use heliograph_mosaic_wire::{
@@ -60,7 +60,7 @@ pub(crate) struct DhtPublisher {
 
 impl DhtPublisher {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaicConfig,
         identity: &Arc<ServerIdentity>,
         dht: &Arc<DhtClient>,

@@ -1,6 +1,6 @@
 //! Limits how much CPU time the read requests from one client IP address may use.
 
-use heliograph_cluster_api::{Cluster, entities::Entities};
+use heliograph_cluster_api::{ClusterServices, entities::Entities};
 use heliograph_server::{ClientAddr, Rate, RateLimiter};
 use tokio::time::Instant;
 
@@ -26,7 +26,7 @@ pub(crate) struct ReadLimiter {
 }
 
 impl ReadLimiter {
-    pub(crate) fn new(cluster: &Cluster) -> Self {
+    pub(crate) fn new(cluster: &ClusterServices) -> Self {
         Self { entities: cluster.entities.clone(), work_limiter: RateLimiter::new() }
     }
 

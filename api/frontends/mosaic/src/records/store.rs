@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream::FuturesUnordered};
 use heliograph_cluster_api::{
-    Cluster,
+    ClusterServices,
     blobs::{BlobError, BlobService},
     entities::{
         ChangeError, Entities, EntityError, EntityId, EntityKind, RowRange, Transaction, TxnError,
@@ -87,7 +87,11 @@ pub(crate) struct RecordStore {
 }
 
 impl RecordStore {
-    pub(crate) fn new(cluster: &Cluster, config: &MosaicConfig, tasks: &Supervisor) -> Self {
+    pub(crate) fn new(
+        cluster: &ClusterServices,
+        config: &MosaicConfig,
+        tasks: &Supervisor,
+    ) -> Self {
         let timeout = ClusterTimeout(config.cluster_timeout);
         Self {
             entities: cluster.entities.clone(),

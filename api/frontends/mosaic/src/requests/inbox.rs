@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 use heliograph_cluster_api::{
-    Cluster,
+    ClusterServices,
     entities::{Entities, Transaction},
 };
 use heliograph_mosaic_wire::{InboxRequest, PublicKey, Record, Reference, ResultCode};
@@ -48,7 +48,7 @@ pub(crate) struct InboxHandler {
 
 impl InboxHandler {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaicConfig,
         read_limiter: &Arc<ReadLimiter>,
         records: &Arc<RecordStore>,

@@ -9,7 +9,7 @@ use std::{
 
 use futures_util::future::try_join_all;
 use heliograph_cluster_api::{
-    Cluster,
+    ClusterServices,
     entities::{Entities, EntityId, Transaction, index::INDEX_KIND},
 };
 use heliograph_mosaic_wire::{
@@ -361,7 +361,7 @@ pub(crate) struct QueryHandler {
 
 impl QueryHandler {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaicConfig,
         identity: &Arc<ServerIdentity>,
         read_limiter: &Arc<ReadLimiter>,

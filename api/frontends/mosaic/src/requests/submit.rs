@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use heliograph_cluster_api::{Cluster, Env};
+use heliograph_cluster_api::{ClusterServices, Env};
 use heliograph_mosaic_wire::{
     DuplicateHandling, InvalidRecord, Kind, MosaicMessage, Record, ResultCode,
 };
@@ -52,7 +52,7 @@ pub(crate) struct SubmissionHandler {
 
 impl SubmissionHandler {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         records: &Arc<RecordStore>,
         publisher: &Arc<DhtPublisher>,
         withdrawals: WithdrawalHandler,

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, future::try_join_all, stream::FuturesUnordered};
 use heliograph_cluster_api::{
-    Cluster,
+    ClusterServices,
     entities::{Entities, EntityId, EntityWatch, Transaction, index::INDEX_KIND},
 };
 use heliograph_mosaic_wire::{Filter, MosaicMessage, QueryId, ResultCode};
@@ -83,7 +83,7 @@ pub(crate) struct SubscriptionHandler {
 
 impl SubscriptionHandler {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaicConfig,
         read_limiter: &Arc<ReadLimiter>,
         queries: &Arc<QueryHandler>,

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use heliograph_cluster_api::{
-    Cluster,
+    ClusterServices,
     entities::{Entities, Transaction, TxnError},
 };
 use heliograph_mosaic_wire::{PublicKey, Record, Reference, ResultCode};
@@ -49,7 +49,7 @@ pub(crate) struct WithdrawalHandler {
 
 impl WithdrawalHandler {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &ClusterServices,
         config: &MosaicConfig,
         identity: &Arc<ServerIdentity>,
         read_limiter: &Arc<ReadLimiter>,

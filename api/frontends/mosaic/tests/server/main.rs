@@ -34,7 +34,7 @@ use std::{
 };
 
 use heliograph_cluster_api::{
-    Cluster, Env,
+    ClusterServices, Env,
     admin::Alarms,
     entities::{Entities, HandlerRegistry},
 };
@@ -76,7 +76,7 @@ impl Frontend for NoAdminAuth {
 pub(crate) struct TestNode {
     server: Server,
     address: SocketAddr,
-    cluster: Cluster,
+    cluster: ClusterServices,
     pub(crate) key: PublicKey,
     pub(crate) shutdown: DropGuard,
     pub(crate) relay: Arc<InMemoryRelay>,
@@ -107,7 +107,7 @@ impl TestNode {
             HandlerRegistry::new(frontend.entity_handlers()).unwrap(),
         );
         let (entities, blobs) = (wrap(cluster.entities.clone()), Arc::<InMemoryBlobs>::default());
-        let cluster = Cluster { entities, blobs: Arc::clone(&blobs) as _, ..cluster };
+        let cluster = ClusterServices { entities, blobs: Arc::clone(&blobs) as _, ..cluster };
         let alarms = cluster.alarms.clone();
         let port = || ListenerConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
         let admin = Some(port());

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::Operation;
+use crate::HttpOperation;
 
 /// Maximum size of an old or new value as JSON. A change to every cluster setting fits.
 const MAX_VALUE_BYTES: usize = 2048;
@@ -19,7 +19,7 @@ const MAX_NAME_BYTES: usize = 200;
 #[derive(Clone, Debug)]
 pub struct AuditEvent<'a> {
     /// The requested operation, or `None` if no handler matches the request.
-    pub operation: Option<&'a Operation>,
+    pub operation: Option<&'a HttpOperation>,
     /// Whether the request's method can change state.
     pub is_change: bool,
     /// The client's address, as reported by a trusted proxy if the request came through one.

@@ -24,7 +24,7 @@ use crate::{
     http::{
         audit::{AuditDetails, AuditEvent, AuditFields, truncate_name},
         client::ClientContext,
-        operation::Operation,
+        operation::HttpOperation,
         routes::{AuditSink, PortRoutes, Resource},
         standard_headers::{self, Preconditions},
         upgrade::{self, PendingUpgrade, UpgradeRequest},
@@ -43,7 +43,7 @@ const EXPOSED_HEADERS: &str = "Retry-After, RateLimit, RateLimit-Policy, WWW-Aut
 const PREFLIGHT_MAX_AGE: Duration = Duration::from_secs(24 * 60 * 60);
 /// Stands for a method that a path does not declare. The router could still have a handler for it,
 /// so the guard must treat it like any operation without a role.
-static UNDECLARED: Operation = Operation { id: String::new(), role: None };
+static UNDECLARED: HttpOperation = HttpOperation { id: String::new(), role: None };
 
 /// The HTTP service of one listener.
 pub(crate) struct Dispatcher {

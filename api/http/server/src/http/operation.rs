@@ -2,7 +2,7 @@
 
 /// One method of one path.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Operation {
+pub struct HttpOperation {
     /// The OpenAPI operation id, or the route name of a page.
     pub id: String,
     /// The role that the operation declares with `security(("admin_token" = ["ROLE"]))`.

@@ -14,7 +14,7 @@ use crate::{
     http::{
         audit::AuditEvent,
         openapi::{self, Document},
-        operation::Operation,
+        operation::HttpOperation,
         upgrade::{self, AcceptFn, SubProtocol, UpgradeRequest},
     },
 };
@@ -32,7 +32,7 @@ pub struct DuplicateRegistration {
 /// The result of a port's guard.
 pub type GuardFuture<'a> = BoxFuture<'a, Result<(), Problem>>;
 type Guard =
-    Box<dyn for<'a> Fn(&'a mut Parts, Option<&'a Operation>) -> GuardFuture<'a> + Send + Sync>;
+    Box<dyn for<'a> Fn(&'a mut Parts, Option<&'a HttpOperation>) -> GuardFuture<'a> + Send + Sync>;
 pub(crate) type AuditSink = Box<dyn Fn(AuditEvent<'_>) + Send + Sync>;
 
 /// Everything that the frontends registered for one port.
@@ -53,7 +53,7 @@ pub(crate) struct Resource {
     pub(crate) name: &'static str,
     pub(crate) methods: Vec<Method>,
     /// The operation of each method.
-    operations: HashMap<Method, Operation>,
+    operations: HashMap<Method, HttpOperation>,
     /// WebSocket subprotocols. The first is the default for clients that request none.
     pub(crate) protocols: Vec<SubProtocol>,
     pub(crate) is_probe: bool,
@@ -62,7 +62,7 @@ pub(crate) struct Resource {
 
 impl Resource {
     /// Returns the operation that handles `method`, if any.
-    pub(crate) fn operation(&self, method: &Method) -> Option<&Operation> {
+    pub(crate) fn operation(&self, method: &Method) -> Option<&HttpOperation> {
         self.operations.get(if method == Method::HEAD { &Method::GET } else { method })
     }
 
@@ -120,7 +120,7 @@ impl Routes<'_> {
             for (method, operation) in openapi::operations(item) {
                 let id = operation.operation_id.clone().unwrap_or_else(|| name.to_owned());
                 let role = openapi::required_role(operation);
-                operations.push((method, path.clone(), Operation { id, role }));
+                operations.push((method, path.clone(), HttpOperation { id, role }));
             }
         }
         self.insert(name, &operations, router).describe(api)
@@ -147,7 +147,7 @@ impl Routes<'_> {
         handler: impl Handler<T, S>,
     ) -> &mut Self {
         let router = Router::new().route(path, get(handler)).with_state(state.clone());
-        let operation = Operation { id: name.to_owned(), role: None };
+        let operation = HttpOperation { id: name.to_owned(), role: None };
         self.insert(name, &[(Method::GET, path.to_owned(), operation)], router)
     }
 
@@ -177,7 +177,7 @@ impl Routes<'_> {
         let added = SubProtocol { name: protocol, config, accept };
         for path in self.with_alias(path) {
             let Resource { operations, protocols, .. } = self.resource(&path, "websocket");
-            let handshake = Operation { id: "websocket".to_owned(), role: None };
+            let handshake = HttpOperation { id: "websocket".to_owned(), role: None };
             operations.entry(Method::GET).or_insert(handshake);
             if protocols.iter().any(|existing| existing.name == protocol) {
                 self.record_conflict(format!("the WebSocket sub-protocol `{protocol}` of {path}"));
@@ -214,7 +214,7 @@ impl Routes<'_> {
     pub fn guard<D: Send + Sync + 'static>(
         &mut self,
         state: &Arc<D>,
-        check: impl for<'a> Fn(Arc<D>, &'a mut Parts, Option<&'a Operation>) -> GuardFuture<'a>
+        check: impl for<'a> Fn(Arc<D>, &'a mut Parts, Option<&'a HttpOperation>) -> GuardFuture<'a>
         + Send
         + Sync
         + 'static,
@@ -247,7 +247,7 @@ impl Routes<'_> {
     fn insert(
         &mut self,
         name: &'static str,
-        operations: &[(Method, String, Operation)],
+        operations: &[(Method, String, HttpOperation)],
         mut router: Router,
     ) -> &mut Self {
         for (method, path, operation) in operations {

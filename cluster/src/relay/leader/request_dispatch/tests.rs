@@ -18,10 +18,10 @@ use tokio::time::Instant;
 
 use super::ShardService;
 use crate::{
-    ClusterSettings, Fence, Leadership, LocalShards, Placement, ProposeError, Role, ShardHandle,
-    ShardObserver, Topology,
+    ClusterSettings, Fence, Leadership, LocalShards, Placement, ProposeError, RaftRole,
+    ShardHandle, ShardObserver, Topology,
     machine::{
-        Account, Command, CommandBatch, Effect, Enqueue, MessageOrigin, Outcome, Register,
+        Account, Command, CommandBatch, CommandOutcome, Effect, Enqueue, MessageOrigin, Register,
         RegistrationRules, RemovalReason, SendOrder, ShardConfig, ShardStateMachine,
         SubscriptionId, UsageTotals,
     },
@@ -104,7 +104,7 @@ mod rest {
         let reads = fixture.shard.reads.load(Ordering::Relaxed);
         let response =
             fixture.call(RelayRequest::Acknowledge { mailbox: fixture.mailbox, items }).await;
-        assert_eq!(response, RelayResponse::Done(Outcome::Acknowledged { count: 0 }));
+        assert_eq!(response, RelayResponse::Done(CommandOutcome::Acknowledged { count: 0 }));
         let reads = fixture.shard.reads.load(Ordering::Relaxed) - reads;
         assert!(reads < 10, "{reads}");
     }
@@ -149,7 +149,7 @@ impl FakeShard {
     fn new() -> Arc<Self> {
         let rows = MemoryRows::default();
         let machine = ShardStateMachine::load(&rows, ShardConfig::default()).unwrap();
-        let leadership = Leadership { term: 1, leader: Some(LOCAL), role: Role::Leader };
+        let leadership = Leadership { term: 1, leader: Some(LOCAL), role: RaftRole::Leader };
         Arc::new(Self {
             state: Mutex::new((machine, rows)),
             leadership: watch::Sender::new(leadership),
@@ -162,7 +162,7 @@ impl FakeShard {
         })
     }
 
-    fn apply(&self, command: Command) -> (Outcome, Vec<Effect>) {
+    fn apply(&self, command: Command) -> (CommandOutcome, Vec<Effect>) {
         let (machine, rows) = &mut *self.state.lock();
         let time_ms = 1000 + self.applied.fetch_add(1, Ordering::Relaxed);
         let batch = CommandBatch { time_ms, commands: vec![command] };
@@ -170,7 +170,7 @@ impl FakeShard {
         (applied.outcomes.remove(0), applied.effects)
     }
 
-    fn set_leadership(&self, service: &ShardService, term: u64, role: Role) {
+    fn set_leadership(&self, service: &ShardService, term: u64, role: RaftRole) {
         let leadership = Leadership { term, leader: Some(LOCAL), role };
         self.leadership.send_replace(leadership);
         service.on_leadership_change(SHARD, &leadership);
@@ -187,7 +187,7 @@ impl ShardBackend for FakeShard {
         command: Command,
         _urgency: Urgency,
         _deadline: Instant,
-    ) -> BoxFuture<'static, Result<Outcome, ProposeError>> {
+    ) -> BoxFuture<'static, Result<CommandOutcome, ProposeError>> {
         let (outcome, effects) = self.apply(command);
         if let Some(observer) = self.observer.get().and_then(Weak::upgrade) {
             observer.on_applied(SHARD, self.leadership.borrow().term, effects);
@@ -201,7 +201,7 @@ impl ShardBackend for FakeShard {
 
     fn fence(&self) -> Option<Fence> {
         let Leadership { term, role, .. } = *self.leadership.borrow();
-        let has_lease = role == Role::Leader && self.has_quorum.load(Ordering::Relaxed);
+        let has_lease = role == RaftRole::Leader && self.has_quorum.load(Ordering::Relaxed);
         has_lease.then_some(Fence { shard: SHARD, term })
     }
 
@@ -327,7 +327,7 @@ impl Fixture {
             network: None,
         };
         let response = fixture.call(RelayRequest::Register(register)).await;
-        assert_eq!(response, RelayResponse::Done(Outcome::Registered));
+        assert_eq!(response, RelayResponse::Done(CommandOutcome::Registered));
         fixture
     }
 
@@ -357,7 +357,10 @@ impl Fixture {
 
     async fn send(&self) {
         let response = self.call(RelayRequest::Enqueue(self.next_message())).await;
-        assert!(matches!(response, RelayResponse::Done(Outcome::Enqueued { .. })), "{response:?}");
+        assert!(
+            matches!(response, RelayResponse::Done(CommandOutcome::Enqueued { .. })),
+            "{response:?}"
+        );
     }
 
     async fn subscribe(&self, generation: u32, key_id: u64) -> SubscribeResult {
@@ -482,16 +485,16 @@ async fn leadership_loss_stops_actors_and_revokes_grants() {
     let fixture = Fixture::new().await;
     fixture.subscribe(1, KEY_ID).await;
     fixture.drain_notices().await;
-    fixture.shard.set_leadership(&fixture.service, 2, Role::Follower);
+    fixture.shard.set_leadership(&fixture.service, 2, RaftRole::Follower);
     fixture.send().await;
     assert_eq!(fixture.drain_notices().await, (vec![], 1));
     assert!(fixture.service.mailboxes.registry.get(&fixture.mailbox).is_none());
-    fixture.shard.set_leadership(&fixture.service, 3, Role::Leader);
+    fixture.shard.set_leadership(&fixture.service, 3, RaftRole::Leader);
     assert_eq!(fixture.subscribe(2, KEY_ID).await, SubscribeResult::Subscribed);
     assert_eq!(fixture.drain_notices().await, (vec![1], 0));
     // Make the node leader of a later term, without a notification that it was a follower in
     // between. The subscription from the earlier term must still end.
-    fixture.shard.set_leadership(&fixture.service, 5, Role::Leader);
+    fixture.shard.set_leadership(&fixture.service, 5, RaftRole::Leader);
     assert_eq!(fixture.drain_notices().await, (vec![], 1));
 }
 
@@ -695,7 +698,7 @@ async fn passivated_mailbox_is_closed_on_term_change() {
     fixture.drain_notices().await;
     let handle = fixture.service.mailboxes.registry.get(&fixture.mailbox).unwrap();
     assert!(handle.is_passivated());
-    fixture.shard.set_leadership(&fixture.service, 3, Role::Leader);
+    fixture.shard.set_leadership(&fixture.service, 3, RaftRole::Leader);
     assert_eq!(fixture.drain_notices().await, (vec![], 1));
     assert!(!handle.is_passivated(), "the passivated state should be discarded");
     assert!(

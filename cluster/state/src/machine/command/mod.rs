@@ -494,7 +494,7 @@ pub struct ReceiptCommand {
 /// reordered or retried. Order is kept separately for each mailbox and priority.
 ///
 /// Each message names the message that was sent before it. The shard rejects a message with
-/// [`super::Outcome::OutOfOrder`] unless that earlier message was stored. If the earlier message is
+/// [`super::CommandOutcome::OutOfOrder`] unless that earlier message was stored. If the earlier message is
 /// rejected or is a duplicate, the node sends the next message again without naming it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SendOrder {

@@ -14,7 +14,7 @@ use crate::{
 
 /// The result of applying a [`crate::machine::Command`], returned to the proposer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Outcome {
+pub enum CommandOutcome {
     /// The device is registered and has the new API key.
     Registered,
     /// The request was rejected because the device id already has an owner. Either the id belongs

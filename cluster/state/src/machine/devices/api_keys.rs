@@ -7,7 +7,7 @@ use heliograph_storage::{self as storage, RowsWrite};
 
 use crate::{
     machine::{
-        Delegate, Effect, Outcome, Register, RotateKey, ShardConfig,
+        CommandOutcome, Delegate, Effect, Register, RotateKey, ShardConfig,
         apply_context::ApplyContext,
         rows::{self, ApiKeyRow, DEVICE_ROW_BYTES, DeviceRow, OwnershipProof, layout},
     },
@@ -42,8 +42,8 @@ pub(crate) fn use_key<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     mailbox: &MailboxKey,
     key_id: u64,
-) -> Result<Outcome, storage::Error> {
-    let none_revoked = Outcome::KeysRevoked { key_ids: Vec::new() };
+) -> Result<CommandOutcome, storage::Error> {
+    let none_revoked = CommandOutcome::KeysRevoked { key_ids: Vec::new() };
     let Some(mut device) = rows::read_device(ctx.rows, mailbox)? else { return Ok(none_revoked) };
     let row_key = layout::api_key(mailbox.slot(), key_id);
     let key = ctx.rows.get(&row_key)?.map(|value| rows::decode::<ApiKeyRow>(&value)).transpose()?;
@@ -67,7 +67,7 @@ pub(crate) fn use_key<R: RowsWrite + ?Sized>(
     };
     delete_keys(ctx, mailbox, &others);
     rows::write_device(ctx.rows, mailbox, &device);
-    Ok(Outcome::KeysRevoked { key_ids: others })
+    Ok(CommandOutcome::KeysRevoked { key_ids: others })
 }
 
 /// Issues an API key that replaces an existing key. Applying the same command twice has no further
@@ -76,9 +76,9 @@ pub(crate) fn rotate<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     &RotateKey { mailbox, old_key_id, key_id, key_hash }: &RotateKey,
     config: &ShardConfig,
-) -> Result<Outcome, storage::Error> {
+) -> Result<CommandOutcome, storage::Error> {
     let Some(device) = rows::read_device(ctx.rows, &mailbox)? else {
-        return Ok(Outcome::DeviceTaken);
+        return Ok(CommandOutcome::DeviceTaken);
     };
     let (id, replaces) = (device.device.clone(), Some(old_key_id));
     let key = ApiKeyRow { mailbox, device: id, hash: key_hash, replaces, issuer: None };
@@ -89,9 +89,9 @@ pub(crate) fn rotate<R: RowsWrite + ?Sized>(
 pub(crate) fn delegate<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     &Delegate { mailbox, issuer, key_id, key_hash: hash }: &Delegate,
-) -> Result<Outcome, storage::Error> {
+) -> Result<CommandOutcome, storage::Error> {
     let Some(device) = rows::read_device(ctx.rows, &mailbox)? else {
-        return Ok(Outcome::DeviceTaken);
+        return Ok(CommandOutcome::DeviceTaken);
     };
     let id = device.device.clone();
     let token = ApiKeyRow { mailbox, device: id, hash, replaces: None, issuer: Some(issuer) };
@@ -106,15 +106,15 @@ fn issue_with_key<R: RowsWrite + ?Sized>(
     caller: u64,
     (key_id, key): (u64, &ApiKeyRow),
     max_of_kind: usize,
-) -> Result<Outcome, storage::Error> {
+) -> Result<CommandOutcome, storage::Error> {
     let credentials = Credentials::read(ctx, &key.mailbox, &device)?;
     if !credentials.api_keys.contains(&caller) {
-        return Ok(Outcome::DeviceTaken);
+        return Ok(CommandOutcome::DeviceTaken);
     }
     let row_key = layout::api_key(key.mailbox.slot(), key_id);
     if let Some(value) = ctx.rows.get(&row_key)? {
         let is_retry = rows::decode::<ApiKeyRow>(&value)? == *key;
-        return Ok(if is_retry { Outcome::Registered } else { Outcome::KeyIdTaken });
+        return Ok(if is_retry { CommandOutcome::Registered } else { CommandOutcome::KeyIdTaken });
     }
     let mut oldest = match key.issuer {
         Some(_) => credentials.tokens.iter().map(|(id, _)| *id).collect(),
@@ -126,7 +126,7 @@ fn issue_with_key<R: RowsWrite + ?Sized>(
     device.key_ids.push(key_id);
     ctx.rows.put(&row_key, rows::encode(key, DEVICE_ROW_BYTES));
     rows::write_device(ctx.rows, &key.mailbox, &device);
-    Ok(Outcome::Registered)
+    Ok(CommandOutcome::Registered)
 }
 
 /// The credentials of a device by kind, oldest first.
@@ -178,9 +178,9 @@ pub(crate) fn revoke<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     mailbox: &MailboxKey,
     key_id: Option<u64>,
-) -> Result<Outcome, storage::Error> {
+) -> Result<CommandOutcome, storage::Error> {
     let Some(mut device) = rows::read_device(ctx.rows, mailbox)? else {
-        return Ok(Outcome::KeysRevoked { key_ids: Vec::new() });
+        return Ok(CommandOutcome::KeysRevoked { key_ids: Vec::new() });
     };
     let ids = key_id.map_or_else(|| device.key_ids.clone(), |key_id| vec![key_id]);
     let revoked = Credentials::read(ctx, mailbox, &device)?.revoke(ctx, &mut device, &ids);
@@ -193,7 +193,7 @@ pub(crate) fn revoke<R: RowsWrite + ?Sized>(
         }
         rows::write_device(ctx.rows, mailbox, &device);
     }
-    Ok(Outcome::KeysRevoked { key_ids: revoked })
+    Ok(CommandOutcome::KeysRevoked { key_ids: revoked })
 }
 
 pub(super) fn delete_keys<R: RowsWrite + ?Sized>(

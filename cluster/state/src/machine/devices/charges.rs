@@ -5,7 +5,7 @@ use heliograph_cluster_api::storage::StorageOwner;
 use heliograph_storage::{self as storage, RowsWrite};
 
 use crate::machine::{
-    CONTACT_COST, Charge, Command, MergedRows, Outcome, RecoveryCommand,
+    CONTACT_COST, Charge, Command, CommandOutcome, MergedRows, RecoveryCommand,
     apply_context::ApplyContext,
     mailbox::cache,
     quota::ledger::Ledger,
@@ -21,10 +21,10 @@ pub(crate) fn charge_device<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     ledger: &mut Ledger,
     command: &Command,
-    outcome: &Outcome,
+    outcome: &CommandOutcome,
 ) -> Result<(), storage::Error> {
     let (mailbox, network) = match command {
-        _ if matches!(outcome, Outcome::WrongShard) => return Ok(()),
+        _ if matches!(outcome, CommandOutcome::WrongShard) => return Ok(()),
         Command::Register(register) => (register.mailbox, register.network),
         Command::Recovery(command) => match &**command {
             RecoveryCommand::Redeem { register, .. } => (register.mailbox, register.network),
@@ -44,7 +44,8 @@ pub(crate) fn charge_device<R: RowsWrite + ?Sized>(
     let row = cache::read_mailbox(&MergedRows::new(&*ctx.rows, &ctx.mailboxes), &mailbox)?;
     let contacts = row.senders.map_or(0, |senders| u64::from(senders.contact_count));
     let cost = row_cost(value.len() + KEYS_AND_MAILBOX_BYTES) + contacts * CONTACT_COST;
-    let has_registered = matches!(outcome, Outcome::Registered | Outcome::Recovered { .. });
+    let has_registered =
+        matches!(outcome, CommandOutcome::Registered | CommandOutcome::Recovered { .. });
     let new_owner = network
         .filter(|_| has_registered)
         .map(|network| StorageOwner::device(network, &device.device));

@@ -11,7 +11,7 @@ use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
 use crate::{
     machine::{
-        LinkCommand, LinkRow, Outcome,
+        CommandOutcome, LinkCommand, LinkRow,
         apply_context::ApplyContext,
         rows::{self, OwnershipProof},
     },
@@ -26,24 +26,24 @@ pub const MAX_LINKS: usize = 8;
 pub(crate) fn apply<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     command: &LinkCommand,
-) -> Result<Outcome, storage::Error> {
+) -> Result<CommandOutcome, storage::Error> {
     let Some(mut device) = rows::read_device(ctx.rows, &command.mailbox())? else {
         return Ok(match command {
-            LinkCommand::Add { .. } => Outcome::DeviceTaken,
-            LinkCommand::Remove { .. } => Outcome::LinkUpdated,
+            LinkCommand::Add { .. } => CommandOutcome::DeviceTaken,
+            LinkCommand::Remove { .. } => CommandOutcome::LinkUpdated,
         });
     };
     match command {
         LinkCommand::Add { .. } if device.ownership == OwnershipProof::Banned => {
-            return Ok(Outcome::Banned);
+            return Ok(CommandOutcome::Banned);
         }
         LinkCommand::Add { public_key, .. } if device.public_key != *public_key => {
-            return Ok(Outcome::DeviceTaken);
+            return Ok(CommandOutcome::DeviceTaken);
         }
         LinkCommand::Add { mailbox, link, .. } => {
             device.links.retain(|existing| existing.device != link.device);
             if device.links.len() >= MAX_LINKS {
-                return Ok(Outcome::TooManyLinks);
+                return Ok(CommandOutcome::TooManyLinks);
             }
             device.links.push(link.clone());
             let mailbox = ctx.mailboxes.get_mut(ctx.rows, mailbox)?;
@@ -54,7 +54,7 @@ pub(crate) fn apply<R: RowsWrite + ?Sized>(
         LinkCommand::Remove { id, .. } => device.links.retain(|existing| existing.id != *id),
     }
     rows::write_device(ctx.rows, &command.mailbox(), &device);
-    Ok(Outcome::LinkUpdated)
+    Ok(CommandOutcome::LinkUpdated)
 }
 
 /// Reads the links from a mailbox's device to other devices of the same user, which receive copies
@@ -108,8 +108,8 @@ mod tests {
         for number in [1, 2, 3] {
             shard.apply_one(Command::Register(register(number, number, number.into())));
         }
-        assert_eq!(shard.apply_one(add_link(1, 2, None)), Outcome::LinkUpdated);
-        assert_eq!(shard.apply_one(add_link(2, 1, None)), Outcome::LinkUpdated);
+        assert_eq!(shard.apply_one(add_link(1, 2, None)), CommandOutcome::LinkUpdated);
+        assert_eq!(shard.apply_one(add_link(2, 1, None)), CommandOutcome::LinkUpdated);
         shard
     }
 
@@ -126,7 +126,7 @@ mod tests {
 
     fn send(shard: &mut TestShard, to: u8, sender: &str, id: &str) {
         let outcome = shard.apply_one(Command::Enqueue(message(to, sender, id, id)));
-        assert!(matches!(outcome, Outcome::Enqueued { .. }), "{outcome:?}");
+        assert!(matches!(outcome, CommandOutcome::Enqueued { .. }), "{outcome:?}");
     }
 
     #[test]
@@ -195,13 +195,14 @@ mod tests {
         if let LinkCommand::Add { public_key, .. } = &mut *forged {
             *public_key = [66; 32];
         }
-        assert_eq!(shard.apply_one(Command::Link(forged)), Outcome::DeviceTaken);
-        let added = (3..100)
-            .take_while(|other| shard.apply_one(add_link(1, *other, None)) == Outcome::LinkUpdated);
+        assert_eq!(shard.apply_one(Command::Link(forged)), CommandOutcome::DeviceTaken);
+        let added = (3..100).take_while(|other| {
+            shard.apply_one(add_link(1, *other, None)) == CommandOutcome::LinkUpdated
+        });
         assert_eq!(added.count(), MAX_LINKS - 1);
         assert_eq!(
             shard.apply_one(add_link(1, 2, None)),
-            Outcome::LinkUpdated,
+            CommandOutcome::LinkUpdated,
             "replacing a link should succeed at the limit"
         );
     }
@@ -391,7 +392,7 @@ mod tests {
             let command = Command::Entities(command.into());
             assert!(command.references_blob());
             let outcome = other.apply_one(command);
-            let Outcome::Entities(EntityOutcome::Received { last_seq }) = outcome else {
+            let CommandOutcome::Entities(EntityOutcome::Received { last_seq }) = outcome else {
                 unreachable!()
             };
             (last_seq, contents(&other, 4).len(), blob_counts(&mut other))

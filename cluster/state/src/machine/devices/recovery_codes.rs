@@ -7,7 +7,7 @@ use heliograph_cluster_api::SetCodeError;
 use heliograph_storage::{self as storage, RowsWrite};
 
 use crate::machine::{
-    Outcome, RecoveryCommand, RecoveryProofHash, Register, SetRecoveryCode, ShardConfig,
+    CommandOutcome, RecoveryCommand, RecoveryProofHash, Register, SetRecoveryCode, ShardConfig,
     apply_context::ApplyContext,
     devices::{api_keys, registration},
     rows::{self, DeviceRow, OwnershipProof, layout},
@@ -19,12 +19,12 @@ pub(crate) fn apply<R: RowsWrite + ?Sized>(
     command: &RecoveryCommand,
     config: &ShardConfig,
     now_ms: u64,
-) -> Result<Outcome, storage::Error> {
+) -> Result<CommandOutcome, storage::Error> {
     let Some(device) = rows::read_device(ctx.rows, &command.mailbox())? else {
-        return Ok(Outcome::RecoveryInvalid);
+        return Ok(CommandOutcome::RecoveryInvalid);
     };
     if device.ownership == OwnershipProof::Banned {
-        return Ok(Outcome::Banned);
+        return Ok(CommandOutcome::Banned);
     }
     match command {
         RecoveryCommand::Set(set) => Ok(self::set(ctx, set, device, now_ms)),
@@ -32,7 +32,7 @@ pub(crate) fn apply<R: RowsWrite + ?Sized>(
             // The device already has the new public key. The request is therefore a retry, or it
             // did not need a recovery code. Handle it as a normal registration.
             Ok(match registration::register(ctx, register, config, now_ms)? {
-                Outcome::DeviceTaken => Outcome::RecoveryInvalid,
+                CommandOutcome::DeviceTaken => CommandOutcome::RecoveryInvalid,
                 outcome => outcome,
             })
         }
@@ -47,21 +47,21 @@ fn set<R: RowsWrite + ?Sized>(
     set: &SetRecoveryCode,
     mut device: DeviceRow,
     now_ms: u64,
-) -> Outcome {
+) -> CommandOutcome {
     let presented_code = match &set.proof {
         RecoveryProofHash::Code(code) => Some(code),
         RecoveryProofHash::PublicKey(key) if *key != device.public_key => {
-            return Outcome::DeviceTaken;
+            return CommandOutcome::DeviceTaken;
         }
         RecoveryProofHash::PublicKey(_) => None,
     };
     match device.recovery.set(&set.code, presented_code, now_ms) {
         Ok(()) => {
             rows::write_device(ctx.rows, &set.mailbox, &device);
-            Outcome::RecoverySet
+            CommandOutcome::RecoverySet
         }
-        Err(SetCodeError::Unknown) => Outcome::RecoveryInvalid,
-        Err(SetCodeError::TooMany) => Outcome::TooManyRecoveryCodes,
+        Err(SetCodeError::Unknown) => CommandOutcome::RecoveryInvalid,
+        Err(SetCodeError::TooMany) => CommandOutcome::TooManyRecoveryCodes,
     }
 }
 
@@ -71,13 +71,13 @@ fn take_over<R: RowsWrite + ?Sized>(
     register: &Register,
     device: DeviceRow,
     now_ms: u64,
-) -> Result<Outcome, storage::Error> {
+) -> Result<CommandOutcome, storage::Error> {
     if ctx.rows.get(&layout::api_key(register.mailbox.slot(), register.key_id))?.is_some() {
-        return Ok(Outcome::KeyIdTaken);
+        return Ok(CommandOutcome::KeyIdTaken);
     }
     let DeviceRow { key_ids, mut recovery, .. } = device;
     if !recovery.redeem(code, now_ms) {
-        return Ok(Outcome::RecoveryInvalid);
+        return Ok(CommandOutcome::RecoveryInvalid);
     }
     api_keys::delete_keys(ctx, &register.mailbox, &key_ids);
     // Disable push notifications, because they would still go to the old phone.
@@ -87,7 +87,7 @@ fn take_over<R: RowsWrite + ?Sized>(
     }
     let mut device = DeviceRow { recovery, ..registration::new_device_row(register, now_ms) };
     api_keys::issue_key(ctx, register, &mut device);
-    Ok(Outcome::Recovered { key_ids })
+    Ok(CommandOutcome::Recovered { key_ids })
 }
 
 #[cfg(test)]
@@ -130,7 +130,7 @@ mod tests {
         shard.apply(DAY, vec![Command::Register(first)]);
         shard.apply_one(Command::UseKey { mailbox: mailbox(1), key_id: 1 });
         let signed = RecoveryProofHash::PublicKey([OWNER; 32]);
-        assert_eq!(shard.apply_one(set_code(PAPER_CODE, signed)), Outcome::RecoverySet);
+        assert_eq!(shard.apply_one(set_code(PAPER_CODE, signed)), CommandOutcome::RecoverySet);
         shard.reload();
         shard
     }
@@ -143,15 +143,15 @@ mod tests {
     fn recovery_transfers_id_and_messages_and_revokes_old_keys() {
         let mut shard = shard();
         shard.apply_one(Command::Enqueue(message(1, "bob", "m", "hello")));
-        assert_eq!(shard.apply_one(recover([2; 32], 8, 2)), Outcome::RecoveryInvalid);
-        assert_eq!(shard.apply_one(recover(PAPER_CODE, 8, 1)), Outcome::KeyIdTaken);
+        assert_eq!(shard.apply_one(recover([2; 32], 8, 2)), CommandOutcome::RecoveryInvalid);
+        assert_eq!(shard.apply_one(recover(PAPER_CODE, 8, 1)), CommandOutcome::KeyIdTaken);
         assert_eq!(
             shard.apply_one(recover(PAPER_CODE, 8, 2)),
-            Outcome::Recovered { key_ids: vec![1] }
+            CommandOutcome::Recovered { key_ids: vec![1] }
         );
         assert_eq!(
             shard.apply_one(recover(PAPER_CODE, 8, 2)),
-            Outcome::Registered,
+            CommandOutcome::Registered,
             "a duplicate recovery command should succeed"
         );
         let (row, slot) = (device(&shard), mailbox(1).slot());
@@ -162,7 +162,7 @@ mod tests {
         let old = Register { policy: RegistrationRules::FirstUse, ..register(1, OWNER, 3) };
         assert_eq!(
             shard.apply_one(Command::Register(old)),
-            Outcome::DeviceTaken,
+            CommandOutcome::DeviceTaken,
             "the old public key should no longer own the device"
         );
     }
@@ -173,17 +173,20 @@ mod tests {
         shard.apply_one(recover(PAPER_CODE, 8, 2));
         // The new phone retries the recovery with the same public key but another API key. The
         // shard treats this as a normal registration.
-        assert_eq!(shard.apply_one(recover(PAPER_CODE, 8, 3)), Outcome::Registered);
-        assert_eq!(shard.apply_one(recover(PAPER_CODE, 9, 4)), Outcome::RecoveryInvalid);
+        assert_eq!(shard.apply_one(recover(PAPER_CODE, 8, 3)), CommandOutcome::Registered);
+        assert_eq!(shard.apply_one(recover(PAPER_CODE, 9, 4)), CommandOutcome::RecoveryInvalid);
         shard.apply_one(Command::UseKey { mailbox: mailbox(1), key_id: 3 });
         assert_eq!(
             shard.apply_one(recover(PAPER_CODE, 8, 5)),
-            Outcome::RecoveryInvalid,
+            CommandOutcome::RecoveryInvalid,
             "the code should be invalid once the new API key is used"
         );
         shard.advance_to(100 * DAY);
         for key in [8, 9, OWNER] {
-            assert_eq!(shard.apply_one(recover(PAPER_CODE, key, 6)), Outcome::RecoveryInvalid);
+            assert_eq!(
+                shard.apply_one(recover(PAPER_CODE, key, 6)),
+                CommandOutcome::RecoveryInvalid
+            );
         }
         assert_eq!(device(&shard).key_ids, [3]);
     }
@@ -200,31 +203,31 @@ mod tests {
         };
         let mut banned = shard();
         banned.apply_one(ban(true));
-        assert_eq!(banned.apply_one(recover(PAPER_CODE, 8, 2)), Outcome::Banned);
+        assert_eq!(banned.apply_one(recover(PAPER_CODE, 8, 2)), CommandOutcome::Banned);
         let signed = RecoveryProofHash::PublicKey([OWNER; 32]);
-        assert_eq!(banned.apply_one(set_code(PAPER_CODE, signed)), Outcome::Banned);
+        assert_eq!(banned.apply_one(set_code(PAPER_CODE, signed)), CommandOutcome::Banned);
         banned.apply_one(ban(false));
-        assert_eq!(banned.apply_one(recover(PAPER_CODE, 8, 2)), Outcome::RecoveryInvalid);
+        assert_eq!(banned.apply_one(recover(PAPER_CODE, 8, 2)), CommandOutcome::RecoveryInvalid);
 
         let mut released = shard();
         let release =
             ReleaseDevice { mailbox, device: id, public_key: [9; 32], requested_ms: 2 * DAY };
         released.apply_one(Command::ReleaseDevice(release));
-        assert_eq!(released.apply_one(recover(PAPER_CODE, 8, 2)), Outcome::RecoveryInvalid);
+        assert_eq!(released.apply_one(recover(PAPER_CODE, 8, 2)), CommandOutcome::RecoveryInvalid);
     }
 
     #[test]
     fn code_requires_proof_and_survives_key_revocation() {
         let mut shard = shard();
         let mallory = RecoveryProofHash::PublicKey([66; 32]);
-        assert_eq!(shard.apply_one(set_code([2; 32], mallory)), Outcome::DeviceTaken);
+        assert_eq!(shard.apply_one(set_code([2; 32], mallory)), CommandOutcome::DeviceTaken);
         let guessed = RecoveryProofHash::Code([3; 32]);
-        assert_eq!(shard.apply_one(set_code([2; 32], guessed)), Outcome::RecoveryInvalid);
+        assert_eq!(shard.apply_one(set_code([2; 32], guessed)), CommandOutcome::RecoveryInvalid);
         shard.apply_one(Command::RevokeKey { mailbox: mailbox(1), key_id: None });
-        assert_eq!(shard.apply_one(recover([2; 32], 8, 2)), Outcome::RecoveryInvalid);
+        assert_eq!(shard.apply_one(recover([2; 32], 8, 2)), CommandOutcome::RecoveryInvalid);
         assert_eq!(
             shard.apply_one(recover(PAPER_CODE, 8, 2)),
-            Outcome::Recovered { key_ids: vec![] }
+            CommandOutcome::Recovered { key_ids: vec![] }
         );
     }
 
@@ -234,21 +237,21 @@ mod tests {
     fn older_code_recovers_device_from_thief() {
         let mut shard = shard();
         let thief = RecoveryProofHash::PublicKey([OWNER; 32]);
-        assert_eq!(shard.apply_one(set_code([2; 32], thief)), Outcome::RecoverySet);
+        assert_eq!(shard.apply_one(set_code([2; 32], thief)), CommandOutcome::RecoverySet);
         assert_eq!(
             shard.apply_one(recover([2; 32], 66, 2)),
-            Outcome::Recovered { key_ids: vec![1] }
+            CommandOutcome::Recovered { key_ids: vec![1] }
         );
         // Let 10 days pass in which the thief does not use the new API key. An unused registration
         // normally expires after a week. The owner's recovery code must stay valid anyway.
         shard.advance_to(10 * DAY);
-        assert_eq!(shard.apply_one(recover([2; 32], 66, 3)), Outcome::Registered);
+        assert_eq!(shard.apply_one(recover([2; 32], 66, 3)), CommandOutcome::Registered);
         assert_eq!(
             shard.apply_one(recover(PAPER_CODE, 8, 4)),
-            Outcome::Recovered { key_ids: vec![2, 3] }
+            CommandOutcome::Recovered { key_ids: vec![2, 3] }
         );
         for code in [PAPER_CODE, [2; 32]] {
-            assert_eq!(shard.apply_one(recover(code, 66, 5)), Outcome::RecoveryInvalid);
+            assert_eq!(shard.apply_one(recover(code, 66, 5)), CommandOutcome::RecoveryInvalid);
         }
     }
 
@@ -327,7 +330,7 @@ mod tests {
                 clears_contacts,
                 ..register(1, OWNER, key_id)
             };
-            assert_eq!(shard.apply_one(Command::Register(signed)), Outcome::Registered);
+            assert_eq!(shard.apply_one(Command::Register(signed)), CommandOutcome::Registered);
         }
         assert_eq!(contact_settings(&shard, 1), [true; 4]);
     }
@@ -341,9 +344,11 @@ mod tests {
             ..register(1, OWNER, 3)
         };
         shard.apply_one(Command::Register(signed));
-        for (key_id, outcome) in [(1, Outcome::DeviceTaken), (3, Outcome::ContactsChanged)] {
+        for (key_id, outcome) in
+            [(1, CommandOutcome::DeviceTaken), (3, CommandOutcome::ContactsChanged)]
+        {
             let (change, key_id) = (ContactsChange::SetPushEnabled(true), Some(key_id));
-            let is_applied = outcome == Outcome::ContactsChanged;
+            let is_applied = outcome == CommandOutcome::ContactsChanged;
             let late = Command::UpdateContacts(
                 UpdateContacts { mailbox: mailbox(1), change, key_id }.into(),
             );

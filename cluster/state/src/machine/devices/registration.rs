@@ -6,7 +6,7 @@ use heliograph_storage::{self as storage, RowsWrite};
 use super::api_keys::{Credentials, delete_keys, issue_key, key_row};
 use crate::{
     machine::{
-        Ban, Outcome, Register, RegistrationRules, ReleaseDevice, ShardConfig,
+        Ban, CommandOutcome, Register, RegistrationRules, ReleaseDevice, ShardConfig,
         apply_context::ApplyContext,
         mailbox::contacts,
         rows::{self, ApiKeyRow, DeviceRow, OwnershipProof, layout},
@@ -24,17 +24,17 @@ pub(crate) fn register<R: RowsWrite + ?Sized>(
     register: &Register,
     config: &ShardConfig,
     now_ms: u64,
-) -> Result<Outcome, storage::Error> {
+) -> Result<CommandOutcome, storage::Error> {
     let existing = rows::read_device(ctx.rows, &register.mailbox)?;
     let row_key = layout::api_key(register.mailbox.slot(), register.key_id);
     if let Some(value) = ctx.rows.get(&row_key)? {
         let stored_key: ApiKeyRow = rows::decode(&value)?;
         let is_retry = stored_key == key_row(register)
             && existing.is_some_and(|device| device.public_key == register.public_key);
-        return Ok(if is_retry { Outcome::Registered } else { Outcome::KeyIdTaken });
+        return Ok(if is_retry { CommandOutcome::Registered } else { CommandOutcome::KeyIdTaken });
     }
     if existing.as_ref().is_some_and(|device| device.ownership == OwnershipProof::Banned) {
-        return Ok(Outcome::Banned);
+        return Ok(CommandOutcome::Banned);
     }
     let mut device = match existing {
         None => new_device_row(register, now_ms),
@@ -45,7 +45,7 @@ pub(crate) fn register<R: RowsWrite + ?Sized>(
         Some(device)
             if device.device != register.device || device.public_key != register.public_key =>
         {
-            return Ok(Outcome::DeviceTaken);
+            return Ok(CommandOutcome::DeviceTaken);
         }
         Some(mut device) if register.signed => {
             let new_ownership = match device.ownership {
@@ -70,7 +70,7 @@ pub(crate) fn register<R: RowsWrite + ?Sized>(
         {
             device
         }
-        Some(_) => return Ok(Outcome::DeviceTaken),
+        Some(_) => return Ok(CommandOutcome::DeviceTaken),
     };
     if device.ownership.is_unused() {
         // A registration expires after a week if the device never uses an API key. Each new
@@ -81,7 +81,7 @@ pub(crate) fn register<R: RowsWrite + ?Sized>(
     let excess = (credentials.api_keys.len() + 1).saturating_sub(config.max_keys_per_device.max(1));
     credentials.revoke(ctx, &mut device, &credentials.api_keys[..excess]);
     issue_key(ctx, register, &mut device);
-    Ok(Outcome::Registered)
+    Ok(CommandOutcome::Registered)
 }
 
 /// Builds the row for a newly registered device.
@@ -115,10 +115,10 @@ pub(crate) fn release<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     ReleaseDevice { mailbox, device, public_key, requested_ms }: &ReleaseDevice,
     now_ms: u64,
-) -> Result<Outcome, storage::Error> {
+) -> Result<CommandOutcome, storage::Error> {
     let existing = rows::read_device(ctx.rows, mailbox)?;
     if existing.as_ref().is_some_and(|existing| existing.ownership == OwnershipProof::Banned) {
-        return Ok(Outcome::Banned);
+        return Ok(CommandOutcome::Banned);
     }
     if *requested_ms == 0 {
         return Ok(reserve(ctx, existing, (mailbox, device, public_key), now_ms));
@@ -127,13 +127,13 @@ pub(crate) fn release<R: RowsWrite + ?Sized>(
         && (existing.device != *device
             || existing.public_key == *public_key && existing.registered_ms >= *requested_ms)
     {
-        return Ok(Outcome::KeysRevoked { key_ids: Vec::new() });
+        return Ok(CommandOutcome::KeysRevoked { key_ids: Vec::new() });
     }
     let key_ids = existing.map(|existing| existing.key_ids).unwrap_or_default();
     delete_keys(ctx, mailbox, &key_ids);
     contacts::clear_contacts(ctx.rows, &mut ctx.mailboxes, mailbox)?;
     rows::write_device(ctx.rows, mailbox, &reserved_device_row(device, *public_key, now_ms));
-    Ok(Outcome::KeysRevoked { key_ids })
+    Ok(CommandOutcome::KeysRevoked { key_ids })
 }
 
 /// Reserves a device id for a public key, unless the id already has an owner.
@@ -142,12 +142,12 @@ fn reserve<R: RowsWrite + ?Sized>(
     existing: Option<DeviceRow>,
     (mailbox, device, public_key): (&MailboxKey, &DeviceId, &[u8; 32]),
     now_ms: u64,
-) -> Outcome {
+) -> CommandOutcome {
     match existing {
         Some(existing) if !is_registration_expired(&existing, now_ms) => {
             match existing.device == *device && existing.public_key == *public_key {
-                true => Outcome::KeysRevoked { key_ids: Vec::new() },
-                false => Outcome::DeviceTaken,
+                true => CommandOutcome::KeysRevoked { key_ids: Vec::new() },
+                false => CommandOutcome::DeviceTaken,
             }
         }
         existing => {
@@ -161,7 +161,7 @@ fn reserve<R: RowsWrite + ?Sized>(
                 mailbox,
                 &reserved_device_row(device, *public_key, now_ms),
             );
-            Outcome::Registered
+            CommandOutcome::Registered
         }
     }
 }
@@ -185,11 +185,11 @@ pub(crate) fn ban<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     Ban { mailbox, device, is_banned, deletes_device }: &Ban,
     now_ms: u64,
-) -> Result<Outcome, storage::Error> {
+) -> Result<CommandOutcome, storage::Error> {
     let existing = rows::read_device(ctx.rows, mailbox)?;
     let was_banned =
         existing.as_ref().is_some_and(|existing| existing.ownership == OwnershipProof::Banned);
-    let none_revoked = Outcome::KeysRevoked { key_ids: Vec::new() };
+    let none_revoked = CommandOutcome::KeysRevoked { key_ids: Vec::new() };
     if was_banned == *is_banned {
         return Ok(none_revoked);
     }
@@ -239,5 +239,5 @@ pub(crate) fn ban<R: RowsWrite + ?Sized>(
         ..existing
     };
     rows::write_device(ctx.rows, mailbox, &banned);
-    Ok(Outcome::KeysRevoked { key_ids })
+    Ok(CommandOutcome::KeysRevoked { key_ids })
 }

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     machine::{
-        Command, Effect, Outcome, ShardConfig, blobs,
+        Command, CommandOutcome, Effect, ShardConfig, blobs,
         queries::digest,
         test_support::{TestShard, mailbox, message},
     },
@@ -67,7 +67,7 @@ fn entity_message(to: &str, body: &'static str) -> RoutedMessage {
 
 fn apply(shard: &mut TestShard, command: EntityCommand) -> EntityOutcome {
     match shard.apply_one(Command::Entities(Box::new(command))) {
-        Outcome::Entities(outcome) => outcome,
+        CommandOutcome::Entities(outcome) => outcome,
         other => panic!("{other:?}"),
     }
 }
@@ -145,7 +145,7 @@ fn deleted_entity_leaves_no_rows_and_never_reuses_versions() {
     assert_eq!(shard.machine.next_expiry(&shard.rows).unwrap(), Some(DAY_MS));
     assert_eq!(
         shard.apply_one(Command::Expire { limit: 9 }),
-        Outcome::Expired { count: 0, has_more: false }
+        CommandOutcome::Expired { count: 0, has_more: false }
     );
     let remaining_keys: Vec<_> = shard.rows.iter().map(|(key, _)| key.to_vec()).collect();
     assert_eq!(remaining_keys, [layout::counts()]);

@@ -6,7 +6,7 @@ use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use super::cache::MailboxCache;
 use crate::{
     machine::{
-        ContactsChange, Outcome, UpdateContacts,
+        CommandOutcome, ContactsChange, UpdateContacts,
         rows::{self, layout, senders::SendersRow},
     },
     model::MailboxKey,
@@ -70,47 +70,47 @@ pub(crate) fn change(
     target: &mut (impl RowsWrite + ?Sized),
     mailboxes: &mut MailboxCache,
     UpdateContacts { mailbox, change, key_id }: &UpdateContacts,
-) -> Result<Outcome, storage::Error> {
+) -> Result<CommandOutcome, storage::Error> {
     if let Some(key_id) = key_id
         && !rows::read_device(target, mailbox)?
             .is_some_and(|device| device.key_ids.contains(key_id))
     {
-        return Ok(Outcome::DeviceTaken);
+        return Ok(CommandOutcome::DeviceTaken);
     }
     let senders = mailboxes.get_mut(target, mailbox)?.row.senders.get_or_insert_default();
     let (sender, state) = match *change {
         ContactsChange::SetPolicy(accept_policy, own_fingerprint) => {
             (senders.accept_policy, senders.own_fingerprint) = (accept_policy, own_fingerprint);
-            return Ok(Outcome::ContactsChanged);
+            return Ok(CommandOutcome::ContactsChanged);
         }
         ContactsChange::SetPushEnabled(push_enabled) => {
             senders.push_enabled = push_enabled;
-            return Ok(Outcome::ContactsChanged);
+            return Ok(CommandOutcome::ContactsChanged);
         }
         ContactsChange::Set(sender, state) => (sender, state),
         ContactsChange::AutoApprove(_) if senders.accept_policy == AcceptPolicy::Everyone => {
-            return Ok(Outcome::ContactsChanged);
+            return Ok(CommandOutcome::ContactsChanged);
         }
         ContactsChange::AutoApprove(sender) => (sender, Some(ContactState::Approved)),
     };
     let previous = read_contact(target, mailbox, sender)?;
     if previous == state || previous.is_some() && matches!(change, ContactsChange::AutoApprove(_)) {
-        return Ok(Outcome::ContactsChanged);
+        return Ok(CommandOutcome::ContactsChanged);
     }
     let key = layout::contact(mailbox, sender);
     let Some(state) = state else {
         senders.contact_count -= 1;
         target.delete(&key);
-        return Ok(Outcome::ContactsChanged);
+        return Ok(CommandOutcome::ContactsChanged);
     };
     if previous.is_none() {
         if senders.contact_count >= MAX_CONTACTS {
-            return Ok(Outcome::TooManyContacts);
+            return Ok(CommandOutcome::TooManyContacts);
         }
         senders.contact_count += 1;
     }
     target.put(&key, rows::encode(&state, 16));
-    Ok(Outcome::ContactsChanged)
+    Ok(CommandOutcome::ContactsChanged)
 }
 
 /// Resets a mailbox's accept policy, contacts and push notification setting when its device id gets
@@ -148,7 +148,7 @@ mod tests {
     }
 
     impl TestMailbox {
-        fn change(&mut self, change: ContactsChange) -> Outcome {
+        fn change(&mut self, change: ContactsChange) -> CommandOutcome {
             let update = UpdateContacts { mailbox: MAILBOX, change, key_id: None };
             super::change(&mut self.rows, &mut self.mailboxes, &update).unwrap()
         }
@@ -191,7 +191,7 @@ mod tests {
     fn contacts_over_limit_are_rejected() {
         let mut mailbox =
             TestMailbox { rows: MemoryRows::default(), mailboxes: MailboxCache::default() };
-        assert_eq!(mailbox.change(ContactsChange::AutoApprove(1)), Outcome::ContactsChanged);
+        assert_eq!(mailbox.change(ContactsChange::AutoApprove(1)), CommandOutcome::ContactsChanged);
         assert!(
             mailbox.rows.is_empty(),
             "automatic approval should store no contact if the mailbox accepts everyone"
@@ -200,15 +200,18 @@ mod tests {
         for sender in 0..u64::from(MAX_CONTACTS) {
             assert_eq!(
                 mailbox.change(ContactsChange::AutoApprove(sender)),
-                Outcome::ContactsChanged
+                CommandOutcome::ContactsChanged
             );
         }
-        assert_eq!(mailbox.change(ContactsChange::AutoApprove(1 << 40)), Outcome::TooManyContacts);
-        assert_eq!(mailbox.change(ContactsChange::AutoApprove(7)), Outcome::ContactsChanged);
+        assert_eq!(
+            mailbox.change(ContactsChange::AutoApprove(1 << 40)),
+            CommandOutcome::TooManyContacts
+        );
+        assert_eq!(mailbox.change(ContactsChange::AutoApprove(7)), CommandOutcome::ContactsChanged);
         let blocked = ContactsChange::Set(7, Some(ContactState::Blocked));
         assert_eq!(
             mailbox.change(blocked),
-            Outcome::ContactsChanged,
+            CommandOutcome::ContactsChanged,
             "an existing contact should be changeable even when the contact list is full"
         );
     }

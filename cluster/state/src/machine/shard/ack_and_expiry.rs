@@ -7,7 +7,7 @@ use heliograph_storage::{self as storage, BlobId, RowsRead as _, RowsWrite};
 use super::ShardStateMachine;
 use crate::{
     machine::{
-        BlobOwner, Effect, MergedRows, Outcome, ReceiptCommand, RemovalReason,
+        BlobOwner, CommandOutcome, Effect, MergedRows, ReceiptCommand, RemovalReason,
         apply_context::ApplyContext,
         entities::{self, RoutedMessage},
         mailbox::{cache::RemovedMessage, contacts},
@@ -22,7 +22,7 @@ impl ShardStateMachine {
         ctx: &mut ApplyContext<'_, R>,
         mailbox: &MailboxKey,
         items: &[(Priority, u64)],
-    ) -> Result<Outcome, storage::Error> {
+    ) -> Result<CommandOutcome, storage::Error> {
         let mut removed = Vec::with_capacity(items.len());
         for &position in items {
             if self.remove(ctx, mailbox, position, RemovalReason::Acknowledged)?.is_some() {
@@ -35,14 +35,14 @@ impl ShardStateMachine {
             let reason = RemovalReason::Acknowledged;
             ctx.emit(|| Effect::Removed { mailbox: *mailbox, items: removed, reason });
         }
-        Ok(Outcome::Acknowledged { count })
+        Ok(CommandOutcome::Acknowledged { count })
     }
 
     pub(super) fn expire<R: RowsWrite + ?Sized>(
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
         limit: u32,
-    ) -> Result<Outcome, storage::Error> {
+    ) -> Result<CommandOutcome, storage::Error> {
         ctx.mailboxes.flush_messages(ctx.rows);
         let end = layout::expiry_from(self.time_ms.saturating_add(1));
         let scan_limit = limit as usize + 1;
@@ -80,7 +80,7 @@ impl ShardStateMachine {
         if fired.needs_dispatch {
             ctx.emit(|| Effect::EntityMessagesPending);
         }
-        Ok(Outcome::Expired { count, has_more: due.len() == scan_limit || fired.has_more })
+        Ok(CommandOutcome::Expired { count, has_more: due.len() == scan_limit || fired.has_more })
     }
 
     pub(super) fn cancel<R: RowsWrite + ?Sized>(
@@ -89,7 +89,7 @@ impl ShardStateMachine {
         mailbox: &MailboxKey,
         position: (Priority, u64),
         (sender, message_id): (&DeviceId, &MessageId),
-    ) -> Result<Outcome, storage::Error> {
+    ) -> Result<CommandOutcome, storage::Error> {
         let merged = MergedRows::new(&*ctx.rows, &ctx.mailboxes);
         let value = match merged.get(&layout::message(mailbox, position.0, position.1))? {
             None => merged.get(&layout::retained(mailbox, position))?,
@@ -97,13 +97,13 @@ impl ShardStateMachine {
         };
         let names = value.map(|value| rows::decode::<MessageRow<'_>>(&value)?.sender_and_id());
         if names.transpose()?.is_none_or(|names| names.0 != *sender || names.1 != *message_id) {
-            return Ok(Outcome::Cancelled(false));
+            return Ok(CommandOutcome::Cancelled(false));
         }
         let reason = RemovalReason::Cancelled;
         self.remove(ctx, mailbox, position, reason)?;
         ctx.mailboxes.add_gap(ctx.rows, mailbox, (position, reason), self.config.max_gaps)?;
         ctx.emit(|| Effect::Removed { mailbox: *mailbox, items: vec![position], reason });
-        Ok(Outcome::Cancelled(true))
+        Ok(CommandOutcome::Cancelled(true))
     }
 
     /// Sends a receipt for a removed message, if its sender requested one.

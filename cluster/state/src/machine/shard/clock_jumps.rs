@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{MAX_EXPIRE_BATCH, ShardStateMachine};
 use crate::machine::{
-    Calendar, ClockCommand, Effect, EntityCommand, EntityOutcome, Outcome, ReleaseDevice,
+    Calendar, ClockCommand, CommandOutcome, Effect, EntityCommand, EntityOutcome, ReleaseDevice,
     RemovalReason,
     apply_context::ApplyContext,
     entities,
@@ -74,7 +74,7 @@ impl ShardStateMachine {
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
         ClockCommand { wall_ms, action, downtime }: ClockCommand,
-    ) -> Outcome {
+    ) -> CommandOutcome {
         // Advance the shard's clock by 1 ms. Timestamps then show whether data was written before
         // or after this command.
         self.time_ms = self.time_ms.saturating_add(1);
@@ -98,7 +98,7 @@ impl ShardStateMachine {
             self.clock_jumps.catch_up = None;
         }
         self.clock_jumps.write(target);
-        Outcome::ClockAdjusted(is_adjusted)
+        CommandOutcome::ClockAdjusted(is_adjusted)
     }
 
     /// Converts the time of an operator's request to reassign a device id from a wall clock date to
@@ -236,14 +236,14 @@ mod tests {
         let outcome =
             shard.apply_one(Command::Clock(ClockCommand { wall_ms, action, downtime: None }));
         shard.reload();
-        outcome == Outcome::ClockAdjusted(true)
+        outcome == CommandOutcome::ClockAdjusted(true)
     }
 
     /// Stores a message and returns the acceptance date reported to its sender.
     fn send(shard: &mut TestShard, id: &str, ttl_ms: u64) -> u64 {
         match shard.apply_one(Command::Enqueue(Enqueue { ttl_ms, ..message(1, "alice", id, "x") }))
         {
-            Outcome::Enqueued { accepted_ms, .. } => accepted_ms,
+            CommandOutcome::Enqueued { accepted_ms, .. } => accepted_ms,
             other => panic!("{other:?}"),
         }
     }
@@ -357,7 +357,7 @@ mod tests {
         report_clock(&mut shard, BASE_MS + 2 * DAY, None);
         let items = vec![(Priority::Normal, 1)];
         let retain = Command::Retain { mailbox: mailbox(1), items, retention_ms: DAY };
-        assert_eq!(shard.apply_one(retain), Outcome::Acknowledged { count: 1 });
+        assert_eq!(shard.apply_one(retain), CommandOutcome::Acknowledged { count: 1 });
         assert!(report_clock(&mut shard, BASE_MS + 2 * DAY, CONFIRM));
         expire(&mut shard, BASE_MS + 1_000);
         assert_eq!(pending(&shard).0, ["retained"]);
@@ -464,15 +464,15 @@ mod tests {
             })
         };
         let mut shard = shard_at(BASE_MS);
-        assert_eq!(shard.apply_one(register(1)), Outcome::Registered);
+        assert_eq!(shard.apply_one(register(1)), CommandOutcome::Registered);
         for (wall_ms, action) in
             [(BASE_MS + YEAR, None), (BASE_MS + YEAR, CONFIRM), (BASE_MS - YEAR, RESET)]
         {
             report_clock(&mut shard, wall_ms, action);
-            assert_eq!(shard.apply_one(register(2)), Outcome::DeviceTaken);
+            assert_eq!(shard.apply_one(register(2)), CommandOutcome::DeviceTaken);
         }
         shard.advance_to(BASE_MS + 7 * DAY);
-        assert_eq!(shard.apply_one(register(2)), Outcome::Registered);
+        assert_eq!(shard.apply_one(register(2)), CommandOutcome::Registered);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use super::{ShardStateMachine, linked_copies::EnqueuePath};
 use crate::{
     machine::{
-        BlobOwner, Charge, Effect, Enqueue, Outcome,
+        BlobOwner, Charge, CommandOutcome, Effect, Enqueue,
         apply_context::ApplyContext,
         blobs::BlobTracker,
         mailbox::{
@@ -46,11 +46,11 @@ impl ShardStateMachine {
         ctx: &mut ApplyContext<'_, R>,
         enqueue: &Enqueue,
         quota: &MailboxQuota,
-    ) -> Result<Outcome, storage::Error> {
+    ) -> Result<CommandOutcome, storage::Error> {
         if let Some(predecessor) = enqueue.order.predecessor()
             && !self.dedup.has_send_number(predecessor.0, enqueue.sender_fingerprint, predecessor.1)
         {
-            return Ok(Outcome::OutOfOrder);
+            return Ok(CommandOutcome::OutOfOrder);
         }
         self.enqueue(ctx, enqueue, quota, EnqueuePath::Direct)
     }
@@ -64,12 +64,12 @@ impl ShardStateMachine {
         enqueue: &'a Enqueue,
         (quota, path): (&MailboxQuota, EnqueuePath),
         time_ms: u64,
-    ) -> Result<Result<ReservedMessage<'a>, Outcome>, storage::Error> {
+    ) -> Result<Result<ReservedMessage<'a>, CommandOutcome>, storage::Error> {
         let blob = enqueue.blob.as_ref();
         if enqueue.content.len() > path.max_content_bytes()
             || blob.is_some_and(|uploaded| uploaded.blob.bytes > MAX_CONTENT_BYTES as u64)
         {
-            return Ok(Err(Outcome::TooLarge));
+            return Ok(Err(CommandOutcome::TooLarge));
         }
         let duplicates = self.dedup.lookup(enqueue.fingerprint, time_ms);
         if let Some(original) =
@@ -80,13 +80,13 @@ impl ShardStateMachine {
         if let Some(uploaded) = blob
             && !path.can_acquire_blob(rows, (&self.blobs, time_ms), uploaded)?
         {
-            return Ok(Err(Outcome::NotUploaded));
+            return Ok(Err(CommandOutcome::NotUploaded));
         }
         let has_suffix = path.needs_id_suffix(enqueue, &duplicates);
         let (senders_row, sender) = (mailbox.senders.as_deref(), enqueue.sender_fingerprint);
         let access = contacts::sender_access(rows, &enqueue.mailbox, senders_row, sender)?;
         if !access.is_accepted && path.rejects_unaccepted_sender(rows, enqueue)? {
-            return Ok(Err(Outcome::SenderNotAccepted));
+            return Ok(Err(CommandOutcome::SenderNotAccepted));
         }
         let row = self.message_row(enqueue, mailbox.total_accepted, quota, has_suffix);
         let value = encode_message(&row);
@@ -95,7 +95,7 @@ impl ShardStateMachine {
         if !quota.try_reserve(mailbox, (sender, enqueue.origin, bytes), access) {
             // A rejected message must not create the mailbox's row.
             mailbox.senders.take_if(|_| !had_senders);
-            return Ok(Err(Outcome::MailboxFull));
+            return Ok(Err(CommandOutcome::MailboxFull));
         }
         Ok(Ok(ReservedMessage { row, value, charge: SenderCharge { sender, bytes } }))
     }
@@ -107,7 +107,7 @@ impl ShardStateMachine {
         enqueue: &Enqueue,
         quota: &MailboxQuota,
         path: EnqueuePath,
-    ) -> Result<Outcome, storage::Error> {
+    ) -> Result<CommandOutcome, storage::Error> {
         let mailbox = ctx.mailboxes.get_mut(ctx.rows, &enqueue.mailbox)?;
 
         let ReservedMessage { row, value, charge } =
@@ -186,10 +186,14 @@ impl ShardStateMachine {
         }
     }
 
-    /// Builds the `Outcome::Enqueued` for an accepted message. `time_ms` is the acceptance time on
+    /// Builds the `CommandOutcome::Enqueued` for an accepted message. `time_ms` is the acceptance time on
     /// the shard's replicated clock, which is converted to a date for the sender.
-    fn enqueued_outcome(&self, seq: u64, time_ms: u64, duplicate: bool) -> Outcome {
-        Outcome::Enqueued { seq, accepted_ms: self.calendar().to_date_ms(time_ms), duplicate }
+    fn enqueued_outcome(&self, seq: u64, time_ms: u64, duplicate: bool) -> CommandOutcome {
+        CommandOutcome::Enqueued {
+            seq,
+            accepted_ms: self.calendar().to_date_ms(time_ms),
+            duplicate,
+        }
     }
 
     fn record_dedup(
@@ -211,9 +215,9 @@ impl ShardStateMachine {
 
     /// Handles a message whose id the same sender has already used. Returns a duplicate outcome if
     /// the content is the same, and a conflict if the content differs.
-    fn duplicate_outcome(&self, enqueue: &Enqueue, original: &DedupMatch) -> Outcome {
+    fn duplicate_outcome(&self, enqueue: &Enqueue, original: &DedupMatch) -> CommandOutcome {
         if original.entry.content != enqueue.content_fingerprint {
-            return Outcome::Conflict;
+            return CommandOutcome::Conflict;
         }
         self.enqueued_outcome(original.entry.seq, original.accepted_ms, true)
     }

@@ -5,7 +5,8 @@ use heliograph_storage::{self as storage, BlobId, RowsRead, RowsWrite};
 use super::ShardStateMachine;
 use crate::{
     machine::{
-        Effect, Enqueue, LinkRow, LinkedCopy, MessageOrigin, Outcome, RoutedMessage, SendOrder,
+        CommandOutcome, Effect, Enqueue, LinkRow, LinkedCopy, MessageOrigin, RoutedMessage,
+        SendOrder,
         apply_context::ApplyContext,
         blobs::{BlobTracker, is_referenced},
         devices::links::read_links,
@@ -60,7 +61,7 @@ impl ShardStateMachine {
             if read_links(ctx.rows, &message.mailbox)?.iter().any(|other| other.id == *link_id) {
                 let quota = self.mailbox_quota(&message.mailbox);
                 let outcome = self.enqueue(ctx, message, &quota, EnqueuePath::LinkedCopy)?;
-                if matches!(outcome, Outcome::MailboxFull | Outcome::TooLarge) {
+                if matches!(outcome, CommandOutcome::MailboxFull | CommandOutcome::TooLarge) {
                     entities::count_rejected(ctx.rows)?;
                 }
             }

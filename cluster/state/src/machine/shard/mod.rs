@@ -33,8 +33,8 @@ use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
 use self::{clock_jumps::ClockJumpState, linked_copies::EnqueuePath};
 use super::{
-    Account, Command, CommandBatch, Effect, Enqueue, MergedRows, MessageCounts, Outcome, Ownership,
-    QuotaOverrides, ReleasedBlob, RemovalReason, SenderShares, ShardConfig, ShardQuotas,
+    Account, Command, CommandBatch, CommandOutcome, Effect, Enqueue, MergedRows, MessageCounts,
+    Ownership, QuotaOverrides, ReleasedBlob, RemovalReason, SenderShares, ShardConfig, ShardQuotas,
     UsageTotals,
     apply_context::ApplyContext,
     blobs::BlobTracker,
@@ -60,7 +60,7 @@ const DUE_ROWS_PER_COMMAND: usize = 2;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ApplyResult {
     /// The outcome of each command, in batch order.
-    pub outcomes: Vec<Outcome>,
+    pub outcomes: Vec<CommandOutcome>,
     /// The state changes that the tasks on the shard's leader must be told about, in the order in
     /// which they occurred.
     pub effects: Vec<Effect>,
@@ -200,7 +200,7 @@ impl ShardStateMachine {
         rows: &mut (impl RowsWrite + ?Sized),
         batch: &CommandBatch,
         effects: Option<Vec<Effect>>,
-    ) -> Result<(Vec<Outcome>, Option<Vec<Effect>>), storage::Error> {
+    ) -> Result<(Vec<CommandOutcome>, Option<Vec<Effect>>), storage::Error> {
         self.time_ms = self.time_ms.max(batch.time_ms);
         self.counts = MessageCounts::default();
         self.dedup.expire(self.time_ms, rows);
@@ -324,9 +324,9 @@ impl ShardStateMachine {
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
         command: &Command,
-    ) -> Result<Outcome, storage::Error> {
+    ) -> Result<CommandOutcome, storage::Error> {
         match command {
-            _ if !self.is_addressed_by(command) => Ok(Outcome::WrongShard),
+            _ if !self.is_addressed_by(command) => Ok(CommandOutcome::WrongShard),
             Command::Split(split) => self.split(ctx, split),
             Command::CleanUpSplit { limit } => self.clean_up_split(ctx, *limit),
             Command::Register(register) => {
@@ -368,7 +368,7 @@ impl ShardStateMachine {
             }
             Command::Link(command) => links::apply(ctx, command),
             Command::WriteOffBlobs(blobs) => {
-                super::blobs::write_off(ctx.rows, blobs).map(Outcome::BlobsWrittenOff)
+                super::blobs::write_off(ctx.rows, blobs).map(CommandOutcome::BlobsWrittenOff)
             }
             Command::Cancel { mailbox, position, sender, message_id } => {
                 self.cancel(ctx, mailbox, *position, (sender, message_id))
@@ -376,12 +376,12 @@ impl ShardStateMachine {
             Command::SetQuotas(quotas) => {
                 self.quotas = **quotas;
                 quotas.write(ctx.rows);
-                Ok(Outcome::QuotasSet)
+                Ok(CommandOutcome::QuotasSet)
             }
             Command::SetQuotaOverrides(quota_overrides) => {
                 self.quota_overrides = (**quota_overrides).clone();
                 quota_overrides.write(ctx.rows);
-                Ok(Outcome::QuotasSet)
+                Ok(CommandOutcome::QuotasSet)
             }
         }
     }
@@ -414,7 +414,7 @@ impl ShardStateMachine {
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
         command: &EntityCommand,
-    ) -> Result<Outcome, storage::Error> {
+    ) -> Result<CommandOutcome, storage::Error> {
         let applied = entities::apply(ctx.rows, &mut self.blobs, self.time_ms, command)?;
         if let EntityCommand::Change(change) = command {
             entities::charge_change(ctx.rows, &mut self.ledger, change, &applied.outcome)?;
@@ -439,7 +439,7 @@ impl ShardStateMachine {
                 });
             }
         }
-        Ok(Outcome::Entities(applied.outcome))
+        Ok(CommandOutcome::Entities(applied.outcome))
     }
 
     /// Stores messages that the cluster generates itself, such as delivery receipts and messages
@@ -457,7 +457,7 @@ impl ShardStateMachine {
                 ..self.mailbox_quota(&enqueue.mailbox)
             };
             let outcome = self.enqueue(ctx, enqueue, &quota, EnqueuePath::Direct)?;
-            if !matches!(outcome, Outcome::Enqueued { .. }) {
+            if !matches!(outcome, CommandOutcome::Enqueued { .. }) {
                 entities::count_rejected(ctx.rows)?;
             }
         }

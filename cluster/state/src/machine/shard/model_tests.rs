@@ -8,8 +8,8 @@ use proptest::prelude::*;
 
 use crate::{
     machine::{
-        Ban, Command, CommandBatch, ContactsChange, Effect, Enqueue, Gap, MessageOrigin, Outcome,
-        Register, RemovalReason, ShardConfig, UpdateContacts, queries,
+        Ban, Command, CommandBatch, CommandOutcome, ContactsChange, Effect, Enqueue, Gap,
+        MessageOrigin, Register, RemovalReason, ShardConfig, UpdateContacts, queries,
         test_support::{TestShard, mailbox, message, register},
     },
     model::{MessageId, Priority},
@@ -102,7 +102,7 @@ impl Model {
         positions
     }
 
-    fn enqueue(&mut self, step: &Step) -> Outcome {
+    fn enqueue(&mut self, step: &Step) -> CommandOutcome {
         let Step::Enqueue { to, sender, id, content, priority, ttl_ms } = *step else {
             unreachable!()
         };
@@ -117,14 +117,14 @@ impl Model {
         if let Some((key, original)) = duplicates.iter().find(|(_, stored)| stored.sender == sender)
         {
             if original.content != content {
-                return Outcome::Conflict;
+                return CommandOutcome::Conflict;
             }
             let (seq, accepted_ms) = (key.2, original.accepted_ms);
-            return Outcome::Enqueued { seq, accepted_ms, duplicate: true };
+            return CommandOutcome::Enqueued { seq, accepted_ms, duplicate: true };
         }
         let has_suffix = !duplicates.is_empty();
         if self.pending(to).len() >= MAX_MESSAGES as usize {
-            return Outcome::MailboxFull;
+            return CommandOutcome::MailboxFull;
         }
         let key = (to, priority, self.last_seq(to, priority) + 1);
         let expires_ms = self.now_ms + ttl_ms.min(MAX_TTL_MS);
@@ -140,10 +140,10 @@ impl Model {
         };
         self.messages.insert(key, stored);
         self.order.push(key);
-        Outcome::Enqueued { seq: key.2, accepted_ms, duplicate: false }
+        CommandOutcome::Enqueued { seq: key.2, accepted_ms, duplicate: false }
     }
 
-    fn acknowledge(&mut self, to: u8, items: &[(Priority, u64)]) -> Outcome {
+    fn acknowledge(&mut self, to: u8, items: &[(Priority, u64)]) -> CommandOutcome {
         let mut count = 0;
         for &(priority, seq) in items {
             if seq <= self.last_seq(to, priority) {
@@ -157,10 +157,10 @@ impl Model {
                 count += 1;
             }
         }
-        Outcome::Acknowledged { count }
+        CommandOutcome::Acknowledged { count }
     }
 
-    fn expire(&mut self, limit: u32) -> Outcome {
+    fn expire(&mut self, limit: u32) -> CommandOutcome {
         let due = self
             .messages
             .iter()
@@ -175,7 +175,7 @@ impl Model {
             let key = (*to, priority.0, *seq);
             self.messages.get_mut(&key).unwrap().removal = Some(RemovalReason::Expired);
         }
-        Outcome::Expired { count: due.len() as u32, has_more }
+        CommandOutcome::Expired { count: due.len() as u32, has_more }
     }
 }
 
@@ -293,12 +293,14 @@ proptest! {
 }
 
 /// Checks that every accepted, acknowledged or expired message produced exactly one effect.
-fn check_effects(outcomes: &[Outcome], effects: &[Effect]) {
+fn check_effects(outcomes: &[CommandOutcome], effects: &[Effect]) {
     let (mut enqueued, mut removed) = (0, 0);
     for outcome in outcomes {
         match outcome {
-            Outcome::Enqueued { duplicate: false, .. } => enqueued += 1,
-            Outcome::Acknowledged { count } | Outcome::Expired { count, .. } => removed += count,
+            CommandOutcome::Enqueued { duplicate: false, .. } => enqueued += 1,
+            CommandOutcome::Acknowledged { count } | CommandOutcome::Expired { count, .. } => {
+                removed += count
+            }
             _ => {}
         }
     }

@@ -14,7 +14,7 @@ use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use super::ShardStateMachine;
 use crate::{
     machine::{
-        Effect, Outcome, RemovalReason,
+        CommandOutcome, Effect, RemovalReason,
         apply_context::ApplyContext,
         mailbox::cache::RemovedMessage,
         rows::{self, KEY_ONLY, MessageRow, layout},
@@ -31,7 +31,7 @@ impl ShardStateMachine {
         mailbox: &MailboxKey,
         items: &[(Priority, u64)],
         retention_ms: u64,
-    ) -> Result<Outcome, storage::Error> {
+    ) -> Result<CommandOutcome, storage::Error> {
         let until_ms = self.time_ms.saturating_add(retention_ms);
         let mut retained = Vec::with_capacity(items.len());
         for &position in items {
@@ -47,7 +47,7 @@ impl ShardStateMachine {
             let reason = RemovalReason::Acknowledged;
             ctx.emit(|| Effect::Removed { mailbox: *mailbox, items: retained, reason });
         }
-        Ok(Outcome::Acknowledged { count })
+        Ok(CommandOutcome::Acknowledged { count })
     }
 
     /// Marks one message as retained, so that it is no longer pushed but stays readable over REST.
@@ -192,7 +192,10 @@ mod tests {
 
     fn enqueue(shard: &mut TestShard, message: Enqueue) {
         let outcome = shard.apply_one(Command::Enqueue(message));
-        assert!(matches!(outcome, Outcome::Enqueued { duplicate: false, .. }), "{outcome:?}");
+        assert!(
+            matches!(outcome, CommandOutcome::Enqueued { duplicate: false, .. }),
+            "{outcome:?}"
+        );
     }
 
     fn send(shard: &mut TestShard, id: &str) {
@@ -202,12 +205,12 @@ mod tests {
         );
     }
 
-    fn retain(shard: &mut TestShard, to: u8, items: &[(Priority, u64)]) -> Outcome {
+    fn retain(shard: &mut TestShard, to: u8, items: &[(Priority, u64)]) -> CommandOutcome {
         let (mailbox, items) = (mailbox(to), items.to_vec());
         shard.apply_one(Command::Retain { mailbox, items, retention_ms: RETENTION_MS })
     }
 
-    fn acknowledge(shard: &mut TestShard, position: (Priority, u64)) -> Outcome {
+    fn acknowledge(shard: &mut TestShard, position: (Priority, u64)) -> CommandOutcome {
         shard.apply_one(Command::Acknowledge { mailbox: mailbox(1), items: vec![position] })
     }
 
@@ -251,8 +254,8 @@ mod tests {
         shard.reload();
         send(&mut shard, "unflushed");
         let items = [(NORMAL, 1), (NORMAL, 3), (NORMAL, 9)];
-        assert_eq!(retain(&mut shard, 1, &items), Outcome::Acknowledged { count: 2 });
-        assert_eq!(retain(&mut shard, 1, &items), Outcome::Acknowledged { count: 0 });
+        assert_eq!(retain(&mut shard, 1, &items), CommandOutcome::Acknowledged { count: 2 });
+        assert_eq!(retain(&mut shard, 1, &items), CommandOutcome::Acknowledged { count: 0 });
         for _ in 0..2 {
             assert_eq!(received(&shard, 1), ["flushed", "pending", "unflushed"]);
             assert_eq!(pushed(&shard), (vec![2], 0));
@@ -261,7 +264,7 @@ mod tests {
         let fingerprint = message(1, "a", "unflushed", "").fingerprint;
         let found = queries::find_by_id(&shard.merged_rows(), &mailbox(1), fingerprint).unwrap();
         assert_eq!((found[0].seq, found[0].is_retained), (3, true));
-        assert_eq!(acknowledge(&mut shard, (NORMAL, 3)), Outcome::Acknowledged { count: 1 });
+        assert_eq!(acknowledge(&mut shard, (NORMAL, 3)), CommandOutcome::Acknowledged { count: 1 });
         assert_eq!(received(&shard, 1), ["flushed", "pending"]);
     }
 
@@ -298,7 +301,7 @@ mod tests {
         send(&mut shard, "2");
         let third =
             Enqueue { origin: MessageOrigin::EstablishedDevice, ..message(1, "a", "3", "x") };
-        assert_eq!(shard.apply_one(Command::Enqueue(third.clone())), Outcome::MailboxFull);
+        assert_eq!(shard.apply_one(Command::Enqueue(third.clone())), CommandOutcome::MailboxFull);
         retain(&mut shard, 1, &[(NORMAL, 1), (NORMAL, 2)]);
         let usage = shard.machine.usage(&shard.rows, &[Account::user(sender_hash("a"))]).unwrap();
         assert_eq!((usage[0].messages, usage[0].bytes), (0, 0));
@@ -348,7 +351,7 @@ mod tests {
         send(&mut shard, "3");
         assert_eq!(
             shard.apply_one(Command::Enqueue(message(1, "a", "4", "x"))),
-            Outcome::MailboxFull
+            CommandOutcome::MailboxFull
         );
         assert_eq!(received(&shard, 1), ["pending", "1", "2", "3"]);
     }
@@ -361,7 +364,7 @@ mod tests {
         }
         retain(&mut shard, 1, &[(NORMAL, 1), (NORMAL, 2), (NORMAL, 3)]);
         let too_large = message(1, "a", "too large", &"x".repeat(4_000));
-        assert_eq!(shard.apply_one(Command::Enqueue(too_large)), Outcome::MailboxFull);
+        assert_eq!(shard.apply_one(Command::Enqueue(too_large)), CommandOutcome::MailboxFull);
         assert_eq!(received(&shard, 1), ["1", "2", "3"]);
         enqueue(&mut shard, message(1, "a", "4", &"x".repeat(2_000)));
         assert_eq!(received(&shard, 1), ["3", "4"]);

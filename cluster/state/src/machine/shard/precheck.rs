@@ -13,7 +13,7 @@ use heliograph_storage::{self as storage, MemoryRows, RowsRead, RowsWrite};
 use super::{ShardStateMachine, linked_copies::EnqueuePath};
 use crate::{
     machine::{
-        Command, Enqueue, EntityCommand, EntityOutcome, Outcome,
+        Command, CommandOutcome, Enqueue, EntityCommand, EntityOutcome,
         apply_context::ApplyContext,
         entities,
         mailbox::cache::{self, MailboxCache},
@@ -29,7 +29,7 @@ pub enum Verdict {
     /// The command may change the state, so it goes into the log.
     Propose,
     /// The command changes nothing, and has this outcome.
-    Respond(Outcome),
+    Respond(CommandOutcome),
     /// The command changes nothing if the commands before it succeed. Check it again after those
     /// commands are applied.
     Defer,
@@ -79,7 +79,7 @@ impl Precheck<'_> {
         let Some(slot) = command.slot() else { return Ok(Verdict::Propose) };
         let machine = self.machine;
         let outcome = match command {
-            _ if !machine.is_addressed_by(command) => Some(Outcome::WrongShard),
+            _ if !machine.is_addressed_by(command) => Some(CommandOutcome::WrongShard),
             Command::Enqueue(enqueue) => {
                 return self.check_message(enqueue, &machine.mailbox_quota(&enqueue.mailbox));
             }
@@ -91,7 +91,7 @@ impl Precheck<'_> {
             }
             Command::Acknowledge { mailbox, items } | Command::Retain { mailbox, items, .. } => {
                 (!self.confirms_anything(mailbox, items)?)
-                    .then_some(Outcome::Acknowledged { count: 0 })
+                    .then_some(CommandOutcome::Acknowledged { count: 0 })
             }
             // The leader creates this command only for a message that it has just found.
             Command::Cancel { .. } => None,
@@ -131,7 +131,7 @@ impl Precheck<'_> {
         let reserved =
             machine.reserve(self.rows, row, enqueue, (quota, EnqueuePath::Direct), self.time_ms)?;
         match reserved {
-            Ok(_) if !is_in_order => Ok(Verdict::Respond(Outcome::OutOfOrder)),
+            Ok(_) if !is_in_order => Ok(Verdict::Respond(CommandOutcome::OutOfOrder)),
             Ok(message) => {
                 row.add(enqueue.priority, message.row.bytes(&message.value));
                 self.mailboxes.extend(applied.map(|row| (enqueue.mailbox, row)));
@@ -173,13 +173,15 @@ impl Precheck<'_> {
     }
 
     /// Returns the outcome of a command for a device or an entity, if the command changes nothing.
-    fn check_change(&self, command: &Command) -> Result<Option<Outcome>, storage::Error> {
+    fn check_change(&self, command: &Command) -> Result<Option<CommandOutcome>, storage::Error> {
         match command {
             Command::Entities(command) => {
                 let EntityCommand::Change(change) = &**command else { return Ok(None) };
                 let checked =
                     entities::check_change(self.rows, &self.machine.blobs, self.time_ms, change)?;
-                Ok(checked.err().map(|outcome| Outcome::Entities(EntityOutcome::Change(outcome))))
+                Ok(checked
+                    .err()
+                    .map(|outcome| CommandOutcome::Entities(EntityOutcome::Change(outcome))))
             }
             // Only operators cause these commands.
             Command::Ban(_) | Command::ReleaseDevice(_) => Ok(None),
@@ -189,7 +191,7 @@ impl Precheck<'_> {
 
     /// Applies a command with a blank state machine, and returns its outcome if it changed no row.
     /// The command's result must depend only on the rows, the configuration and the time.
-    fn dry_run(&self, command: &Command) -> Result<Option<Outcome>, storage::Error> {
+    fn dry_run(&self, command: &Command) -> Result<Option<CommandOutcome>, storage::Error> {
         let mut machine = ShardStateMachine::load(&MemoryRows::default(), self.machine.config)?;
         machine.time_ms = self.time_ms;
         let mut rows = ChangeDetector { rows: self.rows, is_changed: false };
@@ -275,11 +277,11 @@ mod tests {
         let (mut shard, commands) = (shard(), Vec::from_iter((1..=10).map(numbered)));
         let verdicts = precheck(&shard, &commands);
         assert_eq!(verdicts[..8], [const { Verdict::Propose }; 8]);
-        assert_eq!(verdicts[8..], [Verdict::Defer, Verdict::Respond(Outcome::OutOfOrder)]);
+        assert_eq!(verdicts[8..], [Verdict::Defer, Verdict::Respond(CommandOutcome::OutOfOrder)]);
         shard.apply(0, commands[..8].to_vec());
         assert_eq!(
             precheck(&shard, &commands[8..]),
-            vec![Verdict::Respond(Outcome::MailboxFull); 2]
+            vec![Verdict::Respond(CommandOutcome::MailboxFull); 2]
         );
     }
 

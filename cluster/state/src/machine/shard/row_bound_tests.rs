@@ -9,8 +9,8 @@ use heliograph_cluster_api::ContactState;
 
 use crate::{
     machine::{
-        ApiKeyRow, Ban, Command, ContactsChange, Enqueue, MessageOrigin, Outcome, ReceiptCommand,
-        Register, ShardConfig, UpdateContacts,
+        ApiKeyRow, Ban, Command, CommandOutcome, ContactsChange, Enqueue, MessageOrigin,
+        ReceiptCommand, Register, ShardConfig, UpdateContacts,
         rows::{self, layout},
         test_support::{NETWORK, TestShard, mailbox, message, payer, register, with_blob},
     },
@@ -64,7 +64,7 @@ fn kind_id(key: &[u8]) -> (bool, u8) {
 fn send(shard: &mut TestShard, message: Enqueue) -> Command {
     let Enqueue { mailbox, priority, sender, message_id, .. } = message.clone();
     let outcome = shard.apply_one(Command::EnqueueUnregistered(message.into()));
-    let Outcome::Enqueued { seq, .. } = outcome else { panic!("{outcome:?}") };
+    let CommandOutcome::Enqueued { seq, .. } = outcome else { panic!("{outcome:?}") };
     Command::Cancel { mailbox, position: (priority, seq), sender, message_id }
 }
 
@@ -153,10 +153,10 @@ fn every_row_that_a_client_can_create_has_an_owner_and_a_bound() {
 fn late_cancel_spares_the_message_that_reuses_its_sequence_number() {
     let mut shard = TestShard::new(ShardConfig::default());
     let cancel = send(&mut shard, message(2, "stranger", "1", "x"));
-    assert_eq!(shard.apply_one(cancel.clone()), Outcome::Cancelled(true));
+    assert_eq!(shard.apply_one(cancel.clone()), CommandOutcome::Cancelled(true));
     let other = send(&mut shard, message(2, "friend", "2", "x"));
     assert!(matches!(other, Command::Cancel { position: (Priority::Normal, 1), .. }));
-    assert_eq!(shard.apply_one(cancel), Outcome::Cancelled(false));
+    assert_eq!(shard.apply_one(cancel), CommandOutcome::Cancelled(false));
 }
 
 #[test]

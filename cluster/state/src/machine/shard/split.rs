@@ -12,7 +12,7 @@ use heliograph_storage::{self as storage, RowsWrite};
 use super::ShardStateMachine;
 use crate::{
     machine::{
-        Command, EntityCommand, Outcome, Ownership, Split,
+        Command, CommandOutcome, EntityCommand, Ownership, Split,
         apply_context::ApplyContext,
         blobs::{blob_id, decode_entry},
         entities::{self, split::EntityRows},
@@ -105,13 +105,13 @@ impl ShardStateMachine {
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
         split: &Split,
-    ) -> Result<Outcome, storage::Error> {
+    ) -> Result<CommandOutcome, storage::Error> {
         let (original_shard, index_slot) = match &self.ownership.0 {
             None => (split.parent, split.first_slot),
             Some(row) if row.slots == (split.first_slot.0..split.end_slot) => {
                 (row.original_shard, row.index_slot)
             }
-            Some(_) => return Ok(Outcome::Split),
+            Some(_) => return Ok(CommandOutcome::Split),
         };
         // The cleanup must find all rows of the other shard in storage, and no later flush may
         // write them again.
@@ -127,15 +127,15 @@ impl ShardStateMachine {
         self.ownership = Ownership(Some(row));
         self.ownership.write(ctx.rows);
         entities::split::apply(ctx.rows, split, is_child)?;
-        Ok(Outcome::Split)
+        Ok(CommandOutcome::Split)
     }
 
     pub(super) fn clean_up_split<R: RowsWrite + ?Sized>(
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
         limit: u32,
-    ) -> Result<Outcome, storage::Error> {
-        let Some(mut row) = self.ownership.0.clone() else { return Ok(Outcome::CleanedUp) };
+    ) -> Result<CommandOutcome, storage::Error> {
+        let Some(mut row) = self.ownership.0.clone() else { return Ok(CommandOutcome::CleanedUp) };
         let (mut rows_left, mut bytes_left) =
             (limit.min(MAX_CLEANUP_ROWS) as usize, MAX_CLEANUP_BYTES);
         while rows_left > 0
@@ -167,7 +167,7 @@ impl ShardStateMachine {
         }
         self.ownership = Ownership(Some(row));
         self.ownership.write(ctx.rows);
-        Ok(Outcome::CleanedUp)
+        Ok(CommandOutcome::CleanedUp)
     }
 
     fn clean_up_page(
@@ -305,8 +305,8 @@ mod tests {
                 enqueue.blob.as_mut().unwrap().child_shard = child_shard;
                 shard.apply_one(Command::Enqueue(enqueue))
             };
-            assert_eq!(send(other), Outcome::NotUploaded);
-            assert!(matches!(send(own), Outcome::Enqueued { .. }));
+            assert_eq!(send(other), CommandOutcome::NotUploaded);
+            assert!(matches!(send(own), CommandOutcome::Enqueued { .. }));
         }
     }
 

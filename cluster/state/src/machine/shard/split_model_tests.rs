@@ -16,9 +16,9 @@ use proptest::prelude::*;
 
 use crate::{
     machine::{
-        Account, Command, Enqueue, EntityAddress, EntityChange, EntityCommand, EntityOutcome,
-        LinkCommand, LinkRow, MessageOrigin, Outcome, Ownership, ReceiptCommand, ReceiveScope,
-        RoutedMessage, ShardConfig, Split, UsageTotals, blobs,
+        Account, Command, CommandOutcome, Enqueue, EntityAddress, EntityChange, EntityCommand,
+        EntityOutcome, LinkCommand, LinkRow, MessageOrigin, Ownership, ReceiptCommand,
+        ReceiveScope, RoutedMessage, ShardConfig, Split, UsageTotals, blobs,
         entities::queries::{self as entity_queries, EntityCounts, OutboxBatch},
         queries, sender_hash,
         test_support::{TestShard, mailbox, message, payer, register, with_blob},
@@ -132,18 +132,18 @@ impl Cluster {
     }
 
     /// Applies a command to the owner of its slot, and checks that related shards reject it.
-    fn apply(&mut self, command: &Command) -> Outcome {
+    fn apply(&mut self, command: &Command) -> CommandOutcome {
         let owner = self.owner(command.slot().unwrap());
         let map = self.maps.last().unwrap();
         for (id, shard) in map.shards().zip(&mut self.shards) {
             if id != owner && map.original_shard(id) == map.original_shard(owner) {
-                assert_eq!(shard.apply_one(command.clone()), Outcome::WrongShard);
+                assert_eq!(shard.apply_one(command.clone()), CommandOutcome::WrongShard);
             }
         }
         self.shards[usize::from(owner.0)].apply_one(command.clone())
     }
 
-    fn apply_to(&mut self, shard: ShardId, command: EntityCommand) -> Option<Outcome> {
+    fn apply_to(&mut self, shard: ShardId, command: EntityCommand) -> Option<CommandOutcome> {
         let shard = self.shards.get_mut(usize::from(shard.0))?;
         Some(shard.apply_one(Command::Entities(Box::new(command))))
     }
@@ -165,7 +165,7 @@ impl Cluster {
         }
     }
 
-    fn apply_change(&mut self, change: EntityChange) -> Outcome {
+    fn apply_change(&mut self, change: EntityChange) -> CommandOutcome {
         self.apply(&Command::Entities(Box::new(EntityCommand::Change(change))))
     }
 
@@ -218,10 +218,10 @@ impl Cluster {
             let scope = ReceiveScope { slots: map.split_slots(receiver), is_inherited };
             let receive = EntityCommand::Receive { from, epoch, first_seq, messages, scope };
             match self.apply_to(receiver, receive)? {
-                Outcome::Entities(EntityOutcome::Received { last_seq }) => {
+                CommandOutcome::Entities(EntityOutcome::Received { last_seq }) => {
                     assert!(last_seq >= last_sent, "the receiver missed messages");
                 }
-                Outcome::WrongShard => return None,
+                CommandOutcome::WrongShard => return None,
                 outcome => panic!("{outcome:?}"),
             }
             if calls == attempt.max_calls {
@@ -288,7 +288,7 @@ impl Cluster {
             };
             let add = LinkCommand::Add { mailbox: own.mailbox, public_key: own.public_key, link };
             self.apply(&Command::Register(own));
-            assert_eq!(self.apply(&Command::Link(Box::new(add))), Outcome::LinkUpdated);
+            assert_eq!(self.apply(&Command::Link(Box::new(add))), CommandOutcome::LinkUpdated);
         }
     }
 }

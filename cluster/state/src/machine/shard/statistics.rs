@@ -37,7 +37,7 @@ mod tests {
     use super::*;
     use crate::{
         machine::{
-            Command, Enqueue, MessageCounts, Outcome, ShardConfig, Split,
+            Command, CommandOutcome, Enqueue, MessageCounts, ShardConfig, Split,
             rows::{self, MessageRow, layout},
             test_support::{TestShard, mailbox, message},
         },
@@ -145,7 +145,7 @@ mod tests {
                 let message = message(0, "alice", &step.to_string(), "text");
                 let message = Enqueue { mailbox, priority, ttl_ms: 5_000_000, ..message };
                 let applied = shard.apply(time_ms, vec![Command::Enqueue(message.clone())]);
-                let Outcome::Enqueued { seq, .. } = applied.outcomes[0] else { panic!() };
+                let CommandOutcome::Enqueued { seq, .. } = applied.outcomes[0] else { panic!() };
                 sent.push((message, (priority, seq)));
             } else {
                 let (Enqueue { mailbox, sender, message_id, .. }, position) =

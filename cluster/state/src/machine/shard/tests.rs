@@ -4,7 +4,7 @@ use bytes::Bytes;
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
 use super::super::{
-    Command, Effect, Enqueue, Outcome, QuotaOverrides, RegistrationRules, ReleaseDevice,
+    Command, CommandOutcome, Effect, Enqueue, QuotaOverrides, RegistrationRules, ReleaseDevice,
     RemovalReason, SendOrder, SenderShares, ShardConfig, ShardQuotas, ShardStateMachine, queries,
     test_support::{TestShard, mailbox, message, register},
 };
@@ -15,13 +15,13 @@ use crate::{
 
 const NORMAL: Priority = Priority::Normal;
 
-fn enqueue(shard: &mut TestShard, message: Enqueue) -> Outcome {
+fn enqueue(shard: &mut TestShard, message: Enqueue) -> CommandOutcome {
     shard.apply_one(Command::Enqueue(message))
 }
 
-fn expect_enqueued(outcome: &Outcome) -> (u64, bool) {
+fn expect_enqueued(outcome: &CommandOutcome) -> (u64, bool) {
     match outcome {
-        Outcome::Enqueued { seq, duplicate, .. } => (*seq, *duplicate),
+        CommandOutcome::Enqueued { seq, duplicate, .. } => (*seq, *duplicate),
         other => panic!("expected Enqueued, got {other:?}"),
     }
 }
@@ -29,7 +29,7 @@ fn expect_enqueued(outcome: &Outcome) -> (u64, bool) {
 fn acknowledge(shard: &mut TestShard, to: u8, items: &[(Priority, u64)]) -> u32 {
     let mailbox = mailbox(to);
     match shard.apply_one(Command::Acknowledge { mailbox, items: items.to_vec() }) {
-        Outcome::Acknowledged { count } => count,
+        CommandOutcome::Acknowledged { count } => count,
         other => panic!("{other:?}"),
     }
 }
@@ -108,12 +108,12 @@ fn duplicate_enqueue_returns_original_result() {
     shard.advance_to(6_000);
     shard.reload();
     let urgent = Enqueue { priority: Priority::Urgent, ..message(1, "a", "1", "x") };
-    let duplicate = Outcome::Enqueued { seq: 1, accepted_ms: 5_000, duplicate: true };
+    let duplicate = CommandOutcome::Enqueued { seq: 1, accepted_ms: 5_000, duplicate: true };
     assert_eq!(enqueue(&mut shard, urgent), duplicate);
     assert_eq!(acknowledge(&mut shard, 1, &[(NORMAL, 1)]), 1);
     assert_eq!(enqueue(&mut shard, message(1, "a", "1", "x")), duplicate);
     assert_eq!(pending(&shard, 1), []);
-    assert_eq!(enqueue(&mut shard, message(1, "a", "1", "y")), Outcome::Conflict);
+    assert_eq!(enqueue(&mut shard, message(1, "a", "1", "y")), CommandOutcome::Conflict);
 }
 
 #[test]
@@ -235,10 +235,10 @@ fn message_is_rejected_until_predecessor_is_applied() {
     let mut shard = TestShard::new(ShardConfig::default());
     let (third, second) =
         (ordered_message("3", 13, Some(("2", 12))), ordered_message("2", 12, Some(("1", 11))));
-    assert_eq!(enqueue(&mut shard, third.clone()), Outcome::OutOfOrder);
-    assert_eq!(enqueue(&mut shard, second.clone()), Outcome::OutOfOrder);
+    assert_eq!(enqueue(&mut shard, third.clone()), CommandOutcome::OutOfOrder);
+    assert_eq!(enqueue(&mut shard, second.clone()), CommandOutcome::OutOfOrder);
     assert_eq!(expect_enqueued(&enqueue(&mut shard, ordered_message("1", 11, None))), (1, false));
-    assert_eq!(enqueue(&mut shard, third.clone()), Outcome::OutOfOrder);
+    assert_eq!(enqueue(&mut shard, third.clone()), CommandOutcome::OutOfOrder);
     // Rejecting a message as out of order stores nothing. A replica that is reloaded from its rows
     // must therefore accept the remaining messages in the same way.
     shard.reload();
@@ -252,14 +252,14 @@ fn message_from_earlier_connection_is_not_a_predecessor() {
     let mut shard = TestShard::new(ShardConfig::default());
     expect_enqueued(&enqueue(&mut shard, ordered_message("old", 7, None)));
     let next = ordered_message("3", 13, Some(("old", 12)));
-    assert_eq!(enqueue(&mut shard, next), Outcome::OutOfOrder);
+    assert_eq!(enqueue(&mut shard, next), CommandOutcome::OutOfOrder);
 }
 
 #[test]
 fn quotas_set_by_command_survive_reload() {
     let mut shard = TestShard::new(ShardConfig::default());
     let fits = |shard: &mut TestShard, id: &str| {
-        enqueue(shard, message(1, "a", id, "x")) != Outcome::MailboxFull
+        enqueue(shard, message(1, "a", id, "x")) != CommandOutcome::MailboxFull
     };
     for id in ["1", "2", "3"] {
         assert!(fits(&mut shard, id));
@@ -269,14 +269,14 @@ fn quotas_set_by_command_survive_reload() {
         max_unregistered_messages: 1,
         ..ShardQuotas::from_config(&shard.config)
     };
-    assert_eq!(shard.apply_one(Command::SetQuotas(quotas.into())), Outcome::QuotasSet);
+    assert_eq!(shard.apply_one(Command::SetQuotas(quotas.into())), CommandOutcome::QuotasSet);
     assert!(!fits(&mut shard, "4"), "a mailbox at the lowered quota should reject new messages");
     shard.reload();
     assert_eq!(ShardQuotas::read(&shard.rows, &shard.config).unwrap(), quotas);
     assert!(!fits(&mut shard, "4"));
     let enqueue_unregistered = |id| Command::EnqueueUnregistered(message(2, "a", id, "x").into());
-    assert!(matches!(shard.apply_one(enqueue_unregistered("1")), Outcome::Enqueued { .. }));
-    assert_eq!(shard.apply_one(enqueue_unregistered("2")), Outcome::MailboxFull);
+    assert!(matches!(shard.apply_one(enqueue_unregistered("1")), CommandOutcome::Enqueued { .. }));
+    assert_eq!(shard.apply_one(enqueue_unregistered("2")), CommandOutcome::MailboxFull);
     assert_eq!(acknowledge(&mut shard, 1, &[(NORMAL, 1)]), 1);
     assert!(fits(&mut shard, "4"));
 }
@@ -286,12 +286,12 @@ fn quota_override_applies_to_one_mailbox() {
     let mut shard =
         TestShard::new(ShardConfig { max_mailbox_messages: 2, ..ShardConfig::default() });
     let fits = |shard: &mut TestShard, to, id: &str| {
-        enqueue(shard, message(to, "a", id, "x")) != Outcome::MailboxFull
+        enqueue(shard, message(to, "a", id, "x")) != CommandOutcome::MailboxFull
     };
     let overrides = QuotaOverrides([(mailbox(1), (3, 1 << 20))].into());
     assert_eq!(
         shard.apply_one(Command::SetQuotaOverrides(overrides.clone().into())),
-        Outcome::QuotasSet
+        CommandOutcome::QuotasSet
     );
     shard.reload();
     assert_eq!(QuotaOverrides::read(&shard.rows).unwrap(), overrides);
@@ -362,7 +362,7 @@ fn full_mailbox_rejects_until_space_is_freed() {
     let mut shard = TestShard::new(config);
     enqueue(&mut shard, message(1, "a", "1", "x"));
     enqueue(&mut shard, message(1, "a", "2", "x"));
-    assert_eq!(enqueue(&mut shard, message(1, "a", "3", "x")), Outcome::MailboxFull);
+    assert_eq!(enqueue(&mut shard, message(1, "a", "3", "x")), CommandOutcome::MailboxFull);
     expect_enqueued(&enqueue(&mut shard, message(2, "a", "3", "x")));
     acknowledge(&mut shard, 1, &[(NORMAL, 1)]);
     assert_eq!(expect_enqueued(&enqueue(&mut shard, message(1, "a", "3", "x"))), (3, false));
@@ -371,7 +371,7 @@ fn full_mailbox_rejects_until_space_is_freed() {
         TestShard::new(ShardConfig { max_mailbox_bytes: 4_096, ..ShardConfig::default() });
     let large = "x".repeat(3_000);
     expect_enqueued(&enqueue(&mut shard, message(1, "a", "1", &large)));
-    assert_eq!(enqueue(&mut shard, message(1, "a", "2", &large)), Outcome::MailboxFull);
+    assert_eq!(enqueue(&mut shard, message(1, "a", "2", &large)), CommandOutcome::MailboxFull);
     expect_enqueued(&enqueue(&mut shard, message(1, "a", "3", "x")));
 }
 
@@ -380,7 +380,7 @@ fn oversized_content_is_rejected() {
     let mut shard = TestShard::new(ShardConfig::default());
     let content = Bytes::from(vec![0; MAX_INLINE_CONTENT_BYTES + 1]);
     let large = Enqueue { content, ..message(1, "a", "1", "x") };
-    assert_eq!(enqueue(&mut shard, large), Outcome::TooLarge);
+    assert_eq!(enqueue(&mut shard, large), CommandOutcome::TooLarge);
 }
 
 #[test]
@@ -417,9 +417,9 @@ fn due_messages_expire_in_order_and_leave_gaps() {
     }
     assert_eq!(shard.machine.next_expiry(&shard.rows).unwrap(), Some(10));
     let too_early = shard.apply(9, vec![Command::Expire { limit: 10 }]);
-    assert_eq!(too_early.outcomes, [Outcome::Expired { count: 0, has_more: false }]);
+    assert_eq!(too_early.outcomes, [CommandOutcome::Expired { count: 0, has_more: false }]);
     let partial = shard.apply(30, vec![Command::Expire { limit: 2 }]);
-    assert_eq!(partial.outcomes, [Outcome::Expired { count: 2, has_more: true }]);
+    assert_eq!(partial.outcomes, [CommandOutcome::Expired { count: 2, has_more: true }]);
     let items = vec![(NORMAL, 2), (NORMAL, 3)];
     let reason = RemovalReason::Expired;
     assert_eq!(partial.effects, [Effect::Removed { mailbox: mailbox(1), items, reason }]);
@@ -521,12 +521,15 @@ fn reads_are_paged_by_count_and_bytes() {
 #[test]
 fn register_keeps_first_public_key() {
     let mut shard = TestShard::new(ShardConfig::default());
-    assert_eq!(shard.apply_one(Command::Register(register(1, 7, 100))), Outcome::Registered);
-    assert_eq!(shard.apply_one(Command::Register(register(1, 7, 100))), Outcome::Registered);
-    assert_eq!(shard.apply_one(Command::Register(register(1, 8, 101))), Outcome::DeviceTaken);
+    assert_eq!(shard.apply_one(Command::Register(register(1, 7, 100))), CommandOutcome::Registered);
+    assert_eq!(shard.apply_one(Command::Register(register(1, 7, 100))), CommandOutcome::Registered);
+    assert_eq!(
+        shard.apply_one(Command::Register(register(1, 8, 101))),
+        CommandOutcome::DeviceTaken
+    );
     let unsigned = super::super::Register { signed: false, ..register(1, 7, 102) };
-    assert_eq!(shard.apply_one(Command::Register(unsigned)), Outcome::DeviceTaken);
-    assert_eq!(shard.apply_one(Command::Register(register(1, 7, 103))), Outcome::Registered);
+    assert_eq!(shard.apply_one(Command::Register(unsigned)), CommandOutcome::DeviceTaken);
+    assert_eq!(shard.apply_one(Command::Register(register(1, 7, 103))), CommandOutcome::Registered);
     let device = queries::device(&shard.merged_rows(), &mailbox(1)).unwrap().unwrap();
     assert_eq!(device.key_ids, [100, 103]);
     let key = queries::api_key(&shard.merged_rows(), mailbox(1).slot(), 103).unwrap().unwrap();
@@ -550,8 +553,8 @@ fn use_key(key_id: u64) -> Command {
     Command::UseKey { mailbox: mailbox(1), key_id }
 }
 
-fn keys_revoked(key_ids: &[u64]) -> Outcome {
-    Outcome::KeysRevoked { key_ids: key_ids.to_vec() }
+fn keys_revoked(key_ids: &[u64]) -> CommandOutcome {
+    CommandOutcome::KeysRevoked { key_ids: key_ids.to_vec() }
 }
 
 fn key_ids(shard: &TestShard) -> Vec<u64> {
@@ -561,13 +564,13 @@ fn key_ids(shard: &TestShard) -> Vec<u64> {
 #[test]
 fn first_key_use_establishes_device_ownership() {
     let mut shard = TestShard::new(ShardConfig::default());
-    assert_eq!(shard.apply_one(register_first_use(7, 1, false)), Outcome::Registered);
+    assert_eq!(shard.apply_one(register_first_use(7, 1, false)), CommandOutcome::Registered);
     assert_eq!(
         shard.apply_one(register_first_use(7, 2, false)),
-        Outcome::Registered,
+        CommandOutcome::Registered,
         "a retry after a lost response should succeed"
     );
-    assert_eq!(shard.apply_one(register_first_use(8, 3, false)), Outcome::DeviceTaken);
+    assert_eq!(shard.apply_one(register_first_use(8, 3, false)), CommandOutcome::DeviceTaken);
     assert_eq!(
         shard.apply_one(use_key(9)),
         keys_revoked(&[]),
@@ -576,13 +579,13 @@ fn first_key_use_establishes_device_ownership() {
     let used = shard.apply(1, vec![use_key(2)]);
     assert_eq!(used.outcomes, [keys_revoked(&[1])]);
     assert_eq!(used.effects, [Effect::KeysRevoked { mailbox: mailbox(1), key_ids: vec![1] }]);
-    assert_eq!(shard.apply_one(register_first_use(7, 4, false)), Outcome::DeviceTaken);
+    assert_eq!(shard.apply_one(register_first_use(7, 4, false)), CommandOutcome::DeviceTaken);
     let with_api_key = super::super::Register {
         signed: false,
         policy: RegistrationRules::WithApiKey,
         ..register(1, 7, 5)
     };
-    assert_eq!(shard.apply_one(Command::Register(with_api_key)), Outcome::Registered);
+    assert_eq!(shard.apply_one(Command::Register(with_api_key)), CommandOutcome::Registered);
     assert_eq!(key_ids(&shard), [2, 5]);
 }
 
@@ -597,9 +600,9 @@ fn delegation_tokens_have_their_own_limit_and_are_evicted_with_their_issuer() {
         Command::Delegate(delegate.into())
     };
     for key_id in [10, 11, 12, 13, 14, 14] {
-        assert_eq!(shard.apply_one(delegate(1, key_id)), Outcome::Registered);
+        assert_eq!(shard.apply_one(delegate(1, key_id)), CommandOutcome::Registered);
     }
-    assert_eq!(shard.apply_one(delegate(14, 15)), Outcome::DeviceTaken);
+    assert_eq!(shard.apply_one(delegate(14, 15)), CommandOutcome::DeviceTaken);
     shard.apply_one(register_first_use(7, 2, true));
     assert_eq!(key_ids(&shard), [1, 11, 12, 13, 14, 2]);
     shard.apply_one(delegate(2, 20));
@@ -620,16 +623,16 @@ fn rotated_key_is_revoked_when_replacement_is_used() {
     };
     assert_eq!(
         shard.apply_one(rotate(9, 2)),
-        Outcome::DeviceTaken,
+        CommandOutcome::DeviceTaken,
         "rotating an unknown key should fail"
     );
-    assert_eq!(shard.apply_one(rotate(1, 2)), Outcome::Registered);
+    assert_eq!(shard.apply_one(rotate(1, 2)), CommandOutcome::Registered);
     assert_eq!(
         shard.apply_one(rotate(1, 2)),
-        Outcome::Registered,
+        CommandOutcome::Registered,
         "a repeated rotation should succeed"
     );
-    assert_eq!(shard.apply_one(rotate(2, 1)), Outcome::KeyIdTaken);
+    assert_eq!(shard.apply_one(rotate(2, 1)), CommandOutcome::KeyIdTaken);
     assert_eq!(shard.apply_one(use_key(1)), keys_revoked(&[]));
     // Request two more replacements for API key 1, which exceeds the limit on keys per device. The
     // shard must keep key 1, and revoke the oldest unused replacement (key 2) instead.
@@ -651,27 +654,27 @@ fn rotated_key_is_revoked_when_replacement_is_used() {
 fn first_signed_registration_revokes_earlier_keys() {
     let mut shard = TestShard::new(ShardConfig::default());
     shard.apply_one(register_first_use(7, 1, false));
-    assert_eq!(shard.apply_one(register_first_use(7, 2, true)), Outcome::Registered);
+    assert_eq!(shard.apply_one(register_first_use(7, 2, true)), CommandOutcome::Registered);
     assert_eq!(
         key_ids(&shard),
         [2],
         "the unused key from the unsigned registration should be revoked"
     );
-    assert_eq!(shard.apply_one(register_first_use(7, 3, false)), Outcome::DeviceTaken);
-    assert_eq!(shard.apply_one(register_first_use(7, 4, true)), Outcome::Registered);
+    assert_eq!(shard.apply_one(register_first_use(7, 3, false)), CommandOutcome::DeviceTaken);
+    assert_eq!(shard.apply_one(register_first_use(7, 4, true)), CommandOutcome::Registered);
     assert_eq!(shard.apply_one(use_key(4)), keys_revoked(&[]));
     assert_eq!(key_ids(&shard), [2, 4], "keys from signed registrations should be kept");
 
     let mut shard = TestShard::new(ShardConfig::default());
     shard.apply_one(register_first_use(7, 1, false));
     shard.apply_one(use_key(1));
-    assert_eq!(shard.apply_one(register_first_use(7, 2, true)), Outcome::Registered);
+    assert_eq!(shard.apply_one(register_first_use(7, 2, true)), CommandOutcome::Registered);
     assert_eq!(
         key_ids(&shard),
         [2],
         "the used key from the unsigned registration should be revoked"
     );
-    assert_eq!(shard.apply_one(register_first_use(7, 3, true)), Outcome::Registered);
+    assert_eq!(shard.apply_one(register_first_use(7, 3, true)), CommandOutcome::Registered);
     assert_eq!(key_ids(&shard), [2, 3]);
 }
 
@@ -683,12 +686,12 @@ fn unused_registration_expires_after_one_week() {
         let register_after = |shard: &mut TestShard, delay_ms: u64| {
             shard.apply(1000 + delay_ms, vec![register_first_use(8, 2, false)]).outcomes[0].clone()
         };
-        assert_eq!(register_after(&mut shard, WEEK_MS - 1), Outcome::DeviceTaken);
-        assert_eq!(register_after(&mut shard, WEEK_MS), Outcome::Registered);
+        assert_eq!(register_after(&mut shard, WEEK_MS - 1), CommandOutcome::DeviceTaken);
+        assert_eq!(register_after(&mut shard, WEEK_MS), CommandOutcome::Registered);
         assert_eq!(key_ids(&shard), [2]);
         shard.apply_one(use_key(2));
         let later = shard.apply(1000 + 9 * WEEK_MS, vec![register_first_use(9, 3, false)]);
-        assert_eq!(later.outcomes, [Outcome::DeviceTaken]);
+        assert_eq!(later.outcomes, [CommandOutcome::DeviceTaken]);
     }
 }
 
@@ -704,8 +707,8 @@ fn release_transfers_device_to_new_public_key() {
     // After an operator reassigns a device id, the id stays reserved for the new public key, even
     // if the new owner registers only weeks later.
     shard.advance_to(9 * WEEK_MS);
-    assert_eq!(shard.apply_one(register_first_use(7, 2, true)), Outcome::DeviceTaken);
-    assert_eq!(shard.apply_one(register_first_use(8, 3, false)), Outcome::Registered);
+    assert_eq!(shard.apply_one(register_first_use(7, 2, true)), CommandOutcome::DeviceTaken);
+    assert_eq!(shard.apply_one(register_first_use(8, 3, false)), CommandOutcome::Registered);
     assert_eq!(
         shard.apply_one(release),
         keys_revoked(&[]),
@@ -726,17 +729,17 @@ fn reservation_holds_id_without_displacing_owner() {
             requested_ms: 0,
         })
     };
-    assert_eq!(shard.apply_one(reserve(7)), Outcome::Registered);
+    assert_eq!(shard.apply_one(reserve(7)), CommandOutcome::Registered);
     assert_eq!(
         shard.apply_one(reserve(7)),
         keys_revoked(&[]),
         "a repeated reservation should change nothing"
     );
-    assert_eq!(shard.apply_one(reserve(8)), Outcome::DeviceTaken);
+    assert_eq!(shard.apply_one(reserve(8)), CommandOutcome::DeviceTaken);
     shard.advance_to(9 * WEEK_MS);
-    assert_eq!(shard.apply_one(register_first_use(8, 1, false)), Outcome::DeviceTaken);
-    assert_eq!(shard.apply_one(register_first_use(7, 2, false)), Outcome::Registered);
-    assert_eq!(shard.apply_one(reserve(8)), Outcome::DeviceTaken);
+    assert_eq!(shard.apply_one(register_first_use(8, 1, false)), CommandOutcome::DeviceTaken);
+    assert_eq!(shard.apply_one(register_first_use(7, 2, false)), CommandOutcome::Registered);
+    assert_eq!(shard.apply_one(reserve(8)), CommandOutcome::DeviceTaken);
     assert_eq!(key_ids(&shard), [2]);
 }
 
@@ -751,7 +754,7 @@ fn unregistered_mailbox_has_small_quota_and_one_day_ttl() {
     for number in 0..32 {
         assert_eq!(expect_enqueued(&send(&mut shard, number, 10)), (number as u64 + 1, false));
     }
-    assert_eq!(send(&mut shard, 32, 10), Outcome::MailboxFull);
+    assert_eq!(send(&mut shard, 32, 10), CommandOutcome::MailboxFull);
     assert_eq!(
         expect_enqueued(&send(&mut shard, 31, 10)),
         (32, true),
@@ -763,19 +766,19 @@ fn unregistered_mailbox_has_small_quota_and_one_day_ttl() {
     assert_eq!(expect_enqueued(&enqueue(&mut shard, message(1, "a", "more", "x"))), (33, false));
     let expire = Command::Expire { limit: 99 };
     let expired = shard.apply(DAY_MS + 1, vec![expire]);
-    assert_eq!(expired.outcomes, [Outcome::Expired { count: 33, has_more: false }]);
-    let admitted =
-        (100..200).take_while(|number| send(&mut shard, *number, 60_000) != Outcome::MailboxFull);
+    assert_eq!(expired.outcomes, [CommandOutcome::Expired { count: 33, has_more: false }]);
+    let admitted = (100..200)
+        .take_while(|number| send(&mut shard, *number, 60_000) != CommandOutcome::MailboxFull);
     assert_eq!(admitted.count(), 17, "17 messages of 60,000 bytes should fit in 1 MiB");
     // Register the device, but keep sending with the command for unregistered devices. A leader
     // with outdated state would do the same. The shard must now apply the larger quota for
     // registered devices.
     shard.apply_one(Command::Register(register(1, 7, 100)));
     for number in 200..240 {
-        assert_ne!(send(&mut shard, number, 10), Outcome::MailboxFull);
+        assert_ne!(send(&mut shard, number, 10), CommandOutcome::MailboxFull);
     }
     let expired = shard.apply(2 * DAY_MS + 1, vec![Command::Expire { limit: 99 }]);
-    assert_eq!(expired.outcomes, [Outcome::Expired { count: 17, has_more: false }]);
+    assert_eq!(expired.outcomes, [CommandOutcome::Expired { count: 17, has_more: false }]);
 }
 
 #[test]
@@ -785,7 +788,8 @@ fn sender_shares_apply_to_unregistered_mailbox() {
         let accepted = (0..40).take_while(|number| {
             let message =
                 Enqueue { origin, ..message(1, sender, &format!("{sender}{number}"), "x") };
-            shard.apply_one(Command::EnqueueUnregistered(message.into())) != Outcome::MailboxFull
+            shard.apply_one(Command::EnqueueUnregistered(message.into()))
+                != CommandOutcome::MailboxFull
         });
         accepted.count()
     };
@@ -807,7 +811,7 @@ fn first_message_cannot_exceed_share_of_unregistered_mailbox() {
         let message = message(1, "a", "m", &"x".repeat(bytes));
         let message = Enqueue { origin: MessageOrigin::EstablishedDevice, ..message };
         let outcome = shard.apply_one(Command::EnqueueUnregistered(message.into()));
-        assert_eq!(outcome == Outcome::MailboxFull, is_rejected, "{bytes}");
+        assert_eq!(outcome == CommandOutcome::MailboxFull, is_rejected, "{bytes}");
     }
 }
 
@@ -820,7 +824,7 @@ fn key_id_of_another_device_is_not_overwritten() {
     // a different mailbox in the same slot as the first.
     other.mailbox = mailbox(1);
     other.mailbox.0[15] = 0;
-    assert_eq!(shard.apply_one(Command::Register(other)), Outcome::KeyIdTaken);
+    assert_eq!(shard.apply_one(Command::Register(other)), CommandOutcome::KeyIdTaken);
     let key = queries::api_key(&shard.merged_rows(), mailbox(1).slot(), 100).unwrap().unwrap();
     assert_eq!(key.mailbox, mailbox(1));
 }
@@ -848,7 +852,7 @@ fn revoked_keys_are_deleted() {
     let mailbox = mailbox(1);
     let revoke =
         |shard: &mut TestShard, key_id| shard.apply_one(Command::RevokeKey { mailbox, key_id });
-    let revoked = |ids: &[u64]| Outcome::KeysRevoked { key_ids: ids.to_vec() };
+    let revoked = |ids: &[u64]| CommandOutcome::KeysRevoked { key_ids: ids.to_vec() };
     assert_eq!(revoke(&mut shard, Some(2)), revoked(&[2]));
     assert_eq!(revoke(&mut shard, Some(2)), revoked(&[]));
     assert_eq!(revoke(&mut shard, None), revoked(&[1, 3]));

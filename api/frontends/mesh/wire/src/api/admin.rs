@@ -12,8 +12,7 @@ use crate::NodeNum;
 /// The response to a command that has no other result.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "outcome", rename_all = "lowercase")]
-#[schema(as = MeshOutcome)]
-pub enum Outcome {
+pub enum MeshOutcome {
     /// The command was carried out.
     Done,
 }

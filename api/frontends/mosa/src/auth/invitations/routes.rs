@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use axum::extract::State;
 use heliograph_cluster_api::{
-    Cluster, Env,
+    ClusterServices, Env,
     entities::{Entities, EntityId},
 };
 use heliograph_mosa_wire::admin::{
@@ -54,7 +54,7 @@ pub(crate) struct InvitationService {
 }
 
 impl InvitationService {
-    pub(crate) fn new(cluster: &Cluster, config: &MosaConfig) -> Self {
+    pub(crate) fn new(cluster: &ClusterServices, config: &MosaConfig) -> Self {
         Self {
             entities: cluster.entities.clone(),
             env: cluster.env.clone(),

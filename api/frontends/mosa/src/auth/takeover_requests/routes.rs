@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use heliograph_cluster_api::{
-    Auth, Cluster, Registration,
+    Auth, ClusterServices, Registration,
     entities::{Entities, Transaction},
 };
 use heliograph_mosa_wire::admin::{self, Done, TakeoverApproval, TakeoverList};
@@ -33,7 +33,7 @@ pub(crate) struct TakeoverService {
 }
 
 impl TakeoverService {
-    pub(crate) fn new(cluster: &Cluster, config: &MosaConfig) -> Self {
+    pub(crate) fn new(cluster: &ClusterServices, config: &MosaConfig) -> Self {
         Self {
             relay: cluster.relay.clone(),
             entities: cluster.entities.clone(),

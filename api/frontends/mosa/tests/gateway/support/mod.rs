@@ -8,7 +8,7 @@ pub mod ws;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    Cluster, ContactChange, ContactState, Contacts as _, RegistrationPolicy,
+    ClusterServices, ContactChange, ContactState, Contacts as _, RegistrationPolicy,
     entities::{Entities, HandlerRegistry},
     model::DeviceId,
 };
@@ -77,7 +77,7 @@ pub fn open_server(
     let admin = ListenerConfig::internal("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
     let ports = ServerConfig { client: config.port, admin: Some(admin), health: None };
     let entities = InMemoryEntities::new(handlers).with_ledger_of(relay);
-    let cluster = Cluster {
+    let cluster = ClusterServices {
         entities: with_lost_responses(&Entities::new(Arc::new(entities))),
         ..heliograph_testkit::cluster_with(Arc::clone(relay), HandlerRegistry::default())
     };

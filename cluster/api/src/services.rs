@@ -11,7 +11,7 @@ use crate::{
 
 /// A handle to all cluster services that frontends use. Clones share the same services.
 #[derive(Clone)]
-pub struct Cluster {
+pub struct ClusterServices {
     /// Devices, mailboxes and message delivery.
     pub relay: Arc<dyn Relay>,
     /// The client for entities: named sets of rows that store all replicated application state
@@ -27,8 +27,8 @@ pub struct Cluster {
     pub env: Env,
 }
 
-impl fmt::Debug for Cluster {
+impl fmt::Debug for ClusterServices {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Cluster")
+        f.write_str("ClusterServices")
     }
 }
