@@ -18,10 +18,10 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::{
     blocking::spawn_blocking,
+    leadership::{Leadership, ProposeError, RaftRole},
     log_store::GroupLog,
     network::GroupNetworkFactory,
     replica_state::ReplicaState,
-    roles_and_events::{Leadership, ProposeError, RaftRole},
     rollback_gate::ReplicaGate,
     rpc::{self, RpcKind, SnapshotBegin, SnapshotChunk, SnapshotEnd, SnapshotOffset},
     state_machine::GroupStateMachine,

@@ -7,6 +7,7 @@ mod commit_piggyback;
 mod follower_progress;
 mod group;
 mod history;
+mod leadership;
 mod log_reversion;
 mod log_store;
 mod network;
@@ -14,7 +15,6 @@ mod replica_integrity;
 mod replica_state;
 #[cfg(test)]
 mod replica_state_tests;
-mod roles_and_events;
 mod rollback_gate;
 mod rpc;
 mod runtime;
@@ -27,7 +27,7 @@ mod storage_suite_tests;
 mod types;
 mod write_stall;
 
-pub use self::roles_and_events::{Leadership, ProposeError, RaftRole, ShardObserver};
+pub use self::leadership::{Leadership, ProposeError, RaftRole, ShardObserver};
 pub(crate) use self::{
     applied::AppliedState,
     blocking::spawn_blocking,

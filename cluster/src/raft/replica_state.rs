@@ -23,9 +23,9 @@ use tokio::sync::{RwLock, RwLockReadGuard, oneshot};
 use super::{
     applied::AppliedState,
     blocking::spawn_blocking,
+    leadership::ShardObserver,
     log_store::GroupLog,
     replica_integrity::{ReplicaIntegrity, check_integrity},
-    roles_and_events::ShardObserver,
     split_entry::{SplitHook, decode_split},
     types::{Entry, EntryResponse, SnapshotMeta, StoredMembership},
     write_stall::WriteStall,

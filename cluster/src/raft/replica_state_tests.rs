@@ -13,10 +13,10 @@ use openraft::{EntryPayload, entry::RaftEntry};
 use parking_lot::Mutex;
 
 use super::{
+    leadership::{Leadership, ShardObserver},
     log_store::{GroupLog, log_id},
     replica_integrity::ReplicaIntegrity,
     replica_state::{GroupKind, Proposer, ReplicaState},
-    roles_and_events::{Leadership, ShardObserver},
     types::{CommittedLeaderId, Entry, EntryData, LogId},
     write_stall::WriteStall,
 };

@@ -13,7 +13,7 @@ use metrics::{counter, gauge};
 use crate::{
     billing::{BillingService, OrderReconciler},
     cluster::ClusterClient,
-    gateways::jobs_and_neighbors,
+    gateways::transactions,
     lease,
     metrics::{OLDEST_QUEUED_SECONDS, ORDERS_NEEDING_REVIEW, QUEUED_MESSAGES, REFUNDED_MESSAGES},
     model::gateway::{gateway_entity, gateway_list_entity},
@@ -56,7 +56,7 @@ impl Maintenance {
 
     async fn tick(&self, reconciler: &mut OrderReconciler) -> Result<(), Problem> {
         let gateways =
-            self.cluster.read(&gateway_list_entity(), jobs_and_neighbors::list_gateways).await?;
+            self.cluster.read(&gateway_list_entity(), transactions::list_gateways).await?;
         let holds_lease =
             !(gateways.is_empty() && self.billing.is_none()) && self.acquire_lease().await?;
         let mut stats = QueueStats::default();
@@ -65,7 +65,7 @@ impl Maintenance {
         // All other nodes therefore report zero queued messages.
         for (number, _) in gateways.into_iter().filter(|_| holds_lease) {
             let status =
-                self.cluster.read(&gateway_entity(number), jobs_and_neighbors::read_status).await?;
+                self.cluster.read(&gateway_entity(number), transactions::read_status).await?;
             let oldest_ms = status.oldest_queued_ms.unwrap_or(now_ms);
             stats.messages += status.queued;
             stats.oldest_secs = stats.oldest_secs.max(now_ms.saturating_sub(oldest_ms) / 1000);

@@ -12,7 +12,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use crate::{
     accounts::lifecycle::{allocate_packet_ids, set_node},
     gateways,
-    messages::send_and_receive::{ValidatedSend, send},
+    messages::transactions::{ValidatedSend, send},
     model::{
         account::{AccountRow, VirtualNode, account_entity},
         gateway::gateway_entity,
@@ -144,13 +144,12 @@ impl Simulation {
     /// Transmits the gateway's next job. Returns `false` if it has none.
     fn transmit(&mut self, gateway: u32) -> bool {
         let entity = gateway_entity(9 + gateway);
-        let schedule =
-            self.world.transact(&entity, gateways::jobs_and_neighbors::read_schedule).unwrap();
+        let schedule = self.world.transact(&entity, gateways::transactions::read_schedule).unwrap();
         let Some((key, job)) = schedule.jobs.into_iter().next() else { return false };
         // In 10% of cases, the gateway dies before it confirms the transmission.
         if self.rng.random_bool(0.9) {
             let complete = |txn: &mut Transaction<'_>| {
-                gateways::jobs_and_neighbors::complete_job(txn, &key, 9 + gateway)
+                gateways::transactions::complete_job(txn, &key, 9 + gateway)
             };
             self.world.transact(&entity, complete).unwrap();
         }

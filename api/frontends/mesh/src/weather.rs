@@ -16,7 +16,7 @@ use tokio::{sync::Mutex, time::Instant};
 
 use crate::{
     cluster::{ClusterClient, ClusterError},
-    gateways::jobs_and_neighbors::{list_gateways, list_neighbors},
+    gateways::transactions::{list_gateways, list_neighbors},
     model::{
         gateway::{GatewayMessage, NeighborRow, gateway_entity, gateway_list_entity},
         weather::WeatherRow,
@@ -156,7 +156,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        gateways::jobs_and_neighbors::record_neighbor, model::node::NodeUser, test_world::TestWorld,
+        gateways::transactions::record_neighbor, model::node::NodeUser, test_world::TestWorld,
     };
 
     const HOUR: Duration = Duration::from_secs(60 * 60);

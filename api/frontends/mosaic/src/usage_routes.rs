@@ -29,12 +29,13 @@ use crate::{
     origin::OriginFilter,
     publishing_policy::UserService,
     records::{
-        counters, replace_and_remove,
+        counters,
         rows::{
             AUTHOR, ArrivalRow, MarkerRow, RecordContent, RecordPosition, RecordRow, arrival_key,
             author_entity, record_key,
         },
         store::RecordStore,
+        transactions,
     },
     timeout::ClusterTimeout,
 };
@@ -240,7 +241,7 @@ impl UsageService {
             };
             let remove = |txn: &mut Transaction<'_>| match selector.excludes(txn, &item.owner)? {
                 true => Ok(false),
-                false => replace_and_remove::prune(txn, &stored.record).map(|()| true),
+                false => transactions::prune(txn, &stored.record).map(|()| true),
             };
             self.entities.ensure(&item.entity, self.timeout.deadline(), remove).await?
         } else {

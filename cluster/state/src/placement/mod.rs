@@ -17,7 +17,7 @@ mod entry_points;
 mod initial;
 mod observe;
 mod planner_state;
-mod repair_and_zone_spread;
+mod repair;
 mod view;
 
 pub use entry_points::{count_remaining_moves, plan};

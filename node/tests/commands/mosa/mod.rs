@@ -1,6 +1,6 @@
 //! End-to-end tests of the MOSA frontend: messages, files, recovery, linking and TURN.
 
 mod client;
+mod device_ids;
 mod files;
-mod recovery_and_linking;
 mod turn;

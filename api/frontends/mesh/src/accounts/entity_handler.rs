@@ -35,18 +35,18 @@ fn handle_message(
     message: AccountMessage,
 ) -> Result<(), TxnError> {
     match message {
-        AccountMessage::Queued(id, key) => messages::send_and_receive::on_queued(txn, &id, key),
+        AccountMessage::Queued(id, key) => messages::transactions::on_queued(txn, &id, key),
         AccountMessage::StateChanged(id, state, reason, gateway) => {
-            messages::send_and_receive::on_state_changed(txn, &id, state, reason, gateway)
+            messages::transactions::on_state_changed(txn, &id, state, reason, gateway)
         }
         AccountMessage::DelayChanged(id, is_delayed) => {
-            messages::send_and_receive::on_delay_changed(txn, &id, is_delayed)
+            messages::transactions::on_delay_changed(txn, &id, is_delayed)
         }
         AccountMessage::WaitingForRadio(id) => {
-            messages::send_and_receive::on_waiting_for_radio(txn, &id)
+            messages::transactions::on_waiting_for_radio(txn, &id)
         }
         AccountMessage::PacketIdAdded(id, packet_id) => {
-            messages::send_and_receive::on_packet_id_added(txn, &id, packet_id)
+            messages::transactions::on_packet_id_added(txn, &id, packet_id)
         }
         AccountMessage::ExpireMessage(id) => deletion::remove_message(txn, &id),
         AccountMessage::ExpireRow(key) => {
@@ -62,7 +62,7 @@ fn handle_message(
         AccountMessage::RefundPost(period_start_ms) => {
             posts::submission::refund(txn, period_start_ms)
         }
-        AccountMessage::DisableWebhook(id) => webhooks::retry_and_disable::disable(txn, id),
+        AccountMessage::DisableWebhook(id) => webhooks::transactions::disable(txn, id),
         AccountMessage::ResumePlan => grants::resume_if_expired(txn),
         AccountMessage::ExpireInboundRate(gateway) => {
             txn.delete(format!("i/{gateway:08x}"));

@@ -99,7 +99,7 @@ pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> 
     }
     origin::remove(txn)?;
     plans::members::remove_all(txn)?;
-    webhooks::retry_and_disable::remove_all(txn)?;
+    webhooks::transactions::remove_all(txn)?;
     txn.delete(AcceptedKeysRow::KEY);
     txn.delete(push::SUBSCRIPTION_KEY);
     txn.delete(push::RETRY_KEY);

@@ -171,7 +171,7 @@ pub(crate) async fn get_subscription(
         Ok::<_, TxnError>((
             txn.get::<AccountRow>("")?.unwrap_or_default(),
             plans::quota::ALLOWED_NODES.list(txn)?,
-            webhooks::retry_and_disable::count_disabled(txn)?,
+            webhooks::transactions::count_disabled(txn)?,
             txn.now()?,
         ))
     };

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     cluster::{ClusterClient, ClusterError},
-    gateways::jobs_and_neighbors::{self, TransmitSchedule},
+    gateways::transactions::{self, TransmitSchedule},
     metrics::{CONNECTED_GATEWAYS, PACKETS_RECEIVED, PACKETS_TRANSMITTED, QUEUE_WAIT_SECONDS},
     model::{
         gateway::{PasswordHash, gateway_entity},
@@ -170,20 +170,18 @@ impl GatewayLink for ConnectedGateway {
             };
             counter!(PACKETS_TRANSMITTED, "kind" => kind).increment(1);
             if let DownlinkKind::Job(key) = &purpose
-                && let Some(queued_at_ms) = jobs_and_neighbors::job_queued_at_ms(key)
+                && let Some(queued_at_ms) = transactions::job_queued_at_ms(key)
             {
                 let waited_ms = self.cluster.now_ms().saturating_sub(queued_at_ms);
                 histogram!(QUEUE_WAIT_SECONDS).record(Duration::from_millis(waited_ms));
             }
             let entities = &self.cluster.entities;
             let record = |txn: &mut Transaction<'_>| {
-                jobs_and_neighbors::record_airtime(txn, airtime)?;
+                transactions::record_airtime(txn, airtime)?;
                 match &purpose {
-                    DownlinkKind::Job(key) => {
-                        jobs_and_neighbors::complete_job(txn, key, self.number)
-                    }
+                    DownlinkKind::Job(key) => transactions::complete_job(txn, key, self.number),
                     DownlinkKind::Announcement(number) => {
-                        jobs_and_neighbors::record_announcement(txn, *number)
+                        transactions::record_announcement(txn, *number)
                     }
                     DownlinkKind::Ack => Ok(()),
                 }
@@ -240,7 +238,7 @@ impl ConnectedGateway {
         let mut schedule = self
             .cluster
             .entities
-            .read(&gateway_entity(self.number), deadline, jobs_and_neighbors::read_schedule)
+            .read(&gateway_entity(self.number), deadline, transactions::read_schedule)
             .await?;
         schedule.announced.extend(self.scheduler.lock().pending_announcements());
         let is_announced = schedule.jobs.is_empty()

@@ -15,7 +15,7 @@ use super::channels::GatewayChannels;
 use crate::{
     gateways::{
         airtime::AirtimeModel,
-        jobs_and_neighbors::{self, TransmitSchedule},
+        transactions::{self, TransmitSchedule},
     },
     metrics::AIRTIME_SECONDS,
     model::{
@@ -315,7 +315,7 @@ impl DownlinkScheduler {
             false => {
                 let (topic, payload) = packets::text_document(
                     job,
-                    jobs_and_neighbors::job_queued_at_ms(&key).unwrap_or_default(),
+                    transactions::job_queued_at_ms(&key).unwrap_or_default(),
                 );
                 let on_air_bytes = job.sender.name.len() + job.content.payload.len();
                 OutboundPacket { topic, payload, on_air_bytes: TEXT_OVERHEAD_BYTES + on_air_bytes }
@@ -465,8 +465,8 @@ mod tests {
         let entity = gateway_entity(9);
         let mut world = TestWorld::default();
         let mut set_paused = |is_paused| {
-            world.transact(&entity, |txn| jobs_and_neighbors::set_paused(txn, is_paused)).unwrap();
-            world.transact(&entity, jobs_and_neighbors::read_schedule).unwrap()
+            world.transact(&entity, |txn| transactions::set_paused(txn, is_paused)).unwrap();
+            world.transact(&entity, transactions::read_schedule).unwrap()
         };
         scheduler.set_schedule(set_paused(true), None);
         assert_eq!(drain_topics(&mut scheduler), [""; 0]);
@@ -490,14 +490,14 @@ mod tests {
                 let (_, job) = job(PacketContent::encrypted(packet, vec![7; 84]));
                 txn.send_to_entity(&gateway_entity(9), &GatewayMessage::Transmit(job));
             }
-            jobs_and_neighbors::record_announcement(txn, 7)
+            transactions::record_announcement(txn, 7)
         };
         world.transact(&entity, send).unwrap();
         let mut scheduler = scheduler_with(&["msh/EU_868/2/e/#"]);
         let mut times = Vec::new();
         loop {
             let read = |txn: &mut Transaction<'_>| {
-                Ok::<_, TxnError>((jobs_and_neighbors::read_schedule(txn)?, txn.now()?))
+                Ok::<_, TxnError>((transactions::read_schedule(txn)?, txn.now()?))
             };
             let (schedule, now_ms) = world.transact(&entity, read).unwrap();
             scheduler.set_schedule(schedule, None);
@@ -509,8 +509,8 @@ mod tests {
                         panic!("expected a job, since the sender is already announced")
                     };
                     let record = |txn: &mut Transaction<'_>| {
-                        jobs_and_neighbors::record_airtime(txn, airtime)?;
-                        jobs_and_neighbors::complete_job(txn, &key, 9)
+                        transactions::record_airtime(txn, airtime)?;
+                        transactions::complete_job(txn, &key, 9)
                     };
                     world.transact(&entity, record).unwrap();
                     scheduler.finish_job(&key, true);

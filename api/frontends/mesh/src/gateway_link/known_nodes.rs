@@ -10,7 +10,7 @@ use heliograph_mesh_wire::{NodeNum, stream::KnownNode};
 
 use crate::{
     cluster::{ClusterClient, ClusterError},
-    gateways::jobs_and_neighbors::{MAX_NEIGHBORS, NEIGHBOR_TTL, record_neighbor},
+    gateways::transactions::{MAX_NEIGHBORS, NEIGHBOR_TTL, record_neighbor},
     model::{
         gateway::{NeighborRow, gateway_entity},
         message::RxMetadata,

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     channel_catalog::ChannelNumber,
     cluster::ClusterClient,
-    gateways::jobs_and_neighbors,
+    gateways::transactions,
     metrics::FAILED_LOGINS,
     model::gateway::{PasswordHash, gateway_entity, hash_password},
     mqtt::{Authenticator, GatewayLink, Login, LoginError},
@@ -103,7 +103,7 @@ impl GatewayAuthenticator {
             return Ok([(number, only.number)].into_iter().collect());
         }
         let entity = gateway_entity(number);
-        let read = self.cluster.read(&entity, jobs_and_neighbors::neighbor_channels);
+        let read = self.cluster.read(&entity, transactions::neighbor_channels);
         read.await.map_err(|_| LoginError::Unavailable)
     }
 
@@ -133,7 +133,7 @@ impl Authenticator for GatewayAuthenticator {
             }
             let watch =
                 self.cluster.entities.watch(&entity).map_err(|_| LoginError::Unavailable)?;
-            let recorded = self.cluster.transact(&entity, jobs_and_neighbors::record_login);
+            let recorded = self.cluster.transact(&entity, transactions::record_login);
             recorded.await.map_err(|_| LoginError::Unavailable)?;
             let uplink = UplinkHandler::new(
                 number,

@@ -19,8 +19,8 @@ use crate::{
     accounts,
     channel_catalog::ChannelNumber,
     cluster::{ClusterClient, ClusterError},
-    gateways::jobs_and_neighbors,
-    messages::{self, send_and_receive::InboundMessage},
+    gateways::transactions,
+    messages::{self, transactions::InboundMessage},
     model::{
         account::{DELETED_ACCOUNT, SERVICE_ACCOUNT, account_entity},
         gateway::{NeighborRow, gateway_entity},
@@ -166,9 +166,8 @@ impl UplinkHandler {
         let idempotency_key = entities.new_idempotency_key();
         let ack_id = match payload {
             UplinkPayload::Position(position) => {
-                let record = |txn: &mut Transaction<'_>| {
-                    jobs_and_neighbors::record_position(txn, from, position)
-                };
+                let record =
+                    |txn: &mut Transaction<'_>| transactions::record_position(txn, from, position);
                 entities.transact(&gateway_id, idempotency_key, deadline, record).await?;
                 None
             }
@@ -240,8 +239,7 @@ impl UplinkHandler {
     /// Returns `false` for an unknown radio if the gateway's list of nearby radios is full. This
     /// limits how many fake radios an attacker can create. A known radio can always announce a key.
     async fn has_room_for(&self, radio: u32) -> Result<bool, ClusterError> {
-        let can_list =
-            |txn: &mut Transaction<'_>| jobs_and_neighbors::can_list_neighbor(txn, radio);
+        let can_list = |txn: &mut Transaction<'_>| transactions::can_list_neighbor(txn, radio);
         let read = |txn: &mut Transaction<'_>| txn.get::<NodeRow>("");
         Ok(self.cluster.read(&gateway_entity(self.number), can_list).await?
             || self.cluster.read(&node_entity(radio), read).await?.is_some())
@@ -272,7 +270,7 @@ impl UplinkHandler {
             traits,
         };
         let record =
-            |txn: &mut Transaction<'_>| jobs_and_neighbors::record_neighbor(txn, from, &neighbor);
+            |txn: &mut Transaction<'_>| transactions::record_neighbor(txn, from, &neighbor);
         self.cluster.transact(&gateway_entity(self.number), record).await
     }
 
@@ -326,7 +324,7 @@ impl UplinkHandler {
     ) -> Result<Option<u32>, ClusterError> {
         let entities = &self.cluster.entities;
         let store = |txn: &mut Transaction<'_>| {
-            messages::send_and_receive::receive(txn, &self.plans, to, inbound)
+            messages::transactions::receive(txn, &self.plans, to, inbound)
         };
         let (entity, idempotency_key) = (account_entity(&owner), entities.new_idempotency_key());
         let received =

@@ -4,11 +4,11 @@
 pub(crate) mod airtime;
 mod announcements;
 pub(crate) mod diagnosis;
-pub(crate) mod jobs_and_neighbors;
 pub(crate) mod link_reports;
 pub(crate) mod node_info_limit;
 mod priorities;
 pub(crate) mod routes;
+pub(crate) mod transactions;
 
-pub(crate) use jobs_and_neighbors::{GatewayHandler, GatewayListHandler};
 pub(crate) use routes::GatewayService;
+pub(crate) use transactions::{GatewayHandler, GatewayListHandler};

@@ -16,7 +16,7 @@ use heliograph_mesh_wire::{
 };
 use heliograph_server::{AuditDetails, Json, Problem};
 
-use super::{diagnosis::GatewayFacts, jobs_and_neighbors, link_reports};
+use super::{diagnosis::GatewayFacts, link_reports, transactions};
 use crate::{
     channel_catalog::{ChannelCatalog, ServedChannel},
     cluster::{ClusterClient, ClusterError},
@@ -44,7 +44,7 @@ impl GatewayService {
     /// Returns the last login time of each listed gateway, and the ids of the running processes.
     async fn read_list(&self) -> Result<(BTreeMap<u32, u64>, BTreeSet<u64>), ClusterError> {
         let read = |txn: &mut Transaction<'_>| {
-            let logins = jobs_and_neighbors::list_gateways(txn)?.into_iter().collect();
+            let logins = transactions::list_gateways(txn)?.into_iter().collect();
             Ok((logins, link_reports::running_processes(txn)?))
         };
         self.cluster.read(&gateway_list_entity(), read).await
@@ -58,7 +58,7 @@ impl GatewayService {
         running: &BTreeSet<u64>,
     ) -> Result<(GatewayInfo, bool), ClusterError> {
         let read = |txn: &mut Transaction<'_>| {
-            Ok::<_, TxnError>((jobs_and_neighbors::read_status(txn)?, GatewayFacts::read(txn)?))
+            Ok::<_, TxnError>((transactions::read_status(txn)?, GatewayFacts::read(txn)?))
         };
         let (status, facts) = self.cluster.read(&gateway_entity(number), read).await?;
         let health =
@@ -100,7 +100,7 @@ pub(crate) async fn add_gateway(
     let password = hex::encode(password);
     let set_password = |txn: &mut Transaction<'_>| {
         link_reports::start_setup(txn);
-        jobs_and_neighbors::set_password(txn, Some(hash_password(&password)))
+        transactions::set_password(txn, Some(hash_password(&password)))
     };
     service.cluster.transact(&gateway_entity(number), set_password).await?;
     tracing::info!("gateway password issued");
@@ -133,7 +133,7 @@ pub(crate) async fn remove_gateway(
     State(service): State<Arc<GatewayService>>,
     NodePath(number): NodePath,
 ) -> Result<Json<MeshOutcome>, Problem> {
-    let revoke = |txn: &mut Transaction<'_>| jobs_and_neighbors::set_password(txn, None);
+    let revoke = |txn: &mut Transaction<'_>| transactions::set_password(txn, None);
     match service.cluster.transact(&gateway_entity(number), revoke).await? {
         true => Ok(Json(MeshOutcome::Done)),
         false => {
@@ -163,7 +163,7 @@ pub(crate) async fn set_gateway_paused(
     Json(GatewayPauseRequest { is_paused }): Json<GatewayPauseRequest>,
 ) -> Result<Json<MeshOutcome>, Problem> {
     audit.new_value(if is_paused { "paused" } else { "active" });
-    let pause = |txn: &mut Transaction<'_>| jobs_and_neighbors::set_paused(txn, is_paused);
+    let pause = |txn: &mut Transaction<'_>| transactions::set_paused(txn, is_paused);
     service.cluster.transact(&gateway_entity(number), pause).await?;
     tracing::info!(is_paused, "gateway pause state changed");
     Ok(Json(MeshOutcome::Done))

@@ -23,7 +23,7 @@ use http::HeaderMap;
 use utoipa::IntoParams;
 
 use super::{
-    conversations, deletion, send_and_receive,
+    conversations, deletion, transactions,
     views::{inbound_message, radio_message},
 };
 use crate::{
@@ -296,8 +296,8 @@ async fn wait_for_changes(
                 return Ok(None);
             }
             let epoch = txn.epoch()?;
-            let after = epoch.resume_after(after, send_and_receive::last_change_seq(txn)?);
-            let messages = send_and_receive::list_changes(txn, after, PAGE_SIZE)?;
+            let after = epoch.resume_after(after, transactions::last_change_seq(txn)?);
+            let messages = transactions::list_changes(txn, after, PAGE_SIZE)?;
             Ok(Some((messages, epoch, push::is_retrying(txn)?)))
         };
         let page = cluster.read(&account_entity(&token.account), read).await?;

@@ -9,7 +9,7 @@ pub(crate) mod deletion;
 pub(crate) mod feed_routes;
 mod replies;
 pub(crate) mod routes;
-pub(crate) mod send_and_receive;
+pub(crate) mod transactions;
 mod views;
 
 pub(crate) use feed_routes::FeedService;

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::{
     deletion::{self, DeleteOutcome},
     replies::parse_reply,
-    send_and_receive::{self, SendError, ValidatedSend},
+    transactions::{self, SendError, ValidatedSend},
     views::{message_status, radio_message},
 };
 use crate::{
@@ -88,7 +88,7 @@ impl MessageService {
         let idempotency_key = idempotency
             .key(&format!("{account_name} {}", blake3::hash(&body)), &self.cluster.entities)?;
         let send = |txn: &mut Transaction<'_>| {
-            send_and_receive::send_idempotent(txn, (account_name, &self.plans), requests)
+            transactions::send_idempotent(txn, (account_name, &self.plans), requests)
         };
         Ok(self
             .cluster

@@ -19,7 +19,7 @@ use crate::{
     auth::VerifiedToken,
     cluster::ClusterClient,
     codes,
-    gateways::jobs_and_neighbors,
+    gateways::transactions,
     messages::accepted_keys,
     model::{
         account::account_entity, gateway::gateway_entity, node::node_entity,
@@ -118,9 +118,8 @@ async fn replace_pinned_key(
     };
     // The list of radios is built from the gateways' copies of the key.
     for gateway in gateways {
-        let update = |txn: &mut Transaction<'_>| {
-            jobs_and_neighbors::set_neighbor_key(txn, number, replacement)
-        };
+        let update =
+            |txn: &mut Transaction<'_>| transactions::set_neighbor_key(txn, number, replacement);
         cluster.transact(&gateway_entity(gateway), update).await?;
     }
     let keys = cluster.read(&node_entity(number), RadioKeysRow::load).await?;

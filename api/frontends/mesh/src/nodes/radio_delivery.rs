@@ -676,7 +676,7 @@ mod tests {
     use crate::{
         accounts::lifecycle::set_node,
         gateways,
-        messages::send_and_receive::{ValidatedSend, send},
+        messages::transactions::{ValidatedSend, send},
         model::{
             account::VirtualNode,
             blocklist::{ALL_WEB_USERS, BlockChange},
@@ -779,14 +779,12 @@ mod tests {
     /// Simulates that gateway 9 accepts its first queued message for transmission.
     fn complete_first_job(world: &mut TestWorld) {
         let (key, _) = world
-            .transact(&gateway_entity(9), gateways::jobs_and_neighbors::read_schedule)
+            .transact(&gateway_entity(9), gateways::transactions::read_schedule)
             .unwrap()
             .jobs
             .remove(0);
         world
-            .transact(&gateway_entity(9), |txn| {
-                gateways::jobs_and_neighbors::complete_job(txn, &key, 9)
-            })
+            .transact(&gateway_entity(9), |txn| gateways::transactions::complete_job(txn, &key, 9))
             .unwrap();
     }
 

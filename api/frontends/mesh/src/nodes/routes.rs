@@ -80,13 +80,13 @@ impl NodeService {
         let gateway_list = self
             .cluster
             .entities
-            .read(&list, deadline, gateways::jobs_and_neighbors::list_gateways)
+            .read(&list, deadline, gateways::transactions::list_gateways)
             .await?;
         let read_neighbors = |(gateway, _)| async move {
             let entity = gateway_entity(gateway);
             self.cluster
                 .entities
-                .read(&entity, deadline, gateways::jobs_and_neighbors::list_neighbors)
+                .read(&entity, deadline, gateways::transactions::list_neighbors)
                 .await
         };
         let mut reads =

@@ -28,7 +28,7 @@ use crate::{
     messages::{
         MessageService,
         feed_routes::{MAX_WAIT_SECS, PollQuery},
-        send_and_receive::SendError,
+        transactions::SendError,
     },
     model::{
         account::{AccountRow, account_entity},

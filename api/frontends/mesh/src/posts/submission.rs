@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     channel_catalog::ServedChannel,
     gateways::airtime::AirtimeModel,
-    messages::send_and_receive::{MAX_TEXT_BYTES, SEND_RATE, SendError},
+    messages::transactions::{MAX_TEXT_BYTES, SEND_RATE, SendError},
     model::{
         account::AccountRow,
         channel::{ChannelMessage, PostId, PostText, WebPost, channel_entity},

@@ -12,7 +12,7 @@ use super::{
 use crate::{
     accounts::lifecycle::set_node,
     channel_catalog::{ChannelCatalog, ServedChannel},
-    gateways::jobs_and_neighbors::{complete_job, read_schedule},
+    gateways::transactions::{complete_job, read_schedule},
     model::{
         account::{AccountRow, VirtualNode, account_entity},
         channel::{ChannelMessage, PostId, PostText, channel_entity},

@@ -16,8 +16,8 @@ use ring::hmac;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
-    retry_and_disable::{self, DeliveryOutcome, WebhookAction},
     rows::{WebhookRow, webhook_lease_entity, webhook_list_entity},
+    transactions::{self, DeliveryOutcome, WebhookAction},
 };
 use crate::{
     cluster::{ClusterClient, ClusterError},
@@ -86,7 +86,7 @@ impl WebhookDispatcher {
     /// Tries to acquire or renew the lease for delivering webhooks. Returns all enabled webhooks if
     /// this cluster node holds the lease, and an empty list otherwise.
     async fn assigned_webhooks(&self) -> Result<Vec<(String, String)>, ClusterError> {
-        let read = |txn: &mut Transaction<'_>| retry_and_disable::list_all(txn, true);
+        let read = |txn: &mut Transaction<'_>| transactions::list_all(txn, true);
         let listed = self.cluster.read(&webhook_list_entity(), read).await?;
         if listed.is_empty() {
             return Ok(listed);
@@ -121,8 +121,7 @@ impl WebhookDispatcher {
         let entity = account_entity(account_name);
         let mut watch = self.cluster.entities.watch(&entity)?;
         loop {
-            let next =
-                |txn: &mut Transaction<'_>| retry_and_disable::next_action(txn, &self.plans, id);
+            let next = |txn: &mut Transaction<'_>| transactions::next_action(txn, &self.plans, id);
             match self.cluster.read(&entity, next).await? {
                 WebhookAction::Idle => watch.changed().await,
                 WebhookAction::Wait(wait) => {
@@ -136,7 +135,7 @@ impl WebhookDispatcher {
                     };
                     let seq_range = (webhook.cursor, row.change_seq);
                     let record = |txn: &mut Transaction<'_>| {
-                        retry_and_disable::record_attempt(txn, id, seq_range, outcome)
+                        transactions::record_attempt(txn, id, seq_range, outcome)
                     };
                     if self.cluster.transact(&entity, record).await? {
                         // The webhook was just disabled because of this failed delivery. Send the

@@ -6,10 +6,10 @@
 //! events. One cluster node, chosen by a lease, delivers all webhooks.
 
 mod dispatcher;
-pub(crate) mod retry_and_disable;
 pub(crate) mod routes;
 mod rows;
+pub(crate) mod transactions;
 
 pub(crate) use dispatcher::WebhookDispatcher;
-pub(crate) use retry_and_disable::WebhookListHandler;
 pub(crate) use routes::WebhookService;
+pub(crate) use transactions::WebhookListHandler;

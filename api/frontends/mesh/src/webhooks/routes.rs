@@ -17,8 +17,8 @@ use heliograph_server::{Json, Path, Problem};
 use http::{StatusCode, Uri};
 
 use super::{
-    retry_and_disable::{self, MAX_WEBHOOKS_PER_ACCOUNT},
     rows::webhook_list_entity,
+    transactions::{self, MAX_WEBHOOKS_PER_ACCOUNT},
 };
 use crate::{
     auth::VerifiedToken,
@@ -84,7 +84,7 @@ pub(crate) async fn add_webhook(
         let now = txn.now()?;
         match service.plans.for_account(&account, now) {
             Some(plan) if !plan.api => Ok(Err(())),
-            _ => retry_and_disable::add(txn, &id, (&url, secret, version)).map(Ok),
+            _ => transactions::add(txn, &id, (&url, secret, version)).map(Ok),
         }
     };
     match service.cluster.transact(&account_entity(&token.account), add).await? {
@@ -111,7 +111,7 @@ pub(crate) async fn list_webhooks(
 ) -> Result<Json<WebhookList>, Problem> {
     let webhooks = service
         .cluster
-        .read(&account_entity(&token.account), retry_and_disable::list_for_account)
+        .read(&account_entity(&token.account), transactions::list_for_account)
         .await?;
     let webhooks = webhooks.into_iter().map(|(webhook_id, webhook)| Webhook {
         webhook_id,
@@ -139,10 +139,7 @@ pub(crate) async fn list_failing_webhooks(
     let deadline = service.cluster.deadline();
     let mut failing = Vec::new();
     let read = |txn: &mut Transaction<'_>| {
-        Ok::<_, TxnError>([
-            retry_and_disable::list_all(txn, true)?,
-            retry_and_disable::list_all(txn, false)?,
-        ])
+        Ok::<_, TxnError>([transactions::list_all(txn, true)?, transactions::list_all(txn, false)?])
     };
     let listed = service.cluster.entities.read(&webhook_list_entity(), deadline, read).await?;
     for (id, owner) in listed.into_iter().flatten() {
@@ -150,7 +147,7 @@ pub(crate) async fn list_failing_webhooks(
         let webhooks = service
             .cluster
             .entities
-            .read(&entity, deadline, retry_and_disable::list_for_account)
+            .read(&entity, deadline, transactions::list_for_account)
             .await?;
         let webhook =
             webhooks.into_iter().find(|(existing, _)| *existing == id).map(|(_, webhook)| webhook);
@@ -182,7 +179,7 @@ pub(crate) async fn remove_webhook(
     Extension(token): Extension<VerifiedToken>,
     Path(id): Path<String>,
 ) -> Result<Json<Success>, Problem> {
-    let remove = |txn: &mut Transaction<'_>| retry_and_disable::remove(txn, &id);
+    let remove = |txn: &mut Transaction<'_>| transactions::remove(txn, &id);
     service.update_webhook(&token.account, remove).await
 }
 
@@ -203,5 +200,5 @@ pub(crate) async fn replay_webhook(
     Path(id): Path<String>,
     Json(WebhookReplayRequest { after }): Json<WebhookReplayRequest>,
 ) -> Result<Json<Success>, Problem> {
-    service.update_webhook(&token.account, |txn| retry_and_disable::replay(txn, &id, after)).await
+    service.update_webhook(&token.account, |txn| transactions::replay(txn, &id, after)).await
 }

@@ -24,7 +24,7 @@ use crate::{
         target::{ModerationTarget, TargetPath},
     },
     publishing_policy::UserService,
-    records::{replace_and_remove, rows::RecordPosition, store::RecordStore},
+    records::{rows::RecordPosition, store::RecordStore, transactions},
 };
 
 /// Time to wait between hiding content and deleting it. During this time, all nodes load the new
@@ -86,9 +86,8 @@ impl ModerationService {
             ModerationTarget::Blob(hash) => self.blobs.remove_blob(hash).await?,
             ModerationTarget::Record(id) => {
                 if let Some(stored) = self.records.find_by_id(id).await? {
-                    let take_down = |txn: &mut Transaction<'_>| {
-                        replace_and_remove::take_down(txn, &stored.record)
-                    };
+                    let take_down =
+                        |txn: &mut Transaction<'_>| transactions::take_down(txn, &stored.record);
                     self.records.change_author(&stored.record.author(), take_down).await?;
                 }
             }
@@ -113,7 +112,7 @@ impl ModerationService {
                 continue;
             };
             let keys = [stored.record.author(), stored.record.signer()];
-            for hash in BTreeSet::from_iter(replace_and_remove::linked_blobs(&stored.record)) {
+            for hash in BTreeSet::from_iter(transactions::linked_blobs(&stored.record)) {
                 let owners = self.blobs.named_owners(&hash).await?;
                 let (own, others): (Vec<_>, Vec<_>) =
                     owners.into_iter().partition(|owner| keys.contains(owner));

@@ -24,7 +24,7 @@ use crate::{
     dht::lookup::DhtLookup,
     limits::read::ReadLimiter,
     net::reader::StreamReader,
-    records::replace_and_remove::MAX_BATCH_RECORDS,
+    records::transactions::MAX_BATCH_RECORDS,
     requests::{
         get::GetHandler,
         inbox::InboxHandler,

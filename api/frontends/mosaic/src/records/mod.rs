@@ -3,11 +3,11 @@
 pub(crate) mod counters;
 pub(crate) mod inbox;
 pub(crate) mod key_schedule;
-pub(crate) mod replace_and_remove;
 pub(crate) mod rows;
 pub(crate) mod scan_plan;
 pub(crate) mod store;
 pub(crate) mod tombstones;
+pub(crate) mod transactions;
 
 use heliograph_cluster_api::entities::{
     EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction,
@@ -40,8 +40,8 @@ impl EntityHandler for AuthorHandler {
         // `Lease` row, which is longer.
         let expiry: Expiry = message.decode()?;
         match expiry.0[..].try_into() {
-            Ok(id) => replace_and_remove::expire_ephemeral(txn, &EphemeralExpiry(id))?,
-            Err(_) => replace_and_remove::expire(txn, &expiry)?,
+            Ok(id) => transactions::expire_ephemeral(txn, &EphemeralExpiry(id))?,
+            Err(_) => transactions::expire(txn, &expiry)?,
         }
         Ok(())
     }
@@ -67,9 +67,9 @@ impl EntityHandler for ListHandler {
         // A message from an entity of the same kind is this entity's own timer, so delete the
         // expired ephemeral record. Any other message adds a record to the list or removes one.
         if message.from.kind == self.0 {
-            replace_and_remove::expire_ephemeral(txn, &message.decode()?)?;
+            transactions::expire_ephemeral(txn, &message.decode()?)?;
         } else {
-            replace_and_remove::apply_tag_update(txn, message.decode()?)?;
+            transactions::apply_tag_update(txn, message.decode()?)?;
         }
         Ok(counters::delete_if_unused(txn)?)
     }

@@ -21,11 +21,11 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::{
     inbox::InboxRules,
     key_schedule::MAX_ATTESTED_SUBKEYS,
-    replace_and_remove::{self, StoreOptions, StoreResult},
     rows::{
         AUTHOR, Audience, AuthorKey, RecipientKey, RecordContent, RecordPosition, RecordRow,
         author_entity, ephemeral_key, record_key,
     },
+    transactions::{self, StoreOptions, StoreResult},
 };
 use crate::{
     config::MosaicConfig,
@@ -119,7 +119,7 @@ impl RecordStore {
                 let mut results = Vec::new();
                 while results.len() < records.len() {
                     let rest = &records[results.len()..];
-                    let len = replace_and_remove::batch_len(rest.iter().map(|(record, _)| record));
+                    let len = transactions::batch_len(rest.iter().map(|(record, _)| record));
                     results.extend(self.store_inline(&entity, &rest[..len]).await?);
                 }
                 results
@@ -142,8 +142,7 @@ impl RecordStore {
         if record.signer() == record.author() {
             return Ok(true);
         }
-        let read =
-            |txn: &mut Transaction<'_>| replace_and_remove::is_signer_authorized(txn, record);
+        let read = |txn: &mut Transaction<'_>| transactions::is_signer_authorized(txn, record);
         let entity = author_entity(&record.author());
         Ok(self.entities.read(&entity, self.timeout.deadline(), read).await?)
     }
@@ -155,8 +154,7 @@ impl RecordStore {
         record: &Record,
         audience: Audience,
     ) -> Result<(), MosaicError> {
-        let update =
-            |txn: &mut Transaction<'_>| replace_and_remove::set_audience(txn, record, audience);
+        let update = |txn: &mut Transaction<'_>| transactions::set_audience(txn, record, audience);
         Ok(self
             .entities
             .ensure(&author_entity(&record.author()), self.timeout.deadline(), update)
@@ -170,10 +168,10 @@ impl RecordStore {
     ) -> Result<Vec<StoreResult>, MosaicError> {
         let mut were_new = vec![false; records.len()];
         let store = |txn: &mut Transaction<'_>| -> Result<Vec<StoreResult>, TxnError> {
-            replace_and_remove::prefetch(txn, records.iter().map(|(record, _)| record))?;
+            transactions::prefetch(txn, records.iter().map(|(record, _)| record))?;
             let outcomes = records
                 .iter()
-                .map(|(record, options)| replace_and_remove::store(txn, record, options, None));
+                .map(|(record, options)| transactions::store(txn, record, options, None));
             let results = outcomes.collect::<Result<Vec<_>, _>>()?;
             were_new
                 .iter_mut()
@@ -234,8 +232,8 @@ impl RecordStore {
         options: &StoreOptions,
     ) -> Result<StoreResult, MosaicError> {
         let check = |txn: &mut Transaction<'_>| {
-            replace_and_remove::prefetch(txn, [record])?;
-            replace_and_remove::check_and_renew(txn, record, options)
+            transactions::prefetch(txn, [record])?;
+            transactions::check_and_renew(txn, record, options)
         };
         if let Some(result) = self.entities.ensure(entity, self.timeout.deadline(), check).await? {
             return Ok(result);
@@ -244,8 +242,8 @@ impl RecordStore {
         let mut pending = self.uploads.start(entity, chunk.len() as u64)?;
         self.blob_service.write_chunk(entity, &pending.upload, 0, chunk, deadline).await?;
         let store = |txn: &mut Transaction<'_>, blob: &UploadedBlob| {
-            replace_and_remove::prefetch(txn, [record])?;
-            replace_and_remove::store(txn, record, options, Some(blob))
+            transactions::prefetch(txn, [record])?;
+            transactions::store(txn, record, options, Some(blob))
         };
         let result = self.commit_upload(&mut pending, store).await?;
         pending.may_be_attached = result == StoreResult::New;
@@ -295,7 +293,7 @@ impl RecordStore {
         if let Some(address) = reference.as_address() {
             let entity = author_entity(&address.author);
             let positions = |txn: &mut Transaction<'_>| {
-                replace_and_remove::positions_at_address(txn, reference, MAX_VERSIONS)
+                transactions::positions_at_address(txn, reference, MAX_VERSIONS)
             };
             let positions = self.entities.read(&entity, self.timeout.deadline(), positions).await?;
             return Ok(positions.into_iter().map(|position| (entity.clone(), position)).collect());
@@ -346,8 +344,7 @@ impl RecordStore {
         let Some(author) = address.as_address().map(|address| address.author) else {
             return Ok(false);
         };
-        let remove =
-            |txn: &mut Transaction<'_>| replace_and_remove::remove_version(txn, address, newest);
+        let remove = |txn: &mut Transaction<'_>| transactions::remove_version(txn, address, newest);
         let mut removed_any = false;
         while self.change_author(&author, remove).await? {
             removed_any = true;
@@ -363,9 +360,8 @@ impl RecordStore {
     ) -> Result<(), MosaicError> {
         let (entity, mut from) = (author_entity(user), Some(Vec::new()));
         while let Some(start) = from {
-            let erase_page = |txn: &mut Transaction<'_>| {
-                replace_and_remove::erase_page(txn, user, newest, &start)
-            };
+            let erase_page =
+                |txn: &mut Transaction<'_>| transactions::erase_page(txn, user, newest, &start);
             from = self
                 .entities
                 .transact(

@@ -20,9 +20,9 @@ use crate::{
     read_access::AccessControl,
     records::{
         inbox::{self, InboxRules},
-        replace_and_remove::delete_for_recipient,
         rows::inbox_entity,
         store::RecordStore,
+        transactions::delete_for_recipient,
     },
     timeout::ClusterTimeout,
     write_services::WriteChecks,

@@ -26,13 +26,13 @@ use crate::{
     limits::read::ReadLimiter,
     read_access::{AccessControl, ReaderContext},
     records::{
-        replace_and_remove::tag_entities_in_order,
         rows::{
             AUTHOR, Audience, INBOX, RecordContent, RecordPosition, RecordRow, TAG, author_entity,
             inbox_entity, tag_entity, timestamp_from_ms,
         },
         scan_plan::{ScanPlan, included_tags},
         store::{RecordStore, StoredRecord},
+        transactions::tag_entities_in_order,
     },
     response_writer::StreamWriter,
     timeout::ClusterTimeout,

@@ -17,9 +17,9 @@ use crate::{
     error::{MosaicError, error_to_outcome},
     metrics::SUBMISSIONS,
     records::{
-        replace_and_remove::{EPHEMERAL_TTL, MAX_TAGS, StoreOptions, StoreResult, tag_entities},
         rows::timestamp_from_ms,
         store::{MAX_INLINE_BYTES, RecordStore, store_options},
+        transactions::{EPHEMERAL_TTL, MAX_TAGS, StoreOptions, StoreResult, tag_entities},
     },
     requests::{inbox::InboxHandler, withdraw::WithdrawalHandler},
     signature_verifier,

@@ -22,10 +22,10 @@ use crate::{
     identity::ServerIdentity,
     limits::read::ReadLimiter,
     records::{
-        replace_and_remove,
         rows::author_entity,
         store::RecordStore,
         tombstones::{self, Tombstone},
+        transactions,
     },
     timeout::ClusterTimeout,
     write_services::WriteChecks,
@@ -214,14 +214,13 @@ impl WithdrawalHandler {
         else {
             return Ok(false);
         };
-        let withdraw =
-            |txn: &mut Transaction<'_>| replace_and_remove::withdraw(txn, &stored.record);
+        let withdraw = |txn: &mut Transaction<'_>| transactions::withdraw(txn, &stored.record);
         self.records.change_author(user, withdraw).await?;
         Ok(true)
     }
 
     async fn has_published(&self, user: &PublicKey) -> Result<bool, MosaicError> {
         let (entity, deadline) = (author_entity(user), self.timeout.deadline());
-        Ok(self.entities.read(&entity, deadline, replace_and_remove::has_published).await?)
+        Ok(self.entities.read(&entity, deadline, transactions::has_published).await?)
     }
 }

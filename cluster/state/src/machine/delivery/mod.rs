@@ -15,14 +15,14 @@
 //!   acknowledgement.
 //! - A message can be acknowledged only after it was pushed to the device or returned over REST.
 //!
-//! This file defines the state, inputs and outputs. The rules are in `push_and_redeliver`.
+//! This file defines the state, inputs and outputs. The rules are in `dispatch`.
 
 mod ack_lookup;
+mod dispatch;
 #[cfg(test)]
 mod model_tests;
 mod passivation;
 mod priority_queue;
-mod push_and_redeliver;
 mod subscription;
 
 use std::{collections::BTreeMap, sync::Arc};

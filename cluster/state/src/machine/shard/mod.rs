@@ -9,7 +9,6 @@
 //! snapshot. Until then, readers use [`ShardStateMachine::merged_rows`]. Replicas that apply the
 //! same batches and then flush hold identical rows.
 
-mod ack_and_expiry;
 mod clock_jumps;
 mod enqueue;
 #[cfg(test)]
@@ -19,6 +18,7 @@ mod linked_copies;
 mod model_tests;
 mod pong_retention;
 pub(super) mod precheck;
+mod removal;
 #[cfg(test)]
 mod row_bound_tests;
 mod split;

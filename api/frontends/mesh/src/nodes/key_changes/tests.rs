@@ -7,7 +7,7 @@ use crate::{
     accounts::lifecycle::{delete_account, set_node},
     messages::{
         accepted_keys::{accept_key, accepted_key},
-        send_and_receive::{ValidatedSend, send},
+        transactions::{ValidatedSend, send},
     },
     model::{
         account::{AccountRow, VirtualNode, account_entity},

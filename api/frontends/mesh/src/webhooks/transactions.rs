@@ -92,7 +92,7 @@ pub(super) fn add(
 ) -> Result<bool, TxnError> {
     let has_capacity = list_for_account(txn)?.len() < MAX_WEBHOOKS_PER_ACCOUNT;
     if has_capacity {
-        let cursor = messages::send_and_receive::last_change_seq(txn)?;
+        let cursor = messages::transactions::last_change_seq(txn)?;
         let url = url.to_owned();
         let webhook = WebhookRow {
             url,
@@ -170,7 +170,7 @@ pub(super) fn next_action(
         return Ok(WebhookAction::Idle);
     };
     let Some((message_id, row)) =
-        messages::send_and_receive::list_changes(txn, webhook.cursor, 1)?.into_iter().next()
+        messages::transactions::list_changes(txn, webhook.cursor, 1)?.into_iter().next()
     else {
         return Ok(WebhookAction::Idle);
     };
@@ -289,7 +289,7 @@ mod tests {
     use super::*;
     use crate::{
         accounts::lifecycle::set_node,
-        messages::send_and_receive::{ValidatedSend, send},
+        messages::transactions::{ValidatedSend, send},
         model::{
             account::{VirtualNode, account_entity},
             message::PacketContent,

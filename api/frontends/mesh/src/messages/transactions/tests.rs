@@ -88,7 +88,7 @@ impl Fixture {
 
     fn jobs(&mut self, gateway: u32) -> Vec<(bytes::Bytes, TransmitJob)> {
         self.0
-            .transact(&gateway_entity(gateway), gateways::jobs_and_neighbors::read_schedule)
+            .transact(&gateway_entity(gateway), gateways::transactions::read_schedule)
             .unwrap()
             .jobs
     }
@@ -97,7 +97,7 @@ impl Fixture {
     fn is_alice_announced(&mut self, gateway: u32) -> bool {
         let schedule = self
             .0
-            .transact(&gateway_entity(gateway), gateways::jobs_and_neighbors::read_schedule)
+            .transact(&gateway_entity(gateway), gateways::transactions::read_schedule)
             .unwrap();
         schedule.announced.contains(&WEB_USER)
     }
@@ -106,9 +106,8 @@ impl Fixture {
     /// id, or `None` if nothing is queued.
     fn transmit(&mut self, gateway: u32) -> Option<u32> {
         let (key, job) = self.jobs(gateway).into_iter().next()?;
-        let complete = |txn: &mut Transaction<'_>| {
-            gateways::jobs_and_neighbors::complete_job(txn, &key, gateway)
-        };
+        let complete =
+            |txn: &mut Transaction<'_>| gateways::transactions::complete_job(txn, &key, gateway);
         self.0.transact(&gateway_entity(gateway), complete).unwrap();
         Some(job.content.packet_id)
     }
@@ -559,7 +558,7 @@ fn gateway_serves_at_most_twenty_active_senders() {
         assert_eq!(mesh.jobs(9).len(), 1, "{number}");
         mesh.0
             .transact(&gateway, |txn| {
-                gateways::jobs_and_neighbors::record_announcement(txn, 100 + number)
+                gateways::transactions::record_announcement(txn, 100 + number)
             })
             .unwrap();
     }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    gateways::jobs_and_neighbors::{record_announcement, record_login},
+    gateways::transactions::{record_announcement, record_login},
     model::{account::SERVICE_ACCOUNT, node::list_deliveries},
     plans::{Plan, grants::grant_plan, members},
 };

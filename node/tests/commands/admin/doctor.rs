@@ -1,0 +1,35 @@
+//! Tests `heliograph doctor`.
+
+use std::{fs, net::TcpListener};
+
+use crate::support::{self, heliograph, utf8};
+
+#[test]
+fn doctor_reports_port_conflict_and_missing_key_file() {
+    let dir = tempfile::tempdir().unwrap();
+    support::init_tls(dir.path());
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let client = |address: &str| {
+        let keys =
+            "certificate-file = \"node-1-https.crt\"\nprivate-key-file = \"node-1-https.key\"";
+        format!("[client]\nlisten = \"{address}\"\n{keys}\n")
+    };
+    let doctor = |sections: &str| {
+        let config = support::configure_single_node(dir.path(), "", sections);
+        let output = heliograph(&["doctor", "--config", &config]);
+        (output.status.code(), utf8(&output.stdout))
+    };
+    let (code, output) = doctor(&client("127.0.0.1:0"));
+    assert_eq!(code, Some(0), "{output}");
+    assert!(output.contains("client: expires in 39") && output.contains("is free"), "{output}");
+
+    let (code, output) = doctor(&client(&listener.local_addr().unwrap().to_string()));
+    assert_eq!(code, Some(3), "{output}");
+    assert!(output.contains("error    port           client.listen"), "{output}");
+    assert!(output.contains("-> find the process with `ss -lnptu"), "{output}");
+
+    fs::remove_file(dir.path().join("tls/node-1-https.key")).unwrap();
+    let (code, output) = doctor(&client("127.0.0.1:0"));
+    assert_eq!(code, Some(3), "{output}");
+    assert!(output.contains("node-1-https.key"), "{output}");
+}
