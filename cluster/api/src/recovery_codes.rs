@@ -97,8 +97,8 @@ pub struct RecoveryCodes(Vec<StoredCode>);
 struct StoredCode {
     #[serde(with = "serde_bytes")]
     hash: [u8; 32],
-    /// The time at which this recovery code expires, in milliseconds on the shard's replicated
-    /// clock. `None` for the device's current code.
+    /// The time at which this recovery code expires, in milliseconds in shard time. `None` for the
+    /// device's current code.
     expires_ms: Option<u64>,
 }
 

@@ -12,7 +12,7 @@
 //! - `server`, `wire`: the blob RPCs between nodes.
 //! - `backend`: the `BlobService` that frontends use, and copies between shards.
 //! - `repair`: fetches missing blobs and deletes unreferenced ones.
-//! - `shard_time`: estimates a shard's replicated clock, to set the deadline of an upload.
+//! - `shard_time`: estimates shard time, to set the deadline of an upload.
 //! - `voter_change`: keeps a replica that lacks blobs from becoming a voter.
 
 mod backend;

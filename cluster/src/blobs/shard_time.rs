@@ -1,4 +1,4 @@
-//! Estimates a shard's replicated clock (*shard time*) on the node that writes a blob.
+//! Estimates shard time on the node that writes a blob.
 //!
 //! A blob's id contains the deadline of its upload, measured in shard time. After the wall clock
 //! jumps, shard time differs from the wall clock. If the estimate is too early, the replicas reject
@@ -11,8 +11,7 @@ use tokio::time::Instant;
 
 use crate::{model::ShardId, process::Process, replicas::Replicas, shard::handle::ShardHandle};
 
-/// Estimates the current time on a shard's replicated clock, even if this node has no replica of
-/// the shard.
+/// Estimates the current shard time, even if this node has no replica of the shard.
 pub(crate) struct ShardTimeEstimator {
     process: Arc<Process>,
     replicas: Arc<Replicas>,
@@ -30,8 +29,7 @@ impl ShardTimeEstimator {
         })
     }
 
-    /// Returns this node's estimate of the current time on the replicated clock of `shard`, in
-    /// milliseconds.
+    /// Returns this node's estimate of the current shard time of `shard`, in milliseconds.
     pub(crate) fn shard_time_ms(&self, shard: ShardId) -> u64 {
         let wall_ms = self.process.env.clock.wall_ms();
         let estimate = |replica: &ShardHandle| {

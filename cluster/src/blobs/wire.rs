@@ -45,8 +45,7 @@ pub(crate) enum BlobResponse {
     Stored { replica: u64 },
     /// The node has too little disk space for blobs.
     NoSpace,
-    /// The deadline for uploading the blob has passed. `now_ms` is the current time on the shard's
-    /// replicated clock.
+    /// The deadline for uploading the blob has passed. `now_ms` is the current shard time.
     LeaseExpired { now_ms: u64 },
     /// The requested chunk, still encrypted.
     Chunk(Bytes),

@@ -379,14 +379,13 @@ impl ReplicaState {
         }
     }
 
-    /// Returns the time on the shard's replicated clock in Unix milliseconds, or 0 for the metadata
-    /// group.
+    /// Returns the shard time in Unix milliseconds, or 0 for the metadata group.
     pub(crate) fn time_ms(&self) -> u64 {
         self.time_ms.load(Ordering::Relaxed)
     }
 
-    /// Returns the mapping from the shard's replicated clock to the dates that clients see. The two
-    /// can differ after a jump of the wall clock.
+    /// Returns the mapping from the shard time to the dates that clients see. The two can differ
+    /// after a jump of the wall clock.
     pub(crate) fn calendar(&self) -> Arc<machine::Calendar> {
         Arc::clone(&self.calendar.lock())
     }

@@ -58,7 +58,7 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of messages that one command expires, which keeps the entry fast to apply.
 const EXPIRE_BATCH_SIZE: u32 = 512;
 /// Maximum time between two log entries of an idle shard. The leader writes these entries to
-/// advance the shard's replicated clock.
+/// advance the shard time.
 ///
 /// The value is far below 1 hour, so that the next leader does not mistake the idle time for a jump
 /// of the wall clock.
@@ -344,7 +344,7 @@ impl ShardState {
     }
 
     /// Runs the periodic work of the shard. On the leader, proposes a log entry if data must
-    /// expire, or if the shard's replicated clock must be updated.
+    /// expire, or if the shard time must be updated.
     fn tick(&mut self, myself: &ActorRef<ShardMessage>) {
         self.time.update_alarm();
         let leadership = self.group.current_leadership();

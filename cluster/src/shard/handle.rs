@@ -50,16 +50,16 @@ pub trait ShardBackend: Send + Sync + 'static {
     fn fence(&self) -> Option<Fence>;
     /// Runs `reader` on the shard's rows, which do not change during the call.
     fn with_rows(&self, reader: &mut dyn FnMut(&dyn RowsRead));
-    /// Returns the time on the shard's replicated clock as of the last applied log entry, in
-    /// milliseconds since the Unix epoch.
+    /// Returns the shard time as of the last applied log entry, in milliseconds since the Unix
+    /// epoch.
     fn time_ms(&self) -> u64;
-    /// Returns the current time on the shard's replicated clock, which is the timestamp that the
-    /// leader would give its next log entry.
+    /// Returns the current shard time, which is the timestamp that the leader would give its next
+    /// log entry.
     fn now_ms(&self) -> u64 {
         self.time_ms()
     }
-    /// Returns the mapping from the shard's replicated clock to the dates that clients see. The two
-    /// can differ after a jump of the wall clock.
+    /// Returns the mapping from the shard time to the dates that clients see. The two can differ
+    /// after a jump of the wall clock.
     fn calendar(&self) -> Arc<Calendar> {
         Arc::default()
     }
@@ -149,21 +149,20 @@ impl ShardHandle {
         result.expect("the backend runs the reader before it returns")
     }
 
-    /// Returns the time on the shard's replicated clock as of the last applied log entry, in
-    /// milliseconds since the Unix epoch.
+    /// Returns the shard time as of the last applied log entry, in milliseconds since the Unix
+    /// epoch.
     pub fn time_ms(&self) -> u64 {
         self.0.time_ms()
     }
 
-    /// Returns the current time on the shard's replicated clock, which is the timestamp that the
-    /// leader would give its next log entry. Unlike `time_ms`, this value also advances between
-    /// entries.
+    /// Returns the current shard time, which is the timestamp that the leader would give its next
+    /// log entry. Unlike `time_ms`, this value also advances between entries.
     pub fn now_ms(&self) -> u64 {
         self.0.now_ms()
     }
 
-    /// Returns the mapping from the shard's replicated clock to the dates that clients see. The two
-    /// can differ after a jump of the wall clock.
+    /// Returns the mapping from the shard time to the dates that clients see. The two can differ
+    /// after a jump of the wall clock.
     pub fn calendar(&self) -> Arc<Calendar> {
         self.0.calendar()
     }

@@ -1,5 +1,5 @@
-//! Provides the timestamps that a shard's leader gives its log entries. These timestamps form the
-//! shard's replicated clock (*shard time*).
+//! Provides the timestamps that a shard's leader gives its log entries. These timestamps form shard
+//! time.
 //!
 //! In each term, the leader uses a [`ShardClock`] that follows the clocks of this node and its
 //! peers. If the wall clock jumps, the leader records the jump in the shard and raises an alarm.
@@ -25,7 +25,7 @@ use crate::{
 /// Time for which a peer's wall clock reading stays valid after its last heartbeat.
 const PEER_CLOCK_TTL: Duration = Duration::from_secs(5);
 
-/// Provides the current time on the replicated clock of a shard that this node leads.
+/// Provides the current shard time of a shard that this node leads.
 pub(crate) struct ShardTime {
     process: Arc<Process>,
     membership: Arc<Membership>,
@@ -94,7 +94,7 @@ impl ShardTime {
         }
     }
 
-    /// Returns the current time on the shard's replicated clock, in milliseconds.
+    /// Returns the current shard time, in milliseconds.
     pub(crate) fn now_ms(&self) -> u64 {
         self.advance(&WallClocks::read(&self.process, &self.membership))
     }
@@ -196,8 +196,8 @@ fn describe_jump(skew_ms: i64) -> String {
         ClockAction::Reset => "",
     };
     format!(
-        "The wall clock is about {size} {direction} the cluster's date. Data still expires by \
-         the cluster's date. If the wall clock is wrong, correct it. If it is right, run \
+        "The wall clock is about {size} {direction} the confirmed date. Data still expires by \
+         the confirmed date. If the wall clock is wrong, correct it. If it is right, run \
          `heliograph cluster clock {}`.{hint}",
         action.name()
     )

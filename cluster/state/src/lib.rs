@@ -1,6 +1,6 @@
 //! The cluster's deterministic state machines.
 //!
-//! This crate uses no system clock, randomness, network or `async`, so replicas that apply the same
+//! This crate uses no wall clock, randomness, network or `async`, so replicas that apply the same
 //! commands reach the same state. `heliograph_cluster` replicates the commands with Raft.
 //!
 //! - [`machine`]: the state machine of a shard, and the delivery state of a mailbox.

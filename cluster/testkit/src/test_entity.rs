@@ -13,10 +13,9 @@ use heliograph_cluster_api::entities::{
 #[derive(Clone, Debug)]
 pub struct TestEntity {
     entity: EntityId,
-    /// The simulated time on the shard's replicated clock, in milliseconds.
+    /// The simulated time in shard time, in milliseconds.
     pub now_ms: u64,
-    /// The simulated differences between the shard's replicated clock and the wall clock. Zero by
-    /// default.
+    /// The simulated differences between the shard time and the wall clock. Zero by default.
     pub offsets: ClockOffsets,
     /// The simulated epoch of the shard.
     pub epoch: Epoch,

@@ -131,7 +131,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: The wall clock differs from the cluster's date by more than 1 hour
+          summary: The wall clock differs from the confirmed date by more than 1 hour
           runbook: docs/runbooks/HeliographClockJump.md
           action: Check the nodes' clocks. Correct them within 24 hours, or run `heliograph cluster clock confirm` or `heliograph cluster clock reset`.
       # Low disk space has its own alert.

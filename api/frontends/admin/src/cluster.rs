@@ -415,7 +415,7 @@ async fn adjust_clock(
     action: ClockAction,
 ) -> Result<Json<CountOutcome>, Problem> {
     let count = admin.adjust_clock(action, deadline()).await.map_err(to_problem)?;
-    tracing::info!(action = action.name(), count, "operator adjusted the cluster clock");
+    tracing::info!(action = action.name(), count, "operator adjusted the confirmed date");
     Ok(Json(CountOutcome::done(count)))
 }
 

@@ -39,7 +39,7 @@ const OVERHEAD_BYTES: u64 = 512;
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Lease {
     /// Time at which the record or blob expires, in milliseconds since the Unix epoch. It is
-    /// measured by the shard's replicated clock, which does not follow jumps of the wall clock.
+    /// measured in shard time, which does not follow jumps of the wall clock.
     expires_ms: u64,
     /// A second expiry time for the record or blob, measured by the wall clock. The data expires at
     /// this time or at `expires_ms`, whichever comes first. This time comes first only if the wall

@@ -139,9 +139,9 @@ pub(crate) fn next_renewal(
     txn: &mut Transaction<'_>,
     desired: &DesiredCert,
 ) -> Result<(u64, Vec<String>), TxnError> {
-    // Use the wall clock, because certificates expire in real time. The cluster's replicated clock
-    // (`txn.now()`) may be behind, because it ignores a large jump of the wall clock until the new
-    // date is confirmed.
+    // Use the wall clock, because certificates expire in real time. The shard time (`txn.now()`)
+    // may be behind, because it ignores a large jump of the wall clock until the new date is
+    // confirmed.
     let now_ms = txn.wall_clock()?;
     // If the certificate was ordered within this time range, it is newer than this node's
     // configuration. The range excludes times far in the future, because such a time can only come

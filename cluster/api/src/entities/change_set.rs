@@ -65,8 +65,8 @@ pub struct Increment {
 pub struct TimerUpdate {
     /// The timer's name within its entity. Setting a timer replaces any timer with the same name.
     pub name: Bytes,
-    /// The timer's delay, in milliseconds on the shard's replicated clock, and the message to
-    /// deliver after that delay. `None` cancels the timer.
+    /// The timer's delay, in milliseconds in shard time, and the message to deliver after that
+    /// delay. `None` cancels the timer.
     pub schedule: Option<(u64, Bytes)>,
 }
 

@@ -66,15 +66,14 @@ pub struct EntityView {
     /// The entity's version, or 0 if the entity has no rows. The shard gives each change an
     /// increasing number, and an entity's version is the number of its latest change.
     pub version: u64,
-    /// The time on the shard's replicated clock, in milliseconds since the Unix epoch.
+    /// The shard time, in milliseconds since the Unix epoch.
     pub now_ms: u64,
     /// The key ranges for which this response contains every row. They include at least the start
     /// of the first range that was requested.
     pub ranges: Vec<RowRange>,
     /// The keys and values of all rows in `ranges`.
     pub rows: Vec<(Bytes, Bytes)>,
-    /// The offsets that convert `now_ms`, which is a time on the shard's replicated clock, to a
-    /// calendar date.
+    /// The offsets that convert `now_ms`, which is a shard time, to a calendar date.
     pub offsets: ClockOffsets,
     /// The epoch of the shard.
     pub epoch: Epoch,
@@ -84,8 +83,7 @@ pub struct EntityView {
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReadSet {
     version: u64,
-    /// The time on the shard's replicated clock when rows were last fetched. `None` before the
-    /// first fetch.
+    /// The shard time when rows were last fetched. `None` before the first fetch.
     pub(super) now_ms: Option<u64>,
     pub(super) offsets: ClockOffsets,
     pub(super) epoch: Epoch,

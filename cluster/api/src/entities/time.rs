@@ -13,21 +13,19 @@ const TOLERANCE_MS: u64 = 60 * 60 * 1000;
 
 /// The differences between the three clocks of a shard.
 ///
-/// - *Shard time* is the shard's replicated clock. It never follows a large jump of the wall clock.
+/// - *Shard time* never follows a large jump of the wall clock.
 /// - The *confirmed date* follows such a jump once the jump is confirmed.
 /// - The *wall clock* shows every jump immediately.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockOffsets {
-    /// The offset in milliseconds between the shard's replicated clock and the date that the shard
-    /// accepts as correct. It is the sum of the wall clock jumps that have been confirmed.
+    /// The offset in milliseconds between the shard time and the date that the shard accepts as
+    /// correct. It is the sum of the wall clock jumps that have been confirmed.
     pub confirmed_ms: i64,
     /// The size of a jump of the wall clock that has not been confirmed yet, in milliseconds. Zero
     /// if there is no such jump. Adding this value to the shard's confirmed date gives the wall
     /// clock time.
     pub jump_ms: i64,
 }
-
-impl ClockOffsets {}
 
 /// Returns the milliseconds remaining until a stored deadline, or 0 if the deadline has passed.
 /// `max_duration` is the longest time ahead for which such a deadline is ever set.

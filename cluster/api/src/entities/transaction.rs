@@ -5,7 +5,7 @@
 //!
 //! The body must therefore be deterministic and free of side effects. Use
 //! [`Transaction::generate_id`] instead of random numbers, and [`Transaction::now`] instead of the
-//! system clock.
+//! wall clock.
 
 use std::{
     collections::BTreeMap,
@@ -229,7 +229,7 @@ impl Transaction<'_> {
         Ok(self.now()?.max(self.wall_clock()?))
     }
 
-    /// Returns the time on the shard's replicated clock, in milliseconds. Timers use this clock.
+    /// Returns the shard time, in milliseconds. Timers use this clock.
     ///
     /// The clock never goes back and never follows a large jump of the wall clock. Its value is not
     /// a calendar date: do not show it to clients or compare it with the time of another shard.

@@ -12,8 +12,8 @@ pub const CHUNK_BYTES: usize = 1024 * 1024;
 /// access.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blob {
-    /// The blob's id, unique within its shard. The first 8 bytes are the upload's deadline on the
-    /// shard's replicated clock (big-endian `u64`). The other 8 bytes are random.
+    /// The blob's id, unique within its shard. The first 8 bytes are the upload's deadline in shard
+    /// time (big-endian `u64`). The other 8 bytes are random.
     #[serde(with = "serde_bytes")]
     pub id: [u8; 16],
     /// The key with which the blob is encrypted.
@@ -27,8 +27,7 @@ impl Blob {
     /// The time within which a frontend must finish an upload. A day is enough for the slowest link.
     pub const UPLOAD_LEASE: Duration = Duration::from_secs(24 * 60 * 60);
 
-    /// Returns the time at which the upload of this blob began, in milliseconds on the shard's
-    /// replicated clock.
+    /// Returns the time at which the upload of this blob began, in milliseconds in shard time.
     pub fn upload_started_ms(&self) -> u64 {
         let deadline = self.id.first_chunk().expect("a blob id has 16 bytes");
         u64::from_be_bytes(*deadline).saturating_sub(Self::UPLOAD_LEASE.as_secs() * 1000)

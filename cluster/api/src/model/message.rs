@@ -26,10 +26,10 @@ pub struct Message {
     /// mailbox.
     pub message_id: MessageId,
     /// The time at which the shard accepted the message, in milliseconds since the Unix epoch.
-    /// Measured on the shard's replicated clock.
+    /// Measured in shard time.
     pub accepted_ms: u64,
-    /// The time at which the message expires, in milliseconds since the Unix epoch. Measured on the
-    /// shard's replicated clock.
+    /// The time at which the message expires, in milliseconds since the Unix epoch. Measured in
+    /// shard time.
     pub expires_ms: u64,
     /// The encrypted content.
     pub content: Bytes,

@@ -99,7 +99,7 @@ pub struct Accepted {
     /// The message's sequence number within its mailbox and priority.
     pub seq: u64,
     /// The time at which the shard accepted the message, in milliseconds since the Unix epoch.
-    /// Measured on the shard's replicated clock.
+    /// Measured in shard time.
     pub accepted_ms: u64,
     /// Whether an earlier request had already stored the message.
     pub duplicate: bool,

@@ -5,10 +5,10 @@
 //! it. The copies of a message for linked devices share one blob, which is kept until its last
 //! owner is deleted.
 //!
-//! A blob's id starts with a deadline on the shard's replicated clock. After this deadline, the
-//! blob can no longer be acquired. If a blob is released before its deadline, the shard stores a
-//! tombstone, so that a duplicate command cannot acquire the blob again. A blob's chunks are
-//! therefore safe to delete once the deadline has passed and no row refers to the blob.
+//! A blob's id starts with a deadline in shard time. After this deadline, the blob can no longer be
+//! acquired. If a blob is released before its deadline, the shard stores a tombstone, so that a
+//! duplicate command cannot acquire the blob again. A blob's chunks are therefore safe to delete
+//! once the deadline has passed and no row refers to the blob.
 
 use std::collections::BTreeSet;
 
@@ -90,8 +90,8 @@ pub fn blob_id(deadline_ms: u64, random: u64) -> BlobId {
     BlobId((u128::from(deadline_ms) << 64 | u128::from(random)).to_be_bytes())
 }
 
-/// Returns the deadline that is encoded in a blob's id, in milliseconds on the shard's replicated
-/// clock. After this time, no command may add the blob to the shard.
+/// Returns the deadline that is encoded in a blob's id, in milliseconds in shard time. After this
+/// time, no command may add the blob to the shard.
 pub fn commit_deadline_ms(id: BlobId) -> u64 {
     u64::from_be_bytes(*id.0.first_chunk().expect("a blob id is longer than 8 bytes"))
 }

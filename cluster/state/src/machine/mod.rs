@@ -1,7 +1,7 @@
 //! Deterministic state machines for shards and message delivery.
 //!
 //! Applying a command to a shard's rows yields new rows, an outcome and effects. This module uses
-//! no system clock, randomness, I/O or `async`, so replicas that apply the same commands hold the
+//! no wall clock, randomness, I/O or `async`, so replicas that apply the same commands hold the
 //! same rows.
 //!
 //! The modules of the shard state machine, from the bottom up:

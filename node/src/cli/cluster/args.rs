@@ -56,8 +56,8 @@ pub(super) enum ClusterCommand {
     Salvage(SalvageArgs),
     /// Show when certificates expire, or configure automatic renewal
     Certificates(CertificatesArgs),
-    /// Correct the cluster's internal clock, which decides when data expires, after the system
-    /// clock has jumped
+    /// Correct the cluster's internal clock, which decides when data expires, after the wall clock
+    /// has jumped
     #[command(subcommand)]
     Clock(ClockCommand),
     /// Create, list or revoke named tokens for the admin API
@@ -85,14 +85,14 @@ pub(super) enum ClusterCommand {
 /// The subcommands of `cluster clock`.
 #[derive(Debug, Subcommand)]
 pub(super) enum ClockCommand {
-    /// Confirm that a forward jump of the system clock is correct, and delete the data that is now
+    /// Confirm that a forward jump of the wall clock is correct, and delete the data that is now
     /// expired
     ///
-    /// If the system clock jumps ahead by more than 1 hour, the cluster delays the expiry of data.
-    /// An outage of more than 7 days also counts as a jump. Check the time on the nodes before you
+    /// If the wall clock jumps ahead by more than 1 hour, the cluster delays the expiry of data. An
+    /// outage of more than 7 days also counts as a jump. Check the time on the nodes before you
     /// confirm, because deleted data cannot be recovered.
     Confirm(StatusArgs),
-    /// Move the cluster's date back to the system time, if the cluster's date is in the future
+    /// Move the confirmed date back to the wall clock, if the confirmed date is in the future
     ///
     /// No data is deleted. Each message and file still expires after the time that it had left.
     Reset(StatusArgs),

@@ -44,9 +44,9 @@ pub(crate) fn grant_plan(
             (grant, QuotaUsage { extra_months: usage.extra_months + 1, ..usage })
         }
         None => {
-            // After a large jump of the system clock, `now` keeps the old date until the new date
-            // is confirmed. Compute the plan's end from the later of the two dates. Otherwise the
-            // plan would lose time when the new date is confirmed.
+            // After a large jump of the wall clock, `now` keeps the old date until the new date is
+            // confirmed. Compute the plan's end from the later of the two dates. Otherwise the plan
+            // would lose time when the new date is confirmed.
             let grant = PlanGrant { plan: plan.to_owned(), period_ms: (now, txn.latest_date()?) };
             (grant, QuotaUsage { period_start_ms: now, ..QuotaUsage::default() })
         }

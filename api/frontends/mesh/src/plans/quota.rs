@@ -39,7 +39,7 @@ pub(crate) enum QuotaError {
 /// Returns how much of its quota the account has used in the current billing period. A billing
 /// period that has started continues until its end, even if the account's plan changes.
 pub(crate) fn current_usage(account: &AccountRow, now_ms: u64) -> QuotaUsage {
-    // The stored billing period can start in the future if it was stored while the cluster's date
+    // The stored billing period can start in the future if it was stored while the confirmed date
     // was wrong. `time_until` returns 0 for such a period, so the period is treated as expired.
     let length =
         Duration::from_millis(account.usage.period_end_ms() - account.usage.period_start_ms);

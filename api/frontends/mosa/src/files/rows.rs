@@ -38,8 +38,8 @@ pub(super) struct FileRow {
     pub(super) mime: String,
     /// Priority of the message that announces this file to its recipients.
     pub(super) priority: Priority,
-    /// Expiry time of the file in milliseconds, measured by the shard's replicated clock. That
-    /// clock does not follow jumps of the wall clock.
+    /// Expiry time of the file in milliseconds, measured in shard time. That clock does not follow
+    /// jumps of the wall clock.
     pub(super) expires_ms: u64,
     /// Whether the file is being deleted.
     pub(super) is_deleting: bool,

@@ -101,8 +101,8 @@ pub enum Command {
         /// The priority and sequence number of each message.
         items: Vec<(Priority, u64)>,
     },
-    /// Advances the shard's replicated clock and removes up to `limit` expired messages. Then fires
-    /// up to `limit` due timers of entities (replicated application objects, such as accounts).
+    /// Advances the shard time and removes up to `limit` expired messages. Then fires up to `limit`
+    /// due timers of entities (replicated application objects, such as accounts).
     Expire {
         /// Maximum number of expired messages that this command removes.
         limit: u32,
@@ -165,8 +165,7 @@ pub enum Command {
         mailbox: MailboxKey,
         /// The priority and sequence number of each message.
         items: Vec<(Priority, u64)>,
-        /// How long the messages stay readable over REST, in milliseconds on the shard's replicated
-        /// clock.
+        /// How long the messages stay readable over REST, in milliseconds in shard time.
         retention_ms: u64,
     },
     /// Records that an operator accepted the loss of these blobs (large files or messages). This
@@ -436,7 +435,7 @@ pub struct Enqueue {
     pub message_id: MessageId,
     /// The message's delivery priority.
     pub priority: Priority,
-    /// The message's time to live in milliseconds, measured on the shard's replicated clock.
+    /// The message's time to live in milliseconds, measured in shard time.
     pub ttl_ms: u64,
     /// A keyed BLAKE3 hash of the recipient and the message id, used to detect duplicates.
     pub fingerprint: u128,

@@ -41,8 +41,8 @@ impl DeliveryState {
         }
     }
 
-    /// Handles a delivery event and returns the actions to perform. `now_ms` is the current time on
-    /// the shard's replicated clock.
+    /// Handles a delivery event and returns the actions to perform. `now_ms` is the current shard
+    /// time.
     pub fn handle(&mut self, input: DeliveryInput, now_ms: u64) -> Vec<DeliveryOutput> {
         let mut outputs = Vec::new();
         match input {

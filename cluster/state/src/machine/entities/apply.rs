@@ -20,8 +20,8 @@ use crate::{
     model::ShardId,
 };
 
-/// Time for which an idempotency key is kept, in milliseconds on the shard's replicated clock. The
-/// value is 1 day, because the API guarantees that duration for the `Idempotency-Key` header.
+/// Time for which an idempotency key is kept, in milliseconds in shard time. The value is 1 day,
+/// because the API guarantees that duration for the `Idempotency-Key` header.
 pub(super) const IDEMPOTENCY_TTL_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// The result of applying an entity command. It also lists the work that the caller must do next,
@@ -539,8 +539,7 @@ pub(crate) fn route(
     Ok(RouteResult { mailbox_messages, copies, needs_dispatch })
 }
 
-/// Returns the next time, on the shard's replicated clock, at which a timer fires or an idempotency
-/// key expires.
+/// Returns the next time, in shard time, at which a timer fires or an idempotency key expires.
 pub(crate) fn next_due(source: &(impl RowsRead + ?Sized)) -> Result<Option<u64>, storage::Error> {
     let first = source.scan(&layout::due_from(0), &layout::due_end(), 1)?;
     let Some((key, _)) = first.first() else { return Ok(None) };

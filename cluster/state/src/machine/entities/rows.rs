@@ -101,7 +101,7 @@ pub(super) struct DeadLetterRow {
     pub(super) entity: EntityAddress,
     pub(super) message: InboxRow,
     /// Time at which the message was moved to the dead-letter queue, in milliseconds since the Unix
-    /// epoch, according to the shard's replicated clock.
+    /// epoch, in shard time.
     pub(super) at_ms: u64,
     pub(super) reason: IssueKind,
     /// A description of the failure for operators.

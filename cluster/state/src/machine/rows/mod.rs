@@ -38,7 +38,7 @@ pub struct DeviceRow {
     #[serde(with = "serde_bytes")]
     pub public_key: [u8; 32],
     /// Time at which the device registered, or at which an operator reassigned the device id. The
-    /// unit is milliseconds since the Unix epoch, on the shard's replicated clock.
+    /// unit is milliseconds since the Unix epoch, in shard time.
     ///
     /// Each new registration updates this time, until the device uses one of its API keys.
     pub registered_ms: u64,

@@ -1,8 +1,8 @@
 //! Handles jumps of the wall clock in a shard.
 //!
 //! When a forward jump is confirmed as correct, some stored data may have expired. The shard does
-//! not move its replicated clock forward, because that would also expire data that was written
-//! after the jump.
+//! not move its shard time forward, because that would also expire data that was written after the
+//! jump.
 //!
 //! Instead, the next `Expire` commands search for messages and timers whose deadlines lie in the
 //! skipped period. Only those that were created before the jump are expired or fired.
@@ -64,8 +64,7 @@ impl ClockJumpState {
 }
 
 impl ShardStateMachine {
-    /// Returns the calendar, which converts times on the shard's replicated clock to wall clock
-    /// dates.
+    /// Returns the calendar, which converts shard times to wall clock dates.
     pub fn calendar(&self) -> &Arc<Calendar> {
         &self.clock_jumps.calendar
     }
@@ -102,7 +101,7 @@ impl ShardStateMachine {
     }
 
     /// Converts the time of an operator's request to reassign a device id from a wall clock date to
-    /// the shard's replicated clock. Device rows store their times on that clock.
+    /// the shard time. Device rows store their times on that clock.
     pub(super) fn release_in_shard_time(&self, release: &ReleaseDevice) -> ReleaseDevice {
         let offset_ms = self.calendar().expected_offset_ms();
         let requested_ms = match release.requested_ms {

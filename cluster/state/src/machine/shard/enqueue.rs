@@ -186,8 +186,8 @@ impl ShardStateMachine {
         }
     }
 
-    /// Builds the `CommandOutcome::Enqueued` for an accepted message. `time_ms` is the acceptance time on
-    /// the shard's replicated clock, which is converted to a date for the sender.
+    /// Builds the `CommandOutcome::Enqueued` for an accepted message. `time_ms` is the acceptance
+    /// time in shard time, which is converted to a date for the sender.
     fn enqueued_outcome(&self, seq: u64, time_ms: u64, duplicate: bool) -> CommandOutcome {
         CommandOutcome::Enqueued {
             seq,

@@ -252,8 +252,7 @@ impl ShardStateMachine {
         MergedRows::new(rows, &self.mailboxes)
     }
 
-    /// Returns the current time of the shard's replicated clock, in milliseconds since the Unix
-    /// epoch.
+    /// Returns the current shard time, in milliseconds since the Unix epoch.
     pub fn time_ms(&self) -> u64 {
         self.time_ms
     }
@@ -297,8 +296,8 @@ impl ShardStateMachine {
         self.dedup.len()
     }
 
-    /// Returns the time on the shard's replicated clock at which the next message expires or the
-    /// next timer fires. The leader should propose an `Expire` command at that time.
+    /// Returns the shard time at which the next message expires or the next timer fires. The leader
+    /// should propose an `Expire` command at that time.
     ///
     /// # Errors
     /// Returns a storage error if a row is unreadable or corrupt.

@@ -1,4 +1,4 @@
-//! Converts shard time (a shard's replicated clock) to wall clock dates.
+//! Converts shard time to wall clock dates.
 //!
 //! Shard time decides when data expires, so it never follows a large jump of the wall clock (see
 //! [`crate::machine::ShardClock`]). The calendar records those jumps instead. It is replicated, and
@@ -53,14 +53,13 @@ pub struct ClockCommand {
 /// A jump of the wall clock that the shard has seen but has not yet accepted as correct.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Jump {
-    /// The time on the shard's replicated clock at which the wall clock was first seen to have
-    /// jumped.
+    /// The shard time at which the wall clock was first seen to have jumped.
     since_ms: u64,
     /// The size of the jump in milliseconds: the wall clock minus the date that the shard currently
     /// accepts as correct.
     skew_ms: i64,
-    /// The time at which the size of the jump last changed significantly, on the shard's replicated
-    /// clock. Since then, the size has stayed close to `stable_skew_ms`.
+    /// The time at which the size of the jump last changed significantly, in shard time. Since
+    /// then, the size has stayed close to `stable_skew_ms`.
     stable_since_ms: u64,
     stable_skew_ms: i64,
 }
@@ -69,22 +68,21 @@ struct Jump {
 /// determines which data has expired because of the jump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SkippedTime {
-    /// The time of the wall clock jump, on the shard's replicated clock. Only data that was written
-    /// before this time can expire because of the jump.
+    /// The time of the wall clock jump, in shard time. Only data that was written before this time
+    /// can expire because of the jump.
     pub(crate) written_before_ms: u64,
-    /// The end of the period that the wall clock skipped, expressed on the shard's replicated
-    /// clock. Data that was written before the jump has expired if its deadline is not later than
-    /// this time.
+    /// The end of the period that the wall clock skipped, expressed in shard time. Data that was
+    /// written before the jump has expired if its deadline is not later than this time.
     pub(crate) expired_until_ms: u64,
 }
 
-/// Converts times on a shard's replicated clock to wall clock dates. The two differ only after the
-/// wall clock has jumped, so the default calendar leaves every time unchanged.
+/// Converts shard times to wall clock dates. The two differ only after the wall clock has jumped,
+/// so the default calendar leaves every time unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Calendar {
-    /// The history of offsets between the shard's replicated clock and the calendar date, oldest
-    /// first. Each pair is `(start, offset)`. From the time `start` on the shard's clock, the date
-    /// equals the shard's clock plus `offset`.
+    /// The history of offsets between the shard time and the calendar date, oldest first. Each pair
+    /// is `(start, offset)`. From the time `start` on the shard's clock, the date equals the
+    /// shard's clock plus `offset`.
     periods: Vec<(u64, i64)>,
     /// The jump of the wall clock that is waiting for confirmation, if any. It is cleared when the
     /// shard accepts the new date, or when the wall clock returns to the old date.
@@ -94,13 +92,13 @@ pub struct Calendar {
     /// confirmed.
     last_reset_ms: u64,
     /// The stops that are not part of the confirmed date yet, oldest first. Each pair is
-    /// `(start, length)`, with the start on the shard's replicated clock.
+    /// `(start, length)`, with the start in shard time.
     downtimes: Vec<(u64, i64)>,
 }
 
 impl Calendar {
-    /// Returns how far the wall clock is ahead of the shard's replicated clock, in two parts: the
-    /// jumps that the shard has accepted, and the jump and the downtime that it has not accepted yet.
+    /// Returns how far the wall clock is ahead of the shard time, in two parts: the jumps that the
+    /// shard has accepted, and the jump and the downtime that it has not accepted yet.
     pub fn offsets(&self) -> ClockOffsets {
         ClockOffsets {
             confirmed_ms: self.periods.last().map_or(0, |(_, offset_ms)| *offset_ms),
@@ -108,7 +106,7 @@ impl Calendar {
         }
     }
 
-    /// Returns how far a correct wall clock is expected to be ahead of the shard's replicated clock.
+    /// Returns how far a correct wall clock is expected to be ahead of the shard time.
     pub fn expected_offset_ms(&self) -> i64 {
         self.offsets().confirmed_ms.saturating_add(self.downtime_ms())
     }
@@ -117,8 +115,7 @@ impl Calendar {
         self.downtimes.iter().map(|(_, length_ms)| length_ms).sum()
     }
 
-    /// Converts `time_ms`, a time on the shard's replicated clock, to the wall clock date to show
-    /// for it.
+    /// Converts `time_ms`, a shard time, to the wall clock date to show for it.
     pub fn to_date_ms(&self, time_ms: u64) -> u64 {
         let period = self.periods.iter().rev().find(|(from_ms, _)| *from_ms <= time_ms);
         let jump = self.jump.filter(|jump| jump.since_ms <= time_ms);
@@ -139,15 +136,15 @@ impl Calendar {
         }
     }
 
-    /// Converts a wall clock time to a time on the shard's replicated clock. The conversion uses
-    /// the current offset between the two clocks, so `wall_ms` must be recent.
+    /// Converts a wall clock time to a shard time. The conversion uses the current offset between
+    /// the two clocks, so `wall_ms` must be recent.
     pub fn to_shard_time_ms(&self, wall_ms: u64) -> u64 {
         let ClockOffsets { confirmed_ms, jump_ms } = self.offsets();
         wall_ms.saturating_sub_signed(confirmed_ms.saturating_add(jump_ms))
     }
 
     /// Returns by how many milliseconds `wall_ms` is ahead of the date that the shard accepts as
-    /// correct. `time_ms` is the time on the shard's replicated clock at the same moment.
+    /// correct. `time_ms` is the shard time at the same moment.
     pub fn skew_ms(&self, time_ms: u64, wall_ms: u64) -> i64 {
         let date_ms = time_ms.saturating_add_signed(self.expected_offset_ms());
         let to_signed = |ms| i64::try_from(ms).unwrap_or(i64::MAX);
@@ -155,8 +152,8 @@ impl Calendar {
     }
 
     /// Returns `true` if there is no new jump of the wall clock to record. That is the case if
-    /// `wall_ms` is close to the date that the calendar expects. `time_ms` is the time on the
-    /// shard's replicated clock at the same moment.
+    /// `wall_ms` is close to the date that the calendar expects. `time_ms` is the shard time at the
+    /// same moment.
     pub fn has_recorded(&self, time_ms: u64, wall_ms: u64) -> bool {
         let skew_ms = self.skew_ms(time_ms, wall_ms);
         match self.jump {
@@ -169,7 +166,7 @@ impl Calendar {
     }
 
     /// Returns `true` if the wall clock has jumped forward, and the size of the jump has stayed
-    /// about the same for `duration_ms` on the shard's replicated clock.
+    /// about the same for `duration_ms` in shard time.
     pub fn is_jump_stable(&self, time_ms: u64, duration_ms: u64) -> bool {
         self.jump.is_some_and(|jump| {
             jump.skew_ms > 0 && time_ms.saturating_sub(jump.stable_since_ms) >= duration_ms

@@ -1,4 +1,4 @@
-//! Computes the values that a leader proposes for shard time, the replicated clock of a shard.
+//! Computes the values that a leader proposes for shard time.
 //!
 //! The leader owns a [`ShardClock`] for its term. Shard time advances with the leader's monotonic
 //! clock. While shard time is within 1 minute of the wall clock, it runs slightly faster or slower
@@ -8,26 +8,24 @@
 //! Shard time never follows a larger jump, because nodes that share a time server can all be wrong
 //! at once. The [`crate::machine::Calendar`] records such jumps.
 
-/// The difference between two clocks that counts as a jump. Below this difference, the shard's
-/// replicated clock follows the leader's wall clock, even if other nodes have not confirmed that
-/// time.
+/// The difference between two clocks that counts as a jump. Below this difference, the shard time
+/// follows the leader's wall clock, even if other nodes have not confirmed that time.
 ///
 /// 1 minute is more than normal drift (seconds per day) and less than the error of a wrongly set
 /// clock (hours or years).
 pub const JUMP_THRESHOLD_MS: u64 = 60_000;
 
-/// The largest jump of the wall clock that the shard's replicated clock follows. One hour covers
-/// restarts and ordinary clock corrections. It is also short compared with the 30 days for which
-/// messages are stored by default.
+/// The largest jump of the wall clock that the shard time follows. One hour covers restarts and
+/// ordinary clock corrections. It is also short compared with the 30 days for which messages are
+/// stored by default.
 pub const LARGE_JUMP_THRESHOLD_MS: u64 = 60 * 60 * 1000;
 
-/// Limits how quickly the shard's replicated clock is corrected toward the wall clock. The shard's
-/// clock runs at most 1/8 faster or slower than real time. Within a Raft term, a difference below
+/// Limits how quickly the shard time is corrected toward the wall clock. The shard's clock runs at
+/// most 1/8 faster or slower than real time. Within a Raft term, a difference below
 /// [`JUMP_THRESHOLD_MS`] is corrected only by this change of speed.
 const SLEW_DIVISOR: u64 = 8;
 
-/// Computes the timestamps that a leader proposes for its shard's replicated clock during one Raft
-/// term.
+/// Computes the timestamps that a leader proposes for its shard time during one Raft term.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardClock {
     time_ms: u64,
@@ -52,8 +50,8 @@ pub struct ClockReadings<'a> {
     pub peers_wall_ms: &'a [u64],
     /// Number of nodes in the cluster, including this node.
     pub node_count: usize,
-    /// Number of milliseconds to add to the shard's replicated clock to get the date. It is the sum
-    /// of the wall clock jumps that the shard has accepted as correct.
+    /// Number of milliseconds to add to the shard time to get the date. It is the sum of the wall
+    /// clock jumps that the shard has accepted as correct.
     pub offset_ms: i64,
 }
 
@@ -80,8 +78,8 @@ impl ClockReadings<'_> {
 }
 
 impl ShardClock {
-    /// Creates the leader's clock at the start of a Raft term. `time_ms` is the time that the
-    /// shard's replicated clock has reached so far.
+    /// Creates the leader's clock at the start of a Raft term. `time_ms` is the time that the shard
+    /// time has reached so far.
     ///
     /// For a new shard, `time_ms` is 0, and the clock starts at the median of the nodes' wall
     /// clocks. This is safe because a new shard has no data that could expire. Starting at the Unix
@@ -91,7 +89,7 @@ impl ShardClock {
         Self { time_ms, monotonic_ms, is_new_term: true, stepped_ms: 0 }
     }
 
-    /// Returns the timestamp that the leader last proposed for the shard's replicated clock.
+    /// Returns the timestamp that the leader last proposed for the shard time.
     pub fn time_ms(&self) -> u64 {
         self.time_ms
     }
@@ -101,8 +99,8 @@ impl ShardClock {
         self.time_ms = self.time_ms.max(time_ms);
     }
 
-    /// Returns the timestamp that the leader should propose now for the shard's replicated clock.
-    /// The value never decreases.
+    /// Returns the timestamp that the leader should propose now for the shard time. The value never
+    /// decreases.
     pub fn propose(&mut self, readings: ClockReadings<'_>) -> u64 {
         let elapsed_ms = readings.monotonic_ms.saturating_sub(self.monotonic_ms);
         self.monotonic_ms = self.monotonic_ms.max(readings.monotonic_ms);

@@ -1,5 +1,5 @@
-//! Shard time, the replicated clock that decides when a shard's data expires. The module `clock`
-//! computes the time that the leader proposes, and `calendar` converts shard time to dates.
+//! Shard time, which decides when a shard's data expires. The module `clock` computes the time that
+//! the leader proposes, and `calendar` converts shard time to dates.
 
 pub(crate) mod calendar;
 pub(crate) mod clock;

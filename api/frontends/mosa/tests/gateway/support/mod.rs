@@ -155,7 +155,7 @@ pub async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
 /// Returns the current Unix time in seconds.
 #[expect(
     clippy::disallowed_methods,
-    reason = "the server checks request timestamps against the system clock"
+    reason = "the server checks request timestamps against the wall clock"
 )]
 pub fn unix_seconds() -> u64 {
     std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs()
