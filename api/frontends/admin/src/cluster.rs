@@ -443,10 +443,8 @@ pub(crate) async fn execute(
 fn parse_number<N: FromStr + ToString>(text: &str) -> Result<N, Problem> {
     let number = text.parse().ok().filter(|number: &N| number.to_string() == text);
     let not_found = || {
-        Problem::from(codes::NOT_FOUND).detail(
-            "The path contains an invalid number. See docs/reference/admin-http.md for valid \
-             paths.",
-        )
+        Problem::from(codes::NOT_FOUND)
+            .detail("The path contains an invalid number. See /docs for valid paths.")
     };
     number.ok_or_else(not_found)
 }

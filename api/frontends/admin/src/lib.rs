@@ -12,8 +12,8 @@
 //! - [`ClusterCa`]: the CA that nodes use to renew their certificates.
 //! - [`AdminToken`]: the token from `admin.token-file`, which works without a quorum.
 //!
-//! The endpoints are documented in `docs/reference/admin-http.md`, and in the OpenAPI document that
-//! the admin port serves at `/openapi.json`.
+//! `docs/reference/admin-http.md` explains the API. The OpenAPI document that the admin port serves
+//! at `/openapi.json` lists the endpoints.
 //!
 //! # Example
 //!
