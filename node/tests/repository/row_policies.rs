@@ -12,10 +12,6 @@ const ENFORCED: [&str; 4] = ["Message", "Client", "ClientWithTimer", "Operator"]
 /// The row types that need no owner. Before you add one, check that its declared bound holds for a
 /// client with any number of requests and identities.
 const UNOWNED: [&str; 15] = [
-    "api/http/acme AccountRow",
-    "api/http/acme CertificateRow",
-    "api/http/acme ChallengeResponse",
-    "api/http/acme RenewalLease",
     "api/frontends/admin EntryRow",
     "api/frontends/admin RingCounter",
     "api/frontends/mesh FailedLoginRow",
@@ -24,6 +20,10 @@ const UNOWNED: [&str; 15] = [
     "api/frontends/mesh InvoiceScanRow",
     "api/frontends/mesh Lease",
     "api/frontends/mesh RefundCount",
+    "api/http/acme AccountRow",
+    "api/http/acme CertificateRow",
+    "api/http/acme ChallengeResponse",
+    "api/http/acme RenewalLease",
     "api/http/push KeyRow",
     "cluster/api FeedEntry",
     "cluster/api IndexEntry",
