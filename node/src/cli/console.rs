@@ -3,8 +3,10 @@
 use std::{fmt, io::Write as _, time::Duration};
 
 use clap::ValueEnum;
+use heliograph_client::ChangeResponse;
 use indicatif::{ProgressBar, ProgressStyle};
 use qrcodegen::QrCode;
+use serde::Serialize;
 
 /// Interval between redraws of a progress bar.
 const PROGRESS_TICK_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,12 +38,27 @@ macro_rules! outln {
     ($($argument:tt)*) => { $crate::cli::console::print_line(format_args!($($argument)*)) };
 }
 
+/// Formats a command's result as one line of JSON.
+pub(crate) fn format_json(result: &impl Serialize) -> String {
+    serde_json::to_string(result).expect("results have only UTF-8 strings and string keys")
+}
+
+/// Prints a command's result as one line of JSON.
+pub(crate) fn print_json(result: &impl Serialize) {
+    outln!("{}", format_json(result));
+}
+
+/// Prints a command's result as JSON, or prints `text`, which describes that result.
+pub(crate) fn print_result(output: OutputFormat, result: &impl Serialize, text: impl fmt::Display) {
+    match output {
+        OutputFormat::Text => outln!("{text}"),
+        OutputFormat::Json => print_json(result),
+    }
+}
+
 /// Prints a confirmation that the command succeeded.
 pub(crate) fn print_done(output: OutputFormat, message: &str) {
-    match output {
-        OutputFormat::Text => outln!("done: {message}"),
-        OutputFormat::Json => outln!("{{\"outcome\":\"done\"}}"),
-    }
+    print_result(output, &ChangeResponse::DONE, format!("done: {message}"));
 }
 
 /// Formats a duration using its two largest units, rounded up to a whole minute.

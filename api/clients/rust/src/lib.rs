@@ -83,8 +83,9 @@ pub use websocket::{
 pub use heliograph_cluster_api::{AckItem, ApiKey, RecoveryCode, RevokeScope};
 pub use heliograph_mosa_wire::{
     admin::{
-        AdminDeviceInfo, BanOutcome, DeviceList, ImportOutcome, Invitation, NetworkBanOutcome,
-        NetworkBanRequest, NetworkInfo, NetworkList, RejectedImport, TakeoverRequest,
+        AdminDeviceInfo, BanOutcome, DeviceList, ImportOutcome, Invitation, InvitationList,
+        NetworkBanOutcome, NetworkBanRequest, NetworkInfo, NetworkList, RejectedImport,
+        TakeoverList, TakeoverRequest,
     },
     auth::Delegation,
     files::UploadStatus,

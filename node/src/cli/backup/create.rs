@@ -26,7 +26,7 @@ use super::{
 use crate::{
     cli::{
         cluster::ClusterClient,
-        console::{self, OutputFormat, outln, plural},
+        console::{self, OutputFormat, outln, plural, print_json},
         runtime::block_on,
     },
     clock,
@@ -79,9 +79,7 @@ pub(super) fn run(args: &CreateArgs) -> Result<(), ExitError> {
         create_in_repository(args, into, &cluster_id, &client).await
     })?;
     match args.admin.output {
-        OutputFormat::Json => {
-            outln!("{}", serde_json::to_string(&manifest).context("cannot serialize JSON")?)
-        }
+        OutputFormat::Json => print_json(&manifest),
         OutputFormat::Text => {
             let total = manifest.total;
             outln!(

@@ -4,12 +4,12 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use heliograph_cluster::backup::{self, Manifest, RestoreError, RestoreSummary};
 use heliograph_cluster_api::Env;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use super::{args::RestoreArgs, client_ca, source::OpenBackup};
 use crate::{
     cli::{
-        console::{self, OutputFormat, outln, plural},
+        console::{self, plural, print_result},
         runtime::block_on,
     },
     config::Config,
@@ -27,6 +27,18 @@ const UNDONE: [&str; 6] = [
     "changes to settings and quotas, and plans that an operator granted",
     "replacements of cluster secrets",
 ];
+
+/// The JSON output of `restore`.
+#[derive(Serialize)]
+struct RestoreOutput<'a> {
+    #[serde(flatten)]
+    summary: &'a RestoreSummary,
+    /// The id of the new cluster. The manifest has the id of the old cluster.
+    cluster_id: &'a str,
+    manifest: &'a Manifest,
+    ended: [&'static str; 2],
+    undone: &'static [&'static str],
+}
 
 /// Runs `heliograph restore`.
 pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
@@ -61,10 +73,14 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
     bar.finish_and_clear();
     client_ca::restore_for_server(&config, source.client_ca.as_ref())?;
     dir.finish_restore().or_exit(ExitReason::DataDirectory)?;
-    match args.output {
-        OutputFormat::Text => outln!("{}", text_report(manifest, &summary, &config)),
-        OutputFormat::Json => outln!("{}", json_report(manifest, &summary, &config)),
-    }
+    let output = RestoreOutput {
+        summary: &summary,
+        cluster_id: &config.cluster.id,
+        manifest,
+        ended: ["named admin tokens", "console sessions"],
+        undone: &UNDONE,
+    };
+    print_result(args.output, &output, text_report(manifest, &summary, &config));
     Ok(())
 }
 
@@ -93,28 +109,6 @@ fn to_exit_error(error: RestoreError) -> ExitError {
 
 fn format_timestamp(unix_ms: u64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms)).to_string()
-}
-
-fn json_report(manifest: &Manifest, summary: &RestoreSummary, config: &Config) -> Value {
-    let total = manifest.total;
-    json!({
-        "node": summary.node,
-        "cluster_id": config.cluster.id,
-        "backup_id": manifest.backup_id,
-        "taken_from": manifest.cluster_id,
-        "begun_ms": manifest.started_ms,
-        "ended_ms": manifest.finished_ms,
-        "shards": manifest.shards,
-        "groups_here": summary.groups,
-        "messages_here": summary.local_messages,
-        "messages": total.messages,
-        "devices": total.devices,
-        "may_be_delivered_again_max": total.messages,
-        "api_keys_valid_again_max": total.api_keys,
-        "accepted_after_ms_is_missing": manifest.started_ms,
-        "ended": ["named admin tokens", "console sessions"],
-        "undone": UNDONE,
-    })
 }
 
 fn text_report(manifest: &Manifest, summary: &RestoreSummary, config: &Config) -> String {

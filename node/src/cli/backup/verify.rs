@@ -5,15 +5,15 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::Context as _;
 use heliograph_cluster::{
     Config, InitialMember, NodeId,
-    backup::{self, RestoreError},
+    backup::{self, Manifest, RestoreError},
 };
 use heliograph_storage::MemoryKeyDisk;
-use serde_json::json;
+use serde::Serialize;
 
 use super::{args::VerifyBackupArgs, directory, source::OpenBackup};
 use crate::{
     cli::{
-        console::{self, OutputFormat, outln, plural},
+        console::{self, OutputFormat, outln, plural, print_json},
         runtime::block_on,
     },
     config::StorageSection,
@@ -21,6 +21,13 @@ use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
     serve,
 };
+
+/// The JSON output of `backup verify`.
+#[derive(Serialize)]
+struct VerifyOutput<'a> {
+    manifest: &'a Manifest,
+    has_client_ca: bool,
+}
 
 /// Runs `heliograph backup verify`.
 pub(super) fn run(args: &VerifyBackupArgs) -> Result<(), ExitError> {
@@ -51,9 +58,7 @@ pub(super) fn run(args: &VerifyBackupArgs) -> Result<(), ExitError> {
     bar.finish_and_clear();
     let has_client_ca = source.client_ca.is_some();
     match args.output {
-        OutputFormat::Json => {
-            outln!("{}", json!({ "manifest": manifest, "has_client_ca": has_client_ca }));
-        }
+        OutputFormat::Json => print_json(&VerifyOutput { manifest, has_client_ca }),
         OutputFormat::Text => outln!(
             "Backup {} can be restored.\nIt was taken from cluster {} at {}.\nIt contains {}, {}, \
              {} and {} client CA.",

@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use heliograph_client::{Client, ClientError, Contact, DeviceEncryptionKey};
 use heliograph_cluster_api::{ContactState, model::DeviceId};
 use qrcodegen::{QrCode, QrCodeEcc};
-use serde_json::json;
+use serde::Serialize;
 
 use super::{
     args::{ContactArgs, ContactCommand, GatewayArgs, LocalDeviceArgs},
@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     cli::{
-        console::{OutputFormat, outln, print_done, render_qr_code},
+        console::{OutputFormat, outln, print_done, print_result, render_qr_code},
         runtime::block_on,
     },
     exit::{ExitError, ExitReason, OrExit as _},
@@ -45,23 +45,14 @@ pub(crate) fn run(args: &ContactArgs) -> Result<(), ExitError> {
             };
             let contact: Contact = link.or_exit(ExitReason::Configuration)?;
             contacts.add(&contact).or_exit(ExitReason::Configuration)?;
-            match device_args.output {
-                OutputFormat::Text => {
-                    outln!(
-                        "added contact {:?}: you can now send it encrypted messages",
-                        contact.device.as_str()
-                    );
-                }
-                OutputFormat::Json => outln!("{}", to_json(&contact)),
-            }
+            let id = contact.device.as_str();
+            let text = format!("added contact {id:?}: you can now send it encrypted messages");
+            print_result(device_args.output, &ContactOutput::new(&contact), text);
         }
         ContactCommand::List { local: device_args } => {
             let (_, contacts) = open_local(device_args)?;
             for (_, contact) in contacts.list().or_exit(ExitReason::Configuration)? {
-                match device_args.output {
-                    OutputFormat::Text => outln!("{contact}"),
-                    OutputFormat::Json => outln!("{}", to_json(&contact)),
-                }
+                print_result(device_args.output, &ContactOutput::new(&contact), &contact);
             }
         }
         ContactCommand::Policy { gateway, accept } => {
@@ -113,17 +104,23 @@ fn open_local(
     contact_store::open(&device.id, &key, &device.key_file)
 }
 
-fn to_json(contact: &Contact) -> serde_json::Value {
-    json!({ "device_id": contact.device.as_str(), "contact": contact.to_string() })
+/// The JSON output for a contact.
+#[derive(Serialize)]
+struct ContactOutput<'a> {
+    device_id: &'a str,
+    contact: String,
+}
+
+impl<'a> ContactOutput<'a> {
+    fn new(contact: &'a Contact) -> Self {
+        Self { device_id: contact.device.as_str(), contact: contact.to_string() }
+    }
 }
 
 fn print_contact(contact: &Contact, output: OutputFormat) {
-    if output == OutputFormat::Json {
-        outln!("{}", to_json(contact));
-        return;
-    }
-    outln!("{contact}");
-    if io::stdout().is_terminal()
+    print_result(output, &ContactOutput::new(contact), contact);
+    if output == OutputFormat::Text
+        && io::stdout().is_terminal()
         && let Ok(code) = QrCode::encode_text(&contact.to_string(), QrCodeEcc::Low)
     {
         outln!("\n{}", render_qr_code(&code));

@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context as _, bail};
 use heliograph_client::{Client, FILE_MAGIC, FileMetadata, FileUpload, UploadStatus};
 use heliograph_cluster_api::model::{DeviceId, MessageId, Priority};
-use serde_json::json;
+use serde::Serialize;
 
 use super::{
     args::{FileArgs, FileCommand, FileGetArgs, FileSendArgs},
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     cli::{
-        console::{OutputFormat, outln, plural, progress_bar},
+        console::{OutputFormat, outln, plural, print_json, print_result, progress_bar},
         runtime::block_on,
     },
     clock,
@@ -31,6 +31,26 @@ const CHUNK_BYTES: usize = 512 * 1024;
 /// Maximum number of chunks into which an uploaded file may be split. The server enforces this
 /// limit, so the client uses larger chunks for large files.
 const MAX_CHUNKS: u64 = 4096;
+
+/// The JSON output of `file send`.
+#[derive(Serialize)]
+struct SentOutput {
+    file_id: String,
+    status: &'static str,
+    size: u64,
+}
+
+/// The JSON output of `file get`. A file that was not encrypted has only a path.
+#[derive(Serialize)]
+struct DownloadOutput<'a> {
+    path: String,
+    #[serde(rename = "sealed_by", skip_serializing_if = "Option::is_none")]
+    sender: Option<&'a str>,
+    #[serde(rename = "sealed_at", skip_serializing_if = "Option::is_none")]
+    encrypted_at: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    file_name: Option<&'a str>,
+}
 
 /// Runs `heliograph file`.
 pub(crate) fn run(args: &FileArgs) -> Result<(), ExitError> {
@@ -96,12 +116,12 @@ async fn send(args: &FileSendArgs) -> Result<(), ExitError> {
         )
         .into());
     };
-    match args.gateway.output {
-        OutputFormat::Text => outln!("{file_id}: accepted, stored on a majority of replicas"),
-        OutputFormat::Json => {
-            outln!("{}", json!({ "file_id": file_id, "status": "accepted", "size": bytes }))
-        }
-    }
+    let text = format!("{file_id}: accepted, stored on a majority of replicas");
+    print_result(
+        args.gateway.output,
+        &SentOutput { file_id, status: "accepted", size: bytes },
+        text,
+    );
     Ok(())
 }
 
@@ -148,14 +168,12 @@ async fn get(args: &FileGetArgs) -> Result<(), ExitError> {
     })?;
     let path = args.path.display();
     match (args.gateway.output, metadata) {
-        (OutputFormat::Json, None) => outln!("{}", json!({ "path": args.path })),
-        (OutputFormat::Json, Some(FileMetadata { sender, name, encrypted_at_secs })) => {
-            let sender = sender.as_str();
-            let json = json!({
-                "path": args.path, "sealed_by": sender, "sealed_at": encrypted_at_secs, "file_name": name,
-            });
-            outln!("{json}");
-        }
+        (OutputFormat::Json, metadata) => print_json(&DownloadOutput {
+            path: path.to_string(),
+            sender: metadata.as_ref().map(|metadata| metadata.sender.as_str()),
+            encrypted_at: metadata.as_ref().map(|metadata| metadata.encrypted_at_secs),
+            file_name: metadata.as_ref().map(|metadata| metadata.name.as_str()),
+        }),
         (OutputFormat::Text, Some(FileMetadata { sender, name, encrypted_at_secs })) => {
             outln!(
                 "{path}: {name:?}, encrypted by {:?} at {}",

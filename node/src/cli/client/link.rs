@@ -12,18 +12,21 @@ use clap::{Args, Subcommand};
 use heliograph_client::{Client, DeviceEncryptionKey, LinkCode};
 use heliograph_cluster_api::model::DeviceId;
 use qrcodegen::{QrCode, QrCodeEcc};
-use serde_json::json;
+use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
 use super::{
     args::GatewayArgs,
     contact_store::linked_key_path,
+    output::DeviceOutput,
     session::{DeviceSession, call_with_retry},
 };
 use crate::{
     cli::{
-        console::{OutputFormat, outln, print_done, print_stderr, render_qr_code},
+        console::{
+            OutputFormat, outln, print_done, print_json, print_result, print_stderr, render_qr_code,
+        },
         runtime::block_on,
     },
     exit::{ExitError, ExitReason, OrExit as _},
@@ -89,6 +92,12 @@ enum LinkCommand {
     },
 }
 
+/// The JSON output for a new link code.
+#[derive(Serialize)]
+struct CodeOutput {
+    code: String,
+}
+
 /// Runs `heliograph link`.
 pub(crate) fn run(args: &LinkArgs) -> Result<(), ExitError> {
     match &args.command {
@@ -148,7 +157,7 @@ async fn offer_link(gateway: &GatewayArgs) -> Result<(), ExitError> {
                 "Pass this code to `heliograph link accept` on the other device within 10 minutes."
             );
         }
-        OutputFormat::Json => outln!("{}", json!({ "code": code.to_string() })),
+        OutputFormat::Json => print_json(&CodeOutput { code: code.to_string() }),
     }
     let deadline = Instant::now() + CODE_TTL;
     while Instant::now() < deadline {
@@ -187,17 +196,14 @@ fn save_link(
     fs_util::write_atomic(&path, text.as_bytes(), FileMode::Private)
         .with_context(|| format!("cannot write {}", path.display()))
         .or_exit(ExitReason::Configuration)?;
-    match gateway.output {
-        OutputFormat::Text => {
-            outln!(
-                "linked with {:?}: each device now receives copies of the other's messages",
-                device.as_str()
-            );
-        }
-        OutputFormat::Json => {
-            outln!("{}", json!({ "device_id": device.as_str(), "outcome": "linked" }))
-        }
-    }
+    let id = device.as_str();
+    let text =
+        format!("linked with {id:?}: each device now receives copies of the other's messages");
+    print_result(
+        gateway.output,
+        &DeviceOutput { device_id: &device, outcome: Some("linked") },
+        text,
+    );
     Ok(())
 }
 
@@ -207,10 +213,8 @@ async fn list(gateway: &GatewayArgs) -> Result<(), ExitError> {
         call_with_retry(&mut session, REQUEST_TIMEOUT, async |client| client.linked_devices().await)
             .await?
     {
-        match gateway.output {
-            OutputFormat::Text => outln!("{}", device.as_str().escape_debug()),
-            OutputFormat::Json => outln!("{}", json!({ "device_id": device.as_str() })),
-        }
+        let output = DeviceOutput { device_id: &device, outcome: None };
+        print_result(gateway.output, &output, device.as_str().escape_debug());
     }
     Ok(())
 }

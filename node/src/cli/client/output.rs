@@ -2,6 +2,7 @@
 
 use std::{
     io::{self, Write as _},
+    ops::Not,
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -10,11 +11,20 @@ use heliograph_client::{
     DeliveryReport, DeviceEncryptionKey, FileNotification, MESSAGE_MAGIC, OutgoingMessage,
     ReceivedMessage, SendReceipt,
 };
+use heliograph_cluster_api::model::{DeviceId, MessageId};
 use indicatif::HumanBytes;
-use serde_json::json;
+use serde::Serialize;
 
 use super::{args::GatewayArgs, contact_store::ContactStore};
-use crate::cli::console::OutputFormat;
+use crate::cli::console::{OutputFormat, format_json};
+
+/// The JSON output of a command that lists or changes a device.
+#[derive(Serialize)]
+pub(super) struct DeviceOutput<'a> {
+    pub(super) device_id: &'a DeviceId,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) outcome: Option<&'static str>,
+}
 
 /// Prints a confirmation that the cluster accepted a message.
 pub(super) fn print_sent(
@@ -22,15 +32,19 @@ pub(super) fn print_sent(
     message: &OutgoingMessage,
     receipt: &SendReceipt,
 ) -> io::Result<()> {
+    #[derive(Serialize)]
+    struct Output<'a> {
+        message_id: &'a MessageId,
+        status: &'static str,
+        duplicate: bool,
+        timestamp: u64,
+    }
+    let (message_id, &SendReceipt { duplicate, timestamp }) = (&message.message_id, receipt);
     write_line(&match output {
         OutputFormat::Text => format_sent(message, receipt),
-        OutputFormat::Json => json!({
-            "message_id": message.message_id.as_str(),
-            "status": "accepted",
-            "duplicate": receipt.duplicate,
-            "timestamp": receipt.timestamp,
-        })
-        .to_string(),
+        OutputFormat::Json => {
+            format_json(&Output { message_id, status: "accepted", duplicate, timestamp })
+        }
     })
 }
 
@@ -117,12 +131,14 @@ pub(super) fn print_skipped(
     [from, to]: [u64; 2],
     reason: &str,
 ) -> io::Result<()> {
+    #[derive(Serialize)]
+    #[serde(rename_all = "lowercase")]
+    enum Output<'a> {
+        Skipped { priority: &'a str, from: u64, to: u64, reason: &'a str },
+    }
     write_line(&match output {
         OutputFormat::Text => format!("{priority} #{from} to #{to}: {reason}"),
-        OutputFormat::Json => json!({
-            "skipped": { "priority": priority, "from": from, "to": to, "reason": reason }
-        })
-        .to_string(),
+        OutputFormat::Json => format_json(&Output::Skipped { priority, from, to, reason }),
     })
 }
 
@@ -197,38 +213,54 @@ fn to_printable(content: &[u8]) -> String {
     }
 }
 
+/// The JSON output for a received message, after decryption.
+#[derive(Serialize)]
+struct MessageOutput<'a> {
+    message_id: &'a MessageId,
+    sender_id: &'a DeviceId,
+    recipient_id: &'a DeviceId,
+    priority: &'static str,
+    seq: u64,
+    timestamp: u64,
+    content: String,
+    /// Absent for file notifications and delivery reports, which the server creates.
+    #[serde(rename = "sealed", skip_serializing_if = "Option::is_none")]
+    is_encrypted: Option<bool>,
+    #[serde(rename = "waits", skip_serializing_if = "Option::is_none")]
+    decryption_error: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    copy_for: Option<&'a DeviceId>,
+    #[serde(skip_serializing_if = "Not::not")]
+    content_lost: bool,
+    #[serde(skip_serializing_if = "Not::not")]
+    content_missing: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    file: Option<&'a FileNotification>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    receipt: Option<&'a DeliveryReport>,
+}
+
 fn format_received_json(message: &ReceivedMessage, status: &EncryptionStatus) -> String {
-    let mut object = json!({
-        "message_id": message.message_id.as_str(),
-        "sender_id": message.sender.as_str(),
-        "recipient_id": message.recipient.as_str(),
-        "priority": message.priority.name(),
-        "seq": message.seq,
-        "timestamp": message.timestamp,
-        "content": STANDARD.encode(&message.content),
-    });
-    if message.file.is_none() && message.report.is_none() {
-        object["sealed"] = json!(*status != EncryptionStatus::Plaintext);
-    }
-    if let Some(device) = &message.copy_for {
-        object["copy_for"] = json!(device.as_str());
-    }
-    if message.content_lost {
-        object["content_lost"] = json!(true);
-    }
-    if message.content_missing {
-        object["content_missing"] = json!(true);
-    }
-    if let EncryptionStatus::Undecryptable(reason) = status {
-        object["waits"] = json!(reason);
-    }
-    if let Some(file) = &message.file {
-        object["file"] = json!(file);
-    }
-    if let Some(report) = &message.report {
-        object["receipt"] = json!(report);
-    }
-    object.to_string()
+    let is_from_device = message.file.is_none() && message.report.is_none();
+    format_json(&MessageOutput {
+        message_id: &message.message_id,
+        sender_id: &message.sender,
+        recipient_id: &message.recipient,
+        priority: message.priority.name(),
+        seq: message.seq,
+        timestamp: message.timestamp,
+        content: STANDARD.encode(&message.content),
+        is_encrypted: is_from_device.then_some(*status != EncryptionStatus::Plaintext),
+        decryption_error: match status {
+            EncryptionStatus::Undecryptable(reason) => Some(reason),
+            EncryptionStatus::Plaintext | EncryptionStatus::Decrypted => None,
+        },
+        copy_for: message.copy_for.as_ref(),
+        content_lost: message.content_lost,
+        content_missing: message.content_missing,
+        file: message.file.as_ref(),
+        receipt: message.report.as_ref(),
+    })
 }
 
 fn write_line(text: &str) -> io::Result<()> {
@@ -239,6 +271,8 @@ fn write_line(text: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     const FLAGS: &str = "--device=bob";

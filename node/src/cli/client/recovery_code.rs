@@ -7,15 +7,16 @@ use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use heliograph_client::RecoveryCode;
 use heliograph_cluster_api::Env;
-use serde_json::json;
+use serde::Serialize;
 
 use super::{
     args::GatewayArgs,
+    output::DeviceOutput,
     session::{DeviceSession, call_with_retry},
 };
 use crate::{
     cli::{
-        console::{OutputFormat, outln, print_stderr},
+        console::{OutputFormat, outln, print_json, print_result, print_stderr},
         runtime::block_on,
     },
     exit::{ExitError, ExitReason, OrExit as _},
@@ -58,6 +59,13 @@ enum RecoveryCommand {
         #[arg(value_name = "CODE")]
         code: Option<String>,
     },
+}
+
+/// The JSON output of `recovery create`.
+#[derive(Serialize)]
+struct CodeOutput<'a> {
+    device_id: &'a str,
+    recovery_code: &'a str,
 }
 
 /// Runs `heliograph recovery`.
@@ -104,7 +112,7 @@ async fn create_code(gateway: &GatewayArgs, old: Option<&RecoveryCode>) -> Resul
             ));
         }
         OutputFormat::Json => {
-            outln!("{}", json!({ "device_id": device.as_str(), "recovery_code": code.expose() }));
+            print_json(&CodeOutput { device_id: device.as_str(), recovery_code: &code.expose() });
         }
     }
     Ok(())
@@ -113,13 +121,12 @@ async fn create_code(gateway: &GatewayArgs, old: Option<&RecoveryCode>) -> Resul
 async fn recover_device(gateway: &GatewayArgs, code: RecoveryCode) -> Result<(), ExitError> {
     let session = DeviceSession::recover(gateway, &code, REQUEST_TIMEOUT).await?;
     let name = session.device.as_str();
-    match gateway.output {
-        OutputFormat::Text => outln!(
-            "Recovered device {name:?}. The recovery code is no longer valid: create a new one \
-             with `heliograph recovery create`. Your contacts will encrypt for the old key until \
-             you give them the output of `heliograph contact show`."
-        ),
-        OutputFormat::Json => outln!("{}", json!({ "device_id": name, "outcome": "done" })),
-    }
+    let text = format!(
+        "Recovered device {name:?}. The recovery code is no longer valid: create a new one \
+         with `heliograph recovery create`. Your contacts will encrypt for the old key until \
+         you give them the output of `heliograph contact show`."
+    );
+    let output = DeviceOutput { device_id: &session.device, outcome: Some("done") };
+    print_result(gateway.output, &output, text);
     Ok(())
 }

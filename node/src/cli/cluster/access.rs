@@ -3,7 +3,6 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use heliograph_client::{CountOutcome, TokenInfo, TokenRequest};
-use serde_json::json;
 
 use super::{
     args::{AdminArgs, CreateTokenArgs, StatusArgs, TokensCommand},
@@ -11,7 +10,7 @@ use super::{
     render::format_table,
 };
 use crate::{
-    cli::console::{OutputFormat, outln, plural, print_done, sanitize},
+    cli::console::{OutputFormat, outln, plural, print_done, print_json, print_result, sanitize},
     clock,
     exit::ExitError,
 };
@@ -28,18 +27,14 @@ pub(super) async fn run(command: &TokensCommand) -> Result<(), ExitError> {
         }
         TokensCommand::RevokeAll(StatusArgs { admin }) => {
             let count = ClusterClient::from_args(admin)?.revoke_all_tokens().await?;
-            match admin.output {
-                OutputFormat::Text => outln!("done: revoked {}", plural(count, "named token")),
-                OutputFormat::Json => outln!("{}", json!(CountOutcome::done(count))),
-            }
+            let text = format!("done: revoked {}", plural(count, "named token"));
+            print_result(admin.output, &CountOutcome::done(count), text);
             Ok(())
         }
         TokensCommand::EndSessions(StatusArgs { admin }) => {
             let count = ClusterClient::from_args(admin)?.end_sessions().await?;
-            match admin.output {
-                OutputFormat::Text => outln!("done: ended {}", plural(count, "console session")),
-                OutputFormat::Json => outln!("{}", json!(CountOutcome::done(count))),
-            }
+            let text = format!("done: ended {}", plural(count, "console session"));
+            print_result(admin.output, &CountOutcome::done(count), text);
             Ok(())
         }
     }
@@ -48,13 +43,9 @@ pub(super) async fn run(command: &TokensCommand) -> Result<(), ExitError> {
 /// Runs `heliograph cluster whoami`.
 pub(super) async fn whoami(args: &AdminArgs) -> Result<(), ExitError> {
     let caller = ClusterClient::from_args(args)?.whoami().await?;
-    match args.output {
-        OutputFormat::Text => {
-            let expires = format_expiry(caller.expires);
-            outln!("{} has the role {} (expires: {expires})", caller.actor, caller.role);
-        }
-        OutputFormat::Json => outln!("{}", json!(caller)),
-    }
+    let expires = format_expiry(caller.expires);
+    let text = format!("{} has the role {} (expires: {expires})", caller.actor, caller.role);
+    print_result(args.output, &caller, text);
     Ok(())
 }
 
@@ -73,7 +64,7 @@ async fn create(args: &CreateTokenArgs) -> Result<(), ExitError> {
             );
             outln!("{}", created.token);
         }
-        OutputFormat::Json => outln!("{}", json!(created)),
+        OutputFormat::Json => print_json(&created),
     }
     Ok(())
 }
@@ -92,7 +83,7 @@ async fn list(args: &AdminArgs) -> Result<(), ExitError> {
             }));
             outln!("{}", format_table(&rows).trim_end());
         }
-        OutputFormat::Json => outln!("{}", json!(tokens)),
+        OutputFormat::Json => print_json(&tokens),
     }
     Ok(())
 }

@@ -5,7 +5,6 @@ use std::time::Duration;
 use anyhow::Context as _;
 use heliograph_client::ClientError;
 use heliograph_cluster_api::admin::{ApplyReport, ClusterStatus, Comparison, DesiredState};
-use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
@@ -16,7 +15,7 @@ use super::{
     wait::{UNREACHABLE_TIMEOUT, wait_for_interrupt},
 };
 use crate::{
-    cli::console::{OutputFormat, outln, print_done, print_stderr},
+    cli::console::{OutputFormat, outln, print_done, print_json, print_stderr},
     exit::{ExitError, ExitReason, OrExit as _},
     signals::Signals,
 };
@@ -207,7 +206,7 @@ fn reasons_to_wait(
 /// Prints what a desired state changes.
 fn print_report(output: OutputFormat, report: &ApplyReport, dry_run: bool) {
     if output == OutputFormat::Json {
-        return outln!("{}", json!(report));
+        return print_json(report);
     }
     if !report.changes.is_empty() {
         let mut rows = vec![["KEY", "FROM", "TO"].map(str::to_owned).to_vec()];
@@ -228,6 +227,8 @@ fn print_report(output: OutputFormat, report: &ApplyReport, dry_run: bool) {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     /// Returns the status of a cluster that wants nodes 1 and 2, of which node 2 has not joined.

@@ -2,13 +2,12 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use anyhow::Context as _;
 use heliograph_client::{AuditEntry, AuditQuery};
 use serde_json::Value;
 
 use super::{args::AuditArgs, client::ClusterClient, render::format_table};
 use crate::{
-    cli::console::{OutputFormat, outln, sanitize},
+    cli::console::{OutputFormat, outln, print_json, sanitize},
     exit::ExitError,
 };
 
@@ -40,9 +39,7 @@ pub(super) async fn run(args: &AuditArgs) -> Result<(), ExitError> {
             rows.extend(entries.iter().map(row));
             outln!("{}", format_table(&rows).trim_end());
         }
-        OutputFormat::Json => {
-            outln!("{}", serde_json::to_string(&entries).context("cannot serialize JSON")?)
-        }
+        OutputFormat::Json => print_json(&entries),
     }
     Ok(())
 }

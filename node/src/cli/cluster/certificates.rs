@@ -3,7 +3,8 @@
 use std::{fs, path::Path};
 
 use anyhow::Context as _;
-use serde_json::json;
+use heliograph_cluster_api::admin::{CertificateExpiry, NodeNumber};
+use serde::Serialize;
 
 use super::{
     args::CertificatesArgs,
@@ -12,13 +13,26 @@ use super::{
 };
 use crate::{
     cli::{
-        console::{OutputFormat, outln, print_done},
+        console::{OutputFormat, outln, print_done, print_json},
         init_tls::CLUSTER_CA,
     },
     clock,
     exit::{ExitError, ExitReason, OrExit as _},
     pki::ca::{CertificateAuthority, CertifiedKeyPem},
 };
+
+/// The JSON output of `cluster certificates`.
+#[derive(Serialize)]
+struct CertificatesOutput {
+    nodes: Vec<NodeCertificates>,
+    are_renewed: bool,
+}
+
+#[derive(Serialize)]
+struct NodeCertificates {
+    node: NodeNumber,
+    certificates: Vec<CertificateExpiry>,
+}
 
 /// Prints the expiry of each node's certificates, or stores or deletes the CA used for automatic
 /// renewal.
@@ -75,9 +89,9 @@ pub(super) async fn run(args: &CertificatesArgs) -> Result<(), ExitError> {
         OutputFormat::Json => {
             let nodes = status
                 .nodes
-                .iter()
-                .map(|node| json!({ "node": node.id, "certificates": node.certificates }));
-            outln!("{}", json!({ "nodes": nodes.collect::<Vec<_>>(), "are_renewed": has_ca }));
+                .into_iter()
+                .map(|node| NodeCertificates { node: node.id, certificates: node.certificates });
+            print_json(&CertificatesOutput { nodes: nodes.collect(), are_renewed: has_ca });
         }
     }
     Ok(())

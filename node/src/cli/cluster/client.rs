@@ -22,7 +22,7 @@ use heliograph_cluster_api::{
 };
 use heliograph_mesh_wire::api::{
     FailingWebhookList, ForgottenRadioKey, GatewayCredentials, GatewayInfo, GatewayList,
-    MessageStatus, OrderList, PruneAccountsRequest, PrunedAccounts,
+    GrantResponse, MessageStatus, OrderList, PruneAccountsRequest, PrunedAccounts,
 };
 
 use super::{args::AdminArgs, endpoints::Endpoints};
@@ -149,7 +149,7 @@ impl ClusterClient {
         account: &str,
         plan: &str,
         months: u32,
-    ) -> Result<u64, ExitError> {
+    ) -> Result<GrantResponse, ExitError> {
         self.call(was_not_executed, async |client| client.grant_plan(account, plan, months).await)
             .await
     }

@@ -3,13 +3,12 @@
 
 use std::time::Duration;
 
-use anyhow::Context as _;
+use heliograph_client::CountOutcome;
 use heliograph_cluster_api::admin::{DeadLetter, DeadLetterAction, PendingIssues};
-use serde_json::json;
 
 use super::{args::DeadLettersCommand, client::ClusterClient, render::format_table};
 use crate::{
-    cli::console::{OutputFormat, outln, plural},
+    cli::console::{OutputFormat, plural, print_result},
     clock,
     exit::ExitError,
 };
@@ -28,24 +27,15 @@ pub(super) async fn run(command: &DeadLettersCommand) -> Result<(), ExitError> {
         }
     };
     let count = ClusterClient::from_args(admin)?.resolve_dead_letters(id, action).await?;
-    match admin.output {
-        OutputFormat::Text => outln!("done: {} {verb}", plural(count, "dead letter")),
-        OutputFormat::Json => outln!("{}", json!(heliograph_client::CountOutcome::done(count))),
-    }
+    let text = format!("done: {} {verb}", plural(count, "dead letter"));
+    print_result(admin.output, &CountOutcome::done(count), text);
     Ok(())
 }
 
 async fn list(client: &ClusterClient, output: OutputFormat) -> Result<(), ExitError> {
     let issues = client.pending_issues().await?;
-    match output {
-        OutputFormat::Text => {
-            let now_ms = u64::try_from(clock::since_epoch().as_millis()).unwrap_or(u64::MAX);
-            outln!("{}", format_issues(&issues, now_ms).trim_end());
-        }
-        OutputFormat::Json => {
-            outln!("{}", serde_json::to_string(&issues).context("cannot serialize JSON")?)
-        }
-    }
+    let now_ms = u64::try_from(clock::since_epoch().as_millis()).unwrap_or(u64::MAX);
+    print_result(output, &issues, format_issues(&issues, now_ms).trim_end());
     Ok(())
 }
 

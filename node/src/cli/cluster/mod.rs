@@ -39,7 +39,6 @@ use heliograph_cluster_api::admin::{
     ClockAction, ClusterHealth, ClusterStatus, DrainUntil, NodeNumber,
 };
 use heliograph_cluster_api::settings::Definition;
-use serde_json::json;
 
 use self::{
     args::{
@@ -54,7 +53,7 @@ pub(crate) use self::{
 };
 use crate::{
     cli::{
-        console::{OutputFormat, outln, plural, print_done},
+        console::{OutputFormat, outln, plural, print_done, print_json, print_result},
         runtime::block_on,
     },
     clock,
@@ -121,7 +120,7 @@ pub(crate) fn run(args: &ClusterArgs) -> Result<(), ExitError> {
 
 async fn show_status(args: &AdminArgs) -> Result<(), ExitError> {
     let status = ClusterClient::from_args(args)?.status().await?;
-    print_status(args.output, &status)?;
+    print_status(args.output, &status);
     let reason = match status.health {
         ClusterHealth::Healthy => return Ok(()),
         ClusterHealth::Degraded => ExitReason::Degraded,
@@ -130,16 +129,9 @@ async fn show_status(args: &AdminArgs) -> Result<(), ExitError> {
     Err(ExitError::new(reason, anyhow::anyhow!("the cluster is {}", status.health)))
 }
 
-fn print_status(output: OutputFormat, status: &ClusterStatus) -> Result<(), ExitError> {
-    match output {
-        OutputFormat::Text => {
-            outln!("{}", render::format_status(status, clock::since_epoch().as_secs()).trim_end())
-        }
-        OutputFormat::Json => {
-            outln!("{}", serde_json::to_string(status).context("cannot serialize JSON")?)
-        }
-    }
-    Ok(())
+fn print_status(output: OutputFormat, status: &ClusterStatus) {
+    let text = render::format_status(status, clock::since_epoch().as_secs());
+    print_result(output, status, text.trim_end());
 }
 
 async fn join(args: &JoinArgs) -> Result<(), ExitError> {
@@ -161,12 +153,9 @@ async fn update_setting(args: &SetArgs) -> Result<(), ExitError> {
 async fn accept_blob_loss(args: &AcceptBlobLossArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
     let count = client.accept_blob_loss(args.confirm_plan.as_deref()).await?;
-    match args.admin.output {
-        OutputFormat::Text => {
-            outln!("done: accepted the loss of {} (large messages or files)", plural(count, "blob"))
-        }
-        OutputFormat::Json => outln!("{}", json!(CountOutcome::done(count))),
-    }
+    let text =
+        format!("done: accepted the loss of {} (large messages or files)", plural(count, "blob"));
+    print_result(args.admin.output, &CountOutcome::done(count), text);
     Ok(())
 }
 
@@ -184,18 +173,13 @@ async fn adjust_clock(command: &ClockCommand) -> Result<(), ExitError> {
         ClockCommand::Confirm(args) => (&args.admin, ClockAction::Confirm, "forward", "behind"),
         ClockCommand::Reset(args) => (&args.admin, ClockAction::Reset, "back", "ahead of"),
     };
-    match (ClusterClient::from_args(args)?.adjust_clock(action).await?, args.output) {
-        (count, OutputFormat::Json) => outln!("{}", json!(CountOutcome::done(count))),
-        (0, OutputFormat::Text) => {
-            outln!("nothing changed: no shard has a date that is {position} the wall clock")
-        }
-        (1, OutputFormat::Text) => {
-            outln!("done: moved the date of 1 shard {direction} to the wall clock")
-        }
-        (count, OutputFormat::Text) => {
-            outln!("done: moved the date of {count} shards {direction} to the wall clock")
-        }
-    }
+    let count = ClusterClient::from_args(args)?.adjust_clock(action).await?;
+    let shards = plural(count, "shard");
+    let text = match count {
+        0 => format!("nothing changed: no shard has a date that is {position} the wall clock"),
+        _ => format!("done: moved the date of {shards} {direction} to the wall clock"),
+    };
+    print_result(args.output, &CountOutcome::done(count), text);
     Ok(())
 }
 
@@ -216,13 +200,10 @@ async fn rebalance(args: &RebalanceArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
     let mut signals = Signals::listen().context("cannot install signal handlers")?;
     client.rebalance().await?;
-    match args.admin.output {
-        OutputFormat::Text => outln!("rebalancing started"),
-        OutputFormat::Json => outln!("{}", json!(ChangeResponse::STARTED)),
-    }
+    print_result(args.admin.output, &ChangeResponse::STARTED, "rebalancing started");
     if args.wait {
         let status = wait::wait_for(&client, WaitCondition::Balanced, &mut signals).await?;
-        print_goal_reached(args.admin.output, WaitCondition::Balanced, &status)?;
+        print_goal_reached(args.admin.output, WaitCondition::Balanced, &status);
     }
     Ok(())
 }
@@ -232,10 +213,8 @@ async fn split(args: &SplitArgs) -> Result<(), ExitError> {
     let mut signals = Signals::listen().context("cannot install signal handlers")?;
     let before = client.status().await?;
     client.split_shard(args.shard).await?;
-    match args.admin.output {
-        OutputFormat::Text => outln!("splitting shard {}", args.shard),
-        OutputFormat::Json => outln!("{}", json!(ChangeResponse::STARTED)),
-    }
+    let text = format!("splitting shard {}", args.shard);
+    print_result(args.admin.output, &ChangeResponse::STARTED, text);
     if !args.wait {
         return Ok(());
     }
@@ -250,19 +229,12 @@ async fn split(args: &SplitArgs) -> Result<(), ExitError> {
         )
         .into());
     }
-    print_goal_reached(args.admin.output, goal, &status)
+    print_goal_reached(args.admin.output, goal, &status);
+    Ok(())
 }
 
-fn print_goal_reached(
-    output: OutputFormat,
-    goal: WaitCondition,
-    status: &ClusterStatus,
-) -> Result<(), ExitError> {
-    match output {
-        OutputFormat::Text => outln!("done: {}", goal.success_message(status)),
-        OutputFormat::Json => print_status(output, status)?,
-    }
-    Ok(())
+fn print_goal_reached(output: OutputFormat, goal: WaitCondition, status: &ClusterStatus) {
+    print_result(output, status, format!("done: {}", goal.success_message(status)));
 }
 
 async fn change_node(
@@ -281,7 +253,7 @@ async fn change_node(
     if args.wait {
         let goal = goal(node);
         let status = wait::wait_for(&client, goal, &mut signals).await?;
-        print_goal_reached(output, goal, &status)?;
+        print_goal_reached(output, goal, &status);
     }
     Ok(())
 }
@@ -295,8 +267,7 @@ fn print_change(output: OutputFormat, node: NodeNumber, outcome: &ChangeResponse
     }
     if output == OutputFormat::Json {
         let token = outcome.token.as_deref();
-        outln!("{}", json!(Change { node, outcome: outcome.outcome, token }));
-        return;
+        return print_json(&Change { node, outcome: outcome.outcome, token });
     }
     outln!("node {node} {message}");
     if let Some(token) = &outcome.token {

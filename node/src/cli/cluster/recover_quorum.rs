@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use super::{args::RecoverQuorumArgs, render::format_table};
 use crate::{
     cli::{
-        console::{OutputFormat, outln, plural},
+        console::{OutputFormat, outln, plural, print_result},
         runtime::block_on,
     },
     config::StorageSection,
@@ -21,6 +21,7 @@ use heliograph_cluster::{
     quorum_recovery::{self, GroupPlan, RecoveryError, RecoveryPlan, Survivor},
 };
 use heliograph_cluster_api::admin::{self, check_plan};
+use serde::Serialize;
 
 /// An error in the arguments of `cluster recover`.
 #[derive(Debug, thiserror::Error)]
@@ -32,6 +33,14 @@ enum RecoverArgsError {
     /// The data directories that were passed to `cluster recover` belong to different clusters.
     #[error("{0} belongs to a different cluster than the first data directory")]
     ClusterMismatch(PathBuf),
+}
+
+/// The JSON output of `cluster recover`.
+#[derive(Serialize)]
+struct PlanOutput<'a> {
+    id: &'a str,
+    #[serde(flatten)]
+    plan: &'a RecoveryPlan,
 }
 
 /// Runs `heliograph cluster recover`.
@@ -55,14 +64,8 @@ async fn recover(
     let nodes: Vec<NodeId> = survivors.iter().map(|survivor| survivor.node).collect();
     let plan = quorum_recovery::plan(&survey, &nodes).map_err(to_exit_error)?;
     let id = plan_id(cluster_id, &plan);
-    match args.output {
-        OutputFormat::Text => outln!("{}\nPlan id: {id}", format_plan(&plan)),
-        OutputFormat::Json => {
-            let mut json = serde_json::to_value(&plan).context("cannot serialize JSON")?;
-            json["id"] = id.as_str().into();
-            outln!("{json}")
-        }
-    }
+    let text = format!("{}\nPlan id: {id}", format_plan(&plan));
+    print_result(args.output, &PlanOutput { id: &id, plan: &plan }, text);
     let warning =
         "review the recovery plan, and make sure that the lost nodes can never start again";
     check_plan(id, args.confirm_plan.as_deref(), warning).or_exit(ExitReason::Configuration)?;

@@ -2,12 +2,12 @@
 //! differs from the majority of its Raft group, the node saves a copy of that replica. This command
 //! reads those copies.
 
-use anyhow::{Context as _, anyhow};
+use anyhow::anyhow;
 use heliograph_cluster_api::admin::{SalvageAction, SalvageReport};
 
 use super::{args::SalvageArgs, client::ClusterClient};
 use crate::{
-    cli::console::{OutputFormat, outln, plural},
+    cli::console::{plural, print_result},
     exit::{ExitError, ExitReason},
 };
 
@@ -16,12 +16,7 @@ pub(super) async fn run(args: &SalvageArgs) -> Result<(), ExitError> {
     let action = if args.discard { SalvageAction::Discard } else { SalvageAction::Replay };
     let client = ClusterClient::from_args(&args.admin)?;
     let report = client.salvage(args.node, action, args.confirm_plan.as_deref()).await?;
-    match args.admin.output {
-        OutputFormat::Text => outln!("{}", format_report(args.node, action, &report)),
-        OutputFormat::Json => {
-            outln!("{}", serde_json::to_string(&report).context("cannot serialize JSON")?)
-        }
-    }
+    print_result(args.admin.output, &report, format_report(args.node, action, &report));
     if report.rejected > 0 {
         let error = anyhow!(
             "could not salvage {}, which the copy still holds. A mailbox may be full, unregistered \

@@ -2,7 +2,6 @@
 
 use heliograph_client::{Completion, ReplaceSecretsRequest, SecretInfo, SecretList};
 use heliograph_cluster_api::SecretName;
-use serde_json::json;
 
 use super::{
     access::format_time,
@@ -11,7 +10,7 @@ use super::{
     render::format_table,
 };
 use crate::{
-    cli::console::{OutputFormat, outln, plural, sanitize},
+    cli::console::{OutputFormat, outln, plural, print_json, sanitize},
     exit::ExitError,
 };
 
@@ -38,7 +37,7 @@ async fn list(args: &AdminArgs) -> Result<(), ExitError> {
             outln!("{}", format_table(&rows).trim_end());
             outln!("\nThe next replacement needs --to-version {}.", list.next_version);
         }
-        OutputFormat::Json => outln!("{}", json!(list)),
+        OutputFormat::Json => print_json(&list),
     }
     Ok(())
 }
@@ -51,7 +50,7 @@ async fn replace(args: &ReplaceSecretsArgs) -> Result<(), ExitError> {
     let SecretList { next_version, .. } = client.secrets().await?;
     let outcome = client.replace_secrets(&request).await?;
     if args.admin.output == OutputFormat::Json {
-        outln!("{}", json!(outcome));
+        print_json(&outcome);
         return Ok(());
     }
     let version = request.version;

@@ -5,13 +5,12 @@ use std::fs;
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use super::args::ImportArgs;
 use crate::{
     cli::{
         cluster::ClusterClient,
-        console::{OutputFormat, outln, progress_bar},
+        console::{OutputFormat, outln, print_json, progress_bar},
     },
     exit::{ExitError, ExitReason, OrExit as _},
 };
@@ -57,23 +56,33 @@ impl RejectedLine {
     }
 }
 
+/// The result of importing a whole file. Its JSON has the same field names as the admin API.
+#[derive(Serialize)]
+struct ImportReport {
+    imported: u64,
+    #[serde(rename = "known")]
+    existing: u64,
+    #[serde(rename = "refused")]
+    rejected: Vec<RejectedLine>,
+}
+
 /// Runs `heliograph devices import`. The command is safe to repeat, because it does not change
 /// devices that are already registered.
 pub(super) async fn run(args: &ImportArgs) -> Result<(), ExitError> {
     let text = fs::read_to_string(&args.file)
         .with_context(|| format!("cannot read {}", args.file.display()))
         .or_exit(ExitReason::Configuration)?;
-    let (devices, mut rejected) = parse(&text);
+    let (devices, rejected) = parse(&text);
     let client = ClusterClient::from_args(&args.admin)?;
     let bar = progress_bar("{bar:40} {pos}/{len} devices {eta}", devices.len() as u64);
-    let (mut imported, mut existing) = (0, 0);
+    let mut report = ImportReport { imported: 0, existing: 0, rejected };
     for batch in split_batches(&devices) {
         let pair = |entry: &ImportEntry| (entry.device.clone(), entry.public_key.clone());
         let pairs: Vec<_> = batch.iter().map(pair).collect();
         let response = client.import_devices(&pairs).await?;
-        imported += response.imported;
-        existing += response.existing;
-        rejected.extend(response.rejected.into_iter().filter_map(|item| {
+        report.imported += response.imported;
+        report.existing += response.existing;
+        report.rejected.extend(response.rejected.into_iter().filter_map(|item| {
             let entry = batch.get(item.index)?.clone();
             let ImportEntry { line, device, .. } = entry;
             Some(RejectedLine { line, device, code: item.code, detail: item.detail })
@@ -81,19 +90,19 @@ pub(super) async fn run(args: &ImportArgs) -> Result<(), ExitError> {
         bar.inc(batch.len() as u64);
     }
     bar.finish_and_clear();
-    rejected.sort_by_key(|item| item.line);
-    print_report(args.admin.output, (imported, existing), &rejected);
-    match rejected.len() {
+    report.rejected.sort_by_key(|item| item.line);
+    print_report(args.admin.output, &report);
+    match report.rejected.len() {
         0 => Ok(()),
         count => Err(ExitError::new(ExitReason::Remote, ImportError::Rejected(count))),
     }
 }
 
-fn print_report(output: OutputFormat, (imported, existing): (u64, u64), rejected: &[RejectedLine]) {
+fn print_report(output: OutputFormat, report: &ImportReport) {
     if output == OutputFormat::Json {
-        outln!("{}", json!({ "imported": imported, "known": existing, "refused": rejected }));
-        return;
+        return print_json(report);
     }
+    let ImportReport { imported, existing, rejected } = report;
     for RejectedLine { line, device, detail, .. } in rejected {
         match device.is_empty() {
             true => outln!("line {line}: {detail}"),

@@ -4,10 +4,10 @@ mod args;
 mod import;
 mod usage;
 
-use heliograph_client::{AdminDeviceInfo, Invitation};
+use heliograph_client::{AdminDeviceInfo, Completion, Invitation, InvitationList, TakeoverList};
 use heliograph_cluster_api::{Quota, Size};
 use indicatif::HumanBytes;
-use serde_json::json;
+use serde::Serialize;
 
 pub(crate) use args::DevicesArgs;
 
@@ -18,7 +18,9 @@ use self::args::{
 use crate::{
     cli::{
         cluster::{AdminArgs, ClusterClient},
-        console::{OutputFormat, format_duration, outln, plural, print_done},
+        console::{
+            OutputFormat, format_duration, outln, plural, print_done, print_json, print_result,
+        },
         runtime::block_on,
     },
     clock,
@@ -49,12 +51,18 @@ pub(crate) fn run(args: &DevicesArgs) -> Result<(), ExitError> {
 }
 
 async fn create_invitation(args: &InviteArgs) -> Result<(), ExitError> {
+    #[derive(Serialize)]
+    struct Output {
+        token: String,
+        address: String,
+        invitation: Invitation,
+    }
     let client = ClusterClient::from_args(&args.admin)?;
     let (token, invitation) = client.create_invitation(args.devices, args.ttl, &args.note).await?;
     let base = invitation.gateway.as_deref().unwrap_or(PLACEHOLDER_URL).trim_end_matches('/');
     let address = format!("{base}/invited/{token}");
     if args.admin.output == OutputFormat::Json {
-        outln!("{}", json!({ "token": token, "address": address, "invitation": invitation }));
+        print_json(&Output { token, address, invitation });
         return Ok(());
     }
     let devices = match invitation.devices {
@@ -75,7 +83,7 @@ async fn create_invitation(args: &InviteArgs) -> Result<(), ExitError> {
 async fn list_invitations(args: &AdminArgs) -> Result<(), ExitError> {
     let invitations = ClusterClient::from_args(args)?.invitations().await?;
     if args.output == OutputFormat::Json {
-        outln!("{}", json!({ "invitations": invitations }));
+        print_json(&InvitationList { invitations });
         return Ok(());
     }
     if invitations.is_empty() {
@@ -113,7 +121,7 @@ async fn approve_takeover(args: &ApproveTakeoverArgs) -> Result<(), ExitError> {
 async fn list_takeover_requests(args: &AdminArgs) -> Result<(), ExitError> {
     let requests = ClusterClient::from_args(args)?.takeover_requests().await?;
     if args.output == OutputFormat::Json {
-        outln!("{}", json!({ "waiting": requests }));
+        print_json(&TakeoverList { waiting: requests });
         return Ok(());
     }
     if requests.is_empty() {
@@ -147,10 +155,7 @@ async fn list_devices(args: &DeviceListArgs) -> Result<(), ExitError> {
             );
         }
         for device in &page.devices {
-            match args.admin.output {
-                OutputFormat::Text => outln!("{}", format_row(device)),
-                OutputFormat::Json => outln!("{}", device_json(device)),
-            }
+            print_result(args.admin.output, device, format_row(device));
         }
         count += page.devices.len();
         cursor = page.next;
@@ -167,7 +172,7 @@ async fn list_devices(args: &DeviceListArgs) -> Result<(), ExitError> {
 async fn show_device(args: &DeviceArgs) -> Result<(), ExitError> {
     let device = ClusterClient::from_args(&args.admin)?.device(&args.device).await?;
     if args.admin.output == OutputFormat::Json {
-        outln!("{}", device_json(&device));
+        print_json(&device);
         return Ok(());
     }
     outln!("{:?} ({}): {}", args.device, device.pseudonym, state_label(&device));
@@ -216,13 +221,18 @@ fn format_quota_overrides(quota: &Quota) -> Vec<(&'static str, String)> {
 }
 
 async fn set_quota(args: &QuotaArgs) -> Result<(), ExitError> {
+    #[derive(Serialize)]
+    struct Output {
+        outcome: Completion,
+        quota: Quota,
+    }
     let client = ClusterClient::from_args(&args.admin)?;
     // Fetch the device's current quotas, and change only those that the command line sets. This
     // request fails if the device does not exist.
     let quota = args.apply(client.device(&args.device).await?.quota);
     client.set_quota(&args.device, quota).await?;
     if args.admin.output == OutputFormat::Json {
-        outln!("{}", json!({ "outcome": "done", "quota": quota }));
+        print_json(&Output { outcome: Completion::Done, quota });
         return Ok(());
     }
     match format_quota_overrides(&quota) {
@@ -244,30 +254,16 @@ async fn set_banned(args: &DeviceArgs, is_banned: bool) -> Result<(), ExitError>
             plural(files, "file")
         ),
     };
-    match args.admin.output {
-        OutputFormat::Text => outln!("done: {summary}"),
-        OutputFormat::Json => outln!("{}", json!(outcome)),
-    }
+    print_result(args.admin.output, &outcome, format!("done: {summary}"));
     Ok(())
 }
 
 async fn delete_device(args: &DeviceArgs) -> Result<(), ExitError> {
     let outcome = ClusterClient::from_args(&args.admin)?.delete_device(&args.device).await?;
     let (messages, files) = (plural(outcome.messages, "message"), plural(outcome.files, "file"));
-    match args.admin.output {
-        OutputFormat::Text => {
-            outln!("done: deleted the device, and {messages} and {files} that it sent");
-        }
-        OutputFormat::Json => outln!("{}", json!(outcome)),
-    }
+    let text = format!("done: deleted the device, and {messages} and {files} that it sent");
+    print_result(args.admin.output, &outcome, text);
     Ok(())
-}
-
-/// Returns a device as JSON. Unlike the API, the output always includes `quota`.
-fn device_json(device: &AdminDeviceInfo) -> serde_json::Value {
-    let mut json = json!(device);
-    json["quota"] = json!(device.quota);
-    json
 }
 
 fn format_row(device: &AdminDeviceInfo) -> String {

@@ -2,15 +2,15 @@
 
 use std::cmp::Reverse;
 
-use heliograph_client::{AdminDeviceInfo, NetworkBanRequest, NetworkList};
+use heliograph_client::{AdminDeviceInfo, NetworkBanOutcome, NetworkBanRequest, NetworkList};
 use indicatif::HumanBytes;
-use serde_json::json;
+use serde::Serialize;
 
 use super::args::{BanNetworkArgs, DeviceListArgs};
 use crate::{
     cli::{
         cluster::ClusterClient,
-        console::{OutputFormat, outln, plural},
+        console::{OutputFormat, outln, plural, print_json},
     },
     clock,
     exit::ExitError,
@@ -19,16 +19,22 @@ use crate::{
 /// Number of devices to list. They fit on one screen.
 const MAX_LISTED_DEVICES: usize = 20;
 
+/// The JSON output of `devices usage`.
+#[derive(Serialize)]
+struct UsageOutput {
+    #[serde(flatten)]
+    list: NetworkList,
+    devices: Vec<AdminDeviceInfo>,
+}
+
 pub(super) async fn show(args: &DeviceListArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
-    let NetworkList { allowance_bytes, networks } = client.networks().await?;
+    let list = client.networks().await?;
     if args.admin.output == OutputFormat::Json {
-        let devices = largest_devices(&client, args.show_ids).await?;
-        let usage =
-            json!({ "allowance_bytes": allowance_bytes, "networks": networks, "devices": devices });
-        outln!("{usage}");
+        print_json(&UsageOutput { list, devices: largest_devices(&client, args.show_ids).await? });
         return Ok(());
     }
+    let NetworkList { allowance_bytes, networks } = list;
     match allowance_bytes {
         Some(bytes) => outln!("Each network may use {} (network-disk-share).", HumanBytes(bytes)),
         None => outln!("Networks have no storage limit (network-disk-share)."),
@@ -71,12 +77,12 @@ pub(super) async fn ban_network(args: &BanNetworkArgs) -> Result<(), ExitError> 
     let registered_since = clock::since_epoch().saturating_sub(args.registered_within).as_secs();
     let mut request =
         NetworkBanRequest { network: args.network.clone(), registered_since, after: None };
-    let (mut devices, mut messages, mut files) = (0, 0, 0);
+    let mut total = NetworkBanOutcome::default();
     loop {
         let step = client.ban_network(&request).await?;
-        devices += step.devices;
-        messages += step.messages;
-        files += step.files;
+        total.devices += step.devices;
+        total.messages += step.messages;
+        total.files += step.files;
         request.after = step.next;
         if request.after.is_none() {
             break;
@@ -86,9 +92,9 @@ pub(super) async fn ban_network(args: &BanNetworkArgs) -> Result<(), ExitError> 
         OutputFormat::Text => {
             outln!(
                 "done: banned {}, and dropped {} and {}",
-                plural(devices, "device"),
-                plural(messages, "message"),
-                plural(files, "file")
+                plural(total.devices, "device"),
+                plural(total.messages, "message"),
+                plural(total.files, "file")
             );
             outln!("If Mosaic or Meshtastic is enabled, remove the network's other data with:");
             let within = humantime::format_duration(args.registered_within).to_string();
@@ -99,10 +105,7 @@ pub(super) async fn ban_network(args: &BanNetworkArgs) -> Result<(), ExitError> 
                 );
             }
         }
-        OutputFormat::Json => {
-            let outcome = json!({ "outcome": "done", "devices": devices, "messages": messages, "files": files });
-            outln!("{outcome}");
-        }
+        OutputFormat::Json => print_json(&total),
     }
     Ok(())
 }

@@ -11,10 +11,9 @@ use std::{fs, path::PathBuf};
 use clap::Args;
 use heliograph_cluster_api::admin::{CertificateKind, Comparison};
 use serde::Serialize;
-use serde_json::json;
 
 use crate::{
-    cli::console::{OutputFormat, outln, plural},
+    cli::console::{OutputFormat, outln, plural, print_json},
     clock,
     config::{Config, drift::EffectiveConfig},
     exit::{ExitError, ExitReason},
@@ -143,7 +142,7 @@ pub(crate) fn run(args: &DoctorArgs) -> Result<(), ExitError> {
 fn print_finding(output: OutputFormat, finding: &Finding) {
     let Finding { check, severity, message, advice } = finding;
     if output == OutputFormat::Json {
-        return outln!("{}", json!(finding));
+        return print_json(finding);
     }
     let severity = match severity {
         Severity::Ok => "ok",

@@ -1,12 +1,10 @@
 //! `heliograph mesh forget-key`: forgets or replaces the key that is pinned for a radio.
 
-use serde_json::json;
-
 use super::args::ForgetKeyArgs;
 use crate::{
     cli::{
         cluster::ClusterClient,
-        console::{OutputFormat, format_duration, outln},
+        console::{OutputFormat, format_duration, outln, print_json},
     },
     clock,
     exit::ExitError,
@@ -16,7 +14,7 @@ pub(super) async fn run(args: &ForgetKeyArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
     let result = client.forget_radio_key(&args.node, args.replace_with.as_deref()).await?;
     if args.admin.output == OutputFormat::Json {
-        outln!("{}", json!(result));
+        print_json(&result);
         return Ok(());
     }
     match (&args.replace_with, &result.forgotten_key) {

@@ -4,14 +4,13 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use heliograph_mesh_wire::api::{GatewayDiagnosis, GatewayHealth, GatewayInfo};
-use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::args::GatewayStatusArgs;
 use crate::{
     cli::{
         cluster::ClusterClient,
-        console::{OutputFormat, outln, sanitize, shell_quote},
+        console::{OutputFormat, outln, print_json, sanitize, shell_quote},
     },
     exit::{ExitError, ExitReason},
 };
@@ -30,13 +29,13 @@ pub(super) async fn show_status(args: &GatewayStatusArgs) -> Result<(), ExitErro
     if let Some(timeout) = args.wait {
         let gateway = wait_until_working(&client, node, timeout, output).await?;
         if output == OutputFormat::Json {
-            outln!("{}", json!(gateway));
+            print_json(&gateway);
         }
         return Ok(());
     }
     let gateway = client.gateway(node).await?;
     match output {
-        OutputFormat::Json => outln!("{}", json!(gateway)),
+        OutputFormat::Json => print_json(&gateway),
         OutputFormat::Text => {
             let health = &gateway.health;
             outln!("Gateway {}: {}\n", gateway.node_id, label(health.diagnosis));

@@ -9,8 +9,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_mesh_wire::api::{GatewayCredentials, PruneAccountsRequest};
-use serde_json::json;
+use heliograph_mesh_wire::api::{GatewayCredentials, PruneAccountsRequest, PrunedAccounts};
 
 pub(crate) use args::MeshArgs;
 
@@ -24,7 +23,10 @@ use self::{
 use crate::{
     cli::{
         cluster::ClusterClient,
-        console::{OutputFormat, format_duration, outln, plural, print_done, shell_quote},
+        console::{
+            OutputFormat, format_duration, outln, plural, print_done, print_json, print_result,
+            shell_quote,
+        },
         runtime::block_on,
     },
     clock,
@@ -62,12 +64,10 @@ pub(crate) fn run(args: &MeshArgs) -> Result<(), ExitError> {
 
 async fn grant_plan(args: &GrantArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
-    let until = client.grant_plan(&args.account, &args.plan, args.months).await?;
-    let remaining = format_duration(until.saturating_sub(clock::since_epoch().as_secs()));
-    match args.admin.output {
-        OutputFormat::Text => outln!("done: plan {} is active for {remaining}", args.plan),
-        OutputFormat::Json => outln!("{}", json!({ "outcome": "done", "until": until })),
-    }
+    let grant = client.grant_plan(&args.account, &args.plan, args.months).await?;
+    let remaining = format_duration(grant.until.saturating_sub(clock::since_epoch().as_secs()));
+    let text = format!("done: plan {} is active for {remaining}", args.plan);
+    print_result(args.admin.output, &grant, text);
     Ok(())
 }
 
@@ -90,12 +90,8 @@ async fn prune_accounts(args: &PruneArgs) -> Result<(), ExitError> {
         }
     }
     let label = if args.dry_run { "Would remove" } else { "Removed" };
-    match args.admin.output {
-        OutputFormat::Text => {
-            outln!("{label}: {} ({kept} with a plan kept)", plural(deleted, "account"))
-        }
-        OutputFormat::Json => outln!("{}", json!({ "deleted": deleted, "kept": kept })),
-    }
+    let text = format!("{label}: {} ({kept} with a plan kept)", plural(deleted, "account"));
+    print_result(args.admin.output, &PrunedAccounts { deleted, kept, next: None }, text);
     Ok(())
 }
 
@@ -106,7 +102,7 @@ async fn add_gateway(args: &AddGatewayArgs) -> Result<(), ExitError> {
     let is_text = admin.output == OutputFormat::Text;
     match is_text {
         true => print_radio_settings(&access, args.connection),
-        false => outln!("{}", json!(access)),
+        false => print_json(&access),
     }
     // Scripts must not hang, so wait by default only if a person is watching.
     let is_interactive = is_text && io::stdin().is_terminal() && io::stdout().is_terminal();
@@ -216,7 +212,7 @@ fn radio_settings(
 async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
     let list = ClusterClient::from_args(&args.admin)?.gateways().await?;
     if args.admin.output == OutputFormat::Json {
-        outln!("{}", json!(list));
+        print_json(&list);
         return Ok(());
     }
     if list.gateways.is_empty() {
@@ -261,7 +257,7 @@ async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
 async fn list_orders(args: &ListArgs) -> Result<(), ExitError> {
     let list = ClusterClient::from_args(&args.admin)?.orders().await?;
     if args.admin.output == OutputFormat::Json {
-        outln!("{}", json!(list));
+        print_json(&list);
         return Ok(());
     }
     if list.orders.is_empty() {
@@ -287,7 +283,7 @@ async fn list_orders(args: &ListArgs) -> Result<(), ExitError> {
 async fn list_failing_webhooks(args: &ListArgs) -> Result<(), ExitError> {
     let list = ClusterClient::from_args(&args.admin)?.failing_webhooks().await?;
     if args.admin.output == OutputFormat::Json {
-        outln!("{}", json!(list));
+        print_json(&list);
         return Ok(());
     }
     if list.webhooks.is_empty() {
@@ -333,7 +329,7 @@ async fn show_message(args: &MessageArgs) -> Result<(), ExitError> {
     let message =
         ClusterClient::from_args(&args.admin)?.mesh_message(&args.account, &args.message).await?;
     if args.admin.output == OutputFormat::Json {
-        outln!("{}", json!(message));
+        print_json(&message);
         return Ok(());
     }
     let now = clock::since_epoch().as_secs();

@@ -4,13 +4,14 @@ use heliograph_mosaic_wire::{
     Reference,
     api::{MosaicBlocklist, ServedUsers, UnapprovedRecords},
 };
-use serde_json::json;
 
 use super::args::UserCommand;
 use crate::{
     cli::{
         cluster::{AdminArgs, ClusterClient},
-        console::{OutputFormat, format_duration, outln, print_done, sanitize},
+        console::{
+            OutputFormat, format_duration, outln, print_done, print_json, print_result, sanitize,
+        },
     },
     clock,
     exit::ExitError,
@@ -46,7 +47,7 @@ pub(super) async fn unhide(admin: &AdminArgs, keys: &[String]) -> Result<(), Exi
 pub(super) async fn list_hidden(admin: &AdminArgs) -> Result<(), ExitError> {
     let entries = ClusterClient::from_args(admin)?.hidden_records().await?;
     if admin.output == OutputFormat::Json {
-        outln!("{}", json!(MosaicBlocklist { hidden: entries, next: None }));
+        print_json(&MosaicBlocklist { hidden: entries, next: None });
         return Ok(());
     }
     if entries.is_empty() {
@@ -68,7 +69,7 @@ pub(super) async fn list_hidden(admin: &AdminArgs) -> Result<(), ExitError> {
 pub(super) async fn list_unapproved(admin: &AdminArgs) -> Result<(), ExitError> {
     let records = ClusterClient::from_args(admin)?.unapproved_records().await?;
     if admin.output == OutputFormat::Json {
-        outln!("{}", json!(UnapprovedRecords { records }));
+        print_json(&UnapprovedRecords { records });
         return Ok(());
     }
     if records.is_empty() {
@@ -114,7 +115,7 @@ pub(super) async fn print_moderation_log(admin: &AdminArgs) -> Result<(), ExitEr
     while let Some(last) = page.last() {
         for entry in &page {
             match admin.output {
-                OutputFormat::Json => outln!("{}", json!(entry)),
+                OutputFormat::Json => print_json(entry),
                 OutputFormat::Text => outln!(
                     "{} {} ago  {}\n  {}",
                     entry.action,
@@ -174,12 +175,8 @@ async fn list_users(admin: &AdminArgs) -> Result<(), ExitError> {
                 Some(0) => ", expired".to_owned(),
                 Some(remaining) => format!(", {} left", format_duration(remaining)),
             };
-            match admin.output {
-                OutputFormat::Text => {
-                    outln!("{}  {} ago{expiry}", user.key, format_age(user.since))
-                }
-                OutputFormat::Json => outln!("{}", json!(user)),
-            }
+            let text = format!("{}  {} ago{expiry}", user.key, format_age(user.since));
+            print_result(admin.output, &user, text);
         }
         cursor = page.next;
         if cursor.is_none() {

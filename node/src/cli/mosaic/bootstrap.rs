@@ -4,20 +4,22 @@
 //! The data is stored in the BitTorrent Mainline DHT (distributed hash table). The Mosaic server
 //! accesses the DHT for the client.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context as _, anyhow};
 use heliograph_mosaic_client::MosaicConnection;
 use heliograph_mosaic_wire::{
     Bootstrap, BootstrapKind, Kind, MosaicMessage, PublicKey, ResultCode, SecretKey, ServerRole,
     ServerUsage, parse_server_urls,
 };
-use serde_json::json;
+use serde::Serialize;
 
 use super::{
     REQUEST_TIMEOUT, args::ServerArgs, connect::connect, connect_for_reading, new_draft,
     rejection_error, submit,
 };
 use crate::{
-    cli::console::{OutputFormat, outln, sanitize},
+    cli::console::{OutputFormat, outln, print_json, print_result, sanitize},
     clock,
     exit::{ExitError, ExitReason, OrExit as _},
 };
@@ -68,6 +70,14 @@ pub(super) async fn publish_server_list(
     Ok(())
 }
 
+/// One line of the JSON output of `mosaic lookup`.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum LookupOutput<'a> {
+    Url { url: &'a str },
+    Server { server: String, roles: &'a BTreeSet<ServerRole>, urls: &'a [String] },
+}
+
 /// Prints the server URLs or the server list that are published for a key.
 pub(super) async fn lookup(args: &ServerArgs, key: PublicKey) -> Result<(), ExitError> {
     let connection = connect_for_reading(args).await?;
@@ -80,11 +90,8 @@ pub(super) async fn lookup(args: &ServerArgs, key: PublicKey) -> Result<(), Exit
             anyhow!("no bootstrap record found for {key}"),
         ));
     }
-    for url in urls {
-        match args.output {
-            OutputFormat::Text => outln!("{}", sanitize(&url)),
-            OutputFormat::Json => outln!("{}", json!({ "url": url })),
-        }
+    for url in &urls {
+        print_result(args.output, &LookupOutput::Url { url }, sanitize(url));
     }
     for entry in servers {
         print_server(
@@ -106,9 +113,7 @@ fn print_server(output: OutputFormat, entry: &ServerUsage, urls: &[String]) {
             outln!("{server}  {}", roles.join(", "));
             urls.iter().for_each(|url| outln!("  {}", sanitize(url)));
         }
-        OutputFormat::Json => {
-            outln!("{}", json!({ "server": server, "roles": roles, "urls": urls }))
-        }
+        OutputFormat::Json => print_json(&LookupOutput::Server { server, roles, urls }),
     }
 }
 

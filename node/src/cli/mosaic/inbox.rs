@@ -6,7 +6,7 @@ use heliograph_mosaic_wire::{
     Cursor, FilterElement, InboxRequest, PublicKey, ReadAccess, Reference, ResultCode, SecretKey,
     Tag, Timestamp,
 };
-use serde_json::json;
+use serde::Serialize;
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -14,7 +14,7 @@ use super::{
     load_secret_key, print_page,
 };
 use crate::{
-    cli::console::{OutputFormat, outln, print_done},
+    cli::console::{OutputFormat, print_done, print_result},
     clock,
     exit::{ExitError, ExitReason, OrExit as _},
 };
@@ -66,14 +66,15 @@ async fn print_blocked(
     connection: &MosaicConnection,
     key: &SecretKey,
 ) -> Result<(), ExitError> {
+    #[derive(Serialize)]
+    struct Output {
+        key: String,
+    }
     let senders = timeout(REQUEST_TIMEOUT, connection.blocked_senders(key.public_key())).await;
     let senders =
         senders.context("timed out waiting for the server").or_exit(ExitReason::Remote)?;
     for sender in senders.map_err(client_error)? {
-        match output {
-            OutputFormat::Text => outln!("{sender}"),
-            OutputFormat::Json => outln!("{}", json!({ "key": sender.to_string() })),
-        }
+        print_result(output, &Output { key: sender.to_string() }, sender);
     }
     Ok(())
 }

@@ -17,7 +17,7 @@ use heliograph_mosaic_wire::{
     Cursor, Filter, FilterElement, Kind, MosaicMessage, PublicKey, ReadAccess, Record, RecordDraft,
     Reference, ResultCode, SecretKey, Tag, Timestamp,
 };
-use serde_json::json;
+use serde::Serialize;
 
 pub(crate) use self::args::MosaicArgs;
 use self::{
@@ -26,7 +26,7 @@ use self::{
 };
 use crate::{
     cli::{
-        console::{OutputFormat, outln, print_stderr, sanitize},
+        console::{OutputFormat, format_json, outln, print_result, print_stderr, sanitize},
         runtime::block_on,
     },
     clock,
@@ -42,6 +42,24 @@ const QUERY_ID: [u8; 2] = [1, 0];
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before submitting a Mosaic record again after the server's rate limit rejected it.
 const RATE_LIMIT_BACKOFF: Duration = Duration::from_secs(1);
+
+/// The JSON output for a record that the server accepted.
+#[derive(Serialize)]
+struct PostOutput {
+    id: String,
+    status: &'static str,
+}
+
+/// The JSON output for a record that was read. `mosaic import` reads the `record` field.
+#[derive(Serialize)]
+struct RecordOutput {
+    id: String,
+    author: String,
+    kind: String,
+    timestamp: String,
+    content: String,
+    record: String,
+}
 
 /// Runs `heliograph mosaic`.
 pub(crate) fn run(args: &MosaicArgs) -> Result<(), ExitError> {
@@ -161,12 +179,12 @@ async fn publish(
     if ![ResultCode::ACCEPTED, ResultCode::DUPLICATE].contains(&outcome) {
         return rejection_error(outcome);
     }
-    match server.output {
-        OutputFormat::Text => outln!("{}: accepted", record.id()),
-        OutputFormat::Json => {
-            outln!("{}", json!({ "id": record.id().to_string(), "status": "accepted" }))
-        }
-    }
+    let text = format!("{}: accepted", record.id());
+    print_result(
+        server.output,
+        &PostOutput { id: record.id().to_string(), status: "accepted" },
+        text,
+    );
     Ok(())
 }
 
@@ -367,15 +385,14 @@ fn format_record(output: OutputFormat, record: &Record) -> String {
         OutputFormat::Text => {
             format!("{time}  {author}{note}\n  ({} bytes)\n  {id}", record.payload().len())
         }
-        OutputFormat::Json => json!({
-            "id": id.to_string(),
-            "author": author.to_string(),
-            "kind": format!("{:016x}", record.kind().0),
-            "timestamp": time.to_string(),
-            "content": STANDARD.encode(record.payload()),
-            "record": STANDARD.encode(record.bytes()),
-        })
-        .to_string(),
+        OutputFormat::Json => format_json(&RecordOutput {
+            id: id.to_string(),
+            author: author.to_string(),
+            kind: format!("{:016x}", record.kind().0),
+            timestamp: time.to_string(),
+            content: STANDARD.encode(record.payload()),
+            record: STANDARD.encode(record.bytes()),
+        }),
     }
 }
 

@@ -11,14 +11,14 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use heliograph_mosaic_client::MosaicConnection;
 use heliograph_mosaic_wire::{Kind, Record, Reference, ResultCode, SecretKey};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::{
     RATE_LIMIT_BACKOFF, REQUEST_TIMEOUT, args::ServerArgs, connect::connect, connect_for_reading,
     new_draft, rejection_error, submit,
 };
 use crate::{
-    cli::console::{OutputFormat, outln, plural, print_done, print_stderr, progress_bar},
+    cli::console::{plural, print_done, print_result, print_stderr, progress_bar},
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
@@ -73,6 +73,15 @@ struct ExportLine {
     record: String,
 }
 
+/// The JSON output of `mosaic import`.
+#[derive(Serialize)]
+struct ImportOutput {
+    #[serde(rename = "taken")]
+    accepted: u64,
+    #[serde(rename = "refused")]
+    rejected: u64,
+}
+
 /// Publishes the records in a file that was exported with `mosaic read --output json`.
 pub(super) async fn import(server: &ServerArgs, file: &Path) -> Result<(), ExitError> {
     let context = || format!("{}", file.display());
@@ -115,12 +124,8 @@ pub(super) async fn import(server: &ServerArgs, file: &Path) -> Result<(), ExitE
     }
     bar.finish_and_clear();
     connection.close().await;
-    match server.output {
-        OutputFormat::Text => outln!("imported {}", plural(accepted, "record")),
-        OutputFormat::Json => {
-            outln!("{}", serde_json::json!({ "taken": accepted, "refused": rejected }))
-        }
-    }
+    let text = format!("imported {}", plural(accepted, "record"));
+    print_result(server.output, &ImportOutput { accepted, rejected }, text);
     match rejected {
         0 => Ok(()),
         count => Err(ExitError::new(

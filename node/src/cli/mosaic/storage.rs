@@ -5,13 +5,13 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use heliograph_client::{MosaicSelector, MosaicUsage, MosaicUsagePage};
 use indicatif::HumanBytes;
-use serde_json::json;
+use serde::Serialize;
 
 use super::args::SelectorArgs;
 use crate::{
     cli::{
         cluster::{AdminArgs, ClusterClient},
-        console::{OutputFormat, outln, plural},
+        console::{OutputFormat, outln, plural, print_json},
     },
     exit::ExitError,
 };
@@ -87,13 +87,19 @@ async fn collect_usage(
 }
 
 fn print_usage(output: OutputFormat, mut rows: Vec<MosaicUsage>, top: usize, label: &str) {
+    #[derive(Serialize)]
+    struct Output {
+        usage: Vec<MosaicUsage>,
+        omitted: usize,
+        items: u64,
+        bytes: u64,
+    }
     let items: u64 = rows.iter().map(|row| row.items).sum();
     let bytes: u64 = rows.iter().map(|row| row.bytes).sum();
     let omitted = if top == 0 { 0 } else { rows.len().saturating_sub(top) };
     rows.truncate(rows.len() - omitted);
     if output == OutputFormat::Json {
-        outln!("{}", json!({ "usage": rows, "omitted": omitted, "items": items, "bytes": bytes }));
-        return;
+        return print_json(&Output { usage: rows, omitted, items, bytes });
     }
     if !rows.is_empty() {
         outln!("{:<58}  {:<16}  {:>8}  {:>11}", "KEY", "KIND", "ITEMS", "SIZE");

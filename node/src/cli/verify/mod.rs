@@ -28,7 +28,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 pub(crate) use self::args::VerifyArgs;
 use self::report::{Finding, Report};
 use crate::{
-    cli::console::{OutputFormat, outln, plural},
+    cli::console::{plural, print_result},
     data_dir::{self, DataDirError},
     exit::{ExitError, ExitReason, OrExit as _},
     fs_util, serve,
@@ -60,10 +60,7 @@ pub(crate) fn run(args: &VerifyArgs) -> Result<(), ExitError> {
     let report = Verifier { dir, scratch: args.scratch.as_deref(), keys, progress: &progress };
     let report = report.verify(files)?;
     progress.finish();
-    match args.output {
-        OutputFormat::Text => outln!("{}", report.to_text().trim_end()),
-        OutputFormat::Json => outln!("{}", report.to_json()),
-    }
+    print_result(args.output, &report.to_output(), report.to_text().trim_end());
     match report.finding_count() {
         0 => Ok(()),
         count => Err(ExitError::new(ExitReason::Corruption, VerifyError::Corrupt { count })),

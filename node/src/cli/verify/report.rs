@@ -158,14 +158,30 @@ impl Finding {
 }
 
 /// The result of checking a node's data directory for corruption.
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub(super) struct Report {
-    #[serde(skip)]
     dir: PathBuf,
     files: BTreeMap<PathBuf, u64>,
-    #[serde(rename = "damage")]
     findings: Vec<Finding>,
     notes: Vec<String>,
+}
+
+/// The JSON output of `verify`.
+#[derive(Serialize)]
+pub(super) struct ReportOutput<'a> {
+    #[serde(rename = "sound")]
+    is_intact: bool,
+    files: Vec<FileOutput>,
+    #[serde(rename = "damage")]
+    findings: &'a [Finding],
+    notes: &'a [String],
+}
+
+#[derive(Serialize)]
+struct FileOutput {
+    path: String,
+    bytes: u64,
+    ok: bool,
 }
 
 impl Report {
@@ -189,22 +205,18 @@ impl Report {
         self.findings.len()
     }
 
-    /// Formats the report of `verify` as one JSON object.
-    pub(super) fn to_json(&self) -> String {
-        let files: Vec<_> = self
-            .files
-            .iter()
-            .map(|(path, bytes)| {
-                serde_json::json!({ "path": path, "bytes": bytes, "ok": self.is_ok(path) })
-            })
-            .collect();
-        serde_json::json!({
-            "sound": self.findings.is_empty(),
-            "files": files,
-            "damage": self.findings,
-            "notes": self.notes,
-        })
-        .to_string()
+    pub(super) fn to_output(&self) -> ReportOutput<'_> {
+        let files = self.files.iter().map(|(path, &bytes)| FileOutput {
+            path: path.display().to_string(),
+            bytes,
+            ok: self.is_ok(path),
+        });
+        ReportOutput {
+            is_intact: self.findings.is_empty(),
+            files: files.collect(),
+            findings: &self.findings,
+            notes: &self.notes,
+        }
     }
 
     /// Formats the report as a table of files, followed by one paragraph per finding.

@@ -265,7 +265,7 @@ fn backup_under_load_restores_to_different_cluster_sizes() {
         let (mut dev, reports) = restore_cluster(&new, size, &path_of("backup"), &key);
         assert_eq!(reports.len(), usize::from(size).div_ceil(2));
         for report in &reports {
-            assert_eq!(report["may_be_delivered_again_max"], backed_up);
+            assert_eq!(report["manifest"]["total"]["messages"], backed_up);
         }
         let nodes = dev.wait_until_ready();
         let node = HttpClient::new(&nodes[nodes.len() - 1].url);
@@ -494,11 +494,12 @@ fn backups_of_past_releases_are_restored_and_served() {
         let args = ["restore", "--from", from, "--private-key-file", &key_file];
         let args = [&args[..], &["--config", &config, "--output", "json"]].concat();
         let report = parse_json(&heliograph(&args));
-        assert_eq!((&report["messages"], &report["devices"]), (&2.into(), &2.into()), "{from}");
+        let total = &report["manifest"]["total"];
+        assert_eq!((&total["messages"], &total["devices"]), (&2.into(), &2.into()), "{from}");
         let manifest = fs::read(release.join("backup/manifest.json")).unwrap();
         let manifest: Value = serde_json::from_slice(&manifest).unwrap();
         let groups = manifest["groups"].as_array().unwrap().len();
-        assert_eq!((&report["messages_here"], &report["groups_here"]), (&2.into(), &groups.into()));
+        assert_eq!((&report["messages_here"], &report["groups"]), (&2.into(), &groups.into()));
 
         let _node = support::TestProcess::serve(&config);
         let node = HttpClient::new(&format!("http://{address}"));

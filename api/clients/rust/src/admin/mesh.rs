@@ -35,11 +35,11 @@ impl AdminClient {
         account: &str,
         plan: &str,
         months: u32,
-    ) -> Result<u64, ClientError> {
+    ) -> Result<GrantResponse, ClientError> {
         let (method, path) = (Method::POST, "/admin/v1/mesh/grants");
         let body = GrantRequest { account: account.into(), plan: plan.into(), months };
         let response = self.call_json(method, path, &body, Duration::ZERO).await?;
-        parse::<GrantResponse>(&response).map(|grant| grant.until)
+        parse(&response)
     }
 
     /// Lists the orders for subscription plans whose payment is incomplete or too high.

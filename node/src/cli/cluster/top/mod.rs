@@ -65,11 +65,13 @@ pub(crate) fn run(args: &AdminArgs) -> Result<(), ExitError> {
         // Exit if the first request fails, because the connection options are probably wrong.
         let status = client.status().await?;
         if args.output == OutputFormat::Json {
-            return print_status(args.output, &status);
+            print_status(args.output, &status);
+            return Ok(());
         }
         if !io::stdout().is_terminal() || std::env::var_os("TERM").is_some_and(|it| it == "dumb") {
             outln!("{}", charts::format_summary(&status));
-            return print_status(args.output, &status);
+            print_status(args.output, &status);
+            return Ok(());
         }
         let signals = Signals::listen().context("cannot install signal handlers")?;
         // This also installs a panic hook that restores the terminal.
