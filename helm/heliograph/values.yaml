@@ -69,7 +69,7 @@ admissionPolicy:
   # are created on Kubernetes 1.30 or later, unless membership is manual.
   enabled: null
 
-# Recovery after a majority of the volumes was lost. See docs/guides/kubernetes.md.
+# Recovery after a majority of the volumes was lost. See docs/guides/lost-quorum.md.
 quorumRecovery:
   # Ids of the nodes whose volumes survived, for example [1]. If the cluster is unavailable, ALL NODES
   # ARE STOPPED until this list is empty again, and a Job prints the recovery plan.
@@ -117,7 +117,7 @@ client:
   maxConnections: 50000
 
 # The PROXY protocol, with which a layer-4 load balancer reports the clients' addresses. See
-# docs/guides/load-balancers.md.
+# docs/guides/proxies.md.
 proxyProtocol:
   # Networks of the load balancers that send the header. An empty list disables the protocol.
   trustedNetworks: []
@@ -127,7 +127,7 @@ proxyProtocol:
   optional: false
 
 # Private certificate authorities (CAs) for outgoing requests, including backups and restores. See
-# docs/guides/private-ca.md.
+# docs/guides/certificates.md.
 outbound:
   # ConfigMap with the CA certificates in PEM format. Restart the pods after you change its content.
   caConfigMapName: ""
@@ -351,7 +351,7 @@ backup:
   publicKeys: []
 
 # A Job that checks for loss, duplicates, reordering and downtime while you inject faults. See
-# docs/guides/chaos-external.md.
+# docs/guides/chaos.md.
 chaos:
   # Installs the Job's template as a suspended CronJob. With manual membership, it requires
   # admin.service.enabled.
@@ -368,7 +368,7 @@ chaos:
   # Whether a public certificate authority signed the certificate of chaos.urls.
   publicCa: false
 
-# Restores a backup into a new cluster during `helm install`. See docs/guides/kubernetes.md.
+# Restores a backup into a new cluster during `helm install`. See docs/guides/backup.md.
 restore:
   # Location of the backup: s3://bucket/folder/time, or a directory on the volume restore.claimName.
   # Node 1 restores it if its volume is empty. Clear restore.from with the next upgrade.
@@ -382,7 +382,7 @@ restore:
   claimName: ""
 
 # The S3-compatible object store for backups and restores. For workload identity, see
-# docs/guides/customize-chart.md.
+# docs/guides/backup.md.
 objectStore:
   # Region of the bucket.
   region: ""
@@ -480,7 +480,7 @@ persistence:
   # because Heliograph replicates the data itself.
   storageClass: ""
   # Secret whose key `wrapping-key` encrypts the storage keys, so that a stolen volume is unreadable.
-  # Once it is set, the nodes do not start without it. See docs/guides/wrapping-key.md.
+  # Once it is set, the nodes do not start without it. See docs/guides/secrets.md.
   wrappingKeySecretName: ""
 
 # CPU and memory for each node. See docs/design/capacity.md.
@@ -522,7 +522,7 @@ commonAnnotations: {}
 extraObjects: []
 
 # Patches that set any field of the chart's objects. Maps are merged, and so are list items with the
-# same name. See docs/guides/customize-chart.md.
+# same name. See docs/guides/kubernetes.md.
 overrides:
   # The metadata and spec of every pod, including those of jobs and tests.
   allPods: {}

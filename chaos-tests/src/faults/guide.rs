@@ -22,7 +22,7 @@ pub enum Guide {
     Salvage,
     /// The first node is removed, and is later added again (`scaling.md`).
     RemoveNode,
-    /// The first node is a single server, and grows into a cluster (`grow-one-server.md`).
+    /// The first node is a single server, and grows into a cluster (`one-server.md`).
     GrowOneServer,
 }
 

@@ -69,7 +69,7 @@ Adds labels or annotations to an object in place. Takes a list of the object, "l
 
 {{- /*
 Merges a patch into a map in place, like a strategic merge patch of Kubernetes. Takes a list of the
-map and the patch. docs/guides/customize-chart.md describes the rules.
+map and the patch. docs/guides/kubernetes.md describes the rules.
 */ -}}
 {{- define "heliograph.merge" -}}
 {{- $target := index . 0 -}}

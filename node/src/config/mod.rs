@@ -72,11 +72,11 @@ pub(crate) struct Config {
     /// Settings for the client listener.
     pub(crate) client: ClientSection,
     /// Settings for load balancers that report client addresses with the PROXY protocol. See
-    /// [Run behind a load balancer](../guides/load-balancers.md).
+    /// [Run behind a load balancer](../guides/proxies.md#use-a-layer-4-load-balancer).
     #[serde(default)]
     pub(crate) proxy_protocol: ProxyProtocolSection,
     /// Settings for all outgoing HTTPS requests, such as those to object stores and webhooks. See
-    /// [Trust a private CA](../guides/private-ca.md).
+    /// [Trust a private CA](../guides/certificates.md#trust-a-private-ca).
     #[serde(default)]
     pub(crate) outbound: OutboundSection,
     /// Settings for the admin API.

@@ -1,4 +1,4 @@
-//! Tests the chart values that `docs/guides/customize-chart.md` describes.
+//! Tests the chart values that `docs/guides/kubernetes.md` describes.
 
 use std::{fs, os::unix::fs::symlink};
 

@@ -47,7 +47,7 @@ id = 1
 data-dir = "."
 
 # Only nodes with a certificate from this server's CA can use the peer port. Keep the port closed in
-# your firewall until you add nodes (see docs/guides/grow-one-server.md).
+# your firewall until you add nodes (see docs/guides/one-server.md).
 [peer]
 certificate-file = "tls/node-1.crt"
 private-key-file = "tls/node-1.key"
