@@ -140,7 +140,7 @@ pub use metadata::{
     features::{Feature, SUPPORTED_FEATURES},
     group_placement::{Placement, Replica},
     member::{Member, MemberState},
-    settings::{ClientLimits, ClusterSettings, RuntimeSettings},
+    settings::ClusterSettings,
     topology::Topology,
 };
 pub use node::{Node, StartError};

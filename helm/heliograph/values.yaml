@@ -98,6 +98,8 @@ client:
   # Initial. Which new devices may register: any (open, the default), those that prove their key
   # (signed), invited ones (invite) or imported ones (closed).
   registration: ""
+  # Initial. Whether the cluster sends push notifications. The default, null, means true.
+  push: null
   # Initial. How WebSocket clients confirm a message. With pong (the default), a WebSocket Pong
   # counts as confirmation. With explicit, the app must confirm. Use explicit if a proxy sends the
   # Pongs.
@@ -164,8 +166,6 @@ operator:
 
 # Push notifications, which wake sleeping devices.
 push:
-  # Initial. Whether the cluster sends push notifications. The default, null, means true.
-  enabled: null
   # Contact email address for push services. Defaults to client.publicUrl.
   contact: ""
   # Private networks in which nodes may contact push services, for example [10.0.0.0/8]. Public

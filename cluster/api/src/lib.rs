@@ -25,13 +25,12 @@
 //!
 //! let cluster = heliograph_testkit::cluster();
 //! let content = base64::decode("aGVsbG8=").unwrap();
-//! assert!(content.len() <= cluster.relay.client_policy().max_content_bytes);
+//! assert!(content.len() <= cluster.relay.settings().message_size);
 //! ```
 
 pub mod admin;
 pub mod base64;
 pub mod blobs;
-mod client_policy;
 mod device_link;
 pub mod entities;
 mod env;
@@ -53,7 +52,6 @@ pub use futures_util::future::BoxFuture;
 
 pub use features::{Feature, SUPPORTED_FEATURES};
 
-pub use client_policy::ClientPolicy;
 pub use device_link::DeviceLink;
 pub use env::{Clock, Entropy, Env};
 pub use join_token::{JoinToken, ParseJoinTokenError};
@@ -65,7 +63,7 @@ pub use secrets::{
     WrongSecretVersion,
 };
 pub use services::ClusterServices;
-pub use settings::{AckPolicy, RegistrationPolicy, Setting, SettingError};
+pub use settings::{AckPolicy, RegistrationPolicy, SettingError, SettingValues, Settings};
 pub use size::{Size, SizeError};
 pub use subnet::{ParseSubnetError, Subnet};
 pub use traces::{AttributeValue, Span, TraceSink, TraceStage};

@@ -27,6 +27,7 @@ pub(super) async fn apply(
     deadline: Instant,
 ) -> Result<ApplyReport, AdminError> {
     let topology = membership.topology().ok_or(AdminError::NotBootstrapped)?;
+    state.validate().map_err(AdminError::DesiredState)?;
     let mut changed = Topology::clone(&topology);
     desired::apply(&mut changed, &state).map_err(AdminError::DesiredState)?;
     // A setting also changes if `state` no longer lists it.

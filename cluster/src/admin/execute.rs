@@ -18,9 +18,7 @@ use crate::{
     coordination::metadata_client::{MetadataClient, ProposeResult},
     membership::Membership,
     metadata::shard_map::{SplitRejection, SplitStep},
-    metadata::{
-        MetadataCommand, MetadataOutcome, member::MemberState, settings, topology::Topology,
-    },
+    metadata::{MetadataCommand, MetadataOutcome, member::MemberState, topology::Topology},
     model::ShardId,
     process::Process,
 };
@@ -53,13 +51,11 @@ pub(super) async fn execute_command(
 ) -> Result<AdminOutcome, AdminError> {
     validate_command(&command)?;
     let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
-    if let AdminCommand::Set { setting } = &command {
-        let mut settings = topology.settings.clone();
-        settings.set(setting.clone());
-        settings.validate().map_err(AdminError::Setting)?;
+    if let AdminCommand::Set { settings } = &command {
+        topology.settings.validate_changes(settings).map_err(AdminError::Setting)?;
     }
     if let AdminCommand::SetQuota { quota, .. } = &command {
-        settings::validate_quota(quota).map_err(AdminError::Setting)?;
+        quota.validate().map_err(AdminError::Setting)?;
     }
     let mut inputs = CommandInputs::default();
     let is_leaving = |node| {
@@ -300,7 +296,7 @@ fn to_metadata_command(
             };
             (state(node, drain_state), AdminOutcome::Done)
         }
-        AdminCommand::Set { setting } => (MetadataCommand::Set { setting }, AdminOutcome::Done),
+        AdminCommand::Set { settings } => (MetadataCommand::Set { settings }, AdminOutcome::Done),
         AdminCommand::ReplaceSecrets { names, version } => {
             let new = SecretReplacement::generate(&names, version, env.clock.wall_ms(), entropy);
             (MetadataCommand::ReplaceSecrets(new), AdminOutcome::Done)

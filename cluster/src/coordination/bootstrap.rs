@@ -240,8 +240,9 @@ impl Bootstrap {
         let mut settings = ClusterSettings { replicas: config.replicas, ..config.settings.clone() };
         if let Some(initial) = self.membership.initial_cluster() {
             settings.replicas = initial.replicas;
-            initial.settings.into_iter().for_each(|setting| settings.set(setting));
+            settings.set(&initial.settings);
         }
+        settings.store_defaults();
         self.process.env.entropy.fill(&mut settings.routing_key);
         self.process.env.entropy.fill(&mut settings.digest_key);
         settings.secrets = heliograph_cluster_api::Secrets::generate(&*self.process.env.entropy);

@@ -214,8 +214,8 @@ fn validate(process: &Process, initial: &DesiredState) -> Result<(Vec<NodeId>, u
         let error = DesiredStateError::TooFewNodes { nodes: nodes.len(), replicas };
         return Err(AdminError::DesiredState(error));
     }
-    let mut settings = process.config.settings.clone();
-    initial.settings.iter().flatten().for_each(|setting| settings.set(setting.clone()));
-    settings.validate().map_err(AdminError::Setting)?;
+    if let Some(settings) = &initial.settings {
+        process.config.settings.validate_changes(settings).map_err(AdminError::Setting)?;
+    }
     Ok((nodes.iter().copied().map(NodeId).collect(), replicas))
 }

@@ -149,7 +149,8 @@ async fn init_is_accepted_only_if_it_is_valid_and_all_seeds_are_empty() {
         let member =
             |id| Candidate { id, address: address(id), zone: String::new(), has_data: false };
         let members = ids.iter().copied().map(NodeId).map(member).collect();
-        let request = JoinRequest::Init(InitialCluster { members, replicas, settings: Vec::new() });
+        let request =
+            JoinRequest::Init(InitialCluster { members, replicas, settings: Default::default() });
         let (request, deadline) = (node_wire::encode(&request), Instant::now() + secs(10));
         sender.network.call_as_guest(&address(id), request, deadline).await.unwrap();
         node.components.membership.initial_cluster().is_some() || node.topology().is_some()

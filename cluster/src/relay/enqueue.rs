@@ -90,6 +90,6 @@ pub(crate) fn to_send_result(response: RelayResponse) -> Result<Accepted, RelayE
 }
 
 fn ttl_ms(message: &NewMessage, settings: &ClusterSettings) -> u64 {
-    let Some(requested) = message.ttl else { return settings.default_ttl_ms };
-    u64::try_from(requested.as_millis()).unwrap_or(u64::MAX).min(settings.shard_config.max_ttl_ms)
+    let ttl = message.ttl.unwrap_or(settings.current().default_ttl);
+    u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).min(settings.shard_config.max_ttl_ms)
 }

@@ -1,7 +1,7 @@
 //! Wire format of the guest calls with which nodes create or join a cluster. The encoding is that
 //! of `node_wire`.
 
-use heliograph_cluster_api::Setting;
+use heliograph_cluster_api::SettingValues;
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -64,7 +64,7 @@ pub(crate) struct InitialCluster {
     pub(crate) members: Vec<Candidate>,
     pub(crate) replicas: u8,
     /// Settings that take precedence over those in the nodes' configuration.
-    pub(crate) settings: Vec<Setting>,
+    pub(crate) settings: SettingValues,
 }
 
 /// A process that asks for admission. Its certificate provides the node id.

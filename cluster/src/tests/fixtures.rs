@@ -5,7 +5,7 @@ pub(crate) mod compat;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    AcceptPolicy, ContactState, JoinToken, Quota, RegistrationPolicy, Setting,
+    AcceptPolicy, ContactState, JoinToken, Quota, SettingValues,
     admin::{DeadLetterAction, IssueKind},
 };
 use heliograph_storage::GroupId;
@@ -16,7 +16,7 @@ use crate::{
     machine::{
         Ban, Command, CommandBatch, ContactsChange, EntityCommand, LinkedCopy, OutboxEpoch,
         QuotaOverrides, Register, RegistrationRules, ReleaseDevice, RoutedMessage, ShardConfig,
-        ShardQuotas, UpdateContacts,
+        UpdateContacts,
     },
     metadata::{
         MetadataCommand, MetadataOutcome,
@@ -125,7 +125,7 @@ fn batches() -> Vec<CommandBatch> {
         },
     ]);
     let recovery = relay::recovery().map(|command| Command::Recovery(command.into())).into();
-    let shard_quotas = ShardQuotas::from_config(&ShardConfig::default());
+    let shard_quotas = ShardConfig::default().initial_quotas;
     let quota_commands = vec![Command::SetQuotas(shard_quotas.into())];
     let override_commands =
         vec![Command::SetQuotaOverrides(QuotaOverrides([(mailbox, (200, 2 << 20))].into()).into())];
@@ -156,12 +156,20 @@ fn batches() -> Vec<CommandBatch> {
 fn metadata_commands() -> Vec<MetadataCommand> {
     use MetadataCommand as C;
     let (node, group, token_hash) = (NodeId(4), GroupId(2), Some([9; 32]));
+    let settings = SettingValues::parse(&[
+        ("message-size", "4KiB"),
+        ("default-ttl", "1h"),
+        ("registration", "invite"),
+        ("files", "off"),
+        ("banned-networks", "192.0.2.0/24"),
+    ]);
+    let settings = settings.unwrap();
     let topology = Topology {
         version: 1,
         members: vec![Member::initial(node, "node-4:7400".into(), "west".into())],
         metadata: Placement::initial(&[node]),
         shards: vec![Placement::initial(&[node])],
-        settings: ClusterSettings::default(),
+        settings: ClusterSettings { stored: settings.clone().into(), ..ClusterSettings::default() },
         features: 1,
         extensions: Default::default(),
     };
@@ -184,11 +192,7 @@ fn metadata_commands() -> Vec<MetadataCommand> {
         C::ActivateFeatures { features: 1 },
         C::SetState { node, state: MemberState::Restarting { boot_id: 5 } },
         C::Restarted { node, boot_id: 5 },
-        C::Set { setting: Setting::MessageBytes(4096) },
-        C::Set { setting: Setting::RequestsBurst(7) },
-        C::Set { setting: Setting::Registration(RegistrationPolicy::Invite) },
-        C::Set { setting: Setting::Files(false) },
-        C::Set { setting: Setting::ConnectionBandwidth(65_536) },
+        C::Set { settings },
         C::SetQuota {
             mailbox: MailboxKey([0xab; 16]),
             quota: Quota { rate: Some(1024), ..Quota::default() },

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use heliograph_cluster_api::{
-    MessageRef, MessageStatus, RevokeScope, Setting, admin::AdminCommand, model::MessageId,
+    MessageRef, MessageStatus, RevokeScope, SettingValues, admin::AdminCommand, model::MessageId,
 };
 use tokio::time::sleep;
 
@@ -55,7 +55,8 @@ async fn fetch_ids(cluster: &Cluster, node: usize, device: &Device) -> Vec<Strin
 }
 
 fn set_retention(seconds: u64) -> AdminCommand {
-    AdminCommand::Set { setting: Setting::PongRetentionMs(seconds * 1000) }
+    let settings = SettingValues::parse(&[("pong-retention", &format!("{seconds}s"))]);
+    AdminCommand::Set { settings: settings.unwrap() }
 }
 
 #[test]

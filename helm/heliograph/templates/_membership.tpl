@@ -91,7 +91,7 @@ nodes = [{{ replace "," ", " $ids }}]
 {{- $named := dict
   "registration" .Values.client.registration
   "acknowledgement" .Values.client.acknowledgement
-  "push" .Values.push.enabled
+  "push" .Values.client.push
   "stun-urls" .Values.calls.stunUrls
   "turn-urls" .Values.calls.turnUrls
 -}}

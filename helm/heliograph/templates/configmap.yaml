@@ -44,9 +44,8 @@ data:
 {{- $_ := set $values "automatic" (dict "certificateNames" (append $names "localhost" | uniq)) -}}
 {{- $_ := set $values.admin.service "enabled" true -}}
 {{- /* The Job applies the cluster settings. In this file, a change would restart the pods. */ -}}
-{{- $_ := unset (unset $values.client "registration") "acknowledgement" -}}
+{{- $_ := unset (unset (unset $values.client "registration") "acknowledgement") "push" -}}
 {{- $_ := unset (unset $values.calls "stunUrls") "turnUrls" -}}
-{{- $_ := unset $values.push "enabled" -}}
 {{- include "heliograph.configBody" (dict "Values" $values "Chart" .Chart "Release" .Release) -}}
 {{- end -}}
 
@@ -104,6 +103,9 @@ data:
     {{- if or .Values.client.tlsSecretName (not (or .Values.automatic .Values.acme.names)) }}
     certificate-file = "/etc/heliograph/client/tls.crt"
     private-key-file = "/etc/heliograph/client/tls.key"
+    {{- end }}
+    {{- if kindIs "bool" .Values.client.push }}
+    push = {{ .Values.client.push }}
     {{- end }}
     {{- with .Values.client.registration }}
     registration = {{ . | quote }}
@@ -165,9 +167,6 @@ data:
     {{- end }}
 
     [push]
-    {{- if kindIs "bool" .Values.push.enabled }}
-    enabled = {{ .Values.push.enabled }}
-    {{- end }}
     allowed-private-networks = {{ toJson .Values.push.allowedPrivateNetworks }}
     {{- with .Values.push.contact }}
     contact = {{ . | quote }}

@@ -14,8 +14,12 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster::{ClusterSettings, Convergence, MemberState, Topology};
-use heliograph_cluster_api::{Setting, admin::Comparison, settings::DEFINITIONS};
+use heliograph_cluster::{Convergence, MemberState, Topology};
+use heliograph_cluster_api::{
+    SettingValues,
+    admin::Comparison,
+    settings::{Allowed, DEFINITIONS, Definition},
+};
 use serde::{Deserialize, Serialize};
 
 use super::Config;
@@ -96,7 +100,9 @@ impl EffectiveConfig {
             dedup_window_ms: topology.settings.shard_config.dedup_window_ms,
             removed: configured.filter(|id| was_member(id) && !members.contains_key(id)).collect(),
             members,
-            settings: setting_values(&topology.settings),
+            settings: loggable(&topology.settings.all())
+                .map(|(setting, text)| (setting.name().to_owned(), text))
+                .collect(),
             overridden: overridden_keys(topology),
             zoned: topology.extensions.desired.zones.iter().flatten().map(|(id, _)| *id).collect(),
             differences: differences(topology),
@@ -196,10 +202,9 @@ impl EffectiveConfig {
     }
 
     fn setting_drift(&self, config: &Config) -> Vec<Drift> {
-        let configured = setting_values(&config.initial_settings());
-        let drift = config.settings.iter().filter_map(|setting| {
-            let (key, name) = (setting.definition().key, setting.name());
-            let (configured, effective) = (configured.get(name)?, self.settings.get(name)?);
+        let drift = loggable(&config.settings).filter_map(|(setting, configured)| {
+            let (key, name) = (setting.key, setting.name());
+            let (configured, effective) = (&configured, self.settings.get(name)?);
             let value = if configured.contains(' ') { "NETWORK,..." } else { configured };
             (configured != effective).then(|| Drift {
                 key,
@@ -217,7 +222,7 @@ impl EffectiveConfig {
 fn overridden_keys(topology: &Topology) -> BTreeSet<String> {
     let desired = &topology.extensions.desired;
     let keys = [desired.replicas.map(|_| REPLICAS), desired.nodes.as_ref().map(|_| MEMBERS)];
-    let settings = desired.settings.iter().flatten().map(|setting| setting.definition().key);
+    let settings = desired.settings.iter().flat_map(SettingValues::texts).map(|(it, _)| it.key);
     keys.into_iter().flatten().chain(settings).map(str::to_owned).collect()
 }
 
@@ -236,26 +241,23 @@ fn format_difference(key: &str, configured: &str, effective: &str) -> String {
     format!("`{key}` is {configured}, but {effective} is in force.")
 }
 
-/// Returns the value of each cluster setting, by name, as text that can be compared and logged.
-fn setting_values(settings: &ClusterSettings) -> BTreeMap<String, String> {
-    let text = |setting: &Setting| match setting {
+/// Returns each setting with its value, as text that can be compared and logged.
+fn loggable(settings: &SettingValues) -> impl Iterator<Item = (&'static Definition, String)> {
+    settings.texts().map(|(setting, text)| match setting.allowed {
         // These lists contain IP addresses of clients, which must never be logged. Use a hash of
         // the list instead.
-        Setting::SharedNetworks(list) | Setting::BannedNetworks(list) if !list.is_empty() => {
-            let sorted: BTreeSet<_> = list.iter().map(ToString::to_string).collect();
-            let text = Vec::from_iter(sorted).join(",");
-            let digest = blake3::hash(text.as_bytes()).to_hex();
-            format!("a list of networks with the digest {}", &digest[..6])
+        Allowed::Networks(_) if text != "none" => {
+            let sorted = Vec::from_iter(BTreeSet::from_iter(text.split(','))).join(",");
+            let digest = blake3::hash(sorted.as_bytes()).to_hex();
+            (setting, format!("a list of networks with the digest {}", &digest[..6]))
         }
-        _ => setting.text(),
-    };
-    settings.all().iter().map(|setting| (setting.name().to_owned(), text(setting))).collect()
+        _ => (setting, text),
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster::{Member, NodeId, Placement};
-    use heliograph_cluster_api::RegistrationPolicy;
+    use heliograph_cluster::{ClusterSettings, Member, NodeId, Placement};
 
     use super::*;
 
@@ -314,14 +316,19 @@ mod tests {
     fn every_configurable_cluster_setting_is_checked_for_drift() {
         let topology = bootstrapped_topology(&config(ONE_MEMBER, "", &[]));
         for definition in DEFINITIONS {
-            let texts = ["off", "closed", "explicit", "111", "7", "1MiB", "2MiB", "1m", "31days"];
-            let lists = ["192.0.2.0/24", "stun:a", "turn:a"];
-            let parsed =
-                texts.into_iter().chain(lists).filter_map(|text| definition.parse(text).ok());
-            let mut changed =
-                parsed.filter(|it| it.validate().is_ok() && *it != definition.default);
+            let texts = match definition.allowed {
+                Allowed::Switch => "on off".to_owned(),
+                Allowed::OneOf(words) => words.join(" "),
+                Allowed::Range { unit, min, .. } => {
+                    [min, min + 1].map(|it| unit.format(it)).join(" ")
+                }
+                Allowed::Networks(_) => "192.0.2.0/24".to_owned(),
+                Allowed::Urls(scheme) => format!("{scheme}:a"),
+            };
+            let mut values = texts.split(' ').map(|text| definition.parse(text).unwrap());
+            let changed = values.find(|raw| *raw != definition.default_value()).unwrap();
             let mut config = config(ONE_MEMBER, "", &[]);
-            config.settings = vec![changed.next().expect(definition.key)];
+            config.settings.0.insert(definition.name().to_owned(), changed);
             assert_eq!(drifted_keys(&topology, &config), [definition.key]);
         }
         for key in bootstrap_keys() {
@@ -333,7 +340,7 @@ mod tests {
     fn setting_drifts_only_if_explicitly_configured() {
         let implicit = config(ONE_MEMBER, "", &[]);
         let mut topology = bootstrapped_topology(&implicit);
-        topology.settings.runtime.registration = RegistrationPolicy::Invite;
+        topology.settings.set(&SettingValues::parse(&[("registration", "invite")]).unwrap());
         assert_eq!(drift(&topology, &implicit), []);
 
         let explicit = config(ONE_MEMBER, "registration = \"open\"", &[]);
@@ -342,8 +349,8 @@ mod tests {
         };
         assert_eq!(found.problem, "`client.registration` is open, but invite is in force.");
         assert!(found.fix.contains("`heliograph cluster set registration open`"), "{}", found.fix);
-        let overridden = config(ONE_MEMBER, "", &[("HELIOGRAPH_PUSH__ENABLED", "false")]);
-        assert_eq!(drifted_keys(&topology, &overridden), ["push.enabled"]);
+        let overridden = config(ONE_MEMBER, "", &[("HELIOGRAPH_CLIENT__PUSH", "false")]);
+        assert_eq!(drifted_keys(&topology, &overridden), ["client.push"]);
 
         let ignoring = format!("{ONE_MEMBER}\nignore-drift = [\"client.registration\"]");
         assert_eq!(drift(&topology, &config(&ignoring, "registration = \"open\"", &[])), []);
@@ -379,7 +386,7 @@ mod tests {
             replicas: Some(3),
             nodes: Some([1].into()),
             zones: Some([(1, String::new())].into()),
-            settings: Some(vec![Setting::Registration(RegistrationPolicy::Open)]),
+            settings: Some(SettingValues::parse(&[("registration", "open")]).unwrap()),
             confirm_single_replica: None,
         };
         assert_eq!(drift(&topology, &config), []);

@@ -6,7 +6,7 @@ use std::{
 };
 
 use figment::{Figment, error::Kind, providers::Serialized, value::Value};
-use heliograph_cluster_api::{Setting, SettingError};
+use heliograph_cluster_api::{SettingError, SettingValues};
 use serde_json::Value as Json;
 
 use super::{
@@ -95,13 +95,14 @@ pub(crate) fn load(
 
 /// Removes the cluster settings from the configuration `values`, and returns them. Their ranges are
 /// checked later, together with the rules that involve several settings.
-fn take_settings(values: &mut Json) -> Result<Vec<Setting>, SettingError> {
+fn take_settings(values: &mut Json) -> Result<SettingValues, SettingError> {
     let settings = KEYS.iter().filter_map(|key| {
         let (definition, (section, name)) = (key.setting?, key.name.split_once('.')?);
         let text = to_text(&values.get_mut(section)?.as_object_mut()?.remove(name)?);
-        Some(definition.parse(&text).map_err(|_| key.error(text)))
+        let raw = definition.parse(&text).map_err(|_| key.error(text));
+        Some(raw.map(|raw| (name.to_owned(), raw)))
     });
-    settings.collect()
+    settings.collect::<Result<_, _>>().map(SettingValues)
 }
 
 fn check_ranges(values: &mut Json) -> Result<(), SettingError> {

@@ -30,7 +30,7 @@ use std::{
 
 use heliograph_cluster::{ClusterSettings, SplitConfig};
 pub(crate) use heliograph_cluster_api::Size;
-use heliograph_cluster_api::{Setting, settings::DEFAULT_DEDUP_WINDOW_MS};
+use heliograph_cluster_api::{SettingValues, settings::DEFAULT_DEDUP_WINDOW_MS};
 use heliograph_server::{ListenerLimits, MIN_MEMORY_BYTES, ProxyProtocolConfig, Subnet};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -127,7 +127,7 @@ pub(crate) struct Config {
     pub(crate) shutdown: ShutdownSection,
     /// The cluster settings that are set in the configuration file or the environment.
     #[serde(skip)]
-    pub(crate) settings: Vec<Setting>,
+    pub(crate) settings: SettingValues,
     /// The keys in [`drift::bootstrap_keys`] that are set in the configuration file or the
     /// environment, and not left at their default. These keys only take effect when a cluster is
     /// formed or a node joins.
@@ -139,7 +139,8 @@ impl Config {
     /// Returns the cluster settings that a new cluster takes from this configuration when it is
     /// formed.
     pub(crate) fn initial_settings(&self) -> ClusterSettings {
-        let mut settings = ClusterSettings::initial(self.settings.clone());
+        let mut settings = ClusterSettings::default();
+        settings.set(&self.settings);
         settings.shard_config.dedup_window_ms =
             u64::try_from(self.limits.dedup_window.as_millis()).unwrap_or(u64::MAX);
         settings

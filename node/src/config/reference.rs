@@ -69,12 +69,13 @@ fn facts(key: &Key) -> Vec<String> {
     }
     if let Some(definition) = key.setting {
         let unit = match definition.allowed {
-            Allowed::Range { unit: Unit::Bytes, .. } => ", in bytes",
-            Allowed::Range { unit: Unit::Milliseconds, .. } => ", in milliseconds",
+            Allowed::Range { unit: Unit::Bytes, .. } => " (in bytes in the admin API)",
+            Allowed::Range { unit: Unit::Milliseconds, .. } => {
+                " (in milliseconds in the admin API)"
+            }
             _ => "",
         };
-        let (name, api_name) = (definition.name(), definition.api_name());
-        facts.push(format!("Cluster setting: `{name}` (admin API: `{api_name}`{unit})"));
+        facts.push(format!("Cluster setting: `{}`{unit}", definition.name()));
     }
     facts
 }

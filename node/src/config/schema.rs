@@ -48,7 +48,7 @@ fn remove_noise(schema: &mut Schema) {
 
 /// Returns the schema of a cluster setting as it is written in the configuration file.
 fn setting_schema(definition: &Definition, size: &Schema, duration: &Schema) -> Value {
-    let (mut schema, mut default) = (definition.allowed.raw_schema(), definition.default.raw());
+    let (mut schema, mut default) = (definition.allowed.raw_schema(), definition.default_value());
     match definition.allowed {
         Allowed::Range { unit: unit @ (Unit::Bytes | Unit::Milliseconds), min, max, .. } => {
             schema = json!(if unit == Unit::Bytes { size } else { duration });
@@ -56,7 +56,7 @@ fn setting_schema(definition: &Definition, size: &Schema, duration: &Schema) -> 
             if max < u64::MAX {
                 schema["x-maximum"] = unit.format(max).into();
             }
-            default = definition.default.text().into();
+            default = definition.allowed.format(&default).into();
         }
         Allowed::Range { min, .. } => schema["minimum"] = min.into(),
         _ => {}

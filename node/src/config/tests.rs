@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use heliograph_cluster_api::{
-    RegistrationPolicy,
+    RegistrationPolicy, SettingValues,
     settings::{Allowed, DEFINITIONS, Definition},
 };
 use serde_json::{Value, json};
@@ -90,7 +90,7 @@ fn minimal_file_uses_documented_defaults() {
     assert_eq!((config.cluster.shards, config.cluster.replicas), (3, 3));
     assert_eq!(config.cluster.replace_after, Duration::from_secs(600));
     assert_eq!(config.client.listen.to_string(), "0.0.0.0:8443");
-    assert_eq!(config.initial_settings().runtime.registration, RegistrationPolicy::Open);
+    assert_eq!(config.initial_settings().current().registration, RegistrationPolicy::Open);
     assert_eq!(config.shutdown.timeout, Duration::from_secs(20));
 }
 
@@ -142,7 +142,7 @@ fn environment_overrides_file() {
 fn zero_from_environment_removes_size_limit() {
     let environment = [("HELIOGRAPH_LIMITS__SENDER_FILES_SIZE", "0")];
     let config = load_with(&minimal_config(), &environment).unwrap();
-    assert_eq!(config.initial_settings().runtime.sender_file_bytes, 0);
+    assert_eq!(config.initial_settings().current().sender_files_size, 0);
 }
 
 #[test]
@@ -216,10 +216,10 @@ fn load_from_both_sources(key: &str, value: &Value) -> [Result<Config, String>; 
 /// write it and as the admin API takes it.
 fn documented_values(definition: &Definition) -> Vec<(Value, Value)> {
     let key = schema::Key::find(definition.key).unwrap();
-    let raw_default = definition.default.raw();
+    let raw_default = definition.default_value();
     let mut values = vec![
         (key.schema["default"].clone(), raw_default.clone()),
-        (definition.default.text().into(), raw_default),
+        (definition.allowed.format(&raw_default).into(), raw_default),
     ];
     let pairs = match definition.allowed {
         Allowed::Switch => json!([["on", true], ["off", false], [true, true], [false, false]]),
@@ -245,14 +245,14 @@ fn documented_setting_values_are_accepted_everywhere() {
     for definition in DEFINITIONS {
         for (written, raw) in documented_values(definition) {
             let context = format!("{} = {written}", definition.key);
-            let request = json!({ definition.api_name(): raw }).to_string();
-            let from_api: Setting = serde_json::from_str(&request).expect(&context);
+            let request = json!({ definition.name(): raw }).to_string();
+            let from_api: SettingValues = serde_json::from_str(&request).expect(&context);
             assert_eq!(from_api.validate(), Ok(()), "{context}");
-            let from_cli = Definition::find(definition.name()).unwrap().parse(&to_text(&written));
+            let from_cli = SettingValues::parse(&[(definition.name(), &to_text(&written))]);
             assert_eq!(from_cli.as_ref(), Ok(&from_api), "{context}");
             for config in load_from_both_sources(definition.key, &written) {
                 let settings = config.expect(&context).initial_settings();
-                assert!(settings.all().contains(&from_api), "{context}");
+                assert_eq!(settings.all().0[definition.name()], raw, "{context}");
             }
         }
     }
@@ -268,7 +268,10 @@ fn setting_values_just_out_of_range_are_rejected_everywhere() {
         for raw in outside.filter(|raw| *raw > 0 || !can_be_unlimited) {
             let (text, allowed) = (unit.format(raw), definition.allowed);
             let message = |name| format!("invalid value `{text}`: `{name}` must be {allowed}");
-            let error = definition.parse(&text).unwrap().validate().unwrap_err();
+            let error = SettingValues::parse(&[(definition.name(), &text)])
+                .unwrap()
+                .validate()
+                .unwrap_err();
             assert_eq!(error.to_string(), message(definition.name()));
             let results = load_from_both_sources(definition.key, &text.as_str().into());
             for (result, source) in results.into_iter().zip(["heliograph.toml:", "environment"]) {

@@ -6,7 +6,7 @@ use std::{
     path::PathBuf,
 };
 
-use heliograph_cluster_api::{Setting, SettingError, settings::Definition};
+use heliograph_cluster_api::{SettingError, settings::Definition};
 use heliograph_mosaic_wire::{MAX_BOOTSTRAP_BYTES, format_server_urls};
 
 use super::{
@@ -297,13 +297,12 @@ fn validate_client(config: &Config) -> Result<(), ValidationError> {
 }
 
 fn validate_settings(config: &Config) -> Result<(), ValidationError> {
-    config.initial_settings().validate().map_err(|error| {
+    let settings = config.initial_settings();
+    settings.validate_changes(&config.settings).map_err(|error| {
         let setting = Definition::find(error.setting).map_or(error.setting, |found| found.key);
         ValidationError::Value(SettingError { setting, ..error })
     })?;
-    let uses_turn =
-        |setting: &Setting| matches!(setting, Setting::TurnUrls(urls) if !urls.is_empty());
-    if config.settings.iter().any(uses_turn) && config.calls.turn_secret_file.is_none() {
+    if !settings.current().turn_urls.is_empty() && config.calls.turn_secret_file.is_none() {
         return Err(ValidationError::MissingTurnSecret);
     }
     Ok(())

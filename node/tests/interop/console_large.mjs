@@ -44,7 +44,7 @@ export const largeStatus = (rate) => ({
   nodes: range(NODES).map((index) => node(index + 1)),
   groups: range(SHARDS + 1).map(group),
   moves: [],
-  settings: [],
+  settings: {},
   traffic: traffic(rate),
   backlog: { messages: 300_000 + rate * 3, bytes: 2 ** 28, oldest_age_seconds: 7200 },
 });

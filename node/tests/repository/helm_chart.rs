@@ -383,13 +383,12 @@ fn readiness_probe_excludes_certificate_with_acme() {
 #[ignore = "requires helm"]
 fn chart_writes_cluster_settings_only_when_set() {
     let set = json!({
-        "client": { "registration": "open", "acknowledgement": "pong" },
-        "push": { "enabled": true },
+        "client": { "registration": "open", "acknowledgement": "pong", "push": true },
         "calls": { "stunUrls": [], "turnUrls": [] },
     });
     for (values, is_written) in [(json!({}), false), (set, true)] {
         let rendered = render_chart(&values).unwrap();
-        for key in ["registration", "acknowledgement", "enabled", "stun-urls", "turn-urls"] {
+        for key in ["registration", "acknowledgement", "push", "stun-urls", "turn-urls"] {
             assert_eq!(rendered.contains(&format!("    {key} = ")), is_written, "{key}");
         }
     }

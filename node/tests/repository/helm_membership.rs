@@ -42,8 +42,7 @@ fn changed_values() -> Value {
         "zones": [{ "name": "east", "storageClass": "e" }, { "name": "west", "storageClass": "w" }],
         "nodeZones": { "1": "north" },
         "settings": { "message-size": "32KiB", "requests-burst": 1_000_000 },
-        "client": { "registration": "invite", "acknowledgement": "explicit" },
-        "push": { "enabled": false },
+        "client": { "registration": "invite", "acknowledgement": "explicit", "push": false },
         "calls": { "stunUrls": ["stun:a.example:3478"] },
         "persistence": { "initialSize": "50Gi", "size": "1Ti" },
     })

@@ -1,8 +1,8 @@
-// Shows the cluster settings under the names that `heliograph cluster set` uses.
+// Shows the cluster settings.
 
 import { $, element, show } from "./elements.js";
 import { format, formatDuration, size } from "./format.js";
-// The node generates this module. Its keys are the names that the admin API uses.
+// The node generates this module from its table of settings.
 import definitions from "./setting-definitions.js";
 
 function formatValue(value, unit) {
@@ -15,11 +15,12 @@ function formatValue(value, unit) {
 }
 
 export function showSettings({ settings }) {
-  const rows = settings.flatMap(Object.entries).map(([key, value]) => {
-    // A node that was upgraded after this page was loaded can report an unknown setting.
-    const { name = key, summary = "", unit } = definitions[key] ?? {};
+  // A node that was upgraded after this page was loaded can report an unknown setting.
+  const names = new Set([...definitions.map(({ name }) => name), ...Object.keys(settings)]);
+  const rows = [...names].filter((name) => name in settings).map((name) => {
+    const { summary = "", unit } = definitions.find((definition) => definition.name === name) ?? {};
     const term = Object.assign(element("dt", name), { title: summary });
-    return element("div", "", "", term, element("dd", formatValue(value, unit)));
+    return element("div", "", "", term, element("dd", formatValue(settings[name], unit)));
   });
   show($("#settings dl"), ...rows);
 }

@@ -8,14 +8,14 @@ use heliograph_admin_wire::{
     SalvageRequest,
 };
 use heliograph_cluster_api::{
-    ClusterServices, Setting,
+    ClusterServices, SettingValues,
     admin::{
         AdminCommand, AdminOutcome, ClockAction, ClusterAdmin, ClusterStatus, DeadLetterAction,
         DeadLetterId, DesiredState, DrainUntil, NodeState, PendingIssues, SalvageReport,
     },
     model::DeviceId,
 };
-use heliograph_server::{AuditDetails, Json, Path, Problem, codes};
+use heliograph_server::{AuditDetails, FieldError, Json, Path, Problem, codes};
 use http::request::Parts;
 use tokio::time::Instant;
 
@@ -355,9 +355,11 @@ pub(crate) async fn finish_upgrade(State(admin): Admin) -> Result<Json<ChangeRes
 }
 
 /// Change a cluster setting.
+///
+/// The body contains exactly one setting. To change several at once, apply a desired state.
 #[utoipa::path(
     post, path = "/admin/v1/settings", operation_id = "updateSetting", tag = "cluster",
-    request_body = Setting,
+    request_body(content = SettingValues, example = json!({"files": true})),
     responses(
         (status = 200, description = "The change was accepted", body = ChangeResponse),
         codes::BAD_JSON, codes::VALIDATION_FAILED, ChangeProblems,
@@ -366,10 +368,14 @@ pub(crate) async fn finish_upgrade(State(admin): Admin) -> Result<Json<ChangeRes
 pub(crate) async fn update_setting(
     State(admin): Admin,
     audit: AuditDetails,
-    Json(setting): Json<Setting>,
+    Json(settings): Json<SettingValues>,
 ) -> Result<Json<ChangeResponse>, Problem> {
-    values::setting(&*admin, &audit, &setting).await;
-    execute(&*admin, AdminCommand::Set { setting }).await
+    if settings.0.len() != 1 {
+        let detail = "The body must contain exactly one setting.".into();
+        return Err(vec![FieldError { field: "setting", code: "invalid", detail }].into());
+    }
+    values::setting(&*admin, &audit, &settings).await;
+    execute(&*admin, AdminCommand::Set { settings }).await
 }
 
 /// Set the quotas of one device.

@@ -55,8 +55,7 @@ fn setting_definitions() -> String {
             Allowed::Range { unit, .. } => Some(unit),
             _ => None,
         };
-        let (name, summary) = (definition.name(), definition.summary());
-        (definition.api_name(), json!({ "name": name, "summary": summary, "unit": unit }))
+        json!({ "name": definition.name(), "summary": definition.summary(), "unit": unit })
     });
     format!("export default {};\n", Value::from_iter(definitions))
 }

@@ -1,7 +1,7 @@
 //! Per-device bandwidth limits.
 //!
-//! The client policy sets a rate in bytes per second. All connections of a device to this node
-//! share that rate.
+//! The setting `device-bandwidth` is a rate in bytes per second. All connections of a device to
+//! this node share that rate.
 
 use std::{
     sync::{
@@ -11,12 +11,12 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster_api::{ClientPolicy, Relay, model::DeviceId};
+use heliograph_cluster_api::{Relay, Settings, model::DeviceId};
 use heliograph_server::{BandwidthLimiter, ClientContext, Throttle, TrafficDirection};
 use tokio::time::Instant;
 
 /// Interval between checks of whether any bandwidth limit is configured.
-const POLICY_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const SETTINGS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Bandwidth usage of each device on this node.
 pub(crate) struct DeviceBandwidth {
@@ -44,15 +44,15 @@ impl DeviceBandwidth {
         }
     }
 
-    /// Polls the client policy and enables accounting while a bandwidth limit is set. Never
-    /// returns.
-    pub(crate) async fn watch_policy(self: Arc<Self>) {
+    /// Polls the settings and enables accounting while a bandwidth limit is set. Never returns.
+    pub(crate) async fn watch_settings(self: Arc<Self>) {
         loop {
-            let policy = self.relay.client_policy();
-            let has_limits =
-                policy.device_rate > 0 || policy.link_rate > 0 || policy.has_quota_overrides;
+            let settings = self.relay.settings();
+            let has_limits = settings.device_bandwidth > 0
+                || settings.connection_bandwidth > 0
+                || self.relay.has_quota_overrides();
             self.is_enabled.store(has_limits, Relaxed);
-            tokio::time::sleep(POLICY_POLL_INTERVAL).await;
+            tokio::time::sleep(SETTINGS_POLL_INTERVAL).await;
         }
     }
 }
@@ -66,7 +66,7 @@ struct DeviceThrottle {
 impl DeviceThrottle {
     fn rate(&self) -> u64 {
         let relay = &*self.bandwidth.relay;
-        device_rate(relay, &self.device, &relay.client_policy())
+        device_rate(relay, &self.device, &relay.settings())
     }
 }
 
@@ -83,7 +83,6 @@ impl Throttle for DeviceThrottle {
 }
 
 /// Returns a device's bandwidth limit in bytes per second, or 0 if it is unlimited.
-pub(crate) fn device_rate(relay: &dyn Relay, device: &DeviceId, policy: &ClientPolicy) -> u64 {
-    let rate_override = if policy.has_quota_overrides { relay.quota(device).rate } else { None };
-    rate_override.unwrap_or(policy.device_rate)
+pub(crate) fn device_rate(relay: &dyn Relay, device: &DeviceId, settings: &Settings) -> u64 {
+    relay.quota(device).rate.unwrap_or(settings.device_bandwidth)
 }

@@ -3,7 +3,7 @@
 //! A target accepts arbitrary bytes and panics if an invariant is violated. `chaos-tests/fuzz/` runs the
 //! targets under libFuzzer, and a unit test runs them on a stored corpus.
 
-use heliograph_cluster_api::ClientPolicy;
+use heliograph_cluster_api::Settings;
 
 use crate::{
     auth::registration::parse_registration,
@@ -15,12 +15,12 @@ use crate::{
 /// limits and that the fields survive a serialization round trip.
 pub fn request(input: &[u8]) {
     let Ok(object) = JsonObject::parse(input) else { return };
-    let policy = ClientPolicy::default();
+    let settings = Settings::default();
     if let Ok(message::MessageRequest { message: request, .. }) =
-        message::MessageRequest::parse(&object, &policy)
+        message::MessageRequest::parse(&object, &settings)
     {
-        assert!(!request.content.is_empty() && request.content.len() <= policy.max_content_bytes);
-        assert!(request.ttl.is_none_or(|ttl| !ttl.is_zero() && ttl <= policy.max_ttl));
+        assert!(!request.content.is_empty() && request.content.len() <= settings.message_size);
+        assert!(request.ttl.is_none_or(|ttl| !ttl.is_zero() && ttl <= settings.max_ttl));
     }
     if let Ok(items) = message::parse_acknowledgement(&object) {
         assert!(items.len() <= message::MAX_ACK_ITEMS);

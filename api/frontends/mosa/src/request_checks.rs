@@ -87,7 +87,7 @@ impl Authorizer {
         headers::check_timestamp(
             request_headers,
             self.env.clock.wall_ms(),
-            self.relay.client_policy().max_timestamp_skew,
+            self.relay.settings().timestamp_skew,
         )
     }
 
@@ -124,7 +124,7 @@ impl Authorizer {
 
     /// Counts one request against the device's rate limit.
     pub(crate) fn consume_rate_limit(&self, device: &DeviceId) -> RateLimitStatus {
-        self.request_limiter.acquire(device, self.relay.client_policy().into(), Instant::now())
+        self.request_limiter.acquire(device, self.relay.settings().as_ref().into(), Instant::now())
     }
 }
 

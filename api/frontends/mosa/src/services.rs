@@ -78,9 +78,9 @@ impl Services {
             |(push, tasks)| push.run(tasks),
         );
         tasks.spawn_restarting(
-            "bandwidth-policy",
+            "bandwidth-settings",
             bandwidth.clone(),
-            DeviceBandwidth::watch_policy,
+            DeviceBandwidth::watch_settings,
         );
 
         Self {

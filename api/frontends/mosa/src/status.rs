@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use axum::extract::State;
 use heliograph_cluster_api::{
-    ClientPolicy, ClusterServices, Env, Relay,
+    ClusterServices, Env, Relay, Settings,
     entities::Entities,
     model::{MAX_DEVICE_ID_BYTES, MAX_MESSAGE_ID_BYTES},
 };
@@ -59,13 +59,13 @@ impl StatusService {
     }
 
     /// Returns the `limits` object of the status response.
-    fn limits(&self, policy: &ClientPolicy, max_body_bytes: usize) -> GatewayLimits {
+    fn limits(&self, settings: &Settings, max_body_bytes: usize) -> GatewayLimits {
         GatewayLimits {
             body_bytes_max: max_body_bytes,
-            content_bytes_max: policy.max_content_bytes,
+            content_bytes_max: settings.message_size,
             frame_bytes_max: self.socket.websocket.max_message_bytes,
-            mailbox_messages_max: policy.max_mailbox_messages,
-            mailbox_bytes_max: policy.max_mailbox_bytes,
+            mailbox_messages_max: settings.mailbox_messages,
+            mailbox_bytes_max: settings.mailbox_size,
             device_id_bytes_max: MAX_DEVICE_ID_BYTES,
             message_id_bytes_max: MAX_MESSAGE_ID_BYTES,
             receive_limit_max: MAX_RECEIVE_LIMIT,
@@ -74,17 +74,17 @@ impl StatusService {
             upload_bytes_max: files::MAX_UPLOAD_BYTES,
             file_bytes_max: files::MAX_FILE_BYTES,
             file_chunks_max: files::MAX_CHUNKS,
-            files_bytes_max: policy.max_sender_file_bytes,
+            files_bytes_max: settings.sender_files_size,
             in_flight_max: self.socket.max_in_flight,
-            requests_per_second: policy.requests_per_second,
-            requests_burst: policy.requests_burst,
-            device_bytes_per_second: policy.device_rate,
-            link_bytes_per_second: policy.link_rate,
-            sender_messages_max: policy.max_sender_messages,
-            sender_bytes_max: policy.max_sender_bytes,
-            registrations_per_hour: policy.registrations_per_hour,
-            registrations_burst: policy.registrations_burst,
-            connections_by_address: policy.max_connections_per_address,
+            requests_per_second: settings.requests_per_second,
+            requests_burst: settings.requests_burst,
+            device_bytes_per_second: settings.device_bandwidth,
+            link_bytes_per_second: settings.connection_bandwidth,
+            sender_messages_max: settings.sender_messages,
+            sender_bytes_max: settings.sender_size,
+            registrations_per_hour: settings.registrations_per_hour,
+            registrations_burst: settings.registrations_burst,
+            connections_by_address: settings.connections_per_address,
         }
     }
 
@@ -115,7 +115,7 @@ pub(crate) async fn get_status(
     headers: HeaderMap,
 ) -> Result<Json<GatewayStatus>, Problem> {
     headers::check_accept(&headers)?;
-    let (status, policy) = (service.relay.status(), service.relay.client_policy());
+    let (status, settings) = (service.relay.status(), service.relay.settings());
     let health = if service.drain.is_draining() {
         heliograph_cluster_api::RelayHealth::Draining
     } else {
@@ -123,7 +123,7 @@ pub(crate) async fn get_status(
     };
     let now_ms = service.env.clock.wall_ms();
     let urls = service.public_urls.get(client.origin());
-    let [stun_urls, turn_urls] = service.relay.ice_server_urls();
+    let (stun_urls, turn_urls) = (settings.stun_urls.clone(), settings.turn_urls.clone());
     let turn_secret = service.turn_secret.as_ref();
     let ice_servers = IceServers { stun_urls, turn_urls, turn_secret };
     let pseudonym =
@@ -134,18 +134,18 @@ pub(crate) async fn get_status(
         websocket_subprotocols: vec![JSON_SUBPROTOCOL.into(), MSGPACK_SUBPROTOCOL.into()],
         nodes: service.relay.websocket_urls(),
         ice_servers: ice_servers.list(pseudonym.as_deref(), now_ms),
-        push_enabled: policy.push_enabled,
-        files_enabled: policy.files_enabled,
-        live_frames_enabled: policy.ephemeral_frames_enabled,
-        registration: policy.registration,
+        push_enabled: settings.push,
+        files_enabled: settings.files,
+        live_frames_enabled: settings.ephemeral_frames,
+        registration: settings.registration,
         durability: "majority".into(),
         server_time: now_ms / 1000,
-        timestamp_skew_seconds: policy.max_timestamp_skew.as_secs(),
+        timestamp_skew_seconds: settings.timestamp_skew.as_secs(),
         shards_without_leader: status.shards_without_leader,
-        dedup_window_seconds: policy.dedup_window.as_secs(),
-        ttl_default_seconds: policy.default_ttl.as_secs(),
-        ttl_max_seconds: policy.max_ttl.as_secs(),
-        limits: service.limits(&policy, client.max_body_bytes()),
+        dedup_window_seconds: service.relay.dedup_window().as_secs(),
+        ttl_default_seconds: settings.default_ttl.as_secs(),
+        ttl_max_seconds: settings.max_ttl.as_secs(),
+        limits: service.limits(&settings, client.max_body_bytes()),
     };
     Ok(Json(GatewayStatus { status: health, version: API_VERSION.into(), capabilities }))
 }

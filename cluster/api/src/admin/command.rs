@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{DesiredState, NodeNumber};
-use crate::{JoinToken, Quota, SecretName, Setting, model::DeviceId};
+use crate::{JoinToken, Quota, SecretName, SettingValues, model::DeviceId};
 
 /// A change to the cluster, requested by an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,10 +37,10 @@ pub enum AdminCommand {
         /// The drained node that may lead Raft groups again.
         node: NodeNumber,
     },
-    /// Changes a runtime setting.
+    /// Changes cluster settings.
     Set {
-        /// The setting and its new value.
-        setting: Setting,
+        /// The new values. Other settings keep their values.
+        settings: SettingValues,
     },
     /// Replaces cluster secrets with new random keys. The outcome is [`AdminOutcome::Started`] if a
     /// node has not confirmed the new keys yet.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::NodeNumber;
-use crate::{Setting, SettingError};
+use crate::{SettingError, SettingValues};
 
 /// Maximum length of the node list. Every node stores the list and connects to every other node.
 pub const MAX_DESIRED_NODES: u16 = 1_000;
@@ -28,9 +28,9 @@ pub struct DesiredState {
     /// The zones of nodes, by node id. A node that is not listed keeps its zone.
     #[schema(value_type = Option<BTreeMap<String, String>>, examples(json!({"1": "east"})))]
     pub zones: Option<BTreeMap<NodeNumber, String>>,
-    /// Cluster settings. A setting that is deleted from the list returns to the value that it had
+    /// Cluster settings. A setting that is no longer listed returns to the value that it had
     /// before it was listed. Other settings keep their values.
-    pub settings: Option<Vec<Setting>>,
+    pub settings: Option<SettingValues>,
     /// Confirms that `replicas` may be lowered to 1, which deletes all other copies of the data. The
     /// value is the plan id from the rejection of the same request without this field. It is valid
     /// once, and the cluster does not store it.
@@ -69,10 +69,7 @@ pub enum DesiredStateError {
     /// A node's zone name is too long or contains control characters.
     #[error("the zone of node {0} must have at most 64 bytes and no control characters")]
     ZoneName(NodeNumber),
-    /// A setting is listed twice.
-    #[error("`settings` contains `{0}` twice: remove one of the values")]
-    DuplicateSetting(&'static str),
-    /// A setting's value is out of range.
+    /// A setting is unknown, or its value is invalid.
     #[error(transparent)]
     Setting(#[from] SettingError),
     /// The replica count would be lowered to 1 without a valid confirmation.
@@ -95,6 +92,16 @@ impl DesiredState {
     /// # Errors
     /// Returns a [`DesiredStateError`] for the first invalid value.
     pub fn validate(&self) -> Result<(), DesiredStateError> {
+        self.validate_placement()?;
+        Ok(self.settings.as_ref().map_or(Ok(()), SettingValues::validate)?)
+    }
+
+    /// Like [`validate`](Self::validate), but ignores the settings, whose names and ranges can
+    /// differ between releases.
+    ///
+    /// # Errors
+    /// Returns a [`DesiredStateError`] for the first invalid value.
+    pub fn validate_placement(&self) -> Result<(), DesiredStateError> {
         if let Some(replicas) = self.replicas.filter(|replicas| ![1, 3, 5].contains(replicas)) {
             return Err(DesiredStateError::ReplicaCount(replicas));
         }
@@ -105,13 +112,6 @@ impl DesiredState {
         }
         if let Some((node, _)) = self.zones.iter().flatten().find(|(_, zone)| !is_zone_name(zone)) {
             return Err(DesiredStateError::ZoneName(*node));
-        }
-        let mut names = BTreeSet::new();
-        for setting in self.settings.iter().flatten() {
-            setting.validate()?;
-            if !names.insert(setting.name()) {
-                return Err(DesiredStateError::DuplicateSetting(setting.name()));
-            }
         }
         Ok(())
     }
@@ -131,19 +131,19 @@ impl DesiredState {
             let (desired, actual) = (format!("{desired:?}"), actual.map_or("", String::as_str));
             changes.push(Comparison::new(format!("zones.{node}"), desired, format!("{actual:?}")));
         }
-        changes.extend(self.compare_settings(current.settings.as_deref().unwrap_or_default()));
+        changes.extend(current.settings.iter().flat_map(|actual| self.compare_settings(actual)));
         changes.retain(|change| !change.is_equal());
         changes
     }
 
     /// Compares each desired setting with its value in `current`.
-    pub fn compare_settings(&self, current: &[Setting]) -> Vec<Comparison> {
-        let compare = |desired: &Setting| {
-            let name = desired.name();
-            let actual = current.iter().find(|actual| actual.name() == name)?;
-            Some(Comparison::new(format!("settings.{name}"), desired.text(), actual.text()))
-        };
-        self.settings.iter().flatten().filter_map(compare).collect()
+    pub fn compare_settings(&self, current: &SettingValues) -> Vec<Comparison> {
+        let desired = self.settings.iter().flat_map(SettingValues::texts);
+        let comparisons = desired.filter_map(|(definition, desired)| {
+            let key = format!("settings.{}", definition.name());
+            Some(Comparison::new(key, desired, current.text(definition)?))
+        });
+        comparisons.collect()
     }
 }
 
@@ -249,17 +249,18 @@ mod tests {
             assert_eq!(validate(json!({ "nodes": nodes })), Some(E::NodeList));
         }
         assert_eq!(validate(json!({"zones": {"2": "a\n"}})), Some(E::ZoneName(2)));
-        let twice = json!({"settings": [{"files": true}, {"files": false}]});
-        assert_eq!(validate(twice), Some(E::DuplicateSetting("files")));
+        for settings in [json!({"sender-share": 0}), json!({"color": "red"})] {
+            assert!(matches!(validate(json!({ "settings": settings })), Some(E::Setting(_))));
+        }
     }
 
     #[test]
     fn changes_list_only_given_values_that_differ() {
         let current = state(json!({"replicas": 3, "nodes": [1, 2, 3], "zones": {"1": "a"},
-            "settings": [{"files": true}, {"push": true}]}));
+            "settings": {"files": true, "push": true}}));
         assert_eq!(current.changes_from(&current), []);
         let desired = state(json!({"nodes": [1, 3, 4, 5], "zones": {"1": "a", "4": "b"},
-            "settings": [{"files": false}]}));
+            "settings": {"files": false}}));
         let changes = desired.changes_from(&current);
         let lines = changes.iter().map(|it| format!("{}: {} > {}", it.key, it.actual, it.desired));
         assert_eq!(

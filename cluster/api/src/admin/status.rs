@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{Alarm, Backlog, DesiredStatus, NodeNumber, RebalanceProgress, Traffic};
-use crate::Setting;
+use crate::SettingValues;
 
 /// The status of the whole cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -38,9 +38,9 @@ pub struct ClusterStatus {
     /// The progress of rebalancing, or `None` while no node coordinates it.
     #[serde(default)]
     pub progress: Option<RebalanceProgress>,
-    /// The current values of the runtime settings.
+    /// The current values of the cluster settings.
     #[serde(default)]
-    pub settings: Vec<Setting>,
+    pub settings: SettingValues,
     /// The unfinished upgrade, if a node supports features that the cluster has not enabled.
     #[serde(default)]
     pub upgrade: Option<UpgradeStatus>,

@@ -1,14 +1,13 @@
 //! This node's health and current settings.
 
-use std::net::IpAddr;
+use std::{sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::RelayError;
 use crate::{
-    Quota,
-    client_policy::ClientPolicy,
+    Quota, Settings,
     model::DeviceId,
     storage::{StorageOwner, UploadReservation},
 };
@@ -47,21 +46,17 @@ pub trait NodeInfo: Send + Sync + 'static {
     /// Returns the configured WebSocket URLs of all ready nodes, starting with this node.
     fn websocket_urls(&self) -> Vec<String>;
 
-    /// Returns the STUN server URLs and the TURN server URLs that calls use for NAT traversal.
-    fn ice_server_urls(&self) -> [Vec<String>; 2];
+    /// Returns the current cluster settings. The call is cheap enough to make for every request.
+    fn settings(&self) -> Arc<Settings>;
 
-    /// Returns the current client policy. The call is cheap enough to make for every request.
-    fn client_policy(&self) -> ClientPolicy;
+    /// Returns the time for which the cluster remembers a message id to detect duplicates.
+    fn dedup_window(&self) -> Duration;
 
     /// Returns a device's overrides of the default limits.
     fn quota(&self, device: &DeviceId) -> Quota;
 
-    /// Returns `true` if the operator has marked this IP address as shared by many users, which
-    /// raises its limits.
-    fn is_shared_address(&self, address: IpAddr) -> bool;
-
-    /// Returns `true` if the operator has banned this IP address.
-    fn is_banned_address(&self, address: IpAddr) -> bool;
+    /// Returns `true` if any device overrides a default limit.
+    fn has_quota_overrides(&self) -> bool;
 }
 
 /// The health of the relay, as seen by this node.

@@ -80,7 +80,7 @@ impl Allowed {
     }
 
     /// Converts a raw value to text in the syntax of the command line.
-    pub(super) fn format(self, raw: &Value) -> String {
+    pub fn format(self, raw: &Value) -> String {
         match (self, raw) {
             (Self::Range { can_be_unlimited: true, .. }, _) if *raw == 0 => NONE.to_owned(),
             (Self::Range { unit, .. }, _) => unit.format(raw.as_u64().unwrap_or_default()),

@@ -223,7 +223,7 @@ impl MessagingApi {
         deadline: Instant,
     ) -> Result<Duration, RelayError> {
         let topology = self.router.topology()?;
-        let max_ttl = Duration::from_millis(topology.settings.client_limits.max_ttl_ms);
+        let max_ttl = topology.settings.current().max_ttl;
         let QuotaCheck { sender, is_new_device, recipient, bytes } = check;
         let origin =
             if is_new_device { MessageOrigin::NewDevice } else { MessageOrigin::EstablishedDevice };

@@ -10,15 +10,15 @@ pub(super) mod messaging;
 pub(super) mod node_info;
 pub(super) mod tickets;
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    AcceptPolicy, Accepted, AckItem, ApiKey, Auth, ClientPolicy, Connectivity, ContactChange,
-    ContactState, Contacts, DelegationToken, DeliveryWindow, DeviceAdmin, DeviceCursor, DeviceInfo,
-    DeviceLink, DevicePage, EphemeralFrame, EphemeralOutcome, FetchOptions, MessageRef,
-    MessageStatus, Messaging, NewMessage, NodeInfo, Principal, PushSink, Quota, QuotaCheck,
-    RecoveryCode, RecoveryProof, Registration, RelayError, RelayStatus, ResumeHint, ResumeTicket,
-    RevokeScope, SenderUsage, Session, SignalKind, WakeReason, WakeUp,
+    AcceptPolicy, Accepted, AckItem, ApiKey, Auth, Connectivity, ContactChange, ContactState,
+    Contacts, DelegationToken, DeliveryWindow, DeviceAdmin, DeviceCursor, DeviceInfo, DeviceLink,
+    DevicePage, EphemeralFrame, EphemeralOutcome, FetchOptions, MessageRef, MessageStatus,
+    Messaging, NewMessage, NodeInfo, Principal, PushSink, Quota, QuotaCheck, RecoveryCode,
+    RecoveryProof, Registration, RelayError, RelayStatus, ResumeHint, ResumeTicket, RevokeScope,
+    SenderUsage, Session, Settings, SignalKind, WakeReason, WakeUp,
     storage::{StorageOwner, StorageUsage, UploadReservation},
 };
 use heliograph_transport::BoxFuture;
@@ -407,23 +407,19 @@ impl NodeInfo for RelayHandle {
         self.node_info.websocket_urls()
     }
 
-    fn ice_server_urls(&self) -> [Vec<String>; 2] {
-        self.node_info.ice_server_urls()
+    fn settings(&self) -> Arc<Settings> {
+        self.node_info.settings()
     }
 
-    fn client_policy(&self) -> ClientPolicy {
-        self.node_info.client_policy()
+    fn dedup_window(&self) -> Duration {
+        self.node_info.dedup_window()
     }
 
     fn quota(&self, device: &DeviceId) -> Quota {
         self.node_info.quota(device)
     }
 
-    fn is_shared_address(&self, address: IpAddr) -> bool {
-        self.node_info.is_shared_address(address)
-    }
-
-    fn is_banned_address(&self, address: IpAddr) -> bool {
-        self.node_info.is_banned_address(address)
+    fn has_quota_overrides(&self) -> bool {
+        self.node_info.has_quota_overrides()
     }
 }

@@ -1,14 +1,14 @@
 //! This node's health and current settings.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{sync::Arc, time::Duration};
 
-use heliograph_cluster_api::{ClientPolicy, Quota, RelayHealth, RelayStatus, Subnet};
+use heliograph_cluster_api::{Quota, RelayHealth, RelayStatus, Settings};
 use tokio::time::Instant;
 
 use crate::{
     health::NodeHealth,
     membership::Membership,
-    metadata::settings::RuntimeSettings,
+    metadata::settings::ClusterSettings,
     model::{DeviceId, MAX_CONTENT_BYTES},
     process::Process,
     readiness::Readiness,
@@ -48,50 +48,34 @@ impl NodeInfoApi {
         self.process.config.client_url.iter().cloned().chain(peers).collect()
     }
 
-    pub(super) fn ice_server_urls(&self) -> [Vec<String>; 2] {
-        let topology = self.membership.topology();
-        let local = &self.process.config.settings.runtime;
-        let runtime = topology.as_ref().map_or(local, |current| &current.settings.runtime);
-        [runtime.stun_urls.clone(), runtime.turn_urls.clone()]
-    }
-
-    pub(super) fn client_policy(&self) -> ClientPolicy {
-        let topology = self.membership.topology();
-        // Until the cluster is formed, use the settings from the local configuration.
-        let local = &self.process.config.settings;
-        let settings = topology.as_ref().map_or(local, |current| &current.settings);
-        let mut policy = ClientPolicy::from(settings);
+    pub(super) fn settings(&self) -> Arc<Settings> {
+        let mut settings = self.read(|settings| Arc::clone(settings.current()));
         // A node that is catching up may not know yet that the limit was raised, and clients do not
         // retry a message that is too large.
         if self.health.is_catching_up() {
-            policy.max_content_bytes = MAX_CONTENT_BYTES;
+            Arc::make_mut(&mut settings).message_size = MAX_CONTENT_BYTES;
         }
-        policy
+        settings
+    }
+
+    pub(super) fn dedup_window(&self) -> Duration {
+        Duration::from_millis(self.read(|settings| settings.shard_config.dedup_window_ms))
     }
 
     pub(super) fn quota(&self, device: &DeviceId) -> Quota {
         let Some(topology) = self.membership.topology() else { return Quota::default() };
-        let quotas = &topology.settings.runtime.quotas;
+        let quotas = &topology.settings.device_quotas;
         let lookup = || quotas.get(&topology.key_hasher().mailbox(device)).copied();
         if quotas.is_empty() { Quota::default() } else { lookup().unwrap_or_default() }
     }
 
-    pub(super) fn is_shared_address(&self, address: IpAddr) -> bool {
-        self.is_in_networks(address, |runtime| &runtime.shared_networks)
+    pub(super) fn has_quota_overrides(&self) -> bool {
+        self.read(|settings| !settings.device_quotas.is_empty())
     }
 
-    pub(super) fn is_banned_address(&self, address: IpAddr) -> bool {
-        self.is_in_networks(address, |runtime| &runtime.banned_networks)
-    }
-
-    fn is_in_networks(
-        &self,
-        address: IpAddr,
-        networks: impl Fn(&RuntimeSettings) -> &Vec<Subnet>,
-    ) -> bool {
-        let topology = self.membership.topology();
-        let local = &self.process.config.settings;
-        let settings = topology.as_ref().map_or(local, |current| &current.settings);
-        Subnet::any_contains(networks(&settings.runtime), address)
+    /// Reads from the cluster's settings, or from the configured ones until the cluster is formed.
+    fn read<T>(&self, read: impl FnOnce(&ClusterSettings) -> T) -> T {
+        let topology = self.membership.topology.borrow();
+        read(topology.as_ref().map_or(&self.process.config.settings, |current| &current.settings))
     }
 }

@@ -70,7 +70,7 @@ impl CallHandler {
         });
         let (access, is_push_enabled) = rows.map_err(storage_error)?;
         let can_wake = is_push_enabled
-            && self.shards.topology().is_some_and(|topology| topology.settings.runtime.push);
+            && self.shards.topology().is_some_and(|topology| topology.settings.current().push);
 
         let (key, now, mut state) = ((mailbox, sender), Instant::now(), self.state.lock());
         if let Some((_, result)) = state.recent.iter().find(|(known, _)| *known == id) {

@@ -202,7 +202,7 @@ impl SenderQuotas {
     /// Reports the usage of the shards that this node leads, and updates the view of the ledger.
     /// Returns the number of accounts that it has handled.
     fn exchange_usage(&self, topology: &Topology, disk: (u64, u64)) -> usize {
-        let percent = topology.settings.runtime.network_disk_percent;
+        let percent = topology.settings.current().network_disk_share;
         self.disk_used_percent
             .store(disk_admission::used_percent(disk, percent).unwrap_or(0), Relaxed);
         let replicas = topology.shards.first().map_or(1, |shard| shard.target.len().max(1));
@@ -502,7 +502,7 @@ impl SenderQuotas {
         let total = self.device_account(sender).reported;
         total.messages > 0 && {
             let mailbox = topology.key_hasher().mailbox(sender);
-            let quota = topology.settings.runtime.quotas.get(&mailbox).copied().unwrap_or_default();
+            let quota = topology.settings.device_quotas.get(&mailbox).copied().unwrap_or_default();
             sender_limit(topology, &quota).is_reached(total)
         }
     }
@@ -526,9 +526,9 @@ impl SenderQuotas {
 /// Returns the sender limit for a device with this quota. Unset values fall back to the cluster
 /// settings.
 fn sender_limit(topology: &Topology, quota: &Quota) -> SenderLimit {
-    let settings = &topology.settings.runtime;
+    let settings = topology.settings.current();
     let messages = quota.stored_messages.unwrap_or(settings.sender_messages);
-    SenderLimit::new(messages, quota.stored_bytes.unwrap_or(settings.sender_bytes))
+    SenderLimit::new(messages, quota.stored_bytes.unwrap_or(settings.sender_size))
 }
 
 /// Returns a function that decides whether an account's usage in one shard matters for any quota.
@@ -536,12 +536,12 @@ fn significance_filter(
     topology: &Topology,
     allowance: Option<NetworkAllowance>,
 ) -> impl Fn(UsageTotals) -> bool {
-    let settings = &topology.settings.runtime;
+    let settings = topology.settings.current();
     let (mut messages, mut bytes, mut file_bytes) = (u64::MAX, u64::MAX, u64::MAX);
-    for quota in settings.quotas.values().chain([&Quota::default()]) {
+    for quota in topology.settings.device_quotas.values().chain([&Quota::default()]) {
         let limit = sender_limit(topology, quota);
         (messages, bytes) = (messages.min(limit.messages.into()), bytes.min(limit.bytes));
-        match quota.file_bytes.unwrap_or(settings.sender_file_bytes) {
+        match quota.file_bytes.unwrap_or(settings.sender_files_size) {
             0 => {}
             limit => file_bytes = file_bytes.min(limit),
         }

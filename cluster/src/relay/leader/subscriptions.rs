@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::AcceptPolicy;
+use heliograph_cluster_api::{AcceptPolicy, Settings};
 use heliograph_transport::{BoxFuture, NodeId};
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::Instant};
@@ -21,7 +21,6 @@ use crate::{
     Fence, ProposeError, ShardHandle,
     machine::{Command, CommandOutcome, SubscriptionId, SubscriptionResume, queries},
     mailbox::event::MailboxEvent,
-    metadata::settings::RuntimeSettings,
     model::{MailboxKey, ShardId},
     relay::wire::{
         LeaderError, MessagePosition, RelayResponse, SubscribeEntry, SubscribeResult, UpdateEntry,
@@ -246,10 +245,11 @@ impl SubscriptionHandler {
         items: Vec<MessagePosition>,
     ) -> Command {
         let topology = self.shards.topology.borrow();
-        let retention_ms = topology.as_ref().map_or_else(
-            || RuntimeSettings::default().pong_retention_ms,
-            |topology| topology.settings.runtime.pong_retention_ms,
+        let retention = topology.as_ref().map_or_else(
+            || Settings::default().pong_retention,
+            |topology| topology.settings.current().pong_retention,
         );
+        let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
         Command::Retain { mailbox, items, retention_ms }
     }
 }

@@ -1,16 +1,14 @@
 //! Per-shard limits.
 
-use heliograph_cluster_api::settings::{DEFAULT_DEDUP_WINDOW_MS, MAX_TTL_MS, defaults};
+use heliograph_cluster_api::settings::{DEFAULT_DEDUP_WINDOW_MS, MAX_TTL_MS, Settings};
 use serde::{Deserialize, Serialize};
 
 /// The limits that a shard enforces. All replicas must use the same limits, because the limits
 /// affect the results of commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardConfig {
-    /// Maximum number of pending messages per mailbox.
-    pub max_mailbox_messages: u32,
-    /// Maximum total size of a mailbox's pending message rows, in bytes.
-    pub max_mailbox_bytes: u64,
+    /// The quotas that apply until a command changes them.
+    pub initial_quotas: ShardQuotas,
     /// Maximum number of API keys per device. Adding another key revokes the oldest. The default of
     /// 8 allows for a few installations and key rotations.
     pub max_keys_per_device: usize,
@@ -27,8 +25,38 @@ pub struct ShardConfig {
     /// Consecutive expired messages form a single range. The default of 128 is therefore only
     /// reached if acknowledged messages lie between the expired ones.
     pub max_gaps: usize,
+}
+
+/// The default quotas for a shard's mailboxes. Lowering a quota does not delete existing messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardQuotas {
+    /// Maximum number of pending messages per mailbox.
+    pub mailbox_messages: u32,
+    /// Maximum total size of a mailbox's pending message rows and blobs, in bytes.
+    pub mailbox_size: u64,
     /// Limits on the share of a mailbox that senders may fill.
     pub shares: SenderShares,
+    /// Maximum number of pending messages for an unregistered device id.
+    pub unregistered_messages: u32,
+    /// Maximum total size of the pending messages for an unregistered device id, in bytes. This
+    /// quota can be small, because it only has to hold the messages that arrive shortly before a
+    /// device registers.
+    pub unregistered_size: u64,
+}
+
+impl From<&Settings> for ShardQuotas {
+    fn from(settings: &Settings) -> Self {
+        Self {
+            mailbox_messages: settings.mailbox_messages,
+            mailbox_size: settings.mailbox_size,
+            shares: SenderShares {
+                sender_percent: settings.sender_share,
+                new_devices_percent: settings.new_device_share,
+            },
+            unregistered_messages: settings.unregistered_messages,
+            unregistered_size: settings.unregistered_size,
+        }
+    }
 }
 
 /// Limits on the share of a mailbox that senders may fill, in percent of its capacity. 100 means no
@@ -41,17 +69,6 @@ pub struct SenderShares {
     pub new_devices_percent: u8,
 }
 
-impl Default for SenderShares {
-    /// Returns the default limits. They prevent one sender, or many new devices together, from
-    /// filling a mailbox so that other senders are rejected.
-    fn default() -> Self {
-        Self {
-            sender_percent: defaults::SENDER_SHARE,
-            new_devices_percent: defaults::NEW_DEVICE_SHARE,
-        }
-    }
-}
-
 impl SenderShares {
     /// Limits of 100%, which let any sender fill the whole mailbox.
     pub const UNLIMITED: Self = Self { sender_percent: 100, new_devices_percent: 100 };
@@ -60,14 +77,12 @@ impl SenderShares {
 impl Default for ShardConfig {
     fn default() -> Self {
         Self {
-            max_mailbox_messages: defaults::MAILBOX_MESSAGES,
-            max_mailbox_bytes: defaults::MAILBOX_SIZE,
+            initial_quotas: ShardQuotas::from(&Settings::default()),
             max_keys_per_device: 8,
             max_ttl_ms: MAX_TTL_MS,
             dedup_window_ms: DEFAULT_DEDUP_WINDOW_MS,
             max_dedup_entries: 1_000_000,
             max_gaps: 128,
-            shares: SenderShares::default(),
         }
     }
 }

@@ -47,7 +47,7 @@ pub use command::{
     outcome::{CommandOutcome, Effect},
     split::{OutboxFork, ReceiveScope, Split},
 };
-pub use config::{SenderShares, ShardConfig};
+pub use config::{SenderShares, ShardConfig, ShardQuotas};
 pub use delivery::{
     DeliveryInput, DeliveryLimits, DeliveryOutput, DeliveryState, PassivatedDelivery,
     SubscriptionId, SubscriptionResume,
@@ -62,7 +62,7 @@ pub use rows::{
     senders::hash as sender_hash,
 };
 pub use shard::{ApplyResult, ShardStateMachine, precheck::Verdict};
-pub use shard_quotas::{QuotaOverrides, ShardQuotas};
+pub use shard_quotas::QuotaOverrides;
 pub use time::{
     calendar::{Calendar, ClockCommand, DowntimeStep},
     clock::{ClockReadings, JUMP_THRESHOLD_MS, LARGE_JUMP_THRESHOLD_MS, ShardClock},

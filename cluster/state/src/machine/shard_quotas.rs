@@ -5,13 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use heliograph_cluster_api::settings::defaults;
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     machine::{
-        SenderShares, ShardConfig,
+        ShardConfig, ShardQuotas,
         rows::{self, layout},
     },
     model::MailboxKey,
@@ -20,36 +19,8 @@ use crate::{
 /// Approximate encoded size of the quota row, in bytes.
 const ROW_BYTES: usize = 32;
 
-/// The default quotas for a shard's mailboxes. Lowering a quota does not delete existing messages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ShardQuotas {
-    /// Maximum number of pending messages per mailbox.
-    pub max_mailbox_messages: u32,
-    /// Maximum total size of a mailbox's pending message rows and blobs, in bytes.
-    pub max_mailbox_bytes: u64,
-    /// Limits on the share of a mailbox that senders may fill.
-    pub shares: SenderShares,
-    /// Maximum number of pending messages for an unregistered device id.
-    pub max_unregistered_messages: u32,
-    /// Maximum total size of the pending messages for an unregistered device id, in bytes. This
-    /// quota can be small, because it only has to hold the messages that arrive shortly before a
-    /// device registers.
-    pub max_unregistered_bytes: u64,
-}
-
 impl ShardQuotas {
-    /// Returns the initial quotas, which apply until an operator changes them.
-    pub fn from_config(config: &ShardConfig) -> Self {
-        Self {
-            max_mailbox_messages: config.max_mailbox_messages,
-            max_mailbox_bytes: config.max_mailbox_bytes,
-            shares: config.shares,
-            max_unregistered_messages: defaults::UNREGISTERED_MESSAGES,
-            max_unregistered_bytes: defaults::UNREGISTERED_SIZE,
-        }
-    }
-
-    /// Reads a shard's current quotas, falling back to the defaults from `config`.
+    /// Reads a shard's current quotas, falling back to the initial quotas in `config`.
     ///
     /// # Errors
     /// Returns a storage error if the row is unreadable or corrupt.
@@ -59,7 +30,7 @@ impl ShardQuotas {
     ) -> Result<Self, storage::Error> {
         match source.get(&layout::quotas())? {
             Some(value) => rows::decode(&value),
-            None => Ok(Self::from_config(config)),
+            None => Ok(config.initial_quotas),
         }
     }
 

@@ -8,8 +8,8 @@ use heliograph_storage::MemoryRows;
 
 use super::{
     Account, ApplyResult, Command, CommandBatch, CommandOutcome, Enqueue, MergedRows,
-    MessageOrigin, Payer, Register, RegistrationRules, SendOrder, ShardConfig, ShardStateMachine,
-    Split, UsageTotals,
+    MessageOrigin, Payer, Register, RegistrationRules, SendOrder, ShardConfig, ShardQuotas,
+    ShardStateMachine, Split, UsageTotals,
 };
 use crate::model::{
     Blob, DeviceId, MailboxKey, MessageId, Priority, RoutingHasher, SLOT_COUNT, ShardId, Slot,
@@ -31,6 +31,13 @@ impl TestShard {
         let rows = MemoryRows::default();
         let machine = ShardStateMachine::load(&rows, config).unwrap();
         Self { rows, machine, config }
+    }
+
+    /// Creates a shard that starts with the default quotas, as changed by `change`.
+    pub fn with_quotas(change: impl FnOnce(&mut ShardQuotas)) -> Self {
+        let mut config = ShardConfig::default();
+        change(&mut config.initial_quotas);
+        Self::new(config)
     }
 
     pub fn apply(&mut self, time_ms: u64, commands: Vec<Command>) -> ApplyResult {

@@ -1,7 +1,7 @@
 //! Commands in the metadata group's log, and their outcomes.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use heliograph_cluster_api::{Quota, SecretReplacement, Setting, admin::DesiredState};
+use heliograph_cluster_api::{Quota, SecretReplacement, SettingValues, admin::DesiredState};
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
@@ -140,10 +140,10 @@ pub enum MetadataCommand {
         /// restart.
         boot_id: u64,
     },
-    /// Changes a cluster setting.
+    /// Changes cluster settings.
     Set {
-        /// The setting and its new value.
-        setting: Setting,
+        /// The new values, which the proposing node has validated.
+        settings: SettingValues,
     },
     /// Replaces cluster secrets. The command is idempotent.
     ReplaceSecrets(SecretReplacement),
@@ -244,7 +244,7 @@ pub enum MetadataOutcome {
     StillHostsReplica(GroupId),
     /// The node cannot change from its current lifecycle state to the requested one.
     BadState,
-    /// The value is not valid for the setting.
+    /// The value conflicts with another setting, or too many devices have a quota override.
     BadSetting,
     /// A replacement of secrets does not have the next version, which is given.
     WrongSecretVersion(u32),

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use heliograph_cluster_api::{
-    Setting,
+    SettingValues,
     admin::{Comparison, DesiredState, DesiredStateError, NodeNumber, format_nodes, plan_id},
 };
 use heliograph_transport::NodeId;
@@ -38,11 +38,13 @@ pub fn current_state(topology: &Topology) -> DesiredState {
 /// Stores the values of `desired`, and puts its replica count, zones and settings in force. The
 /// placement controller then moves replicas and removes nodes.
 ///
+/// The node that proposes `desired` must check its settings with [`DesiredState::validate`].
+///
 /// # Errors
 /// Returns a [`DesiredStateError`] if the result would be invalid or unsafe. The caller must then
 /// discard `topology`, which may be partly changed.
 pub fn apply(topology: &mut Topology, desired: &DesiredState) -> Result<(), DesiredStateError> {
-    desired.validate()?;
+    desired.validate_placement()?;
     let previous_size = (wanted_nodes(topology), topology.settings.replicas);
     let DesiredState { replicas, nodes, zones, settings, confirm_single_replica } = desired.clone();
     if replicas == Some(1) && topology.settings.replicas > 1 {
@@ -57,7 +59,7 @@ pub fn apply(topology: &mut Topology, desired: &DesiredState) -> Result<(), Desi
     if let Some(settings) = &settings {
         replace_settings(topology, settings);
     }
-    topology.settings.validate()?;
+    topology.settings.check_consistency()?;
     let stored = std::mem::take(&mut topology.extensions.desired);
     topology.extensions.desired = DesiredState {
         replicas: replicas.or(stored.replicas),
@@ -97,23 +99,18 @@ pub fn single_replica_plan(topology: &Topology) -> String {
 /// that it had before it was listed, so that applying an earlier document undoes a later one.
 ///
 /// The default would be the wrong value for that: it could open a registration that was closed.
-fn replace_settings(topology: &mut Topology, settings: &[Setting]) {
-    let contains = |list: &[Setting], setting: &Setting| {
-        list.iter().any(|other| other.name() == setting.name())
-    };
-    let previous = topology.extensions.desired.settings.as_deref().unwrap_or_default();
-    for setting in &topology.extensions.replaced_settings {
-        // A restore clears the desired state, and keeps the settings of the backup.
-        if contains(previous, setting) {
-            topology.settings.set(setting.clone());
-        }
+fn replace_settings(topology: &mut Topology, settings: &SettingValues) {
+    let mut values = SettingValues::from(topology.settings.stored.clone());
+    let replaced = &mut topology.extensions.replaced_settings;
+    for name in topology.extensions.desired.settings.iter().flat_map(|previous| previous.0.keys()) {
+        // A setting that was added after the cluster was formed may have had no stored value.
+        values.0.remove(name);
+        values.0.extend(replaced.0.remove_entry(name));
     }
-    let mut replaced = topology.settings.all();
-    replaced.retain(|setting| contains(settings, setting));
-    topology.extensions.replaced_settings = replaced;
-    for setting in settings {
-        topology.settings.set(setting.clone());
-    }
+    replaced.clone_from(&values);
+    replaced.0.retain(|name, _| settings.0.contains_key(name));
+    values.0.extend(settings.0.clone());
+    topology.settings.stored = values.into();
 }
 
 /// Updates the desired state after a command has changed the members from `before`.

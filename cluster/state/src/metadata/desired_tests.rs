@@ -1,6 +1,6 @@
 //! Tests for the commands that change the desired state.
 
-use heliograph_cluster_api::{Setting, admin::DesiredState};
+use heliograph_cluster_api::{SettingValues, admin::DesiredState};
 use heliograph_storage::MemoryRows;
 use heliograph_transport::NodeId;
 
@@ -70,8 +70,12 @@ fn zones(zones: &[(u16, &str)], rest: DesiredState) -> DesiredState {
     DesiredState { zones: Some(zones.collect()), ..rest }
 }
 
-fn settings(settings: &[Setting]) -> DesiredState {
-    DesiredState { settings: Some(settings.to_vec()), ..DesiredState::default() }
+fn settings(texts: &[(&str, &str)]) -> DesiredState {
+    DesiredState { settings: Some(SettingValues::parse(texts).unwrap()), ..DesiredState::default() }
+}
+
+fn set(name: &str, text: &str) -> C {
+    C::Set { settings: SettingValues::parse(&[(name, text)]).unwrap() }
 }
 
 fn apply(desired: DesiredState) -> C {
@@ -82,12 +86,12 @@ fn apply(desired: DesiredState) -> C {
 fn unsafe_document_changes_nothing() {
     let mut cluster = Cluster::new();
     let before = cluster.topology().clone();
-    let files_off = Some(vec![Setting::Files(false)]);
+    let files_off = settings(&[("files", "off")]).settings;
     for desired in [
         DesiredState { settings: files_off, ..nodes(&[1, 2]) },
         DesiredState { replicas: Some(5), ..nodes(&[1, 2, 3, 4]) },
         zones(&[(5, "a")], nodes(&[1, 2, 3])),
-        DesiredState { replicas: Some(5), ..settings(&[Setting::MaxTtlMs(60_000)]) },
+        DesiredState { replicas: Some(5), ..settings(&[("max-ttl", "1m")]) },
     ] {
         assert_eq!(cluster.try_run(&apply(desired)), O::BadDesiredState);
         assert_eq!(*cluster.topology(), before);
@@ -118,10 +122,13 @@ fn only_lowering_to_one_replica_needs_a_confirmation_each_time() {
 fn document_is_applied_as_a_whole_and_only_once() {
     let mut cluster = Cluster::new();
     // The first setting alone would be invalid, because it is below the current default TTL.
-    let ttls = settings(&[Setting::MaxTtlMs(120_000), Setting::DefaultTtlMs(60_000)]);
+    let ttls = settings(&[("max-ttl", "2m"), ("default-ttl", "1m")]);
     cluster.run(apply(DesiredState { replicas: Some(5), ..ttls.clone() }));
     let applied = cluster.topology().clone();
-    assert_eq!((applied.settings.replicas, applied.settings.default_ttl_ms), (5, 60_000));
+    assert_eq!(
+        (applied.settings.replicas, applied.settings.current().default_ttl.as_secs()),
+        (5, 60)
+    );
     cluster.run(apply(ttls));
     assert_eq!(*cluster.topology(), applied);
     assert_eq!(applied.wants_node(NodeId(1)), None);
@@ -130,18 +137,36 @@ fn document_is_applied_as_a_whole_and_only_once() {
 #[test]
 fn earlier_document_undoes_the_settings_that_a_later_one_added() {
     let mut cluster = Cluster::new();
-    cluster.run(C::Set { setting: Setting::Files(false) });
-    let earlier = settings(&[Setting::SenderShare(30)]);
+    cluster.run(set("files", "off"));
+    let earlier = settings(&[("sender-share", "30")]);
     cluster.run(apply(earlier.clone()));
     let before = cluster.topology().settings.clone();
-    for size in [32 << 10, 64 << 10] {
-        cluster.run(apply(settings(&[Setting::Files(true), Setting::MessageBytes(size)])));
+    for size in ["32KiB", "64KiB"] {
+        cluster.run(apply(settings(&[("files", "on"), ("message-size", size)])));
     }
     // A document without a list of settings changes none.
     cluster.run(apply(nodes(&[1, 2, 3])));
-    assert!(cluster.topology().settings.all().contains(&Setting::Files(true)));
+    assert!(cluster.topology().settings.current().files);
     cluster.run(apply(earlier));
     assert_eq!(cluster.topology().settings, before);
+}
+
+#[test]
+fn names_and_ranges_of_a_later_release_are_stored_unchanged() {
+    let mut cluster = Cluster::new();
+    let stored =
+        |cluster: &Cluster| SettingValues::from(cluster.topology().settings.stored.clone());
+    let later = |color: &str| {
+        let mut values = SettingValues::parse(&[("message-size", "2MiB")]).unwrap();
+        values.0.insert("color".to_owned(), color.into());
+        values
+    };
+    cluster.run(C::Set { settings: later("red") });
+    cluster.run(apply(DesiredState { settings: Some(later("blue")), ..DesiredState::default() }));
+    assert_eq!(stored(&cluster), later("blue"));
+    cluster.run(apply(settings(&[])));
+    assert_eq!(stored(&cluster), later("red"));
+    assert_eq!(cluster.topology().settings.current().message_size, 2 << 20);
 }
 
 #[test]
@@ -201,9 +226,9 @@ fn desired_zone_overrides_the_zone_of_a_joining_node() {
 fn convergence_compares_desired_with_actual() {
     let mut cluster = Cluster::new();
     assert_eq!(Convergence::of(cluster.topology()), None);
-    let desired = DesiredState { replicas: Some(3), ..settings(&[Setting::Files(false)]) };
+    let desired = DesiredState { replicas: Some(3), ..settings(&[("files", "off")]) };
     cluster.run(apply(desired));
-    cluster.run(C::Set { setting: Setting::Files(true) });
+    cluster.run(set("files", "on"));
     assert!(Convergence::of(cluster.topology()).unwrap().is_converged());
     let desired = DesiredState { replicas: Some(5), ..nodes(&[1, 2, 3, 4, 6]) };
     cluster.run(apply(zones(&[(1, "a"), (2, "a"), (3, "b"), (4, "c")], desired)));

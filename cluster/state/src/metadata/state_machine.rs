@@ -13,7 +13,7 @@ use crate::metadata::{
     group_ids::{METADATA_GROUP, shard_of},
     group_placement::{Placement, Replica, ReseedError},
     member::{LOST_TOKEN_HASH, Member, MemberState},
-    settings::{self, MAX_DEVICE_QUOTAS},
+    settings::MAX_DEVICE_QUOTAS,
     topology::Topology,
 };
 use crate::model::MailboxKey;
@@ -115,9 +115,9 @@ impl MetadataStateMachine {
                 topology.features |= features;
                 Ok(())
             }
-            C::Set { setting } => {
-                topology.settings.set(setting);
-                topology.settings.validate().map_err(|_| MetadataOutcome::BadSetting)
+            C::Set { settings } => {
+                topology.settings.set(&settings);
+                topology.settings.check_consistency().map_err(|_| MetadataOutcome::BadSetting)
             }
             C::ReplaceSecrets(replacement) => topology.replace_secrets(replacement),
             C::SetQuota { mailbox, quota } => topology.set_quota(mailbox, quota),
@@ -406,15 +406,13 @@ impl Topology {
     }
 
     fn set_quota(&mut self, mailbox: MailboxKey, quota: Quota) -> Result<(), MetadataOutcome> {
-        let quotas = &mut self.settings.runtime.quotas;
+        let quotas = &mut self.settings.device_quotas;
         if quota.is_empty() {
             quotas.remove(&mailbox);
         } else {
             quotas.insert(mailbox, quota);
         }
-        let is_valid =
-            quotas.len() <= MAX_DEVICE_QUOTAS && settings::validate_quota(&quota).is_ok();
-        if is_valid { Ok(()) } else { Err(MetadataOutcome::BadSetting) }
+        if quotas.len() <= MAX_DEVICE_QUOTAS { Ok(()) } else { Err(MetadataOutcome::BadSetting) }
     }
 
     fn set_address(&mut self, node: NodeId, address: String) -> Result<(), MetadataOutcome> {

@@ -1,6 +1,6 @@
 //! Tests for metadata commands and their encoding.
 
-use heliograph_cluster_api::Setting;
+use heliograph_cluster_api::SettingValues;
 use heliograph_storage::{GroupId, MemoryRows};
 use heliograph_transport::NodeId;
 
@@ -294,12 +294,14 @@ fn restart_drain_ends_only_with_matching_boot_id() {
 }
 
 #[test]
-fn setting_changes_only_within_valid_range() {
+fn setting_changes_only_if_it_fits_the_other_settings() {
     let mut harness = Harness::new();
-    let set = |bytes| C::Set { setting: Setting::MessageBytes(bytes) };
-    assert_eq!(harness.apply(set(4096)), O::Done);
-    assert_eq!(harness.apply(set(1 << 21)), O::BadSetting);
-    assert_eq!(harness.topology().settings.client_limits.max_message_bytes, 4096);
+    let set = |name, text| C::Set { settings: SettingValues::parse(&[(name, text)]).unwrap() };
+    assert_eq!(harness.apply(set("default-ttl", "50days")), O::Done);
+    assert_eq!(harness.apply(set("max-ttl", "40days")), O::BadSetting);
+    let settings = harness.topology().settings.current();
+    let days = [settings.default_ttl, settings.max_ttl].map(|ttl| ttl.as_secs() / 86_400);
+    assert_eq!(days, [50, 90]);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use heliograph_cluster_api::{Feature, Quota, Setting, admin::DesiredState};
+use heliograph_cluster_api::{Feature, Quota, SettingValues, admin::DesiredState};
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
@@ -55,7 +55,7 @@ pub struct Extensions {
     /// The restore that created the cluster.
     pub restore: Option<Restore>,
     /// The value that each setting in `desired` had before a desired state listed it.
-    pub replaced_settings: Vec<Setting>,
+    pub replaced_settings: SettingValues,
     /// How often an operator has lowered the replica count to 1. The plan id for that change
     /// includes this number, so that an earlier document cannot repeat the change.
     pub single_replica_confirmations: u32,
@@ -200,15 +200,15 @@ impl Topology {
     /// Returns the limits of those mailboxes in `shard` that have their own quota instead of the
     /// default quota.
     pub fn quota_overrides(&self, shard: ShardId) -> QuotaOverrides {
-        let shard_quotas = self.settings.shard_quotas();
-        let quotas = self.settings.runtime.quotas.iter();
+        let defaults = self.settings.current();
+        let quotas = self.settings.device_quotas.iter();
         let in_shard = quotas.filter(|(mailbox, quota)| {
             (quota.mailbox_messages.is_some() || quota.mailbox_bytes.is_some())
                 && self.shard_of(mailbox.slot()) == shard
         });
         let to_override = |(mailbox, quota): (&MailboxKey, &Quota)| {
-            let messages = quota.mailbox_messages.unwrap_or(shard_quotas.max_mailbox_messages);
-            (*mailbox, (messages, quota.mailbox_bytes.unwrap_or(shard_quotas.max_mailbox_bytes)))
+            let messages = quota.mailbox_messages.unwrap_or(defaults.mailbox_messages);
+            (*mailbox, (messages, quota.mailbox_bytes.unwrap_or(defaults.mailbox_size)))
         };
         QuotaOverrides(in_shard.map(to_override).collect())
     }

@@ -6,7 +6,6 @@ mod mailbox;
 use std::{
     collections::{HashMap, VecDeque},
     future::ready,
-    net::IpAddr,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -15,14 +14,15 @@ use std::{
 };
 
 use heliograph_cluster_api::{
-    AcceptPolicy, Accepted, AckItem, ApiKey, Auth, BoxFuture, CALL_OFFER_TTL, ClientPolicy,
-    CloseReason, Connectivity, ContactChange, ContactState, Contacts, DelegationToken,
-    DeliveryWindow, DeviceAdmin, DeviceCursor, DeviceInfo, DeviceLink, DevicePage, EphemeralFrame,
+    AcceptPolicy, Accepted, AckItem, ApiKey, Auth, BoxFuture, CALL_OFFER_TTL, CloseReason,
+    Connectivity, ContactChange, ContactState, Contacts, DelegationToken, DeliveryWindow,
+    DeviceAdmin, DeviceCursor, DeviceInfo, DeviceLink, DevicePage, EphemeralFrame,
     EphemeralOutcome, FetchOptions, MessageRef, MessageStatus, Messaging, NewMessage, NodeInfo,
     Principal, Push, PushSink, Quota, QuotaCheck, RecoveryCode, RecoveryProof, Registration,
     RelayError, RelayHealth, RelayStatus, ResumeHint, ResumeTicket, RevokeScope, SenderUsage,
-    Session, SignalKind, Subnet, WakeReason, WakeUp,
+    Session, Settings, SignalKind, WakeReason, WakeUp,
     model::{DeviceId, MAX_CONTENT_BYTES, Message, MessageId, Priority},
+    settings::DEFAULT_DEDUP_WINDOW_MS,
     storage::{NetworkUsage, StorageOwner, StorageUsage, UploadReservation, device_hash},
 };
 use parking_lot::Mutex;
@@ -112,19 +112,9 @@ impl InMemoryRelay {
         self.state.lock().quotas.insert(device_id(device), quota);
     }
 
-    /// Sets the networks whose IP addresses are shared by many users.
-    pub fn set_shared_networks(&self, networks: Vec<Subnet>) {
-        self.state.lock().shared_networks = networks;
-    }
-
-    /// Sets the networks from which clients are banned.
-    pub fn set_banned_networks(&self, networks: Vec<Subnet>) {
-        self.state.lock().banned_networks = networks;
-    }
-
-    /// Modifies the client policy.
-    pub fn update_client_policy(&self, update: impl FnOnce(&mut ClientPolicy)) {
-        update(&mut self.state.lock().client_policy);
+    /// Changes the cluster settings.
+    pub fn update_settings(&self, update: impl FnOnce(&mut Settings)) {
+        update(Arc::make_mut(&mut self.state.lock().settings));
     }
 
     /// Creates a device that registered long ago, and returns its API key.
@@ -221,10 +211,8 @@ struct State {
     not_ready_reason: Option<&'static str>,
     connectivity: Connectivity,
     disk_used_percent: u8,
-    client_policy: ClientPolicy,
+    settings: Arc<Settings>,
     quotas: HashMap<DeviceId, Quota>,
-    shared_networks: Vec<Subnet>,
-    banned_networks: Vec<Subnet>,
     resume_url: Option<String>,
 }
 
@@ -287,7 +275,7 @@ impl State {
     /// Stores a message that the recipient accepts, and its copies for linked devices.
     fn store(&mut self, message: NewMessage) -> Accepted {
         let NewMessage { sender, recipient, message_id, priority, .. } = &message;
-        let ttl = self.limit_ttl(recipient, message.ttl.unwrap_or(self.client_policy.default_ttl));
+        let ttl = self.limit_ttl(recipient, message.ttl.unwrap_or(self.settings.default_ttl));
         let mailbox = self.mailbox(recipient);
         let seq = mailbox.next_seq(*priority);
         let accepted = Accepted { seq, accepted_ms: now_ms(), duplicate: false };
@@ -719,7 +707,7 @@ impl Messaging for InMemoryRelay {
     fn check_quota(&self, request: QuotaCheck, _: Instant) -> Reply<'_, Duration> {
         self.call(|state| {
             let Some(recipient) = &request.recipient else {
-                return Ok(state.client_policy.max_ttl);
+                return Ok(state.settings.max_ttl);
             };
             if !state.mailbox(recipient).accepts(recipient, &request.sender) {
                 return Err(RelayError::NotAccepted);
@@ -728,7 +716,7 @@ impl Messaging for InMemoryRelay {
             {
                 return Err(RelayError::MailboxFull);
             }
-            Ok(state.limit_ttl(recipient, state.client_policy.max_ttl))
+            Ok(state.limit_ttl(recipient, state.settings.max_ttl))
         })
     }
 
@@ -1010,24 +998,19 @@ impl NodeInfo for InMemoryRelay {
         self.state.lock().resume_url.clone().into_iter().collect()
     }
 
-    fn ice_server_urls(&self) -> [Vec<String>; 2] {
-        Default::default()
+    fn settings(&self) -> Arc<Settings> {
+        Arc::clone(&self.state.lock().settings)
     }
 
-    fn client_policy(&self) -> ClientPolicy {
-        let state = self.state.lock();
-        ClientPolicy { has_quota_overrides: !state.quotas.is_empty(), ..state.client_policy }
+    fn dedup_window(&self) -> Duration {
+        Duration::from_millis(DEFAULT_DEDUP_WINDOW_MS)
     }
 
     fn quota(&self, device: &DeviceId) -> Quota {
         self.state.lock().quotas.get(device).copied().unwrap_or_default()
     }
 
-    fn is_shared_address(&self, address: IpAddr) -> bool {
-        Subnet::any_contains(&self.state.lock().shared_networks, address)
-    }
-
-    fn is_banned_address(&self, address: IpAddr) -> bool {
-        Subnet::any_contains(&self.state.lock().banned_networks, address)
+    fn has_quota_overrides(&self) -> bool {
+        !self.state.lock().quotas.is_empty()
     }
 }

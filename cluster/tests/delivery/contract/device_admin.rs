@@ -1,11 +1,11 @@
 //! The contracts of [`heliograph_cluster_api::DeviceAdmin`] and
 //! [`heliograph_cluster_api::NodeInfo`].
 
-use std::{collections::BTreeSet, net::Ipv4Addr};
+use std::collections::BTreeSet;
 
 use heliograph_cluster_api::{
-    ClientPolicy, CloseReason, DeviceCursor, Quota, RegistrationProof as Proof, RelayError,
-    RelayHealth, SenderUsage,
+    CloseReason, DeviceCursor, Quota, RegistrationProof as Proof, RelayError, RelayHealth,
+    SenderUsage, Settings,
 };
 use heliograph_testkit::eventually;
 
@@ -120,11 +120,10 @@ async fn idle_node_reports_default_settings(services: &Services) {
     })
     .await;
     assert_eq!((relay.status().shards_without_leader, relay.status().not_ready_reason), (0, None));
-    assert_eq!(relay.client_policy(), ClientPolicy::default());
+    assert_eq!(*relay.settings(), Settings::default());
+    assert_eq!(relay.dedup_window().as_secs(), 3600);
     assert_eq!(relay.quota(&id("bob")), Quota::default());
     assert_eq!(relay.websocket_urls()[0], Cluster::client_url(0));
-    assert!(relay.ice_server_urls().iter().all(Vec::is_empty));
     assert_eq!(relay.disk_used_percent(), 0);
-    let address = Ipv4Addr::new(192, 0, 2, 1).into();
-    assert!(!relay.is_shared_address(address) && !relay.is_banned_address(address));
+    assert!(!relay.has_quota_overrides());
 }

@@ -99,11 +99,11 @@ async fn same_id_from_second_sender_gets_suffix(services: &Services) {
 
 async fn ttl_has_default_and_is_short_for_unregistered_id(services: &Services) {
     services.sign_up("bob").await;
-    let policy = services.relay.client_policy();
+    let settings = services.relay.settings();
     for (name, to, ttl, expected) in [
-        ("default", "bob", None, policy.default_ttl),
+        ("default", "bob", None, settings.default_ttl),
         ("short", "bob", Some(secs(60)), secs(60)),
-        ("long", "bob", Some(policy.max_ttl), policy.max_ttl),
+        ("long", "bob", Some(settings.max_ttl), settings.max_ttl),
         ("unregistered", "nobody", None, DAY),
     ] {
         let sent = NewMessage { ttl, ..message("alice", to, name) };
@@ -121,7 +121,7 @@ async fn content_size_is_limited(services: &Services) {
         services.relay.send(sent, deadline())
     };
     assert_eq!(send(MAX_CONTENT_BYTES + 1).await, Err(RelayError::TooLarge));
-    let bytes = services.relay.client_policy().max_content_bytes;
+    let bytes = services.relay.settings().message_size;
     send(bytes).await.unwrap();
     assert!(services.receive("bob", Duration::ZERO).await[0].content == vec![7; bytes]);
 }
@@ -213,7 +213,7 @@ async fn quota_check_applies_recipient_rules(services: &Services) {
         let request = QuotaCheck { sender, is_new_device: false, recipient, bytes };
         services.relay.check_quota(request, deadline())
     };
-    let max_ttl = services.relay.client_policy().max_ttl;
+    let max_ttl = services.relay.settings().max_ttl;
     assert_eq!(check(None, 1 << 30).await, Ok(max_ttl));
     assert_eq!(check(Some("bob"), 1 << 30).await, Ok(max_ttl));
     assert_eq!(check(Some("nobody"), 1 << 18).await, Ok(DAY));

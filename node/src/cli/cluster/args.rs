@@ -10,7 +10,7 @@ use heliograph_client::{AuditCategory, Role};
 use heliograph_cluster_api::{
     SecretName,
     admin::{DeadLetterId, ParseDeadLetterIdError},
-    settings::{DEFINITIONS, Definition},
+    settings::DEFINITIONS,
 };
 
 use crate::cli::{console::OutputFormat, context::ContextArgs};
@@ -358,9 +358,9 @@ pub(super) struct SetArgs {
 /// Returns a parser that accepts the name of any setting and lists the descriptions in the help.
 fn setting_names() -> PossibleValuesParser {
     let names = DEFINITIONS.iter().map(|definition| {
-        let Definition { allowed, default, .. } = definition;
-        let help =
-            format!("{}. Must be {allowed} [default: {}]", definition.summary(), default.text());
+        let (summary, allowed) = (definition.summary(), definition.allowed);
+        let default = allowed.format(&definition.default_value());
+        let help = format!("{summary}. Must be {allowed} [default: {default}]");
         PossibleValue::new(definition.name()).help(help)
     });
     names.into()

@@ -13,7 +13,7 @@ use heliograph_client::{
     TokenInfo, TokenRequest, UnapprovedRecord,
 };
 use heliograph_cluster_api::{
-    Quota, Setting,
+    Quota, SettingValues,
     admin::{
         ApplyReport, BackupSnapshot, BlobChunkRef, ClockAction, ClusterStatus, DeadLetterAction,
         DeadLetterId, DesiredState, NodeNumber, PendingIssues, PendingSnapshot, SalvageAction,
@@ -110,9 +110,8 @@ impl ClusterClient {
     }
 
     /// Changes a cluster setting.
-    pub(super) async fn update_setting(&self, setting: Setting) -> Result<(), ExitError> {
-        self.call(can_retry_idempotent, async |client| client.update_setting(setting.clone()).await)
-            .await
+    pub(super) async fn update_setting(&self, setting: &SettingValues) -> Result<(), ExitError> {
+        self.call(can_retry_idempotent, async |client| client.update_setting(setting).await).await
     }
 
     /// Creates an invitation that allows devices to register. Returns its token and details.

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fs, io, path::Path};
 
 use anyhow::{Context as _, bail};
 use heliograph_cluster_api::{
-    Setting,
+    SettingValues,
     admin::{DesiredState, DesiredStateError, MAX_DESIRED_NODES, NodeNumber},
     settings::Definition,
 };
@@ -58,6 +58,7 @@ pub(crate) fn parse(text: &str) -> anyhow::Result<DesiredState> {
     };
     let zones = zones.map(|zones| zones.into_iter().map(parse_zone).collect()).transpose()?;
     let settings = settings.map(|all| all.into_iter().map(parse_setting).collect()).transpose()?;
+    let settings = settings.map(SettingValues);
     let desired = DesiredState { replicas, nodes, zones, settings, confirm_single_replica: None };
     if desired == DesiredState::default() {
         bail!("the document is empty: set `nodes`, `replicas`, `[zones]` or `[settings]`");
@@ -72,15 +73,15 @@ fn parse_zone((node, zone): (String, String)) -> anyhow::Result<(NodeNumber, Str
     Ok((id.with_context(|| format!("`{node}` in `[zones]` is not a node id: {hint}"))?, zone))
 }
 
-fn parse_setting((name, value): (String, Value)) -> anyhow::Result<Setting> {
-    let definition = Definition::find(&name).with_context(|| {
+fn parse_setting((name, value): (String, Value)) -> anyhow::Result<(String, serde_json::Value)> {
+    let definition = Definition::find(&name).ok().with_context(|| {
         format!("unknown setting `{name}`: `heliograph cluster settings` lists the settings")
     })?;
     let text = match value {
         Value::String(text) => text,
         value => serde_json::to_string(&value)?,
     };
-    Ok(definition.parse(&text)?)
+    Ok((name, definition.parse(&text)?))
 }
 
 #[cfg(test)]
@@ -93,16 +94,17 @@ mod tests {
             "replicas = 3\nnodes = 3\n[zones]\n2 = 'east'\n[settings]\nfiles = false\n\
              mailbox-size = '2MiB'\nsender-share = 30\nstun-urls = ['stun:a']",
         );
+        let settings = [
+            ("files", "off"),
+            ("mailbox-size", "2MiB"),
+            ("sender-share", "30"),
+            ("stun-urls", "stun:a"),
+        ];
         let expected = DesiredState {
             replicas: Some(3),
             nodes: Some([1, 2, 3].into()),
             zones: Some([(2, "east".to_owned())].into()),
-            settings: Some(vec![
-                Setting::Files(false),
-                Setting::MailboxBytes(2 << 20),
-                Setting::SenderShare(30),
-                Setting::StunUrls(vec!["stun:a".to_owned()]),
-            ]),
+            settings: Some(SettingValues::parse(&settings).unwrap()),
             confirm_single_replica: None,
         };
         assert_eq!(desired.unwrap(), expected);

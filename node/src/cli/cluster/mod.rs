@@ -35,10 +35,10 @@ pub(crate) mod wait_condition;
 
 use anyhow::Context as _;
 use heliograph_client::{ChangeResponse, Completion, CountOutcome, NodeChange};
+use heliograph_cluster_api::SettingValues;
 use heliograph_cluster_api::admin::{
     ClockAction, ClusterHealth, ClusterStatus, DrainUntil, NodeNumber,
 };
-use heliograph_cluster_api::settings::Definition;
 
 use self::{
     args::{
@@ -143,9 +143,9 @@ async fn join(args: &JoinArgs) -> Result<(), ExitError> {
 }
 
 async fn update_setting(args: &SetArgs) -> Result<(), ExitError> {
-    let definition = Definition::find(&args.setting).expect("clap has validated the name");
-    let setting = definition.parse(&args.value).or_exit(ExitReason::Configuration)?;
-    ClusterClient::from_args(&args.admin)?.update_setting(setting).await?;
+    let setting =
+        SettingValues::parse(&[(&args.setting, &args.value)]).or_exit(ExitReason::Configuration)?;
+    ClusterClient::from_args(&args.admin)?.update_setting(&setting).await?;
     print_done(args.admin.output, "the setting takes effect on all nodes within 1 second");
     Ok(())
 }
@@ -189,7 +189,7 @@ async fn show_settings(args: &AdminArgs) -> Result<(), ExitError> {
         OutputFormat::Text => outln!("{}", render::format_settings(&settings).trim_end()),
         OutputFormat::Json => {
             let values =
-                settings.iter().map(|setting| (setting.name().to_owned(), setting.text().into()));
+                settings.texts().map(|(setting, text)| (setting.name().to_owned(), text.into()));
             outln!("{}", serde_json::Value::Object(values.collect()));
         }
     }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use heliograph_cluster_api::{
-    Setting,
+    SettingValues,
     admin::{
         CertificateKind, ClusterStatus, Comparison, DesiredStatus, GroupStatus, Liveness,
         NodeNumber, NodeStatus, ReplicaStatus, UpgradeStatus,
@@ -98,11 +98,10 @@ fn format_desired(desired: &DesiredStatus) -> String {
 }
 
 /// Formats the cluster settings as a table of names, values and descriptions.
-pub(super) fn format_settings(settings: &[Setting]) -> String {
+pub(super) fn format_settings(settings: &SettingValues) -> String {
     let mut rows = vec![["SETTING", "VALUE", "DESCRIPTION"].map(str::to_owned).to_vec()];
-    rows.extend(settings.iter().map(|setting| {
-        let description = setting.definition().summary();
-        vec![setting.name().to_owned(), setting.text(), description.to_owned()]
+    rows.extend(settings.texts().map(|(setting, text)| {
+        vec![setting.name().to_owned(), text, setting.summary().to_owned()]
     }));
     format_table(&rows)
 }

@@ -145,9 +145,14 @@ fn named_token_is_audited_revoked_everywhere_and_read_only_without_quorum() {
     let setting = r#"{"mailbox-messages":500}"#;
     assert_eq!(call(&ports[1], "POST", "/admin/v1/settings", &on_call, setting).0, 403);
     assert_eq!(call(&ports[1], "POST", "/admin/v1/settings", &deploy, setting).0, 200);
+    for invalid in ["{}", r#"{"color":"red"}"#, r#"{"files":1}"#, r#"{"files":true,"push":true}"#] {
+        assert_eq!(call(&ports[1], "POST", "/admin/v1/settings", &deploy, invalid).0, 400);
+    }
+    let unknown = r#"{"desired":{"settings":{"color":"red"}}}"#;
+    assert_eq!(call(&ports[1], "POST", "/admin/v1/apply", &deploy, unknown).0, 400);
     let quota = r#"{"device":"private-device","quota":{"rate":65536}}"#;
     assert_eq!(call(&ports[1], "POST", "/admin/v1/devices/quota", &on_call, quota).0, 200);
-    let apply = r#"{"desired":{"settings":[{"banned-networks":["192.0.2.0/24"]}]}}"#;
+    let apply = r#"{"desired":{"settings":{"banned-networks":["192.0.2.0/24"]}}}"#;
     assert_eq!(call(&ports[1], "POST", "/admin/v1/apply", &deploy, apply).0, 200);
     cluster(&["tokens", "revoke", "deploy"]);
     for port in &ports {

@@ -15,7 +15,7 @@ use heliograph_admin_wire::{
     QuotaRequest, SalvageRequest, SnapshotChunkRequest,
 };
 use heliograph_cluster_api::{
-    ApiKey, Quota, Setting,
+    ApiKey, Quota, SettingValues,
     admin::{
         ApplyReport, BackupSnapshot, BlobChunkRef, ClockAction, ClusterStatus, DeadLetterAction,
         DeadLetterId, DesiredState, DrainUntil, NodeNumber, PendingIssues, PendingSnapshot,
@@ -220,11 +220,11 @@ impl AdminClient {
         parse(&self.call_json(Method::POST, "/admin/v1/apply", &request, Duration::ZERO).await?)
     }
 
-    /// Changes a cluster setting.
+    /// Changes a cluster setting. `setting` must contain exactly one value.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
-    pub async fn update_setting(&self, setting: Setting) -> Result<(), ClientError> {
+    pub async fn update_setting(&self, setting: &SettingValues) -> Result<(), ClientError> {
         let path = "/admin/v1/settings";
         let body = serde_json::to_value(setting).expect("the type always serializes to JSON");
         self.client

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use heliograph_cluster_api::{
-    Setting,
+    SettingValues,
     admin::{ClusterAdmin, ClusterStatus, Comparison, DesiredState, NodeNumber, NodeState},
     settings::{Allowed, Definition},
 };
@@ -22,12 +22,12 @@ async fn status(admin: &dyn ClusterAdmin) -> Option<ClusterStatus> {
     admin.status(Instant::now() + STATUS_TIMEOUT).await.ok()
 }
 
-/// Records a change of a cluster setting.
-pub(crate) async fn setting(admin: &dyn ClusterAdmin, audit: &AuditDetails, new: &Setting) {
-    audit.target(format_args!("setting {}", new.name()));
-    let settings = status(admin).await.map(|status| status.settings).unwrap_or_default();
-    let old = settings.iter().find(|setting| setting.name() == new.name());
-    let (name, old, new) = (new.name(), old.map(Setting::text), new.text());
+/// Records a change of one cluster setting, unless its name is unknown or its value is malformed.
+pub(crate) async fn setting(admin: &dyn ClusterAdmin, audit: &AuditDetails, new: &SettingValues) {
+    let Some((definition, new)) = new.texts().next() else { return };
+    let name = definition.name();
+    audit.target(format_args!("setting {name}"));
+    let old = status(admin).await.and_then(|status| status.settings.text(definition));
     audit.change(old.as_deref().map(|old| loggable(name, old)), loggable(name, &new));
     if has_addresses(name) {
         audit.identity(changed_networks(old.as_deref().unwrap_or("none"), &new));
@@ -37,8 +37,9 @@ pub(crate) async fn setting(admin: &dyn ClusterAdmin, audit: &AuditDetails, new:
 /// Records a requested desired state, in case the cluster rejects it or does not respond.
 pub(crate) fn desired_state(audit: &AuditDetails, desired: &DesiredState, is_dry_run: bool) {
     audit.target(if is_dry_run { "desired state (dry run)" } else { "desired state" });
-    let text = |setting: &Setting| (setting.name(), loggable(setting.name(), &setting.text()));
-    let settings = BTreeMap::from_iter(desired.settings.iter().flatten().map(text));
+    let texts = desired.settings.iter().flat_map(SettingValues::texts);
+    let settings =
+        BTreeMap::from_iter(texts.map(|(it, text)| (it.name(), loggable(it.name(), &text))));
     let DesiredState { replicas, nodes, zones, .. } = desired;
     audit.new_value(
         json!({ "replicas": replicas, "nodes": nodes, "zones": zones, "settings": settings }),
@@ -73,7 +74,7 @@ pub(crate) async fn node_state(
 
 /// Returns `true` if the setting lists the addresses of clients, which must not reach a log.
 fn has_addresses(setting: &str) -> bool {
-    Definition::find(setting).is_some_and(|it| matches!(it.allowed, Allowed::Networks(_)))
+    Definition::find(setting).is_ok_and(|it| matches!(it.allowed, Allowed::Networks(_)))
 }
 
 fn networks(text: &str) -> Vec<&str> {

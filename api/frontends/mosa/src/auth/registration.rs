@@ -221,14 +221,14 @@ pub(crate) async fn register(
         .to_owned();
     let api_key = bearer_token(headers).ok();
     let invite = invite.or_else(|| Some(headers.get("x-mosa-invite")?.to_str().ok()?.to_owned()));
-    let policy = service.relay.client_policy();
+    let settings = service.relay.settings();
     service.limiter.check_request_rate(&client)?;
     let body = body.bytes(MAX_REGISTRATION_BYTES).await?;
     let request = parse_registration(&JsonObject::parse(&body)?)?;
     let deadline = service.timeout.deadline();
     // When registration is closed, reject new device ids. Skip this check if the request has a
     // recovery code, because only an already registered device can have such a code.
-    if policy.registration == RegistrationPolicy::Closed
+    if settings.registration == RegistrationPolicy::Closed
         && request.recovery_code.is_none()
         && !service.is_registered(&request.device_id, deadline).await?
     {
@@ -236,7 +236,7 @@ pub(crate) async fn register(
     }
     let secrets_version = service.entities.secrets()?.version();
     let proof = service.registration_proof(api_key, &request, &timestamp, deadline).await?;
-    if proof == RegistrationProof::None && policy.registration == RegistrationPolicy::Signed {
+    if proof == RegistrationProof::None && settings.registration == RegistrationPolicy::Signed {
         return Err(match request.proof.signature {
             Some(_) => codes::SIGNATURE_INVALID.into(),
             None => vec![missing_field("signature")].into(),
@@ -249,7 +249,7 @@ pub(crate) async fn register(
     let (device, public_key) = (request.device_id, parse_public_key(&request.public_key)?.id());
     let network = service.entities.network_id(client.addr().network())?;
     let registration = Registration { device: device.clone(), public_key, proof, network };
-    let key = match (&request.recovery_code, policy.registration) {
+    let key = match (&request.recovery_code, settings.registration) {
         (Some(recovery_code), _) => {
             service.recovery.recover_device(&client, recovery_code, registration, deadline).await?
         }
@@ -271,7 +271,7 @@ pub(crate) async fn register(
             }
         },
         _ => {
-            service.limiter.count_new_device(&client, &device, &policy, deadline).await?;
+            service.limiter.count_new_device(&client, &device, &settings, deadline).await?;
             service.register_device(&client, registration, confusable_check, deadline).await?
         }
     };

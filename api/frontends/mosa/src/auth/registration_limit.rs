@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    ClientPolicy, ClusterServices, Relay,
+    ClusterServices, Relay, Settings,
     entities::{
         Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy,
         Transaction, TxnError,
@@ -143,7 +143,7 @@ impl RegistrationLimiter {
     /// Counts one registration request toward the rate limit of the client's IP address, and fails
     /// if the limit is exceeded.
     pub(crate) fn check_request_rate(&self, client: &ClientContext) -> Result<(), Problem> {
-        if self.relay.client_policy().registrations_per_hour == 0 {
+        if self.relay.settings().registrations_per_hour == 0 {
             return Ok(());
         }
         let client_addr = client.addr();
@@ -161,16 +161,16 @@ impl RegistrationLimiter {
         &self,
         client: &ClientContext,
         device: &DeviceId,
-        policy: &ClientPolicy,
+        settings: &Settings,
         deadline: Instant,
     ) -> Result<(), Problem> {
-        if policy.registrations_per_hour == 0 {
+        if settings.registrations_per_hour == 0 {
             return Ok(());
         }
         let client_addr = client.addr();
         let rate = RegistrationRate {
-            per_hour: client_addr.scale_limit(policy.registrations_per_hour),
-            burst: client_addr.scale_limit(policy.registrations_burst),
+            per_hour: client_addr.scale_limit(settings.registrations_per_hour),
+            burst: client_addr.scale_limit(settings.registrations_burst),
         };
         if self.relay.device(device, deadline).await?.is_some() {
             return Ok(());

@@ -81,7 +81,7 @@ impl PushService {
     }
 
     fn require_push_enabled(&self) -> Result<(), Problem> {
-        match self.relay.client_policy().push_enabled {
+        match self.relay.settings().push {
             true => Ok(()),
             false => Err(Problem::from(codes::SWITCHED_OFF).detail(
                 "Push notifications are disabled on this gateway. Poll for messages instead.",
@@ -158,7 +158,7 @@ impl Recipient for SleepingDevice {
 
     async fn subscription(&self) -> Result<Option<PushSubscription>, Problem> {
         let relay = &self.service.relay;
-        if !relay.client_policy().push_enabled || !relay.is_wake_up_needed(&self.wake_up) {
+        if !relay.settings().push || !relay.is_wake_up_needed(&self.wake_up) {
             return Ok(None);
         }
         self.service.subscription(&self.wake_up.device).await

@@ -309,8 +309,7 @@ impl FileStore {
         let stored_bytes = self.relay.file_bytes(sender);
         let files = self.large_entities().read(&usage, self.deadline(), count_files).await?;
         let quota_override = self.relay.quota(sender).file_bytes;
-        let max_bytes =
-            quota_override.unwrap_or_else(|| self.relay.client_policy().max_sender_file_bytes);
+        let max_bytes = quota_override.unwrap_or_else(|| self.relay.settings().sender_files_size);
         if !is_stored
             && (max_bytes > 0 && stored_bytes + bytes > max_bytes || files >= MAX_FILES_PER_SENDER)
         {
@@ -683,7 +682,7 @@ mod tests {
 
         fixture.relay.fail_next([RelayError::NetworkQuotaExceeded]);
         assert_eq!(fixture.upload(1, chunk("bob", 1)).await, Err("network_quota_exceeded"));
-        fixture.relay.update_client_policy(|policy| policy.max_sender_file_bytes = 100);
+        fixture.relay.update_settings(|settings| settings.sender_files_size = 100);
         assert_eq!(fixture.upload(1, chunk("bob", 101)).await, Err("file_quota_exceeded"));
         assert_eq!(fixture.blobs.total_bytes(), 0);
         assert!(fixture.upload(1, chunk("bob", 60)).await.is_ok());

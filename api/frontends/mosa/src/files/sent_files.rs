@@ -90,7 +90,7 @@ impl SentFiles {
     ) -> Result<Option<MessageStatus>, Problem> {
         let sent_at = RequestTime::new(headers, self.env.clock.wall_ms());
         let MessageRef { sender, recipient, .. } = message;
-        let dedup_window = self.relay.client_policy().dedup_window;
+        let dedup_window = self.relay.dedup_window();
         let cancellation = Cancellation { sender, recipient, sent_at, dedup_window };
         let mut result = None;
         for file in self.candidate_files(message) {

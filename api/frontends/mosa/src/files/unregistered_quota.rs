@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use heliograph_cluster_api::{
-    ClientPolicy, QuotaCheck, RelayError,
+    QuotaCheck, RelayError, Settings,
     entities::{
         EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy,
         Transaction, TxnError,
@@ -49,20 +49,20 @@ impl Row for ChargedFiles {
 
 impl ChargedFiles {
     /// Returns the total size of the sender's files including `new`, or `None` if `new` does not fit.
-    fn sender_bytes_with(&self, new: Charge, policy: &ClientPolicy) -> Option<u64> {
+    fn sender_bytes_with(&self, new: Charge, settings: &Settings) -> Option<u64> {
         let usage = |is_counted: &dyn Fn(&Charge) -> bool| {
             let charges = self.0.values().filter(|charge| is_counted(charge));
             charges.fold((1, new.bytes), |(files, bytes), charge| (files + 1, bytes + charge.bytes))
         };
         let fits = |(files, bytes), percent: u8| {
             files <= MAX_FILES * usize::from(percent) / 100
-                && bytes <= policy.max_unregistered_bytes * u64::from(percent) / 100
+                && bytes <= settings.unregistered_size * u64::from(percent) / 100
         };
         let (sender_files, sender_bytes) = usage(&|charge| charge.sender == new.sender);
         let new_devices = usage(&|charge| charge.is_new_device);
         let has_room = sender_files <= MAX_FILES_PER_SENDER
             && fits(usage(&|_| true), 100)
-            && (!new.is_new_device || fits(new_devices, policy.new_devices_percent));
+            && (!new.is_new_device || fits(new_devices, settings.new_device_share));
         has_room.then_some(sender_bytes)
     }
 }
@@ -161,7 +161,7 @@ impl FileStore {
                 return Ok(());
             }
             // The recipient's shard checks this total against the sender's share.
-            let bytes = others.sender_bytes_with(charge, &self.relay.client_policy());
+            let bytes = others.sender_bytes_with(charge, &self.relay.settings());
             let total =
                 QuotaCheck { bytes: bytes.ok_or(RelayError::MailboxFull)?, ..quota_check.clone() };
             let retention = ttl.min(self.relay.check_quota(total, self.deadline()).await?);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    ClientPolicy, ClusterServices, Env, NodeInfo, Principal,
+    ClusterServices, Env, NodeInfo, Principal, Settings,
     entities::{Entities, EntityId},
     model::{DeviceId, MessageId},
 };
@@ -81,7 +81,7 @@ impl UploadService {
     ) -> Result<(Principal, Bytes), Problem> {
         self.authorizer.check_headers(&Method::POST, body.headers(), MAX_UPLOAD_BODY_BYTES)?;
         self.authorizer.authenticate(body.headers(), client).await?;
-        if !self.relay.client_policy().files_enabled {
+        if !self.relay.settings().files {
             let detail = "File transfers are disabled on this gateway. Send messages instead.";
             return Err(Problem::from(codes::SWITCHED_OFF).detail(detail));
         }
@@ -120,8 +120,8 @@ pub(crate) async fn send_file(
 ) -> Result<(StatusCode, Json<SentFile>), Problem> {
     let sent_at = RequestTime::new(body.headers(), service.env.clock.wall_ms());
     let (principal, body) = service.authorize_upload(&client, body).await?;
-    let policy = service.relay.client_policy();
-    let (file, hash) = parse_upload(&body, policy, parse_file, |file| &file.file_data).await?;
+    let settings = service.relay.settings();
+    let (file, hash) = parse_upload(&body, &settings, parse_file, |file| &file.file_data).await?;
     let OutgoingFile { recipient_id: recipient, metadata, file_data: data } = file;
     service.contacts.auto_approve_recipient(&principal, Some(&recipient)).await?;
     let is_new_device = principal.is_new_device(service.env.clock.wall_ms());
@@ -140,7 +140,7 @@ pub(crate) async fn send_file(
         bytes: data.len() as u64,
         hash,
         sent_at,
-        attributes: attributes(metadata, Some(recipient), &policy),
+        attributes: attributes(metadata, Some(recipient), &settings),
     };
     drop(body);
     let progress = service.store_chunk(&client, &id, chunk, data).await?;
@@ -173,8 +173,9 @@ pub(crate) async fn send_chunk(
 ) -> Result<Json<UploadStatus>, Problem> {
     let sent_at = RequestTime::new(body.headers(), service.env.clock.wall_ms());
     let (principal, body) = service.authorize_upload(&client, body).await?;
-    let policy = service.relay.client_policy();
-    let (chunk, hash) = parse_upload(&body, policy, parse_chunk, |chunk| &chunk.chunk_data).await?;
+    let settings = service.relay.settings();
+    let (chunk, hash) =
+        parse_upload(&body, &settings, parse_chunk, |chunk| &chunk.chunk_data).await?;
     let Chunk { total_chunks, chunk_index, recipient_id, is_last, metadata, chunk_data: data } =
         chunk;
     service.contacts.auto_approve_recipient(&principal, recipient_id.as_ref()).await?;
@@ -197,7 +198,7 @@ pub(crate) async fn send_chunk(
         bytes: data.len() as u64,
         hash,
         sent_at,
-        attributes: attributes(metadata, recipient_id, &policy),
+        attributes: attributes(metadata, recipient_id, &settings),
     };
     drop(body);
     let progress = service.store_chunk(&client, &id, chunk, data).await?;
@@ -238,28 +239,29 @@ pub(super) fn single_upload_file_id(
 /// Parses an upload and hashes its `data`. For the largest body, this takes several milliseconds.
 async fn parse_upload<T: Send + 'static>(
     body: &Bytes,
-    policy: ClientPolicy,
-    parse: fn(&JsonObject<'_>, &ClientPolicy) -> Result<T, Problem>,
+    settings: &Arc<Settings>,
+    parse: fn(&JsonObject<'_>, &Settings) -> Result<T, Problem>,
     data: fn(&T) -> &[u8],
 ) -> Result<(T, [u8; 16]), Problem> {
+    let settings = Arc::clone(settings);
     cpu::parse(body.clone(), move |body| {
-        let upload = parse(&JsonObject::parse(body)?, &policy)?;
+        let upload = parse(&JsonObject::parse(body)?, &settings)?;
         let hash = hash_chunk(data(&upload));
         Ok((upload, hash))
     })
     .await
 }
 
-fn parse_file(object: &JsonObject<'_>, policy: &ClientPolicy) -> Result<OutgoingFile, Problem> {
+fn parse_file(object: &JsonObject<'_>, settings: &Settings) -> Result<OutgoingFile, Problem> {
     let file = validated!(OutgoingFile {
         recipient_id: object.device_id("recipient_id"),
-        metadata: parse_metadata(object, policy),
+        metadata: parse_metadata(object, settings),
         file_data: object.base64("file_data"),
     })?;
     check_size(&file.file_data).map(|()| file)
 }
 
-fn parse_chunk(object: &JsonObject<'_>, policy: &ClientPolicy) -> Result<Chunk, Problem> {
+fn parse_chunk(object: &JsonObject<'_>, settings: &Settings) -> Result<Chunk, Problem> {
     let total_chunks = parse_in_range(object, "total_chunks", 1, MAX_CHUNKS);
     let max_index = *total_chunks.as_ref().unwrap_or(&MAX_CHUNKS);
     let recipient = object.has("recipient_id").then(|| object.device_id("recipient_id"));
@@ -268,7 +270,7 @@ fn parse_chunk(object: &JsonObject<'_>, policy: &ClientPolicy) -> Result<Chunk, 
         chunk_index: parse_in_range(object, "chunk_index", 0, max_index),
         recipient_id: recipient.transpose(),
         is_last: object.flag("is_last"),
-        metadata: parse_metadata(object, policy),
+        metadata: parse_metadata(object, settings),
         chunk_data: object.base64("chunk_data"),
     })?;
     check_size(&chunk.chunk_data).map(|()| chunk)
@@ -276,14 +278,14 @@ fn parse_chunk(object: &JsonObject<'_>, policy: &ClientPolicy) -> Result<Chunk, 
 
 fn parse_metadata(
     object: &JsonObject<'_>,
-    policy: &ClientPolicy,
+    settings: &Settings,
 ) -> Result<UploadMetadata, FieldErrors> {
     validated!(UploadMetadata {
         message_id: object.message_id("message_id"),
         file_name: parse_short_text(object, "file_name"),
         mime_type: parse_short_text(object, "mime_type"),
         priority: object.lenient_priority("priority"),
-        ttl: parse_ttl(object, policy.max_ttl),
+        ttl: parse_ttl(object, settings.max_ttl),
         receipt: object.flag("receipt"),
     })
 }
@@ -301,14 +303,14 @@ fn check_size(data: &[u8]) -> Result<(), Problem> {
 fn attributes(
     metadata: UploadMetadata,
     recipient: Option<DeviceId>,
-    policy: &ClientPolicy,
+    settings: &Settings,
 ) -> FileAttributes {
     FileAttributes {
         recipient,
         name: metadata.file_name,
         mime: metadata.mime_type,
         priority: metadata.priority,
-        ttl: metadata.ttl.unwrap_or(policy.default_ttl),
+        ttl: metadata.ttl.unwrap_or(settings.default_ttl),
         wants_receipt: metadata.receipt,
     }
 }

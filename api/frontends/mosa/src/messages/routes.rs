@@ -83,10 +83,10 @@ impl MessageService {
 
     /// Converts a send error into an API problem that identifies the exceeded quota, if any.
     fn send_error_to_problem(&self, error: RelayError) -> Problem {
-        let policy = self.relay.client_policy();
+        let settings = self.relay.settings();
         let (name, quota) = match error {
-            RelayError::MailboxFull => ("mailbox", policy.max_mailbox_messages),
-            RelayError::SenderQuotaExceeded => ("sender", policy.max_sender_messages),
+            RelayError::MailboxFull => ("mailbox", settings.mailbox_messages),
+            RelayError::SenderQuotaExceeded => ("sender", settings.sender_messages),
             _ => return error.into(),
         };
         Problem::from(error).limit_exceeded(LimitPolicy { name, quota, window_secs: None })
@@ -146,7 +146,7 @@ pub(crate) async fn send_message(
     AuthorizedBody(caller, body): AuthorizedBody,
 ) -> Result<(StatusCode, Json<Sent>), Problem> {
     let object = JsonObject::parse(&body)?;
-    let request = MessageRequest::parse(&object, &service.relay.client_policy())?;
+    let request = MessageRequest::parse(&object, &service.relay.settings())?;
     if !object.has("message_id") {
         return Err(vec![missing_field("message_id")].into());
     }

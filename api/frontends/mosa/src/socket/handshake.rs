@@ -134,7 +134,7 @@ impl DeviceProtocol {
         let ack_mode = if explicit {
             AckPolicy::Explicit
         } else {
-            self.service.relay.client_policy().acknowledgement
+            self.service.relay.settings().acknowledgement
         };
         Ok(AuthOptions { ack_mode, received: parse_received(object)? })
     }

@@ -4,7 +4,7 @@ use std::{io::Write as _, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    AckItem, ClientPolicy,
+    AckItem, Settings,
     model::{DeviceId, Message, MessageId, Priority},
 };
 use heliograph_mosa_wire::messages::{OutgoingMessage, SendReceipt};
@@ -38,12 +38,12 @@ pub(crate) struct MessageRequest {
 }
 
 impl MessageRequest {
-    /// Parses a send request and validates every field against the client policy. Generates a
+    /// Parses a send request and validates every field against the cluster settings. Generates a
     /// message id if the request has none.
-    pub(crate) fn parse(object: &JsonObject<'_>, policy: &ClientPolicy) -> Result<Self, Problem> {
+    pub(crate) fn parse(object: &JsonObject<'_>, settings: &Settings) -> Result<Self, Problem> {
         let content = parse_content(object);
-        if content.as_ref().is_ok_and(|content| content.len() > policy.max_content_bytes) {
-            return Err(content_too_large(policy));
+        if content.as_ref().is_ok_and(|content| content.len() > settings.message_size) {
+            return Err(content_too_large(settings));
         }
         let message = validated!(OutgoingMessage {
             recipient: object.device_id("recipient_id"),
@@ -52,13 +52,13 @@ impl MessageRequest {
                 false => Ok(MessageId::random()),
             },
             priority: object.lenient_priority("priority"),
-            ttl: parse_ttl(object, policy.max_ttl),
+            ttl: parse_ttl(object, settings.max_ttl),
             request_report: object.flag("receipt"),
             content: content,
         })?;
         let extra_fields = collect_extra_fields(object)?;
-        if message.content.len() + extra_fields.len() > policy.max_content_bytes {
-            return Err(content_too_large(policy));
+        if message.content.len() + extra_fields.len() > settings.message_size {
+            return Err(content_too_large(settings));
         }
         Ok(Self { message, extra_fields })
     }
@@ -69,10 +69,10 @@ pub(crate) fn send_receipt(accepted_ms: u64, duplicate: bool) -> SendReceipt {
     SendReceipt { timestamp: accepted_ms / 1000, duplicate }
 }
 
-fn content_too_large(policy: &ClientPolicy) -> Problem {
+fn content_too_large(settings: &Settings) -> Problem {
     let detail = format!(
         "Send at most {} bytes of content, including any custom fields.",
-        policy.max_content_bytes
+        settings.message_size
     );
     Problem::from(codes::CONTENT_TOO_LARGE).detail(detail)
 }

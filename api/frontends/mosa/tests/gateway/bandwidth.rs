@@ -21,8 +21,8 @@ const CONTENT_CHARS: usize = 20_000;
 /// Starts a server on which the given bandwidth limits apply from startup.
 fn start_with_rates(device_rate: u64, link_rate: u64) -> TestServer {
     let server = TestServer::start();
-    server.relay.update_client_policy(|policy| {
-        (policy.device_rate, policy.link_rate) = (device_rate, link_rate);
+    server.relay.update_settings(|settings| {
+        (settings.device_bandwidth, settings.connection_bandwidth) = (device_rate, link_rate);
     });
     server.start_peer()
 }
@@ -64,13 +64,13 @@ async fn fast_websocket_sender_is_throttled_without_loss() {
 async fn device_rate_limits_delivery_across_connections() {
     let server = start_with_rates(RATE, 0);
     let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
-    server.relay.update_client_policy(|policy| policy.device_rate = 1 << 40);
+    server.relay.update_settings(|settings| settings.device_bandwidth = 1 << 40);
     for id in ["1", "2", "3", "4", "5"] {
         let sent =
             post("/api/v1/messages/send", &message(id)).bearer(&alice).send(server.address).await;
         assert_eq!(sent.status, 202);
     }
-    server.relay.update_client_policy(|policy| policy.device_rate = RATE);
+    server.relay.update_settings(|settings| settings.device_bandwidth = RATE);
     let start = Instant::now();
     let received = get("/api/v1/messages/receive/bob").bearer(&bob).send(server.address).await;
     assert_eq!(received.json().as_array().unwrap().len(), 5);

@@ -240,7 +240,7 @@ async fn private_endpoint_or_invalid_keys_are_rejected() {
 #[tokio::test]
 async fn disabled_push_is_rejected_and_shown_in_status() {
     let server = TestServer::start();
-    server.relay.update_client_policy(|policy| policy.push_enabled = false);
+    server.relay.update_settings(|settings| settings.push = false);
     assert_eq!(
         send_as(&server, "bob", get("/api/v1/push")).await.problem_code(),
         "feature_disabled"

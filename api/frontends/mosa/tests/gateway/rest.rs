@@ -399,8 +399,8 @@ async fn relay_errors_map_to_http_statuses() {
 #[tokio::test]
 async fn rate_limited_device_gets_retry_after() {
     let server = TestServer::start();
-    server.relay.update_client_policy(|policy| {
-        (policy.requests_per_second, policy.requests_burst) = (1, 2)
+    server.relay.update_settings(|settings| {
+        (settings.requests_per_second, settings.requests_burst) = (1, 2)
     });
     let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
     let receive = |key, name| {
@@ -427,9 +427,9 @@ async fn policy_change_is_reported_and_enforced_immediately() {
         post(SEND, &body).bearer(&alice).send(server.address)
     };
     assert_eq!(send("m1", 3000, 7200).await.status, 202);
-    server.relay.update_client_policy(|policy| {
-        policy.max_content_bytes = 1200;
-        policy.max_ttl = Duration::from_secs(3600);
+    server.relay.update_settings(|settings| {
+        settings.message_size = 1200;
+        settings.max_ttl = Duration::from_secs(3600);
     });
     let status = get("/api/v1/gateway/status").send(server.address).await.json();
     let capabilities = &status["capabilities"];

@@ -39,9 +39,9 @@ async fn disabled_features_are_rejected_and_messages_still_work() {
         (&json!(true), &json!(true))
     );
 
-    server.relay.update_client_policy(|policy| {
-        (policy.files_enabled, policy.ephemeral_frames_enabled) = (false, false)
-    });
+    server
+        .relay
+        .update_settings(|settings| (settings.files, settings.ephemeral_frames) = (false, false));
     let reported = capabilities(&server).await;
     assert_eq!(
         (&reported["files_enabled"], &reported["live_frames_enabled"]),
@@ -68,14 +68,14 @@ async fn disabled_features_are_rejected_and_messages_still_work() {
     let path = &url[url.find("/api/").unwrap()..];
     assert_eq!(get(path).bearer(&bob).send(server.address).await.body, b"hi");
 
-    server.relay.update_client_policy(|policy| policy.files_enabled = true);
+    server.relay.update_settings(|settings| settings.files = true);
     assert_eq!(send().await.status, 202);
 }
 
 #[tokio::test]
 async fn registrations_are_limited_per_address() {
     let server = TestServer::start();
-    server.relay.update_client_policy(|policy| policy.registrations_burst = 3);
+    server.relay.update_settings(|settings| settings.registrations_burst = 3);
     for device in ["a", "b", "c"] {
         assert_eq!(register(&server, device, "192.0.2.1").await.status, 200);
     }
@@ -98,14 +98,14 @@ async fn registrations_are_limited_per_address() {
         "an existing device should be exempt from the registration limit"
     );
     assert_eq!(register(&server, "d", "192.0.2.2").await.status, 200);
-    server.relay.update_client_policy(|policy| policy.registrations_per_hour = 0);
+    server.relay.update_settings(|settings| settings.registrations_per_hour = 0);
     assert_eq!(register(&server, "e", "192.0.2.1").await.status, 200);
 }
 
 #[tokio::test]
 async fn registration_limit_applies_to_loopback() {
     let server = TestServer::start();
-    server.relay.update_client_policy(|policy| policy.registrations_burst = 1);
+    server.relay.update_settings(|settings| settings.registrations_burst = 1);
     let register_status = async |device: &str| {
         let body = json!({ "device_id": device, "public_key": "ab".repeat(32) });
         post(REGISTER, &body).send(server.address).await.status
@@ -115,7 +115,7 @@ async fn registration_limit_applies_to_loopback() {
         (200, 429),
         "the limit should also apply to loopback clients without a forwarded address"
     );
-    server.relay.update_client_policy(|policy| policy.registrations_per_hour = 0);
+    server.relay.update_settings(|settings| settings.registrations_per_hour = 0);
     assert_eq!(register_status("b").await, 200);
 }
 
@@ -123,11 +123,15 @@ async fn registration_limit_applies_to_loopback() {
 async fn banned_network_is_rejected_on_client_port() {
     let server = TestServer::start();
     assert_eq!(register(&server, "a", "203.0.113.7").await.status, 200);
-    server.relay.set_banned_networks(vec!["203.0.113.0/24".parse().unwrap()]);
+    server.relay.update_settings(|settings| {
+        settings.banned_networks = vec!["203.0.113.0/24".parse().unwrap()]
+    });
     let rejected = register(&server, "b", "203.0.113.9").await;
     assert_eq!((rejected.status, rejected.problem_code().as_str()), (403, "address_banned"));
     assert_eq!(register(&server, "b", "192.0.2.1").await.status, 200);
-    server.relay.set_banned_networks(vec!["127.0.0.1".parse().unwrap()]);
+    server
+        .relay
+        .update_settings(|settings| settings.banned_networks = vec!["127.0.0.1".parse().unwrap()]);
     assert_eq!(get("/api/v1/gateway/status").send(server.address).await.status, 403);
     assert_eq!(get("/admin/v1/devices").send(server.admin_addr()).await.status, 200);
 }
@@ -135,13 +139,13 @@ async fn banned_network_is_rejected_on_client_port() {
 #[tokio::test]
 async fn shared_network_gets_higher_limits() {
     let server = TestServer::start();
-    server.relay.update_client_policy(|policy| {
-        (policy.registrations_burst, policy.max_connections_per_address) = (1, 1)
+    server.relay.update_settings(|settings| {
+        (settings.registrations_burst, settings.connections_per_address) = (1, 1)
     });
     let shared_network = "203.0.113.0/24".parse().unwrap();
     assert_eq!(register(&server, "a", "203.0.113.7").await.status, 200);
     assert_eq!(register(&server, "b", "203.0.113.7").await.status, 429);
-    server.relay.set_shared_networks(vec![shared_network]);
+    server.relay.update_settings(|settings| settings.shared_networks = vec![shared_network]);
     for number in 0..30 {
         assert_eq!(register(&server, &format!("pupil-{number}"), "203.0.113.7").await.status, 200);
     }
@@ -177,7 +181,7 @@ async fn shared_network_gets_higher_limits() {
 async fn connection_limit_applies_to_forwarded_address() {
     let server = TestServer::start();
     let alice = server.relay.device("alice");
-    server.relay.update_client_policy(|policy| policy.max_connections_per_address = 2);
+    server.relay.update_settings(|settings| settings.connections_per_address = 2);
     let poll = |address: &str| {
         let path = "/api/v1/messages/receive/alice?wait=10";
         get(path).bearer(&alice).header("x-forwarded-for", address).send(server.address)
@@ -198,7 +202,7 @@ async fn connection_limit_applies_to_forwarded_address() {
         );
         let status = get("/api/v1/gateway/status").header("x-forwarded-for", "192.0.2.2");
         assert_eq!(status.send(server.address).await.status, 200);
-        server.relay.update_client_policy(|policy| policy.max_connections_per_address = 0);
+        server.relay.update_settings(|settings| settings.connections_per_address = 0);
         let status = get("/api/v1/gateway/status").header("x-forwarded-for", "192.0.2.1");
         assert_eq!(status.send(server.address).await.status, 200);
     };

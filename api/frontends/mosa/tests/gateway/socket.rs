@@ -217,7 +217,7 @@ async fn first_ack_frame_switches_to_explicit() {
 #[tokio::test]
 async fn policy_can_force_explicit_acks() {
     let server = TestServer::start();
-    server.relay.update_client_policy(|policy| policy.acknowledgement = AckPolicy::Explicit);
+    server.relay.update_settings(|settings| settings.acknowledgement = AckPolicy::Explicit);
     let mut ws = WsClient::connect(server.address).await;
     let bob = server.relay.device("bob");
     ws.send(&json!({"type": "auth", "token": bob.expose()})).await;

@@ -117,10 +117,8 @@ impl ListenerState {
 
     /// Returns the operator's limit on connections and proxied requests for one address.
     fn max_connections(&self, client_addr: ClientAddr) -> usize {
-        let max_connections = self
-            .relay
-            .as_ref()
-            .map_or(0, |relay| relay.client_policy().max_connections_per_address);
+        let max_connections =
+            self.relay.as_ref().map_or(0, |relay| relay.settings().connections_per_address);
         if max_connections == 0 {
             usize::MAX
         } else {
@@ -130,7 +128,10 @@ impl ListenerState {
 
     /// Returns the key under which a connection from `address` is counted for per-address limits.
     pub(crate) fn client_addr_for_ip(&self, address: IpAddr) -> ClientAddr {
-        let is_shared = self.relay.as_ref().is_some_and(|relay| relay.is_shared_address(address));
+        let is_shared = self
+            .relay
+            .as_ref()
+            .is_some_and(|relay| Subnet::any_contains(&relay.settings().shared_networks, address));
         ClientAddr::from(address).with_shared(is_shared)
     }
 
@@ -158,7 +159,9 @@ impl ListenerState {
 
     /// Returns `true` if an operator has banned the address.
     pub(crate) fn is_banned(&self, address: IpAddr) -> bool {
-        self.relay.as_ref().is_some_and(|relay| relay.is_banned_address(address))
+        self.relay
+            .as_ref()
+            .is_some_and(|relay| Subnet::any_contains(&relay.settings().banned_networks, address))
     }
 
     /// Returns `true` if a connection from `address` must be dropped before the TLS handshake. For
@@ -296,10 +299,11 @@ mod tests {
     #[tokio::test]
     async fn spoofed_forwarding_header_evades_no_ban_and_spares_proxy_limit() {
         let relay = Arc::new(InMemoryRelay::default());
-        relay.update_client_policy(|terms| terms.max_connections_per_address = 1);
-        relay.set_banned_networks(
-            ["192.0.2.0/24", "127.0.0.1"].map(|network| network.parse().unwrap()).into(),
-        );
+        relay.update_settings(|settings| settings.connections_per_address = 1);
+        relay.update_settings(|settings| {
+            settings.banned_networks =
+                ["192.0.2.0/24", "127.0.0.1"].map(|network| network.parse().unwrap()).into()
+        });
         let config = ListenerConfig::new(([127, 0, 0, 1], 0).into(), Security::Plaintext);
         let state =
             ListenerState::new(&config, Some(relay), &CpuBudget::start(&Default::default()));

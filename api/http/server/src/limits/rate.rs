@@ -2,7 +2,7 @@
 
 use std::{hash::Hash, marker::PhantomData, time::Duration};
 
-use heliograph_cluster_api::ClientPolicy;
+use heliograph_cluster_api::Settings;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use tokio::time::Instant;
 
@@ -17,9 +17,9 @@ pub struct Rate {
     pub burst: u32,
 }
 
-impl From<ClientPolicy> for Rate {
-    fn from(policy: ClientPolicy) -> Self {
-        Self { per_second: policy.requests_per_second, burst: policy.requests_burst }
+impl From<&Settings> for Rate {
+    fn from(settings: &Settings) -> Self {
+        Self { per_second: settings.requests_per_second, burst: settings.requests_burst }
     }
 }
 

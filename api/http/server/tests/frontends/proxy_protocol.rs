@@ -88,8 +88,9 @@ fn header(client: &str) -> String {
 #[tokio::test]
 async fn connection_limit_and_bans_apply_to_each_client() {
     let node = Node::start(|_| {});
-    node.relay.update_client_policy(|policy| policy.max_connections_per_address = 1);
-    node.relay.set_banned_networks(vec!["192.0.2.9".parse().unwrap()]);
+    node.relay.update_settings(|settings| settings.connections_per_address = 1);
+    node.relay
+        .update_settings(|settings| settings.banned_networks = vec!["192.0.2.9".parse().unwrap()]);
     let mut open = Vec::new();
     for (client, expected) in [
         ("192.0.2.1", "192.0.2.1 hello\n"),

@@ -209,8 +209,7 @@ mod tests {
 
     #[test]
     fn copies_count_against_sender_share() {
-        let config = ShardConfig { max_mailbox_messages: 40, ..ShardConfig::default() };
-        let mut shard = TestShard::new(config);
+        let mut shard = TestShard::with_quotas(|quotas| quotas.mailbox_messages = 40);
         for number in [1, 2] {
             shard.apply_one(Command::Register(register(number, number, number.into())));
         }

@@ -25,8 +25,8 @@ impl MailboxQuota {
     /// Returns the default quota for a registered device's mailbox.
     pub(crate) fn for_registered(quotas: &ShardQuotas, config: &ShardConfig) -> Self {
         Self {
-            max_messages: quotas.max_mailbox_messages,
-            max_bytes: quotas.max_mailbox_bytes,
+            max_messages: quotas.mailbox_messages,
+            max_bytes: quotas.mailbox_size,
             max_ttl_ms: config.max_ttl_ms,
             shares: quotas.shares,
             has_owner: true,
@@ -47,8 +47,8 @@ impl MailboxQuota {
     /// it only needs to cover a device that is about to register.
     pub(crate) fn for_unregistered(quotas: &ShardQuotas) -> Self {
         Self {
-            max_messages: quotas.max_unregistered_messages,
-            max_bytes: quotas.max_unregistered_bytes,
+            max_messages: quotas.unregistered_messages,
+            max_bytes: quotas.unregistered_size,
             max_ttl_ms: UNREGISTERED_TTL_MS,
             shares: quotas.shares,
             has_owner: false,

@@ -170,13 +170,19 @@ impl SendersRow {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::machine::ShardConfig;
     use crate::machine::rows;
 
     #[test]
     fn senders_and_new_devices_are_limited_to_their_shares() {
         let (mut row, limits) = (SendersRow::default(), (100, 10_000));
         let has_capacity = |row: &SendersRow, sender, origin, bytes| {
-            row.has_capacity((sender, origin, bytes), false, limits, SenderShares::default())
+            row.has_capacity(
+                (sender, origin, bytes),
+                false,
+                limits,
+                ShardConfig::default().initial_quotas.shares,
+            )
         };
         for _ in 0..25 {
             assert!(has_capacity(&row, 1, MessageOrigin::EstablishedDevice, 10));

@@ -20,12 +20,13 @@ const MAX_MESSAGES: u32 = 12;
 const MAX_TTL_MS: u64 = 150;
 
 fn test_config() -> ShardConfig {
-    ShardConfig {
-        max_mailbox_messages: MAX_MESSAGES,
+    let mut config = ShardConfig {
         dedup_window_ms: WINDOW_MS,
         max_ttl_ms: MAX_TTL_MS,
         ..ShardConfig::default()
-    }
+    };
+    config.initial_quotas.mailbox_messages = MAX_MESSAGES;
+    config
 }
 
 #[derive(Clone, Debug)]

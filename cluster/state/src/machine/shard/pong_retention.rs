@@ -182,11 +182,9 @@ mod tests {
     const RETENTION_MS: u64 = 1_000;
 
     fn shard_with_quota(messages: u32, bytes: u64) -> TestShard {
-        TestShard::new(ShardConfig {
-            max_mailbox_messages: messages,
-            max_mailbox_bytes: bytes,
-            shares: SenderShares::UNLIMITED,
-            ..ShardConfig::default()
+        TestShard::with_quotas(|quotas| {
+            (quotas.mailbox_messages, quotas.mailbox_size) = (messages, bytes);
+            quotas.shares = SenderShares::UNLIMITED;
         })
     }
 
@@ -295,8 +293,7 @@ mod tests {
 
     #[test]
     fn retained_message_does_not_count_against_sender() {
-        let mut shard =
-            TestShard::new(ShardConfig { max_mailbox_messages: 10, ..ShardConfig::default() });
+        let mut shard = TestShard::with_quotas(|quotas| quotas.mailbox_messages = 10);
         send(&mut shard, "1");
         send(&mut shard, "2");
         let third =

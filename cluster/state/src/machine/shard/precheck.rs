@@ -253,12 +253,12 @@ mod tests {
 
     use super::*;
     use crate::machine::{
-        ContactsChange, LinkCommand, MessageOrigin, SendOrder, ShardConfig, UpdateContacts,
+        ContactsChange, LinkCommand, MessageOrigin, SendOrder, UpdateContacts,
         test_support::{TestShard, mailbox, message, register},
     };
 
     fn shard() -> TestShard {
-        TestShard::new(ShardConfig { max_mailbox_messages: 8, ..ShardConfig::default() })
+        TestShard::with_quotas(|quotas| quotas.mailbox_messages = 8)
     }
 
     fn precheck(shard: &TestShard, commands: &[Command]) -> Vec<Verdict> {

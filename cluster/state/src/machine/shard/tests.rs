@@ -203,8 +203,7 @@ impl<R: RowsRead> RowsRead for CountingRows<'_, R> {
 #[test]
 fn find_by_id_cost_is_independent_of_backlog() {
     const PENDING: u64 = 100_000;
-    let config = ShardConfig { max_mailbox_messages: u32::MAX, ..ShardConfig::default() };
-    let mut shard = TestShard::new(config);
+    let mut shard = TestShard::with_quotas(|quotas| quotas.mailbox_messages = u32::MAX);
     for number in 0..PENDING {
         enqueue(&mut shard, message(1, "a", &format!("m{number}"), "x"));
     }
@@ -265,9 +264,9 @@ fn quotas_set_by_command_survive_reload() {
         assert!(fits(&mut shard, id));
     }
     let quotas = ShardQuotas {
-        max_mailbox_messages: 3,
-        max_unregistered_messages: 1,
-        ..ShardQuotas::from_config(&shard.config)
+        mailbox_messages: 3,
+        unregistered_messages: 1,
+        ..shard.config.initial_quotas
     };
     assert_eq!(shard.apply_one(Command::SetQuotas(quotas.into())), CommandOutcome::QuotasSet);
     assert!(!fits(&mut shard, "4"), "a mailbox at the lowered quota should reject new messages");
@@ -283,8 +282,7 @@ fn quotas_set_by_command_survive_reload() {
 
 #[test]
 fn quota_override_applies_to_one_mailbox() {
-    let mut shard =
-        TestShard::new(ShardConfig { max_mailbox_messages: 2, ..ShardConfig::default() });
+    let mut shard = TestShard::with_quotas(|quotas| quotas.mailbox_messages = 2);
     let fits = |shard: &mut TestShard, to, id: &str| {
         enqueue(shard, message(to, "a", id, "x")) != CommandOutcome::MailboxFull
     };
@@ -309,8 +307,7 @@ fn quota_override_applies_to_one_mailbox() {
 
 #[test]
 fn sender_usage_is_summed_across_mailboxes() {
-    let mut shard =
-        TestShard::new(ShardConfig { shares: SenderShares::UNLIMITED, ..ShardConfig::default() });
+    let mut shard = TestShard::with_quotas(|quotas| quotas.shares = SenderShares::UNLIMITED);
     let with_origin = |to, id: String, origin| Enqueue { origin, ..message(to, "a", &id, "x") };
     for number in 0..20 {
         for to in [1, 2] {
@@ -358,8 +355,7 @@ fn acknowledge_removes_only_listed_messages() {
 
 #[test]
 fn full_mailbox_rejects_until_space_is_freed() {
-    let config = ShardConfig { max_mailbox_messages: 2, ..ShardConfig::default() };
-    let mut shard = TestShard::new(config);
+    let mut shard = TestShard::with_quotas(|quotas| quotas.mailbox_messages = 2);
     enqueue(&mut shard, message(1, "a", "1", "x"));
     enqueue(&mut shard, message(1, "a", "2", "x"));
     assert_eq!(enqueue(&mut shard, message(1, "a", "3", "x")), CommandOutcome::MailboxFull);
@@ -367,8 +363,7 @@ fn full_mailbox_rejects_until_space_is_freed() {
     acknowledge(&mut shard, 1, &[(NORMAL, 1)]);
     assert_eq!(expect_enqueued(&enqueue(&mut shard, message(1, "a", "3", "x"))), (3, false));
 
-    let mut shard =
-        TestShard::new(ShardConfig { max_mailbox_bytes: 4_096, ..ShardConfig::default() });
+    let mut shard = TestShard::with_quotas(|quotas| quotas.mailbox_size = 4_096);
     let large = "x".repeat(3_000);
     expect_enqueued(&enqueue(&mut shard, message(1, "a", "1", &large)));
     assert_eq!(enqueue(&mut shard, message(1, "a", "2", &large)), CommandOutcome::MailboxFull);
@@ -804,9 +799,7 @@ fn sender_shares_apply_to_unregistered_mailbox() {
 fn first_message_cannot_exceed_share_of_unregistered_mailbox() {
     let mut shard = TestShard::new(ShardConfig::default());
     let quotas = ShardQuotas::read(&shard.merged_rows(), &ShardConfig::default()).unwrap();
-    shard.apply_one(Command::SetQuotas(
-        ShardQuotas { max_unregistered_bytes: 4000, ..quotas }.into(),
-    ));
+    shard.apply_one(Command::SetQuotas(ShardQuotas { unregistered_size: 4000, ..quotas }.into()));
     for (bytes, is_rejected) in [(1001, true), (900, false)] {
         let message = message(1, "a", "m", &"x".repeat(bytes));
         let message = Enqueue { origin: MessageOrigin::EstablishedDevice, ..message };

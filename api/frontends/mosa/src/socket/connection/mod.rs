@@ -390,7 +390,7 @@ impl ConnectionActor {
     ) -> Result<(), Problem> {
         let attached_sender = self.attached_sender(object)?;
         self.check_rate_limit(attached_sender.as_ref())?;
-        let request = MessageRequest::parse(object, &self.service.relay.client_policy())?;
+        let request = MessageRequest::parse(object, &self.service.relay.settings())?;
         let id = request.message.message_id.clone();
         let principal = attached_sender
             .as_ref()
@@ -429,7 +429,7 @@ impl ConnectionActor {
         let recipient = object.device_id("recipient_id").map_err(|error| vec![error])?;
         let attached_sender =
             attached_sender.map(|attached_sender| attached_sender.attached.device().clone());
-        if !self.service.relay.client_policy().ephemeral_frames_enabled {
+        if !self.service.relay.settings().ephemeral_frames {
             // The operator has disabled real-time frames. A voice or video call sends about 50 of
             // them per second, so report the error only once per second.
             return match self.should_notify_unavailable((attached_sender, recipient)) {

@@ -45,16 +45,16 @@ impl ConnectionActor {
         if !self.service.bandwidth.is_enabled() {
             return Ok(usize::MAX);
         }
-        let (policy, now) = (self.service.relay.client_policy(), Instant::now());
+        let (settings, now) = (self.service.relay.settings(), Instant::now());
         let link_allowance =
-            self.link_buckets[direction as usize].available(policy.link_rate, now)?;
+            self.link_buckets[direction as usize].available(settings.connection_bandwidth, now)?;
         let device_allowance = match &self.attached_devices {
             // Several devices share this connection, so no per-device limit applies to the socket.
             // Instead, `throttle_send` delays each message according to its sender's limit.
             Some(_) => usize::MAX,
             None => {
                 let device = &self.principal.device;
-                let rate = device_rate(&*self.service.relay, device, &policy);
+                let rate = device_rate(&*self.service.relay, device, &settings);
                 self.service.bandwidth.limiter.available(device, direction, rate, now)?
             }
         };
@@ -67,11 +67,11 @@ impl ConnectionActor {
         if !self.service.bandwidth.is_enabled() {
             return;
         }
-        let (policy, now) = (self.service.relay.client_policy(), Instant::now());
-        self.link_buckets[direction as usize].consume(bytes, policy.link_rate, now);
+        let (settings, now) = (self.service.relay.settings(), Instant::now());
+        self.link_buckets[direction as usize].consume(bytes, settings.connection_bandwidth, now);
         if self.attached_devices.is_none() {
             let device = &self.principal.device;
-            let rate = device_rate(&*self.service.relay, device, &policy);
+            let rate = device_rate(&*self.service.relay, device, &settings);
             self.service.bandwidth.limiter.consume(device, direction, bytes, rate, now);
         }
     }
@@ -90,12 +90,14 @@ impl ConnectionActor {
         let send_lock = attached_devices.send_lock(sender);
         let mut rate = 0;
         if self.service.bandwidth.is_enabled() {
-            let (policy, now) = (self.service.relay.client_policy(), Instant::now());
+            let (settings, now) = (self.service.relay.settings(), Instant::now());
             let active_senders = attached_devices.record_sender(sender, now);
             let device = sender.unwrap_or(&self.principal.device);
-            rate = device_rate(&*self.service.relay, device, &policy);
-            if self.link_buckets[TrafficDirection::Inbound as usize].is_low(policy.link_rate, now) {
-                let share = (policy.link_rate / active_senders).max(1);
+            rate = device_rate(&*self.service.relay, device, &settings);
+            if self.link_buckets[TrafficDirection::Inbound as usize]
+                .is_low(settings.connection_bandwidth, now)
+            {
+                let share = (settings.connection_bandwidth / active_senders).max(1);
                 rate = if rate == 0 { share } else { rate.min(share) };
             }
         }

@@ -95,7 +95,7 @@ impl TestServer {
 
     /// Sets the policy that decides which devices may register.
     pub fn set_registration_policy(&self, registration: RegistrationPolicy) {
-        self.relay.update_client_policy(|policy| policy.registration = registration);
+        self.relay.update_settings(|settings| settings.registration = registration);
     }
 
     /// Starts a second server on the same relay, which acts as another node of the cluster.
@@ -106,7 +106,7 @@ impl TestServer {
     /// Starts a server without the per-address connection limit, because all test clients share one
     /// address.
     fn start_with_relay(relay: Arc<InMemoryRelay>, config: TestConfig) -> Self {
-        relay.update_client_policy(|policy| policy.max_connections_per_address = 0);
+        relay.update_settings(|settings| settings.connections_per_address = 0);
         let shutdown = CancellationToken::new();
         let inner = open_server(config, &relay, shutdown.clone()).unwrap();
         Self { relay, address: inner.local_addr(), shutdown, inner: Some(inner) }

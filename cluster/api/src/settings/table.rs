@@ -1,0 +1,342 @@
+//! The table of all cluster settings. `CONTRIBUTING.md` explains how to add a setting.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::allowed::{
+    Allowed, DAY,
+    Unit::{Bytes, Count, Milliseconds, Percent},
+};
+use crate::{Subnet, model::MAX_CONTENT_BYTES};
+
+const KIB: u64 = 1024;
+const MIB: u64 = 1024 * KIB;
+const GIB: u64 = 1024 * MIB;
+const SECOND: u64 = 1000;
+/// The longest time for which a cluster can keep a message, in milliseconds: one leap year.
+pub const MAX_TTL_MS: u64 = 366 * DAY;
+/// The default time for which a message id is remembered, in milliseconds. Clients retry well
+/// within an hour. The window is not a setting, because it is fixed when a cluster is formed.
+pub const DEFAULT_DEDUP_WINDOW_MS: u64 = 60 * 60 * SECOND;
+
+/// The policy for registering new devices.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum RegistrationPolicy {
+    /// Any client may register. A device id belongs to the first public key that claims it.
+    #[default]
+    Open,
+    /// Any client that signs the request with its private key may register.
+    Signed,
+    /// Only clients invited with `heliograph devices invite` may register.
+    Invite,
+    /// Registration is disabled.
+    Closed,
+}
+
+/// The default way in which WebSocket clients acknowledge messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum AckPolicy {
+    /// The server sends a WebSocket Ping after a message, and the client's Pong acknowledges that
+    /// message. This applies only until the client starts to send explicit acknowledgements.
+    #[default]
+    Pong,
+    /// A message is acknowledged only when the client sends an explicit acknowledgement. This mode
+    /// is required behind a proxy that responds to WebSocket Pings itself.
+    Explicit,
+}
+
+/// The key, allowed values and description of a setting.
+#[derive(Debug)]
+pub struct Definition {
+    /// The key in the configuration file: a section, a dot and the setting's name.
+    pub key: &'static str,
+    /// The allowed values.
+    pub allowed: Allowed,
+    /// The lines of the doc comment.
+    pub(super) doc: &'static [&'static str],
+}
+
+/// Defines [`Settings`] and [`DEFINITIONS`] from one table.
+macro_rules! settings {
+    ($(
+        $(#[doc = $doc:literal])+
+        $(#[serde(with = $with:literal)])?
+        $field:ident: $type:ty {
+            key: $key:literal,
+            default: $default:expr,
+            allowed: $allowed:expr,
+        }
+    )+) => {
+        /// The typed value of every cluster setting. For a limit that can be turned off, 0 means
+        /// unlimited.
+        #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+        #[serde(default, rename_all = "kebab-case")]
+        pub struct Settings {
+            $($(#[doc = $doc])+ $(#[serde(with = $with)])? pub $field: $type,)+
+        }
+
+        impl Default for Settings {
+            fn default() -> Self {
+                Self { $($field: $default,)+ }
+            }
+        }
+
+        /// The definitions of all settings.
+        pub static DEFINITIONS: &[Definition] =
+            &[$(Definition { key: $key, allowed: $allowed, doc: &[$($doc),+] }),+];
+    };
+}
+
+settings! {
+    /// Maximum size of a message's content
+    ///
+    /// The WebSocket frame that delivers a message is about 1.4 times as large as the content. Many
+    /// clients accept frames only up to 1 MiB, and the default limit keeps frames below that size.
+    message_size: usize {
+        key: "limits.message-size",
+        default: 720 * KIB as usize,
+        allowed: Allowed::range(Bytes, KIB, MAX_CONTENT_BYTES as u64),
+    }
+    /// Time to live of a message whose sender does not specify one
+    ///
+    /// It must not exceed `max-ttl`.
+    #[serde(with = "milliseconds")]
+    default_ttl: Duration {
+        key: "limits.default-ttl",
+        // The MOSA specification prescribes this default.
+        default: Duration::from_millis(30 * DAY),
+        allowed: Allowed::range(Milliseconds, SECOND, MAX_TTL_MS),
+    }
+    /// Maximum time to live that a sender may request
+    #[serde(with = "milliseconds")]
+    max_ttl: Duration {
+        key: "limits.max-ttl",
+        default: Duration::from_millis(90 * DAY),
+        allowed: Allowed::range(Milliseconds, 60 * SECOND, MAX_TTL_MS),
+    }
+    /// Sustained rate limit for requests and frames, per device and node
+    requests_per_second: u32 {
+        key: "limits.requests-per-second",
+        // A phone sends fewer than 10 requests per second, and a gateway for 100 devices fewer
+        // than 1,000. The default only stops clients that misbehave.
+        default: 2_000,
+        allowed: Allowed::range(Count, 1, 1_000_000),
+    }
+    /// Number of requests that a device may send in a burst before the rate limit applies
+    requests_burst: u32 {
+        key: "limits.requests-burst",
+        default: 10_000,
+        allowed: Allowed::range(Count, 1, 1_000_000),
+    }
+    /// Registration policy for new devices
+    ///
+    /// With `open`, any client may register an unused device id with its public key. With `signed`,
+    /// the client must also prove that it has the private key. `invite` requires an invitation from
+    /// `heliograph devices invite`. With `closed`, only an operator can add devices, with
+    /// `heliograph devices import`.
+    registration: RegistrationPolicy {
+        key: "client.registration",
+        default: RegistrationPolicy::Open,
+        allowed: Allowed::OneOf(&["open", "signed", "invite", "closed"]),
+    }
+    /// Allow file uploads
+    files: bool {
+        key: "limits.files",
+        default: true,
+        allowed: Allowed::Switch,
+    }
+    /// Forward audio and video call frames, which are never stored
+    ephemeral_frames: bool {
+        key: "limits.ephemeral-frames",
+        default: true,
+        allowed: Allowed::Switch,
+    }
+    /// Send push notifications to offline devices
+    push: bool {
+        key: "client.push",
+        default: true,
+        allowed: Allowed::Switch,
+    }
+    /// Bandwidth limit per device, node and direction, in bytes per second
+    device_bandwidth: u64 {
+        key: "limits.device-bandwidth",
+        default: 0,
+        allowed: Allowed::range_or_unlimited(Bytes, KIB, u64::MAX),
+    }
+    /// Bandwidth limit per connection and direction, in bytes per second
+    connection_bandwidth: u64 {
+        key: "limits.connection-bandwidth",
+        default: 0,
+        allowed: Allowed::range_or_unlimited(Bytes, KIB, u64::MAX),
+    }
+    /// Sustained rate limit for new devices per IP address, per hour
+    ///
+    /// This limit treats all addresses in an IPv6 /48 network as one address. It does not apply to
+    /// devices that register with an invitation.
+    registrations_per_hour: u32 {
+        key: "limits.registrations-per-hour",
+        // The default is enough for a family or a small office.
+        default: 20,
+        allowed: Allowed::range_or_unlimited(Count, 1, 1_000_000),
+    }
+    /// Number of devices that an IP address may register in a burst before the rate limit applies
+    registrations_burst: u32 {
+        key: "limits.registrations-burst",
+        default: 10,
+        allowed: Allowed::range(Count, 1, 1_000_000),
+    }
+    /// Maximum connections and unfinished requests per IP address and node
+    ///
+    /// For connections through a trusted proxy, the node counts by the client address that the
+    /// proxy reports. If the proxy reports no address, all its clients share one connection limit.
+    connections_per_address: u32 {
+        key: "limits.connections-per-address",
+        // The default allows 200 people with one phone each to share an address.
+        default: 200,
+        allowed: Allowed::range_or_unlimited(Count, 1, 1_000_000),
+    }
+    /// Maximum number of messages in a mailbox
+    mailbox_messages: u32 {
+        key: "limits.mailbox-messages",
+        // The default covers a month offline at 1 message every 4 minutes.
+        default: 10_000,
+        allowed: Allowed::range(Count, 100, 100_000),
+    }
+    /// Maximum total size of the messages in a mailbox
+    mailbox_size: u64 {
+        key: "limits.mailbox-size",
+        // The default holds about 1,000 messages of the largest size that is stored in a row.
+        default: 64 * MIB,
+        allowed: Allowed::range(Bytes, MIB, GIB),
+    }
+    /// Percentage of a mailbox's capacity that one sender may fill
+    sender_share: u8 {
+        key: "limits.sender-share",
+        default: 25,
+        allowed: Allowed::range(Percent, 1, 100),
+    }
+    /// Percentage of a mailbox that all senders registered in the last 24 hours may fill together
+    new_device_share: u8 {
+        key: "limits.new-device-share",
+        default: 50,
+        allowed: Allowed::range(Percent, 1, 100),
+    }
+    /// Maximum number of pending messages for an unregistered device id
+    ///
+    /// Such messages are kept for one day.
+    unregistered_messages: u32 {
+        key: "limits.unregistered-messages",
+        default: 32,
+        allowed: Allowed::range(Count, 1, 10_000),
+    }
+    /// Maximum total size of the pending messages for an unregistered device id
+    unregistered_size: u64 {
+        key: "limits.unregistered-size",
+        default: MIB,
+        allowed: Allowed::range(Bytes, KIB, 64 * MIB),
+    }
+    /// Maximum number of pending messages from one sender, across all mailboxes
+    ///
+    /// The shards exchange their usage counts only once per second. A sender can therefore exceed
+    /// this quota, or `sender-size`, by what it sends in one second.
+    sender_messages: u32 {
+        key: "limits.sender-messages",
+        default: 5_000,
+        allowed: Allowed::range_or_unlimited(Count, 100, u64::MAX),
+    }
+    /// Maximum total size of one sender's pending messages
+    sender_size: u64 {
+        key: "limits.sender-size",
+        default: 64 * MIB,
+        allowed: Allowed::range_or_unlimited(Bytes, MIB, u64::MAX),
+    }
+    /// Maximum total size of one sender's files
+    sender_files_size: u64 {
+        key: "limits.sender-files-size",
+        // The default is enough for two files of the maximum size.
+        default: 4 * GIB,
+        allowed: Allowed::range_or_unlimited(Bytes, MIB, u64::MAX),
+    }
+    /// Percentage of disk space that the clients of one IPv4 address or IPv6 /48 network may fill
+    ///
+    /// Files and large messages may fill half of this space, and those of one device 25%. The rest
+    /// is reserved for small messages. Raise the percentage if most clients share one address. 100
+    /// turns off this limit, and the limit on message sizes that applies from 80% disk usage.
+    network_disk_share: u8 {
+        key: "limits.network-disk-share",
+        default: 10,
+        allowed: Allowed::range(Percent, 1, 100),
+    }
+    /// Networks in which each IP address may have 100 times the usual connections and registrations
+    shared_networks: Vec<Subnet> {
+        key: "limits.shared-networks",
+        // This list and the next are limited in length, because every request searches them.
+        default: Vec::new(),
+        allowed: Allowed::Networks(100),
+    }
+    /// Networks from which clients cannot register or connect
+    banned_networks: Vec<Subnet> {
+        key: "limits.banned-networks",
+        default: Vec::new(),
+        allowed: Allowed::Networks(1_000),
+    }
+    /// Maximum difference between a client's `X-MOSA-Timestamp` and the server's clock
+    #[serde(with = "milliseconds")]
+    timestamp_skew: Duration {
+        key: "client.timestamp-skew",
+        // The MOSA specification prescribes this default.
+        default: Duration::from_millis(300 * SECOND),
+        allowed: Allowed::range(Milliseconds, SECOND, DAY),
+    }
+    /// How WebSocket clients acknowledge messages
+    ///
+    /// With `pong`, a client's reply to a WebSocket Ping acknowledges the messages before that
+    /// Ping. With `explicit`, the client must acknowledge each message. Use `explicit` if a proxy
+    /// replies to Pings itself.
+    acknowledgement: AckPolicy {
+        key: "client.acknowledgement",
+        default: AckPolicy::Pong,
+        allowed: Allowed::OneOf(&["pong", "explicit"]),
+    }
+    /// STUN servers that calls use for NAT traversal
+    stun_urls: Vec<String> {
+        key: "calls.stun-urls",
+        default: Vec::new(),
+        allowed: Allowed::Urls("stun"),
+    }
+    /// TURN servers that relay calls if no direct connection is possible
+    ///
+    /// Every node also needs `calls.turn-secret-file`.
+    turn_urls: Vec<String> {
+        key: "calls.turn-urls",
+        default: Vec::new(),
+        allowed: Allowed::Urls("turn"),
+    }
+    /// Time for which the server keeps a message that was acknowledged only by a WebSocket Pong
+    #[serde(with = "milliseconds")]
+    pong_retention: Duration {
+        key: "limits.pong-retention",
+        // Most users open the app again within a day.
+        default: Duration::from_millis(DAY),
+        allowed: Allowed::range(Milliseconds, SECOND, MAX_TTL_MS),
+    }
+}
+
+/// Encodes a [`Duration`] as its raw value, a number of milliseconds.
+mod milliseconds {
+    use std::time::Duration;
+
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(value: &Duration, output: S) -> Result<S::Ok, S::Error> {
+        output.serialize_u64(value.as_millis().try_into().unwrap_or(u64::MAX))
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Duration, D::Error> {
+        u64::deserialize(input).map(Duration::from_millis)
+    }
+}
