@@ -3,18 +3,18 @@
 //! Each function accepts arbitrary bytes and panics if an invariant is violated. The `chaos-tests/fuzz/`
 //! directory runs the targets under libFuzzer, and the tests below run them on a saved corpus.
 
+use std::{collections::BTreeMap, sync::LazyLock};
+
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
+    leader::notifier::RelayNotice,
     machine::CommandBatch,
     metadata::MetadataCommand,
+    node::endpoints,
     raft,
-    relay::wire::{self, RelayNotice, RelayRequest, RelayResponse},
-    rpc::{
-        node_wire::{self, Heartbeat, NodeRequest, NodeResponse},
-        service_tag,
-    },
+    rpc::{self, Encoded, Request, heartbeat::Heartbeat, service_tag},
 };
 
 /// Asserts that a successfully decoded message survives another encode and decode unchanged.
@@ -29,33 +29,52 @@ fn assert_round_trip<T: Serialize + DeserializeOwned>(
     assert_eq!(encode(&decoded), encoded, "the round trip must not change the message");
 }
 
-/// Fuzzes the decoders for node requests, node responses and heartbeats.
-pub fn node_wire(input: &[u8]) {
-    let encode = |message: Bytes| message.slice(1..);
-    assert_round_trip(input, node_wire::decode::<NodeRequest>, |message| {
-        encode(node_wire::encode(message))
+/// Fuzzes the decoders for all messages between nodes, except those of Raft. The input starts with
+/// a service tag. The fields of a request are also decoded as the response to that request.
+pub fn peer_message(input: &[u8]) {
+    type Decoders = BTreeMap<&'static str, fn(&[u8])>;
+    static DECODERS: LazyLock<Decoders> = LazyLock::new(|| {
+        let all = endpoints::for_peers().0.into_iter().chain(endpoints::for_guests().0);
+        all.map(|(name, endpoint)| (name, endpoint.fuzz)).collect()
     });
-    assert_round_trip(input, node_wire::decode::<NodeResponse>, |message| {
-        encode(node_wire::encode(message))
-    });
-    assert_round_trip(input, node_wire::decode::<Heartbeat>, |message| {
-        encode(node_wire::encode(message))
-    });
+    match input {
+        [service_tag::HEARTBEAT, body @ ..] => {
+            assert_round_trip(body, rpc::decode, |it: &Heartbeat| it.encode().slice(1..));
+        }
+        [service_tag::NOTICE, body @ ..] => {
+            assert_round_trip(body, rpc::decode, |it: &RelayNotice| it.encode().slice(1..));
+        }
+        _ => {
+            if let Some((name, fields)) = rpc::split_request(input)
+                && let Some(decode) = DECODERS.get(name)
+            {
+                decode(fields);
+            }
+        }
+    }
 }
 
-/// Fuzzes the decoders for relay requests, notices and responses.
-pub fn delivery_wire(input: &[u8]) {
-    let body = |message: Bytes| message.slice(1..);
-    assert_round_trip(input, wire::decode::<RelayRequest>, |m| body(wire::encode_outgoing(m, 0)));
-    assert_round_trip(input, wire::decode::<RelayNotice>, |m| body(wire::encode_outgoing(m, 0)));
-    assert_round_trip(input, wire::decode::<RelayResponse>, wire::encode_response);
+/// Fuzzes the decoders for the fields of one type of request, and for its response.
+pub(crate) fn request_fields<R: Request>(input: &[u8]) {
+    assert_round_trip(
+        input,
+        |bytes| rmp_serde::from_slice(bytes).ok(),
+        |request: &R| {
+            let bytes = Encoded::new(request).bytes;
+            bytes.slice_ref(rpc::split_request(&bytes).expect("the header is valid").1)
+        },
+    );
+    assert_round_trip(
+        input,
+        |bytes| rmp_serde::from_slice(bytes).ok(),
+        |response| rpc::encode_response::<R>(response).slice(1..),
+    );
 }
 
 /// Fuzzes the decoders for Raft RPC requests and responses. The input starts with a service tag.
 pub fn rpc(input: &[u8]) {
-    let Some((tag, body)) = service_tag::split(Bytes::copy_from_slice(input)) else { return };
-    if tag == service_tag::RAFT {
-        raft::fuzz_rpc(body);
+    if let [service_tag::RAFT, body @ ..] = input {
+        raft::fuzz_rpc(Bytes::copy_from_slice(body));
     }
 }
 
@@ -75,13 +94,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_wire_corpus_passes() {
-        corpus::run("node_wire", node_wire);
-    }
-
-    #[test]
-    fn delivery_wire_corpus_passes() {
-        corpus::run("delivery_wire", delivery_wire);
+    fn peer_message_corpus_passes() {
+        corpus::run("peer_message", peer_message);
     }
 
     #[test]

@@ -67,14 +67,21 @@
 //!
 //! - `node`: creates and connects all components, supervises the actors and dispatches peer RPCs.
 //! - `replica_moves`: decides where replicas should be, and changes Raft memberships to match.
+//! - `splits`: splits a shard by forking its Raft group.
 //! - `admin`: handlers for operator requests.
 //! - [`backup`]: the backup format, and restore.
 //! - [`quorum_recovery`]: offline recovery after a group has lost its quorum.
 //! - `integrity`: detection of rolled-back disks and diverged replicas, and salvage.
 //! - `maintenance`: checkpoints, scrubbing and storage key rotation.
 //! - `coordination`: bootstrap, heartbeats, elections, draining and reactions to disk failures.
+//! - `relay`: implements the frontends' `Relay` interface with the modules that follow.
+//! - `sessions`: the subscriptions and leases of client connections, and delivery to them.
+//! - `calls`: call signaling and audio.
+//! - `devices`: registration, API keys, contacts and bans.
 //! - `entities`: entity transactions, outboxes and watches.
-//! - `relay`: routing, sessions and the services of a shard's leader.
+//! - `messages`: storing, reading and acknowledging messages.
+//! - `routing`: finds and calls a shard's leader.
+//! - `leader`: the leases, quotas and other in-memory state of the shards that this node leads.
 //! - `mailbox`: the actors that deliver each mailbox's messages.
 //! - `blobs`: replication of large data outside the Raft log.
 //! - `readiness`: decides whether the node is ready to serve clients.
@@ -86,7 +93,7 @@
 //! - `config`: the startup configuration.
 //! - `raft`: openraft on top of our log, state store and network.
 //! - `disk_space`: decides which writes fit on the disk.
-//! - `rpc`: service tags, and the join and heartbeat messages between nodes.
+//! - `rpc`: typed requests between nodes, and the join and heartbeat messages.
 //! - `traces`: sampling and recording of trace spans.
 //! - `traffic`: counts accepted, delivered and rejected messages.
 //! - [`metrics`]: metric names and descriptions.
@@ -95,17 +102,21 @@
 mod admin;
 pub mod backup;
 mod blobs;
+mod calls;
 mod config;
 mod coordination;
+mod devices;
 mod disk_space;
 mod entities;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod health;
 mod integrity;
+mod leader;
 mod mailbox;
 mod maintenance;
 mod membership;
+mod messages;
 pub mod metrics;
 mod node;
 mod process;
@@ -115,7 +126,9 @@ mod readiness;
 mod relay;
 mod replica_moves;
 mod replicas;
+mod routing;
 mod rpc;
+mod sessions;
 mod shard;
 mod splits;
 #[cfg(test)]

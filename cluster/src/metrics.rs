@@ -118,6 +118,8 @@ pub(crate) const DELIVERY_GAPS_TOTAL: &str = "heliograph_cluster_lost_deliveries
 pub(crate) const SLOW_READERS_TOTAL: &str = "heliograph_cluster_slow_readers_total";
 /// Client connections closed because of a panic.
 pub(crate) const SESSION_PANICS_TOTAL: &str = "heliograph_cluster_session_panics_total";
+/// Messages between nodes that could not be decoded, and commands with an impossible outcome.
+pub(crate) const PROTOCOL_ERRORS_TOTAL: &str = "heliograph_cluster_protocol_errors_total";
 /// Requests in flight from this node to shard leaders.
 pub(crate) const REQUESTS_IN_FLIGHT: &str = "heliograph_cluster_requests_in_flight";
 /// Requests rejected because too many were in flight.
@@ -224,6 +226,11 @@ pub const COUNTERS: &[(&str, &str)] = &[
     (
         SESSION_PANICS_TOTAL,
         "Client connections closed because of a panic, which always indicates a bug",
+    ),
+    (
+        PROTOCOL_ERRORS_TOTAL,
+        "Messages between nodes that violated the protocol, which indicates a bug or an \
+         incompatible release",
     ),
     (SLOW_READERS_TOTAL, "Client connections closed because their send queue was full"),
     (REQUESTS_SHED_TOTAL, "Requests rejected because too many were in flight"),

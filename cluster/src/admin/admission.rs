@@ -6,7 +6,6 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use heliograph_cluster_api::admin::{AdminCommand, AlarmKind, NodeAdmission};
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;
@@ -32,11 +31,11 @@ use crate::{
     raft::{EntryResponse, RaftGroup},
     replicas::Replicas,
     rpc::{
-        join_wire::{
-            Announcement, Applicant, Candidate, DiskContent, InitialCluster, JoinRequest,
-            JoinResponse, WaitReason,
+        Call, Request,
+        join::{
+            Announcement, Applicant, Candidate, DiskContent, GetPresence, InitialCluster,
+            JoinResponse, Presence, WaitReason,
         },
-        node_wire, service_tag,
     },
 };
 
@@ -49,6 +48,69 @@ const MAX_LISTED_NODES: usize = 5;
 const BLOCKED_TTL: Duration = Duration::from_secs(15);
 /// Interval at which the alarm is updated.
 const ALARM_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Request for GetPresence {
+    const NAME: &str = "GetPresence";
+    type Handler = Admission;
+    type Response = Presence;
+
+    async fn handle(self, admission: &Admission, _: Call) -> Option<Presence> {
+        Some(admission.presence())
+    }
+}
+
+/// The node creates the cluster if it responds with [`Presence::NoCluster`].
+impl Request for InitialCluster {
+    const NAME: &str = "InitCluster";
+    type Handler = Admission;
+    type Response = Result<Presence, WaitReason>;
+
+    async fn handle(self, admission: &Admission, _: Call) -> Option<Self::Response> {
+        let Admission { process, membership, .. } = admission;
+        if membership.topology().is_some() {
+            return Some(Ok(Presence::InCluster));
+        }
+        if !self.members.iter().all(|it| is_valid(it.id, &it.address, &it.zone)) {
+            return Some(Err(WaitReason::BadAddress));
+        }
+        let presence = match cluster_init::check_request(process, membership, &self).await {
+            Ok(true) => admission.presence(),
+            Ok(false) => Presence::InCluster,
+            Err(reason) => return Some(Err(reason)),
+        };
+        if let Presence::NoCluster(_) = presence {
+            membership.set_initial_cluster(self);
+        }
+        Some(Ok(presence))
+    }
+}
+
+impl Request for Applicant {
+    const NAME: &str = "Apply";
+    type Handler = Admission;
+    type Response = JoinResponse;
+
+    async fn handle(self, admission: &Admission, call: Call) -> Option<JoinResponse> {
+        let Some(topology) = admission.membership.topology() else {
+            admission.add_candidate(call.from, self);
+            return Some(JoinResponse::NoCluster(admission.candidates()));
+        };
+        let response = admission.respond(&topology, call.from, &self).await;
+        admission.track_blocked(call.from, &self, &response);
+        Some(response)
+    }
+}
+
+impl Request for Announcement {
+    const NAME: &str = "Announce";
+    type Handler = Admission;
+    type Response = ();
+
+    async fn handle(self, admission: &Admission, call: Call) -> Option<()> {
+        admission.on_announcement(call.from, self, admission.membership.topology().as_deref());
+        Some(())
+    }
+}
 
 /// Responds to the nodes that are not working members.
 pub(crate) struct Admission {
@@ -92,30 +154,6 @@ impl Admission {
         self.unaudited.lock().await.recv().await.expect("`self` holds a sender")
     }
 
-    /// Handles a guest call. Returns `None` if the request cannot be decoded.
-    pub(crate) async fn handle_call(self: Arc<Self>, from: NodeId, call: Bytes) -> Option<Bytes> {
-        let (_, body) = service_tag::split(call).filter(|(tag, _)| *tag == service_tag::NODE)?;
-        let response = match (node_wire::decode(&body)?, self.membership.topology()) {
-            (JoinRequest::Announce(announcement), topology) => {
-                self.on_announcement(from, announcement, topology.as_deref());
-                JoinResponse::InCluster
-            }
-            (JoinRequest::Init(initial), None) => match self.check_init(&initial).await {
-                Ok(()) => self.respond_without_cluster(from, JoinRequest::Init(initial)),
-                Err(response) => response,
-            },
-            (request, None) => self.respond_without_cluster(from, request),
-            (JoinRequest::Join(applicant), Some(topology)) => {
-                let response = self.respond(&topology, from, &applicant).await;
-                self.track_blocked(from, &applicant, &response);
-                response
-            }
-            (_, Some(_)) => JoinResponse::InCluster,
-        };
-        // Responses have no service tag, so strip the first byte.
-        Some(node_wire::encode(&response).slice(1..))
-    }
-
     /// Handles the announcement of a cluster that lists this node as a member.
     fn on_announcement(&self, from: NodeId, announced: Announcement, own: Option<&Topology>) {
         let Some(own) = own else {
@@ -135,36 +173,36 @@ impl Admission {
         }
     }
 
-    /// Checks a request to create a cluster. Returns the response to a request that is rejected.
-    async fn check_init(&self, initial: &InitialCluster) -> Result<(), JoinResponse> {
-        if !initial.members.iter().all(|it| is_valid(it.id, &it.address, &it.zone)) {
-            return Err(JoinResponse::Wait(WaitReason::BadAddress));
+    /// Returns whether this node is part of a cluster.
+    fn presence(&self) -> Presence {
+        if self.membership.topology().is_some() {
+            return Presence::InCluster;
         }
-        cluster_init::check_request(&self.process, &self.membership, initial).await
+        if let Some(restore) = self.membership.pending_restore() {
+            return Presence::Restored(restore.backup);
+        }
+        // A cluster that has contacted this node exists, even if it is unreachable now.
+        if self.membership.is_refused() || self.membership.announced_by().is_some() {
+            return Presence::InCluster;
+        }
+        Presence::NoCluster(self.candidates())
     }
 
-    fn respond_without_cluster(&self, from: NodeId, request: JoinRequest) -> JoinResponse {
-        let (config, mut candidates) = (&self.process.config, self.candidates.lock());
-        if matches!(request, JoinRequest::Status | JoinRequest::Init(_)) {
-            if let Some(restore) = self.membership.pending_restore() {
-                return JoinResponse::Restored(restore.backup);
-            }
-            // A cluster that has contacted this node exists, even if it is unreachable now.
-            if self.membership.is_refused() || self.membership.announced_by().is_some() {
-                return JoinResponse::InCluster;
-            }
+    /// Remembers an applicant that has asked while this node knows no cluster.
+    fn add_candidate(&self, id: NodeId, Applicant { address, zone, disk, .. }: Applicant) {
+        let mut candidates = self.candidates.lock();
+        if let Some(address) = address
+            && is_valid(id, &address, &zone)
+            && (candidates.len() < MAX_APPLICANTS || candidates.contains_key(&id))
+        {
+            let has_data = disk != DiskContent::Empty;
+            candidates.insert(id, Candidate { id, address, zone, has_data });
         }
-        match request {
-            JoinRequest::Init(initial) => self.membership.set_initial_cluster(initial),
-            JoinRequest::Join(Applicant { address: Some(address), zone, disk, .. })
-                if is_valid(from, &address, &zone)
-                    && (candidates.len() < MAX_APPLICANTS || candidates.contains_key(&from)) =>
-            {
-                let has_data = disk != DiskContent::Empty;
-                candidates.insert(from, Candidate { id: from, address, zone, has_data });
-            }
-            JoinRequest::Status | JoinRequest::Join(_) | JoinRequest::Announce(_) => {}
-        }
+    }
+
+    /// Returns the nodes that are known to wait for a cluster, including this node.
+    fn candidates(&self) -> Vec<Candidate> {
+        let (config, candidates) = (&self.process.config, self.candidates.lock());
         let own = config.address.clone().map(|address| Candidate {
             id: config.node,
             address,
@@ -172,7 +210,7 @@ impl Admission {
             has_data: disk_content(&self.membership, &self.replicas) != DiskContent::Empty,
         });
         let others = candidates.values().filter(|candidate| candidate.id != config.node).cloned();
-        JoinResponse::NoCluster(others.chain(own).collect())
+        others.chain(own).collect()
     }
 
     async fn respond(
@@ -270,7 +308,10 @@ impl Admission {
             JoinResponse::Peers(_) if applicant.disk == DiskContent::Empty => {
                 self.blocked.lock().remove(&node);
             }
-            _ => {}
+            JoinResponse::Wait(_)
+            | JoinResponse::Peers(_)
+            | JoinResponse::NoCluster(_)
+            | JoinResponse::Redirect(_) => {}
         }
     }
 

@@ -9,7 +9,7 @@ use crate::{
         member::{Member, MemberState},
         topology::Topology,
     },
-    rpc::join_wire::{Applicant, DiskContent, WaitReason},
+    rpc::join::{Applicant, DiskContent, WaitReason},
 };
 
 /// The decision about an applicant that follows from the topology alone.

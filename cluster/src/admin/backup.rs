@@ -24,12 +24,17 @@ use tokio::time::Instant;
 use super::{
     LEADER_RETRY_BACKOFF,
     client::AdminClient,
-    wire::{AdminRequest, AdminResponse},
+    handler::AdminHandler,
+    snapshots::{
+        Freeze, GetShardCount, PauseOutbox, ReadSnapshot, ResumeOutbox, WaitForSnapshot,
+        WaitUntilIdle,
+    },
 };
 use crate::{
     blobs::{BlobLocation, BlobReadError, BlobReader},
     metadata::group_ids::{METADATA_GROUP, group_of, shard_of},
     model::ShardId,
+    rpc::Request,
     shard::backup_barrier::BARRIER_TTL,
 };
 
@@ -49,42 +54,24 @@ pub(super) async fn start_backup(
         let groups: Vec<GroupId> =
             std::iter::once(METADATA_GROUP).chain(shards.iter().copied()).collect();
         wait_until_idle(client, &groups, deadline).await?;
-        let paused =
-            call_leaders(client, &shards, |group| AdminRequest::PauseOutbox { group }, deadline)
-                .await;
+        let paused = call_leaders(client, &shards, |group| PauseOutbox { group }, deadline).await;
         let barrier_deadline = deadline.min(Instant::now() + BARRIER_TTL);
         let frozen = match &paused {
             Ok(_) => {
-                call_leaders(
-                    client,
-                    &groups,
-                    |group| AdminRequest::Freeze { group },
-                    barrier_deadline,
-                )
-                .await
+                call_leaders(client, &groups, |group| Freeze { group }, barrier_deadline).await
             }
             Err(error) => Err(error.clone()),
         };
         // Resume the messages between shards even after an error, so that they are delayed no
         // longer than necessary.
-        let resumed = call_leaders(
-            client,
-            &shards,
-            |group| AdminRequest::ResumeOutbox { group },
-            barrier_deadline,
-        )
-        .await;
+        let resumed =
+            call_leaders(client, &shards, |group| ResumeOutbox { group }, barrier_deadline).await;
         paused?;
-        if resumed.is_ok_and(|responses| {
-            responses.iter().all(|response| *response == AdminResponse::OutboxResumed(true))
-        }) && let Ok(frozen) = frozen
+        if resumed.is_ok_and(|stayed_paused| !stayed_paused.contains(&false))
+            && let Ok(cuts) = frozen
             && stable_shard_count(client, deadline).await? == shard_count
         {
-            let cuts = frozen.into_iter().map(|response| match response {
-                AdminResponse::Frozen(cut) => Ok(cut),
-                _ => Err(AdminError::NoConsistentCut),
-            });
-            return cuts.collect();
+            return Ok(cuts);
         }
         tracing::info!(
             "could not start the backup snapshots because of a leader change, a shard split or a timeout, \
@@ -101,8 +88,8 @@ pub(super) async fn start_backup(
 async fn stable_shard_count(client: &AdminClient, deadline: Instant) -> Result<u16, AdminError> {
     while Instant::now() < deadline {
         let responses =
-            call_leaders(client, &[METADATA_GROUP], |_| AdminRequest::ShardCount, deadline).await?;
-        if let [AdminResponse::ShardCount(Some(count))] = responses[..] {
+            call_leaders(client, &[METADATA_GROUP], |_| GetShardCount, deadline).await?;
+        if let [Some(count)] = responses[..] {
             return Ok(count);
         }
         tokio::time::sleep(LEADER_RETRY_BACKOFF).await;
@@ -121,9 +108,8 @@ async fn wait_until_idle(
 ) -> Result<(), AdminError> {
     while Instant::now() < deadline {
         let responses =
-            call_leaders(client, groups, |group| AdminRequest::WaitUntilIdle { group }, deadline)
-                .await?;
-        if responses.iter().all(|response| *response == AdminResponse::Idle(true)) {
+            call_leaders(client, groups, |group| WaitUntilIdle { group }, deadline).await?;
+        if !responses.contains(&false) {
             return Ok(());
         }
     }
@@ -131,17 +117,17 @@ async fn wait_until_idle(
 }
 
 /// Sends a request to the leader of each group concurrently and collects the responses.
-async fn call_leaders(
+async fn call_leaders<R: Request<Handler = AdminHandler> + Clone>(
     client: &AdminClient,
     groups: &[GroupId],
-    request: impl Fn(u32) -> AdminRequest,
+    request: impl Fn(GroupId) -> R,
     deadline: Instant,
-) -> Result<Vec<AdminResponse>, AdminError> {
+) -> Result<Vec<R::Response>, AdminError> {
     let deadline = deadline.min(Instant::now() + LEADER_TIMEOUT);
     let calls = groups.iter().map(|group| {
-        let request = request(group.0);
+        let request = request(*group);
         async move {
-            let response = client.call_leader(*group, Lane::Urgent, &request, deadline).await;
+            let response = client.call_leader(*group, Lane::Urgent, request, deadline).await;
             response.ok_or(AdminError::GroupWithoutLeader(group.0))
         }
     });
@@ -155,16 +141,10 @@ pub(super) async fn wait_for_snapshot(
     deadline: Instant,
 ) -> Result<BackupSnapshot, AdminError> {
     let (node, group) = (cut.node, cut.group);
-    match client
-        .call_node(NodeId(node), Lane::Bulk, &AdminRequest::WaitForSnapshot { cut }, deadline)
-        .await
-    {
-        Some(AdminResponse::SnapshotWritten(snapshot)) => Ok(snapshot),
-        Some(AdminResponse::SnapshotFailed(reason)) => {
-            Err(AdminError::SnapshotFailed { node, reason: reason.into() })
-        }
-        _ => Err(AdminError::SnapshotGone { group, node }),
-    }
+    let written =
+        client.call_node(NodeId(node), Lane::Bulk, WaitForSnapshot { cut }, deadline).await;
+    let written = written.ok_or(AdminError::SnapshotGone { group, node })?;
+    written.map_err(|reason| AdminError::SnapshotFailed { node, reason: reason.into() })
 }
 
 /// Reads a chunk of a backup snapshot from the node that stores it. The chunk is empty at the end
@@ -176,11 +156,9 @@ pub(super) async fn read_snapshot_chunk(
     deadline: Instant,
 ) -> Result<Bytes, AdminError> {
     let (node, group) = (snapshot.node, snapshot.group);
-    let request = AdminRequest::ReadChunk { snapshot, offset };
-    match client.call_node(NodeId(node), Lane::Bulk, &request, deadline).await {
-        Some(AdminResponse::Chunk(bytes)) => Ok(bytes.into_vec().into()),
-        _ => Err(AdminError::SnapshotGone { group, node }),
-    }
+    let request = ReadSnapshot { snapshot, offset };
+    let chunk = client.call_node(NodeId(node), Lane::Bulk, request, deadline).await;
+    chunk.ok_or(AdminError::SnapshotGone { group, node })
 }
 
 /// Reads a blob chunk from any replica. The chunk is empty if the blob is no longer referenced.

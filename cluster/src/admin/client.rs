@@ -5,13 +5,11 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use heliograph_storage::GroupId;
 use heliograph_transport::{Lane, NodeId};
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::{
-    LEADER_RETRY_BACKOFF,
-    handler::AdminHandler,
-    node_report::NodeObservation,
-    wire::{self, AdminRequest, AdminResponse, NodeReport},
+    LEADER_RETRY_BACKOFF, handler::AdminHandler, node_report::NodeObservation, report::NodeReport,
 };
 use crate::{
     membership::Membership,
@@ -20,11 +18,26 @@ use crate::{
         topology::Topology,
     },
     replicas::Replicas,
+    rpc::{self, Call, Request},
 };
 
 /// Maximum time to wait for a node's report. Even a busy node responds within milliseconds, so a
 /// slower node is shown as not responding.
 pub(super) const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Requests a node's report of its own state.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct GetReport;
+
+impl Request for GetReport {
+    const NAME: &str = "GetReport";
+    type Handler = AdminHandler;
+    type Response = NodeReport;
+
+    async fn handle(self, admin: &AdminHandler, _: Call) -> Option<NodeReport> {
+        Some(admin.reporter.build_node_report().await)
+    }
+}
 
 /// Sends admin requests to any node, including this one.
 pub(crate) struct AdminClient {
@@ -46,39 +59,32 @@ impl AdminClient {
         })
     }
 
-    /// Sends a request to `node`, which may be this node. Returns `None` if the request fails,
-    /// times out or the response cannot be decoded.
-    pub(super) async fn call_node(
+    /// Sends a request to `node`, which may be this node. Returns `None` if there is no response.
+    pub(super) async fn call_node<R: Request<Handler = AdminHandler>>(
         &self,
         node: NodeId,
         lane: Lane,
-        request: &AdminRequest,
+        request: R,
         deadline: Instant,
-    ) -> Option<AdminResponse> {
-        if node == self.membership.local_id() {
-            return self.handler.handle_request(request.clone(), deadline).await;
-        }
-        let request = wire::encode(request);
-        let response = self.membership.network.call(node, lane, request, deadline).await.ok()?;
-        wire::decode(&response)
+    ) -> Option<R::Response> {
+        rpc::call(&*self.membership.network, &*self.handler, (node, lane), request, deadline)
+            .await
+            .ok()
     }
 
     /// Sends a request to the leader of `group`, retrying until a leader responds. Returns `None`
     /// if the deadline passes. The request must be idempotent.
-    pub(super) async fn call_leader(
+    pub(super) async fn call_leader<R: Request<Handler = AdminHandler> + Clone>(
         &self,
         group: GroupId,
         lane: Lane,
-        request: &AdminRequest,
+        request: R,
         deadline: Instant,
-    ) -> Option<AdminResponse> {
+    ) -> Option<R::Response> {
         loop {
-            let response = match self.leader_of(group) {
-                Some(leader) => self.call_node(leader, lane, request, deadline).await,
-                None => None,
-            };
-            if let Some(response) =
-                response.filter(|response| *response != AdminResponse::NotLeader)
+            if let Some(leader) = self.leader_of(group)
+                && let Some(response) =
+                    self.call_node(leader, lane, request.clone(), deadline).await
             {
                 return Some(response);
             }
@@ -98,10 +104,7 @@ impl AdminClient {
 
     /// Fetches the report of `node`. Returns `None` if the node does not respond in time.
     pub(super) async fn fetch_report(&self, node: NodeId, deadline: Instant) -> Option<NodeReport> {
-        match self.call_node(node, Lane::Urgent, &AdminRequest::Report, deadline).await? {
-            AdminResponse::Report(report) => Some(*report),
-            _ => None,
-        }
+        self.call_node(node, Lane::Urgent, GetReport, deadline).await
     }
 
     /// Fetches the reports of all members concurrently.

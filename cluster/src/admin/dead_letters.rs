@@ -1,15 +1,92 @@
 //! Lists dead letters and other issues that need an operator, and retries or discards dead letters.
 
 use futures_util::future::join_all;
-use heliograph_cluster_api::admin::{AdminError, DeadLetterAction, DeadLetterId, PendingIssues};
+use heliograph_cluster_api::admin::{
+    AdminError, DeadLetter, DeadLetterAction, DeadLetterId, PendingIssues,
+};
+use heliograph_storage::{Error as StorageError, RowsRead};
 use heliograph_transport::{Lane, NodeId};
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::{
     client::{AdminClient, REPORT_TIMEOUT},
-    wire::{AdminRequest, AdminResponse, NodePendingIssues},
+    handler::AdminHandler,
 };
-use crate::{metadata::group_ids::group_of, model::ShardId};
+use crate::{
+    machine::{Command, CommandOutcome, EntityCommand, EntityOutcome, entities::queries},
+    metadata::group_ids::group_of,
+    model::ShardId,
+    rpc::{self, Call, Request},
+    shard::handle::ShardHandle,
+};
+
+/// Maximum number of dead-lettered messages that one node lists in its report of pending issues
+/// (about 300 KB). The report only counts any further messages.
+const MAX_REPORTED_MESSAGES: usize = 1_000;
+
+/// Maximum number of dead letters resolved by one command. Applying a full batch takes each replica
+/// a few milliseconds.
+const MAX_RESOLVE_BATCH_SIZE: usize = 256;
+
+/// Asks a node for the dead letters of the shards that it leads, and whether its disk is low on
+/// space.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ListPendingIssues;
+
+/// One node's issues that need an operator.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NodePendingIssues {
+    /// The shards that the node leads, and whose dead letters this report covers.
+    pub(crate) shards: Vec<u16>,
+    /// The dead letters of the shards that the node leads.
+    pub(crate) dead_letters: Vec<DeadLetter>,
+    /// The number of dead-lettered messages that are not listed because the report reached its size
+    /// limit.
+    pub(crate) omitted: u64,
+    /// Whether the node is low on disk space.
+    pub(crate) is_low_on_space: bool,
+}
+
+impl Request for ListPendingIssues {
+    const NAME: &str = "ListPendingIssues";
+    type Handler = AdminHandler;
+    type Response = NodePendingIssues;
+
+    async fn handle(self, admin: &AdminHandler, _: Call) -> Option<Self::Response> {
+        let is_low_on_space = admin.reporter.is_low_on_space();
+        let mut report = NodePendingIssues { is_low_on_space, ..NodePendingIssues::default() };
+        for shard in admin.replicas.shards.all().iter().filter(|shard| shard.fence().is_some()) {
+            match read_dead_letters(shard, MAX_REPORTED_MESSAGES - report.dead_letters.len()) {
+                Ok((messages, total)) => {
+                    report.omitted += total.saturating_sub(messages.len() as u64);
+                    report.dead_letters.extend(messages);
+                    report.shards.push(shard.id().0);
+                }
+                Err(error) => {
+                    tracing::error!(shard = shard.id().0, %error, "failed to read dead letters");
+                }
+            }
+        }
+        Some(report)
+    }
+}
+
+/// Returns a shard's first `limit` dead letters and the total number of its dead letters.
+fn read_dead_letters(
+    shard: &ShardHandle,
+    limit: usize,
+) -> Result<(Vec<DeadLetter>, u64), StorageError> {
+    let calendar = shard.calendar();
+    shard.read(|rows| {
+        let total = queries::counts(rows)?.dead_letters.iter().sum();
+        let mut messages = queries::list_dead_letters(rows, shard.id(), 0, limit)?;
+        for message in &mut messages {
+            message.since_ms = calendar.to_date_ms(message.since_ms);
+        }
+        Ok((messages, total))
+    })
+}
 
 /// Collects the issues that need an operator from all nodes.
 pub(super) async fn pending_issues(
@@ -19,17 +96,12 @@ pub(super) async fn pending_issues(
     let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
     let deadline = deadline.min(Instant::now() + REPORT_TIMEOUT);
     let calls = topology.members.iter().map(|member| async move {
-        let response = client
-            .call_node(member.id, Lane::Urgent, &AdminRequest::ListPendingIssues, deadline)
-            .await;
-        (member.id, response)
+        Some((
+            member.id,
+            client.call_node(member.id, Lane::Urgent, ListPendingIssues, deadline).await?,
+        ))
     });
-    let response =
-        join_all(calls).await.into_iter().filter_map(|(node, response)| match response {
-            Some(AdminResponse::PendingIssues(report)) => Some((node, report)),
-            _ => None,
-        });
-    Ok(merge_reports(topology.shards(), response))
+    Ok(merge_reports(topology.shards(), join_all(calls).await.into_iter().flatten()))
 }
 
 fn merge_reports(
@@ -55,6 +127,55 @@ fn merge_reports(
     merged
 }
 
+/// Retries or discards dead letters, and returns their number. Sent to the shard's leader.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ResolveDeadLetters {
+    pub(crate) shard: ShardId,
+    /// The number of the dead letter, or `None` for all dead letters of the shard.
+    pub(crate) number: Option<u64>,
+    pub(crate) action: DeadLetterAction,
+}
+
+impl Request for ResolveDeadLetters {
+    const NAME: &str = "ResolveDeadLetters";
+    type Handler = AdminHandler;
+    type Response = u64;
+
+    async fn handle(self, admin: &AdminHandler, call: Call) -> Option<u64> {
+        let Self { shard, number, action } = self;
+        let shard = admin.led_shard(shard)?;
+        let (mut count, mut next) = (0, 0);
+        loop {
+            let seqs: Vec<u64> = match number {
+                Some(number) => vec![number],
+                None => {
+                    let page = |rows: &dyn RowsRead| {
+                        queries::list_dead_letters(rows, shard.id(), next, MAX_RESOLVE_BATCH_SIZE)
+                    };
+                    shard.read(page).ok()?.iter().map(|message| message.id.number).collect()
+                }
+            };
+            let Some(last) = seqs.last().copied() else { break };
+            let command = EntityCommand::ResolveDeadLetters { seqs, resolution: action };
+            let outcome =
+                shard.propose(Command::Entities(Box::new(command)), call.deadline).await.ok()?;
+            let CommandOutcome::Entities(EntityOutcome::Resolved { count: resolved }) = outcome
+            else {
+                rpc::report_protocol_error(Self::NAME, "unexpected command outcome");
+                return None;
+            };
+            count += u64::from(resolved);
+            // Continue after the last dead letter of this batch, so that a retried message that
+            // fails again is not retried a second time.
+            next = last.saturating_add(1);
+            if number.is_some() {
+                break;
+            }
+        }
+        Some(count)
+    }
+}
+
 /// Applies `action` to one dead letter, or to all of them if `message` is `None`. Returns the
 /// number of dead letters resolved.
 pub(super) async fn resolve(
@@ -67,11 +188,9 @@ pub(super) async fn resolve(
     let is_selected = |shard: &ShardId| message.is_none_or(|message| message.shard == shard.0);
     let calls = topology.shards().filter(is_selected).map(|shard| async move {
         let number = message.map(|message| message.number);
-        let request = AdminRequest::Resolve { shard: shard.0, number, action };
-        match client.call_leader(group_of(shard), Lane::Urgent, &request, deadline).await {
-            Some(AdminResponse::Resolved(count)) => Ok(count),
-            _ => Err(AdminError::GroupWithoutLeader(group_of(shard).0)),
-        }
+        let (group, request) = (group_of(shard), ResolveDeadLetters { shard, number, action });
+        let count = client.call_leader(group, Lane::Urgent, request, deadline).await;
+        count.ok_or(AdminError::GroupWithoutLeader(group.0))
     });
     let counts = join_all(calls).await.into_iter().collect::<Result<Vec<_>, _>>()?;
     match (message, counts.iter().sum()) {

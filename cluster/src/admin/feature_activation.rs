@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use heliograph_cluster_api::admin::{AdminError, UpgradeStatus};
 use heliograph_transport::NodeId;
 
-use super::{node_report::NodeObservation, wire::NodeReport};
+use super::{node_report::NodeObservation, report::NodeReport};
 use crate::metadata::{features, topology::Topology};
 
 /// Returns the status of an upgrade that the operator has yet to finish, if there is one.

@@ -7,30 +7,80 @@ use futures_util::future::join_all;
 use heliograph_cluster_api::admin::{AdminError, ClockAction, check_plan, plan_id};
 use heliograph_storage::BlobId;
 use heliograph_transport::Lane;
-use tokio::time::Instant;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout_at};
 
-use super::{
-    client::AdminClient,
-    wire::{AdminRequest, AdminResponse},
-};
+use super::{client::AdminClient, handler::AdminHandler};
 use crate::{
+    machine::{ClockCommand, Command, CommandOutcome},
     metadata::group_ids::{METADATA_GROUP, group_of},
     model::ShardId,
+    rpc::{self, Call, Request},
+    shard::time::WallClocks,
 };
 
+/// Maximum number of lost blobs per shard that one plan covers. Their list takes about 300 KB. The
+/// next plan covers any further blobs.
+const MAX_LOST_BLOBS_LISTED: usize = 16_384;
 /// Maximum number of blobs that one request marks as permanently lost. The request blocks the
 /// shard's blob repair, and asking all replicas about one blob takes a few milliseconds.
 const MAX_WRITE_OFF_BATCH_SIZE: usize = 64;
 /// Time to wait for a shard's leader to list its lost blobs. This allows for several elections.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Starts a rebalance. Sent to the leader of the metadata group.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Rebalance;
+
+impl Request for Rebalance {
+    const NAME: &str = "Rebalance";
+    type Handler = AdminHandler;
+    type Response = ();
+
+    async fn handle(self, admin: &AdminHandler, _: Call) -> Option<()> {
+        admin.led_group(METADATA_GROUP)?;
+        admin.controller.rebalance();
+        Some(())
+    }
+}
+
 /// Asks the leader of the metadata group to start spreading the replicas evenly over the nodes now.
 pub(super) async fn rebalance(client: &AdminClient, deadline: Instant) -> Result<(), AdminError> {
     client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
-    match client.call_leader(METADATA_GROUP, Lane::Urgent, &AdminRequest::Rebalance, deadline).await
-    {
-        Some(AdminResponse::Started) => Ok(()),
-        _ => Err(AdminError::NoLeader),
+    client
+        .call_leader(METADATA_GROUP, Lane::Urgent, Rebalance, deadline)
+        .await
+        .ok_or(AdminError::NoLeader)
+}
+
+/// Resolves a jump of the wall clock, by confirming or resetting the date by which a shard expires
+/// data. Sent to the shard's leader.
+///
+/// The response is whether the date changed, or `None` if no majority of nodes agrees on the time.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct AdjustClock {
+    pub(crate) shard: ShardId,
+    pub(crate) action: ClockAction,
+}
+
+impl Request for AdjustClock {
+    const NAME: &str = "AdjustClock";
+    type Handler = AdminHandler;
+    type Response = Option<bool>;
+
+    async fn handle(self, admin: &AdminHandler, call: Call) -> Option<Option<bool>> {
+        let shard = admin.led_shard(self.shard)?;
+        let Some(wall_ms) = WallClocks::read(&admin.process, &admin.membership).majority_ms()
+        else {
+            return Some(None);
+        };
+        let command = ClockCommand { wall_ms, action: Some(self.action), downtime: None };
+        let outcome = shard.propose(Command::Clock(command), call.deadline).await.ok()?;
+        let CommandOutcome::ClockAdjusted(is_adjusted) = outcome else {
+            rpc::report_protocol_error(Self::NAME, "unexpected command outcome");
+            return None;
+        };
+        Some(Some(is_adjusted))
     }
 }
 
@@ -43,14 +93,66 @@ pub(super) async fn adjust_clock(
 ) -> Result<u64, AdminError> {
     let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
     let requests = topology.shards().map(|shard| async move {
-        let request = AdminRequest::AdjustClock { shard: shard.0, action };
-        match client.call_leader(group_of(shard), Lane::Urgent, &request, deadline).await {
-            Some(AdminResponse::ClockAdjusted(is_adjusted)) => Ok(u64::from(is_adjusted)),
-            Some(AdminResponse::ClocksDisagree) => Err(AdminError::ClocksDisagree),
-            _ => Err(AdminError::GroupWithoutLeader(group_of(shard).0)),
-        }
+        let (group, request) = (group_of(shard), AdjustClock { shard, action });
+        let response = client.call_leader(group, Lane::Urgent, request, deadline).await;
+        let is_adjusted = response.ok_or(AdminError::GroupWithoutLeader(group.0))?;
+        is_adjusted.map(u64::from).ok_or(AdminError::ClocksDisagree)
     });
     join_all(requests).await.into_iter().sum()
+}
+
+/// Lists the blobs that are missing from every replica, in ascending order. Sent to the shard's
+/// leader.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ListLostBlobs {
+    pub(crate) shard: ShardId,
+}
+
+impl Request for ListLostBlobs {
+    const NAME: &str = "ListLostBlobs";
+    type Handler = AdminHandler;
+    type Response = Vec<BlobId>;
+
+    async fn handle(self, admin: &AdminHandler, call: Call) -> Option<Vec<BlobId>> {
+        let group = admin.led_group(group_of(self.shard))?;
+        timeout_at(call.deadline, admin.repairer.list_lost(&group, MAX_LOST_BLOBS_LISTED))
+            .await
+            .ok()?
+    }
+}
+
+/// Marks blobs as permanently lost, if they are still missing from every replica. Sent to the
+/// shard's leader.
+///
+/// The response is the number of marked blobs, or `None` if a replica that may have a copy did not
+/// respond.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct AcceptBlobLoss {
+    pub(crate) shard: ShardId,
+    pub(crate) blobs: Vec<BlobId>,
+}
+
+impl Request for AcceptBlobLoss {
+    const NAME: &str = "AcceptBlobLoss";
+    type Handler = AdminHandler;
+    type Response = Option<u64>;
+
+    async fn handle(self, admin: &AdminHandler, call: Call) -> Option<Option<u64>> {
+        let (shard, group) =
+            (admin.led_shard(self.shard)?, admin.replicas.group(group_of(self.shard))?);
+        let lost =
+            timeout_at(call.deadline, admin.repairer.confirm_lost(&group, &self.blobs)).await;
+        let Ok(Some(lost)) = lost else { return Some(None) };
+        if lost.is_empty() {
+            return Some(Some(0));
+        }
+        let outcome = shard.propose(Command::WriteOffBlobs(lost), call.deadline).await.ok()?;
+        let CommandOutcome::BlobsWrittenOff(count) = outcome else {
+            rpc::report_protocol_error(Self::NAME, "unexpected command outcome");
+            return None;
+        };
+        Some(Some(count.into()))
+    }
 }
 
 /// Marks the blobs that are missing from every replica as permanently lost, if `confirm_plan` is
@@ -63,11 +165,9 @@ pub(super) async fn accept_blob_loss(
     let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
     let list_deadline = deadline.min(Instant::now() + LIST_TIMEOUT);
     let requests = topology.shards().map(|shard| async move {
-        let (group, request) = (group_of(shard), AdminRequest::ListLostBlobs { shard: shard.0 });
-        match client.call_leader(group, Lane::Bulk, &request, list_deadline).await {
-            Some(AdminResponse::LostBlobs(blobs)) => Ok((shard.0, blobs)),
-            _ => Err(AdminError::GroupWithoutLeader(group.0)),
-        }
+        let (group, request) = (group_of(shard), ListLostBlobs { shard });
+        let blobs = client.call_leader(group, Lane::Bulk, request, list_deadline).await;
+        blobs.map(|blobs| (shard.0, blobs)).ok_or(AdminError::GroupWithoutLeader(group.0))
     });
     let mut lost = join_all(requests).await.into_iter().collect::<Result<Vec<_>, _>>()?;
     lost.retain(|(_, blobs)| !blobs.is_empty());
@@ -92,12 +192,10 @@ async fn write_off(
 ) -> Result<u64, AdminError> {
     let (group, mut total) = (group_of(shard), 0);
     for batch in blobs.chunks(MAX_WRITE_OFF_BATCH_SIZE) {
-        let request = AdminRequest::AcceptBlobLoss { shard: shard.0, blobs: batch.to_vec() };
-        match client.call_leader(group, Lane::Urgent, &request, deadline).await {
-            Some(AdminResponse::BlobLossAccepted(Some(count))) => total += count,
-            Some(_) => return Err(AdminError::BlobUnavailable(group.0)),
-            None => return Err(AdminError::GroupWithoutLeader(group.0)),
-        }
+        let request = AcceptBlobLoss { shard, blobs: batch.to_vec() };
+        let response = client.call_leader(group, Lane::Urgent, request, deadline).await;
+        let count = response.ok_or(AdminError::GroupWithoutLeader(group.0))?;
+        total += count.ok_or(AdminError::BlobUnavailable(group.0))?;
     }
     Ok(total)
 }

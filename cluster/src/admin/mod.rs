@@ -1,12 +1,12 @@
 //! The node's implementation of `ClusterAdmin`, which serves operators' requests.
 //!
-//! - `service`: the entry point for operators and for admin RPCs from peers.
-//! - `client`, `wire`: send admin requests to a node or to the leader of a group.
-//! - `handler`: carries out the requests that arrive at this node.
+//! - `service`: the entry point for operators.
+//! - `client`: sends admin requests to a node or to the leader of a group.
+//! - `handler`: the components that the handlers of admin requests use.
 //! - `execute`: turns an operator's command into a metadata command and proposes it.
 //! - `desired`: applies a desired state, and reports the progress toward it.
 //! - `admission`, `admission_rules`: admit nodes that ask to join without a token.
-//! - `node_report`, `status`: each node's report, and the cluster status built from the reports.
+//! - `report`, `node_report`, `status`: each node's report, and the cluster status built from them.
 //! - `voter_health`, `health_reasons`: find unhealthy voters and explain a degraded cluster.
 //! - `backup`, `snapshots`: take consistent snapshots of all groups.
 //! - `dead_letters`: lists, retries and discards dead letters.
@@ -17,21 +17,21 @@
 mod admission;
 mod admission_rules;
 mod backup;
-mod client;
+pub(crate) mod client;
 mod controller_handle;
-mod dead_letters;
+pub(crate) mod dead_letters;
 mod desired;
 mod execute;
 mod feature_activation;
 mod handler;
 mod health_reasons;
-mod leader_operations;
+pub(crate) mod leader_operations;
 mod node_report;
-mod service;
-mod snapshots;
+pub(crate) mod report;
+pub(crate) mod service;
+pub(crate) mod snapshots;
 mod status;
 mod voter_health;
-mod wire;
 
 use std::time::Duration;
 
@@ -42,7 +42,6 @@ pub(crate) use self::{
     handler::AdminHandler,
     node_report::NodeReporter,
     service::AdminService,
-    snapshots::BackupSnapshots,
     voter_health::{VoterChange, VoterCheck},
 };
 

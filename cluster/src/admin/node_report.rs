@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::{
     controller_handle::ControllerHandle,
-    wire::{GroupReport, NodeReport},
+    report::{GroupReport, NodeReport},
 };
 use crate::{
     coordination::disk_watchdog,

@@ -1,4 +1,4 @@
-//! Implements [`ClusterAdmin`] and handles admin RPCs from peers.
+//! Implements [`ClusterAdmin`].
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,6 +9,7 @@ use heliograph_cluster_api::admin::{
     NodeAdmission, NodeNumber, PendingIssues, PendingSnapshot, SalvageAction, SalvageReport,
 };
 use heliograph_transport::{BoxFuture, Lane};
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::{
@@ -18,10 +19,8 @@ use super::{
     client::{AdminClient, REPORT_TIMEOUT},
     dead_letters, desired,
     execute::execute_command,
-    handler::AdminHandler,
     leader_operations,
     status::{StatusInputs, build_status},
-    wire::{self, AdminRequest, AdminResponse},
 };
 use crate::{
     blobs::BlobReader,
@@ -29,6 +28,7 @@ use crate::{
     health::NodeHealth,
     integrity::Salvager,
     process::Process,
+    rpc::{Call, Encoded, Request},
 };
 
 /// Maximum time that a status request waits for a leaderless group to get a new leader. Drains and
@@ -38,12 +38,25 @@ const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// transfer, and then collects a report from every node.
 const PEER_STATUS_TIMEOUT: Duration = LEADER_TRANSFER_TIMEOUT.saturating_add(REPORT_TIMEOUT);
 
+/// Asks a peer to build the status of the whole cluster.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct GetClusterStatus;
+
+impl Request for GetClusterStatus {
+    const NAME: &str = "GetClusterStatus";
+    type Handler = AdminService;
+    type Response = ClusterStatus;
+
+    async fn handle(self, service: &AdminService, call: Call) -> Option<ClusterStatus> {
+        service.collect_status(call.deadline).await.ok()
+    }
+}
+
 /// The node's implementation of [`ClusterAdmin`].
 pub(crate) struct AdminService {
     process: Arc<Process>,
     health: Arc<NodeHealth>,
     client: Arc<AdminClient>,
-    handler: Arc<AdminHandler>,
     metadata: Arc<MetadataClient>,
     blobs: Arc<BlobReader>,
     salvager: Arc<Salvager>,
@@ -55,7 +68,7 @@ impl AdminService {
         process: &Arc<Process>,
         health: &Arc<NodeHealth>,
         client: &Arc<AdminClient>,
-        (handler, admission): (&Arc<AdminHandler>, &Arc<Admission>),
+        admission: &Arc<Admission>,
         metadata: &Arc<MetadataClient>,
         blobs: &Arc<BlobReader>,
         salvager: &Arc<Salvager>,
@@ -64,29 +77,11 @@ impl AdminService {
             process: Arc::clone(process),
             health: Arc::clone(health),
             client: Arc::clone(client),
-            handler: Arc::clone(handler),
             metadata: Arc::clone(metadata),
             blobs: Arc::clone(blobs),
             salvager: Arc::clone(salvager),
             admission: Arc::clone(admission),
         })
-    }
-
-    /// Handles an admin RPC from a peer. Returns `None` if the request cannot be decoded or fails.
-    pub(crate) async fn handle_rpc(
-        self: Arc<Self>,
-        body: Bytes,
-        deadline: Instant,
-    ) -> Option<Bytes> {
-        let response = match wire::decode(&body)? {
-            AdminRequest::Status => {
-                let status = self.collect_status(deadline).await;
-                AdminResponse::Status(status.ok()?.into())
-            }
-            request => self.handler.handle_request(request, deadline).await?,
-        };
-        // Responses have no service tag, so strip the first byte.
-        Some(wire::encode(&response).slice(1..))
     }
 
     /// Fetches the cluster status from a peer if this node's disk has failed or stalled.
@@ -101,12 +96,9 @@ impl AdminService {
         let mut peers = membership.peers().into_iter().map(|(node, _)| node);
         let peer = peers.find(|node| membership.detector.lock().is_live(*node))?;
         let deadline = deadline.min(Instant::now() + PEER_STATUS_TIMEOUT);
-        match self.client.call_node(peer, Lane::Urgent, &AdminRequest::Status, deadline).await? {
-            AdminResponse::Status(status) => {
-                Some(ClusterStatus { reported_by: membership.local_id().0, ..*status })
-            }
-            _ => None,
-        }
+        let request = Encoded::new(&GetClusterStatus);
+        let status = request.send(&*membership.network, peer, Lane::Urgent, deadline).await.ok()?;
+        Some(ClusterStatus { reported_by: membership.local_id().0, ..status })
     }
 
     async fn collect_status(&self, deadline: Instant) -> Result<ClusterStatus, AdminError> {

@@ -1,28 +1,25 @@
-//! The part of a backup that runs on the leader of each group.
+//! The requests of a backup, which run on the leader of each group.
 //!
 //! [`super::backup`] explains the steps.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::admin::{BackupSnapshot, PendingSnapshot};
 use heliograph_storage::{GroupId, SnapshotInfo};
-use heliograph_tasks::Supervisor;
 use openraft::ReadPolicy;
-use parking_lot::Mutex;
-use serde_bytes::ByteBuf;
+use serde::{Deserialize, Serialize};
 use tokio::{
-    sync::{Semaphore, oneshot},
-    time::{Instant, timeout_at},
+    sync::oneshot,
+    time::{Instant, timeout, timeout_at},
 };
 
-use super::wire::AdminResponse;
+use super::handler::AdminHandler;
 use crate::{
-    membership::Membership,
-    metadata::group_ids::shard_of,
+    metadata::group_ids::{METADATA_GROUP, shard_of},
     raft::{RaftGroup, position, spawn_blocking},
-    replicas::Replicas,
-    shard::{backup_barrier::BackupBarrier, handle::Fence},
+    rpc::{Call, Request},
+    shard::handle::Fence,
     watch,
 };
 
@@ -30,194 +27,195 @@ use crate::{
 /// delay other traffic.
 const CHUNK_BYTES: usize = 2 * 1024 * 1024;
 
-/// Maximum number of backup snapshots that a node writes at the same time.
-const MAX_CONCURRENT_WRITES: usize = 2;
-
 /// Maximum time that one `WaitUntilIdle` request waits for writes to a group's files to finish.
 const IDLE_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-type WriteResult = watch::Receiver<Option<AdminResponse>>;
+/// Asks the leader of the metadata group for the number of shards. The response is `None` while a
+/// split is creating a shard.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct GetShardCount;
 
-/// Writes and serves the backup snapshots of the groups that this node leads.
-pub(crate) struct BackupSnapshots {
-    membership: Arc<Membership>,
-    replicas: Arc<Replicas>,
-    barrier: Arc<BackupBarrier>,
-    /// The snapshots that this node has started, with each group's applied position and result.
-    started: Mutex<BTreeMap<GroupId, (String, WriteResult)>>,
-    /// Limits the number of backup snapshots that are written at the same time. Snapshots that are
-    /// sent to peers use a separate semaphore, so a backup snapshot never waits for a slow network
-    /// link.
-    write_permits: Semaphore,
-    tasks: Supervisor,
+impl Request for GetShardCount {
+    const NAME: &str = "GetShardCount";
+    type Handler = AdminHandler;
+    type Response = Option<u16>;
+
+    async fn handle(self, admin: &AdminHandler, _: Call) -> Option<Option<u16>> {
+        admin.led_group(METADATA_GROUP)?;
+        let topology = admin.membership.topology()?;
+        let is_stable = topology.splitting().is_none_or(|split| !split.is_committed);
+        Some(is_stable.then_some(topology.shard_count()))
+    }
 }
 
-impl BackupSnapshots {
-    pub(crate) fn new(
-        membership: &Arc<Membership>,
-        replicas: &Arc<Replicas>,
-        barrier: &Arc<BackupBarrier>,
-        tasks: &Supervisor,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            membership: Arc::clone(membership),
-            replicas: Arc::clone(replicas),
-            barrier: Arc::clone(barrier),
-            started: Mutex::default(),
-            write_permits: Semaphore::new(MAX_CONCURRENT_WRITES),
-            tasks: tasks.clone(),
-        })
-    }
+/// Waits until a group has finished writing its checkpoint or snapshot, for at most
+/// `IDLE_WAIT_TIMEOUT`. The response is whether the write has finished.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct WaitUntilIdle {
+    pub(crate) group: GroupId,
+}
 
-    /// Waits until a group that this node leads has finished writing its checkpoint or snapshot,
-    /// for at most `IDLE_WAIT_TIMEOUT`. The response reports whether the write finished.
-    pub(super) async fn wait_until_idle(&self, group: u32) -> AdminResponse {
-        let leader =
-            self.replicas.group(GroupId(group)).filter(|group| group.leased_term().is_some());
-        let Some(group) = leader else { return AdminResponse::NotLeader };
-        let idle = tokio::time::timeout(IDLE_WAIT_TIMEOUT, group.state.write_lock()).await;
-        AdminResponse::Idle(idle.is_ok())
-    }
+impl Request for WaitUntilIdle {
+    const NAME: &str = "WaitUntilIdle";
+    type Handler = AdminHandler;
+    type Response = bool;
 
-    /// Makes a shard that this node leads stop sending messages to other shards, so that a backup
-    /// can take consistent snapshots.
-    pub(super) async fn pause_outbox(&self, group: u32, deadline: Instant) -> AdminResponse {
-        let Some((group, term)) = self.confirm_leadership(group, deadline).await else {
-            return AdminResponse::NotLeader;
-        };
-        match shard_fence(&group, term) {
-            Some(fence) => self.barrier.acquire(fence, Instant::now()),
-            None => return AdminResponse::NotLeader,
-        }
+    async fn handle(self, admin: &AdminHandler, _: Call) -> Option<bool> {
+        let group = admin.led_group(self.group)?;
+        Some(timeout(IDLE_WAIT_TIMEOUT, group.state.write_lock()).await.is_ok())
+    }
+}
+
+/// Makes a shard stop sending messages to other shards, so that a backup can take consistent
+/// snapshots. The pause ends with [`ResumeOutbox`], or after `BARRIER_TTL`.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct PauseOutbox {
+    pub(crate) group: GroupId,
+}
+
+impl Request for PauseOutbox {
+    const NAME: &str = "PauseOutbox";
+    type Handler = AdminHandler;
+    type Response = ();
+
+    async fn handle(self, admin: &AdminHandler, call: Call) -> Option<()> {
+        let (_, term) = confirm_leadership(admin, self.group, call.deadline).await?;
+        admin.barrier.acquire(Fence { shard: shard_of(self.group)?, term }, Instant::now());
         // Confirm that no other node became leader while the outbox was being paused.
-        match self.confirm_leadership(group.id.0, deadline).await {
-            Some((_, current_term)) if current_term == term => AdminResponse::OutboxPaused,
-            _ => AdminResponse::NotLeader,
-        }
+        let (_, current_term) = confirm_leadership(admin, self.group, call.deadline).await?;
+        (current_term == term).then_some(())
     }
+}
 
-    /// Lets a shard that this node leads send messages to other shards again, after a pause for a
-    /// backup. The response reports whether the pause was still in effect.
-    pub(super) async fn resume_outbox(&self, group: u32, deadline: Instant) -> AdminResponse {
-        let Some((group, term)) = self.confirm_leadership(group, deadline).await else {
-            return AdminResponse::NotLeader;
-        };
-        let was_paused = shard_fence(&group, term)
-            .is_some_and(|fence| self.barrier.release(fence, Instant::now()));
-        AdminResponse::OutboxResumed(was_paused)
+/// Lets a shard send messages to other shards again. The response is `true` if they stayed paused
+/// until now, without a change of leader.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ResumeOutbox {
+    pub(crate) group: GroupId,
+}
+
+impl Request for ResumeOutbox {
+    const NAME: &str = "ResumeOutbox";
+    type Handler = AdminHandler;
+    type Response = bool;
+
+    async fn handle(self, admin: &AdminHandler, call: Call) -> Option<bool> {
+        let (_, term) = confirm_leadership(admin, self.group, call.deadline).await?;
+        Some(admin.barrier.release(Fence { shard: shard_of(self.group)?, term }, Instant::now()))
     }
+}
 
-    /// Captures the current state of a group that this node leads, and starts writing that state as
-    /// a backup snapshot.
-    pub(super) async fn freeze(
-        self: &Arc<Self>,
-        group: u32,
-        deadline: Instant,
-    ) -> Option<AdminResponse> {
-        let Some((group, _)) = self.confirm_leadership(group, deadline).await else {
-            return Some(AdminResponse::NotLeader);
-        };
-        let (id, node) = (group.id, self.membership.local_id().0);
+/// Captures a group's current state, and starts writing that state as a backup snapshot.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Freeze {
+    pub(crate) group: GroupId,
+}
+
+impl Request for Freeze {
+    const NAME: &str = "Freeze";
+    type Handler = AdminHandler;
+    type Response = PendingSnapshot;
+
+    async fn handle(self, admin: &AdminHandler, call: Call) -> Option<PendingSnapshot> {
+        let (group, _) = confirm_leadership(admin, self.group, call.deadline).await?;
         let (frozen_tx, frozen_rx) = oneshot::channel();
         let result_tx = watch::Sender::new(None);
-        let result_rx = result_tx.subscribe();
-        let write = Arc::clone(self).write_snapshot(group, frozen_tx, result_tx);
-        self.tasks.spawn_critical("backup-snapshot", write);
-        let applied = hex::encode(timeout_at(deadline, frozen_rx).await.ok()?.ok()?);
-        self.started.lock().insert(id, (applied.clone(), result_rx));
-        Some(AdminResponse::Frozen(PendingSnapshot { group: id.0, node, applied }))
+        let (result_rx, write) = (result_tx.subscribe(), write_snapshot(admin, group, frozen_tx));
+        admin.process.tasks.spawn_critical("backup-snapshot", async move {
+            result_tx.send_replace(Some(write.await));
+        });
+        let applied = hex::encode(timeout_at(call.deadline, frozen_rx).await.ok()?.ok()?);
+        admin.snapshots.lock().insert(self.group, (applied.clone(), result_rx));
+        Some(PendingSnapshot { group: self.group.0, node: admin.membership.local_id().0, applied })
     }
+}
 
-    /// Writes a snapshot of a Raft group for a backup. As soon as the snapshot's contents are
-    /// captured, sends the snapshot's log position on `frozen_tx`. When the write has finished,
-    /// sends the result on `result_tx`.
-    async fn write_snapshot(
-        self: Arc<Self>,
-        group: Arc<RaftGroup>,
-        frozen_tx: oneshot::Sender<Bytes>,
-        result_tx: watch::Sender<Option<AdminResponse>>,
-    ) {
-        let write_permits = &self.write_permits;
+/// Returns a future that writes a snapshot of a Raft group for a backup. As soon as the snapshot's
+/// contents are captured, the future sends the snapshot's log position on `frozen_tx`.
+fn write_snapshot(
+    admin: &AdminHandler,
+    group: Arc<RaftGroup>,
+    frozen_tx: oneshot::Sender<Bytes>,
+) -> impl Future<Output = Result<BackupSnapshot, String>> + use<> {
+    let (node, write_permits) = (admin.membership.local_id().0, Arc::clone(&admin.write_permits));
+    let snapshots = Arc::clone(&admin.replicas.stores.snapshots);
+    async move {
         let on_frozen = |applied| async move {
             // The send fails if the backup request has been canceled. The snapshot is then still
             // written, and Raft uses it as a regular snapshot.
             let _ = frozen_tx.send(applied);
-            write_permits.acquire().await
+            write_permits.acquire_owned().await
         };
-        let response = match group.state.write_snapshot_with(on_frozen).await {
-            Ok((meta, info)) => {
-                let last_applied = meta.last_log_id.as_ref().map(position);
-                let (term, index) = last_applied
-                    .map_or((0, 0), |last_applied| (last_applied.term, last_applied.index));
-                // Read one byte to protect this snapshot from deletion. The store keeps a snapshot
-                // that is being read, even after a newer snapshot is written.
-                let (snapshots, pinned) =
-                    (Arc::clone(&self.replicas.stores.snapshots), info.clone());
-                let _ = spawn_blocking(move || snapshots.read_chunk(&pinned, 0, 1)).await;
-                AdminResponse::SnapshotWritten(BackupSnapshot {
-                    group: info.group.0,
-                    node: self.membership.local_id().0,
-                    id: info.id,
-                    term,
-                    index,
-                    applied: hex::encode(&info.applied),
-                    bytes: info.bytes,
-                })
-            }
-            Err(error) => AdminResponse::SnapshotFailed(error.to_string()),
-        };
-        result_tx.send_replace(Some(response));
-    }
-
-    /// Waits until this node has finished writing a backup snapshot.
-    pub(super) async fn wait_for_snapshot(
-        &self,
-        cut: &PendingSnapshot,
-        deadline: Instant,
-    ) -> Option<AdminResponse> {
-        let entry = self.started.lock().get(&GroupId(cut.group)).cloned();
-        let Some((_, mut result_rx)) = entry.filter(|(applied, _)| *applied == cut.applied) else {
-            return Some(AdminResponse::SnapshotNotFound);
-        };
-        timeout_at(deadline, result_rx.wait_for(Option::is_some)).await.ok()?.ok()?.clone()
-    }
-
-    /// Reads a chunk of a backup snapshot that is stored on this node.
-    pub(super) async fn read_snapshot_chunk(
-        &self,
-        snapshot: &BackupSnapshot,
-        offset: u64,
-    ) -> AdminResponse {
-        let Some(info) = snapshot_info(snapshot) else { return AdminResponse::SnapshotNotFound };
-        let snapshots = Arc::clone(&self.replicas.stores.snapshots);
-        let result = spawn_blocking(move || snapshots.read_chunk(&info, offset, CHUNK_BYTES)).await;
-        result.map_or(AdminResponse::SnapshotNotFound, |bytes| {
-            AdminResponse::Chunk(ByteBuf::from(bytes.to_vec()))
-        })
-    }
-
-    /// Confirms with a quorum that this node leads the group. Returns the group and the term.
-    async fn confirm_leadership(
-        &self,
-        group: u32,
-        deadline: Instant,
-    ) -> Option<(Arc<RaftGroup>, u64)> {
-        let group = self.replicas.group(GroupId(group))?;
-        let term = group.leased_term()?;
-        // Perform a Raft ReadIndex check. When it completes, this replica has applied every entry
-        // that was committed before the check started.
-        let read_index = group.raft.ensure_linearizable(ReadPolicy::ReadIndex);
-        timeout_at(deadline, read_index).await.ok()?.ok()?;
-        (group.leased_term() == Some(term)).then_some((group, term))
+        let written = group.state.write_snapshot_with(on_frozen).await;
+        let (meta, info) = written.map_err(|error| error.to_string())?;
+        let last_applied = meta.last_log_id.as_ref().map(position);
+        let (term, index) = last_applied.map_or((0, 0), |last| (last.term, last.index));
+        // Read one byte to protect this snapshot from deletion. The store keeps a snapshot that is
+        // being read, even after a newer snapshot is written.
+        let pinned = info.clone();
+        let _ = spawn_blocking(move || snapshots.read_chunk(&pinned, 0, 1)).await;
+        let (group, applied) = (info.group.0, hex::encode(&info.applied));
+        Ok(BackupSnapshot { group, node, id: info.id, term, index, applied, bytes: info.bytes })
     }
 }
 
-fn shard_fence(group: &RaftGroup, term: u64) -> Option<Fence> {
-    Some(Fence { shard: shard_of(group.id)?, term })
+/// Waits until a node has written a backup snapshot that it started. The node rejects the request
+/// if it does not know the snapshot.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct WaitForSnapshot {
+    pub(crate) cut: PendingSnapshot,
 }
 
-fn snapshot_info(snapshot: &BackupSnapshot) -> Option<SnapshotInfo> {
-    let applied = hex::decode(&snapshot.applied).ok()?.into();
-    let group = GroupId(snapshot.group);
-    Some(SnapshotInfo { group, id: snapshot.id, applied, bytes: snapshot.bytes })
+impl Request for WaitForSnapshot {
+    const NAME: &str = "WaitForSnapshot";
+    type Handler = AdminHandler;
+    type Response = Result<BackupSnapshot, String>;
+
+    async fn handle(self, admin: &AdminHandler, call: Call) -> Option<Self::Response> {
+        let entry = admin.snapshots.lock().get(&GroupId(self.cut.group)).cloned();
+        let (_, mut result_rx) = entry.filter(|(applied, _)| *applied == self.cut.applied)?;
+        timeout_at(call.deadline, result_rx.wait_for(Option::is_some)).await.ok()?.ok()?.clone()
+    }
+}
+
+/// Reads a chunk of a backup snapshot. The node rejects the request if it does not have the
+/// snapshot.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ReadSnapshot {
+    pub(crate) snapshot: BackupSnapshot,
+    /// The byte offset of the chunk in the snapshot.
+    pub(crate) offset: u64,
+}
+
+impl Request for ReadSnapshot {
+    const NAME: &str = "ReadSnapshot";
+    type Handler = AdminHandler;
+    type Response = Bytes;
+
+    async fn handle(self, admin: &AdminHandler, _: Call) -> Option<Bytes> {
+        let BackupSnapshot { group, id, applied, bytes, .. } = self.snapshot;
+        let info = SnapshotInfo {
+            group: GroupId(group),
+            id,
+            applied: hex::decode(applied).ok()?.into(),
+            bytes,
+        };
+        let snapshots = Arc::clone(&admin.replicas.stores.snapshots);
+        spawn_blocking(move || snapshots.read_chunk(&info, self.offset, CHUNK_BYTES)).await.ok()
+    }
+}
+
+/// Confirms with a quorum that this node leads the group. Returns the group and the term.
+async fn confirm_leadership(
+    admin: &AdminHandler,
+    group: GroupId,
+    deadline: Instant,
+) -> Option<(Arc<RaftGroup>, u64)> {
+    let group = admin.replicas.group(group)?;
+    let term = group.leased_term()?;
+    // Perform a Raft ReadIndex check. When it completes, this replica has applied every entry
+    // that was committed before the check started.
+    let read_index = group.raft.ensure_linearizable(ReadPolicy::ReadIndex);
+    timeout_at(deadline, read_index).await.ok()?.ok()?;
+    (group.leased_term() == Some(term)).then_some((group, term))
 }

@@ -15,8 +15,8 @@ use super::{
     feature_activation,
     health_reasons::health_reasons,
     node_report::NodeObservation,
+    report::{GroupReport, NodeReport},
     voter_health::{self, Reports},
-    wire::{GroupReport, NodeReport},
 };
 use crate::{
     integrity::inspect::group_name,

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::{
     client::{AdminClient, REPORT_TIMEOUT},
-    wire::NodeReport,
+    report::NodeReport,
 };
 use crate::{
     membership::Membership,
@@ -180,7 +180,7 @@ mod tests {
     use heliograph_cluster_api::admin::Alarm;
 
     use super::*;
-    use crate::admin::wire::GroupReport;
+    use crate::admin::report::GroupReport;
 
     /// Returns whether a group on nodes 1 to 3 must wait before it changes to the voters `next`.
     fn is_postponed(next: &[u16], impaired: &[(u16, AlarmKind, Option<u32>)]) -> bool {

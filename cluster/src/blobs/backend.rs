@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use futures_util::StreamExt as _;
 use heliograph_cluster_api::{
     RelayError,
     blobs::{BlobError, BlobService, Upload},
@@ -23,10 +23,9 @@ use tokio::{
 
 use super::{
     RETRY_BACKOFF,
+    local::PutChunk,
     read::{BlobLocation, BlobReadError, BlobReader},
-    replica_nodes,
-    server::BlobServer,
-    wire::{BlobCall, BlobRequest, BlobResponse},
+    server::{BlobServer, GetRoot, Root},
     write::{BlobWriter, ChunkWriteError, QuorumCoverage, quorum_coverage},
 };
 use crate::{
@@ -143,7 +142,7 @@ impl ClusterBlobs {
         let key = BlobKey::new(upload.key);
         let chunk = spawn_blocking(move || Bytes::from(key.encrypt(index, &chunk))).await;
         let (group, blob) = (group_of(shard), BlobId(upload.id));
-        let put = BlobRequest::Put { group, blob, index, chunk };
+        let put = PutChunk { group, blob, index, chunk };
         let lease_seems_valid =
             commit_deadline_ms(blob) >= self.writer.shard_time.shard_time_ms(shard);
         match self.writer.replicate_chunk(shard, put, deadline).await {
@@ -170,25 +169,17 @@ impl ClusterBlobs {
         let topology = self.membership.topology().ok_or(BlobError::Unavailable)?;
         let placement = topology.placement(shard).ok_or(BlobError::Unavailable)?;
         let (group, blob) = (group_of(shard), BlobId(upload.id));
-        let request = BlobRequest::GetRoot {
-            group,
-            blob,
-            chunk_count: chunk_count(bytes),
-            fetch_missing: true,
-        };
-        let call = BlobCall::new(request);
-        let nodes = replica_nodes(&self.membership, group).into_iter();
-        let mut responses: FuturesUnordered<_> =
-            nodes.map(|node| self.server.send(&call, node, deadline)).collect();
-        let mut roots: BTreeMap<Bytes, BTreeSet<u64>> = BTreeMap::new();
+        let request = GetRoot { group, blob, chunk_count: chunk_count(bytes) };
+        let mut responses = self.server.broadcast(&*self.server, group, &request, deadline);
+        let mut roots: BTreeMap<[u8; 32], BTreeSet<u64>> = BTreeMap::new();
         let mut failure = BlobError::Unavailable;
         while let Ok(Some(response)) = timeout_at(deadline, responses.next()).await {
             match response {
-                Some(BlobResponse::Root { replica, root: Some(root) }) => {
+                Some(Root { replica, root: Some(root) }) => {
                     roots.entry(root).or_default().insert(replica);
                 }
-                Some(BlobResponse::Root { root: None, .. }) => failure = BlobError::Incomplete,
-                _ => {}
+                Some(Root { root: None, .. }) => failure = BlobError::Incomplete,
+                None => {}
             }
             if roots
                 .values()
@@ -204,7 +195,6 @@ impl ClusterBlobs {
             .into_iter()
             .find(|(_, replicas)| quorum_coverage(placement, replicas) != QuorumCoverage::None);
         let (root, replicas) = majority.ok_or(failure)?;
-        let root = root[..].try_into().map_err(|_| BlobError::Unavailable)?;
         let blob = Blob { id: upload.id, key: upload.key, bytes };
         Ok(UploadedBlob {
             blob,

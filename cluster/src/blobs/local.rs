@@ -2,15 +2,17 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
     sync::Arc,
 };
 
 use bytes::Bytes;
 use heliograph_storage::{BlobId, GroupId};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-use super::{deleted::DeletedBlobs, pending_writes::PendingWrites, wire::BlobResponse};
+use super::{deleted::DeletedBlobs, pending_writes::PendingWrites};
 use crate::{
     disk_space::WriteKind,
     health::NodeHealth,
@@ -20,6 +22,7 @@ use crate::{
     },
     raft::{RaftGroup, spawn_blocking},
     replicas::Replicas,
+    rpc::{Call, Request},
 };
 
 /// Maximum number of chunks read from or written to disk at a time. Each needs 1 MiB and a file
@@ -29,6 +32,109 @@ const MAX_CONCURRENT_DISK_OPS: usize = 16;
 /// Identifies a local replica by its Raft group and its incarnation, a number that increases each
 /// time the replica is re-seeded.
 pub(super) type ReplicaKey = (GroupId, u32);
+
+/// Stores one encrypted chunk of an upload. A node rejects the request if its replica is not
+/// running or its disk fails.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct PutChunk {
+    pub(crate) group: GroupId,
+    pub(crate) blob: BlobId,
+    pub(crate) index: u32,
+    pub(crate) chunk: Bytes,
+}
+
+/// The response to [`PutChunk`].
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) enum PutResult {
+    /// The chunk is on the disk of the replica with the Raft id `replica`.
+    Stored { replica: u64 },
+    /// The node has too little disk space for blobs.
+    NoSpace,
+    /// The deadline for uploading the blob has passed. `now_ms` is the current shard time.
+    LeaseExpired { now_ms: u64 },
+}
+
+impl Request for PutChunk {
+    const NAME: &str = "PutChunk";
+    type Handler = LocalBlobs;
+    type Response = PutResult;
+
+    async fn handle(self, local: &LocalBlobs, _: Call) -> Option<PutResult> {
+        let Self { group, blob, index, chunk } = self;
+        let replica = local.replicas.group(group)?;
+        let now_ms = replica.state.time_ms();
+        if commit_deadline_ms(blob) < now_ms {
+            return Some(PutResult::LeaseExpired { now_ms });
+        }
+        let space = &local.health.disk.space;
+        let Some(reservation) = space.reserve(WriteKind::Bulk, chunk.len() as u64) else {
+            return Some(PutResult::NoSpace);
+        };
+        // Record the write before the first `.await`, so that the peer's next request sees it.
+        let pending_write = local.pending_writes.start(blob);
+        let _permit = local.disk_permits.acquire().await.ok()?;
+        let _blob_guard = replica.state.blob_lock().await?;
+        let store = Arc::clone(&local.replicas.stores.blobs);
+        let deleted = Arc::clone(&local.deleted);
+        let result = spawn_blocking(move || {
+            // The write continues if the caller stops waiting for it.
+            let _guards = (pending_write, reservation);
+            deleted.put_unless_deleted(&*store, (group, blob, index), &chunk)
+        })
+        .await;
+        if result.as_ref().is_err_and(heliograph_storage::Error::is_out_of_space) {
+            space.record_refusal();
+            return Some(PutResult::NoSpace);
+        }
+        // The blob store reports write failures through its health status, so the error is not
+        // logged here.
+        result.ok()?.then(|| PutResult::Stored { replica: *replica.raft.node_id() })
+    }
+
+    fn content_bytes(&self) -> usize {
+        self.chunk.len()
+    }
+}
+
+/// Reads one chunk of a blob. A node rejects the request if its replica is not running, or if the
+/// chunk may exist but cannot be read now.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct GetChunk {
+    pub(crate) group: GroupId,
+    pub(crate) blob: BlobId,
+    pub(crate) index: u32,
+}
+
+/// The response to [`GetChunk`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum ChunkResult {
+    /// The requested chunk, still encrypted.
+    Chunk(Bytes),
+    /// The replica does not have the chunk, and the shard has no record of the blob.
+    NotFound,
+    /// The shard still references the blob, but the chunk's file does not exist on this replica.
+    FileMissing,
+    /// The replica has no copy, and an operator has accepted the loss of the blob.
+    WrittenOff,
+    /// Replaces `NotFound` in a shard that took part in a split. The blob may still exist in
+    /// another shard, unless its owner is in one of these slots.
+    NotFoundIn(Range<u16>),
+}
+
+impl Request for GetChunk {
+    const NAME: &str = "GetChunk";
+    type Handler = LocalBlobs;
+    type Response = ChunkResult;
+
+    async fn handle(self, local: &LocalBlobs, _: Call) -> Option<ChunkResult> {
+        let replica = local.replicas.group(self.group)?;
+        local.read_local_chunk(&replica, (self.blob, self.index)).await
+    }
+
+    fn response_bytes(response: &ChunkResult) -> usize {
+        if let ChunkResult::Chunk(chunk) = response { chunk.len() } else { 0 }
+    }
+}
 
 /// The result of scrubbing one chunk.
 pub(crate) struct ChunkScrubResult {
@@ -66,79 +172,32 @@ impl LocalBlobs {
         })
     }
 
-    /// Reads a chunk from the local replica of `group`. Returns `None` if the replica is not
-    /// running.
-    pub(super) async fn get_chunk(
-        &self,
-        (group, blob, index): (GroupId, BlobId, u32),
-    ) -> Option<BlobResponse> {
-        let replica = self.replicas.group(group)?;
-        self.read_local_chunk(&replica, (blob, index)).await
-    }
-
     /// Reads a chunk from the local replica, and schedules a repair if the chunk should exist but
     /// is unreadable. Returns `None` if the chunk may exist but cannot be read now.
     async fn read_local_chunk(
         &self,
         group: &RaftGroup,
         (blob, index): (BlobId, u32),
-    ) -> Option<BlobResponse> {
+    ) -> Option<ChunkResult> {
         let _permit = self.disk_permits.acquire().await.ok()?;
         let (store, id) = (Arc::clone(&self.replicas.stores.blobs), group.id);
         let get =
             move || store.get(id, blob, index).ok_or_else(|| store.is_absent(id, blob, index));
         let is_absent = match spawn_blocking(get).await {
-            Ok(chunk) => return Some(BlobResponse::Chunk(chunk)),
+            Ok(chunk) => return Some(ChunkResult::Chunk(chunk)),
             Err(is_absent) => is_absent,
         };
         match read_rows(group, |rows| blobs::read(rows, blob))? {
             None => {
                 let slots = read_rows(group, |rows| Ownership::read(rows))?.slots();
-                Some(slots.map_or(BlobResponse::NotFound, BlobResponse::NotFoundIn))
+                Some(slots.map_or(ChunkResult::NotFound, ChunkResult::NotFoundIn))
             }
-            Some(row) if row.is_written_off() => Some(BlobResponse::WrittenOff),
+            Some(row) if row.is_written_off() => Some(ChunkResult::WrittenOff),
             Some(_) => {
                 self.mark_suspect(group, blob);
-                is_absent.then_some(BlobResponse::FileMissing)
+                is_absent.then_some(ChunkResult::FileMissing)
             }
         }
-    }
-
-    /// Stores one chunk of a blob upload. Rejects the chunk if the upload's deadline has passed or
-    /// the disk is low on space.
-    pub(super) async fn put_chunk(
-        &self,
-        (group, blob, index): (GroupId, BlobId, u32),
-        chunk: Bytes,
-    ) -> Option<BlobResponse> {
-        let replica = self.replicas.group(group)?;
-        let now_ms = replica.state.time_ms();
-        if commit_deadline_ms(blob) < now_ms {
-            return Some(BlobResponse::LeaseExpired { now_ms });
-        }
-        let space = &self.health.disk.space;
-        let Some(reservation) = space.reserve(WriteKind::Bulk, chunk.len() as u64) else {
-            return Some(BlobResponse::NoSpace);
-        };
-        // Record the write before the first `.await`, so that the peer's next request sees it.
-        let pending_write = self.pending_writes.start(blob);
-        let _permit = self.disk_permits.acquire().await.ok()?;
-        let _blob_guard = replica.state.blob_lock().await?;
-        let store = Arc::clone(&self.replicas.stores.blobs);
-        let deleted = Arc::clone(&self.deleted);
-        let result = spawn_blocking(move || {
-            // The write continues if the caller stops waiting for it.
-            let _guards = (pending_write, reservation);
-            deleted.put_unless_deleted(&*store, (group, blob, index), &chunk)
-        })
-        .await;
-        if result.as_ref().is_err_and(heliograph_storage::Error::is_out_of_space) {
-            space.record_refusal();
-            return Some(BlobResponse::NoSpace);
-        }
-        // The blob store reports write failures through its health status, so the error is not
-        // logged here.
-        result.ok()?.then(|| BlobResponse::Stored { replica: *replica.raft.node_id() })
     }
 
     /// Stores a chunk that was fetched from another replica.
@@ -255,9 +314,11 @@ impl LocalBlobs {
             });
         }
         let (bytes, is_corrupt) = match self.read_local_chunk(group, (blob, index)).await {
-            Some(BlobResponse::Chunk(chunk)) => (chunk.len() as u64, false),
-            Some(BlobResponse::FileMissing) | None => (0, true),
-            Some(_) => (0, false),
+            Some(ChunkResult::Chunk(chunk)) => (chunk.len() as u64, false),
+            Some(ChunkResult::FileMissing) | None => (0, true),
+            Some(ChunkResult::NotFound | ChunkResult::NotFoundIn(_) | ChunkResult::WrittenOff) => {
+                (0, false)
+            }
         };
         Some(ChunkScrubResult { bytes, is_corrupt, next: (blob, index + 1) })
     }

@@ -3,13 +3,13 @@
 //!
 //! A blob is written to the replicas of its owner's shard and read from any replica that has it.
 //! The shard's rows record which blobs exist ([`crate::machine::blobs`]). `docs/adr/0014-blobs.md`
-//! explains the design.
+//! explains the design. All blob requests are idempotent, and use the bulk connection.
 //!
 //! - `write`: encrypts chunks and sends them until a majority has them on disk.
 //! - `read`: tries one replica after another.
-//! - `local`: the blob files on this node's disk.
+//! - `local`: the blob files on this node's disk, and the requests that store and read a chunk.
 //! - `pending_writes`: the chunks that this node is still writing.
-//! - `server`, `wire`: the blob RPCs between nodes.
+//! - `server`: the requests about whole blobs, and the way to send a request to all replicas.
 //! - `backend`: the `BlobService` that frontends use, and copies between shards.
 //! - `repair`: fetches missing blobs and deletes unreferenced ones.
 //! - `shard_time`: estimates shard time, to set the deadline of an upload.
@@ -17,14 +17,13 @@
 
 mod backend;
 mod deleted;
-mod local;
+pub(crate) mod local;
 mod pending_writes;
 mod read;
 mod repair;
-mod server;
+pub(crate) mod server;
 mod shard_time;
 mod voter_change;
-mod wire;
 mod write;
 
 pub(crate) use self::{

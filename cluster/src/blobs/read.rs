@@ -4,15 +4,14 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_storage::{BlobId, BlobKey, GroupId};
-use heliograph_transport::NodeId;
+use heliograph_transport::Lane;
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::Instant};
 
 use super::{
     MAX_CONCURRENT_TRANSFERS, RETRY_BACKOFF,
-    local::LocalBlobs,
+    local::{ChunkResult, GetChunk, LocalBlobs},
     replica_nodes,
-    wire::{BlobCall, BlobRequest, BlobResponse},
 };
 use crate::{
     membership::Membership,
@@ -20,6 +19,7 @@ use crate::{
     metrics,
     model::{Blob, Slot},
     raft::spawn_blocking,
+    rpc,
 };
 
 /// Time allowed for one replica to return a chunk before the next replica is tried. This is enough
@@ -59,12 +59,10 @@ pub(crate) enum BlobLocation {
 impl BlobLocation {
     /// Interprets a replica's response. Returns `None` if a split has moved the blob's owner to
     /// another shard, so that the response says nothing about the blob.
-    fn interpret(self, response: BlobResponse) -> Option<BlobResponse> {
+    fn interpret(self, response: ChunkResult) -> Option<ChunkResult> {
         match (self, response) {
-            (Self::Owner(slot), BlobResponse::NotFoundIn(slots)) if !slots.contains(&slot.0) => {
-                None
-            }
-            (_, BlobResponse::NotFoundIn(_)) => Some(BlobResponse::NotFound),
+            (Self::Owner(slot), ChunkResult::NotFoundIn(slots)) if !slots.contains(&slot.0) => None,
+            (_, ChunkResult::NotFoundIn(_)) => Some(ChunkResult::NotFound),
             (_, response) => Some(response),
         }
     }
@@ -146,18 +144,16 @@ impl BlobReader {
         decrypt: impl Fn(Bytes) -> Option<Bytes> + Clone + Send + 'static,
     ) -> Result<Bytes, BlobReadError> {
         let group = self.group(location)?;
-        let call = BlobCall::new(BlobRequest::Get { group, blob, index });
+        let (network, local) = (&*self.membership.network, &*self.local);
         for _ in 0..2 {
             let mut responses = Vec::new();
             for node in replica_nodes(&self.membership, group) {
                 let attempt_deadline = deadline.min(Instant::now() + timeout);
-                let result = tokio::time::timeout_at(
-                    attempt_deadline,
-                    self.get_chunk(node, &call, (group, blob, index), attempt_deadline),
-                )
-                .await;
-                match result.ok().flatten().and_then(|response| location.interpret(response)) {
-                    Some(BlobResponse::Chunk(ciphertext)) => {
+                let request = GetChunk { group, blob, index };
+                let call = rpc::call(network, local, (node, Lane::Bulk), request, attempt_deadline);
+                let result = tokio::time::timeout_at(attempt_deadline, call).await;
+                match result.ok().and_then(|response| location.interpret(response.ok()?)) {
+                    Some(ChunkResult::Chunk(ciphertext)) => {
                         let decrypt = decrypt.clone();
                         if let Some(chunk) = spawn_blocking(move || decrypt(ciphertext)).await {
                             return Ok(chunk);
@@ -165,7 +161,7 @@ impl BlobReader {
                         tracing::error!(%node, "failed to decrypt blob chunk, this is a bug");
                         // Treat a chunk that cannot be decrypted as a missing file, because this
                         // replica's copy is unusable.
-                        responses.push(Some(BlobResponse::FileMissing));
+                        responses.push(Some(ChunkResult::FileMissing));
                     }
                     response => responses.push(response),
                 }
@@ -185,20 +181,6 @@ impl BlobReader {
                 let topology = self.membership.topology().ok_or(BlobReadError::Unavailable)?;
                 Ok(group_of(topology.shard_of(slot)))
             }
-        }
-    }
-
-    /// Requests a chunk from `node`, which may be this node.
-    async fn get_chunk(
-        &self,
-        node: NodeId,
-        call: &BlobCall,
-        chunk: (GroupId, BlobId, u32),
-        deadline: Instant,
-    ) -> Option<BlobResponse> {
-        match node == self.membership.local_id() {
-            true => self.local.get_chunk(chunk).await,
-            false => call.send(self.membership.network.as_ref(), node, deadline).await,
         }
     }
 
@@ -225,16 +207,16 @@ impl BlobReader {
 /// The result is `NotFound` or `Lost` only if every replica gave the same response. Responses
 /// differ while only some replicas have applied the blob's deletion. A replica that did not respond
 /// may have the last copy.
-fn classify(responses: &[Option<BlobResponse>]) -> BlobReadError {
+fn classify(responses: &[Option<ChunkResult>]) -> BlobReadError {
     let all = |expected| {
         !responses.is_empty()
             && responses.iter().all(|response| response.as_ref() == Some(expected))
     };
-    if responses.contains(&Some(BlobResponse::WrittenOff)) {
+    if responses.contains(&Some(ChunkResult::WrittenOff)) {
         BlobReadError::WrittenOff
-    } else if all(&BlobResponse::NotFound) {
+    } else if all(&ChunkResult::NotFound) {
         BlobReadError::NotFound
-    } else if all(&BlobResponse::FileMissing) {
+    } else if all(&ChunkResult::FileMissing) {
         BlobReadError::Lost
     } else {
         BlobReadError::Unavailable
@@ -247,16 +229,16 @@ mod tests {
 
     #[test]
     fn blob_is_not_gone_if_a_split_has_moved_its_owner() {
-        let interpret = |location: BlobLocation| location.interpret(BlobResponse::NotFoundIn(0..9));
+        let interpret = |location: BlobLocation| location.interpret(ChunkResult::NotFoundIn(0..9));
         assert_eq!(interpret(BlobLocation::Owner(Slot(9))), None);
-        assert_eq!(interpret(BlobLocation::Owner(Slot(8))), Some(BlobResponse::NotFound));
-        assert_eq!(interpret(BlobLocation::Group(GroupId(1))), Some(BlobResponse::NotFound));
+        assert_eq!(interpret(BlobLocation::Owner(Slot(8))), Some(ChunkResult::NotFound));
+        assert_eq!(interpret(BlobLocation::Group(GroupId(1))), Some(ChunkResult::NotFound));
     }
 
     #[test]
     fn blob_is_lost_or_gone_only_if_every_replica_agrees() {
         let [absent, not_found, written_off] =
-            [BlobResponse::FileMissing, BlobResponse::NotFound, BlobResponse::WrittenOff].map(Some);
+            [ChunkResult::FileMissing, ChunkResult::NotFound, ChunkResult::WrittenOff].map(Some);
         for (responses, expected) in [
             (vec![absent.clone(); 3], BlobReadError::Lost),
             (vec![not_found.clone(); 3], BlobReadError::NotFound),

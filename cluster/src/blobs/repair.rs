@@ -23,15 +23,14 @@ use std::{
 
 use heliograph_cluster_api::admin::{AlarmKind, Alarms};
 use heliograph_storage::{BlobId, GroupId};
-use heliograph_transport::NodeId;
+use heliograph_transport::{Lane, NodeId};
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::Instant};
 
 use super::{
-    local::{LocalBlobs, ReplicaKey, read_rows, replica_key},
+    local::{ChunkResult, GetChunk, LocalBlobs, ReplicaKey, read_rows, replica_key},
     read::{BlobLocation, BlobReadError, BlobReader},
     replica_nodes,
-    wire::{BlobCall, BlobRequest, BlobResponse},
 };
 use crate::{
     health::NodeHealth,
@@ -45,6 +44,7 @@ use crate::{
     process::Process,
     raft::{RaftGroup, spawn_blocking},
     replicas::Replicas,
+    rpc::Encoded,
 };
 
 /// Interval between checks of a replica's new blobs.
@@ -595,10 +595,10 @@ impl BlobRepairer {
         (source, blob, index): (GroupId, BlobId, u32),
         node: NodeId,
     ) -> Option<bool> {
-        let call = BlobCall::new(BlobRequest::Get { group: source, blob, index });
-        let response =
-            call.send(self.membership.network.as_ref(), node, Instant::now() + FETCH_TIMEOUT).await;
-        let Some(BlobResponse::Chunk(chunk)) = response else { return Some(false) };
+        let request = Encoded::new(&GetChunk { group: source, blob, index });
+        let (network, deadline) = (&*self.membership.network, Instant::now() + FETCH_TIMEOUT);
+        let response = request.send(network, node, Lane::Bulk, deadline).await;
+        let Ok(ChunkResult::Chunk(chunk)) = response else { return Some(false) };
         self.local.store_chunk(group, (blob, index), chunk).await.map(|()| true)
     }
 }

@@ -1,29 +1,109 @@
-//! Handles requests to store, read and check the blobs (files and large messages) of this node's
-//! replicas.
+//! The requests that check or delete the whole blobs (files and large messages) of a replica. A
+//! node rejects them if the replica is not running or its disk fails.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use futures_util::future::join_all;
-use heliograph_storage::GroupId;
-use heliograph_transport::{BoxFuture, NodeId};
-use tokio::time::Instant;
+use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
+use heliograph_storage::{BlobId, GroupId};
+use heliograph_transport::{BoxFuture, Lane};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout_at};
 
-use super::{
-    local::LocalBlobs,
-    repair::BlobRepairer,
-    replica_nodes,
-    wire::{self, BlobCall, BlobRequest, BlobResponse},
-};
+use super::{local::LocalBlobs, repair::BlobRepairer, replica_nodes};
 use crate::{
-    machine::ReleasedBlob, membership::Membership, raft::spawn_blocking, replicas::Replicas,
+    machine::ReleasedBlob,
+    membership::Membership,
+    raft::spawn_blocking,
+    replicas::Replicas,
+    rpc::{Call, Encoded, Request},
 };
+
+/// Makes a replica fetch the chunks of an upload that it lacks, and requests the root checksum,
+/// which covers all chunks.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct GetRoot {
+    pub(crate) group: GroupId,
+    pub(crate) blob: BlobId,
+    pub(crate) chunk_count: u32,
+}
+
+/// The response to [`GetRoot`].
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Root {
+    /// The Raft id of the replica.
+    pub(crate) replica: u64,
+    /// The checksum, or `None` if the replica still lacks a chunk.
+    pub(crate) root: Option<[u8; 32]>,
+}
+
+impl Request for GetRoot {
+    const NAME: &str = "GetRoot";
+    type Handler = BlobServer;
+    type Response = Root;
+
+    async fn handle(self, server: &BlobServer, _: Call) -> Option<Root> {
+        let Self { group, blob, chunk_count } = self;
+        server.local.pending_writes.wait_for(blob).await;
+        let replica = server.replicas.group(group)?;
+        let read_root = || {
+            let store = Arc::clone(&server.replicas.stores.blobs);
+            spawn_blocking(move || store.root_checksum(group, blob, chunk_count))
+        };
+        let mut root = read_root().await;
+        if root.is_none() {
+            server.repairer.complete_upload(&replica, blob, chunk_count).await?;
+            root = read_root().await;
+        }
+        Some(Root { replica: *replica.raft.node_id(), root })
+    }
+}
+
+/// Asks whether a replica has applied its log up to `index`, and has every blob that its data
+/// references.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct HasAllBlobs {
+    pub(crate) group: GroupId,
+    /// The Raft id of the replica.
+    pub(crate) replica: u64,
+    pub(crate) index: u64,
+}
+
+impl Request for HasAllBlobs {
+    const NAME: &str = "HasAllBlobs";
+    type Handler = BlobServer;
+    type Response = bool;
+
+    async fn handle(self, server: &BlobServer, _: Call) -> Option<bool> {
+        let group = server.replicas.group(self.group);
+        let group = group.filter(|group| *group.raft.node_id() == self.replica)?;
+        Some(server.repairer.complete_at(&group).await.is_some_and(|at| at >= self.index))
+    }
+}
+
+/// Deletes the chunks of an aborted upload.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct AbortUpload {
+    pub(crate) group: GroupId,
+    pub(crate) blob: BlobId,
+    pub(crate) chunk_count: u32,
+}
+
+impl Request for AbortUpload {
+    const NAME: &str = "AbortUpload";
+    type Handler = BlobServer;
+    type Response = ();
+
+    async fn handle(self, server: &BlobServer, _: Call) -> Option<()> {
+        let replica = server.replicas.group(self.group)?;
+        server.local.abort_upload(&replica, (self.blob, self.chunk_count)).await
+    }
+}
 
 /// Handles blob requests from peers and from this node.
 pub(crate) struct BlobServer {
-    membership: Arc<Membership>,
+    pub(super) membership: Arc<Membership>,
     pub(super) replicas: Arc<Replicas>,
-    local: Arc<LocalBlobs>,
+    pub(super) local: Arc<LocalBlobs>,
     repairer: Arc<BlobRepairer>,
 }
 
@@ -42,52 +122,6 @@ impl BlobServer {
         })
     }
 
-    /// Handles a peer's blob request. The caller has already removed the first byte, which selects
-    /// the service. Returns `None` to reject the request.
-    pub(crate) async fn handle_rpc(self: Arc<Self>, request: Bytes) -> Option<Bytes> {
-        let response = self.handle_request(wire::decode(&request)?).await?;
-        Some(wire::encode_response(&response))
-    }
-
-    /// Handles a blob request from a peer or from this node. Returns `None` if the replica is not
-    /// running here or its disk fails.
-    async fn handle_request(&self, request: BlobRequest) -> Option<BlobResponse> {
-        match request {
-            BlobRequest::Put { group, blob, index, chunk } => {
-                self.local.put_chunk((group, blob, index), chunk).await
-            }
-            BlobRequest::Get { group, blob, index } => {
-                self.local.get_chunk((group, blob, index)).await
-            }
-            BlobRequest::GetRoot { group, blob, chunk_count, fetch_missing } => {
-                self.local.pending_writes.wait_for(blob).await;
-                let replica = self.replicas.group(group)?;
-                let root = || {
-                    let store = Arc::clone(&self.replicas.stores.blobs);
-                    spawn_blocking(move || store.root_checksum(group, blob, chunk_count))
-                };
-                let mut local_root = root().await;
-                if fetch_missing && local_root.is_none() {
-                    self.repairer.complete_upload(&replica, blob, chunk_count).await?;
-                    local_root = root().await;
-                }
-                let root = local_root.map(|root| Bytes::copy_from_slice(&root));
-                Some(BlobResponse::Root { replica: *replica.raft.node_id(), root })
-            }
-            BlobRequest::IsComplete { group, replica, index } => {
-                let group =
-                    self.replicas.group(group).filter(|group| *group.raft.node_id() == replica)?;
-                let complete_at = self.repairer.complete_at(&group).await;
-                Some(BlobResponse::Complete(complete_at.is_some_and(|at| at >= index)))
-            }
-            BlobRequest::Abort { group, blob, chunk_count } => {
-                let replica = self.replicas.group(group)?;
-                self.local.abort_upload(&replica, (blob, chunk_count)).await?;
-                Some(BlobResponse::NotFound)
-            }
-        }
-    }
-
     /// Deletes the chunks of an upload from all replicas that respond before `deadline`.
     pub(super) async fn abort(
         &self,
@@ -95,24 +129,30 @@ impl BlobServer {
         (blob, chunk_count): ReleasedBlob,
         deadline: Instant,
     ) {
-        let call = BlobCall::new(BlobRequest::Abort { group, blob, chunk_count });
-        let nodes = replica_nodes(&self.membership, group).into_iter();
-        join_all(nodes.map(|node| self.send(&call, node, deadline))).await;
+        let request = AbortUpload { group, blob, chunk_count };
+        self.broadcast(self, group, &request, deadline).count().await;
     }
 
-    /// Sends a request to `node`, which may be this node. A remote request is queued before this
-    /// function returns. The future yields `None` if the request fails or the node has no such
-    /// replica.
-    pub(super) fn send(
+    /// Sends a request to every node that may have a replica of `group`. On this node, `handler`
+    /// handles it. The other requests are queued before this function returns.
+    ///
+    /// The stream yields `None` for each node that does not respond.
+    pub(super) fn broadcast<'a, R: Request + Clone>(
         &self,
-        call: &BlobCall,
-        node: NodeId,
+        handler: &'a R::Handler,
+        group: GroupId,
+        request: &R,
         deadline: Instant,
-    ) -> BoxFuture<'_, Option<BlobResponse>> {
-        if node != self.membership.local_id() {
-            return Box::pin(call.send(self.membership.network.as_ref(), node, deadline));
-        }
-        let response = self.handle_request(call.request.clone());
-        Box::pin(async move { tokio::time::timeout_at(deadline, response).await.ok()? })
+    ) -> FuturesUnordered<BoxFuture<'a, Option<R::Response>>> {
+        let (network, mut encoded) = (&*self.membership.network, None);
+        let send = |node| {
+            if node == network.local_id() {
+                let response = request.clone().handle(handler, Call { from: node, deadline });
+                return timeout_at(deadline, response).map(|response| response.ok()?).boxed();
+            }
+            let encoded = encoded.get_or_insert_with(|| Encoded::new(request));
+            encoded.send(network, node, Lane::Bulk, deadline).map(Result::ok).boxed()
+        };
+        replica_nodes(&self.membership, group).into_iter().map(send).collect()
     }
 }

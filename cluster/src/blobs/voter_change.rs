@@ -8,17 +8,18 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use tokio::time::Instant;
+use heliograph_transport::Lane;
+use tokio::time::{Instant, timeout_at};
 
 use super::{
     RETRY_BACKOFF,
-    server::BlobServer,
-    wire::{BlobCall, BlobRequest, BlobResponse},
+    server::{BlobServer, HasAllBlobs},
 };
 use crate::{
     machine::Command,
     metadata::group_ids::shard_of,
     raft::{BlobPauseGuard, RaftGroup, node_of},
+    rpc,
 };
 
 /// Maximum time for one check that the future voters have all blobs. New blobs are paused during
@@ -84,14 +85,13 @@ impl BlobServer {
         deadline: Instant,
     ) -> bool {
         let calls = voters.iter().map(|replica| {
-            let request = BlobRequest::IsComplete { group: group.id, replica: *replica, index };
-            self.send(&BlobCall::new(request), node_of(*replica), deadline)
+            let request = HasAllBlobs { group: group.id, replica: *replica, index };
+            let to = (node_of(*replica), Lane::Bulk);
+            timeout_at(deadline, rpc::call(&*self.membership.network, self, to, request, deadline))
         });
         let responses = join_all(calls).await;
-        let complete = voters
-            .iter()
-            .zip(responses)
-            .filter(|(_, response)| *response == Some(BlobResponse::Complete(true)));
+        let complete =
+            voters.iter().zip(responses).filter(|(_, response)| matches!(response, Ok(Ok(true))));
         let complete: BTreeSet<u64> = complete.map(|(replica, _)| *replica).collect();
         let current_voters: BTreeSet<u64> = group.raft.voter_ids().collect();
         voters.difference(&current_voters).all(|new_voter| complete.contains(new_voter))

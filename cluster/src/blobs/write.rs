@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use futures_util::StreamExt as _;
 use heliograph_cluster_api::RelayError;
 use heliograph_storage::{BLOB_KEY_BYTES, BlobId, BlobKey, checksum_of, compute_root_checksum};
 use tokio::{
@@ -12,10 +12,10 @@ use tokio::{
 };
 
 use super::{
-    MAX_CONCURRENT_TRANSFERS, RETRY_BACKOFF, replica_nodes,
+    MAX_CONCURRENT_TRANSFERS, RETRY_BACKOFF,
+    local::{PutChunk, PutResult},
     server::BlobServer,
     shard_time::ShardTimeEstimator,
-    wire::{BlobCall, BlobRequest, BlobResponse},
 };
 use crate::{
     machine::blobs::blob_id,
@@ -153,7 +153,7 @@ impl BlobWriter {
             })
             .await;
             checksums.push(checksum);
-            let request = BlobRequest::Put { group: group_of(shard), blob: id, index, chunk };
+            let request = PutChunk { group: group_of(shard), blob: id, index, chunk };
             let acked = self.replicate_chunk(shard, request, deadline).await?;
             // Keep in `stored_on` only the replicas that have stored every chunk of the blob so
             // far.
@@ -176,28 +176,26 @@ impl BlobWriter {
     pub(super) async fn replicate_chunk(
         &self,
         shard: ShardId,
-        request: BlobRequest,
+        request: PutChunk,
         deadline: Instant,
     ) -> Result<BTreeSet<u64>, ChunkWriteError> {
         let topology = self.membership.topology().ok_or(ChunkWriteError::NoQuorum)?;
         let placement = topology.placement(shard).ok_or(ChunkWriteError::NoQuorum)?;
-        let call = BlobCall::new(request);
-        let nodes = replica_nodes(&self.membership, group_of(shard)).into_iter();
-        let mut responses: FuturesUnordered<_> =
-            nodes.map(|node| self.server.send(&call, node, deadline)).collect();
+        let mut responses =
+            self.server.broadcast(&*self.server.local, request.group, &request, deadline);
         let (mut stored_on, mut wait_deadline) = (BTreeSet::new(), deadline);
         let mut error = ChunkWriteError::NoQuorum;
         while let Ok(Some(response)) = timeout_at(wait_deadline, responses.next()).await {
             match response {
-                Some(BlobResponse::Stored { replica }) => {
+                Some(PutResult::Stored { replica }) => {
                     stored_on.insert(replica);
                 }
-                Some(BlobResponse::LeaseExpired { now_ms }) => {
+                Some(PutResult::LeaseExpired { now_ms }) => {
                     self.shard_time.record(shard, now_ms);
                     return Err(ChunkWriteError::ClockBehind);
                 }
-                Some(BlobResponse::NoSpace) => error = ChunkWriteError::NoSpace,
-                _ => {}
+                Some(PutResult::NoSpace) => error = ChunkWriteError::NoSpace,
+                None => {}
             }
             match quorum_coverage(placement, &stored_on) {
                 QuorumCoverage::Full => return Ok(stored_on),

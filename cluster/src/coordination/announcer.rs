@@ -9,12 +9,11 @@ use std::{sync::Arc, time::Duration};
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::time::{Instant, sleep};
 
-use super::seed_client::call;
 use crate::{
     membership::Membership,
     metadata::member::MemberState,
     process::Process,
-    rpc::join_wire::{Announcement, JoinRequest},
+    rpc::{call_as_guest, join::Announcement},
 };
 
 /// Time for which a node that knows no other node waits for an announcement before it creates a
@@ -35,9 +34,9 @@ pub(crate) async fn run(process: Arc<Process>, membership: Arc<Membership>) {
         let slowdown = membership.node_count().div_ceil(FULL_RATE_MEMBERS).max(1) as f64;
         sleep(INTERVAL.mul_f64(slowdown * rng.random_range(0.5..1.5))).await;
         if let Some((address, announcement)) = next_announcement(&membership) {
-            let request = JoinRequest::Announce(announcement);
+            let deadline = Instant::now() + TIMEOUT;
             // The receiver is usually down, which the failure detector already reports.
-            let _ = call(&*membership.network, &address, &request, Instant::now() + TIMEOUT).await;
+            let _ = call_as_guest(&*membership.network, &address, &announcement, deadline).await;
         }
     }
 }

@@ -3,11 +3,12 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use heliograph_storage::GroupId;
-use heliograph_transport::NodeId;
+use heliograph_transport::{Lane, NodeId};
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::metadata_client::{MetadataClient, ProposeResult};
+use super::metadata_client::{Join, JoinDecision, MetadataClient, ProposeResult, RPC_TIMEOUT};
 use super::{announcer::ANNOUNCEMENT_WAIT, own_address, restore_start};
 use crate::{
     config::{Config, InitialMember},
@@ -20,19 +21,60 @@ use crate::{
     process::{JoinRejection, NodeFailure, Process, pending_restore::PendingRestore},
     raft::{EntryResponse, RaftGroup, RaftRole, raft_id},
     replicas::{ReplicaRequest, Replicas},
-    rpc::{
-        join_wire::WaitReason,
-        node_wire::{NodeRequest, NodeResponse, ProbeResult},
-    },
+    rpc::{Call, Encoded, Request, join::WaitReason},
 };
 
 /// Number of startup rounds between two join requests, while this node waits for its metadata
 /// replica to catch up. Together, these rounds take slightly longer than a typical leader election.
 const REJOIN_AFTER_ROUNDS: u32 = 30;
-/// Timeout for one probe or join attempt.
+/// Timeout for one join attempt.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between bootstrap attempts, before jitter.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Requests a peer's bootstrap state. Sent by a node with an empty disk.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Probe;
+
+/// The bootstrap state of a probed node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ProbeResult {
+    /// The node has never been part of a cluster.
+    Empty,
+    /// The cluster is being bootstrapped. The responding node's metadata log is initialized, but
+    /// the node does not know the cluster's topology yet.
+    Forming,
+    /// The cluster already exists, and is not known to have admitted the requesting node.
+    Formed,
+    /// The cluster already exists, and admitted the requesting node earlier. To rejoin, that node
+    /// must present the id of its original data directory.
+    CallerAdmitted,
+}
+
+impl Request for Probe {
+    const NAME: &str = "Probe";
+    type Handler = Bootstrap;
+    type Response = ProbeResult;
+
+    async fn handle(self, bootstrap: &Bootstrap, call: Call) -> Option<ProbeResult> {
+        let topology = bootstrap.membership.topology();
+        let member = topology.as_ref().map(|topology| topology.member(call.from));
+        let is_pristine = bootstrap
+            .replicas
+            .group(METADATA_GROUP)
+            .is_none_or(|metadata| metadata.log.is_uninitialized());
+        // A node that crashed before a checkpoint saved the topology needs a quorum to learn it
+        // again. Its shard logs prove that the cluster exists, so empty nodes must not vote.
+        let has_shards = bootstrap.replicas.has_shard_logs();
+        Some(match member {
+            Some(Some(member)) if member.admitted => ProbeResult::CallerAdmitted,
+            Some(_) => ProbeResult::Formed,
+            None if has_shards => ProbeResult::Formed,
+            None if is_pristine => ProbeResult::Empty,
+            None => ProbeResult::Forming,
+        })
+    }
+}
 
 /// Creates a new cluster or joins an existing one. Also requests a re-seed (a new copy from the
 /// leader) for corrupt local replicas.
@@ -162,17 +204,17 @@ impl Bootstrap {
             if member.id == self.membership.local_id() {
                 continue;
             }
-            let deadline = Instant::now() + JOIN_TIMEOUT;
-            match self.metadata.call(member.id, &NodeRequest::Probe, deadline).await {
+            let (network, deadline) = (&*self.membership.network, Instant::now() + RPC_TIMEOUT);
+            match Encoded::new(&Probe).send(network, member.id, Lane::Urgent, deadline).await {
                 // The cluster already exists, so join it. The join fails if the cluster admitted
                 // this node earlier with a different data directory. With the same data directory
                 // it succeeds, because the node has lost only its metadata replica.
-                Ok(NodeResponse::Probe(ProbeResult::CallerAdmitted | ProbeResult::Formed)) => {
+                Ok(ProbeResult::CallerAdmitted | ProbeResult::Formed) => {
                     return self.join().await;
                 }
-                Ok(NodeResponse::Probe(ProbeResult::Empty)) => {}
-                Ok(NodeResponse::Probe(ProbeResult::Forming)) => all_empty = false,
-                _ => (all_empty, all_unformed) = (false, false),
+                Ok(ProbeResult::Empty) => {}
+                Ok(ProbeResult::Forming) => all_empty = false,
+                Err(_) => (all_empty, all_unformed) = (false, false),
             }
         }
         let Some(metadata) = metadata else {
@@ -266,16 +308,17 @@ impl Bootstrap {
     async fn join(&self) -> Result<(), NodeFailure> {
         let config = &self.process.config;
         let has_seeds = !config.seeds.is_empty();
-        let request = NodeRequest::Join {
-            storage_id: self.process.storage_id,
-            token: config.join_token.clone(),
-        };
-        match self.metadata.call_leader(request, Instant::now() + JOIN_TIMEOUT).await {
-            Ok(NodeResponse::Joined { metadata_incarnation }) => {
+        let request =
+            Join { storage_id: self.process.storage_id, token: config.join_token.clone() };
+        let result = self.metadata.call_leader(request, Instant::now() + JOIN_TIMEOUT).await;
+        // Without a decision, the caller tries again.
+        let ProposeResult::Applied(decision) = result else { return Ok(()) };
+        match decision {
+            JoinDecision::Joined { metadata_incarnation } => {
                 self.replicas.request(ReplicaRequest::StartMetadata(metadata_incarnation));
                 Ok(())
             }
-            Ok(NodeResponse::Outcome(outcome)) => match join_failure(config, &outcome) {
+            JoinDecision::Rejected(outcome) => match join_failure(config, &outcome) {
                 // With seeds, the node waits until the cluster replaces it or wants it.
                 Some(NodeFailure::DiskLost) if has_seeds && config.replace_lost_disks => {
                     self.membership.set_wait_reason(Some(WaitReason::DiskLost));
@@ -285,7 +328,6 @@ impl Bootstrap {
                 Some(failure) => Err(failure),
                 None => Ok(()),
             },
-            _ => Ok(()),
         }
     }
 
@@ -295,35 +337,6 @@ impl Bootstrap {
         if let Err(failure) = self.join().await {
             self.process.fail(failure);
         }
-    }
-
-    /// Handles a peer's request to learn whether a cluster exists, to join the cluster, or to
-    /// propose a metadata command.
-    pub(crate) async fn handle_request(
-        &self,
-        from: NodeId,
-        request: NodeRequest,
-    ) -> Option<NodeResponse> {
-        if request != NodeRequest::Probe {
-            return self.metadata.serve(from, request).await;
-        }
-        let topology = self.membership.topology();
-        let member = topology.as_ref().map(|topology| topology.member(from));
-        let is_pristine = self
-            .replicas
-            .group(METADATA_GROUP)
-            .is_none_or(|metadata| metadata.log.is_uninitialized());
-        // A node that crashed before a checkpoint saved the topology needs a quorum to learn it
-        // again. Its shard logs prove that the cluster exists, so empty nodes must not vote.
-        let has_shards = self.replicas.has_shard_logs();
-        let probe = match member {
-            Some(Some(member)) if member.admitted => ProbeResult::CallerAdmitted,
-            Some(_) => ProbeResult::Formed,
-            None if has_shards => ProbeResult::Formed,
-            None if is_pristine => ProbeResult::Empty,
-            None => ProbeResult::Forming,
-        };
-        Some(NodeResponse::Probe(probe))
     }
 
     /// Requests a re-seed until the corrupt replica is replaced. A re-seed needs the approval of

@@ -13,11 +13,14 @@ use heliograph_cluster_api::admin::{AdminError, AdminOutcome, DesiredState, Desi
 use heliograph_transport::{GuestCallError, Network, NodeId};
 use tokio::time::Instant;
 
-use super::seed_client::{call, resolve_seeds};
+use super::seed_client::resolve_seeds;
 use crate::{
     membership::Membership,
     process::Process,
-    rpc::join_wire::{Candidate, InitialCluster, JoinRequest, JoinResponse, WaitReason},
+    rpc::{
+        Request, call_as_guest,
+        join::{Candidate, GetPresence, InitialCluster, Presence, WaitReason},
+    },
 };
 
 /// Timeout for each of the three rounds of calls. Together they fit into one admin request.
@@ -39,32 +42,49 @@ struct Survey {
     mentioned: BTreeMap<NodeId, String>,
     /// The addresses that gave no response.
     failed: Vec<(String, GuestCallError)>,
-    /// An address whose node rejected the request to create a cluster.
-    rejected: Option<String>,
 }
 
 impl Survey {
-    async fn ask(&mut self, network: &dyn Network, addresses: Vec<String>, request: &JoinRequest) {
+    /// Asks the nodes at `addresses` whether they are part of a cluster.
+    async fn ask(&mut self, network: &dyn Network, addresses: Vec<String>) {
+        for (_, node, presence) in self.call_all(network, addresses, &GetPresence).await {
+            self.record(node, presence);
+        }
+    }
+
+    /// Sends a request to all `addresses` at once, and records the calls that fail. Returns the
+    /// address, the id and the response of each other node.
+    async fn call_all<R: Request>(
+        &mut self,
+        network: &dyn Network,
+        addresses: Vec<String>,
+        request: &R,
+    ) -> Vec<(String, NodeId, R::Response)> {
         let deadline = Instant::now() + CALL_TIMEOUT;
-        let calls = addresses.iter().map(|address| call(network, address, request, deadline));
-        let results = join_all(calls).await;
+        let calls =
+            addresses.iter().map(|address| call_as_guest(network, address, request, deadline));
+        let (results, mut responses) = (join_all(calls).await, Vec::new());
         for (address, result) in addresses.into_iter().zip(results) {
             match result {
-                Ok((node, JoinResponse::NoCluster(candidates))) => {
-                    for candidate in candidates {
-                        self.mentioned.insert(candidate.id, candidate.address.clone());
-                        if candidate.id == node {
-                            self.responded.insert(node, candidate);
-                        }
-                    }
-                }
-                Ok((_, JoinResponse::Wait(_))) if *request != JoinRequest::Status => {
-                    self.rejected = Some(address);
-                }
-                Ok((node, JoinResponse::Restored(_))) => self.restored = Some(node),
-                Ok(_) => self.has_cluster = true,
+                Ok((node, response)) => responses.push((address, node, response)),
                 Err(error) => self.failed.push((address, error)),
             }
+        }
+        responses
+    }
+
+    fn record(&mut self, node: NodeId, presence: Presence) {
+        match presence {
+            Presence::NoCluster(candidates) => {
+                for candidate in candidates {
+                    self.mentioned.insert(candidate.id, candidate.address.clone());
+                    if candidate.id == node {
+                        self.responded.insert(node, candidate);
+                    }
+                }
+            }
+            Presence::Restored(_) => self.restored = Some(node),
+            Presence::InCluster => self.has_cluster = true,
         }
     }
 
@@ -129,10 +149,10 @@ pub(crate) async fn initialize(
         return Err(blocked("no name in `cluster.seeds` has an address. Check DNS".to_owned()));
     }
     let mut survey = Survey::default();
-    survey.ask(network, Vec::from_iter(seeds), &JoinRequest::Status).await;
+    survey.ask(network, Vec::from_iter(seeds)).await;
     let others = nodes.iter().filter(|node| !survey.responded.contains_key(node));
     let others = others.filter_map(|node| survey.mentioned.get(node).cloned()).collect();
-    survey.ask(network, others, &JoinRequest::Status).await;
+    survey.ask(network, others).await;
     if survey.has_cluster {
         return Ok(AdminOutcome::Done);
     }
@@ -145,9 +165,14 @@ pub(crate) async fn initialize(
     }
     let addresses = members.iter().map(|member| member.address.clone()).collect();
     let settings = initial.settings.unwrap_or_default();
-    let request = JoinRequest::Init(InitialCluster { members, replicas, settings });
-    survey.ask(network, addresses, &request).await;
-    if let Some(address) = survey.rejected {
+    let (request, mut rejected) = (InitialCluster { members, replicas, settings }, None);
+    for (address, node, response) in survey.call_all(network, addresses, &request).await {
+        match response {
+            Ok(presence) => survey.record(node, presence),
+            Err(_) => rejected = Some(address),
+        }
+    }
+    if let Some(address) = rejected {
         return Err(blocked(format!(
             "the node at {address} rejected the request. Check that it reaches all of its \
              `cluster.seeds`, and that every `node.address` is valid"
@@ -162,17 +187,17 @@ pub(crate) async fn initialize(
     }
 }
 
-/// Checks another node's request to create the cluster `initial`. Returns the response to a request
-/// that is rejected.
+/// Checks another node's request to create the cluster `initial`. Returns `true` if no seed is part
+/// of a cluster.
 pub(crate) async fn check_request(
     process: &Process,
     membership: &Membership,
     initial: &InitialCluster,
-) -> Result<(), JoinResponse> {
+) -> Result<bool, WaitReason> {
     let (config, network) = (&process.config, membership.network.as_ref());
     // A node with configured members ignores the request.
     if !config.members.is_empty() || membership.initial_cluster().as_ref() == Some(initial) {
-        return Ok(());
+        return Ok(true);
     }
     let state = DesiredState {
         replicas: Some(initial.replicas),
@@ -184,25 +209,23 @@ pub(crate) async fn check_request(
         Ok((nodes, _)) if nodes.len() == initial.members.len() && nodes.contains(&config.node) => {
             nodes
         }
-        _ => return Err(JoinResponse::Wait(WaitReason::NotWanted)),
+        _ => return Err(WaitReason::NotWanted),
     };
     let mut seeds = Vec::from_iter(resolve_seeds(network, &config.seeds).await);
     // Each node starts with another seed, which spreads the calls.
     let Some(first) = usize::from(config.node.0).checked_rem(seeds.len()) else {
-        return Err(JoinResponse::Wait(WaitReason::NoSeed));
+        return Err(WaitReason::NoSeed);
     };
     seeds.rotate_left(first);
     let mut survey = Survey::default();
     for batch in seeds.chunks(SEEDS_PER_BATCH) {
-        survey.ask(network, batch.to_vec(), &JoinRequest::Status).await;
+        survey.ask(network, batch.to_vec()).await;
         if survey.has_cluster {
-            return Err(JoinResponse::InCluster);
+            return Ok(false);
         }
-        survey
-            .check_no_other_cluster(&nodes)
-            .map_err(|_| JoinResponse::Wait(WaitReason::NoSeed))?;
+        survey.check_no_other_cluster(&nodes).map_err(|_| WaitReason::NoSeed)?;
     }
-    Ok(())
+    Ok(true)
 }
 
 /// Returns the initial nodes and the replica count.

@@ -18,7 +18,7 @@ use crate::{
     raft::{RaftRole, node_of},
     readiness::Readiness,
     replicas::Replicas,
-    rpc::node_wire::{self, Heartbeat, HeartbeatInfo, PeerStatus},
+    rpc::heartbeat::{Heartbeat, HeartbeatInfo, PeerStatus},
 };
 
 /// Sends this node's heartbeats and handles those of its peers.
@@ -80,7 +80,7 @@ impl Heartbeats {
             metadata_version: self.membership.topology().map_or(0, |topology| topology.version),
             secrets_version: self.membership.secrets_version(),
         };
-        let heartbeat = node_wire::encode(&heartbeat);
+        let heartbeat = heartbeat.encode();
         for (peer, _) in self.membership.peers() {
             // Ignore send errors, because an unreachable peer gets a later heartbeat.
             let _ = self.membership.network.notify(peer, Lane::Urgent, heartbeat.clone());

@@ -11,14 +11,14 @@ use futures_util::{StreamExt as _, stream};
 use heliograph_transport::{GuestCallError, NodeId};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{
-    announcer::ANNOUNCEMENT_WAIT,
-    seed_client::{call, resolve_seeds},
-};
+use super::{announcer::ANNOUNCEMENT_WAIT, seed_client::resolve_seeds};
 use crate::{
     membership::Membership,
     process::{Process, pending_restore::PendingRestore},
-    rpc::join_wire::{JoinRequest, JoinResponse},
+    rpc::{
+        call_as_guest,
+        join::{GetPresence, Presence},
+    },
 };
 
 /// Pause between two rounds of calls. Each call costs a TLS handshake.
@@ -69,14 +69,14 @@ async fn find_obstacle(
     }
     let calls = stream::iter(addresses).map(|address| async move {
         let deadline = Instant::now() + CALL_TIMEOUT;
-        let result = call(network, &address, &JoinRequest::Status, deadline).await;
+        let result = call_as_guest(network, &address, &GetPresence, deadline).await;
         (address, result)
     });
     let results: Vec<_> = calls.buffered(MAX_CONCURRENT_CALLS).collect().await;
     obstacle(config.node, restore, &results)
 }
 
-type CallResult = Result<(NodeId, JoinResponse), GuestCallError>;
+type CallResult = Result<(NodeId, Presence), GuestCallError>;
 
 fn obstacle(
     local: NodeId,
@@ -97,18 +97,16 @@ fn obstacle(
         responded.insert(node);
         let problem = match response {
             _ if node == local => continue,
-            JoinResponse::NoCluster(known)
-                if !known.iter().any(|it| it.id == node && it.has_data) =>
-            {
+            Presence::NoCluster(known) if !known.iter().any(|it| it.id == node && it.has_data) => {
                 continue;
             }
-            JoinResponse::Restored(backup) if *backup != restore.backup => {
+            Presence::Restored(backup) if *backup != restore.backup => {
                 "was restored from another backup: empty the data directory of the node with the \
                  wrong backup"
             }
-            JoinResponse::Restored(_) if node > local => continue,
-            JoinResponse::Restored(_) => "was restored too, and will start the cluster",
-            _ => {
+            Presence::Restored(_) if node > local => continue,
+            Presence::Restored(_) => "was restored too, and will start the cluster",
+            Presence::InCluster | Presence::NoCluster(_) => {
                 "is already part of a cluster, and may have newer data than the backup: to keep \
                  that data, follow docs/guides/lost-quorum.md; to discard it, stop that node and \
                  empty its data directory"

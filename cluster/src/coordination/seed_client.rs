@@ -28,8 +28,8 @@ use crate::{
     process::{NodeFailure, Process},
     replicas::Replicas,
     rpc::{
-        join_wire::{Applicant, DiskContent, JoinRequest, JoinResponse, WaitReason},
-        node_wire,
+        call_as_guest,
+        join::{Applicant, DiskContent, JoinResponse, WaitReason},
     },
 };
 
@@ -126,7 +126,7 @@ impl SeedClient {
 
     /// Returns the first decision that a seed gives, or else the most useful other response.
     async fn ask_seeds(&mut self) -> JoinResponse {
-        let request = JoinRequest::Join(self.applicant());
+        let request = self.applicant();
         let network = Arc::clone(&self.membership.network);
         let mut addresses = resolve_seeds(network.as_ref(), &self.process.config.seeds).await;
         if let Some(topology) = self.membership.topology() {
@@ -221,7 +221,7 @@ impl SeedClient {
                 others.map(|seed| (None, seed)).collect()
             }
         };
-        let request = &JoinRequest::Join(self.applicant());
+        let request = &self.applicant();
         let confirms = witnesses.iter().map(|(node, address)| async move {
             let (responders, response) = ask(network, address, request).await.ok()?;
             let is_expected = node.is_none_or(|node| node == responders[0]);
@@ -285,7 +285,7 @@ impl SeedClient {
                 }
                 self.on_no_decision(WaitReason::NoCluster);
             }
-            JoinResponse::InCluster | JoinResponse::Restored(_) | JoinResponse::Redirect(_) => {}
+            JoinResponse::Redirect(_) => {}
         }
     }
 
@@ -349,24 +349,13 @@ pub(super) async fn resolve_seeds(network: &dyn Network, seeds: &[String]) -> BT
 async fn ask(
     network: &dyn Network,
     address: &str,
-    request: &JoinRequest,
+    request: &Applicant,
 ) -> Result<(Vec<NodeId>, JoinResponse), GuestCallError> {
     let deadline = Instant::now() + JOIN_TIMEOUT;
-    let (first, response) = call(network, address, request, deadline).await?;
+    let (first, response) = call_as_guest(network, address, request, deadline).await?;
     let JoinResponse::Redirect(leader) = &response else { return Ok((vec![first], response)) };
-    Ok(match call(network, leader, request, deadline).await {
+    Ok(match call_as_guest(network, leader, request, deadline).await {
         Ok((second, response)) => (vec![first, second], response),
         Err(_) => (vec![first], JoinResponse::Wait(WaitReason::NoLeader)),
     })
-}
-
-/// Sends `request` to the node at `address`, and returns that node's id and response.
-pub(super) async fn call(
-    network: &dyn Network,
-    address: &str,
-    request: &JoinRequest,
-    deadline: Instant,
-) -> Result<(NodeId, JoinResponse), GuestCallError> {
-    let (node, body) = network.call_as_guest(address, node_wire::encode(request), deadline).await?;
-    Ok((node, node_wire::decode(&body).ok_or(GuestCallError::NoResponse)?))
 }

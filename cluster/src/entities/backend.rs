@@ -14,18 +14,15 @@ use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
 
 use super::{
+    requests::ReadEntity,
     routing::{current_index, index_parts, is_split_index, locate, route_proposal},
     watch_client::WatchClient,
 };
 use crate::{
     Topology,
-    machine::{CommandOutcome, EntityCommand, EntityOutcome},
     membership::Membership,
     metrics,
-    relay::{
-        router::{RequestClass, ShardRouter},
-        wire::{RelayRequest, RelayResponse},
-    },
+    routing::{ShardRequest, ShardRouter},
 };
 
 /// The [`EntityBackend`] that forwards entity reads, changes and watches to shard leaders.
@@ -43,12 +40,12 @@ impl ClusterEntityBackend {
 
     /// Sends a request to the leader of the entity's shard. Follows the entity to its new shard if
     /// a split moves it.
-    async fn call(
+    async fn call<R: ShardRequest>(
         &self,
         entity: &EntityId,
-        mut request: RelayRequest,
+        request: &R,
         deadline: Instant,
-    ) -> Result<RelayResponse, EntityError> {
+    ) -> Result<R::Response, EntityError> {
         let mut is_retry = false;
         loop {
             let topology = self.topology()?;
@@ -56,12 +53,8 @@ impl ClusterEntityBackend {
                 return Err(EntityError::IndexSplit);
             }
             let owner = topology.shard_of(locate(entity, &topology).slot);
-            if let RelayRequest::Entities { shard, .. } = &mut request {
-                *shard = owner;
-            }
-            let class = RequestClass::Normal;
-            match self.router.call_shard_in(&topology, owner, class, &request, deadline).await {
-                Ok(routed) => return Ok(routed.response),
+            match self.router.call_in(&topology, request, deadline).await {
+                Ok(response) => return Ok(response),
                 // `Overloaded` promises that nothing was changed, but an earlier attempt may have
                 // been applied.
                 Err(RelayError::Overloaded) if !is_retry => return Err(EntityError::Overloaded),
@@ -84,11 +77,7 @@ impl EntityBackend for ClusterEntityBackend {
     ) -> BoxFuture<'a, Result<EntityView, EntityError>> {
         Box::pin(async move {
             let address = locate(entity, &*self.topology()?);
-            let request = RelayRequest::ReadEntity { entity: address, ranges, lock_for };
-            match self.call(entity, request, deadline).await? {
-                RelayResponse::View(view) => Ok(view),
-                _ => Err(EntityError::Unavailable),
-            }
+            self.call(entity, &ReadEntity { entity: address, ranges, lock_for }, deadline).await
         })
     }
 
@@ -101,19 +90,9 @@ impl EntityBackend for ClusterEntityBackend {
         Box::pin(async move {
             let topology = self.topology()?;
             let change = route_proposal(entity, proposal, &topology)?;
-            let shard = topology.shard_of(change.entity.slot);
-            let command = Box::new(EntityCommand::Change(change));
-            let request = RelayRequest::Entities { shard, command };
-            let result = match self.call(entity, request, deadline).await {
-                Ok(RelayResponse::Done(CommandOutcome::Entities(EntityOutcome::Change(
-                    result,
-                )))) => Ok(result),
-                Ok(RelayResponse::Done(CommandOutcome::NetworkQuotaExceeded)) => {
-                    Err(EntityError::NetworkQuotaExceeded)
-                }
-                Ok(_) => Err(EntityError::Unavailable),
-                Err(error) => Err(error),
-            };
+            let result = self.call(entity, &change, deadline).await;
+            let result =
+                result.and_then(|outcome| outcome.ok_or(EntityError::NetworkQuotaExceeded));
             let outcome_label = outcome_label(&result);
             ::metrics::counter!(metrics::ENTITY_CHANGES_TOTAL, "outcome" => outcome_label)
                 .increment(1);

@@ -1,13 +1,13 @@
-//! Implements [`heliograph_cluster_api::entities`] on top of the relay. An entity is a named set of
-//! rows that change together, such as an account.
+//! Implements [`heliograph_cluster_api::entities`]. An entity is a named set of rows that change
+//! together, such as an account.
 //!
 //! This module sends entity reads and changes to shard leaders, notifies the tasks that watch
-//! entities, and delivers messages between entities. The leader's side is in
-//! `relay::leader::entities`.
+//! entities, and delivers messages between entities. The leader's handlers are in `requests`.
 
 mod backend;
 mod gauges;
 mod outbox_dispatcher;
+pub(crate) mod requests;
 mod retry_queue;
 mod routing;
 mod watch_client;
@@ -22,20 +22,20 @@ use self::{
 };
 use crate::{
     blobs::ClusterBlobs, health::NodeHealth, membership::Membership, process::Process,
-    relay::RelayService, shard::backup_barrier::BackupBarrier,
+    routing::ShardRouter, shard::backup_barrier::BackupBarrier,
 };
 
 /// Returns the client for the cluster's entities, and starts the tasks that dispatch entity
 /// messages and update the gauges.
 pub(crate) fn start(
-    relay: &RelayService,
+    router: &Arc<ShardRouter>,
     process: &Process,
     membership: &Arc<Membership>,
     health: &Arc<NodeHealth>,
     blobs: &Arc<ClusterBlobs>,
     backup_barrier: &Arc<BackupBarrier>,
 ) -> Entities {
-    let (RelayService { shards, router, .. }, tasks) = (relay, &process.tasks);
+    let (shards, tasks) = (&router.local_leader.shards, &process.tasks);
     let watches = WatchClient::new(Arc::clone(router), tasks.clone());
     let backend = ClusterEntityBackend {
         router: Arc::clone(router),
@@ -46,7 +46,7 @@ pub(crate) fn start(
     let entities = Entities::new(Arc::new(backend));
     let dispatcher = OutboxDispatcher {
         shards: Arc::clone(shards),
-        signal: relay.dispatch_signal(),
+        signal: Arc::clone(&router.local_leader.dispatch_signal),
         blobs: Arc::clone(blobs),
         router: Arc::clone(router),
         entities: entities.clone(),

@@ -15,24 +15,23 @@ use heliograph_cluster_api::{
 };
 use tokio::time::Instant;
 
-use super::retry_queue::{DispatchJob, JobOutcome, RetryQueue};
+use super::{
+    requests::DeliverBatch,
+    retry_queue::{DispatchJob, JobOutcome, RetryQueue},
+};
 use crate::{
     Fence, ShardHandle, Topology,
     blobs::ClusterBlobs,
+    leader::{
+        dispatch_signal::DispatchSignal,
+        led_shards::{self, LeaderError, LedShards},
+    },
     machine::{
-        Command, CommandOutcome, EntityAddress, EntityCommand, EntityOutcome, ReceiveScope,
-        RoutedMessage,
+        Command, CommandOutcome, EntityAddress, EntityCommand, ReceiveScope, RoutedMessage,
         entities::queries::{self, OutboxBatch},
     },
     model::ShardId,
-    relay::{
-        leader::{
-            dispatch_signal::DispatchSignal,
-            led_shards::{LedShards, propose_to},
-        },
-        router::{RequestClass, ShardRouter},
-        wire::{LeaderError, RelayRequest, RelayResponse},
-    },
+    routing::ShardRouter,
     shard::backup_barrier::BackupBarrier,
 };
 
@@ -230,20 +229,9 @@ impl OutboxDispatcher {
             slots: topology.split_slots(to),
             is_inherited: inherited_from.is_some(),
         };
-        let command = Box::new(EntityCommand::Receive { from, epoch, first_seq, messages, scope });
-        let request = RelayRequest::Entities { shard: to, command };
-        let deadline = Instant::now() + STEP_TIMEOUT;
-        let routed = self
-            .router
-            .call_shard_in(topology, to, RequestClass::Internal, &request, deadline)
-            .await;
-        let last = match routed.map_err(|_| JobError::Unavailable)?.response {
-            RelayResponse::Done(CommandOutcome::Entities(EntityOutcome::Received { last_seq })) => {
-                Some(last_seq)
-            }
-            RelayResponse::Done(CommandOutcome::Entities(EntityOutcome::StaleEpoch)) => None,
-            _ => return Err(JobError::Unavailable),
-        };
+        let request = DeliverBatch { to, from, epoch, first_seq, messages, scope };
+        let last = self.router.call_in(topology, &request, Instant::now() + STEP_TIMEOUT).await;
+        let last = last.map_err(|_| JobError::Unavailable)?;
         if last.is_none_or(|last| last + 1 < first_seq) {
             // Messages were lost: the receiving shard lacks messages that the sending shard has
             // already deleted. This happens after one of the two shards was restored or recovered
@@ -402,7 +390,8 @@ async fn propose(
     shard: &ShardHandle,
     command: EntityCommand,
 ) -> Result<CommandOutcome, LeaderError> {
-    propose_to(shard, Command::Entities(Box::new(command)), Instant::now() + STEP_TIMEOUT).await
+    led_shards::propose(shard, Command::Entities(Box::new(command)), Instant::now() + STEP_TIMEOUT)
+        .await
 }
 
 /// The reason that a job for delivering entity messages failed.

@@ -14,8 +14,8 @@ use heliograph_cluster_api::{
 use crate::{
     Topology,
     machine::{EntityAddress, EntityChange, MessageOrigin, RoutedMessage},
+    messages::enqueue::build_enqueue,
     model::{MAX_INLINE_CONTENT_BYTES, ShardId},
-    relay::enqueue::build_enqueue,
 };
 
 /// Returns the entity's address: its id and its hash slot, which determines the shard that stores

@@ -1,7 +1,7 @@
 //! Client side of entity watches.
 //!
 //! One task per shard long-polls the shard's leader for changes and wakes this node's watchers. The
-//! leader side is in `relay::leader::entities`. When a shard is split, its task hands the watches of
+//! leader side is in [`WatchEntities`]. When a shard is split, its task hands the watches of
 //! the moved entities to the task of the new shard.
 
 use std::{
@@ -21,14 +21,13 @@ use heliograph_tasks::Supervisor;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
+use super::requests::WatchEntities;
 use crate::{
+    leader::watch_registry::{EntityChanges, WatchUpdate},
     machine::EntityAddress,
     metrics,
     model::ShardId,
-    relay::{
-        router::{RequestClass, ShardRouter},
-        wire::{EntityChanges, RelayRequest, RelayResponse, WatchRequest},
-    },
+    routing::ShardRouter,
 };
 
 /// Maximum number of watches per node: twice the connections that a node is sized for. They take
@@ -144,31 +143,27 @@ impl WatchClient {
             }
             let Some((added, removed, notify)) = self.next_request(shard) else { return };
             let long_poll = added.is_empty() && removed.is_empty();
-            let watch_request =
-                WatchRequest { lease, is_first, acked_seq, added, removed, long_poll };
-            let request = RelayRequest::Watch { shard, request: watch_request };
-            let deadline = Instant::now() + REQUEST_TIMEOUT;
-            let call = self.router.call_shard(shard, RequestClass::Internal, &request, deadline);
+            let update = WatchUpdate { lease, is_first, acked_seq, added, removed, long_poll };
+            let request = WatchEntities { shard, update };
             let response = tokio::select! {
                 biased; // If the leader's response has arrived, do not restart the long poll.
-                response = call => response.map(|routed| routed.response),
+                response = self.router.call(&request, Instant::now() + REQUEST_TIMEOUT) => response,
                 // Restart the long poll when the set of watched entities changes, so that the
                 // leader learns of the change. Requests that are not long polls return immediately
                 // and need no restart.
                 () = notify.notified(), if long_poll => continue,
             };
-            let RelayRequest::Watch { request: watch_request, .. } = request else { return };
             match response {
-                Ok(RelayResponse::Changed(changes)) => {
+                Ok(Some(changes)) => {
                     (is_first, acked_seq) = (false, changes.last_seq);
-                    self.notify_watchers(shard, &watch_request, &changes);
+                    self.notify_watchers(shard, &request.update, &changes);
                 }
-                response => {
+                Ok(None) | Err(_) => {
                     // The shard has a new leader, or the leader has discarded this node's watches.
                     // Register all watched entities again under a new lease id.
                     (lease, is_first, acked_seq) = (self.router.random(), true, 0);
                     self.reset_shard(shard);
-                    if response != Ok(RelayResponse::UnknownLease) {
+                    if response.is_err() {
                         tokio::time::sleep(RETRY_BACKOFF).await;
                     }
                 }
@@ -234,18 +229,13 @@ impl WatchClient {
         Some((added, removed.into_iter().collect(), Arc::clone(&shard_watches.notify)))
     }
 
-    fn notify_watchers(
-        &self,
-        shard: ShardId,
-        watch_request: &WatchRequest,
-        changes: &EntityChanges,
-    ) {
+    fn notify_watchers(&self, shard: ShardId, update: &WatchUpdate, changes: &EntityChanges) {
         let mut state = self.state.lock();
         let Some(shard_watches) = state.shards.get_mut(&shard) else { return };
-        for entity in &watch_request.added {
+        for entity in &update.added {
             shard_watches.added.remove(entity);
         }
-        for entity in watch_request.added.iter().chain(&changes.entities) {
+        for entity in update.added.iter().chain(&changes.entities) {
             for signal in shard_watches.signals(entity) {
                 signal.has_changed.store(true, Ordering::Release);
                 signal.waker.wake();

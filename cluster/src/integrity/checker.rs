@@ -4,10 +4,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
 use heliograph_storage::{Error, GroupId, LogStore};
-use heliograph_transport::NodeId;
+use heliograph_transport::{Lane, NodeId};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{sync::Notify, time::Instant};
@@ -19,7 +20,12 @@ use crate::{
     process::Process,
     raft::{ReplicaGate, RollbackGate, write_durably},
     replicas::Replicas,
+    rpc::{Encoded, Request},
 };
+
+/// Timeout for a request that checks for a disk rollback or a diverged replica. The peer responds
+/// from memory, or after reading one log entry.
+pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// This node's counter for detecting disk rollbacks, and its list of rolled-back replicas. Stored
 /// under [`LOCAL_COUNTER_GROUP`].
@@ -113,6 +119,12 @@ impl IntegrityChecker {
             quarantine_lock: tokio::sync::Mutex::default(),
             changed: Notify::new(),
         }
+    }
+
+    /// Sends a check to a peer. Returns `None` if the peer rejects it or does not respond in time.
+    pub(super) async fn ask<R: Request>(&self, peer: NodeId, request: R) -> Option<R::Response> {
+        let (network, deadline) = (&*self.membership.network, Instant::now() + CHECK_TIMEOUT);
+        Encoded::new(&request).send(network, peer, Lane::Urgent, deadline).await.ok()
     }
 
     /// Returns the `ReplicaGate` of a local replica. The gate blocks the replica's Raft RPCs with a

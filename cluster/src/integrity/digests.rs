@@ -8,16 +8,33 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use heliograph_storage::GroupId;
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use super::{
-    checker::IntegrityChecker,
-    wire::{self, CHECK_TIMEOUT, IntegrityRequest, IntegrityResponse},
-};
+use super::checker::{CHECK_TIMEOUT, IntegrityChecker};
 use crate::{
     raft::{RaftGroup, node_of},
     replicas::{QuarantineReason, ReplicaRequest},
+    rpc::{Call, Request},
 };
+
+/// Requests the digests of a replica's latest checkpoints. The response has pairs of applied index
+/// and digest, oldest first.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct GetDigests {
+    pub(crate) group: GroupId,
+}
+
+impl Request for GetDigests {
+    const NAME: &str = "GetDigests";
+    type Handler = IntegrityChecker;
+    type Response = Vec<(u64, u128)>;
+
+    async fn handle(self, checker: &IntegrityChecker, _: Call) -> Option<Self::Response> {
+        Some(checker.replicas.group(self.group)?.state.digests())
+    }
+}
 
 /// The result of comparing the hashes (digests) of the local replica's data with the hashes from
 /// the other voters.
@@ -45,21 +62,14 @@ pub(crate) async fn compare_periodically(checker: Arc<IntegrityChecker>) {
 
 async fn compare_with_peers(checker: &IntegrityChecker, group: &RaftGroup) {
     let voters: Vec<u64> = group.raft.voter_ids().collect();
-    let request = IntegrityRequest::Digests { group: group.id };
     let deadline = Instant::now() + CHECK_TIMEOUT;
     let peers =
         voters.iter().map(|id| node_of(*id)).filter(|node| *node != checker.membership.local_id());
     // Remove duplicate nodes. While a replica is re-seeded, its node can be listed as a voter under
     // two Raft ids.
     let peers: std::collections::BTreeSet<_> = peers.collect();
-    let calls = peers
-        .iter()
-        .map(|peer| wire::call(&*checker.membership.network, *peer, &request, deadline));
-    let responses = join_all(calls).await.into_iter().filter_map(|response| match response {
-        Some(IntegrityResponse::Digests(digests)) => Some(digests),
-        _ => None,
-    });
-    let peer_digests: Vec<_> = responses.collect();
+    let calls = peers.iter().map(|peer| checker.ask(*peer, GetDigests { group: group.id }));
+    let peer_digests: Vec<_> = join_all(calls).await.into_iter().flatten().collect();
     let is_voter = voters.contains(group.raft.node_id());
     match compare_digests(&group.state.digests(), is_voter, &peer_digests, voters.len()) {
         Verdict::Consistent => {}

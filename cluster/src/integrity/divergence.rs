@@ -9,16 +9,15 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::{
-    checker::IntegrityChecker,
-    wire::{self, CHECK_TIMEOUT, IntegrityRequest, IntegrityResponse, PeerHistory},
-};
+use super::checker::IntegrityChecker;
 use crate::{
     metadata::group_ids::shard_of,
     raft::{AppliedHistory, GroupLog, RaftGroup, RpcKind, peek_vote},
     replicas::{QuarantineReason, ReplicaRequest},
+    rpc::{Call, Request},
 };
 
 /// Time for which an alarm stays active after two replicas were found to conflict and no majority
@@ -67,7 +66,8 @@ pub(crate) async fn should_accept_rpc(
         // the new leader for the rest of the term, so the replica would never catch up. Therefore
         // treat this as a conflict, even if the replica and the new leader have applied the same
         // entries.
-        fetch_history(checker, group.id, peer, 0)
+        checker
+            .ask(peer, GetHistory { group: group.id, index: 0 })
             .await
             .map(|peer_history| conflict_verdict(&peer_history))
     } else {
@@ -123,7 +123,7 @@ pub(crate) async fn has_diverged(checker: &IntegrityChecker, group: GroupId) -> 
         if !checker.membership.detector.lock().is_live(peer) {
             continue;
         }
-        let history = fetch_history(checker, group, peer, index).await;
+        let history = checker.ask(peer, GetHistory { group, index }).await;
         if let Some(leader) = history.filter(|history| history.leased_term.is_some()) {
             // The replica stopped before this request, so a leader that holds a lease now must have
             // all of its applied entries, even if the leader's term is lower.
@@ -144,23 +144,46 @@ async fn compare_with_peer(
     // that no entry in the summary was committed in a term later than `term`.
     let (local, term) = (log.history(), log.term());
     let Some(last) = local.last() else { return Some(Verdict::Contained) };
-    let peer_history = fetch_history(checker, group, peer, last.index).await?;
+    let peer_history = checker.ask(peer, GetHistory { group, index: last.index }).await?;
     Some(compare_histories(&local, term, &peer_history))
 }
 
-/// Requests a summary of the log entries that a peer's replica has applied. The peer builds it with
-/// [`describe_replica`].
-pub(super) async fn fetch_history(
-    checker: &IntegrityChecker,
-    group: GroupId,
-    peer: NodeId,
-    index: u64,
-) -> Option<PeerHistory> {
-    let (request, deadline) =
-        (IntegrityRequest::History { group, index }, Instant::now() + CHECK_TIMEOUT);
-    match wire::call(checker.membership.network.as_ref(), peer, &request, deadline).await? {
-        IntegrityResponse::History(peer_history) => Some(peer_history),
-        _ => None,
+/// Requests a summary of the log entries that a peer's replica has applied.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct GetHistory {
+    pub(crate) group: GroupId,
+    /// The last log index that the sender has applied.
+    pub(crate) index: u64,
+}
+
+/// Information about a peer's replica that shows whether it has applied the same log entries as the
+/// local replica.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PeerHistory {
+    /// A compact summary of the log entries that the peer's replica has applied.
+    pub(crate) history: AppliedHistory,
+    /// The peer's Raft term if its replica is the leader and holds a valid lease, and otherwise
+    /// `None`.
+    pub(crate) leased_term: Option<u64>,
+    /// The last index in the replica's log.
+    pub(crate) last_index: u64,
+    /// The term of the peer's log entry at the requested index. Set only if the peer has that entry
+    /// in its log but has not applied it yet.
+    pub(crate) term_at_index: Option<u64>,
+}
+
+impl Request for GetHistory {
+    const NAME: &str = "GetHistory";
+    type Handler = IntegrityChecker;
+    type Response = PeerHistory;
+
+    async fn handle(self, checker: &IntegrityChecker, _: Call) -> Option<PeerHistory> {
+        let (group, index) = (checker.replicas.group(self.group)?, self.index);
+        let (leased_term, history) = (group.leased_term(), group.log.history());
+        let last_index = group.log.last_index().unwrap_or(0);
+        let is_applied = history.last().is_some_and(|last| last.index >= index);
+        let term_at_index = if is_applied { None } else { group.log.term_at(index).await.ok()? };
+        Some(PeerHistory { history, leased_term, last_index, term_at_index })
     }
 }
 
@@ -185,16 +208,6 @@ fn compare_histories(local: &AppliedHistory, local_term: u64, peer: &PeerHistory
         true => Verdict::Missing,
         false => Verdict::Contained,
     }
-}
-
-/// Builds a summary of the log entries that a local replica has applied, so that a peer can compare
-/// its own entries. `index` is the last log index that the peer has applied.
-pub(super) async fn describe_replica(group: &RaftGroup, index: u64) -> Option<PeerHistory> {
-    let (leased_term, history) = (group.leased_term(), group.log.history());
-    let last_index = group.log.last_index().unwrap_or(0);
-    let is_applied = history.last().is_some_and(|last| last.index >= index);
-    let term_at_index = if is_applied { None } else { group.log.term_at(index).await.ok()? };
-    Some(PeerHistory { history, leased_term, last_index, term_at_index })
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 
-use super::{checker::IntegrityChecker, divergence::fetch_history};
+use super::{checker::IntegrityChecker, divergence::GetHistory};
 use crate::{
     metadata::{
         group_ids::{METADATA_GROUP, is_reserved},
@@ -62,7 +62,8 @@ async fn has_whole_metadata_log(checker: &IntegrityChecker) -> Option<bool> {
         Some(_) => metadata.log.last_index()?,
         None => {
             let (leader, term) = (*metadata.checked_leader.lock())?;
-            let history = fetch_history(checker, METADATA_GROUP, leader, 0).await?;
+            let history =
+                checker.ask(leader, GetHistory { group: METADATA_GROUP, index: 0 }).await?;
             (history.leased_term == Some(term)).then_some(history.last_index)?
         }
     };

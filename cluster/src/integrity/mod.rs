@@ -14,25 +14,15 @@
 //! recovers the messages in that copy.
 
 mod checker;
-mod digests;
-mod divergence;
+pub(crate) mod digests;
+pub(crate) mod divergence;
 mod forgotten;
 pub(crate) mod inspect;
 mod monitor;
-mod progress_counter;
+pub(crate) mod progress_counter;
 mod quarantine;
 pub(crate) mod replay;
-mod salvage;
-mod wire;
-
-use std::sync::Arc;
-
-use bytes::Bytes;
-use heliograph_transport::NodeId;
-use tokio::time::Instant;
-
-use self::wire::{IntegrityRequest, IntegrityResponse};
-use crate::rpc::node_wire;
+pub(crate) mod salvage;
 
 pub(crate) use self::{
     checker::{IntegrityChecker, clear_counters},
@@ -42,30 +32,3 @@ pub(crate) use self::{
     monitor::{on_peer_connected, run_monitor, save_copy},
     salvage::Salvager,
 };
-
-/// Serves a peer's request. Returns `None` for an unknown request or a replica that is not running.
-pub(crate) async fn handle_rpc(
-    checker: Arc<IntegrityChecker>,
-    salvager: Arc<Salvager>,
-    from: NodeId,
-    body: Bytes,
-    deadline: Instant,
-) -> Option<Bytes> {
-    let response = match node_wire::decode(&body)? {
-        IntegrityRequest::Counter { storage_id, counter } => IntegrityResponse::Counter(
-            progress_counter::record_peer_counter(&checker, from, storage_id, counter),
-        ),
-        IntegrityRequest::History { group, index } => {
-            let group = checker.replicas.group(group)?;
-            IntegrityResponse::History(divergence::describe_replica(&group, index).await?)
-        }
-        IntegrityRequest::Digests { group } => {
-            IntegrityResponse::Digests(checker.replicas.group(group)?.state.digests())
-        }
-        IntegrityRequest::Salvage { action, confirm_plan } => {
-            IntegrityResponse::Salvage(salvager.salvage_local(action, confirm_plan, deadline).await)
-        }
-    };
-    // Responses have no service tag, so strip the first byte.
-    Some(wire::encode(&response).slice(1..))
-}

@@ -9,13 +9,10 @@ use std::{sync::Arc, time::Duration};
 
 use heliograph_storage::{Error, GroupId, LogStore};
 use heliograph_transport::NodeId;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::{
-    checker::{IntegrityChecker, LocalRecord, write_record},
-    wire::{self, CHECK_TIMEOUT, IntegrityRequest, IntegrityResponse},
-};
+use super::checker::{IntegrityChecker, LocalRecord, write_record};
 use crate::{
     metadata::{
         group_ids::{
@@ -26,6 +23,7 @@ use crate::{
     metrics,
     raft::{GroupLog, RaftGroup, RollbackGate, write_durably},
     replicas::{QuarantineReason, ReplicaRequest},
+    rpc::{Call, Request},
 };
 
 /// Minimum time between two increases of the counter that detects disk rollbacks. Each increase
@@ -36,23 +34,33 @@ const ADVANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// peer takes up to 18 bytes, and all must fit in one 4 KB log record.
 const MAX_PEERS: usize = 220;
 
-/// Stores the value of a peer's rollback detection counter. Returns the highest value that this
-/// node has seen for the peer's current disk.
-pub(super) fn record_peer_counter(
-    checker: &IntegrityChecker,
-    peer: NodeId,
-    storage_id: u32,
-    counter: u64,
-) -> u64 {
-    let mut counters = checker.counters.lock();
-    let entry = counters.peers.get(&peer).copied();
-    let highest = entry.filter(|entry| entry.0 == storage_id).map_or(0, |entry| entry.1);
-    if counter > highest && (entry.is_some() || counters.peers.len() < MAX_PEERS) {
-        counters.peers.insert(peer, (storage_id, counter));
-        counters.are_peers_dirty = true;
-        checker.changed.notify_one();
+/// Reports the sender's progress counter. The response is the highest value that the receiver has
+/// seen for the sender's current disk.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ReportCounter {
+    /// The first 4 bytes of the id of the sender's data directory. If this id changes, the sender
+    /// has a new disk, so the receiver forgets the sender's earlier counter values.
+    pub(crate) storage_id: u32,
+    pub(crate) counter: u64,
+}
+
+impl Request for ReportCounter {
+    const NAME: &str = "ReportCounter";
+    type Handler = IntegrityChecker;
+    type Response = u64;
+
+    async fn handle(self, checker: &IntegrityChecker, call: Call) -> Option<u64> {
+        let (Self { storage_id, counter }, peer) = (self, call.from);
+        let mut counters = checker.counters.lock();
+        let entry = counters.peers.get(&peer).copied();
+        let highest = entry.filter(|entry| entry.0 == storage_id).map_or(0, |entry| entry.1);
+        if counter > highest && (entry.is_some() || counters.peers.len() < MAX_PEERS) {
+            counters.peers.insert(peer, (storage_id, counter));
+            counters.are_peers_dirty = true;
+            checker.changed.notify_one();
+        }
+        Some(highest.max(counter))
     }
-    highest.max(counter)
 }
 
 /// Sends this node's counter for detecting disk rollbacks to each connected peer that has not
@@ -78,10 +86,7 @@ async fn report_to_peer(checker: Arc<IntegrityChecker>, peer: NodeId, counter: u
     let storage_id = u32::from_be_bytes(
         *checker.process.storage_id.first_chunk().expect("a storage id has 16 bytes"),
     );
-    let (request, deadline) =
-        (IntegrityRequest::Counter { storage_id, counter }, Instant::now() + CHECK_TIMEOUT);
-    let response = wire::call(checker.membership.network.as_ref(), peer, &request, deadline).await;
-    if let Some(IntegrityResponse::Counter(highest)) = response {
+    if let Some(highest) = checker.ask(peer, ReportCounter { storage_id, counter }).await {
         let floor = checker.counters.lock().floor;
         if highest > counter.max(floor) {
             tracing::warn!(%peer, counter, highest, "this node's disk was rolled back");

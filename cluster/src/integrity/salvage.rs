@@ -9,7 +9,8 @@ use heliograph_cluster_api::{
     admin::{AdminError, NodeNumber, PlanError, SalvageAction, SalvageReport, check_plan, plan_id},
 };
 use heliograph_storage::{BlobId, BlobKey, GroupId};
-use heliograph_transport::NodeId;
+use heliograph_transport::{Lane, NodeId};
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -17,17 +18,19 @@ use super::{
     forgotten::has_checked_all_replicas,
     monitor::update_alarms,
     quarantine::{self, CopyHeader},
-    wire::{self, IntegrityRequest, IntegrityResponse, SalvageError},
 };
 use crate::{
     blobs::ShardTimeEstimator,
+    entities::requests::start_epoch,
     machine::queries::{self, StoredMessage},
     membership::Membership,
+    messages::{large_content::LargeContent, replay},
     metadata::group_ids::shard_of,
     model::Blob,
     raft::spawn_blocking,
-    relay::RelayService,
     replicas::Replicas,
+    routing::ShardRouter,
+    rpc::{self, Call, Request},
 };
 
 /// Time for which a salvage waits until the node has compared all its replicas with the cluster.
@@ -38,13 +41,41 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
+/// Makes a node recover the messages in its saved copies of diverged replicas, or delete the
+/// copies.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Salvage {
+    pub(crate) action: SalvageAction,
+    pub(crate) confirm_plan: Option<String>,
+}
+
+/// The reason why a node did not process all its saved copies of diverged replicas.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum SalvageError {
+    /// The operator has not confirmed the loss of the messages in the copies.
+    Plan(PlanError),
+    /// Any other failure, as a message for the operator.
+    Failed(String),
+}
+
+impl Request for Salvage {
+    const NAME: &str = "Salvage";
+    type Handler = Salvager;
+    type Response = Result<SalvageReport, SalvageError>;
+
+    async fn handle(self, salvager: &Salvager, call: Call) -> Option<Self::Response> {
+        Some(salvager.salvage_local(self.action, self.confirm_plan, call.deadline).await)
+    }
+}
+
 /// Recovers the messages of diverged replicas for an operator.
 pub(crate) struct Salvager {
     membership: Arc<Membership>,
     replicas: Arc<Replicas>,
     checker: Arc<IntegrityChecker>,
     shard_time: Arc<ShardTimeEstimator>,
-    relay: Arc<RelayService>,
+    router: Arc<ShardRouter>,
+    large_content: Arc<LargeContent>,
 }
 
 impl Salvager {
@@ -53,14 +84,16 @@ impl Salvager {
         replicas: &Arc<Replicas>,
         checker: &Arc<IntegrityChecker>,
         shard_time: &Arc<ShardTimeEstimator>,
-        relay: &Arc<RelayService>,
+        router: &Arc<ShardRouter>,
+        large_content: &Arc<LargeContent>,
     ) -> Arc<Self> {
         Arc::new(Self {
             membership: Arc::clone(membership),
             replicas: Arc::clone(replicas),
             checker: Arc::clone(checker),
             shard_time: Arc::clone(shard_time),
-            relay: Arc::clone(relay),
+            router: Arc::clone(router),
+            large_content: Arc::clone(large_content),
         })
     }
 
@@ -76,17 +109,12 @@ impl Salvager {
     ) -> Result<SalvageReport, AdminError> {
         let topology = self.membership.topology().ok_or(AdminError::NotBootstrapped)?;
         let target = topology.member(NodeId(node)).ok_or(AdminError::UnknownNode(node))?.id;
-        let result = if target == self.membership.local_id() {
-            self.salvage_local(action, confirm_plan, deadline).await
-        } else {
-            let request = IntegrityRequest::Salvage { action, confirm_plan };
-            match wire::call(&*self.membership.network, target, &request, deadline).await {
-                Some(IntegrityResponse::Salvage(result)) => result,
-                _ => Err(SalvageError::Failed(
-                    "the node did not respond. Check that it is running, then retry".to_owned(),
-                )),
-            }
-        };
+        let (network, request) = (&*self.membership.network, Salvage { action, confirm_plan });
+        let result = rpc::call(network, self, (target, Lane::Urgent), request, deadline).await;
+        let result = result.unwrap_or_else(|_| {
+            let reason = "the node did not respond. Check that it is running, then retry";
+            Err(SalvageError::Failed(reason.to_owned()))
+        });
         result.map_err(|error| match error {
             SalvageError::Plan(error) => error.into(),
             SalvageError::Failed(reason) => {
@@ -97,7 +125,7 @@ impl Salvager {
 
     /// Recovers the messages in this node's saved copies of diverged replicas, or deletes the
     /// copies, as `action` specifies.
-    pub(super) async fn salvage_local(
+    async fn salvage_local(
         &self,
         action: SalvageAction,
         confirm_plan: Option<String>,
@@ -186,7 +214,8 @@ impl Salvager {
         let Some(shard) = shard_of(copy.group).filter(|_| !copy.has_started_epoch) else {
             return Ok(());
         };
-        self.relay.start_epoch(shard, self.checker.process.env.clock.wall_ms(), deadline).await?;
+        start_epoch(&self.router, shard, self.checker.process.env.clock.wall_ms(), deadline)
+            .await?;
         copy.has_started_epoch = true;
         Ok(write_record(self.replicas.stores.log.as_ref(), id, &*copy).await?)
     }
@@ -234,7 +263,7 @@ impl Salvager {
             report.expired += 1;
             return Ok(());
         }
-        if self.relay.contains_message(&message, deadline).await? {
+        if replay::contains_message(&self.router, &message, deadline).await? {
             report.already_present += 1;
             return Ok(());
         }
@@ -245,7 +274,7 @@ impl Salvager {
             };
             message.content = content;
         }
-        match self.relay.replay(message, ttl_ms, deadline).await {
+        match replay::replay(&self.router, &self.large_content, message, ttl_ms, deadline).await {
             Ok(accepted) if !accepted.duplicate => report.salvaged += 1,
             Ok(_) | Err(RelayError::MessageConflict) => report.already_present += 1,
             Err(error @ (RelayError::Unavailable | RelayError::Overloaded)) => return Err(error),

@@ -15,6 +15,10 @@ use crate::{
     model::{Message, Priority},
 };
 
+/// Typical size of an encoded message without its content. Buffers reserve this much for each
+/// message.
+pub(crate) const MESSAGE_FIELDS_BYTES: usize = 128;
+
 /// A message's position in its mailbox: its priority and sequence number.
 pub(crate) type MessagePosition = (Priority, u64);
 

@@ -3,10 +3,12 @@
 //!
 //! - `actor`: the actor's message handlers.
 //! - `event`: the actor's inputs and outputs.
+//! - `fingerprint`: the keyed hashes that identify messages and senders.
 //! - `handle`: the actor's messages and inbox, and the saved state of an idle mailbox.
 //! - `registry`: starts and supervises the actors.
 
 mod actor;
 pub(crate) mod event;
+pub(crate) mod fingerprint;
 pub(crate) mod handle;
 pub(crate) mod registry;

@@ -30,7 +30,7 @@ use crate::{
     metadata::{group_placement::Placement, member::MemberState, topology::Topology},
     model::ShardId,
     process::{Process, pending_restore::PendingRestore},
-    rpc::join_wire::{InitialCluster, WaitReason},
+    rpc::join::{InitialCluster, WaitReason},
     watch,
 };
 

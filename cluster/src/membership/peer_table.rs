@@ -6,7 +6,7 @@ use heliograph_transport::NodeId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::rpc::node_wire::{HeartbeatInfo, PeerStatus};
+use crate::rpc::heartbeat::{HeartbeatInfo, PeerStatus};
 
 /// Maximum age of a peer's heartbeat for redirecting clients to that peer. Five heartbeat intervals
 /// is longer than the normal suspicion timeout.

@@ -8,8 +8,8 @@ use heliograph_transport::Network;
 use super::opener::ReplicaOpener;
 use crate::{
     admin::{
-        AdminClient, AdminHandler, AdminService, Admission, BackupSnapshots, ControllerHandle,
-        NodeReporter, VoterCheck,
+        AdminClient, AdminHandler, AdminService, Admission, ControllerHandle, NodeReporter,
+        VoterCheck,
     },
     blobs::{
         BlobReader, BlobRepairer, BlobServer, BlobWriter, ClusterBlobs, LocalBlobs,
@@ -27,14 +27,14 @@ use crate::{
     process::Process,
     raft::RevertedReplicas,
     readiness::Readiness,
-    relay::RelayService,
+    relay::ClusterRelay,
     replicas::Replicas,
     splits::Forker,
 };
 
 /// All components of a node. Only the code in `node` that starts them sees this type, and each
 /// component holds only the components that it uses.
-pub(super) struct Components {
+pub(crate) struct Components {
     pub(super) process: Arc<Process>,
     pub(super) membership: Arc<Membership>,
     pub(super) replicas: Arc<Replicas>,
@@ -52,13 +52,14 @@ pub(super) struct Components {
     pub(super) blob_repairer: Arc<BlobRepairer>,
     pub(super) blob_server: Arc<BlobServer>,
     pub(super) blobs: Arc<ClusterBlobs>,
-    pub(super) relay: Arc<RelayService>,
+    pub(super) relay: Arc<ClusterRelay>,
     pub(super) entities: Entities,
     pub(super) checker: Arc<IntegrityChecker>,
     pub(super) salvager: Arc<Salvager>,
     pub(super) controller: Arc<ControllerHandle>,
     pub(super) voter_check: Arc<VoterCheck>,
     pub(super) admin: Arc<AdminService>,
+    pub(super) admin_handler: Arc<AdminHandler>,
     pub(super) admission: Arc<Admission>,
 }
 
@@ -86,33 +87,34 @@ impl Components {
 
         let barrier = Arc::default();
         let relay =
-            RelayService::start(&process, &membership, &replicas, &health, &readiness, &blobs);
-        let entities = entities::start(&relay, &process, &membership, &health, &blobs, &barrier);
+            ClusterRelay::start(&process, &membership, &replicas, &health, &readiness, &blobs);
+        let ClusterRelay { router, large_content, .. } = &*relay;
+        let entities = entities::start(router, &process, &membership, &health, &blobs, &barrier);
         let checker = Arc::new(IntegrityChecker::load(&process, &membership, &replicas, &health));
-        let salvager = Salvager::new(&membership, &replicas, &checker, &shard_time, &relay);
+        let salvager =
+            Salvager::new(&membership, &replicas, &checker, &shard_time, router, large_content);
 
         let (controller, reverted) = (Arc::default(), Arc::default());
         let opener =
             ReplicaOpener::new(&process, &membership, &replicas, &checker, &reverted, &relay);
         let reporter =
             NodeReporter::new(&process, &membership, &replicas, &health, &readiness, &controller);
-        let snapshots = BackupSnapshots::new(&membership, &replicas, &barrier, &process.tasks);
         let handler = AdminHandler::new(
             &process,
             &membership,
             &replicas,
             &reporter,
-            &snapshots,
+            &barrier,
             &repairer,
             &controller,
         );
         let client = AdminClient::new(&membership, &replicas, &handler);
         let admission = Admission::new(&process, &replicas, &health, &client);
-        let handlers = (&handler, &admission);
         Self {
             admin: AdminService::new(
-                &process, &health, &client, handlers, &metadata, &reader, &salvager,
+                &process, &health, &client, &admission, &metadata, &reader, &salvager,
             ),
+            admin_handler: handler,
             admission,
             voter_check: VoterCheck::new(&membership, &client),
             bootstrap: Bootstrap::new(&process, &membership, &replicas, &metadata),

@@ -3,8 +3,11 @@
 
 mod actor;
 mod components;
+pub(crate) mod endpoints;
 mod heartbeat_loop;
 mod local_replica;
+#[cfg(test)]
+mod metadata_tests;
 mod opener;
 mod rpc_handler;
 #[cfg(test)]
@@ -42,7 +45,7 @@ use crate::{
         reconciler::{Reconciler, StepExecutor},
     },
     replicas::{ReplicaRequest, Replicas},
-    rpc::join_wire::WaitReason,
+    rpc::join::WaitReason,
     shard::local_shards::LocalShards,
     splits::SplitCoordinator,
 };
@@ -118,7 +121,7 @@ impl Node {
             started_rx.await.unwrap_or(Err(ACTOR_DIED))?;
         }
         let membership = &node.membership;
-        membership.network.serve(Arc::new(RpcHandler { node: Arc::clone(&node) }));
+        membership.network.serve(Arc::new(RpcHandler::new(Arc::clone(&node))));
         membership.network.set_peers(membership.peers());
         spawn_startup_tasks(&node, &actor);
         spawn_loops(&node);
@@ -127,7 +130,7 @@ impl Node {
 
     /// Returns the messaging API for frontends.
     pub fn relay(&self) -> Arc<dyn Relay> {
-        self.components.relay.relay()
+        self.components.relay.clone()
     }
 
     /// Returns the API for the cluster's entities.
@@ -281,7 +284,7 @@ impl Node {
             }
         }
         process.tasks.cancel();
-        self.components.relay.stop();
+        self.components.relay.leader.mailboxes.registry.stop();
         self.actor.stop(None);
         membership.network.shutdown().await;
         replicas.shards.clear();

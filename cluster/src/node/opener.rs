@@ -18,7 +18,7 @@ use crate::{
         GroupKind, GroupLog, GroupNetworkFactory, RaftGroup, ReplicaIntegrity, ReplicaState,
         RevertedReplicas, ShardObserver, WriteStall, raft_id, spawn_blocking,
     },
-    relay::RelayService,
+    relay::ClusterRelay,
     replicas::Replicas,
     splits::StateOpener,
     traces::Tracer,
@@ -59,7 +59,7 @@ impl ReplicaOpener {
         replicas: &Arc<Replicas>,
         checker: &Arc<IntegrityChecker>,
         reverted: &Arc<RevertedReplicas>,
-        relay: &Arc<RelayService>,
+        relay: &Arc<ClusterRelay>,
     ) -> Arc<Self> {
         let config = &process.config;
         Arc::new(Self {

@@ -8,6 +8,7 @@ use heliograph_storage::GroupId;
 use heliograph_testkit::{eventually, secs};
 use heliograph_transport::{Handler, Lane, Network, NodeId, PeerEvent, SimFabric};
 use parking_lot::Mutex;
+use serde::Serialize;
 use tokio::time::{Instant, timeout};
 
 use super::supervision_tests::start_node;
@@ -16,8 +17,8 @@ use crate::{
     metadata::group_ids::{METADATA_GROUP, QUARANTINE_GROUPS},
     raft::write_durably,
     rpc::{
-        join_wire::{Candidate, InitialCluster, JoinRequest, JoinResponse, WaitReason},
-        node_wire,
+        self,
+        join::{Candidate, InitialCluster, JoinResponse, Presence, WaitReason},
     },
 };
 
@@ -27,19 +28,21 @@ const STRANGER: NodeId = NodeId(9);
 /// A process that gives the same response to every guest call.
 struct Fake {
     network: Arc<dyn Network>,
-    response: Mutex<JoinResponse>,
+    response: Mutex<Bytes>,
 }
 
 impl Fake {
-    fn start(fabric: &SimFabric, id: NodeId, response: JoinResponse) -> Arc<Self> {
+    fn start(fabric: &SimFabric, id: NodeId, response: impl Serialize) -> Arc<Self> {
         fabric.set_address(id, address(id));
-        let fake = Arc::new(Self { network: fabric.start_node(id), response: response.into() });
+        let fake = Arc::new(Self { network: fabric.start_node(id), response: Mutex::default() });
+        fake.respond_with(response);
         fake.network.serve(fake.clone());
         fake
     }
 
-    fn respond_with(&self, response: JoinResponse) {
-        *self.response.lock() = response;
+    fn respond_with(&self, response: impl Serialize) {
+        // A response is encoded like a notice without a service tag.
+        *self.response.lock() = rpc::encode_notice(0, &response, 0).slice(1..);
     }
 }
 
@@ -59,8 +62,7 @@ impl Handler for Fake {
     fn on_peer_event(&self, _: PeerEvent) {}
 
     fn guest_call(self: Arc<Self>, _: NodeId, _: Bytes) -> BoxFuture<'static, Option<Bytes>> {
-        let body = node_wire::encode(&*self.response.lock()).slice(1..);
-        Box::pin(ready(Some(body)))
+        Box::pin(ready(Some(self.response.lock().clone())))
     }
 }
 
@@ -144,23 +146,23 @@ async fn member_obeys_only_a_members_refusal_and_only_until_it_is_accepted() {
 async fn init_is_accepted_only_if_it_is_valid_and_all_seeds_are_empty() {
     let (fabric, id) = (SimFabric::new(0), NodeId(1));
     let node = start(&fabric, id, &[]).await;
-    let sender = Fake::start(&fabric, NodeId(8), JoinResponse::InCluster);
+    let sender = Fake::start(&fabric, NodeId(8), Presence::InCluster);
     let is_accepted = async |ids: &[u16], replicas| {
         let member =
             |id| Candidate { id, address: address(id), zone: String::new(), has_data: false };
         let members = ids.iter().copied().map(NodeId).map(member).collect();
-        let request =
-            JoinRequest::Init(InitialCluster { members, replicas, settings: Default::default() });
-        let (request, deadline) = (node_wire::encode(&request), Instant::now() + secs(10));
-        sender.network.call_as_guest(&address(id), request, deadline).await.unwrap();
+        let request = InitialCluster { members, replicas, settings: Default::default() };
+        let (address, deadline) = (address(id), Instant::now() + secs(10));
+        let (_, _response) =
+            rpc::call_as_guest(&*sender.network, &address, &request, deadline).await.unwrap();
         node.components.membership.initial_cluster().is_some() || node.topology().is_some()
     };
     assert!(!is_accepted(&[1], 1).await, "the seed has no address");
     fabric.set_address(STRANGER, address(STRANGER));
     assert!(!is_accepted(&[1], 1).await, "the seed is silent");
-    let seed = Fake::start(&fabric, STRANGER, JoinResponse::InCluster);
+    let seed = Fake::start(&fabric, STRANGER, Presence::InCluster);
     assert!(!is_accepted(&[1], 1).await, "the seed is in a cluster");
-    seed.respond_with(JoinResponse::NoCluster(Vec::new()));
+    seed.respond_with(Presence::NoCluster(Vec::new()));
     for (ids, replicas) in [(&[1][..], 0), (&[1], 3), (&[1, 1], 1), (&[0, 1], 1), (&[2], 1)] {
         assert!(!is_accepted(ids, replicas).await, "{ids:?} with {replicas} replicas");
     }

@@ -100,7 +100,7 @@ pub(super) async fn run(node: Arc<Components>) {
     let mut log_times = BTreeMap::new();
     loop {
         ticker.tick().await;
-        node.process.traffic.sample(node.relay.session_count());
+        node.process.traffic.sample(node.relay.sessions.index.count());
         let Some(topology) = node.membership.topology() else { continue };
         let (mut backlog, mut replication) = (Backlog::default(), Replication::default());
         let mut previous_times = std::mem::take(&mut log_times);

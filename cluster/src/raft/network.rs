@@ -349,10 +349,7 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
-    use crate::{
-        raft::types::{Entry, EntryData, LogId},
-        rpc::service_tag,
-    };
+    use crate::raft::types::{Entry, EntryData, LogId};
 
     const TARGET: u64 = 2 << 32;
     /// Payload size of each test entry.
@@ -410,8 +407,7 @@ mod tests {
             deadline: Instant,
         ) -> BoxFuture<'static, Result<Bytes, CallError>> {
             *self.last_timeout.lock() = deadline - Instant::now();
-            let (_, body) = service_tag::split(request).unwrap();
-            let (_, _, body) = rpc::decode_header(body).unwrap();
+            let (_, _, body) = rpc::decode_header(request.slice(1..)).unwrap();
             let response = self.respond(&rpc::decode(&body).unwrap());
             Box::pin(std::future::ready(Ok(rpc::encode(&response))))
         }

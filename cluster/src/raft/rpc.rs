@@ -181,8 +181,7 @@ mod tests {
     fn round_trip_header(incarnation: u32) -> Vec<u8> {
         let target = RpcTarget { group: GroupId(258), incarnation };
         let bytes = encode_request(RpcKind::PreVote, target, &SnapshotOffset(7), 0);
-        let (_, body) = service_tag::split(bytes.clone()).unwrap();
-        let (kind, decoded, payload) = decode_header(body).unwrap();
+        let (kind, decoded, payload) = decode_header(bytes.slice(1..)).unwrap();
         assert_eq!((kind, decoded), (RpcKind::PreVote, target));
         assert_eq!(decode::<SnapshotOffset>(&payload).unwrap().0, 7);
         bytes.to_vec()

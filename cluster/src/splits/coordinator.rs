@@ -10,9 +10,8 @@ use heliograph_transport::{Lane, NodeId};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    forker::Forker,
+    forker::{ForkProgress, Forker, GetForkProgress},
     policy::{Advice, ShardSample, ShardWatch},
-    wire::{self, ForkProgress, ProgressRequest},
 };
 use crate::{
     blobs::BlobServer,
@@ -29,6 +28,7 @@ use crate::{
     process::Process,
     raft::{RaftGroup, encode_split},
     replicas::Replicas,
+    rpc,
 };
 
 /// Interval at which the leader checks whether its shards should be split.
@@ -243,16 +243,12 @@ impl SplitCoordinator {
     }
 
     async fn collect_progress(&self, split: PendingSplit, nodes: Vec<NodeId>) -> Vec<ForkProgress> {
-        let request = ProgressRequest { parent: split.parent, child: split.child };
+        let request = GetForkProgress { parent: split.parent, child: split.child };
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         let calls = nodes.into_iter().map(|node| async move {
-            if node == self.membership.local_id() {
-                return self.forker.progress(request);
-            }
-            let payload = wire::encode_request(request);
-            let response =
-                self.membership.network.call(node, Lane::Urgent, payload, deadline).await;
-            response.ok().and_then(|body| wire::decode(&body)).unwrap_or(ForkProgress::Pending)
+            let (network, to) = (&*self.membership.network, (node, Lane::Urgent));
+            let progress = rpc::call(network, &*self.forker, to, request, deadline).await;
+            progress.unwrap_or(ForkProgress::Pending)
         });
         join_all(calls).await
     }

@@ -20,13 +20,12 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use heliograph_storage::{BlobId, GroupId};
 use heliograph_transport::BoxFuture;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::{sync::OwnedMutexGuard, time::sleep};
 
-use super::wire::{self, ForkProgress, ProgressRequest};
 use crate::{
     disk_space::WriteKind,
     health::NodeHealth,
@@ -43,6 +42,7 @@ use crate::{
     process::Process,
     raft::{GroupLog, ReplicaState, SplitHook, spawn_blocking},
     replicas::{ReplicaRequest, Replicas},
+    rpc::{Call, Request},
 };
 
 /// Interval at which a fork copies the parent's new log entries. It bounds the work that remains
@@ -90,6 +90,38 @@ impl ForkSlot {
     }
 }
 
+/// Asks a node for its [`ForkProgress`] in a split.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct GetForkProgress {
+    pub(crate) parent: ShardId,
+    pub(crate) child: ShardId,
+}
+
+/// The state of a node's replica of the child shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ForkProgress {
+    /// The replica is neither prepared nor running.
+    Pending,
+    /// The node has a copy of the parent that follows the parent's log closely.
+    Prepared,
+    /// The replica has applied an entry from the child's own leader.
+    Running,
+}
+
+impl Request for GetForkProgress {
+    const NAME: &str = "GetForkProgress";
+    type Handler = Forker;
+    type Response = ForkProgress;
+
+    async fn handle(self, forker: &Forker, _: Call) -> Option<ForkProgress> {
+        Some(match forker.replicas.group(group_of(self.child)) {
+            Some(child) if child.has_active_leader() => ForkProgress::Running,
+            _ if *forker.prepared.lock() == Some(self) => ForkProgress::Prepared,
+            _ => ForkProgress::Pending,
+        })
+    }
+}
+
 /// Prepares and completes the forks of this node's replicas.
 pub(crate) struct Forker {
     process: Arc<Process>,
@@ -99,7 +131,7 @@ pub(crate) struct Forker {
     opener: Arc<dyn StateOpener>,
     slots: Mutex<BTreeMap<GroupId, Arc<tokio::sync::Mutex<Option<Fork>>>>>,
     /// The split whose fork has caught up with its parent.
-    prepared: Mutex<Option<ProgressRequest>>,
+    prepared: Mutex<Option<GetForkProgress>>,
 }
 
 impl Forker {
@@ -145,19 +177,6 @@ impl Forker {
         parent.is_none_or(|parent| parent.state.owns(topology.first_slot(shard)))
     }
 
-    /// Handles a peer's request for the progress of a split.
-    pub(crate) fn handle_rpc(&self, body: &[u8]) -> Option<Bytes> {
-        Some(wire::encode_response(self.progress(wire::decode(body)?)))
-    }
-
-    pub(super) fn progress(&self, request: ProgressRequest) -> ForkProgress {
-        match self.replicas.group(group_of(request.child)) {
-            Some(child) if child.has_active_leader() => ForkProgress::Running,
-            _ if *self.prepared.lock() == Some(request) => ForkProgress::Prepared,
-            _ => ForkProgress::Pending,
-        }
-    }
-
     /// Prepares the fork for the split in progress, and deletes all other incomplete forks. Never
     /// returns.
     pub(crate) async fn run(self: Arc<Self>) {
@@ -174,7 +193,7 @@ impl Forker {
                 continue;
             };
             let result = self.prepare(&topology, split).await;
-            let request = ProgressRequest { parent: split.parent, child: split.child };
+            let request = GetForkProgress { parent: split.parent, child: split.child };
             *self.prepared.lock() = matches!(result, Ok(true)).then_some(request);
             if let Err(error) = &result {
                 tracing::warn!(shard = split.parent.0, %error, "failed to prepare shard split, retrying");

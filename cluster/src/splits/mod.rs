@@ -6,13 +6,11 @@
 //!
 //! - `policy` decides when a shard is split automatically.
 //! - `coordinator` runs on the parent's leader and takes a split through its steps.
-//! - `forker` makes the local copy on each of the parent's replicas.
-//! - `wire` is the request with which the coordinator asks the replicas for their progress.
+//! - `forker` makes the local copy on each of the parent's replicas, and reports its progress.
 
 mod coordinator;
-mod forker;
+pub(crate) mod forker;
 mod policy;
-mod wire;
 
 pub(crate) use self::{
     coordinator::SplitCoordinator,

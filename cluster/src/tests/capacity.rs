@@ -19,7 +19,7 @@ use crate::{
     placement::{
         ClusterView, GroupView, NodeView, PlacementStatus, PlannerLimits, initial_placement, plan,
     },
-    rpc::node_wire::{self, Heartbeat, HeartbeatInfo, PeerStatus},
+    rpc::heartbeat::{Heartbeat, HeartbeatInfo, PeerStatus},
 };
 
 const ZONES: u16 = 5;
@@ -126,7 +126,7 @@ fn heartbeat_size_matches_capacity_model() {
     for (count, shards, max_bytes) in
         [(3_u16, 16_u16, 130), (10, 64, 130), (100, 4096, 300), (1000, 4096, 130)]
     {
-        let bytes = node_wire::encode(&heartbeat(shards.div_ceil(count), BTreeSet::new())).len();
+        let bytes = heartbeat(shards.div_ceil(count), BTreeSet::new()).encode().len();
         // A node sends two heartbeats per second to each peer and receives as many.
         let heartbeats = 2 * (count - 1);
         let bandwidth = usize::from(heartbeats) * bytes;

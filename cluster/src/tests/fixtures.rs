@@ -5,21 +5,23 @@ pub(crate) mod compat;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    AcceptPolicy, ContactState, JoinToken, Quota, SettingValues,
+    AcceptPolicy, ContactState, Quota, SettingValues,
     admin::{DeadLetterAction, IssueKind},
 };
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 
 use self::compat::Format;
+use super::samples::{self, Calls, Sample};
 use crate::{
+    leader::notifier::RelayNotice,
     machine::{
         Ban, Command, CommandBatch, ContactsChange, EntityCommand, LinkedCopy, OutboxEpoch,
         QuotaOverrides, Register, RegistrationRules, ReleaseDevice, RoutedMessage, ShardConfig,
         UpdateContacts,
     },
     metadata::{
-        MetadataCommand, MetadataOutcome,
+        MetadataCommand,
         group_placement::{Placement, Replica},
         member::{Member, MemberState},
         settings::ClusterSettings,
@@ -27,9 +29,9 @@ use crate::{
     },
     model::{MailboxKey, Priority, ShardId},
     raft::samples_tests,
-    relay::wire::{self, tests as relay},
-    rpc::node_wire::{
-        self, Heartbeat, HeartbeatInfo, NodeRequest, NodeResponse, PeerStatus, ProbeResult,
+    rpc::{
+        self,
+        heartbeat::{Heartbeat, HeartbeatInfo, PeerStatus},
     },
 };
 
@@ -53,9 +55,12 @@ fn format<T: PartialEq + 'static>(
 }
 
 fn key_commands() -> Vec<Command> {
-    let Register { mailbox, device, .. } = relay::register();
+    let Register { mailbox, device, .. } = samples::register();
     vec![
-        Command::Register(Register { policy: RegistrationRules::WithApiKey, ..relay::register() }),
+        Command::Register(Register {
+            policy: RegistrationRules::WithApiKey,
+            ..samples::register()
+        }),
         Command::UseKey { mailbox, key_id: 2 },
         Command::ReleaseDevice(ReleaseDevice {
             mailbox,
@@ -63,13 +68,13 @@ fn key_commands() -> Vec<Command> {
             public_key: [1; 32],
             requested_ms: 3,
         }),
-        Command::EnqueueUnregistered(relay::enqueue().into()),
+        Command::EnqueueUnregistered(samples::enqueue().into()),
     ]
 }
 
 fn entity_commands() -> Vec<Command> {
     let entities = [
-        relay::entity_command(),
+        EntityCommand::Change(samples::entity_change()),
         EntityCommand::Receive {
             from: ShardId(1),
             epoch: OutboxEpoch { number: 4, previous_last_seq: 1 },
@@ -80,7 +85,7 @@ fn entity_commands() -> Vec<Command> {
         EntityCommand::TruncateOutbox { to: ShardId(1), last_seq: 3 },
         EntityCommand::StartOutboxEpoch,
         EntityCommand::DeadLetter {
-            entity: relay::entity(),
+            entity: samples::entity(),
             seq: 5,
             attempts: 6,
             reason: IssueKind::MessageFaulty,
@@ -95,14 +100,14 @@ fn entity_commands() -> Vec<Command> {
 fn batches() -> Vec<CommandBatch> {
     let mailbox = MailboxKey([0xab; 16]);
     let commands = vec![
-        Command::Register(relay::register()),
+        Command::Register(samples::register()),
         Command::RevokeKey { mailbox, key_id: None },
-        Command::Enqueue(relay::enqueue()),
+        Command::Enqueue(samples::enqueue()),
         Command::Acknowledge { mailbox, items: vec![(Priority::High, 300)] },
         Command::Expire { limit: 1000 },
     ];
     let time_ms = 1_800_000_000_000;
-    let (sender, device) = (6, relay::register().device);
+    let (sender, device) = (6, samples::register().device);
     let contacts = [
         ContactsChange::SetPolicy(AcceptPolicy::Listed, sender),
         ContactsChange::Set(sender, Some(ContactState::Blocked)),
@@ -115,21 +120,21 @@ fn batches() -> Vec<CommandBatch> {
     let mut senders = contacts.to_vec();
     senders.extend([
         Command::Ban(Ban { mailbox, device, is_banned: true, deletes_device: false }.into()),
-        Command::RotateKey(relay::rotate().into()),
-        Command::Delegate(relay::delegate().into()),
+        Command::RotateKey(samples::rotate().into()),
+        Command::Delegate(samples::delegate().into()),
         Command::Cancel {
             mailbox,
             position: (Priority::High, 7),
-            sender: relay::enqueue().sender,
-            message_id: relay::enqueue().message_id,
+            sender: samples::enqueue().sender,
+            message_id: samples::enqueue().message_id,
         },
     ]);
-    let recovery = relay::recovery().map(|command| Command::Recovery(command.into())).into();
+    let recovery = samples::recovery().map(|command| Command::Recovery(command.into())).into();
     let shard_quotas = ShardConfig::default().initial_quotas;
     let quota_commands = vec![Command::SetQuotas(shard_quotas.into())];
     let override_commands =
         vec![Command::SetQuotaOverrides(QuotaOverrides([(mailbox, (200, 2 << 20))].into()).into())];
-    let copied = LinkedCopy { link_id: 1, message: relay::enqueue() };
+    let copied = LinkedCopy { link_id: 1, message: samples::enqueue() };
     let arrive = EntityCommand::Receive {
         from: ShardId(1),
         epoch: OutboxEpoch::default(),
@@ -137,7 +142,7 @@ fn batches() -> Vec<CommandBatch> {
         messages: vec![RoutedMessage::LinkedCopy(copied.into())],
         scope: Default::default(),
     };
-    let mut links: Vec<_> = relay::links().map(|link| Command::Link(link.into())).into();
+    let mut links: Vec<_> = samples::links().map(|link| Command::Link(link.into())).into();
     links.push(Command::Entities(arrive.into()));
     [
         commands,
@@ -220,25 +225,13 @@ fn heartbeats() -> Vec<Heartbeat> {
     vec![Heartbeat { metadata_version: 9, secrets_version: 2, ..heartbeat.clone() }, heartbeat]
 }
 
-fn join_token() -> JoinToken {
-    "hgj1_q6urq6urq6urq6urq6urq6urq6urq6urq6urq6urq6s".parse().unwrap()
+fn call_format(name: &'static str, samples: Vec<Sample>) -> Format {
+    let encoded = samples.iter().map(|(bytes, _)| bytes.to_vec()).collect();
+    Format { name, encoded, can_read: Box::new(move |index, bytes| samples[index].1(bytes)) }
 }
 
 fn formats() -> Vec<Format> {
-    let body = |bytes: Bytes| bytes.slice(1..);
-    let probes = [
-        ProbeResult::Empty,
-        ProbeResult::Forming,
-        ProbeResult::Formed,
-        ProbeResult::CallerAdmitted,
-    ];
-    let mut responses: Vec<_> = probes.into_iter().map(NodeResponse::Probe).collect();
-    responses.extend([
-        NodeResponse::NotLeader(Some(NodeId(1))),
-        NodeResponse::Joined { metadata_incarnation: 4 },
-        NodeResponse::Outcome(MetadataOutcome::NotAdmitted(NodeId(4))),
-        NodeResponse::LeaderAt { node: NodeId(5), address: "node-5:7400".into() },
-    ]);
+    let Calls { requests, responses } = Calls::all();
     let mut formats = vec![
         format("command-batch", batches(), CommandBatch::encode, |bytes| {
             CommandBatch::decode(bytes).ok()
@@ -249,41 +242,12 @@ fn formats() -> Vec<Format> {
             MetadataCommand::encode,
             MetadataCommand::decode,
         ),
-        format(
-            "heartbeat",
-            heartbeats(),
-            move |heartbeat| body(node_wire::encode(heartbeat)),
-            node_wire::decode,
-        ),
-        format(
-            "node-request",
-            vec![
-                NodeRequest::Probe,
-                NodeRequest::Join { storage_id: [9; 16], token: Some(join_token()) },
-                NodeRequest::Propose { command: vec![2, 3] },
-            ],
-            move |request| body(node_wire::encode(request)),
-            node_wire::decode,
-        ),
-        format(
-            "node-response",
-            responses,
-            move |response| body(node_wire::encode(response)),
-            node_wire::decode,
-        ),
-        format(
-            "relay-request",
-            relay::requests(),
-            move |request| body(wire::encode_outgoing(request, 0)),
-            wire::decode,
-        ),
-        format("relay-response", relay::responses(), wire::encode_response, wire::decode),
-        format(
-            "relay-notice",
-            relay::notices(),
-            move |notice| body(wire::encode_outgoing(notice, 0)),
-            wire::decode,
-        ),
+        format("heartbeat", heartbeats(), Heartbeat::encode, |bytes| rpc::decode(&bytes[1..])),
+        format("relay-notice", samples::notices(), RelayNotice::encode, |bytes| {
+            rpc::decode(&bytes[1..])
+        }),
+        call_format("rpc-request", requests),
+        call_format("rpc-response", responses),
     ];
     formats.extend(samples_tests::formats());
     formats

@@ -4,3 +4,4 @@
 mod capacity;
 #[cfg(test)]
 pub(crate) mod fixtures;
+pub(crate) mod samples;

@@ -1,7 +1,9 @@
 //! The error type of all relay operations.
 
-/// An error from a [`crate::Relay`] operation.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+use serde::{Deserialize, Serialize};
+
+/// An error from a [`crate::Relay`] operation. Nodes send the names of the variants to each other.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum RelayError {
     /// The API key is unknown or revoked.

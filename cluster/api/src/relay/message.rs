@@ -94,7 +94,7 @@ pub struct Receipt {
 }
 
 /// Confirmation that a message is on disk on a majority of replicas.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Accepted {
     /// The message's sequence number within its mailbox and priority.
     pub seq: u64,
@@ -139,7 +139,7 @@ pub struct EphemeralFrame {
 
 /// The result of forwarding an ephemeral frame: live data, such as call audio, that is never
 /// stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EphemeralOutcome {
     /// The frame of live data was forwarded to at least one node on which the recipient has a
     /// connection.

@@ -1,7 +1,5 @@
 //! The results of applying a command. An *outcome* is returned to the caller that proposed the
 //! command. *Effects* report state changes to the tasks on the shard's leader.
-//!
-//! Outcomes are sent between nodes, so add new variants at the end.
 
 use std::sync::Arc;
 
@@ -93,15 +91,6 @@ pub enum CommandOutcome {
     },
     /// The new quotas are in effect.
     QuotasSet,
-    /// The sender has reached its cluster-wide quota. The leader returns this outcome without
-    /// proposing the command.
-    SenderQuotaExceeded,
-    /// The leader rejected the write, because its network has used its share of the disks.
-    NetworkQuotaExceeded,
-    /// The message was rejected because disk space is low. This applies only to large messages and
-    /// to messages from newly registered devices. The leader returns this outcome without proposing
-    /// the command.
-    InsufficientStorage,
     /// The device's side of the link was added or removed.
     LinkUpdated,
     /// The link was rejected because the device has the maximum number of links.

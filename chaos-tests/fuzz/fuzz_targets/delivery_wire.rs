@@ -1,4 +1,0 @@
-//! Fuzz target for `heliograph_cluster::fuzz::delivery_wire`.
-#![no_main]
-
-libfuzzer_sys::fuzz_target!(|input: &[u8]| heliograph_cluster::fuzz::delivery_wire(input));

@@ -1,0 +1,68 @@
+//! The report in which a node describes itself and its replicas.
+
+use heliograph_cluster_api::admin::{
+    Alarm, Backlog, CertificateExpiry, DiskUsage, RebalanceProgress,
+};
+use heliograph_transport::NodeId;
+use serde::{Deserialize, Serialize};
+
+use crate::traffic::TrafficReport;
+
+/// A node's report of its own state, from which the cluster status is built.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NodeReport {
+    /// The release that the node runs.
+    pub(crate) version: String,
+    /// A random number that identifies the node's current process.
+    pub(crate) boot_id: u64,
+    /// The reason why the node is not ready, or `None` if it is ready.
+    pub(crate) not_ready_reason: Option<String>,
+    pub(crate) disk: Option<DiskUsage>,
+    /// The features that the node supports, as a bit set.
+    pub(crate) features: u64,
+    /// The expiry times of the node's TLS certificates.
+    pub(crate) certificates: Vec<CertificateExpiry>,
+    /// The node's recent traffic.
+    pub(crate) traffic: Option<TrafficReport>,
+    /// One report for each replica on the node.
+    pub(crate) groups: Vec<GroupReport>,
+    /// The progress of replica moves, if the node leads the metadata group.
+    pub(crate) progress: Option<RebalanceProgress>,
+    /// The groups whose replica on this node is corrupt and has not been re-seeded yet.
+    pub(crate) corrupt_groups: Vec<u32>,
+    /// The node's active alarms.
+    pub(crate) alarms: Vec<Alarm>,
+    /// Whether a disk write or sync has failed on the node.
+    pub(crate) disk_failed: bool,
+    /// Whether the disk is slow to respond. The node starts a disk sync when it builds this report,
+    /// and sets this field if the sync does not finish in time.
+    pub(crate) sync_pending: bool,
+    /// The members from which the node receives no heartbeats.
+    pub(crate) silent_peers: Vec<NodeId>,
+    /// The members that have sent this node no heartbeat for the time in `replace_after`.
+    pub(crate) lost_peers: Vec<NodeId>,
+}
+
+/// A node's report on one of its replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct GroupReport {
+    pub(crate) group: u32,
+    pub(crate) term: u64,
+    /// The group's leader, as known to this replica.
+    pub(crate) leader: Option<NodeId>,
+    /// Whether the replica is the leader and holds a valid lease.
+    pub(crate) is_active_leader: bool,
+    /// The highest log index that the replica knows to be committed.
+    pub(crate) commit_index: Option<u64>,
+    /// The last index in the replica's log.
+    pub(crate) last_log_index: Option<u64>,
+    /// The Raft id and matched log index of each learner. Reported only by a leader.
+    pub(crate) learners: Vec<(u64, Option<u64>)>,
+    /// The Raft id and matched log index of each voter, including the leader. Reported only by a
+    /// leader.
+    pub(crate) voters: Vec<(u64, Option<u64>)>,
+    /// Whether the replica still lacks entries that it missed during a restart or a disk stall.
+    pub(crate) is_catching_up: bool,
+    /// The shard's waiting messages. Reported only by a leader that has counted them.
+    pub(crate) backlog: Option<Backlog>,
+}

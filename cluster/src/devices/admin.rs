@@ -1,0 +1,238 @@
+//! An operator's requests about the devices of one shard: listing them, reading their usage, and
+//! purging a sender's messages.
+
+use std::{cmp::Reverse, time::Duration};
+
+use futures_util::future::join_all;
+use heliograph_cluster_api::DeviceInfo;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::{
+    ShardHandle,
+    leader::{
+        Leader,
+        led_shards::{LeaderError, LeaderResult, storage_error},
+    },
+    machine::{Account, Command, CommandOutcome, DeviceRow, OwnershipProof, UsageTotals, queries},
+    model::{DeviceId, MailboxKey, SLOT_COUNT, ShardId, Slot},
+    routing::{ShardRequest, Target},
+    rpc::Call,
+};
+
+/// Maximum number of devices in one response.
+const MAX_DEVICES_PER_PAGE: usize = 500;
+
+/// Maximum number of networks in a usage report for operators. They fit on one screen.
+pub(crate) const MAX_LISTED_NETWORKS: usize = 20;
+
+/// Time limit for one purge request. The caller sends another request to continue.
+const PURGE_TIME_BUDGET: Duration = Duration::from_secs(1);
+
+/// Maximum number of messages that are read and purged in one batch.
+const PURGE_BATCH_SIZE: usize = 500;
+
+const PURGE_BATCH_BYTES: usize = 1024 * 1024;
+
+/// Looks up one device.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct GetDevice {
+    pub(crate) mailbox: MailboxKey,
+}
+
+impl ShardRequest for GetDevice {
+    const NAME: &str = "GetDevice";
+    type Response = Option<DeviceInfo>;
+
+    fn target(&self) -> Target {
+        Target::Slot(self.mailbox.slot())
+    }
+
+    async fn handle(self, leader: &Leader, _: Call) -> LeaderResult<Self::Response> {
+        let (shard, _) = leader.shards.require_slot_leader(self.mailbox.slot())?;
+        let row = shard.read(|rows| queries::device(rows, &self.mailbox)).map_err(storage_error)?;
+        row.map(|row| device_info(leader, &shard, &self.mailbox, row)).transpose()
+    }
+}
+
+/// Lists a page of a shard's devices. The response also has the mailbox key at which the next page
+/// starts, or `None` after the shard's last page.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ListDevices {
+    /// The mailbox key at which the page starts.
+    pub(crate) from: MailboxKey,
+}
+
+impl ShardRequest for ListDevices {
+    const NAME: &str = "ListDevices";
+    type Response = (Vec<DeviceInfo>, Option<MailboxKey>);
+
+    fn target(&self) -> Target {
+        Target::Slot(self.from.slot())
+    }
+
+    async fn handle(self, leader: &Leader, _: Call) -> LeaderResult<Self::Response> {
+        let Self { from } = self;
+        let (shard, fence) = leader.shards.require_slot_leader(from.slot())?;
+        let mut devices = Vec::new();
+        for slot in slots(leader, fence.shard, from.slot())? {
+            let first = if slot == from.slot() { from } else { slot.first_mailbox() };
+            let limit = MAX_DEVICES_PER_PAGE - devices.len() + 1;
+            let found = shard.read(|rows| queries::list_devices(rows, &first, limit));
+            for (mailbox, row) in found.map_err(storage_error)? {
+                if devices.len() == MAX_DEVICES_PER_PAGE {
+                    return Ok((devices, Some(mailbox)));
+                }
+                devices.push(device_info(leader, &shard, &mailbox, row)?);
+            }
+        }
+        Ok((devices, None))
+    }
+}
+
+/// Lists the networks that use the most storage in a shard.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ListHeavyNetworks {
+    pub(crate) shard: ShardId,
+}
+
+impl ShardRequest for ListHeavyNetworks {
+    const NAME: &str = "ListHeavyNetworks";
+    type Response = Vec<Account>;
+
+    fn target(&self) -> Target {
+        Target::Shard(self.shard)
+    }
+
+    async fn handle(self, leader: &Leader, _: Call) -> LeaderResult<Vec<Account>> {
+        let mut heavy = leader.shards.require_leader(self.shard)?.0.heavy_accounts();
+        heavy.retain(|(account, _)| account.is_network);
+        heavy.sort_by_key(|(_, usage)| Reverse(usage.disk_bytes));
+        Ok(heavy.into_iter().take(MAX_LISTED_NETWORKS).map(|(account, _)| account).collect())
+    }
+}
+
+/// Reads the usage of users and networks in a shard. The response has one total for each account.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct GetUsage {
+    pub(crate) shard: ShardId,
+    pub(crate) accounts: Vec<Account>,
+}
+
+impl ShardRequest for GetUsage {
+    const NAME: &str = "GetUsage";
+    type Response = Vec<UsageTotals>;
+
+    fn target(&self) -> Target {
+        Target::Shard(self.shard)
+    }
+
+    async fn handle(self, leader: &Leader, _: Call) -> LeaderResult<Self::Response> {
+        leader.shards.require_leader(self.shard)?.0.usage(&self.accounts).map_err(storage_error)
+    }
+}
+
+/// Deletes a batch of a sender's pending messages from a shard. The response is the number of
+/// deleted messages, and the slot at which the next request must continue, if there is one.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct PurgeSender {
+    pub(crate) shard: ShardId,
+    pub(crate) sender: DeviceId,
+    /// The hash slot at which the search for messages starts.
+    pub(crate) from: Slot,
+}
+
+impl ShardRequest for PurgeSender {
+    const NAME: &str = "PurgeSender";
+    type Response = (u32, Option<Slot>);
+
+    fn target(&self) -> Target {
+        Target::Shard(self.shard)
+    }
+
+    async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
+        let (Self { shard, sender, from }, deadline) = (&self, call.deadline);
+        let (handle, _) = leader.shards.require_leader(*shard)?;
+        let (budget_end, mut purged) = (Instant::now() + PURGE_TIME_BUDGET, 0);
+        for slot in slots(leader, *shard, *from)? {
+            if Instant::now() >= budget_end {
+                return Ok((purged, Some(slot)));
+            }
+            let found = handle.read(|rows| queries::mailboxes_with_sender(rows, slot, sender));
+            for mailbox in found.map_err(storage_error)? {
+                purged += purge_from_mailbox(&handle, mailbox, sender, deadline).await?;
+            }
+            // A shard has hundreds of hash slots to search, so yield after each slot to let other
+            // tasks run.
+            tokio::task::yield_now().await;
+        }
+        Ok((purged, None))
+    }
+}
+
+/// Returns the hash slots that belong to the shard, starting at slot `from`.
+fn slots(leader: &Leader, shard: ShardId, from: Slot) -> Result<Vec<Slot>, LeaderError> {
+    let topology = leader.shards.topology().ok_or(LeaderError::NotReady)?;
+    let slots = (from.0..SLOT_COUNT).map(Slot);
+    Ok(slots.filter(|slot| topology.shard_of(*slot) == shard).collect())
+}
+
+fn device_info(
+    leader: &Leader,
+    shard: &ShardHandle,
+    mailbox: &MailboxKey,
+    row: DeviceRow,
+) -> Result<DeviceInfo, LeaderError> {
+    let counts = shard.read(|rows| queries::mailbox_counts(rows, mailbox));
+    let counts = counts.map_err(storage_error)?;
+    let is_push_enabled =
+        shard.read(|rows| queries::is_push_enabled(rows, mailbox)).map_err(storage_error)?;
+    let owner = shard.read(|rows| queries::device_owner(rows, mailbox)).map_err(storage_error)?;
+    Ok(DeviceInfo {
+        network: owner.map(|owner| owner.network),
+        device: row.device,
+        // Use 6 bytes of the mailbox key as the device's pseudonym. Skip the first 2 bytes,
+        // which encode the hash slot.
+        pseudonym: hex::encode(&mailbox.0[2..8]),
+        registered_ms: shard.calendar().to_date_ms(row.registered_ms),
+        api_keys: u32::try_from(row.key_ids.len()).unwrap_or(u32::MAX),
+        is_unused: row.ownership.is_unused(),
+        is_banned: row.ownership == OwnershipProof::Banned,
+        is_connected: !leader.leases.lock().subscribed_nodes(mailbox).is_empty(),
+        messages: counts.queues.iter().map(|queue| queue.count).sum(),
+        bytes: counts.bytes,
+        is_push_enabled,
+    })
+}
+
+/// Deletes a sender's pending messages from one mailbox and returns their number.
+async fn purge_from_mailbox(
+    shard: &ShardHandle,
+    mailbox: MailboxKey,
+    sender: &DeviceId,
+    deadline: Instant,
+) -> Result<u32, LeaderError> {
+    let (mut after, mut purged) = (None, 0);
+    loop {
+        let page = shard.read(|rows| {
+            queries::pending_messages(rows, &mailbox, after, PURGE_BATCH_SIZE, PURGE_BATCH_BYTES, 0)
+        });
+        let page = page.map_err(storage_error)?;
+        let Some(last) = page.last() else { return Ok(purged) };
+        after = Some(last.position());
+        let from_sender = page.iter().filter(|message| message.sender == *sender);
+        let cancels = from_sender.map(|message| {
+            let (sender, message_id) = (sender.clone(), message.message_id.clone());
+            let cancel =
+                Command::Cancel { mailbox, position: message.position(), sender, message_id };
+            shard.propose(cancel, deadline)
+        });
+        for outcome in join_all(cancels).await {
+            match outcome {
+                Ok(CommandOutcome::Cancelled(is_removed)) => purged += u32::from(is_removed),
+                Ok(CommandOutcome::WrongShard) | Err(_) => return Err(LeaderError::Unknown),
+                Ok(_) => return Err(LeaderError::UnexpectedOutcome),
+            }
+        }
+    }
+}

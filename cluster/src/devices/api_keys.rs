@@ -1,0 +1,302 @@
+//! Format, hashing and caching of API keys and delegation tokens.
+//!
+//! A node caches a key only under a lease from the leader of the key's shard. This limits how long
+//! a revoked key can remain usable.
+
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicU64, Ordering},
+};
+
+use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use heliograph_cluster_api::{ApiKey, DelegationToken, Env};
+use parking_lot::Mutex;
+use subtle::ConstantTimeEq;
+
+use super::credentials::KeyRecord;
+use crate::{
+    leader::granted_leases::Grant,
+    model::{MailboxKey, SLOT_COUNT, ShardId, Slot},
+};
+
+/// Prefix of every API key.
+const PREFIX: &str = "hg1_";
+/// Prefix of every delegation token.
+const TOKEN_PREFIX: &str = "hgd1_";
+/// Length of an API key after Base64 decoding: the device's hash slot (2 bytes), the key id (8
+/// bytes) and the secret (32 bytes).
+const KEY_BYTES: usize = 42;
+/// Capacity of a node's API key cache: 10 times the connections that the node is sized for.
+const MAX_CACHED_KEYS: usize = 100_000;
+
+/// The decoded fields of an API key or a delegation token.
+pub(crate) struct KeyParts {
+    pub(crate) slot: Slot,
+    pub(crate) key_id: u64,
+    secret: [u8; 32],
+    /// The expiry time of a delegation token, in Unix milliseconds. `None` for an API key.
+    pub(crate) expires_ms: Option<u64>,
+}
+
+impl KeyParts {
+    /// Generates a random credential for a device whose id hashes to `slot`.
+    pub(crate) fn generate(slot: Slot, expires_ms: Option<u64>, env: &Env) -> Self {
+        let mut secret = [0; 32];
+        env.entropy.fill(&mut secret);
+        Self { slot, key_id: env.random_u64(), secret, expires_ms }
+    }
+
+    /// Parses an API key. Returns `None` if the key is malformed.
+    pub(crate) fn parse(key: &ApiKey) -> Option<Self> {
+        Self::decode(key.expose().strip_prefix(PREFIX)?).filter(|key| key.expires_ms.is_none())
+    }
+
+    /// Parses a delegation token. Returns `None` if the token is malformed.
+    pub(crate) fn parse_token(token: &DelegationToken) -> Option<Self> {
+        let text = token.expose().strip_prefix(TOKEN_PREFIX)?;
+        Self::decode(text).filter(|token| token.expires_ms.is_some())
+    }
+
+    fn decode(text: &str) -> Option<Self> {
+        let mut bytes = [0; KEY_BYTES + size_of::<u64>()];
+        // Decoding fails if the text is too long for the buffer.
+        let length = URL_SAFE_NO_PAD.decode_slice(text, &mut bytes).ok()?;
+        let expires_ms = match bytes.get(KEY_BYTES..length)? {
+            [] => None,
+            expiry => Some(u64::from_be_bytes(expiry.try_into().ok()?)),
+        };
+        let slot = u16::from_be_bytes([bytes[0], bytes[1]]);
+        let key_id = u64::from_be_bytes(bytes[2..10].try_into().ok()?);
+        let secret = bytes[10..KEY_BYTES].try_into().ok()?;
+        (slot < SLOT_COUNT).then_some(Self { slot: Slot(slot), key_id, secret, expires_ms })
+    }
+
+    /// Encodes the API key as the text that is given to the device.
+    pub(crate) fn to_api_key(&self) -> ApiKey {
+        ApiKey::from_text(&format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(self.to_bytes())))
+    }
+
+    /// Encodes the delegation token as the text that is given to the device.
+    pub(crate) fn to_token(&self) -> DelegationToken {
+        let text = URL_SAFE_NO_PAD.encode(self.to_bytes());
+        DelegationToken::from_text(&format!("{TOKEN_PREFIX}{text}"))
+    }
+
+    fn to_bytes(&self) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(KEY_BYTES);
+        bytes.extend_from_slice(&self.slot.0.to_be_bytes());
+        bytes.extend_from_slice(&self.key_id.to_be_bytes());
+        bytes.extend_from_slice(&self.secret);
+        bytes.extend(self.expires_ms.into_iter().flat_map(u64::to_be_bytes));
+        bytes
+    }
+
+    /// Returns the hash of this API key that the shard stores. It is the BLAKE3 hash of the key's
+    /// fields, keyed with the cluster secret `api-keys`.
+    ///
+    /// The key id acts as a salt, so equal secrets have different hashes. The hash covers a
+    /// token's expiry time, so a gateway can neither extend the token nor turn it into an API key.
+    pub(crate) fn hash(&self, secret_key: &[u8; 32]) -> [u8; 32] {
+        let mut hasher = blake3::Hasher::new_keyed(secret_key);
+        hasher.update(b"heliograph api key v1");
+        hasher.update(&self.to_bytes());
+        *hasher.finalize().as_bytes()
+    }
+
+    /// Returns `true` if this API key matches the stored record. The comparison takes constant
+    /// time.
+    pub(crate) fn matches(&self, record: &KeyRecord, secret_key: &[u8; 32]) -> bool {
+        self.hash(secret_key).ct_eq(&record.hash).into()
+    }
+}
+
+#[derive(Clone)]
+struct CachedKey {
+    record: KeyRecord,
+    shard: ShardId,
+    grant: Grant,
+}
+
+/// Cache of the API keys used on this node. A cached key is valid only as long as the lease under
+/// which the shard's leader returned it.
+#[derive(Default)]
+pub(crate) struct KeyCache {
+    entries: Mutex<BTreeMap<(Slot, u64), CachedKey>>,
+    /// Counters of API key revocations. A key uses the counter at its hash slot modulo 32. If that
+    /// counter changes while the key is being looked up, the key may have been revoked and is not
+    /// cached.
+    epochs: [AtomicU64; 32],
+}
+
+impl KeyCache {
+    /// Returns the cached record of an API key, the key's shard, and the leader's lease under which
+    /// the key was cached.
+    pub(crate) fn get(&self, slot: Slot, key_id: u64) -> Option<(KeyRecord, ShardId, Grant)> {
+        let entries = self.entries.lock();
+        let cached = entries.get(&(slot, key_id))?;
+        Some((cached.record.clone(), cached.shard, cached.grant))
+    }
+
+    fn epochs(&self, slot: Slot) -> &AtomicU64 {
+        &self.epochs[usize::from(slot.0) % self.epochs.len()]
+    }
+
+    /// Returns a counter that increases whenever an API key in this hash slot is revoked. Read the
+    /// counter before looking up a key, and pass the value to `insert`.
+    pub(crate) fn revocation_epoch(&self, slot: Slot) -> u64 {
+        self.epochs(slot).load(Ordering::Acquire)
+    }
+
+    /// Caches an API key, unless a revocation may have occurred while the key was looked up.
+    /// `revocation_epoch` is the value of the revocation counter before the lookup.
+    ///
+    /// If the cache is full, keys whose lease is no longer valid are evicted first.
+    pub(crate) fn insert(
+        &self,
+        (slot, key_id): (Slot, u64),
+        record: KeyRecord,
+        (shard, grant): (ShardId, Grant),
+        revocation_epoch: u64,
+        is_grant_valid: impl Fn(ShardId, Grant) -> bool,
+    ) -> CacheInsertResult {
+        let mut entries = self.entries.lock();
+        if self.epochs(slot).load(Ordering::Acquire) != revocation_epoch {
+            return CacheInsertResult::Stale;
+        }
+        if entries.len() >= MAX_CACHED_KEYS {
+            entries.retain(|_, cached| is_grant_valid(cached.shard, cached.grant));
+        }
+        if entries.len() < MAX_CACHED_KEYS {
+            entries.insert((slot, key_id), CachedKey { record, shard, grant });
+        }
+        CacheInsertResult::Valid
+    }
+
+    /// Removes one of a device's keys from the cache, or all of them if `key_id` is `None`.
+    pub(crate) fn invalidate(&self, mailbox: &MailboxKey, key_id: Option<u64>) {
+        let mut entries = self.entries.lock();
+        let slot = mailbox.slot();
+        self.epochs(slot).fetch_add(1, Ordering::AcqRel);
+        match key_id {
+            Some(key_id) => drop(entries.remove(&(slot, key_id))),
+            None => {
+                let device_keys: Vec<_> = entries
+                    .range((slot, 0)..=(slot, u64::MAX))
+                    .filter(|(_, cached)| cached.record.mailbox == *mailbox)
+                    .map(|(key, _)| *key)
+                    .collect();
+                for key in device_keys {
+                    entries.remove(&key);
+                }
+            }
+        }
+    }
+}
+
+/// Whether the result of an API key lookup is safe to use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CacheInsertResult {
+    /// No API key revocation occurred while the key was looked up, so the key's record can be used.
+    Valid,
+    /// A revocation occurred during the lookup, so the lookup must be repeated.
+    Stale,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{DeviceId, RoutingHasher};
+
+    fn parts(slot: u16) -> KeyParts {
+        KeyParts {
+            slot: Slot(slot),
+            key_id: 0x0102_0304_0506_0708,
+            secret: [7; 32],
+            expires_ms: None,
+        }
+    }
+
+    #[test]
+    fn api_key_text_format_is_stable() {
+        let text = parts(0x0abc).to_api_key();
+        assert_eq!(text.expose(), "hg1_CrwBAgMEBQYHCAcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcH");
+        let parsed = KeyParts::parse(&text).unwrap();
+        assert_eq!((parsed.slot, parsed.key_id), (Slot(0x0abc), 0x0102_0304_0506_0708));
+        assert_eq!(parsed.secret, [7; 32]);
+    }
+
+    #[test]
+    fn malformed_api_keys_fail_to_parse() {
+        let valid = parts(1).to_api_key().expose().to_owned();
+        let invalid = [
+            String::new(),
+            "hg1_".to_owned(),
+            valid[4..].to_owned(),
+            format!("{valid}A"),
+            format!("{valid}AAAA"),
+            valid[..59].to_owned(),
+            valid.replace("hg1_", "hg2_"),
+            format!("hg1_{}", "!".repeat(56)),
+            "k".repeat(10_000),
+            parts(SLOT_COUNT).to_api_key().expose().to_owned(),
+        ];
+        for text in invalid {
+            assert!(KeyParts::parse(&ApiKey::from_text(&text)).is_none());
+        }
+    }
+
+    #[test]
+    fn delegation_token_cannot_be_extended_or_turned_into_api_key() {
+        let token = KeyParts { expires_ms: Some(5), ..parts(1) };
+        let (text, hash) = (token.to_token(), token.hash(&[1; 32]));
+        assert_eq!(KeyParts::parse_token(&text).unwrap().hash(&[1; 32]), hash);
+        assert!(KeyParts::parse(&token.to_api_key()).is_none());
+        assert!(KeyParts::parse_token(&parts(1).to_token()).is_none());
+        for expires_ms in [None, Some(6)] {
+            assert_ne!(KeyParts { expires_ms, ..parts(1) }.hash(&[1; 32]), hash);
+        }
+    }
+
+    #[test]
+    fn only_exact_key_matches_record() {
+        let record = |key: &KeyParts| KeyRecord {
+            device: DeviceId::new("d").unwrap(),
+            mailbox: MailboxKey([0; 16]),
+            hash: key.hash(&[1; 32]),
+            sender: Default::default(),
+        };
+        let key = parts(1);
+        assert!(key.matches(&record(&key), &[1; 32]));
+        assert!(!key.matches(&record(&key), &[2; 32]));
+        assert!(!key.matches(&record(&parts(2)), &[1; 32]));
+        let other = KeyParts { secret: [8; 32], ..parts(1) };
+        assert!(!other.matches(&record(&key), &[1; 32]));
+    }
+
+    #[test]
+    fn key_fetched_before_revocation_is_not_cached() {
+        let mailbox = RoutingHasher::new([0; 32]).mailbox(&DeviceId::new("d").unwrap());
+        let record = KeyRecord {
+            device: DeviceId::new("d").unwrap(),
+            mailbox,
+            hash: [0; 32],
+            sender: Default::default(),
+        };
+        let grant = Grant { node: heliograph_transport::NodeId(1), lease: 1, term: 1 };
+        let shard_grant = (ShardId(0), grant);
+        let cache = KeyCache::default();
+        let epoch = cache.revocation_epoch(mailbox.slot());
+        let insert = |id, epoch| {
+            cache.insert((mailbox.slot(), id), record.clone(), shard_grant, epoch, |_, _| true)
+        };
+        assert_eq!(insert(1, epoch), CacheInsertResult::Valid);
+        assert_eq!(insert(2, epoch), CacheInsertResult::Valid);
+        cache.invalidate(&mailbox, Some(1));
+        assert!(cache.get(mailbox.slot(), 1).is_none());
+        assert!(cache.get(mailbox.slot(), 2).is_some());
+        assert_eq!(insert(1, epoch), CacheInsertResult::Stale);
+        assert!(cache.get(mailbox.slot(), 1).is_none());
+        cache.invalidate(&mailbox, None);
+        assert!(cache.get(mailbox.slot(), 2).is_none());
+    }
+}

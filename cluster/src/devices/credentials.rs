@@ -1,0 +1,193 @@
+//! The requests that look up API keys for a node to cache, and that revoke API keys.
+
+use futures_util::future::try_join_all;
+use heliograph_cluster_api::{AcceptPolicy, storage::NetworkId};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::{
+    ShardHandle,
+    leader::{
+        Leader,
+        lease_grantor::wait_for_previous_leases,
+        led_shards::{LeaderError, LeaderResult, propose, storage_error},
+        notifier::KeyEvent,
+    },
+    machine::{ApiKeyRow, Ban, Command, CommandOutcome, queries},
+    model::{DeviceId, MailboxKey, Slot},
+    routing::{ShardRequest, Target},
+    rpc::Call,
+};
+
+/// Looks up an API key. The requesting node may cache the key for as long as the node's lease from
+/// the leader is valid.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Authenticate {
+    /// Boot id of the requesting process.
+    pub(crate) boot_id: u64,
+    /// The device's hash slot, which is encoded in the API key.
+    pub(crate) slot: Slot,
+    /// The key id that is encoded in the API key.
+    pub(crate) key_id: u64,
+}
+
+/// An API key that the leader has found.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct LeasedKey {
+    pub(crate) record: KeyRecord,
+    /// Id of the lease during which the requesting node may cache the key. `None` if the node
+    /// already caches too many keys.
+    pub(crate) lease: Option<u64>,
+    /// The leader's term.
+    pub(crate) term: u64,
+}
+
+/// The stored record of an API key, as a leader returns it to other nodes.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KeyRecord {
+    /// The device that owns the key.
+    pub(crate) device: DeviceId,
+    /// Key of the device's mailbox.
+    pub(crate) mailbox: MailboxKey,
+    /// Keyed BLAKE3 hash of the API key.
+    #[serde(with = "serde_bytes")]
+    pub(crate) hash: [u8; 32],
+    /// The device's attributes that affect the messages it sends.
+    pub(crate) sender: SenderRecord,
+}
+
+/// A device's attributes that affect how its outgoing messages are handled. Part of a
+/// [`KeyRecord`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SenderRecord {
+    /// The device's registration time, in milliseconds since the Unix epoch.
+    pub(crate) registered_ms: u64,
+    /// Whether the recipients of the device's messages are recorded as its contacts. See
+    /// [`heliograph_cluster_api::Principal`].
+    pub(crate) auto_approves_contacts: bool,
+    /// The network from which the device last registered.
+    pub(crate) network: NetworkId,
+}
+
+impl std::fmt::Debug for KeyRecord {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("KeyRecord")
+    }
+}
+
+impl ShardRequest for Authenticate {
+    const NAME: &str = "Authenticate";
+    type Response = Option<LeasedKey>;
+
+    fn target(&self) -> Target {
+        Target::Slot(self.slot)
+    }
+
+    async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
+        let Self { boot_id, slot, key_id } = self;
+        let (shard, fence) = leader.shards.require_slot_leader(slot)?;
+        leader.grantor.enter_term(fence);
+        let read_key =
+            || shard.read(|rows| queries::api_key(rows, slot, key_id)).map_err(storage_error);
+        let Some(key) = read_key()? else { return Ok(None) };
+        if use_revokes_other_keys(&shard, &key.mailbox, key_id)? {
+            let command = Command::UseKey { mailbox: key.mailbox, key_id };
+            propose(&shard, command, call.deadline).await?;
+        }
+        leader.grantor.grant_lease(call.from, boot_id);
+        let lease = leader.leases.lock().add_key(call.from, slot, key_id, key.mailbox);
+        // Read the API key again, now that it is in the requesting node's lease. That node gets no
+        // notification of a revocation that happened between the first read and this point.
+        let Some(ApiKeyRow { device, mailbox, hash, .. }) = read_key()? else { return Ok(None) };
+        let record = KeyRecord { device, mailbox, hash, sender: sender_record(&shard, &mailbox)? };
+        Ok(Some(LeasedKey { record, lease, term: fence.term }))
+    }
+}
+
+/// Returns the device's attributes that affect the messages it sends.
+fn sender_record(shard: &ShardHandle, mailbox: &MailboxKey) -> Result<SenderRecord, LeaderError> {
+    let result = shard
+        .read(|rows| Ok((queries::device(rows, mailbox)?, queries::accept_policy(rows, mailbox)?)));
+    let (device, accepts) = result.map_err(storage_error)?;
+    let registered_ms =
+        device.map_or(0, |device| shard.calendar().to_date_ms(device.registered_ms));
+    let owner = shard.read(|rows| queries::device_owner(rows, mailbox)).map_err(storage_error)?;
+    Ok(SenderRecord {
+        network: owner.map(|owner| owner.network).unwrap_or_default(),
+        registered_ms,
+        auto_approves_contacts: accepts == AcceptPolicy::Contacted,
+    })
+}
+
+/// Returns `true` if using this API key revokes other keys. This applies to the first key that
+/// a device uses and to a key that replaces another.
+fn use_revokes_other_keys(
+    shard: &ShardHandle,
+    mailbox: &MailboxKey,
+    key_id: u64,
+) -> Result<bool, LeaderError> {
+    let result: Result<_, heliograph_storage::Error> = shard.read(|rows| {
+        let key = queries::api_key(rows, mailbox.slot(), key_id)?;
+        Ok((queries::device(rows, mailbox)?, key.and_then(|key| key.replaces)))
+    });
+    let (device, replaces) = result.map_err(storage_error)?;
+    Ok(replaces.is_some() || device.is_some_and(|device| device.ownership.is_unused()))
+}
+
+/// Revokes one or all of a device's API keys. The leader responds once no node accepts those keys.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct RevokeKeys {
+    pub(crate) mailbox: MailboxKey,
+    /// Id of the revoked API key, or `None` for all of the device's keys.
+    pub(crate) key_id: Option<u64>,
+}
+
+impl ShardRequest for RevokeKeys {
+    const NAME: &str = "RevokeKeys";
+    type Response = ();
+
+    fn target(&self) -> Target {
+        Target::Slot(self.mailbox.slot())
+    }
+
+    async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<()> {
+        let Self { mailbox, key_id } = self;
+        revoke(leader, self, Command::RevokeKey { mailbox, key_id }, call.deadline).await
+    }
+}
+
+/// Bans or unbans a device. The leader responds once no node accepts a banned device's API keys.
+impl ShardRequest for Ban {
+    const NAME: &str = "Ban";
+    type Response = ();
+
+    fn target(&self) -> Target {
+        Target::Slot(self.mailbox.slot())
+    }
+
+    async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<()> {
+        let keys = RevokeKeys { mailbox: self.mailbox, key_id: None };
+        revoke(leader, keys, Command::Ban(self.into()), call.deadline).await
+    }
+}
+
+/// Proposes a command that revokes API keys, and waits until no node accepts them.
+async fn revoke(
+    leader: &Leader,
+    RevokeKeys { mailbox, key_id }: RevokeKeys,
+    command: Command,
+    deadline: Instant,
+) -> LeaderResult<()> {
+    let (shard, fence) = leader.shards.require_slot_leader(mailbox.slot())?;
+    let leader_since = leader.grantor.enter_term(fence);
+    let CommandOutcome::KeysRevoked { key_ids } = propose(&shard, command, deadline).await? else {
+        return Err(LeaderError::UnexpectedOutcome);
+    };
+    // Revoking one API key also revokes the delegation tokens that the key issued.
+    let tokens = key_ids.into_iter().filter(|id| key_id.is_some_and(|key_id| key_id != *id));
+    let notifications = tokens.map(Some).chain([key_id]).map(|key_id| {
+        leader.key_holders.notify_key_holders(mailbox, KeyEvent::Revoked(key_id), deadline)
+    });
+    try_join_all(notifications).await?;
+    wait_for_previous_leases(leader_since, deadline).await
+}

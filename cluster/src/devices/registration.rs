@@ -1,0 +1,172 @@
+//! The requests that issue API keys, set recovery codes, or give a device to a new owner.
+
+use futures_util::future::try_join_all;
+use heliograph_cluster_api::RelayError;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    leader::{
+        Leader,
+        lease_grantor::wait_for_previous_leases,
+        led_shards::{LeaderResult, propose, rejection},
+        notifier::KeyEvent,
+    },
+    machine::{
+        Command, CommandOutcome, Delegate, RecoveryCommand, Register, ReleaseDevice, RotateKey,
+        SetRecoveryCode,
+    },
+    routing::{ShardRequest, Target},
+    rpc::Call,
+};
+
+/// The result of storing a new API key or delegation token.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum KeyStatus {
+    Stored,
+    /// Another key in the same hash slot has this id. Generate a new key.
+    IdTaken,
+}
+
+fn key_status(outcome: CommandOutcome) -> LeaderResult<Result<KeyStatus, RelayError>> {
+    Ok(match outcome {
+        CommandOutcome::Registered | CommandOutcome::Recovered { .. } => Ok(KeyStatus::Stored),
+        CommandOutcome::KeyIdTaken => Ok(KeyStatus::IdTaken),
+        outcome => Err(rejection(&outcome)?),
+    })
+}
+
+/// Registers a device or issues it another API key.
+impl ShardRequest for Register {
+    const NAME: &str = "Register";
+    const IS_COMMAND: bool = true;
+    type Response = Result<KeyStatus, RelayError>;
+
+    fn target(&self) -> Target {
+        Target::Slot(self.mailbox.slot())
+    }
+
+    async fn handle(mut self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
+        let Some(_admitted) = leader.quotas.admit_device(&mut self)? else {
+            return Ok(Err(RelayError::NetworkQuotaExceeded));
+        };
+        let shard = leader.shards.replica(self.mailbox.slot())?;
+        key_status(propose(&shard, Command::Register(self), call.deadline).await?)
+    }
+}
+
+/// Issues an API key that replaces one of a device's keys.
+impl ShardRequest for RotateKey {
+    const NAME: &str = "RotateKey";
+    const IS_COMMAND: bool = true;
+    type Response = Result<KeyStatus, RelayError>;
+
+    fn target(&self) -> Target {
+        Target::Slot(self.mailbox.slot())
+    }
+
+    async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
+        let shard = leader.shards.replica(self.mailbox.slot())?;
+        key_status(propose(&shard, Command::RotateKey(self.into()), call.deadline).await?)
+    }
+}
+
+/// Issues a delegation token.
+impl ShardRequest for Delegate {
+    const NAME: &str = "Delegate";
+    const IS_COMMAND: bool = true;
+    type Response = Result<KeyStatus, RelayError>;
+
+    fn target(&self) -> Target {
+        Target::Slot(self.mailbox.slot())
+    }
+
+    async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
+        let shard = leader.shards.replica(self.mailbox.slot())?;
+        key_status(propose(&shard, Command::Delegate(self.into()), call.deadline).await?)
+    }
+}
+
+/// Transfers a device id to a new owner, who is identified by a public key. The response is `true`
+/// if the id was free, and is now reserved for that owner.
+impl ShardRequest for ReleaseDevice {
+    const NAME: &str = "ReleaseDevice";
+    const IS_COMMAND: bool = true;
+    type Response = Result<bool, RelayError>;
+
+    fn target(&self) -> Target {
+        Target::Slot(self.mailbox.slot())
+    }
+
+    async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
+        let shard = leader.shards.replica(self.mailbox.slot())?;
+        Ok(match propose(&shard, Command::ReleaseDevice(self), call.deadline).await? {
+            CommandOutcome::Registered => Ok(true),
+            CommandOutcome::KeysRevoked { .. } => Ok(false),
+            outcome => Err(rejection(&outcome)?),
+        })
+    }
+}
+
+/// Sets a device's recovery code.
+impl ShardRequest for SetRecoveryCode {
+    const NAME: &str = "SetRecoveryCode";
+    const IS_COMMAND: bool = true;
+    type Response = Result<(), RelayError>;
+
+    fn target(&self) -> Target {
+        Target::Slot(self.mailbox.slot())
+    }
+
+    async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
+        let (shard, fence) = leader.shards.require_slot_leader(self.mailbox.slot())?;
+        leader.grantor.enter_term(fence);
+        let command = Command::Recovery(RecoveryCommand::Set(self).into());
+        Ok(match propose(&shard, command, call.deadline).await? {
+            CommandOutcome::RecoverySet => Ok(()),
+            outcome => Err(rejection(&outcome)?),
+        })
+    }
+}
+
+/// Uses a recovery code to issue an API key, and revokes the device's old keys. The leader responds
+/// once no node accepts those keys.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Recover {
+    /// Keyed hash of the recovery code.
+    pub(crate) code: [u8; 32],
+    pub(crate) register: Register,
+}
+
+impl ShardRequest for Recover {
+    const NAME: &str = "Recover";
+    const IS_COMMAND: bool = true;
+    type Response = Result<KeyStatus, RelayError>;
+
+    fn target(&self) -> Target {
+        Target::Slot(self.register.mailbox.slot())
+    }
+
+    async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
+        let (Self { code, mut register }, deadline) = (self, call.deadline);
+        let Some(_admitted) = leader.quotas.admit_device(&mut register)? else {
+            return Ok(Err(RelayError::NetworkQuotaExceeded));
+        };
+        let mailbox = register.mailbox;
+        let (shard, fence) = leader.shards.require_slot_leader(mailbox.slot())?;
+        let leader_since = leader.grantor.enter_term(fence);
+        let command = Command::Recovery(RecoveryCommand::Redeem { code, register }.into());
+        let outcome = propose(&shard, command, deadline).await?;
+        if let CommandOutcome::Recovered { key_ids } = &outcome {
+            // Notify the nodes of each revoked API key by its id, instead of revoking all of the
+            // device's keys. A delayed notification for all keys could close connections that use
+            // the device's new key.
+            let notifications = key_ids.iter().map(|key_id| {
+                let event = KeyEvent::Revoked(Some(*key_id));
+                leader.key_holders.notify_key_holders(mailbox, event, deadline)
+            });
+            try_join_all(notifications).await?;
+            wait_for_previous_leases(leader_since, deadline).await?;
+        }
+        key_status(outcome)
+    }
+}

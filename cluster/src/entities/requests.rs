@@ -1,0 +1,375 @@
+//! The requests that read, change and watch entities, and that carry messages between shards.
+
+use std::{pin::pin, time::Duration};
+
+use heliograph_cluster_api::{
+    RelayError,
+    entities::{ChangeCause, CommitOutcome, EntityView, RowRange},
+};
+use heliograph_storage::{self as storage, RowsRead};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::{
+    ShardHandle,
+    leader::{
+        Leader,
+        led_shards::{LeaderError, LeaderResult, propose, storage_error},
+        watch_registry::{EntityChanges, WatchUpdate},
+    },
+    machine::{
+        Command, CommandOutcome, EntityAddress, EntityChange, EntityCommand, EntityOutcome,
+        OutboxEpoch, ReceiveScope, RoutedMessage, entities::queries,
+    },
+    model::ShardId,
+    routing::{RequestClass, ShardRequest, ShardRouter, Target},
+    rpc::Call,
+};
+
+/// Limits on the idempotency keys and the queued messages that one shard stores for its entities.
+#[derive(Clone, Copy)]
+struct EntityLimits {
+    /// Maximum number of stored idempotency keys. At the limit, changes that need a new key are
+    /// rejected until the oldest keys expire after 24 hours.
+    max_idempotency_keys: u64,
+    /// Maximum number of inbox messages. At the limit, the shard rejects messages from other
+    /// shards.
+    max_inbox_messages: u64,
+    /// Maximum number of entity messages that may wait for one destination shard, or in this
+    /// shard's own inbox. At the limit, the shard rejects entity changes that would send more
+    /// messages.
+    ///
+    /// Changes made by message handlers are exempt, because two shards could otherwise deadlock.
+    max_outbox_messages: u64,
+}
+
+/// The entity limits of every shard.
+///
+/// 5 million idempotency keys allow 58 changes per second for 24 hours and take about 1 GB. Message
+/// handlers need a few minutes to process 100,000 inbox messages.
+const LIMITS: EntityLimits = EntityLimits {
+    max_idempotency_keys: 5_000_000,
+    max_inbox_messages: 100_000,
+    max_outbox_messages: 20_000,
+};
+
+/// Maximum time that the leader holds a watch request open before it returns an empty list of
+/// changes.
+const WATCH_POLL_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// Reads an entity's rows.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ReadEntity {
+    pub(crate) entity: EntityAddress,
+    pub(crate) ranges: Vec<RowRange>,
+    /// Set if the caller reads the entity in order to change it, and identifies that change. The
+    /// leader then acquires the entity's write lock before it reads the rows.
+    pub(crate) lock_for: Option<ChangeCause>,
+}
+
+impl ShardRequest for ReadEntity {
+    const NAME: &str = "ReadEntity";
+    type Response = EntityView;
+
+    fn target(&self) -> Target {
+        Target::Slot(self.entity.slot)
+    }
+
+    async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<EntityView> {
+        let Self { entity, ranges, lock_for } = &self;
+        leader.shards.require_slot_leader(entity.slot)?;
+        if let Some(cause) = lock_for {
+            acquire_write_lock(leader, entity, *cause, call.deadline).await?;
+        }
+        // Check again that this node leads the shard, because it may have lost the leadership while
+        // waiting for the entity's write lock.
+        let (shard, _) = leader.shards.require_slot_leader(entity.slot)?;
+        let (now_ms, offsets) = (shard.now_ms(), shard.calendar().offsets());
+        let view = shard.read(|rows| {
+            let is_owned = queries::owns(rows, entity)?;
+            is_owned.then(|| queries::view(rows, entity, ranges, now_ms)).transpose()
+        });
+        // Either the shard or the reader is behind on a split, and will soon catch up.
+        let view = view.map_err(storage_error)?.ok_or(LeaderError::NotReady)?;
+        Ok(EntityView { offsets, ..view })
+    }
+}
+
+/// Changes one entity. The response is `None` if the storage quota of the change's network is full.
+impl ShardRequest for EntityChange {
+    const NAME: &str = "ChangeEntity";
+    const IS_COMMAND: bool = true;
+    type Response = Option<CommitOutcome>;
+
+    fn target(&self) -> Target {
+        Target::Slot(self.entity.slot)
+    }
+
+    async fn handle(mut self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
+        let (entity, cause) = (self.entity.clone(), self.cause);
+        let Some(_admitted) = leader.quotas.admit_change(&mut self)? else {
+            leader.write_queue.release(&entity, cause);
+            return Ok(None);
+        };
+        let (shard, command) = (leader.shards.shard_of(entity.slot)?, EntityCommand::Change(self));
+        let handle = require_capacity(leader, shard, &command)?;
+        // Acquire the entity's write lock now, because `Entities::ensure` may prepare a change
+        // without it. If such changes skipped the lock, a steady stream of them could forever block
+        // another writer that needs two reads to prepare its change.
+        if let ChangeCause::Ensure(_) = cause {
+            acquire_write_lock(leader, &entity, cause, call.deadline).await?;
+        }
+        let outcome = propose(&handle, Command::Entities(command.into()), call.deadline).await?;
+        leader.write_queue.release(&entity, cause);
+        match outcome {
+            CommandOutcome::Entities(EntityOutcome::Change(outcome)) => Ok(Some(outcome)),
+            _ => Err(LeaderError::UnexpectedOutcome),
+        }
+    }
+}
+
+/// Passes a batch from one shard's outbox to shard `to`. [`EntityCommand::Receive`] describes the
+/// other fields.
+///
+/// The response is the sequence number of the last message that has arrived from the sending shard,
+/// or `None` if the batch's epoch is outdated.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct DeliverBatch {
+    pub(crate) to: ShardId,
+    pub(crate) from: ShardId,
+    pub(crate) epoch: OutboxEpoch,
+    pub(crate) first_seq: u64,
+    pub(crate) messages: Vec<RoutedMessage>,
+    pub(crate) scope: ReceiveScope,
+}
+
+impl ShardRequest for DeliverBatch {
+    const NAME: &str = "DeliverBatch";
+    const IS_COMMAND: bool = true;
+    type Response = Option<u64>;
+
+    fn target(&self) -> Target {
+        Target::Shard(self.to)
+    }
+
+    async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Option<u64>> {
+        let Self { to, from, epoch, first_seq, messages, scope } = self;
+        let command = EntityCommand::Receive { from, epoch, first_seq, messages, scope };
+        let handle = require_capacity(leader, to, &command)?;
+        match propose(&handle, Command::Entities(command.into()), call.deadline).await? {
+            CommandOutcome::Entities(EntityOutcome::Received { last_seq }) => Ok(Some(last_seq)),
+            CommandOutcome::Entities(EntityOutcome::StaleEpoch) => Ok(None),
+            _ => Err(LeaderError::UnexpectedOutcome),
+        }
+    }
+
+    fn class(&self) -> RequestClass {
+        RequestClass::Internal
+    }
+}
+
+/// Starts a new epoch in a shard that may have lost changes. See [`EntityCommand::StartEpoch`].
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct StartEpoch {
+    pub(crate) shard: ShardId,
+    pub(crate) wall_ms: u64,
+}
+
+impl ShardRequest for StartEpoch {
+    const NAME: &str = "StartEpoch";
+    const IS_COMMAND: bool = true;
+    type Response = ();
+
+    fn target(&self) -> Target {
+        Target::Shard(self.shard)
+    }
+
+    async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<()> {
+        let (handle, _) = leader.shards.require_leader(self.shard)?;
+        let command = Command::Entities(EntityCommand::StartEpoch { wall_ms: self.wall_ms }.into());
+        propose(&handle, command, call.deadline).await.map(drop)
+    }
+}
+
+/// Starts a new epoch in every shard that may own data of a diverged replica of `diverged`.
+///
+/// The replica may have missed splits, so these are all shards with the same initial shard. If the
+/// cluster does not know `diverged`, its data can belong to any shard.
+pub(crate) async fn start_epoch(
+    router: &ShardRouter,
+    diverged: ShardId,
+    wall_ms: u64,
+    deadline: Instant,
+) -> Result<(), RelayError> {
+    let topology = router.topology()?;
+    let initial = topology.placement(diverged).map(|_| topology.original_shard(diverged));
+    for shard in topology.shards() {
+        if initial.is_some_and(|initial| initial != topology.original_shard(shard)) {
+            continue;
+        }
+        router.call_in(&topology, &StartEpoch { shard, wall_ms }, deadline).await?;
+    }
+    Ok(())
+}
+
+/// Updates a node's watched entities and returns those that changed. A long poll waits for the
+/// first change. The response is `None` if the leader has discarded the node's watches.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct WatchEntities {
+    pub(crate) shard: ShardId,
+    pub(crate) update: WatchUpdate,
+}
+
+impl ShardRequest for WatchEntities {
+    const NAME: &str = "WatchEntities";
+    type Response = Option<EntityChanges>;
+
+    fn target(&self) -> Target {
+        Target::Shard(self.shard)
+    }
+
+    async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
+        let (Self { shard, update }, from) = (self, call.from);
+        let (_, fence) = leader.shards.require_leader(shard)?;
+        let registry = &leader.watch_registry;
+        let Some(notify) = registry.update(from, fence, &update, Instant::now()) else {
+            return Ok(None);
+        };
+        let mut long_poll = update.long_poll;
+        let mut poll_timeout = pin!(tokio::time::sleep(WATCH_POLL_TIMEOUT));
+        loop {
+            // Register for notification before checking, so that no change is missed between the
+            // check and the wait.
+            let mut notified = pin!(notify.notified());
+            notified.as_mut().enable();
+            match registry.unacked(from, shard, update.lease) {
+                None => return Ok(None),
+                Some(changes) if !long_poll || !changes.entities.is_empty() => {
+                    return Ok(Some(changes));
+                }
+                Some(_) => {}
+            }
+            tokio::select! {
+                biased; // Handle an entity change even if the long poll has also timed out.
+                () = notified => {}
+                () = &mut poll_timeout => long_poll = false,
+            }
+        }
+    }
+
+    fn class(&self) -> RequestClass {
+        RequestClass::Internal
+    }
+}
+
+async fn acquire_write_lock(
+    leader: &Leader,
+    entity: &EntityAddress,
+    cause: ChangeCause,
+    deadline: Instant,
+) -> Result<(), LeaderError> {
+    match tokio::time::timeout_at(deadline, leader.write_queue.acquire(entity, cause)).await {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(LeaderError::Overloaded),
+        Err(_) => Err(LeaderError::NotReady),
+    }
+}
+
+/// Returns a shard that this node leads, unless the shard's entity limits do not allow `command`.
+fn require_capacity(
+    leader: &Leader,
+    shard: ShardId,
+    command: &EntityCommand,
+) -> LeaderResult<ShardHandle> {
+    let (handle, _) = leader.shards.require_leader(shard)?;
+    match handle.read(|rows| has_capacity(rows, command, LIMITS)).map_err(storage_error)? {
+        true => Ok(handle),
+        false => Err(LeaderError::Overloaded),
+    }
+}
+
+/// Returns `true` if the shard's limits on idempotency keys and queued entity messages allow the
+/// command.
+///
+/// Retrying a change that was already applied is always allowed, so that a caller that lost the
+/// response can get it again.
+fn has_capacity(
+    rows: &dyn RowsRead,
+    command: &EntityCommand,
+    limits: EntityLimits,
+) -> Result<bool, storage::Error> {
+    match command {
+        EntityCommand::Change(change) => {
+            let key = match change.cause {
+                ChangeCause::Request(key) => Some(key),
+                ChangeCause::Ensure(_) => None,
+                ChangeCause::Message(_) => return Ok(true),
+            };
+            let counts = queries::counts(rows)?;
+            let stores_result = key.is_some() && change.response.is_some();
+            let mut has_capacity =
+                !stores_result || counts.idempotency_keys < limits.max_idempotency_keys;
+            if !change.messages.is_empty() {
+                has_capacity &= counts.inbox_len < limits.max_outbox_messages;
+            }
+            for (original, message) in &change.messages {
+                if let Some(to) = queries::outbox_for(rows, *original, message.slot())? {
+                    has_capacity &= queries::outbox_len(rows, to)? < limits.max_outbox_messages;
+                }
+            }
+            match key {
+                Some(key) if !has_capacity => {
+                    queries::has_idempotency_key(rows, &change.entity, key)
+                }
+                _ => Ok(has_capacity),
+            }
+        }
+        EntityCommand::Receive { .. } => {
+            Ok(queries::counts(rows)?.inbox_len < limits.max_inbox_messages)
+        }
+        _ => Ok(true),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use heliograph_cluster_api::entities::{EntityId, EntityKind, IdempotencyKey};
+
+    use super::*;
+    use crate::{
+        machine::{ShardConfig, test_support::TestShard},
+        model::Slot,
+    };
+
+    #[test]
+    fn retried_change_is_admitted_when_idempotency_keys_are_full() {
+        let id = EntityId::new(EntityKind(1), "x").unwrap();
+        let change = |number| EntityChange {
+            entity: EntityAddress { slot: Slot(5), id: id.clone() },
+            cause: ChangeCause::Request(IdempotencyKey([number; 16])),
+            response: Some(Bytes::new()),
+            read_version: None,
+            rows: Vec::new(),
+            increments: Vec::new(),
+            timers: Vec::new(),
+            messages: Vec::new(),
+            blobs: Vec::new(),
+            index: None,
+            payer: None,
+        };
+        let mut bench = TestShard::new(ShardConfig::default());
+        bench.apply_one(Command::Entities(Box::new(EntityCommand::Change(change(1)))));
+        let has_capacity = |number, max_idempotency_keys| {
+            let command = EntityCommand::Change(change(number));
+            has_capacity(
+                &bench.merged_rows(),
+                &command,
+                EntityLimits { max_idempotency_keys, ..LIMITS },
+            )
+            .unwrap()
+        };
+        assert!(has_capacity(2, 2) && !has_capacity(2, 1));
+        assert!(has_capacity(1, 1), "a retry of an applied change should be admitted");
+    }
+}

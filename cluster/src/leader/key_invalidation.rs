@@ -1,0 +1,179 @@
+//! When a device's API keys are revoked or changed, notifies the nodes that have cached those keys.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use heliograph_transport::NodeId;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::{sync::Notify, time::Instant};
+
+use super::{
+    granted_leases::{GrantedLeases, LEASE_TTL},
+    led_shards::{LeaderError, LedShards},
+    notifier::{KeyEvent, Notifier, lane},
+};
+use crate::{
+    model::MailboxKey,
+    rpc::{self, Call, Request},
+};
+
+/// Delay between attempts to notify a node of a key revocation.
+const NOTIFY_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Sent by a leader to make a node stop using a device's cached API keys.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct InvalidateKeys {
+    pub(crate) mailbox: MailboxKey,
+    pub(crate) event: KeyEvent,
+}
+
+impl Request for InvalidateKeys {
+    const NAME: &str = "InvalidateKeys";
+    type Handler = Notifier;
+    type Response = ();
+
+    async fn handle(self, notifier: &Notifier, _: Call) -> Option<()> {
+        if let Some(sink) = notifier.local_sink() {
+            sink.on_key_event(&self.mailbox, self.event);
+        }
+        Some(())
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum NotifyResult {
+    Confirmed,
+    Unknown,
+}
+
+/// Queue of revoked API keys. The nodes that may have cached these keys have not been notified yet.
+#[derive(Default)]
+pub(super) struct RevokedKeyQueue {
+    pending: Mutex<BTreeSet<(MailboxKey, u64)>>,
+    notify: Notify,
+}
+
+impl RevokedKeyQueue {
+    pub(super) fn push(&self, mailbox: MailboxKey, key_ids: &[u64]) {
+        self.pending.lock().extend(key_ids.iter().map(|key_id| (mailbox, *key_id)));
+        self.notify.notify_one();
+    }
+
+    pub(super) async fn next_batch(&self) -> BTreeSet<(MailboxKey, u64)> {
+        self.notify.notified().await;
+        std::mem::take(&mut *self.pending.lock())
+    }
+}
+
+/// Sends a [`KeyEvent`] to the nodes that may have cached an API key, when the key is revoked or
+/// changes.
+pub(crate) struct KeyHolders {
+    shards: Arc<LedShards>,
+    leases: Arc<Mutex<GrantedLeases>>,
+    notifier: Arc<Notifier>,
+    /// Revoked API keys for which a background task must still notify the nodes that may have
+    /// cached them.
+    pub(super) revoked_keys: RevokedKeyQueue,
+}
+
+impl KeyHolders {
+    pub(super) fn new(
+        shards: &Arc<LedShards>,
+        leases: &Arc<Mutex<GrantedLeases>>,
+        notifier: &Arc<Notifier>,
+    ) -> Self {
+        Self {
+            shards: Arc::clone(shards),
+            leases: Arc::clone(leases),
+            notifier: Arc::clone(notifier),
+            revoked_keys: RevokedKeyQueue::default(),
+        }
+    }
+
+    /// Notifies every node that may have cached a device's API keys.
+    ///
+    /// # Errors
+    /// Returns [`LeaderError::Unknown`] if a node has not confirmed by the deadline and still holds
+    /// its lease.
+    pub(crate) async fn notify_key_holders(
+        &self,
+        mailbox: MailboxKey,
+        event: KeyEvent,
+        deadline: Instant,
+    ) -> Result<(), LeaderError> {
+        let holders = self.leases.lock().holders(&mailbox, event.key_id());
+        let notifications = holders.into_iter().map(|(node, lease)| async move {
+            self.notify_key_holder((node, lease), mailbox, event, deadline).await
+        });
+        match join_all(notifications).await.contains(&NotifyResult::Unknown) {
+            true => Err(LeaderError::Unknown),
+            false => Ok(()),
+        }
+    }
+
+    /// For each revoked API key in the queue, notifies the nodes that may have cached the key. Runs
+    /// until the future is dropped.
+    pub(super) async fn run_revocation_notifier(self: Arc<Self>) {
+        loop {
+            let revoked = self.revoked_keys.next_batch().await;
+            let deadline = Instant::now() + 2 * LEASE_TTL;
+            let notify = revoked.into_iter().flat_map(|(mailbox, key_id)| {
+                let holders = self.leases.lock().holders(&mailbox, Some(key_id));
+                let this = &self;
+                holders.into_iter().map(move |(node, lease)| async move {
+                    let event = KeyEvent::Revoked(Some(key_id));
+                    let notify = this.notify_key_holder((node, lease), mailbox, event, deadline);
+                    if notify.await == NotifyResult::Unknown {
+                        this.revoked_keys.push(mailbox, &[key_id]);
+                    }
+                })
+            });
+            join_all(notify).await;
+        }
+    }
+
+    /// Notifies one node that a device's API keys were revoked or changed. Retries until the node
+    /// confirms, the node's lease expires, or the deadline passes.
+    async fn notify_key_holder(
+        &self,
+        (node, lease): (NodeId, u64),
+        mailbox: MailboxKey,
+        event: KeyEvent,
+        deadline: Instant,
+    ) -> NotifyResult {
+        let Ok(shard) = self.shards.shard_of(mailbox.slot()) else { return NotifyResult::Unknown };
+        let (notifier, to) = (&*self.notifier, (node, lane(shard)));
+        loop {
+            let now = Instant::now();
+            // This node's own sessions are always notified, which takes no time.
+            if node != notifier.local {
+                if self.leases.lock().expiry(node, lease, now).is_none() {
+                    return NotifyResult::Confirmed;
+                }
+                if now >= deadline {
+                    return NotifyResult::Unknown;
+                }
+            }
+            let attempt_deadline = deadline.min(now + LEASE_TTL);
+            let request = InvalidateKeys { mailbox, event };
+            if rpc::call(&*notifier.network, notifier, to, request, attempt_deadline).await.is_ok()
+            {
+                self.on_holder_notified(node, &mailbox, event);
+                return NotifyResult::Confirmed;
+            }
+            tokio::time::sleep_until(deadline.min(Instant::now() + NOTIFY_RETRY_DELAY)).await;
+        }
+    }
+
+    /// Called when `node` confirms a notification about a device's API keys. If the keys were
+    /// revoked, records that the node no longer caches them.
+    ///
+    /// If the keys only changed, they stay in the node's lease, because the node may already have
+    /// fetched them again.
+    fn on_holder_notified(&self, node: NodeId, mailbox: &MailboxKey, event: KeyEvent) {
+        if let KeyEvent::Revoked(key_id) = event {
+            self.leases.lock().remove_keys(node, mailbox, key_id);
+        }
+    }
+}

@@ -1,0 +1,529 @@
+//! Enforces the cluster-wide storage quotas of senders and networks.
+//!
+//! Each shard has its own ledger. Leaders report their heavy accounts to the other nodes, and
+//! reject writes that exceed a quota before proposing them. A shard's state machine therefore never
+//! depends on other shards.
+//!
+//! Reports are sent once a second, and sooner if a network writes quickly. Until then, a leader
+//! counts the writes that it has admitted, so that a burst cannot outrun the reports.
+
+mod disk_admission;
+mod network_allowance;
+pub(super) mod quota_sync;
+pub(super) mod recipient_check;
+mod sender_usage;
+mod transient_usage;
+
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU8, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use heliograph_cluster_api::{
+    AcceptPolicy, Quota, RelayError,
+    entities::ChangeCause,
+    storage::{NetworkId, StorageOwner, UploadReservation},
+};
+use parking_lot::Mutex;
+use tokio::{sync::Notify, time::Instant};
+
+use self::{
+    network_allowance::{AccountView, MIN_DEVICE_BYTES, NetworkAllowance, WriteKind},
+    sender_usage::{ClusterSenderUsage, MAX_REPORTED_ACCOUNTS, SenderLimit},
+    transient_usage::{Totals, TransientUsage, add_usage, subtract_totals},
+};
+use super::{
+    led_shards::{LeaderError, LedShards},
+    notifier::{Notifier, RelayNotice, ShardUsageReport},
+};
+use crate::{
+    Topology,
+    health::NodeHealth,
+    machine::{
+        Account, CONTACT_COST, Charge, ContactsChange, Enqueue, EntityChange, LinkCommand,
+        MAX_LINKS, Payer, Register, UpdateContacts, UsageTotals, blob_cost, entities, queries,
+        row_cost, sender_hash,
+    },
+    model::{DeviceId, MailboxKey, ShardId},
+};
+
+/// Maximum time between two usage reports of a leader.
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum time between two reports, for each account that an exchange handles. An account takes
+/// under 1 µs, so early reports use less than 2% of a CPU.
+const PAUSE_PER_ACCOUNT: Duration = Duration::from_micros(50);
+/// Usage below a quota divided by this number is not worth a report. This is about 2% of the quota.
+const NEGLIGIBLE_DIVISOR: u64 = 64;
+
+/// This node's view of the cluster-wide storage ledger.
+#[derive(Default)]
+struct LedgerView {
+    allowance: Option<NetworkAllowance>,
+    /// The size limit for messages and files, if the disk is nearly full.
+    max_bytes: Option<u64>,
+    /// Whether a write was rejected on a nearly full disk since the last exchange.
+    lacked_space: bool,
+    reported: Totals,
+    /// The writes that this node has admitted, and that `reported` may not include. An entry lives
+    /// until the first exchange after its request.
+    unreported: Totals,
+    /// The part of `unreported` whose requests have ended, so the next report includes it.
+    finished: Totals,
+    transient: TransientUsage,
+    /// The total cost of each network's uploads that are in progress on this node.
+    uploads: BTreeMap<NetworkId, u64>,
+}
+
+impl LedgerView {
+    /// Records the result of an admission check, and returns it. Allowances shrink on a nearly full
+    /// disk, so any rejection then counts as a lack of space.
+    fn record<T>(&mut self, admitted: Option<T>) -> Option<T> {
+        self.lacked_space |= admitted.is_none() && self.max_bytes.is_some();
+        admitted
+    }
+
+    fn account(&self, account: Account) -> AccountView {
+        let get = |totals: &Totals| totals.get(&account).copied().unwrap_or_default();
+        AccountView {
+            reported: get(&self.reported),
+            unreported: get(&self.unreported).saturating_add(get(&self.transient.totals)),
+        }
+    }
+
+    fn find_payer(&self, owner: StorageOwner, write: (WriteKind, u64)) -> Option<Payer> {
+        let Some(allowance) = self.allowance else { return Some(owner.into()) };
+        let accounts = [Account::network(owner.network), Account::user(owner.user)];
+        allowance.admit(owner, write, accounts.map(|account| self.account(account)))
+    }
+
+    /// Like [`Self::find_payer`], for a message that is copied to the recipient's linked devices.
+    ///
+    /// The recipient chooses the number of copies, so the conversation has its own account in the
+    /// sender's network. When that account is full, the sender can still write to other devices.
+    fn find_conversation_payer(
+        &self,
+        (sender, recipient): (StorageOwner, &MailboxKey),
+        cost: u64,
+    ) -> Result<Payer, RelayError> {
+        let identity = [&sender.user.to_le_bytes()[..], &recipient.0].concat();
+        let conversation = StorageOwner::user(sender.network, &identity);
+        match self.find_payer(sender, (WriteKind::Message, cost)) {
+            None => Err(RelayError::NetworkQuotaExceeded),
+            Some(payer) if payer.uses_reserve => Ok(payer),
+            Some(_) => self.find_common_payer(conversation, cost).ok_or(RelayError::MailboxFull),
+        }
+    }
+
+    /// Like [`Self::find_payer`], for permanent data that must not occupy a reserve.
+    fn find_common_payer(&self, owner: StorageOwner, cost: u64) -> Option<Payer> {
+        self.find_payer(owner, (WriteKind::Rows, cost)).filter(|payer| !payer.uses_reserve)
+    }
+}
+
+/// Adds a charge to its accounts, and returns the new total of its network.
+fn add_charge(totals: &mut Totals, charge: Charge) -> UsageTotals {
+    let [network, _] = charge.accounts().map(|account| add_usage(totals, account, charge.usage()));
+    network
+}
+
+/// Returns the part of a network's allowance that its data or its devices take, in bytes.
+fn weight(usage: UsageTotals) -> u64 {
+    usage.disk_bytes.max(u64::from(usage.devices) * MIN_DEVICE_BYTES)
+}
+
+/// Holds the space for an admitted write. Drop it after the proposal has returned.
+#[derive(Default)]
+#[must_use]
+pub(crate) struct Admitted<'a>(Option<(&'a SenderQuotas, Charge)>);
+
+impl Admitted<'_> {
+    fn payer(&self) -> Option<Payer> {
+        self.0.map(|(_, charge)| charge.payer)
+    }
+}
+
+impl Drop for Admitted<'_> {
+    fn drop(&mut self) {
+        let Some((quotas, charge)) = self.0 else { return };
+        let mut view = quotas.view.lock();
+        let finished = weight(add_charge(&mut view.finished, charge));
+        if view.allowance.is_some_and(|allowance| finished >= allowance.bytes / NEGLIGIBLE_DIVISOR)
+        {
+            quotas.report_due.notify_one();
+        }
+    }
+}
+
+/// The result of an admission check: `None` if the write's network has no room for it.
+type Admission<'a> = Result<Option<Admitted<'a>>, LeaderError>;
+
+/// Exchanges usage reports with other nodes, and admits or rejects writes.
+pub(crate) struct SenderQuotas {
+    shards: Arc<LedShards>,
+    notifier: Arc<Notifier>,
+    usage: Mutex<ClusterSenderUsage>,
+    view: Mutex<LedgerView>,
+    /// Starts the next exchange early.
+    report_due: Notify,
+    disk_used_percent: AtomicU8,
+}
+
+impl SenderQuotas {
+    pub(super) fn new(shards: &Arc<LedShards>, notifier: &Arc<Notifier>) -> Self {
+        Self {
+            shards: Arc::clone(shards),
+            notifier: Arc::clone(notifier),
+            usage: Mutex::default(),
+            view: Mutex::default(),
+            report_due: Notify::new(),
+            disk_used_percent: AtomicU8::default(),
+        }
+    }
+
+    /// Exchanges usage reports with other nodes, and updates the limits on new writes. Runs until
+    /// the future is dropped.
+    pub(super) async fn run_usage_exchange(self: Arc<Self>, health: Arc<NodeHealth>) {
+        let mut pause = Duration::ZERO;
+        loop {
+            tokio::time::sleep(pause).await;
+            let _ =
+                tokio::time::timeout(EXCHANGE_INTERVAL - pause, self.report_due.notified()).await;
+            if std::mem::take(&mut self.view.lock().lacked_space) {
+                health.disk.space.record_refusal();
+            }
+            if let Some(topology) = self.shards.topology() {
+                let accounts = self.exchange_usage(&topology, health.disk.space());
+                pause = PAUSE_PER_ACCOUNT.mul_f64(accounts as f64).min(EXCHANGE_INTERVAL);
+            }
+        }
+    }
+
+    /// Reports the usage of the shards that this node leads, and updates the view of the ledger.
+    /// Returns the number of accounts that it has handled.
+    fn exchange_usage(&self, topology: &Topology, disk: (u64, u64)) -> usize {
+        let percent = topology.settings.current().network_disk_share;
+        self.disk_used_percent
+            .store(disk_admission::used_percent(disk, percent).unwrap_or(0), Relaxed);
+        let replicas = topology.shards.first().map_or(1, |shard| shard.target.len().max(1));
+        let allowance =
+            NetworkAllowance::new(disk, (topology.members.len() as u64, replicas as u64), percent);
+        let is_significant = significance_filter(topology, allowance);
+        // Take these writes before reading the ledgers, so that the ledgers include all of them.
+        let finished = std::mem::take(&mut self.view.lock().finished);
+        let (now, mut handled) = (Instant::now(), 0);
+        for shard in self.shards.replicas.all() {
+            let Some(fence) = shard.fence() else { continue };
+            let mut accounts = shard.heavy_accounts();
+            handled += accounts.len();
+            accounts.retain(|(_, usage)| is_significant(*usage));
+            accounts.sort_by_key(|(account, usage)| Reverse((account.is_network, weight(*usage))));
+            accounts.truncate(MAX_REPORTED_ACCOUNTS);
+            let report = ShardUsageReport { shard: fence.shard, term: fence.term, accounts };
+            if !self.usage.lock().record_local(&report, now) {
+                continue;
+            }
+            let peers = topology.members.iter().map(|member| member.id);
+            for node in peers.filter(|node| *node != self.notifier.local) {
+                self.notifier.notify(node, fence.shard, RelayNotice::SenderUsage(report.clone()));
+            }
+        }
+        let mut usage = self.usage.lock();
+        let reported = usage.totals(now);
+        let mut view = self.view.lock();
+        (view.allowance, view.reported) = (allowance, reported);
+        view.max_bytes = disk_admission::max_bytes(self.disk_used_percent(), disk.0);
+        subtract_totals(&mut view.unreported, &finished);
+        let window = Duration::from_millis(topology.settings.shard_config.dedup_window_ms);
+        let negligible = allowance.map_or(u64::MAX, |limit| limit.bytes / NEGLIGIBLE_DIVISOR);
+        view.transient.advance(now, window, negligible);
+        handled + view.reported.len()
+    }
+
+    /// Records a usage report from another shard leader.
+    pub(crate) fn on_usage_report(&self, report: ShardUsageReport) {
+        let mut usage = self.usage.lock();
+        let (shard, reported) = (report.shard, &mut self.view.lock().reported);
+        // Update the totals now, because a burst can fill a quota before the next exchange.
+        for (account, old) in usage.accounts(shard) {
+            reported.entry(*account).and_modify(|total| *total = total.saturating_sub(*old));
+        }
+        usage.record_remote(report, Instant::now());
+        for (account, new) in usage.accounts(shard) {
+            add_usage(reported, *account, *new);
+        }
+    }
+
+    /// Holds the space for the charge that `decide` returns. Concurrent writes see each other.
+    fn admit(
+        &self,
+        decide: impl FnOnce(&mut LedgerView) -> Option<Charge>,
+    ) -> Option<Admitted<'_>> {
+        let mut view = self.view.lock();
+        let charge = decide(&mut view);
+        let charge = view.record(charge)?;
+        add_charge(&mut view.unreported, charge);
+        Some(Admitted(Some((self, charge))))
+    }
+
+    /// Checks a new message against the disk space limits and the quotas of its sender and network.
+    ///
+    /// # Errors
+    /// Returns the reason for rejecting the message.
+    pub(crate) fn admit_message(&self, enqueue: &mut Enqueue) -> Result<Admitted<'_>, RelayError> {
+        let (Some(Payer { owner, .. }), Some(topology)) = (enqueue.payer, self.shards.topology())
+        else {
+            return Ok(Admitted::default());
+        };
+        let blob_bytes = enqueue.blob.as_ref().map_or(0, |uploaded| uploaded.blob.bytes);
+        let copies = self.linked_copies(enqueue, owner);
+        let (cost, mut refusal) = (enqueue.cost() * (1 + copies), RelayError::NetworkQuotaExceeded);
+        let decide = |view: &mut LedgerView| {
+            let payer = if copies == 0 {
+                view.find_payer(owner, (WriteKind::Message, cost))?
+            } else {
+                let payer = view.find_conversation_payer((owner, &enqueue.mailbox), cost);
+                payer.map_err(|error| refusal = error).ok()?
+            };
+            view.transient.count_message(payer);
+            Some(Charge::new(payer, cost))
+        };
+        let rejection = if !self.has_space(blob_bytes + enqueue.content.len() as u64) {
+            RelayError::NoSpace
+        } else if self.is_over_quota(&topology, &enqueue.sender) {
+            RelayError::SenderQuotaExceeded
+        } else if let Some(admitted) = self.admit(decide) {
+            enqueue.set_payer(admitted.payer());
+            return Ok(admitted);
+        } else {
+            refusal
+        };
+        let shard = topology.shard_of(enqueue.mailbox.slot());
+        self.is_duplicate(shard, enqueue).then(Admitted::default).ok_or(rejection)
+    }
+
+    /// Returns the number of copies that the recipient's linked devices get.
+    /// To save a read, returns 0 while the sender's network uses a negligible part of its allowance.
+    fn linked_copies(&self, enqueue: &Enqueue, owner: StorageOwner) -> u64 {
+        let is_significant = {
+            let view = self.view.lock();
+            let AccountView { reported, unreported } =
+                view.account(Account::network(owner.network));
+            let unchecked = (unreported.disk_bytes + enqueue.cost()) * (1 + MAX_LINKS as u64);
+            let used = reported.disk_bytes + unchecked;
+            view.allowance.is_some_and(|allowance| used > allowance.bytes / NEGLIGIBLE_DIVISOR)
+        };
+        if !is_significant {
+            return 0;
+        }
+        // If the read fails, the proposal fails for the same reason.
+        let links =
+            self.shards.read(enqueue.mailbox.slot(), |rows| queries::links(rows, &enqueue.mailbox));
+        links.iter().flatten().filter(|link| link.device != enqueue.sender).count() as u64
+    }
+
+    /// Checks a registration against the quota of its network.
+    pub(crate) fn admit_device(&self, register: &mut Register) -> Admission<'_> {
+        let Some(network) = register.network else { return Ok(Some(Admitted::default())) };
+        let payer = StorageOwner::device(network, &register.device).into();
+        let admitted = self.admit(|view| {
+            let usage = view.account(Account::network(network));
+            let fits = view.allowance.is_none_or(|allowance| allowance.admits_device(usage));
+            fits.then_some(Charge { is_device: true, ..Charge::new(payer, 0) })
+        });
+        if admitted.is_some() {
+            return Ok(admitted);
+        }
+        // A registered device can always sign in. It stays in its previous network.
+        register.network = None;
+        let mailbox = register.mailbox;
+        let owner =
+            self.shards.read(mailbox.slot(), |rows| queries::device_owner(rows, &mailbox))?;
+        Ok(owner.map(|_| Admitted::default()))
+    }
+
+    /// Checks a change of contacts against the quota of its network.
+    pub(crate) fn admit_contact(
+        &self,
+        UpdateContacts { mailbox, change, .. }: &UpdateContacts,
+    ) -> Admission<'_> {
+        let (ContactsChange::Set(contact, Some(_)) | ContactsChange::AutoApprove(contact)) =
+            *change
+        else {
+            return Ok(Some(Admitted::default()));
+        };
+        let (owner, count) = self.shards.read(mailbox.slot(), |rows| {
+            let (policy, state) = queries::contact(rows, mailbox, contact)?;
+            let is_ignored = policy == AcceptPolicy::Everyone
+                && matches!(change, ContactsChange::AutoApprove(_));
+            let owner = queries::device_owner(rows, mailbox)?;
+            Ok((
+                owner.filter(|_| state.is_none() && !is_ignored),
+                queries::contact_count(rows, mailbox)?,
+            ))
+        })?;
+        let Some(owner) = owner else { return Ok(Some(Admitted::default())) };
+        Ok(self.admit(|view| {
+            let network = view.account(Account::network(owner.network));
+            let is_guaranteed = view
+                .allowance
+                .is_some_and(|allowance| u64::from(count) < allowance.guaranteed_contacts(network));
+            let fits = is_guaranteed || view.find_common_payer(owner, CONTACT_COST).is_some();
+            fits.then(|| Charge::new(owner.into(), CONTACT_COST))
+        }))
+    }
+
+    /// Checks a device link against the quota of its network.
+    pub(crate) fn admit_link(&self, command: &LinkCommand) -> Admission<'_> {
+        if let LinkCommand::Add { mailbox, link, .. } = command
+            && let Some(owner) =
+                self.shards.read(mailbox.slot(), |rows| queries::device_owner(rows, mailbox))?
+        {
+            let cost = row_cost(link.content_prefix.len() + link.peer_data.len());
+            return Ok(
+                self.admit(|view| Some(Charge::new(view.find_common_payer(owner, cost)?, cost)))
+            );
+        }
+        Ok(Some(Admitted::default()))
+    }
+
+    /// Checks an entity change against the quota of its network.
+    pub(crate) fn admit_change(&self, change: &mut EntityChange) -> Admission<'_> {
+        // A message handler completes work that was already accepted, so it is never rejected.
+        let payer = change.payer.filter(|_| !matches!(change.cause, ChangeCause::Message(_)));
+        let Some(Payer { owner, .. }) = payer else { return Ok(Some(Admitted::default())) };
+        let slot = change.entity.slot;
+        let cost = self.shards.read(slot, |rows| entities::change_cost(rows, change))?;
+        let file_bytes = change.blobs.iter().map(|(_, uploaded)| uploaded.blob.bytes).sum();
+        let admitted = self.admit(|view| {
+            let payer = view.find_payer(owner, (WriteKind::Rows, cost))?;
+            Some(Charge { file_bytes, ..Charge::new(payer, cost) })
+        });
+        if let Some(admitted) = admitted {
+            change.payer = admitted.payer();
+            return Ok(Some(admitted));
+        }
+        let is_free = match change.cause {
+            _ if cost == 0 => true,
+            // A retry must get the original response.
+            ChangeCause::Request(key) => self.shards.read(slot, |rows| {
+                entities::queries::has_idempotency_key(rows, &change.entity, key)
+            })?,
+            ChangeCause::Ensure(_) | ChangeCause::Message(_) => false,
+        };
+        Ok(is_free.then(Admitted::default))
+    }
+
+    /// Reserves room for a blob of `bytes`. Returns `None` unless a leader would currently admit it
+    /// together with the other uploads of its network on this node.
+    pub(crate) fn reserve_upload(
+        self: &Arc<Self>,
+        owner: StorageOwner,
+        bytes: u64,
+    ) -> Option<UploadReservation> {
+        let (mut view, cost) = (self.view.lock(), blob_cost(bytes));
+        let total = view.uploads.get(&owner.network).unwrap_or(&0) + cost;
+        let payer = view.find_common_payer(owner, total);
+        view.record(payer)?;
+        view.uploads.insert(owner.network, total);
+        let quotas = Arc::clone(self);
+        Some(UploadReservation::new(move || {
+            let uploads = &mut quotas.view.lock().uploads;
+            if let Some(total) = uploads.remove(&owner.network).filter(|total| *total > cost) {
+                uploads.insert(owner.network, total - cost);
+            }
+        }))
+    }
+
+    /// Charges `owner` for an uploaded blob of `bytes` that may never be referenced by a row.
+    pub(crate) fn charge_abandoned_blob(&self, owner: StorageOwner, bytes: u64) {
+        self.view.lock().transient.count_upload(Charge::new(owner.into(), blob_cost(bytes)));
+    }
+
+    /// Returns the approximate total size of a device's files.
+    pub(crate) fn file_bytes(&self, device: &DeviceId) -> u64 {
+        let account = self.device_account(device);
+        account.reported.file_bytes + account.unreported.file_bytes
+    }
+
+    /// Returns the disk space that each network may use, or `None` if there is no limit.
+    pub(crate) fn allowance_bytes(&self) -> Option<u64> {
+        self.view.lock().allowance.map(|allowance| allowance.bytes)
+    }
+
+    /// Returns `true` if there is enough disk space to accept a message or file of `bytes`.
+    pub(crate) fn has_space(&self, bytes: u64) -> bool {
+        let mut view = self.view.lock();
+        let fits = view.max_bytes.is_none_or(|max| bytes <= max);
+        view.lacked_space |= !fits;
+        fits
+    }
+
+    /// Returns the disk usage in percent.
+    pub(crate) fn disk_used_percent(&self) -> u8 {
+        self.disk_used_percent.load(Relaxed)
+    }
+
+    /// Returns `true` if the sender's pending messages have reached its cluster-wide quota.
+    pub(crate) fn is_over_quota(&self, topology: &Topology, sender: &DeviceId) -> bool {
+        let total = self.device_account(sender).reported;
+        total.messages > 0 && {
+            let mailbox = topology.key_hasher().mailbox(sender);
+            let quota = topology.settings.device_quotas.get(&mailbox).copied().unwrap_or_default();
+            sender_limit(topology, &quota).is_reached(total)
+        }
+    }
+
+    fn device_account(&self, device: &DeviceId) -> AccountView {
+        let account = Account::user(sender_hash(device.as_str()));
+        self.view.lock().account(account)
+    }
+
+    /// Returns `true` if the message was already accepted. A retry must get the original response
+    /// even if the sender is now over quota.
+    fn is_duplicate(&self, shard: ShardId, enqueue: &Enqueue) -> bool {
+        let Some(shard) = self.shards.replicas.get(shard) else { return false };
+        let (fingerprint, sender) = (enqueue.fingerprint, enqueue.sender_fingerprint);
+        let found = shard.read(|rows| queries::find_by_id(rows, &enqueue.mailbox, fingerprint));
+        shard.removal_reason(fingerprint, sender).is_some()
+            || found.is_ok_and(|found| found.iter().any(|message| message.sender == enqueue.sender))
+    }
+}
+
+/// Returns the sender limit for a device with this quota. Unset values fall back to the cluster
+/// settings.
+fn sender_limit(topology: &Topology, quota: &Quota) -> SenderLimit {
+    let settings = topology.settings.current();
+    let messages = quota.stored_messages.unwrap_or(settings.sender_messages);
+    SenderLimit::new(messages, quota.stored_bytes.unwrap_or(settings.sender_size))
+}
+
+/// Returns a function that decides whether an account's usage in one shard matters for any quota.
+fn significance_filter(
+    topology: &Topology,
+    allowance: Option<NetworkAllowance>,
+) -> impl Fn(UsageTotals) -> bool {
+    let settings = topology.settings.current();
+    let (mut messages, mut bytes, mut file_bytes) = (u64::MAX, u64::MAX, u64::MAX);
+    for quota in topology.settings.device_quotas.values().chain([&Quota::default()]) {
+        let limit = sender_limit(topology, quota);
+        (messages, bytes) = (messages.min(limit.messages.into()), bytes.min(limit.bytes));
+        match quota.file_bytes.unwrap_or(settings.sender_files_size) {
+            0 => {}
+            limit => file_bytes = file_bytes.min(limit),
+        }
+    }
+    let disk_bytes = allowance.map_or(u64::MAX, |allowance| allowance.bytes);
+    let divisor = NEGLIGIBLE_DIVISOR * u64::from(topology.shard_count().max(1));
+    move |usage| {
+        usage.reserve_bytes > 0
+            || u64::from(usage.messages) > messages / divisor
+            || usage.bytes > bytes / divisor
+            || usage.file_bytes > file_bytes / divisor
+            || weight(usage) > disk_bytes / divisor
+    }
+}

@@ -1,0 +1,136 @@
+//! The request that stores a message in its mailbox.
+
+use heliograph_cluster_api::{Accepted, NewMessage, Receipt, RelayError};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    ClusterSettings, Topology,
+    leader::{
+        Leader,
+        led_shards::{LeaderResult, propose, rejection},
+    },
+    machine::{self, CommandOutcome, Enqueue, MessageOrigin, SendOrder},
+    mailbox::fingerprint::Fingerprints,
+    model::{MailboxKey, MessageId},
+    routing::{ShardRequest, Target},
+    rpc::Call,
+};
+
+/// The response to [`Enqueue`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum EnqueueResult {
+    Accepted(Accepted),
+    Rejected(RelayError),
+    /// The connection's previous message has not arrived yet. Send this message again after it.
+    OutOfOrder,
+    /// The message's blob has expired, or the shard's voters have changed. Upload it again.
+    NotUploaded,
+}
+
+impl EnqueueResult {
+    /// Returns the result for the client. A caller that does not send the message again when the
+    /// shard asks for that gets `Unavailable`, so that the client retries.
+    pub(crate) fn into_result(self) -> Result<Accepted, RelayError> {
+        match self {
+            Self::Accepted(accepted) => Ok(accepted),
+            Self::Rejected(error) => Err(error),
+            Self::OutOfOrder | Self::NotUploaded => Err(RelayError::Unavailable),
+        }
+    }
+}
+
+/// Stores a message. The shard recognizes a retry by the message's id.
+impl ShardRequest for Enqueue {
+    const NAME: &str = "Enqueue";
+    const IS_COMMAND: bool = true;
+    type Response = EnqueueResult;
+
+    fn target(&self) -> Target {
+        Target::Slot(self.mailbox.slot())
+    }
+
+    async fn handle(mut self, leader: &Leader, call: Call) -> LeaderResult<EnqueueResult> {
+        let _admitted = match leader.quotas.admit_message(&mut self) {
+            Ok(admitted) => admitted,
+            Err(error) => return Ok(EnqueueResult::Rejected(error)),
+        };
+        let shard = leader.shards.replica(self.mailbox.slot())?;
+        let command = leader.recipients.enqueue_command(&shard, self);
+        Ok(match propose(&shard, command, call.deadline).await? {
+            CommandOutcome::Enqueued { seq, accepted_ms, duplicate } => {
+                EnqueueResult::Accepted(Accepted { seq, accepted_ms, duplicate })
+            }
+            CommandOutcome::OutOfOrder => EnqueueResult::OutOfOrder,
+            CommandOutcome::NotUploaded => EnqueueResult::NotUploaded,
+            outcome => EnqueueResult::Rejected(rejection(&outcome)?),
+        })
+    }
+
+    fn content_bytes(&self) -> usize {
+        self.content.len()
+    }
+}
+
+/// Builds the command that stores a message in its mailbox. The command's `order` and `payer` are
+/// left at their defaults. `origin` describes the kind of sender.
+pub(crate) fn build_enqueue(
+    message: NewMessage,
+    origin: MessageOrigin,
+    topology: &Topology,
+) -> Enqueue {
+    let fingerprints = Fingerprints::new(&message, &topology.settings.digest_key);
+    let mailbox = topology.key_hasher().mailbox(&message.recipient);
+    Enqueue {
+        receipt: build_receipt(&message, (mailbox, fingerprints.message), topology),
+        mailbox,
+        ttl_ms: ttl_ms(&message, &topology.settings),
+        sender: message.sender,
+        message_id: message.message_id,
+        priority: message.priority,
+        fingerprint: fingerprints.message,
+        sender_fingerprint: fingerprints.sender,
+        content_fingerprint: fingerprints.content,
+        content: message.content,
+        order: SendOrder::default(),
+        blob: None,
+        origin,
+        payer: None,
+    }
+}
+
+/// Builds the delivery receipt for a message. The receipt is stored with the message, and is sent
+/// to the message's sender when the message is acknowledged or expires.
+fn build_receipt(
+    message: &NewMessage,
+    (mailbox, fingerprint): (MailboxKey, u128),
+    topology: &Topology,
+) -> Option<Box<machine::ReceiptCommand>> {
+    let Receipt { acknowledged, expired } = message.receipt.as_deref()?;
+    let id = blake3::hash(&fingerprint.to_le_bytes()).to_hex();
+    let notification = NewMessage {
+        sender: message.recipient.clone(),
+        is_new_device: false,
+        auto_approves_contacts: false,
+        recipient: message.sender.clone(),
+        message_id: MessageId::new(&format!("receipt-{}", &id[..32]))
+            .expect("a 40-character receipt id is a valid message id"),
+        priority: message.priority,
+        ttl: None,
+        content: acknowledged.clone(),
+        metadata_bytes: 0,
+        receipt: None,
+        network: message.network,
+    };
+    let notification = build_enqueue(notification, MessageOrigin::Receipt, topology);
+    let shard = topology.destination(mailbox.slot(), notification.mailbox.slot());
+    Some(Box::new(machine::ReceiptCommand {
+        shard,
+        message: notification,
+        expired_content: expired.clone(),
+    }))
+}
+
+fn ttl_ms(message: &NewMessage, settings: &ClusterSettings) -> u64 {
+    let ttl = message.ttl.unwrap_or(settings.current().default_ttl);
+    u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).min(settings.shard_config.max_ttl_ms)
+}

@@ -1,0 +1,139 @@
+//! The requests that read and acknowledge messages without a session.
+
+use std::{sync::Arc, time::Duration};
+
+use heliograph_cluster_api::AckItem;
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep_until, timeout_at},
+};
+
+use crate::{
+    leader::{
+        Leader,
+        led_shards::{LeaderError, LeaderResult, propose},
+    },
+    machine::{Command, CommandOutcome},
+    mailbox::event::{
+        FetchMode, MESSAGE_FIELDS_BYTES, MailboxEvent, MessagePosition, PendingFetch,
+    },
+    model::{MailboxKey, Message},
+    routing::{RequestClass, ShardRequest, Target},
+    rpc::Call,
+};
+
+/// Maximum time that a leader holds a long poll. The requesting node then polls again, possibly at
+/// a new leader.
+pub(crate) const MAX_RECEIVE_WAIT: Duration = Duration::from_secs(10);
+
+/// Maximum number of messages in one acknowledgement request.
+pub(crate) const MAX_ACK_ITEMS: usize = 1000;
+
+/// Maximum total size of the messages in one read response: half of the transport's frame limit.
+const MAX_RECEIVE_BYTES: usize = 2 * 1024 * 1024;
+
+/// Maximum number of messages that a frontend can read in one request.
+const MAX_RECEIVE_MESSAGES: usize = 1000;
+
+/// Reads pending messages.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Receive {
+    pub(crate) mailbox: MailboxKey,
+    /// Maximum number of messages to return.
+    pub(crate) limit: u32,
+    /// Maximum time in milliseconds to wait for a message if none is pending.
+    pub(crate) wait_ms: u32,
+    /// If set, only messages after this position are returned.
+    pub(crate) after: Option<MessagePosition>,
+}
+
+impl ShardRequest for Receive {
+    const NAME: &str = "Receive";
+    type Response = Vec<Arc<Message>>;
+
+    fn target(&self) -> Target {
+        Target::Slot(self.mailbox.slot())
+    }
+
+    async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
+        leader.push_triggers.queue.on_mailbox_read(&self.mailbox);
+        let wait = Duration::from_millis(self.wait_ms.into());
+        if !wait.is_zero() {
+            let wait_deadline = call.deadline.min(Instant::now() + wait.min(MAX_RECEIVE_WAIT));
+            match timeout_at(wait_deadline, self.fetch(leader, FetchMode::LongPoll)).await {
+                Ok(Ok(Some(messages))) => return Ok(messages),
+                Ok(Err(error)) => return Err(error),
+                Err(_) => return Ok(Vec::new()),
+                // The mailbox has too many long polls to accept another. Instead, sleep for the
+                // requested wait time and then read the mailbox once.
+                Ok(Ok(None)) => sleep_until(wait_deadline).await,
+            }
+        }
+        match timeout_at(call.deadline, self.fetch(leader, FetchMode::Immediate)).await {
+            Ok(fetched) => Ok(fetched?.unwrap_or_default()),
+            Err(_) => Err(LeaderError::NotReady),
+        }
+    }
+
+    fn class(&self) -> RequestClass {
+        if self.wait_ms == 0 { RequestClass::Normal } else { RequestClass::LongPoll }
+    }
+
+    fn response_bytes(messages: &Self::Response) -> usize {
+        messages.iter().map(|message| message.content.len() + MESSAGE_FIELDS_BYTES).sum()
+    }
+}
+
+impl Receive {
+    /// Reads messages through the mailbox actor. Returns `None` if the mailbox already has too many
+    /// long polls.
+    async fn fetch(
+        &self,
+        leader: &Leader,
+        mode: FetchMode,
+    ) -> LeaderResult<Option<Vec<Arc<Message>>>> {
+        let (reply, reply_rx) = oneshot::channel();
+        let limit = (self.limit as usize).clamp(1, MAX_RECEIVE_MESSAGES);
+        let (max_bytes, after) = (MAX_RECEIVE_BYTES, self.after);
+        let request = PendingFetch { limit, max_bytes, after, mode, reply };
+        leader.mailboxes.send(self.mailbox, MailboxEvent::Fetch(request))?;
+        reply_rx.await.map_err(|_| LeaderError::NotReady)
+    }
+}
+
+/// Deletes messages that the device has acknowledged. The response is the number of deleted
+/// messages.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Acknowledge {
+    pub(crate) mailbox: MailboxKey,
+    pub(crate) items: Vec<AckItem>,
+}
+
+impl ShardRequest for Acknowledge {
+    const NAME: &str = "Acknowledge";
+    const IS_COMMAND: bool = true;
+    type Response = u32;
+
+    fn target(&self) -> Target {
+        Target::Slot(self.mailbox.slot())
+    }
+
+    async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<u32> {
+        let Self { mailbox, mut items } = self;
+        leader.push_triggers.queue.on_mailbox_read(&mailbox);
+        items.truncate(MAX_ACK_ITEMS);
+        let (reply, reply_rx) = oneshot::channel();
+        leader.mailboxes.send(mailbox, MailboxEvent::Resolve { items, reply })?;
+        let positions = timeout_at(call.deadline, reply_rx).await;
+        let Ok(Ok(items)) = positions else { return Err(LeaderError::NotReady) };
+        if items.is_empty() {
+            return Ok(0);
+        }
+        let shard = leader.shards.replica(mailbox.slot())?;
+        match propose(&shard, Command::Acknowledge { mailbox, items }, call.deadline).await? {
+            CommandOutcome::Acknowledged { count } => Ok(count),
+            _ => Err(LeaderError::UnexpectedOutcome),
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Puts recovered messages back into their mailboxes. The messages come from the saved copy of a
+//! replica whose data differed from the leader's.
+
+use heliograph_cluster_api::{Accepted, RelayError};
+use tokio::time::Instant;
+
+use super::{enqueue::EnqueueResult, large_content::LargeContent, status::GetMessageStatus};
+use crate::{
+    machine::{Enqueue, MessageOrigin, SendOrder, queries::StoredMessage},
+    mailbox::fingerprint,
+    model::MAX_INLINE_CONTENT_BYTES,
+    routing::ShardRouter,
+};
+
+/// Returns whether a recovered message is still in its mailbox or was recently removed from it.
+///
+/// The shard's own duplicate detection is not enough here, because it covers only recently sent
+/// messages. This check also finds older messages that are still in the mailbox.
+pub(crate) async fn contains_message(
+    router: &ShardRouter,
+    message: &StoredMessage,
+    deadline: Instant,
+) -> Result<bool, RelayError> {
+    let key = router.topology()?.settings.digest_key;
+    let request = GetMessageStatus {
+        mailbox: message.mailbox,
+        sender: message.sender.clone(),
+        sender_fingerprint: fingerprint::hash_sender(&message.sender, &key),
+        fingerprint: message.fingerprint,
+        cancel: false,
+    };
+    Ok(router.call(&request, deadline).await?.is_some())
+}
+
+/// Appends the message to its mailbox under its original id. The content must be complete.
+pub(crate) async fn replay(
+    router: &ShardRouter,
+    large_content: &LargeContent,
+    message: StoredMessage,
+    ttl_ms: u64,
+    deadline: Instant,
+) -> Result<Accepted, RelayError> {
+    let key = router.topology()?.settings.digest_key;
+    let StoredMessage { mailbox, priority, sender, message_id, fingerprint, mut content, .. } =
+        message;
+    let content_fingerprint = fingerprint::hash_content(&content, &key);
+    let blob_content =
+        (content.len() > MAX_INLINE_CONTENT_BYTES).then(|| std::mem::take(&mut content));
+    let mut enqueue = Enqueue {
+        mailbox,
+        sender_fingerprint: fingerprint::hash_sender(&sender, &key),
+        sender,
+        message_id,
+        priority,
+        ttl_ms,
+        fingerprint,
+        content_fingerprint,
+        content,
+        order: SendOrder::default(),
+        blob: None,
+        // Use the origin `Entity`, which is exempt from the sender's quota. The cluster already
+        // accepted this message once, so the quota must not apply again.
+        origin: MessageOrigin::Entity,
+        receipt: None,
+        payer: None,
+    };
+    loop {
+        if let Some(content) = &blob_content {
+            enqueue.blob = Some(large_content.write_blob(&mailbox, content, deadline).await?);
+        }
+        let response = router.call(&enqueue, deadline).await?;
+        if response != EnqueueResult::NotUploaded {
+            return response.into_result();
+        }
+    }
+}

@@ -1,0 +1,415 @@
+//! Device registration, API keys, recovery codes and resume tickets.
+
+use std::time::Duration;
+
+use heliograph_cluster_api::{
+    ApiKey, Auth, DelegationToken, Principal, RecoveryCode, RecoveryProof, Registration,
+    RegistrationProof, RelayError, ResumeHint, ResumeTicket, RevokeScope, Secret, SecretName,
+    Secrets,
+};
+use heliograph_transport::BoxFuture;
+use tokio::time::Instant;
+
+use super::ClusterRelay;
+use crate::{
+    devices::{
+        api_keys::{CacheInsertResult, KeyParts},
+        credentials::{Authenticate, KeyRecord, LeasedKey, RevokeKeys, SenderRecord},
+        registration::{KeyStatus, Recover},
+        tickets::{self, Bearer, TICKET_TTL},
+    },
+    leader::granted_leases::Grant,
+    machine::{
+        Delegate, RecoveryProofHash, Register, RegistrationRules, ReleaseDevice, RotateKey,
+        SetRecoveryCode,
+    },
+    metrics,
+    model::{DeviceId, MailboxKey, Slot},
+    routing::{Reply, ShardRequest},
+    sessions::manager::SessionManager,
+};
+
+/// Number of attempts to generate an API key id that no other key in the same hash slot has. Ids
+/// have 64 random bits, so even one collision is very unlikely.
+const MAX_KEY_ID_ATTEMPTS: usize = 3;
+
+/// Maximum number of attempts to look up an API key. A lookup is repeated if a key was revoked
+/// while the lookup was running.
+const MAX_AUTHENTICATE_ATTEMPTS: usize = 8;
+
+/// Returns the hash that the shard stores for a recovery code: BLAKE3 keyed with the cluster
+/// secret `recovery-codes` and salted with the mailbox key.
+fn hash_code(code: &RecoveryCode, mailbox: &MailboxKey, secret: &Secret) -> [u8; 32] {
+    let mut hasher = blake3::Hasher::new_keyed(secret.key());
+    hasher.update(b"heliograph recovery code v1");
+    hasher.update(&mailbox.0);
+    hasher.update(code.digits().as_bytes());
+    *hasher.finalize().as_bytes()
+}
+
+/// Returns the key of resume tickets. A ticket stands in for an API key, so replacing either of the
+/// two secrets invalidates it.
+fn ticket_key(secrets: &Secrets) -> [u8; 32] {
+    let [challenges, api_keys] = [SecretName::Challenges, SecretName::ApiKeys];
+    blake3::keyed_hash(secrets.get(challenges).key(), secrets.get(api_keys).key()).into()
+}
+
+/// Converts the error of a request in which an API key issues another credential. `DeviceTaken`
+/// then means that the key was revoked after the client authenticated with it.
+fn caller_key_error(error: RelayError) -> RelayError {
+    match error {
+        RelayError::DeviceTaken => RelayError::Unauthenticated,
+        error => error,
+    }
+}
+
+impl Auth for ClusterRelay {
+    fn register(
+        &self,
+        request: Registration,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<ApiKey, RelayError>> {
+        Box::pin(async move {
+            let command = self.build_register_command(request)?;
+            let register = |key_id, key_hash| Register { key_id, key_hash, ..command.clone() };
+            let secret = self.secret(SecretName::ApiKeys)?;
+            let key = self.issue_key(&command.mailbox, &secret, None, register, deadline).await?;
+            Ok(key.to_api_key())
+        })
+    }
+
+    fn reassign_device(
+        &self,
+        device: &DeviceId,
+        public_key: [u8; 32],
+        since_ms: u64,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RelayError>> {
+        let device = device.clone();
+        Box::pin(async move {
+            let (mailbox, requested_ms) = (self.router.mailbox(&device)?, since_ms.max(1));
+            let request = ReleaseDevice { mailbox, device, public_key, requested_ms };
+            self.router.call(&request, deadline).await?.map(drop)
+        })
+    }
+
+    fn reserve_device(
+        &self,
+        device: &DeviceId,
+        public_key: [u8; 32],
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<bool, RelayError>> {
+        let device = device.clone();
+        Box::pin(async move {
+            let mailbox = self.router.mailbox(&device)?;
+            let request = ReleaseDevice { mailbox, device, public_key, requested_ms: 0 };
+            self.router.call(&request, deadline).await?
+        })
+    }
+
+    fn recover_device(
+        &self,
+        request: Registration,
+        code: &RecoveryCode,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<ApiKey, RelayError>> {
+        let code = code.clone();
+        Box::pin(async move {
+            let secret = self.secret(SecretName::ApiKeys)?;
+            let command = self.build_register_command(request)?;
+            let mailbox = command.mailbox;
+            let code = hash_code(&code, &mailbox, &self.secret(SecretName::RecoveryCodes)?);
+            let recover = |key_id, key_hash| {
+                let register = Register { key_id, key_hash, ..command.clone() };
+                Recover { code, register }
+            };
+            Ok(self.issue_key(&mailbox, &secret, None, recover, deadline).await?.to_api_key())
+        })
+    }
+
+    fn set_recovery_code(
+        &self,
+        device: &DeviceId,
+        code: &RecoveryCode,
+        proof: &RecoveryProof,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RelayError>> {
+        let (mailbox, code, proof) = (self.router.mailbox(device), code.clone(), proof.clone());
+        Box::pin(async move {
+            let mailbox = mailbox?;
+            let secret = self.secret(SecretName::RecoveryCodes)?;
+            let hash_code = |code: &RecoveryCode| hash_code(code, &mailbox, &secret);
+            let proof = match proof {
+                RecoveryProof::Code(current) => RecoveryProofHash::Code(hash_code(&current)),
+                RecoveryProof::PublicKey(key) => RecoveryProofHash::PublicKey(key),
+            };
+            let set = SetRecoveryCode { mailbox, code: hash_code(&code), proof };
+            self.router.call(&set, deadline).await?
+        })
+    }
+
+    fn authenticate(
+        &self,
+        key: &ApiKey,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Principal, RelayError>> {
+        match KeyParts::parse(key) {
+            Some(key) => Box::pin(self.verify_key(key, deadline)),
+            None => Box::pin(std::future::ready(Err(RelayError::Unauthenticated))),
+        }
+    }
+
+    /// Returns the URL of another node to which a client can reconnect, and a single-use ticket
+    /// that authenticates the client there.
+    ///
+    /// Returns `None` if the chosen node has no URL of its own, for example behind a load balancer.
+    /// The ticket is valid on only one node, so the client must be able to reach exactly that node.
+    fn resume_hint(&self, principal: &Principal) -> Option<ResumeHint> {
+        let secrets = self.membership.secrets()?;
+        if secrets.get(SecretName::ApiKeys).version != principal.secret_version {
+            return None;
+        }
+        let target = self.membership.peer_table.next_redirect_target(Instant::now())?;
+        let url = target
+            .url
+            .clone()
+            .filter(|url| Some(url) != self.process.config.client_url.as_ref())?;
+        let mut nonce = [0; 16];
+        self.process.env.entropy.fill(&mut nonce);
+        let bearer = Bearer {
+            device: principal.device.clone(),
+            key_id: principal.key_id,
+            network: principal.network,
+        };
+        let ticket = tickets::issue(&ticket_key(&secrets), &target, &bearer, nonce);
+        ::metrics::counter!(metrics::TICKETS_ISSUED_TOTAL).increment(1);
+        Some(ResumeHint { url, ticket, expires_in: TICKET_TTL })
+    }
+
+    fn redeem_ticket(&self, ticket: &ResumeTicket) -> Result<Principal, RelayError> {
+        let secrets = self.membership.secrets().ok_or(RelayError::Unavailable)?;
+        let secret_version = secrets.get(SecretName::ApiKeys).version;
+        let bearer = self.tickets.redeem(&ticket_key(&secrets), ticket, self.process.uptime_ms());
+        let outcome = if bearer.is_some() { "accepted" } else { "rejected" };
+        ::metrics::counter!(metrics::TICKETS_TOTAL, "outcome" => outcome).increment(1);
+        let Bearer { device, key_id, network } = bearer.ok_or(RelayError::Unauthenticated)?;
+        // A resume ticket contains neither the device's registration time nor its accept policy, so
+        // use defaults for both. The limits for new devices do not apply until the device
+        // reconnects. The recipients of its messages are approved as contacts until the mailbox
+        // subscription reports the real policy.
+        Ok(Principal {
+            device,
+            key_id,
+            secret_version,
+            registered_ms: 0,
+            auto_approves_contacts: true,
+            network,
+        })
+    }
+
+    fn verify_principal(
+        &self,
+        principal: &Principal,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RelayError>> {
+        let principal = principal.clone();
+        Box::pin(async move {
+            let mailbox = self.router.mailbox(&principal.device)?;
+            let record = self.find_key(mailbox.slot(), principal.key_id, deadline).await?;
+            self.secret_of(&principal)?;
+            if record.device == principal.device {
+                Ok(())
+            } else {
+                Err(RelayError::Unauthenticated)
+            }
+        })
+    }
+
+    fn rotate_key(
+        &self,
+        principal: &Principal,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<ApiKey, RelayError>> {
+        let principal = principal.clone();
+        Box::pin(async move {
+            let (mailbox, old_key_id) = (self.router.mailbox(&principal.device)?, principal.key_id);
+            let rotate = |key_id, key_hash| RotateKey { mailbox, old_key_id, key_id, key_hash };
+            let secret = self.secret_of(&principal)?;
+            let key = self.issue_key(&mailbox, &secret, None, rotate, deadline).await;
+            Ok(key.map_err(caller_key_error)?.to_api_key())
+        })
+    }
+
+    fn delegate(
+        &self,
+        principal: &Principal,
+        expires_ms: u64,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(u64, DelegationToken), RelayError>> {
+        let principal = principal.clone();
+        Box::pin(async move {
+            let (mailbox, issuer) = (self.router.mailbox(&principal.device)?, principal.key_id);
+            let delegate = |key_id, key_hash| Delegate { mailbox, issuer, key_id, key_hash };
+            let secret = self.secret_of(&principal)?;
+            let token =
+                self.issue_key(&mailbox, &secret, Some(expires_ms), delegate, deadline).await;
+            token.map(|token| (token.key_id, token.to_token())).map_err(caller_key_error)
+        })
+    }
+
+    fn authenticate_delegate(
+        &self,
+        token: &DelegationToken,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(Principal, Duration), RelayError>> {
+        let token = KeyParts::parse_token(token);
+        Box::pin(async move {
+            let token = token.ok_or(RelayError::Unauthenticated)?;
+            let expires_ms = token.expires_ms.ok_or(RelayError::Unauthenticated)?;
+            let principal = self.verify_key(token, deadline).await?;
+            match expires_ms.saturating_sub(self.process.env.clock.wall_ms()) {
+                0 => Err(RelayError::Unauthenticated),
+                remaining_ms => Ok((principal, Duration::from_millis(remaining_ms))),
+            }
+        })
+    }
+
+    fn revoke_delegation(
+        &self,
+        device: &DeviceId,
+        id: u64,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RelayError>> {
+        let mailbox = self.router.mailbox(device);
+        Box::pin(async move {
+            self.router.call(&RevokeKeys { mailbox: mailbox?, key_id: Some(id) }, deadline).await
+        })
+    }
+
+    fn revoke_keys(
+        &self,
+        principal: &Principal,
+        scope: RevokeScope,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RelayError>> {
+        let key_id = match scope {
+            RevokeScope::ThisKey => Some(principal.key_id),
+            RevokeScope::AllKeys => None,
+        };
+        let mailbox = self.router.mailbox(&principal.device);
+        Box::pin(async move {
+            self.router.call(&RevokeKeys { mailbox: mailbox?, key_id }, deadline).await
+        })
+    }
+}
+
+impl ClusterRelay {
+    fn secret(&self, name: SecretName) -> Result<Secret, RelayError> {
+        Ok(self.membership.secrets().ok_or(RelayError::Unavailable)?.get(name).clone())
+    }
+
+    /// Returns the secret of API keys, or fails if it was replaced after `principal` authenticated.
+    fn secret_of(&self, principal: &Principal) -> Result<Secret, RelayError> {
+        let secret = self.secret(SecretName::ApiKeys)?;
+        let is_current = secret.version == principal.secret_version;
+        is_current.then_some(secret).ok_or(RelayError::Unauthenticated)
+    }
+
+    /// Builds the `Register` command for a device. The caller fills in the API key's id and hash.
+    fn build_register_command(&self, request: Registration) -> Result<Register, RelayError> {
+        let mailbox = self.router.mailbox(&request.device)?;
+        let policy = match request.proof {
+            RegistrationProof::ApiKey => RegistrationRules::WithApiKey,
+            _ => RegistrationRules::FirstUse,
+        };
+        Ok(Register {
+            mailbox,
+            device: request.device,
+            public_key: request.public_key,
+            signed: request.proof.is_signed(),
+            network: Some(request.network),
+            key_id: 0,
+            key_hash: [0; 32],
+            policy,
+            clears_contacts: request.proof == RegistrationProof::Signature,
+        })
+    }
+
+    /// Generates an API key and stores it on the device's shard. `request` builds the request from
+    /// the key's id and hash. With `expires_ms`, the key is a delegation token.
+    async fn issue_key<R: ShardRequest<Response = Result<KeyStatus, RelayError>>>(
+        &self,
+        mailbox: &MailboxKey,
+        secret: &Secret,
+        expires_ms: Option<u64>,
+        request: impl Fn(u64, [u8; 32]) -> R,
+        deadline: Instant,
+    ) -> Result<KeyParts, RelayError> {
+        for _ in 0..MAX_KEY_ID_ATTEMPTS {
+            let key = KeyParts::generate(mailbox.slot(), expires_ms, &self.process.env);
+            let request = request(key.key_id, key.hash(secret.key()));
+            match self.router.call(&request, deadline).await?? {
+                KeyStatus::Stored => return Ok(key),
+                KeyStatus::IdTaken => {}
+            }
+        }
+        Err(RelayError::Unavailable)
+    }
+
+    async fn verify_key(&self, key: KeyParts, deadline: Instant) -> Result<Principal, RelayError> {
+        let record = self.find_key(key.slot, key.key_id, deadline).await?;
+        let secret = self.secret(SecretName::ApiKeys)?;
+        if !key.matches(&record, secret.key()) {
+            return Err(RelayError::Unauthenticated);
+        }
+        let SenderRecord { registered_ms, auto_approves_contacts, network } = record.sender;
+        let (device, key_id, secret_version) = (record.device, key.key_id, secret.version);
+        Ok(Principal {
+            device,
+            key_id,
+            secret_version,
+            registered_ms,
+            auto_approves_contacts,
+            network,
+        })
+    }
+
+    /// Returns an API key's record from the cache, or fetches it from the shard's leader.
+    async fn find_key(
+        &self,
+        slot: Slot,
+        key_id: u64,
+        deadline: Instant,
+    ) -> Result<KeyRecord, RelayError> {
+        let topology = self.router.topology()?;
+        let SessionManager { keys, leases, boot_id, .. } = &*self.sessions;
+        if let Some((record, shard, grant)) = keys.get(slot, key_id)
+            && shard == topology.shard_of(slot)
+            && leases.is_grant_valid(shard, grant)
+        {
+            ::metrics::counter!(metrics::KEY_HITS_TOTAL).increment(1);
+            return Ok(record);
+        }
+        ::metrics::counter!(metrics::KEY_MISSES_TOTAL).increment(1);
+        for _ in 0..MAX_AUTHENTICATE_ATTEMPTS {
+            let epoch = keys.revocation_epoch(slot);
+            let request = Authenticate { boot_id: *boot_id, slot, key_id };
+            let Reply { response, shard, node, sent_at, .. } =
+                self.router.send(&request, None, deadline).await?;
+            let LeasedKey { record, lease, term } = response.ok_or(RelayError::Unauthenticated)?;
+            let Some(lease) = lease else { return Ok(record) };
+            let grant = Grant { node, lease, term };
+            if !leases.on_granted(shard, grant, sent_at) {
+                continue;
+            }
+            let is_grant_valid = |shard, grant| leases.is_grant_valid(shard, grant);
+            let shard_grant = (shard, grant);
+            let result =
+                keys.insert((slot, key_id), record.clone(), shard_grant, epoch, is_grant_valid);
+            if result == CacheInsertResult::Valid {
+                return Ok(record);
+            }
+        }
+        Err(RelayError::Unavailable)
+    }
+}

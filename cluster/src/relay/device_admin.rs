@@ -1,0 +1,185 @@
+//! Operator actions on devices across all shards: listing, usage reports and bans.
+
+use std::{cmp::Reverse, collections::BTreeSet};
+
+use heliograph_cluster_api::{
+    DeviceAdmin, DeviceCursor, DeviceInfo, DevicePage, RelayError, SenderUsage,
+    storage::{NetworkId, NetworkUsage, StorageUsage},
+};
+use heliograph_transport::BoxFuture;
+use tokio::time::Instant;
+
+use super::ClusterRelay;
+use crate::{
+    devices::admin::{
+        GetDevice, GetUsage, ListDevices, ListHeavyNetworks, MAX_LISTED_NETWORKS, PurgeSender,
+    },
+    machine::{Account, Ban, UsageTotals, sender_hash},
+    model::{DeviceId, MailboxKey, SLOT_COUNT, ShardId, Slot},
+    routing::{ShardRequest, ShardRouter},
+};
+
+impl DeviceAdmin for ClusterRelay {
+    /// Lists devices shard by shard, in the order of the hash slots that the shards own.
+    fn list_devices(
+        &self,
+        from: DeviceCursor,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<DevicePage, RelayError>> {
+        Box::pin(async move {
+            let mut from = MailboxKey(from.0);
+            loop {
+                let topology = self.router.topology()?;
+                let shard = topology.shard_of(from.slot());
+                let page = self.router.call_in(&topology, &ListDevices { from }, deadline).await;
+                if self.router.topology()?.has_split_since(shard, topology.shard_count()) {
+                    // The response may lack the devices that have moved to the new shard.
+                    continue;
+                }
+                let (devices, next) = page?;
+                let mut remaining_slots = (from.slot().0..SLOT_COUNT).map(Slot);
+                let next_shard = || {
+                    remaining_slots
+                        .find(|slot| topology.shard_of(*slot) != shard)
+                        .map(Slot::first_mailbox)
+                };
+                let next = next.or_else(next_shard);
+                match next {
+                    Some(next) if devices.is_empty() => from = next,
+                    next => {
+                        let next = next.map(|next| DeviceCursor(next.0));
+                        return Ok(DevicePage { devices, next });
+                    }
+                }
+            }
+        })
+    }
+
+    fn device(
+        &self,
+        device: &DeviceId,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Option<DeviceInfo>, RelayError>> {
+        let mailbox = self.router.mailbox(device);
+        Box::pin(async move { self.router.call(&GetDevice { mailbox: mailbox? }, deadline).await })
+    }
+
+    fn sender_usage(
+        &self,
+        devices: &[DeviceId],
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Vec<SenderUsage>, RelayError>> {
+        let accounts = devices.iter().map(|device| Account::user(sender_hash(device.as_str())));
+        let accounts = accounts.collect();
+        Box::pin(async move {
+            let totals = collect_usage(&self.router, accounts, deadline).await?;
+            let to_usage = |UsageTotals { messages, bytes, file_bytes, disk_bytes, .. }| {
+                SenderUsage { messages, bytes, file_bytes, disk_bytes }
+            };
+            Ok(totals.into_iter().map(to_usage).collect())
+        })
+    }
+
+    fn storage_usage(&self, deadline: Instant) -> BoxFuture<'_, Result<StorageUsage, RelayError>> {
+        Box::pin(async move {
+            let (router, allowance_bytes) = (&self.router, self.leader.quotas.allowance_bytes());
+            let mut accounts = BTreeSet::new();
+            for shard in growing_shards(router) {
+                accounts.extend(
+                    call_shard(router, shard, &ListHeavyNetworks { shard }, deadline).await?,
+                );
+            }
+            let totals =
+                collect_usage(router, accounts.iter().copied().collect(), deadline).await?;
+            let networks = accounts.iter().zip(totals).map(|(account, total)| NetworkUsage {
+                network: NetworkId(account.id),
+                disk_bytes: total.disk_bytes,
+                devices: total.devices,
+            });
+            let mut networks: Vec<_> = networks.collect();
+            networks.sort_by_key(|usage| Reverse(usage.disk_bytes));
+            networks.truncate(MAX_LISTED_NETWORKS);
+            Ok(StorageUsage { allowance_bytes, networks })
+        })
+    }
+
+    fn set_banned(
+        &self,
+        device: &DeviceId,
+        is_banned: bool,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<u64, RelayError>> {
+        let device = device.clone();
+        Box::pin(async move {
+            let (router, mailbox) = (&self.router, self.router.mailbox(&device)?);
+            let ban = Ban { mailbox, device: device.clone(), is_banned, deletes_device: false };
+            router.call(&ban, deadline).await?;
+            let mut dropped = 0;
+            for shard in growing_shards(router).filter(|_| is_banned) {
+                let mut next = Some(Slot(0));
+                while let Some(from) = next {
+                    let request = PurgeSender { shard, sender: device.clone(), from };
+                    let (count, remaining) = call_shard(router, shard, &request, deadline).await?;
+                    dropped += u64::from(count);
+                    next = remaining;
+                }
+            }
+            Ok(dropped)
+        })
+    }
+
+    fn delete_banned(
+        &self,
+        device: &DeviceId,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RelayError>> {
+        let device = device.clone();
+        Box::pin(async move {
+            let mailbox = self.router.mailbox(&device)?;
+            let ban = Ban { mailbox, device, is_banned: false, deletes_device: true };
+            self.router.call(&ban, deadline).await
+        })
+    }
+}
+
+/// Adds up each account's usage in all shards.
+async fn collect_usage(
+    router: &ShardRouter,
+    accounts: Vec<Account>,
+    deadline: Instant,
+) -> Result<Vec<UsageTotals>, RelayError> {
+    // Without a topology, the list of shards would be empty and the totals wrongly zero.
+    router.topology()?;
+    let mut totals = vec![UsageTotals::default(); accounts.len()];
+    for shard in growing_shards(router) {
+        let request = GetUsage { shard, accounts: accounts.clone() };
+        let shard_usage = call_shard(router, shard, &request, deadline).await?;
+        for (total, usage) in totals.iter_mut().zip(shard_usage) {
+            *total = total.saturating_add(usage);
+        }
+    }
+    Ok(totals)
+}
+
+/// Returns the ids of all shards, including those that a split adds during the iteration.
+fn growing_shards(router: &ShardRouter) -> impl Iterator<Item = ShardId> {
+    let exists =
+        |shard: &ShardId| router.topology().is_ok_and(|topology| shard.0 < topology.shard_count());
+    (0..u16::MAX).map(ShardId).take_while(exists)
+}
+
+/// Sends a request to the leader of `shard`. Sends it again if a split of the shard interrupts it.
+async fn call_shard<R: ShardRequest>(
+    router: &ShardRouter,
+    shard: ShardId,
+    request: &R,
+    deadline: Instant,
+) -> Result<R::Response, RelayError> {
+    loop {
+        let shard_count = router.topology()?.shard_count();
+        match router.call(request, deadline).await {
+            Err(_) if router.topology()?.has_split_since(shard, shard_count) => {}
+            result => return result,
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Requests that the leader of a shard handles.
+
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use crate::{
+    leader::{
+        Leader,
+        led_shards::{LeaderError, LeaderResult, Route},
+    },
+    model::{ShardId, Slot},
+    rpc::{self, Call, Encoded, Request},
+};
+
+/// A request to the leader of a shard. It travels as a [`Routed`] request.
+///
+/// Every such request must be idempotent, because the router retries it while its outcome is
+/// unknown.
+pub(crate) trait ShardRequest:
+    Clone + Serialize + DeserializeOwned + Send + Sync + 'static
+{
+    /// See [`Request::NAME`].
+    const NAME: &'static str;
+    /// Whether the response is the outcome of a command, which stays true after a split. Any other
+    /// response is discarded if the shard was split while the handler ran.
+    const IS_COMMAND: bool = false;
+    type Response: Serialize + DeserializeOwned + Send;
+
+    /// Returns the destination of the request.
+    fn target(&self) -> Target;
+
+    /// Handles the request on the node that the sender believes to be the leader.
+    fn handle(
+        self,
+        leader: &Leader,
+        call: Call,
+    ) -> impl Future<Output = LeaderResult<Self::Response>> + Send;
+
+    /// Returns the concurrency limit that applies to the request on the sending node.
+    fn class(&self) -> RequestClass {
+        RequestClass::Normal
+    }
+
+    /// See [`Request::content_bytes`].
+    fn content_bytes(&self) -> usize {
+        0
+    }
+
+    /// See [`Request::response_bytes`].
+    fn response_bytes(_response: &Self::Response) -> usize {
+        0
+    }
+}
+
+/// The destination of a [`ShardRequest`].
+#[derive(Clone, Copy)]
+pub(crate) enum Target {
+    /// The shard that owns the slot. The request follows the slot if a split moves it.
+    Slot(Slot),
+    /// One shard. The request fails if the shard is split, so that the caller can choose again.
+    Shard(ShardId),
+}
+
+/// Selects the concurrency limit that applies to a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RequestClass {
+    /// An ordinary client request, which does not wait for new messages.
+    Normal,
+    /// A client request that may wait until messages arrive (a long poll).
+    LongPoll,
+    /// A request that the node makes on its own behalf, such as a mailbox subscription. The router
+    /// does not limit how many of these run concurrently, because their callers already do.
+    Internal,
+}
+
+/// A [`ShardRequest`], and the shard to which its sender addressed it.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Routed<R>(pub(crate) Route, pub(crate) R);
+
+impl<R: ShardRequest> Routed<R> {
+    /// Encodes a request with its route, without cloning the request.
+    pub(crate) fn encode(route: Route, request: &R) -> Encoded<Self> {
+        Encoded::from_fields(&(route, request), request.content_bytes())
+    }
+}
+
+impl<R: ShardRequest> Request for Routed<R> {
+    const NAME: &'static str = R::NAME;
+    const HAS_FIELD_NAMES: bool = false;
+    type Handler = Leader;
+    type Response = LeaderResult<R::Response>;
+
+    async fn handle(self, leader: &Leader, call: Call) -> Option<Self::Response> {
+        let route = self.0;
+        if !leader.shards.is_current(route) {
+            return Some(Err(LeaderError::WrongShard));
+        }
+        Some(match self.1.handle(leader, call).await {
+            Ok(outcome) if R::IS_COMMAND => Ok(outcome),
+            Err(LeaderError::UnexpectedOutcome) => {
+                rpc::report_protocol_error(R::NAME, "unexpected command outcome");
+                Err(LeaderError::UnexpectedOutcome)
+            }
+            // The shard was split meanwhile, so a lease or a redirect in the response may belong to
+            // another shard than the sender assumes.
+            _ if !leader.shards.is_current(route) => Err(LeaderError::Unknown),
+            response => response,
+        })
+    }
+
+    fn content_bytes(&self) -> usize {
+        self.1.content_bytes()
+    }
+
+    fn response_bytes(response: &Self::Response) -> usize {
+        response.as_ref().map_or(0, R::response_bytes)
+    }
+}
