@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, fs, path::Path, process::Command};
 
+use heliograph_cluster_api::settings::DEFINITIONS;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -113,7 +114,7 @@ fn rendered_config_passes_serve_check() {
     for (key, value) in [
         ("/client/registration", json!("closed")),
         ("/client/acknowledgement", json!("explicit")),
-        ("/push/enabled", json!(false)),
+        ("/client/push", json!(false)),
         ("/client/publicUrl", json!("https://relay.example.org")),
         ("/client/forwardingHeader", json!("forwarded")),
         ("/client/trustedProxies", json!(["10.0.0.0/8"])),
@@ -182,7 +183,8 @@ fn rendered_channel_list_passes_serve_check() {
 }
 
 /// Checks that the Helm chart has a value for every key in the operator and frontend configuration
-/// sections, because those keys differ between deployments.
+/// sections, because those keys differ between deployments. The value `settings` covers all cluster
+/// settings.
 #[test]
 fn chart_exposes_all_operator_and_frontend_config_keys() {
     let config_keys = keys(&serde_json::from_str(CONFIG_SCHEMA).unwrap(), true);
@@ -192,6 +194,7 @@ fn chart_exposes_all_operator_and_frontend_config_keys() {
         let prefix = format!("{section}.");
         let missing: Vec<&str> = config_keys
             .iter()
+            .filter(|key| DEFINITIONS.iter().all(|setting| setting.key != *key))
             .filter_map(|key| key.strip_prefix(&prefix))
             .filter(|key| !CONFIGMAP_TEMPLATE.contains(&format!("    [{section}.{key}]\n")))
             .filter(|key| !key.contains('.') && !text.contains(&format!("    {key} = ")))
