@@ -126,10 +126,9 @@ impl Elections {
     /// Returns the other voters that can take over the leadership of `group`. Such a voter is live,
     /// is not draining and has enough disk space.
     ///
-    /// If no voter qualifies and this node is draining, returns all other live voters. If this node
-    /// is only low on disk space, returns no voters. The leadership would otherwise move endlessly
-    /// between nodes with full disks. The same holds if all voters are leaving the cluster, and
-    /// each transfer would then interrupt the move of the group's replicas.
+    /// If no voter qualifies, a draining node also accepts a voter that is low on disk space. Only
+    /// a node that is shutting down accepts a draining voter. Any other transfer could be reversed
+    /// by the next leader, and the leadership would move endlessly.
     fn transfer_candidates(&self, group: &RaftGroup) -> Vec<NodeId> {
         let voters = group.raft.voter_ids().map(node_of);
         let others: Vec<NodeId> =
@@ -139,7 +138,11 @@ impl Elections {
         if !eligible.is_empty() || !self.membership.is_draining() || self.membership.is_leaving() {
             return eligible;
         }
-        let detector = self.membership.detector.lock();
-        others.into_iter().filter(|node| detector.is_live(*node)).collect()
+        let membership = &self.membership;
+        let is_acceptable = |node: &NodeId| {
+            let is_live = membership.detector.lock().is_live(*node);
+            is_live && (membership.is_shutting_down() || membership.is_staying(*node))
+        };
+        others.into_iter().filter(is_acceptable).collect()
     }
 }

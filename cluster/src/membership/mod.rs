@@ -244,15 +244,20 @@ impl Membership {
         !self.is_draining.swap(true, Ordering::Relaxed)
     }
 
-    /// Returns `true` if this node has started to drain, or an operator has requested a drain.
+    /// Returns `true` if this node has started to drain because its process is about to stop.
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.is_draining.load(Ordering::Relaxed)
+    }
+
+    /// Returns `true` if this node is shutting down, or an operator has requested a drain.
     pub(crate) fn is_draining(&self) -> bool {
-        self.is_draining.load(Ordering::Relaxed) || self.is_drain_requested(self.local_id())
+        self.is_shutting_down() || self.is_drain_requested(self.local_id())
     }
 
     /// Returns `true` if this node is being removed from the cluster, and is not shutting down.
     pub(crate) fn is_leaving(&self) -> bool {
         let state = self.topology().and_then(|it| Some(it.member(self.local_id())?.state));
-        state == Some(MemberState::Leaving) && !self.is_draining.load(Ordering::Relaxed)
+        state == Some(MemberState::Leaving) && !self.is_shutting_down()
     }
 
     /// Returns `true` if the metadata requires `node` to give up its leaderships and clients.
@@ -271,11 +276,17 @@ impl Membership {
         })
     }
 
+    /// Returns `true` if the peer `node` is neither shutting down nor drained.
+    pub(crate) fn is_staying(&self, node: NodeId) -> bool {
+        !self.peer_table.is_draining(node) && !self.is_drain_requested(node)
+    }
+
     /// Returns `true` if `node` can take over a leadership: it is live, is not draining and has
     /// disk space.
     pub(crate) fn can_lead(&self, node: NodeId) -> bool {
-        let is_staying = !self.peer_table.is_draining(node) && !self.is_drain_requested(node);
-        is_staying && !self.peer_table.is_low_on_space(node) && self.detector.lock().is_live(node)
+        self.is_staying(node)
+            && !self.peer_table.is_low_on_space(node)
+            && self.detector.lock().is_live(node)
     }
 
     /// Returns how much of the cluster this node reaches at this moment.

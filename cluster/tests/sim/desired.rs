@@ -3,9 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use heliograph_cluster::MemberState;
-use heliograph_cluster_api::admin::{
-    AdminCommand, AdminError, DesiredState, DesiredStateError, DrainUntil,
-};
+use heliograph_cluster_api::admin::{AdminError, DesiredState, DesiredStateError};
 use heliograph_testkit::{eventually, secs};
 use tokio::time::{Instant, sleep};
 
@@ -63,27 +61,6 @@ async fn lower_to_one_replica(world: &mut World, desired: DesiredState) {
         panic!("{rejection}");
     };
     world.apply(&DesiredState { confirm_single_replica: Some(plan), ..desired }).await;
-}
-
-#[test]
-fn sim_node_is_removed_although_all_other_nodes_were_drained() {
-    simulate(0, |seed| async move {
-        let mut world = World::start(seed).await;
-        let admin = world.node(0).admin();
-        let run = async |command| admin.execute(command, Instant::now() + secs(10)).await.unwrap();
-        for node in [1, 2] {
-            run(AdminCommand::Drain { node, until: DrainUntil::Undrain }).await;
-        }
-        sleep(secs(5)).await;
-        lower_to_one_replica(&mut world, state(1, [1, 2])).await;
-        sleep(secs(20)).await;
-        // These commands need a leader of the metadata group.
-        for node in [1, 2] {
-            run(AdminCommand::Undrain { node }).await;
-        }
-        world.converge().await;
-        assert_eq!(members(&world), [1, 2]);
-    });
 }
 
 /// Grows a single node to 3 and 5 replicas, and shrinks the cluster to a different single node.

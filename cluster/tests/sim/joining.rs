@@ -514,3 +514,18 @@ fn sim_running_node_that_is_replaced_is_cut_off() {
         eventually("the node is cut off", secs(15), is_cut_off).await;
     });
 }
+
+#[test]
+fn sim_leaders_stay_put_if_all_nodes_are_drained() {
+    run(|seed| async move {
+        let world = World::start(seed).await;
+        for node in 1..=3 {
+            world.run_admin_command(AdminCommand::Drain { node, until: DrainUntil::Undrain }).await;
+        }
+        let terms = async || {
+            sleep(secs(5)).await;
+            Vec::from_iter(world.status(0).await.groups.iter().map(|group| group.term))
+        };
+        assert_eq!(terms().await, terms().await);
+    });
+}

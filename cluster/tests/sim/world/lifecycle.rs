@@ -31,7 +31,7 @@ impl World {
     }
 
     /// Executes an admin command and retries it after temporary errors, as an operator would.
-    async fn run_admin_command(&self, command: AdminCommand) -> AdminOutcome {
+    pub(crate) async fn run_admin_command(&self, command: AdminCommand) -> AdminOutcome {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         eventually("the command succeeds", SETTLE_TIMEOUT, async || {
             let result = self.admin().execute(command.clone(), deadline).await;
