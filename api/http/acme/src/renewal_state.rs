@@ -139,7 +139,7 @@ pub(crate) fn next_renewal(
     txn: &mut Transaction<'_>,
     desired: &DesiredCert,
 ) -> Result<(u64, Vec<String>), TxnError> {
-    // Use the wall clock, because certificates expire in real time. The shard time (`txn.now()`)
+    // Use the wall clock, because certificates expire in real time. The confirmed date (`now`)
     // may be behind, because it ignores a large jump of the wall clock until the new date is
     // confirmed.
     let now_ms = txn.wall_clock()?;
