@@ -1,7 +1,7 @@
 //! Runs the requests of one listener through its axum router, with the checks, headers and metrics
 //! that all routes share.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use axum::{
     RequestPartsExt as _, Router,
@@ -13,11 +13,10 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use heliograph_cluster_api::storage;
 use heliograph_websocket as websocket;
-use http::{HeaderValue, Method, StatusCode, header, request::Parts};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header, request::Parts};
 use metrics::counter;
 use tokio::time::Instant;
 use tower::ServiceExt as _;
-use tower_http::cors::{AllowHeaders, Any, CorsLayer};
 
 use crate::{
     ConnectionContext, Problem, Scheme, codes,
@@ -35,12 +34,16 @@ use crate::{
 };
 
 /// `Strict-Transport-Security` value that makes browsers use only HTTPS for 1 year (RFC 6797).
-const HSTS_VALUE: &str = "max-age=31536000";
+const HSTS: HeaderValue = HeaderValue::from_static("max-age=31536000");
+/// The origins whose scripts may call a client port.
+const ALLOWED_ORIGINS: HeaderValue = HeaderValue::from_static("*");
 /// Response headers that scripts on other origins may read.
-const EXPOSED_HEADERS: &str = "Retry-After, RateLimit, RateLimit-Policy, WWW-Authenticate, \
-                               Accept-Ranges, Content-Disposition, Content-Range, ETag";
-/// Time for which a browser may cache a CORS preflight response. No browser allows more.
-const PREFLIGHT_MAX_AGE: Duration = Duration::from_secs(24 * 60 * 60);
+const EXPOSED_HEADERS: HeaderValue = HeaderValue::from_static(
+    "Retry-After, RateLimit, RateLimit-Policy, WWW-Authenticate, Accept-Ranges, \
+     Content-Disposition, Content-Range, ETag",
+);
+/// Seconds for which a browser may cache a CORS preflight response. No browser allows more.
+const PREFLIGHT_MAX_AGE: HeaderValue = HeaderValue::from_static("86400");
 /// Stands for a method that a path does not declare. The router could still have a handler for it,
 /// so the guard must treat it like any operation without a role.
 static UNDECLARED: HttpOperation = HttpOperation { id: String::new(), role: None };
@@ -69,12 +72,9 @@ impl Dispatcher {
                 counter!(REQUESTS, "route" => resource.name, "status" => status).increment(0);
             }
         }
-        let mut router = routes
+        let router = routes
             .take_router()
             .method_not_allowed_fallback(async || Problem::from(codes::METHOD_NOT_ALLOWED));
-        if is_client_port {
-            router = router.layer(cors_layer());
-        }
         let policy = Arc::new(Policy { routes, is_client_port });
         // `with_state` builds the services now, instead of once per request.
         let router = router
@@ -97,24 +97,15 @@ impl Dispatcher {
 
     /// Builds the response for a request that was rejected before it reached a handler.
     pub(crate) fn reject(&self, problem: Problem) -> Response {
-        self.policy.reject(problem)
+        let mut response = problem.into_response();
+        self.policy.add_cors_headers(response.headers_mut());
+        response
     }
 
     /// Returns `true` if the path is a health probe.
     pub(crate) fn is_probe(&self, path: &str) -> bool {
         self.policy.routes.resources.get(path).is_some_and(|resource| resource.is_probe)
     }
-}
-
-fn cors_layer() -> CorsLayer {
-    let exposed = EXPOSED_HEADERS.split(", ").map(|name| name.parse().expect("a valid name"));
-    CorsLayer::new()
-        .allow_origin(Any)
-        .allow_headers(AllowHeaders::mirror_request())
-        .expose_headers(exposed.collect::<Vec<_>>())
-        .max_age(PREFLIGHT_MAX_AGE)
-        // Only preflight responses depend on the request, and HTTP caches do not store those.
-        .vary([])
 }
 
 /// Collapses repeated slashes. A base URL with a trailing slash produces paths such as `//api`.
@@ -154,14 +145,14 @@ async fn around(State(policy): State<Arc<Policy>>, request: Request, next: Next)
     let mut audit_guard = policy.audit_guard(resource, &mut parts, &client).await;
     let authorized = policy.authorize(resource, &mut parts).await;
     let mut response = match authorized.and_then(|()| policy.admit(resource, &parts, &client)) {
-        Err(problem) => policy.reject(problem),
+        Err(problem) => problem.into_response(),
         // A path can serve both a web page and WebSocket upgrades.
         Ok((resource, permit))
             if !resource.protocols.is_empty() && upgrade::is_requested(&parts) =>
         {
-            let upgrade = policy.upgrade(resource, &parts, &client, permit);
-            upgrade.unwrap_or_else(|problem| policy.reject(problem))
+            policy.upgrade(resource, &parts, &client, permit).into_response()
         }
+        Ok((resource, _)) if parts.method == Method::OPTIONS => policy.options(resource, &parts),
         Ok((resource, _permit)) => {
             call_handler(resource, &client, Request::from_parts(parts, body), next).await
         }
@@ -170,11 +161,11 @@ async fn around(State(policy): State<Arc<Policy>>, request: Request, next: Next)
     for (name, value) in client.response_headers().iter() {
         headers.append(name, value.clone());
     }
-    if resource.is_some_and(|resource| resource.is_probe) {
-        headers.remove(header::ACCESS_CONTROL_ALLOW_ORIGIN);
-        headers.remove(header::ACCESS_CONTROL_EXPOSE_HEADERS);
-    } else if policy.is_client_port && client.origin().scheme == Scheme::Tls {
-        headers.insert(header::STRICT_TRANSPORT_SECURITY, HeaderValue::from_static(HSTS_VALUE));
+    if !resource.is_some_and(|resource| resource.is_probe) {
+        policy.add_cors_headers(headers);
+        if policy.is_client_port && client.origin().scheme == Scheme::Tls {
+            headers.insert(header::STRICT_TRANSPORT_SECURITY, HSTS);
+        }
     }
     let status = response.status().as_u16();
     if let Some(audit_guard) = &mut audit_guard {
@@ -192,18 +183,8 @@ async fn call_handler(
     request: Request,
     next: Next,
 ) -> Response {
-    let is_options = request.method() == Method::OPTIONS;
     let preconditions = Preconditions::of(request.headers());
     let mut response = next.run(request).await;
-    if is_options {
-        // The CORS layer does not know the methods of each path, and not every port has one.
-        let (mut head, _) = response.into_parts();
-        head.status = StatusCode::NO_CONTENT;
-        head.headers.remove(header::CONTENT_TYPE);
-        head.headers.insert(header::ALLOW, resource.allow_header());
-        head.headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, resource.allow_header());
-        return head.into_response();
-    }
     if response.status() == StatusCode::METHOD_NOT_ALLOWED {
         response.headers_mut().insert(header::ALLOW, resource.allow_header());
     }
@@ -215,13 +196,26 @@ async fn call_handler(
 }
 
 impl Policy {
-    /// Builds the response for a request that does not pass through the CORS layer.
-    fn reject(&self, problem: Problem) -> Response {
-        let cors_headers = [
-            (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*"),
-            (header::ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED_HEADERS),
-        ];
-        (self.is_client_port.then_some(cors_headers), problem).into_response()
+    /// Lets scripts on any origin read a response of a client port.
+    fn add_cors_headers(&self, headers: &mut HeaderMap) {
+        if self.is_client_port {
+            headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, ALLOWED_ORIGINS);
+            headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED_HEADERS);
+        }
+    }
+
+    /// Responds to an `OPTIONS` request, which may be a CORS preflight request.
+    fn options(&self, resource: &Resource, request: &Parts) -> Response {
+        let mut headers = HeaderMap::new();
+        headers.insert(header::ALLOW, resource.allow_header());
+        if self.is_client_port {
+            headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, resource.allow_header());
+            headers.insert(header::ACCESS_CONTROL_MAX_AGE, PREFLIGHT_MAX_AGE);
+            if let Some(names) = request.headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS) {
+                headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, names.clone());
+            }
+        }
+        (StatusCode::NO_CONTENT, headers).into_response()
     }
 
     /// Returns an audit guard if the port has an audit log. The guard is boxed, so that it does not
