@@ -6,22 +6,21 @@
 use std::{
     collections::BTreeSet,
     fs,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
-    sync::Arc,
+    net::{Ipv4Addr, SocketAddr},
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures_util::{SinkExt as _, StreamExt as _};
+use heliograph_http_testkit::{Request, TestServer};
 use heliograph_mosaic_client::MosaicConnection;
 use heliograph_mosaic_wire::{HEADER_BYTES, MessageHeader, MosaicMessage};
 use heliograph_server::{
-    ListenerConfig, Port, Security, Server, ServerConfig,
+    Port, Security,
     cpu::{Class, Usage},
 };
-use heliograph_testkit::{InMemoryRelay, cluster_with, eventually, free_addr, secs};
+use heliograph_testkit::{eventually, free_addr, secs};
 use http_body_util::BodyExt as _;
-use hyper::{Request, Response, body::Incoming};
-use hyper_util::rt::TokioIo;
+use hyper::{Response, body::Incoming};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Value, json};
@@ -34,18 +33,15 @@ use tokio_tungstenite::{
     WebSocketStream, client_async,
     tungstenite::{ClientRequestBuilder, Message},
 };
-use tokio_util::sync::CancellationToken;
 
 use crate::{clock, config, frontends};
 
-const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 /// Number of frames in one write. A turn per socket read must not be enough to pass.
 const BURST: u64 = 40;
 
 struct Node {
-    server: Server,
-    relay: Arc<InMemoryRelay>,
+    server: TestServer,
     mqtt: SocketAddr,
     mosaic: SocketAddr,
     /// The address that requests are forwarded from.
@@ -70,12 +66,8 @@ impl Node {
         let config = config::load(&dir.path().join("node.toml"), std::iter::empty()).unwrap();
         let metrics = PrometheusBuilder::new().build_recorder().handle();
         let all = frontends::build(&config, metrics, None, || Security::Plaintext, |_| {}).unwrap();
-        let relay = Arc::default();
-        let cluster = cluster_with(Arc::clone(&relay), frontends::entity_handlers(&all).unwrap());
-        let port = || ListenerConfig::new((LOOPBACK, 0).into(), Security::Plaintext);
-        let ports = ServerConfig { client: port(), admin: Some(port()), health: None };
-        let server = Server::start(ports, cluster, all, CancellationToken::new()).unwrap();
-        Self { server, relay, mqtt, mosaic, client: Ipv4Addr::new(198, 18, 0, 0) }
+        let server = TestServer::builder().admin_port().frontends(all).start();
+        Self { server, mqtt, mosaic, client: Ipv4Addr::new(198, 18, 0, 0) }
     }
 
     fn next_client(&mut self) -> String {
@@ -84,11 +76,11 @@ impl Node {
     }
 
     fn usage(&self, class: Class) -> Usage {
-        self.server.cpu_usage(class, self.client.into())
+        self.server.inner().cpu_usage(class, self.client.into())
     }
 
     fn new_api_key(&self) -> String {
-        self.relay.device(&format!("device-{}", self.client.to_bits())).expose().to_owned()
+        self.server.relay.device(&format!("device-{}", self.client.to_bits())).expose().to_owned()
     }
 
     async fn request(
@@ -98,21 +90,14 @@ impl Node {
         token: &str,
         body: &str,
     ) -> Response<Incoming> {
-        let tcp = TcpStream::connect(self.server.address(port).unwrap()).await.unwrap();
-        let (mut sender, io) =
-            hyper::client::conn::http1::handshake(TokioIo::new(tcp)).await.unwrap();
-        tokio::spawn(io);
         let (method, path) = line.split_once(' ').unwrap();
-        let request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header("host", "localhost")
-            .header("content-type", "application/json")
-            .header("authorization", format!("Bearer {token}"))
+        let request = Request::new(method, path)
             .header("x-mosa-timestamp", clock::since_epoch().as_secs())
-            .header("x-forwarded-for", self.next_client());
-        let response = sender.send_request(request.body(body.to_owned()).unwrap());
-        timeout(secs(60), response).await.expect(line).expect(line)
+            .header("x-forwarded-for", self.next_client())
+            .token(token)
+            .json(body)
+            .timeout(secs(60));
+        request.open(self.server.inner().address(port).unwrap()).await
     }
 
     async fn json(&mut self, port: Port, line: &str, body: &str) -> Value {
@@ -152,7 +137,7 @@ impl Node {
         let request = ClientRequestBuilder::new(format!("ws://localhost{path}").parse().unwrap())
             .with_sub_protocol(protocol)
             .with_header("x-forwarded-for", self.next_client());
-        let tcp = TcpStream::connect(self.server.local_addr()).await.unwrap();
+        let tcp = TcpStream::connect(self.server.address).await.unwrap();
         client_async(request, tcp).await.unwrap().0
     }
 

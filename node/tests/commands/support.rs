@@ -1,8 +1,8 @@
 //! Test helpers for running `heliograph` processes and sending HTTP requests to them.
 
 use std::{
-    io::{BufRead as _, BufReader, Read, Write as _},
-    net::TcpStream,
+    io::{BufRead as _, BufReader, Read},
+    net::{SocketAddr, TcpStream},
     path::Path,
     process::{Child, Command, Output, Stdio},
     sync::{Arc, Mutex},
@@ -10,11 +10,8 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use bytes::Bytes;
+use heliograph_http_testkit::{Request, raw};
 use heliograph_testkit::{eventually_blocking, free_ports, secs};
-use http_body_util::{BodyExt as _, Full};
-use hyper::Request;
-use hyper_util::rt::TokioIo;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -358,17 +355,16 @@ pub(crate) fn spawn_single_node(dir: &Path, cluster: &str, sections: &str) -> Ch
 
 /// A blocking HTTP client for one port of a node.
 pub(crate) struct HttpClient {
-    address: String,
+    address: SocketAddr,
 }
 
 impl HttpClient {
     pub(crate) fn new(url: &str) -> Self {
-        Self { address: url.strip_prefix("http://").unwrap().to_owned() }
+        Self { address: url.strip_prefix("http://").unwrap().parse().unwrap() }
     }
 
-    /// Returns the node's address as `host:port`.
-    pub(crate) fn address(&self) -> &str {
-        &self.address
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.address
     }
 
     /// Registers a device and returns its API key.
@@ -395,18 +391,15 @@ impl HttpClient {
     /// Starts a download, optionally from byte `offset`. Returns the stream, positioned at the
     /// start of the body.
     pub(crate) fn download(&self, path: &str, key: &str, offset: Option<usize>) -> TcpStream {
-        let mut stream = TcpStream::connect(&self.address).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-        let range = offset.map(|offset| format!("range: bytes={offset}-\r\n")).unwrap_or_default();
-        let headers = format!("host: {}\r\nauthorization: Bearer {key}\r\n{range}", self.address);
-        stream.write_all(format!("GET {path} HTTP/1.1\r\n{headers}\r\n").as_bytes()).unwrap();
-        let (mut head, mut byte) = (Vec::new(), [0]);
-        while !head.ends_with(b"\r\n\r\n") {
-            stream.read_exact(&mut byte).unwrap();
-            head.extend(byte);
-        }
-        let status = if offset.is_some() { b"HTTP/1.1 206" } else { b"HTTP/1.1 200" };
-        assert!(head.starts_with(status), "{}", utf8(&head));
+        let range = offset.map(|offset| format!("bytes={offset}-")).unwrap_or_default();
+        let request = Request::get(path).token(key).header("range", range);
+        let mut stream = raw::send_blocking(self.address, request.to_bytes());
+        stream.set_read_timeout(Some(secs(60))).unwrap();
+        raw::read_head_blocking(&mut stream).expect_status(if offset.is_some() {
+            206
+        } else {
+            200
+        });
         stream
     }
 
@@ -419,34 +412,27 @@ impl HttpClient {
         key: &str,
         body: &str,
     ) -> Option<(u16, Value)> {
-        let request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header("host", &self.address)
-            .header("content-type", "application/json")
-            .header("x-mosa-timestamp", unix_seconds().to_string())
-            .header("authorization", format!("Bearer {key}"))
-            .body(Full::new(Bytes::from(body.to_owned())))
-            .unwrap();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(async {
-            tokio::time::timeout(Duration::from_secs(15), self.exchange(request)).await.ok()?
-        })
+        let request = mosa_request(method, path, key)
+            .header("host", self.address)
+            .json(body)
+            .timeout(secs(15));
+        let response = block_on(async {
+            request.send_over(tokio::net::TcpStream::connect(self.address).await.ok()?).await.ok()
+        })?;
+        let body =
+            serde_json::from_slice(&response.body).unwrap_or_else(|_| response.text().into());
+        Some((response.status, body))
     }
+}
 
-    async fn exchange(&self, request: Request<Full<Bytes>>) -> Option<(u16, Value)> {
-        let stream = tokio::net::TcpStream::connect(&self.address).await.ok()?;
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.ok()?;
-        let exchange = async move {
-            let response = sender.send_request(request).await.ok()?;
-            let status = response.status().as_u16();
-            let body = response.into_body().collect().await.ok()?.to_bytes();
-            let as_text = || Value::String(String::from_utf8_lossy(&body).into_owned());
-            Some((status, serde_json::from_slice(&body).unwrap_or_else(|_| as_text())))
-        };
-        tokio::join!(exchange, connection).0
-    }
+/// Creates a request with a bearer token and the timestamp that the MOSA frontend requires.
+pub(crate) fn mosa_request(method: &str, path: &str, token: &str) -> Request {
+    Request::new(method, path).header("x-mosa-timestamp", unix_seconds()).token(token)
+}
+
+/// Runs `future` on a new runtime.
+pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
 /// Parses the JSON of a `cluster` command. The exit code must be 0, except that `cluster status`

@@ -2,19 +2,20 @@
 
 use std::{
     fs,
-    io::{Read as _, Write as _},
     net::TcpStream,
     path::{Path, PathBuf},
     process::Child,
     sync::Arc,
 };
 
+use heliograph_http_testkit::{Request, Response};
 use heliograph_testkit::{eventually_blocking, secs};
 use rustix::process::Signal;
 use rustls::{
     ClientConfig, ClientConnection, RootCertStore, StreamOwned, SupportedProtocolVersion,
 };
 use rustls_pki_types::{CertificateDer, ServerName, pem::PemObject as _};
+use tokio_rustls::TlsConnector;
 
 use crate::support::{self, utf8};
 
@@ -72,10 +73,9 @@ impl TlsNode {
         fs::read_to_string(&self.log).unwrap()
     }
 
-    /// Sends a GET request to the client port and returns the raw response.
-    pub(crate) fn get(&self, path: &str) -> Option<String> {
-        let request = format!("GET {path} HTTP/1.1\r\nhost: {HOST}\r\nconnection: close\r\n\r\n");
-        send_request(&self.tls, self.http, request.as_bytes())
+    /// Sends a GET request to the client port.
+    pub(crate) fn get(&self, path: &str) -> Option<Response> {
+        send_request(&self.tls, self.http, Request::get(path))
     }
 
     /// Kills the node with SIGKILL and waits for it to exit.
@@ -103,14 +103,14 @@ impl TlsNode {
 
     pub(crate) fn wait_until_ready(&self) {
         eventually_blocking(secs(120), || match self.get("/readyz") {
-            Some(response) if response.starts_with("HTTP/1.1 200") => Ok(()),
-            other => Err(other),
+            Some(response) if response.status == 200 => Ok(()),
+            other => Err(format!("{other:?}")),
         });
     }
 
     /// Returns the sum of all metric samples whose line starts with `series`.
     pub(crate) fn metric(&self, series: &str) -> f64 {
-        let response = self.get("/metrics").unwrap();
+        let response = self.get("/metrics").unwrap().text();
         let values = response.lines().filter_map(|line| line.strip_prefix(series));
         values.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
     }
@@ -144,13 +144,8 @@ pub(crate) fn init_tls(dir: &Path, args: &[&str]) {
 /// A TLS client connection to a node.
 pub(crate) type TlsStream = StreamOwned<ClientConnection, TcpStream>;
 
-/// Connects to a loopback port with TLS, trusting only the CAs in `client-ca.crt` in the `tls`
-/// directory.
-pub(crate) fn connect(
-    tls: &Path,
-    port: u16,
-    versions: &[&'static SupportedProtocolVersion],
-) -> Option<TlsStream> {
+/// Returns a TLS configuration that trusts only the CAs in `client-ca.crt` in the `tls` directory.
+fn client_config(tls: &Path, versions: &[&'static SupportedProtocolVersion]) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     for root in CertificateDer::pem_file_iter(tls.join("client-ca.crt")).unwrap() {
         roots.add(root.unwrap()).unwrap();
@@ -158,19 +153,30 @@ pub(crate) fn connect(
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider);
     let config = config.with_protocol_versions(versions).unwrap();
-    let config = Arc::new(config.with_root_certificates(roots).with_no_client_auth());
-    let tls = ClientConnection::new(config, ServerName::try_from(HOST).unwrap()).unwrap();
+    Arc::new(config.with_root_certificates(roots).with_no_client_auth())
+}
+
+/// Connects to a loopback port with TLS.
+pub(crate) fn connect(
+    tls: &Path,
+    port: u16,
+    versions: &[&'static SupportedProtocolVersion],
+) -> Option<TlsStream> {
+    let name = ServerName::try_from(HOST).unwrap();
+    let tls = ClientConnection::new(client_config(tls, versions), name).unwrap();
     Some(StreamOwned::new(tls, TcpStream::connect(("127.0.0.1", port)).ok()?))
 }
 
-/// Sends a raw request over TLS and returns everything received until the connection closes.
-pub(crate) fn send_request(tls: &Path, port: u16, request: &[u8]) -> Option<String> {
-    let mut stream = connect(tls, port, rustls::DEFAULT_VERSIONS)?;
-    stream.write_all(request).ok()?;
-    let mut response = Vec::new();
-    // Keep the bytes that were read, even if the connection closes with an error.
-    let _ = stream.read_to_end(&mut response);
-    Some(String::from_utf8_lossy(&response).into_owned())
+/// Sends a request to a loopback port with TLS. Returns `None` if there is no response.
+pub(crate) fn send_request(tls: &Path, port: u16, request: Request) -> Option<Response> {
+    let connector = TlsConnector::from(client_config(tls, rustls::DEFAULT_VERSIONS));
+    // A proxy may hold a request while a node restarts.
+    let request = request.header("host", format!("{HOST}:{port}")).timeout(secs(120));
+    support::block_on(async {
+        let tcp = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.ok()?;
+        let stream = connector.connect(ServerName::try_from(HOST).unwrap(), tcp).await.ok()?;
+        request.send_over(stream).await.ok()
+    })
 }
 
 /// Starts three nodes whose certificates are valid for `days` days.

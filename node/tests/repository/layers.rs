@@ -17,6 +17,9 @@ use serde_json::Value;
 const FRONTEND_DEPENDENCIES: &[&str] =
     &["heliograph-client", "heliograph-cluster-api", "heliograph-server", "heliograph-websocket"];
 
+/// The crates that any crate may use, but only as dev-dependencies. They are never released.
+const TEST_KITS: [&str; 2] = ["heliograph-testkit", "heliograph-http-testkit"];
+
 /// The workspace crates that each crate may depend on. `chaos-tests` drives the binary through the
 /// typed client, and uses `cluster` for simulation.
 pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
@@ -31,8 +34,11 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("heliograph-storage", &["heliograph-platform"]),
     // This crate is the interface between the frontends and the cluster.
     ("heliograph-cluster-api", &[]),
-    // Any crate may use the test kit, but only as a dev-dependency.
     ("heliograph-testkit", &["heliograph-cluster-api"]),
+    (
+        "heliograph-http-testkit",
+        &["heliograph-cluster-api", "heliograph-server", "heliograph-testkit"],
+    ),
     (
         "heliograph-cluster-state",
         &["heliograph-cluster-api", "heliograph-storage", "heliograph-transport"],
@@ -189,7 +195,7 @@ const LIBRARY_OWNERS: &[(&str, &[&str])] = &[
 ];
 
 /// A map from each package to its dependencies. Dev-dependencies are included only if they are
-/// workspace crates other than the test kit.
+/// workspace crates other than the test kits.
 type DependencyGraph = BTreeMap<String, BTreeSet<String>>;
 
 fn dependency_graph(metadata: &Value) -> DependencyGraph {
@@ -198,7 +204,7 @@ fn dependency_graph(metadata: &Value) -> DependencyGraph {
         dependencies
             .map(|dependency| (dependency["name"].as_str().unwrap(), &dependency["kind"]))
             .filter(|(name, kind)| {
-                *kind != "dev" || (name.starts_with("heliograph-") && *name != "heliograph-testkit")
+                *kind != "dev" || (name.starts_with("heliograph-") && !TEST_KITS.contains(name))
             })
             .map(|(name, _)| name.to_owned())
             .collect()
@@ -274,9 +280,11 @@ fn crates_depend_only_on_lower_layers() {
 #[test]
 fn frontend_crates_are_referenced_in_one_file() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    // A frontend is any crate other than the node that depends on the server crate.
+    // A frontend is any crate that depends on the server crate, except the node and the test kits.
     let is_frontend = |(name, uses): &&(&str, &[&str])| {
-        uses.contains(&"heliograph-server") && *name != "heliograph-node"
+        uses.contains(&"heliograph-server")
+            && *name != "heliograph-node"
+            && !TEST_KITS.contains(name)
     };
     let frontends =
         ALLOWED_DEPENDENCIES.iter().filter(is_frontend).map(|(name, _)| name.replace('-', "_"));

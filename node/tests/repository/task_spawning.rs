@@ -3,10 +3,11 @@
 use crate::sources::production_sources;
 
 /// Code that never runs in a node, and may therefore spawn detached tasks.
-const EXEMPT: [&str; 5] = [
+const EXEMPT: [&str; 6] = [
     "api/clients/rust",
     "api/frontends/mesh/sim",
     "api/frontends/mesh/src/simulated_week",
+    "api/http/testkit",
     "cluster/testkit",
     "transport/src/sim",
 ];

@@ -1,7 +1,8 @@
 //! Tests the audit log of admin requests.
 
-use std::{fs, io::Write as _, net::TcpStream, time::Duration};
+use std::{fs, time::Duration};
 
+use heliograph_http_testkit::{Request, raw};
 use heliograph_testkit::{eventually_blocking, secs};
 
 use crate::support::{self, DevCluster, HttpClient, heliograph, utf8};
@@ -25,17 +26,13 @@ fn audit_log_records_canceled_requests_and_keeps_strangers_apart() {
     }
     assert_eq!(admin_client.post("/admin/v1/rebalance", token, "").unwrap().0, 200);
     // A request is audited even if the client disconnects before the response.
-    let request = format!(
-        "POST /admin/v1/nodes/3/drain HTTP/1.1\r\nhost: {}\r\nauthorization: Bearer {token}\r\n\r\n",
-        admin_client.address()
-    );
+    let request = Request::new("POST", "/admin/v1/nodes/3/drain").token(token).to_bytes();
     let is_drained = || {
         let (_, status) = admin_client.get("/admin/v1/status", token).unwrap();
         status["nodes"][2]["state"] != "active"
     };
     let attempts = (0..200).take_while(|wait| {
-        let mut stream = TcpStream::connect(admin_client.address()).unwrap();
-        stream.write_all(request.as_bytes()).unwrap();
+        let stream = raw::send_blocking(admin_client.address(), &request);
         // Try to disconnect after the node has started the admin request, but before it responds.
         // The right moment is unknown, so wait 1 ms longer on each attempt.
         support::idle(Duration::from_millis(*wait));

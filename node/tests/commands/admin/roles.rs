@@ -1,13 +1,8 @@
 //! Tests named tokens, and the role that each admin route needs.
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    io::{Read as _, Write as _},
-    net::TcpStream,
-    path::Path,
-};
+use std::{collections::BTreeMap, fs, path::Path};
 
+use heliograph_http_testkit::Request;
 use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::{Value, json};
 
@@ -50,12 +45,8 @@ fn call(node: &HttpClient, method: &str, path: &str, token: &str, body: &str) ->
 /// Returns the status with which the guard rejects a request, or 417 if the guard allows it. The
 /// server rejects the `Expect` header after the guard has run, so the request changes nothing.
 fn guard_status(node: &HttpClient, method: &str, path: &str, token: &str) -> u16 {
-    let mut stream = TcpStream::connect(node.address()).unwrap();
-    let headers = format!("host: a\r\nexpect: nothing\r\nauthorization: Bearer {token}\r\n");
-    stream.write_all(format!("{method} {path} HTTP/1.1\r\n{headers}\r\n").as_bytes()).unwrap();
-    let mut start = [0; "HTTP/1.1 200".len()];
-    stream.read_exact(&mut start).unwrap();
-    utf8(&start[start.len() - 3..]).parse().unwrap()
+    let request = Request::new(method, path).header("expect", "nothing").token(token);
+    support::block_on(request.send(node.address())).status
 }
 
 fn create_token(node: &HttpClient, admin: &str, name: &str, role: &str) -> String {

@@ -1,13 +1,9 @@
 //! Runbook drills. Each test causes the problem behind an alert, checks the symptoms that the
 //! runbook lists, and applies the runbook's fix.
 
-use std::{
-    fs,
-    io::{Read as _, Write as _},
-    net::TcpStream,
-    time::Duration,
-};
+use std::{fs, io::Write as _, net::TcpStream, time::Duration};
 
+use heliograph_http_testkit::{Request, raw};
 use heliograph_testkit::{eventually_blocking, secs};
 use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use serde_json::{Value, json};
@@ -173,7 +169,7 @@ fn node_out_of_file_descriptors_accepts_again_after_restart() {
     node.wait_for_log("Too many open files");
     established.set_read_timeout(Some(TIMEOUT)).unwrap();
     established
-        .write_all(b"GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n")
+        .write_all(&Request::get("/metrics").header("connection", "close").to_bytes())
         .unwrap();
     let metrics = std::io::read_to_string(established).unwrap();
     let count = metrics.lines().find_map(|line| line.strip_prefix(ACCEPT_ERRORS_METRIC));
@@ -189,18 +185,15 @@ fn send_partial_requests(client: &HttpClient, key: &str) -> Vec<TcpStream> {
     const BODY_BYTES: usize = 250_000;
     let send_partial = |_| {
         let body = message("m1");
-        let request = format!(
-            "POST {SEND_PATH} HTTP/1.1\r\nhost: x\r\nx-mosa-timestamp: {}\r\n\
-             authorization: Bearer {key}\r\ncontent-type: application/json\r\n\
-             content-length: {BODY_BYTES}\r\n\r\n{body}{}",
-            support::unix_seconds(),
-            " ".repeat(BODY_BYTES - 1 - body.len())
-        );
+        let padding = " ".repeat(BODY_BYTES - 1 - body.len());
+        let request = support::mosa_request("POST", SEND_PATH, key)
+            .json(body + &padding)
+            .header("content-length", BODY_BYTES);
         let mut stream = TcpStream::connect(client.address()).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.set_write_timeout(Some(TIMEOUT)).unwrap();
         // Ignore write errors, because the node may reject the request at any time.
-        let _ = stream.write_all(request.as_bytes());
+        let _ = stream.write_all(&request.to_bytes());
         stream
     };
     (0..80).map(send_partial).collect()
@@ -225,10 +218,9 @@ fn raising_client_memory_limit_stops_rejections() {
     wait_until("requests use more memory than the old limit", held, |bytes| {
         *bytes > f64::from(16 << 20)
     });
-    let (mut last, mut response) = (requests.pop().unwrap(), [0; 12]);
+    let mut last = requests.pop().unwrap();
     last.write_all(b" ").unwrap();
-    last.read_exact(&mut response).unwrap();
-    assert_eq!(utf8(&response), "HTTP/1.1 202");
+    raw::read_head_blocking(&mut last).expect_status(202);
     assert_eq!(metric(&node.client, REJECTIONS_METRIC, &[]), 0.0);
 }
 

@@ -8,6 +8,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use heliograph_http_testkit::{Request, raw};
 use heliograph_testkit::{eventually_blocking, secs};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Value, json};
@@ -342,35 +343,15 @@ fn exercise_invalid_requests(alice: &TestDevice, canaries: &mut Canaries) {
         .post(send, &canaries.add_ascii("unknown API key", Retention::Never), "{}")
         .unwrap();
     assert_eq!(status, 401);
-    let key = &alice.key;
+    let mut canary = |name| canaries.add_ascii(name, Retention::Never);
+    let push = || Request::get("/api/v1/push").token(&alice.key);
     for (status, request) in [
-        (
-            "400",
-            format!(
-                "GET {} nonsense",
-                canaries.add_ascii("malformed request line", Retention::Never)
-            ),
-        ),
-        (
-            "401",
-            format!(
-                "GET /api/v1/push HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {key}\r\nx-mosa-timestamp: {}",
-                canaries.add_ascii("invalid timestamp", Retention::Never),
-            ),
-        ),
-        (
-            "406",
-            format!(
-                "GET /api/v1/push HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {key}\r\naccept: {}",
-                canaries.add_ascii("unknown media type", Retention::Never),
-            ),
-        ),
+        (400, format!("GET {} nonsense\r\n\r\n", canary("malformed request line")).into_bytes()),
+        (401, push().header("x-mosa-timestamp", canary("invalid timestamp")).to_bytes()),
+        (406, push().header("accept", canary("unknown media type")).to_bytes()),
     ] {
-        let mut stream = TcpStream::connect(alice.client.address()).unwrap();
-        write!(stream, "{request}\r\nconnection: close\r\n\r\n").unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
+        let mut stream = raw::send_blocking(alice.client.address(), request);
+        raw::read_head_blocking(&mut stream).expect_status(status);
     }
 }
 
@@ -478,13 +459,7 @@ fn exercise_websockets(
 
 /// Receives a message over Server-Sent Events.
 fn exercise_sse(bob: &TestDevice) {
-    let address = bob.client.address();
-    let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-    let path = "/api/v1/messages/stream";
-    let key = &bob.key;
-    write!(stream, "GET {path} HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {key}\r\n\r\n")
-        .unwrap();
+    let mut stream = bob.client.download("/api/v1/messages/stream", &bob.key, None);
     let (mut received, mut buf) = (String::new(), [0; 4096]);
     while !received.contains("\"content\"") {
         let length = stream.read(&mut buf).unwrap();

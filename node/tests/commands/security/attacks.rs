@@ -4,11 +4,7 @@
 //! that exhaust memory with many clients are in
 //! `chaos-tests/tests/scenarios/resource_exhaustion.rs`.
 
-use std::{
-    io::{Read as _, Write as _},
-    net::TcpStream,
-    time::Duration,
-};
+use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_client::{
@@ -16,6 +12,7 @@ use heliograph_client::{
     MessageSender, OutgoingMessage,
 };
 use heliograph_cluster_api::{AcceptPolicy, ContactState, model::DeviceId};
+use heliograph_http_testkit::raw;
 use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
@@ -338,19 +335,12 @@ fn use_evicted_api_key(fixture: &Fixture) {
 /// Attack: starts large unauthenticated requests so that nodes buffer the bodies. Nodes must reject
 /// these requests without reading the body.
 fn send_partial_bodies(fixture: &Fixture) {
-    for (path, status_line) in [(SEND_PATH, "HTTP/1.1 401"), (REGISTER_PATH, "HTTP/1.1 413")] {
+    for (path, status) in [(SEND_PATH, 401), (REGISTER_PATH, 413)] {
         for node in &fixture.nodes {
-            let mut stream = TcpStream::connect(node.address()).unwrap();
-            let now = support::unix_seconds();
-            write!(
-                stream,
-                "POST {path} HTTP/1.1\r\nhost: x\r\nx-mosa-timestamp: {now}\r\n\
-                 content-type: application/json\r\ncontent-length: 262144\r\n\r\n{{"
-            )
-            .unwrap();
-            let mut response = [0; 12];
-            stream.read_exact(&mut response).unwrap();
-            assert_eq!(support::utf8(&response), status_line, "{path}");
+            let request =
+                support::mosa_request("POST", path, "").json("{").header("content-length", 262_144);
+            let mut stream = raw::send_blocking(node.address(), request.to_bytes());
+            assert_eq!(raw::read_head_blocking(&mut stream).status, status, "{path}");
         }
     }
 }

@@ -8,6 +8,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::BytesMut;
 use futures_util::{SinkExt as _, StreamExt as _};
+use heliograph_http_testkit::Request;
 use heliograph_mosaic_client::MosaicConnection;
 use heliograph_mosaic_wire::{
     Filter, FilterElement, Kind, MosaicMessage, PublicKey, RecordDraft, SecretKey, Timestamp,
@@ -155,7 +156,7 @@ async fn flood_with_queries(address: SocketAddr, server: PublicKey) {
 }
 
 /// Sends Hello messages, which no rate limit covers, as fast as the node reads them.
-async fn flood_with_hellos(address: &str) {
+async fn flood_with_hellos(address: SocketAddr) {
     let mut hellos = BytesMut::new();
     (0..2_000).for_each(|_| MosaicMessage::Hello(0, Vec::new()).encode(&mut hellos));
     let hellos = tungstenite::Message::Binary(hellos.freeze());
@@ -195,13 +196,13 @@ async fn flood_with_pings(address: SocketAddr) {
 }
 
 /// Pipelines requests for `path` on many connections, from the same address as the honest device.
-async fn flood_with_requests(address: &str, path: &str) {
-    let requests = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\n\r\n").repeat(100);
+async fn flood_with_requests(address: SocketAddr, path: &str) {
+    let requests = Request::get(path).to_bytes().repeat(100);
     for _ in 0..15 * CONNECTIONS {
         let (mut input, mut output) = TcpStream::connect(address).await.unwrap().into_split();
         let requests = requests.clone();
         tokio::spawn(async move { copy(&mut input, &mut sink()).await });
-        tokio::spawn(async move { while output.write_all(requests.as_bytes()).await.is_ok() {} });
+        tokio::spawn(async move { while output.write_all(&requests).await.is_ok() {} });
     }
 }
 

@@ -3,12 +3,11 @@
 
 use std::{
     fs,
-    io::{Read as _, Write as _},
-    net::TcpStream,
     path::Path,
     process::{Child, Command, Stdio},
 };
 
+use heliograph_http_testkit::Request;
 use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::json;
 
@@ -99,10 +98,9 @@ fn start_acme_cluster(
     }
     // A client that trusts only Pebble's root certificate must be able to connect to every node.
     let root = eventually_blocking(secs(30), || {
-        let request = format!("GET /roots/0 HTTP/1.0\r\nhost: {}\r\n\r\n", tls_cluster::HOST);
-        let response =
-            tls_cluster::send_request(&dir.join("tls"), management_port, request.as_bytes());
-        let response = response.ok_or("Pebble did not respond")?;
+        let request = Request::get("/roots/0");
+        let response = tls_cluster::send_request(&dir.join("tls"), management_port, request);
+        let response = response.ok_or("Pebble did not respond")?.text();
         response
             .find("-----BEGIN")
             .map(|index| response[index..].to_owned())
@@ -165,12 +163,10 @@ fn cluster_obtains_certificate_with_http_challenge() {
     let (_nodes, _ca_processes) =
         start_acme_cluster(dir.path(), |_| (http_ports[1], CLOSED_PORT), listen);
     for port in http_ports {
-        let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        write!(stream, "GET /x HTTP/1.1\r\nhost: {}\r\n\r\n", tls_cluster::HOST).unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        let location = format!("location: https://{}/x\r\n", tls_cluster::HOST);
-        assert!(response.starts_with("HTTP/1.1 308") && response.contains(&location), "{response}");
+        let request = Request::get("/x").header("host", tls_cluster::HOST);
+        let response = support::block_on(request.send(([127, 0, 0, 1], port).into()));
+        let location = format!("https://{}/x", tls_cluster::HOST);
+        assert_eq!((response.status, response.header("location")), (308, Some(&*location)));
     }
 }
 

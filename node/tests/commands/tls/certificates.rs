@@ -44,7 +44,7 @@ fn certificate_and_ca_rotation_keeps_peers_connected() {
     }
     for node in &nodes {
         assert!(node.days_left("peer") > 390.0 && node.days_left("client") > 390.0);
-        assert!(node.get("/readyz").unwrap().starts_with("HTTP/1.1 200"));
+        node.get("/readyz").unwrap().expect_status(200);
     }
     assert_eq!(connects(&nodes), connects_before, "no peer connection should have been reopened");
 

@@ -8,10 +8,11 @@ use std::{
     thread,
 };
 
+use heliograph_http_testkit::Request;
 use heliograph_testkit::{eventually_blocking, secs};
 
 use crate::{
-    support::{self, PUBLIC_KEY},
+    support::{self, PUBLIC_KEY, mosa_request},
     tls_cluster::{self, HOST, TlsNode},
 };
 
@@ -189,54 +190,40 @@ impl<'a> Proxy<'a> {
         }
     }
 
-    /// Sends a request through the proxy and returns the raw response.
-    fn request(&self, request_line: &str, headers: &str, body: &[u8]) -> String {
-        let head = format!(
-            "{request_line} HTTP/1.1\r\nhost: {HOST}:{}\r\nx-mosa-timestamp: {}\r\n{headers}\r\n",
-            self.port,
-            support::unix_seconds()
-        );
-        let request = [head.as_bytes(), body].concat();
-        tls_cluster::send_request(&self.dir.join("tls"), self.port, &request).unwrap_or_default()
+    /// Sends a request through the proxy. Returns the body if the response has `status`, and
+    /// otherwise a description of the failure.
+    fn send(&self, request: Request, status: u16) -> Result<String, String> {
+        match tls_cluster::send_request(&self.dir.join("tls"), self.port, request) {
+            Some(response) if response.status == status => Ok(response.text()),
+            other => Err(format!("{}: {other:?}", self.name)),
+        }
     }
 
-    fn post(&self, path: &str, key: &str, body: &str) -> String {
-        let headers = format!(
-            "connection: close\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\
-             authorization: Bearer {key}\r\n",
-            body.len()
-        );
-        self.request(&format!("POST {path}"), &headers, body.as_bytes())
-    }
-
-    fn get(&self, path: &str, key: &str) -> String {
-        let headers = format!("connection: close\r\nauthorization: Bearer {key}\r\n");
-        self.request(&format!("GET {path}"), &headers, b"")
+    fn get(&self, path: &str, key: &str) -> Result<String, String> {
+        self.send(mosa_request("GET", path, key), 200)
     }
 
     /// Registers a device and returns its API key.
     fn register(&self, device: &str) -> String {
         let body = format!(r#"{{"device_id":"{device}","public_key":"{PUBLIC_KEY}"}}"#);
-        let response =
-            eventually_blocking(secs(30), || match self.post("/api/v1/auth/register", "", &body) {
-                response if response.starts_with("HTTP/1.1 200") => Ok(response),
-                response => Err(response),
-            });
+        let response = eventually_blocking(secs(30), || {
+            self.send(mosa_request("POST", "/api/v1/auth/register", "").json(&body), 200)
+        });
         response.split(r#""api_key":""#).nth(1).unwrap().split('"').next().unwrap().to_owned()
     }
 
     /// Asserts that WebSocket upgrades and long polling work through the proxy.
     fn assert_websocket_and_long_poll_work(&self, key: &str) {
-        let status = self.get("/api/v1/gateway/status", "");
+        let status = self.get("/api/v1/gateway/status", "").unwrap();
         let address = format!(r#""websocket_url":"wss://{HOST}:{}/ws""#, self.port);
         assert!(status.contains(&address), "{}: {status}", self.name);
-        let upgrade = "connection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
-                       sec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
-        // Send a masked close frame, so that the server closes the connection.
-        let upgraded = self.request("GET /ws", upgrade, &[0x88, 0x80, 0, 0, 0, 0]);
-        assert!(upgraded.starts_with("HTTP/1.1 101"), "{}: {upgraded}", self.name);
-        let polled = self.get("/api/v1/messages/receive/alice?wait=2", key);
-        assert!(polled.starts_with("HTTP/1.1 200") && polled.contains("[]"), "{polled}");
+        let upgrade = Request::get("/ws")
+            .header("connection", "upgrade")
+            .header("upgrade", "websocket")
+            .header("sec-websocket-version", 13)
+            .header("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ==");
+        self.send(upgrade, 101).unwrap();
+        assert_eq!(self.get("/api/v1/messages/receive/alice?wait=2", key).unwrap(), "[]");
     }
 }
 
@@ -252,10 +239,8 @@ fn send_until_stopped(
         let body = format!(
             r#"{{"recipient_id":"bob","message_id":"m{number}","priority":"normal","content":"aGk="}}"#
         );
-        let response = proxy.post("/api/v1/messages/send", alice, &body);
-        if !response.starts_with("HTTP/1.1 202") {
-            return Err(format!("{}, message {number}: {response:?}", proxy.name));
-        }
+        let request = mosa_request("POST", "/api/v1/messages/send", alice).json(body);
+        proxy.send(request, 202).map_err(|error| format!("message {number}: {error}"))?;
         if stop.load(Ordering::Relaxed) {
             return Ok(number + 1);
         }
@@ -273,10 +258,7 @@ fn rolling_restart_behind_documented_proxies_fails_no_request() {
     let alice = proxies[0].register("alice");
     proxies[0].register("bob");
     for proxy in &proxies {
-        eventually_blocking(secs(30), || match proxy.get("/readyz", "") {
-            response if response.starts_with("HTTP/1.1 200") => Ok(()),
-            response => Err(response),
-        });
+        eventually_blocking(secs(30), || proxy.get("/readyz", ""));
         proxy.assert_websocket_and_long_poll_work(&alice);
     }
     with_traffic(&proxies, &alice, || {
@@ -306,10 +288,7 @@ fn clients_behind_haproxy_have_separate_registration_limits() {
         });
     }
     let proxy = Proxy::haproxy(dir.path(), &nodes);
-    eventually_blocking(secs(30), || match proxy.get("/readyz", "") {
-        response if response.starts_with("HTTP/1.1 200") => Ok(()),
-        response => Err(response),
-    });
+    eventually_blocking(secs(30), || proxy.get("/readyz", ""));
     for number in 1..=11 {
         assert_eq!(proxy.register_from(&format!("127.0.1.{number}"), &format!("a{number}")), "200");
     }

@@ -1,29 +1,22 @@
 //! The real mesh frontend on an in-memory cluster, running on Tokio's paused clock.
 
 use std::{
-    net::SocketAddr,
     sync::{Arc, OnceLock, mpsc},
     time::Duration,
 };
 
-use bytes::Bytes;
 use heliograph_cluster_api::{
     Clock, ClusterServices, Entropy, Env,
     entities::{Entities, HandlerRegistry},
 };
-use heliograph_server::{
-    Frontend, FrontendContext, ListenerConfig, Security, Server, ServerBuilder, ServerConfig,
-    Subnet,
-};
+use heliograph_http_testkit::{Request, TestServer};
+use heliograph_server::{Frontend, FrontendContext, ServerBuilder, Subnet};
 use heliograph_tasks::Supervisor;
 use heliograph_testkit::{InMemoryEntities, with_lost_responses};
-use http::Request;
-use http_body_util::{BodyExt as _, Full};
-use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
-use tokio::{io::DuplexStream, net::TcpStream, task::spawn_blocking, time::Instant};
+use tokio::{io::DuplexStream, task::spawn_blocking, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -76,7 +69,7 @@ impl Frontend for ExposedFrontend {
 
 /// A relay that serves web users over HTTP, and gateways over in-memory MQTT connections.
 pub(super) struct Relay {
-    server: Server,
+    server: TestServer,
     registry: Arc<SessionRegistry>,
 }
 
@@ -87,24 +80,18 @@ impl Relay {
         let backend = Arc::new(InMemoryEntities::with_timers(handlers, Arc::clone(&clock)));
         tokio::spawn(Arc::clone(&backend).run_timers());
         let entropy = Arc::new(SeededEntropy(Mutex::new(StdRng::seed_from_u64(seed))));
-        let cluster = ClusterServices {
-            entities: with_lost_responses(&Entities::new(backend)),
-            env: Env { clock, entropy },
-            ..heliograph_testkit::cluster()
-        };
-        let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
+        let (entities, env) =
+            (with_lost_responses(&Entities::new(backend)), Env { clock, entropy });
         let (messages, answers) = (Some(QUOTA), Some(QUOTA));
         let config = MeshConfig {
             trusted_networks: Subnet::LOOPBACK.to_vec(),
             plans: vec![Plan { name: "free".into(), messages, answers, ..Plan::default() }],
-            ..MeshConfig::new(any_port)
+            ..MeshConfig::new(TestServer::ANY_PORT)
         };
         let registry = Arc::new(OnceLock::new());
-        let frontend: Box<dyn Frontend> =
-            Box::new(ExposedFrontend(MeshFrontend::new(config).unwrap(), Arc::clone(&registry)));
-        let client = ListenerConfig::new(any_port, Security::Plaintext);
-        let ports = ServerConfig { client, admin: None, health: None };
-        let server = Server::start(ports, cluster, [frontend], CancellationToken::new()).unwrap();
+        let server = TestServer::builder()
+            .frontend(ExposedFrontend(MeshFrontend::new(config).unwrap(), Arc::clone(&registry)))
+            .start_with(|cluster| ClusterServices { entities, env, ..cluster });
         Self { server, registry: Arc::clone(registry.get().unwrap()) }
     }
 
@@ -128,21 +115,12 @@ impl Relay {
         let (_running, finished) = mpsc::channel::<()>();
         spawn_blocking(move || finished.recv_timeout(REQUEST_TIMEOUT));
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let request = Request::builder()
-            .method(method)
-            .uri(format!("/api/v1/mesh/{path}"))
-            .header("host", "localhost")
+        let request = Request::new(method, &format!("/api/v1/mesh/{path}"))
             .header("connection", "close")
-            .header("content-type", "application/json")
-            .header("authorization", format!("Bearer {token}"))
-            .body(Full::<Bytes>::from(body));
-        let stream = TokioIo::new(TcpStream::connect(self.server.local_addr()).await.unwrap());
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.unwrap();
-        tokio::spawn(connection);
-        let (head, body) = sender.send_request(request.unwrap()).await.unwrap().into_parts();
-        let body: Value =
-            serde_json::from_slice(&body.collect().await.unwrap().to_bytes()).unwrap();
-        assert!(head.status.is_success(), "{method} {path}: {body}");
-        body
+            .token(token)
+            .json(body);
+        let response = request.send(self.server.address).await;
+        assert!((200..300).contains(&response.status), "{method} {path}: {response:?}");
+        response.json()
     }
 }

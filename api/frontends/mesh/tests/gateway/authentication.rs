@@ -4,15 +4,12 @@ use std::{net::SocketAddr, time::Duration};
 
 use futures_util::{SinkExt as _, StreamExt as _};
 use heliograph_cluster_api::Env;
+use heliograph_http_testkit::raw;
 use heliograph_mesh::{ExternalIssuer, IssuerKeys, MeshConfig};
 use heliograph_mesh_wire::NodeNum;
 use jsonwebtoken::{EncodingKey, Header};
 use serde_json::{Value, json};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-    time::timeout,
-};
+use tokio::{io::AsyncWriteExt as _, time::timeout};
 use tokio_tungstenite::tungstenite::{Message, client::IntoClientRequest as _};
 
 use crate::support::{MeshTestNode, TEST_TIMEOUT, TestUser, fake_cluster, free_addr};
@@ -134,25 +131,18 @@ async fn request_completing_after_account_deletion_is_rejected() {
     let node = MeshTestNode::start(&fake_cluster());
     let user = TestUser::sign_in(node.client_addr, 1).await;
     let body = r#"{"count":1}"#;
-    let head = format!(
-        "POST /api/v1/mesh/packet-ids HTTP/1.1\r\nhost: localhost\r\nexpect: 100-continue\r\n\
-         authorization: Bearer {}\r\ncontent-length: {}\r\n\r\n",
-        user.token,
-        body.len()
-    );
-    let mut stream = TcpStream::connect(node.client_addr).await.unwrap();
-    stream.write_all(head.as_bytes()).await.unwrap();
+    let head = user
+        .new_request("POST", "packet-ids")
+        .header("expect", "100-continue")
+        .header("content-length", body.len());
+    let mut stream = raw::send(node.client_addr, head.to_bytes()).await;
     // The server sends `100 Continue` after it has checked the token, when it starts to read the
     // body.
-    let mut interim = [0; 25];
-    timeout(TEST_TIMEOUT, stream.read_exact(&mut interim)).await.unwrap().unwrap();
-    assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
+    raw::read_response(&mut stream).await.unwrap().expect_status(100);
 
     assert_eq!(user.request("DELETE", "account", Value::Null).await.0, 200);
     stream.write_all(body.as_bytes()).await.unwrap();
-    let mut status = [0; 12];
-    timeout(TEST_TIMEOUT, stream.read_exact(&mut status)).await.unwrap().unwrap();
-    assert_eq!(std::str::from_utf8(&status), Ok("HTTP/1.1 401"));
+    raw::read_response(&mut stream).await.unwrap().expect_status(401);
 }
 
 #[tokio::test]

@@ -86,10 +86,8 @@ impl FakeBtcPay {
         let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
         let signature = format!("sha256={}", hex::encode(hmac::sign(&key, body.as_bytes())));
         let path = "/api/v1/mesh/billing/webhook/btcpay";
-        let request =
-            Request::post(path).header("host", "localhost").header("btcpay-sig", signature);
-        let request = request.body(Full::<Bytes>::from(body)).unwrap();
-        crate::support::send_json(node.client_addr, request).await.0
+        let request = heliograph_http_testkit::Request::new("POST", path).timeout(TEST_TIMEOUT);
+        request.header("btcpay-sig", signature).body(body).send(node.client_addr).await.status
     }
 }
 

@@ -6,15 +6,13 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use ed25519_dalek::{Signer as _, SigningKey};
 use heliograph_cluster_api::{ClusterServices, entities::HandlerRegistry};
+use heliograph_http_testkit::{NoAdminAuth, Request, TestServer};
 use heliograph_mesh::{MeshConfig, MeshFrontend};
 use heliograph_mesh_wire::{Data, NodeNum, SecretKey};
-use heliograph_server::{
-    Frontend, FrontendContext, ListenerConfig, Port, Security, Server, ServerBuilder, ServerConfig,
-    Subnet,
-};
+use heliograph_server::Subnet;
 use heliograph_testkit::eventually;
 pub use heliograph_testkit::free_addr;
-use http::{Request, Response, header};
+use http::Response;
 use http_body_util::{BodyExt as _, Full};
 use hyper::{
     body::{Bytes, Incoming},
@@ -22,39 +20,17 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
-use tokio::{net::TcpStream, time::timeout};
-use tokio_util::sync::CancellationToken;
+use tokio::time::timeout;
 
 /// Timeout for each test step. The value is high because simulated packets take seconds of airtime.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Returns a Meshtastic frontend that trusts radios on loopback addresses.
-fn mesh_frontend(config: MeshConfig) -> Box<dyn Frontend> {
-    let config = MeshConfig { trusted_networks: Subnet::LOOPBACK.to_vec(), ..config };
-    Box::new(MeshFrontend::new(config).unwrap())
-}
-
-/// A frontend that allows all admin requests. In production, the admin frontend authenticates them.
-struct NoAdminAuth;
-
-impl Frontend for NoAdminAuth {
-    fn name(&self) -> &'static str {
-        "unlocked"
-    }
-
-    fn register(self: Box<Self>, _: &FrontendContext, builder: &mut ServerBuilder<'_>) {
-        builder.routes(Port::Admin).guard(&Arc::new(()), |_, _, _| Box::pin(async { Ok(()) }));
-    }
-}
 
 pub fn fake_cluster() -> ClusterServices {
     fake_cluster_with(Arc::default())
 }
 
 pub fn fake_cluster_with(relay: Arc<heliograph_testkit::InMemoryRelay>) -> ClusterServices {
-    let handlers =
-        HandlerRegistry::new(mesh_frontend(MeshConfig::new(free_addr())).entity_handlers())
-            .unwrap();
+    let handlers = HandlerRegistry::new(heliograph_mesh::entity_handlers()).unwrap();
     heliograph_testkit::cluster_with(relay, handlers)
 }
 
@@ -68,7 +44,7 @@ pub fn fake_cluster_with_secrets() -> (ClusterServices, Arc<heliograph_testkit::
 
 /// A test node that serves web users, operators and radios.
 pub struct MeshTestNode {
-    _server: Server,
+    _server: TestServer,
     pub client_addr: SocketAddr,
     pub admin_addr: SocketAddr,
     pub mqtt_url: String,
@@ -79,29 +55,28 @@ impl MeshTestNode {
         Self::start_with(cluster, MeshConfig::new(free_addr()))
     }
 
+    /// Starts a node that trusts radios on loopback addresses.
     pub fn start_with(cluster: &ClusterServices, config: MeshConfig) -> Self {
-        Self::start_frontend(cluster, config.listen, mesh_frontend(config))
+        Self::start_frontend(
+            cluster,
+            MeshConfig { trusted_networks: Subnet::LOOPBACK.to_vec(), ..config },
+        )
     }
 
     /// Starts a node that requires a password from every gateway.
     pub fn start_untrusting(cluster: &ClusterServices) -> Self {
-        let config = MeshConfig::new(free_addr());
-        Self::start_frontend(cluster, config.listen, Box::new(MeshFrontend::new(config).unwrap()))
+        Self::start_frontend(cluster, MeshConfig::new(free_addr()))
     }
 
-    fn start_frontend(
-        cluster: &ClusterServices,
-        mqtt_addr: SocketAddr,
-        mesh: Box<dyn Frontend>,
-    ) -> Self {
-        let port = || ListenerConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
-        let ports = ServerConfig { client: port(), admin: Some(port()), health: None };
-        let shutdown = CancellationToken::new();
-        let server =
-            Server::start(ports, cluster.clone(), vec![mesh, Box::new(NoAdminAuth)], shutdown)
-                .unwrap();
-        let (client_addr, admin_addr) = (server.local_addr(), server.address(Port::Admin).unwrap());
-        Self { client_addr, admin_addr, _server: server, mqtt_url: format!("mqtt://{mqtt_addr}") }
+    fn start_frontend(cluster: &ClusterServices, config: MeshConfig) -> Self {
+        let mqtt_url = format!("mqtt://{}", config.listen);
+        let server = TestServer::builder()
+            .admin_port()
+            .frontend(MeshFrontend::new(config).unwrap())
+            .frontend(NoAdminAuth)
+            .start_with(|_| cluster.clone());
+        let (client_addr, admin_addr) = (server.address, server.admin_addr());
+        Self { _server: server, client_addr, admin_addr, mqtt_url }
     }
 
     /// Registers a radio as a gateway that may connect from any network, and returns its password.
@@ -113,25 +88,22 @@ impl MeshTestNode {
 
     /// Sends a POST request to the admin API and returns the status and JSON body.
     pub async fn admin_post(&self, path: &str, body: Value) -> (u16, Value) {
-        let request = Request::post(format!("/admin/v1/mesh/{path}")).header("host", "localhost");
-        let request = request.header("content-type", "application/json");
-        send_json(self.admin_addr, request.body(Full::from(body.to_string())).unwrap()).await
+        send_json(self.admin_addr, admin_request("POST", path).json(body)).await
     }
 
     /// Sends a DELETE request to the admin API and returns the status and JSON body.
     pub async fn admin_delete(&self, path: &str) -> (u16, Value) {
-        let request = Request::delete(format!("/admin/v1/mesh/{path}")).header("host", "localhost");
-        send_json(self.admin_addr, request.body(Full::default()).unwrap()).await
+        send_json(self.admin_addr, admin_request("DELETE", path)).await
     }
 
     /// Sends a GET request to the admin API, asserts status 200 and returns the JSON body.
     pub async fn admin_get(&self, path: &str) -> Value {
-        let request = Request::get(format!("/admin/v1/mesh/{path}")).header("host", "localhost");
-        let (status, response) =
-            send_json(self.admin_addr, request.body(Full::default()).unwrap()).await;
-        assert_eq!(status, 200, "{response}");
-        response
+        admin_request("GET", path).send(self.admin_addr).await.expect_status(200).json()
     }
+}
+
+fn admin_request(method: &str, path: &str) -> Request {
+    Request::new(method, &format!("/admin/v1/mesh/{path}")).timeout(TEST_TIMEOUT)
 }
 
 /// A web user with a bearer token.
@@ -166,6 +138,13 @@ impl TestUser {
         user
     }
 
+    /// Creates an API request that has the user's token.
+    pub fn new_request(&self, method: &str, path: &str) -> Request {
+        Request::new(method, &format!("/api/v1/mesh/{path}"))
+            .token(&self.token)
+            .timeout(TEST_TIMEOUT)
+    }
+
     pub async fn request(&self, method: &str, path: &str, body: Value) -> (u16, Value) {
         self.request_with_key(method, path, body, "").await
     }
@@ -181,19 +160,9 @@ impl TestUser {
         body: Value,
         idempotency_key: &str,
     ) -> (u16, Value) {
-        let mut request = Request::builder()
-            .method(method)
-            .uri(format!("/api/v1/mesh/{path}"))
-            .header(header::HOST, "localhost")
-            .header(header::CONTENT_TYPE, "application/json");
-        if !self.token.is_empty() {
-            request = request.header(header::AUTHORIZATION, format!("Bearer {}", self.token));
-        }
-        if !idempotency_key.is_empty() {
-            request = request.header("idempotency-key", idempotency_key);
-        }
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let request = request.body(Full::from(body)).unwrap();
+        let request =
+            self.new_request(method, path).header("idempotency-key", idempotency_key).json(body);
         eventually("the account's rate limit allows the request", TEST_TIMEOUT, async || {
             let (status, body) = send_json(self.addr, request.clone()).await;
             if body["code"] == "rate_limited" { Err(body) } else { Ok((status, body)) }
@@ -211,11 +180,8 @@ impl TestUser {
 
     /// Opens a stream of the server-sent events whose ids are greater than `after`.
     pub async fn open_stream(&self, after: u64) -> Incoming {
-        let request = Request::get("/api/v1/mesh/messages/stream")
-            .header(header::HOST, "localhost")
-            .header(header::AUTHORIZATION, format!("Bearer {}", self.token))
-            .header("last-event-id", after);
-        send_raw(self.addr, request.body(Full::default()).unwrap()).await.into_body()
+        let request = self.new_request("GET", "messages/stream").header("last-event-id", after);
+        request.open(self.addr).await.into_body()
     }
 
     /// Returns the id and data of the first server-sent event whose id is greater than `after`.
@@ -280,19 +246,19 @@ impl TestSender {
 /// Starts an HTTP server on loopback. A handler error closes the connection without a response.
 pub async fn spawn_http_server<F>(handler: F) -> SocketAddr
 where
-    F: Fn(Request<Bytes>) -> Result<Response<Full<Bytes>>, String> + Clone + Send + 'static,
+    F: Fn(http::Request<Bytes>) -> Result<Response<Full<Bytes>>, String> + Clone + Send + 'static,
 {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let handler = handler.clone();
-            let service = service_fn(move |request: Request<Incoming>| {
+            let service = service_fn(move |request: http::Request<Incoming>| {
                 let handler = handler.clone();
                 async move {
                     let (parts, body) = request.into_parts();
                     let body = body.collect().await.unwrap().to_bytes();
-                    handler(Request::from_parts(parts, body))
+                    handler(http::Request::from_parts(parts, body))
                 }
             });
             let http = hyper::server::conn::http1::Builder::new();
@@ -302,17 +268,8 @@ where
     address
 }
 
-async fn send_raw(to: SocketAddr, request: Request<Full<Bytes>>) -> Response<Incoming> {
-    let stream = TokioIo::new(TcpStream::connect(to).await.unwrap());
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.unwrap();
-    tokio::spawn(connection);
-    timeout(TEST_TIMEOUT, sender.send_request(request)).await.unwrap().unwrap()
-}
-
 /// Sends an HTTP request and returns the status and JSON body.
-pub async fn send_json(to: SocketAddr, request: Request<Full<Bytes>>) -> (u16, Value) {
-    let response = send_raw(to, request).await;
-    let status = response.status().as_u16();
-    let body = response.into_body().collect().await.unwrap().to_bytes();
-    (status, serde_json::from_slice(&body).unwrap())
+async fn send_json(to: SocketAddr, request: Request) -> (u16, Value) {
+    let response = request.send(to).await;
+    (response.status, response.json())
 }

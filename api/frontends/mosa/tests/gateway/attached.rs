@@ -11,6 +11,7 @@ use super::{
     support::{
         TestServer,
         http::{get, post, request},
+        start_server,
         ws::WsClient,
     },
 };
@@ -48,7 +49,7 @@ fn with_sender(sender: &str, mut frame: Value) -> Value {
 
 #[tokio::test]
 async fn attached_devices_send_and_receive_over_one_connection() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut uplink = open_uplink(&server, &["anna", "ben"]).await;
     let mut carla = WsClient::open(server.address, &server.relay.device("carla")).await;
     carla.send(&message("anna", "m1")).await;
@@ -83,7 +84,7 @@ async fn attached_devices_send_and_receive_over_one_connection() {
 
 #[tokio::test]
 async fn frame_from_unattached_device_is_rejected() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut uplink = open_uplink(&server, &["anna"]).await;
     for kind in ["message", "video_signal", "ack"] {
         let mut frame = with_sender("carla", message("anna", "m1"));
@@ -104,7 +105,7 @@ async fn frame_from_unattached_device_is_rejected() {
 
 #[tokio::test]
 async fn attach_without_valid_delegation_token_is_rejected() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut uplink = open_uplink(&server, &[]).await;
     let (gateway, anna) = (token(&server, "gateway").await, token(&server, "anna").await);
     for (frame, code) in [
@@ -135,7 +136,7 @@ async fn attach_without_valid_delegation_token_is_rejected() {
 
 #[tokio::test]
 async fn revoked_key_detaches_only_its_device() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut uplink = open_uplink(&server, &["anna", "ben"]).await;
     let anna = server.relay.device("anna");
     let principal = server.relay.authenticate(&anna, Instant::now()).await.unwrap();
@@ -153,7 +154,7 @@ async fn revoked_key_detaches_only_its_device() {
 /// Messages that do not fit in the connection's send queue are delivered once the queue drains.
 #[tokio::test]
 async fn full_send_queue_applies_backpressure_without_loss() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut uplink = open_uplink(&server, &["anna"]).await;
     let large = |id: usize| {
         let mut frame = message("anna", &format!("m{id}"));
@@ -177,7 +178,7 @@ async fn full_send_queue_applies_backpressure_without_loss() {
 /// A backlog for one attached device delays the other devices by at most one message.
 #[tokio::test]
 async fn attached_devices_are_served_round_robin() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut uplink = open_uplink(&server, &["anna", "ben"]).await;
     let urgent = |id: usize| {
         let mut frame = message("anna", &format!("m{id}"));
@@ -201,7 +202,7 @@ async fn attached_devices_are_served_round_robin() {
 
 #[tokio::test]
 async fn connection_accepts_at_most_1000_attached_devices() {
-    let server = TestServer::start();
+    let server = start_server();
     let names: Vec<String> = (0..1_000).map(|number| format!("phone-{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let mut uplink = open_uplink(&server, &names).await;
@@ -219,7 +220,7 @@ async fn connection_accepts_at_most_1000_attached_devices() {
 
 #[tokio::test]
 async fn every_route_and_auth_frame_rejects_delegation_token() {
-    let server = TestServer::start();
+    let server = start_server();
     let token = ApiKey::from_text(token(&server, "anna").await.as_str().unwrap());
     let spec = get("/openapi.json").send(server.address).await.json();
     let mut checked = 0;
@@ -245,7 +246,7 @@ async fn every_route_and_auth_frame_rejects_delegation_token() {
 
 #[tokio::test]
 async fn expired_or_revoked_token_detaches_only_its_device() {
-    let server = TestServer::start();
+    let server = start_server();
     let anna = server.relay.device("anna");
     let mut uplink = open_uplink(&server, &["ben"]).await;
     for is_revoked in [true, false] {
@@ -275,7 +276,7 @@ async fn expired_or_revoked_token_detaches_only_its_device() {
 
 #[tokio::test]
 async fn delegation_lasts_at_most_30_days() {
-    let server = TestServer::start();
+    let server = start_server();
     let anna = server.relay.device("anna");
     assert!(delegate(&server, &anna, 30 * 86_400).await["token"].is_string());
     for ttl_seconds in [0, 30 * 86_400 + 1, u64::MAX] {

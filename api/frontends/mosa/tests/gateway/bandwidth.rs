@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use crate::support::{
     TestServer,
     http::{get, post},
+    start_peer, start_server,
     ws::WsClient,
 };
 
@@ -20,11 +21,11 @@ const CONTENT_CHARS: usize = 20_000;
 
 /// Starts a server on which the given bandwidth limits apply from startup.
 fn start_with_rates(device_rate: u64, link_rate: u64) -> TestServer {
-    let server = TestServer::start();
+    let server = start_server();
     server.relay.update_settings(|settings| {
         (settings.device_bandwidth, settings.connection_bandwidth) = (device_rate, link_rate);
     });
-    server.start_peer()
+    start_peer(&server)
 }
 
 fn message(id: &str) -> Value {

@@ -14,7 +14,10 @@ use heliograph_server::{PemSource, Security, TlsConfig};
 use serde_json::{Map, json};
 use tokio::{net::TcpListener, time::Instant};
 
-use super::support::{TEST_TIMEOUT, TestServer, test_config, with_timeout};
+use super::support::{
+    TEST_TIMEOUT, TestServer, approve_contact, set_registration_policy, start_peer, start_server,
+    start_server_with, test_config, with_timeout,
+};
 
 fn device(name: &str) -> DeviceId {
     DeviceId::new(name).unwrap()
@@ -33,8 +36,8 @@ fn error_code(error: ClientError) -> String {
 
 #[tokio::test]
 async fn device_registers_sends_and_receives() {
-    let server = TestServer::start();
-    server.set_registration_policy(RegistrationPolicy::Signed);
+    let server = start_server();
+    set_registration_policy(&server, RegistrationPolicy::Signed);
     let client = client(&server);
     let status = client.status().await.unwrap();
     assert_eq!((status.status, status.version.as_str()), (RelayHealth::Online, "1.0"));
@@ -74,7 +77,7 @@ async fn device_registers_sends_and_receives() {
 
 #[tokio::test]
 async fn long_poll_can_outlast_client_timeout() {
-    let server = TestServer::start();
+    let server = start_server();
     let config = ClientConfig { timeout: Duration::from_millis(300), ..ClientConfig::default() };
     let client = Client::new(&format!("http://{}", server.address), &config).unwrap();
     let client = client.with_key(server.relay.device("bob"));
@@ -84,7 +87,7 @@ async fn long_poll_can_outlast_client_timeout() {
 
 #[tokio::test]
 async fn rejection_exposes_code_fields_and_retry_after() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = client(&server).with_key(server.relay.device("alice"));
     server.relay.fail_next([RelayError::MailboxFull]);
     let outgoing = OutgoingMessage::new(device("bob"), "x");
@@ -111,7 +114,7 @@ async fn connect_failure_and_timeout_are_distinct_errors() {
 
 #[tokio::test]
 async fn send_until_accepted_fails_over_and_retries() {
-    let server = TestServer::start();
+    let server = start_server();
     let key = server.relay.device("alice");
     let listener = heliograph_testkit::free_addr();
     let dead = Client::new(&format!("http://{listener}"), &ClientConfig::default()).unwrap();
@@ -135,7 +138,7 @@ async fn send_until_accepted_fails_over_and_retries() {
 
 #[tokio::test]
 async fn websocket_clients_exchange_messages_and_ephemeral_frames() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = client(&server).with_key(server.relay.device("alice"));
     let bob = client(&server).with_key(server.relay.device("bob"));
     let (alice, mut alice_events) = with_timeout(alice.connect(AckMode::Pong)).await.unwrap();
@@ -172,7 +175,7 @@ async fn websocket_clients_exchange_messages_and_ephemeral_frames() {
     let expected = json!({"type": "audio_stream", "recipient_id": "bob", "sender_id": "alice",
         "chunk": "AAAA"});
     assert_eq!(frame, expected);
-    server.approve("nobody", "alice").await;
+    approve_contact(&server, "nobody", "alice").await;
     alice.send_ephemeral(EphemeralKind::Video, &device("nobody"), Map::new()).await.unwrap();
     assert_eq!(
         with_timeout(alice_events.next()).await,
@@ -194,8 +197,8 @@ async fn websocket_clients_exchange_messages_and_ephemeral_frames() {
 
 #[tokio::test]
 async fn websocket_resumes_on_next_node_without_loss_or_duplicates() {
-    let server = TestServer::start();
-    let next = server.start_peer();
+    let server = start_server();
+    let next = start_peer(&server);
     server.relay.set_resume_url(&format!("ws://{}/ws", next.address));
     let alice = client(&server).with_key(server.relay.device("alice"));
     let bob = client(&server).with_key(server.relay.device("bob"));
@@ -253,7 +256,7 @@ async fn websocket_resumes_on_next_node_without_loss_or_duplicates() {
 
 #[tokio::test]
 async fn websocket_backs_off_and_gives_up_if_every_reconnect_reaches_a_draining_node() {
-    let server = TestServer::start();
+    let server = start_server();
     let config = ClientConfig { timeout: Duration::from_secs(1), ..ClientConfig::default() };
     let bob = Client::new(&format!("http://{}", server.address), &config).unwrap();
     let bob = bob.with_key(server.relay.device("bob"));
@@ -270,7 +273,7 @@ async fn websocket_backs_off_and_gives_up_if_every_reconnect_reaches_a_draining_
 
 #[tokio::test]
 async fn websocket_requires_valid_api_key() {
-    let server = TestServer::start();
+    let server = start_server();
     let invalid_client = client(&server).with_key(ApiKey::from_text("nobody"));
     let rejected = with_timeout(invalid_client.connect(AckMode::Pong)).await.unwrap_err();
     assert!(rejected.is_unauthenticated(), "the caller should know that it must register again");
@@ -281,7 +284,7 @@ async fn websocket_requires_valid_api_key() {
 
 #[tokio::test]
 async fn in_flight_send_fails_when_connection_closes() {
-    let server = TestServer::start();
+    let server = start_server();
     let key = server.relay.device("alice");
     let (alice, _events) =
         with_timeout(client(&server).with_key(key).connect(AckMode::Pong)).await.unwrap();
@@ -298,7 +301,7 @@ async fn in_flight_send_fails_when_connection_closes() {
 
 #[tokio::test]
 async fn dropping_sender_closes_connection_normally() {
-    let server = TestServer::start();
+    let server = start_server();
     let bob = client(&server).with_key(server.relay.device("bob"));
     let (sender, mut events) = with_timeout(bob.connect(AckMode::Pong)).await.unwrap();
     server.relay.wait_until(|relay| relay.sessions("bob").len() == 1).await;
@@ -315,7 +318,7 @@ async fn rest_and_websocket_work_over_tls() {
         certificate: PemSource::Bytes(certified.cert.pem().into_bytes()),
         key: PemSource::Bytes(certified.signing_key.serialize_pem().into_bytes()),
     });
-    let server = TestServer::start_with(config);
+    let server = start_server_with(config);
     let url = format!("https://localhost:{}", server.address.port());
     let trusting =
         ClientConfig { roots_pem: certified.cert.pem().into_bytes(), ..ClientConfig::default() };

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use super::support::{
     TestServer,
     http::{Request, Response, get, post, request},
+    start_server,
 };
 
 struct TestDevice<'a> {
@@ -36,7 +37,7 @@ impl<'a> TestDevice<'a> {
 
 #[tokio::test]
 async fn block_list_and_policy_control_allowed_senders() {
-    let server = TestServer::start();
+    let server = start_server();
     let (alice, bob) = (TestDevice::new(&server, "alice"), TestDevice::new(&server, "bob"));
     assert_eq!(alice.send("bob", "1").await, 202);
     let response = bob.put("alice", json!({"state": "blocked"})).await;
@@ -62,7 +63,7 @@ async fn block_list_and_policy_control_allowed_senders() {
 
 #[tokio::test]
 async fn deleting_policy_restores_default() {
-    let server = TestServer::start();
+    let server = start_server();
     let (alice, bob) = (TestDevice::new(&server, "alice"), TestDevice::new(&server, "bob"));
     bob.put("policy", json!({"accept": "listed"})).await;
     assert_eq!(alice.send("bob", "1").await, 403);
@@ -73,7 +74,7 @@ async fn deleting_policy_restores_default() {
 
 #[tokio::test]
 async fn written_to_approves_contacts_unless_blocked() {
-    let server = TestServer::start();
+    let server = start_server();
     let [alice, bob, carol] = ["alice", "bob", "carol"].map(|name| TestDevice::new(&server, name));
     bob.put("carol", json!({"state": "blocked"})).await;
     let policy = json!({"accept": "known", "written_to": ["alice", "carol"]});
@@ -83,7 +84,7 @@ async fn written_to_approves_contacts_unless_blocked() {
 
 #[tokio::test]
 async fn invalid_contact_fields_are_reported() {
-    let server = TestServer::start();
+    let server = start_server();
     let bob = TestDevice::new(&server, "bob");
     for (path, body, field) in [
         ("policy", json!({}), "accept"),
@@ -100,7 +101,7 @@ async fn invalid_contact_fields_are_reported() {
 
 #[tokio::test]
 async fn sender_can_query_and_cancel_message() {
-    let server = TestServer::start();
+    let server = start_server();
     let (alice, bob) = (TestDevice::new(&server, "alice"), TestDevice::new(&server, "bob"));
     alice.send("bob", "m 1").await;
     let path = "/api/v1/messages/m%201/status?recipient_id=bob";
@@ -124,7 +125,7 @@ async fn sender_can_query_and_cancel_message() {
 
 #[tokio::test]
 async fn requested_receipt_arrives_after_acknowledgement() {
-    let server = TestServer::start();
+    let server = start_server();
     let (alice, bob) = (TestDevice::new(&server, "alice"), TestDevice::new(&server, "bob"));
     let body =
         json!({"recipient_id": "bob", "message_id": "m\"1", "content": "aGk=", "receipt": true});

@@ -3,14 +3,14 @@
 use serde_json::json;
 
 use super::support::{
-    TestServer,
     http::{get, post},
+    start_server,
     ws::WsClient,
 };
 
 #[tokio::test]
 async fn base64_with_stray_characters_is_rejected_on_every_route() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = server.relay.device("alice");
     server.relay.device("bob");
     let mut socket = WsClient::open(server.address, &alice).await;
@@ -41,7 +41,7 @@ async fn base64_with_stray_characters_is_rejected_on_every_route() {
 
 #[tokio::test]
 async fn line_breaks_are_ignored_and_do_not_count_as_content() {
-    let server = TestServer::start();
+    let server = start_server();
     let bob = server.relay.device("bob");
     for (content, status) in [("\r\n", 400), ("aGVs\r\nbG8=\n", 202)] {
         let body = json!({"recipient_id": "bob", "message_id": "m", "content": content});

@@ -10,6 +10,7 @@ use serde_json::json;
 use crate::support::{
     TestServer,
     http::{get, post},
+    start_server,
 };
 
 /// A registered device with its keys and client.
@@ -48,7 +49,7 @@ impl TestDevice {
 
 #[tokio::test]
 async fn linked_device_receives_and_decrypts_message_copy() {
-    let server = TestServer::start();
+    let server = start_server();
     let phone = TestDevice::register(&server, "phone").await;
     let tablet = TestDevice::register(&server, "tablet").await;
     let bob = TestDevice::register(&server, "bob").await;
@@ -99,7 +100,7 @@ async fn linked_device_receives_and_decrypts_message_copy() {
 
 #[tokio::test]
 async fn linking_requires_device_key_and_revoking_all_unlinks() {
-    let server = TestServer::start();
+    let server = start_server();
     let phone = TestDevice::register(&server, "phone").await;
     let tablet = TestDevice::register(&server, "tablet").await;
     let mallory = DeviceKey::generate();

@@ -7,15 +7,15 @@ use super::{
     settings::register,
     socket::message,
     support::{
-        TestServer,
         http::{get, post, request},
+        start_server,
         ws::WsClient,
     },
 };
 
 #[tokio::test]
 async fn device_list_hides_ids_unless_requested() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = WsClient::open(server.address, &server.relay.device("alice")).await;
     let listed = get("/admin/v1/devices").send(server.admin_addr()).await.json();
     let device = &listed["devices"][0];
@@ -53,7 +53,7 @@ async fn device_list_hides_ids_unless_requested() {
 
 #[tokio::test]
 async fn deletion_frees_device_id() {
-    let server = TestServer::start();
+    let server = start_server();
     let register = async |key: &str| {
         let body = json!({ "device_id": "bob", "public_key": key.repeat(32) });
         post("/api/v1/auth/register", &body).send(server.address).await.status
@@ -67,7 +67,7 @@ async fn deletion_frees_device_id() {
 
 #[tokio::test]
 async fn banned_device_cannot_register_again() {
-    let server = TestServer::start();
+    let server = start_server();
     let register = async || {
         let body = json!({ "device_id": "mallory", "public_key": "07".repeat(32) });
         post("/api/v1/auth/register", &body).send(server.address).await
@@ -97,7 +97,7 @@ async fn banned_device_cannot_register_again() {
 
 #[tokio::test]
 async fn imported_ids_are_reserved_for_their_keys() {
-    let server = TestServer::start();
+    let server = start_server();
     server.relay.device("carol");
     let key = |number: u8| hex::encode([number; 32]);
     let import = async || {
@@ -135,7 +135,7 @@ async fn imported_ids_are_reserved_for_their_keys() {
 
 #[tokio::test]
 async fn network_ban_removes_recent_devices_and_their_unfinished_uploads() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut keys = Vec::new();
     for (device, address) in
         [("m1", "2001:db8:0:1::1"), ("m2", "2001:db8:0:2::1"), ("alice", "192.0.2.1")]

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::support::{
     TestServer,
     http::{get, post},
-    with_timeout,
+    start_server, with_timeout,
     ws::{WsClient, WsEvent},
 };
 
@@ -50,7 +50,7 @@ async fn obtain_ticket(server: &TestServer, key: &ApiKey) -> String {
 
 #[tokio::test]
 async fn drained_client_gets_single_use_resume_ticket() {
-    let server = TestServer::start();
+    let server = start_server();
     server.relay.set_resume_url(NEXT_NODE_URL);
     let bob = server.relay.device("bob");
     let ticket = obtain_ticket(&server, &bob).await;
@@ -74,7 +74,7 @@ async fn drained_client_gets_single_use_resume_ticket() {
 
 #[tokio::test]
 async fn resumed_connection_waits_for_key_verification() {
-    let server = TestServer::start();
+    let server = start_server();
     server.relay.set_resume_url(NEXT_NODE_URL);
     let bob = server.relay.device("bob");
     let (first, second) = (obtain_ticket(&server, &bob).await, obtain_ticket(&server, &bob).await);
@@ -104,7 +104,7 @@ async fn resumed_connection_waits_for_key_verification() {
 
 #[tokio::test]
 async fn messages_listed_as_received_are_not_redelivered() {
-    let server = TestServer::start();
+    let server = start_server();
     let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
     let mut sender = WsClient::open(server.address, &alice).await;
     for id in ["m1", "m2", "m3"] {
@@ -137,7 +137,7 @@ async fn messages_listed_as_received_are_not_redelivered() {
 
 #[tokio::test]
 async fn in_flight_send_completes_before_drain_closes() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut ws = WsClient::open(server.address, &server.relay.device("bob")).await;
     let guard = server.relay.send_gate.clone().write_owned().await;
     ws.send(&message_frame("bob", "m1")).await;
@@ -173,7 +173,7 @@ async fn in_flight_send_completes_before_drain_closes() {
 
 #[tokio::test]
 async fn pong_during_drain_still_acknowledges() {
-    let server = TestServer::start();
+    let server = start_server();
     let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
     let mut recipient = WsClient::open(server.address, &bob).await;
     let mut sender = WsClient::open(server.address, &alice).await;
@@ -192,7 +192,7 @@ async fn pong_during_drain_still_acknowledges() {
 
 #[tokio::test]
 async fn draining_server_serves_requests_with_connection_close() {
-    let server = TestServer::start();
+    let server = start_server();
     let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
     let poll = get("/api/v1/messages/receive/bob?wait=60").bearer(&bob).send(server.address);
     let poll = tokio::spawn(poll);
@@ -214,8 +214,7 @@ async fn draining_server_serves_requests_with_connection_close() {
     let sent = post(SEND, &message_frame("bob", "m1")).bearer(&alice).send(server.address).await;
     assert_eq!((sent.status, sent.header("connection")), (202, Some("close")));
     assert_eq!(with_timeout(poll()).await.json()[0]["message_id"], "m1");
-    let events =
-        with_timeout(get("/api/v1/messages/stream").bearer(&bob).send_raw(server.address)).await;
+    let events = get("/api/v1/messages/stream").bearer(&bob).send(server.address).await.text();
     assert!(
         events.contains(r#""m1""#),
         "the event stream should deliver pending messages before it ends"
@@ -235,7 +234,7 @@ async fn draining_server_serves_requests_with_connection_close() {
 
 #[tokio::test]
 async fn cut_off_node_ends_websockets_long_polls_and_event_streams() {
-    let server = TestServer::start();
+    let server = start_server();
     let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
     let mut ws = WsClient::open(server.address, &alice).await;
     let poll = || get("/api/v1/messages/receive/bob?wait=60").bearer(&bob).send(server.address);
@@ -246,8 +245,8 @@ async fn cut_off_node_ends_websockets_long_polls_and_event_streams() {
     for polled in [with_timeout(running).await.unwrap(), with_timeout(poll()).await] {
         assert_eq!((polled.status, polled.header("connection")), (503, Some("close")));
     }
-    let stream = get("/api/v1/messages/stream").bearer(&bob).send_raw(server.address);
-    assert!(with_timeout(stream).await.starts_with("HTTP/1.1 200"));
+    let stream = get("/api/v1/messages/stream").bearer(&bob).send(server.address).await;
+    assert_eq!(stream.status, 200);
     assert_eq!(get("/api/v1/gateway/status").send(server.address).await.status, 200);
 
     server.relay.set_connectivity(Connectivity::Connected);

@@ -4,10 +4,12 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_cluster_api::ApiKey;
 use heliograph_testkit::eventually;
 use serde_json::{Value, json};
+use tokio::io::AsyncReadExt as _;
 
 use super::support::{
     TEST_TIMEOUT, TestServer,
-    http::{Response, get, post, request},
+    http::{Response, get, post, raw, request},
+    start_server, with_timeout,
 };
 
 pub(super) const SEND: &str = "/api/v1/files/send";
@@ -59,7 +61,7 @@ pub(super) async fn download(
 
 #[tokio::test]
 async fn file_is_downloadable_only_by_sender_and_recipient() {
-    let server = TestServer::start();
+    let server = start_server();
     let [alice, bob, carol] = ["alice", "bob", "carol"].map(|name| server.relay.device(name));
     let data = content(3 << 20);
     let sent = post(SEND, &file(&data)).bearer(&alice).send(server.address).await;
@@ -91,7 +93,10 @@ async fn file_is_downloadable_only_by_sender_and_recipient() {
     let conditional =
         request("GET", path).header("if-none-match", complete.header("etag").unwrap());
     assert_eq!(conditional.bearer(&bob).send(server.address).await.status, 304);
-    let head = request("HEAD", path).bearer(&bob).send_raw(server.address).await;
+    let head = request("HEAD", path).bearer(&bob).header("connection", "close").to_bytes();
+    // Read raw bytes, because an HTTP client would ignore a body after this response.
+    let (mut stream, mut head) = (raw::send(server.address, head).await, String::new());
+    with_timeout(stream.read_to_string(&mut head)).await.unwrap();
     assert!(head.starts_with("HTTP/1.1 200") && head.ends_with("\r\n\r\n"), "{head}");
     assert!(head.contains("content-length: 3145728\r\n"), "{head}");
     // An interrupted download can be resumed with a range request.
@@ -113,7 +118,7 @@ async fn file_is_downloadable_only_by_sender_and_recipient() {
 
 #[tokio::test]
 async fn reordered_duplicate_and_concurrent_chunks_assemble_file() {
-    let server = TestServer::start();
+    let server = start_server();
     let [alice, bob] = ["alice", "bob"].map(|name| server.relay.device(name));
     let data = content(2_500_000);
     let chunks: Vec<&[u8]> = data.chunks(700_000).collect();
@@ -149,7 +154,7 @@ async fn reordered_duplicate_and_concurrent_chunks_assemble_file() {
 
 #[tokio::test]
 async fn invalid_upload_fields_and_sizes_are_reported() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = server.relay.device("alice");
     let empty = post(SEND, &json!({})).bearer(&alice).send(server.address).await;
     assert_eq!(empty.error_fields(), ["recipient_id", "message_id", "file_data"]);
@@ -167,7 +172,7 @@ async fn invalid_upload_fields_and_sizes_are_reported() {
 
 #[tokio::test]
 async fn unknown_message_fields_are_forwarded_to_recipient() {
-    let server = TestServer::start();
+    let server = start_server();
     let bob = server.relay.device("bob");
     let message = json!({
         "recipient_id": "bob", "message_id": "m", "content": "aGk=", "timestamp": 7,
@@ -202,7 +207,7 @@ pub(super) async fn status_request(
 
 #[tokio::test]
 async fn sender_can_query_and_cancel_file_by_upload_id() {
-    let server = TestServer::start();
+    let server = start_server();
     let [alice, bob] = ["alice", "bob"].map(|name| server.relay.device(name));
     let mut photo = file(b"the sea");
     photo["receipt"] = true.into();
@@ -260,7 +265,7 @@ async fn sender_can_query_and_cancel_file_by_upload_id() {
 
 #[tokio::test]
 async fn ban_deletes_files_of_device() {
-    let server = TestServer::start();
+    let server = start_server();
     let [alice, bob] = ["alice", "bob"].map(|name| server.relay.device(name));
     post(SEND, &file(b"spam")).bearer(&alice).send(server.address).await;
     let url = receive_messages(&server, &bob).await[0]["url"].as_str().unwrap().to_owned();

@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 
 use crate::{
     idle_rss::{raise_file_descriptor_limit, upgrade_and_authenticate},
-    support::{TestConfig, TestServer, test_config},
+    support::{TestConfig, start_server_with, test_config},
 };
 
 /// Number of measured connections. It is large enough to average out collections that grow by
@@ -45,7 +45,7 @@ fn heap_bytes_per_connection<S>(
     let server_thread = thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let server = runtime.block_on(async {
-            let server = TestServer::start_with(config);
+            let server = start_server_with(config);
             ready_tx.send((server.address, server.relay.device("bob"))).unwrap();
             start_rx.await.unwrap();
             server

@@ -12,7 +12,10 @@ use heliograph_websocket::codec::{Opcode, write_masked_frame};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 
-use crate::support::{TestServer, http::get};
+use crate::support::{
+    http::{raw, websocket_upgrade},
+    start_server,
+};
 
 /// Number of measured connections: enough to outweigh allocator noise, but within the common limit
 /// of 4,096 file descriptors.
@@ -36,19 +39,13 @@ fn resident_bytes() -> usize {
 
 /// Upgrades `stream` to a WebSocket and authenticates. The client keeps no heap memory afterward.
 pub(super) fn upgrade_and_authenticate(stream: &mut (impl Read + Write), key: &ApiKey) {
-    let upgrade = get("/ws")
-        .header("connection", "Upgrade")
-        .header("upgrade", "websocket")
-        .header("sec-websocket-version", "13")
-        .header("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ==")
-        .to_bytes();
-    stream.write_all(&upgrade).unwrap();
-    let mut buffer = [0; 1024];
-    assert!(stream.read(&mut buffer).unwrap() > 0);
+    stream.write_all(&websocket_upgrade().to_bytes()).unwrap();
+    raw::read_head_blocking(stream).expect_status(101);
     let auth = json!({"type": "auth", "token": key.expose()}).to_string();
     let mut frame = Vec::new();
     write_masked_frame(&mut frame, Opcode::Text, auth.as_bytes(), [1, 2, 3, 4]);
     stream.write_all(&frame).unwrap();
+    let mut buffer = [0; 1024];
     let bytes = stream.read(&mut buffer).unwrap();
     assert!(String::from_utf8_lossy(&buffer[..bytes]).contains("auth_success"));
 }
@@ -63,7 +60,7 @@ fn connect(address: SocketAddr, key: &ApiKey) -> TcpStream {
 #[ignore = "measures resident memory, so it must run alone in the process"]
 async fn manual_idle_connection_stays_within_rss_budget() {
     raise_file_descriptor_limit();
-    let server = TestServer::start();
+    let server = start_server();
     let key = server.relay.device("bob");
     let address = server.address;
     let (per_connection, streams) = tokio::task::spawn_blocking(move || {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::support::{
     TestServer,
     http::{get, post, request},
-    test_config,
+    set_registration_policy, start_server, start_server_with, test_config,
 };
 
 const REGISTER: &str = "/api/v1/auth/register";
@@ -23,8 +23,8 @@ fn registration(name: &str, invite: Option<&str>) -> Value {
 fn start_invite_only() -> TestServer {
     let mut config = test_config();
     config.mosa.public_url = Some("https://relay.example.org".into());
-    let server = TestServer::start_with(config);
-    server.set_registration_policy(RegistrationPolicy::Invite);
+    let server = start_server_with(config);
+    set_registration_policy(&server, RegistrationPolicy::Invite);
     server
 }
 
@@ -85,7 +85,7 @@ async fn taken_id_does_not_consume_invitation() {
 
 #[tokio::test]
 async fn invalid_invitation_fields_are_reported() {
-    let server = TestServer::start();
+    let server = start_server();
     for (params, field) in [
         (json!({ "seconds": 0 }), "seconds"),
         (json!({ "seconds": 9, "devices": 901 }), "devices"),

@@ -6,8 +6,8 @@ use crate::{
     socket::message,
     support::{
         TEST_TIMEOUT, TestServer,
-        http::{get, post, read_response, request},
-        test_config, with_timeout,
+        http::{get, post, raw, read_response, request},
+        start_server, start_server_with, test_config, with_timeout,
         ws::{RawWsClient, WsClient, WsEvent},
     },
 };
@@ -25,7 +25,7 @@ const LARGE_BODY_BYTES: usize = 250_000;
 fn start_with_min_memory() -> TestServer {
     let mut config = test_config();
     config.port.limits.max_memory_bytes = MIN_MEMORY_BYTES;
-    TestServer::start_with(config)
+    start_server_with(config)
 }
 
 /// Sends a request without the last byte of its body and returns the open connection.
@@ -33,10 +33,9 @@ async fn send_incomplete_body(server: &TestServer, key: &ApiKey) -> TcpStream {
     let head = request("POST", SEND)
         .bearer(key)
         .header("content-type", "application/json")
-        .header("content-length", &LARGE_BODY_BYTES.to_string());
+        .header("content-length", LARGE_BODY_BYTES);
     with_timeout(async {
-        let mut stream = TcpStream::connect(server.address).await.unwrap();
-        stream.write_all(&head.to_bytes()).await.unwrap();
+        let mut stream = raw::send(server.address, head.to_bytes()).await;
         // The write may fail if the server has already rejected the request.
         let _ = stream.write_all(&vec![b' '; LARGE_BODY_BYTES - 1]).await;
         // The server runs on this thread and needs one turn per read. Let it read the whole body, so
@@ -61,7 +60,7 @@ async fn incomplete_bodies_cannot_exhaust_shared_memory() {
     // part of the remaining memory. The last request needs more than that, so the server must
     // reject it.
     let last = streams.last_mut().unwrap();
-    let response = with_timeout(read_response(last)).await.unwrap();
+    let response = read_response(last).await.unwrap();
     assert_eq!((response.status, response.problem_code().as_str()), (503, "overloaded"));
     assert!(response.header("retry-after").is_some());
     let body = json!({"recipient_id": "bob", "message_id": "m", "content": "A".repeat(60_000)});
@@ -117,14 +116,13 @@ async fn incomplete_websocket_messages_cannot_exhaust_shared_memory() {
 async fn body_timeout_extends_with_received_bytes() {
     let mut config = test_config();
     config.port.limits.body_timeout = Duration::from_millis(100);
-    let server = TestServer::start_with(config);
+    let server = start_server_with(config);
     let alice = server.relay.device("alice");
     let body = json!({"recipient_id": "bob", "message_id": "m", "content": "A".repeat(8_000)});
     let bytes = post(SEND, &body).bearer(&alice).to_bytes();
     with_timeout(async {
-        let mut stream = TcpStream::connect(server.address).await.unwrap();
         let (first, rest) = bytes.split_at(bytes.len() - 100);
-        stream.write_all(first).await.unwrap();
+        let mut stream = raw::send(server.address, first).await;
         // Pause for longer than `body_timeout`. The request must still succeed, because received
         // bytes extend the timeout. The 8 KB sent so far extend it by much more than this pause.
         tokio::time::sleep(Duration::from_millis(500)).await;
@@ -136,7 +134,7 @@ async fn body_timeout_extends_with_received_bytes() {
 
 #[tokio::test]
 async fn oversized_registration_body_is_rejected() {
-    let server = TestServer::start();
+    let server = start_server();
     let body = json!({"device_id": "x", "more": " ".repeat(20_000)});
     let response = post("/api/v1/auth/register", &body).send(server.address).await;
     assert_eq!((response.status, response.problem_code().as_str()), (413, "body_too_large"));
@@ -144,7 +142,7 @@ async fn oversized_registration_body_is_rejected() {
 
 #[tokio::test]
 async fn panic_affects_only_its_own_connection() {
-    let server = TestServer::start();
+    let server = start_server();
     let (alice, mallory) = (server.relay.device("alice"), server.relay.device("mallory"));
     let mut bystander = WsClient::open(server.address, &alice).await;
     let mut panicking = WsClient::open(server.address, &mallory).await;

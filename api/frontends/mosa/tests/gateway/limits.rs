@@ -9,12 +9,11 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
 };
-use tokio_util::sync::CancellationToken;
 
 use super::support::{
     TEST_TIMEOUT, TestServer,
-    http::{get, post, read_response, request},
-    open_server, test_config, with_timeout,
+    http::{Request, Response, get, post, raw, read_response, request},
+    server_builder, start_server, start_server_with, test_config, with_timeout,
 };
 
 const SEND: &str = "/api/v1/messages/send";
@@ -24,9 +23,14 @@ async fn assert_still_serving(server: &TestServer) {
     assert_eq!(get("/api/v1/gateway/status").send(server.address).await.status, 200);
 }
 
+/// Writes all of `request` without validating it, and only then reads the response.
+async fn send_raw(server: &TestServer, request: Request) -> Response {
+    read_response(&mut raw::send(server.address, request.to_bytes()).await).await.unwrap()
+}
+
 #[tokio::test]
 async fn huge_content_length_is_rejected_without_reading_body() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = server.relay.device("alice");
     let head = request("POST", SEND)
         .bearer(&alice)
@@ -34,7 +38,7 @@ async fn huge_content_length_is_rejected_without_reading_body() {
         .header("content-length", "100000000");
     // The client announces a 100 MB body but sends only the headers. Any response therefore proves
     // that the server did not wait for the body.
-    let response = head.send(server.address).await;
+    let response = send_raw(&server, head).await;
     assert_eq!((response.status, response.problem_code().as_str()), (413, "body_too_large"));
     assert_eq!(response.header("connection"), Some("close"));
     assert_still_serving(&server).await;
@@ -42,29 +46,24 @@ async fn huge_content_length_is_rejected_without_reading_body() {
 
 #[tokio::test]
 async fn client_that_uploads_before_reading_still_gets_413() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = server.relay.device("alice");
-    let response = request("POST", SEND)
-        .bearer(&alice)
-        .header("content-type", "application/json")
-        .body(vec![b'x'; 100_000_000])
-        .send(server.address)
-        .await;
+    let request = request("POST", SEND).bearer(&alice).json("x".repeat(100_000_000));
+    let response = send_raw(&server, request).await;
     assert_eq!((response.status, response.problem_code().as_str()), (413, "body_too_large"));
     assert_still_serving(&server).await;
 }
 
 #[tokio::test]
 async fn chunked_body_is_rejected_once_over_limit() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = server.relay.device("alice");
     with_timeout(async {
-        let mut stream = TcpStream::connect(server.address).await.unwrap();
         let head = request("POST", SEND)
             .bearer(&alice)
             .header("content-type", "application/json")
             .header("transfer-encoding", "chunked");
-        stream.write_all(&head.to_bytes()).await.unwrap();
+        let mut stream = raw::send(server.address, head.to_bytes()).await;
         let chunk = format!("{:x}\r\n{}\r\n", 64 * 1024, "x".repeat(64 * 1024));
         for _ in 0..25 {
             stream.write_all(chunk.as_bytes()).await.unwrap();
@@ -78,39 +77,38 @@ async fn chunked_body_is_rejected_once_over_limit() {
 
 #[tokio::test]
 async fn oversized_headers_are_rejected() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut many_headers = get("/api/v1/gateway/status");
     for index in 0..70 {
         many_headers = many_headers.header(&format!("x-{index}"), "1");
     }
-    let response = many_headers.send(server.address).await;
+    let response = send_raw(&server, many_headers).await;
     assert_eq!((response.status, response.problem_code().as_str()), (431, "headers_too_large"));
     assert_eq!(
         response.header("access-control-allow-origin"),
         Some("*"),
         "the error response should have a CORS header for browsers"
     );
-    let long = get("/api/v1/gateway/status").header("x-long", &"x".repeat(40_000));
-    let response = long.send(server.address).await;
+    let long = get("/api/v1/gateway/status").header("x-long", "x".repeat(40_000));
+    let response = send_raw(&server, long).await;
     assert_eq!((response.status, response.problem_code().as_str()), (431, "headers_too_large"));
     // If the headers are far larger than the limit, the HTTP parser itself rejects the request
     // before any handler runs.
     let mut flood = get("/api/v1/gateway/status");
     for index in 0..5_000 {
-        flood = flood.header(&format!("x-{index}"), &"x".repeat(100));
+        flood = flood.header(&format!("x-{index}"), "x".repeat(100));
     }
-    assert_eq!(flood.send(server.address).await.status, 431);
+    assert_eq!(send_raw(&server, flood).await.status, 431);
     assert_still_serving(&server).await;
 }
 
 #[tokio::test]
 async fn malformed_http_is_rejected() {
-    let server = TestServer::start();
+    let server = start_server();
     for garbage in ["\x16\x03\x01\x02\x00\x01\x00\x01", "GET\r\n\r\n", "BREW / HTCPCP/1.0\r\n\r\n"]
     {
         with_timeout(async {
-            let mut stream = TcpStream::connect(server.address).await.unwrap();
-            stream.write_all(garbage.as_bytes()).await.unwrap();
+            let mut stream = raw::send(server.address, garbage).await;
             stream.shutdown().await.unwrap();
             let response = read_response(&mut stream).await;
             assert!(response.is_none_or(|response| response.status == 400));
@@ -125,18 +123,16 @@ async fn idle_connection_and_slow_headers_time_out() {
     let mut config = test_config();
     config.port.limits.head_timeout = Duration::from_millis(200);
     config.port.limits.keep_alive_timeout = Duration::from_millis(400);
-    let server = TestServer::start_with(config);
+    let server = start_server_with(config);
     with_timeout(async {
         let mut silent = TcpStream::connect(server.address).await.unwrap();
         assert!(read_response(&mut silent).await.is_none());
-        let mut slow = TcpStream::connect(server.address).await.unwrap();
-        slow.write_all(b"GET /livez HTTP/1.1\r\nhost: x\r\n").await.unwrap();
+        let mut slow = raw::send(server.address, b"GET /livez HTTP/1.1\r\nhost: x\r\n").await;
         let response = read_response(&mut slow).await.unwrap();
         assert_eq!((response.status, response.problem_code().as_str()), (408, "request_timeout"));
         let mut rest = Vec::new();
         slow.read_to_end(&mut rest).await.unwrap();
-        let mut idle = TcpStream::connect(server.address).await.unwrap();
-        idle.write_all(&get("/livez").to_bytes()).await.unwrap();
+        let mut idle = raw::send(server.address, get("/livez").to_bytes()).await;
         assert_eq!(read_response(&mut idle).await.unwrap().status, 200);
         assert!(read_response(&mut idle).await.is_none());
     })
@@ -148,14 +144,13 @@ async fn idle_connection_and_slow_headers_time_out() {
 async fn stalled_body_times_out() {
     let mut config = test_config();
     config.port.limits.body_timeout = Duration::from_millis(200);
-    let server = TestServer::start_with(config);
+    let server = start_server_with(config);
     let alice = server.relay.device("alice");
-    let response = request("POST", SEND)
+    let request = request("POST", SEND)
         .bearer(&alice)
         .header("content-type", "application/json")
-        .header("content-length", "100")
-        .send(server.address)
-        .await;
+        .header("content-length", "100");
+    let response = send_raw(&server, request).await;
     assert_eq!((response.status, response.problem_code().as_str()), (408, "request_timeout"));
     assert_still_serving(&server).await;
 }
@@ -164,7 +159,7 @@ async fn stalled_body_times_out() {
 async fn stalled_reader_is_disconnected() {
     let mut config = test_config();
     config.port.limits.write_timeout = Duration::from_millis(300);
-    let server = TestServer::start_with(config);
+    let server = start_server_with(config);
     let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
     for index in 0..40 {
         let body = json!({
@@ -200,17 +195,15 @@ async fn stalled_reader_is_disconnected() {
 async fn connection_over_limit_gets_503() {
     let mut config = test_config();
     config.port.limits.max_connections = 2;
-    let server = TestServer::start_with(config);
+    let server = start_server_with(config);
     with_timeout(async {
         let mut streams = Vec::new();
         for _ in 0..2 {
-            let mut stream = TcpStream::connect(server.address).await.unwrap();
-            stream.write_all(&get("/livez").to_bytes()).await.unwrap();
+            let mut stream = raw::send(server.address, get("/livez").to_bytes()).await;
             assert_eq!(read_response(&mut stream).await.unwrap().status, 200);
             streams.push(stream);
         }
-        let mut excess = TcpStream::connect(server.address).await.unwrap();
-        excess.write_all(&get("/api/v1/gateway/status").to_bytes()).await.unwrap();
+        let mut excess = raw::send(server.address, get("/api/v1/gateway/status").to_bytes()).await;
         let response = read_response(&mut excess).await.unwrap();
         assert_eq!((response.status, response.problem_code().as_str()), (503, "connection_limit"));
         assert!(response.header("retry-after").is_some());
@@ -240,12 +233,11 @@ async fn connection_over_limit_gets_503() {
 
 #[tokio::test]
 async fn client_disconnect_cancels_long_poll() {
-    let server = TestServer::start();
+    let server = start_server();
     let bob = server.relay.device("bob");
     with_timeout(async {
-        let mut stream = TcpStream::connect(server.address).await.unwrap();
         let poll = get("/api/v1/messages/receive/bob?wait=60").bearer(&bob);
-        stream.write_all(&poll.to_bytes()).await.unwrap();
+        let stream = raw::send(server.address, poll.to_bytes()).await;
         server
             .relay
             .wait_until(|relay| relay.polls_started.load(std::sync::atomic::Ordering::SeqCst) == 1)
@@ -275,7 +267,7 @@ async fn tls_reload_switches_certificate() {
     let (first, first_root) = tls("gateway.test");
     let mut config = test_config();
     config.port.security = Security::Tls(first);
-    let server = TestServer::start_with(config);
+    let server = start_server_with(config);
     assert_eq!(tls_status(&server, first_root.clone()).await, Some(200));
     let (second, second_root) = tls("gateway.test");
     server.inner().reload_tls(&Security::Tls(second), &Security::Plaintext).unwrap();
@@ -283,8 +275,7 @@ async fn tls_reload_switches_certificate() {
     assert_eq!(tls_status(&server, first_root).await, None);
     // Plaintext HTTP on the TLS port gets no response.
     with_timeout(async {
-        let mut plain = TcpStream::connect(server.address).await.unwrap();
-        plain.write_all(&get("/livez").to_bytes()).await.unwrap();
+        let mut plain = raw::send(server.address, get("/livez").to_bytes()).await;
         assert!(read_response(&mut plain).await.is_none());
     })
     .await;
@@ -307,11 +298,8 @@ async fn tls_status(
         let stream = TcpStream::connect(server.address).await.unwrap();
         let name = "gateway.test".try_into().unwrap();
         let connector = tokio_rustls::TlsConnector::from(Arc::new(tls));
-        let mut stream = connector.connect(name, stream).await.ok()?;
-        stream.write_all(&get("/livez").header("connection", "close").to_bytes()).await.unwrap();
-        let mut text = Vec::new();
-        stream.read_to_end(&mut text).await.unwrap();
-        String::from_utf8(text).unwrap().split(' ').nth(1)?.parse().ok()
+        let stream = connector.connect(name, stream).await.ok()?;
+        Some(get("/livez").send_over(stream).await.unwrap().status)
     })
     .await
 }
@@ -324,6 +312,6 @@ async fn invalid_certificate_fails_startup() {
             certificate: PemSource::Bytes(certificate.into()),
             key: PemSource::Bytes(key.into()),
         });
-        assert!(open_server(config, &Arc::default(), CancellationToken::new()).is_err());
+        server_builder(config).start_error();
     }
 }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::support::{
     TestServer,
     http::{Response, get, post, request},
-    unix_seconds,
+    start_server, unix_seconds,
     ws::WsClient,
 };
 
@@ -21,7 +21,7 @@ async fn receive(server: &TestServer, key: &ApiKey) -> Value {
 
 #[tokio::test]
 async fn numeric_id_means_the_same_as_its_digits() {
-    let server = TestServer::start();
+    let server = start_server();
     let body = json!({"device_id": 42, "public_key": "ab".repeat(32)});
     let response = post("/api/v1/auth/register", &body).send(server.address).await;
     let key = ApiKey::from_text(response.json()["api_key"].as_str().unwrap());
@@ -43,7 +43,7 @@ async fn numeric_id_means_the_same_as_its_digits() {
 
 #[tokio::test]
 async fn websocket_frames_accept_loose_types() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
     let mut recipient = WsClient::connect(server.address).await;
     let token = server.relay.device("42");
@@ -69,7 +69,7 @@ async fn websocket_frames_accept_loose_types() {
 
 #[tokio::test]
 async fn chunks_accept_loose_types() {
-    let server = TestServer::start();
+    let server = start_server();
     let key = server.relay.device("42");
     let chunks = [
         (json!("0"), json!(0), "data:image/png;base64,YQ=="),
@@ -92,7 +92,7 @@ async fn chunks_accept_loose_types() {
 
 #[tokio::test]
 async fn fractional_timestamps_are_accepted() {
-    let server = TestServer::start();
+    let server = start_server();
     let (key, now) = (server.relay.device("42"), unix_seconds());
     for timestamp in [format!("{now}.25"), format!("{now}250.5"), format!("{:E}", now as f64)] {
         let request = get("/api/v1/messages/receive/42").header("x-mosa-timestamp", &timestamp);
@@ -104,7 +104,7 @@ async fn fractional_timestamps_are_accepted() {
 
 #[tokio::test]
 async fn values_without_one_obvious_meaning_are_rejected() {
-    let server = TestServer::start();
+    let server = start_server();
     let key = server.relay.device("42");
     for (field, value) in [
         // The digits are valid Base64, but the sender did not mean the bytes that they encode.

@@ -8,7 +8,7 @@ use tokio_tungstenite::{
     tungstenite::{Message, client::IntoClientRequest as _},
 };
 
-use crate::support::{TestServer, with_timeout, ws::WsClient};
+use crate::support::{start_server, with_timeout, ws::WsClient};
 
 fn msgpack_frame(fields: &[(&str, Value)]) -> Message {
     let fields = fields.iter().map(|(name, value)| (Value::from(*name), value.clone()));
@@ -19,7 +19,7 @@ fn msgpack_frame(fields: &[(&str, Value)]) -> Message {
 
 #[tokio::test]
 async fn msgpack_and_json_clients_interoperate() {
-    let server = TestServer::start();
+    let server = start_server();
     let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
     let mut request = format!("ws://{}/ws", server.address).into_client_request().unwrap();
     let protocol = "mosa.v1.msgpack".parse().unwrap();

@@ -4,8 +4,8 @@ use heliograph_mosa_wire::messages::Message;
 use serde_json::{Map, Value, json};
 
 use super::support::{
-    TestServer,
     http::{Response, get, post, request},
+    start_server,
 };
 
 /// Returns `schema` with its reference resolved and the parts of an `allOf` merged into one object.
@@ -87,7 +87,7 @@ fn assert_described(spec: &Value, method: &str, path: &str, response: &Response)
 
 #[tokio::test]
 async fn responses_match_openapi_schemas() {
-    let server = TestServer::start();
+    let server = start_server();
     let spec = get("/openapi.json").send(server.address).await.json();
     assert_eq!(spec["openapi"], "3.1.0");
     let check = |method: &str, path: &str, response: &Response| {
@@ -154,7 +154,7 @@ async fn responses_match_openapi_schemas() {
 /// The gateway writes received messages by hand, so only this test ties them to their types.
 #[tokio::test]
 async fn every_kind_of_received_message_matches_its_type_and_schema() {
-    let server = TestServer::start();
+    let server = start_server();
     let spec = get("/openapi.json").send(server.address).await.json();
     let bob = server.relay.device("bob");
     let file = json!({
@@ -185,7 +185,7 @@ async fn every_kind_of_received_message_matches_its_type_and_schema() {
 
 #[tokio::test]
 async fn openapi_and_reference_list_same_endpoints() {
-    let server = TestServer::start();
+    let server = start_server();
     let spec = get("/openapi.json").send(server.address).await.json();
     let reference = include_str!("../../../../../docs/reference/mosa-http.md");
     let table_rows =

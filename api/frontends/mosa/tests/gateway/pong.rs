@@ -12,7 +12,7 @@ use super::{
     support::{
         TestServer,
         http::{get, post},
-        test_config,
+        start_server_with, test_config,
         ws::{RawWsClient, WsEvent},
     },
 };
@@ -43,7 +43,7 @@ async fn pong_is_final_only_for_messages_accepted_after_the_grace_period() {
     const GRACE: Duration = Duration::from_millis(100);
     let mut config = test_config();
     config.mosa.socket.pong_grace = GRACE;
-    let server = TestServer::start_with(config);
+    let server = start_server_with(config);
     let key = server.relay.device("bob");
     send_to_bob(&server, "backlog").await;
     let mut socket = RawWsClient::open(server.address, &key).await;
@@ -63,7 +63,7 @@ async fn message_that_arrives_during_the_grace_period_is_retained() {
     let mut config = test_config();
     assert_eq!(config.mosa.socket.pong_grace, Duration::from_secs(10));
     config.mosa.socket.pong_grace = Duration::from_secs(3600);
-    let server = TestServer::start_with(config);
+    let server = start_server_with(config);
     let key = server.relay.device("bob");
     let mut socket = RawWsClient::open(server.address, &key).await;
     send_to_bob(&server, "early").await;
@@ -77,7 +77,7 @@ async fn message_that_arrives_during_the_grace_period_is_retained() {
 async fn backlog_written_after_the_grace_period_is_retained() {
     let mut config = test_config();
     config.mosa.socket.pong_grace = Duration::ZERO;
-    let server = TestServer::start_with(config);
+    let server = start_server_with(config);
     let key = server.relay.device("bob");
     send_to_bob(&server, "backlog").await;
     // Make sure that the message is older than the connection. The time at which a message was

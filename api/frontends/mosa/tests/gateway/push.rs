@@ -10,9 +10,9 @@ use tokio::{
 };
 
 use super::support::{
-    TestServer,
+    TestServer, approve_contact,
     http::{Request, Response, get, post, request},
-    test_config, with_timeout,
+    start_server, start_server_with, test_config, with_timeout,
     ws::{WsClient, WsEvent},
 };
 
@@ -28,7 +28,7 @@ impl FakePushService {
     async fn start() -> (Self, TestServer) {
         let mut config = test_config();
         config.mosa.push.networks = vec!["127.0.0.0/8".parse::<Subnet>().unwrap()];
-        (Self(TcpListener::bind("127.0.0.1:0").await.unwrap()), TestServer::start_with(config))
+        (Self(TcpListener::bind("127.0.0.1:0").await.unwrap()), start_server_with(config))
     }
 
     fn endpoint(&self) -> String {
@@ -151,7 +151,7 @@ async fn offer_wakes_sleeping_phone_and_arrives_when_it_connects() {
     let (service, server) = FakePushService::start().await;
     let subscription = json!({"endpoint": service.endpoint(), "p256dh": KEY, "auth": SECRET});
     put_subscription(&server, &subscription).await;
-    server.approve("bob", "alice").await;
+    approve_contact(&server, "bob", "alice").await;
     let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
     for kind in ["offer", "candidate"] {
         let signal = json!({"type": "video_signal", "recipient_id": "bob", "signal_type": kind});
@@ -215,7 +215,7 @@ async fn connected_device_gets_no_push() {
 /// A device must not be able to make nodes send requests to internal addresses (SSRF).
 #[tokio::test]
 async fn private_endpoint_or_invalid_keys_are_rejected() {
-    let server = TestServer::start();
+    let server = start_server();
     let internal =
         ["http://127.0.0.1/", "https://127.0.0.1/", "https://169.254.169.254/", "http://a.b/"];
     for endpoint in internal.into_iter().chain(["", "ftp://push.example"]) {
@@ -239,7 +239,7 @@ async fn private_endpoint_or_invalid_keys_are_rejected() {
 
 #[tokio::test]
 async fn disabled_push_is_rejected_and_shown_in_status() {
-    let server = TestServer::start();
+    let server = start_server();
     server.relay.update_settings(|settings| settings.push = false);
     assert_eq!(
         send_as(&server, "bob", get("/api/v1/push")).await.problem_code(),

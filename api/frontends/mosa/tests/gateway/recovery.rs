@@ -10,6 +10,7 @@ use serde_json::json;
 use super::support::{
     TestServer,
     http::{post, request},
+    set_registration_policy, start_server,
     ws::WsClient,
 };
 
@@ -43,7 +44,7 @@ async fn register_alice(server: &TestServer) -> (DeviceId, DeviceKey, ApiKey, Re
 
 #[tokio::test]
 async fn recovery_transfers_id_and_messages_and_revokes_old_keys() {
-    let server = TestServer::start();
+    let server = start_server();
     let (alice, old, old_key, owner_code) = register_alice(&server).await;
     let mut socket = WsClient::open(server.address, &old_key).await;
     let owner = client(&server).with_key(old_key.clone());
@@ -74,7 +75,7 @@ async fn recovery_transfers_id_and_messages_and_revokes_old_keys() {
 
 #[tokio::test]
 async fn api_key_alone_cannot_set_recovery_code() {
-    let server = TestServer::start();
+    let server = start_server();
     let (alice, _, api_key, owner_code) = register_alice(&server).await;
     let (mallory, attacker_code) = (DeviceKey::generate(), generate_code());
     let attacker = client(&server).with_key(api_key.clone());
@@ -110,7 +111,7 @@ async fn release_or_ban_invalidates_recovery_code() {
     for (path, body) in
         [("release", json!({})), ("ban", json!({ "device": ALICE, "banned": true }))]
     {
-        let server = TestServer::start();
+        let server = start_server();
         let (alice, .., owner_code) = register_alice(&server).await;
         let (gateway, reset) = (client(&server), DeviceKey::generate());
         let mut body = body;
@@ -139,7 +140,7 @@ async fn release_or_ban_invalidates_recovery_code() {
 
 #[tokio::test]
 async fn stolen_device_key_cannot_invalidate_owner_code() {
-    let server = TestServer::start();
+    let server = start_server();
     let (alice, key, api_key, owner_code) = register_alice(&server).await;
     let (attacker_code, phone) = (generate_code(), client(&server).with_key(api_key));
     phone.set_recovery_code((&alice, &key), &attacker_code, None).await.unwrap();
@@ -153,7 +154,7 @@ async fn stolen_device_key_cannot_invalidate_owner_code() {
 
 #[tokio::test]
 async fn recovery_attempts_are_rate_limited_per_device_and_address() {
-    let server = TestServer::start();
+    let server = start_server();
     let guess = async |device: &str, client_ip: &str| {
         let code = generate_code().expose();
         let body =
@@ -172,13 +173,13 @@ async fn recovery_attempts_are_rate_limited_per_device_and_address() {
 
 #[tokio::test]
 async fn recovery_code_is_checked_under_restricted_registration() {
-    let open_server = TestServer::start();
+    let open_server = start_server();
     let (alice, .., owner_code) = register_alice(&open_server).await;
     for registration in
         [RegistrationPolicy::Closed, RegistrationPolicy::Invite, RegistrationPolicy::Signed]
     {
-        let server = TestServer::start();
-        server.set_registration_policy(registration);
+        let server = start_server();
+        set_registration_policy(&server, registration);
         let result = client(&server).recover(&alice, &DeviceKey::generate(), &owner_code).await;
         assert_eq!(
             error_code(result),
@@ -196,10 +197,10 @@ async fn recovery_code_is_checked_under_restricted_registration() {
 async fn only_owner_signs_in_after_revoking_keys_under_every_policy() {
     use RegistrationPolicy::{Closed, Invite, Open, Signed};
 
-    let server = TestServer::start();
+    let server = start_server();
     let (alice, key, mut api_key, _) = register_alice(&server).await;
     for policy in [Open, Signed, Closed, Invite] {
-        server.set_registration_policy(policy);
+        set_registration_policy(&server, policy);
         client(&server).with_key(api_key).revoke(RevokeScope::AllKeys).await.unwrap();
         let stranger = error_code(client(&server).register(&alice, &DeviceKey::generate()).await);
         assert_eq!(stranger, if policy == Invite { "invitation_invalid" } else { "device_taken" });

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::support::{
     TestServer,
     http::{get, post},
-    test_config,
+    set_registration_policy, start_server, start_server_with, test_config,
 };
 
 const REGISTER: &str = "/api/v1/auth/register";
@@ -56,8 +56,8 @@ fn rejected(code: &str) -> Result<ApiKey, String> {
 
 #[tokio::test]
 async fn signed_registration_requires_private_key() {
-    let server = TestServer::start();
-    server.set_registration_policy(RegistrationPolicy::Signed);
+    let server = start_server();
+    set_registration_policy(&server, RegistrationPolicy::Signed);
     let valid = signed(&server, "alice", &key(7)).await;
     let first = register(&server, &valid).await.unwrap();
     assert_eq!(receive_status(&server, "alice", &first).await, 200);
@@ -96,7 +96,7 @@ async fn signed_registration_requires_private_key() {
 async fn challenge_text_names_public_host() {
     let mut config = test_config();
     config.mosa.public_url = Some("https://relay.example.org:8443/".into());
-    let server = TestServer::start_with(config);
+    let server = start_server_with(config);
     let issued = get("/api/v1/auth/challenge?device_id=alice").send(server.address).await.json();
     let challenge = issued["challenge"].as_str().unwrap();
     assert_eq!(issued["text"], format!("relay.example.org\nalice\n{challenge}"));
@@ -108,7 +108,7 @@ async fn challenge_text_names_public_host() {
 async fn challenge_without_public_url_names_only_configured_host() {
     let mut config = test_config();
     config.mosa.hosts = vec!["gateway.test".into()];
-    let server = TestServer::start_with(config);
+    let server = start_server_with(config);
     let get_challenge = async |host| {
         let issued = get("/api/v1/auth/challenge?device_id=alice").header("x-forwarded-host", host);
         let issued = issued.send(server.address).await.json();
@@ -138,7 +138,7 @@ async fn challenge_without_public_url_names_only_configured_host() {
 
 #[tokio::test]
 async fn first_api_key_use_binds_id_until_signed_registration() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = unsigned("alice", &key(7));
     let first_key = register(&server, &alice).await.unwrap();
     let second_key = register(&server, &alice).await.unwrap();
@@ -169,8 +169,8 @@ async fn first_api_key_use_binds_id_until_signed_registration() {
     assert_eq!(register(&server, &custom_signed("carol")).await, rejected("device_taken"));
     let mut config = test_config();
     config.mosa.signature_texts = vec!["MOSA {device_id} {public_key}".into()];
-    let server = TestServer::start_with(config);
-    server.set_registration_policy(RegistrationPolicy::Signed);
+    let server = start_server_with(config);
+    set_registration_policy(&server, RegistrationPolicy::Signed);
     for _ in 0..2 {
         let dave = register(&server, &custom_signed("dave")).await.unwrap();
         assert_eq!(receive_status(&server, "dave", &dave).await, 200);
@@ -179,7 +179,7 @@ async fn first_api_key_use_binds_id_until_signed_registration() {
 
 #[tokio::test]
 async fn operator_releases_taken_id_to_new_key() {
-    let server = TestServer::start();
+    let server = start_server();
     let old = register(&server, &signed(&server, "alice", &key(7)).await).await.unwrap();
     let reset = unsigned("alice", &key(8));
     let response = post(REGISTER, &reset).send(server.address).await;
@@ -211,7 +211,7 @@ async fn operator_releases_taken_id_to_new_key() {
 
 #[tokio::test]
 async fn registration_validates_each_field() {
-    let server = TestServer::start();
+    let server = start_server();
     let valid = unsigned("alice", &key(7));
     assert!(register(&server, &valid).await.is_ok());
     // A registration without a signature accepts a 32-byte public key even if it is not a valid
@@ -246,8 +246,8 @@ async fn registration_validates_each_field() {
 
 #[tokio::test]
 async fn closed_registration_admits_only_imported_devices() {
-    let server = TestServer::start();
-    server.set_registration_policy(RegistrationPolicy::Closed);
+    let server = start_server();
+    set_registration_policy(&server, RegistrationPolicy::Closed);
     let (alice, reset) = (unsigned("alice", &key(7)), unsigned("alice", &key(8)));
     let response = post(REGISTER, &alice).send(server.address).await;
     assert_eq!((response.status, response.problem_code().as_str()), (403, "registration_closed"));
@@ -267,7 +267,7 @@ async fn closed_registration_admits_only_imported_devices() {
 
 #[tokio::test]
 async fn confusable_or_invisible_ids_are_rejected() {
-    let server = TestServer::start();
+    let server = start_server();
     for real in ["alice", "Маша", "Ivan"] {
         assert!(register(&server, &unsigned(real, &key(1))).await.is_ok());
     }
@@ -312,7 +312,7 @@ async fn confusable_or_invisible_ids_are_rejected() {
 
 #[tokio::test]
 async fn rotated_key_is_valid_until_replacement_is_used() {
-    let server = TestServer::start();
+    let server = start_server();
     let first = register(&server, &unsigned("alice", &key(7))).await.unwrap();
     assert_eq!(receive_status(&server, "alice", &first).await, 200);
     let rotated = post("/api/v1/auth/rotate", &json!({})).bearer(&first).send(server.address).await;
@@ -327,8 +327,8 @@ async fn rotated_key_is_valid_until_replacement_is_used() {
 
 #[tokio::test]
 async fn x25519_key_registers_by_decrypting_challenge() {
-    let server = TestServer::start();
-    server.set_registration_policy(RegistrationPolicy::Signed);
+    let server = start_server();
+    set_registration_policy(&server, RegistrationPolicy::Signed);
     let device = DeviceId::new("bob").unwrap();
     let key = DeviceEncryptionKey::new(device.clone(), &DeviceKey::from_secret(&[7; 32]));
     let client =
@@ -375,7 +375,7 @@ async fn x25519_key_registers_by_decrypting_challenge() {
 
 #[tokio::test]
 async fn already_registered_confusable_id_keeps_working() {
-    let server = TestServer::start();
+    let server = start_server();
     assert!(register(&server, &unsigned("alice", &key(1))).await.is_ok());
     // A newer Unicode table can make a registered id a look-alike. The HTTP API rejects such an id,
     // so register it directly with the relay.

@@ -5,9 +5,9 @@ use std::{sync::atomic::Ordering, time::Duration};
 use heliograph_cluster_api::RelayError;
 
 use super::support::{
-    TestConfig, TestServer,
+    TestConfig,
     http::{Request, get, post, request},
-    test_config, unix_seconds, with_timeout,
+    start_server, start_server_with, test_config, unix_seconds, with_timeout,
 };
 use serde_json::{Value, json};
 
@@ -22,7 +22,7 @@ fn message(id: &str) -> Value {
 
 #[tokio::test]
 async fn status_reports_capabilities_and_health() {
-    let server = TestServer::start();
+    let server = start_server();
     let response =
         get("/api/v1/gateway/status").header("x-mosa-timestamp", "").send(server.address);
     let response = response.await;
@@ -51,7 +51,7 @@ async fn status_reports_reachable_websocket_url() {
     async fn url(change: impl FnOnce(&mut TestConfig)) -> String {
         let mut config = test_config();
         change(&mut config);
-        let server = TestServer::start_with(config);
+        let server = start_server_with(config);
         let status = get("/api/v1/gateway/status").header("x-forwarded-proto", "https");
         let status = status.header("x-forwarded-host", "relay.example.org").send(server.address);
         status.await.json()["capabilities"]["websocket_url"].as_str().unwrap().to_owned()
@@ -68,7 +68,7 @@ async fn status_reports_reachable_websocket_url() {
 
 #[tokio::test]
 async fn sent_message_is_received_until_acknowledged() {
-    let server = TestServer::start();
+    let server = start_server();
     let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
     let sent = post(SEND, &message("m1")).bearer(&alice).send(server.address).await;
     assert_eq!(sent.status, 202);
@@ -106,7 +106,7 @@ async fn sent_message_is_received_until_acknowledged() {
 
 #[tokio::test]
 async fn repeated_send_is_duplicate_and_changed_content_conflicts() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = server.relay.device("alice");
     post(SEND, &message("m1")).bearer(&alice).send(server.address).await;
     let again = post(SEND, &message("m1")).bearer(&alice).send(server.address).await;
@@ -120,7 +120,7 @@ async fn repeated_send_is_duplicate_and_changed_content_conflicts() {
 
 #[tokio::test]
 async fn priority_accepts_names_and_numbers() {
-    let server = TestServer::start();
+    let server = start_server();
     let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
     let forms = [json!("low"), json!(3), json!("2"), json!("MEDIUM"), Value::Null];
     for (index, priority) in forms.iter().enumerate() {
@@ -143,7 +143,7 @@ async fn priority_accepts_names_and_numbers() {
 
 #[tokio::test]
 async fn long_poll_returns_when_message_arrives() {
-    let server = TestServer::start();
+    let server = start_server();
     let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
     let poll = get("/api/v1/messages/receive/bob?wait=60").bearer(&bob).send(server.address);
     let send = post(SEND, &message("m1")).bearer(&alice).send(server.address);
@@ -153,7 +153,7 @@ async fn long_poll_returns_when_message_arrives() {
 
 #[tokio::test]
 async fn long_poll_returns_on_shutdown() {
-    let server = TestServer::start();
+    let server = start_server();
     let bob = server.relay.device("bob");
     let path = "/api/v1/messages/receive/bob?wait=60";
     let poll = tokio::spawn(get(path).bearer(&bob).send(server.address));
@@ -164,7 +164,7 @@ async fn long_poll_returns_on_shutdown() {
 
 #[tokio::test]
 async fn receive_requires_mailbox_owner_and_valid_parameters() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = server.relay.device("alice");
     let response = get("/api/v1/messages/receive/bob").bearer(&alice).send(server.address).await;
     assert_eq!((response.status, response.problem_code().as_str()), (403, "forbidden"));
@@ -191,7 +191,7 @@ async fn receive_requires_mailbox_owner_and_valid_parameters() {
 
 #[tokio::test]
 async fn header_checks_apply_to_post_routes() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = server.relay.device("alice");
     let requests: [fn() -> Request; 4] = [
         || post(SEND, &message("m1")),
@@ -224,7 +224,7 @@ async fn header_checks_apply_to_post_routes() {
 
 #[tokio::test]
 async fn routes_require_valid_api_key() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = server.relay.device("alice");
     let requests: [fn() -> Request; 4] = [
         || post(SEND, &message("m1")),
@@ -257,7 +257,7 @@ async fn routes_require_valid_api_key() {
 
 #[tokio::test]
 async fn revoke_with_key_scope_keeps_other_keys() {
-    let server = TestServer::start();
+    let server = start_server();
     let (first, second) = (server.relay.device("alice"), server.relay.device("alice"));
     let revoked = post(REVOKE, &json!({"scope": "key"})).bearer(&first).send(server.address).await;
     assert_eq!(revoked.json()["revoked"], "key");
@@ -271,7 +271,7 @@ async fn revoke_with_key_scope_keeps_other_keys() {
 
 #[tokio::test]
 async fn each_invalid_field_is_reported() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = server.relay.device("alice");
     let long = "x".repeat(10_000);
     let with_field = |name: &str, value: Value| {
@@ -314,7 +314,7 @@ async fn each_invalid_field_is_reported() {
 
 #[tokio::test]
 async fn non_object_body_is_rejected() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = server.relay.device("alice");
     let bodies: [&[u8]; 7] = [
         b"{",
@@ -344,7 +344,7 @@ async fn non_object_body_is_rejected() {
 
 #[tokio::test]
 async fn standard_and_url_safe_base64_are_accepted() {
-    let server = TestServer::start();
+    let server = start_server();
     let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
     for (index, content) in ["+/8=", "+/8", "-_8=", "-_8"].into_iter().enumerate() {
         let mut body = message(&format!("m{index}"));
@@ -358,7 +358,7 @@ async fn standard_and_url_safe_base64_are_accepted() {
 
 #[tokio::test]
 async fn oversized_content_is_rejected() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = server.relay.device("alice");
     let mut body = message("m1");
     body["content"] = json!("A".repeat(737_280 / 3 * 4));
@@ -370,7 +370,7 @@ async fn oversized_content_is_rejected() {
 
 #[tokio::test]
 async fn relay_errors_map_to_http_statuses() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = server.relay.device("alice");
     let cases = [
         (RelayError::MailboxFull, 429, "mailbox_full", true),
@@ -398,7 +398,7 @@ async fn relay_errors_map_to_http_statuses() {
 
 #[tokio::test]
 async fn rate_limited_device_gets_retry_after() {
-    let server = TestServer::start();
+    let server = start_server();
     server.relay.update_settings(|settings| {
         (settings.requests_per_second, settings.requests_burst) = (1, 2)
     });
@@ -417,7 +417,7 @@ async fn rate_limited_device_gets_retry_after() {
 
 #[tokio::test]
 async fn policy_change_is_reported_and_enforced_immediately() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = server.relay.device("alice");
     server.relay.device("bob");
     let send = |id: &str, bytes: usize, ttl: u64| {
@@ -442,7 +442,7 @@ async fn policy_change_is_reported_and_enforced_immediately() {
 
 #[tokio::test]
 async fn unknown_path_gets_404_and_wrong_method_405() {
-    let server = TestServer::start();
+    let server = start_server();
     for path in ["/", "/api/v1/nothing", "/api/v1/messages/send/", "/ws/x"] {
         let response = get(path).send(server.address).await;
         assert_eq!(
@@ -467,7 +467,7 @@ async fn unknown_path_gets_404_and_wrong_method_405() {
 
 #[tokio::test]
 async fn cors_allows_any_origin() {
-    let server = TestServer::start();
+    let server = start_server();
     let response = request("OPTIONS", SEND)
         .header("origin", "https://web.test")
         .header("access-control-request-method", "POST")
@@ -487,7 +487,7 @@ async fn cors_allows_any_origin() {
 
 #[tokio::test]
 async fn hsts_header_is_sent_only_over_https() {
-    let server = TestServer::start();
+    let server = start_server();
     for (scheme, expected) in [("https", Some("max-age=31536000")), ("http", None)] {
         let status = get("/api/v1/gateway/status").header("x-forwarded-proto", scheme);
         let response = status.send(server.address).await;
@@ -497,7 +497,7 @@ async fn hsts_header_is_sent_only_over_https() {
 
 #[tokio::test]
 async fn health_and_metrics_are_served() {
-    let server = TestServer::start();
+    let server = start_server();
     let plain = |path| get(path).header("x-mosa-timestamp", "").send(server.address);
     assert_eq!(plain("/livez").await.status, 200);
     assert_eq!(plain("/readyz").await.status, 200);
@@ -511,7 +511,7 @@ async fn health_and_metrics_are_served() {
 
 #[tokio::test]
 async fn in_flight_request_completes_during_shutdown() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = server.relay.device("alice");
     let guard = server.relay.send_gate.clone().write_owned().await;
     let sent = tokio::spawn(post(SEND, &message("m1")).bearer(&alice).send(server.address));
@@ -526,7 +526,7 @@ async fn in_flight_request_completes_during_shutdown() {
 
 #[tokio::test]
 async fn long_poll_fails_if_key_is_revoked_while_waiting() {
-    let server = TestServer::start();
+    let server = start_server();
     let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
     let (poll, address) =
         (get("/api/v1/messages/receive/bob?wait=20").bearer(&bob), server.address);

@@ -8,15 +8,15 @@ use heliograph_websocket::codec::Opcode;
 use serde_json::json;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{TcpSocket, TcpStream},
+    net::TcpSocket,
 };
 
 use super::{
     socket::message,
     support::{
         TestServer,
-        http::{get, post, read_response, request},
-        with_timeout,
+        http::{get, post, raw, read_response, request},
+        start_server, with_timeout,
         ws::{RawWsClient, WsEvent},
     },
 };
@@ -33,7 +33,7 @@ async fn send_to_alice(server: &TestServer) {
 
 #[tokio::test]
 async fn key_revoked_while_the_body_is_in_flight_is_rejected_on_every_route() {
-    let server = TestServer::start();
+    let server = start_server();
     send_to_alice(&server).await;
     let body = json!({
         "recipient_id": "bob", "message_id": "m", "content": "aGk=", "file_data": "aGk=",
@@ -59,13 +59,12 @@ async fn key_revoked_while_the_body_is_in_flight_is_rejected_on_every_route() {
             .body(body.to_string())
             .to_bytes();
         let (head, rest) = bytes.split_at(bytes.len() - body.to_string().len());
-        let mut stream = TcpStream::connect(server.address).await.unwrap();
-        stream.write_all(head).await.unwrap();
+        let mut stream = raw::send(server.address, head).await;
         // The server sends `100 Continue` only after it has accepted the API key.
-        assert_eq!(with_timeout(read_response(&mut stream)).await.unwrap().status, 100, "{route}");
+        assert_eq!(read_response(&mut stream).await.unwrap().status, 100, "{route}");
         revoke(&server, &key).await;
         stream.write_all(rest).await.unwrap();
-        let response = with_timeout(read_response(&mut stream)).await.unwrap();
+        let response = read_response(&mut stream).await.unwrap();
         assert_eq!(response.status, 401, "{route}");
         assert_eq!(response.problem_code(), "token_invalid", "{route}");
     }
@@ -74,7 +73,7 @@ async fn key_revoked_while_the_body_is_in_flight_is_rejected_on_every_route() {
 
 #[tokio::test]
 async fn websocket_frame_completed_after_revocation_is_ignored() {
-    let server = TestServer::start();
+    let server = start_server();
     let key = server.relay.device("alice");
     let mut socket = RawWsClient::open(server.address, &key).await;
     let frame = message("bob", "m").to_string();
@@ -87,15 +86,15 @@ async fn websocket_frame_completed_after_revocation_is_ignored() {
 
 #[tokio::test]
 async fn event_stream_ends_when_key_is_revoked() {
-    let server = TestServer::start();
+    let server = start_server();
     let key = server.relay.device("alice");
     let (events, ()) =
-        tokio::join!(get("/api/v1/messages/stream").bearer(&key).send_raw(server.address), async {
+        tokio::join!(get("/api/v1/messages/stream").bearer(&key).send(server.address), async {
             server.relay.wait_until(|relay| relay.sessions("alice").len() == 1).await;
             revoke(&server, &key).await;
             send_to_alice(&server).await;
         });
-    assert!(events.starts_with("HTTP/1.1 200") && !events.contains("data:"), "{events}");
+    assert!(events.status == 200 && !events.text().contains("data:"), "{events:?}");
 }
 
 #[tokio::test]
@@ -104,7 +103,7 @@ async fn download_stops_when_key_is_revoked() {
     // together. Otherwise, it could be fully sent before the key is revoked.
     const CHUNKS: usize = 4;
     const CHUNK_BYTES: usize = 3 << 20;
-    let server = TestServer::start();
+    let server = start_server();
     let key = server.relay.device("alice");
     let data = STANDARD.encode(vec![0; CHUNK_BYTES]);
     let mut path = String::new();

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use super::support::{
     TEST_TIMEOUT, TestServer,
     http::{Response, get, post},
+    start_server,
     ws::WsClient,
 };
 
@@ -24,7 +25,7 @@ async fn capabilities(server: &TestServer) -> Value {
 
 #[tokio::test]
 async fn disabled_features_are_rejected_and_messages_still_work() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = server.relay.device("alice");
     let bob = server.relay.device("bob");
     let mut socket = WsClient::open(server.address, &alice).await;
@@ -74,7 +75,7 @@ async fn disabled_features_are_rejected_and_messages_still_work() {
 
 #[tokio::test]
 async fn registrations_are_limited_per_address() {
-    let server = TestServer::start();
+    let server = start_server();
     server.relay.update_settings(|settings| settings.registrations_burst = 3);
     for device in ["a", "b", "c"] {
         assert_eq!(register(&server, device, "192.0.2.1").await.status, 200);
@@ -104,7 +105,7 @@ async fn registrations_are_limited_per_address() {
 
 #[tokio::test]
 async fn registration_limit_applies_to_loopback() {
-    let server = TestServer::start();
+    let server = start_server();
     server.relay.update_settings(|settings| settings.registrations_burst = 1);
     let register_status = async |device: &str| {
         let body = json!({ "device_id": device, "public_key": "ab".repeat(32) });
@@ -121,7 +122,7 @@ async fn registration_limit_applies_to_loopback() {
 
 #[tokio::test]
 async fn banned_network_is_rejected_on_client_port() {
-    let server = TestServer::start();
+    let server = start_server();
     assert_eq!(register(&server, "a", "203.0.113.7").await.status, 200);
     server.relay.update_settings(|settings| {
         settings.banned_networks = vec!["203.0.113.0/24".parse().unwrap()]
@@ -138,7 +139,7 @@ async fn banned_network_is_rejected_on_client_port() {
 
 #[tokio::test]
 async fn shared_network_gets_higher_limits() {
-    let server = TestServer::start();
+    let server = start_server();
     server.relay.update_settings(|settings| {
         (settings.registrations_burst, settings.connections_per_address) = (1, 1)
     });
@@ -179,7 +180,7 @@ async fn shared_network_gets_higher_limits() {
 
 #[tokio::test]
 async fn connection_limit_applies_to_forwarded_address() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = server.relay.device("alice");
     server.relay.update_settings(|settings| settings.connections_per_address = 2);
     let poll = |address: &str| {

@@ -18,9 +18,9 @@ use tokio_tungstenite::{
 };
 
 use super::support::{
-    TestServer,
+    approve_contact,
     http::get,
-    test_config, with_timeout,
+    start_server, start_server_with, test_config, with_timeout,
     ws::{RawWsClient, WsClient, WsEvent},
 };
 
@@ -30,7 +30,7 @@ pub(super) fn message(recipient: &str, id: &str) -> Value {
 
 #[tokio::test]
 async fn message_is_delivered_between_two_connections() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
     let mut bob = WsClient::open(server.address, &server.relay.device("bob")).await;
     alice.send(&message("bob", "m1")).await;
@@ -51,7 +51,7 @@ async fn message_is_delivered_between_two_connections() {
 #[tokio::test]
 async fn connected_device_does_not_wait_for_burst_of_logins() {
     const BURST: usize = 200;
-    let server = TestServer::start();
+    let server = start_server();
     let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
     let names: Vec<_> = (0..BURST).map(|number| format!("device-{number}")).collect();
     let mut sockets = Vec::new();
@@ -79,7 +79,7 @@ async fn connected_device_does_not_wait_for_burst_of_logins() {
 
 #[tokio::test]
 async fn standard_client_acknowledges_with_automatic_pongs() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut ws = WsClient::open(server.address, &server.relay.device("bob")).await;
     ws.send(&message("bob", "m1")).await;
     let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
@@ -107,7 +107,7 @@ async fn standard_client_acknowledges_with_automatic_pongs() {
 
 #[tokio::test]
 async fn only_matching_pong_acknowledges() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut bob = RawWsClient::open(server.address, &server.relay.device("bob")).await;
     let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
     let mut nonces = Vec::new();
@@ -140,7 +140,7 @@ async fn only_matching_pong_acknowledges() {
 /// a message.
 #[tokio::test]
 async fn pong_to_any_later_ping_acknowledges() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut bob = RawWsClient::open(server.address, &server.relay.device("bob")).await;
     let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
     alice.send(&message("bob", "m1")).await;
@@ -165,7 +165,7 @@ async fn pong_to_any_later_ping_acknowledges() {
 
 #[tokio::test]
 async fn explicit_mode_acknowledges_only_by_ack_frame() {
-    let server = TestServer::start();
+    let server = start_server();
     let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
     let mut ws = WsClient::connect(server.address).await;
     ws.send(&json!({"type": "auth", "token": bob.expose(), "ack": "explicit"})).await;
@@ -195,7 +195,7 @@ async fn explicit_mode_acknowledges_only_by_ack_frame() {
 
 #[tokio::test]
 async fn first_ack_frame_switches_to_explicit() {
-    let server = TestServer::start();
+    let server = start_server();
     let bob = server.relay.device("bob");
     let mut ws = WsClient::open(server.address, &bob).await;
     ws.send(&json!({"type": "ack", "message_ids": ["none"]})).await;
@@ -216,7 +216,7 @@ async fn first_ack_frame_switches_to_explicit() {
 
 #[tokio::test]
 async fn policy_can_force_explicit_acks() {
-    let server = TestServer::start();
+    let server = start_server();
     server.relay.update_settings(|settings| settings.acknowledgement = AckPolicy::Explicit);
     let mut ws = WsClient::connect(server.address).await;
     let bob = server.relay.device("bob");
@@ -226,7 +226,7 @@ async fn policy_can_force_explicit_acks() {
 
 #[tokio::test]
 async fn written_message_is_marked_delivered() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut bob = WsClient::open(server.address, &server.relay.device("bob")).await;
     bob.send(&message("bob", "m1")).await;
     server
@@ -239,7 +239,7 @@ async fn written_message_is_marked_delivered() {
 
 #[tokio::test]
 async fn ephemeral_frames_carry_authenticated_sender() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
     let mut bob = WsClient::open(server.address, &server.relay.device("bob")).await;
     let sent = json!({
@@ -260,8 +260,8 @@ async fn ephemeral_frames_carry_authenticated_sender() {
 
 #[tokio::test]
 async fn approved_sender_gets_one_unavailable_notice_per_second() {
-    let server = TestServer::start();
-    server.approve("bob", "alice").await;
+    let server = start_server();
+    approve_contact(&server, "bob", "alice").await;
     let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
     let start = tokio::time::Instant::now();
     for _ in 0..50 {
@@ -289,7 +289,7 @@ async fn approved_sender_gets_one_unavailable_notice_per_second() {
 
 #[tokio::test]
 async fn skipped_range_is_sent_to_client() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut bob = WsClient::open(server.address, &server.relay.device("bob")).await;
     let skipped = Push::Skipped { priority: Priority::High, from: 3, to: 9, reason: "expired" };
     assert_eq!(server.relay.push("bob", &skipped), 1);
@@ -302,7 +302,7 @@ async fn skipped_range_is_sent_to_client() {
 async fn pipelined_sends_keep_order() {
     let mut config = test_config();
     config.mosa.socket.max_in_flight = 8;
-    let server = TestServer::start_with(config);
+    let server = start_server_with(config);
     let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
     let guard = server.relay.send_gate.clone().write_owned().await;
     let ids: Vec<_> = (0..20).map(|n| format!("m{n}")).collect();
@@ -324,7 +324,7 @@ async fn pipelined_sends_keep_order() {
 
 #[tokio::test]
 async fn network_with_many_requests_in_flight_gets_one_more_per_connection() {
-    let server = TestServer::start();
+    let server = start_server();
     let started = || server.relay.sends_started.load(Ordering::SeqCst);
     // The second round checks that finished requests no longer count.
     for round in 0..2 {
@@ -353,7 +353,7 @@ async fn network_with_many_requests_in_flight_gets_one_more_per_connection() {
 
 #[tokio::test]
 async fn rejected_messages_reduce_pipelining_until_messages_are_accepted() {
-    let server = TestServer::start();
+    let server = start_server();
     let started = || server.relay.sends_started.load(Ordering::SeqCst);
     let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
     server.relay.fail_next([const { RelayError::MailboxFull }; 20]);
@@ -375,7 +375,7 @@ async fn rejected_messages_reduce_pipelining_until_messages_are_accepted() {
 
 #[tokio::test]
 async fn error_frame_names_message_and_keeps_connection_open() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
     server.relay.fail_next([RelayError::MailboxFull]);
     alice.send(&message("bob", "m1")).await;
@@ -404,7 +404,7 @@ async fn error_frame_names_message_and_keeps_connection_open() {
 
 #[tokio::test]
 async fn invalid_key_or_frame_before_auth_is_rejected() {
-    let server = TestServer::start();
+    let server = start_server();
     for (frame, code) in [
         (json!({"type": "auth", "token": "nobody"}), "token_invalid"),
         (json!({"type": "auth", "token": "x".repeat(10_000)}), "token_invalid"),
@@ -426,7 +426,7 @@ async fn invalid_key_or_frame_before_auth_is_rejected() {
 async fn missing_auth_frame_times_out() {
     let mut config = test_config();
     config.mosa.socket.auth_timeout = Duration::from_millis(200);
-    let server = TestServer::start_with(config);
+    let server = start_server_with(config);
     let mut ws = WsClient::connect(server.address).await;
     assert_eq!(ws.next_json().await["code"], "auth_timeout");
     assert_eq!(ws.wait_for_close().await, 3000);
@@ -434,7 +434,7 @@ async fn missing_auth_frame_times_out() {
 
 #[tokio::test]
 async fn invalid_frames_close_with_matching_code() {
-    let server = TestServer::start();
+    let server = start_server();
     let alice = server.relay.device("alice");
     let frame = |opcode, fin, payload: &[u8]| {
         let header = FrameHeader { is_final: fin, opcode, ..FrameHeader::default() };
@@ -462,7 +462,7 @@ async fn invalid_frames_close_with_matching_code() {
 
 #[tokio::test]
 async fn fragmented_message_with_interleaved_pings_is_accepted() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut ws = WsClient::open(server.address, &server.relay.device("alice")).await;
     let text = message("bob", "m\u{1F600}1").to_string();
     let bytes = text.as_bytes();
@@ -492,7 +492,7 @@ async fn fragmented_message_with_interleaved_pings_is_accepted() {
 
 #[tokio::test]
 async fn upgrade_headers_are_validated() {
-    let server = TestServer::start();
+    let server = start_server();
     let valid_upgrade = || {
         get("/ws")
             .header("x-mosa-timestamp", "")
@@ -518,7 +518,7 @@ async fn upgrade_headers_are_validated() {
 
 #[tokio::test]
 async fn first_supported_subprotocol_is_selected() {
-    let server = TestServer::start();
+    let server = start_server();
     for (offered, chosen) in [
         (Some("mosa.v1.json"), Some("mosa.v1.json")),
         (Some("mosa.v9.json, mosa.v1.json"), Some("mosa.v1.json")),
@@ -540,7 +540,7 @@ async fn first_supported_subprotocol_is_selected() {
 /// connections are not affected.
 #[tokio::test]
 async fn random_frames_do_not_affect_other_connections() {
-    let server = TestServer::start();
+    let server = start_server();
     let key = server.relay.device("mallory");
     let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
     let mut seed = 0x9E37_79B9_7F4A_7C15_u64;
@@ -588,7 +588,7 @@ async fn random_frames_do_not_affect_other_connections() {
 
 #[tokio::test]
 async fn deeply_nested_json_gets_error_frame() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut ws = WsClient::open(server.address, &server.relay.device("alice")).await;
     let deep = format!("{}1{}", "[".repeat(50_000), "]".repeat(50_000));
     ws.send_raw(Message::text(format!("{{\"type\":\"x\",\"deep\":{deep}}}"))).await;
@@ -600,7 +600,7 @@ async fn deeply_nested_json_gets_error_frame() {
 
 #[tokio::test]
 async fn custom_field_that_breaks_json_parsers_is_rejected() {
-    let server = TestServer::start();
+    let server = start_server();
     server.relay.device("bob");
     let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
     let nested = |depth| format!("{}{}", "[".repeat(depth), "]".repeat(depth));

@@ -10,14 +10,14 @@ use tokio_tungstenite::tungstenite::{Message, protocol::CloseFrame};
 use crate::{
     socket::message,
     support::{
-        TEST_TIMEOUT, TestServer, test_config,
+        TEST_TIMEOUT, start_server, start_server_with, test_config,
         ws::{WsClient, WsEvent},
     },
 };
 
 #[tokio::test]
 async fn closing_handshake_echoes_close_code() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut ws = WsClient::open(server.address, &server.relay.device("alice")).await;
     let close = CloseFrame { code: 4000.into(), reason: "bye".into() };
     ws.send_raw(Message::Close(Some(close))).await;
@@ -28,7 +28,7 @@ async fn closing_handshake_echoes_close_code() {
 
 #[tokio::test]
 async fn close_reasons_map_to_close_codes() {
-    let server = TestServer::start();
+    let server = start_server();
     for (reason, code) in [
         (CloseReason::KeyRevoked, 4401),
         (CloseReason::SlowReader, 4408),
@@ -43,7 +43,7 @@ async fn close_reasons_map_to_close_codes() {
 
 #[tokio::test]
 async fn key_revocation_closes_open_connections() {
-    let server = TestServer::start();
+    let server = start_server();
     let bob = server.relay.device("bob");
     let mut ws = WsClient::open(server.address, &bob).await;
     let revoke = crate::support::http::request("POST", "/api/v1/auth/revoke").bearer(&bob);
@@ -53,7 +53,7 @@ async fn key_revocation_closes_open_connections() {
 
 #[tokio::test]
 async fn ban_closes_connection_with_forbidden_code() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut ws = WsClient::open(server.address, &server.relay.device("bob")).await;
     let bob = DeviceId::new("bob").unwrap();
     server.relay.set_banned(&bob, true, Instant::now() + TEST_TIMEOUT).await.unwrap();
@@ -62,7 +62,7 @@ async fn ban_closes_connection_with_forbidden_code() {
 
 #[tokio::test]
 async fn shutdown_closes_connections_with_restart_code() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut ws = WsClient::open(server.address, &server.relay.device("bob")).await;
     let mut silent = WsClient::connect(server.address).await;
     server.shutdown.cancel();
@@ -76,7 +76,7 @@ async fn peer_that_ignores_pings_is_disconnected() {
     let mut config = test_config();
     config.mosa.socket.websocket.min_ping_interval = Duration::from_millis(100);
     config.mosa.socket.websocket.max_ping_interval = Duration::from_millis(150);
-    let server = TestServer::start_with(config);
+    let server = start_server_with(config);
     let ws = WsClient::open(server.address, &server.relay.device("bob")).await;
     // The test never reads from `ws`, so the client does not answer Pings. Wait until the server
     // has opened bob's session and then closed it.
@@ -90,7 +90,7 @@ async fn slow_reader_is_disconnected_without_message_loss() {
     let mut config = test_config();
     config.mosa.socket.websocket.write_timeout = Duration::from_millis(300);
     config.mosa.socket.websocket.close_timeout = Duration::from_millis(100);
-    let server = TestServer::start_with(config);
+    let server = start_server_with(config);
     let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
     let slow = WsClient::open(server.address, &bob).await;
     let mut sender = WsClient::open(server.address, &alice).await;

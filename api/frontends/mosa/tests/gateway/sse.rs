@@ -3,14 +3,14 @@
 use heliograph_cluster_api::ApiKey;
 use serde_json::{Value, json};
 use tokio::{
-    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    io::{AsyncBufReadExt as _, BufReader},
     net::TcpStream,
 };
 
 use crate::support::{
     TestServer,
-    http::{get, post, request},
-    with_timeout,
+    http::{get, post, raw, request},
+    start_server, with_timeout,
     ws::WsClient,
 };
 
@@ -19,14 +19,11 @@ struct SseClient(BufReader<TcpStream>);
 
 impl SseClient {
     async fn open(server: &TestServer, key: &ApiKey, last_event_id: &str) -> Self {
-        let mut stream = TcpStream::connect(server.address).await.unwrap();
         let request = request("GET", "/api/v1/messages/stream").header("x-mosa-timestamp", "");
         let request = request.header("last-event-id", last_event_id).bearer(key);
-        stream.write_all(&request.to_bytes()).await.unwrap();
-        let mut events = Self(BufReader::new(stream));
-        assert_eq!(events.next_line().await.as_deref(), Some("HTTP/1.1 200 OK"));
-        while events.next_line().await.is_some_and(|line| !line.is_empty()) {}
-        events
+        let mut stream = raw::send(server.address, request.to_bytes()).await;
+        raw::read_response(&mut stream).await.unwrap().expect_status(200);
+        Self(BufReader::new(stream))
     }
 
     /// Returns the next line, or `None` at the end of the stream.
@@ -65,7 +62,7 @@ async fn send(server: &TestServer, key: &ApiKey, id: &str, priority: &str) {
 
 #[tokio::test]
 async fn stream_resumes_after_last_event_id() {
-    let server = TestServer::start();
+    let server = start_server();
     let bob = server.relay.device("bob");
     send(&server, &bob, "first", "normal").await;
     let mut events = SseClient::open(&server, &bob, "").await;
@@ -89,7 +86,7 @@ async fn stream_resumes_after_last_event_id() {
 
 #[tokio::test]
 async fn long_poll_and_stream_share_cursor_format() {
-    let server = TestServer::start();
+    let server = start_server();
     let bob = server.relay.device("bob");
     let poll = async |after: &str, wait: u8, expected: &[&str]| {
         let path = format!("/api/v1/messages/receive/bob?limit=2&wait={wait}&after={after}");
@@ -125,7 +122,7 @@ async fn long_poll_and_stream_share_cursor_format() {
 
 #[tokio::test]
 async fn line_breaks_in_forwarded_fields_do_not_split_an_event() {
-    let server = TestServer::start();
+    let server = start_server();
     let bob = server.relay.device("bob");
     let mut events = SseClient::open(&server, &bob, "").await;
     let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;

@@ -3,14 +3,14 @@
 use heliograph_cluster_api::ApiKey;
 use heliograph_testkit::eventually;
 use serde_json::json;
-use tokio::{io::AsyncWriteExt as _, net::TcpStream};
+use tokio::io::AsyncWriteExt as _;
 
 use super::{
     files::{CHUNK, SEND, chunk, download, file, receive_messages, status_request},
     support::{
         TEST_TIMEOUT, TestServer,
-        http::{Request, post, read_response},
-        unix_seconds,
+        http::{Request, post, raw, read_response},
+        start_server, unix_seconds,
     },
 };
 
@@ -43,7 +43,7 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        let server = TestServer::start();
+        let server = start_server();
         let [alice, bob] = ["alice", "bob"].map(|name| server.relay.device(name));
         Self { server, alice, bob, start: unix_seconds() - 60 }
     }
@@ -202,8 +202,7 @@ async fn chunk_that_is_cut_off_is_not_counted() {
     let fixture = Fixture::new();
     fixture.send_all(A, [0]).await;
     let bytes = fixture.request(A, 1).to_bytes();
-    let mut stream = TcpStream::connect(fixture.server.address).await.unwrap();
-    stream.write_all(&bytes[..bytes.len() - 5]).await.unwrap();
+    let mut stream = raw::send(fixture.server.address, &bytes[..bytes.len() - 5]).await;
     stream.shutdown().await.unwrap();
     assert!(read_response(&mut stream).await.is_none_or(|response| response.status >= 400));
     let retry = fixture.request(A, 1).send(fixture.server.address).await;

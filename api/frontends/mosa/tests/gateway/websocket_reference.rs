@@ -6,7 +6,7 @@ use heliograph_cluster_api::{Push, model::Priority};
 use heliograph_mosa_wire::frames::ControlFrame;
 use serde_json::Value;
 
-use super::support::{TestServer, ws::WsClient};
+use super::support::{approve_contact, start_server, ws::WsClient};
 
 const REFERENCE: &str = include_str!("../../../../../docs/reference/websocket.md");
 /// The fields whose values differ between runs, or which the examples abbreviate.
@@ -38,14 +38,14 @@ fn examples() -> Vec<Example> {
 
 #[tokio::test]
 async fn server_sends_the_frames_that_the_examples_show() {
-    let server = TestServer::start();
+    let server = start_server();
     let mut secrets = HashMap::new();
     for device in ["alice", "bob", "carol"] {
         let key = Value::from(server.relay.device(device).expose());
         secrets.insert(format!("{}_API_KEY", device.to_uppercase()), key);
     }
     secrets.insert("DAVE_TOKEN".to_owned(), super::attached::token(&server, "dave").await);
-    server.approve("carol", "alice").await;
+    approve_contact(&server, "carol", "alice").await;
     server.relay.set_resume_url("wss://node2.example.org/ws");
     let mut connections = HashMap::new();
     for Example { connection, is_from_client, mut frame } in examples() {

@@ -1,16 +1,12 @@
 //! Tests for the wire format and the description of the admin API.
 
+use heliograph_http_testkit::Request;
 use serde_json::{Value, json};
 
-use crate::{TestNode, http_request, user_key};
+use crate::{TestNode, user_key};
 
 async fn call(node: &TestNode, request: &str, body: &str) -> Value {
-    let request = request.replacen(' ', " /admin/v1/mosaic/", 1);
-    parse_body(&http_request(node.admin_addr(), &request, body).await)
-}
-
-fn parse_body(response: &str) -> Value {
-    serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
+    node.try_admin_request(request, body).await.json()
 }
 
 #[tokio::test]
@@ -60,8 +56,8 @@ async fn invalid_parameters_are_named_in_the_problem() {
 #[tokio::test]
 async fn each_port_describes_only_its_own_routes() {
     let node = TestNode::start().await;
-    let admin = parse_body(&http_request(node.admin_addr(), "GET /openapi.json", "").await);
-    let client = parse_body(&http_request(node.http_addr(), "GET /openapi.json", "").await);
+    let admin = Request::get("/openapi.json").send(node.server.admin_addr()).await.json();
+    let client = node.get_page("/openapi.json").await.json();
     let paths = |document: &Value| -> Vec<String> {
         let paths = document["paths"].as_object().unwrap().keys();
         paths.filter(|path| path.contains("mosaic")).cloned().collect()

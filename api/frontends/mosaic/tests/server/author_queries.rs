@@ -92,5 +92,5 @@ async fn subscription_delivers_stored_then_new_records_once() {
         assert_eq!(with_timeout(stream.recv()).await.unwrap(), closing);
         connection.close().await;
     };
-    tokio::join!(expect_closing, node.shut_down());
+    tokio::join!(expect_closing, node.server.stop());
 }

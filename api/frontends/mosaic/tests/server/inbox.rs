@@ -6,10 +6,7 @@ use heliograph_mosaic_wire::{
     Filter, FilterElement, Kind, MosaicMessage, Record, RecordDraft, ResultCode, Tag,
 };
 
-use crate::{
-    QUERY_ID, TestNode, draft, get, http_request, now, publish, query, submit, user_key,
-    with_timeout,
-};
+use crate::{QUERY_ID, TestNode, draft, get, now, publish, query, submit, user_key, with_timeout};
 
 /// Starts a server whose only user is user 1, and publishes three records that notify user 1. User
 /// 1 writes the first record. User 2, who is not a user of the server, writes the other two.
@@ -42,9 +39,8 @@ async fn visible_records(node: &TestNode, reader: Option<u8>, records: &[Record]
         assert_eq!(query(&connection, 0, &[element]).await.0, found);
     }
     for record in records.iter().filter(|_| reader.is_none()) {
-        let page =
-            http_request(node.http_addr(), &format!("GET /mosaic/{}", record.id()), "").await;
-        assert_eq!(page.starts_with("HTTP/1.1 200"), found.contains(record));
+        let page = node.get_page(&format!("/mosaic/{}", record.id())).await;
+        assert_eq!(page.status == 200, found.contains(record));
     }
     found
 }

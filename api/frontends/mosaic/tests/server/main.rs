@@ -33,54 +33,26 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster_api::{
-    ClusterServices, Env,
-    admin::Alarms,
-    entities::{Entities, HandlerRegistry},
-};
+use heliograph_cluster_api::{ClusterServices, Env, entities::Entities};
+use heliograph_http_testkit::{NoAdminAuth, Request, Response, TestServer, with_timeout};
 use heliograph_mosaic::{InProcessServer, MosaicConfig, MosaicFrontend};
 use heliograph_mosaic_client::{MessageStream, MosaicConnection};
 use heliograph_mosaic_wire::{
     Filter, FilterElement, Kind, MosaicMessage, PublicKey, Record, RecordDraft, Reference,
     ResultCode, SecretKey, Timestamp,
 };
-use heliograph_server::{
-    Frontend, FrontendContext, ListenerConfig, Port, Security, Server, ServerBuilder,
-};
-use heliograph_testkit::{InMemoryBlobs, InMemoryRelay, free_addr};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-    time::timeout,
-};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use heliograph_testkit::{InMemoryBlobs, free_addr};
 
 pub(crate) const QUERY_ID: [u8; 2] = [7, 0];
 /// A record kind that only the notified users can read.
 pub(crate) const DIRECT_MESSAGE: Kind = Kind(0b0100);
 
-/// A frontend that allows all admin requests. In production, the admin frontend authenticates them.
-struct NoAdminAuth;
-
-impl Frontend for NoAdminAuth {
-    fn name(&self) -> &'static str {
-        "unlocked"
-    }
-
-    fn register(self: Box<Self>, _: &FrontendContext, builder: &mut ServerBuilder<'_>) {
-        builder.routes(Port::Admin).guard(&Arc::new(()), |_, _, _| Box::pin(async { Ok(()) }));
-    }
-}
-
 /// A test node that runs the Mosaic frontend.
 pub(crate) struct TestNode {
-    server: Server,
+    server: TestServer,
+    /// The address of the Mosaic port, which serves QUIC and TCP.
     address: SocketAddr,
-    cluster: ClusterServices,
-    pub(crate) key: PublicKey,
-    pub(crate) shutdown: DropGuard,
-    pub(crate) relay: Arc<InMemoryRelay>,
-    pub(crate) alarms: Alarms,
+    key: PublicKey,
     blobs: Arc<InMemoryBlobs>,
 }
 
@@ -98,34 +70,18 @@ impl TestNode {
         configure: impl FnOnce(MosaicConfig) -> MosaicConfig,
         wrap: impl FnOnce(Entities) -> Entities,
     ) -> Self {
-        let address = free_addr();
-        let frontend: Box<dyn Frontend> =
-            Box::new(MosaicFrontend(configure(MosaicConfig::new(address))));
-        let relay = Arc::default();
-        let cluster = heliograph_testkit::cluster_with(
-            Arc::clone(&relay),
-            HandlerRegistry::new(frontend.entity_handlers()).unwrap(),
-        );
-        let (entities, blobs) = (wrap(cluster.entities.clone()), Arc::<InMemoryBlobs>::default());
-        let cluster = ClusterServices { entities, blobs: Arc::clone(&blobs) as _, ..cluster };
-        let alarms = cluster.alarms.clone();
-        let port = || ListenerConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
-        let admin = Some(port());
-        let config = heliograph_server::ServerConfig { client: port(), admin, health: None };
-        let shutdown = CancellationToken::new();
-        let frontends: [Box<dyn Frontend>; 2] = [frontend, Box::new(NoAdminAuth)];
-        let server = Server::start(config, cluster.clone(), frontends, shutdown.clone()).unwrap();
-        let key = fetch_server_key(server.local_addr()).await;
-        Self {
-            server,
-            address,
-            cluster,
-            key,
-            shutdown: shutdown.drop_guard(),
-            relay,
-            alarms,
-            blobs,
-        }
+        let (address, blobs) = (free_addr(), Arc::<InMemoryBlobs>::default());
+        let server = TestServer::builder()
+            .admin_port()
+            .frontend(MosaicFrontend(configure(MosaicConfig::new(address))))
+            .frontend(NoAdminAuth)
+            .start_with(|cluster| ClusterServices {
+                entities: wrap(cluster.entities),
+                blobs: Arc::clone(&blobs) as _,
+                ..cluster
+            });
+        let info = Request::get("/api/v1/mosaic").send(server.address).await.json();
+        Self { key: info["server_key"].as_str().unwrap().parse().unwrap(), server, address, blobs }
     }
 
     pub(crate) async fn connect(&self, client_key: Option<&SecretKey>) -> MosaicConnection {
@@ -141,7 +97,7 @@ impl TestNode {
     /// Stores many records. They come from several addresses, so that no rate limit applies.
     pub(crate) async fn publish_all(&self, records: &[Record]) {
         let config = MosaicConfig::new(self.address);
-        let server = InProcessServer::open(&config, self.cluster.clone()).await;
+        let server = InProcessServer::open(&config, self.server.cluster.clone()).await;
         for (batch, host) in records.chunks(100).zip(1..) {
             let (client, stream) = tokio::io::duplex(1 << 20);
             let send = async {
@@ -160,50 +116,22 @@ impl TestNode {
         }
     }
 
-    /// Returns the address of the client port, which serves HTTP and WebSocket.
-    pub(crate) fn http_addr(&self) -> SocketAddr {
-        self.server.local_addr()
+    /// Sends a GET request to the client port.
+    pub(crate) async fn get_page(&self, path: &str) -> Response {
+        Request::get(path).send(self.server.address).await
     }
 
-    /// Returns the address of the admin port.
-    pub(crate) fn admin_addr(&self) -> SocketAddr {
-        self.server.address(Port::Admin).unwrap()
+    /// Sends an admin request. `request` is a method and a path relative to `/admin/v1/mosaic/`.
+    pub(crate) async fn try_admin_request(&self, request: &str, body: &str) -> Response {
+        let (method, path) = request.split_once(' ').unwrap();
+        let request = Request::new(method, &format!("/admin/v1/mosaic/{path}")).body(body);
+        request.send(self.server.admin_addr()).await
     }
 
-    /// Sends an admin request, asserts status 200 and returns the response. `request` is a method
-    /// and a path relative to `/admin/v1/mosaic/`.
+    /// Like [`Self::try_admin_request`], but asserts status 200 and returns the body.
     pub(crate) async fn admin_request(&self, request: &str, body: &str) -> String {
-        let request = request.replacen(' ', " /admin/v1/mosaic/", 1);
-        let response = http_request(self.admin_addr(), &request, body).await;
-        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
-        response
+        self.try_admin_request(request, body).await.expect_status(200).text()
     }
-
-    pub(crate) async fn shut_down(self) {
-        drop(self.shutdown);
-        with_timeout(self.server.stopped()).await;
-    }
-}
-
-async fn fetch_server_key(address: SocketAddr) -> PublicKey {
-    let response = http_request(address, "GET /api/v1/mosaic", "").await;
-    let key = response.split_once("mopub0").unwrap().1;
-    format!("mopub0{}", &key[..52]).parse().unwrap()
-}
-
-/// Sends an HTTP request and returns the raw response, including its headers.
-pub(crate) async fn http_request(address: SocketAddr, request: &str, body: &str) -> String {
-    let mut stream = TcpStream::connect(address).await.unwrap();
-    let head = format!("{request} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n");
-    let length = format!("content-length: {}\r\n\r\n", body.len());
-    stream.write_all([&head, &length, body].concat().as_bytes()).await.unwrap();
-    let mut response = String::new();
-    with_timeout(stream.read_to_string(&mut response)).await.unwrap();
-    response
-}
-
-pub(crate) async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
-    timeout(Duration::from_secs(20), future).await.expect("the operation should finish within 20 s")
 }
 
 pub(crate) fn user_key(seed: u8) -> SecretKey {

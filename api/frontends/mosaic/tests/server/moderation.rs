@@ -6,17 +6,10 @@ use heliograph_testkit::{eventually, secs};
 use crate::{
     TestNode,
     blobs::{PICTURE, can_download_picture, upload_picture},
-    draft, expect_record, get, http_request, publish, query,
+    draft, expect_record, get, publish, query,
     subkeys::schedule,
     submit, subscribe, user_key,
-    web::get_page,
 };
-
-async fn admin_request(node: &TestNode, request: &str, body: &str) -> String {
-    let response = http_request(node.admin_addr(), request, body).await;
-    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
-    response
-}
 
 #[tokio::test]
 async fn hidden_content_is_not_served_until_unhidden() {
@@ -36,30 +29,29 @@ async fn hidden_content_is_not_served_until_unhidden() {
         })
         .await;
     };
-    let path = |key: &dyn std::fmt::Display| format!("/admin/v1/mosaic/hidden/{key}");
+    let path = |key: &dyn std::fmt::Display| format!("hidden/{key}");
     let reason = r#"{"reason": "a court's order"}"#;
-    admin_request(&node, &format!("PUT {}", path(&second.id())), reason).await;
+    node.admin_request(&format!("PUT {}", path(&second.id())), reason).await;
     wait_for_count(1).await;
     assert_eq!(get(&connection, &[second.id()]).await, (vec![], ResultCode::NOT_FOUND));
-    let list = admin_request(&node, "GET /admin/v1/mosaic/hidden", "").await;
+    let list = node.admin_request("GET hidden", "").await;
     assert!(list.contains(&second.id().to_string()) && list.contains("court"), "{list}");
-    admin_request(&node, &format!("DELETE {}", path(&second.id())), "").await;
+    node.admin_request(&format!("DELETE {}", path(&second.id())), "").await;
     wait_for_count(2).await;
 
     let remove_body = r#"{"reason": "spam", "remove": true}"#;
-    admin_request(&node, &format!("PUT {}", path(&author.public_key())), remove_body).await;
+    node.admin_request(&format!("PUT {}", path(&author.public_key())), remove_body).await;
     wait_for_count(0).await;
     assert_eq!(submit(&connection, &first).await, ResultCode::BANNED_KEY);
-    admin_request(&node, &format!("DELETE {}", path(&author.public_key())), "").await;
+    node.admin_request(&format!("DELETE {}", path(&author.public_key())), "").await;
     eventually("the ban is lifted", secs(20), async || {
         submit(&connection, &first).await == ResultCode::ACCEPTED
     })
     .await;
     assert_eq!(visible_count().await, 1, "the other removed record should stay deleted");
     for invalid in ["x", "+00000010001001c"] {
-        let response =
-            http_request(node.admin_addr(), &format!("PUT {}", path(&invalid)), reason).await;
-        assert!(response.starts_with("HTTP/1.1 4"), "{response}");
+        let response = node.try_admin_request(&format!("PUT {}", path(&invalid)), reason).await;
+        assert!((400..500).contains(&response.status), "{response:?}");
     }
 }
 
@@ -73,7 +65,7 @@ async fn assert_not_served(node: &TestNode, post: &Record) {
     let connection = node.connect(Some(&user_key(1))).await;
     for reference in [post.id(), post.address()] {
         assert_eq!(get(&connection, &[reference]).await, (vec![], ResultCode::NOT_FOUND));
-        assert!(get_page(node, &format!("/mosaic/{reference}")).await.starts_with("HTTP/1.1 404"));
+        node.get_page(&format!("/mosaic/{reference}")).await.expect_status(404);
     }
     for element in [
         FilterElement::Authors(vec![post.author()]),
@@ -86,9 +78,9 @@ async fn assert_not_served(node: &TestNode, post: &Record) {
         assert!(!query(&connection, 0, &elements).await.0.contains(post), "{elements:?}");
         assert!(!subscribe(&connection, &elements).await.1.contains(post), "{elements:?}");
     }
-    let page = get_page(node, &format!("/mosaic/{}", post.author())).await;
-    assert!(!page.contains(&post.id().to_string()), "{page}");
-    assert!(page.contains("cache-control: no-store"), "{page}");
+    let page = node.get_page(&format!("/mosaic/{}", post.author())).await;
+    assert!(!page.text().contains(&post.id().to_string()), "{page:?}");
+    assert_eq!(page.header("cache-control"), Some("no-store"));
     assert_ne!(submit(&connection, post).await, ResultCode::ACCEPTED);
 }
 

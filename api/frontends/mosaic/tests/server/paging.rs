@@ -11,7 +11,7 @@ use heliograph_testkit::{eventually, secs};
 
 use crate::{
     QUERY_ID, TestNode, draft, expect_record, now, publish, query, subscribe, tags::notify_tags,
-    user_key, web::get_page, with_timeout, withdraw::withdraw,
+    user_key, with_timeout, withdraw::withdraw,
 };
 
 const AUTHOR_ONLY: Kind = Kind(0);
@@ -69,8 +69,7 @@ async fn read_all(connection: &MosaicConnection, after: Cursor) -> Vec<Record> {
 async fn browse(node: &TestNode, path: &str) -> Vec<Vec<String>> {
     let (mut pages, mut link) = (Vec::new(), String::new());
     for _ in 0..10 {
-        let html = get_page(node, &format!("{path}{link}")).await;
-        assert!(html.starts_with("HTTP/1.1 200"), "{html}");
+        let html = node.get_page(&format!("{path}{link}")).await.expect_status(200).text();
         let id =
             |item: &str| item[item.find("moref0").unwrap()..].split('"').next().unwrap().into();
         pages.push(html.split("<li>").skip(1).map(id).collect());
@@ -130,7 +129,7 @@ async fn cursor_hides_its_record_outlives_it_and_cannot_be_forged() {
     cursor.0[20] ^= 1;
     assert_eq!(query_page(&connection, &by_author(), 1, cursor).await.2, ResultCode::INVALID);
     let path = format!("/mosaic/{}?after={cursor}", user_key(1).public_key());
-    assert!(get_page(&node, &path).await.starts_with("HTTP/1.1 404"));
+    node.get_page(&path).await.expect_status(404);
 }
 
 #[tokio::test]

@@ -15,8 +15,8 @@ use serde_json::Value;
 use tokio::{io::AsyncWriteExt as _, time::sleep};
 
 use crate::{
-    DIRECT_MESSAGE, TestNode, draft, get, http_request, publish, query, subkeys::schedule, submit,
-    user_key, with_timeout,
+    DIRECT_MESSAGE, TestNode, draft, get, publish, query, subkeys::schedule, submit, user_key,
+    with_timeout,
 };
 
 const AUTHOR_ONLY: Kind = Kind(0);
@@ -36,7 +36,7 @@ async fn submit_remotely(
     message: &MosaicMessage,
 ) -> ResultCode {
     let config = MosaicConfig { storage, ..MosaicConfig::new(node.address) };
-    let server = InProcessServer::open(&config, node.cluster.clone()).await;
+    let server = InProcessServer::open(&config, node.server.cluster.clone()).await;
     let (client, stream) = tokio::io::duplex(1 << 20);
     tokio::spawn(server.serve(Box::new(stream), OTHER_NETWORK.into()));
     let mut client = MessageStream::new(client);
@@ -79,7 +79,7 @@ pub(crate) async fn scan(node: &TestNode, request: &str) -> BTreeMap<(String, St
     let (mut totals, mut cursor) = (BTreeMap::<_, (u64, u64)>::new(), String::new());
     for _ in 0..100 {
         let response = node.admin_request(&format!("{request}{cursor}"), "").await;
-        let page: Value = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
+        let page: Value = serde_json::from_str(&response).unwrap();
         for row in page["usage"].as_array().unwrap() {
             let [key, kind] = ["key", "kind"].map(|name| row[name].as_str().unwrap().to_owned());
             let total = totals.entry((key, kind)).or_default();
@@ -147,7 +147,7 @@ async fn filling_disk_raises_alarm_and_reserves_space_by_class() {
         (70, FULL, FULL, FULL, FULL),
         (58, OK, OK, OK, OK),
     ] {
-        node.relay.set_disk_used_percent(used);
+        node.server.relay.set_disk_used_percent(used);
         assert_eq!(upload(&node, None, used, 1).await, bulk, "{used}%");
         assert_eq!(upload(&node, Some(1), used, 2).await, bulk, "{used}%");
         assert_eq!(store(&node, Some(1), 1, AUTHOR_ONLY, 1).await, bulk, "{used}%");
@@ -161,7 +161,7 @@ async fn filling_disk_raises_alarm_and_reserves_space_by_class() {
         let revocation = schedule(&user_key(used), 1, (0x40, 1), &user_key(2));
         assert_eq!(submit(&node.connect(None).await, &revocation).await, OK, "{used}%");
         eventually("the alarm matches the disk usage", secs(20), async || {
-            node.alarms.is_active(AlarmKind::MosaicStorageFull) == (bulk == FULL)
+            node.server.cluster.alarms.is_active(AlarmKind::MosaicStorageFull) == (bulk == FULL)
         })
         .await;
     }
@@ -170,7 +170,7 @@ async fn filling_disk_raises_alarm_and_reserves_space_by_class() {
 #[tokio::test]
 async fn key_schedules_cannot_flood_full_disk() {
     let node = TestNode::start().await;
-    node.relay.set_disk_used_percent(75);
+    node.server.relay.set_disk_used_percent(75);
     assert_eq!(store(&node, None, 1, Kind::KEY_SCHEDULE, 50_000).await, FULL);
     for seed in 1..=10 {
         assert_eq!(store(&node, None, seed, Kind::KEY_SCHEDULE, 0).await, OK);
@@ -230,9 +230,8 @@ async fn prune_skips_revocations_and_added_users_unless_selected() {
     assert_eq!(submit(&node.connect(None).await, &revocation).await, OK);
     assert_eq!(store(&node, None, 9, Kind::MICROBLOG_ROOT, 1).await, OK);
     for query in ["", "?dry_run=false", "?kind=blobs", "?key=", "?kind=blob&older_than=1d"] {
-        let request = format!("POST /admin/v1/mosaic/prune{query}");
-        let response = http_request(node.admin_addr(), &request, "").await;
-        assert!(response.starts_with("HTTP/1.1 4"), "{query}: {response}");
+        let response = node.try_admin_request(&format!("POST prune{query}"), "").await;
+        assert!((400..500).contains(&response.status), "{query}: {response:?}");
     }
     assert_eq!(count(&node, "POST prune?older_than=0").await, 0);
     assert_eq!(count(&node, &format!("POST prune?key={}", user_key(1).public_key())).await, 0);
@@ -250,9 +249,9 @@ async fn throwaway_keys_of_one_network_share_one_storage_account() {
         let post = RecordDraft { tags, ..draft(&author, 2, b"hi") };
         publish(&node.connect_tcp(None).await, &post, &author).await;
     }
-    let network = node.cluster.entities.network_id(node.address.ip()).unwrap();
+    let network = node.server.cluster.entities.network_id(node.address.ip()).unwrap();
     let accounts = || {
-        let mut owners = node.relay.row_owners();
+        let mut owners = node.server.relay.row_owners();
         assert!(owners.iter().all(|owner| owner.network == network), "{owners:?}");
         // The request for the server's key may have created that key.
         owners.retain(|owner| *owner != StorageOwner::anonymous(network));
@@ -270,7 +269,7 @@ async fn abandoned_upload_leaves_no_chunks() {
     let (mut client, stream) = tokio::io::duplex(request.len());
     client.write_all(&request[..request.len() - 1]).await.unwrap();
     let server =
-        InProcessServer::open(&MosaicConfig::new(node.address), node.cluster.clone()).await;
+        InProcessServer::open(&MosaicConfig::new(node.address), node.server.cluster.clone()).await;
     let connection = tokio::spawn(server.serve(Box::new(stream), node.address.ip()));
     eventually("a chunk is written", secs(20), async || node.blobs.total_bytes() > 0).await;
     connection.abort();
@@ -278,14 +277,14 @@ async fn abandoned_upload_leaves_no_chunks() {
 }
 
 fn prune_loopback(node: &TestNode, seconds: u64) -> String {
-    let network = node.cluster.entities.network_id(node.address.ip()).unwrap();
+    let network = node.server.cluster.entities.network_id(node.address.ip()).unwrap();
     format!("POST prune?network={network}&first_seen_within={seconds}")
 }
 
 #[tokio::test]
 async fn prune_by_network_frees_rows_of_throwaway_keys() {
     let node = TestNode::start().await;
-    let rows_before = node.relay.row_owners().len();
+    let rows_before = node.server.relay.row_owners().len();
     for seed in 1..=3 {
         assert_eq!(upload(&node, Some(seed), seed, 1_000).await, OK);
         assert_eq!(upload(&node, None, seed, 2_000).await, OK);
@@ -294,7 +293,11 @@ async fn prune_by_network_frees_rows_of_throwaway_keys() {
     }
     assert_eq!(count(&node, "POST prune?network=1").await, 0);
     assert_eq!(count(&node, &prune_loopback(&node, 3_600)).await, 12);
-    assert_eq!(node.relay.row_owners().len(), rows_before + 3, "each author keeps its counters");
+    assert_eq!(
+        node.server.relay.row_owners().len(),
+        rows_before + 3,
+        "each author keeps its counters"
+    );
 }
 
 #[tokio::test]

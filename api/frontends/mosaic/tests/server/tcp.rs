@@ -31,7 +31,7 @@ async fn tcp_client_publishes_reads_and_subscribes() {
     );
     // Subscribers receive a shutdown notice before the node stops, so that they can reconnect
     // elsewhere.
-    let shutdown = tokio::spawn(node.shut_down());
+    let shutdown = tokio::spawn(node.server.stop());
     let closing = MosaicMessage::Closing(ResultCode::SHUTTING_DOWN);
     assert_eq!(with_timeout(stream.recv()).await.unwrap(), closing);
     shutdown.await.unwrap();

@@ -3,7 +3,7 @@
 use heliograph_mosaic::{MosaicConfig, UserPolicy};
 use heliograph_mosaic_wire::{Kind, MosaicMessage, RecordDraft, ResultCode, ServerRole, Tag};
 
-use crate::{TestNode, draft, http_request, submit, user_key, with_timeout};
+use crate::{TestNode, draft, submit, user_key, with_timeout};
 
 #[tokio::test]
 async fn server_accepts_only_records_by_or_for_its_users() {
@@ -11,17 +11,11 @@ async fn server_accepts_only_records_by_or_for_its_users() {
         TestNode::start_with(|config| MosaicConfig { users: UserPolicy::Allowlist, ..config })
             .await;
     let (member, outsider) = (user_key(1), user_key(2));
-    let path = format!("/admin/v1/mosaic/users/{}", member.public_key());
-    let admin_request = async |request: &str| {
-        let response = http_request(node.admin_addr(), request, "").await;
-        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
-        response
-    };
-    admin_request(&format!("PUT {path}")).await;
-    let list = admin_request("GET /admin/v1/mosaic/users").await;
+    let path = format!("users/{}", member.public_key());
+    node.admin_request(&format!("PUT {path}"), "").await;
+    let list = node.admin_request("GET users", "").await;
     assert!(list.contains(&member.public_key().to_string()) && list.contains("added"), "{list}");
-    let after =
-        admin_request(&format!("GET /admin/v1/mosaic/users?after={}", member.public_key())).await;
+    let after = node.admin_request(&format!("GET users?after={}", member.public_key()), "").await;
     assert!(after.contains(r#""users":[]"#), "{after}");
 
     let (to_member, to_outsider) =
@@ -57,7 +51,7 @@ async fn server_accepts_only_records_by_or_for_its_users() {
         );
     }
 
-    admin_request(&format!("DELETE {path}")).await;
+    node.admin_request(&format!("DELETE {path}"), "").await;
     let more = draft(&member, 7, b"more").sign(&member).unwrap();
     assert_eq!(submit(&connection, &more).await, ResultCode::UNAUTHORIZED);
 }

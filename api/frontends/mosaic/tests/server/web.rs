@@ -13,7 +13,7 @@ use tokio_tungstenite::{
     tungstenite::{self, client::IntoClientRequest as _, handshake::client::Response},
 };
 
-use crate::{QUERY_ID, TestNode, draft, http_request, publish, user_key, with_timeout};
+use crate::{QUERY_ID, TestNode, draft, publish, user_key, with_timeout};
 
 struct WebSocketClient(WebSocketStream<TcpStream>);
 
@@ -22,8 +22,8 @@ impl WebSocketClient {
         node: &TestNode,
         headers: &[(&'static str, &str)],
     ) -> Result<(Self, Response), tungstenite::Error> {
-        let stream = TcpStream::connect(node.http_addr()).await.unwrap();
-        let mut request = format!("ws://{}/", node.http_addr()).into_client_request().unwrap();
+        let stream = TcpStream::connect(node.server.address).await.unwrap();
+        let mut request = format!("ws://{}/", node.server.address).into_client_request().unwrap();
         for (name, value) in headers {
             request.headers_mut().insert(*name, value.parse().unwrap());
         }
@@ -103,10 +103,6 @@ async fn invalid_websocket_handshake_is_rejected() {
 }
 
 /// Fetches an HTML page and returns the raw HTTP response.
-pub(crate) async fn get_page(node: &TestNode, path: &str) -> String {
-    http_request(node.http_addr(), &format!("GET {path}"), "").await
-}
-
 #[tokio::test]
 async fn html_pages_show_only_public_records_and_replies() {
     let (node, author, other) = (TestNode::start().await, user_key(1), user_key(2));
@@ -118,20 +114,20 @@ async fn html_pages_show_only_public_records_and_replies() {
     let tags = Tag::reply((post.kind(), &post.id()), (post.kind(), &post.id()));
     let reply = RecordDraft { kind: Kind::REPLY_COMMENT, tags: &tags, ..draft(&other, 3, b"Hi!") };
     publish(&connection, &reply, &other).await;
-    let author_page = get_page(&node, &format!("/mosaic/{}", author.public_key())).await;
+    let author_page = node.get_page(&format!("/mosaic/{}", author.public_key())).await.text();
     assert!(author_page.contains("<p>&#60;b&#62;Hello&#60;/b&#62;</p>"), "{author_page}");
     assert!(!author_page.contains("diary") && !author_page.contains("Hi!"), "{author_page}");
-    let record_page = get_page(&node, &format!("/mosaic/{}?language=de", post.id())).await;
+    let record_page = node.get_page(&format!("/mosaic/{}?language=de", post.id())).await.text();
     assert!(record_page.contains("<h2>Antworten</h2>") && record_page.contains("<p>Hi!</p>"));
     for time in 10..70 {
         publish(&connection, &author_draft(time, b"more"), &author).await;
     }
-    let first = get_page(&node, &format!("/mosaic/{}", author.public_key())).await;
-    let older = get_page(&node, &format!("/mosaic/{}?until=19", author.public_key())).await;
+    let first = node.get_page(&format!("/mosaic/{}", author.public_key())).await.text();
+    let older = node.get_page(&format!("/mosaic/{}?until=19", author.public_key())).await.text();
     let count = |html: &str| html.matches("<li>").count();
     assert_eq!((count(&first), count(&older)), (50, 11));
     for unknown in ["mopub0", "x", &author_draft(9, b"").sign(&author).unwrap().id().to_string()] {
-        assert!(get_page(&node, &format!("/mosaic/{unknown}")).await.starts_with("HTTP/1.1 404"));
+        node.get_page(&format!("/mosaic/{unknown}")).await.expect_status(404);
     }
 }
 
@@ -149,9 +145,11 @@ async fn hostile_records_and_parameters_cannot_add_markup() {
     publish(&connection, &reply, &author).await;
     let query = "language=%22%3E%3Cscript%3E&until=%22%3E%3Cscript%3E";
     for key in [author.public_key().to_string(), post.id().to_string()] {
-        let page = get_page(&node, &format!("/mosaic/{key}?{query}")).await;
+        let response = node.get_page(&format!("/mosaic/{key}?{query}")).await;
+        let page = response.text();
         assert_eq!(page.matches(ESCAPED).count(), 2, "{page}");
         assert!(!page.contains("<script") && page.contains("<html lang=\"en\">"), "{page}");
-        assert!(page.contains("content-security-policy: default-src 'none'"), "{page}");
+        let policy = response.header("content-security-policy").unwrap();
+        assert!(policy.starts_with("default-src 'none'"), "{policy}");
     }
 }

@@ -218,7 +218,7 @@ async fn early_tombstones_need_a_known_author_disk_space_and_rate_limit() {
         assert_eq!(withdraw(&connection, &user_key(2), references).await, ResultCode::UNAUTHORIZED);
     }
     let post = publish(&connection, &draft(&author, 1, b"post"), &author).await;
-    node.relay.set_disk_used_percent(70);
+    node.server.relay.set_disk_used_percent(70);
     assert_eq!(withdraw(&connection, &author, &unseen).await, ResultCode::TEMPORARY_ERROR);
     assert_eq!(withdraw(&connection, &author, &[post.id()]).await, ResultCode::ACCEPTED);
     // The rate limit is checked before the disk, so these requests write nothing and are quick.

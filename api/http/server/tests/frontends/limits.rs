@@ -11,6 +11,7 @@ use std::{
 };
 
 use futures_util::FutureExt as _;
+use heliograph_http_testkit::{Request, with_timeout};
 use heliograph_server::ListenerLimits;
 use heliograph_testkit::{eventually, secs};
 use tokio::{
@@ -19,7 +20,7 @@ use tokio::{
     sync::oneshot,
 };
 
-use crate::{SERVER_NAME, TestNode, assert_echoes, connect_from_other_ip, with_timeout};
+use crate::{SERVER_NAME, TestNode, assert_echoes, connect_from_other_ip};
 
 fn start_single_connection_node() -> TestNode {
     let tls_timeout = Duration::from_millis(200);
@@ -56,9 +57,10 @@ async fn send_client_hellos(node: &TestNode) -> Vec<std::net::TcpStream> {
     let (mut hello, mut sockets) = (Vec::new(), Vec::new());
     client.write_tls(&mut hello).unwrap();
     for _ in 0..BURST {
-        sockets.push(connect_from_other_ip(node.server.local_addr()).await.into_std().unwrap());
+        sockets.push(connect_from_other_ip(node.server.address).await.into_std().unwrap());
     }
-    eventually("all are accepted", secs(20), async || node.server.task_count() > BURST).await;
+    eventually("all are accepted", secs(20), async || node.server.inner().task_count() > BURST)
+        .await;
     sockets.iter_mut().for_each(|socket| socket.write_all(&hello).unwrap());
     sockets
 }
@@ -71,12 +73,12 @@ fn count_responses(sockets: &[std::net::TcpStream]) -> usize {
 async fn open_connection_and_readiness_prober_do_not_wait_for_burst_of_handshakes() {
     let node = TestNode::start();
     for _ in 0..2 {
-        assert_eq!(node.request("GET /readyz").await.0, 200);
+        node.get("/readyz").await;
     }
     let open = node.connect("echo").await;
     let sockets = send_client_hellos(&node).await;
     assert_echoes(open).await;
-    assert_eq!(node.request("GET /readyz").await.0, 200);
+    node.get("/readyz").await;
     let handshakes = count_responses(&sockets);
     assert!(handshakes < BURST / 2, "{handshakes} handshakes ran first");
     eventually("all get a response", secs(20), async || count_responses(&sockets) == BURST).await;
@@ -86,12 +88,12 @@ async fn open_connection_and_readiness_prober_do_not_wait_for_burst_of_handshake
 async fn untrusted_readiness_prober_does_not_delay_drain() {
     let node = TestNode::start();
     for _ in 0..3 {
-        let external = "GET /readyz\nx-forwarded-for: 192.0.2.7\r\n\r\n";
-        assert_eq!(node.request(external).await.0, 200);
+        let external = Request::get("/readyz").header("x-forwarded-for", "192.0.2.7");
+        node.send(external).await.expect_status(200);
     }
     let timeout = Duration::from_secs(5);
     assert_eq!(
-        node.server.wait_for_probers(timeout).now_or_never(),
+        node.server.inner().wait_for_probers(timeout).now_or_never(),
         Some(()),
         "the drain should not wait for an untrusted prober"
     );
@@ -131,8 +133,7 @@ async fn incomplete_quic_handshake_releases_connection_slot() {
     let proxy = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = proxy.local_addr().unwrap();
     let (sender, forwarded) = oneshot::channel();
-    let proxy_task =
-        tokio::spawn(forward_partial_handshake(proxy, node.server.local_addr(), sender));
+    let proxy_task = tokio::spawn(forward_partial_handshake(proxy, node.server.address, sender));
     let half_open = node.quic_endpoint("echo").connect(address, SERVER_NAME).unwrap();
     with_timeout(forwarded).await.unwrap();
     with_timeout(async { while node.connect_quic("echo").await.is_err() {} }).await;

@@ -5,9 +5,10 @@ use std::time::Duration;
 use axum::response::IntoResponse;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use heliograph_http_testkit::{Request, Response, TestServer, raw, with_timeout};
 use heliograph_server::{
     ClientContext, Frontend, FrontendContext, HttpResponse, Io, ListenerConfig, ListenerLimits,
-    Path, Port, Problem, RequestBody, Security, Server, ServerBuilder, codes, sse_response,
+    Path, Port, Problem, RequestBody, ServerBuilder, codes, sse_response,
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -16,7 +17,7 @@ use tokio::{
 };
 use utoipa_axum::routes;
 
-use crate::{TestNode, start_server, with_timeout};
+use crate::TestNode;
 
 /// A frontend with routes that reject, wait or stream.
 pub(crate) struct ProtocolFrontend;
@@ -58,40 +59,34 @@ async fn wait(Path(kind): Path<String>, client: ClientContext) -> HttpResponse {
     }
 }
 
-fn start_plaintext(limits: ListenerLimits) -> Server {
-    let config = ListenerConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
-    start_server(vec![Box::new(ProtocolFrontend)], ListenerConfig { limits, ..config }).unwrap().0
+fn start_plaintext(limits: ListenerLimits) -> TestServer {
+    let port = ListenerConfig { limits, ..TestServer::plaintext() };
+    TestServer::builder().client_port(port).frontend(ProtocolFrontend).start()
 }
 
-async fn connect(server: &Server) -> Box<dyn Io> {
-    let stream = TcpStream::connect(server.local_addr()).await.unwrap();
+async fn connect(server: &TestServer) -> Box<dyn Io> {
+    let stream = TcpStream::connect(server.address).await.unwrap();
     // Otherwise the kernel holds back small writes while a test skips time.
     stream.set_nodelay(true).unwrap();
     Box::new(stream)
 }
 
-/// Sends a request head. `headers` ends with CRLF unless it is empty.
-async fn send(stream: &mut Box<dyn Io>, line: &str, headers: &str) {
-    let head = format!("{line} HTTP/1.1\r\nhost: a\r\n{headers}\r\n");
-    stream.write_all(head.as_bytes()).await.unwrap();
+/// Returns the head of an upload that announces `length` bytes and asks for the response `status`.
+fn upload_head(status: u16, length: usize) -> Request {
+    Request::new("PUT", &format!("/upload/{status}")).header("content-length", length)
 }
 
-/// Reads one response and returns its text, which is empty if the connection is closed.
-async fn receive(stream: &mut Box<dyn Io>) -> String {
-    let mut text = String::new();
-    while !text.ends_with("\r\n\r\n") {
-        let Ok(byte) = with_timeout(stream.read_u8()).await else { return text };
-        text.push(byte.into());
-    }
-    let length = text.lines().find_map(|line| line.strip_prefix("content-length: "));
-    let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
-    with_timeout(stream.read_exact(&mut body)).await.unwrap();
-    text + str::from_utf8(&body).unwrap()
+async fn send(stream: &mut Box<dyn Io>, request: Request) {
+    stream.write_all(&request.to_bytes()).await.unwrap();
 }
 
-#[track_caller]
-fn assert_status(response: &str, status: u16) {
-    assert_eq!(response.get(9..12), Some(status.to_string().as_str()), "{response:?}");
+/// Reads one response and asserts its status.
+async fn receive(stream: &mut Box<dyn Io>, status: u16) -> Response {
+    raw::read_response(stream).await.expect("the connection should be open").expect_status(status)
+}
+
+async fn assert_closed(stream: &mut Box<dyn Io>) {
+    assert!(with_timeout(stream.read_u8()).await.is_err(), "the connection should be closed");
 }
 
 /// Lets the server run, then moves the clock forward.
@@ -106,17 +101,15 @@ async fn early_rejection_of_large_upload_reaches_the_client() {
     let (plaintext, tls) = (start_plaintext(ListenerLimits::default()), TestNode::start());
     let body = vec![b'x'; 4_000_000];
     for status in [401, 413, 429, 503] {
-        for expect in ["", "expect: 100-continue\r\n"] {
+        for expect in ["", "100-continue"] {
             for mut stream in [connect(&plaintext).await, Box::new(tls.connect("http/1.1").await)] {
-                let headers = format!("content-length: {}\r\n{expect}", body.len());
-                send(&mut stream, &format!("PUT /upload/{status}"), &headers).await;
+                send(&mut stream, upload_head(status, body.len()).header("expect", expect)).await;
                 for part in body.chunks(64 * 1024) {
                     with_timeout(stream.write_all(part)).await.unwrap();
                     tokio::task::yield_now().await;
                 }
-                let response = receive(&mut stream).await;
-                assert_status(&response, status);
-                assert!(response.contains("connection: close"), "{response}");
+                let response = receive(&mut stream, status).await;
+                assert_eq!(response.header("connection"), Some("close"));
             }
         }
     }
@@ -126,8 +119,8 @@ async fn early_rejection_of_large_upload_reaches_the_client() {
 async fn rejected_upload_that_never_ends_is_closed() {
     let server = start_plaintext(ListenerLimits::default());
     let mut stream = connect(&server).await;
-    send(&mut stream, "PUT /upload/401", "content-length: 4000000\r\n").await;
-    assert_status(&receive(&mut stream).await, 401);
+    send(&mut stream, upload_head(401, 4_000_000)).await;
+    receive(&mut stream, 401).await;
     let mut seconds = 0;
     while stream.write_all(b"x").await.is_ok() {
         assert!(seconds < 70, "the server should stop reading after 60 s");
@@ -141,26 +134,25 @@ async fn rejected_upload_that_never_ends_is_closed() {
 async fn rejected_small_request_keeps_the_connection_open() {
     let server = start_plaintext(ListenerLimits::default());
     let mut stream = connect(&server).await;
-    send(&mut stream, "PUT /upload/429", "content-length: 2\r\n").await;
+    send(&mut stream, upload_head(429, 2)).await;
     tokio::task::yield_now().await;
     skip(0).await;
     stream.write_all(b"hi").await.unwrap();
-    assert_status(&receive(&mut stream).await, 429);
-    send(&mut stream, "GET /file", "").await;
-    assert_status(&receive(&mut stream).await, 200);
+    receive(&mut stream, 429).await;
+    send(&mut stream, Request::get("/file")).await;
+    receive(&mut stream, 200).await;
 }
 
 #[tokio::test]
 async fn continue_is_sent_only_if_the_body_is_wanted() {
     let server = start_plaintext(ListenerLimits::default());
-    let (mut stream, headers) =
-        (connect(&server).await, "content-length: 2\r\nexpect: 100-continue\r\n");
-    send(&mut stream, "PUT /upload/200", headers).await;
-    assert_status(&receive(&mut stream).await, 100);
+    let mut stream = connect(&server).await;
+    send(&mut stream, upload_head(200, 2).header("expect", "100-continue")).await;
+    receive(&mut stream, 100).await;
     stream.write_all(b"hi").await.unwrap();
-    assert_status(&receive(&mut stream).await, 200);
-    send(&mut stream, "PUT /upload/401", headers).await;
-    assert_status(&receive(&mut stream).await, 401);
+    receive(&mut stream, 200).await;
+    send(&mut stream, upload_head(401, 2).header("expect", "100-continue")).await;
+    receive(&mut stream, 401).await;
 }
 
 #[tokio::test]
@@ -170,17 +162,17 @@ async fn idle_connection_outlasts_load_balancer_timeouts_but_slow_head_does_not(
     for idle_seconds in [0, 600] {
         skip(idle_seconds).await;
         for stream in &mut streams {
-            send(stream, "GET /file", "").await;
-            assert_status(&receive(stream).await, 200);
+            send(stream, Request::get("/file")).await;
+            receive(stream, 200).await;
         }
     }
     let [idle, slow] = &mut streams;
     slow.write_all(b"GET /file HT").await.unwrap();
     skip(1).await;
     skip(16).await;
-    assert_status(&receive(slow).await, 408);
+    receive(slow, 408).await;
     skip(610).await;
-    assert_eq!(receive(idle).await, "");
+    assert_closed(idle).await;
 }
 
 #[tokio::test]
@@ -189,8 +181,8 @@ async fn idle_connections_make_room_for_new_clients() {
     let mut idle = Vec::new();
     for _ in 0..24 {
         let mut stream = connect(&server).await;
-        send(&mut stream, "GET /file", "").await;
-        assert_status(&receive(&mut stream).await, 200);
+        send(&mut stream, Request::get("/file")).await;
+        receive(&mut stream, 200).await;
         idle.push(stream);
         skip(3).await;
     }
@@ -202,8 +194,8 @@ async fn rejected_uploads_make_room_for_new_clients() {
     let mut uploads: Vec<Box<dyn Io>> = Vec::new();
     for _ in 0..24 {
         let mut stream = connect(&server).await;
-        send(&mut stream, "PUT /upload/401", "content-length: 4000000\r\n").await;
-        assert_status(&receive(&mut stream).await, 401);
+        send(&mut stream, upload_head(401, 4_000_000)).await;
+        receive(&mut stream, 401).await;
         uploads.push(stream);
         for _ in 0..3 {
             for upload in &mut uploads {
@@ -220,8 +212,8 @@ async fn empty_line_after_a_request_does_not_start_the_head_timeout() {
     let server = start_plaintext(ListenerLimits::default());
     let mut stream = connect(&server).await;
     for _ in 0..2 {
-        send(&mut stream, "GET /file", "").await;
-        assert_status(&receive(&mut stream).await, 200);
+        send(&mut stream, Request::get("/file")).await;
+        receive(&mut stream, 200).await;
         stream.write_all(b"\r\n").await.unwrap();
         skip(1).await;
         skip(60).await;
@@ -232,17 +224,17 @@ async fn empty_line_after_a_request_does_not_start_the_head_timeout() {
 async fn half_closed_client_gets_its_response() {
     let (plaintext, tls) = (start_plaintext(ListenerLimits::default()), TestNode::start());
     for mut stream in [connect(&plaintext).await, Box::new(tls.connect("http/1.1").await)] {
-        send(&mut stream, "PUT /upload/200", "content-length: 2\r\n").await;
+        send(&mut stream, upload_head(200, 2)).await;
         stream.write_all(b"hi").await.unwrap();
         stream.shutdown().await.unwrap();
-        assert!(receive(&mut stream).await.ends_with("\r\n\r\nhi"));
-        assert_eq!(receive(&mut stream).await, "");
+        assert_eq!(receive(&mut stream, 200).await.body, b"hi");
+        assert_closed(&mut stream).await;
     }
     for path in ["/large", "/wait/poll", "/wait/stream"] {
         let mut stream = connect(&plaintext).await;
-        send(&mut stream, &format!("GET {path}"), "").await;
+        send(&mut stream, Request::get(path)).await;
         stream.shutdown().await.unwrap();
-        assert_status(&receive(&mut stream).await, 200);
+        receive(&mut stream, 200).await;
     }
 }
 
@@ -252,29 +244,28 @@ async fn disconnect_frees_waiting_requests() {
     // An event stream must end at once, or messages would count as delivered to it.
     for (kind, max_millis) in [("poll", 3_000), ("stream", 500), ("forever", 17_000)] {
         let mut stream = connect(&server).await;
-        send(&mut stream, &format!("GET /wait/{kind}"), "").await;
+        send(&mut stream, Request::get(&format!("/wait/{kind}"))).await;
         skip(1).await;
         skip(1).await;
-        assert_eq!(server.task_count(), 2, "{kind}");
+        assert_eq!(server.inner().task_count(), 2, "{kind}");
         stream.shutdown().await.unwrap();
         pause();
         for _ in 0..max_millis / 100 {
             sleep(Duration::from_millis(100)).await;
         }
         resume();
-        assert_eq!(server.task_count(), 1, "{kind}");
+        assert_eq!(server.inner().task_count(), 1, "{kind}");
     }
 }
 
 #[tokio::test]
 async fn json_and_problem_responses_name_their_charset() {
     let node = TestNode::start();
-    let mut stream: Box<dyn Io> = Box::new(node.connect("http/1.1").await);
     for (path, subtype) in [("/echo/me", "json"), ("/openapi.json", "json"), ("/x", "problem+json")]
     {
-        send(&mut stream, &format!("GET {path}"), "").await;
-        let expected = format!("content-type: application/{subtype}; charset=utf-8\r\n");
-        assert!(receive(&mut stream).await.contains(&expected), "{path}");
+        let expected = format!("application/{subtype}; charset=utf-8");
+        let response = node.send(Request::get(path)).await;
+        assert_eq!(response.header("content-type"), Some(&*expected), "{path}");
     }
 }
 
@@ -292,35 +283,33 @@ async fn standard_request_headers_are_handled_or_rejected() {
     };
     let mut wrong = Vec::new();
     for (request, status) in [
-        ("GET /file HTTP/1.1\r\n\r\n".to_owned(), "400"),
-        ("GET /file HTTP/1.1\r\nhost: a b\r\n\r\n".to_owned(), "400"),
-        ("GET /file HTTP/1.0\r\n\r\n".to_owned(), "200"),
-        (get("host: b"), "400"),
-        (put("expect: miracle"), "417"),
-        (put("content-encoding: gzip"), "415"),
-        (put("content-encoding: UTF-8"), "200"),
-        (put("content-range: bytes 0-1/4"), "400"),
-        (put("if-match: \"v1\""), "412"),
-        (put("if-none-match: *"), "412"),
-        (put("if-none-match: \"v1\""), "200"),
-        (put("if-unmodified-since: Thu, 01 Jan 1970 00:00:00 GMT"), "200"),
-        (chunked("chunked"), "200"),
-        (chunked("gzip, chunked"), "501"),
-        (chunked("gzip"), "400"),
-        (get("if-match: \"v0\", \"v1\""), "200"),
-        (get("if-match: W/\"v1\""), "412"),
-        (get("if-none-match: \"v0\", W/\"v1\""), "304"),
-        (get("if-none-match: \"v0\""), "200"),
-        (get("range: bytes=0-1"), "200"),
-        (get("te: trailers, gzip\r\naccept-encoding: gzip"), "200"),
-        (get("connection: upgrade\r\nupgrade: h2c"), "200"),
+        ("GET /file HTTP/1.1\r\n\r\n".to_owned(), 400),
+        ("GET /file HTTP/1.1\r\nhost: a b\r\n\r\n".to_owned(), 400),
+        ("GET /file HTTP/1.0\r\n\r\n".to_owned(), 200),
+        (get("host: b"), 400),
+        (put("expect: miracle"), 417),
+        (put("content-encoding: gzip"), 415),
+        (put("content-encoding: UTF-8"), 200),
+        (put("content-range: bytes 0-1/4"), 400),
+        (put("if-match: \"v1\""), 412),
+        (put("if-none-match: *"), 412),
+        (put("if-none-match: \"v1\""), 200),
+        (put("if-unmodified-since: Thu, 01 Jan 1970 00:00:00 GMT"), 200),
+        (chunked("chunked"), 200),
+        (chunked("gzip, chunked"), 501),
+        (chunked("gzip"), 400),
+        (get("if-match: \"v0\", \"v1\""), 200),
+        (get("if-match: W/\"v1\""), 412),
+        (get("if-none-match: \"v0\", W/\"v1\""), 304),
+        (get("if-none-match: \"v0\""), 200),
+        (get("range: bytes=0-1"), 200),
+        (get("te: trailers, gzip\r\naccept-encoding: gzip"), 200),
+        (get("connection: upgrade\r\nupgrade: h2c"), 200),
     ] {
-        let mut stream = connect(&server).await;
-        stream.write_all(request.as_bytes()).await.unwrap();
-        let response = receive(&mut stream).await;
-        if response.get(9..12) != Some(status) {
+        let response = raw::read_response(&mut raw::send(server.address, &request).await).await;
+        if response.as_ref().is_none_or(|response| response.status != status) {
             wrong.push((request, response));
         }
     }
-    assert_eq!(wrong, []);
+    assert!(wrong.is_empty(), "{wrong:#?}");
 }

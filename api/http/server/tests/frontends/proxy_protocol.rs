@@ -1,20 +1,18 @@
 //! Tests that limits and bans apply to the client address in a PROXY protocol header.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::net::SocketAddr;
 
+use heliograph_http_testkit::{Request, TestServer, raw, with_timeout};
 use heliograph_server::{
-    ConnectionContext, Frontend, FrontendContext, HealthFrontend, Io, ListenerConfig,
-    ProxyProtocolConfig, Security, Server, ServerBuilder, ServerConfig,
+    ConnectionContext, Frontend, FrontendContext, HealthFrontend, Io, ProxyProtocolConfig,
+    Security, ServerBuilder,
 };
-use heliograph_testkit::{InMemoryRelay, free_addr};
+use heliograph_testkit::free_addr;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
     net::TcpStream,
 };
-use tokio_util::sync::{CancellationToken, DropGuard};
-
-use crate::{exchange, with_timeout};
 
 /// A frontend whose port responds to the first line with the client's address and that line.
 struct AddressFrontend(SocketAddr);
@@ -37,17 +35,14 @@ impl Frontend for AddressFrontend {
 }
 
 struct Node {
-    server: Server,
-    relay: Arc<InMemoryRelay>,
+    server: TestServer,
     port: SocketAddr,
-    _stop: DropGuard,
 }
 
 impl Node {
     /// Starts a server with 64 connections whose ports trust the load balancers on IPv4 loopback.
     fn start(configure: impl FnOnce(&mut ProxyProtocolConfig)) -> Self {
-        let (port, relay) = (free_addr(), Arc::new(InMemoryRelay::default()));
-        let mut client = ListenerConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
+        let (port, mut client) = (free_addr(), TestServer::plaintext());
         client.limits.max_connections = 64;
         client.trusted_proxies.clear();
         client.proxy_protocol.trusted_networks = vec!["127.0.0.1".parse().unwrap()];
@@ -55,19 +50,14 @@ impl Node {
         configure(&mut client.proxy_protocol);
         let metrics = PrometheusBuilder::new().build_recorder().handle();
         let health = HealthFrontend::new(metrics, vec!["10.0.0.0/8".parse().unwrap()]);
-        let frontends: [Box<dyn Frontend>; 2] = [Box::new(AddressFrontend(port)), Box::new(health)];
-        let (mut cluster, stop) = (heliograph_testkit::cluster(), CancellationToken::new());
-        cluster.relay = Arc::<InMemoryRelay>::clone(&relay);
-        let config = ServerConfig { client, admin: None, health: None };
-        let server = Server::start(config, cluster, frontends, stop.clone()).unwrap();
-        Self { server, relay, port, _stop: stop.drop_guard() }
+        let server = TestServer::builder().client_port(client).frontend(AddressFrontend(port));
+        Self { server: server.frontend(health).start(), port }
     }
 
     /// Sends `text` to the frontend's port. Returns the first line of the response, which is empty
     /// if the server closes the connection, and the connection.
     async fn send(&self, text: &str) -> (String, BufReader<TcpStream>) {
-        let mut stream = BufReader::new(TcpStream::connect(self.port).await.unwrap());
-        stream.write_all(text.as_bytes()).await.unwrap();
+        let mut stream = BufReader::new(raw::send(self.port, text).await);
         let mut line = String::new();
         let _ = with_timeout(stream.read_line(&mut line)).await;
         (line, stream)
@@ -88,8 +78,9 @@ fn header(client: &str) -> String {
 #[tokio::test]
 async fn connection_limit_and_bans_apply_to_each_client() {
     let node = Node::start(|_| {});
-    node.relay.update_settings(|settings| settings.connections_per_address = 1);
-    node.relay
+    node.server.relay.update_settings(|settings| settings.connections_per_address = 1);
+    node.server
+        .relay
         .update_settings(|settings| settings.banned_networks = vec!["192.0.2.9".parse().unwrap()]);
     let mut open = Vec::new();
     for (client, expected) in [
@@ -109,16 +100,16 @@ async fn connection_limit_and_bans_apply_to_each_client() {
 #[tokio::test]
 async fn http_routes_see_the_client_and_not_its_forwarding_headers() {
     let node = Node::start(|_| {});
-    let forged = "GET /metrics\nx-forwarded-for: 10.0.0.7\r\n\r\n";
+    let forged = Request::get("/metrics").header("x-forwarded-for", "10.0.0.7");
     for (header, request, is_served) in [
-        (header("10.0.0.7"), "GET /metrics", true),
-        (header("192.0.2.1"), "GET /metrics", false),
+        (header("10.0.0.7"), Request::get("/metrics"), true),
+        (header("192.0.2.1"), Request::get("/metrics"), false),
         (header("192.0.2.1"), forged, false),
-        ("PROXY UNKNOWN\r\n".to_owned(), "GET /livez", true),
+        ("PROXY UNKNOWN\r\n".to_owned(), Request::get("/livez"), true),
     ] {
-        let mut stream = TcpStream::connect(node.server.local_addr()).await.unwrap();
-        stream.write_all(header.as_bytes()).await.unwrap();
-        assert_eq!(exchange(stream, request).await.0 == 200, is_served, "{header} {request}");
+        let stream = raw::send(node.server.address, &header).await;
+        let response = request.clone().send_over(stream).await.unwrap();
+        assert_eq!(response.status == 200, is_served, "{header} {request:?}");
     }
 }
 

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::stream;
+use heliograph_http_testkit::{Request, with_timeout};
 use heliograph_server::{
     BodyError, Frontend, FrontendContext, HttpResponse, Json, Path, Port, Query, ServerBuilder,
     stream_response,
@@ -12,7 +13,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
-use crate::{TestNode, with_timeout};
+use crate::TestNode;
 
 /// A frontend with routes that exercise the server's extractors and failure handling.
 pub(crate) struct RoutingFrontend;
@@ -64,13 +65,15 @@ async fn stream_chunks(Path(kind): Path<String>) -> HttpResponse {
 #[tokio::test]
 async fn extractors_parse_leniently_and_reject_with_problems() {
     let node = TestNode::start();
-    let post = async |target: &str, body: &str| {
-        node.request(&format!("POST {target}\ncontent-length: {}\r\n\r\n{body}", body.len())).await
-    };
+    let post =
+        async |target: &str, body: &str| node.send(Request::new("POST", target).body(body)).await;
     for target in ["/sum/1?value=2", "//sum//1?value=2", "/via/x/sum/1?value=2"] {
-        assert_eq!(post(target, r#"{"value": 4.0}"#).await, (200, r#"{"value":7}"#.into()));
+        assert_eq!(
+            post(target, r#"{"value": 4.0}"#).await.expect_status(200).text(),
+            r#"{"value":7}"#
+        );
     }
-    assert_eq!(post("/sum/1?value=2", "").await, (200, r#"{"value":3}"#.into()));
+    assert_eq!(post("/sum/1?value=2", "").await.expect_status(200).text(), r#"{"value":3}"#);
     for (target, body, status, code) in [
         ("/sum/x?value=2", "", 404, "not_found"),
         ("/sum/1?value=x", "", 400, "validation_failed"),
@@ -78,27 +81,26 @@ async fn extractors_parse_leniently_and_reject_with_problems() {
         ("/panic", "", 405, "method_not_allowed"),
     ] {
         let response = post(target, body).await;
-        let problem: Value = serde_json::from_str(&response.1).unwrap();
-        assert_eq!((response.0, problem["code"].as_str()), (status, Some(code)), "{target}");
+        assert_eq!((response.status, response.problem_code().as_str()), (status, code), "{target}");
     }
 }
 
 #[tokio::test]
 async fn panic_in_handler_returns_500_and_other_requests_succeed() {
     let node = TestNode::start();
-    let (status, body) = node.request("GET /panic").await;
-    assert_eq!((status, body.contains(r#""code":"internal""#)), (500, true));
-    assert_eq!(node.request("GET /echo/me").await.0, 200);
+    let response = node.send(Request::get("/panic")).await;
+    assert_eq!(response.expect_status(500).problem_code(), "internal");
+    node.get("/echo/me").await;
 }
 
 #[tokio::test]
 async fn incomplete_stream_closes_the_connection() {
     let node = TestNode::start();
-    assert_eq!(node.request("GET /stream/complete").await, (200, "abcabc".into()));
+    assert_eq!(node.get("/stream/complete").await, "abcabc");
     for kind in ["short", "failing"] {
         let mut stream = node.connect("http/1.1").await;
-        let request = format!("GET /stream/{kind} HTTP/1.1\r\nhost: a\r\n\r\n");
-        stream.write_all(request.repeat(2).as_bytes()).await.unwrap();
+        let request = Request::get(&format!("/stream/{kind}")).to_bytes();
+        stream.write_all(&request.repeat(2)).await.unwrap();
         let mut response = Vec::new();
         let _ = with_timeout(stream.read_to_end(&mut response)).await;
         let response = String::from_utf8(response).unwrap();
@@ -109,7 +111,7 @@ async fn incomplete_stream_closes_the_connection() {
 #[tokio::test]
 async fn openapi_document_groups_problem_codes_by_status() {
     let node = TestNode::start();
-    let document: Value = serde_json::from_str(&node.request("GET /openapi.json").await.1).unwrap();
+    let document: Value = serde_json::from_str(&node.get("/openapi.json").await).unwrap();
     assert_eq!(document["openapi"], "3.1.0");
     let paths: Vec<_> = document["paths"].as_object().unwrap().keys().collect();
     assert_eq!(paths, ["/echo/{who}", "/sum/{value}", "/upload/{status}"]);

@@ -4,13 +4,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use heliograph_cluster_api::entities::{EntityId, EntityKind};
-use heliograph_server::{
-    Frontend, FrontendContext, ListenerConfig, Security, Server, ServerBuilder,
-};
+use heliograph_http_testkit::TestServer;
+use heliograph_server::{Frontend, FrontendContext, ServerBuilder};
 use tokio::{sync::mpsc, time::timeout};
-use tokio_util::sync::CancellationToken;
-
-use crate::start_server;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -27,17 +23,14 @@ impl<F: FnOnce(&FrontendContext) + Send + Sync + 'static> Frontend for TaskFront
     }
 }
 
-fn start(
-    spawn: impl FnOnce(&FrontendContext) + Send + Sync + 'static,
-) -> (Server, CancellationToken) {
-    let port = ListenerConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
-    start_server(vec![Box::new(TaskFrontend(spawn))], port).unwrap()
+fn start(spawn: impl FnOnce(&FrontendContext) + Send + Sync + 'static) -> TestServer {
+    TestServer::builder().frontend(TaskFrontend(spawn)).start()
 }
 
 #[tokio::test(start_paused = true)]
 async fn entity_watch_restarts_after_panic_until_shutdown() {
     let (calls_tx, mut calls_rx) = mpsc::channel(8);
-    let (server, stop) = start(|context| {
+    let server = start(|context| {
         let entity = EntityId::new(EntityKind(1), "watched").unwrap();
         context.watch_entity("watch", entity, move || {
             calls_tx.try_send(()).unwrap();
@@ -47,15 +40,15 @@ async fn entity_watch_restarts_after_panic_until_shutdown() {
     for _ in 0..3 {
         assert_eq!(timeout(TIMEOUT, calls_rx.recv()).await, Ok(Some(())));
     }
-    stop.cancel();
+    server.shutdown.cancel();
     assert_eq!(timeout(TIMEOUT, calls_rx.recv()).await, Ok(None));
-    assert_eq!(server.failed().now_or_never(), None);
+    assert_eq!(server.inner().failed().now_or_never(), None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn panic_in_critical_task_fails_server() {
-    let (server, _stop) = start(|context| {
+    let server = start(|context| {
         context.tasks.spawn_critical("writer", async { panic!("injected panic") });
     });
-    assert_eq!(timeout(TIMEOUT, server.failed()).await, Ok("writer"));
+    assert_eq!(timeout(TIMEOUT, server.inner().failed()).await, Ok("writer"));
 }

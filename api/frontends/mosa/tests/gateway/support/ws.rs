@@ -17,7 +17,10 @@ use tokio_tungstenite::{
     tungstenite::{Message, protocol::CloseFrame},
 };
 
-use super::with_timeout;
+use super::{
+    http::{raw, websocket_upgrade},
+    with_timeout,
+};
 
 pub struct WsClient(pub WebSocketStream<TcpStream>);
 
@@ -109,19 +112,8 @@ pub struct RawWsClient {
 impl RawWsClient {
     /// Opens a WebSocket and authenticates with `key`.
     pub async fn open(address: SocketAddr, key: &ApiKey) -> Self {
-        let request = super::http::get("/ws")
-            .header("connection", "Upgrade")
-            .header("upgrade", "websocket")
-            .header("sec-websocket-version", "13")
-            .header("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ==");
-        let stream = with_timeout(async {
-            let mut stream = TcpStream::connect(address).await.unwrap();
-            stream.write_all(&request.to_bytes()).await.unwrap();
-            let response = super::http::read_response(&mut stream).await.unwrap();
-            assert_eq!(response.status, 101);
-            stream
-        })
-        .await;
+        let mut stream = raw::send(address, websocket_upgrade().to_bytes()).await;
+        raw::read_response(&mut stream).await.unwrap().expect_status(101);
         let decoder = Decoder::new(EndpointRole::Client, 1024 * 1024);
         let mut client = Self { stream, decoder, events: VecDeque::new() };
         let auth = json!({"type": "auth", "token": key.expose()}).to_string();
