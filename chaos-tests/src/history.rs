@@ -8,22 +8,17 @@
 //! They are part of a *read*, which is one session of reading a mailbox. The read has a start
 //! event.
 
-use std::{
-    io::Write,
-    path::Path,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{io::Write, path::Path, time::Duration};
 
+use heliograph_cluster_api::admin::ClusterHealth;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 
 pub use crate::faults::Fault;
 
 /// The client number under which the history records injected faults and operator actions.
 pub(crate) const NEMESIS_PROCESS: u32 = 0;
 
-/// Identifies a mailbox of the workload.
+/// Identifies a mailbox of the workload, and the device that owns it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct MailboxNumber(pub u32);
@@ -34,8 +29,10 @@ pub struct MailboxNumber(pub u32);
 pub struct MessageNumber(pub u64);
 
 /// Identifies one session of reading a mailbox: one WebSocket connection or one REST receive
-/// request. Unique within a test run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// request. The ids of a mailbox's reads increase.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[serde(transparent)]
 pub struct ReadId(pub u64);
 
@@ -72,8 +69,23 @@ pub enum Operation {
         /// A short description of the error, such as `429 rate_limited`.
         error: String,
     },
-    /// A recipient started or finished a session of reading its mailbox. The event's phase is
-    /// `Invoke` for the start.
+    /// A request or the connection of a recipient failed. The recipient retries.
+    ReadAttempt {
+        /// A short description of the error.
+        error: String,
+    },
+    /// The relay permanently rejected a valid request.
+    Rejected {
+        /// The relay's response.
+        error: String,
+    },
+    /// The relay rejected the API key of a recipient.
+    DeviceUnknown {
+        /// The recipient's mailbox.
+        mailbox: MailboxNumber,
+    },
+    /// A recipient started a session of reading its mailbox (`Invoke`), or went offline after that
+    /// session (`Ok`).
     Read {
         /// The mailbox that was read.
         mailbox: MailboxNumber,
@@ -81,23 +93,7 @@ pub enum Operation {
         read_id: ReadId,
     },
     /// A recipient received a message. This event is always recorded as successful.
-    Deliver {
-        /// The mailbox that the message was read from.
-        mailbox: MailboxNumber,
-        /// The id of the session (a WebSocket connection or a REST request) in which the recipient
-        /// received the message.
-        read_id: ReadId,
-        /// The priority that the relay reported, from 0 to 3.
-        priority: u8,
-        /// The sequence number that the relay reported.
-        seq: u64,
-        /// The number of the received message. `None` if the message has an id that this test run
-        /// did not generate.
-        message: Option<MessageNumber>,
-        /// Whether the received message has the same content and sender as the message that was
-        /// sent.
-        integrity: Integrity,
-    },
+    Deliver(Delivery),
     /// The relay told a recipient that it will never deliver the messages in a range of sequence
     /// numbers. This event is always recorded as successful.
     Skipped {
@@ -237,8 +233,8 @@ pub enum Operation {
         node: u16,
         /// The time at which the status request was sent, measured from the start of the test run.
         requested_at: Duration,
-        /// Whether the status was `healthy`.
-        is_healthy: bool,
+        /// The reported health.
+        health: ClusterHealth,
         /// The distinct sets of voters among all groups.
         voters: Vec<Vec<u16>>,
     },
@@ -295,6 +291,26 @@ pub enum Operation {
         /// The number of lines scanned.
         lines: u64,
     },
+}
+
+/// A message as its recipient received it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delivery {
+    /// The mailbox that the message was read from.
+    pub mailbox: MailboxNumber,
+    /// The id of the session (a WebSocket connection or a REST request) in which the recipient
+    /// received the message.
+    pub read_id: ReadId,
+    /// The priority that the relay reported, from 0 to 3.
+    pub priority: u8,
+    /// The sequence number that the relay reported.
+    pub seq: u64,
+    /// The number of the received message. `None` if the message has an id that this test run
+    /// did not generate.
+    pub message: Option<MessageNumber>,
+    /// Whether the received message has the same content and sender as the message that was
+    /// sent.
+    pub integrity: Integrity,
 }
 
 /// The kinds of writes whose loss an operator has confirmed.
@@ -409,112 +425,23 @@ impl History {
     }
 }
 
-/// The maximum number of events in a history. Each takes about 100 bytes, and the limit keeps a run
-/// from exhausting the machine's memory.
-const MAX_EVENTS: usize = 16_000_000;
-
-/// Records the events of a test run in a history. All clones of a recorder append to the same
-/// history.
-#[derive(Clone, Debug)]
-pub struct Recorder {
-    started_at: Instant,
-    events: Arc<Mutex<Vec<Event>>>,
-    max_events: usize,
-}
-
-impl Recorder {
-    /// Creates an empty recorder that measures event times from `started_at`.
-    pub fn new(started_at: Instant) -> Self {
-        Self::with_max_events(started_at, MAX_EVENTS)
-    }
-
-    fn with_max_events(started_at: Instant, max_events: usize) -> Self {
-        Self { started_at, events: Arc::default(), max_events }
-    }
-
-    /// Records an event at the current time.
-    ///
-    /// # Panics
-    /// Panics if the history is full. End the run when [`Self::is_nearly_full`] returns `true`.
-    pub fn record(&self, process: u32, phase: Phase, operation: Operation) {
-        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
-        assert!(
-            events.len() < self.max_events,
-            "the history exceeded its limit of {} events",
-            self.max_events
-        );
-        // Read the clock under the lock so that events are appended in chronological order.
-        let at = self.started_at.elapsed();
-        events.push(Event { at, process, phase, operation });
-    }
-
-    /// Returns `true` if the history is close to its maximum number of events, so the test run
-    /// should end. At that point, there is still room for the events that check the mailboxes at
-    /// the end.
-    pub fn is_nearly_full(&self) -> bool {
-        let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
-        events.len() >= self.max_events / 8 * 7
-    }
-
-    /// Returns the history of a finished run and leaves the recorder empty.
-    pub fn take_history(&self) -> History {
-        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
-        History { events: std::mem::take(&mut events) }
-    }
-
-    /// Returns a copy of the history recorded so far.
-    pub fn history(&self) -> History {
-        let events = self.events.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        History { events }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn recorder_reports_nearly_full_before_limit() {
-        let recorder = Recorder::with_max_events(Instant::now(), 16);
-        let read = Operation::Read { mailbox: MailboxNumber(1), read_id: ReadId(1) };
-        for _ in 0..14 {
-            assert!(!recorder.is_nearly_full());
-            recorder.record(1, Phase::Invoke, read.clone());
-        }
-        assert!(recorder.is_nearly_full());
-        assert_eq!(recorder.take_history().events.len(), 14);
-        assert!(!recorder.is_nearly_full());
-    }
+    use crate::checker::test_histories::{append_op, valid_history};
 
     #[test]
     fn history_round_trips_through_file() {
-        let recorder = Recorder::new(Instant::now());
-        let mailbox = MailboxNumber(3);
-        let message = MessageNumber(7);
-        let send = Operation::Send { mailbox, priority: 2, message };
-        recorder.record(1, Phase::Invoke, send.clone());
-        recorder.record(1, Phase::Ok, send);
         let targets = vec![NodeRoles { node: 1, leader_count: 5, replica_count: 17 }];
-        let fault = Fault::Kill { nodes: vec![1, 2] };
-        recorder.record(0, Phase::Invoke, Operation::Fault { fault, targets, reason: None });
+        let kill =
+            Operation::Fault { fault: Fault::Kill { nodes: vec![1, 2] }, targets, reason: None };
         let links = crate::faults::Impairment { loss_per_mille: 7, ..Default::default() };
         let reason = Some("12 datagrams were lost".to_owned());
-        let fault = Fault::Links { links };
-        recorder.record(0, Phase::Ok, Operation::Fault { fault, targets: Vec::new(), reason });
-        let deliver = Operation::Deliver {
-            mailbox,
-            read_id: ReadId(9),
-            priority: 2,
-            seq: 1,
-            message: Some(message),
-            integrity: Integrity::Intact,
-        };
-        recorder.record(2, Phase::Ok, deliver);
-        let history = recorder.history();
+        let links = Operation::Fault { fault: Fault::Links { links }, targets: Vec::new(), reason };
+        let history = append_op(append_op(valid_history(), Phase::Invoke, kill), Phase::Ok, links);
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history.jsonl");
         history.save(&path).unwrap();
         assert_eq!(History::load(&path).unwrap(), history);
-        assert!(history.events.windows(2).all(|pair| pair[0].at <= pair[1].at));
     }
 }

@@ -8,11 +8,12 @@
 //! * [`cluster`] starts, kills, restarts and cleans up local node processes.
 //! * [`faults`] defines the faults, and [`nemesis`] injects them and records them in the history.
 //! * [`wire`] contains protocol clients that are independent of the server's code.
-//! * [`workload`] runs senders and recipients that switch between nodes and record their
-//!   operations.
-//! * [`mod@checker`] checks a history and returns a verdict.
+//! * [`workload`] has the driver that sends and receives the messages of every kind of run.
+//! * [`recorder`] passes each operation to the message checker and the [`timeline`]. Runs that
+//!   inject faults also keep the history.
+//! * [`mod@checker`] checks a history and returns a verdict, and [`report`] presents the results.
 //! * [`scenario`] combines a cluster, a workload and the checkers for use in tests.
-//! * [`mod@run`] runs a fault profile for the `chaos` program, and [`report`] writes the results.
+//! * [`mod@run`] runs a fault profile for the `chaos` program.
 //! * [`external`] tests a cluster that already exists, while its operator injects the faults.
 //! * [`namespace`] creates a private network namespace, and [`fd_limit`] raises the file descriptor
 //!   limit.
@@ -26,7 +27,7 @@
 //! use std::time::Duration;
 //!
 //! use heliograph_chaos_tests::{
-//!     checker::{Anomaly, safety::total_queue},
+//!     checker::{Anomaly, safety::messages},
 //!     history::{Event, History, MailboxNumber, MessageNumber, Operation, Phase},
 //! };
 //!
@@ -44,7 +45,7 @@
 //!     event(900, Phase::Ok, Operation::FinalRead { mailbox, pending: 0 }),
 //! ];
 //!
-//! let result = total_queue::check(&History { events });
+//! let result = messages::check(&History { events }).loss;
 //! assert_eq!(result.anomalies, [Anomaly::Lost { mailbox, message }]);
 //! ```
 
@@ -56,13 +57,16 @@ pub mod cluster;
 pub mod external;
 pub mod faults;
 pub mod fd_limit;
+pub mod histogram;
 pub mod history;
 pub mod load;
 pub mod namespace;
 pub mod nemesis;
+pub mod recorder;
 pub mod report;
 pub mod run;
 pub mod scenario;
 mod svg;
+pub mod timeline;
 pub mod wire;
 pub mod workload;

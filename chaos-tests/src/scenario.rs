@@ -8,15 +8,12 @@ use tokio::time::{Instant, sleep};
 use crate::{
     checker::{Expectation, Verdict, check},
     cluster::{ClusterOptions, LocalCluster},
-    history::{Fault, Recorder},
+    history::Fault,
     nemesis::{InjectionResult, Nemesis},
+    recorder::Recorder,
+    report::{HISTORY_FILE, Report},
     workload::{Workload, WorkloadConfig, WorkloadReport},
 };
-
-/// The file in which the verdict of a failed scenario is saved.
-const VERDICT_FILE: &str = "verdict.json";
-/// The file in which the history of a failed scenario is saved.
-const HISTORY_FILE: &str = "history.jsonl";
 
 /// A running cluster with a workload, a nemesis and a history recorder.
 #[derive(Debug)]
@@ -74,7 +71,8 @@ impl Scenario {
     /// Returns an error if no message is accepted within a further `duration` plus 60 s.
     pub async fn run_traffic(&mut self, duration: Duration) -> Result<()> {
         sleep(duration).await;
-        let result = self.workload.wait_for_accepted(1, duration + Duration::from_secs(60)).await;
+        let result =
+            self.workload.driver.wait_for_accepted(1, duration + Duration::from_secs(60)).await;
         if result.is_err() {
             self.cluster.keep_logs();
             self.recorder.history().save(&self.cluster.artifacts_dir()?.join(HISTORY_FILE))?;
@@ -95,7 +93,7 @@ impl Scenario {
     }
 
     /// Ends the scenario, checks the history and prints the verdict. If the scenario did not pass,
-    /// saves the verdict, the history and the node logs.
+    /// saves the report, the history and the node logs.
     ///
     /// # Errors
     /// Returns an error if the workload fails, the files cannot be saved or the cluster does not
@@ -106,11 +104,12 @@ impl Scenario {
         let history = recorder.history();
         let verdict = check(&history, expectation);
         eprintln!("{verdict}{report:?}");
-        if !verdict.passed() || !report.rejections.is_empty() || cluster.should_keep_data() {
+        if !verdict.passed() || cluster.should_keep_data() {
             cluster.keep_logs();
             let artifacts_dir = cluster.artifacts_dir()?;
             history.save(&artifacts_dir.join(HISTORY_FILE))?;
-            std::fs::write(artifacts_dir.join(VERDICT_FILE), serde_json::to_vec_pretty(&verdict)?)?;
+            Report::new("scenario".to_owned(), verdict.clone(), recorder.finish())
+                .write(&artifacts_dir)?;
         }
         cluster.stop().await.context("the cluster did not stop cleanly")?;
         Ok((verdict, report))

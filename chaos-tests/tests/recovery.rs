@@ -15,7 +15,7 @@ use std::{fs, io::ErrorKind, os::unix::fs::FileExt as _, process::ExitCode, time
 use anyhow::{Context as _, Result, ensure};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_chaos_tests::{
-    checker::Expectation,
+    checker::{Anomaly, Expectation},
     cluster::{ClusterOptions, LocalCluster},
     faults::UnsyncedWrites,
     history::Fault,
@@ -333,8 +333,10 @@ async fn run_cases(mut options: ClusterOptions, cases: &[Case]) -> Result<()> {
     scenario.compare_replicas().await?;
     // This workload sends too few messages for the full check of the delivery history. Check only
     // that no message was lost and no request was rejected.
-    let (_, report) = scenario.finish(&EXPECTATION).await?;
-    ensure!(report.missing == 0 && report.rejections.is_empty(), "{report:?}");
+    let (verdict, report) = scenario.finish(&EXPECTATION).await?;
+    let is_rejected =
+        verdict.anomalies().any(|anomaly| matches!(anomaly, Anomaly::Rejected { .. }));
+    ensure!(report.missing == 0 && !is_rejected, "{verdict}{report:?}");
     Ok(())
 }
 

@@ -10,12 +10,12 @@ use std::{
 use anyhow::{Context as _, Result};
 use clap::{Args, Parser, Subcommand};
 use heliograph_chaos_tests::{
-    checker::{Validity, Verdict, check},
+    checker::{TestOutcome, check},
     cluster::{heliograph_binary, pods, run_directory},
     external::{CleanupArgs, ExternalArgs},
     history::History,
     namespace,
-    report::{REPORT_FILE, RunMetadata, RunReport},
+    report::{Fact, HISTORY_FILE, HTML_FILE, Report},
     run::{
         self, Profile, ProgressListener, RunConfig, RunResult, StopCondition,
         profile::BUILT_IN_PROFILES,
@@ -24,7 +24,7 @@ use heliograph_chaos_tests::{
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio_util::sync::CancellationToken;
 
-/// The exit status when the program itself fails, as opposed to an invalid or unknown verdict.
+/// The exit status when the program itself fails, as opposed to a failed or inconclusive run.
 const EXIT_FAILURE: u8 = 3;
 /// The environment variable that makes a node enable one deliberate bug, to test that the checkers
 /// detect it.
@@ -166,18 +166,20 @@ fn main() -> ExitCode {
     }
 }
 
-fn execute(cli: Cli) -> Result<Validity> {
+fn execute(cli: Cli) -> Result<TestOutcome> {
     match cli.command {
         Command::Profiles { name } => list_profiles(name.as_deref()),
         Command::Check { path, profile } => check_history(&path, &profile),
-        Command::External(args) => build_runtime()?.block_on(args.run()).map(Validity::from),
-        Command::Cleanup(args) => build_runtime()?.block_on(args.run()).map(|()| Validity::Valid),
+        Command::External(args) => build_runtime()?.block_on(args.run()),
+        Command::Cleanup(args) => {
+            build_runtime()?.block_on(args.run()).map(|()| TestOutcome::Passed)
+        }
         Command::Run(args) => {
             enter_namespace(&args.common);
             let config = build_run_config(&args.common, args.bin, args.upgrade_to)?;
             build_runtime()?
                 .block_on(run_profile(&config, &args.common, ""))
-                .map(|(outcome, _)| outcome)
+                .map(|report| report.verdict)
         }
         Command::Chart { kubeconfig, bin, out } => {
             namespace::enter_with_mounts()?;
@@ -214,7 +216,7 @@ fn enter_namespace(common: &CommonArgs) {
     }
 }
 
-fn list_profiles(name: Option<&str>) -> Result<Validity> {
+fn list_profiles(name: Option<&str>) -> Result<TestOutcome> {
     match name {
         Some(name) => {
             let built_in = BUILT_IN_PROFILES.iter().find(|(built_in, _)| *built_in == name);
@@ -232,16 +234,15 @@ fn list_profiles(name: Option<&str>) -> Result<Validity> {
             }
         }
     }
-    Ok(Validity::Valid)
+    Ok(TestOutcome::Passed)
 }
 
-fn check_history(path: &Path, profile: &str) -> Result<Validity> {
-    let file = if path.is_dir() { path.join("history.jsonl") } else { path.to_owned() };
+fn check_history(path: &Path, profile: &str) -> Result<TestOutcome> {
+    let file = if path.is_dir() { path.join(HISTORY_FILE) } else { path.to_owned() };
     let history = History::load(&file).with_context(|| format!("{}", file.display()))?;
     let verdict = check(&history, &Profile::load(profile)?.expectation());
-    print!("{verdict}");
-    println!("{}", verdict.validity());
-    Ok(verdict.validity())
+    println!("{verdict}Verdict: {}", verdict.outcome());
+    Ok(verdict.outcome())
 }
 
 fn build_run_config(
@@ -265,11 +266,7 @@ fn build_run_config(
     })
 }
 
-async fn run_profile(
-    config: &RunConfig,
-    common: &CommonArgs,
-    suffix: &str,
-) -> Result<(Validity, Verdict)> {
+async fn run_profile(config: &RunConfig, common: &CommonArgs, suffix: &str) -> Result<Report> {
     let name = format!("{}-{}{suffix}", config.profile.name, config.seed);
     let run_dir = create_run_dir(&name, common.out.as_deref())?;
     eprintln!("{}", repro_command(config, common));
@@ -289,31 +286,20 @@ async fn run_profile(
     let result = run::run(config, &run_dir, &stop, &mut display).await;
     signal_task.abort();
     display.bar.finish_and_clear();
-    let result = result?;
-    let abort_reason = match stop.is_cancelled() {
-        true => Some("interrupted".to_owned()),
-        false => result.abort_reason.clone(),
-    };
-    let metadata = RunMetadata {
-        profile: config.profile.name.clone(),
-        description: config.profile.description.clone(),
-        seed: config.seed,
-        minutes: config.profile.minutes,
-        nodes: config.profile.nodes,
-        build: config.binary.display().to_string(),
-        command: repro_command(config, common),
-        abort_reason,
-        rejections: Vec::new(),
-    };
-    let outcome = write_report(metadata, &result, &run_dir)?;
-    Ok((outcome, result.verdict))
+    let facts = vec![
+        ("Profile", config.profile.description.clone()),
+        ("Nodes", config.profile.nodes.to_string()),
+        ("Seed", config.seed.to_string()),
+        ("To repeat", format!("`{}`", repro_command(config, common))),
+    ];
+    write_report(name, facts, result?, &run_dir)
 }
 
 async fn run_chart(
     binary: &Path,
     kubeconfig: Option<&Path>,
     out: Option<&Path>,
-) -> Result<Validity> {
+) -> Result<TestOutcome> {
     let run_dir = create_run_dir("chart", out)?;
     let mut display = ProgressDisplay::new();
     // On Ctrl-C, dropping the run's future also stops its pods.
@@ -322,37 +308,26 @@ async fn run_chart(
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
     };
     display.bar.finish_and_clear();
-    let result = result?;
     let command = if kubeconfig.is_some() { ".ci/kubernetes chaos" } else { "chaos chart" };
-    let metadata = RunMetadata {
-        profile: "chart".to_owned(),
-        description: "Common operations on the Helm chart's pods, under traffic.".to_owned(),
-        seed: 0,
-        minutes: 0.0,
-        nodes: 3,
-        build: binary.display().to_string(),
-        command: format!("sudo {command} --bin {}", binary.display()),
-        abort_reason: result.abort_reason.clone(),
-        rejections: Vec::new(),
-    };
-    write_report(metadata, &result, &run_dir)
+    let facts = vec![
+        ("Profile", "Common operations on the Helm chart's pods, under traffic.".to_owned()),
+        ("To repeat", format!("`sudo {command} --bin {}`", binary.display())),
+    ];
+    Ok(write_report("chart".to_owned(), facts, result?, &run_dir)?.verdict)
 }
 
-/// Writes the report to the run's directory, prints a summary and returns the overall result.
-fn write_report(mut metadata: RunMetadata, result: &RunResult, run_dir: &Path) -> Result<Validity> {
-    metadata.rejections =
-        result.report.iter().flat_map(|report| report.rejections.clone()).collect();
-    let run_report = RunReport::new(metadata, &result.history, &result.verdict);
-    run_report.write(run_dir)?;
-    print!("{}", result.verdict);
-    if let Some(reason) = &run_report.metadata.abort_reason {
-        println!("run aborted: {reason}");
-    }
-    for rejection in &run_report.metadata.rejections {
-        println!("request rejected: {rejection}");
-    }
-    println!("{}: {}", run_report.outcome, run_dir.join(REPORT_FILE).display());
-    Ok(run_report.outcome)
+/// Writes the history and the report to the run's directory, and prints a summary.
+fn write_report(
+    name: String,
+    facts: Vec<Fact>,
+    result: RunResult,
+    run_dir: &Path,
+) -> Result<Report> {
+    let report = Report { facts, ..Report::new(name, result.verdict, result.measurements) };
+    report.write(run_dir)?;
+    result.history.save(&run_dir.join(HISTORY_FILE))?;
+    println!("{report}\nReport: {}", run_dir.join(HTML_FILE).display());
+    Ok(report)
 }
 
 /// Creates a new directory for a run. Appends a number if the name is already taken.
@@ -397,7 +372,7 @@ async fn run_injected_bugs(
     bin: &Path,
     only: Option<&str>,
     common: &CommonArgs,
-) -> Result<Validity> {
+) -> Result<TestOutcome> {
     let version = std::process::Command::new(bin).arg("--version").output();
     let version =
         anyhow::Context::with_context(version, || format!("cannot run {}", bin.display()))?;
@@ -411,18 +386,18 @@ async fn run_injected_bugs(
         let mut config = build_run_config(common, Some(bin.to_owned()), None)?;
         config.stop_condition = StopCondition::FirstViolation;
         config.environment.push((INJECTED_BUG_ENV.to_owned(), bug.to_owned()));
-        let (outcome, verdict) = run_profile(&config, common, &format!("-{bug}")).await?;
-        println!("{bug}: verdict {outcome}");
-        if !verdict.has_safety_violation() {
+        let report = run_profile(&config, common, &format!("-{bug}")).await?;
+        println!("{bug}: verdict {}", report.verdict);
+        if !report.results.has_safety_violation() {
             undetected.push(bug);
         }
     }
     if undetected.is_empty() {
         println!("all injected bugs were detected");
-        return Ok(Validity::Valid);
+        return Ok(TestOutcome::Passed);
     }
     println!("NOT DETECTED: {}", undetected.join(", "));
-    Ok(Validity::Invalid)
+    Ok(TestOutcome::Failed)
 }
 
 /// Shows a run's progress as a spinner on a terminal, or otherwise as one line per step.

@@ -8,7 +8,7 @@ use super::{
 use crate::history::{History, Operation, Phase};
 
 /// Checks that each required fault took effect, and that faults affected both a leader and a
-/// follower. A missing fault makes the result inconclusive, not invalid.
+/// follower. A missing fault makes the result inconclusive, not failed.
 ///
 /// The result's `checked_count` is the number of faults that took effect.
 pub fn check(history: &History, expectation: &Expectation) -> CheckResult {
@@ -59,7 +59,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        checker::{Validity, test_histories::append_op},
+        checker::{TestOutcome, test_histories::append_op},
         history::{Fault, NodeRoles},
     };
 
@@ -85,7 +85,7 @@ mod tests {
         assert!(check_with_fault(Phase::Ok, &[LEADER_AND_FOLLOWER], None).passed());
         let skipped =
             check_with_fault(Phase::Fail, &[LEADER_AND_FOLLOWER], Some("nft is not installed"));
-        assert_eq!(skipped.validity(), Validity::Unknown);
+        assert_eq!(skipped.outcome(), TestOutcome::Inconclusive);
         let [CoverageGap::NotInstalled { required: 1, installed: 0, reason: Some(reason), .. }, ..] =
             &skipped.coverage_gaps[..]
         else {
@@ -93,12 +93,12 @@ mod tests {
         };
         assert_eq!(reason, "nft is not installed");
         assert_eq!(
-            check_with_fault(Phase::Unknown, &[LEADER_AND_FOLLOWER], None).validity(),
-            Validity::Unknown
+            check_with_fault(Phase::Unknown, &[LEADER_AND_FOLLOWER], None).outcome(),
+            TestOutcome::Inconclusive
         );
         assert_eq!(
-            check_with_fault(Phase::Invoke, &[LEADER_AND_FOLLOWER], None).validity(),
-            Validity::Unknown
+            check_with_fault(Phase::Invoke, &[LEADER_AND_FOLLOWER], None).outcome(),
+            TestOutcome::Inconclusive
         );
     }
 
@@ -111,7 +111,7 @@ mod tests {
                 None,
             );
             assert_eq!(result.coverage_gaps, [CoverageGap::RoleNotTargeted { role }]);
-            assert_eq!(result.validity(), Validity::Unknown);
+            assert_eq!(result.outcome(), TestOutcome::Inconclusive);
         }
     }
 }

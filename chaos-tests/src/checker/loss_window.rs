@@ -78,7 +78,7 @@ mod tests {
     use super::*;
     use crate::checker::{
         Anomaly,
-        safety::{order, total_queue},
+        safety::messages,
         test_histories::{A, HistoryBuilder},
     };
 
@@ -106,7 +106,7 @@ mod tests {
         }
         let history = builder.final_read(A, 0).build();
         let history = mark_indeterminate(&history);
-        let checks = [total_queue::check(&history), order::check(&history)];
+        let checks = Vec::from(messages::check(&history));
         checks.into_iter().flat_map(|result| result.anomalies).collect()
     }
 

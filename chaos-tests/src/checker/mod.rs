@@ -1,10 +1,6 @@
 //! Checkers that turn a history into a verdict. They are pure functions and use no clock or I/O.
 //!
-//! * [`safety::total_queue`]: no accepted message is lost, no acknowledged message is redelivered,
-//!   and no unsent message appears.
-//! * [`safety::order`]: within a mailbox and priority, sequence numbers have no gaps and follow the
-//!   order of acceptance.
-//! * [`safety::duplicates`]: no message is delivered twice within one read.
+//! * [`safety::messages`]: no message is lost, duplicated, reordered or changed.
 //! * [`safety::single_leader`]: no node acts as leader after another node has led in a newer term.
 //! * [`safety::replicas`]: all replicas of a group have the same state.
 //! * [`safety::live_stream`]: live stream frames reach only their recipient, unmodified.
@@ -15,6 +11,8 @@
 //! * [`safety::confirmed_loss`]: a confirmation to lose data works only once, and excuses only the
 //!   loss that it describes.
 //! * [`availability::liveness`]: downtime after a fault is within the limit, and nodes recover.
+//! * [`availability::stalls`]: no mailbox stalls for too long, in a run whose faults are unknown.
+//! * [`availability::rejections`]: no valid request is permanently rejected.
 //! * [`availability::completion`]: every message is accepted or rejected before its sender gives
 //!   up.
 //! * [`availability::health`]: the status is `healthy` only while the cluster can lose any one
@@ -26,7 +24,7 @@
 //!
 //! [`availability::latency`] measures how long senders waited for their messages to be accepted.
 //!
-//! A check that had nothing to examine does not pass. Its result is *unknown*.
+//! A check that had nothing to examine does not pass. Its result is *inconclusive*.
 
 pub mod coverage;
 mod expectation;
@@ -40,10 +38,14 @@ pub mod safety;
 #[cfg(test)]
 pub(crate) mod test_histories;
 
+use self::safety::messages::MessageResults;
 pub use self::{
     expectation::{DEFAULT_MEMORY_SLACK, Expectation, RequiredFault},
     loss_window::abandoned_writes,
-    verdict::{Anomaly, AttackImpact, CheckResult, CoverageGap, Downtime, Validity, Verdict},
+    verdict::{
+        Anomaly, AttackImpact, CheckResult, CoverageGap, Downtime, TestOutcome, Verdict,
+        format_duration,
+    },
 };
 use crate::history::History;
 
@@ -60,38 +62,36 @@ pub fn has_anomaly_so_far(history: &History) -> bool {
 /// cause that.
 pub fn has_permanent_anomaly(history: &History) -> bool {
     let adjusted = &loss_window::mark_indeterminate(history);
-    let checks = [
-        safety::total_queue::check(adjusted),
-        safety::order::check(&loss_window::mark_unordered(history)),
-        safety::duplicates::check(history),
-        safety::single_leader::check(history),
-        safety::registration::check(adjusted),
-    ];
+    let mut checks = check_messages(history, adjusted);
+    checks.extend([safety::single_leader::check(history), safety::registration::check(adjusted)]);
     let may_resolve = |anomaly: &Anomaly| {
         matches!(anomaly, Anomaly::Lost { .. } | Anomaly::NotDrained { .. } | Anomaly::Gap { .. })
     };
     checks.iter().flat_map(|result| &result.anomalies).any(|anomaly| !may_resolve(anomaly))
 }
 
+/// Checks the messages. `adjusted` is the history without the writes that an operator gave up.
+fn check_messages(history: &History, adjusted: &History) -> Vec<CheckResult> {
+    let order = safety::messages::check(&loss_window::mark_unordered(history)).order;
+    MessageResults { order, ..safety::messages::check(adjusted) }.into()
+}
+
 /// Runs all checks on a history and returns the verdict.
 ///
-/// The verdict always includes the checks for lost messages, message order, duplicates and
-/// downtime. It includes each other check only if that check found events to examine, or if
-/// `expectation` requires all checks. The fairness check applies only to runs with an attack, and
-/// the check of confirmations only to runs in which an operator confirmed a loss.
+/// The verdict always includes the checks of messages and of downtime. It includes each other check
+/// only if that check found events to examine, or if `expectation` requires all checks. The
+/// fairness check applies only to runs with an attack, and the check of confirmations only to runs
+/// in which an operator confirmed a loss.
 pub fn check(history: &History, expectation: &Expectation) -> Verdict {
     let (liveness, downtimes) = availability::liveness::check(history, expectation);
     // Mark the outcome of the writes that an operator gave up as unknown, to keep the checks from
     // reporting them as lost.
     let adjusted = &loss_window::mark_indeterminate(history);
-    let mut checks = vec![
-        safety::total_queue::check(adjusted),
-        safety::order::check(&loss_window::mark_unordered(history)),
-        safety::duplicates::check(history),
-        liveness,
-    ];
+    let mut checks = check_messages(history, adjusted);
+    checks.push(liveness);
     let optional = [
         availability::completion::check(history),
+        availability::rejections::check(history),
         safety::single_leader::check(history),
         availability::health::check(history),
         safety::replicas::check(history),

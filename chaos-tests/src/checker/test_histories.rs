@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use crate::history::{
-    Event, Fault, History, Integrity, MailboxNumber, MessageNumber, Operation, Phase, ReadId,
+    Delivery, Event, Fault, History, Integrity, MailboxNumber, MessageNumber, Operation, Phase,
+    ReadId,
 };
 
 /// The first mailbox.
@@ -102,14 +103,18 @@ pub(crate) fn delivery(
     seq: u64,
     message: u64,
 ) -> Operation {
-    Operation::Deliver {
-        mailbox,
-        read_id: ReadId(read_id),
-        priority,
-        seq,
-        message: Some(MessageNumber(message)),
-        integrity: Integrity::Intact,
-    }
+    Operation::Deliver(intact(mailbox, read_id, priority, seq, message))
+}
+
+pub(crate) fn intact(
+    mailbox: MailboxNumber,
+    read_id: u64,
+    priority: u8,
+    seq: u64,
+    message: u64,
+) -> Delivery {
+    let (read_id, message) = (ReadId(read_id), Some(MessageNumber(message)));
+    Delivery { mailbox, read_id, priority, seq, message, integrity: Integrity::Intact }
 }
 
 /// Returns a history that passes the checks, with 2 mailboxes and 2 priorities.

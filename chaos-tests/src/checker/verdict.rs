@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
 use crate::{
     faults::Attack,
@@ -13,6 +13,8 @@ use crate::{
 /// The maximum number of anomalies recorded per check. Further ones are only counted, because a
 /// short list is enough to show the pattern.
 const MAX_RECORDED_ANOMALIES: usize = 20;
+/// The maximum number of anomalies per check in a summary for people, which should fit on a screen.
+const MAX_DESCRIBED_ANOMALIES: usize = 5;
 
 /// A violation of one of the cluster's guarantees, such as a lost message, that a checker found in
 /// a test run.
@@ -26,6 +28,11 @@ pub enum Anomaly {
         mailbox: MailboxNumber,
         /// The lost message.
         message: MessageNumber,
+    },
+    /// The cluster no longer knows the device that owns a mailbox.
+    DeviceLost {
+        /// The affected mailbox.
+        mailbox: MailboxNumber,
     },
     /// A recipient received an acknowledged message again. This happened in a session that started
     /// after the relay had confirmed the acknowledgement.
@@ -129,8 +136,7 @@ pub enum Anomaly {
         /// The number of pending messages.
         pending: u64,
     },
-    /// After a fault, the relay stopped accepting messages for a mailbox, and this lasted longer
-    /// than the allowed downtime.
+    /// A mailbox was unavailable for longer than the allowed downtime.
     Stalled {
         /// The mailbox with the longest downtime.
         mailbox: MailboxNumber,
@@ -154,6 +160,11 @@ pub enum Anomaly {
         attack: Attack,
         /// The number of failed attempts to send, by error.
         errors: BTreeMap<String, u64>,
+    },
+    /// The relay permanently rejected a valid request.
+    Rejected {
+        /// The relay's response.
+        error: String,
     },
     /// A message was neither accepted nor rejected before its sender stopped retrying.
     Incomplete {
@@ -266,6 +277,59 @@ pub enum Anomaly {
     },
 }
 
+/// Describes the anomalies that an operator's own cluster can show. The others appear only in runs
+/// with injected faults, and are shown with all their fields.
+impl fmt::Display for Anomaly {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let about = |message: &MessageNumber, text| format!("message {} {text}", message.0);
+        let at =
+            |priority, seq, text| format!("sequence number {seq} of priority {priority} {text}");
+        let (mailbox, problem) = match self {
+            Self::Lost { mailbox, message } => {
+                (mailbox, about(message, "was accepted but never arrived"))
+            }
+            Self::DeviceLost { mailbox } => {
+                (mailbox, "the cluster no longer knows the device's API key".to_owned())
+            }
+            Self::RedeliveredAfterAck { mailbox, message } => {
+                (mailbox, about(message, "arrived again after its acknowledgement"))
+            }
+            Self::Misdelivered { mailbox, message } => {
+                (mailbox, about(message, "was sent to another mailbox or with another priority"))
+            }
+            Self::Corrupted { mailbox, message } => {
+                (mailbox, about(message, "has another content or sender"))
+            }
+            Self::StoredTwice { mailbox, message, .. } => {
+                (mailbox, about(message, "was stored twice"))
+            }
+            Self::AcceptedOutOfOrder { mailbox, message, .. } => {
+                (mailbox, about(message, "overtook a message that was accepted earlier"))
+            }
+            Self::Unexpected { mailbox, priority, seq } => {
+                (mailbox, at(priority, seq, "is a message that was never sent, or was rejected"))
+            }
+            Self::Duplicated { mailbox, priority, seq } => {
+                (mailbox, at(priority, seq, "arrived twice in one read"))
+            }
+            Self::SeqReused { mailbox, priority, seq } => {
+                (mailbox, at(priority, seq, "belongs to two messages"))
+            }
+            Self::Gap { mailbox, priority, expected, .. } => {
+                (mailbox, at(priority, expected, "was left out"))
+            }
+            Self::OutOfOrder { mailbox, priority, seq, .. } => {
+                (mailbox, at(priority, seq, "arrived after a higher number"))
+            }
+            Self::Stalled { mailbox, downtime, .. } => {
+                (mailbox, format!("stalled for {}", format_duration(*downtime)))
+            }
+            other => return write!(f, "{other:?}"),
+        };
+        write!(f, "mailbox {}: {problem}", mailbox.0)
+    }
+}
+
 /// A reason why a test run has too little evidence for a check to pass, such as a required fault
 /// that never took effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -274,6 +338,18 @@ pub enum Anomaly {
 pub enum CoverageGap {
     /// The test run recorded no events of the kind that this check examines.
     NoObservations,
+    /// The test run was aborted.
+    Aborted {
+        /// The error that ended the run.
+        reason: String,
+    },
+    /// Some mailboxes were not seen to be empty at the end of the test run.
+    NotEmptied {
+        /// The number of those mailboxes.
+        unread: usize,
+        /// The number of all mailboxes.
+        total: usize,
+    },
     /// A fault took effect less often than the fault profile requires.
     NotInstalled {
         /// The kind of fault.
@@ -293,36 +369,53 @@ pub enum CoverageGap {
     },
 }
 
-/// The result of one check or of a whole run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Validity {
-    /// All checked guarantees held.
-    Valid,
-    /// No anomaly was found, but there was too little evidence to rule one out. Never counts as a
-    /// pass.
-    Unknown,
-    /// At least one guarantee was violated.
-    Invalid,
-}
-
-impl Validity {
-    /// Returns the process exit status for this result: 0 valid, 1 invalid, 2 unknown.
-    pub fn exit_code(self) -> u8 {
+impl fmt::Display for CoverageGap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Valid => 0,
-            Self::Invalid => 1,
-            Self::Unknown => 2,
+            Self::NoObservations => write!(f, "the run recorded nothing to check"),
+            Self::Aborted { reason } => write!(f, "{reason}"),
+            Self::NotEmptied { unread, total } => {
+                write!(f, "{unread} of {total} mailboxes were unreadable or not empty at the end")
+            }
+            Self::NotInstalled { fault, required, installed, reason } => {
+                write!(f, "{fault} took effect {installed} of {required} times")?;
+                reason.iter().try_for_each(|reason| write!(f, ": {reason}"))
+            }
+            Self::RoleNotTargeted { role } => write!(f, "no fault affected a {role}"),
         }
     }
 }
 
-impl fmt::Display for Validity {
+/// The result of one check or of a whole run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum TestOutcome {
+    /// All checked guarantees held.
+    Passed,
+    /// No anomaly was found, but there was too little evidence to rule one out. Never counts as a
+    /// pass.
+    Inconclusive,
+    /// At least one guarantee was violated.
+    Failed,
+}
+
+impl TestOutcome {
+    /// Returns the process exit status for this result: 0 passed, 1 failed, 2 inconclusive.
+    pub fn exit_code(self) -> u8 {
+        match self {
+            Self::Passed => 0,
+            Self::Failed => 1,
+            Self::Inconclusive => 2,
+        }
+    }
+}
+
+impl fmt::Display for TestOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Valid => "valid",
-            Self::Unknown => "unknown",
-            Self::Invalid => "invalid",
+        f.pad(match self {
+            Self::Passed => "passed",
+            Self::Inconclusive => "inconclusive",
+            Self::Failed => "failed",
         })
     }
 }
@@ -342,6 +435,11 @@ pub struct CheckResult {
     pub repeat_count: u64,
     /// The first anomalies found, up to a limit of 20.
     pub anomalies: Vec<Anomaly>,
+    /// The time of the first anomaly, if the check knows when that anomaly happened.
+    pub first_anomaly_at: Option<Duration>,
+    /// The main numbers in the check's own words. The default lists the counts.
+    #[serde(skip)]
+    pub(crate) summary: Option<String>,
     /// The reasons why the check is inconclusive even if it found no anomaly.
     pub coverage_gaps: Vec<CoverageGap>,
 }
@@ -355,6 +453,8 @@ impl CheckResult {
             anomaly_count: 0,
             repeat_count: 0,
             anomalies: Vec::new(),
+            first_anomaly_at: None,
+            summary: None,
             coverage_gaps: Vec::new(),
         }
     }
@@ -367,23 +467,51 @@ impl CheckResult {
         }
     }
 
+    /// Like [`Self::add_anomaly`], for an anomaly that happened at a known time.
+    pub(crate) fn add_anomaly_at(&mut self, anomaly: Anomaly, at: Duration) {
+        self.first_anomaly_at.get_or_insert(at);
+        self.add_anomaly(anomaly);
+    }
+
+    /// Returns the main numbers in one line.
+    pub fn summary(&self) -> String {
+        let Self { checked_count, anomaly_count, repeat_count, .. } = self;
+        let counts = self.summary.clone().unwrap_or_else(|| {
+            format!("{checked_count} checked, {anomaly_count} anomalies, {repeat_count} tolerated")
+        });
+        match self.first_anomaly_at {
+            Some(at) => format!("{counts}, first anomaly after {}", format_duration(at)),
+            None => counts,
+        }
+    }
+
+    /// Describes the first anomalies and the missing evidence, one per line.
+    pub fn findings(&self) -> Vec<String> {
+        let examples = self.anomalies.iter().take(MAX_DESCRIBED_ANOMALIES);
+        let mut lines: Vec<_> = examples.map(Anomaly::to_string).collect();
+        let omitted = self.anomaly_count - lines.len() as u64;
+        lines.extend((omitted > 0).then(|| format!("and {omitted} more")));
+        lines.extend(self.coverage_gaps.iter().map(CoverageGap::to_string));
+        lines
+    }
+
     /// Records a reason why the check is inconclusive.
     pub(crate) fn add_coverage_gap(&mut self, gap: CoverageGap) {
         self.coverage_gaps.push(gap);
     }
 
-    /// Returns whether the check is valid, invalid or inconclusive.
-    pub fn validity(&self) -> Validity {
+    /// Returns whether the check passed, failed or is inconclusive.
+    pub fn outcome(&self) -> TestOutcome {
         match (self.anomaly_count, self.checked_count) {
-            (1.., _) => Validity::Invalid,
-            (0, 1..) if self.coverage_gaps.is_empty() => Validity::Valid,
-            _ => Validity::Unknown,
+            (1.., _) => TestOutcome::Failed,
+            (0, 1..) if self.coverage_gaps.is_empty() => TestOutcome::Passed,
+            _ => TestOutcome::Inconclusive,
         }
     }
 
     /// Returns `true` if the check had enough evidence and found no anomaly.
     pub fn passed(&self) -> bool {
-        self.validity() == Validity::Valid
+        self.outcome() == TestOutcome::Passed
     }
 }
 
@@ -451,9 +579,10 @@ impl fmt::Display for AttackImpact {
 }
 
 /// The outcome of all checks of a run.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Verdict {
     /// The result of each check.
+    #[serde(serialize_with = "serialize_checks")]
     pub checks: Vec<CheckResult>,
     /// The downtime measured after each fault.
     pub downtimes: Vec<Downtime>,
@@ -461,15 +590,36 @@ pub struct Verdict {
     pub attacks: Vec<AttackImpact>,
 }
 
+/// Serializes each check together with its outcome and summary.
+fn serialize_checks<S: Serializer>(checks: &[CheckResult], out: S) -> Result<S::Ok, S::Error> {
+    #[derive(Serialize)]
+    struct Check<'a> {
+        #[serde(flatten)]
+        result: &'a CheckResult,
+        outcome: TestOutcome,
+        summary: String,
+    }
+    let check = |result| Check { result, outcome: result.outcome(), summary: result.summary() };
+    out.collect_seq(checks.iter().map(check))
+}
+
 impl Verdict {
-    /// Returns the worst result among all checks, or unknown if there are none.
-    pub fn validity(&self) -> Validity {
-        self.checks.iter().map(CheckResult::validity).max().unwrap_or(Validity::Unknown)
+    /// Notes that the run was aborted, which makes the verdict inconclusive at best.
+    pub fn mark_aborted(&mut self, reason: String) {
+        let mut result = CheckResult::new("run");
+        result.summary = Some("the run was aborted".to_owned());
+        result.add_coverage_gap(CoverageGap::Aborted { reason });
+        self.checks.push(result);
+    }
+
+    /// Returns the worst result among all checks, or inconclusive if there are none.
+    pub fn outcome(&self) -> TestOutcome {
+        self.checks.iter().map(CheckResult::outcome).max().unwrap_or(TestOutcome::Inconclusive)
     }
 
     /// Returns `true` if every check passed.
     pub fn passed(&self) -> bool {
-        self.validity() == Validity::Valid
+        self.outcome() == TestOutcome::Passed
     }
 
     /// Returns `true` if a safety check found a violation. This method ignores the checks for
@@ -478,7 +628,8 @@ impl Verdict {
     pub fn has_safety_violation(&self) -> bool {
         let mut failed = self.checks.iter().filter(|check| check.anomaly_count > 0);
         failed.any(|check| {
-            !["liveness", "completion", "fairness", "logs", "resources"].contains(&check.name)
+            !["liveness", "completion", "rejections", "fairness", "logs", "resources"]
+                .contains(&check.name)
         })
     }
 
@@ -491,22 +642,8 @@ impl Verdict {
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for check in &self.checks {
-            let label = match check.validity() {
-                Validity::Valid => "ok",
-                Validity::Unknown => "UNKNOWN",
-                Validity::Invalid => "INVALID",
-            };
-            writeln!(
-                f,
-                "{:<15} {label}: {} checked, {} anomalies, {} tolerated",
-                check.name, check.checked_count, check.anomaly_count, check.repeat_count
-            )?;
-            for anomaly in &check.anomalies {
-                writeln!(f, "  {anomaly:?}")?;
-            }
-            for gap in &check.coverage_gaps {
-                writeln!(f, "  {gap:?}")?;
-            }
+            writeln!(f, "{:<15} {:<6}  {}", check.name, check.outcome(), check.summary())?;
+            check.findings().iter().try_for_each(|finding| writeln!(f, "  {finding}"))?;
         }
         for downtime in &self.downtimes {
             writeln!(f, "{downtime}")?;
@@ -515,5 +652,18 @@ impl fmt::Display for Verdict {
             writeln!(f, "{impact}")?;
         }
         Ok(())
+    }
+}
+
+/// Formats a duration for people.
+pub fn format_duration(duration: Duration) -> String {
+    let (ms, seconds) = (duration.as_millis(), duration.as_secs());
+    match ms {
+        0 => "0 s".to_owned(),
+        1..1_000 => format!("{ms} ms"),
+        1_000..60_000 if ms % 1000 < 100 => format!("{seconds} s"),
+        1_000..60_000 => format!("{seconds}.{} s", ms % 1000 / 100),
+        60_000..3_600_000 => format!("{} min {} s", seconds / 60, seconds % 60),
+        _ => format!("{} h {} min {} s", seconds / 3600, seconds / 60 % 60, seconds % 60),
     }
 }

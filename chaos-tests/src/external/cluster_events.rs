@@ -9,7 +9,7 @@ use heliograph_client::AdminClient;
 use heliograph_cluster_api::admin::{ClusterHealth, ClusterStatus, Liveness, NodeState};
 use tokio::time::sleep;
 
-use super::{target::describe, timeline::EventSource, traffic::Shared};
+use crate::{recorder::Recorder, timeline::EventSource, workload::describe};
 
 /// The time between two status requests. Each makes one node contact all others.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,9 +36,9 @@ struct Node {
 }
 
 /// Records the cluster's health and changes. Never returns.
-pub(super) async fn watch(admins: &[AdminClient], shared: &Shared) {
+pub(super) async fn watch(admins: Vec<AdminClient>, recorder: Recorder) {
     let record = |text: &str| {
-        shared.observe(|seen, at| seen.record_event(EventSource::Cluster, text, at));
+        recorder.observe(|seen, at| seen.timeline.add_event(at, EventSource::Cluster, text));
     };
     let mut previous: Option<Snapshot> = None;
     let (mut index, mut failures) = (0, 0_usize);
@@ -55,7 +55,7 @@ pub(super) async fn watch(admins: &[AdminClient], shared: &Shared) {
                 let events =
                     previous.map_or_else(|| vec![current.summary()], |p| current.since(&p));
                 events.iter().for_each(|event| record(event));
-                shared.observe(|seen, at| seen.record_health(status.health, at));
+                recorder.observe(|seen, at| seen.timeline.add_health(at, status.health));
                 previous = Some(current);
             }
             Err(error) => {

@@ -18,13 +18,14 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     devices::{CleanupState, TestDevices},
-    observations::Progress,
-    report::{Outcome, format_ms},
-    run::{EVENTS_FILE, ExternalRun, HTML_FILE, JSON_FILE, Options, SETUP_TIMEOUT, ensure_unused},
+    run::{EVENTS_FILE, ExternalRun, Options, Progress, SETUP_TIMEOUT, ensure_unused},
     target::{AdminAccess, Target},
-    timeline::{MIN_OUTAGE, millis},
 };
-use crate::clock::unix_seconds;
+use crate::{
+    checker::{TestOutcome, availability::stalls::MIN_OUTAGE, format_duration},
+    clock::unix_seconds,
+    report::{HTML_FILE, JSON_FILE},
+};
 
 /// The time between two updates of the progress line on a terminal.
 const TERMINAL_INTERVAL: Duration = Duration::from_millis(200);
@@ -144,7 +145,7 @@ impl ExternalArgs {
     ///
     /// # Errors
     /// Returns an error if the test cannot run, or cannot write its reports.
-    pub async fn run(self) -> Result<Outcome> {
+    pub async fn run(self) -> Result<TestOutcome> {
         let target = self.target.load()?;
         let new_dir = || PathBuf::from(format!("chaos-runs/external-{}", unix_seconds()));
         let dir = self.out.clone().unwrap_or_else(new_dir);
@@ -187,8 +188,8 @@ impl ExternalArgs {
             "Reading all mailboxes and removing the test devices. Ctrl-C skips the reading."
         );
         let skip_wait = CancellationToken::new();
-        let report = tokio::select! {
-            report = run.finish(&skip_wait) => report?,
+        let (report, cleanup) = tokio::select! {
+            result = run.finish(&skip_wait) => result?,
             () = async { signals.next().await; skip_wait.cancel(); signals.next().await } => {
                 bail!("interrupted. Run `chaos cleanup --out {}`", dir.display());
             }
@@ -198,7 +199,7 @@ impl ExternalArgs {
         } else {
             show!(stdout(), "Report: {}", dir.join(HTML_FILE).display());
         }
-        show!(stdout(), "{report}");
+        show!(stdout(), "{}\n{report}", cleanup.detail);
         Ok(report.verdict)
     }
 }
@@ -245,8 +246,8 @@ async fn show_progress(run: &ExternalRun, bar: &ProgressBar) {
         let Progress { accepted, delivered, violations, longest_stall, current_stall } =
             run.progress();
         let stall = match current_stall >= MIN_OUTAGE {
-            true => format!("STALLED for {}", format_ms(millis(current_stall))),
-            false => format!("longest stall {}", format_ms(millis(longest_stall))),
+            true => format!("STALLED for {}", format_duration(current_stall)),
+            false => format!("longest stall {}", format_duration(longest_stall)),
         };
         let line =
             format!("{accepted} accepted, {delivered} delivered, {violations} violations, {stall}");

@@ -22,7 +22,8 @@ use heliograph_cluster_api::{RegistrationPolicy, model::DeviceId};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
-use super::target::{INVITATION_PATH, Target, describe, error_code, retry};
+use super::target::{INVITATION_PATH, Target, error_code, retry};
+use crate::workload::{MessageGenerator, describe};
 
 /// The name of the file that lists a run's devices and their API keys.
 pub(super) const DEVICES_FILE: &str = "devices.json";
@@ -52,7 +53,7 @@ pub(super) struct TestDevices {
 }
 
 /// The result of removing the test devices.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cleanup {
     /// The state of the devices after the cleanup.
     pub state: CleanupState,
@@ -61,8 +62,7 @@ pub struct Cleanup {
 }
 
 /// The state of the test devices after a cleanup.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CleanupState {
     /// The devices no longer exist.
     Deleted,
@@ -99,13 +99,19 @@ impl TestDevices {
     }
 
     pub(super) fn id(&self, number: u32) -> DeviceId {
-        DeviceId::new(&format!("chaos-{:08x}-{number}", self.run_id)).expect("the id is short")
+        let id = format!("{}-{number}", MessageGenerator::prefix_of(self.run_id));
+        DeviceId::new(&id).expect("the id is short")
+    }
+
+    /// Returns the API key of a device, or `None` if the device is not registered.
+    pub(super) fn api_key(&self, number: u32) -> Option<&str> {
+        self.api_keys.get(&number).map(String::as_str)
     }
 
     /// Returns copies of `clients` that authenticate as a device, or `None` if the device has no
     /// API key.
     pub(super) fn authenticate(&self, number: u32, clients: &[Client]) -> Option<Vec<Client>> {
-        let key = self.api_keys.get(&number)?;
+        let key = self.api_key(number)?;
         Some(clients.iter().map(|client| client.with_key(ApiKey::from_text(key))).collect())
     }
 

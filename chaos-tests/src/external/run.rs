@@ -3,7 +3,6 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -12,26 +11,26 @@ use heliograph_client::{AdminClient, Client, GatewayCapabilities};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader},
     task::JoinSet,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{
     cluster_events,
-    devices::{DEVICES_FILE, MAX_DEVICES, TestDevices},
-    observations::{Observations, Progress},
-    page,
-    report::Report,
-    target::{Target, describe, retry},
-    timeline::{EventSource, millis},
-    traffic::{Device, Shared},
+    devices::{Cleanup, DEVICES_FILE, MAX_DEVICES, TestDevices},
+    target::{Target, retry},
 };
-use crate::{clock::unix_seconds, workload::MessageGenerator};
+use crate::{
+    checker::{Verdict, safety::messages::Mode},
+    recorder::Recorder,
+    report::Report,
+    timeline::EventSource,
+    workload::{
+        ClientOptions, Connection, Content, Driver, MessageGenerator, Node, ReceiveMode, Recipient,
+        Schedule, SendMode, Sender, describe,
+    },
+};
 
-/// The name of the report for people.
-pub const HTML_FILE: &str = "report.html";
-/// The name of the report for scripts.
-pub const JSON_FILE: &str = "report.json";
 /// The name of the file to which scripts append marks, one per line. It is created when the traffic
 /// starts.
 pub const EVENTS_FILE: &str = "events.txt";
@@ -44,8 +43,15 @@ const DEFAULT_DEVICES_WITH_ADMIN: u32 = 32;
 /// Maximum time to retry each step of the setup, and the cleanup. A cluster that is still starting
 /// becomes available within this time.
 pub(super) const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum time to retry one message.
-const SEND_TIMEOUT: Duration = Duration::from_secs(60);
+/// The approximate time after which a client moves to the next URL, so that new nodes get traffic
+/// too.
+const SESSION_TIME: Duration = Duration::from_secs(30);
+/// The minimum number of messages per session, so that a slow run does not mostly reconnect.
+const MIN_MESSAGES_PER_SESSION: u32 = 10;
+/// A recipient leaves its WebSocket if a message is this late, because the socket may be half open.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time that missing messages get at the end, before an empty mailbox proves their loss.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which the events file is checked for new lines.
 const MARK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum length of a line in the events file, in bytes. Longer lines are split.
@@ -71,17 +77,29 @@ impl Default for Options {
     }
 }
 
+/// The state of a run that is in progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Progress {
+    /// The number of accepted messages.
+    pub accepted: u64,
+    /// The number of messages that have arrived.
+    pub delivered: u64,
+    /// The number of violations so far. Lost messages count only at the end of the run.
+    pub violations: u64,
+    /// The longest stall that has ended.
+    pub longest_stall: Duration,
+    /// The longest stall that still continues.
+    pub current_stall: Duration,
+}
+
 /// A running test of an existing cluster. Dropping it stops the traffic, but only
 /// [`Self::finish`] removes the test devices.
 pub struct ExternalRun {
     target: Target,
     dir: PathBuf,
-    drain_timeout: Duration,
-    started_at: u64,
+    options: Options,
     devices: TestDevices,
-    shared: Arc<Shared>,
-    stop: CancellationToken,
-    traffic: JoinSet<()>,
+    driver: Driver,
     /// The tasks that record marks and cluster events.
     watchers: JoinSet<()>,
 }
@@ -117,37 +135,13 @@ impl ExternalRun {
                 return Err(anyhow!("{error:#}.\n{}", cleanup.detail));
             }
         };
-        let shared = Arc::new(new_shared(&devices, options, &capabilities));
-        let (stop, mut traffic, mut watchers) =
-            (CancellationToken::new(), JoinSet::new(), JoinSet::new());
-        for number in 0..count {
-            let device = Device {
-                shared: Arc::clone(&shared),
-                number,
-                clients: devices.authenticate(number, &clients).expect("all are registered"),
-                uses_websocket: capabilities.websocket_enabled && number.is_multiple_of(2),
-                socket: Mutex::default(),
-            };
-            traffic.spawn(device.run(stop.clone()));
-        }
-        watchers.spawn(follow_marks(marks, Arc::clone(&shared)));
+        let driver = start_traffic(&devices, &clients, options.rate, &capabilities);
+        let mut watchers = JoinSet::new();
+        watchers.spawn(follow_marks(marks, driver.recorder().clone()));
         if !admins.is_empty() {
-            let shared = Arc::clone(&shared);
-            watchers.spawn(async move { cluster_events::watch(&admins, &shared).await });
+            watchers.spawn(cluster_events::watch(admins, driver.recorder().clone()));
         }
-        let (target, dir, started_at) = (target.clone(), dir.to_owned(), unix_seconds());
-        let drain_timeout = options.drain_timeout;
-        Ok(Self {
-            target,
-            dir,
-            drain_timeout,
-            started_at,
-            devices,
-            shared,
-            stop,
-            traffic,
-            watchers,
-        })
+        Ok(Self { target: target.clone(), dir: dir.to_owned(), options, devices, driver, watchers })
     }
 
     /// Returns the random id that is part of each test device's id.
@@ -155,14 +149,20 @@ impl ExternalRun {
         format!("{:08x}", self.devices.run_id)
     }
 
-    /// Marks an event on the timeline, such as a fault that the caller is about to cause.
-    pub fn mark(&self, text: &str) {
-        self.shared.observe(|seen, at| seen.record_event(EventSource::Mark, text, at));
-    }
-
     /// Returns the state of the run.
     pub fn progress(&self) -> Progress {
-        self.shared.observe(|seen, at| seen.progress(at))
+        self.driver.recorder().observe(|seen, at| {
+            let (messages, timeline) = (&seen.messages, &seen.timeline);
+            let stalled_since = timeline.current_stalls(messages).into_values().min();
+            let downtime = timeline.stalls.check(self.options.max_downtime);
+            Progress {
+                accepted: timeline.accepted,
+                delivered: timeline.delivered,
+                violations: messages.anomaly_count() + downtime.anomaly_count,
+                longest_stall: Duration::from_millis(timeline.stalls.longest_ms),
+                current_stall: at.saturating_sub(stalled_since.unwrap_or(at)),
+            }
+        })
     }
 
     /// Stops sending, reads all mailboxes to their end, removes the test devices and writes the
@@ -170,43 +170,30 @@ impl ExternalRun {
     ///
     /// # Errors
     /// Returns an error if a report cannot be written, or if a task of the run panicked.
-    pub async fn finish(mut self, skip_wait: &CancellationToken) -> Result<Report> {
-        self.stop.cancel();
-        let mut has_panicked = false;
-        let drain = async {
-            while let Some(result) = self.traffic.join_next().await {
-                has_panicked |= result.is_err();
-            }
-        };
-        tokio::select! {
-            () = drain => {}
-            () = sleep(self.drain_timeout) => {}
-            () = skip_wait.cancelled() => {}
-        }
-        self.traffic.shutdown().await;
-        self.watchers.shutdown().await;
-        let (findings, duration) = self.shared.observe(|seen, at| (seen.finish(at), at));
+    pub async fn finish(self, skip_wait: &CancellationToken) -> Result<(Report, Cleanup)> {
+        let name = self.id();
+        let Self { target, dir, options, devices, mut driver, watchers } = self;
+        // The outer timeout ends first, so the driver fails only if one of its tasks panicked.
+        let drain = driver.finish(DELIVERY_TIMEOUT, options.drain_timeout + DELIVERY_TIMEOUT);
+        let drained = skip_wait.run_until_cancelled(timeout(options.drain_timeout, drain)).await;
+        let (drained, recorder) = (drained.and_then(Result::ok), driver.recorder().clone());
+        drop((driver, watchers));
+        let measurements = recorder.finish();
+        let mut checks = Vec::from(recorder.observe(|seen, _| seen.messages.results()));
+        checks.push(measurements.stalls.check(options.max_downtime));
+        let mut report = Report::new(name, Verdict { checks, ..Verdict::default() }, measurements);
         // The caller has already waited for a cluster whose mailboxes could not be read.
-        let wait = if findings.missing_evidence.is_some() { Duration::ZERO } else { SETUP_TIMEOUT };
-        let cleanup = self.devices.remove(&self.target, Instant::now() + wait).await;
-        ensure!(!has_panicked, "a test device panicked. {}", cleanup.detail);
-        let report = Report {
-            verdict: findings.verdict(),
-            run_id: self.id(),
-            urls: self.target.base_urls(),
-            started_at: self.started_at,
-            duration_ms: millis(duration),
-            devices: self.devices.count,
-            findings,
-            cleanup,
-        };
-        let json = serde_json::to_string(&report)?;
-        for (name, content) in [(JSON_FILE, json), (HTML_FILE, page::render(&report))] {
-            let path = self.dir.join(name);
-            fs::write(&path, content + "\n")
-                .with_context(|| format!("{report}\ncannot write {}", path.display()))?;
-        }
-        Ok(report)
+        let wait = if drained.is_some() { SETUP_TIMEOUT } else { Duration::ZERO };
+        let cleanup = devices.remove(&target, Instant::now() + wait).await;
+        drained.transpose().map_err(|error| anyhow!("{error:#}. {}", cleanup.detail))?;
+        let prefix = MessageGenerator::prefix_of(devices.run_id);
+        report.facts = vec![
+            ("Cluster", target.base_urls().join(", ")),
+            ("Devices", format!("{}, where `{prefix}-N` owns mailbox N", devices.count)),
+            ("Cleanup", cleanup.detail.clone()),
+        ];
+        report.write(&dir)?;
+        Ok((report, cleanup))
     }
 }
 
@@ -242,24 +229,50 @@ async fn connect(clients: &[Client], admins: &[AdminClient]) -> Result<GatewayCa
     Ok(status.capabilities)
 }
 
-fn new_shared(devices: &TestDevices, options: Options, cluster: &GatewayCapabilities) -> Shared {
-    let generator = MessageGenerator::new(devices.run_id);
-    let ids: Vec<_> = (0..devices.count).map(|number| devices.id(number)).collect();
-    let names = ids.iter().map(|id| id.as_str().to_owned()).collect();
-    Shared {
-        started: Instant::now(),
-        observations: Mutex::new(Observations::new(generator.clone(), names, options.max_downtime)),
-        generator,
-        devices: ids,
-        send_interval: (Duration::from_secs(devices.count.into()) / options.rate)
-            .max(Duration::from_millis(1)),
-        send_timeout: SEND_TIMEOUT.min(Duration::from_secs(cluster.dedup_window_seconds) / 2),
-        max_content_bytes: cluster.limits.content_bytes_max,
+/// Starts the traffic. The devices form a ring: each sends to the next one, and reads its own
+/// mailbox. Half of them use a WebSocket, and the others use only REST. All acknowledge over REST,
+/// because only then does the cluster confirm an acknowledgement.
+fn start_traffic(
+    devices: &TestDevices,
+    clients: &[Client],
+    rate: u32,
+    cluster: &GatewayCapabilities,
+) -> Driver {
+    let count = devices.count;
+    let interval = (Duration::from_secs(count.into()) / rate).max(Duration::from_millis(1));
+    let defaults = ClientOptions::FAULT_TEST;
+    let options = ClientOptions {
+        retry_timeout: defaults
+            .retry_timeout
+            .min(Duration::from_secs(cluster.dedup_window_seconds) / 2),
+        idle_timeout: interval + IDLE_TIMEOUT,
+        messages_per_node: (SESSION_TIME.div_duration_f64(interval) as u32)
+            .max(MIN_MESSAGES_PER_SESSION),
+        ..defaults
+    };
+    let content = Content::Varied { max_bytes: cluster.limits.content_bytes_max };
+    let generator = MessageGenerator::new(devices.run_id, content);
+    let mut driver = Driver::new(Recorder::without_history(Mode::Live), generator, options);
+    for number in 0..count {
+        let credentials = devices.api_key(number).zip(devices.authenticate(number, clients));
+        let (api_key, clients) = credentials.expect("all devices are registered");
+        let nodes = clients.into_iter().map(|client| Node::Sdk(client.into())).collect();
+        let device = driver.device(number, api_key, nodes);
+        let (mode, receive_mode) = match cluster.websocket_enabled && number.is_multiple_of(2) {
+            true => (SendMode::WebSocket, ReceiveMode::RestAck),
+            false => (SendMode::Rest, ReceiveMode::Polling),
+        };
+        // Spread the devices' messages evenly over the interval.
+        let schedule = Schedule::every(interval, interval / count * number, (number + 1) % count);
+        driver.start_sender(Sender { connection: Connection::new(&device), mode, schedule });
+        driver.add_recipient(Recipient { device, mode: receive_mode });
     }
+    driver.start_recipients();
+    driver
 }
 
 /// Records each line that is appended to `file` as a mark. Never returns.
-async fn follow_marks(file: tokio::fs::File, shared: Arc<Shared>) {
+async fn follow_marks(file: tokio::fs::File, recorder: Recorder) {
     let (mut reader, mut line) = (BufReader::new(file), Vec::new());
     loop {
         let room = MAX_MARK_BYTES - line.len() as u64;
@@ -272,7 +285,7 @@ async fn follow_marks(file: tokio::fs::File, shared: Arc<Shared>) {
         let text = String::from_utf8_lossy(&line).trim().to_owned();
         line.clear();
         if !text.is_empty() {
-            shared.observe(|seen, at| seen.record_event(EventSource::Mark, &text, at));
+            recorder.observe(|seen, at| seen.timeline.add_event(at, EventSource::Mark, &text));
         }
     }
 }

@@ -6,9 +6,8 @@ use anyhow::{Context as _, Result, ensure};
 use heliograph_client::{AdminClient, Client, ClientConfig, ClientError};
 use tokio::time::{Instant, sleep};
 
-/// The timeout of one client request, after which the test tries the next URL. It is longer than an
-/// election after a network partition, which takes 2 to 4 s.
-pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::workload::ClientOptions;
+
 /// The delay before a setup or cleanup request is retried on all URLs.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The part of an invitation URL that precedes its secret token.
@@ -73,7 +72,7 @@ impl Target {
     ) -> Result<Vec<Client>> {
         ensure!(!self.urls.is_empty(), "no URL was given. Pass the cluster's URL with --url");
         let config = ClientConfig {
-            timeout: REQUEST_TIMEOUT,
+            timeout: ClientOptions::FAULT_TEST.request_timeout,
             gateway_name,
             roots_pem: self.ca_pem.clone(),
             ..ClientConfig::default()
@@ -136,18 +135,6 @@ pub(super) fn error_code(error: &ClientError) -> &str {
         ClientError::Rejected(rejection) => &rejection.code,
         _ => "",
     }
-}
-
-/// Describes an error and its root cause in one line.
-pub(super) fn describe(error: &ClientError) -> String {
-    if let ClientError::Rejected(rejection) = error {
-        return match rejection.code.as_str() {
-            "" => format!("HTTP status {}", rejection.status),
-            code => format!("{} ({code})", rejection.detail),
-        };
-    }
-    let causes = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
-    causes.last().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
 }
 
 #[cfg(test)]

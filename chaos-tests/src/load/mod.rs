@@ -20,19 +20,22 @@
 //! * [`benchmarks::fsync`] and [`benchmarks::cpu_stalls`] measure the machine's own latency floor.
 //!
 //! [`suite`] runs the main benchmarks and compares the results with the [`thresholds`]. [`target`]
-//! provides the cluster under test, [`generator`] the clients, and [`report`] the JSON output.
+//! provides the cluster under test, and [`report`] the JSON output. [`traffic`] and `prefill` send
+//! their messages with the driver in [`crate::workload`], which also checks every message.
 
 pub mod benchmarks;
 pub mod cost;
-pub mod generator;
-pub mod histogram;
 pub mod host;
+pub mod idle_clients;
 pub mod leadership;
 mod plot;
+mod prefill;
 mod process_stats;
 pub mod progress;
 pub mod report;
 pub mod suite;
 pub mod target;
 pub mod thresholds;
+pub mod traffic;
+mod web_users;
 mod window;

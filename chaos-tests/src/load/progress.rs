@@ -1,18 +1,13 @@
 //! Tracks a benchmark phase that has a fixed amount of work, such as filling a backlog.
 
-use std::{
-    collections::BTreeMap,
-    pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use serde::Serialize;
-use tokio::{
-    task::JoinSet,
-    time::{Instant, timeout},
-};
+use tokio::time::{Instant, sleep};
+
+use super::traffic::POLL_INTERVAL;
+use crate::recorder::Recorder;
 
 /// The interval between progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -35,107 +30,66 @@ pub struct PhaseReport {
     pub errors: BTreeMap<String, u64>,
 }
 
-/// The progress of one phase, which all of its clients share.
-#[derive(Debug)]
-pub(crate) struct Progress {
-    /// The name of the items in progress lines, such as "messages stored".
-    label: &'static str,
+/// Polls `completed` until it returns `total`, and prints the progress periodically. `label` names
+/// the items, such as "messages stored". Fails if the phase stalls for [`STALL_TIMEOUT`].
+pub(super) async fn watch(
+    label: &str,
     total: u64,
-    pub(crate) started: Instant,
-    report: Mutex<PhaseReport>,
-}
-
-impl Progress {
-    pub(crate) fn start(label: &'static str, total: u64) -> Arc<Self> {
-        Arc::new(Self { label, total, started: Instant::now(), report: Mutex::default() })
-    }
-
-    /// Records that one item has just completed.
-    pub(crate) fn advance(&self) {
-        let mut report = self.report();
-        let now = self.started.elapsed().as_secs_f64();
-        report.completed += 1;
-        report.longest_stall_seconds = report.longest_stall_seconds.max(now - report.seconds);
-        report.seconds = now;
-        report.per_second = report.completed as f64 / now;
-    }
-
-    pub(crate) fn record_error(&self, cause: &str) {
-        *self.report().errors.entry(cause.to_owned()).or_default() += 1;
-    }
-
-    /// Waits for `work` and prints the progress periodically. Fails if the phase stalls for
-    /// [`STALL_TIMEOUT`].
-    pub(crate) async fn watch<T>(
-        &self,
-        work: impl Future<Output = Result<T>>,
-    ) -> Result<(PhaseReport, T)> {
-        let mut work = pin!(work);
-        loop {
-            let result = timeout(PROGRESS_INTERVAL, &mut work).await;
-            let (report, now) = (self.report().clone(), self.started.elapsed().as_secs_f64());
-            let line = format!("{} of {} {}", report.completed, self.total, self.label);
-            match report.errors.is_empty() {
-                true => eprintln!("{now:.0} s: {line}"),
-                false => eprintln!("{now:.0} s: {line}, failed attempts: {:?}", report.errors),
+    recorder: &Recorder,
+    mut completed: impl FnMut() -> u64,
+) -> Result<PhaseReport> {
+    let errors = || recorder.observe(|seen, _| seen.timeline.errors.clone());
+    let (started, earlier_errors) = (Instant::now(), errors());
+    let (mut report, mut next_line) = (PhaseReport::default(), started + PROGRESS_INTERVAL);
+    loop {
+        let (count, now) = (completed(), started.elapsed().as_secs_f64());
+        let stall = now - report.seconds;
+        if count > report.completed {
+            report.longest_stall_seconds = report.longest_stall_seconds.max(stall);
+            (report.completed, report.seconds, report.per_second) =
+                (count, now, count as f64 / now);
+        }
+        if count >= total || Instant::now() >= next_line {
+            next_line += PROGRESS_INTERVAL;
+            report.errors = errors();
+            report.errors.retain(|cause, count| {
+                *count -= earlier_errors.get(cause).unwrap_or(&0);
+                *count > 0
+            });
+            let mut line = format!("{count} of {total} {label}");
+            if !report.errors.is_empty() {
+                line += &format!(", failed attempts: {:?}", report.errors);
             }
-            if let Ok(result) = result {
-                return Ok((report, result?));
+            eprintln!("{now:.0} s: {line}");
+            if count >= total {
+                return Ok(report);
             }
             ensure!(
-                now - report.seconds < STALL_TIMEOUT.as_secs_f64(),
-                "no progress for {STALL_TIMEOUT:?} with {line}, errors: {:?}",
-                report.errors
+                stall < STALL_TIMEOUT.as_secs_f64(),
+                "no progress for {STALL_TIMEOUT:?} with {line}"
             );
         }
-    }
-
-    /// Like [`Self::watch`], but waits for all `tasks` and returns their results in any order.
-    pub(crate) async fn join<T: 'static>(
-        &self,
-        mut tasks: JoinSet<Result<T>>,
-    ) -> Result<(PhaseReport, Vec<T>)> {
-        let join_all = async {
-            let mut results = Vec::new();
-            while let Some(result) = tasks.join_next().await {
-                results.push(result.context("a client task failed")??);
-            }
-            Ok(results)
-        };
-        self.watch(join_all).await
-    }
-
-    fn report(&self) -> MutexGuard<'_, PhaseReport> {
-        self.report.lock().unwrap_or_else(PoisonError::into_inner)
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::sleep;
-
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn report_contains_rate_and_longest_stall() {
-        let progress = Progress::start("items", 3);
-        let work = async {
-            for seconds in [1, 10, 1] {
-                sleep(Duration::from_secs(seconds)).await;
-                progress.advance();
-            }
-            Ok(())
-        };
-        let (report, ()) = progress.watch(work).await.unwrap();
+        let started = Instant::now();
+        let completed =
+            || [1, 11, 12].iter().filter(|at| started.elapsed().as_secs() >= **at).count() as u64;
+        let report = watch("items", 3, &Recorder::new(started), completed).await.unwrap();
         assert!((report.longest_stall_seconds - 10.0).abs() < 0.01, "{report:?}");
         assert!((report.per_second - 0.25).abs() < 0.01, "{report:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn phase_with_missing_item_fails() {
-        let progress = Progress::start("items", 2);
-        progress.advance();
-        let error = progress.watch(std::future::pending::<Result<()>>()).await.unwrap_err();
+        let error = watch("items", 2, &Recorder::new(Instant::now()), || 1).await.unwrap_err();
         assert!(error.to_string().contains("1 of 2 items"), "{error}");
     }
 }

@@ -1,32 +1,19 @@
 //! The JSON report of a load run.
 
-use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
+use anyhow::Result;
 use serde::Serialize;
 
 use super::{
     cost::MessageCost,
-    generator::{
-        counters::Counters,
-        traffic::{ClientTransport, TrafficConfig},
-    },
-    histogram::LatencySummary,
     leadership::LeadershipChanges,
     process_stats::ProcessStats,
-    window::WindowStats,
+    target::TargetCluster,
+    traffic::{self, ClientTransport, LoadModel, LoadProfile, TrafficConfig},
+    window::{WindowStats, measure_window},
 };
-
-/// The rule that decides when the load generator sends its next message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum LoadModel {
-    /// Closed loop: a sender sends its next message when the relay accepts an earlier one. If the
-    /// relay stalls, the senders stop sending too. The measured latencies therefore understate the
-    /// effect of stalls (coordinated omission).
-    Closed,
-    /// Open loop: messages are sent at a fixed rate, regardless of responses.
-    Open,
-}
+use crate::{histogram::LatencySummary, recorder::Recorder};
 
 /// The results of one load run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -55,13 +42,9 @@ pub struct LoadReport {
     pub accepted_per_second: f64,
     /// Messages delivered per second.
     pub delivered_per_second: f64,
-    /// The number of rejected messages during the whole run, by error code. After a rejection, a
-    /// closed-loop sender waits briefly and sends a replacement message. An open-loop sender sends
-    /// no replacement.
+    /// The number of failed requests during the whole run, by error. After a failure, a sender
+    /// waits briefly and retries the same message.
     pub rejected: BTreeMap<String, u64>,
-    /// The number of messages that were duplicated or delivered out of order. A value above 0
-    /// indicates a bug.
-    pub out_of_order: u64,
     /// The time in seconds from sending the last message until all messages were delivered and
     /// acknowledged.
     pub drain_seconds: f64,
@@ -87,26 +70,27 @@ pub struct LoadReport {
     pub nodes: Vec<ProcessStats>,
 }
 
-/// The benchmark parameters that are copied into the report of a load test.
-pub(super) struct LoadProfile {
-    pub(super) mode: LoadModel,
-    pub(super) load: u32,
-    pub(super) senders: u32,
-    pub(super) traffic: TrafficConfig,
-}
-
 impl LoadReport {
+    /// Runs and measures steady traffic.
+    pub(super) async fn measure(target: &TargetCluster, profile: LoadProfile) -> Result<Self> {
+        let mut driver = profile.start(target.endpoints()).await?;
+        let window = measure_window(target, driver.recorder(), &profile.traffic).await?;
+        let drain_time = traffic::finish(&mut driver).await?;
+        Ok(Self::new(&profile, driver.recorder(), window, drain_time))
+    }
+
     /// Builds the report of a finished run.
     pub(super) fn new(
         profile: &LoadProfile,
-        counters: &Counters,
+        recorder: &Recorder,
         window: WindowStats,
         drain_time: Duration,
     ) -> Self {
         let TrafficConfig { transport, mailboxes, content_bytes, duration, .. } = profile.traffic;
         let seconds = duration.as_secs_f64();
-        let accepted = counters.accepted_measured.load(Ordering::Relaxed);
-        let delivered = counters.delivered_measured.load(Ordering::Relaxed);
+        let (accept, deliver, rejected) =
+            recorder.observe(|seen, _| seen.timeline.window_results());
+        let (accepted, delivered) = (accept.count, deliver.count);
         let sum = |metric: fn(&ProcessStats) -> f64| window.nodes.iter().map(metric).sum::<f64>();
         let per_message = |per_second: f64| per_second * seconds / accepted.max(1) as f64;
         Self {
@@ -120,11 +104,10 @@ impl LoadReport {
             accepted,
             accepted_per_second: accepted as f64 / seconds,
             delivered_per_second: delivered as f64 / seconds,
-            rejected: counters.rejections(),
-            out_of_order: counters.out_of_order.load(Ordering::Relaxed),
+            rejected,
             drain_seconds: drain_time.as_secs_f64(),
-            accept: counters.accept_latency.summary(),
-            deliver: counters.deliver_latency.summary(),
+            accept,
+            deliver,
             cores_per_node: sum(|node| node.cores) / window.nodes.len().max(1) as f64,
             nodes_cpu_seconds_per_100k: per_message(sum(|node| node.cores)) * 100_000.0,
             written_bytes_per_message: per_message(sum(|node| node.written_bytes_per_second)),
@@ -187,7 +170,6 @@ mod tests {
             accepted_per_second: 100.0,
             delivered_per_second: 99.0,
             rejected: rejected.map(|(code, latency)| (code.to_owned(), latency)).into(),
-            out_of_order: 0,
             drain_seconds: 0.5,
             accept: latency,
             deliver: latency,

@@ -13,14 +13,12 @@ use super::{
         closed_loop, cold_start, cpu_stalls, failover, fsync, idle_cpu, idle_memory, idle_overhead,
         open_loop, stored_messages,
     },
-    generator::{
-        idle_clients::{ClientKind, Distribution},
-        traffic::{DEFAULT_SENDERS, TrafficConfig},
-    },
     host::HostInfo,
+    idle_clients::{ClientKind, Distribution},
     report::{LoadReport, median},
     target::{ClusterSpec, SETTLE_DELAY, TargetCluster},
     thresholds::{SuitePart, ThresholdResult, evaluate},
+    traffic::{DEFAULT_SENDERS, TrafficConfig},
 };
 use crate::cluster::ClientProtocol;
 

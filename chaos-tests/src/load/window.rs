@@ -7,11 +7,12 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{
     cost::{MessageCost, MetricsSnapshot},
-    generator::counters::Counters,
     leadership::LeadershipChanges,
     process_stats::ProcessStats,
     target::TargetCluster,
+    traffic::TrafficConfig,
 };
+use crate::recorder::Recorder;
 
 /// The interval between progress lines during a long run.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
@@ -26,21 +27,31 @@ pub(super) struct WindowStats {
     pub(super) cost: MessageCost,
 }
 
-/// Waits until the measured period of a benchmark has ended, and returns the resource usage during
-/// that period. Prints progress periodically.
+/// Waits for the warm-up and the measured period of a benchmark, and returns the resource usage
+/// during that period. Limits the recorder's latencies to the period, and prints the progress.
 pub(super) async fn measure_window(
     target: &TargetCluster,
-    counters: &Counters,
+    recorder: &Recorder,
+    &TrafficConfig { warm_up, duration, .. }: &TrafficConfig,
 ) -> Result<WindowStats> {
-    sleep_until(counters.started + counters.measure_from).await;
+    recorder.observe(|seen, now| seen.timeline.measure(now + warm_up..now + warm_up + duration));
+    let (started, total) = (Instant::now(), warm_up + duration);
+    sleep_until(started + warm_up).await;
     let before = target.leadership_snapshot().await?;
     let metrics = MetricsSnapshot::capture(target.endpoints()).await?;
     let baseline = target.usage_snapshot()?;
-    let end = counters.started + counters.measure_until;
+    let end = started + total;
     let mut next_report = Instant::now() + PROGRESS_INTERVAL;
     while next_report < end {
         sleep_until(next_report).await;
-        eprintln!("{}", counters.progress_line());
+        let (accepted, delivered, failed) = recorder.observe(|seen, _| {
+            let timeline = &seen.timeline;
+            (timeline.accepted, timeline.delivered, timeline.errors.values().sum::<u64>())
+        });
+        let [seconds, total] = [started.elapsed(), total].map(|time| time.as_secs());
+        eprintln!(
+            "{seconds} of {total} s: {accepted} accepted, {delivered} delivered, {failed} rejected"
+        );
         next_report += PROGRESS_INTERVAL;
     }
     sleep_until(end).await;

@@ -32,8 +32,9 @@ use crate::{
         power_cut,
     },
     fd_limit,
-    history::{NEMESIS_PROCESS, NodeRoles, Operation, Phase, Recorder},
+    history::{NEMESIS_PROCESS, NodeRoles, Operation, Phase},
     namespace,
+    recorder::Recorder,
     workload::Workload,
 };
 

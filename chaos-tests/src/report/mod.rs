@@ -1,100 +1,85 @@
-//! Writes a run's output directory: the history, the verdict, a Markdown report and a timeline.
+//! The report of a run, as a summary for the terminal, as an HTML page and as JSON.
 
-mod markdown;
-mod time_series;
-mod timeline;
+mod page;
 
-use std::{fs, path::Path};
+use std::{fmt, fs, path::Path};
 
 use anyhow::{Context as _, Result};
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
-pub use self::time_series::{RecoveryStats, RunSummary, SecondStats, TimeSeries};
 use crate::{
-    checker::{Validity, Verdict},
-    history::History,
+    checker::{TestOutcome, Verdict},
+    clock::unix_seconds,
+    timeline::Measurements,
 };
 
-/// The name of the history file, which has one event per line.
+/// The name of the report for people.
+pub const HTML_FILE: &str = "report.html";
+/// The name of the report for scripts.
+pub const JSON_FILE: &str = "report.json";
+/// The name of the history, which has one event per line.
 pub const HISTORY_FILE: &str = "history.jsonl";
-/// The name of the machine-readable verdict file.
-pub const VERDICT_FILE: &str = "verdict.json";
-/// The name of the human-readable report.
-pub const REPORT_FILE: &str = "report.md";
-/// The name of the timeline image.
-pub const TIMELINE_FILE: &str = "timeline.svg";
 
-/// The settings and other details of a test run that are not in its recorded events.
+/// A named detail of a run, such as its seed. The page shows text between backticks as code.
+pub type Fact = (&'static str, String);
+
+/// The complete result of a run, which is also the content of `report.json`.
 #[derive(Clone, Debug, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub struct RunMetadata {
-    /// The name of the fault profile that the test ran.
-    pub profile: String,
-    /// The profile's description.
-    pub description: String,
-    /// The random seed of the run.
-    pub seed: u64,
-    /// The configured duration of fault injection, in minutes.
-    pub minutes: f64,
-    /// The number of nodes.
-    pub nodes: u16,
-    /// The path of the binary under test.
-    pub build: String,
-    /// The command line that reproduces the run.
-    pub command: String,
-    /// The reason why the test run was aborted, or `None` if it ran to the end.
-    pub abort_reason: Option<String>,
-    /// The errors with which the relay rejected valid requests. This list is empty unless the relay
-    /// has a bug.
-    pub rejections: Vec<String>,
+pub struct Report {
+    /// The worst outcome of all checks.
+    pub verdict: TestOutcome,
+    /// The name of the run.
+    pub name: String,
+    /// The start of the run, in seconds since the Unix epoch.
+    pub started_at: u64,
+    /// The details that describe the run.
+    #[serde(serialize_with = "serialize_facts")]
+    pub facts: Vec<Fact>,
+    /// The results of the checks.
+    #[serde(flatten)]
+    pub results: Verdict,
+    /// The measurements.
+    #[serde(flatten)]
+    pub measurements: Measurements,
 }
 
-/// The complete results of a checked run.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub struct RunReport<'a> {
-    /// The overall result of the run.
-    pub outcome: Validity,
-    /// The run's profile, seed and other details.
-    pub metadata: RunMetadata,
-    /// Operation counts and latency statistics.
-    pub summary: RunSummary,
-    /// The result of each check.
-    pub verdict: &'a Verdict,
-    #[serde(skip)]
-    history: &'a History,
+fn serialize_facts<S: Serializer>(facts: &[Fact], out: S) -> Result<S::Ok, S::Error> {
+    out.collect_map(facts.iter().cloned())
 }
 
-impl<'a> RunReport<'a> {
-    /// Builds the report of a test run. The outcome is that of the checks, with two exceptions. A
-    /// run in which the relay rejected a valid request is invalid. An aborted run is at best
-    /// inconclusive.
-    pub fn new(metadata: RunMetadata, history: &'a History, verdict: &'a Verdict) -> Self {
-        let outcome = match verdict.validity() {
-            Validity::Invalid => Validity::Invalid,
-            _ if !metadata.rejections.is_empty() => Validity::Invalid,
-            _ if metadata.abort_reason.is_some() => Validity::Unknown,
-            outcome => outcome,
-        };
-        let summary = RunSummary::from_history(history, verdict);
-        Self { outcome, metadata, summary, verdict, history }
+impl Report {
+    /// Builds the report of a run that has just ended.
+    pub fn new(name: String, results: Verdict, measurements: Measurements) -> Self {
+        let started_at = unix_seconds().saturating_sub(measurements.duration_ms / 1000);
+        Self {
+            verdict: results.outcome(),
+            name,
+            started_at,
+            facts: Vec::new(),
+            results,
+            measurements,
+        }
     }
 
-    /// Writes the history, verdict, report and timeline to `dir`.
+    /// Writes the HTML page and the JSON file to `dir`. Each is a single line, so that it can be
+    /// copied out of a container's log.
     ///
     /// # Errors
-    /// Returns an error if a file cannot be written.
+    /// Returns an error if a file cannot be written. The error includes the report's summary.
     pub fn write(&self, dir: &Path) -> Result<()> {
-        fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-        self.history.save(&dir.join(HISTORY_FILE))?;
-        fs::write(dir.join(VERDICT_FILE), serde_json::to_vec_pretty(self)?)?;
-        fs::write(dir.join(REPORT_FILE), self.to_markdown())?;
-        let series = TimeSeries::from_history(self.history);
-        fs::write(
-            dir.join(TIMELINE_FILE),
-            timeline::render(&series, &time_series::fault_spans(self.history)),
-        )?;
+        let json = serde_json::to_string(self)?;
+        for (name, content) in [(JSON_FILE, json), (HTML_FILE, page::render(self))] {
+            let path = dir.join(name);
+            fs::write(&path, content + "\n")
+                .with_context(|| format!("{self}\ncannot write {}", path.display()))?;
+        }
         Ok(())
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}Verdict: {}", self.results, self.verdict)
     }
 }
 
@@ -102,96 +87,83 @@ impl<'a> RunReport<'a> {
 mod tests {
     use std::time::Duration;
 
+    use serde_json::Value;
+    use tokio::time::Instant;
+
     use super::*;
     use crate::{
-        checker::{Expectation, check},
-        history::{Event, Fault, MailboxNumber, MessageNumber, NodeRoles, Operation, Phase},
+        checker::{
+            Expectation, check,
+            test_histories::{A, HistoryBuilder},
+        },
+        history::{Fault, Operation, Phase},
+        recorder::Recorder,
+        timeline::EventSource,
     };
 
-    fn metadata(abort_reason: Option<&str>) -> RunMetadata {
-        RunMetadata {
-            profile: "smoke".to_owned(),
-            description: "A test profile.".to_owned(),
-            seed: 7,
-            minutes: 1.0,
-            nodes: 3,
-            build: "heliograph".to_owned(),
-            command: "chaos run --profile smoke --seed 7".to_owned(),
-            abort_reason: abort_reason.map(str::to_owned),
-            rejections: Vec::new(),
-        }
-    }
+    const LIMIT: Duration = Duration::from_secs(5);
 
-    fn history() -> History {
-        let event = |ms, phase, operation| Event {
-            at: Duration::from_millis(ms),
-            process: 1,
-            phase,
-            operation,
-        };
-        let send = |message| Operation::Send {
-            mailbox: MailboxNumber(1),
-            priority: 1,
-            message: MessageNumber(message),
-        };
-        let targets = vec![NodeRoles { node: 2, leader_count: 5, replica_count: 17 }];
-        let kill =
-            Operation::Fault { fault: Fault::Kill { nodes: vec![2] }, targets, reason: None };
-        let restart = Fault::Restart { nodes: vec![2] };
-        let restart = Operation::Fault { fault: restart, targets: Vec::new(), reason: None };
-        History {
-            events: vec![
-                event(100, Phase::Invoke, send(1)),
-                event(140, Phase::Ok, send(1)),
-                event(1_000, Phase::Invoke, kill.clone()),
-                event(1_100, Phase::Ok, kill),
-                event(1_200, Phase::Invoke, send(2)),
-                event(3_200, Phase::Ok, send(2)),
-                event(4_000, Phase::Invoke, restart.clone()),
-                event(4_500, Phase::Ok, restart),
-            ],
+    /// Returns the recorder and the verdict of a run in which a node is killed.
+    fn run() -> (Recorder, Verdict) {
+        let mut builder = HistoryBuilder::default();
+        builder.send_ok(A, 1, 1).fault(Fault::Kill { nodes: vec![2] }).send_ok(A, 1, 2).read(A, 1);
+        let history =
+            builder.deliver(A, 1, 1, 1, 1).deliver(A, 1, 1, 2, 2).final_read(A, 0).build();
+        let recorder = Recorder::new(Instant::now());
+        for event in &history.events {
+            recorder.record(event.process, event.phase, event.operation.clone());
         }
+        (recorder, check(&history, &Expectation::three_nodes(LIMIT, LIMIT)))
     }
 
     #[test]
-    fn time_series_and_fault_spans_match_history() {
-        let history = history();
-        let series = TimeSeries::from_history(&history);
-        assert_eq!(series.seconds.len(), 5);
-        assert_eq!((series.seconds[0].accepted, series.seconds[0].p50_ms), (1, 40));
-        assert_eq!((series.seconds[3].accepted, series.seconds[3].max_ms), (1, 2_000));
-        let spans = time_series::fault_spans(&history);
-        let [span] = &spans[..] else { panic!("{spans:?}") };
-        assert_eq!((span.start.as_millis(), span.end.as_millis()), (1_000, 4_500));
-        assert_eq!(
-            (span.outcome, span.targets.as_str()),
-            ("installed", "node 2 (led 5 of 17 groups)")
-        );
-    }
-
-    #[test]
-    fn aborted_run_writes_all_files_and_is_not_valid() {
-        let history = history();
-        let expectation = Expectation::three_nodes(Duration::from_secs(5), Duration::from_secs(5));
-        let verdict = check(&history, &expectation);
+    fn aborted_run_writes_both_files_and_does_not_pass() {
+        let (recorder, mut verdict) = run();
+        assert!(verdict.passed(), "{verdict}");
+        verdict.mark_aborted("Ctrl-C".to_owned());
+        let mut report = Report::new("smoke-7".to_owned(), verdict, recorder.finish());
+        report.facts.push(("Seed", "7".to_owned()));
         let dir = tempfile::tempdir().unwrap();
-        let run_report = RunReport::new(metadata(Some("Ctrl-C")), &history, &verdict);
-        assert!(run_report.outcome > Validity::Valid);
-        run_report.write(dir.path()).unwrap();
-        assert_eq!(History::load(&dir.path().join(HISTORY_FILE)).unwrap(), history);
-        let report = fs::read_to_string(dir.path().join(REPORT_FILE)).unwrap();
-        for part in
-            ["Ctrl-C", "--seed 7", "kill of [2]", "installed", "| total-queue |", "timeline.svg"]
-        {
-            assert!(report.contains(part), "{part}: {report}");
+        report.write(dir.path()).unwrap();
+        let page = fs::read_to_string(dir.path().join(HTML_FILE)).unwrap();
+        for part in [
+            "<h1>inconclusive",
+            "Ctrl-C",
+            "<dd>7",
+            "kill of [2]",
+            "0 of 2 accepted",
+            "<td>kill<td>1",
+        ] {
+            assert!(page.contains(part), "{part}: {page}");
         }
-        let verdict: serde_json::Value =
-            serde_json::from_slice(&fs::read(dir.path().join(VERDICT_FILE)).unwrap()).unwrap();
-        assert_eq!(verdict["metadata"]["seed"], 7);
-        assert_eq!(verdict["summary"]["accepted"], 2);
-        let svg = fs::read_to_string(dir.path().join(TIMELINE_FILE)).unwrap();
+        let json: Value =
+            serde_json::from_slice(&fs::read(dir.path().join(JSON_FILE)).unwrap()).unwrap();
+        assert_eq!((&json["verdict"], &json["accepted"]), (&"inconclusive".into(), &2.into()));
+        assert_eq!(json["facts"]["Seed"], "7");
+        // `.ci/scale` reads these fields.
+        let (check, mark) = (&json["checks"][0], &json["events"][0]);
         assert!(
-            svg.starts_with("<svg") && svg.contains("kill of [2]") && svg.ends_with("</svg>\n")
+            check["name"] == "loss" && check["outcome"] == "passed" && check["summary"].is_string()
         );
+        assert!(
+            mark["source"] == "mark"
+                && mark["text"] == "kill of [2]"
+                && mark["longest_stall_ms"] == 0
+        );
+    }
+
+    #[test]
+    fn page_is_one_line_and_escapes_text_from_outside() {
+        let ((recorder, mut verdict), hostile) = (run(), "\"><script>\n");
+        for source in [EventSource::Mark, EventSource::Cluster] {
+            recorder.observe(|seen, at| seen.timeline.add_event(at, source, hostile));
+        }
+        recorder.record(1, Phase::Fail, Operation::ReadAttempt { error: hostile.to_owned() });
+        verdict.mark_aborted(hostile.to_owned());
+        let mut report = Report::new(hostile.to_owned(), verdict, recorder.finish());
+        report.facts.push(("Cluster", hostile.to_owned()));
+        let page = page::render(&report);
+        assert_eq!(page.matches("&lt;script&gt;").count(), 8, "{page}");
+        assert!(!page.contains("<script") && !page.contains('\n'), "{page}");
     }
 }

@@ -19,13 +19,13 @@ use tokio::time::{Instant, sleep};
 
 use super::{ProgressListener, RunResult, observer};
 use crate::{
-    checker::{Expectation, check},
+    checker::Expectation,
     cluster::{
         LIMIT_OVERRIDES,
         pods::{HelmRelease, PodCluster},
         run_checked, run_directory,
     },
-    history::Recorder,
+    recorder::Recorder,
     workload::{Workload, WorkloadConfig},
 };
 
@@ -74,13 +74,9 @@ pub async fn run_helm_chart(
         PodCluster::new(binary, dir.path(), operator.render_release()?, kubeconfig, &recorder)?;
     let mut runner = ChartRunner { pods, operator, workload: None, listener };
     let mut error = runner.run_steps(&recorder).await.err();
-    let mut report = None;
     if let Some(workload) = runner.workload.take() {
         runner.listener.on_step("waiting for the remaining messages to be delivered");
-        match workload.finish().await {
-            Ok(workload_report) => report = Some(workload_report),
-            Err(finish_error) => error = error.or(Some(finish_error)),
-        }
+        error = error.or(workload.finish().await.err());
     }
     if error.is_none() {
         error = runner.restore(&dir.path().join("restored")).await.err();
@@ -91,10 +87,7 @@ pub async fn run_helm_chart(
         observer::scan_log(node, &log, &[], &recorder)?;
         fs::copy(&log, run_dir.join(format!("node-{node}.log")))?;
     }
-    let history = recorder.take_history();
-    let verdict = check(&history, &Expectation::three_nodes(MAX_DOWNTIME, MAX_DOWNTIME));
-    let abort_reason = error.map(|error| format!("{error:#}"));
-    Ok(RunResult { history, verdict, report, abort_reason })
+    Ok(RunResult::new(&recorder, &Expectation::three_nodes(MAX_DOWNTIME, MAX_DOWNTIME), error))
 }
 
 /// The simulated operator's certificates and chart values.
@@ -193,7 +186,7 @@ impl<W: ProgressListener> ChartRunner<'_, W> {
         let ca_pem = fs::read(self.operator.tls_dir.join("client-ca.crt"))?;
         let service: SocketAddr = self.pods.expose(HOST, &ca_pem).await?;
         let mut workload = Workload::start(&[service], WorkloadConfig::light(), recorder).await?;
-        workload.start_recipients();
+        workload.driver.start_recipients();
         self.workload = Some(workload);
         self.run_traffic().await?;
 
@@ -341,8 +334,8 @@ impl<W: ProgressListener> ChartRunner<'_, W> {
         self.listener.on_step("running traffic");
         sleep(QUIET_PERIOD).await;
         let workload = self.workload.as_mut().context("the workload has not been started")?;
-        workload.wait_for_accepted(1, RECOVERY_TIMEOUT).await?;
-        self.listener.on_accepted(workload.accepted());
+        workload.driver.wait_for_accepted(1, RECOVERY_TIMEOUT).await?;
+        self.listener.on_accepted(workload.driver.accepted());
         Ok(())
     }
 }

@@ -13,7 +13,8 @@ use super::profile::ExpectedError;
 use crate::{
     checker::resources::{ResourceUsage, UsageLimits},
     cluster::{LocalCluster, StatusSummary},
-    history::{Operation, Phase, Recorder, SamplePoint},
+    history::{Operation, Phase, SamplePoint},
+    recorder::Recorder,
 };
 
 /// The client number under which the history records observations, such as node status and resource
@@ -71,8 +72,9 @@ async fn poll_node(admin: SocketAddr, recorder: Recorder, started: Instant) {
         let groups = status.led_groups();
         let leadership = Operation::Leadership { node: status.reported_by, requested_at, groups };
         recorder.record(OBSERVER_PROCESS, Phase::Ok, leadership);
-        let (node, is_healthy) = (status.reported_by, status.health == "healthy");
-        let health = Operation::Health { node, requested_at, is_healthy, voters: status.voters };
+        let Ok(health) = serde_json::from_value(status.health.into()) else { continue };
+        let (node, voters) = (status.reported_by, status.voters);
+        let health = Operation::Health { node, requested_at, health, voters };
         recorder.record(OBSERVER_PROCESS, Phase::Ok, health);
     }
 }

@@ -17,13 +17,15 @@ use super::{
     schedule::{self, NodePicker, Schedule},
 };
 use crate::{
-    checker::{self, Verdict, check, resources::UsageLimits},
+    checker::{self, Expectation, Verdict, check, resources::UsageLimits},
     cluster::{ClientProtocol, ClockMode, ClusterOptions, DiskMode, LocalCluster, READY_TIMEOUT},
     faults::{DiskSize, Fault, Guide, Impairment, clock, disk},
     fd_limit,
-    history::{History, Recorder},
+    history::History,
     nemesis::{InjectionResult, Nemesis},
-    workload::{BankWorkload, InvitationWorkload, PLANS_SETTING, Workload, WorkloadReport},
+    recorder::Recorder,
+    timeline::Measurements,
+    workload::{BankWorkload, InvitationWorkload, PLANS_SETTING, Workload},
 };
 
 /// The maximum duration of a test run, as a multiple of its configured duration. A run exceeds the
@@ -83,10 +85,24 @@ pub struct RunResult {
     pub history: History,
     /// The results of checking the history.
     pub verdict: Verdict,
-    /// The message counts of the test clients, or `None` if a client failed.
-    pub report: Option<WorkloadReport>,
-    /// The reason why the run was aborted, if it was.
-    pub abort_reason: Option<String>,
+    /// The traffic, stalls and faults over time.
+    pub measurements: Measurements,
+}
+
+impl RunResult {
+    /// Checks the history of a run that has ended, perhaps with an `error`.
+    pub(super) fn new(
+        recorder: &Recorder,
+        expectation: &Expectation,
+        error: Option<anyhow::Error>,
+    ) -> Self {
+        let (measurements, history) = (recorder.finish(), recorder.take_history());
+        let mut verdict = check(&history, expectation);
+        if let Some(error) = error {
+            verdict.mark_aborted(format!("{error:#}"));
+        }
+        Self { history, verdict, measurements }
+    }
 }
 
 /// Receives progress updates during a run.
@@ -126,7 +142,7 @@ pub async fn run(
     let all_nodes: Vec<_> = cluster.nodes().iter().cloned().chain(spare_node).collect();
     let addresses: Vec<_> = all_nodes.iter().map(|node| node.http).collect();
     let mut workload = Workload::start(&addresses, profile.workload_config(), &recorder).await?;
-    workload.start_recipients();
+    workload.driver.start_recipients();
     let admins: Vec<_> = all_nodes.iter().filter_map(|node| node.admin).collect();
     let observer = Observer::spawn(&admins, &recorder, started);
     let invitations = InvitationWorkload::spawn(&admins, &recorder);
@@ -164,7 +180,6 @@ pub async fn run(
     let is_violation_certain = failed_fast && checker::has_permanent_anomaly(&recorder.history());
     let drain_timeout = if is_violation_certain { FAIL_FAST_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT };
     let finished = workload.finish_with_timeout(drain_timeout).await;
-    let report = finished.as_ref().ok().cloned();
     abort_reason = abort_reason.or(finished.err());
     let compared = collect_final_state(
         (cluster, resource_limits),
@@ -176,10 +191,8 @@ pub async fn run(
     )
     .await;
     abort_reason = abort_reason.or(compared.err());
-    let history = recorder.take_history();
-    let verdict = check(&history, &profile.expectation());
-    let abort_reason = abort_reason.map(|error| format!("{error:#}"));
-    Ok(RunResult { history, verdict, report, abort_reason })
+    abort_reason = abort_reason.or(stop.is_cancelled().then(|| anyhow!("interrupted")));
+    Ok(RunResult::new(&recorder, &profile.expectation(), abort_reason))
 }
 
 fn cluster_options(config: &RunConfig) -> ClusterOptions {
@@ -351,7 +364,7 @@ impl<W: ProgressListener> Runner<'_, W> {
         max_pause: Duration,
         rng: &mut SmallRng,
     ) -> Result<()> {
-        self.workload.pause_recipients().await?;
+        self.workload.driver.pause_recipients().await?;
         self.wait(max_pause).await;
         for fault in self.mistakes.next_round(guide, rng) {
             if let InjectionResult::Indeterminate(reason) = self.inject(fault.clone()).await {
@@ -359,7 +372,7 @@ impl<W: ProgressListener> Runner<'_, W> {
             }
             self.wait(max_pause.mul_f64(rng.random())).await;
         }
-        self.workload.start_recipients();
+        self.workload.driver.start_recipients();
         Ok(())
     }
 
@@ -398,7 +411,7 @@ impl<W: ProgressListener> Runner<'_, W> {
     async fn wait(&mut self, duration: Duration) {
         let deadline = Instant::now() + duration;
         while Instant::now() < deadline {
-            self.listener.on_accepted(self.workload.accepted());
+            self.listener.on_accepted(self.workload.driver.accepted());
             sleep(POLL_INTERVAL.min(deadline - Instant::now())).await;
         }
     }
@@ -407,7 +420,7 @@ impl<W: ProgressListener> Runner<'_, W> {
     async fn run_traffic(&mut self, duration: Duration) -> Result<()> {
         self.listener.on_step("running traffic");
         self.wait(duration).await;
-        self.workload.wait_for_accepted(1, RECOVERY_TIMEOUT).await
+        self.workload.driver.wait_for_accepted(1, RECOVERY_TIMEOUT).await
     }
 
     /// Ends all injected faults, waits until the cluster is healthy and stops the clients that send

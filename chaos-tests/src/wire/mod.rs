@@ -12,6 +12,7 @@ pub(crate) mod mosaic;
 mod radio;
 pub(crate) mod registration;
 mod rest;
+mod send_socket;
 mod tls;
 mod websocket;
 
@@ -21,6 +22,7 @@ pub use self::{
     error::WireError,
     radio::RadioClient,
     rest::{JsonResponse, RawResponse, RestClient},
+    send_socket::{SendSocket, message_frame},
     tls::TlsMode,
     websocket::{
         AckMode, DeliveredMessage, DialOptions, ServerFrame, WsClient, WsReader, WsWriter,

@@ -41,6 +41,11 @@ impl RawResponse {
         if self.status.is_success() { Ok(self) } else { Err(self.parse()?.into_error()) }
     }
 
+    /// Like [`Self::success`], but accepts only the given status.
+    pub(crate) fn with_status(self, status: StatusCode) -> Result<Self, WireError> {
+        if self.status == status { Ok(self) } else { Err(self.parse()?.into_error()) }
+    }
+
     /// Parses the body according to its content type.
     ///
     /// # Errors
@@ -122,19 +127,6 @@ impl RestClient {
     /// Changes the API key for later requests, and keeps the connection.
     pub fn set_api_key(&mut self, api_key: &str) {
         self.api_key = Some(api_key.to_owned());
-    }
-
-    /// Returns the address of the client's current node.
-    pub fn node(&self) -> SocketAddr {
-        self.node
-    }
-
-    /// Directs later requests to `node`.
-    pub fn switch_node(&mut self, node: SocketAddr) {
-        if self.node != node {
-            self.node = node;
-            self.connection = None;
-        }
     }
 
     /// Sends a GET request and parses the response. An HTTP error status is returned as a normal

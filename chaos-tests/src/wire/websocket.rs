@@ -2,6 +2,7 @@
 //! unmodified MOSA client, only by replying to Pings.
 
 use std::{
+    borrow::Cow,
     net::{IpAddr, SocketAddr},
     time::Duration,
 };
@@ -23,7 +24,7 @@ use super::{TlsMode, WireError, tls::BoxedStream};
 /// The size of each socket's read buffer. 4 KiB is enough for typical test frames. The WebSocket
 /// library's default of 128 KiB would distort measurements with 10,000 sockets.
 pub(super) const READ_BUFFER_BYTES: usize = 4 * 1024;
-/// The number of bytes that [`WsClient::feed_text`] may buffer. The memory is allocated only when
+/// The number of bytes that [`WsWriter::feed_text`] may buffer. The memory is allocated only when
 /// needed.
 const WRITE_BUFFER_BYTES: usize = 32 * 1024;
 
@@ -117,28 +118,36 @@ pub enum ServerFrame {
 }
 
 impl ServerFrame {
-    fn parse(text: &str) -> Result<Self, WireError> {
-        let value: Value = serde_json::from_str(text).map_err(WireError::InvalidJson)?;
-        let unexpected = |body| WireError::UnexpectedResponse { status: 0, body };
-        match value["type"].as_str() {
-            Some("message") => {
-                let message = serde_json::from_value(value).map_err(WireError::InvalidJson)?;
-                Ok(Self::Message(message))
+    /// Parses a frame. The frequent frames avoid [`Value`], which would slow down benchmarks.
+    pub(super) fn parse(text: &str) -> Result<Self, WireError> {
+        #[derive(Deserialize)]
+        struct Head<'a> {
+            #[serde(borrow, default, rename = "type")]
+            kind: Cow<'a, str>,
+        }
+        #[derive(Deserialize)]
+        struct Accepted {
+            message_id: String,
+        }
+        fn from_json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, WireError> {
+            serde_json::from_str(text).map_err(WireError::InvalidJson)
+        }
+        match &*from_json::<Head<'_>>(text)?.kind {
+            "message" => from_json(text).map(Self::Message),
+            "accepted" => {
+                from_json(text).map(|Accepted { message_id }| Self::Accepted { message_id })
             }
-            Some("accepted") => match value["message_id"].as_str() {
-                Some(message_id) => Ok(Self::Accepted { message_id: message_id.to_owned() }),
-                None => Err(unexpected(value)),
-            },
-            Some("skipped") => {
+            "skipped" => {
+                let value: Value = from_json(text)?;
                 let range = (value["from"].as_u64(), value["to"].as_u64());
                 match (parse_priority(&value["priority"]), range) {
                     (Some(priority), (Some(from), Some(to))) => {
                         Ok(Self::Skipped { priority, from, to })
                     }
-                    _ => Err(unexpected(value)),
+                    _ => Err(WireError::UnexpectedResponse { status: 0, body: value }),
                 }
             }
-            _ => Ok(Self::Other(value)),
+            _ => from_json(text).map(Self::Other),
         }
     }
 }
@@ -211,22 +220,6 @@ impl WsClient {
     /// Returns an error if the connection is closed or broken.
     pub async fn send_text(&mut self, text: String) -> Result<(), WireError> {
         Ok(self.stream.send(Message::text(text)).await?)
-    }
-
-    /// Buffers a text frame. Call [`Self::flush`] to make sure that it is sent.
-    ///
-    /// # Errors
-    /// Returns an error if the connection is closed or broken.
-    pub async fn feed_text(&mut self, text: String) -> Result<(), WireError> {
-        Ok(self.stream.feed(Message::text(text)).await?)
-    }
-
-    /// Sends all buffered frames.
-    ///
-    /// # Errors
-    /// Returns an error if the connection is closed or broken.
-    pub async fn flush(&mut self) -> Result<(), WireError> {
-        Ok(self.stream.flush().await?)
     }
 
     /// Receives and parses the next frame, replying to Pings while it waits. This method is cancel

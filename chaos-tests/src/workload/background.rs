@@ -7,13 +7,15 @@ use hyper::StatusCode;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use super::{generator::MessageGenerator, recipient::REQUEST_TIMEOUT};
+use super::{connection::ClientOptions, generator::MessageGenerator};
 use crate::{
-    history::{Integrity, MailboxNumber, MessageNumber, Operation, Phase, Recorder},
+    history::{Integrity, MailboxNumber, MessageNumber, Operation, Phase},
+    recorder::Recorder,
     wire::RestClient,
     wire::{AckMode, Device, DialOptions, ServerFrame, WireError, WsClient, register},
 };
 
+const REQUEST_TIMEOUT: Duration = ClientOptions::FAULT_TEST.request_timeout;
 /// The interval between the frames of a simulated live audio stream. Real speech has 10 times as
 /// many frames per second.
 const FRAME_INTERVAL: Duration = Duration::from_millis(200);
@@ -98,7 +100,7 @@ impl LiveStream {
     fn record_frame(&self, frame: &Value) {
         let number = frame["id"].as_str().and_then(|id| self.generator.parse_id(id));
         let is_intact = number.is_some_and(|number| {
-            frame["sender_id"] == self.from.id && frame["data"] == self.generator.content(number)
+            frame["sender_id"] == self.from.id && frame["data"] == *self.generator.content(number)
         });
         let integrity = if is_intact { Integrity::Intact } else { Integrity::Corrupt };
         let operation = Operation::ReceiveLive { mailbox: self.mailbox, frame: number, integrity };
@@ -131,8 +133,8 @@ impl RegistrationWorkload {
         let operation = Operation::Register { device, node: node_id(node_index) };
         self.recorder.record(self.process, Phase::Invoke, operation.clone());
         let mut rest = RestClient::new(self.nodes[node_index], None);
-        let registered =
-            register(&mut rest, &self.generator.device_id("new", device), REQUEST_TIMEOUT).await;
+        let id = format!("{}-new-{device}", self.generator.device_prefix());
+        let registered = register(&mut rest, &id, REQUEST_TIMEOUT).await;
         let phase = match &registered {
             Ok(_) => Phase::Ok,
             Err(WireError::NotConnected(_)) => Phase::Fail,

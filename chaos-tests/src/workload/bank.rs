@@ -19,7 +19,10 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::web_user::{WebUser, terminal_error};
-use crate::history::{Balance, NEMESIS_PROCESS, Operation, Phase, Recorder};
+use crate::{
+    history::{Balance, NEMESIS_PROCESS, Operation, Phase},
+    recorder::Recorder,
+};
 
 /// The setting that gives every account a plan with 1,000 messages.
 pub(crate) const PLANS_SETTING: (&str, &str) =

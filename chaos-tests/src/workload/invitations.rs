@@ -18,7 +18,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     cluster::admin_client,
-    history::{NEMESIS_PROCESS, Operation, Phase, Recorder},
+    history::{NEMESIS_PROCESS, Operation, Phase},
+    recorder::Recorder,
     wire::WireError,
 };
 

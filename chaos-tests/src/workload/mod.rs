@@ -1,32 +1,46 @@
-//! Workloads for fault tests: clients that switch between nodes and record their operations.
+//! Simulated clients that record their operations.
 //!
-//! * `queue` runs the main workload of senders and recipients.
-//! * `generator` derives each message's unique id and content from its number.
-//! * `sender` sends one message at a time, and retries with the same id until it is accepted.
-//! * `recipient` reads over WebSocket, with explicit or Pong acknowledgements, or by REST polling.
-//! * `sdk` sends and reads with Heliograph's client library.
-//! * `progress` tracks accepted messages that have not been delivered yet.
+//! One driver sends and receives the messages of `chaos run`, `chaos chart`, `chaos external` and
+//! `load`:
+//!
+//! * `driver` starts and stops the senders and recipients, and drains their mailboxes.
+//! * `schedule` decides when the next message is due, and for which mailbox.
+//! * `generator` derives device ids, message ids and content from numbers.
+//! * `sender` sends a message, and retries with the same id until the relay accepts it.
+//! * `recipient` reads and acknowledges a mailbox.
+//! * `connection` links a device to one node at a time, and fails over to the next node.
+//!
+//! The other modules are the workloads of the fault tests:
+//!
+//! * `mixed` combines all kinds of senders and recipients.
 //! * `background` runs live streams and device registrations.
 //! * `invitations` tests messages between entities through the admin API.
 //! * `bank` tests transfers between entities, using the clients in `web_user`.
 
 mod background;
 mod bank;
+mod connection;
+mod driver;
 mod generator;
 mod invitations;
-mod progress;
-mod queue;
+mod mixed;
 mod recipient;
-mod sdk;
+mod schedule;
 mod sender;
 mod web_user;
 
-pub(crate) use self::bank::PLANS_SETTING;
 pub use self::{
     bank::BankWorkload,
-    generator::MessageGenerator,
+    driver::{Driver, WorkloadReport},
     invitations::InvitationWorkload,
-    progress::ResumeCounts,
-    queue::{Workload, WorkloadConfig, WorkloadReport},
+    mixed::{Workload, WorkloadConfig},
     web_user::{WebUser, terminal_error},
+};
+pub(crate) use self::{
+    bank::PLANS_SETTING,
+    connection::{ClientOptions, Connection, Failure, Node, TestDevice, describe},
+    generator::{Content, MessageGenerator, random_content},
+    recipient::{ReceiveMode, Recipient},
+    schedule::Schedule,
+    sender::{SendMode, Sender},
 };

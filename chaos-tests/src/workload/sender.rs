@@ -1,254 +1,200 @@
-//! A sender that sends one message at a time, and retries with the same id until it is accepted.
+//! Sends messages, and retries each with the same id until the relay accepts it.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
-
-use hyper::StatusCode;
-use rand::RngExt as _;
-use serde_json::{Value, json};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
-use tokio_util::sync::CancellationToken;
-
-use super::{generator::MessageGenerator, progress::Progress};
-use crate::{
-    history::{MailboxNumber, MessageNumber, Operation, Phase, Recorder},
-    wire::{AckMode, Device, DialOptions, RestClient, ServerFrame, WireError, WsClient},
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
 };
 
-/// The timeout of one attempt, after which the sender tries another node. It exceeds the expected
-/// failover time, so that a hanging request shows up as downtime.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time for which a sender retries a message before it gives up.
-pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The maximum backoff between attempts, in milliseconds. Without a backoff, retries would overload
-/// the cluster.
-const MAX_BACKOFF_MS: u64 = 60;
+use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use heliograph_client::{ClientError, MessageSender, OutgoingMessage};
+use heliograph_cluster_api::model::{DeviceId, MessageId, Priority};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    connection::{Connection, Failure, FailureKind, Http, Node},
+    generator::MessageGenerator,
+    schedule::Schedule,
+};
+use crate::{
+    history::{MailboxNumber, MessageNumber, Operation, Phase},
+    wire::{AckMode, ClientEndpoint, SendSocket, WireError, WsClient, message_frame},
+};
+
+/// Senders that could otherwise run for days pause while this many accepted messages are missing.
+/// The limit bounds the checker's memory if a cluster accepts messages but delivers none.
+const MAX_UNDELIVERED: u64 = 100_000;
+/// The interval at which a paused sender checks whether it may continue.
+const PAUSE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The way in which a sender submits messages to the relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SendMode {
+pub(crate) enum SendMode {
     /// Sends with `POST /api/v1/messages/send`.
     Rest,
-    /// Sends `message` frames over a WebSocket.
+    /// Sends `message` frames. The client library sends them over the WebSocket on which the device
+    /// receives, and uses REST while that WebSocket is closed.
     WebSocket,
-    /// Sends with Heliograph's client library, which retries and fails over by itself.
-    Sdk,
 }
 
-/// The outcome of one attempt to send a message. A failure has a description of the error.
-#[derive(Debug)]
-enum AttemptOutcome {
-    Accepted,
-    /// The message was definitely not accepted, but a retry may succeed.
-    Retryable(String),
-    /// The message may or may not have been accepted.
-    Indeterminate(String),
-    /// The message was permanently rejected, which must never happen to a valid request.
-    Rejected(String),
-}
-
-/// A client that sends messages to one mailbox and records the outcomes.
-#[derive(Debug)]
-pub(super) struct Sender {
-    pub(super) process: u32,
-    pub(super) device: Device,
-    pub(super) mailbox: MailboxNumber,
-    pub(super) recipient: String,
-    pub(super) mode: SendMode,
-    pub(super) nodes: Vec<SocketAddr>,
-    pub(super) send_interval: Duration,
-    pub(super) messages_per_node: u32,
-    pub(super) generator: MessageGenerator,
-    pub(super) recorder: Recorder,
-    pub(super) progress: Arc<Progress>,
+/// A task that has one message in flight at a time. For more messages in flight, run several clones
+/// of a sender. They share one WebSocket, but each has its own REST connection.
+#[derive(Clone, Debug)]
+pub(crate) struct Sender {
+    pub(crate) connection: Connection,
+    pub(crate) mode: SendMode,
+    pub(crate) schedule: Arc<Schedule>,
 }
 
 impl Sender {
-    /// Sends messages until `stop` is canceled. A send that is in progress is completed first.
+    /// Sends until the schedule ends or `stop` is canceled. A send that is in progress is completed
+    /// first.
     pub(super) async fn run(self, stop: CancellationToken) {
-        let mut connection = NodeConnection::new(&self);
-        let mut tick = interval(self.send_interval);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        for count in 0u32.. {
-            tokio::select! {
-                // Check for cancellation before the timer. Otherwise, a timer that is always ready
-                // could keep the sender from stopping.
-                biased;
-                () = stop.cancelled() => return,
-                _ = tick.tick() => {}
+        let Self { mut connection, mode, schedule } = self;
+        let shared = connection.device.shared.clone();
+        let is_blocked = || {
+            schedule.is_periodic()
+                && shared.recorder.observe(|seen, _| seen.messages.undelivered_count())
+                    >= MAX_UNDELIVERED
+        };
+        let mut count = 0_u64;
+        while let Some(Some((mailbox, due))) = stop.run_until_cancelled(schedule.next()).await {
+            if is_blocked() {
+                sleep(PAUSE_INTERVAL).await;
+                continue;
             }
-            if count % self.messages_per_node == self.messages_per_node - 1 {
-                connection.switch_node();
+            count += 1;
+            if count.is_multiple_of(shared.options.messages_per_node.into()) {
+                connection.switch_node().await;
             }
-            let message = MessageNumber(u64::from(self.process) << 32 | u64::from(count));
-            let priority = self.generator.priority(message);
-            let operation = Operation::Send { mailbox: self.mailbox, priority, message };
-            self.recorder.record(self.process, Phase::Invoke, operation.clone());
-            let sdk_phase = match self.mode {
-                SendMode::Sdk => self.send_with_sdk(connection.node_index, message, priority).await,
-                _ => None,
-            };
-            let phase = match sdk_phase {
-                Some(phase) => phase,
-                None => self.send_with_retry(&mut connection, message, priority).await,
-            };
-            self.recorder.record(self.process, phase, operation);
-            if phase == Phase::Ok {
-                self.progress.record_accepted(message);
-            }
+            connection.send(mode, mailbox, due).await;
+        }
+    }
+}
+
+impl Connection {
+    /// Opens the WebSocket for sending in advance, so that the handshake does not count as latency.
+    pub(crate) async fn open_socket(&self) -> Result<(), Failure> {
+        match self.node() {
+            Node::Wire(endpoint) => self.send_socket(endpoint).await.map(drop),
+            Node::Sdk(_) => Ok(()),
         }
     }
 
-    async fn send_with_retry(
-        &self,
-        connection: &mut NodeConnection<'_>,
-        message: MessageNumber,
-        priority: u8,
+    /// Sends a new message to `mailbox`, and records and returns the outcome. The latency counts
+    /// from `due`, if that time is given.
+    pub(crate) async fn send(
+        &mut self,
+        mode: SendMode,
+        mailbox: MailboxNumber,
+        due: Option<Instant>,
     ) -> Phase {
-        let body = json!({
-            "recipient_id": self.recipient,
-            "message_id": self.generator.message_id(message),
-            "content": self.generator.content(message),
-            "priority": priority,
-        });
-        let record_attempt = |phase, error| {
-            self.recorder.record(self.process, phase, Operation::SendAttempt { error });
-        };
-        let started = Instant::now();
-        let mut is_indeterminate = false;
-        while started.elapsed() < RETRY_TIMEOUT {
-            match connection.attempt(&body).await {
-                AttemptOutcome::Accepted => return Phase::Ok,
-                AttemptOutcome::Retryable(error) => record_attempt(Phase::Fail, error),
-                AttemptOutcome::Indeterminate(error) => {
-                    record_attempt(Phase::Unknown, error);
-                    is_indeterminate = true;
-                }
-                AttemptOutcome::Rejected(response) => {
-                    record_attempt(Phase::Fail, "rejected".to_owned());
-                    self.progress.record_rejection(response);
-                    return if is_indeterminate { Phase::Unknown } else { Phase::Fail };
-                }
-            }
-            connection.switch_node();
-            let backoff_ms = rand::rng().random_range(0..=MAX_BACKOFF_MS);
-            sleep(Duration::from_millis(backoff_ms)).await;
-        }
-        if is_indeterminate { Phase::Unknown } else { Phase::Fail }
-    }
-}
-
-/// A sender's connection to its current node.
-struct NodeConnection<'a> {
-    sender: &'a Sender,
-    node_index: usize,
-    rest: RestClient,
-    socket: Option<WsClient>,
-}
-
-impl<'a> NodeConnection<'a> {
-    fn new(sender: &'a Sender) -> Self {
-        // Start each sender on a node that depends on its number, so that the senders are spread
-        // over all nodes.
-        let node_index = sender.process as usize % sender.nodes.len();
-        Self {
-            sender,
-            node_index,
-            rest: sender.device.rest_client(sender.nodes[node_index]),
-            socket: None,
-        }
-    }
-
-    fn switch_node(&mut self) {
-        self.node_index = (self.node_index + 1) % self.sender.nodes.len();
-        self.rest.switch_node(self.sender.nodes[self.node_index]);
-        self.socket = None;
-    }
-
-    async fn attempt(&mut self, body: &Value) -> AttemptOutcome {
-        match self.sender.mode {
-            SendMode::Rest | SendMode::Sdk => self.attempt_rest(body).await,
-            SendMode::WebSocket => match timeout(ATTEMPT_TIMEOUT, self.attempt_ws(body)).await {
-                Ok(Ok(outcome)) => outcome,
-                Ok(Err(error)) => classify_wire_error(&error),
-                Err(_) => classify_wire_error(&WireError::Timeout),
-            },
-        }
-    }
-
-    async fn attempt_rest(&mut self, body: &Value) -> AttemptOutcome {
-        match self.rest.post("/api/v1/messages/send", body, ATTEMPT_TIMEOUT).await {
-            Ok(reply) if reply.status == StatusCode::ACCEPTED => AttemptOutcome::Accepted,
-            Ok(reply) if reply.status == StatusCode::TOO_MANY_REQUESTS => {
-                AttemptOutcome::Retryable(reply.into_error().label())
-            }
-            Ok(reply) if reply.status.is_server_error() => match reply.code() {
-                "overloaded" | "not_ready" | "connection_limit" => {
-                    AttemptOutcome::Retryable(reply.into_error().label())
-                }
-                _ => AttemptOutcome::Indeterminate(reply.into_error().label()),
-            },
-            Ok(reply) => AttemptOutcome::Rejected(format!("{} {}", reply.status, reply.body)),
-            Err(error) => classify_wire_error(&error),
-        }
-    }
-
-    async fn attempt_ws(&mut self, body: &Value) -> Result<AttemptOutcome, WireError> {
-        // Move the socket out of `self` during the attempt. If the attempt is canceled, the socket
-        // is dropped and is not reused in an unknown state.
-        let mut socket = match self.socket.take() {
-            Some(socket) => socket,
-            None => match self.connect().await {
-                Ok(socket) => socket,
-                // Authentication failed before the message was sent, so the message was not
-                // accepted.
-                Err(WireError::UnexpectedResponse { body, .. }) if body["type"] == "auth_error" => {
-                    return Ok(classify_error(&body));
-                }
-                Err(error) => return Ok(AttemptOutcome::Retryable(error.label())),
-            },
-        };
-        let mut frame = body.clone();
-        frame["type"] = json!("message");
-        socket.send(&frame).await?;
+        let device = self.device.clone();
+        let (shared, count) = (&device.shared, device.sent_count.fetch_add(1, Ordering::Relaxed));
+        let message = MessageGenerator::message_number(device.number, count);
+        let priority = shared.generator.priority(message);
+        let operation = Operation::Send { mailbox, priority, message };
+        shared.recorder.record_at(due, device.process(), Phase::Invoke, operation.clone());
+        let deadline = Instant::now() + shared.options.retry_timeout;
+        let mut outcome = Phase::Fail;
         loop {
-            match socket.next().await? {
-                ServerFrame::Accepted { message_id } if body["message_id"] == message_id => {
-                    self.socket = Some(socket);
-                    return Ok(AttemptOutcome::Accepted);
-                }
-                ServerFrame::Other(response) if response["type"] == "error" => {
-                    self.socket = Some(socket);
-                    return Ok(classify_error(&response));
-                }
-                // Ignore any other frame, and keep waiting for the response to this message.
-                _ => {}
+            let Err(failure) = self.attempt(mode, mailbox, message).await else {
+                (outcome, self.failures) = (Phase::Ok, 0);
+                break;
+            };
+            let phase = match failure.kind {
+                FailureKind::Retryable | FailureKind::Rejected => Phase::Fail,
+                FailureKind::Indeterminate | FailureKind::Interrupted => Phase::Unknown,
+            };
+            if phase == Phase::Unknown {
+                outcome = phase;
+            }
+            if failure.kind != FailureKind::Interrupted {
+                device.record(phase, Operation::SendAttempt { error: failure.label.clone() });
+                self.fail_over(&failure).await;
+            }
+            if failure.kind == FailureKind::Rejected || Instant::now() >= deadline {
+                break;
             }
         }
+        device.record(outcome, operation);
+        outcome
     }
 
-    async fn connect(&self) -> Result<WsClient, WireError> {
-        let dial = DialOptions::new(self.sender.nodes[self.node_index], ATTEMPT_TIMEOUT);
-        WsClient::connect(dial, &self.sender.device.api_key, AckMode::Explicit).await
+    async fn attempt(
+        &mut self,
+        mode: SendMode,
+        mailbox: MailboxNumber,
+        message: MessageNumber,
+    ) -> Result<(), Failure> {
+        let shared = self.device.shared.clone();
+        let (generator, limit) = (&shared.generator, shared.options.request_timeout);
+        let (recipient, id) = (generator.device_id(mailbox.0), generator.message_id(message));
+        let (priority, content) = (generator.priority(message), generator.content(message));
+        let frame = || message_frame(&recipient, &id, priority, &content);
+        let outgoing = || outgoing_message(&recipient, &id, priority, &content);
+        match (self.node(), mode) {
+            (Node::Wire(endpoint), SendMode::WebSocket) => {
+                let (socket, frame) = (self.send_socket(endpoint).await?, frame());
+                let response = timeout(limit, socket.send(id, frame)).await;
+                return Ok(response.unwrap_or(Err(WireError::Timeout))?);
+            }
+            (Node::Sdk(_), SendMode::WebSocket) => {
+                let socket = self.device.inbox().sender.clone();
+                if let Some(socket) = socket {
+                    return self.attempt_on_inbox(&socket, &outgoing()).await;
+                }
+            }
+            (_, SendMode::Rest) => {}
+        }
+        match self.http() {
+            Http::Wire(rest) => {
+                let response = rest.post_raw("/api/v1/messages/send", frame(), limit).await?;
+                response.with_status(hyper::StatusCode::ACCEPTED)?;
+            }
+            Http::Sdk(client) => drop(client.send(&outgoing()).await?),
+        }
+        Ok(())
+    }
+
+    /// Sends over the client library's WebSocket. After an error, the device uses REST until its
+    /// recipient has reconnected.
+    async fn attempt_on_inbox(
+        &self,
+        socket: &MessageSender,
+        message: &OutgoingMessage,
+    ) -> Result<(), Failure> {
+        let Err(error) = socket.send(message).await else { return Ok(()) };
+        self.device.inbox().sender = None;
+        let is_closed = matches!(error, ClientError::ConnectionLost);
+        let mut failure = Failure::from(error);
+        if is_closed {
+            failure.kind = FailureKind::Interrupted;
+        }
+        Err(failure)
+    }
+
+    /// Returns the WebSocket for sending, and opens it if necessary.
+    async fn send_socket(&self, endpoint: &ClientEndpoint) -> Result<Arc<SendSocket>, Failure> {
+        let mut socket = self.socket.lock().await;
+        if let Some(socket) = &*socket {
+            return Ok(socket.clone());
+        }
+        let dial = endpoint.dial_options(self.device.shared.options.request_timeout);
+        match WsClient::connect(dial, &self.device.api_key, AckMode::Explicit).await {
+            Ok(client) => Ok(socket.insert(Arc::new(SendSocket::new(client))).clone()),
+            Err(error @ WireError::UnexpectedResponse { .. }) => Err(error.into()),
+            // No message has been sent yet.
+            Err(error) => Err(WireError::NotConnected(std::io::Error::other(error)).into()),
+        }
     }
 }
 
-/// Classifies an attempt that received no response.
-fn classify_wire_error(error: &WireError) -> AttemptOutcome {
-    match error {
-        WireError::NotConnected(_) => AttemptOutcome::Retryable(error.label()),
-        _ => AttemptOutcome::Indeterminate(error.label()),
-    }
-}
-
-/// Classifies an error frame by its code.
-fn classify_error(response: &Value) -> AttemptOutcome {
-    match response["code"].as_str() {
-        Some(code @ ("overloaded" | "mailbox_full" | "rate_limited" | "not_ready")) => {
-            AttemptOutcome::Retryable(code.to_owned())
-        }
-        Some(code @ ("unavailable" | "storage_failed")) => {
-            AttemptOutcome::Indeterminate(code.to_owned())
-        }
-        _ => AttemptOutcome::Rejected(response.to_string()),
+fn outgoing_message(recipient: &str, id: &str, priority: u8, content: &str) -> OutgoingMessage {
+    let content = BASE64.decode(content).expect("generated content is valid Base64");
+    OutgoingMessage {
+        message_id: MessageId::new(id).expect("generated ids are valid"),
+        priority: Priority::try_from(priority).expect("generated priorities are valid"),
+        ..OutgoingMessage::new(DeviceId::new(recipient).expect("generated ids are valid"), content)
     }
 }

@@ -453,7 +453,7 @@ async fn wait_for_close(streams: Vec<TcpStream>) -> Result<()> {
 async fn bad_input_is_rejected_without_affecting_other_clients() -> Result<()> {
     let mut scenario =
         Scenario::start(ClusterOptions::three_nodes("bad-input"), WorkloadConfig::light()).await?;
-    scenario.workload.start_recipients();
+    scenario.workload.driver.start_recipients();
     scenario.run_traffic(Duration::from_secs(1)).await?;
     let nodes = scenario.cluster.client_addresses();
     let device = register(&mut RestClient::new(nodes[0], None), "rude", TIMEOUT).await?;

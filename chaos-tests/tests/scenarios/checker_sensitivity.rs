@@ -40,24 +40,24 @@ async fn checker_detects_lost_and_forged_messages() -> Result<()> {
     let mut scenario = Scenario::start(ClusterOptions::three_nodes("detects"), config).await?;
     let nodes = scenario.cluster.client_addresses();
     scenario.run_traffic(Duration::from_secs(4)).await?;
-    let (_, victim) = scenario.workload.mailboxes()[0].clone();
+    let victim = scenario.workload.owners()[0].clone();
     let mut attacker = victim.rest_client(nodes[1]);
     let stolen = steal_messages(&mut attacker, &victim.id).await?;
     let outsider =
         register(&mut RestClient::new(nodes[2], None), "stranger", REQUEST_TIMEOUT).await?;
-    let body = json!({"recipient_id": scenario.workload.mailboxes()[1].1.id, "message_id": "forged",
+    let body = json!({"recipient_id": scenario.workload.owners()[1].id, "message_id": "forged",
         "content": "AA=="});
     let sent = outsider
         .rest_client(nodes[0])
         .post("/api/v1/messages/send", &body, REQUEST_TIMEOUT)
         .await?;
     ensure!(sent.status == StatusCode::ACCEPTED, "{sent:?}");
-    scenario.workload.start_recipients();
+    scenario.workload.driver.start_recipients();
 
     let Scenario { mut cluster, recorder, workload, .. } = scenario;
     let report = workload.finish_with_timeout(DELIVERY_TIMEOUT).await?;
     cluster.stop().await?;
-    ensure!(report.missing == stolen, "expected {stolen} missing messages: {report:?}");
+    ensure!(report.missing == stolen as u64, "expected {stolen} missing messages: {report:?}");
     let verdict = check(&recorder.history(), &EXPECTATION);
     ensure!(!verdict.passed(), "{verdict}");
     let lost = verdict

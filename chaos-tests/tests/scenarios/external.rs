@@ -6,11 +6,10 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use heliograph_chaos_tests::{
+    checker::TestOutcome,
     cluster::{ClusterOptions, LocalCluster},
-    external::{
-        AdminAccess, CleanupState, EVENTS_FILE, ExternalRun, Guarantee, JSON_FILE, Options,
-        Outcome, Report, Target,
-    },
+    external::{AdminAccess, Cleanup, CleanupState, EVENTS_FILE, ExternalRun, Options, Target},
+    report::{JSON_FILE, Report},
     wire::RestClient,
 };
 use heliograph_client::{AdminClient, Client, ClientConfig};
@@ -131,7 +130,7 @@ async fn wait_for_traffic(run: &ExternalRun) {
     eventually("messages are accepted", TIMEOUT, async || run.progress().accepted >= goal).await;
 }
 
-async fn run_through_proxy(cluster: &LocalCluster, bug: Bug) -> Result<Report> {
+async fn run_through_proxy(cluster: &LocalCluster, bug: Bug) -> Result<(Report, Cleanup)> {
     let (listener, dir) = (TcpListener::bind("127.0.0.1:0").await?, tempfile::tempdir()?);
     let urls = vec![format!("http://{}", listener.local_addr()?)];
     let (target, mut tasks) = (Target { urls, ..Target::default() }, JoinSet::new());
@@ -146,9 +145,9 @@ async fn run_through_proxy(cluster: &LocalCluster, bug: Bug) -> Result<Report> {
     run.finish(&CancellationToken::new()).await
 }
 
-fn failed(report: &Report) -> Vec<Guarantee> {
-    let checks = report.findings.checks.iter();
-    checks.filter(|check| check.outcome == Outcome::Failed).map(|check| check.name).collect()
+fn failed(report: &Report) -> Vec<&'static str> {
+    let checks = report.results.checks.iter();
+    checks.filter(|check| check.outcome() == TestOutcome::Failed).map(|check| check.name).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -159,22 +158,22 @@ async fn external_run_passes_cluster_and_detects_each_bug_of_proxy() -> Result<(
     std::fs::write(dir.path().join(EVENTS_FILE), "first fault\n")?;
     let bugs = [Bug::Drop, Bug::Reorder, Bug::Duplicate, Bug::Corrupt];
     let reports = try_join_all(bugs.map(|bug| run_through_proxy(&cluster, bug))).await?;
-    let expected = [Guarantee::Loss, Guarantee::Order, Guarantee::Duplicates, Guarantee::Integrity];
-    for (report, guarantee) in reports.iter().zip(expected) {
+    let expected = ["loss", "order", "duplicates", "integrity"];
+    for ((report, cleanup), guarantee) in reports.iter().zip(expected) {
         ensure!(failed(report) == [guarantee] && report.verdict.exit_code() == 1, "{report}");
-        ensure!(report.cleanup.state == CleanupState::Revoked, "{report}");
+        ensure!(cleanup.state == CleanupState::Revoked, "{report}");
     }
 
-    let report = run.finish(&CancellationToken::new()).await?;
-    ensure!(report.verdict == Outcome::Passed, "{report}");
-    ensure!(report.cleanup.state == CleanupState::Deleted, "{report}");
+    let (report, cleanup) = run.finish(&CancellationToken::new()).await?;
+    ensure!(report.verdict == TestOutcome::Passed, "{report}");
+    ensure!(cleanup.state == CleanupState::Deleted, "{report}");
     let json: Value = serde_json::from_slice(&std::fs::read(dir.path().join(JSON_FILE))?)?;
     let events = json["events"].to_string();
     ensure!(events.contains("first fault") && events.contains("nodes: 3"), "{events}");
     // Only the devices of the runs without admin access remain, and they are empty and unusable.
     let devices = admin(&target)?.devices(true, None).await?.devices;
     for device in &devices {
-        let is_own = device.device.as_ref().is_some_and(|id| id.contains(&report.run_id));
+        let is_own = device.device.as_ref().is_some_and(|id| id.contains(&report.name));
         ensure!(!is_own && device.api_keys == 0 && device.waiting_messages == 0, "{device:?}");
     }
     Ok(())
@@ -197,8 +196,9 @@ async fn nightly_external_run_registers_under_each_policy_and_leaves_nothing() -
             .await;
         }
         let dir = tempfile::tempdir()?;
-        let report = start(&target, dir.path()).await?.finish(&CancellationToken::new()).await?;
-        ensure!(report.verdict == Outcome::Passed, "{policy}: {report}");
+        let (report, _) =
+            start(&target, dir.path()).await?.finish(&CancellationToken::new()).await?;
+        ensure!(report.verdict == TestOutcome::Passed, "{policy}: {report}");
         let devices = admin.devices(true, None).await?.devices;
         ensure!(devices.is_empty(), "{policy}: {devices:?}");
     }
@@ -222,16 +222,16 @@ async fn nightly_external_run_is_inconclusive_without_cluster_and_cleans_up_late
     cluster.kill(&[1, 2, 3]).await?;
     let skip_wait = CancellationToken::new();
     skip_wait.cancel();
-    let report = run.finish(&skip_wait).await?;
+    let (report, cleanup) = run.finish(&skip_wait).await?;
     ensure!(report.verdict.exit_code() == 2, "{report}");
-    ensure!(report.cleanup.state == CleanupState::Incomplete, "{report}");
+    ensure!(cleanup.state == CleanupState::Incomplete, "{report}");
 
     cluster.restart(&[1, 2, 3])?;
     let mut cleanup = Command::new(env!("CARGO_BIN_EXE_chaos"));
     cleanup.args(["cleanup", "--url", &target.urls.join(","), "--out"]).arg(dir.path());
     let output = cleanup.output().await?;
     ensure!(output.status.success(), "{output:?}");
-    let id = format!("chaos-{}-1", report.run_id);
+    let id = format!("chaos-{}-1", report.name);
     ensure!(admin(&target)?.device(&id).await?.api_keys == 0);
     Ok(())
 }
@@ -247,7 +247,7 @@ async fn nightly_external_run_fails_wiped_cluster() -> Result<()> {
         cluster.wipe_disk(node)?;
     }
     cluster.restart(&[1, 2, 3])?;
-    let report = run.finish(&CancellationToken::new()).await?;
-    ensure!(failed(&report) == [Guarantee::Loss], "{report}");
+    let (report, _) = run.finish(&CancellationToken::new()).await?;
+    ensure!(failed(&report) == ["loss"], "{report}");
     Ok(())
 }

@@ -32,7 +32,7 @@ fn restart(nodes: &[u16]) -> Fault {
 async fn killing_any_node_loses_nothing_and_traffic_continues() -> Result<()> {
     let mut scenario =
         Scenario::start(ClusterOptions::three_nodes("kill-one"), WorkloadConfig::light()).await?;
-    scenario.workload.start_recipients();
+    scenario.workload.driver.start_recipients();
     scenario.run_traffic(Duration::from_secs(2)).await?;
     // Kill and restart each node in turn. Every node leads some shards, so each kill causes
     // elections. After the first kill, the cluster depends on data that the restarted nodes
@@ -67,7 +67,7 @@ async fn messages_accepted_during_node_outage_survive_later_kills() -> Result<()
         scenario.run_traffic(Duration::from_secs(3)).await?;
         scenario.inject(restart(&[node])).await?;
     }
-    scenario.workload.start_recipients();
+    scenario.workload.driver.start_recipients();
     let (verdict, report) = scenario.finish(&EXPECTATION).await?;
     assert_passed(&verdict, &report)
 }
@@ -86,7 +86,7 @@ async fn killing_all_nodes_at_once_loses_nothing() -> Result<()> {
         scenario.inject(kill(&[1, 2, 3])).await?;
         scenario.inject(restart(&[1, 2, 3])).await?;
         if round == 0 {
-            scenario.workload.start_recipients();
+            scenario.workload.driver.start_recipients();
         }
         scenario.run_traffic(Duration::from_secs(3)).await?;
     }

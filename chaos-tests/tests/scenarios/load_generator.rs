@@ -8,9 +8,9 @@ use heliograph_chaos_tests::{
     cluster::ClientProtocol,
     load::{
         benchmarks::{closed_loop, open_loop, stored_messages},
-        generator::traffic::{ClientTransport, TrafficConfig},
         report::LoadReport,
         target::{ClusterSpec, TargetCluster},
+        traffic::{ClientTransport, TrafficConfig},
     },
 };
 
@@ -31,11 +31,11 @@ fn traffic(protocol: ClientTransport) -> TrafficConfig {
     }
 }
 
-/// Checks the report's counters. The run itself already fails if a message is not delivered or a
-/// mailbox is not emptied.
+/// Checks the report's counters. The run itself already fails if a message is lost, duplicated or
+/// reordered, or if a mailbox is not emptied.
 fn assert_report_valid(report: &LoadReport) -> Result<()> {
     ensure!(report.accepted > 0 && report.accept.count == report.accepted, "{report:?}");
-    ensure!(report.rejected.is_empty() && report.out_of_order == 0, "{report:?}");
+    ensure!(report.rejected.is_empty(), "{report:?}");
     ensure!(report.deliver.count > 0 && report.written_bytes_per_message > 0.0, "{report:?}");
     Ok(())
 }

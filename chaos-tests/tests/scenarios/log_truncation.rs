@@ -57,10 +57,10 @@ async fn nightly_node_with_truncated_log_forms_no_quorum_and_reseeds() -> Result
         wait_for_not_ready(&scenario.cluster, 2, "corrupt")
             .await
             .inspect_err(|_| scenario.cluster.keep_logs())?;
-        let accepted = scenario.workload.accepted();
+        let accepted = scenario.workload.driver.accepted();
         sleep(ELECTION_WAIT).await;
         ensure!(
-            scenario.workload.accepted() == accepted,
+            scenario.workload.driver.accepted() == accepted,
             "{name}: messages were accepted without node 1"
         );
         let started = Instant::now();
@@ -74,7 +74,7 @@ async fn nightly_node_with_truncated_log_forms_no_quorum_and_reseeds() -> Result
         }
         eprintln!("{name}: all nodes are ready {:.1?} after node 1 was started", started.elapsed());
     }
-    scenario.workload.start_recipients();
+    scenario.workload.driver.start_recipients();
     scenario.run_traffic(Duration::from_secs(1)).await?;
     scenario.compare_replicas().await?;
     let (verdict, report) = scenario.finish(&EXPECTATION).await?;

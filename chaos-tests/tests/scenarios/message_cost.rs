@@ -11,8 +11,8 @@ use heliograph_chaos_tests::{
     load::{
         benchmarks::{backlog, closed_loop, phones, reconnect_storm},
         cost::MessageCost,
-        generator::traffic::{ClientTransport, TrafficConfig},
         target::{ClusterSpec, TargetCluster},
+        traffic::{ClientTransport, TrafficConfig},
     },
 };
 

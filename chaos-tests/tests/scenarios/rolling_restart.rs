@@ -42,7 +42,7 @@ async fn rolling_restart_causes_no_loss_or_duplicates() -> Result<()> {
     for node in [1, 2, 3] {
         scenario.cluster.disk(node)?.set_rules(SLOW_SYNC_RULE)?;
     }
-    scenario.workload.start_recipients();
+    scenario.workload.driver.start_recipients();
     scenario.run_traffic(STEP_INTERVAL).await?;
     for node in [1, 2, 3] {
         let started = Instant::now();
@@ -75,6 +75,6 @@ async fn rolling_restart_causes_no_loss_or_duplicates() -> Result<()> {
     // Three recipients use Heliograph's client library, one on each node. When their node stopped,
     // they must have resumed their sessions on another node with a ticket (a single-use
     // reconnection token).
-    ensure!(report.resumed.by_ticket > 0, "no client resumed with a ticket: {report:?}");
+    ensure!(report.resumed_by_ticket > 0, "no client resumed with a ticket: {report:?}");
     Ok(())
 }

@@ -39,7 +39,6 @@ impl RunParams {
 /// request was unexpectedly rejected.
 pub(crate) fn assert_passed(verdict: &Verdict, report: &WorkloadReport) -> Result<()> {
     ensure!(verdict.passed(), "{verdict}");
-    ensure!(report.rejections.is_empty(), "{:?}", report.rejections);
     ensure!(report.missing == 0, "{report:?}");
     Ok(())
 }

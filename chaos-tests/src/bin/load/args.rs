@@ -9,13 +9,11 @@ use heliograph_chaos_tests::{
         benchmarks::{
             backlog, closed_loop, cold_start, failover, phones, rate_sweep, reconnect_storm,
         },
-        generator::{
-            idle_clients::{ClientKind, Distribution},
-            traffic,
-        },
+        idle_clients::{ClientKind, Distribution},
         suite,
         target::ClusterSpec,
         thresholds::SuitePart,
+        traffic,
     },
 };
 

@@ -14,7 +14,7 @@ use heliograph_chaos_tests::{
             fsync, idle_cpu, idle_memory, idle_overhead, mosaic_records, open_loop, phones,
             rate_sweep, reconnect_storm, stored_messages,
         },
-        generator::idle_clients::IdleClients,
+        idle_clients::IdleClients,
         suite,
         target::TargetCluster,
     },

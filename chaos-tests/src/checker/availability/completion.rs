@@ -44,7 +44,7 @@ pub fn check(history: &History) -> CheckResult {
 mod tests {
     use super::*;
     use crate::checker::{
-        Validity,
+        TestOutcome,
         test_histories::{A, HistoryBuilder, append_op},
     };
 
@@ -58,7 +58,7 @@ mod tests {
         assert_eq!(check(&invoked).anomalies, [incomplete]);
         assert!(!check(&append_op(invoked.clone(), Phase::Unknown, send.clone())).passed());
         assert!(check(&append_op(invoked, Phase::Ok, send)).passed());
-        assert_eq!(check(&History::default()).validity(), Validity::Unknown);
+        assert_eq!(check(&History::default()).outcome(), TestOutcome::Inconclusive);
     }
 
     #[test]

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
     use crate::{
         checker::{
-            Validity,
+            TestOutcome,
             test_histories::{A, HistoryBuilder},
         },
         faults::Attack,
@@ -123,7 +123,7 @@ mod tests {
     fn failed_attempt_during_attack_is_invalid() {
         let history = attacked().push(Phase::Fail, failed_attempt()).send_ok(A, 1, 2).build();
         let (result, impacts) = check(&history);
-        assert_eq!((result.validity(), impacts[0].errors), (Validity::Invalid, 1));
+        assert_eq!((result.outcome(), impacts[0].errors), (TestOutcome::Failed, 1));
     }
 
     #[test]
@@ -132,7 +132,7 @@ mod tests {
         builder.send_ok(A, 1, 2).fault(Fault::Kill { nodes: vec![1] });
         builder.send(Phase::Invoke, A, 1, 3).wait(Duration::from_secs(1));
         builder.push(Phase::Fail, failed_attempt());
-        assert_eq!(check(&builder.build()).0.validity(), Validity::Valid);
+        assert_eq!(check(&builder.build()).0.outcome(), TestOutcome::Passed);
     }
 
     #[test]
@@ -141,7 +141,7 @@ mod tests {
         let fault = Operation::Fault { fault: attack(), targets: Vec::new(), reason: None };
         let no_effect = attacked().send_ok(A, 1, 2).push(Phase::Unknown, fault).build();
         for history in [no_sends, no_effect] {
-            assert_eq!(check(&history).0.validity(), Validity::Unknown);
+            assert_eq!(check(&history).0.outcome(), TestOutcome::Inconclusive);
         }
     }
 }

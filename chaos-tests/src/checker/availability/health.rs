@@ -9,6 +9,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use heliograph_cluster_api::admin::ClusterHealth;
+
 use crate::{
     checker::verdict::{Anomaly, CheckResult},
     faults::Guide,
@@ -115,11 +117,11 @@ pub fn check(history: &History) -> CheckResult {
         match (phase, operation) {
             (Phase::Invoke, Operation::Fault { fault, .. }) => outages.on_invoked(fault),
             (Phase::Ok, Operation::Fault { fault, .. }) => outages.on_installed(fault, *at),
-            (_, Operation::Health { node, requested_at, is_healthy, voters }) => {
+            (_, Operation::Health { node, requested_at, health, voters }) => {
                 result.checked_count += 1;
                 let critical =
                     voters.iter().find_map(|set| outages.critical_voter(set, *requested_at));
-                if let Some(critical) = critical.filter(|_| *is_healthy) {
+                if let Some(critical) = critical.filter(|_| *health == ClusterHealth::Healthy) {
                     result.add_anomaly(Anomaly::FalselyHealthy {
                         node: *node,
                         requested_at: *requested_at,
@@ -148,9 +150,10 @@ mod tests {
             builder.fault(fault.clone());
         }
         let (requested_at, voters) = (Duration::from_secs(seconds), vec![voters.to_vec()]);
+        let health = if is_healthy { ClusterHealth::Healthy } else { ClusterHealth::Degraded };
         builder
             .wait(requested_at)
-            .push(Phase::Ok, Operation::Health { node: 1, requested_at, is_healthy, voters });
+            .push(Phase::Ok, Operation::Health { node: 1, requested_at, health, voters });
         check(&builder.build()).passed()
     }
 

@@ -6,3 +6,5 @@ pub mod fairness;
 pub mod health;
 pub mod latency;
 pub mod liveness;
+pub mod rejections;
+pub mod stalls;

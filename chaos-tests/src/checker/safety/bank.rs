@@ -45,7 +45,7 @@ pub fn check(history: &History) -> CheckResult {
 mod tests {
     use super::*;
     use crate::{
-        checker::{Validity, test_histories::append_op},
+        checker::{TestOutcome, test_histories::append_op},
         history::Balance,
     };
 
@@ -58,8 +58,8 @@ mod tests {
         let history = spend(History::default(), 5, Phase::Ok);
         let history = spend(spend(history, 2, Phase::Unknown), 8, Phase::Fail);
         assert_eq!(
-            check(&history).validity(),
-            Validity::Unknown,
+            check(&history).outcome(),
+            TestOutcome::Inconclusive,
             "the result should be unknown without a final balance"
         );
         let valid = Balance { account: 4, initial: 100, remaining: 100, debited: 5, refunded: 5 };

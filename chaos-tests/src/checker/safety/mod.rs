@@ -3,11 +3,9 @@
 
 pub mod bank;
 pub mod confirmed_loss;
-pub mod duplicates;
 pub mod entity_delivery;
 pub mod live_stream;
-pub mod order;
+pub mod messages;
 pub mod registration;
 pub mod replicas;
 pub mod single_leader;
-pub mod total_queue;

@@ -40,7 +40,10 @@ use self::{
     pod::{Endpoints, Pod},
 };
 use super::READY_TIMEOUT;
-use crate::history::{Fault, NEMESIS_PROCESS, Operation, Phase, Recorder};
+use crate::{
+    history::{Fault, NEMESIS_PROCESS, Operation, Phase},
+    recorder::Recorder,
+};
 
 /// The name of the Helm release. It is installed in the Kubernetes namespace `NAMESPACE`.
 const RELEASE_NAME: &str = "heliograph";

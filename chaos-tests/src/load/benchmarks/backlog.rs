@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::load::{
     cost::{MessageCost, MetricsSnapshot},
-    generator::{drain, fleet::wait_until_all_empty, prefill::Prefill},
+    prefill::Prefill,
     progress::PhaseReport,
     target::{ClusterSpec, TargetCluster},
 };
@@ -65,22 +65,18 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<BacklogReport> {
     options.settings.push(("HELIOGRAPH_CLIENT__MAX_MEMORY".to_owned(), client_memory));
     let target = TargetCluster::start_with_options(options).await?;
     let endpoints = target.endpoints();
-    let prefill = Prefill {
-        messages: (params.mib << 20) / u64::from(params.content_bytes),
-        mailboxes: params.mailboxes,
-        content_bytes: params.content_bytes as usize,
-    };
-    let devices = prefill.register(endpoints, 0).await?;
+    let messages = (params.mib << 20) / u64::from(params.content_bytes);
+    let mut prefill = Prefill::to_drain(params.mailboxes, params.content_bytes as usize);
+    prefill.register(endpoints, messages).await?;
     let metrics = MetricsSnapshot::capture(endpoints).await?;
-    let fill = prefill.fill(endpoints, 0).await?;
+    let fill = prefill.fill(endpoints, messages).await?;
     let fill_peak_resident_mib = target.peak_resident_mib()?;
-    let recipients: Vec<_> = devices.into_iter().zip(endpoints.iter().cloned().cycle()).collect();
-    let drained = drain::run(prefill, recipients.clone(), params.concurrency).await?;
-    wait_until_all_empty(recipients).await?;
+    let (drain, _) = prefill.drain(endpoints, params.concurrency).await?;
+    prefill.finish().await?;
     Ok(BacklogReport {
         params,
         fill,
-        drain: drained.report,
+        drain,
         fill_peak_resident_mib,
         peak_resident_mib: target.peak_resident_mib()?,
         per_message: metrics.cost_until(&MetricsSnapshot::capture(endpoints).await?),

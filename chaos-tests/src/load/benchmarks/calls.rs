@@ -7,7 +7,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use futures_util::future::try_join_all;
+use futures_util::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
 use rand::RngExt as _;
 use serde::Serialize;
 use tokio::{
@@ -17,13 +17,14 @@ use tokio::{
 };
 
 use crate::{
+    histogram::{LatencyHistogram, LatencySummary},
     load::{
-        generator::fleet::{REQUEST_TIMEOUT, connect_sockets, random_content},
-        histogram::{LatencyHistogram, LatencySummary},
         process_stats::ProcessStats,
         target::TargetCluster,
+        traffic::{REQUEST_TIMEOUT, SETUP_CONCURRENCY},
     },
-    wire::{WsClient, registration::register_devices},
+    wire::{AckMode, Device, DialOptions, WsClient, registration::register_devices},
+    workload::random_content,
 };
 
 /// The extra time to wait for the last audio frames of a simulated call before they count as lost.
@@ -117,6 +118,18 @@ async fn connect_pairs(target: &TargetCluster, params: Params) -> Result<Vec<Cal
         callees.into_iter().enumerate().map(|(number, device)| (dial_options(number + 1), device));
     let callees = connect_sockets(dials.collect()).await?;
     Ok(callers.into_iter().zip(callees).zip(ids).map(|((from, to), id)| (from, to, id)).collect())
+}
+
+/// Opens a WebSocket for each device, concurrently.
+async fn connect_sockets(dials: Vec<(DialOptions, Device)>) -> Result<Vec<WsClient>> {
+    stream::iter(dials)
+        .map(|(dial, device)| async move {
+            WsClient::connect(dial, &device.api_key, AckMode::Explicit).await
+        })
+        .buffered(SETUP_CONCURRENCY)
+        .try_collect()
+        .await
+        .context("cannot connect a device")
 }
 
 async fn measure_relay(calls: Vec<CallPair>, params: Params) -> Result<FrameStats> {

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::{
     cluster::LocalCluster,
     load::{
-        generator::prefill::Prefill,
+        prefill::Prefill,
         target::{ClusterSpec, SETTLE_DELAY},
     },
 };
@@ -81,7 +81,7 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<ColdStartReport> 
     let messages = params.stored_bytes / params.content_bytes.max(1) as u64;
     let started = Instant::now();
     let Params { content_bytes, mailboxes, .. } = params;
-    Prefill { messages, mailboxes, content_bytes }.run(&cluster.endpoints(), 0).await?;
+    Prefill::unread(mailboxes, content_bytes).fill(&cluster.endpoints(), messages).await?;
     let fill_seconds = started.elapsed().as_secs_f64();
     cluster.wait_caught_up().await?;
     // Let background writes finish, so that they do not distort the startup times.

@@ -10,7 +10,7 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use serde::Serialize;
 use tokio::time::Instant;
 
-use crate::load::histogram::{LatencyHistogram, LatencySummary};
+use crate::histogram::{LatencyHistogram, LatencySummary};
 
 /// The shortest interval between two clock readings that counts as a stall, which is a period in
 /// which the measuring thread could not run. Shorter intervals are ignored, because ordinary timer

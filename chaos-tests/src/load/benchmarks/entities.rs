@@ -17,15 +17,13 @@ use tokio::{
 use super::{closed_loop, cold_start};
 use crate::{
     cluster::{ClusterOptions, LocalCluster},
+    histogram::{LatencyHistogram, LatencySummary},
     load::{
-        generator::{
-            prefill::Prefill,
-            traffic::{ClientTransport, DEFAULT_SENDERS, TrafficConfig},
-            web_users::{JwtIssuer, allocate_packet_id},
-        },
-        histogram::{LatencyHistogram, LatencySummary},
+        prefill::Prefill,
         report::median,
         target::{ClusterSpec, SETTLE_DELAY, TargetCluster},
+        traffic::{ClientTransport, DEFAULT_SENDERS, TrafficConfig},
+        web_users::{JwtIssuer, allocate_packet_id},
     },
     wire::{ClientEndpoint, RestClient},
 };
@@ -236,9 +234,8 @@ async fn measure_footprint(
     let started = Instant::now();
     match kind {
         DataKind::Messages => {
-            let (messages, content_bytes) = (params.stored_count, CONTENT_BYTES);
-            let prefill = Prefill { messages, mailboxes: MAILBOXES, content_bytes };
-            prefill.run(&cluster.endpoints(), 0).await?;
+            let mut prefill = Prefill::unread(MAILBOXES, CONTENT_BYTES);
+            prefill.fill(&cluster.endpoints(), params.stored_count).await?;
         }
         DataKind::Entities => {
             create_entities(&cluster.endpoints(), issuer, params.stored_count).await?

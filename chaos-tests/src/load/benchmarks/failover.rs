@@ -116,7 +116,7 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<FailoverReport> {
         ..WorkloadConfig::light()
     };
     let mut scenario = Scenario::start(spec.to_options("load-kill"), config).await?;
-    scenario.workload.start_recipients();
+    scenario.workload.driver.start_recipients();
     let ids = scenario.cluster.ids();
     let mut steady_changes = LeadershipChanges { elections: 0, terms: Some(0) };
     for kill in 1..=params.kills {

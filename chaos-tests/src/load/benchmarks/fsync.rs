@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::{
     cluster::run_directory,
-    load::histogram::{LatencyHistogram, LatencySummary},
+    histogram::{LatencyHistogram, LatencySummary},
 };
 
 /// The number of bytes that the benchmark writes before each sync. The size is one page, because

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     load::{
-        generator::idle_clients::{ClientKind, Distribution, IdleClients},
+        idle_clients::{ClientKind, Distribution, IdleClients},
         process_stats::ProcessStats,
         target::{SETTLE_DELAY, TargetCluster},
     },

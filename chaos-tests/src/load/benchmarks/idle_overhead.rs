@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::closed_loop;
 use crate::{
     load::{
-        generator::idle_clients::{Distribution, IdleClients},
+        idle_clients::{Distribution, IdleClients},
         report::{LoadReport, median},
         target::TargetCluster,
     },

@@ -13,13 +13,10 @@ use tokio::time::{Instant, timeout};
 
 use super::closed_loop;
 use crate::{
+    histogram::{LatencyHistogram, LatencySummary},
     load::{
-        generator::{
-            fleet::REQUEST_TIMEOUT,
-            traffic::{ClientTransport, DEFAULT_SENDERS, TrafficConfig},
-        },
-        histogram::{LatencyHistogram, LatencySummary},
         target::{ClusterSpec, TargetCluster},
+        traffic::{ClientTransport, DEFAULT_SENDERS, REQUEST_TIMEOUT, TrafficConfig},
     },
     wire::{ClientEndpoint, DialOptions, mosaic::MosaicClient},
 };

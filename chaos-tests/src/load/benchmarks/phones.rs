@@ -5,34 +5,39 @@
 //! A fixed number of sessions run at the same time. The nodes have the default rate limits and
 //! quotas of `heliograph serve`, and each phone has its own IP address.
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use anyhow::{Result, ensure};
 use clap::value_parser;
-use futures_util::future::try_join_all;
+use futures_util::future::join_all;
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::{
+    checker::safety::messages::Mode,
     cluster::{ClientProtocol, ClusterOptions},
+    histogram::{LatencyHistogram, LatencySummary},
+    history::{MailboxNumber, Phase},
     load::{
-        generator::{
-            counters::{Counters, message_frame, message_id},
-            fleet::{REQUEST_TIMEOUT, random_content},
-            recipient::receive_rest,
-            traffic::{ClientTransport, TrafficConfig},
-        },
-        histogram::{LatencyHistogram, LatencySummary},
-        progress::Progress,
-        report::{LoadModel, LoadProfile, LoadReport},
+        progress::watch,
+        report::LoadReport,
         target::{ClusterSpec, TargetCluster},
+        traffic::{
+            ClientTransport, LoadModel, LoadProfile, TrafficConfig, attach, check_messages,
+            new_driver,
+        },
         window::measure_window,
     },
-    wire::{ClientEndpoint, Device, RestClient, WireError, registration::register_devices},
+    recorder::Recorder,
+    wire::ClientEndpoint,
+    workload::{ClientOptions, Connection, Failure, SendMode, TestDevice},
 };
-
-/// The pause after a failed session, so that failures do not flood the relay.
-const FAILURE_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The parameters of the phones benchmark.
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -57,7 +62,7 @@ pub struct PhonesReport {
     /// The duration of a successful session, including the TLS handshake.
     pub session: LatencySummary,
     /// The other results. Each session sends one message, so `accepted` also counts the sessions.
-    /// `rejected` counts failed sessions by HTTP status and error code. `deliver` includes the time
+    /// `rejected` counts failed requests by HTTP status and error code. `deliver` includes the time
     /// for which the recipient was offline.
     #[serde(flatten)]
     pub load: LoadReport,
@@ -73,9 +78,9 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<PhonesReport> {
     let target = TargetCluster::start_with_options(production_options(spec)).await?;
     eprintln!("registering {count} phones");
     let endpoints = ClientEndpoint::per_client(target.endpoints(), count);
-    let devices = register_devices(&endpoints, "phone", count).await?;
-    let recipients: Vec<_> = devices.iter().map(|device| device.id.clone()).collect();
-    let mut phones: Vec<_> = devices.into_iter().zip(endpoints).map(Phone::new).collect();
+    let driver = new_driver(Mode::Live, content_bytes, ClientOptions::BENCHMARK);
+    let devices = attach(&driver, 0, &driver.register(&endpoints, 0..count).await?, &endpoints);
+    let phones = Phones { devices, online: online as usize, recorder: driver.recorder() };
     let traffic = TrafficConfig {
         transport: ClientTransport::Rest,
         mailboxes: count,
@@ -83,29 +88,21 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<PhonesReport> {
         warm_up: Duration::ZERO,
         duration: Duration::from_secs(seconds),
     };
-    let new_round = || Round {
-        counters: Counters::new(&traffic),
-        sessions: LatencyHistogram::default(),
-        recipients: &recipients,
-        content: random_content(content_bytes),
-        online: online as usize,
-    };
 
     // The first session of each phone is not measured. It costs more, because the first use of an
     // API key is a write, and it finds fewer messages than later sessions.
-    let warm_up = new_round();
-    warm_up.visit_all("phones warmed up", &mut phones, Visit::Send).await?;
+    phones.visit_all("phones warmed up", Visit::Send).await?;
     eprintln!("measuring for {seconds} s");
-    let round = new_round();
-    let groups = round.groups(&mut phones).map(|group| round.run_until_finished(group));
+    let (sessions, end) = (LatencyHistogram::default(), Instant::now() + traffic.duration);
+    let groups = (0..phones.online).map(|group| phones.take_turns(group, end, &sessions));
     let (window, _) =
-        tokio::try_join!(measure_window(&target, &round.counters), try_join_all(groups))?;
-    let drain_started = Instant::now();
-    round.visit_all("mailboxes drained", &mut phones, Visit::Drain).await?;
-    check_nothing_lost(&phones)?;
+        tokio::join!(measure_window(&target, phones.recorder, &traffic), join_all(groups));
+    let (window, drain_started) = (window?, Instant::now());
+    phones.visit_all("mailboxes drained", Visit::Drain).await?;
+    check_messages(&driver)?;
     let profile = LoadProfile { mode: LoadModel::Closed, load: online, senders: count, traffic };
-    let load = LoadReport::new(&profile, &round.counters, window, drain_started.elapsed());
-    Ok(PhonesReport { session: round.sessions.summary(), load })
+    let load = LoadReport::new(&profile, phones.recorder, window, drain_started.elapsed());
+    Ok(PhonesReport { session: sessions.summary(), load })
 }
 
 /// Returns the options of a cluster that treats its clients as `heliograph serve` treats phones on
@@ -120,40 +117,6 @@ fn production_options(spec: &ClusterSpec) -> ClusterOptions {
     options
 }
 
-fn check_nothing_lost(phones: &[Phone]) -> Result<()> {
-    let received: HashSet<_> = phones.iter().flat_map(|phone| &phone.received).collect();
-    let accepted = phones.iter().flat_map(|phone| &phone.accepted);
-    let lost = accepted.filter(|id| !received.contains(id)).count();
-    ensure!(lost == 0, "{lost} accepted messages were not delivered");
-    Ok(())
-}
-
-struct Phone {
-    device: Device,
-    endpoint: ClientEndpoint,
-    expected_seq: u64,
-    /// The ids of the phone's messages that the relay accepted.
-    accepted: Vec<String>,
-    /// The ids of the messages that the phone received.
-    received: Vec<String>,
-}
-
-impl Phone {
-    fn new((device, endpoint): (Device, ClientEndpoint)) -> Self {
-        Self { device, endpoint, expected_seq: 1, accepted: Vec::new(), received: Vec::new() }
-    }
-
-    /// Polls the mailbox once and acknowledges its messages. Returns their number.
-    async fn receive(&mut self, rest: &mut RestClient, counters: &Counters) -> Result<usize> {
-        let path = format!("/api/v1/messages/receive/{}", self.device.id);
-        let record = |id: &str, seq| {
-            self.expected_seq = counters.record_delivered(id, seq, self.expected_seq);
-            self.received.push(id.to_owned());
-        };
-        receive_rest(rest, &path, record).await
-    }
-}
-
 /// The purpose for which a phone goes online.
 #[derive(Clone, Copy)]
 enum Visit {
@@ -163,83 +126,58 @@ enum Visit {
     Drain,
 }
 
-/// The state that all sessions of the warm-up or of the measurement share.
-struct Round<'a> {
-    counters: Arc<Counters>,
-    sessions: LatencyHistogram,
-    recipients: &'a [String],
-    content: String,
+/// The phones, in `online` groups. In each group, one phone is online at a time.
+struct Phones<'a> {
+    devices: Vec<Arc<TestDevice>>,
     online: usize,
+    recorder: &'a Recorder,
 }
 
-impl Round<'_> {
-    /// Splits the phones into groups, in each of which one phone is online at a time.
-    fn groups<'p>(&self, phones: &'p mut [Phone]) -> impl Iterator<Item = Vec<&'p mut Phone>> {
-        let mut groups: Vec<_> = (0..self.online).map(|_| Vec::new()).collect();
-        for (index, phone) in phones.iter_mut().enumerate() {
-            groups[index % self.online].push(phone);
-        }
-        groups.into_iter()
+impl Phones<'_> {
+    fn group(&self, group: usize) -> impl Iterator<Item = &Arc<TestDevice>> + Clone {
+        self.devices.iter().skip(group).step_by(self.online)
     }
 
-    /// Lets the phones of one group take turns until the measurement ends.
-    async fn run_until_finished(&self, mut group: Vec<&mut Phone>) -> Result<()> {
-        for index in (0..group.len()).cycle().take_while(|_| !self.counters.is_finished()) {
-            self.try_visit(group[index], Visit::Send).await?;
+    /// Lets the phones of one group take turns until `end`.
+    async fn take_turns(&self, group: usize, end: Instant, sessions: &LatencyHistogram) {
+        for phone in self.group(group).cycle().take_while(|_| Instant::now() < end) {
+            let started = Instant::now();
+            if self.try_visit(phone, Visit::Send).await {
+                sessions.record(started.elapsed());
+            }
         }
-        Ok(())
     }
 
     /// Brings each phone online until it has succeeded once.
-    async fn visit_all(
-        &self,
-        label: &'static str,
-        phones: &mut [Phone],
-        visit: Visit,
-    ) -> Result<()> {
-        let progress = &Progress::start(label, phones.len() as u64);
-        let groups = self.groups(phones).map(|group| async move {
-            for phone in group {
-                while let Some(cause) = self.try_visit(phone, visit).await? {
-                    progress.record_error(&cause);
-                }
-                progress.advance();
+    async fn visit_all(&self, label: &str, visit: Visit) -> Result<()> {
+        let (visited, total) = (&AtomicU64::new(0), self.devices.len() as u64);
+        let groups = (0..self.online).map(|group| async move {
+            for phone in self.group(group) {
+                while !self.try_visit(phone, visit).await {}
+                visited.fetch_add(1, Ordering::Relaxed);
             }
-            anyhow::Ok(())
         });
-        progress.watch(try_join_all(groups)).await.map(drop)
+        let progress = watch(label, total, self.recorder, || visited.load(Ordering::Relaxed));
+        tokio::try_join!(progress, async { Ok(join_all(groups).await) }).map(drop)
     }
 
-    /// Brings a phone online on a new connection. If a request fails, counts and returns the cause.
-    async fn try_visit(&self, phone: &mut Phone, visit: Visit) -> Result<Option<String>> {
-        let mut rest = phone.endpoint.rest_client(Some(&phone.device.api_key));
+    /// Brings a phone online on a new connection. Returns `false` if a request failed.
+    async fn try_visit(&self, phone: &Arc<TestDevice>, visit: Visit) -> bool {
+        let mut connection = Connection::new(phone);
         let result = match visit {
-            Visit::Send => self.run_session(phone, &mut rest).await,
-            Visit::Drain => self.drain(phone, &mut rest).await,
+            Visit::Send => self.run_session(&mut connection).await,
+            Visit::Drain => connection.poll_until_empty().await.map(|()| true),
         };
-        let Err(error) = result else { return Ok(None) };
-        let cause = error.downcast::<WireError>()?.label();
-        self.counters.record_rejected(&cause);
-        sleep(FAILURE_BACKOFF).await;
-        Ok(Some(cause))
+        if let Err(failure) = &result {
+            connection.fail_read(failure).await;
+        }
+        result.unwrap_or(false)
     }
 
-    async fn run_session(&self, phone: &mut Phone, rest: &mut RestClient) -> Result<()> {
-        let started = Instant::now();
-        rest.get_raw("/api/v1/gateway/status", REQUEST_TIMEOUT).await?.success()?;
-        phone.receive(rest, &self.counters).await?;
-        let recipient = &self.recipients[rand::random_range(..self.recipients.len())];
-        let id = message_id(self.counters.run_id, self.counters.started.elapsed(), rand::random());
-        let body = message_frame(recipient, &id, &self.content);
-        rest.post_raw("/api/v1/messages/send", body, REQUEST_TIMEOUT).await?.success()?;
-        self.counters.record_accepted(&id);
-        phone.accepted.push(id);
-        self.sessions.record(started.elapsed());
-        Ok(())
-    }
-
-    async fn drain(&self, phone: &mut Phone, rest: &mut RestClient) -> Result<()> {
-        while phone.receive(rest, &self.counters).await? > 0 {}
-        Ok(())
+    async fn run_session(&self, connection: &mut Connection) -> Result<bool, Failure> {
+        connection.get_status().await?;
+        connection.poll(Duration::ZERO).await?;
+        let recipient = MailboxNumber(rand::random_range(..self.devices.len() as u32));
+        Ok(connection.send(SendMode::Rest, recipient, None).await == Phase::Ok)
     }
 }

@@ -5,10 +5,10 @@ use serde::Serialize;
 
 use super::open_loop;
 use crate::load::{
-    generator::traffic::{ClientTransport, TrafficConfig},
     plot::{self, Point},
     report::LoadReport,
     target::TargetCluster,
+    traffic::{ClientTransport, TrafficConfig},
 };
 
 /// A message rate counts as sustained if the cluster accepts at least this fraction of the

@@ -4,42 +4,40 @@
 //! remaining nodes and send at a fixed rate. Their latency shows how much the storm affects clients
 //! that are not part of it.
 
-use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::value_parser;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Serialize;
 use tokio::{runtime, task::spawn_blocking, time::sleep};
 
-use super::open_loop::{self, OpenLoop};
+use super::open_loop;
 use crate::{
     cluster::ClientProtocol,
     fd_limit,
+    histogram::LatencySummary,
     load::{
         cost::{MessageCost, MetricsSnapshot},
-        generator::{
-            drain,
-            fleet::wait_until_all_empty,
-            prefill::Prefill,
-            traffic::{ClientTransport, TrafficConfig},
-        },
-        histogram::LatencySummary,
+        prefill::Prefill,
         progress::PhaseReport,
         target::{ClusterSpec, TargetCluster},
+        traffic::{self, ClientTransport, REQUEST_TIMEOUT, SETUP_CONCURRENCY, TrafficConfig},
     },
-    wire::ClientEndpoint,
+    wire::{ClientEndpoint, Device},
+    workload::Driver,
 };
 
 /// The size of every message in bytes, as in the other benchmarks.
 const CONTENT_BYTES: usize = 256;
-/// The bystanders' traffic. Its 24 mailboxes cover most shards. The duration is only an upper
-/// limit, because the benchmark stops the bystanders.
+/// The bystanders' traffic. Its 24 mailboxes cover most shards. The times are unused,
+/// because the benchmark stops the bystanders itself.
 const BYSTANDER_TRAFFIC: TrafficConfig = TrafficConfig {
     transport: ClientTransport::Ws,
     mailboxes: 24,
     content_bytes: CONTENT_BYTES,
     warm_up: Duration::ZERO,
-    duration: Duration::from_secs(3_600),
+    duration: Duration::ZERO,
 };
 
 /// The parameters of the reconnect storm benchmark.
@@ -101,41 +99,42 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<StormReport> {
     let mut target =
         TargetCluster::start(&ClusterSpec { client: ClientProtocol::Tls, ..*spec }).await?;
     let messages = u64::from(params.devices) * u64::from(params.backlog);
-    let prefill = Prefill { messages, mailboxes: params.devices, content_bytes: CONTENT_BYTES };
+    let mut prefill = Prefill::to_drain(params.devices, CONTENT_BYTES);
     let mut remaining = target.endpoints().to_vec();
     let victim = remaining.pop().context("the cluster has no nodes")?;
     eprintln!("registering {} devices", params.devices);
-    let devices = prefill.register(target.endpoints(), 0).await?;
-    // Each device first polls the node that will be killed. The first use of an API key is a write,
-    // which a device that reconnects does not need.
-    wait_until_all_empty(devices.iter().map(|device| (device.clone(), victim.clone())).collect())
-        .await?;
-    prefill.fill(target.endpoints(), 0).await?;
+    prefill.register(target.endpoints(), messages).await?;
+    use_api_keys(&prefill.owners, &victim).await?;
+    prefill.fill(target.endpoints(), messages).await?;
     let endpoints = ClientEndpoint::per_client(&remaining, params.devices);
-    let recipients: Vec<_> = devices.into_iter().zip(endpoints).collect();
 
-    let traffic = open_loop::Params { rate: params.rate, traffic: BYSTANDER_TRAFFIC };
-    let bystanders = OpenLoop::start(&remaining, traffic).await?;
+    let profile = open_loop::Params { rate: params.rate, traffic: BYSTANDER_TRAFFIC }.to_profile();
+    let bystanders = profile.start(&remaining).await?;
     sleep(Duration::from_secs(params.steady_seconds)).await;
     let before = finish_bystanders(bystanders).await?;
 
     let metrics = MetricsSnapshot::capture(&remaining).await?;
-    let bystanders = OpenLoop::start(&remaining, traffic).await?;
+    let bystanders = profile.start(&remaining).await?;
     eprintln!("killing node {} and connecting {} devices", spec.nodes, params.devices);
     target.kill_last_node().await?;
-    // The devices get their own thread. Otherwise, the bystanders would wait for the devices' side
+    // The devices get their own runtime. Otherwise, the bystanders would wait for the devices' side
     // of the TLS handshakes, and that wait would count as latency of the cluster.
-    let storm = drain::run(prefill, recipients.clone(), params.devices);
-    let run_storm = || runtime::Builder::new_current_thread().enable_all().build()?.block_on(storm);
-    let drained = spawn_blocking(run_storm).await??;
-    let during = finish_bystanders(bystanders).await?;
-    eprintln!("checking that all mailboxes are empty");
-    wait_until_all_empty(recipients).await?;
+    let main = runtime::Handle::current();
+    let storm = spawn_blocking(move || {
+        runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+            let drained = prefill.drain(&endpoints, params.devices).await?;
+            let during = main.spawn(finish_bystanders(bystanders)).await??;
+            eprintln!("checking that all mailboxes are empty");
+            prefill.finish().await?;
+            anyhow::Ok((drained, during))
+        })
+    });
+    let ((drain, connected), during) = storm.await??;
     let received = (messages + during.deliver.count) as f64;
     Ok(StormReport {
         params,
-        connected: drained.connected,
-        drain: drained.report,
+        connected,
+        drain,
         before,
         during,
         peak_resident_mib: target.peak_resident_mib()?,
@@ -143,15 +142,20 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<StormReport> {
     })
 }
 
-async fn finish_bystanders(bystanders: OpenLoop) -> Result<BystanderReport> {
-    let counters = bystanders.counters();
-    bystanders.finish().await?;
-    // A duplicate could hide a lost message, because `finish` only compares counts.
-    let out_of_order = counters.out_of_order.load(Ordering::Relaxed);
-    ensure!(out_of_order == 0, "{out_of_order} messages were duplicated or delivered out of order");
-    Ok(BystanderReport {
-        accept: counters.accept_latency.summary(),
-        deliver: counters.deliver_latency.summary(),
-        rejected: counters.rejections(),
-    })
+/// Polls each device's mailbox once. The first use of an API key is a write, which a device that
+/// reconnects does not need.
+async fn use_api_keys(devices: &[Device], node: &ClientEndpoint) -> Result<()> {
+    let polls = stream::iter(0..devices.len()).map(|index| async move {
+        let Device { id, api_key } = &devices[index];
+        let path = format!("/api/v1/messages/receive/{id}");
+        node.rest_client(Some(api_key)).get_raw(&path, REQUEST_TIMEOUT).await?.success().map(drop)
+    });
+    Ok(polls.buffer_unordered(SETUP_CONCURRENCY).try_collect().await?)
+}
+
+async fn finish_bystanders(mut bystanders: Driver) -> Result<BystanderReport> {
+    traffic::finish(&mut bystanders).await?;
+    let (accept, deliver, rejected) =
+        bystanders.recorder().observe(|seen, _| seen.timeline.window_results());
+    Ok(BystanderReport { accept, deliver, rejected })
 }

@@ -12,7 +12,7 @@ use super::{
     fsync::{self, FsyncReport},
 };
 use crate::load::{
-    generator::prefill::Prefill,
+    prefill::Prefill,
     process_stats::ProcessStats,
     report::{LoadReport, median},
     target::TargetCluster,
@@ -94,8 +94,9 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<StoredMessage
         params.baseline <= params.messages,
         "the baseline must not exceed the total number of messages"
     );
-    let before = run_stage(target, params, 0, params.baseline).await?;
-    let after = run_stage(target, params, params.baseline, params.messages).await?;
+    let mut prefill = Prefill::unread(params.mailboxes, params.load.traffic.content_bytes);
+    let before = run_stage(target, params, &mut prefill, params.baseline).await?;
+    let after = run_stage(target, params, &mut prefill, params.messages).await?;
     Ok(StoredMessagesReport {
         mailboxes: params.mailboxes,
         content_bytes: params.load.traffic.content_bytes,
@@ -111,16 +112,12 @@ fn ratio(rate: Option<f64>, baseline: Option<f64>) -> Option<f64> {
 async fn run_stage(
     target: &TargetCluster,
     params: Params,
-    from: u64,
+    prefill: &mut Prefill,
     messages: u64,
 ) -> Result<StageReport> {
     eprintln!("storing {messages} messages in up to {} mailboxes", params.mailboxes);
     let started = Instant::now();
-    let content_bytes = params.load.traffic.content_bytes;
-    let prefill = Prefill { messages, mailboxes: params.mailboxes, content_bytes };
-    if from < messages {
-        prefill.run(target.endpoints(), from).await?;
-    }
+    prefill.fill(target.endpoints(), messages).await?;
     let fill_seconds = started.elapsed().as_secs_f64();
     let filled = target.current_stats()?;
     sleep(params.settle_delay).await;

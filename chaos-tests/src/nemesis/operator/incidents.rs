@@ -13,7 +13,8 @@ use super::{POLL_INTERVAL, RECOVERY_TIMEOUT};
 use crate::{
     cluster::{Discovery, LocalCluster},
     faults::Guide,
-    history::{NEMESIS_PROCESS, Operation, Phase, Recorder},
+    history::{NEMESIS_PROCESS, Operation, Phase},
+    recorder::Recorder,
 };
 
 /// The time for which clients write in each phase of an incident. It covers an election, so that

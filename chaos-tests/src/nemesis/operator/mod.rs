@@ -21,7 +21,8 @@ use super::InjectionResult;
 use crate::{
     cluster::{CommandOutput, Discovery, LocalCluster},
     faults::{Action, GUIDE_NODES, Guide},
-    history::{LossScope, NEMESIS_PROCESS, Operation, Phase, Recorder},
+    history::{LossScope, NEMESIS_PROCESS, Operation, Phase},
+    recorder::Recorder,
 };
 
 /// The time for which the operator waits for a step before going on. It is enough to move all

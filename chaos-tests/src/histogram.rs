@@ -6,7 +6,7 @@ use std::{
 };
 
 use hdrhistogram::Histogram;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// The largest latency that the histogram tracks, in microseconds (60 s). Larger values are
 /// clamped.
@@ -48,7 +48,7 @@ impl LatencyHistogram {
 }
 
 /// The percentiles of a latency distribution.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LatencySummary {
     /// The number of samples.
     pub count: u64,

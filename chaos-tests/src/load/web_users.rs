@@ -9,7 +9,7 @@ use ring::hmac;
 use tempfile::NamedTempFile;
 use tokio::time::{Instant, sleep};
 
-use super::{backoff::POLL_INTERVAL, fleet::REQUEST_TIMEOUT};
+use super::traffic::{POLL_INTERVAL, REQUEST_TIMEOUT};
 use crate::{
     clock::unix_seconds, cluster::ClusterOptions, load::target::ClusterSpec, wire::RestClient,
 };

@@ -3,13 +3,20 @@
 //! The charts are SVG images that stretch to the page's width. Their labels are HTML, so that they
 //! stay readable on a phone.
 
-use std::time::{Duration, UNIX_EPOCH};
-
-use super::{
-    report::{Check, Outcome, Report, format_ms},
-    timeline::{Event, EventSource, Outage, Sample},
+use std::{
+    collections::BTreeMap,
+    time::{Duration, UNIX_EPOCH},
 };
-use crate::svg::escape;
+
+use super::Report;
+use crate::{
+    checker::{
+        AttackImpact, CheckResult, TestOutcome, Verdict, availability::stalls::Outage,
+        format_duration,
+    },
+    svg::escape,
+    timeline::{Event, EventSource, Sample},
+};
 
 const STYLE: &str = include_str!("page.css");
 /// The size of a chart in its own coordinates.
@@ -18,58 +25,56 @@ const HEIGHT: f64 = 100.0;
 /// The number of rows above which a table starts collapsed.
 const MAX_OPEN_ROWS: usize = 60;
 
-/// Returns the page. It is a single line, so that it can be copied out of a container's log.
+/// Returns the page as a single line.
 pub(super) fn render(report: &Report) -> String {
-    let Report { verdict, run_id, urls, devices, findings, cleanup, .. } = report;
-    let explanation = match (verdict, &findings.missing_evidence) {
-        (Outcome::Passed, _) => {
-            "Every accepted message arrived intact and in order, within the downtime limit.".into()
+    let Report { verdict, results, measurements, .. } = report;
+    let explanation = match verdict {
+        TestOutcome::Passed => {
+            "Every accepted message arrived intact and in order, and all other checks passed."
         }
-        (Outcome::Failed, None) => "The cluster violated at least one guarantee.".into(),
-        (Outcome::Failed, Some(reason)) => {
-            format!("The cluster violated at least one guarantee, and {reason}.")
-        }
-        (Outcome::Inconclusive, reason) => {
-            format!("No violation was found, but {}.", reason.as_deref().unwrap_or_default())
+        TestOutcome::Failed => "The cluster violated at least one guarantee.",
+        TestOutcome::Inconclusive => {
+            "No violation was found, but the run produced too little evidence. This is not a pass."
         }
     };
-    let more = urls.len().checked_sub(1).filter(|more| *more > 0);
-    let cluster = escape(urls.first().map_or("", String::as_str))
-        + &more.map(|more| format!(" and {more} more")).unwrap_or_default();
-    let latency = &findings.accept_latency;
-    let facts = [
-        ("Cluster", cluster),
+    let latency = &measurements.accept_latency;
+    let measured = [
         ("Start", format!("{} UTC", utc(report, 0))),
-        ("Duration", format_ms(report.duration_ms)),
-        ("Devices", format!("{devices}, named <code>chaos-{run_id}-N</code>")),
+        ("Duration", format_ms(measurements.duration_ms)),
+        (
+            "Messages",
+            format!("{} accepted, {} delivered", measurements.accepted, measurements.delivered),
+        ),
         (
             "Time to accept",
-            format!("median {:.0} ms, p99 {:.0} ms", latency.p50_ms, latency.p99_ms),
+            format!(
+                "median {:.0} ms, p99 {:.0} ms, max {:.0} ms",
+                latency.p50_ms, latency.p99_ms, latency.max_ms
+            ),
         ),
-        ("Cleanup", with_code(&cleanup.detail)),
     ];
-    let facts = facts.map(|(name, value)| format!("<dt>{name}</dt><dd>{value}</dd>")).concat();
-    let checks: String = findings.checks.iter().map(check).collect();
+    let facts = measured.iter().chain(&report.facts);
+    let facts: String = facts
+        .map(|(name, value)| format!("<dt>{name}</dt><dd>{}</dd>", with_code(value)))
+        .collect();
+    let checks: String = results.checks.iter().map(check).collect();
     let page = format!(
         "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\
-         <title>Chaos test {run_id}: {verdict}</title><style>{STYLE}</style></head><body>\
-         <header class=\"{class}\"><p>Heliograph chaos test</p><h1>{verdict}</h1>\
+         <title>Chaos test {name}: {verdict}</title><style>{STYLE}</style></head><body>\
+         <header class=\"{verdict}\"><p>Heliograph chaos test {name}</p><h1>{verdict}</h1>\
          <p>{explanation}</p></header><main><ul class=\"checks\">{checks}</ul>\
-         {timeline}{tables}<h2>Run</h2><dl>{facts}</dl></main></body></html>",
-        class = class(*verdict),
+         {timeline}{faults}{tables}<h2>Run</h2><dl>{facts}</dl></main></body></html>",
+        name = escape(&report.name),
         timeline = timeline(report),
+        faults = fault_tables(results),
         tables = tables(report),
     );
     page.replace('\n', " ")
 }
 
-fn class(outcome: Outcome) -> &'static str {
-    match outcome {
-        Outcome::Passed => "passed",
-        Outcome::Inconclusive => "inconclusive",
-        Outcome::Failed => "failed",
-    }
+fn format_ms(ms: u64) -> String {
+    format_duration(Duration::from_millis(ms))
 }
 
 /// Escapes `text`, and formats the parts between backticks as code.
@@ -95,30 +100,28 @@ fn stopwatch(ms: u64) -> String {
     }
 }
 
-fn check(Check { name, outcome, summary, violations, examples }: &Check) -> String {
-    let mut items: String = examples.iter().map(|e| format!("<li>{}</li>", escape(e))).collect();
-    if *violations > examples.len() as u64 {
-        items += &format!("<li>and {} more</li>", violations - examples.len() as u64);
-    }
+fn check(result: &CheckResult) -> String {
+    let (name, outcome, summary) = (result.name, result.outcome(), result.summary());
+    let items: String =
+        result.findings().iter().map(|f| format!("<li>{}</li>", escape(f))).collect();
     format!(
-        "<li class=\"{}\"><h2>{name:?}</h2><strong>{outcome}</strong><p>{summary}</p>\
-         <ul>{items}</ul></li>",
-        class(*outcome)
+        "<li class=\"{outcome}\"><h2>{name}</h2><strong>{outcome}</strong><p>{summary}</p>\
+         <ul>{items}</ul></li>"
     )
 }
 
 fn marks(report: &Report) -> impl Iterator<Item = (usize, &Event)> {
-    (1..).zip(report.findings.events.iter().filter(|event| event.source == EventSource::Mark))
+    (1..).zip(report.measurements.events.iter().filter(|event| event.source == EventSource::Mark))
 }
 
 /// Returns the horizontal position of a moment in a chart.
 fn x(report: &Report, at_ms: u64) -> f64 {
-    (at_ms as f64 / report.duration_ms.max(1) as f64).min(1.0) * WIDTH
+    (at_ms as f64 / report.measurements.duration_ms.max(1) as f64).min(1.0) * WIDTH
 }
 
 fn timeline(report: &Report) -> String {
-    let findings = &report.findings;
-    let seconds = findings.timeline.interval_ms as f64 / 1000.0;
+    let measurements = &report.measurements;
+    let seconds = measurements.timeline.interval_ms as f64 / 1000.0;
     let rate = |count: u64| count as f64 / seconds;
     let traffic = chart(
         report,
@@ -146,7 +149,8 @@ fn timeline(report: &Report) -> String {
             )
         })
         .collect();
-    let ticks = [0, 1, 2, 3, 4].map(|quarter| stopwatch(report.duration_ms * quarter / 4));
+    let ticks =
+        [0, 1, 2, 3, 4].map(|quarter| stopwatch(report.measurements.duration_ms * quarter / 4));
     format!(
         "<h2>Timeline</h2><p class=\"note\">Red areas are outages, in which at least one mailbox \
          waited for 1 s or more.</p><div class=\"timeline\"><div class=\"marks\">{labels}</div>\
@@ -160,11 +164,11 @@ fn timeline(report: &Report) -> String {
 type Series<'a> = (&'a str, &'a dyn Fn(&Sample) -> f64);
 
 fn chart(report: &Report, title: &str, lines: &[Series<'_>], label: fn(f64) -> String) -> String {
-    let (findings, samples) = (&report.findings, &report.findings.timeline.samples);
+    let (measurements, samples) = (&report.measurements, &report.measurements.timeline.samples);
     let values = lines.iter().flat_map(|(_, value)| samples.iter().map(value));
     let max = values.fold(1.0, f64::max).ceil();
     let mut svg = String::new();
-    for outage in &findings.downtime.outages {
+    for outage in &measurements.stalls.outages {
         svg += &band(report, "outage", outage.start_ms, outage.end_ms, "");
     }
     for (_, mark) in marks(report) {
@@ -173,7 +177,7 @@ fn chart(report: &Report, title: &str, lines: &[Series<'_>], label: fn(f64) -> S
     for (class, value) in lines {
         let step = |(end, sample): (u64, &Sample)| {
             let y = HEIGHT * (1.0 - value(sample) / max);
-            format!("V{y:.0}H{:.0}", x(report, end * findings.timeline.interval_ms))
+            format!("V{y:.0}H{:.0}", x(report, end * measurements.timeline.interval_ms))
         };
         let steps: String = (1..).zip(samples).map(step).collect();
         svg += &format!("<path class=\"{class}\" d=\"M0 {HEIGHT}{steps}\"/>");
@@ -200,7 +204,7 @@ fn band(report: &Report, class: &str, start_ms: u64, end_ms: u64, title: &str) -
 
 /// Returns a strip that shows the reported health, or nothing without admin access.
 fn health(report: &Report) -> String {
-    let timeline = &report.findings.timeline;
+    let timeline = &report.measurements.timeline;
     let mut healths: Vec<_> = timeline.samples.iter().map(|sample| sample.health).collect();
     // A status request takes time, so a single sample without a response is not a gap.
     for index in (1..healths.len()).rev() {
@@ -220,8 +224,44 @@ fn health(report: &Report) -> String {
     if svg.is_empty() { svg } else { figure(caption, "strip", &svg) }
 }
 
+/// Returns the tables that exist only if the test injected the faults itself.
+fn fault_tables(results: &Verdict) -> String {
+    let mut by_kind: BTreeMap<&str, Vec<Duration>> = BTreeMap::new();
+    for downtime in &results.downtimes {
+        by_kind.entry(downtime.fault.kind()).or_default().push(downtime.worst_mailbox);
+    }
+    let downtime = |(kind, mut times): (&str, Vec<Duration>)| {
+        times.sort();
+        let at = |percent| format_duration(times[(times.len() - 1) * percent / 100]);
+        format!("<td>{kind}<td>{}<td>{}<td>{}<td>{}", times.len(), at(50), at(99), at(100))
+    };
+    let attack = |impact: &AttackImpact| {
+        let AttackImpact { attack, sends, errors, .. } = impact;
+        let [p50, p99, quiet] = [impact.p50, impact.p99, impact.quiet_p99].map(format_duration);
+        format!(
+            "<td>{attack}<td>{sends} sends with {errors} errors; median {p50}, p99 {p99} \
+             (quiet: {quiet})<td>{}",
+            escape(&impact.responses)
+        )
+    };
+    let downtimes = by_kind.into_iter().map(downtime).collect::<Vec<_>>();
+    let attacks = results.attacks.iter().map(attack).collect();
+    [
+        (
+            "Downtime of the worst mailbox",
+            &["After", "Count", "Median", "p99", "Max"][..],
+            downtimes,
+        ),
+        ("Attacks", &["Attack", "Honest clients", "Responses to the attacker"], attacks),
+    ]
+    .into_iter()
+    .filter(|(.., rows)| !rows.is_empty())
+    .map(|(title, columns, rows)| table(title, columns, rows, 0))
+    .collect()
+}
+
 fn tables(report: &Report) -> String {
-    let findings = &report.findings;
+    let measurements = &report.measurements;
     let time = |at_ms| {
         let utc = utc(report, at_ms);
         let clock = utc.split_once(' ').unwrap_or_default().1;
@@ -229,12 +269,11 @@ fn tables(report: &Report) -> String {
     };
     let outage = |outage: &Outage| {
         format!(
-            "<td>{}<td>{}<td>{}<td>{} of {}",
+            "<td>{}<td>{}<td>{}<td>{}",
             time(outage.start_ms),
             format_ms(outage.end_ms - outage.start_ms),
             format_ms(outage.longest_stall_ms),
             outage.mailboxes.len(),
-            report.devices
         )
     };
     let mut number = 0;
@@ -251,14 +290,14 @@ fn tables(report: &Report) -> String {
              <strong>{text}</strong> <small>{effect}</small>"
         )
     };
-    let mut errors: Vec<_> = findings.errors.iter().collect();
+    let mut errors: Vec<_> = measurements.errors.iter().collect();
     errors.sort_by_key(|(_, count)| std::cmp::Reverse(**count));
     let errors = errors.iter().map(|(text, count)| format!("<td>{count}<td>{}", escape(text)));
-    let outages = findings.downtime.outages.iter().map(outage).collect();
-    let events = findings.events.iter().map(event).collect();
-    let outage_columns = ["Start", "Duration", "Longest stall", "Mailboxes"];
-    table("Outages", &outage_columns, outages, findings.downtime.omitted_outages)
-        + &table("Events", &["Time", "Event"], events, findings.omitted_events)
+    let outages = measurements.stalls.outages.iter().map(outage).collect();
+    let events = measurements.events.iter().map(event).collect();
+    let outage_columns = ["Start", "Duration", "Longest stall", "Stalled mailboxes"];
+    table("Outages", &outage_columns, outages, measurements.stalls.omitted_outages)
+        + &table("Events", &["Time", "Event"], events, measurements.omitted_events)
         + &table("Failed requests", &["Count", "Error"], errors.collect(), 0)
 }
 
@@ -278,36 +317,4 @@ fn table(title: &str, columns: &[&str], rows: Vec<String>, omitted: u64) -> Stri
         columns.join("<th>"),
         rows.join("<tr>")
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{
-        external::{Cleanup, CleanupState, observations::Observations},
-        workload::MessageGenerator,
-    };
-
-    #[test]
-    fn page_is_one_line_and_escapes_text_from_outside() {
-        let (at, hostile) = (Duration::from_secs(1), "\"><script>\n");
-        let mut observations = Observations::new(MessageGenerator::new(1), vec![], at);
-        observations.record_event(EventSource::Mark, hostile, at);
-        observations.record_event(EventSource::Cluster, hostile, at);
-        observations.record_error(hostile.to_owned(), at);
-        let findings = observations.finish(at);
-        let page = render(&Report {
-            verdict: findings.verdict(),
-            run_id: "00000001".into(),
-            urls: vec![hostile.into()],
-            started_at: 0,
-            duration_ms: 1000,
-            devices: 0,
-            findings,
-            cleanup: Cleanup { state: CleanupState::Incomplete, detail: hostile.into() },
-        });
-        assert!(page.contains("<h1>could not verify</h1>"), "{page}");
-        assert_eq!(page.matches("&lt;script&gt;").count(), 6, "{page}");
-        assert!(!page.contains("<script") && !page.contains('\n'), "{page}");
-    }
 }

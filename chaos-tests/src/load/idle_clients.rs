@@ -20,7 +20,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::fleet::{REQUEST_TIMEOUT, SETUP_CONCURRENCY};
+use super::traffic::{REQUEST_TIMEOUT, SETUP_CONCURRENCY};
 use crate::{
     fd_limit,
     load::target::TargetCluster,
