@@ -8,10 +8,9 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
+use heliograph_chaos_tests::histogram::{LatencyHistogram, LatencySummary};
 use rustix::fs::{FallocateFlags, fallocate};
 use tokio::time::Instant;
-
-use crate::stats::{LatencyHistogram, LatencySummary};
 
 /// Bytes written before each fsync: one page.
 const WRITE_BYTES: usize = 4096;

@@ -4,9 +4,8 @@
 use std::{fs::File, io::Write as _, path::Path};
 
 use anyhow::{Context as _, Result};
+use heliograph_chaos_tests::histogram::LatencySummary;
 use serde::{Deserialize, Serialize};
-
-use crate::stats::LatencySummary;
 
 /// Lowest ratio of delivered to accepted messages at which the recipients count as keeping up. The
 /// margin covers the messages that are in transit when the measurement window ends.

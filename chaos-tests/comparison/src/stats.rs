@@ -1,58 +1,17 @@
-//! Counters and latency histograms for a load test.
+//! Counters for a load test.
 
 use std::{
     sync::{
-        Arc, Mutex, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
-use hdrhistogram::Histogram;
-use serde::{Deserialize, Serialize};
+use heliograph_chaos_tests::histogram::LatencyHistogram;
 use tokio::time::Instant;
 
 use crate::message::MessageHeader;
-
-/// Highest latency that a histogram records, in microseconds (1 minute). Higher values are clamped.
-const MAX_LATENCY_MICROS: u64 = 60_000_000;
-/// Precision of the histograms in significant decimal digits.
-const SIGNIFICANT_DIGITS: u8 = 3;
-
-/// A latency histogram that many tasks can update.
-#[derive(Debug)]
-pub struct LatencyHistogram(Mutex<Histogram<u64>>);
-
-impl Default for LatencyHistogram {
-    fn default() -> Self {
-        let histogram = Histogram::new_with_max(MAX_LATENCY_MICROS, SIGNIFICANT_DIGITS);
-        Self(Mutex::new(histogram.expect("the bounds are constant and valid")))
-    }
-}
-
-impl LatencyHistogram {
-    /// Records one latency sample.
-    pub fn record(&self, duration: Duration) {
-        let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).saturating_record(micros);
-    }
-
-    /// Returns the median and 99th percentile of the recorded latencies.
-    pub fn summary(&self) -> LatencySummary {
-        let histogram = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let millis = |quantile| histogram.value_at_quantile(quantile) as f64 / 1000.0;
-        LatencySummary { p50_ms: millis(0.5), p99_ms: millis(0.99) }
-    }
-}
-
-/// Percentiles of a latency distribution.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct LatencySummary {
-    /// Median latency in milliseconds.
-    pub p50_ms: f64,
-    /// 99th percentile latency in milliseconds.
-    pub p99_ms: f64,
-}
 
 /// Statistics shared by all publishers and consumers of a load test.
 #[derive(Debug)]
@@ -171,17 +130,6 @@ mod tests {
     fn message(stats: &LoadStats, seq: u64) -> bytes::Bytes {
         MessageHeader { run_id: stats.run_id, sent_at: Duration::ZERO, seq }
             .encode(&[0; MESSAGE_BYTES])
-    }
-
-    #[test]
-    fn summary_reports_recorded_quantiles() {
-        let histogram = LatencyHistogram::default();
-        for millis in 1..=100 {
-            histogram.record(Duration::from_millis(millis));
-        }
-        let latency = histogram.summary();
-        assert!((latency.p50_ms - 50.0).abs() < 0.1, "{latency:?}");
-        assert!((latency.p99_ms - 99.0).abs() < 0.1, "{latency:?}");
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Load generator for the third-party systems.
 //!
-//! Heliograph is benchmarked with its own generator in `chaos-tests/src/load/`, which this module
-//! mirrors.
+//! Heliograph is benchmarked with its own generator in `chaos-tests/src/workload/`, which this
+//! module mirrors.
 
 use std::{
     sync::{Arc, atomic::Ordering},

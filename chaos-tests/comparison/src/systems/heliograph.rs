@@ -4,26 +4,22 @@
 //! failover test.
 
 use std::{
-    collections::HashMap,
     fs,
+    net::SocketAddr,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::Command,
-    sync::{Arc, Mutex, PoisonError},
-    time::{Duration, UNIX_EPOCH},
+    sync::Arc,
+    time::Duration,
 };
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use futures_util::{SinkExt as _, StreamExt as _};
-use serde_json::{Value, json};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-    sync::{mpsc, oneshot},
-    time::timeout,
+use heliograph_chaos_tests::wire::{
+    AckMode, Device, DialOptions, RestClient, SendSocket, WireError, WsClient, message_frame,
+    register,
 };
-use tokio_tungstenite::{client_async, tungstenite::Message};
+use serde_json::{Value, json};
 
 use crate::{
     cluster::{Cluster, ClusterEnv, ConfirmFuture, NODES, Publisher},
@@ -37,13 +33,10 @@ use crate::{
 /// Admin token of the cluster. A fixed value is safe because the cluster is short-lived and listens
 /// only on loopback.
 const ADMIN_TOKEN: &str = "comparison-comparison-comparison";
-/// A valid Ed25519 public key in Base64 (RFC 8032, test 1). Registration validates the key, but
-/// nothing is signed with it.
-const PUBLIC_KEY: &str = "11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=";
 /// Maximum time for one HTTP request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of frames queued for a WebSocket.
-const SEND_QUEUE_CAPACITY: usize = 4_096;
+/// The priority `normal`, which the load generator also uses.
+const NORMAL_PRIORITY: u8 = 1;
 /// Offset of the client ports from the cluster's first port.
 const CLIENT_PORT_OFFSET: u16 = 0;
 const PEER_PORT_OFFSET: u16 = 8;
@@ -104,26 +97,27 @@ impl HeliographCluster {
     /// Waits until a node is ready to serve clients.
     async fn wait_until_ready(&mut self, node: usize) -> Result<()> {
         let log = self.directory.join(format!("node-{node}.log"));
-        let port = self.first_port + CLIENT_PORT_OFFSET + node as u16;
+        let mut rest = RestClient::new(self.address(CLIENT_PORT_OFFSET, node), None);
         wait_until(
             &format!("Heliograph node {node} to be ready (see {})", log.display()),
             async || {
                 let has_exited = self.nodes[node].as_mut().is_none_or(ServerProcess::has_exited);
                 ensure!(!has_exited, "the node exited");
-                let (status, body) = http_request(port, "GET", "/readyz", "", None).await?;
-                ensure!(status == 200, "{status} {body}");
+                rest.get_raw("/readyz", REQUEST_TIMEOUT).await?.success()?;
                 Ok(true)
             },
         )
         .await
     }
 
+    /// Returns the address of one of a node's ports.
+    fn address(&self, port_offset: u16, node: usize) -> SocketAddr {
+        ([127, 0, 0, 1], self.first_port + port_offset + node as u16).into()
+    }
+
     async fn status(&self) -> Result<Value> {
-        let port = self.first_port + ADMIN_PORT_OFFSET;
-        let (status, body) =
-            http_request(port, "GET", "/admin/v1/status", ADMIN_TOKEN, None).await?;
-        ensure!(status == 200, "{status} {body}");
-        Ok(body)
+        let mut admin = RestClient::new(self.address(ADMIN_PORT_OFFSET, 0), Some(ADMIN_TOKEN));
+        Ok(admin.get_raw("/admin/v1/status", REQUEST_TIMEOUT).await?.success()?.parse()?.body)
     }
 
     /// Waits until the cluster is healthy and no replica is being moved.
@@ -140,11 +134,10 @@ impl HeliographCluster {
     fn write_manifest(&self) -> Result<()> {
         let node = |(node, process): (usize, &Option<ServerProcess>)| {
             let file = |extension| self.directory.join(format!("node-{node}.{extension}"));
-            let port = self.first_port + CLIENT_PORT_OFFSET + node as u16;
             Some(json!({
                 "id": node + 1,
                 "pid": process.as_ref()?.pid(),
-                "http_url": format!("http://127.0.0.1:{port}"),
+                "http_url": format!("http://{}", self.address(CLIENT_PORT_OFFSET, node)),
                 "data_dir": self.directory.join(format!("data-{node}")),
                 "config": file("toml"),
                 "log": file("log"),
@@ -155,14 +148,9 @@ impl HeliographCluster {
         Ok(fs::write(self.directory.join("cluster.json"), manifest.to_string())?)
     }
 
-    /// Registers a device and returns its API key.
-    async fn register(&self, node: usize, id: &str) -> Result<String> {
-        let port = self.first_port + CLIENT_PORT_OFFSET + node as u16;
-        let body = json!({"device_id": id, "public_key": PUBLIC_KEY});
-        let (status, body) =
-            http_request(port, "POST", "/api/v1/auth/register", "", Some(&body)).await?;
-        let key = body["api_key"].as_str().with_context(|| format!("{status} {body}"))?;
-        Ok(key.to_owned())
+    async fn register(&self, node: usize, id: &str) -> Result<Device> {
+        let mut rest = RestClient::new(self.address(CLIENT_PORT_OFFSET, node), None);
+        Ok(register(&mut rest, id, REQUEST_TIMEOUT).await?)
     }
 }
 
@@ -211,45 +199,6 @@ fn node_config(directory: &Path, first_port: u16, node: usize, cluster_id: &str)
     )
 }
 
-/// Sends one HTTP request on a new connection and returns the status and JSON body.
-async fn http_request(
-    port: u16,
-    method: &str,
-    path: &str,
-    token: &str,
-    body: Option<&Value>,
-) -> Result<(u16, Value)> {
-    let body = body.map(Value::to_string).unwrap_or_default();
-    let head = format!(
-        "{method} {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nConnection: close\r\n\
-         Accept: application/json\r\nContent-Type: application/json\r\n\
-         Content-Length: {}\r\nX-MOSA-Timestamp: {}\r\nAuthorization: Bearer {token}\r\n\r\n",
-        body.len(),
-        unix_seconds(),
-    );
-    let call = async {
-        let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
-        stream.write_all((head + &body).as_bytes()).await?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response).await?;
-        anyhow::Ok(response)
-    };
-    let response = timeout(REQUEST_TIMEOUT, call).await.context("the HTTP request timed out")??;
-    parse_response(&response).with_context(|| format!("cannot parse the HTTP response: {response}"))
-}
-
-fn parse_response(response: &str) -> Option<(u16, Value)> {
-    let (head, body) = response.split_once("\r\n\r\n")?;
-    let status = head.split(' ').nth(1)?.parse().ok()?;
-    Some((status, serde_json::from_str(body).unwrap_or_default()))
-}
-
-/// Returns the Unix time in seconds for the request timestamp header. No measurement depends on it.
-#[expect(clippy::disallowed_methods, reason = "MOSA requests need a wall clock timestamp")]
-fn unix_seconds() -> u64 {
-    std::time::SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
-}
-
 /// Converts the JSON report of Heliograph's load generator to a `LoadResult`.
 fn parse_report(plan: LoadPlan, report: &Value) -> Option<LoadResult> {
     let nodes = report["nodes"].as_array()?;
@@ -262,7 +211,8 @@ fn parse_report(plan: LoadPlan, report: &Value) -> Option<LoadResult> {
         accepted_per_second: report["accepted_per_second"].as_f64()?,
         delivered_per_second: report["delivered_per_second"].as_f64()?,
         rejected: rejected.sum::<Option<u64>>()?,
-        out_of_order: report["out_of_order"].as_u64()?,
+        // The load generator fails if a message is duplicated or reordered.
+        out_of_order: 0,
         deliver: serde_json::from_value(report["deliver"].clone()).ok()?,
         generator_cores: report["generator"]["cores"].as_f64()?,
         nodes_cores: cores.sum::<Option<f64>>()?,
@@ -309,8 +259,10 @@ impl Cluster for HeliographCluster {
 
     async fn connect_publisher(&self, node: usize) -> Result<DevicePublisher> {
         let id = format!("publisher-{:016x}", rand::random::<u64>());
-        let key = self.register(node, &id).await?;
-        DevicePublisher::connect(self.first_port + CLIENT_PORT_OFFSET + node as u16, &key).await
+        let key = self.register(node, &id).await?.api_key;
+        let dial = DialOptions::new(self.address(CLIENT_PORT_OFFSET, node), REQUEST_TIMEOUT);
+        let socket = WsClient::connect(dial, &key, AckMode::Explicit).await?;
+        Ok(DevicePublisher(Arc::new(SendSocket::new(socket))))
     }
 
     async fn leader_counts(&self) -> Result<[u32; NODES]> {
@@ -334,86 +286,22 @@ fn count_leaders(status: &Value) -> Option<[u32; NODES]> {
     Some(counts)
 }
 
-/// Response channels of in-flight messages, by message id. Set to `None` when the connection
-/// closes.
-type PendingResponses = Arc<Mutex<Option<HashMap<String, oneshot::Sender<bool>>>>>;
-
 /// A publisher that uses a device's authenticated WebSocket.
-pub struct DevicePublisher {
-    frames: mpsc::Sender<String>,
-    pending: PendingResponses,
-    content: String,
-}
-
-impl DevicePublisher {
-    async fn connect(port: u16, key: &str) -> Result<Self> {
-        let stream = TcpStream::connect(("127.0.0.1", port)).await?;
-        stream.set_nodelay(true)?;
-        let (mut socket, _) = client_async(format!("ws://127.0.0.1:{port}/ws"), stream).await?;
-        let auth = json!({"type": "auth", "token": key, "ack": "explicit"});
-        socket.send(Message::text(auth.to_string())).await?;
-        let response = socket
-            .next()
-            .await
-            .context("the connection closed during authentication")??
-            .into_text()?;
-        let response: Value = serde_json::from_str(&response)?;
-        ensure!(response["type"] == "auth_success", "{response}");
-        let (mut sink, mut source) = socket.split();
-        let (frames, mut queue) = mpsc::channel::<String>(SEND_QUEUE_CAPACITY);
-        let pending: PendingResponses = Arc::new(Mutex::new(Some(HashMap::new())));
-        let reader_pending = pending.clone();
-        // Both tasks end when the connection closes. The writer task also ends when the publisher
-        // is dropped.
-        tokio::spawn(async move {
-            while let Some(frame) = queue.recv().await {
-                if sink.send(Message::text(frame)).await.is_err() {
-                    break;
-                }
-            }
-            // An error means that the socket is already closed.
-            let _ = sink.close().await;
-        });
-        tokio::spawn(async move {
-            while let Some(Ok(message)) = source.next().await {
-                let Message::Text(text) = message else { continue };
-                dispatch_response(&reader_pending, &text);
-            }
-            // Dropping the channels fails all in-flight messages.
-            reader_pending.lock().unwrap_or_else(PoisonError::into_inner).take();
-        });
-        // The content is all zeros in Base64. The final `AA==` encodes the one leftover byte.
-        let content = format!("{}AA==", "A".repeat(MESSAGE_BYTES.div_ceil(3) * 4 - 4));
-        Ok(Self { frames, pending, content })
-    }
-}
-
-/// Passes a response frame to the caller that waits for its message id.
-fn dispatch_response(pending: &PendingResponses, text: &str) {
-    let Ok(frame) = serde_json::from_str::<Value>(text) else { return };
-    let Some(id) = frame["message_id"].as_str() else { return };
-    let mut pending = pending.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(response) = pending.as_mut().and_then(|pending| pending.remove(id)) {
-        // The caller may have stopped waiting.
-        let _ = response.send(frame["type"] == "accepted");
-    }
-}
+pub struct DevicePublisher(Arc<SendSocket>);
 
 impl Publisher for DevicePublisher {
     async fn send(&self, mailbox: u32, _message: Bytes) -> Result<ConfirmFuture> {
-        let id = format!("{:032x}", rand::random::<u128>());
-        let frame = format!(
-            r#"{{"type":"message","recipient_id":"{}","message_id":"{id}","content":"{}"}}"#,
-            mailbox_id(mailbox),
-            self.content,
-        );
-        let (sender, response) = oneshot::channel();
-        match &mut *self.pending.lock().unwrap_or_else(PoisonError::into_inner) {
-            Some(pending) => pending.insert(id, sender),
-            None => bail!("the connection is closed"),
-        };
-        self.frames.send(frame).await.context("the connection is closed")?;
-        Ok(Box::pin(async { response.await.context("the connection is closed") }))
+        let (socket, id) = (self.0.clone(), format!("{:032x}", rand::random::<u128>()));
+        // The content is all zeros in Base64. The final `AA==` encodes the one leftover byte.
+        let content = format!("{}AA==", "A".repeat(MESSAGE_BYTES.div_ceil(3) * 4 - 4));
+        let frame = message_frame(&mailbox_id(mailbox), &id, NORMAL_PRIORITY, &content);
+        Ok(Box::pin(async move {
+            match socket.send(id, frame).await {
+                Ok(()) => Ok(true),
+                Err(WireError::UnexpectedResponse { .. }) => Ok(false),
+                Err(error) => Err(error.into()),
+            }
+        }))
     }
 }
 
@@ -448,30 +336,5 @@ mod tests {
         let roster = format!("[cluster]\nname = \"heliograph\"\nid = \"{id}\"\n");
         assert_eq!(find_cluster_id(&roster), Some(id));
         assert_eq!(find_cluster_id("name = \"x\""), None);
-    }
-
-    #[test]
-    fn parses_http_responses() {
-        let response = "HTTP/1.1 200 OK\r\ncontent-length: 13\r\n\r\n{\"moves\": []}";
-        assert_eq!(parse_response(response), Some((200, json!({"moves": []}))));
-        assert_eq!(parse_response("HTTP/1.1 204 No Content\r\n\r\n"), Some((204, Value::Null)));
-        assert_eq!(parse_response("nonsense"), None);
-    }
-
-    #[tokio::test]
-    async fn response_is_dispatched_to_pending_request() {
-        let pending: PendingResponses = Arc::new(Mutex::new(Some(HashMap::new())));
-        let wait_for = |id: &str| {
-            let (sender, response) = oneshot::channel();
-            pending.lock().unwrap().as_mut().unwrap().insert(id.to_owned(), sender);
-            response
-        };
-        let (first, second) = (wait_for("a"), wait_for("b"));
-        dispatch_response(&pending, r#"{"type":"accepted","message_id":"a"}"#);
-        dispatch_response(&pending, r#"{"type":"error","message_id":"b"}"#);
-        assert_eq!((first.await, second.await), (Ok(true), Ok(false)));
-        for unrelated in ["", "{}", r#"{"type":"accepted","message_id":"c"}"#] {
-            dispatch_response(&pending, unrelated);
-        }
     }
 }
