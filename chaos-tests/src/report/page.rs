@@ -29,9 +29,7 @@ const MAX_OPEN_ROWS: usize = 60;
 pub(super) fn render(report: &Report) -> String {
     let Report { verdict, results, measurements, .. } = report;
     let explanation = match verdict {
-        TestOutcome::Passed => {
-            "Every accepted message arrived intact and in order, and all other checks passed."
-        }
+        TestOutcome::Passed => "All checks passed.",
         TestOutcome::Failed => "The cluster violated at least one guarantee.",
         TestOutcome::Inconclusive => {
             "No violation was found, but the run produced too little evidence. This is not a pass."

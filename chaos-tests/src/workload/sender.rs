@@ -183,7 +183,9 @@ impl Connection {
         let dial = endpoint.dial_options(self.device.shared.options.request_timeout);
         match WsClient::connect(dial, &self.device.api_key, AckMode::Explicit).await {
             Ok(client) => Ok(socket.insert(Arc::new(SendSocket::new(client))).clone()),
-            Err(error @ WireError::UnexpectedResponse { .. }) => Err(error.into()),
+            Err(error @ (WireError::UnexpectedResponse { .. } | WireError::NotConnected(_))) => {
+                Err(error.into())
+            }
             // No message has been sent yet.
             Err(error) => Err(WireError::NotConnected(std::io::Error::other(error)).into()),
         }
