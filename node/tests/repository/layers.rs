@@ -76,6 +76,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "heliograph-admin-wire",
             "heliograph-cluster-api",
             "heliograph-egress",
+            "heliograph-oidc",
             "heliograph-server",
         ],
     ),
@@ -91,6 +92,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "heliograph-mesh-sim",
             "heliograph-mesh-wire",
             "heliograph-egress",
+            "heliograph-oidc",
             "heliograph-push",
             "heliograph-server",
             "heliograph-websocket",
@@ -105,6 +107,8 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("heliograph-mesh-wire", &[]),
     // The outbound HTTP client is independent of any frontend.
     ("heliograph-egress", &[]),
+    // The token verifier is independent of any frontend.
+    ("heliograph-oidc", &[]),
     // The push notification sender is independent of any frontend.
     ("heliograph-push", &["heliograph-cluster-api", "heliograph-egress"]),
     (

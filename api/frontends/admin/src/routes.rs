@@ -56,7 +56,7 @@ impl AdminFrontend {
         let credentials = Credentials::new(&context.cluster);
         let task = Credentials::keep_copy_current;
         context.tasks.spawn_restarting("credential-copy", Arc::clone(&credentials), task);
-        let cookie = oidc::register(builder, self.oidc, &credentials);
+        let cookie = oidc::register(builder, self.oidc, &context.cluster.env, &credentials);
         let guard = Authorizer::new(self.token, Arc::clone(&credentials), entities.clone(), cookie);
         builder
             .routes(Port::Admin)

@@ -41,8 +41,7 @@ impl OidcConfig {
     /// Returns `true` if `url` may be the issuer or the console's URL. It must use HTTPS unless its
     /// host is a loopback address, and must have no query or fragment.
     pub fn is_valid_url(url: &str) -> bool {
-        openidconnect::url::Url::parse(url).is_ok()
-            && url.is_ascii()
+        url.is_ascii()
             && !url.contains(['?', '#'])
             && url.parse().is_ok_and(|uri| is_confidential(&uri))
     }

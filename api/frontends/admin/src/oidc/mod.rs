@@ -8,10 +8,13 @@
 
 mod config;
 mod provider;
+#[cfg(test)]
+mod provider_tests;
 
 use std::{sync::Arc, time::Duration};
 
 use axum::{extract::State, response::IntoResponse as _};
+use heliograph_cluster_api::Env;
 use heliograph_server::{
     AuditDetails, ClientAddr, ClientContext, HttpResponse, Json, Port, Query, Rate, RateLimiter,
     ServerBuilder,
@@ -90,6 +93,7 @@ struct SignIn {
 pub(crate) fn register(
     builder: &mut ServerBuilder<'_>,
     config: Option<OidcConfig>,
+    env: &Env,
     credentials: &Arc<Credentials>,
 ) -> Option<Cookie> {
     let mut routes = builder.routes(Port::Admin);
@@ -102,7 +106,7 @@ pub(crate) fn register(
         async |State(options): State<serde_json::Value>| Json(options),
     );
     let sign_in = Arc::new(SignIn {
-        provider: Provider::new(config?),
+        provider: Provider::new(config?, env.clone()),
         credentials: Arc::clone(credentials),
         requests: RateLimiter::new(),
         warnings: RateLimiter::new(),
@@ -129,7 +133,8 @@ async fn callback(
 ) -> HttpResponse {
     let (config, is_https) = (&sign_in.provider.config, sign_in.is_https());
     let cookie = Cookie::sign_in(is_https);
-    let pending = cookie.read(&headers).and_then(PendingSignIn::decode);
+    let state = callback.state.as_deref();
+    let pending = cookie.read(&headers).and_then(|text| PendingSignIn::decode(text, state));
     match sign_in.finish(client.addr(), pending, callback, &audit).await {
         Ok(secret) => {
             let session = Cookie::session(is_https).set(&secret, config.session_lifetime);
@@ -154,17 +159,16 @@ impl SignIn {
         &self,
         address: ClientAddr,
         pending: Option<PendingSignIn>,
-        Callback { code, state, error }: Callback,
+        Callback { code, error, .. }: Callback,
         audit: &AuditDetails,
     ) -> Result<String, Failure> {
         self.limit_rate(address)?;
-        let pending = pending.filter(|pending| Some(&pending.state) == state.as_ref());
         let pending = pending.ok_or(Failure::WrongState)?;
         let Some(code) = code else {
             self.warn(&format!("the identity provider returned {:.64}", error.unwrap_or_default()));
             return Err(Failure::Refused);
         };
-        let claims = self.provider.finish(code, pending).await;
+        let claims = self.provider.finish(&code, pending).await;
         let claims = claims.map_err(|error| self.provider_failed(&error))?;
         let config = &self.provider.config;
         let Some((name, user_id)) = config.user(&claims) else {

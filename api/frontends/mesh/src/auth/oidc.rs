@@ -1,20 +1,21 @@
 //! Verifies tokens from external issuers, such as OpenID Connect providers. They grant the same
 //! access as the cluster's own tokens.
 
-use std::{fmt, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use heliograph_egress::{EgressClient, RequestLimits};
+use heliograph_oidc::{Algorithm, KeySet, Verifier, unverified_issuer};
 use http::Request;
 use http_body_util::Full;
-use jsonwebtoken::{Algorithm, DecodingKey, Validation, jwk::JwkSet};
-use serde::Deserialize;
 use tokio::{sync::Mutex, time::Instant};
 use zeroize::Zeroizing;
 
 use super::token::{TokenOrigin, VerifiedToken};
 
+/// The algorithms for an issuer with public keys. Identity providers commonly use these.
+const JWKS_ALGORITHMS: &[Algorithm] = &[Algorithm::EdDSA, Algorithm::ES256, Algorithm::RS256];
 /// Time and size limits for fetching an issuer's JWKS.
 const JWKS_REQUEST_LIMITS: RequestLimits =
     RequestLimits { timeout: Duration::from_secs(10), max_body_bytes: 256 * 1024 };
@@ -24,10 +25,6 @@ const JWKS_CACHE_TTL: Duration = Duration::from_secs(60 * 60);
 /// Minimum time between JWKS fetches for unknown key ids, which an attacker can invent without
 /// limit.
 const MIN_JWKS_FETCH_INTERVAL: Duration = Duration::from_secs(60);
-/// Tolerance for clock skew between the issuer and this node.
-const LEEWAY_SECONDS: f64 = 60.0;
-/// The end of the year 9999, in seconds since the Unix epoch. A later expiry is not a real date.
-const MAX_EXPIRY: f64 = 253_402_300_799.0;
 
 /// An external identity provider whose tokens are accepted.
 #[derive(Clone)]
@@ -55,24 +52,6 @@ impl fmt::Debug for ExternalIssuer {
     }
 }
 
-/// The claims that are checked here; `jsonwebtoken` checks `iss` and `aud`. Times are seconds since
-/// the Unix epoch and may have a fraction (RFC 7519, section 2).
-#[derive(Deserialize)]
-struct Claims {
-    sub: String,
-    exp: f64,
-    #[serde(default)]
-    nbf: f64,
-    #[serde(default)]
-    iat: f64,
-}
-
-/// The issuer claim, read before verification to select the key.
-#[derive(Deserialize)]
-struct UnverifiedClaims {
-    iss: String,
-}
-
 /// All configured external issuers and their cached keys.
 pub(crate) struct ExternalIssuers {
     entries: Vec<IssuerEntry>,
@@ -87,7 +66,7 @@ struct IssuerEntry {
 /// The most recently fetched public keys of an issuer.
 #[derive(Default)]
 struct JwksCache {
-    set: Option<JwkSet>,
+    keys: Arc<KeySet>,
     fetched_at: Option<Instant>,
 }
 
@@ -110,37 +89,18 @@ impl ExternalIssuers {
     /// Verifies a token from one of the configured external issuers. Returns `None` if the token is
     /// not valid. The name of the token's account is a hash of the `iss` and `sub` claims.
     pub(crate) async fn verify(&self, token: &str, now_ms: u64) -> Option<VerifiedToken> {
-        let payload = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
-        let UnverifiedClaims { iss } = serde_json::from_slice(&payload).ok()?;
-        let entry = self.entries.iter().find(|entry| entry.config.issuer == iss)?;
-        let header = jsonwebtoken::decode_header(token).ok()?;
-        let key = match (&entry.config.keys, header.alg) {
-            (IssuerKeys::Secret(secret), Algorithm::HS256) => {
-                DecodingKey::from_secret(secret.as_bytes()).ok()?
-            }
-            (IssuerKeys::Url(url), Algorithm::EdDSA | Algorithm::ES256 | Algorithm::RS256) => {
-                self.decoding_key(entry, url, header.kid.as_deref()).await?
-            }
-            _ => return None,
+        let issuer = &unverified_issuer(token)?;
+        let entry = self.entries.iter().find(|entry| entry.config.issuer == *issuer)?;
+        let (algorithms, keys, secret): (&[_], _, _) = match &entry.config.keys {
+            IssuerKeys::Secret(secret) => (&[Algorithm::HS256], Arc::default(), Some(&secret[..])),
+            IssuerKeys::Url(url) => (JWKS_ALGORITHMS, self.keys(entry, url, token).await, None),
         };
-        // It is safe to use the algorithm from the token's header, because the `match` above
-        // accepts only algorithms that fit the configured type of key.
-        let mut validation = Validation::new(header.alg);
-        validation.set_issuer(&[&entry.config.issuer]);
-        validation.set_audience(&[&entry.config.audience]);
-        // Require `iss` and `aud`. Otherwise `jsonwebtoken` would skip the check of a claim that is
-        // missing or has the wrong type.
-        validation.set_required_spec_claims(&["iss", "aud"]);
-        // Turn off the expiry check of `jsonwebtoken`. The code below checks the token's expiry
-        // against `now_ms`.
-        validation.validate_exp = false;
-        let Claims { sub, exp, nbf, iat } =
-            jsonwebtoken::decode::<Claims>(token, &key, &validation).ok()?.claims;
-        let now = (now_ms / 1000) as f64;
-        let is_within_validity = nbf.max(iat) <= now + LEEWAY_SECONDS && now < exp + LEEWAY_SECONDS;
-        (is_within_validity && exp <= MAX_EXPIRY && !sub.trim().is_empty()).then(|| VerifiedToken {
-            account: derive_account_name(&iss, &sub),
-            issued_at: iat as u64,
+        let audience = &entry.config.audience;
+        let verifier = Verifier { issuer, audience, algorithms, keys: &keys, secret };
+        let claims = verifier.verify(token, now_ms / 1000).ok()?;
+        Some(VerifiedToken {
+            account: derive_account_name(issuer, &claims.sub),
+            issued_at: claims.iat as u64,
             origin: TokenOrigin::External,
         })
     }
@@ -160,38 +120,29 @@ impl ExternalIssuers {
         Some(derive_account_name(only_issuer, text))
     }
 
-    /// Returns the issuer's key with `key_id`. Without an id, returns the issuer's key if there is
-    /// exactly one.
-    async fn decoding_key(
-        &self,
-        entry: &IssuerEntry,
-        url: &str,
-        key_id: Option<&str>,
-    ) -> Option<DecodingKey> {
+    /// Returns the issuer's keys. Fetches them again if they are old, or lack the key of `token`.
+    async fn keys(&self, entry: &IssuerEntry, url: &str, token: &str) -> Arc<KeySet> {
         let mut cache = entry.jwks.lock().await;
-        let find = |cache: &JwksCache| {
-            let set = cache.set.as_ref()?;
-            let key = match key_id {
-                Some(key_id) => set.find(key_id),
-                None => set.keys.first().filter(|_| set.keys.len() == 1),
-            };
-            DecodingKey::from_jwk(key?).ok()
-        };
-        let key = find(&cache);
-        let min_interval = if key.is_some() { JWKS_CACHE_TTL } else { MIN_JWKS_FETCH_INTERVAL };
-        if cache.fetched_at.is_some_and(|fetched_at| fetched_at.elapsed() < min_interval) {
-            return key;
-        }
-        cache.fetched_at = Some(Instant::now());
-        let request = Request::get(url).body(Full::<Bytes>::default()).ok()?;
-        match self.egress.send(request, JWKS_REQUEST_LIMITS).await {
-            Ok(response) => match serde_json::from_slice(response.body()) {
-                Ok(set) => cache.set = Some(set),
-                Err(_) => tracing::warn!("token issuer returned an invalid JWKS"),
-            },
+        let has_key = cache.keys.has_key_for(token);
+        let min_interval = if has_key { JWKS_CACHE_TTL } else { MIN_JWKS_FETCH_INTERVAL };
+        if cache.fetched_at.is_none_or(|fetched_at| fetched_at.elapsed() >= min_interval) {
+            cache.fetched_at = Some(Instant::now());
             // If the issuer's keys cannot be fetched, keep using the cached keys.
-            Err(error) => tracing::warn!(%error, "failed to fetch token issuer's JWKS"),
+            if let Some(keys) = self.fetch_keys(url).await {
+                cache.keys = Arc::new(keys);
+            }
         }
-        find(&cache)
+        Arc::clone(&cache.keys)
+    }
+
+    async fn fetch_keys(&self, url: &str) -> Option<KeySet> {
+        let request = Request::get(url).body(Full::<Bytes>::default()).ok()?;
+        let response = self.egress.send(request, JWKS_REQUEST_LIMITS).await;
+        let response = response
+            .inspect_err(|error| tracing::warn!(%error, "failed to fetch token issuer's JWKS"))
+            .ok()?;
+        serde_json::from_slice(response.body())
+            .inspect_err(|_| tracing::warn!("token issuer returned an invalid JWKS"))
+            .ok()
     }
 }
