@@ -51,6 +51,7 @@ pub(crate) fn start(
         router: Arc::clone(router),
         entities: entities.clone(),
         handlers: process.config.entity_handlers.clone(),
+        alarms: health.alarms.clone(),
         backup_barrier: Arc::clone(backup_barrier),
     };
     tasks.spawn_restarting("outbox-dispatcher", Arc::new(dispatcher), OutboxDispatcher::run);

@@ -10,8 +10,8 @@ use std::{sync::Arc, time::Duration};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use heliograph_cluster_api::{
     RelayError,
-    admin::IssueKind,
-    entities::{ChangeError, Entities, HandlerPanicked, HandlerRegistry},
+    admin::{AlarmKind, Alarms, IssueKind},
+    entities::{ChangeError, Entities, EntityKind, HandlerPanicked, HandlerRegistry},
 };
 use tokio::time::Instant;
 
@@ -30,6 +30,7 @@ use crate::{
         Command, CommandOutcome, EntityAddress, EntityCommand, ReceiveScope, RoutedMessage,
         entities::queries::{self, OutboxBatch},
     },
+    metadata::group_ids::group_of,
     model::ShardId,
     routing::ShardRouter,
     shard::backup_barrier::BackupBarrier,
@@ -65,6 +66,7 @@ pub(crate) struct OutboxDispatcher {
     pub(crate) router: Arc<ShardRouter>,
     pub(crate) entities: Entities,
     pub(crate) handlers: HandlerRegistry,
+    pub(crate) alarms: Alarms,
     pub(crate) backup_barrier: Arc<BackupBarrier>,
 }
 
@@ -113,6 +115,7 @@ impl OutboxDispatcher {
             Ok((handle, _)) => handle,
             Err(error) => {
                 queue.remove_shard(shard);
+                self.alarms.clear(AlarmKind::HandlerMissing, Some(group_of(shard).0));
                 if error == LeaderError::NotReady {
                     queue.postpone(shard, Instant::now());
                 }
@@ -295,9 +298,11 @@ impl OutboxDispatcher {
             let Some((seq, message)) = first.map_err(|_| JobError::Unavailable)? else {
                 return Ok(());
             };
-            // This release may have no handler for the entity kind. Leave the message for a leader
-            // with a newer release.
-            let handler = self.handlers.get(entity.id.kind).ok_or(JobError::Unavailable)?;
+            // Without a handler, leave the message for a leader with another build or release.
+            let Some(handler) = self.handlers.get(entity.id.kind) else {
+                self.report_missing_handler(shard, entity.id.kind);
+                return Err(JobError::Unavailable);
+            };
             let deadline = Instant::now() + STEP_TIMEOUT;
             let result =
                 self.entities.deliver_message(&entity.id, seq, &message, handler, deadline).await;
@@ -332,6 +337,16 @@ impl OutboxDispatcher {
             failures = 0;
         }
         Ok(())
+    }
+
+    /// Raises an alarm, which stays active until this node loses the shard's leader lease.
+    fn report_missing_handler(&self, shard: ShardId, EntityKind(kind): EntityKind) {
+        let detail = format!(
+            "This node has no handler for entities of kind {kind}, so their messages and timers \
+             wait. Run a build with the same release and Cargo features (mesh, mosaic) as the \
+             build that stored these entities."
+        );
+        self.alarms.raise(AlarmKind::HandlerMissing, Some(group_of(shard).0), detail);
     }
 
     async fn move_to_dead_letters(

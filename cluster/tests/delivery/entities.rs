@@ -6,14 +6,15 @@
 use std::{cell::Cell, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use heliograph_cluster::machine::{
-    Command, EntityAddress, EntityChange, EntityCommand, OutboxEpoch, RoutedMessage,
+use heliograph_cluster::{
+    Node,
+    machine::{Command, EntityAddress, EntityChange, EntityCommand, OutboxEpoch, RoutedMessage},
 };
 use heliograph_cluster_api::{
     Feature, SUPPORTED_FEATURES,
     admin::{
-        AdminCommand, AdminError, ClusterAdmin, DeadLetterAction, IssueKind, PendingIssues,
-        UpgradeStatus,
+        AdminCommand, AdminError, AlarmKind, ClusterAdmin, DeadLetterAction, IssueKind,
+        PendingIssues, UpgradeStatus,
     },
     entities::{
         ChangeCause, ChangeError, Entities, EntityError, EntityHandler, EntityId, EntityKind,
@@ -23,6 +24,7 @@ use heliograph_cluster_api::{
     model::DeviceId,
 };
 use heliograph_testkit::{eventually, secs};
+use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
@@ -208,6 +210,48 @@ fn sim_failing_message_does_not_block_other_entities() {
             started.elapsed() > Duration::from_secs(1),
             "the failing message should be retried before it is dead-lettered"
         );
+    });
+}
+
+/// A node has no handlers for the entities of a protocol that its build omits.
+#[test]
+fn sim_message_without_handler_raises_alarm_and_waits_for_another_leader() {
+    simulate(1, |seed| async move {
+        let mut cluster = Cluster::start(seed).await;
+        cluster.handlers = HandlerRegistry::default();
+        for index in 0..NODES {
+            cluster.stop(index).await;
+            cluster.start_node(index).await;
+            cluster.wait_until_ready().await;
+        }
+        let entities = cluster.node(0).entities();
+        let post = |rows: &mut Transaction<'_>| {
+            rows.send_to_entity(&list("waiting"), &1_i64);
+            Ok::<_, TxnError>(())
+        };
+        let key = entities.new_idempotency_key();
+        entities.transact(&list("teller"), key, deadline(), post).await.unwrap();
+        // A message that its handler rejects would be dead-lettered after 3 s.
+        tokio::time::sleep(secs(30)).await;
+        let issues = cluster.node(0).admin().pending_issues(deadline()).await.unwrap();
+        assert_eq!(issues, PendingIssues::default());
+        let has_alarm = |node: &Node| node.alarms().is_active(AlarmKind::HandlerMissing);
+        let leader = (0..NODES).find(|index| has_alarm(cluster.node(*index))).unwrap();
+
+        cluster.handlers = handlers();
+        for index in (0..NODES).filter(|index| *index != leader) {
+            cluster.stop(index).await;
+            cluster.start_node(index).await;
+            cluster.wait_until_ready().await;
+        }
+        cluster.fabric.isolate(NodeId(leader as u16 + 1));
+        let entities = cluster.node((leader + 1) % NODES).entities();
+        eventually("another leader delivers the message", secs(30), async || {
+            read_numbers(&entities, &list("waiting")).await == [1]
+        })
+        .await;
+        let is_cleared = async || !cluster.running_nodes().any(has_alarm);
+        eventually("the alarm is cleared", secs(30), is_cleared).await;
     });
 }
 

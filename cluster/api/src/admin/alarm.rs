@@ -42,6 +42,9 @@ pub enum AlarmKind {
     NodeBlocked,
     /// The node rejects new data or postpones snapshots, because it lacks disk space or inodes.
     DiskSpace,
+    /// The leader of a shard has no code for some of the shard's entity messages, for example
+    /// because the node was built without a protocol. The messages wait.
+    HandlerMissing,
     /// An alarm kind that was added in a newer release, so this release does not know it.
     #[serde(other)]
     Unknown,
@@ -62,6 +65,7 @@ impl AlarmKind {
         "mosaic-storage-full",
         "node-blocked",
         "disk-space",
+        "handler-missing",
     ];
 
     /// Returns the name that status, logs and the metric's `kind` label use.

@@ -6,7 +6,9 @@ use heliograph_cluster::{
     CheckpointConfig, Config, InitialMember, Node, SUPPORTED_FEATURES, Stores, Topology, machine,
     model::ShardId,
 };
-use heliograph_cluster_api::{Clock, Entropy, Env, Relay, model::DeviceId};
+use heliograph_cluster_api::{
+    Clock, Entropy, Env, Relay, entities::HandlerRegistry, model::DeviceId,
+};
 use heliograph_storage::{
     GroupId, Keyring, LogPosition, LogStore as _, MemoryBlobDisk, MemoryBlobStore, MemoryLog,
     MemoryLogDisk, MemorySnapshotDisk, MemorySnapshots, MemoryStateDisk, MemoryStore,
@@ -66,6 +68,8 @@ pub(crate) struct Cluster {
     bulk_faults: BulkLaneFaults,
     /// Feature bits that each node announces from its next start.
     pub(crate) features: Vec<u64>,
+    /// The entity handlers that each node has from its next start.
+    pub(crate) handlers: HandlerRegistry,
     /// Simulated free space of each node's disk.
     pub(crate) disk_space: Vec<Arc<FakeDiskSpace>>,
     /// Delay added to each read of the Raft log. A change affects only nodes that are started
@@ -120,6 +124,7 @@ impl Cluster {
             checkpoint,
             bulk_faults: bulk_faults.clone(),
             features: vec![features; NODES],
+            handlers: handlers(),
             disk_space: (0..NODES).map(|_| Arc::default()).collect(),
             log_read_delay: Duration::ZERO,
             tracing: None,
@@ -147,7 +152,7 @@ impl Cluster {
         config.host = self.disk_space[index].clone();
         config.min_free_disk_bytes = FakeDiskSpace::MIN_FREE_BYTES;
         config.client_url = Some(Self::client_url(index));
-        config.entity_handlers = handlers();
+        config.entity_handlers = self.handlers.clone();
         config.features = self.features[index];
         config.tracer = self.tracing.as_ref().map(|(ratio, spans)| spans.tracer(index, *ratio));
         let rng = SmallRng::seed_from_u64(self.seed * 100 + index as u64);
