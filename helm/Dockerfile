@@ -2,7 +2,7 @@
 FROM rust:1-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN cargo build --profile dist --locked --no-default-features --features heliograph-node/jemalloc \
+RUN cargo build --profile dist --locked --no-default-features --features heliograph-node/dist \
       -p heliograph-node -p heliograph-chaos-tests --bin heliograph --bin chaos \
  && strip target/dist/heliograph target/dist/chaos \
  && .ci/image target/dist/heliograph /image target/dist/chaos

@@ -79,7 +79,7 @@ fn build(directory: &Path, target: &Path, workspace: &Path) -> Result<()> {
     // The directory is named after the Cargo profile, except for the default `dev` profile.
     let profile: &[&str] = match directory.file_name().and_then(|name| name.to_str()) {
         Some("release") => &["--release"],
-        Some("dist") => &["--profile", "dist", "--no-default-features", "--features", "jemalloc"],
+        Some("dist") => &["--profile", "dist", "--no-default-features", "--features", "dist"],
         _ => &[],
     };
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());

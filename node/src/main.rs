@@ -4,6 +4,7 @@
 //! - [`serve`]: runs one node of a cluster.
 //! - [`config`]: the configuration file of `serve`.
 //! - [`frontends`]: builds the protocol frontends from the configuration.
+//! - [`features`]: the protocols that a build can omit.
 //! - [`data_dir`]: the layout and locking of the data directory.
 //! - [`server_dir`]: the additional files in the data directory of `serve --domain`.
 //! - [`pki`]: certificate authorities and certificates.
@@ -12,14 +13,19 @@
 //!
 //! Every failure becomes an [`exit::ExitError`], which holds an error message and an exit code.
 
+// Only a build with all protocols uses every shared helper, so only that build reports unused code.
+#![cfg_attr(not(all(feature = "mesh", feature = "mosaic")), allow(dead_code, unused_imports))]
+
 mod cli;
 mod clock;
 mod cluster_id;
 mod config;
 #[cfg(test)]
+#[cfg(all(feature = "mesh", feature = "mosaic"))]
 mod cpu_budget_tests;
 mod data_dir;
 mod exit;
+mod features;
 mod frontends;
 mod fs_util;
 mod pki;
@@ -61,7 +67,6 @@ fn run(command: Command) -> Result<(), ExitError> {
     match command {
         Command::Serve(args) => cli::one_server::run(&args),
         Command::Dev(args) => cli::dev::run(&args),
-        Command::Radio(args) => cli::radio::run(&args),
         Command::InitTls(args) => cli::init_tls::run(&args),
         Command::Send(args) => cli::client::send::run(&args),
         Command::Receive(args) => cli::client::receive::run(&args),
@@ -77,7 +82,11 @@ fn run(command: Command) -> Result<(), ExitError> {
         Command::Cluster(args) => cli::cluster::run(&args),
         Command::Top(args) => cli::cluster::top::run(&args.admin),
         Command::Devices(args) => cli::devices::run(&args),
+        #[cfg(feature = "mesh")]
+        Command::Radio(args) => cli::radio::run(&args),
+        #[cfg(feature = "mesh")]
         Command::Mesh(args) => cli::mesh::run(&args),
+        #[cfg(feature = "mosaic")]
         Command::Mosaic(args) => cli::mosaic::run(&args),
         Command::Config(ConfigCommand::Schema) => {
             cli::generate::print_config_schema();

@@ -12,6 +12,8 @@
 //!   peers.
 //! - [`BlobStore`]: chunks of data that is too large for a row.
 //!
+//! The Cargo feature `test-util` adds an in-memory version of each store.
+//!
 //! The public modules are [`metrics`], which describes the crate's metrics, and [`injected_bug`],
 //! which holds deliberate bugs for testing the chaos checkers.
 //!
@@ -69,7 +71,7 @@ mod test_rng;
 
 pub use blobs::{
     BLOB_KEY_BYTES, BlobId, BlobKey, BlobStore, Checksum, FileBlobStore, MAX_BLOB_CHUNK_BYTES,
-    MemoryBlobDisk, MemoryBlobStore, checksum_of, compute_root_checksum,
+    checksum_of, compute_root_checksum,
 };
 pub use encryption::{
     KeyEntropy, KeyStatus, Keyring, MemoryKeyDisk, RetirementProgress, WrappingKeys,
@@ -79,20 +81,25 @@ pub use log::{
     Corruption, DEFAULT_SEGMENT_BYTES, LogExpectations, MAX_APPEND_BYTES, MAX_SEGMENT_BYTES,
     MAX_VOTE_BYTES, MIN_SEGMENT_BYTES, RecoveryReport, SegmentLog, SegmentLogConfig, TornWrite,
     inspect_log,
-    memory::{MemoryLog, MemoryLogDisk, WriteNotifier},
     store::{GroupLogState, LogEntry, LogPosition, LogStore, StoreHealth, WriteCallback},
 };
 pub use rows::{MAX_VALUE_BYTES, MemoryRows, RowsRead, RowsWrite};
 pub use scrub::ScrubStep;
 pub use snapshot::{
-    FileSnapshots, MAX_SNAPSHOT_CHUNK_BYTES, MemorySnapshotDisk, MemorySnapshots, SnapshotInfo,
-    SnapshotReceiver, SnapshotReport, SnapshotStore, inspect_snapshots,
+    FileSnapshots, MAX_SNAPSHOT_CHUNK_BYTES, SnapshotInfo, SnapshotReceiver, SnapshotReport,
+    SnapshotStore, inspect_snapshots,
 };
 pub use state::{
-    CrashOutcome, GroupReadGuard, GroupState, GroupStateReport, GroupWriteGuard, Lookup,
-    MAX_BATCH_BYTES, MAX_KEY_BYTES, MemoryStateDisk, MemoryStore, PendingCheckpoint, SledConfig,
-    SledStore, StateInspection, StateOpenOutcome, StateStore, StoreKeyRange, inspect_state,
-    log_expectations,
+    GroupReadGuard, GroupState, GroupStateReport, GroupWriteGuard, Lookup, MAX_BATCH_BYTES,
+    MAX_KEY_BYTES, PendingCheckpoint, SledConfig, SledStore, StateInspection, StateOpenOutcome,
+    StateStore, StoreKeyRange, inspect_state, log_expectations,
+};
+#[cfg(feature = "test-util")]
+pub use {
+    blobs::{MemoryBlobDisk, MemoryBlobStore},
+    log::memory::{MemoryLog, MemoryLogDisk, WriteNotifier},
+    snapshot::{MemorySnapshotDisk, MemorySnapshots},
+    state::{CrashOutcome, MemoryStateDisk, MemoryStore},
 };
 
 use serde::{Deserialize, Serialize};

@@ -43,7 +43,7 @@ pub trait RowsWrite: RowsRead {
     fn take(&mut self, key: &[u8]) -> Result<Option<Bytes>, Error>;
 }
 
-/// In-memory rows for testing state machines without a store.
+/// Rows in memory, for running a state machine without a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemoryRows {
     rows: BTreeMap<Bytes, Bytes>,

@@ -5,7 +5,8 @@
 //! one. Both pass the same contract tests.
 //!
 //! - [`quic`]: the production network, over QUIC with mutual TLS.
-//! - [`sim`]: a deterministic network for tests, with crashes and partitions.
+//! - `sim`: a deterministic network for tests, with crashes and partitions. It needs the Cargo
+//!   feature `test-util`.
 //! - [`identity`]: the certificates that identify nodes.
 //! - [`metrics`]: the transport's metrics.
 //!
@@ -67,6 +68,7 @@ pub mod metrics;
 mod network;
 mod protocol;
 pub mod quic;
+#[cfg(feature = "test-util")]
 pub mod sim;
 mod tripwire;
 
@@ -77,4 +79,5 @@ pub use network::{
 };
 pub use protocol::{Capabilities, MAX_PROTOCOL, MIN_PROTOCOL, PeerInfo, ProtocolRange};
 pub use quic::{BindError, QuicConfig, QuicLimits, QuicNetwork};
+#[cfg(feature = "test-util")]
 pub use sim::{SimConfig, SimFabric, SimNetwork};

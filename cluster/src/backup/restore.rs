@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use heliograph_cluster_api::admin::DesiredState;
 use heliograph_storage::{
-    BlobStore, GroupId, GroupState, MAX_SNAPSHOT_CHUNK_BYTES, MemoryStateDisk, MemoryStore,
+    BlobStore, GroupId, GroupState, MAX_SNAPSHOT_CHUNK_BYTES, MemoryRows, RowsWrite as _,
     SnapshotInfo, SnapshotStore,
 };
 use heliograph_transport::NodeId;
@@ -165,12 +165,12 @@ impl RestorePlan {
             ));
         }
         let info = find_snapshot(&manifest.groups[0], backup)?;
-        let rows =
-            GroupState::open(Arc::new(MemoryStore::open(&MemoryStateDisk::new())), METADATA_GROUP);
-        let rows = rows.map_err(map_storage_error(METADATA_GROUP))?;
-        backup.install(&rows, &info).map_err(map_storage_error(METADATA_GROUP))?;
+        let mut rows = MemoryRows::default();
+        backup
+            .for_each_row(&info, &mut |key, value| rows.put(key, value.to_vec().into()))
+            .map_err(map_storage_error(METADATA_GROUP))?;
         let machine =
-            MetadataStateMachine::load(&rows.read()).map_err(map_storage_error(METADATA_GROUP))?;
+            MetadataStateMachine::load(&rows).map_err(map_storage_error(METADATA_GROUP))?;
         let old = machine.topology().cloned();
         let old = old.ok_or_else(|| {
             corrupt_error(METADATA_GROUP, "the snapshot contains no cluster metadata")
@@ -311,7 +311,7 @@ mod tests {
     use heliograph_cluster_api::admin::BackupSnapshot;
     use heliograph_storage::{
         Keyring, MemoryBlobDisk, MemoryBlobStore, MemoryLog, MemoryLogDisk, MemorySnapshotDisk,
-        MemorySnapshots, RowsRead as _, RowsWrite as _,
+        MemorySnapshots, MemoryStateDisk, MemoryStore, RowsRead as _,
     };
 
     use super::*;

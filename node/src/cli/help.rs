@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use clap::{Command, builder::StyledStr};
+use clap::Command;
 
 /// The headings in `heliograph --help`, each with the subcommands that are listed under it, in
 /// display order.
@@ -210,10 +210,13 @@ fn root_template(root: &Command) -> String {
     for (heading, names) in GROUPS {
         let _ = writeln!(template, "\n{header}{heading}:{header:#}");
         for name in names {
-            // The lookup finds no `help` subcommand, because clap adds it only when parsing the
-            // command line. Use a fixed description for it.
-            let about = root.find_subcommand(name).and_then(Command::get_about);
-            let about = about.map_or("Print the help of a command".into(), StyledStr::to_string);
+            let about = match root.find_subcommand(name).and_then(Command::get_about) {
+                Some(about) => about.to_string(),
+                // Clap adds this subcommand only when it parses the command line.
+                None if *name == "help" => "Print the help of a command".into(),
+                // This build omits the command's protocol.
+                None => continue,
+            };
             let _ = writeln!(template, "  {literal}{name:width$}{literal:#}  {about}");
         }
     }
@@ -287,6 +290,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(all(feature = "mesh", feature = "mosaic"))]
     fn every_visible_command_is_in_one_group() {
         let mut root = command();
         root.build();
@@ -320,6 +324,7 @@ mod tests {
     /// text may quote only the name of a command. If the text includes any argument, it must
     /// include all required arguments.
     #[test]
+    #[cfg(all(feature = "mesh", feature = "mosaic"))]
     fn commands_quoted_in_messages_parse() {
         let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let dirs = ["api", "cluster", "node", "storage", "transport"];

@@ -15,11 +15,15 @@ pub(crate) mod generate;
 mod help;
 pub(crate) mod init_tls;
 pub(crate) mod kubernetes;
+#[cfg(feature = "mesh")]
 pub(crate) mod mesh;
+#[cfg(feature = "mosaic")]
 pub(crate) mod mosaic;
 pub(crate) mod one_server;
+#[cfg(feature = "mesh")]
 pub(crate) mod radio;
 #[cfg(test)]
+#[cfg(all(feature = "mesh", feature = "mosaic"))]
 mod reference;
 mod runtime;
 pub(crate) mod state_digest;
@@ -39,9 +43,6 @@ use crate::{
         generate::{CompletionsArgs, ConfigCommand, ManPagesArgs},
         init_tls::InitTlsArgs,
         kubernetes::KubernetesCommand,
-        mesh::MeshArgs,
-        mosaic::MosaicArgs,
-        radio::RadioArgs,
         state_digest::StateDigestArgs,
         verify::VerifyArgs,
     },
@@ -73,7 +74,8 @@ pub(crate) enum Command {
     /// Run a local cluster for development and evaluation (default command)
     Dev(DevArgs),
     /// Simulate a Meshtastic radio to test the mesh gateway without hardware
-    Radio(RadioArgs),
+    #[cfg(feature = "mesh")]
+    Radio(radio::RadioArgs),
     /// Generate the certificate authorities and TLS certificates for a cluster
     InitTls(InitTlsArgs),
     /// Send a message and wait until the cluster accepts it
@@ -87,7 +89,8 @@ pub(crate) enum Command {
     /// Link devices so that each receives copies of the other's messages
     Link(LinkArgs),
     /// Publish, read and moderate Mosaic records
-    Mosaic(MosaicArgs),
+    #[cfg(feature = "mosaic")]
+    Mosaic(mosaic::MosaicArgs),
     /// Create and use recovery codes for a lost device
     Recovery(RecoveryArgs),
     /// Check a stopped node's data for corruption, without modifying it
@@ -105,7 +108,8 @@ pub(crate) enum Command {
     /// Manage client devices: invite them to register, ban them, or change their quotas
     Devices(DevicesArgs),
     /// Manage Meshtastic gateways and the plans of web users
-    Mesh(MeshArgs),
+    #[cfg(feature = "mesh")]
+    Mesh(mesh::MeshArgs),
     /// Save and select the clusters that commands connect to
     #[command(subcommand)]
     Context(ContextCommand),

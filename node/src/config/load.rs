@@ -14,6 +14,7 @@ use super::{
     schema::{KEYS, Key, to_text},
     validate,
 };
+use crate::features;
 
 /// Prefix of the environment variables that override configuration keys.
 const ENV_PREFIX: &str = "HELIOGRAPH_";
@@ -168,6 +169,13 @@ impl EnvOverride {
 fn describe_error(error: &figment::Error, values: &Json) -> (String, String) {
     let path = error.path.join(".");
     match &error.kind {
+        Kind::UnknownField(section, _) if *section == path && features::is_omitted(section) => {
+            let problem = format!(
+                "this binary was built without the Cargo feature `{section}`; remove the \
+                 `{section}` settings, or use a build with that feature"
+            );
+            (path, problem)
+        }
         Kind::UnknownField(field, expected) => {
             // The path in the error may or may not end with the unknown key. Remove the key if it
             // is there, to get the name of the section.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 
 use super::DurationText;
-use crate::frontends::{ChannelConfig, Plan, WebAccess};
+use crate::frontends::mesh::{ChannelConfig, Plan, WebAccess};
 
 /// Settings for the Meshtastic frontend.
 #[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]

@@ -8,11 +8,14 @@
 pub(crate) mod drift;
 mod load;
 mod location;
-mod mesh;
-mod mosaic;
+#[cfg(feature = "mesh")]
+pub(crate) mod mesh;
+#[cfg(feature = "mosaic")]
+pub(crate) mod mosaic;
 mod network;
 mod oidc;
 #[cfg(test)]
+#[cfg(all(feature = "mesh", feature = "mosaic"))]
 mod reference;
 mod schema;
 mod storage;
@@ -22,7 +25,7 @@ mod tests;
 mod validate;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
     time::Duration,
@@ -36,13 +39,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 
-use self::network::{Listener, OutboundSection, ProxyProtocolSection};
+use self::network::{OutboundSection, ProxyProtocolSection};
 use crate::frontends::OperatorInfo;
 
 pub(crate) use self::{
     load::load,
-    mesh::{BillingSection, ChannelSection, IssuerSection, MeshSection},
-    mosaic::MosaicSection,
     oidc::OidcSection,
     schema::SCHEMA,
     storage::StorageSection,
@@ -104,11 +105,13 @@ pub(crate) struct Config {
     #[serde(default)]
     pub(crate) push: PushSection,
     /// Settings for the Meshtastic frontend. See [Radios](../guides/meshtastic.md).
+    #[cfg(feature = "mesh")]
     #[serde(default)]
-    pub(crate) mesh: MeshSection,
+    pub(crate) mesh: mesh::MeshSection,
     /// Settings for the [Mosaic frontend](./mosaic.md).
+    #[cfg(feature = "mosaic")]
     #[serde(default)]
-    pub(crate) mosaic: MosaicSection,
+    pub(crate) mosaic: mosaic::MosaicSection,
     /// The initial limits for clients. To change a limit in an existing cluster, run
     /// `heliograph cluster set`. See the [guide to limits](../guides/abuse.md).
     #[serde(default)]
@@ -186,7 +189,9 @@ impl Config {
             ("admin.listen", self.admin.token_file.as_ref().map(|_| self.admin.listen)),
             ("health.listen", self.health.listen),
             ("acme.http-listen", self.acme.http_listen.filter(|_| !self.acme.names.is_empty())),
+            #[cfg(feature = "mesh")]
             ("mesh.listen", self.mesh.listen),
+            #[cfg(feature = "mosaic")]
             ("mosaic.listen", self.mosaic.listen),
         ];
         addresses.into_iter().filter_map(|(key, address)| Some((key, address?))).collect()
@@ -198,7 +203,9 @@ impl Config {
         let optional = [
             &mut self.health.listen,
             &mut self.acme.http_listen,
+            #[cfg(feature = "mesh")]
             &mut self.mesh.listen,
+            #[cfg(feature = "mosaic")]
             &mut self.mosaic.listen,
         ];
         for address in required.into_iter().chain(optional.into_iter().flatten()) {
@@ -210,14 +217,9 @@ impl Config {
 
     /// Returns the PROXY protocol settings for the server.
     pub(crate) fn proxy_protocol_config(&self) -> ProxyProtocolConfig {
-        let listeners =
-            self.proxy_protocol.listeners.iter().filter_map(|listener| match listener {
-                Listener::Client => Some(self.client.listen),
-                Listener::Acme => self.acme.http_listen,
-                Listener::Mesh => self.mesh.listen,
-                Listener::Mosaic => self.mosaic.listen,
-                Listener::Admin => self.admin.token_file.as_ref().map(|_| self.admin.listen),
-            });
+        let addresses = BTreeMap::from_iter(self.listen_addresses());
+        let listeners = self.proxy_protocol.listeners.iter();
+        let listeners = listeners.filter_map(|listener| addresses.get(listener.key()).copied());
         ProxyProtocolConfig {
             trusted_networks: self.proxy_protocol.trusted_networks.clone(),
             listeners: listeners.collect(),

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 
 use super::{DurationText, Size};
-use crate::frontends::{FailurePolicy, InboxPolicy, StorageLimits, UserPolicy};
+use crate::frontends::mosaic::{FailurePolicy, InboxPolicy, StorageLimits, UserPolicy};
 
 /// Settings for the Mosaic frontend.
 #[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]

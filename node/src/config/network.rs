@@ -39,6 +39,19 @@ pub(crate) enum Listener {
     Admin,
 }
 
+impl Listener {
+    /// Returns the configuration key of the listener's address.
+    pub(super) fn key(self) -> &'static str {
+        match self {
+            Self::Client => "client.listen",
+            Self::Acme => "acme.http-listen",
+            Self::Mesh => "mesh.listen",
+            Self::Mosaic => "mosaic.listen",
+            Self::Admin => "admin.listen",
+        }
+    }
+}
+
 /// Settings for outgoing requests.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]

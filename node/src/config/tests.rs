@@ -66,6 +66,7 @@ fn host_without_ipv6_replaces_only_the_ipv6_wildcard() {
 }
 
 #[test]
+#[cfg(feature = "mosaic")]
 fn proxy_protocol_covers_the_admin_port_only_on_request() {
     let text = format!(
         "{}[admin]\ntoken-file = \"n.key\"\n[mosaic]\nlisten = \"[::]:1320\"\n[proxy-protocol]\n",
@@ -320,6 +321,7 @@ fn string_from_environment_may_look_like_another_type() {
 }
 
 #[test]
+#[cfg(feature = "mesh")]
 fn mesh_paths_are_relative_to_configuration_file() {
     let mesh = "[mesh]\nchannel-key-file = 'k'\n\
                 [[mesh.issuers]]\nissuer = 'a'\naudience = 'b'\nsecret-file = 's'\n";
@@ -406,9 +408,6 @@ fn invalid_optional_sections_are_rejected_with_fix() {
         ("[calls]\nstun-urls = [\"t:1\"]\n", "`calls.stun-urls` must be addresses such"),
         ("timestamp-skew = \"2days\"\n", "`client.timestamp-skew` must be a duration"),
         ("[calls]\nturn-urls = [\"turn:t\"]\n", "requires `calls.turn-secret-file`"),
-        ("[mosaic]\nroles = []\n", "`mosaic.roles` must include at least one of"),
-        ("[mosaic]\ninbox = \"private\"\n", "`mosaic.inbox` must be"),
-        ("[mosaic]\nurls = [\"https://a.org\"]\n", "`mosaic.urls` must be URLs"),
         ("[acme]\nnames = [\"a.org\"]\n", "and `client.certificate-file` are both set"),
         ("[log]\nlevel = \"loud=very\"\n", "`log.level` must be a level, or a filter"),
         ("[log]\nlevel = \"warning\"\n", "`log.level` must be a level, or a filter"),
@@ -421,19 +420,17 @@ fn invalid_optional_sections_are_rejected_with_fix() {
 }
 
 #[test]
-fn frontend_limits_out_of_range_are_rejected() {
+#[cfg(feature = "mosaic")]
+fn invalid_mosaic_values_are_rejected_with_fix() {
     let cases = [
-        (
-            minimal_config() + "[mosaic]\ndisk-share = 101\n",
-            "`101`: `mosaic.disk-share` must be from 0 to 100",
-        ),
-        (
-            minimal_config() + "[mosaic]\nanonymous-retention = \"0s\"\n",
-            "`mosaic.anonymous-retention`",
-        ),
+        ("[mosaic]\nroles = []\n", "`mosaic.roles` must include at least one of"),
+        ("[mosaic]\ninbox = \"private\"\n", "`mosaic.inbox` must be"),
+        ("[mosaic]\nurls = [\"https://a.org\"]\n", "`mosaic.urls` must be URLs"),
+        ("[mosaic]\ndisk-share = 101\n", "`101`: `mosaic.disk-share` must be from 0 to 100"),
+        ("[mosaic]\nanonymous-retention = \"0s\"\n", "`mosaic.anonymous-retention`"),
     ];
     for (text, expected) in cases {
-        let error = load_error(&text);
+        let error = load_error(&(minimal_config() + text));
         assert!(error.contains(expected), "{error}\n(expected: {expected})");
     }
 }

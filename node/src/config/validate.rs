@@ -7,7 +7,6 @@ use std::{
 };
 
 use heliograph_cluster_api::{SettingError, settings::Definition};
-use heliograph_mosaic_wire::{MAX_BOOTSTRAP_BYTES, format_server_urls};
 
 use super::{
     ClientTls, Config,
@@ -163,6 +162,7 @@ pub(super) fn validate(config: &Config) -> Result<(), ValidationError> {
     validate_certificates(config)?;
     validate_client(config)?;
     validate_settings(config)?;
+    #[cfg(feature = "mosaic")]
     validate_mosaic(config)?;
     if let Some(url) = &config.traces.collector_url {
         require(
@@ -308,7 +308,10 @@ fn validate_settings(config: &Config) -> Result<(), ValidationError> {
     Ok(())
 }
 
+#[cfg(feature = "mosaic")]
 fn validate_mosaic(config: &Config) -> Result<(), ValidationError> {
+    use heliograph_mosaic_wire::{MAX_BOOTSTRAP_BYTES, format_server_urls};
+
     if config.mosaic.roles.is_empty() {
         return Err(ValidationError::MosaicRoles);
     }

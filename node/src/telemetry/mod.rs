@@ -18,7 +18,7 @@ use tracing_subscriber::{
 
 use crate::{
     config::{LogFormat, LogSection, parse_log_filter},
-    frontends::LONG_DURATION_HISTOGRAMS,
+    frontends::long_duration_histograms,
 };
 
 /// Interval at which the metrics recorder aggregates histogram samples. Without this, the samples
@@ -98,7 +98,7 @@ pub(crate) fn init_metrics() -> Result<PrometheusHandle, BuildError> {
         .set_buckets(&COUNT_BUCKETS)?
         .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &DURATION_BUCKETS)?
         .set_buckets_for_metric(Matcher::Suffix("_bytes".to_owned()), &SIZE_BUCKETS)?;
-    for name in LONG_DURATION_HISTOGRAMS {
+    for name in long_duration_histograms() {
         // These histograms get the buckets for long durations, because a rule for a metric's full
         // name overrides the rule for the `_seconds` suffix.
         builder = builder

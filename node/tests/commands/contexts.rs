@@ -62,6 +62,7 @@ fn commands_find_only_the_users_running_dev_cluster() {
     user.assert_prints("receive --ack", "from \"bob\": hi\n");
     user.assert_refuses("send carol hello", "\"carol\", which is not a contact");
     user.assert_prints("devices show bob", "bob");
+    #[cfg(feature = "mosaic")]
     user.assert_prints("mosaic publish --key-file me.key hello", "accepted");
     User::new().assert_refuses("send bob hello", "no cluster specified");
 
@@ -72,7 +73,12 @@ fn commands_find_only_the_users_running_dev_cluster() {
     user.assert_prints(get, "encrypted by \"alice\"");
 
     let (_second, second_node) = user.start_dev("two");
-    for line in ["send bob hello", "cluster settings", "radio"] {
+    for line in [
+        "send bob hello",
+        "cluster settings",
+        #[cfg(feature = "mesh")]
+        "radio",
+    ] {
         user.assert_refuses(line, "several development clusters are running");
     }
     user.assert_prints("context show --data-dir one", &node.url);
@@ -138,6 +144,7 @@ fn saved_context_provides_options_only_for_its_own_cluster() {
     user.assert_refuses("devices list --token-file data/admin-token", "add --context work");
     user.assert_refuses("receive --device erin --key-file erin.key", "add --context work");
     user.assert_prints("receive --device erin --key-file erin.key --context work", "");
+    #[cfg(feature = "mesh")]
     user.assert_refuses("radio", "context \"work\" has no settings for this command");
     user.assert_refuses("receive --context wrok", "context \"wrok\" does not exist");
 

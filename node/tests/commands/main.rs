@@ -1,6 +1,8 @@
 //! End-to-end tests that run the `heliograph` binary as real processes.
 
 #![allow(clippy::unwrap_used, reason = "test helpers report failure by panicking")]
+// Only a build with all protocols uses every shared helper, so only that build reports unused code.
+#![cfg_attr(not(all(feature = "mesh", feature = "mosaic")), allow(unused))]
 
 mod admin;
 mod api_spec;
@@ -9,10 +11,13 @@ mod contexts;
 mod data_leaks;
 mod dev;
 mod interop;
+#[cfg(feature = "mesh")]
 mod mesh;
 mod mosa;
+#[cfg(feature = "mosaic")]
 mod mosaic;
 mod one_server;
+mod optional_protocols;
 mod security;
 mod storage;
 mod support;

@@ -1,5 +1,5 @@
 //! Checks that `cargo run`, `cargo test` and `cargo test -p CRATE` enable the same dependency
-//! features, so that each dependency is built once.
+//! features, so that each dependency is built once. Also checks what the other builds leave out.
 
 use std::{collections::BTreeSet, process::Command};
 
@@ -14,9 +14,7 @@ fn resolved_dependencies(args: &[&str]) -> BTreeSet<String> {
         .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let text = String::from_utf8(output.stdout).unwrap();
-    // Skip workspace crates, because only third-party dependencies need unified features.
-    let lines = text.lines().filter(|line| !line.starts_with("heliograph-"));
-    lines.map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+    text.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
 }
 
 #[test]
@@ -39,8 +37,9 @@ fn dependencies_have_same_features_in_every_build() {
         let rebuilt: Vec<_> = used.iter().filter(is_rebuilt).collect();
         assert!(
             rebuilt.is_empty(),
-            "{label} rebuilds these dependencies. Run `cargo hakari generate` (see \
-             .cargo/workspace-hack/Cargo.toml): {rebuilt:#?}"
+            "{label} rebuilds these dependencies. For third-party crates, run `cargo hakari \
+             generate` (see .cargo/workspace-hack/Cargo.toml). For workspace crates, enable the \
+             missing features in Cargo.toml: {rebuilt:#?}"
         );
     };
     assert_unified("cargo run", &[], "normal");
@@ -49,13 +48,42 @@ fn dependencies_have_same_features_in_every_build() {
     }
 }
 
+/// Returns the lines of `cargo tree` for a program that contain any of `words`.
+fn program_dependencies(args: &[&str], words: &[&str]) -> Vec<String> {
+    let dependencies = resolved_dependencies(&[args, &["--edges", "normal"]].concat());
+    // Remove the paths of workspace crates, which could contain any word.
+    let lines = dependencies.into_iter().map(|line| line.replace(&repository_root(), ""));
+    lines.filter(|line| words.iter().any(|word| line.contains(word))).collect()
+}
+
+fn repository_root() -> String {
+    env!("CARGO_MANIFEST_DIR").trim_end_matches("node").to_owned()
+}
+
 #[test]
-fn release_build_has_no_test_features() {
-    let has_test_util = |args: &[&str]| {
-        let dependencies = resolved_dependencies(&[args, &["--edges", "normal"]].concat());
-        dependencies.iter().any(|line| line.starts_with("tokio ") && line.contains("test-util"))
-    };
-    assert!(has_test_util(&[]), "the development build should share tokio with the tests");
-    assert!(!has_test_util(&["--no-default-features"]));
-    assert!(!has_test_util(&["--package", "heliograph-bridge"]));
+fn released_programs_have_no_test_doubles() {
+    let doubles = |args: &[&str]| program_dependencies(args, &["test-util", "heliograph-testkit"]);
+    let development = doubles(&[]).join("\n");
+    for name in ["tokio ", "heliograph-storage ", "heliograph-transport "] {
+        assert!(development.contains(name), "{name}should be shared with the tests: {development}");
+    }
+    // `.ci/dist` builds these two packages together, which unifies their features.
+    let release = "--no-default-features -p heliograph-node -p heliograph-chaos-tests \
+        --features heliograph-node/dist";
+    assert_eq!(doubles(&Vec::from_iter(release.split(' '))), [""; 0]);
+    assert_eq!(doubles(&["--package", "heliograph-bridge"]), [""; 0]);
+}
+
+#[test]
+fn protocol_is_compiled_only_with_its_feature() {
+    let protocols: [(_, &[_]); 2] =
+        [("mesh", &["heliograph-mesh", "mqtt"]), ("mosaic", &["heliograph-mosaic", "mainline"])];
+    for features in ["", "mesh", "mosaic", "dist"] {
+        for (protocol, crates) in protocols {
+            let args = ["--no-default-features", "--features", features];
+            let found = program_dependencies(&args, crates);
+            let is_expected = [protocol, "dist"].contains(&features);
+            assert_eq!(!found.is_empty(), is_expected, "--features '{features}': {found:?}");
+        }
+    }
 }

@@ -227,7 +227,8 @@ fn violations(graph: &DependencyGraph) -> Vec<String> {
             continue;
         };
         for dependency in dependencies {
-            if dependency == "heliograph-workspace-hack" || dependency == "heliograph-tasks" {
+            // A crate depends on itself to enable its feature `test-util` in its own tests.
+            if ["heliograph-workspace-hack", "heliograph-tasks", package].contains(&&**dependency) {
                 continue;
             }
             if graph.contains_key(dependency) && !allowed.contains(&dependency.as_str()) {
@@ -279,10 +280,10 @@ fn crates_depend_only_on_lower_layers() {
     assert_eq!(violations(&graph), Vec::<String>::new());
 }
 
-/// Frontends must be registered in a single file, because a second list would easily become
+/// Frontends must be registered in a single module, because a second list would easily become
 /// outdated.
 #[test]
-fn frontend_crates_are_referenced_in_one_file() {
+fn frontend_crates_are_referenced_in_one_module() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     // A frontend is any crate that depends on the server crate, except the node and the test kits.
     let is_frontend = |(name, uses): &&(&str, &[&str])| {
@@ -298,18 +299,19 @@ fn frontend_crates_are_referenced_in_one_file() {
         let mut words = text.split(|c: char| !c.is_alphanumeric() && c != '_');
         words.any(|word| frontends.iter().any(|frontend| frontend == word))
     };
-    let mut mentioning_files = BTreeSet::new();
+    let mut mentioning_folders = BTreeSet::new();
     for folder in
         ["node/src", "chaos-tests/src", "cluster", "api/http/server/src", "api/clients/rust/src"]
     {
         for file in rust_files(&root.join(folder)) {
             let text = fs::read_to_string(&file).unwrap();
             if mentions_frontend(&text) {
-                mentioning_files.insert(file.strip_prefix(&root).unwrap().to_owned());
+                mentioning_folders
+                    .insert(file.parent().unwrap().strip_prefix(&root).unwrap().to_owned());
             }
         }
     }
-    assert_eq!(mentioning_files, BTreeSet::from(["node/src/frontends.rs".into()]));
+    assert_eq!(mentioning_folders, BTreeSet::from(["node/src/frontends".into()]));
 }
 
 /// Returns all Rust files under `dir`.

@@ -7,6 +7,7 @@
 mod chunk;
 mod encryption;
 mod file;
+#[cfg(feature = "test-util")]
 mod memory;
 mod store;
 
@@ -16,5 +17,6 @@ mod contract_tests;
 pub use chunk::checksum as checksum_of;
 pub use encryption::{BLOB_KEY_BYTES, BlobKey};
 pub use file::FileBlobStore;
+#[cfg(feature = "test-util")]
 pub use memory::{MemoryBlobDisk, MemoryBlobStore};
 pub use store::{BlobId, BlobStore, Checksum, MAX_BLOB_CHUNK_BYTES, compute_root_checksum};

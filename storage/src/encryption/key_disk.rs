@@ -1,4 +1,4 @@
-//! Storage backends for key files: a directory, or memory for tests.
+//! Storage backends for key files: a directory, or memory.
 
 use std::{
     collections::BTreeMap,
@@ -156,9 +156,8 @@ fn read_key_file(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
     Ok(content)
 }
 
-/// A simulated disk that holds key files in memory, for backups, tests and simulations. The files
-/// remain after their [`Keyring`](super::Keyring) is dropped, so the caller can inspect them or open
-/// them again.
+/// Key files in memory, for backups, offline inspection and tests. The files remain after their
+/// [`Keyring`](super::Keyring) is dropped, so the caller can read them or open them again.
 #[derive(Clone, Default)]
 pub struct MemoryKeyDisk {
     inner: Arc<Mutex<MemoryKeys>>,
@@ -168,6 +167,7 @@ pub struct MemoryKeyDisk {
 struct MemoryKeys {
     files: BTreeMap<u32, Vec<u8>>,
     /// Number of writes that succeed before a simulated power loss, or `None` for no limit.
+    #[cfg(feature = "test-util")]
     writes_until_power_loss: Option<usize>,
 }
 
@@ -179,14 +179,19 @@ impl MemoryKeyDisk {
 
     /// Creates a disk with the key files that [`MemoryKeyDisk::files`] returned.
     pub fn from_files(files: BTreeMap<u32, Vec<u8>>) -> Self {
-        Self { inner: Arc::new(Mutex::new(MemoryKeys { files, writes_until_power_loss: None })) }
+        let disk = Self::new();
+        disk.inner.lock().files = files;
+        disk
     }
 
     /// Returns a copy of the key files, indexed by key id.
     pub fn files(&self) -> BTreeMap<u32, Vec<u8>> {
         self.inner.lock().files.clone()
     }
+}
 
+#[cfg(feature = "test-util")]
+impl MemoryKeyDisk {
     /// Returns an independent copy of the disk, as a volume snapshot would.
     pub fn duplicate(&self) -> Self {
         Self::from_files(self.files())
@@ -231,6 +236,7 @@ impl std::fmt::Debug for MemoryKeyDisk {
 
 impl MemoryKeys {
     fn write(&mut self, write: impl FnOnce(&mut BTreeMap<u32, Vec<u8>>)) -> Result<(), Error> {
+        #[cfg(feature = "test-util")]
         if let Some(remaining) = &mut self.writes_until_power_loss {
             *remaining = remaining.checked_sub(1).ok_or(Error::Closed)?;
         }

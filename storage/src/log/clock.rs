@@ -1,7 +1,7 @@
 //! The only place where the on-disk Raft log reads the clock. The log uses the time to limit how
 //! often it syncs, and to measure how long syncs take.
 //!
-//! Using the real clock is safe here. Simulations use [`MemoryLog`](crate::MemoryLog) instead of
+//! Using the real clock is safe here. Simulations use `MemoryLog` instead of
 //! the writer thread, and no durability guarantee depends on time.
 
 use std::time::Instant;

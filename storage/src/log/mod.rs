@@ -21,6 +21,7 @@ mod compaction;
 mod config;
 mod disk;
 mod format;
+#[cfg(feature = "test-util")]
 pub(crate) mod memory;
 mod reader;
 mod recovery;

@@ -56,20 +56,6 @@ impl FileSnapshots {
         Ok(Self { engine, first_error: Mutex::new(None) })
     }
 
-    /// Verifies a snapshot and calls `visit` for each row in ascending key order. Blocks on disk
-    /// I/O.
-    ///
-    /// # Errors
-    /// Returns [`Error::Corruption`] if the file is corrupt. Rows before the corruption may already
-    /// have been visited.
-    pub fn for_each_row(
-        &self,
-        info: &SnapshotInfo,
-        mut visit: impl FnMut(&[u8], &[u8]),
-    ) -> Result<(), Error> {
-        self.engine.for_each_row(info, &mut visit)
-    }
-
     fn record_io_error(&self, error: &Error) {
         // A snapshot that did not fit is deleted, and the previous snapshot stays valid.
         if matches!(error, Error::Io { .. }) && !error.is_out_of_space() {
@@ -116,6 +102,14 @@ impl SnapshotStore for FileSnapshots {
 
     fn verify(&self, info: &SnapshotInfo) -> Result<(), Error> {
         self.engine.verify(info)
+    }
+
+    fn for_each_row(
+        &self,
+        info: &SnapshotInfo,
+        visit: &mut dyn FnMut(&[u8], &[u8]),
+    ) -> Result<(), Error> {
+        self.engine.for_each_row(info, visit)
     }
 
     fn scrub(&self, info: &SnapshotInfo, offset: u64, len: usize) -> Result<ScrubStep, Error> {

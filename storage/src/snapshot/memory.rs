@@ -110,6 +110,14 @@ impl SnapshotStore for MemorySnapshots {
         self.engine.verify(info)
     }
 
+    fn for_each_row(
+        &self,
+        info: &SnapshotInfo,
+        visit: &mut dyn FnMut(&[u8], &[u8]),
+    ) -> Result<(), Error> {
+        self.engine.for_each_row(info, visit)
+    }
+
     fn scrub(&self, info: &SnapshotInfo, offset: u64, len: usize) -> Result<ScrubStep, Error> {
         self.engine.scrub(info, offset, len)
     }

@@ -10,6 +10,7 @@ mod encryption;
 mod engine;
 mod file;
 mod inspect;
+#[cfg(feature = "test-util")]
 mod memory;
 mod receiver;
 mod rows;
@@ -24,5 +25,6 @@ mod tests;
 
 pub use file::FileSnapshots;
 pub use inspect::{SnapshotReport, inspect_snapshots};
+#[cfg(feature = "test-util")]
 pub use memory::{MemorySnapshotDisk, MemorySnapshots};
 pub use store::{MAX_SNAPSHOT_CHUNK_BYTES, SnapshotInfo, SnapshotReceiver, SnapshotStore};

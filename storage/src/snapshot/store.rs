@@ -73,6 +73,17 @@ pub trait SnapshotStore: Send + Sync + 'static {
     /// Verifies every byte of a snapshot.
     fn verify(&self, info: &SnapshotInfo) -> Result<(), Error>;
 
+    /// Verifies a snapshot and calls `visit` for each row in ascending key order.
+    ///
+    /// # Errors
+    /// Returns [`Error::Corruption`] if the file is corrupt. Rows before the corruption may already
+    /// have been visited.
+    fn for_each_row(
+        &self,
+        info: &SnapshotInfo,
+        visit: &mut dyn FnMut(&[u8], &[u8]),
+    ) -> Result<(), Error>;
+
     /// Verifies about `len` bytes at `offset` from disk, capped at [`MAX_SNAPSHOT_CHUNK_BYTES`]. To
     /// continue, advance `offset` by the returned byte count.
     fn scrub(&self, info: &SnapshotInfo, offset: u64, len: usize) -> Result<ScrubStep, Error>;

@@ -23,6 +23,7 @@ mod guards;
 mod inspect;
 mod journal;
 mod keys;
+#[cfg(feature = "test-util")]
 mod memory_store;
 mod memtable;
 mod page;
@@ -50,6 +51,7 @@ pub use inspect::{GroupStateReport, StateInspection, inspect_state};
 #[cfg(any(test, fuzzing))]
 pub(crate) use journal::fuzz as fuzz_journal;
 pub use keys::{MAX_KEY_BYTES, StoreKeyRange};
+#[cfg(feature = "test-util")]
 pub use memory_store::{CrashOutcome, MemoryStateDisk, MemoryStore};
 pub use memtable::set::PendingCheckpoint;
 #[cfg(any(test, fuzzing))]

@@ -12,7 +12,7 @@
 //!
 //! The protocol is specified in `docs/reference/node-protocol.md`.
 
-mod config;
+pub(crate) mod config;
 mod guest;
 mod handshake;
 mod hello;
@@ -37,7 +37,6 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 pub use self::config::{BindError, MAX_CALLS_PER_PEER, QuicConfig, QuicLimits};
-pub(crate) use self::config::{IDLE_TIMEOUT, MAX_LANE_FRAMES};
 #[cfg(any(test, fuzzing))]
 pub(crate) use self::hello::fuzz as fuzz_hello;
 #[cfg(test)]

@@ -70,8 +70,8 @@ impl Default for SimConfig {
             max_spike_delay: Duration::from_millis(40),
             loss_probability: 0.001,
             retransmit_timeout: Duration::from_millis(20),
-            idle_timeout: crate::quic::IDLE_TIMEOUT,
-            max_lane_frames: crate::quic::MAX_LANE_FRAMES,
+            idle_timeout: crate::quic::config::IDLE_TIMEOUT,
+            max_lane_frames: crate::quic::config::MAX_LANE_FRAMES,
             max_calls_per_peer: crate::quic::MAX_CALLS_PER_PEER,
         }
     }

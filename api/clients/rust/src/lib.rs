@@ -45,6 +45,7 @@ mod device_link;
 mod endpoint;
 mod error;
 mod files;
+#[cfg(feature = "mesh")]
 mod mesh_user;
 mod recovery_codes;
 mod rest;
@@ -54,7 +55,7 @@ mod types;
 mod vector_tests;
 mod websocket;
 
-pub use admin::{AdminClient, NodeChange, mosaic::MosaicSelector};
+pub use admin::{AdminClient, NodeChange};
 pub use contact::{Contact, ParseContactError};
 pub use crypto::{
     device_key::{DeviceKey, KeyFileError},
@@ -71,6 +72,7 @@ pub use heliograph_admin_wire::{
     CountOutcome, CreatedToken, ReplaceSecretsRequest, Role, SecretInfo, SecretList, TokenInfo,
     TokenRequest,
 };
+#[cfg(feature = "mesh")]
 pub use mesh_user::{MeshUser, RadioMessage};
 pub use rest::{Client, ClientConfig};
 pub use retry::{retry_with_failover, send_until_accepted};
@@ -80,6 +82,8 @@ pub use websocket::{
     event::{AuthMethod, ClientEvent},
 };
 
+#[cfg(feature = "mosaic")]
+pub use admin::mosaic::MosaicSelector;
 pub use heliograph_cluster_api::{AckItem, ApiKey, RecoveryCode, RevokeScope};
 pub use heliograph_mosa_wire::{
     admin::{
@@ -91,8 +95,4 @@ pub use heliograph_mosa_wire::{
     files::UploadStatus,
     messages::{DeliveryReport, FileNotification, OutgoingMessage, ReceivedMessage, SendReceipt},
     status::{GatewayCapabilities, GatewayStatus},
-};
-pub use heliograph_mosaic_wire::api::{
-    BlocklistEntry, ModerationLogEntry, MosaicUsage, MosaicUsagePage, MosaicUser, MosaicUserPage,
-    ServedUsers, UnapprovedRecord,
 };

@@ -60,6 +60,7 @@ mod error;
 mod home_page;
 mod html;
 mod identity;
+#[cfg(feature = "test-util")]
 mod in_process;
 mod limits;
 mod metrics;
@@ -82,5 +83,6 @@ mod write_services;
 
 pub use admission_webhook::{AdmissionWebhookConfig, FailurePolicy, WebhookSecret};
 pub use config::{InboxPolicy, MosaicConfig, StorageLimits, UserPolicy};
+#[cfg(feature = "test-util")]
 pub use in_process::InProcessServer;
 pub use routes::{MosaicFrontend, entity_handlers};

@@ -30,6 +30,7 @@ mod quota;
 mod rows;
 mod shard;
 mod shard_quotas;
+#[cfg(feature = "test-util")]
 #[doc(hidden)]
 pub mod test_support;
 mod time;

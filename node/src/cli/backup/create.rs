@@ -326,7 +326,7 @@ fn scan_snapshot(
     // have a different format than the rows of shards.
     let is_shard = group > 0;
     store
-        .for_each_row(&info, |key, value| {
+        .for_each_row(&info, &mut |key, value| {
             if is_shard {
                 counter.add_row(key, value);
                 blobs.extend(ReferencedBlob::from_row(key, value));

@@ -6,11 +6,10 @@ use std::{fs, future::Future, path::Path, time::Duration};
 use anyhow::Context as _;
 use bytes::Bytes;
 use heliograph_client::{
-    AdminClient, AdminDeviceInfo, AuditEntry, AuditQuery, BanOutcome, BlocklistEntry, Caller,
-    ChangeResponse, ClientConfig, ClientError, CreatedToken, DeviceList, ImportOutcome, Invitation,
-    ModerationLogEntry, MosaicSelector, MosaicUsagePage, MosaicUserPage, NetworkBanOutcome,
-    NetworkBanRequest, NetworkList, NodeChange, ReplaceSecretsRequest, SecretList, TakeoverRequest,
-    TokenInfo, TokenRequest, UnapprovedRecord,
+    AdminClient, AdminDeviceInfo, AuditEntry, AuditQuery, BanOutcome, Caller, ChangeResponse,
+    ClientConfig, ClientError, CreatedToken, DeviceList, ImportOutcome, Invitation,
+    NetworkBanOutcome, NetworkBanRequest, NetworkList, NodeChange, ReplaceSecretsRequest,
+    SecretList, TakeoverRequest, TokenInfo, TokenRequest,
 };
 use heliograph_cluster_api::{
     Quota, SettingValues,
@@ -19,10 +18,6 @@ use heliograph_cluster_api::{
         DeadLetterId, DesiredState, NodeNumber, PendingIssues, PendingSnapshot, SalvageAction,
         SalvageReport,
     },
-};
-use heliograph_mesh_wire::api::{
-    FailingWebhookList, ForgottenRadioKey, GatewayCredentials, GatewayInfo, GatewayList,
-    GrantResponse, MessageStatus, OrderList, PruneAccountsRequest, PrunedAccounts,
 };
 
 use super::{args::AdminArgs, endpoints::Endpoints};
@@ -135,177 +130,6 @@ impl ClusterClient {
     /// Revokes an invitation, so that no more devices can register with it.
     pub(crate) async fn revoke_invitation(&self, id: &str) -> Result<(), ExitError> {
         self.call(was_not_executed, async |client| client.revoke_invitation(id).await).await
-    }
-
-    /// Authorizes a radio as a Meshtastic gateway and returns its credentials.
-    pub(crate) async fn add_gateway(&self, node: &str) -> Result<GatewayCredentials, ExitError> {
-        self.call(can_retry_idempotent, async |client| client.add_gateway(node).await).await
-    }
-
-    /// Grants a plan to a web user for the given number of months.
-    pub(crate) async fn grant_plan(
-        &self,
-        account: &str,
-        plan: &str,
-        months: u32,
-    ) -> Result<GrantResponse, ExitError> {
-        self.call(was_not_executed, async |client| client.grant_plan(account, plan, months).await)
-            .await
-    }
-
-    /// Lists the orders for subscription plans whose payment is incomplete or too high.
-    pub(crate) async fn orders(&self) -> Result<OrderList, ExitError> {
-        self.call(can_retry_idempotent, async |client| client.orders().await).await
-    }
-
-    /// Lists webhooks whose deliveries are failing.
-    pub(crate) async fn failing_webhooks(&self) -> Result<FailingWebhookList, ExitError> {
-        self.call(can_retry_idempotent, async |client| client.failing_webhooks().await).await
-    }
-
-    /// Lists the Meshtastic gateways.
-    pub(crate) async fn gateways(&self) -> Result<GatewayList, ExitError> {
-        self.call(can_retry_idempotent, async |client| client.gateways().await).await
-    }
-
-    /// Returns the status and diagnosis of a Meshtastic gateway radio.
-    pub(crate) async fn gateway(&self, node: &str) -> Result<GatewayInfo, ExitError> {
-        self.call(can_retry_idempotent, async |client| client.gateway(node).await).await
-    }
-
-    /// Stops or resumes sending messages through a Meshtastic gateway radio.
-    pub(crate) async fn pause_gateway(&self, node: &str, is_paused: bool) -> Result<(), ExitError> {
-        self.call(can_retry_idempotent, async |client| {
-            client.set_gateway_paused(node, is_paused).await
-        })
-        .await
-    }
-
-    /// Adds `messages` back to the number of Meshtastic messages that a web user may send this
-    /// month.
-    pub(crate) async fn refund(&self, account: &str, messages: u32) -> Result<(), ExitError> {
-        self.call(was_not_executed, async |client| client.refund_messages(account, messages).await)
-            .await
-    }
-
-    /// Returns the delivery status of a web user's mesh message.
-    pub(crate) async fn mesh_message(
-        &self,
-        name: &str,
-        id: &str,
-    ) -> Result<MessageStatus, ExitError> {
-        self.call(can_retry_idempotent, async |client| client.mesh_message(name, id).await).await
-    }
-
-    /// Deletes one page of the Meshtastic accounts that match `request`.
-    pub(crate) async fn prune_mesh_accounts(
-        &self,
-        request: &PruneAccountsRequest,
-    ) -> Result<PrunedAccounts, ExitError> {
-        let prune = async |client: AdminClient| client.prune_mesh_accounts(request).await;
-        self.call_with_backoff(prune).await.map_err(|error| self.remote_error(error))
-    }
-
-    /// Forgets the key that is pinned for a Meshtastic radio, and pins `replacement` if it is set.
-    pub(crate) async fn forget_radio_key(
-        &self,
-        node: &str,
-        replacement: Option<&str>,
-    ) -> Result<ForgottenRadioKey, ExitError> {
-        self.call(was_not_executed, async |client| client.forget_radio_key(node, replacement).await)
-            .await
-    }
-
-    /// Removes a Meshtastic gateway radio from the cluster, and revokes its MQTT password.
-    pub(crate) async fn remove_gateway(&self, node: &str) -> Result<(), ExitError> {
-        self.call(was_not_executed, async |client| client.remove_gateway(node).await).await
-    }
-
-    /// Hides one Mosaic record, or all records of a user. If `remove` is `true`, the records are
-    /// deleted permanently.
-    pub(crate) async fn hide_records(
-        &self,
-        key: &str,
-        reason: &str,
-        remove: bool,
-    ) -> Result<(), ExitError> {
-        let hide = async |client: AdminClient| client.hide_records(key, reason, remove).await;
-        self.call(can_retry_idempotent, hide).await
-    }
-
-    /// Lets clients read Mosaic records again that an operator had hidden.
-    pub(crate) async fn unhide_records(&self, key: &str) -> Result<(), ExitError> {
-        self.call(can_retry_idempotent, async |client| client.unhide_records(key).await).await
-    }
-
-    /// Lists the Mosaic users and records that an operator has hidden from clients.
-    pub(crate) async fn hidden_records(&self) -> Result<Vec<BlocklistEntry>, ExitError> {
-        self.call(can_retry_idempotent, async |client| client.hidden_records().await).await
-    }
-
-    /// Returns one page of the moderation log.
-    pub(crate) async fn moderations(
-        &self,
-        before: u64,
-    ) -> Result<Vec<ModerationLogEntry>, ExitError> {
-        self.call(can_retry_idempotent, async |client| client.moderation_log(before).await).await
-    }
-
-    /// Lists the Mosaic records that await moderation.
-    pub(crate) async fn unapproved_records(&self) -> Result<Vec<UnapprovedRecord>, ExitError> {
-        self.call(can_retry_idempotent, async |client| client.unapproved_records().await).await
-    }
-
-    /// Approves or rejects a Mosaic record that awaits moderation.
-    pub(crate) async fn moderate_record(&self, id: &str, approve: bool) -> Result<(), ExitError> {
-        self.call(can_retry_idempotent, async |client| client.moderate_record(id, approve).await)
-            .await
-    }
-
-    /// Adds a user to this Mosaic server, optionally until an expiry time.
-    pub(crate) async fn add_mosaic_user(
-        &self,
-        key: &str,
-        until: Option<u64>,
-    ) -> Result<(), ExitError> {
-        self.call(can_retry_idempotent, async |client| client.add_mosaic_user(key, until).await)
-            .await
-    }
-
-    /// Removes a user from the list of users whose records the cluster's Mosaic server accepts.
-    pub(crate) async fn remove_mosaic_user(&self, key: &str) -> Result<(), ExitError> {
-        self.call(can_retry_idempotent, async |client| client.remove_mosaic_user(key).await).await
-    }
-
-    /// Returns one page of this Mosaic server's users.
-    pub(crate) async fn mosaic_users(
-        &self,
-        after: Option<&str>,
-    ) -> Result<MosaicUserPage, ExitError> {
-        self.call(can_retry_idempotent, async |client| client.mosaic_users(after).await).await
-    }
-
-    /// Returns one page of a report on how much stored Mosaic data matches `selector`.
-    pub(crate) async fn mosaic_usage(
-        &self,
-        selector: &MosaicSelector,
-        cursor: Option<&str>,
-    ) -> Result<MosaicUsagePage, ExitError> {
-        let list = async |client: AdminClient| client.mosaic_usage(selector, cursor).await;
-        self.call_with_backoff(list).await.map_err(|error| self.remote_error(error))
-    }
-
-    /// Removes one page of the Mosaic records and blobs that match `selector`. With `dry_run`, only
-    /// reports what would be removed.
-    pub(crate) async fn prune_mosaic(
-        &self,
-        selector: &MosaicSelector,
-        dry_run: bool,
-        cursor: Option<&str>,
-    ) -> Result<MosaicUsagePage, ExitError> {
-        let prune =
-            async |client: AdminClient| client.prune_mosaic(selector, dry_run, cursor).await;
-        self.call_with_backoff(prune).await.map_err(|error| self.remote_error(error))
     }
 
     /// Approves a request to take over a device id.
@@ -576,7 +400,7 @@ impl ClusterClient {
 
     /// Sends an idempotent admin API request. If a rate limit rejects the request, waits and sends
     /// it again.
-    async fn call_with_backoff<T, F: Future<Output = Result<T, ClientError>>>(
+    pub(crate) async fn call_with_backoff<T, F: Future<Output = Result<T, ClientError>>>(
         &self,
         request: impl Fn(AdminClient) -> F,
     ) -> Result<T, ClientError> {
@@ -592,7 +416,7 @@ impl ClusterClient {
 
     /// Sends an admin API request to one node after another. Stops when a node succeeds, or when
     /// `should_retry` returns `false` for the error.
-    async fn call<T, F: Future<Output = Result<T, ClientError>>>(
+    pub(crate) async fn call<T, F: Future<Output = Result<T, ClientError>>>(
         &self,
         should_retry: impl Fn(&ClientError) -> bool,
         request: impl Fn(AdminClient) -> F,
@@ -617,7 +441,7 @@ impl ClusterClient {
     }
 
     /// Converts the error of a request into an error that names the URLs.
-    pub(super) fn remote_error(&self, error: ClientError) -> ExitError {
+    pub(crate) fn remote_error(&self, error: ClientError) -> ExitError {
         let urls: Vec<_> =
             self.clients.iter().map(|client| client.endpoint().to_string()).collect();
         let context = format!("request to {} failed", urls.join(", "));
@@ -627,14 +451,14 @@ impl ClusterClient {
 
 /// Returns `true` if an idempotent request may be retried on another node. This includes errors
 /// after which the outcome is unknown.
-fn can_retry_idempotent(error: &ClientError) -> bool {
+pub(crate) fn can_retry_idempotent(error: &ClientError) -> bool {
     matches!(error, ClientError::ConnectionLost | ClientError::Timeout) || was_not_executed(error)
 }
 
 /// Returns `true` if `error` shows that the request was not executed: the node was unreachable, or
 /// had no cluster or leader yet. Even a request that is not idempotent may then be retried on
 /// another node.
-fn was_not_executed(error: &ClientError) -> bool {
+pub(crate) fn was_not_executed(error: &ClientError) -> bool {
     match error {
         ClientError::Connect(_) | ClientError::Certificate(_) => true,
         ClientError::Rejected(rejection) => rejection.code == "not_ready",

@@ -20,7 +20,7 @@ mod apply;
 mod args;
 mod audit;
 mod certificates;
-mod client;
+pub(crate) mod client;
 mod dead_letters;
 pub(crate) mod desired_document;
 mod endpoints;

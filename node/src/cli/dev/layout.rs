@@ -26,6 +26,7 @@ use crate::{
     cli::{context::MANIFEST_FILE, init_tls},
     clock, cluster_id,
     exit::{ExitError, ExitReason, OrExit as _},
+    features,
     fs_util::{self, FileMode},
     pki::NodeSpec,
 };
@@ -278,7 +279,7 @@ impl DevLayout {
         };
         // These limits are only initial values, so `cluster set` must not cause a drift warning.
         let initial_keys = Vec::from_iter(limits.keys().map(|name| format!("limits.{name}")));
-        toml::toml! {
+        let mut config = toml::toml! {
             limits = limits
             [node]
             id = (node.id)
@@ -311,7 +312,9 @@ impl DevLayout {
             dht-bootstrap-nodes = (dht_nodes.to_vec())
             [shutdown]
             timeout = (format!("{}s", NODE_SHUTDOWN_TIMEOUT.as_secs()))
-        }
+        };
+        config.retain(|section, _| !features::is_omitted(section));
+        config
     }
 
     fn ensure_certificates(&self) -> Result<(), ExitError> {

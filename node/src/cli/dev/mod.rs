@@ -59,10 +59,8 @@ pub(crate) fn run(args: &DevArgs) -> Result<(), ExitError> {
             .or_exit(ExitReason::AddressInUse)?;
     }
     let _ports = ports::reserve_block(layout.nodes[0].peer.port());
-    // `mosaic bootstrap` needs a DHT, and a development cluster must not publish to the public one.
-    let dht = mainline::Testnet::builder(DHT_NODES).build();
-    let dht = dht.context("cannot start the private DHT on 127.0.0.1")?;
-    layout.write_configs(&dht.bootstrap)?;
+    let (_dht, dht_nodes) = start_dht()?;
+    layout.write_configs(&dht_nodes)?;
     let _registration = DevRegistration::new(&layout.dir).inspect_err(|error| {
         console::print_stderr(format_args!(
             "warning: other commands need --data-dir to find this cluster: {error:#}"
@@ -74,6 +72,21 @@ pub(crate) fn run(args: &DevArgs) -> Result<(), ExitError> {
         .build()
         .context("cannot start the Tokio runtime")?;
     runtime.block_on(supervisor::run(&layout))
+}
+
+/// Starts a private DHT, and returns it with the addresses of its nodes. `mosaic bootstrap` needs a
+/// DHT, and a development cluster must not publish to the public one.
+#[cfg(feature = "mosaic")]
+fn start_dht() -> anyhow::Result<(mainline::Testnet, Vec<String>)> {
+    let dht = mainline::Testnet::builder(DHT_NODES).build();
+    let dht = dht.context("cannot start the private DHT on 127.0.0.1")?;
+    let addresses = dht.bootstrap.clone();
+    Ok((dht, addresses))
+}
+
+#[cfg(not(feature = "mosaic"))]
+fn start_dht() -> anyhow::Result<((), Vec<String>)> {
+    Ok(((), Vec::new()))
 }
 
 fn acquire_lock(args: &DevArgs) -> Result<File, ExitError> {

@@ -14,8 +14,14 @@ use crate::cli::{
 };
 
 /// The name and path of each web page on the client port.
-const PAGES: [(&str, &str); 4] =
-    [("Demo", "/"), ("Radio", "/messages"), ("Mosaic", "/mosaic"), ("API reference", "/docs")];
+const PAGES: &[(&str, &str)] = &[
+    ("Demo", "/"),
+    #[cfg(feature = "mesh")]
+    ("Radio", "/messages"),
+    #[cfg(feature = "mosaic")]
+    ("Mosaic", "/mosaic"),
+    ("API reference", "/docs"),
+];
 /// Commands that work in a new development cluster, without the program name.
 const COMMANDS: [&str; 2] = ["send bob \"hello\"", "receive --device bob --ack"];
 

@@ -4,7 +4,6 @@ use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 use heliograph_egress::{EgressClient, EgressPolicy, RequestLimits};
-use heliograph_mosaic_wire::api::MosaicServerInfo;
 use http::{Request, StatusCode};
 use http_body_util::Full;
 use tokio::time::Instant;
@@ -70,7 +69,8 @@ pub(super) async fn wait_for_mosaic_key(address: SocketAddr) -> Option<String> {
 
 async fn fetch_mosaic_key(address: SocketAddr) -> Option<String> {
     let response = http_get(address, "/api/v1/mosaic").await?;
-    Some(serde_json::from_slice::<MosaicServerInfo>(&response.1).ok()?.server_key)
+    let info: serde_json::Value = serde_json::from_slice(&response.1).ok()?;
+    info["server_key"].as_str().map(str::to_owned)
 }
 
 /// Sends a GET request for `path`, and returns the status and body.

@@ -142,7 +142,9 @@ impl Supervisor<'_> {
         if !self.wait_until_ready(signals).await? {
             return Ok(());
         }
-        self.mosaic_key = readiness::wait_for_mosaic_key(self.layout.nodes[0].http).await;
+        if cfg!(feature = "mosaic") {
+            self.mosaic_key = readiness::wait_for_mosaic_key(self.layout.nodes[0].http).await;
+        }
         self.write_manifest()?;
         quickstart::print(self.layout, &self.pids);
         self.watch(signals).await

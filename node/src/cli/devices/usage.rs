@@ -96,10 +96,14 @@ pub(super) async fn ban_network(args: &BanNetworkArgs) -> Result<(), ExitError> 
                 plural(total.messages, "message"),
                 plural(total.files, "file")
             );
-            outln!("If Mosaic or Meshtastic is enabled, remove the network's other data with:");
+            let mut frontends = vec!["mosaic", "mesh"];
+            frontends.retain(|name| !crate::features::is_omitted(name));
+            if !frontends.is_empty() {
+                outln!("If Mosaic or Meshtastic is enabled, remove the network's other data with:");
+            }
             let within = humantime::format_duration(args.registered_within).to_string();
             let (network, within) = (&args.network, within.replace(' ', ""));
-            for frontend in ["mosaic", "mesh"] {
+            for frontend in frontends {
                 outln!(
                     "  heliograph {frontend} prune --network {network} --first-seen-within {within}"
                 );

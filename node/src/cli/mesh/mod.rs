@@ -3,6 +3,7 @@
 mod args;
 mod forget_key;
 mod gateway_status;
+mod requests;
 
 use std::{
     io::{self, IsTerminal as _},

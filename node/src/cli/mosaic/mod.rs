@@ -6,6 +6,7 @@ mod bootstrap;
 mod connect;
 mod inbox;
 mod records;
+mod requests;
 mod storage;
 
 use std::{fs, path::Path, time::Duration};

@@ -3,7 +3,8 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use heliograph_client::{MosaicSelector, MosaicUsage, MosaicUsagePage};
+use heliograph_client::MosaicSelector;
+use heliograph_mosaic_wire::api::{MosaicUsage, MosaicUsagePage};
 use indicatif::HumanBytes;
 use serde::Serialize;
 

@@ -143,15 +143,12 @@ fn messages_survive_node_join_replacement_and_removal() {
 
     // Start a fourth node from the first node's configuration, with environment overrides. Without
     // a join token, the node exits and explains what is missing.
-    let tls = dir.path().join("tls");
-    let add_node =
-        ["init-tls", "--dir", tls.to_str().unwrap(), "--add-node", "4=localhost,127.0.0.1"];
+    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let add_node = ["init-tls", "--dir", &path("tls"), "--add-node", "4=localhost,127.0.0.1"];
     let add_node = support::heliograph(&add_node);
     assert!(add_node.status.success(), "{}", utf8(&add_node.stderr));
     let [peer, http, admin, mqtt, mosaic] = [(); 5].map(|()| format!("127.0.0.1:{}", free_port()));
-    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-    let (data, certificate, key) =
-        (path("node-4/data"), path("tls/node-4.crt"), path("tls/node-4.key"));
+    let [data, certificate, key] = ["node-4/data", "tls/node-4.crt", "tls/node-4.key"].map(path);
     let fourth_env = [
         ("HELIOGRAPH_NODE__ID", "4"),
         ("HELIOGRAPH_NODE__DATA_DIR", &data),
@@ -160,7 +157,9 @@ fn messages_survive_node_join_replacement_and_removal() {
         ("HELIOGRAPH_PEER__PRIVATE_KEY_FILE", &key),
         ("HELIOGRAPH_CLIENT__LISTEN", &http),
         ("HELIOGRAPH_ADMIN__LISTEN", &admin),
+        #[cfg(feature = "mesh")]
         ("HELIOGRAPH_MESH__LISTEN", &mqtt),
+        #[cfg(feature = "mosaic")]
         ("HELIOGRAPH_MOSAIC__LISTEN", &mosaic),
     ];
     let log = dir.path().join("log-4");

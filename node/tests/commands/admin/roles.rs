@@ -6,7 +6,10 @@ use heliograph_http_testkit::Request;
 use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::{Value, json};
 
-use crate::support::{self, DevCluster, HttpClient, heliograph, utf8};
+use crate::{
+    optional_protocols::omitted_protocols,
+    support::{self, DevCluster, HttpClient, heliograph, utf8},
+};
 
 /// The operations that each role adds. All other operations must need `admin`. Before you add an
 /// operation, check that it neither reveals nor grants the access of a higher role.
@@ -77,6 +80,8 @@ fn every_admin_operation_allows_exactly_the_expected_roles() {
         }
     }
     requests.push(("PATCH".into(), "/admin/v1/status".into(), "admin"));
+    // This build has no operations for a protocol that it omits.
+    expected.retain(|id, _| !omitted_protocols().iter().any(|protocol| id.contains(protocol)));
     assert!(expected.is_empty(), "these operations do not exist: {expected:?}");
 
     for role in ["viewer", "operator", "backup", "admin"] {

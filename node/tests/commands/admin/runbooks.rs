@@ -81,6 +81,7 @@ impl SingleNode {
 }
 
 #[test]
+#[cfg(feature = "mosaic")]
 fn requests_and_submissions_fail_until_quorum_returns() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 3);

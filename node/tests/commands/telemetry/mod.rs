@@ -1,5 +1,6 @@
 //! End-to-end tests of logs, metrics and traces.
 
 mod logging;
+#[cfg(all(feature = "mesh", feature = "mosaic"))]
 mod metrics;
 pub(crate) mod traces;

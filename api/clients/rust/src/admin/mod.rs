@@ -3,7 +3,9 @@
 mod devices;
 mod identity;
 pub(crate) mod maintenance;
+#[cfg(feature = "mesh")]
 mod mesh;
+#[cfg(feature = "mosaic")]
 pub(crate) mod mosaic;
 mod secrets;
 

@@ -1,8 +1,14 @@
 //! Builds the node's protocol frontends from the configuration.
 
+#[cfg(feature = "mesh")]
+pub(crate) mod mesh;
+#[cfg(feature = "mosaic")]
+pub(crate) mod mosaic;
+
 use std::{
     fs,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use anyhow::Context as _;
@@ -10,12 +16,8 @@ use heliograph_acme as acme;
 pub(crate) use heliograph_acme::{AcmeFrontend, CertificateState, OrderFailure};
 use heliograph_admin::{self as admin, AdminFrontend, AdminToken, AuditOutput, OidcConfig};
 pub(crate) use heliograph_admin::{ClusterCa, METRICS};
-use heliograph_cluster_api::entities::HandlerRegistry;
-use heliograph_mesh::{self as mesh, BillingConfig, ExternalIssuer, IssuerKeys, MeshFrontend};
-pub(crate) use heliograph_mesh::{ChannelConfig, Plan, WebAccess};
+use heliograph_cluster_api::entities::{EntityHandler, HandlerRegistry};
 use heliograph_mosa::{self as mosa, MosaFrontend, TurnSecret};
-use heliograph_mosaic::{self as mosaic, MosaicFrontend};
-pub(crate) use heliograph_mosaic::{FailurePolicy, InboxPolicy, StorageLimits, UserPolicy};
 use heliograph_server::{Frontend, HealthFrontend, Security};
 pub(crate) use heliograph_web::OperatorInfo;
 use heliograph_web::{EnabledFrontends, WebFrontend};
@@ -23,14 +25,35 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use zeroize::Zeroizing;
 
 use crate::{
-    config::{BillingSection, ChannelSection, Config, IssuerSection, MosaicSection, OidcSection},
+    config::{Config, OidcSection},
     exit::{ExitError, ExitReason, OrExit as _},
     pki::certificate,
 };
 
-/// Names of the frontends' histogram metrics that measure durations of up to a day, and therefore
-/// need larger buckets.
-pub(crate) const LONG_DURATION_HISTOGRAMS: &[&str] = mesh::LONG_DURATION_HISTOGRAMS;
+/// The frontends that are compiled only with the Cargo feature of the same name.
+const OPTIONAL_FRONTENDS: &[OptionalFrontend] = &[
+    #[cfg(feature = "mesh")]
+    mesh::FRONTEND,
+    #[cfg(feature = "mosaic")]
+    mosaic::FRONTEND,
+];
+
+/// A frontend that a build can omit.
+struct OptionalFrontend {
+    build: BuildFn,
+    entity_handlers: fn() -> Vec<Arc<dyn EntityHandler>>,
+    long_duration_histograms: &'static [&'static str],
+}
+
+/// A function that builds a frontend with the client port's TLS settings. It returns `None` if the
+/// configuration disables the frontend.
+type BuildFn = fn(&Config, Security) -> Result<Option<Box<dyn Frontend>>, ExitError>;
+
+/// Returns the names of the frontends' histogram metrics that measure durations of up to a day, and
+/// therefore need larger buckets.
+pub(crate) fn long_duration_histograms() -> impl Iterator<Item = &'static &'static str> {
+    OPTIONAL_FRONTENDS.iter().flat_map(|optional| optional.long_duration_histograms)
+}
 
 /// Builds all frontends (the servers for the individual protocols) that the configuration enables.
 ///
@@ -54,25 +77,8 @@ pub(crate) fn build(
     if let Some(acme) = acme {
         frontends.push(Box::new(acme));
     }
-    if let Some(mut mesh) = mesh_config(config)? {
-        mesh.security = security();
-        frontends.push(Box::new(build_mesh(mesh)?));
-    }
-    if let Some(listen) = config.mosaic.listen {
-        let MosaicSection { roles, users, inbox, urls, dht_bootstrap_nodes, .. } =
-            config.mosaic.clone();
-        let storage = config.mosaic.storage_limits();
-        let config = mosaic::MosaicConfig {
-            roles,
-            users,
-            inbox,
-            urls,
-            dht_bootstrap_nodes,
-            storage,
-            admission_webhook: load_admission_webhook(config)?,
-            ..mosaic::MosaicConfig::new(listen)
-        };
-        frontends.push(Box::new(MosaicFrontend(config)));
+    for optional in OPTIONAL_FRONTENDS {
+        frontends.extend((optional.build)(config, security())?);
     }
     Ok(frontends)
 }
@@ -81,19 +87,16 @@ pub(crate) fn build(
 /// as accounts and uploads.
 ///
 /// The handlers of disabled frontends are included. Another node may have such a frontend enabled,
-/// and this node may lead a shard that the frontend uses.
+/// and this node may lead a shard that the frontend uses. If this build omits a frontend, its
+/// entities' messages wait, and the node raises the alarm `handler-missing`.
 pub(crate) fn entity_handlers(
     frontends: &[Box<dyn Frontend>],
 ) -> Result<HandlerRegistry, ExitError> {
     let mut handlers: Vec<_> =
         frontends.iter().flat_map(|frontend| frontend.entity_handlers()).collect();
-    for fallback in [
-        acme::entity_handlers(),
-        admin::entity_handlers(),
-        mesh::entity_handlers(),
-        mosaic::entity_handlers(),
-    ]
-    .concat()
+    let optional = OPTIONAL_FRONTENDS.iter().flat_map(|optional| (optional.entity_handlers)());
+    for fallback in
+        acme::entity_handlers().into_iter().chain(admin::entity_handlers()).chain(optional)
     {
         if handlers.iter().all(|handler| handler.kind() != fallback.kind()) {
             handlers.push(fallback);
@@ -107,8 +110,9 @@ pub(crate) fn validate_config(config: &Config) -> Result<(), ExitError> {
     build_mosa(config)?;
     build_web_app(config)?;
     build_acme(config)?;
-    mesh_config(config)?.map(build_mesh).transpose()?;
-    load_admission_webhook(config)?;
+    for optional in OPTIONAL_FRONTENDS {
+        (optional.build)(config, Security::Plaintext)?;
+    }
     load_oidc(&config.admin.oidc)?;
     load_admin_token(config).map(drop)
 }
@@ -163,37 +167,6 @@ fn build_mosa(config: &Config) -> Result<MosaFrontend, ExitError> {
     MosaFrontend::new(mosa_config).context("`client`").or_exit(ExitReason::Configuration)
 }
 
-/// Builds the Meshtastic configuration without TLS settings. Returns `None` if Meshtastic is
-/// disabled.
-fn mesh_config(config: &Config) -> Result<Option<mesh::MeshConfig>, ExitError> {
-    let section = &config.mesh;
-    let Some(listen) = section.listen else { return Ok(None) };
-    let mut mesh = mesh::MeshConfig::new(listen);
-    let has_single_channel = section.channel != mesh.channel || section.channel_key_file.is_some();
-    if has_single_channel && !section.channels.is_empty() {
-        let message = "`mesh.channels` cannot be combined with `mesh.channel` or \
-             `mesh.channel-key-file`; move that channel into the list";
-        return Err(anyhow::anyhow!(message)).or_exit(ExitReason::Configuration);
-    }
-    let load = |channel| load_channel(channel, &mesh.channel_key);
-    mesh.channels = section.channels.iter().map(load).collect::<Result<_, _>>()?;
-    mesh.channel.clone_from(&section.channel);
-    if let Some(path) = &section.channel_key_file {
-        mesh.channel_key = read_config_file("mesh.channel-key-file", path)?;
-    }
-    mesh.trusted_networks.clone_from(&section.trusted_networks);
-    mesh.networks.clone_from(&section.allowed_private_networks);
-    mesh.max_hops = section.max_hops;
-    mesh.blocked_words.clone_from(&section.blocked_words);
-    mesh.spam_filter = section.spam_filter;
-    mesh.plans.clone_from(&section.plans);
-    mesh.issuers = section.issuers.iter().map(load_issuer).collect::<Result<_, _>>()?;
-    mesh.contact = push_contact(config);
-    mesh.billing = load_billing(&section.billing)?;
-    mesh.public_url.clone_from(&config.client.public_url);
-    Ok(Some(mesh))
-}
-
 /// Returns the contact URL given to push services: the operator's email address, or else the public
 /// HTTPS URL.
 fn push_contact(config: &Config) -> Option<String> {
@@ -201,69 +174,10 @@ fn push_contact(config: &Config) -> Option<String> {
     contact.or(config.client.public_url.clone().filter(|url| url.starts_with("https:")))
 }
 
-/// Loads the settings and the key of a Meshtastic channel.
-fn load_channel(section: &ChannelSection, default_key: &str) -> Result<ChannelConfig, ExitError> {
-    let key = match &section.key_file {
-        Some(path) => read_config_file("mesh.channels.key-file", path)?,
-        None => default_key.to_owned(),
-    };
-    Ok(ChannelConfig {
-        id: section.id.as_ref().unwrap_or(&section.name).clone(),
-        name: section.name.clone(),
-        key,
-        modem_preset: section.modem_preset.clone(),
-        web_access: section.web_access,
-        post_airtime: section.post_airtime,
-    })
-}
-
-/// Loads the settings of an external identity provider, whose tokens authenticate Meshtastic web
-/// users.
-fn load_issuer(section: &IssuerSection) -> Result<ExternalIssuer, ExitError> {
-    let keys = match (&section.jwks_url, &section.secret_file) {
-        (Some(url), None) => IssuerKeys::Url(url.clone()),
-        (None, Some(path)) => {
-            let secret = read_config_file("mesh.issuers.secret-file", path)?;
-            IssuerKeys::Secret(secret.trim().to_owned().into())
-        }
-        _ => {
-            let message = "each entry of `mesh.issuers` must set exactly one of `jwks-url` and \
-                 `secret-file`";
-            return Err(anyhow::anyhow!(message)).or_exit(ExitReason::Configuration);
-        }
-    };
-    let (issuer, audience) = (section.issuer.clone(), section.audience.clone());
-    Ok(ExternalIssuer { issuer, audience, keys })
-}
-
-/// Loads the billing settings and secrets. Returns `None` if billing is disabled.
-fn load_billing(section: &BillingSection) -> Result<Option<BillingConfig>, ExitError> {
-    let Some(url) = section.url.clone() else { return Ok(None) };
-    let read_secret = |key: &str, path: &Option<PathBuf>| -> Result<Zeroizing<String>, ExitError> {
-        let path = path.as_ref().with_context(|| format!("`{key}` is missing"));
-        read_config_file(key, path.or_exit(ExitReason::Configuration)?).map(Zeroizing::new)
-    };
-    let api_key = read_secret("mesh.billing.api-key-file", &section.api_key_file)?;
-    let secrets = read_secret("mesh.billing.webhook-secret-file", &section.webhook_secret_file)?;
-    let secrets = secrets.lines().map(str::trim).filter(|line| !line.is_empty());
-    Ok(Some(BillingConfig {
-        url,
-        store_id: section.store.clone(),
-        currency: section.currency.clone(),
-        api_key,
-        webhook_secrets: secrets.map(|line| line.to_owned().into()).collect(),
-    }))
-}
-
-fn build_mesh(config: mesh::MeshConfig) -> Result<MeshFrontend, ExitError> {
-    MeshFrontend::new(config).context("`mesh`").or_exit(ExitReason::Configuration)
-}
-
 fn build_web_app(config: &Config) -> Result<WebFrontend, ExitError> {
-    let frontends = EnabledFrontends {
-        mesh: config.mesh.listen.is_some(),
-        mosaic: config.mosaic.listen.is_some(),
-    };
+    let listens = |key| config.listen_addresses().iter().any(|(listening, _)| *listening == key);
+    let frontends =
+        EnabledFrontends { mesh: listens("mesh.listen"), mosaic: listens("mosaic.listen") };
     WebFrontend::new(&config.operator, frontends)
         .context("`operator`")
         .or_exit(ExitReason::Configuration)
@@ -275,32 +189,6 @@ fn load_turn_secret(config: &Config) -> Result<Option<TurnSecret>, ExitError> {
     let Some(path) = &config.calls.turn_secret_file else { return Ok(None) };
     let text = read_config_file("calls.turn-secret-file", path)?;
     Ok(Some(TurnSecret::from_text(&text)))
-}
-
-/// Loads the settings of Mosaic's admission webhook. Returns `None` if the webhook is disabled.
-fn load_admission_webhook(
-    config: &Config,
-) -> Result<Option<mosaic::AdmissionWebhookConfig>, ExitError> {
-    let (section, key) = (&config.mosaic.admission, "mosaic.admission.secret-file");
-    let Some(url) = &section.url else { return Ok(None) };
-    let is_http = |url: &http::Uri| matches!(url.scheme_str(), Some("http" | "https"));
-    let url = url
-        .parse()
-        .ok()
-        .filter(is_http)
-        .context("`mosaic.admission.url` must be a URL that begins with http:// or https://")
-        .or_exit(ExitReason::Configuration)?;
-    let advice =
-        || format!("`{key}` must name a file with the output of `openssl rand -base64 32`");
-    let path = section.secret_file.as_ref().with_context(advice);
-    let text = Zeroizing::new(read_config_file(key, path.or_exit(ExitReason::Configuration)?)?);
-    let secret = mosaic::WebhookSecret::from_text(&text).with_context(advice);
-    Ok(Some(mosaic::AdmissionWebhookConfig {
-        url,
-        secret: secret.or_exit(ExitReason::Configuration)?,
-        timeout: section.timeout,
-        on_failure: section.on_failure,
-    }))
 }
 
 /// Loads the admin token. Returns `None` if the admin API is disabled.

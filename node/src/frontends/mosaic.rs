@@ -1,0 +1,64 @@
+//! Builds the Mosaic frontend.
+
+use anyhow::Context as _;
+use heliograph_mosaic::{self as mosaic, MosaicFrontend};
+pub(crate) use heliograph_mosaic::{FailurePolicy, InboxPolicy, StorageLimits, UserPolicy};
+use heliograph_server::{Frontend, Security};
+use zeroize::Zeroizing;
+
+use super::{OptionalFrontend, read_config_file};
+use crate::{
+    config::{Config, mosaic::MosaicSection},
+    exit::{ExitError, ExitReason, OrExit as _},
+};
+
+pub(super) const FRONTEND: OptionalFrontend = OptionalFrontend {
+    build,
+    entity_handlers: mosaic::entity_handlers,
+    long_duration_histograms: &[],
+};
+
+/// Ignores the TLS settings of the client port, because Mosaic derives its certificate from the
+/// server's key.
+fn build(config: &Config, _: Security) -> Result<Option<Box<dyn Frontend>>, ExitError> {
+    let admission_webhook = load_admission_webhook(config)?;
+    let Some(listen) = config.mosaic.listen else { return Ok(None) };
+    let MosaicSection { roles, users, inbox, urls, dht_bootstrap_nodes, .. } =
+        config.mosaic.clone();
+    Ok(Some(Box::new(MosaicFrontend(mosaic::MosaicConfig {
+        roles,
+        users,
+        inbox,
+        urls,
+        dht_bootstrap_nodes,
+        storage: config.mosaic.storage_limits(),
+        admission_webhook,
+        ..mosaic::MosaicConfig::new(listen)
+    }))))
+}
+
+/// Loads the settings of Mosaic's admission webhook. Returns `None` if the webhook is disabled.
+fn load_admission_webhook(
+    config: &Config,
+) -> Result<Option<mosaic::AdmissionWebhookConfig>, ExitError> {
+    let (section, key) = (&config.mosaic.admission, "mosaic.admission.secret-file");
+    let Some(url) = &section.url else { return Ok(None) };
+    let is_http = |url: &http::Uri| matches!(url.scheme_str(), Some("http" | "https"));
+    let url = url
+        .parse()
+        .ok()
+        .filter(is_http)
+        .context("`mosaic.admission.url` must be a URL that begins with http:// or https://")
+        .or_exit(ExitReason::Configuration)?;
+    let advice =
+        || format!("`{key}` must name a file with the output of `openssl rand -base64 32`");
+    let path = section.secret_file.as_ref().with_context(advice);
+    let text = Zeroizing::new(read_config_file(key, path.or_exit(ExitReason::Configuration)?)?);
+    let secret = mosaic::WebhookSecret::from_text(&text).with_context(advice);
+    Ok(Some(mosaic::AdmissionWebhookConfig {
+        url,
+        secret: secret.or_exit(ExitReason::Configuration)?,
+        timeout: section.timeout,
+        on_failure: section.on_failure,
+    }))
+}
