@@ -7,6 +7,7 @@ mod authentication;
 mod billing;
 mod bridge;
 mod channels;
+mod cut_off;
 mod delivery;
 mod diagnosis;
 mod groups;

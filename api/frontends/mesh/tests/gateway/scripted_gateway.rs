@@ -106,6 +106,12 @@ impl ScriptedGateway {
         channel.decrypt(packet.encrypted().unwrap(), sender, packet.id).unwrap()
     }
 
+    /// Waits until the node closes the connection.
+    pub async fn wait_for_close(&mut self) {
+        let read = timeout(TEST_TIMEOUT, self.socket.read_to_end(&mut self.input)).await;
+        read.expect("the node should close the connection").unwrap();
+    }
+
     async fn write(&mut self, header: u8, parts: &[&[u8]]) {
         let body = parts.concat();
         let [high, low] = [body.len() / 128, body.len() % 128].map(|n| u8::try_from(n).unwrap());

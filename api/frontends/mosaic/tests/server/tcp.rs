@@ -1,8 +1,9 @@
 //! Tests for Mosaic over TCP, where a client has a single stream.
 
+use heliograph_cluster_api::Connectivity;
 use heliograph_mosaic_wire::{Filter, FilterElement, Kind, MosaicMessage, RecordDraft, ResultCode};
 
-use crate::{QUERY_ID, TestNode, draft, get, publish, user_key, with_timeout};
+use crate::{QUERY_ID, TestNode, draft, get, publish, subscribe, user_key, with_timeout};
 
 #[tokio::test]
 async fn tcp_client_publishes_reads_and_subscribes() {
@@ -35,4 +36,17 @@ async fn tcp_client_publishes_reads_and_subscribes() {
     let closing = MosaicMessage::Closing(ResultCode::SHUTTING_DOWN);
     assert_eq!(with_timeout(stream.recv()).await.unwrap(), closing);
     shutdown.await.unwrap();
+}
+
+#[tokio::test]
+async fn cut_off_node_closes_tcp_and_quic_connections() {
+    let node = TestNode::start().await;
+    let filter = [FilterElement::Authors(vec![user_key(1).public_key()])];
+    let (tcp, quic) = (node.connect_tcp(None).await, node.connect(None).await);
+    let streams = [subscribe(&tcp, &filter).await.0, subscribe(&quic, &filter).await.0];
+    node.server.relay.set_connectivity(Connectivity::CutOff);
+    for mut stream in streams {
+        let closing = MosaicMessage::Closing(ResultCode::SHUTTING_DOWN);
+        assert_eq!(with_timeout(stream.recv()).await.unwrap(), closing);
+    }
 }
