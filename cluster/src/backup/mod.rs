@@ -22,5 +22,5 @@ mod stats;
 pub use blobs::ReferencedBlob;
 pub use error::RestoreError;
 pub use manifest::{BACKUP_FORMAT, Manifest, ManifestGroup};
-pub use restore::{RestoreSummary, restore, validate_restore};
+pub use restore::{restore, validate_restore};
 pub use stats::{BackupStats, ShardRowCounter};

@@ -7,8 +7,6 @@ use heliograph_storage::{
     BlobStore, GroupId, GroupState, MAX_SNAPSHOT_CHUNK_BYTES, MemoryRows, RowsWrite as _,
     SnapshotInfo, SnapshotStore,
 };
-use heliograph_transport::NodeId;
-use serde::Serialize;
 
 use super::{
     BACKUP_FORMAT, Manifest, ManifestGroup,
@@ -35,18 +33,6 @@ use crate::{
 /// get different terms. With this size, two hashes are equal with a probability of 1 in 16 million.
 const TERM_OFFSET_BITS: u32 = 24;
 
-/// The result of restoring one node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct RestoreSummary {
-    /// The id of the restored node.
-    pub node: NodeId,
-    /// The number of groups restored on the node.
-    pub groups: usize,
-    /// The number of messages in the shards restored on the node.
-    #[serde(rename = "messages_here")]
-    pub local_messages: u64,
-}
-
 /// Restores all groups into the empty stores of `config.node`, which becomes their only voter.
 ///
 /// The shards start a new epoch at `wall_ms`, the current time in milliseconds since 1970.
@@ -68,13 +54,12 @@ pub async fn restore(
     stores: &Stores,
     wall_ms: u64,
     on_progress: impl Fn(&str),
-) -> Result<RestoreSummary, RestoreError> {
+) -> Result<(), RestoreError> {
     validate_restore(manifest, config)?;
     if !stores.log.groups().is_empty() {
         return Err(RestoreError::NotEmpty);
     }
     let plan = RestorePlan::new(manifest, backup, config)?;
-    let mut summary = RestoreSummary { node: config.node, groups: 0, local_messages: 0 };
     for entry in &manifest.groups {
         let group = GroupId(entry.snapshot.group);
         let Some(placement) = plan.topology.placement_of(group) else {
@@ -84,15 +69,12 @@ pub async fn restore(
             ));
         };
         plan.restore_group(entry, placement, (backup, blobs), stores, wall_ms).await?;
-        summary.groups += 1;
-        summary.local_messages += entry.stats.messages;
         on_progress(&entry.name);
     }
     let others = config.members.iter().filter(|member| member.id != config.node);
     let others = others.map(|member| (member.id, member.address.clone())).collect();
     let pending = PendingRestore { backup: backup_hash(manifest), others };
-    pending.save(stores.log.as_ref()).await.map_err(map_storage_error(METADATA_GROUP))?;
-    Ok(summary)
+    pending.save(stores.log.as_ref()).await.map_err(map_storage_error(METADATA_GROUP))
 }
 
 /// Checks that the manifest is compatible with this release and the new cluster's configuration.
@@ -313,6 +295,7 @@ mod tests {
         Keyring, MemoryBlobDisk, MemoryBlobStore, MemoryLog, MemoryLogDisk, MemorySnapshotDisk,
         MemorySnapshots, MemoryStateDisk, MemoryStore, RowsRead as _,
     };
+    use heliograph_transport::NodeId;
 
     use super::*;
     use crate::group_name;
@@ -414,20 +397,20 @@ mod tests {
         manifest: &Manifest,
         store: &MemorySnapshots,
         config: &Config,
-    ) -> Result<(RestoreSummary, Stores), RestoreError> {
+    ) -> Result<Stores, RestoreError> {
         let (stores, log) = new_stores();
         let mut restoring = Box::pin(restore(manifest, store, None, config, &stores, 3, |_| {}));
-        let summary = loop {
+        loop {
             tokio::select! {
                 biased; // Check whether the restore has finished before syncing the log again.
-                summary = &mut restoring => break summary?,
+                result = &mut restoring => break result?,
                 () = tokio::task::yield_now() => {
                     log.sync();
                 }
             }
-        };
+        }
         drop(restoring);
-        Ok((summary, stores))
+        Ok(stores)
     }
 
     fn load_topology(stores: &Stores) -> Topology {
@@ -438,8 +421,7 @@ mod tests {
     #[tokio::test]
     async fn restored_node_is_the_only_voter_of_every_group() {
         let (manifest, store) = sample_backup();
-        let (summary, stores) = run_restore(&manifest, &store, &config(2, 5)).await.unwrap();
-        assert_eq!(summary.groups, 3);
+        let stores = run_restore(&manifest, &store, &config(2, 5)).await.unwrap();
         for group in [GroupId(1), GroupId(2)] {
             let state = GroupState::open(Arc::clone(&stores.state), group).unwrap();
             assert!(stores.log.group(group).last.is_some());
@@ -470,7 +452,7 @@ mod tests {
         for (manifest, config) in
             [(&manifest, config(1, 3)), (&manifest, config(2, 3)), (&other, config(1, 3))]
         {
-            let (_, stores) = run_restore(manifest, &store, &config).await.unwrap();
+            let stores = run_restore(manifest, &store, &config).await.unwrap();
             terms.insert(stores.log.group(METADATA_GROUP).last.unwrap().term);
         }
         assert_eq!(terms.len(), 3, "{terms:?}");

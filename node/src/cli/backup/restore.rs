@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use heliograph_cluster::backup::{self, Manifest, RestoreError, RestoreSummary};
+use heliograph_cluster::backup::{self, Manifest, RestoreError};
 use heliograph_cluster_api::Env;
 use serde::Serialize;
 
@@ -31,8 +31,7 @@ const UNDONE: [&str; 6] = [
 /// The JSON output of `restore`.
 #[derive(Serialize)]
 struct RestoreOutput<'a> {
-    #[serde(flatten)]
-    summary: &'a RestoreSummary,
+    node: u16,
     /// The id of the new cluster. The manifest has the id of the old cluster.
     cluster_id: &'a str,
     manifest: &'a Manifest,
@@ -59,28 +58,28 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
         "{spinner} {bar:30} {pos} of {len} groups {msg}",
         manifest.groups.len() as u64,
     );
-    let summary = block_on(async {
+    block_on(async {
         let progress = |group: &str| {
             bar.set_message(group.to_owned());
             bar.inc(1);
         };
         let now_ms = Env::system().clock.wall_ms();
-        let summary =
+        let result =
             backup::restore(manifest, store, blobs, &cluster, &stores, now_ms, progress).await;
         stores.log.close();
-        summary.map_err(to_exit_error)
+        result.map_err(to_exit_error)
     })?;
     bar.finish_and_clear();
     client_ca::restore_for_server(&config, source.client_ca.as_ref())?;
     dir.finish_restore().or_exit(ExitReason::DataDirectory)?;
     let output = RestoreOutput {
-        summary: &summary,
+        node: config.node.id,
         cluster_id: &config.cluster.id,
         manifest,
         ended: ["named admin tokens", "console sessions"],
         undone: &UNDONE,
     };
-    print_result(args.output, &output, text_report(manifest, &summary, &config));
+    print_result(args.output, &output, text_report(manifest, &config));
     Ok(())
 }
 
@@ -111,7 +110,7 @@ fn format_timestamp(unix_ms: u64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms)).to_string()
 }
 
-fn text_report(manifest: &Manifest, summary: &RestoreSummary, config: &Config) -> String {
+fn text_report(manifest: &Manifest, config: &Config) -> String {
     let next_step = match config.cluster.members.len() {
         0 => {
             "Start all nodes, the others with empty data directories. Then run\n\
@@ -125,7 +124,7 @@ fn text_report(manifest: &Manifest, summary: &RestoreSummary, config: &Config) -
         (format_timestamp(manifest.started_ms), format_timestamp(manifest.finished_ms));
     format!(
         "Restored node {} of cluster {} with {} groups from backup {}.\nThe backup was taken \
-         from cluster {} at {started}.\nMessages: {} on this node, {} in {}.\n\nMAY \
+         from cluster {} at {started}.\nIt contains {} in {}.\n\nMAY \
          BE DELIVERED AGAIN: up to {}, if acknowledged after \
          {started}.\nMISSING: messages accepted and devices registered after {finished}, and \
          some from\nwhile the backup was running. Senders do not resend messages that were \
@@ -134,13 +133,12 @@ fn text_report(manifest: &Manifest, summary: &RestoreSummary, config: &Config) -
          and console sessions. Use the admin token file to\ncreate new tokens.\nRECOVERED: plans \
          that were paid through BTCPay, a few minutes after the start.\n\n{next_step}\n\
          Make sure that the nodes of the old cluster no longer serve clients.",
-        summary.node,
+        config.node.id,
         config.cluster.id,
-        summary.groups,
+        manifest.groups.len(),
         manifest.backup_id,
         manifest.cluster_id,
-        summary.local_messages,
-        total.messages,
+        plural(total.messages, "message"),
         plural(manifest.shards, "shard"),
         plural(total.messages, "message"),
         plural(total.api_keys, "API key"),

@@ -435,7 +435,7 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
         utf8(&rejected.stderr)
     );
     let restored = restore(&format!("s3://backups/heliograph/{newest}"));
-    assert_eq!(parse_json(&restored)["messages_here"], 3);
+    assert_eq!(parse_json(&restored)["manifest"]["total"]["messages"], 3);
     let _node = support::TestProcess::serve(&config);
     let node = HttpClient::new(&format!("http://{address}"));
     eventually_blocking(secs(60), || match node.get("/readyz", "") {
@@ -496,10 +496,6 @@ fn backups_of_past_releases_are_restored_and_served() {
         let report = parse_json(&heliograph(&args));
         let total = &report["manifest"]["total"];
         assert_eq!((&total["messages"], &total["devices"]), (&2.into(), &2.into()), "{from}");
-        let manifest = fs::read(release.join("backup/manifest.json")).unwrap();
-        let manifest: Value = serde_json::from_slice(&manifest).unwrap();
-        let groups = manifest["groups"].as_array().unwrap().len();
-        assert_eq!((&report["messages_here"], &report["groups"]), (&2.into(), &groups.into()));
 
         let _node = support::TestProcess::serve(&config);
         let node = HttpClient::new(&format!("http://{address}"));
