@@ -200,7 +200,7 @@ fn metadata_commands() -> Vec<MetadataCommand> {
         C::Set { settings },
         C::SetQuota {
             mailbox: MailboxKey([0xab; 16]),
-            quota: Quota { rate: Some(1024), ..Quota::default() },
+            quota: Quota { device_bandwidth: Some(1024), ..Quota::default() },
         },
     ]
 }

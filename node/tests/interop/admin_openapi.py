@@ -50,7 +50,7 @@ call("replaceSecrets", body={"names": ["challenges"], "version": 2})
 call("replaceSecrets", 409, body={"names": ["vapid"], "version": 2})
 call("signOut", 409)
 call("endSessions")
-call("setDeviceQuota", body={"device": "alice", "quota": {"rate": 65536}})
+call("setDeviceQuota", body={"device": "alice", "quota": {"device-bandwidth": 65536}})
 desired = {"replicas": 1, "nodes": [1], "zones": {"1": "east"}, "settings": {"files": True}}
 call("applyDesiredState", body={"desired": desired})
 call("applyDesiredState", 400, body={"desired": {"replicas": 3}, "dry_run": True})

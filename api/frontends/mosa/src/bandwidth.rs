@@ -84,5 +84,5 @@ impl Throttle for DeviceThrottle {
 
 /// Returns a device's bandwidth limit in bytes per second, or 0 if it is unlimited.
 pub(crate) fn device_rate(relay: &dyn Relay, device: &DeviceId, settings: &Settings) -> u64 {
-    relay.quota(device).rate.unwrap_or(settings.device_bandwidth)
+    relay.quota(device).device_bandwidth.unwrap_or(settings.device_bandwidth)
 }

@@ -498,8 +498,8 @@ impl SenderQuotas {
 /// settings.
 fn sender_limit(topology: &Topology, quota: &Quota) -> SenderLimit {
     let settings = topology.settings.current();
-    let messages = quota.stored_messages.unwrap_or(settings.sender_messages);
-    SenderLimit::new(messages, quota.stored_bytes.unwrap_or(settings.sender_size))
+    let messages = quota.sender_messages.unwrap_or(settings.sender_messages);
+    SenderLimit::new(messages, quota.sender_size.unwrap_or(settings.sender_size))
 }
 
 /// Returns a function that decides whether an account's usage in one shard matters for any quota.
@@ -512,7 +512,7 @@ fn significance_filter(
     for quota in topology.settings.device_quotas.values().chain([&Quota::default()]) {
         let limit = sender_limit(topology, quota);
         (messages, bytes) = (messages.min(limit.messages.into()), bytes.min(limit.bytes));
-        match quota.file_bytes.unwrap_or(settings.sender_files_size) {
+        match quota.sender_files_size.unwrap_or(settings.sender_files_size) {
             0 => {}
             limit => file_bytes = file_bytes.min(limit),
         }

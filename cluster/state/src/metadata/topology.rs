@@ -203,12 +203,12 @@ impl Topology {
         let defaults = self.settings.current();
         let quotas = self.settings.device_quotas.iter();
         let in_shard = quotas.filter(|(mailbox, quota)| {
-            (quota.mailbox_messages.is_some() || quota.mailbox_bytes.is_some())
+            (quota.mailbox_messages.is_some() || quota.mailbox_size.is_some())
                 && self.shard_of(mailbox.slot()) == shard
         });
         let to_override = |(mailbox, quota): (&MailboxKey, &Quota)| {
             let messages = quota.mailbox_messages.unwrap_or(defaults.mailbox_messages);
-            (*mailbox, (messages, quota.mailbox_bytes.unwrap_or(defaults.mailbox_size)))
+            (*mailbox, (messages, quota.mailbox_size.unwrap_or(defaults.mailbox_size)))
         };
         QuotaOverrides(in_shard.map(to_override).collect())
     }

@@ -114,14 +114,14 @@ pub(super) struct QuotaArgs {
     /// Maximum number of messages that this device has sent and that still wait for their
     /// recipients, or `none` for no limit
     #[arg(long, value_name = "COUNT", value_parser = parse_count_or_none)]
-    pub(super) stored_messages: Option<QuotaValue<u32>>,
+    pub(super) sender_messages: Option<QuotaValue<u32>>,
     /// Maximum total size of the messages that this device has sent and that still wait for their
     /// recipients, such as 1GiB, or `none` for no limit
     #[arg(long, value_name = "SIZE", value_parser = parse_size_or_none)]
-    pub(super) stored_size: Option<QuotaValue<u64>>,
+    pub(super) sender_size: Option<QuotaValue<u64>>,
     /// Maximum total size of this device's files, such as 1GiB, or `none` for no limit
     #[arg(long, value_name = "SIZE", value_parser = parse_size_or_none)]
-    pub(super) files_size: Option<QuotaValue<u64>>,
+    pub(super) sender_files_size: Option<QuotaValue<u64>>,
     /// Maximum number of messages in this device's mailbox
     #[arg(long, value_name = "COUNT", value_parser = parse_count)]
     pub(super) mailbox_messages: Option<QuotaValue<u32>>,
@@ -132,7 +132,7 @@ pub(super) struct QuotaArgs {
     ///
     /// Each node applies the limit on its own, and counts sending and receiving separately.
     #[arg(long, value_name = "SIZE", value_parser = parse_size_or_none)]
-    pub(super) rate: Option<QuotaValue<u64>>,
+    pub(super) device_bandwidth: Option<QuotaValue<u64>>,
     /// Reset all of this device's quotas to the defaults
     #[arg(long)]
     pub(super) reset: bool,
@@ -189,12 +189,12 @@ impl QuotaArgs {
         }
         let current = if self.reset { Quota::default() } else { quota };
         Quota {
-            stored_messages: pick(self.stored_messages, current.stored_messages),
-            stored_bytes: pick(self.stored_size, current.stored_bytes),
+            sender_messages: pick(self.sender_messages, current.sender_messages),
+            sender_size: pick(self.sender_size, current.sender_size),
             mailbox_messages: pick(self.mailbox_messages, current.mailbox_messages),
-            mailbox_bytes: pick(self.mailbox_size, current.mailbox_bytes),
-            rate: pick(self.rate, current.rate),
-            file_bytes: pick(self.files_size, current.file_bytes),
+            mailbox_size: pick(self.mailbox_size, current.mailbox_size),
+            device_bandwidth: pick(self.device_bandwidth, current.device_bandwidth),
+            sender_files_size: pick(self.sender_files_size, current.sender_files_size),
         }
     }
 }

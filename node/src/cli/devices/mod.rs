@@ -210,12 +210,12 @@ fn format_quota_overrides(quota: &Quota) -> Vec<(&'static str, String)> {
         rate => format!("{} per second", Size(rate)),
     };
     let lines = [
-        ("outgoing", quota.stored_messages.map(messages)),
-        ("outgoing", quota.stored_bytes.map(sizes)),
+        ("outgoing", quota.sender_messages.map(messages)),
+        ("outgoing", quota.sender_size.map(sizes)),
         ("mailbox", quota.mailbox_messages.map(messages)),
-        ("mailbox", quota.mailbox_bytes.map(sizes)),
-        ("files", quota.file_bytes.map(sizes)),
-        ("rate", quota.rate.map(rate)),
+        ("mailbox", quota.mailbox_size.map(sizes)),
+        ("files", quota.sender_files_size.map(sizes)),
+        ("rate", quota.device_bandwidth.map(rate)),
     ];
     lines.into_iter().filter_map(|(label, value)| Some((label, value?))).collect()
 }

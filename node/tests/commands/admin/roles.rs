@@ -146,7 +146,7 @@ fn named_token_is_audited_revoked_everywhere_and_read_only_without_quorum() {
     }
     let unknown = r#"{"desired":{"settings":{"color":"red"}}}"#;
     assert_eq!(call(&ports[1], "POST", "/admin/v1/apply", &deploy, unknown).0, 400);
-    let quota = r#"{"device":"private-device","quota":{"rate":65536}}"#;
+    let quota = r#"{"device":"private-device","quota":{"device-bandwidth":65536}}"#;
     assert_eq!(call(&ports[1], "POST", "/admin/v1/devices/quota", &on_call, quota).0, 200);
     let apply = r#"{"desired":{"settings":{"banned-networks":["192.0.2.0/24"]}}}"#;
     assert_eq!(call(&ports[1], "POST", "/admin/v1/apply", &deploy, apply).0, 200);

@@ -146,7 +146,7 @@ fn sender_quota_is_cluster_wide_and_can_be_overridden() {
         assert!(output.status.success(), "{}", utf8(&output.stderr));
         utf8(&output.stdout)
     };
-    devices(&["quota", "alice", "--stored-messages", "none", "--rate", "1MiB"]);
+    devices(&["quota", "alice", "--sender-messages", "none", "--device-bandwidth", "1MiB"]);
     eventually_blocking(secs(20), || match send(&recipients[0]) {
         (202, _) => Ok(()),
         other => Err(other),

@@ -308,7 +308,7 @@ impl FileStore {
         let usage = rows::usage_entity(sender);
         let stored_bytes = self.relay.file_bytes(sender);
         let files = self.large_entities().read(&usage, self.deadline(), count_files).await?;
-        let quota_override = self.relay.quota(sender).file_bytes;
+        let quota_override = self.relay.quota(sender).sender_files_size;
         let max_bytes = quota_override.unwrap_or_else(|| self.relay.settings().sender_files_size);
         if !is_stored
             && (max_bytes > 0 && stored_bytes + bytes > max_bytes || files >= MAX_FILES_PER_SENDER)
@@ -687,7 +687,7 @@ mod tests {
         assert_eq!(fixture.blobs.total_bytes(), 0);
         assert!(fixture.upload(1, chunk("bob", 60)).await.is_ok());
         assert_eq!(fixture.upload(2, chunk("bob", 60)).await, Err("file_quota_exceeded"));
-        fixture.relay.set_quota("alice", Quota { file_bytes: Some(0), ..Quota::default() });
+        fixture.relay.set_quota("alice", Quota { sender_files_size: Some(0), ..Quota::default() });
         assert!(fixture.upload(2, chunk("bob", 60)).await.is_ok());
         assert_eq!(fixture.blobs.total_bytes(), 120);
     }
