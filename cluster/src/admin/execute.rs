@@ -251,9 +251,7 @@ fn to_admin_error(outcome: MetadataOutcome) -> AdminError {
         O::RemovedByRecovery(node) => AdminError::RemovedByRecovery(node.0),
         O::WrongSecretVersion(next) => AdminError::SecretVersion(WrongSecretVersion(next)),
         O::BadState => AdminError::NotJoined,
-        // This node validated the settings before it proposed the command. `BadSetting` can
-        // therefore only mean that too many devices have an individual quota.
-        O::BadSetting => AdminError::TooManyQuotas,
+        O::TooManyQuotas => AdminError::TooManyQuotas,
         O::SplitRejected(rejection) => AdminError::CannotSplit(match rejection {
             SplitRejection::UnknownShard => {
                 "it does not exist: check the cluster status for valid shard numbers"
@@ -262,7 +260,20 @@ fn to_admin_error(outcome: MetadataOutcome) -> AdminError {
             SplitRejection::Moving => "its replicas are moving: retry when the move has finished",
             SplitRejection::Limit => "the cluster has 256 shards, or the shard has only one slot",
         }),
-        _ => AdminError::Conflict,
+        // This node validated the command, so another change must have come first.
+        O::BadSetting
+        | O::BadDesiredState
+        | O::AlreadyFormed
+        | O::UnknownGroup(_)
+        | O::NotAdmitted(_)
+        | O::IncarnationMismatch(_)
+        | O::VersionConflict(_)
+        | O::BadTarget
+        | O::NotPlaceable(_)
+        | O::NotTargeted
+        | O::NotWanted => AdminError::Conflict,
+        // No admin command fails with these outcomes.
+        O::Done | O::TokenMissing | O::TokenMismatch | O::StorageIdMismatch => AdminError::Conflict,
     }
 }
 

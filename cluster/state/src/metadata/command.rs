@@ -244,8 +244,10 @@ pub enum MetadataOutcome {
     StillHostsReplica(GroupId),
     /// The node cannot change from its current lifecycle state to the requested one.
     BadState,
-    /// The value conflicts with another setting, or too many devices have a quota override.
+    /// The value conflicts with another setting.
     BadSetting,
+    /// Too many devices have a quota override.
+    TooManyQuotas,
     /// A replacement of secrets does not have the next version, which is given.
     WrongSecretVersion(u32),
     /// The step of a shard split was rejected.

@@ -412,7 +412,7 @@ impl Topology {
         } else {
             quotas.insert(mailbox, quota);
         }
-        if quotas.len() <= MAX_DEVICE_QUOTAS { Ok(()) } else { Err(MetadataOutcome::BadSetting) }
+        if quotas.len() <= MAX_DEVICE_QUOTAS { Ok(()) } else { Err(MetadataOutcome::TooManyQuotas) }
     }
 
     fn set_address(&mut self, node: NodeId, address: String) -> Result<(), MetadataOutcome> {
