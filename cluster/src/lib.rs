@@ -94,6 +94,7 @@
 //! - `raft`: openraft on top of our log, state store and network.
 //! - `disk_space`: decides which writes fit on the disk.
 //! - `rpc`: typed requests between nodes, and the join and heartbeat messages.
+//! - `ticks`: periodic messages for actors.
 //! - `traces`: sampling and recording of trace spans.
 //! - `traffic`: counts accepted, delivered and rejected messages.
 //! - [`metrics`]: metric names and descriptions.
