@@ -15,7 +15,7 @@
 //! ```
 //! use heliograph_cluster_state::{
 //!     machine::{
-//!         Command, CommandBatch, Enqueue, MessageOrigin, Outcome, SendOrder, ShardConfig,
+//!         Command, CommandBatch, Enqueue, MessageOrigin, CommandOutcome, SendOrder, ShardConfig,
 //!         ShardStateMachine, queries,
 //!     },
 //!     model::{DeviceId, MessageId, Priority, RoutingHasher},
@@ -46,8 +46,8 @@
 //! });
 //! let batch = CommandBatch { time_ms: 1_000, commands: vec![enqueue.clone(), enqueue] };
 //! let outcomes = shard.apply(&mut rows, &batch)?.outcomes;
-//! assert!(matches!(outcomes[0], Outcome::Enqueued { seq: 1, duplicate: false, .. }));
-//! assert!(matches!(outcomes[1], Outcome::Enqueued { seq: 1, duplicate: true, .. }));
+//! assert!(matches!(outcomes[0], CommandOutcome::Enqueued { seq: 1, duplicate: false, .. }));
+//! assert!(matches!(outcomes[1], CommandOutcome::Enqueued { seq: 1, duplicate: true, .. }));
 //!
 //! let counts = queries::mailbox_counts(&shard.merged_rows(&rows), &mailbox)?;
 //! assert_eq!(counts.queues[usize::from(Priority::Normal.level())].count, 1);

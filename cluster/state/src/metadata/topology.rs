@@ -56,8 +56,8 @@ pub struct Extensions {
     pub restore: Option<Restore>,
     /// The value that each setting in `desired` had before a desired state listed it.
     pub replaced_settings: SettingValues,
-    /// How often an operator has lowered the replica count to 1. The plan id for that change
-    /// includes this number, so that an earlier document cannot repeat the change.
+    /// The number of times that an operator has lowered the replica count to 1. The plan id for that
+    /// change includes this number, so that an earlier document cannot repeat the change.
     pub single_replica_confirmations: u32,
 }
 
