@@ -52,6 +52,7 @@ struct TooFewDescriptors {
 pub(super) fn apply_to_config(mut config: Config) -> Result<Config, ExitError> {
     let capacity = max_client_connections(&config)?;
     let memory = memory_limit();
+    memory.into_iter().for_each(heliograph_cache::set_node_memory);
     let configured = config.client.max_connections as u64;
     let memory_capacity =
         memory.map_or(u64::MAX, |bytes| bytes / CLIENT_MEMORY_DIVISOR / CONNECTION_BYTES);

@@ -82,6 +82,12 @@ pub(crate) fn register(start_time_seconds: f64, key_rotation_interval: Duration)
             histograms: &[],
             labels: &[],
         },
+        MetricSet {
+            counters: heliograph_cache::metrics::COUNTERS,
+            gauges: heliograph_cache::metrics::GAUGES,
+            histograms: &[],
+            labels: heliograph_cache::metrics::LABELS,
+        },
         server::metrics::METRICS,
         frontends::METRICS,
         METRICS,

@@ -29,6 +29,8 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("heliograph-workspace-hack", &[]),
     // Any crate may use this crate to spawn its tasks.
     ("heliograph-tasks", &[]),
+    // Any crate may use this crate for its bounded tables.
+    ("heliograph-cache", &[]),
     ("heliograph-platform", &[]),
     ("heliograph-transport", &[]),
     ("heliograph-storage", &["heliograph-platform"]),
@@ -228,7 +230,8 @@ fn violations(graph: &DependencyGraph) -> Vec<String> {
         };
         for dependency in dependencies {
             // A crate depends on itself to enable its feature `test-util` in its own tests.
-            if ["heliograph-workspace-hack", "heliograph-tasks", package].contains(&&**dependency) {
+            let shared = ["heliograph-workspace-hack", "heliograph-tasks", "heliograph-cache"];
+            if dependency == package || shared.contains(&&**dependency) {
                 continue;
             }
             if graph.contains_key(dependency) && !allowed.contains(&dependency.as_str()) {

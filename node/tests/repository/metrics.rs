@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs, path::Path};
 
 /// The crate folders to search for metrics. The last path segment is the crate's name in its metric
 /// prefix.
-const CRATES: [&str; 13] = [
+const CRATES: [&str; 14] = [
     "api/frontends/admin",
     "api/frontends/mesh",
     "api/frontends/mosa",
@@ -17,6 +17,7 @@ const CRATES: [&str; 13] = [
     "cluster/api",
     "node",
     "storage",
+    "storage/cache",
     "transport",
     "transport/tasks",
 ];

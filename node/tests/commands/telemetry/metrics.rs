@@ -27,7 +27,7 @@ contains a device id or a client's address.
 ";
 /// The heading of each section of the page, and the name prefixes of the metrics in that section.
 const SECTIONS: [(&str, &[&str]); 8] = [
-    ("Node", &["heliograph_node_", "heliograph_admin_", "heliograph_tasks_"]),
+    ("Node", &["heliograph_node_", "heliograph_admin_", "heliograph_tasks_", "heliograph_cache_"]),
     ("Clients", &["heliograph_server_", "heliograph_websocket_", "heliograph_mosa_"]),
     ("Cluster", &["heliograph_cluster_"]),
     ("Storage", &["heliograph_storage_"]),
