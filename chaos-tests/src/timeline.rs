@@ -128,6 +128,8 @@ pub(crate) struct Timeline {
     pub(crate) accepted: u64,
     pub(crate) delivered: u64,
     accept_latency: LatencyHistogram,
+    /// Like `accept_latency`, but since the last call of [`Self::take_recent_latency`].
+    recent_latency: LatencyHistogram,
     /// The time from sending a message until its first delivery.
     deliver_latency: LatencyHistogram,
     pub(crate) errors: BTreeMap<String, u64>,
@@ -188,6 +190,7 @@ impl Timeline {
     fn on_accepted(&mut self, message: &Message, at: Duration) {
         self.accepted += 1;
         self.samples.at(at).accepted += 1;
+        self.recent_latency.record(at.saturating_sub(message.sent_at));
         if self.is_measured(message, at) {
             self.accept_latency.record(at.saturating_sub(message.sent_at));
         }
@@ -244,6 +247,11 @@ impl Timeline {
     /// Returns the latencies until acceptance and until delivery, and the errors.
     pub(crate) fn window_results(&self) -> (LatencySummary, LatencySummary, BTreeMap<String, u64>) {
         (self.accept_latency.summary(), self.deliver_latency.summary(), self.errors.clone())
+    }
+
+    /// Returns the latency of the messages that were accepted since the previous call.
+    pub(crate) fn take_recent_latency(&mut self) -> LatencySummary {
+        std::mem::take(&mut self.recent_latency).summary()
     }
 
     /// Returns the number of messages that have arrived in a mailbox.

@@ -32,6 +32,11 @@ pub struct ProcessUsage {
     pub open_fds: u64,
     /// Bytes written to storage since the process started, counted in whole pages.
     pub written_bytes: u64,
+    /// The number of read system calls since the process started. Receiving from a socket with
+    /// `recv` does not count.
+    pub read_calls: u64,
+    /// Bytes that the read system calls returned, from storage or from the kernel's page cache.
+    pub read_bytes: u64,
 }
 
 /// A handle that can send signals to a process without owning it.
@@ -183,8 +188,8 @@ pub fn process_usage(pid: u32) -> Result<ProcessUsage> {
     let mut usage = parse_usage(&stat, &status)
         .context("cannot parse the process's stat or status file in /proc")?;
     let io = fs::read_to_string(format!("/proc/{pid}/io"))?;
-    usage.written_bytes =
-        parse_written_bytes(&io).context("cannot parse the process's io file in /proc")?;
+    [usage.written_bytes, usage.read_calls, usage.read_bytes] =
+        parse_io(&io).context("cannot parse the process's io file in /proc")?;
     usage.open_fds = fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64;
     Ok(usage)
 }
@@ -205,14 +210,14 @@ fn parse_usage(stat: &str, status: &str) -> Option<ProcessUsage> {
         peak_resident_bytes: status_field("VmHWM:")? * 1024,
         anonymous_bytes: status_field("RssAnon:")? * 1024,
         threads: status_field("Threads:")?,
-        open_fds: 0,
-        written_bytes: 0,
+        ..ProcessUsage::default()
     })
 }
 
-/// Parses `write_bytes`, the bytes that the process sent to storage, from `/proc/<pid>/io`.
-fn parse_written_bytes(io: &str) -> Option<u64> {
-    io.lines().find_map(|line| line.strip_prefix("write_bytes:"))?.trim().parse().ok()
+/// Parses the bytes sent to storage, the read calls and the bytes read from `/proc/<pid>/io`.
+fn parse_io(io: &str) -> Option<[u64; 3]> {
+    let field = |name| io.lines().find_map(|line| line.strip_prefix(name))?.trim().parse().ok();
+    Some([field("write_bytes:")?, field("syscr:")?, field("rchar:")?])
 }
 
 #[cfg(test)]
@@ -268,10 +273,7 @@ mod tests {
         let current = process_usage(std::process::id()).unwrap();
         assert!(current.resident_bytes > 0 && current.open_fds > 0);
         assert_eq!(parse_usage("nonsense", status), None);
-        let io = "rchar: 1\nwchar: 7\nwrite_bytes: 8192\ncancelled_write_bytes: 5\n";
-        assert_eq!(
-            (parse_written_bytes(io), parse_written_bytes("wchar: 7\n")),
-            (Some(8192), None)
-        );
+        let io = "rchar: 1\nwchar: 7\nsyscr: 3\nwrite_bytes: 8192\ncancelled_write_bytes: 5\n";
+        assert_eq!((parse_io(io), parse_io("wchar: 7\n")), (Some([8192, 3, 1]), None));
     }
 }

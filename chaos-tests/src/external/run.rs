@@ -256,7 +256,7 @@ fn start_traffic(
     for number in 0..count {
         let credentials = devices.api_key(number).zip(devices.authenticate(number, clients));
         let (api_key, clients) = credentials.expect("all devices are registered");
-        let nodes = clients.into_iter().map(|client| Node::Sdk(client.into())).collect();
+        let nodes: Vec<_> = clients.into_iter().map(|client| Node::Sdk(client.into())).collect();
         let device = driver.device(number, api_key, nodes);
         let (mode, receive_mode) = match cluster.websocket_enabled && number.is_multiple_of(2) {
             true => (SendMode::WebSocket, ReceiveMode::RestAck),

@@ -9,6 +9,7 @@
 //! * [`benchmarks::stored_messages`] measures the effect of a backlog on memory and throughput.
 //! * [`benchmarks::backlog`] fills and drains a backlog that is larger than the nodes' memory.
 //! * [`benchmarks::phones`] measures short REST sessions over TLS, with production limits.
+//! * [`benchmarks::population`] measures the cost of a message among a million devices, over time.
 //! * [`benchmarks::reconnect_storm`] connects many devices at once after a node is killed.
 //! * [`benchmarks::entities`] compares entities with messages in write rate, memory and startup
 //!   time.
@@ -27,7 +28,9 @@ pub mod benchmarks;
 pub mod cost;
 pub mod host;
 pub mod idle_clients;
+mod key_file;
 pub mod leadership;
+pub mod meter;
 mod plot;
 mod prefill;
 mod process_stats;

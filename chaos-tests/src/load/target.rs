@@ -1,6 +1,12 @@
 //! The cluster under load, which is either already running or started for the benchmark.
 
-use std::{path::Path, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fs,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use anyhow::{Context as _, Result};
 use tokio::time::Instant;
@@ -53,7 +59,7 @@ const WORKER_THREADS_ENV: &str = "HELIOGRAPH_NODE__WORKER_THREADS";
 impl ClusterSpec {
     /// Converts the specification to options for [`LocalCluster::start`]. The machine's cores are
     /// divided among the nodes, as in `heliograph dev`, unless the environment sets a thread count.
-    pub(super) fn to_options(self, name: &'static str) -> ClusterOptions {
+    pub fn to_options(self, name: &'static str) -> ClusterOptions {
         let mut settings = vec![("HELIOGRAPH_CLUSTER__SHARDS".to_owned(), self.shards.to_string())];
         // Disable the storage quota per sender and the quota for new devices. A benchmark would
         // exceed these quotas, because a few newly registered senders fill all mailboxes.
@@ -91,6 +97,8 @@ impl ClusterSpec {
 pub struct TargetCluster {
     nodes: Vec<ManifestNode>,
     endpoints: Vec<ClientEndpoint>,
+    /// The path of `cluster.json`, if the benchmark attached to a running cluster.
+    manifest: Option<PathBuf>,
     /// The cluster, if the benchmark started it. Held so that it runs until the benchmark ends.
     cluster: Option<LocalCluster>,
 }
@@ -114,7 +122,7 @@ impl TargetCluster {
         let nodes = read_manifest(&path)?
             .context("cannot find cluster.json: is `heliograph dev` running in that directory?")?;
         let endpoints = nodes.iter().map(|node| ClientEndpoint::plain(node.http)).collect();
-        Ok(Self { nodes, endpoints, cluster: None })
+        Ok(Self { nodes, endpoints, manifest: Some(path), cluster: None })
     }
 
     /// Starts a new cluster and waits until it is healthy and balanced.
@@ -126,12 +134,16 @@ impl TargetCluster {
     }
 
     /// Starts a new cluster with the given options and waits until it is healthy and balanced.
-    pub(super) async fn start_with_options(options: ClusterOptions) -> Result<Self> {
+    ///
+    /// # Errors
+    /// Returns an error if the cluster does not start or become healthy in time.
+    pub async fn start_with_options(options: ClusterOptions) -> Result<Self> {
         let mut cluster = LocalCluster::start(options).await?;
         cluster.wait_healthy(STABLE_TIMEOUT).await?;
         Ok(Self {
             nodes: cluster.nodes().to_vec(),
             endpoints: cluster.endpoints(),
+            manifest: None,
             cluster: Some(cluster),
         })
     }
@@ -147,6 +159,18 @@ impl TargetCluster {
     /// Returns the client endpoint of each node.
     pub(super) fn endpoints(&self) -> &[ClientEndpoint] {
         &self.endpoints
+    }
+
+    /// Returns the nodes with their latest process ids. `heliograph dev` updates `cluster.json`
+    /// when it restarts a node. If that file is unreadable, this method returns the original nodes.
+    pub(super) fn current_nodes(&self) -> Vec<ManifestNode> {
+        let listed = self.manifest.as_ref().and_then(|path| read_manifest(path).ok()?);
+        listed.unwrap_or_else(|| self.nodes.clone())
+    }
+
+    /// Returns the disk space that each node's data directory occupies, in bytes, by node id.
+    pub(super) fn disk_usage(&self) -> BTreeMap<u16, u64> {
+        self.current_nodes().iter().map(|node| (node.id, allocated_bytes(&node.data_dir))).collect()
     }
 
     /// Returns the parent of the first node's data directory.
@@ -179,15 +203,8 @@ impl TargetCluster {
         &self,
         baseline: &UsageSnapshot,
     ) -> Result<(ProcessStats, Vec<ProcessStats>)> {
-        let elapsed = baseline.taken_at.elapsed().max(Duration::from_millis(1)).as_secs_f64();
-        let compare = |id, before: &ProcessUsage, now: ProcessUsage| ProcessStats {
-            id,
-            cores: now.cpu.saturating_sub(before.cpu).as_secs_f64() / elapsed,
-            resident_bytes: now.resident_bytes,
-            anonymous_bytes: now.anonymous_bytes,
-            written_bytes_per_second: now.written_bytes.saturating_sub(before.written_bytes) as f64
-                / elapsed,
-        };
+        let elapsed = baseline.taken_at.elapsed();
+        let compare = |id, before, now| ProcessStats::between(id, before, &now, elapsed);
         let generator = compare(0, &baseline.generator, process_usage(std::process::id())?);
         let mut nodes = Vec::new();
         for (node, before) in self.nodes.iter().zip(&baseline.nodes) {
@@ -226,4 +243,15 @@ impl TargetCluster {
     pub(super) async fn leadership_snapshot(&self) -> Result<LeadershipSnapshot> {
         LeadershipSnapshot::capture(&self.nodes, &self.endpoints).await
     }
+}
+
+/// Returns the disk space of the files below `directory`. Skips files that disappear meanwhile.
+fn allocated_bytes(directory: &Path) -> u64 {
+    let size = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => allocated_bytes(&entry.path()),
+        // `stat` counts blocks of 512 bytes on every file system.
+        Ok(metadata) => metadata.blocks() * 512,
+        Err(_) => 0,
+    };
+    fs::read_dir(directory).into_iter().flatten().flatten().map(size).sum()
 }

@@ -110,15 +110,8 @@ impl LoadProfile {
             ClientTransport::Rest => (SendMode::Rest, ReceiveMode::Polling),
         };
         let registered = driver.register(endpoints, 0..mailboxes).await?;
-        for devices in attach(&driver, 0, &registered, endpoints).chunks(SETUP_CONCURRENCY) {
-            for device in devices.iter().cloned() {
-                driver.add_recipient(Recipient { device, mode });
-            }
-            driver.start_recipients();
-            if transport == ClientTransport::Ws {
-                wait_until_connected(devices).await?;
-            }
-        }
+        let recipients = attach(&driver, 0, &registered, endpoints);
+        start_recipients(&mut driver, &recipients, mode).await?;
         let numbers = mailboxes..mailboxes + self.senders;
         let schedule = || match self.mode {
             LoadModel::Closed => Schedule::closed_loop(0..mailboxes, 0..u64::MAX),
@@ -146,6 +139,24 @@ pub(super) fn attach(
     let nodes = endpoints.iter().cycle().map(|endpoint| vec![Node::Wire(endpoint.clone())]);
     let devices = (first..).zip(devices).zip(nodes);
     devices.map(|((number, device), nodes)| driver.device(number, &device.api_key, nodes)).collect()
+}
+
+/// Starts a recipient for each device, and waits until those that use WebSocket are connected.
+pub(super) async fn start_recipients(
+    driver: &mut Driver,
+    devices: &[Arc<TestDevice>],
+    mode: ReceiveMode,
+) -> Result<()> {
+    for devices in devices.chunks(SETUP_CONCURRENCY) {
+        for device in devices.iter().cloned() {
+            driver.add_recipient(Recipient { device, mode });
+        }
+        driver.start_recipients();
+        if mode != ReceiveMode::Polling {
+            wait_until_connected(devices).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Registers and connects the sending devices with the given numbers. Then creates their schedule
@@ -197,8 +208,13 @@ pub(super) async fn finish(driver: &mut Driver) -> Result<Duration> {
 
 /// Fails unless every accepted message has arrived once, unchanged and in order.
 pub(super) fn check_messages(driver: &Driver) -> Result<()> {
-    let checks = driver.recorder().observe(|seen, _| seen.messages.results()).into();
-    let verdict = Verdict { checks, ..Verdict::default() };
+    let verdict = message_verdict(driver);
     ensure!(verdict.passed(), "the messages did not pass all checks:\n{verdict}");
     Ok(())
+}
+
+/// Returns the results of the message checks for a run that ends now.
+pub(super) fn message_verdict(driver: &Driver) -> Verdict {
+    let checks = driver.recorder().observe(|seen, _| seen.messages.results()).into();
+    Verdict { checks, ..Verdict::default() }
 }

@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicU32, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -37,6 +37,27 @@ pub(crate) struct ClientOptions {
     pub(crate) poll_wait: Duration,
     /// The number of messages after which a client switches to the next node.
     pub(crate) messages_per_node: u32,
+    /// The time at which messages expire, or `None` for the cluster's default.
+    pub(crate) expiry: Option<Expiry>,
+}
+
+/// The time at which a message expires.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Expiry {
+    /// Each message has this time to live.
+    After(Duration),
+    /// All messages expire within about 1 s after this time.
+    At(Instant),
+}
+
+impl Expiry {
+    /// Returns the time to live of a message that is sent now, in seconds.
+    pub(super) fn ttl_seconds(self) -> u64 {
+        match self {
+            Self::After(ttl) => ttl.as_secs(),
+            Self::At(time) => (time - Instant::now()).as_secs() + 1,
+        }
+    }
 }
 
 impl ClientOptions {
@@ -49,6 +70,7 @@ impl ClientOptions {
         idle_timeout: Duration::from_secs(10),
         poll_wait: Duration::from_secs(2),
         messages_per_node: u32::MAX,
+        expiry: None,
     };
     /// Clients that keep their connections, and wait for an overloaded cluster.
     pub(crate) const BENCHMARK: Self = Self {
@@ -68,6 +90,8 @@ pub(super) struct Shared {
     /// The number of failures without a response from the relay.
     pub(super) disconnects: AtomicU64,
     pub(super) resumed_by_ticket: AtomicU64,
+    /// The number of deliveries of messages that earlier runs left in the mailboxes.
+    pub(super) inherited: AtomicU64,
 }
 
 /// A node or load balancer, and the client with which a device reaches it.
@@ -86,9 +110,11 @@ pub(crate) struct TestDevice {
     /// The number from which the device's id and the numbers of its messages are derived.
     pub(super) number: u32,
     pub(super) api_key: String,
-    pub(super) nodes: Vec<Node>,
+    pub(super) nodes: Arc<[Node]>,
     pub(super) sent_count: AtomicU32,
     pub(super) read_count: AtomicU64,
+    /// Whether a task of a population reads the mailbox. The checker needs one reader at a time.
+    pub(super) has_reader: AtomicBool,
     /// The latest WebSocket on which the device receives.
     pub(super) inbox: Mutex<Inbox>,
 }
@@ -213,6 +239,8 @@ pub(crate) fn describe(error: &ClientError) -> String {
 pub(crate) struct Connection {
     pub(super) device: Arc<TestDevice>,
     node_index: usize,
+    /// The value of `node_index` before the first failover.
+    home_index: usize,
     /// The number of failures since the last pause or success.
     pub(super) failures: usize,
     rest: Option<RestClient>,
@@ -228,15 +256,36 @@ pub(super) enum Http<'a> {
 
 impl Clone for Connection {
     fn clone(&self) -> Self {
-        Self { socket: self.socket.clone(), ..Self::new(&self.device) }
+        Self { socket: self.socket.clone(), ..Self::with_first_node(&self.device, self.home_index) }
     }
 }
 
 impl Connection {
     /// Creates a connection. The first node depends on the device, to spread the devices evenly.
     pub(crate) fn new(device: &Arc<TestDevice>) -> Self {
-        let (device, node_index) = (device.clone(), device.number as usize);
-        Self { device, node_index, failures: 0, rest: None, socket: Arc::default() }
+        Self::with_first_node(device, device.number as usize)
+    }
+
+    /// Creates a connection whose first node has the given index, modulo the number of nodes.
+    pub(super) fn with_first_node(device: &Arc<TestDevice>, node_index: usize) -> Self {
+        let (device, socket) = (device.clone(), Arc::default());
+        Self { device, node_index, home_index: node_index, failures: 0, rest: None, socket }
+    }
+
+    /// Makes later REST requests for another device, and keeps the TCP connection. Both devices
+    /// must have the same nodes.
+    pub(super) fn act_as(&mut self, device: &Arc<TestDevice>) {
+        self.device = device.clone();
+        if let Some(rest) = &mut self.rest {
+            rest.set_api_key(&device.api_key);
+        }
+    }
+
+    /// Directs later REST requests to the first node again, if the connection has failed over.
+    pub(super) fn return_home(&mut self) {
+        if !(self.node_index - self.home_index).is_multiple_of(self.device.nodes.len()) {
+            (self.node_index, self.rest) = (self.home_index, None);
+        }
     }
 
     pub(super) fn node(&self) -> &Node {
@@ -297,6 +346,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn ttl_shrinks_only_toward_common_expiry_time() {
+        let ttl = Duration::from_secs(10);
+        let expiries = [Expiry::After(ttl), Expiry::At(Instant::now() + ttl)];
+        sleep(Duration::from_millis(3_500)).await;
+        assert_eq!(expiries.map(Expiry::ttl_seconds), [10, 7]);
+        sleep(ttl).await;
+        assert_eq!(expiries.map(Expiry::ttl_seconds), [10, 1]);
+    }
 
     #[test]
     fn failure_is_definite_only_if_request_had_no_effect() {

@@ -63,7 +63,7 @@ impl Driver {
         generator: MessageGenerator,
         options: ClientOptions,
     ) -> Self {
-        let (disconnects, resumed_by_ticket) = Default::default();
+        let (disconnects, resumed_by_ticket, inherited) = Default::default();
         Self {
             shared: Arc::new(Shared {
                 generator,
@@ -71,6 +71,7 @@ impl Driver {
                 recorder,
                 disconnects,
                 resumed_by_ticket,
+                inherited,
             }),
             senders: JoinSet::new(),
             stop_senders: CancellationToken::new(),
@@ -99,10 +100,24 @@ impl Driver {
     }
 
     /// Returns a registered device that connects to `nodes`.
-    pub(crate) fn device(&self, number: u32, api_key: &str, nodes: Vec<Node>) -> Arc<TestDevice> {
-        let (shared, api_key) = (self.shared.clone(), api_key.to_owned());
-        let (sent_count, read_count, inbox) = Default::default();
-        Arc::new(TestDevice { shared, number, api_key, nodes, sent_count, read_count, inbox })
+    pub(crate) fn device(
+        &self,
+        number: u32,
+        api_key: &str,
+        nodes: impl Into<Arc<[Node]>>,
+    ) -> Arc<TestDevice> {
+        let (shared, api_key, nodes) = (self.shared.clone(), api_key.to_owned(), nodes.into());
+        let (sent_count, read_count, has_reader, inbox) = Default::default();
+        Arc::new(TestDevice {
+            shared,
+            number,
+            api_key,
+            nodes,
+            sent_count,
+            read_count,
+            has_reader,
+            inbox,
+        })
     }
 
     /// Starts a sender.
@@ -146,6 +161,11 @@ impl Driver {
         self.recorder().observe(|seen, _| seen.timeline.accepted)
     }
 
+    /// Returns the number of deliveries of messages that earlier runs left in the mailboxes.
+    pub(crate) fn inherited(&self) -> u64 {
+        self.shared.inherited.load(Ordering::Relaxed)
+    }
+
     /// Waits until `count` more messages have been accepted.
     ///
     /// # Errors
@@ -171,6 +191,11 @@ impl Driver {
     /// Stops all senders and waits for their in-flight sends to complete.
     pub(crate) async fn stop_sending(&mut self) -> Result<()> {
         std::mem::take(&mut self.stop_senders).cancel();
+        self.wait_for_senders().await
+    }
+
+    /// Waits until all senders have reached the end of their schedules. This method is cancel safe.
+    pub(crate) async fn wait_for_senders(&mut self) -> Result<()> {
         while let Some(result) = self.senders.join_next().await {
             result.context("a sender task failed")?;
         }

@@ -5,7 +5,7 @@ use std::{borrow::Cow, ops::RangeInclusive};
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::SmallRng};
 
-use crate::history::MessageNumber;
+use crate::{history::MessageNumber, wire::DeliveredMessage};
 
 /// The minimum content size in bytes, which is that of an encrypted one-word message.
 const MIN_CONTENT_BYTES: usize = 32;
@@ -27,6 +27,8 @@ const NORMAL_PRIORITY: u8 = 1;
 pub(crate) enum Content {
     /// Each message has its own content of at most `max_bytes`, and all priorities occur.
     Varied { max_bytes: usize },
+    /// Each message has its own content of this size, and the normal priority.
+    Unique { bytes: usize },
     /// All messages have this Base64 content and the normal priority, which saves CPU time.
     Fixed(String),
 }
@@ -52,12 +54,23 @@ pub(crate) struct MessageGenerator {
     run_id: String,
     device_prefix: String,
     content: Content,
+    /// The generators of the earlier runs that used the same devices.
+    earlier: Vec<Self>,
 }
 
 impl MessageGenerator {
     /// Creates the generator for the run with the given id.
     pub(crate) fn new(run_id: u32, content: Content) -> Self {
-        Self { run_id: format!("{run_id:08x}"), device_prefix: Self::prefix_of(run_id), content }
+        let device_prefix = Self::prefix_of(run_id);
+        Self { run_id: format!("{run_id:08x}"), device_prefix, content, earlier: Vec::new() }
+    }
+
+    /// Returns the generator for a further run with the same devices.
+    pub(crate) fn next_run(mut self, run_id: u32, content: Content) -> Self {
+        let (device_prefix, mut earlier) =
+            (self.device_prefix.clone(), std::mem::take(&mut self.earlier));
+        earlier.push(self);
+        Self { device_prefix, earlier, ..Self::new(run_id, content) }
     }
 
     /// Returns the part that the device ids of the run `run_id` have in common.
@@ -100,23 +113,39 @@ impl MessageGenerator {
 
     /// Returns the Base64-encoded content of a message.
     pub(crate) fn content(&self, message: MessageNumber) -> Cow<'_, str> {
-        let max_bytes = match &self.content {
-            Content::Fixed(content) => return content.into(),
-            Content::Varied { max_bytes } => *max_bytes,
-        };
         let mut rng = SmallRng::seed_from_u64(message.0);
-        let lengths = match is_blob(message) {
-            true => BLOB_BYTES,
-            false => MIN_CONTENT_BYTES..=MAX_CONTENT_BYTES,
+        let length = match &self.content {
+            Content::Fixed(content) => return content.into(),
+            Content::Unique { bytes } => *bytes,
+            Content::Varied { max_bytes } => {
+                let lengths = match is_blob(message) {
+                    true => BLOB_BYTES,
+                    false => MIN_CONTENT_BYTES..=MAX_CONTENT_BYTES,
+                };
+                rng.random_range(lengths).min(*max_bytes)
+            }
         };
-        let mut bytes = vec![0; rng.random_range(lengths).min(max_bytes)];
+        let mut bytes = vec![0; length];
         rng.fill_bytes(&mut bytes);
         BASE64.encode(bytes).into()
     }
 
+    /// Returns `true` if `received` has the sender and the content of `message`.
+    pub(crate) fn is_intact(&self, message: MessageNumber, received: &DeliveredMessage) -> bool {
+        received.sender_id == self.device_id(Self::sender_of(message))
+            && received.content == self.content(message)
+    }
+
+    /// Returns `true` if `received` is an unchanged message of an earlier run.
+    pub(crate) fn is_inherited(&self, received: &DeliveredMessage) -> bool {
+        self.earlier.iter().any(|run| {
+            run.parse_id(&received.message_id).is_some_and(|number| run.is_intact(number, received))
+        })
+    }
+
     /// Returns the priority of a message. Most are normal.
     pub(crate) fn priority(&self, message: MessageNumber) -> u8 {
-        if matches!(self.content, Content::Fixed(_)) {
+        if !matches!(self.content, Content::Varied { .. }) {
             return NORMAL_PRIORITY;
         }
         match message.0 % 10 {
@@ -164,6 +193,27 @@ mod tests {
         assert_ne!(a, b);
         let large = (0..100).filter(|n| generator.content(MessageNumber(*n)).len() > 80 * 1024);
         assert_eq!(large.collect::<Vec<_>>(), [40, 80]);
+    }
+
+    #[test]
+    fn only_unchanged_message_of_earlier_run_is_inherited() {
+        let message = |run: &MessageGenerator| DeliveredMessage {
+            message_id: run.message_id(MessageNumber(7)),
+            sender_id: run.device_id(0),
+            content: run.content(MessageNumber(7)).into_owned(),
+            priority: NORMAL_PRIORITY.into(),
+            seq: 1,
+        };
+        let first = MessageGenerator::new(1, Content::Unique { bytes: 8 });
+        let second = first.clone().next_run(2, Content::Unique { bytes: 16 });
+        let third = second.clone().next_run(3, VARIED);
+        assert_eq!(third.device_id(5), first.device_id(5));
+        assert!(third.is_inherited(&message(&first)) && third.is_inherited(&message(&second)));
+        let content = first.content(MessageNumber(8)).into_owned();
+        let changed = DeliveredMessage { content, ..message(&first) };
+        for other in [changed, message(&third), message(&MessageGenerator::new(4, VARIED))] {
+            assert!(!third.is_inherited(&other), "{other:?}");
+        }
     }
 
     #[test]

@@ -8,6 +8,7 @@
 //! * `generator` derives device ids, message ids and content from numbers.
 //! * `sender` sends a message, and retries with the same id until the relay accepts it.
 //! * `recipient` reads and acknowledges a mailbox.
+//! * `population` lets a few connections send and poll for very many devices.
 //! * `connection` links a device to one node at a time, and fails over to the next node.
 //!
 //! The other modules are the workloads of the fault tests:
@@ -24,6 +25,7 @@ mod driver;
 mod generator;
 mod invitations;
 mod mixed;
+mod population;
 mod recipient;
 mod schedule;
 mod sender;
@@ -38,8 +40,9 @@ pub use self::{
 };
 pub(crate) use self::{
     bank::PLANS_SETTING,
-    connection::{ClientOptions, Connection, Failure, Node, TestDevice, describe},
+    connection::{ClientOptions, Connection, Expiry, Failure, Node, TestDevice, describe},
     generator::{Content, MessageGenerator, random_content},
+    population::Population,
     recipient::{ReceiveMode, Recipient},
     schedule::Schedule,
     sender::{SendMode, Sender},

@@ -16,12 +16,9 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    connection::{Connection, Failure, Http, Inbox, Node, TestDevice},
-    generator::MessageGenerator,
-};
+use super::connection::{Connection, Failure, Http, Inbox, Node, TestDevice};
 use crate::{
-    history::{Delivery, Integrity, MessageNumber, Operation, Phase, ReadId},
+    history::{Delivery, Integrity, Operation, Phase, ReadId},
     wire::{AckMode, DeliveredMessage, ServerFrame, WireError, WsClient},
 };
 
@@ -77,8 +74,7 @@ impl Recipient {
         let work = async { tokio::join!(self.read_forever(), self.sweep_retained()) };
         stop.run_until_cancelled(work).await;
         self.device.inbox().sender = None;
-        let read_id = ReadId(self.device.read_count.load(Ordering::Relaxed));
-        self.device.record(Phase::Ok, Operation::Read { mailbox: self.device.mailbox(), read_id });
+        record_offline(&self.device);
         self
     }
 
@@ -364,7 +360,7 @@ impl Connection {
     }
 }
 
-fn is_device_unknown(failure: &Failure) -> bool {
+pub(super) fn is_device_unknown(failure: &Failure) -> bool {
     failure.code.as_deref() == Some("token_invalid")
 }
 
@@ -374,13 +370,19 @@ fn start_read(device: &TestDevice) -> ReadId {
     read_id
 }
 
+/// Records that a device has ended its latest read, and no longer waits for messages.
+pub(super) fn record_offline(device: &TestDevice) {
+    let read_id = ReadId(device.read_count.load(Ordering::Relaxed));
+    device.record(Phase::Ok, Operation::Read { mailbox: device.mailbox(), read_id });
+}
+
 fn record_delivery(device: &TestDevice, read_id: ReadId, received: &DeliveredMessage) {
     let generator = &device.shared.generator;
     let message = generator.parse_id(&received.message_id);
-    let is_intact = |message: MessageNumber| {
-        received.sender_id == generator.device_id(MessageGenerator::sender_of(message))
-            && received.content == generator.content(message)
-    };
+    if message.is_none() && generator.is_inherited(received) {
+        device.shared.inherited.fetch_add(1, Ordering::Relaxed);
+        return;
+    }
     let delivery = Delivery {
         mailbox: device.mailbox(),
         read_id,
@@ -389,7 +391,7 @@ fn record_delivery(device: &TestDevice, read_id: ReadId, received: &DeliveredMes
         priority: received.priority_level().unwrap_or(u8::MAX),
         seq: received.seq,
         message,
-        integrity: if message.is_some_and(is_intact) {
+        integrity: if message.is_some_and(|message| generator.is_intact(message, received)) {
             Integrity::Intact
         } else {
             Integrity::Corrupt

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    connection::{Connection, Failure, FailureKind, Http, Node},
+    connection::{Connection, Expiry, Failure, FailureKind, Http, Node},
     generator::MessageGenerator,
     schedule::Schedule,
 };
@@ -26,6 +26,9 @@ use crate::{
 const MAX_UNDELIVERED: u64 = 100_000;
 /// The interval at which a paused sender checks whether it may continue.
 const PAUSE_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval at which a population's connections return to their first node, so that a restarted
+/// node gets its share of the traffic again. It is long enough that a dead node causes few errors.
+const RETURN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The way in which a sender submits messages to the relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +42,9 @@ pub(crate) enum SendMode {
 
 /// A task that has one message in flight at a time. For more messages in flight, run several clones
 /// of a sender. They share one WebSocket, but each has its own REST connection.
+///
+/// If the schedule belongs to a population, each message comes from a random device, and the task
+/// also makes the polls of that population's offline devices.
 #[derive(Clone, Debug)]
 pub(crate) struct Sender {
     pub(crate) connection: Connection,
@@ -57,7 +63,7 @@ impl Sender {
                 && shared.recorder.observe(|seen, _| seen.messages.undelivered_count())
                     >= MAX_UNDELIVERED
         };
-        let mut count = 0_u64;
+        let (mut count, mut returned_at) = (0_u64, Instant::now());
         while let Some(Some((mailbox, due))) = stop.run_until_cancelled(schedule.next()).await {
             if is_blocked() {
                 sleep(PAUSE_INTERVAL).await;
@@ -67,7 +73,17 @@ impl Sender {
             if count.is_multiple_of(shared.options.messages_per_node.into()) {
                 connection.switch_node().await;
             }
+            let Some(population) = schedule.population() else {
+                connection.send(mode, mailbox, due).await;
+                continue;
+            };
+            if returned_at.elapsed() >= RETURN_INTERVAL {
+                connection.return_home();
+                returned_at = Instant::now();
+            }
+            connection.act_as(population.pick());
             connection.send(mode, mailbox, due).await;
+            population.poll_after_send(&mut connection).await;
         }
     }
 }
@@ -96,9 +112,9 @@ impl Connection {
         let operation = Operation::Send { mailbox, priority, message };
         shared.recorder.record_at(due, device.process(), Phase::Invoke, operation.clone());
         let deadline = Instant::now() + shared.options.retry_timeout;
-        let mut outcome = Phase::Fail;
+        let (mut outcome, ttl) = (Phase::Fail, shared.options.expiry.map(Expiry::ttl_seconds));
         loop {
-            let Err(failure) = self.attempt(mode, mailbox, message).await else {
+            let Err(failure) = self.attempt(mode, mailbox, message, ttl).await else {
                 (outcome, self.failures) = (Phase::Ok, 0);
                 break;
             };
@@ -126,13 +142,17 @@ impl Connection {
         mode: SendMode,
         mailbox: MailboxNumber,
         message: MessageNumber,
+        ttl_seconds: Option<u64>,
     ) -> Result<(), Failure> {
         let shared = self.device.shared.clone();
         let (generator, limit) = (&shared.generator, shared.options.request_timeout);
         let (recipient, id) = (generator.device_id(mailbox.0), generator.message_id(message));
         let (priority, content) = (generator.priority(message), generator.content(message));
-        let frame = || message_frame(&recipient, &id, priority, &content);
-        let outgoing = || outgoing_message(&recipient, &id, priority, &content);
+        let frame = || with_ttl(message_frame(&recipient, &id, priority, &content), ttl_seconds);
+        let outgoing = || OutgoingMessage {
+            ttl: ttl_seconds.map(Duration::from_secs),
+            ..outgoing_message(&recipient, &id, priority, &content)
+        };
         match (self.node(), mode) {
             (Node::Wire(endpoint), SendMode::WebSocket) => {
                 let (socket, frame) = (self.send_socket(endpoint).await?, frame());
@@ -189,6 +209,14 @@ impl Connection {
             // No message has been sent yet.
             Err(error) => Err(WireError::NotConnected(std::io::Error::other(error)).into()),
         }
+    }
+}
+
+/// Adds a time to live to a [`message_frame`], if one is given.
+fn with_ttl(frame: String, ttl_seconds: Option<u64>) -> String {
+    match ttl_seconds {
+        Some(ttl) => format!(r#"{{"ttl_seconds":{ttl},{}"#, &frame[1..]),
+        None => frame,
     }
 }
 

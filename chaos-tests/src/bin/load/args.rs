@@ -7,7 +7,8 @@ use heliograph_chaos_tests::{
     cluster::ClientProtocol,
     load::{
         benchmarks::{
-            backlog, closed_loop, cold_start, failover, phones, rate_sweep, reconnect_storm,
+            backlog, closed_loop, cold_start, failover, phones, population, rate_sweep,
+            reconnect_storm,
         },
         idle_clients::{ClientKind, Distribution},
         suite,
@@ -147,6 +148,13 @@ pub(crate) enum Command {
     /// Measure short REST sessions of phones that are mostly offline, over TLS and with the default
     /// rate limits and quotas
     Phones(phones::Params),
+    /// Measure throughput and the cost per message over time, among a million devices that are
+    /// mostly offline
+    ///
+    /// Each message goes from a random device to a random device, over one of a few keep-alive REST
+    /// connections. The same connections poll and acknowledge for the offline devices. At the end,
+    /// the benchmark reads the mailboxes and verifies every message.
+    Population(population::Params),
     /// Kill a node, then connect many devices with a backlog at once over TLS, while other clients
     /// keep sending
     Storm(reconnect_storm::Params),

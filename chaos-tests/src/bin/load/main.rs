@@ -12,7 +12,7 @@ use heliograph_chaos_tests::{
         benchmarks::{
             backlog, calls, closed_loop, cold_start, cpu_stalls, entities, failover, file_transfer,
             fsync, idle_cpu, idle_memory, idle_overhead, mosaic_records, open_loop, phones,
-            rate_sweep, reconnect_storm, stored_messages,
+            population, rate_sweep, reconnect_storm, stored_messages,
         },
         idle_clients::IdleClients,
         suite,
@@ -88,6 +88,7 @@ async fn run_on_target(cli: Cli) -> Result<String> {
             let params = open_loop::Params { rate, traffic: traffic.into_config() };
             to_pretty_json(&open_loop::run(&target, params).await?)
         }
+        Command::Population(params) => to_pretty_json(&population::run(&target, params).await?),
         Command::Sweep { rates, plot, traffic } => run_sweep(&target, rates, traffic, plot).await,
         Command::Idle { connections, client_kind, distribution, seconds } => {
             let hold_time = Duration::from_secs(seconds);

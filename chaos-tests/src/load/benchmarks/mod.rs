@@ -15,6 +15,7 @@ pub mod idle_overhead;
 pub mod mosaic_records;
 pub mod open_loop;
 pub mod phones;
+pub mod population;
 pub mod rate_sweep;
 pub mod reconnect_storm;
 pub mod stored_messages;

@@ -14,7 +14,7 @@ mod queue;
 mod tests;
 
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::{BTreeMap, HashMap, VecDeque},
     time::Duration,
 };
 
@@ -68,6 +68,9 @@ pub(crate) enum Mode {
     /// The run continues, and its faults are unknown. The checker forgets old messages. A missing
     /// message is lost only if its mailbox is empty, or if a later message has overtaken it.
     Live,
+    /// Like [`Self::Live`], but earlier runs have used the mailboxes. The sequence numbers of each
+    /// queue may therefore start anywhere.
+    Continued,
     /// The run only fills mailboxes. The checker forgets each message when its send completes.
     SendOnly,
 }
@@ -98,6 +101,8 @@ struct Arrival {
 #[derive(Clone, Copy, Debug, Default)]
 struct Mailbox {
     latest_read: ReadId,
+    /// Whether the run has sent a message to the mailbox. Only such a mailbox needs a final read.
+    has_sends: bool,
     /// The number of messages that the final read found.
     pending: Option<u64>,
     is_device_unknown: bool,
@@ -107,7 +112,9 @@ struct Mailbox {
 #[derive(Debug)]
 pub(crate) struct MessageChecker {
     mode: Mode,
-    messages: HashMap<MessageNumber, Message>,
+    /// This can hold a backlog of millions of messages. A hash table of that size would pause all
+    /// clients whenever it grows.
+    messages: BTreeMap<MessageNumber, Message>,
     /// The messages that a live checker may forget, oldest first.
     settled: VecDeque<MessageNumber>,
     queues: HashMap<(MailboxNumber, u8), Queue>,
@@ -130,7 +137,7 @@ impl MessageChecker {
             ["loss", "duplicates", "order", "integrity"].map(CheckResult::new);
         Self {
             mode,
-            messages: HashMap::new(),
+            messages: BTreeMap::new(),
             settled: VecDeque::new(),
             queues: HashMap::new(),
             mailboxes: HashMap::new(),
@@ -145,7 +152,7 @@ impl MessageChecker {
     pub(crate) fn observe(&mut self, event: &Event) -> Option<Message> {
         match (&event.operation, event.phase) {
             (&Operation::Send { mailbox, priority, message }, Phase::Invoke) => {
-                self.mailboxes.entry(mailbox).or_default();
+                self.mailboxes.entry(mailbox).or_default().has_sends = true;
                 let (outcome, sent_at) = (Phase::Invoke, event.at);
                 let sent = Message {
                     mailbox,
@@ -230,6 +237,9 @@ impl MessageChecker {
         let previous = sent.as_ref().and_then(|sent| sent.arrival);
         let is_new_seq =
             sent.is_some() && previous.is_none_or(|old| old.precedes_restore && old.seq != seq);
+        if self.mode == Mode::Continued {
+            queue.allow_start_at(seq);
+        }
         queue.check_seq(delivery, is_new_seq, self.max_epochs, order, at);
 
         let unexpected = Anomaly::Unexpected { mailbox, priority, seq };
@@ -307,6 +317,12 @@ impl MessageChecker {
         undelivered.map(|(number, sent)| (*number, sent))
     }
 
+    /// Returns the mailboxes to which the run has sent messages.
+    pub(crate) fn recipients(&self) -> Vec<MailboxNumber> {
+        let recipients = self.mailboxes.iter().filter(|(_, state)| state.has_sends);
+        recipients.map(|(mailbox, _)| *mailbox).collect()
+    }
+
     /// Returns the number of anomalies so far. Missing messages count only in [`Self::results`].
     pub(crate) fn anomaly_count(&self) -> u64 {
         let MessageResults { loss, duplicates, order, integrity } = &self.results;
@@ -335,7 +351,8 @@ impl MessageChecker {
         for (message, Message { mailbox, .. }) in lost {
             loss.add_anomaly(Anomaly::Lost { mailbox: *mailbox, message });
         }
-        let unread = self.mailboxes.values().filter(|mailbox| !is_empty(mailbox)).count();
+        let unread =
+            self.mailboxes.values().filter(|state| state.has_sends && !is_empty(state)).count();
         if unread > 0 {
             loss.add_coverage_gap(CoverageGap::NotEmptied { unread, total: self.mailboxes.len() });
         }

@@ -67,6 +67,13 @@ impl Queue {
         self.advance_past_skipped();
     }
 
+    /// Expects `seq` as the next sequence number, unless a message has already arrived.
+    pub(super) fn allow_start_at(&mut self, seq: u64) {
+        if self.last_sent.is_none() {
+            self.highest = self.highest.max(seq.saturating_sub(1));
+        }
+    }
+
     /// Notes that the relay will never deliver the sequence numbers in `range`.
     pub(super) fn skip(&mut self, range: RangeInclusive<u64>) {
         self.skipped.push(range);

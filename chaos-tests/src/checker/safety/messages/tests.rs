@@ -310,6 +310,29 @@ fn live_checker_reports_missing_message_as_lost_only_with_evidence() {
 }
 
 #[test]
+fn continued_run_may_start_at_any_seq_but_still_finds_gaps_and_loss() {
+    let mut builder = HistoryBuilder::default();
+    builder.send_ok(A, 1, 1).send_ok(A, 1, 2).send_ok(A, 1, 3).send_ok(A, 1, 4);
+    let history = builder.deliver(A, 1, 1, 8, 2).deliver(A, 1, 1, 10, 4).final_read(A, 0).build();
+    let mut checker = MessageChecker::new(Mode::Continued);
+    for event in &history.events {
+        checker.observe(event);
+    }
+    let MessageResults { loss, order, .. } = checker.results();
+    assert_eq!(order.anomalies, [Anomaly::Gap { mailbox: A, priority: 1, expected: 9, seq: 10 }]);
+    assert_eq!(loss.anomalies, [lost(1), lost(3)]);
+}
+
+#[test]
+fn mailbox_without_sends_needs_no_final_read() {
+    let mut builder = HistoryBuilder::default();
+    builder.read(B, 1).send_ok(A, 1, 1).deliver(A, 1, 1, 1, 1).final_read(A, 0);
+    let checker = check_live(&builder.build());
+    assert_eq!(checker.recipients(), [A]);
+    assert!(checker.results().loss.passed());
+}
+
+#[test]
 fn unknown_device_is_reported_once_even_if_no_message_is_missing() {
     let unknown = Operation::DeviceUnknown { mailbox: A };
     let history = append_op(valid_history(), Phase::Ok, unknown.clone());
