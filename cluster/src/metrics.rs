@@ -94,6 +94,8 @@ pub(crate) const WAITING_MESSAGES: &str = "heliograph_cluster_waiting_messages";
 pub(crate) const WAITING_BYTES: &str = "heliograph_cluster_waiting_bytes";
 pub(crate) const OLDEST_WAITING_SECONDS: &str =
     "heliograph_cluster_oldest_waiting_message_age_seconds";
+pub(crate) const DEDUP_ENTRIES: &str = "heliograph_cluster_dedup_entries";
+pub(crate) const DEDUP_WINDOW_SECONDS: &str = "heliograph_cluster_dedup_window_seconds";
 pub(crate) const REPLICA_LAG_ENTRIES: &str = "heliograph_cluster_replica_lag_entries";
 pub(crate) const REPLICA_LAG_SECONDS: &str = "heliograph_cluster_replica_lag_seconds";
 pub(crate) const UNDER_REPLICATED_SHARDS: &str = "heliograph_cluster_under_replicated_shards";
@@ -317,6 +319,12 @@ pub const GAUGES: &[(&str, &str)] = &[
     ),
     (WAITING_MESSAGES, "Messages that await an acknowledgement, in shards led by this node"),
     (WAITING_BYTES, "Bytes of messages that await an acknowledgement, in shards led by this node"),
+    (DEDUP_ENTRIES, "Message ids that this node's replicas remember to detect duplicates"),
+    (
+        DEDUP_WINDOW_SECONDS,
+        "Shortest time for which a shard on this node detects duplicate messages. It is below \
+         limits.dedup-window while a shard's table of ids is full",
+    ),
     (
         OLDEST_WAITING_SECONDS,
         "Age of the oldest message that awaits an acknowledgement, in shards led by this node",

@@ -20,8 +20,13 @@ use crate::{
     rpc::Call,
 };
 
-/// Maximum number of devices in one response.
-const MAX_DEVICES_PER_PAGE: usize = 500;
+/// Maximum number of devices in one response. A client that lists all devices then stays near the
+/// admin API's rate limit, and each page takes well under the request timeout.
+const MAX_DEVICES_PER_PAGE: usize = 1_000;
+
+/// Maximum number of usage rows that are read at once. Each may need a disk read, during which the
+/// shard applies no commands.
+const USAGE_BATCH_SIZE: usize = 16;
 
 /// Maximum number of networks in a usage report for operators. They fit on one screen.
 pub(crate) const MAX_LISTED_NETWORKS: usize = 20;
@@ -85,6 +90,9 @@ impl ShardRequest for ListDevices {
                 }
                 devices.push(device_info(leader, &shard, &mailbox, row)?);
             }
+            if !devices.is_empty() {
+                tokio::task::yield_now().await;
+            }
         }
         Ok((devices, None))
     }
@@ -128,22 +136,34 @@ impl ShardRequest for GetUsage {
     }
 
     async fn handle(self, leader: &Leader, _: Call) -> LeaderResult<Self::Response> {
-        leader.shards.require_leader(self.shard)?.0.usage(&self.accounts).map_err(storage_error)
+        read_usage(&leader.shards.require_leader(self.shard)?.0, &self.accounts).await
     }
 }
 
-/// Deletes a batch of a sender's pending messages from a shard. The response is the number of
+async fn read_usage(shard: &ShardHandle, accounts: &[Account]) -> LeaderResult<Vec<UsageTotals>> {
+    let mut totals = Vec::with_capacity(accounts.len());
+    for batch in accounts.chunks(USAGE_BATCH_SIZE) {
+        totals.extend(shard.usage(batch).map_err(storage_error)?);
+        tokio::task::yield_now().await;
+    }
+    Ok(totals)
+}
+
+/// Deletes a batch of some senders' pending messages from a shard. The response is the number of
 /// deleted messages, and the slot at which the next request must continue, if there is one.
+///
+/// No index lists messages by sender, so the request searches the shard's mailboxes. It stops as
+/// soon as the storage ledger shows that the senders have nothing left in the shard.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct PurgeSender {
+pub(crate) struct PurgeSenders {
     pub(crate) shard: ShardId,
-    pub(crate) sender: DeviceId,
+    pub(crate) senders: Vec<DeviceId>,
     /// The hash slot at which the search for messages starts.
     pub(crate) from: Slot,
 }
 
-impl ShardRequest for PurgeSender {
-    const NAME: &str = "PurgeSender";
+impl ShardRequest for PurgeSenders {
+    const NAME: &str = "PurgeSenders";
     type Response = (u32, Option<Slot>);
 
     fn target(&self) -> Target {
@@ -151,16 +171,25 @@ impl ShardRequest for PurgeSender {
     }
 
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
-        let (Self { shard, sender, from }, deadline) = (&self, call.deadline);
+        let (Self { shard, senders, from }, deadline) = (&self, call.deadline);
         let (handle, _) = leader.shards.require_leader(*shard)?;
         let (budget_end, mut purged) = (Instant::now() + PURGE_TIME_BUDGET, 0);
+        let (mut accounts, mut checked_at) = (queries::sender_accounts(senders), None);
         for slot in slots(leader, *shard, *from)? {
-            if Instant::now() >= budget_end {
+            if checked_at.replace(purged) != Some(purged) {
+                let listed = Vec::from_iter(accounts);
+                let usage = listed.iter().zip(read_usage(&handle, &listed).await?);
+                accounts = usage.filter(|(_, usage)| !usage.is_empty()).map(|it| *it.0).collect();
+            }
+            if accounts.is_empty() {
+                break;
+            }
+            if slot > *from && Instant::now() >= budget_end {
                 return Ok((purged, Some(slot)));
             }
-            let found = handle.read(|rows| queries::mailboxes_with_sender(rows, slot, sender));
+            let found = handle.read(|rows| queries::mailboxes_with_senders(rows, slot, &accounts));
             for mailbox in found.map_err(storage_error)? {
-                purged += purge_from_mailbox(&handle, mailbox, sender, deadline).await?;
+                purged += purge_from_mailbox(&handle, mailbox, senders, deadline).await?;
             }
             // A shard has hundreds of hash slots to search, so yield after each slot to let other
             // tasks run.
@@ -205,11 +234,11 @@ fn device_info(
     })
 }
 
-/// Deletes a sender's pending messages from one mailbox and returns their number.
+/// Deletes the senders' pending messages from one mailbox and returns their number.
 async fn purge_from_mailbox(
     shard: &ShardHandle,
     mailbox: MailboxKey,
-    sender: &DeviceId,
+    senders: &[DeviceId],
     deadline: Instant,
 ) -> Result<u32, LeaderError> {
     let (mut after, mut purged) = (None, 0);
@@ -220,9 +249,9 @@ async fn purge_from_mailbox(
         let page = page.map_err(storage_error)?;
         let Some(last) = page.last() else { return Ok(purged) };
         after = Some(last.position());
-        let from_sender = page.iter().filter(|message| message.sender == *sender);
+        let from_sender = page.iter().filter(|message| senders.contains(&message.sender));
         let cancels = from_sender.map(|message| {
-            let (sender, message_id) = (sender.clone(), message.message_id.clone());
+            let (sender, message_id) = (message.sender.clone(), message.message_id.clone());
             let cancel =
                 Command::Cancel { mailbox, position: message.position(), sender, message_id };
             shard.propose(cancel, deadline)

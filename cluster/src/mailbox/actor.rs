@@ -480,8 +480,8 @@ impl MailboxState {
     /// positions of those messages in the mailbox.
     fn resolve(&mut self, items: &[AckItem]) -> Result<Vec<MessagePosition>, MailboxError> {
         let (mut positions, unknown) = self.delivery()?.resolve_acks(items);
-        if !unknown.is_empty() {
-            let mailbox = self.handle.mailbox;
+        let mailbox = self.handle.mailbox;
+        if !unknown.is_empty() && self.shard.read(|rows| queries::has_messages(rows, &mailbox))? {
             let device = self.shard.read(|rows| queries::device(rows, &mailbox))?;
             // When several senders use the same message id, the recipient sees the id with a
             // different suffix for each sender. Cache the lookups by the id without its suffix,

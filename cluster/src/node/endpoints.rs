@@ -69,7 +69,7 @@ fn add_relay_requests(table: &mut Endpoints<Components>) {
     table.add::<Routed<contacts::ListLinks>>(leader);
 
     table.add::<Routed<machine::Ban>>(leader);
-    table.add::<Routed<admin::PurgeSender>>(leader);
+    table.add::<Routed<admin::PurgeSenders>>(leader);
     table.add::<Routed<admin::GetDevice>>(leader);
     table.add::<Routed<admin::ListDevices>>(leader);
     table.add::<Routed<admin::GetUsage>>(leader);

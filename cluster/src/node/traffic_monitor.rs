@@ -1,7 +1,8 @@
 //! The tasks that sample this node's traffic and update the gauges for backlog and replication.
 //!
-//! Each gauge covers only the groups that this node leads, and is computed again at every sample. A
-//! shard is therefore reported by one node, and a former leader stops reporting it.
+//! Each of those gauges covers only the groups that this node leads, and is computed again at every
+//! sample. A shard is therefore reported by one node, and a former leader stops reporting it. The
+//! gauges for duplicate detection cover all of the node's replicas.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -16,7 +17,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use super::components::Components;
 use crate::{
     membership::Membership,
-    metadata::{group_ids::METADATA_GROUP, topology::Topology},
+    metadata::{
+        group_ids::{METADATA_GROUP, shard_of},
+        topology::Topology,
+    },
     metrics,
     raft::{RaftGroup, node_of, spawn_blocking},
     replicas::Replicas,
@@ -31,8 +35,9 @@ const MAX_LAG_SAMPLES: usize = 3600;
 /// Mailboxes per shard and second that are read to count the backlog after a replica starts.
 const INITIAL_SCAN_MAILBOXES: usize = 65_536;
 /// Mailboxes per shard and second that are read to find the oldest message. This search can go on
-/// for as long as old messages expire, so it gets about 1% of a CPU core.
-const UPDATE_SCAN_MAILBOXES: usize = 1024;
+/// for as long as old messages leave, and each mailbox may need a disk read. At this rate, it takes
+/// about 1% of a CPU core per shard.
+const UPDATE_SCAN_MAILBOXES: usize = 256;
 
 /// The times at which a leader's log had reached certain indexes. They convert a follower's
 /// position to a lag in seconds.
@@ -122,7 +127,21 @@ pub(super) async fn run(node: Arc<Components>) {
         ::metrics::gauge!(metrics::REPLICA_LAG_ENTRIES).set(replication.lag_entries as f64);
         ::metrics::gauge!(metrics::REPLICA_LAG_SECONDS).set(replication.lag);
         ::metrics::gauge!(metrics::UNDER_REPLICATED_SHARDS).set(replication.under_replicated);
+        update_dedup_gauges(&node.replicas, &topology);
     }
+}
+
+fn update_dedup_gauges(replicas: &Replicas, topology: &Topology) {
+    let mut window = Duration::from_millis(topology.settings.shard_config.dedup_window_ms);
+    let mut entries = 0;
+    for group in replicas.all_groups() {
+        let shard = shard_of(group.id).and_then(|shard| replicas.shards.get(shard));
+        if let Some(usage) = shard.and_then(|shard| group.state.dedup_usage(shard.now_ms())) {
+            (entries, window) = (entries + usage.0, window.min(usage.1));
+        }
+    }
+    ::metrics::gauge!(metrics::DEDUP_ENTRIES).set(entries as f64);
+    ::metrics::gauge!(metrics::DEDUP_WINDOW_SECONDS).set(window);
 }
 
 /// Returns the leader's last log index, and the last replicated index of each voter that is live,

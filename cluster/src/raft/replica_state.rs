@@ -333,6 +333,13 @@ impl ReplicaState {
         }
     }
 
+    /// Returns the number of message ids that the shard remembers, and the time for which it
+    /// detects duplicates at the shard time `now_ms`. Returns `None` for the metadata group.
+    pub(crate) fn dedup_usage(&self, now_ms: u64) -> Option<(usize, Duration)> {
+        let Machine::Shard(machine) = &self.inner.lock().machine else { return None };
+        Some((machine.dedup_len(), Duration::from_millis(machine.dedup_window_ms(now_ms))))
+    }
+
     /// Returns `true` if [`Self::scan_backlog`] has work to do.
     pub(crate) fn needs_backlog_scan(&self) -> bool {
         matches!(&self.inner.lock().machine, Machine::Shard(shard) if shard.needs_backlog_scan())
@@ -370,11 +377,11 @@ impl ReplicaState {
         self.applied_term.subscribe()
     }
 
-    /// Returns the time on the shard's clock at which the next message expires. Always returns
-    /// `None` for the metadata group.
-    pub(crate) fn next_expiry(&self) -> Result<Option<u64>, Error> {
+    /// Returns the time on the shard's clock at which the next message expires, or `None` if no
+    /// message expires by `until_ms`. Always returns `None` for the metadata group.
+    pub(crate) fn next_expiry(&self, until_ms: u64) -> Result<Option<u64>, Error> {
         match &self.inner.lock().machine {
-            Machine::Shard(machine) => machine.next_expiry(&self.store.read()),
+            Machine::Shard(machine) => machine.next_expiry(&self.store.read(), until_ms),
             Machine::Meta(_) => Ok(None),
         }
     }

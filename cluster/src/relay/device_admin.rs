@@ -2,6 +2,7 @@
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
+use futures_util::future::try_join_all;
 use heliograph_cluster_api::{
     DeviceAdmin, DeviceCursor, DeviceInfo, DevicePage, RelayError, SenderUsage,
     storage::{NetworkId, NetworkUsage, StorageUsage},
@@ -12,12 +13,19 @@ use tokio::time::Instant;
 use super::ClusterRelay;
 use crate::{
     devices::admin::{
-        GetDevice, GetUsage, ListDevices, ListHeavyNetworks, MAX_LISTED_NETWORKS, PurgeSender,
+        GetDevice, GetUsage, ListDevices, ListHeavyNetworks, MAX_LISTED_NETWORKS, PurgeSenders,
     },
     machine::{Account, Ban, UsageTotals, sender_hash},
     model::{DeviceId, MailboxKey, SLOT_COUNT, ShardId, Slot},
     routing::{ShardRequest, ShardRouter},
 };
+
+/// Maximum number of bans that one call proposes at once. They share Raft entries, and leave most
+/// of a shard's queue to other commands.
+const MAX_CONCURRENT_BANS: usize = 256;
+/// Maximum number of shards that are searched for a banned device's messages at once. This
+/// keeps a few nodes busy, without occupying all workers of a large cluster.
+const MAX_CONCURRENT_PURGES: usize = 16;
 
 impl DeviceAdmin for ClusterRelay {
     /// Lists devices shard by shard, in the order of the hash slots that the shards own.
@@ -111,20 +119,35 @@ impl DeviceAdmin for ClusterRelay {
     ) -> BoxFuture<'_, Result<u64, RelayError>> {
         let device = device.clone();
         Box::pin(async move {
-            let (router, mailbox) = (&self.router, self.router.mailbox(&device)?);
-            let ban = Ban { mailbox, device: device.clone(), is_banned, deletes_device: false };
-            router.call(&ban, deadline).await?;
-            let mut dropped = 0;
-            for shard in growing_shards(router).filter(|_| is_banned) {
-                let mut next = Some(Slot(0));
-                while let Some(from) = next {
-                    let request = PurgeSender { shard, sender: device.clone(), from };
-                    let (count, remaining) = call_shard(router, shard, &request, deadline).await?;
-                    dropped += u64::from(count);
-                    next = remaining;
-                }
+            if is_banned {
+                return self.ban_all(&[device], deadline).await;
             }
-            Ok(dropped)
+            propose_ban(&self.router, device, false, deadline).await.map(|()| 0)
+        })
+    }
+
+    fn ban_all(
+        &self,
+        devices: &[DeviceId],
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<u64, RelayError>> {
+        let (router, devices) = (&self.router, devices.to_vec());
+        Box::pin(async move {
+            for batch in devices.chunks(MAX_CONCURRENT_BANS) {
+                let ban = |device: &DeviceId| propose_ban(router, device.clone(), true, deadline);
+                try_join_all(batch.iter().map(ban)).await?;
+            }
+            let (mut purged_shards, mut dropped) = (0, 0);
+            loop {
+                let shards = growing_shards(router).skip(purged_shards).take(MAX_CONCURRENT_PURGES);
+                let purges: Vec<_> =
+                    shards.map(|shard| purge_shard(router, shard, &devices, deadline)).collect();
+                if purges.is_empty() {
+                    return Ok(dropped);
+                }
+                purged_shards += purges.len();
+                dropped += try_join_all(purges).await?.into_iter().sum::<u64>();
+            }
         })
     }
 
@@ -140,6 +163,33 @@ impl DeviceAdmin for ClusterRelay {
             self.router.call(&ban, deadline).await
         })
     }
+}
+
+async fn propose_ban(
+    router: &ShardRouter,
+    device: DeviceId,
+    is_banned: bool,
+    deadline: Instant,
+) -> Result<(), RelayError> {
+    let ban = Ban { mailbox: router.mailbox(&device)?, device, is_banned, deletes_device: false };
+    router.call(&ban, deadline).await
+}
+
+/// Deletes the messages of `senders` from one shard, and returns their number.
+async fn purge_shard(
+    router: &ShardRouter,
+    shard: ShardId,
+    senders: &[DeviceId],
+    deadline: Instant,
+) -> Result<u64, RelayError> {
+    let (mut next, mut dropped) = (Some(Slot(0)), 0);
+    while let Some(from) = next {
+        let request = PurgeSenders { shard, senders: senders.to_vec(), from };
+        let (count, remaining) = call_shard(router, shard, &request, deadline).await?;
+        dropped += u64::from(count);
+        next = remaining;
+    }
+    Ok(dropped)
 }
 
 /// Adds up each account's usage in all shards.

@@ -55,8 +55,9 @@ const MAX_ENTRY_BYTES: usize = 1024 * 1024;
 const ACK_LINGER: Duration = Duration::from_millis(15);
 /// Interval at which a leader checks for expired messages.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of messages that one command expires, which keeps the entry fast to apply.
-const EXPIRE_BATCH_SIZE: u32 = 512;
+/// Maximum number of messages that one command expires. Each message may need disk reads, and the
+/// other commands of the entry wait for them.
+const EXPIRE_BATCH_SIZE: u32 = 128;
 /// Maximum time between two log entries of an idle shard. The leader writes these entries to
 /// advance the shard time.
 ///
@@ -121,6 +122,10 @@ pub(crate) struct ShardState {
     urgent: usize,
     proposal: ProposalState,
     proposed_entries: u64,
+    /// Whether a tick has passed since the leader last checked for expired data.
+    is_expiry_check_due: bool,
+    /// The `Expire` command that is queued or in flight, and the time at which it was queued.
+    expiry: Option<(oneshot::Receiver<Result<CommandOutcome, ProposeError>>, Instant)>,
     rounds: Arc<ProposalRounds>,
     tasks: Supervisor,
 }
@@ -145,6 +150,8 @@ impl Actor for ShardActor {
             urgent: 0,
             proposal: ProposalState::Idle,
             proposed_entries: 0,
+            is_expiry_check_due: false,
+            expiry: None,
             rounds: arguments.rounds,
             tasks: arguments.tasks,
         })
@@ -161,6 +168,7 @@ impl Actor for ShardActor {
             ShardMessage::Propose(turn) => state.propose_batch(&myself, Some(turn)),
             ShardMessage::EntryCompleted(_turn) => {
                 state.proposal = ProposalState::Idle;
+                state.check_expiry(&myself);
                 state.schedule(&myself);
             }
             ShardMessage::EntryMismatched => {
@@ -343,27 +351,37 @@ impl ShardState {
         proposed
     }
 
-    /// Runs the periodic work of the shard. On the leader, proposes a log entry if data must
-    /// expire, or if the shard time must be updated.
+    /// Runs the periodic work of the shard. A busy shard nearly always has an entry in flight, so
+    /// it checks for expired data when that entry completes.
     fn tick(&mut self, myself: &ActorRef<ShardMessage>) {
         self.time.update_alarm();
-        let leadership = self.group.current_leadership();
-        if leadership.role != RaftRole::Leader || self.proposal == ProposalState::InFlight {
-            return;
+        self.is_expiry_check_due = true;
+        if self.proposal != ProposalState::InFlight {
+            self.check_expiry(myself);
         }
-        let due = match self.group.state.next_expiry() {
-            Ok(due) => due,
-            Err(error) => {
-                tracing::error!(shard = self.shard.0, %error, "failed to read the next expiry time of the shard's data");
-                return;
+    }
+
+    /// Proposes the next `Expire` command when it is due.
+    ///
+    /// If the previous command has left expired data behind, the next one follows after a pause as
+    /// long as that command took. A mass expiry thus takes about half of the shard's time at most.
+    fn check_expiry(&mut self, myself: &ActorRef<ShardMessage>) {
+        if let Some((outcome, queued_at)) = &mut self.expiry {
+            match outcome.try_recv() {
+                Err(oneshot::error::TryRecvError::Empty) => return,
+                Ok(Ok(CommandOutcome::Expired { has_more: true, .. })) => {
+                    myself.send_after(queued_at.elapsed(), || ShardMessage::Tick);
+                    self.is_expiry_check_due = false;
+                }
+                _ => {}
             }
-        };
-        let (now_ms, clock) = self.time.next_entry_time();
-        let idle_until_ms = self.group.state.time_ms().saturating_add(IDLE_ENTRY_INTERVAL_MS);
-        if clock.is_none() && now_ms < idle_until_ms && due.is_none_or(|due_ms| due_ms > now_ms) {
+            self.expiry = None;
+        }
+        if !std::mem::take(&mut self.is_expiry_check_due) || !self.needs_expire_command() {
             return;
         }
-        let (reply, permit) = detached_responder();
+        let ((reply, outcome), (_, permit)) = (oneshot::channel(), detached_responder());
+        self.expiry = Some((outcome, Instant::now()));
         self.push(PendingCommand {
             command: Command::Expire { limit: EXPIRE_BATCH_SIZE },
             urgency: Urgency::Urgent,
@@ -372,6 +390,23 @@ impl ShardState {
             permit,
         });
         self.schedule(myself);
+    }
+
+    /// Returns `true` on the leader if data must expire, or if the shard time must be updated.
+    fn needs_expire_command(&self) -> bool {
+        if self.group.current_leadership().role != RaftRole::Leader {
+            return false;
+        }
+        let (now_ms, clock) = self.time.next_entry_time();
+        let due = match self.group.state.next_expiry(now_ms) {
+            Ok(due) => due,
+            Err(error) => {
+                tracing::error!(shard = self.shard.0, %error, "failed to read the next expiry time of the shard's data");
+                return false;
+            }
+        };
+        let idle_until_ms = self.group.state.time_ms().saturating_add(IDLE_ENTRY_INTERVAL_MS);
+        clock.is_some() || now_ms >= idle_until_ms || due.is_some()
     }
 }
 

@@ -336,7 +336,10 @@ fn devices(calls: &mut Calls) {
     calls.routed(GetDevice { mailbox }, Some(info.clone()));
     calls.routed(ListDevices { from: mailbox }, (vec![info], Some(mailbox)));
     calls.routed(Ban { mailbox, device: device("d"), is_banned: true, deletes_device: false }, ());
-    calls.routed(PurgeSender { shard, sender: device("s"), from: Slot(7) }, (1, Some(Slot(7))));
+    calls.routed(
+        PurgeSenders { shard, senders: vec![device("s")], from: Slot(7) },
+        (1, Some(Slot(7))),
+    );
     let usage = UsageTotals { messages: 1, bytes: 2, ..UsageTotals::default() };
     calls.routed(GetUsage { shard, accounts: vec![Account::user(2)] }, vec![usage]);
     calls.routed(ListHeavyNetworks { shard }, vec![Account::user(2)]);

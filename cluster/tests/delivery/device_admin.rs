@@ -98,3 +98,29 @@ fn sim_ban_revokes_keys_and_purges_sent_messages() {
         register(1, RegistrationProof::Signature).await.unwrap();
     });
 }
+
+#[test]
+fn sim_banning_several_devices_purges_the_messages_of_each() {
+    simulate(1, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let mut devices = Vec::new();
+        for number in 0..8 {
+            devices.push(Device::register(&cluster, 0, &format!("device-{number}")).await);
+        }
+        let (senders, recipients) = devices.split_at(4);
+        for (number, sender) in senders.iter().enumerate() {
+            for recipient in recipients {
+                sender.send(&cluster, 0, recipient, &number.to_string()).await.unwrap();
+            }
+        }
+        let banned: Vec<_> = senders[1..].iter().map(|sender| sender.id.clone()).collect();
+        assert_eq!(cluster.relay(1).ban_all(&banned, deadline()).await, Ok(12));
+        for recipient in recipients {
+            let remaining = recipient.receive(&cluster, 0, std::time::Duration::ZERO).await;
+            assert_eq!(ids(&remaining), ["0"]);
+        }
+        for sender in &senders[1..] {
+            assert_eq!(sender.authenticate(&cluster, 2).await, Err(RelayError::Unauthenticated));
+        }
+    });
+}

@@ -9,11 +9,12 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::join_all;
 use heliograph_cluster_api::{NewMessage, RelayError, model::Priority};
 use heliograph_testkit::{eventually, secs};
 use metrics::{Counter, Gauge, GaugeFn, Histogram, Key, KeyName, Metadata, SharedString, Unit};
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
     simulate,
@@ -138,5 +139,39 @@ fn sim_traffic_is_counted_once_across_replicas_failover_and_log_replay() {
         cluster.wait_until_ready().await;
         sums.wait_for_gauges([2, 0]).await;
         assert_eq!(sums.counters(), [4, 3, 1, 1, 1]);
+    });
+}
+
+#[test]
+fn sim_mass_expiry_is_fast_while_messages_keep_arriving() {
+    const MESSAGES: u64 = 2_000;
+    let sums = &Sums::default();
+    let _guard = metrics::set_default_local_recorder(sums);
+    simulate(1, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let alice = Device::register(&cluster, 0, "alice").await;
+        let bob = Device::register(&cluster, 0, "bob").await;
+        let (expires_at, expired_before) = (Instant::now() + secs(10), sums.counters()[3]);
+        for first in (0..MESSAGES).step_by(200) {
+            let sends = (first..first + 200).map(async |number| {
+                let message = alice.message(&bob, &number.to_string(), Priority::Normal);
+                let message = NewMessage { ttl: Some(expires_at - Instant::now()), ..message };
+                cluster.relay(0).send(message, deadline()).await.unwrap();
+            });
+            join_all(sends).await;
+        }
+        sleep_until(expires_at).await;
+        for number in 0..200 {
+            alice.send(&cluster, 0, &bob, &format!("later-{number}")).await.unwrap();
+        }
+        sleep_until(expires_at + secs(2)).await;
+        assert_eq!(sums.counters()[3] - expired_before, MESSAGES);
+
+        // Each node reports the configured window, because no table is full.
+        let gauges = ["dedup_window_seconds", "dedup_entries"].map(|name| sums.cell(name));
+        gauges.iter().for_each(|gauge| gauge.store(0, Ordering::Relaxed));
+        sleep(secs(1)).await;
+        let [window, entries] = gauges.map(|gauge| gauge.load(Ordering::Relaxed) / NODES as u64);
+        assert_eq!((window, entries), (3_600, MESSAGES + 200));
     });
 }

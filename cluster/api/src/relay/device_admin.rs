@@ -12,7 +12,7 @@ use crate::{
 
 /// Lists, inspects and bans devices on behalf of an operator.
 pub trait DeviceAdmin: Send + Sync + 'static {
-    /// Returns a page of registered devices (up to a few hundred), starting at `cursor`.
+    /// Returns a page of registered devices (up to 1,000), starting at `cursor`.
     fn list_devices(
         &self,
         cursor: DeviceCursor,
@@ -44,6 +44,14 @@ pub trait DeviceAdmin: Send + Sync + 'static {
         &self,
         device: &DeviceId,
         is_banned: bool,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<u64, RelayError>>;
+
+    /// Bans several devices like [`set_banned`](Self::set_banned), but searches the mailboxes for
+    /// their messages only once. Returns the number of deleted messages.
+    fn ban_all(
+        &self,
+        devices: &[DeviceId],
         deadline: Instant,
     ) -> BoxFuture<'_, Result<u64, RelayError>>;
 

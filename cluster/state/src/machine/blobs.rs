@@ -103,6 +103,9 @@ pub(crate) struct BlobTracker {
     pub(super) voters: Vec<BTreeSet<u64>>,
     /// The blobs that lost their last reference since this list was last emptied.
     pub(super) released: Vec<ReleasedBlob>,
+    /// The last tombstone that was deleted. The next scan starts there, so that it does not have to
+    /// skip deleted rows. New tombstones have later deadlines.
+    last_pruned: Option<bytes::Bytes>,
 }
 
 impl BlobTracker {
@@ -173,10 +176,12 @@ impl BlobTracker {
         if commit_deadline_ms(id) >= time_ms {
             target.put(&layout::blob_tombstone(id), KEY_ONLY);
         }
-        let from = layout::blob_tombstone(blob_id(0, 0));
+        let first = layout::blob_tombstone(blob_id(0, 0));
+        let from = self.last_pruned.as_deref().unwrap_or(&first);
         let end = layout::blob_tombstone(blob_id(time_ms, 0));
-        for (key, _) in target.scan(&from, &end, TOMBSTONES_PRUNED_PER_RELEASE)? {
+        for (key, _) in target.scan(from, &end, TOMBSTONES_PRUNED_PER_RELEASE)? {
             target.delete(&key);
+            self.last_pruned = Some(key);
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ pub struct ShardConfig {
     pub max_ttl_ms: u64,
     /// Time for which a message id is kept for deduplication, in milliseconds of shard time.
     pub dedup_window_ms: u64,
-    /// Maximum number of deduplication entries per shard. 1 million entries use about 60 MB.
+    /// Maximum number of deduplication entries per shard. 1 million entries use about 50 MB.
     pub max_dedup_entries: usize,
     /// Maximum number of ranges of expired or canceled messages that are remembered for each
     /// priority of a mailbox. Adding another range drops the oldest range.

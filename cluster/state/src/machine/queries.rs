@@ -2,18 +2,22 @@
 //!
 //! Scans size each page from the rows seen so far, so a query reads little more than it returns.
 
-use std::{cmp::Reverse, collections::VecDeque, sync::Arc};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeSet, VecDeque},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{AcceptPolicy, ContactState, storage::StorageOwner};
 use heliograph_storage::{self as storage, RowsRead};
 
 use super::{
-    LinkRow, MailboxCounts, MessageSummary, QueuePage,
+    Account, LinkRow, MailboxCounts, MessageSummary, QueuePage,
     mailbox::{cache, contacts},
     rows::{
         self, ApiKeyRow, DeviceRow, MailboxRow, MessageRow, layout,
-        pager::{MAX_PAGE_ROWS, Pager, successor_key},
+        pager::{MAX_PAGE_ROWS, MailboxCursor, Pager, successor_key},
         senders,
     },
 };
@@ -37,12 +41,20 @@ pub fn pending_messages(
     now_ms: u64,
 ) -> Result<Vec<Arc<Message>>, storage::Error> {
     let (priority, seq) = after.unwrap_or((Priority::Urgent, 0));
-    let scan = |before: &[u8], end: &[u8]| {
-        MessageScan::new(Pager::new(successor_key(before), end.to_vec()))
+    let counters = cache::read_mailbox(rows, mailbox)?;
+    let scan = |count: u32, before: &[u8], end: &[u8]| MessageScan {
+        pager: Pager::new(successor_key(before), end.to_vec()),
+        rows: VecDeque::new(),
+        is_exhausted: count == 0,
     };
     let mut scans = [
-        scan(&layout::message(mailbox, priority, seq), &layout::messages_end(mailbox)),
         scan(
+            counters.pending_count(),
+            &layout::message(mailbox, priority, seq),
+            &layout::messages_end(mailbox),
+        ),
+        scan(
+            counters.retained.count,
             &layout::retained(mailbox, (priority, seq)),
             &layout::retained_end(mailbox, Priority::Low),
         ),
@@ -78,10 +90,6 @@ struct MessageScan {
 }
 
 impl MessageScan {
-    fn new(pager: Pager) -> Self {
-        Self { pager, rows: VecDeque::new(), is_exhausted: false }
-    }
-
     /// Reads the next page if the current one is used up.
     fn refill(
         &mut self,
@@ -167,6 +175,18 @@ pub fn mailbox_counts(
     mailbox: &MailboxKey,
 ) -> Result<MailboxCounts, storage::Error> {
     Ok(cache::read_mailbox(rows, mailbox)?.counts())
+}
+
+/// Returns `true` if the mailbox has any pending or retained message.
+///
+/// # Errors
+/// Returns a storage error if a row is unreadable or corrupt.
+pub fn has_messages(
+    rows: &(impl RowsRead + ?Sized),
+    mailbox: &MailboxKey,
+) -> Result<bool, storage::Error> {
+    let row = cache::read_mailbox(rows, mailbox)?;
+    Ok(row.pending_count() > 0 || row.has_retained())
 }
 
 /// Returns the sequence number of the oldest pending message with the given priority.
@@ -397,22 +417,28 @@ pub fn mailboxes_needing_push(
     mailboxes_where(rows, slot, row_needs_push)
 }
 
-/// Lists the mailboxes in one slot (a partition of the key space) that have pending messages from
-/// `sender`. Messages that were stored before mailboxes began to track usage per sender are not
-/// found.
+/// Returns the accounts that count the messages of the given senders: one for each sender's own
+/// messages, and one for their copies to linked devices.
+pub fn sender_accounts(devices: &[DeviceId]) -> BTreeSet<Account> {
+    let hashes = devices.iter().map(|device| senders::hash(device.as_str()));
+    hashes.flat_map(|hash| [hash, senders::counterpart(hash)]).map(Account::user).collect()
+}
+
+/// Lists the mailboxes in one slot (a partition of the key space) that may have messages from the
+/// senders whose [`sender_accounts`] are `accounts`.
 ///
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
-pub fn mailboxes_with_sender(
+pub fn mailboxes_with_senders(
     rows: &(impl RowsRead + ?Sized),
     slot: Slot,
-    sender: &DeviceId,
+    accounts: &BTreeSet<Account>,
 ) -> Result<Vec<MailboxKey>, storage::Error> {
-    let hash = senders::hash(sender.as_str());
     let has_sender = |row: &MailboxRow| {
+        let mut charges = row.senders.iter().flat_map(|senders| senders.charges());
         // A mailbox does not list the senders of its retained messages.
         row.has_retained()
-            || row.senders.as_ref().is_some_and(|senders| senders.has_messages_from(hash))
+            || charges.any(|(_, charge)| accounts.contains(&Account::user(charge.sender)))
     };
     mailboxes_where(rows, slot, has_sender)
 }
@@ -422,19 +448,13 @@ fn mailboxes_where(
     slot: Slot,
     predicate: impl Fn(&MailboxRow) -> bool,
 ) -> Result<Vec<MailboxKey>, storage::Error> {
-    let (first, last) = layout::mailbox_range(&slot.first_mailbox());
-    let (mut first, mut found) = (first.to_vec(), Vec::new());
-    loop {
-        let page = rows.scan(&first, &last, MAX_PAGE_ROWS)?;
-        for (key, value) in &page {
-            let mailbox = layout::parse_mailbox(key).ok_or(rows::corruption("mailbox key"))?;
-            found.extend(predicate(&rows::decode(value)?).then_some(mailbox));
-        }
-        match page.last() {
-            Some((key, _)) if page.len() == MAX_PAGE_ROWS => first = successor_key(key),
-            _ => return Ok(found),
-        }
+    let mut cursor = MailboxCursor::new(slot.first_mailbox(), layout::mailbox);
+    let mut found = Vec::new();
+    while let Some((mailbox, value)) = cursor.next_mailbox(rows)? {
+        let Some(value) = value else { continue };
+        found.extend(predicate(&rows::decode(&value)?).then_some(mailbox));
     }
+    Ok(found)
 }
 
 /// Lists up to `limit` registered devices, starting at mailbox `from`. The list stops at the end of
@@ -447,12 +467,14 @@ pub fn list_devices(
     from: &MailboxKey,
     limit: usize,
 ) -> Result<Vec<(MailboxKey, DeviceRow)>, storage::Error> {
-    let (first, last) = layout::device_range(from);
-    let decode_device = |(key, value): (Bytes, Bytes)| {
-        let mailbox = layout::parse_mailbox(&key).ok_or(rows::corruption("device key"))?;
-        Ok((mailbox, rows::decode(&value)?))
-    };
-    rows.scan(&first, &last, limit)?.into_iter().map(decode_device).collect()
+    let (mut cursor, mut found) = (MailboxCursor::new(*from, layout::device), Vec::new());
+    while found.len() < limit
+        && let Some((mailbox, value)) = cursor.next_mailbox(rows)?
+    {
+        let Some(value) = value else { continue };
+        found.push((mailbox, rows::decode(&value)?));
+    }
+    Ok(found)
 }
 
 /// Looks up the stored row of an API key. The key string that a client presents contains both

@@ -944,15 +944,23 @@ impl DeviceAdmin for InMemoryRelay {
         })
     }
 
-    fn set_banned(&self, device: &DeviceId, is_banned: bool, _: Instant) -> Reply<'_, u64> {
+    fn set_banned(&self, device: &DeviceId, is_banned: bool, deadline: Instant) -> Reply<'_, u64> {
+        if is_banned {
+            return self.ban_all(std::slice::from_ref(device), deadline);
+        }
         self.call(|state| {
-            if !is_banned {
-                state.devices.lift_ban(device);
-                return Ok(0);
+            state.devices.lift_ban(device);
+            Ok(0)
+        })
+    }
+
+    fn ban_all(&self, devices: &[DeviceId], _: Instant) -> Reply<'_, u64> {
+        self.call(|state| {
+            for device in devices {
+                state.devices.ban(device);
             }
-            state.devices.ban(device);
             let delete = |mailbox: &mut Mailbox| {
-                mailbox.pending.extract_if(.., |message| message.sender == *device).count() as u64
+                mailbox.pending.extract_if(.., |it| devices.contains(&it.sender)).count() as u64
             };
             Ok(state.mailboxes.values_mut().map(delete).sum())
         })

@@ -239,8 +239,11 @@ mod tests {
         let counted =
             |shard: &TestShard| shard.machine.usage(&shard.rows, &accounts).unwrap()[0].messages;
         let is_found_by_ban = |shard: &TestShard| {
-            let found =
-                queries::mailboxes_with_sender(&shard.merged_rows(), mailbox(2).slot(), &sender);
+            let found = queries::mailboxes_with_senders(
+                &shard.merged_rows(),
+                mailbox(2).slot(),
+                &queries::sender_accounts(std::slice::from_ref(&sender)),
+            );
             found.unwrap().contains(&mailbox(2))
         };
         shard.apply_one(Command::Enqueue(sent));

@@ -146,6 +146,34 @@ pub(crate) fn check_change(
     Ok(Ok(head.map_or(0, |head| head.blob_count)))
 }
 
+/// Calls `visit` with the keys of the entity rows that applying `change` will probably read.
+pub(crate) fn change_rows_to_read(change: &EntityChange, visit: &mut dyn FnMut(&[u8])) {
+    let entity = &change.entity;
+    visit(&layout::head(entity));
+    match change.cause {
+        ChangeCause::Request(key) => {
+            let key = layout::idempotency(entity, key);
+            visit(&key);
+            visit(&shard_rows::layout::charge(&key));
+        }
+        ChangeCause::Message(seq) => visit(&layout::inbox(entity, seq)),
+        ChangeCause::Ensure(_) => {}
+    }
+    let counters = change.increments.iter().map(|increment| &increment.key);
+    for key in counters.clone() {
+        visit(&layout::row(entity, key));
+    }
+    for key in change.rows.iter().map(|(key, _)| key).chain(counters) {
+        visit(&shard_rows::layout::charge(&layout::row(entity, key)));
+    }
+    for timer in &change.timers {
+        visit(&layout::timer(entity, &timer.name));
+    }
+    if let Some((index, _)) = change.index.as_deref() {
+        visit(&layout::row(index, index::NEXT_SEQ_KEY));
+    }
+}
+
 fn apply_change(
     target: &mut (impl RowsWrite + ?Sized),
     (outbox, blobs): (&mut Outbox, &mut BlobTracker),
@@ -420,49 +448,45 @@ pub(crate) fn fire_skipped_timers(
 /// The result of [`process_due`], which fires timers and deletes expired idempotency keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DueResult {
-    /// Whether more timers or idempotency keys are due.
-    pub(crate) has_more: bool,
+    /// The time of the first timer or idempotency key that is still due.
+    pub(crate) next_due_ms: Option<u64>,
     /// Whether new inbox or outbox messages are waiting for the leader to dispatch them.
     pub(crate) needs_dispatch: bool,
 }
 
 /// Fires the entity timers that are due at `time_ms`, and deletes expired idempotency keys. Handles
-/// at most `limit` timers and keys in total.
+/// at most `limit` timers and keys in total. The caller knows that none is due before `from_ms`.
 pub(crate) fn process_due(
     target: &mut (impl RowsWrite + ?Sized),
     ledger: &mut Ledger,
-    time_ms: u64,
+    (from_ms, time_ms): (u64, u64),
     limit: usize,
 ) -> Result<DueResult, storage::Error> {
+    let end = layout::due_from(time_ms.saturating_add(1));
+    let entries = target.scan(&layout::due_from(from_ms), &end, limit + 1)?;
+    if entries.is_empty() {
+        return Ok(DueResult::default());
+    }
+    let (entries, remaining) = entries.split_at(entries.len().min(limit));
     let counts = rows::read_counts(target)?;
     let mut outbox = Outbox::new(counts);
-    let has_more = outbox.process_due(target, ledger, time_ms, limit)?;
+    outbox.process_due(target, ledger, entries)?;
     if outbox.counts != counts {
         rows::write(target, &layout::counts(), &outbox.counts);
     }
-    Ok(DueResult { has_more, needs_dispatch: outbox.needs_dispatch })
+    Ok(DueResult { next_due_ms: first_due_ms(remaining)?, needs_dispatch: outbox.needs_dispatch })
 }
 
 impl Outbox {
-    /// Fires the timers that are due and deletes expired idempotency keys, up to `limit` in total.
-    /// Returns `true` if more of them remain to be processed.
+    /// Fires the timers and deletes the idempotency keys that `entries` of the due index name.
     fn process_due(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
         ledger: &mut Ledger,
-        time_ms: u64,
-        limit: usize,
-    ) -> Result<bool, storage::Error> {
-        // Return early in the usual case that no timer or idempotency key is due. `next_due` is
-        // cheap, because it always scans the same key range, and that range is usually already
-        // known to be empty.
-        if next_due(target)?.is_none_or(|due_ms| due_ms > time_ms) {
-            return Ok(false);
-        }
-        let end = layout::due_from(time_ms.saturating_add(1));
-        let entries = target.scan(&layout::due_from(0), &end, limit + 1)?;
+        entries: &[(Bytes, Bytes)],
+    ) -> Result<(), storage::Error> {
         let ownership = Ownership::read(target)?;
-        for (entry, _) in entries.iter().take(limit) {
+        for (entry, _) in entries {
             let (_, key, kind) =
                 layout::parse_due(entry).ok_or(shard_rows::corruption("due index key"))?;
             match kind {
@@ -483,7 +507,7 @@ impl Outbox {
             target.delete(key);
             target.delete(entry);
         }
-        Ok(entries.len() > limit)
+        Ok(())
     }
 }
 
@@ -539,10 +563,20 @@ pub(crate) fn route(
     Ok(RouteResult { mailbox_messages, copies, needs_dispatch })
 }
 
-/// Returns the next time, in shard time, at which a timer fires or an idempotency key expires.
-pub(crate) fn next_due(source: &(impl RowsRead + ?Sized)) -> Result<Option<u64>, storage::Error> {
-    let first = source.scan(&layout::due_from(0), &layout::due_end(), 1)?;
-    let Some((key, _)) = first.first() else { return Ok(None) };
+/// Returns the first shard time from `from_ms` to `until_ms` at which a timer fires or an
+/// idempotency key expires.
+pub(crate) fn next_due(
+    source: &(impl RowsRead + ?Sized),
+    from_ms: u64,
+    until_ms: u64,
+) -> Result<Option<u64>, storage::Error> {
+    let end = layout::due_from(until_ms.saturating_add(1));
+    first_due_ms(&source.scan(&layout::due_from(from_ms), &end, 1)?)
+}
+
+/// Returns the time of the first of some entries of the due index.
+fn first_due_ms(entries: &[(Bytes, Bytes)]) -> Result<Option<u64>, storage::Error> {
+    let Some((key, _)) = entries.first() else { return Ok(None) };
     let (at_ms, ..) = layout::parse_due(key).ok_or(shard_rows::corruption("due index key"))?;
     Ok(Some(at_ms))
 }

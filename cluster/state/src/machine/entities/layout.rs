@@ -232,11 +232,6 @@ pub(super) fn outbox(to: ShardId, seq: u64) -> Vec<u8> {
     shard_wide(OUTBOX, &[&to.0.to_be_bytes(), &seq.to_be_bytes()])
 }
 
-/// Returns the first key after all outbox messages.
-pub(super) fn outbox_end() -> Vec<u8> {
-    shard_wide(OUTBOX + 1, &[])
-}
-
 /// Parses an outbox key into the destination shard and sequence number.
 pub(super) fn parse_outbox(key: &[u8]) -> Option<(ShardId, u64)> {
     let (to, seq) = key.get(3..)?.split_first_chunk()?;
@@ -282,7 +277,7 @@ pub(crate) fn shard_wide_range() -> (Vec<u8>, Vec<u8>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::rows::layout::{MailboxRangeKind, classify_range};
+    use crate::machine::rows::layout::{mailboxes_end, overlaps_expiry_index};
 
     fn address(kind: u16, key: &str) -> EntityAddress {
         EntityAddress { slot: Slot(0x0aba), id: EntityId::new(EntityKind(kind), key).unwrap() }
@@ -343,8 +338,8 @@ mod tests {
     fn entity_ranges_contain_no_mailbox_rows() {
         for entity in [address(1, "a"), address(0x0aba, &"a".repeat(40))] {
             let (from, to) = row_range(&entity, &RowRange::all());
-            assert_eq!(classify_range(&from, &to), MailboxRangeKind::None);
-            assert_eq!(classify_range(&inbox(&entity, 0), &inbox_end()), MailboxRangeKind::None);
+            assert!(mailboxes_end(entity.slot)[..] <= from[..] && from[..2] == to[..2]);
+            assert!(!overlaps_expiry_index(&inbox(&entity, 0), &inbox_end()));
         }
     }
 

@@ -21,8 +21,8 @@ pub use super::command::entities::{
 };
 
 pub(super) use apply::{
-    apply, check_change, count_rejected, fire_skipped_timers, next_due, process_due, route,
-    stamp_timers,
+    apply, change_rows_to_read, check_change, count_rejected, fire_skipped_timers, next_due,
+    process_due, route, stamp_timers,
 };
 pub use charges::change_cost;
 pub(super) use charges::charge_change;

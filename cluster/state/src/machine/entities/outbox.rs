@@ -16,7 +16,7 @@ use super::{
     rows::{self, CountsRow, DeadLetterRow, InboxRow, ReceiveCursorRow, SendCursorRow},
 };
 use crate::{
-    machine::{BlobOwner, Enqueue, LinkedCopy, Ownership, blobs::BlobTracker, rows as shard_rows},
+    machine::{BlobOwner, Enqueue, LinkedCopy, Ownership, blobs::BlobTracker},
     model::{ShardId, UploadedBlob},
 };
 
@@ -138,27 +138,26 @@ impl Outbox {
         let mut cursor: SendCursorRow =
             rows::read(target, &layout::send_cursor(to))?.unwrap_or_default();
         let last_seq = last_seq.min(cursor.last_seq);
-        let end = layout::outbox(to, last_seq + 1);
-        if let Some((key, _)) = target.scan(&layout::outbox(to, 0), &end, 1)?.first() {
-            let (_, first_seq) =
-                layout::parse_outbox(key).ok_or(shard_rows::corruption("outbox key"))?;
-            // The sequence numbers in an outbox are consecutive, so the keys to delete can be
-            // computed without scanning for them.
-            for seq in first_seq..=last_seq {
-                let key = layout::outbox(to, seq);
-                if cursor.blob_count > 0
-                    && let Some(message) = rows::read::<RoutedMessage>(target, &key)?
-                    && let Some(UploadedBlob { blob, .. }) = message.blob()
-                {
-                    let released = (BlobId(blob.id), blob.chunk_count());
-                    blobs.release(target, time_ms, released, &BlobOwner::Outbox(to, seq))?;
-                    cursor.blob_count -= 1;
-                    rows::write(target, &layout::send_cursor(to), &cursor);
-                }
-                target.delete(&key);
-            }
-            self.counts.outbox_len -= last_seq + 1 - first_seq;
+        if last_seq <= cursor.truncated_seq {
+            return Ok(EntityOutcome::Done);
         }
+        // The sequence numbers in an outbox are consecutive, so the keys to delete can be computed
+        // without scanning for them.
+        for seq in cursor.truncated_seq + 1..=last_seq {
+            let key = layout::outbox(to, seq);
+            if cursor.blob_count > 0
+                && let Some(message) = rows::read::<RoutedMessage>(target, &key)?
+                && let Some(UploadedBlob { blob, .. }) = message.blob()
+            {
+                let released = (BlobId(blob.id), blob.chunk_count());
+                blobs.release(target, time_ms, released, &BlobOwner::Outbox(to, seq))?;
+                cursor.blob_count -= 1;
+            }
+            target.delete(&key);
+        }
+        self.counts.outbox_len -= last_seq - cursor.truncated_seq;
+        cursor.truncated_seq = last_seq;
+        rows::write(target, &layout::send_cursor(to), &cursor);
         Ok(EntityOutcome::Done)
     }
 

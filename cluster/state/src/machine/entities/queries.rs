@@ -221,9 +221,21 @@ pub fn next_outbox_shard(
     source: &(impl RowsRead + ?Sized),
     from: ShardId,
 ) -> Result<Option<ShardId>, storage::Error> {
-    let first = source.scan(&layout::outbox(from, 0), &layout::outbox_end(), 1)?;
-    let shard = |key: &Bytes| layout::parse_outbox(key).ok_or(shard_rows::corruption("outbox key"));
-    first.first().map(|(key, _)| shard(key).map(|(to, _)| to)).transpose()
+    let (_, end) = layout::send_cursor_range();
+    let mut pager = Pager::new(layout::send_cursor(from), end);
+    loop {
+        let page = pager.next_page(source, usize::MAX, usize::MAX)?;
+        for (key, value) in &page.rows {
+            let cursor: SendCursorRow = shard_rows::decode(value)?;
+            if cursor.truncated_seq < cursor.last_seq {
+                let to = layout::parse_send_cursor(key);
+                return to.map(Some).ok_or(shard_rows::corruption("send cursor key"));
+            }
+        }
+        if page.is_last {
+            return Ok(None);
+        }
+    }
 }
 
 /// A batch of consecutive outbox messages for one destination shard.
@@ -277,7 +289,7 @@ pub fn outbox_batch(
     max_bytes: usize,
 ) -> Result<OutboxBatch, storage::Error> {
     let cursor = send_cursor(source, to)?;
-    let first_seq = cursor.last_seq + 1 - outbox_len(source, to)?;
+    let first_seq = cursor.truncated_seq + 1;
     // A batch ends with the inherited part that it starts in, because it has only one sender.
     let parts = forks::read_inherited(source, to)?;
     let (sent, queued) = parts.split_at(parts.partition_point(|part| part.last_seq < first_seq));
@@ -320,10 +332,8 @@ fn send_cursor(
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn outbox_len(source: &(impl RowsRead + ?Sized), to: ShardId) -> Result<u64, storage::Error> {
-    let found = source.scan(&layout::outbox(to, 0), &layout::outbox(to, u64::MAX), 1)?;
-    let Some((key, _)) = found.first() else { return Ok(0) };
-    let (_, first_seq) = layout::parse_outbox(key).ok_or(shard_rows::corruption("outbox key"))?;
-    Ok((send_cursor(source, to)?.last_seq + 1).saturating_sub(first_seq))
+    let cursor: SendCursorRow = rows::read(source, &layout::send_cursor(to))?.unwrap_or_default();
+    Ok(cursor.last_seq - cursor.truncated_seq)
 }
 
 /// Lists up to `limit` dead letters for operators, starting at sequence number `from`.

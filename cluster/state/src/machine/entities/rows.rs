@@ -113,6 +113,9 @@ pub(super) struct DeadLetterRow {
 pub(super) struct SendCursorRow {
     /// The last sequence number assigned to a message for the destination.
     pub(super) last_seq: u64,
+    /// The last sequence number that the destination has received. The outbox holds exactly the
+    /// messages after this one, so no scan has to skip deleted rows to find them.
+    pub(super) truncated_seq: u64,
     /// The shard's epoch when this row was last updated. The epoch is a counter that increases each
     /// time the shard resumes from an older state, such as a backup.
     epoch: u64,

@@ -142,7 +142,7 @@ fn deleted_entity_leaves_no_rows_and_never_reuses_versions() {
     assert!(view(&shard, "x").0 > before);
     apply_change(&mut shard, EntityChange { rows: vec![delete("a")], ..change("x", 4) });
     shard.advance_to(DAY_MS);
-    assert_eq!(shard.machine.next_expiry(&shard.rows).unwrap(), Some(DAY_MS));
+    assert_eq!(shard.machine.next_expiry(&shard.rows, u64::MAX).unwrap(), Some(DAY_MS));
     assert_eq!(
         shard.apply_one(Command::Expire { limit: 9 }),
         CommandOutcome::Expired { count: 0, has_more: false }
@@ -277,7 +277,7 @@ fn timers_fire_once_unless_canceled_or_reset() {
     apply_change(&mut shard, EntityChange { timers, ..change("x", 1) });
     let timers = vec![TimerUpdate { name: "b".into(), schedule: None }, set("c", 30, "new")];
     apply_change(&mut shard, EntityChange { timers, ..change("x", 2) });
-    assert_eq!(shard.machine.next_expiry(&shard.rows).unwrap(), Some(10));
+    assert_eq!(shard.machine.next_expiry(&shard.rows, u64::MAX).unwrap(), Some(10));
     let applied = shard.apply(29, vec![Command::Expire { limit: 9 }]);
     assert_eq!(applied.effects, [Effect::EntityMessagesPending]);
     assert_eq!(drain_inbox(&mut shard, "x"), ["early"]);

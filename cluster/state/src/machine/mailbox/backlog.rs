@@ -14,13 +14,13 @@ use heliograph_storage::{self as storage, RowsRead};
 
 use super::{cache::MailboxCache, merged_rows::MergedRows};
 use crate::{
-    machine::rows::{self, MailboxRow, MessageRow, layout},
+    machine::rows::{self, MailboxRow, MessageRow, layout, pager::MailboxCursor},
     model::{MailboxKey, Priority, SLOT_COUNT, Slot},
 };
 
 /// Number of mailboxes that one step of a scan reads. No log entry is applied during a step, and
 /// each mailbox with pending messages may need a disk read.
-const PAGE_MAILBOXES: usize = 32;
+const PAGE_MAILBOXES: usize = 8;
 /// The error in the oldest message's age that is not worth a scan. Without this tolerance, a busy
 /// shard whose messages are all acknowledged at once would be scanned continuously.
 const AGE_TOLERANCE_MS: u64 = 2_000;
@@ -174,23 +174,25 @@ impl BacklogTracker {
         let Some(SlotScan { next, mut partial }) = scan else { return Ok(None) };
 
         let source = MergedRows::new(flushed, cache);
-        let (from, to) = layout::mailbox_range(&next);
-        let page = source.scan(&from, &to, PAGE_MAILBOXES + 1)?;
-        for (index, (key, value)) in page.iter().enumerate() {
-            let mailbox = layout::parse_mailbox(key).ok_or(rows::corruption("mailbox key"))?;
-            if index == PAGE_MAILBOXES {
-                self.scan = Some(SlotScan { next: mailbox, partial });
-                return Ok(Some(PAGE_MAILBOXES));
-            }
-            let row: MailboxRow = rows::decode(value)?;
+        let (mut cursor, mut count) = (MailboxCursor::new(next, layout::mailbox), 0);
+        while count < PAGE_MAILBOXES
+            && let Some((mailbox, value)) = cursor.next_mailbox(&source)?
+        {
+            count += 1;
+            let Some(value) = value else { continue };
+            let row: MailboxRow = rows::decode(&value)?;
             if let Some((accepted_ms, position)) = oldest_message(&source, &mailbox, &row)? {
                 let messages = row.pending_count().into();
                 partial.add(messages, row.bytes, (mailbox, position), accepted_ms);
             }
         }
-        self.slots.insert(next.slot(), partial);
-        self.counted_slots = self.counted_slots.max(next.slot().0 + 1);
-        Ok(Some(page.len()))
+        if let Some(next) = cursor.position() {
+            self.scan = Some(SlotScan { next, partial });
+        } else {
+            self.slots.insert(next.slot(), partial);
+            self.counted_slots = self.counted_slots.max(next.slot().0 + 1);
+        }
+        Ok(Some(count))
     }
 }
 
@@ -201,10 +203,11 @@ fn first_used_slot(
     cache: &MailboxCache,
     from: Slot,
 ) -> Result<u16, storage::Error> {
-    let first = flushed.scan(&from.0.to_be_bytes(), &SLOT_COUNT.to_be_bytes(), 1)?;
+    let (from, end) = (from.0.to_be_bytes(), SLOT_COUNT.to_be_bytes());
+    let first = flushed.scan(&from, &end, 1)?;
     let stored = first.first().and_then(|(key, _)| Some(u16::from_be_bytes(*key.first_chunk()?)));
-    let cached = cache.dirty_mailboxes().iter().map(|mailbox| mailbox.slot().0);
-    Ok(cached.filter(|slot| *slot >= from.0).chain(stored).min().unwrap_or(SLOT_COUNT))
+    let cached = cache.dirty_mailboxes(&from, &end).next().map(|mailbox| mailbox.slot().0);
+    Ok(cached.into_iter().chain(stored).min().unwrap_or(SLOT_COUNT))
 }
 
 /// Returns the acceptance time and the position of a mailbox's oldest pending message.

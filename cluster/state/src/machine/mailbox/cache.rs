@@ -4,6 +4,8 @@
 //! written to the shard's rows before each checkpoint or snapshot. Until then, readers see the
 //! changes through [`MergedRows`](crate::machine::MergedRows).
 
+use std::{collections::BTreeMap, ops::Bound};
+
 use bytes::Bytes;
 use hashbrown::hash_map::EntryRef;
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
@@ -14,7 +16,7 @@ use crate::{
         Charge, RemovalReason,
         rows::{
             self, GapsRow, KEY_ONLY, MailboxRow, MessageRow,
-            layout::{self, MailboxRowKind},
+            layout::{self, MAILBOX_PREFIX_BYTES, MailboxRowKind},
             senders::SenderCharge,
         },
     },
@@ -48,7 +50,7 @@ const MAX_UNFLUSHED_BYTES: usize = 1024 * 1024;
 pub(crate) struct CachedMailbox {
     pub(crate) row: MailboxRow,
     pub(crate) unflushed: UnflushedMessages,
-    /// Whether the mailbox is in the cache's `dirty` list.
+    /// Whether the mailbox is in the cache's `dirty` map.
     is_dirty: bool,
 }
 
@@ -56,9 +58,9 @@ pub(crate) struct CachedMailbox {
 #[derive(Debug, Default)]
 pub(crate) struct MailboxCache {
     entries: MailboxMap<CachedMailbox>,
-    /// The mailboxes that may have changes that are not yet written as rows, in the order in which
-    /// they were first accessed.
-    dirty: Vec<MailboxKey>,
+    /// The mailboxes that may have changes that are not yet written as rows, by the prefix of their
+    /// keys. A scan thus visits only the mailboxes in its range.
+    dirty: BTreeMap<[u8; MAILBOX_PREFIX_BYTES], MailboxKey>,
     /// Total size of the messages not yet written as rows, in bytes.
     unflushed_bytes: usize,
 }
@@ -81,7 +83,7 @@ impl MailboxCache {
         };
         if !cached.is_dirty {
             cached.is_dirty = true;
-            self.dirty.push(*mailbox);
+            self.dirty.insert(layout::mailbox_prefix(mailbox), *mailbox);
         }
         Ok(cached)
     }
@@ -102,15 +104,29 @@ impl MailboxCache {
         self.unflushed_bytes
     }
 
-    /// Returns the mailboxes that may have changes that are not yet written as rows.
-    pub(crate) fn dirty_mailboxes(&self) -> &[MailboxKey] {
-        &self.dirty
+    /// Returns the mailboxes that may have unwritten rows with `from <= key < to`, in key order.
+    pub(crate) fn dirty_mailboxes(
+        &self,
+        from: &[u8],
+        to: &[u8],
+    ) -> impl Iterator<Item = &MailboxKey> {
+        let from = &from[..from.len().min(MAILBOX_PREFIX_BYTES)];
+        let dirty = self.dirty.range::<[u8], _>((Bound::Included(from), Bound::Unbounded));
+        dirty.take_while(move |(prefix, _)| &prefix[..] < to).map(|(_, mailbox)| mailbox)
+    }
+
+    /// Returns `true` if the cache holds the mailbox row or the message row at `key`.
+    pub(crate) fn contains_row(&self, key: &[u8]) -> bool {
+        match layout::parse_mailbox_row(key) {
+            Some((mailbox, MailboxRowKind::Mailbox)) => self.entries.contains_key(&mailbox),
+            _ => self.get_unflushed(key).is_some(),
+        }
     }
 
     /// Returns the earliest expiry time among the cached messages that have not been written as
     /// rows yet.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
-        let unflushed = self.dirty.iter().map(|mailbox| &self.entries[mailbox].unflushed);
+        let unflushed = self.dirty.values().map(|mailbox| &self.entries[mailbox].unflushed);
         unflushed.filter_map(UnflushedMessages::next_expiry).min()
     }
 
@@ -175,7 +191,7 @@ impl MailboxCache {
 
     /// Writes all unflushed messages as rows.
     pub(crate) fn flush_messages(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
-        for mailbox in &self.dirty {
+        for mailbox in self.dirty.values() {
             let cached = self.entries.get_mut(mailbox).expect("dirty mailboxes are always cached");
             cached.unflushed.flush(mailbox, target);
         }
@@ -270,49 +286,27 @@ impl MailboxCache {
         }
     }
 
-    /// Returns the dirty mailbox rows with `from <= key < to`, in no particular order.
-    pub(crate) fn dirty_mailbox_rows(
+    /// Returns the rows with `from <= key < to` that a flush would write, in key order. The entries
+    /// of the expiry index are not included.
+    pub(crate) fn unflushed_rows(
         &self,
         from: &[u8],
         to: &[u8],
     ) -> impl Iterator<Item = (Bytes, Bytes)> {
-        self.dirty.iter().filter_map(move |mailbox| {
-            let key = layout::mailbox(mailbox);
-            if !(from <= &key[..] && &key[..] < to) {
-                return None;
-            }
-            Some((Bytes::copy_from_slice(&key), self.entries[mailbox].dirty_row()?))
+        self.dirty_mailboxes(from, to).flat_map(move |mailbox| {
+            let (cached, key) = (&self.entries[mailbox], layout::mailbox(mailbox));
+            let row = (from <= &key[..] && &key[..] < to).then(|| cached.dirty_row()).flatten();
+            // Build the index of ids only if the scan gets that far.
+            let ids = layout::overlaps_id_index(mailbox, from, to).then_some(&cached.unflushed);
+            let ids = ids.into_iter().flat_map(move |ids| ids.id_index_rows(mailbox, from, to));
+            let row = row.map(|row| (Bytes::copy_from_slice(&key), row));
+            row.into_iter().chain(ids).chain(cached.unflushed.message_rows(mailbox, from, to))
         })
     }
 
-    /// Returns the rows that a flush would write for the cached messages, in no particular order.
-    /// Each message has three rows: the message itself, its entry in the index of expiry times, and
-    /// its entry in the index of message ids.
-    pub(crate) fn all_unflushed_rows(&self) -> impl Iterator<Item = (Bytes, Bytes)> {
-        self.dirty.iter().flat_map(|mailbox| self.entries[mailbox].unflushed.rows(mailbox))
-    }
-
-    /// Returns one mailbox's unflushed message rows with `from <= key < to`, in key order.
-    pub(crate) fn unflushed_message_rows(
-        &self,
-        mailbox: &MailboxKey,
-        from: &[u8],
-        to: &[u8],
-    ) -> impl Iterator<Item = (Bytes, Bytes)> {
-        let cached = self.entries.get(mailbox);
-        cached.into_iter().flat_map(move |cached| cached.unflushed.message_rows(mailbox, from, to))
-    }
-
-    /// Returns one mailbox's entries in the index of message ids, for the messages that are only in
-    /// the cache. The entries have `from <= key < to`, and are in no particular order.
-    pub(crate) fn unflushed_id_index_rows(
-        &self,
-        mailbox: &MailboxKey,
-        from: &[u8],
-        to: &[u8],
-    ) -> impl Iterator<Item = (Bytes, Bytes)> {
-        let cached = self.entries.get(mailbox);
-        cached.into_iter().flat_map(move |cached| cached.unflushed.id_index_rows(mailbox, from, to))
+    /// Returns the entries that a flush would add to the expiry index, in no particular order.
+    pub(crate) fn unflushed_expiry_rows(&self) -> impl Iterator<Item = (Bytes, Bytes)> {
+        self.dirty.values().flat_map(|mailbox| self.entries[mailbox].unflushed.expiry_rows(mailbox))
     }
 
     /// Keeps the mailbox cache within its size limits, by writing cached changes as rows and
@@ -337,7 +331,7 @@ impl MailboxCache {
 
     fn write_back(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
         self.flush_messages(target);
-        for mailbox in self.dirty.drain(..) {
+        for mailbox in std::mem::take(&mut self.dirty).into_values() {
             let cached = self.entries.get_mut(&mailbox).expect("dirty mailboxes are always cached");
             if let Some(value) = cached.dirty_row() {
                 target.put(&layout::mailbox(&mailbox), value);
@@ -422,7 +416,7 @@ mod tests {
         }
         assert!(rows.is_empty(), "no rows should be written before the flush");
         cache.flush(&mut rows);
-        assert_eq!((cache.entries.capacity(), cache.dirty.capacity()), (0, 0));
+        assert_eq!((cache.entries.capacity(), cache.dirty.len()), (0, 0));
         for number in 0..100 {
             assert_eq!(cache.get_mut(&rows, &key(number)).unwrap().row.total_accepted, 1);
         }
@@ -436,7 +430,7 @@ mod tests {
         // Load a second mailbox into the cache, but add no message to it. A flush must not write a
         // row for this unused mailbox.
         cache.get_mut(&rows, &key(2)).unwrap();
-        let dirty_rows: Vec<_> = cache.dirty_mailbox_rows(b"", &[0xff]).collect();
+        let dirty_rows: Vec<_> = cache.unflushed_rows(b"", &[0xff]).collect();
         let row_key = layout::mailbox(&key(1));
         assert_eq!(
             dirty_rows,
@@ -510,5 +504,25 @@ mod tests {
             cache.enforce_limits(&mut rows);
         }
         assert_eq!((rows.len(), cache.unflushed_bytes), (3 * 21, 0));
+    }
+
+    #[test]
+    fn cache_stays_bounded_and_loses_nothing_at_four_times_its_capacity() {
+        const MAILBOXES: u64 = 4 * MAX_CACHED_MAILBOXES as u64;
+        // Spread the keys, because the cache uses their last bytes as the hash.
+        let spread = |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let (mut rows, mut cache) = (MemoryRows::default(), MailboxCache::default());
+        for number in 0..MAILBOXES {
+            enqueue(&mut cache, &rows, spread(number + 1));
+            enqueue(&mut cache, &rows, 0);
+            let written = rows.len();
+            cache.enforce_limits(&mut rows);
+            assert!(rows.len() - written <= MAX_DIRTY_MAILBOXES + 1);
+            assert!(cache.entries.len() <= MAX_CACHED_MAILBOXES);
+            assert!(cache.dirty.len() <= MAX_DIRTY_MAILBOXES);
+        }
+        cache.flush(&mut rows);
+        assert_eq!(rows.len() as u64, MAILBOXES + 1);
+        assert_eq!(read_mailbox(&rows, &key(0)).unwrap().total_accepted, MAILBOXES);
     }
 }

@@ -5,6 +5,9 @@
 //! one row, and all its entries are removed together. A hash index finds an entry by its
 //! fingerprint, which is a hash of the recipient and the message id.
 //!
+//! The statuses of a bucket's messages are stored in a second, small row. Messages are acknowledged
+//! in any order, and a checkpoint would otherwise rewrite a whole bucket for each of them.
+//!
 //! The table depends only on the applied commands. All replicas therefore hold the same buckets, no
 //! matter when they write or load the table.
 
@@ -13,6 +16,7 @@ use std::collections::VecDeque;
 use hashbrown::HashTable;
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
 
 use crate::{
     machine::{
@@ -27,7 +31,7 @@ use crate::{
 /// bucket's number.
 const OFFSET_BITS: u32 = 10;
 /// Maximum number of deduplication entries in one bucket, which is a group of entries that is
-/// stored as one row. An encoded entry takes at most 56 bytes, so the row stays below 64 KiB.
+/// stored as one row. An encoded entry takes at most 48 bytes, so the row stays below 64 KiB.
 const MAX_BUCKET_ENTRIES: usize = 1 << OFFSET_BITS;
 /// Minimum number of buckets (groups of entries) into which the deduplication window is divided.
 /// All entries in a bucket expire together, so using many buckets makes entries expire gradually.
@@ -35,12 +39,17 @@ const BUCKETS_PER_WINDOW: u64 = 60;
 /// Number of rows to read per scan when the deduplication table is loaded. Each row holds one
 /// bucket of entries, so a scan reads up to 1 MiB.
 const LOAD_PAGE_BUCKETS: usize = 16;
+/// Number of hash tables that form the index. A table that grows moves all of its entries at once.
+/// With 1 million entries, each table has about 16,000, which take about 1 ms to move.
+const INDEX_PARTS: usize = 64;
+/// Number of statuses in one byte of a status row.
+const STATUSES_PER_BYTE: usize = 4;
 
 /// The delivery status of a message in the deduplication table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(into = "u8", try_from = "u8")]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum DedupStatus {
     /// The message is still in its mailbox.
+    #[default]
     Pending,
     /// The recipient acknowledged the message.
     Acknowledged,
@@ -50,34 +59,10 @@ pub(crate) enum DedupStatus {
     Cancelled,
 }
 
-impl From<DedupStatus> for u8 {
-    fn from(status: DedupStatus) -> Self {
-        match status {
-            DedupStatus::Pending => 0,
-            DedupStatus::Acknowledged => 1,
-            DedupStatus::Expired => 2,
-            DedupStatus::Cancelled => 3,
-        }
-    }
-}
-
-impl TryFrom<u8> for DedupStatus {
-    type Error = &'static str;
-    fn try_from(status: u8) -> Result<Self, Self::Error> {
-        match status {
-            0 => Ok(Self::Pending),
-            1 => Ok(Self::Acknowledged),
-            2 => Ok(Self::Expired),
-            3 => Ok(Self::Cancelled),
-            _ => {
-                Err("the code for a message's status in the deduplication table must be between 0 \
-                 and 3")
-            }
-        }
-    }
-}
-
 impl DedupStatus {
+    /// All statuses, indexed by their code in a status row.
+    const ALL: [Self; 4] = [Self::Pending, Self::Acknowledged, Self::Expired, Self::Cancelled];
+
     /// Returns the reason why the message was removed, or `None` if it is still pending.
     pub(crate) fn removal_reason(self) -> Option<RemovalReason> {
         match self {
@@ -102,12 +87,16 @@ impl From<RemovalReason> for DedupStatus {
 /// The deduplication record of one accepted message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DedupEntry {
-    /// A keyed hash of the message's recipient and message id.
-    pub(crate) fingerprint: u128,
+    /// The lower 64 bits of the message's fingerprint.
+    hash: u64,
+    /// The next 32 bits of the fingerprint. With 96 bits, a new message matches one of a million
+    /// entries by accident with a probability of about 10^-23.
+    hash_high: u32,
     /// A keyed hash that identifies the message's sender.
     pub(crate) sender: u64,
-    /// A keyed hash of the message's content.
-    pub(crate) content: u64,
+    /// The lower 32 bits of a keyed hash of the message's content. They serve only to detect a
+    /// sender that uses one id for different messages.
+    content: u32,
     /// The sequence number assigned to the message.
     pub(crate) seq: u64,
     /// Time at which the message was accepted, in milliseconds since the start time of the bucket
@@ -116,10 +105,25 @@ pub(crate) struct DedupEntry {
     /// The message's priority.
     pub(crate) priority: Priority,
     /// Whether the message is still pending, or why it was removed.
+    #[serde(skip)]
     pub(crate) status: DedupStatus,
     /// The number that the message had in its connection's send order when it was accepted. See
     /// [`crate::machine::SendOrder`].
     send_number: u16,
+}
+
+// `ShardConfig::max_dedup_entries` and the capacity page rely on this size.
+const _: () = assert!(size_of::<DedupEntry>() == 40);
+
+impl DedupEntry {
+    fn has_fingerprint(&self, fingerprint: u128) -> bool {
+        self.hash == hash(fingerprint) && self.hash_high == (fingerprint >> 64) as u32
+    }
+
+    /// Returns `true` if the message had the content with this fingerprint.
+    pub(crate) fn has_content(&self, fingerprint: u64) -> bool {
+        self.content == fingerprint as u32
+    }
 }
 
 /// An entry that was found in the deduplication table, together with the time at which its message
@@ -136,10 +140,36 @@ pub(crate) struct DedupMatch {
 struct Bucket {
     start_ms: u64,
     entries: Vec<DedupEntry>,
-    dirty: bool,
+    /// Whether entries were added since the last flush.
+    has_new_entries: bool,
+    /// Whether a status has changed since the last flush.
+    has_new_statuses: bool,
 }
 
 impl Bucket {
+    fn new(start_ms: u64, entries: Vec<DedupEntry>) -> Self {
+        Self { start_ms, entries, has_new_entries: false, has_new_statuses: false }
+    }
+
+    /// Packs the statuses into 2 bits each. Trailing pending messages are left out, so that a new
+    /// entry does not change the result.
+    fn pack_statuses(&self) -> ByteBuf {
+        let last = self.entries.iter().rposition(|entry| entry.status != DedupStatus::Pending);
+        let chunks = self.entries[..last.map_or(0, |last| last + 1)].chunks(STATUSES_PER_BYTE);
+        let pack = |entries: &[DedupEntry]| {
+            entries.iter().rev().fold(0, |byte, entry| byte << 2 | entry.status as u8)
+        };
+        ByteBuf::from(chunks.map(pack).collect::<Vec<u8>>())
+    }
+
+    fn unpack_statuses(&mut self, packed: &[u8]) {
+        for (entries, byte) in self.entries.chunks_mut(STATUSES_PER_BYTE).zip(packed) {
+            for (index, entry) in entries.iter_mut().enumerate() {
+                entry.status = DedupStatus::ALL[usize::from((byte >> (2 * index)) & 3)];
+            }
+        }
+    }
+
     fn last_ms(&self) -> u64 {
         self.start_ms + self.entries.last().map_or(0, |entry| u64::from(entry.offset_ms))
     }
@@ -163,8 +193,8 @@ pub(crate) struct DedupTable {
     next_bucket: u64,
     len: usize,
     /// A hash index that maps a message's fingerprint (a hash of its recipient and id) to the
-    /// location of its entry in `buckets`.
-    index: HashTable<u64>,
+    /// lower 32 bits of its entry's location in `buckets`.
+    index: Vec<HashTable<u32>>,
 }
 
 impl DedupTable {
@@ -180,7 +210,7 @@ impl DedupTable {
             buckets: VecDeque::new(),
             next_bucket,
             len: 0,
-            index: HashTable::new(),
+            index: vec![HashTable::new(); INDEX_PARTS],
         };
         let mut from = layout::dedup(0).to_vec();
         loop {
@@ -188,7 +218,14 @@ impl DedupTable {
             for (key, value) in &page {
                 let number = layout::parse_dedup_bucket(key)
                     .ok_or(rows::corruption("deduplication bucket key"))?;
-                dedup.load_bucket(number, rows::decode(value)?)?;
+                if key[..] == layout::dedup(number) {
+                    dedup.load_bucket(number, rows::decode(value)?)?;
+                } else {
+                    let bucket = dedup.buckets.back_mut();
+                    let bucket = bucket.filter(|_| number + 1 == dedup.next_bucket);
+                    let bucket = bucket.ok_or(rows::corruption("deduplication status row"))?;
+                    bucket.unpack_statuses(&rows::decode::<ByteBuf>(value)?);
+                }
             }
             match page.last() {
                 Some((key, _)) if page.len() == LOAD_PAGE_BUCKETS => {
@@ -215,11 +252,7 @@ impl DedupTable {
         }
         self.next_bucket += 1;
         let count = row.entries.len();
-        self.buckets.push_back(Bucket {
-            start_ms: row.start_ms,
-            entries: row.entries,
-            dirty: false,
-        });
+        self.buckets.push_back(Bucket::new(row.start_ms, row.entries));
         for offset in 0..count {
             self.index_entry(number << OFFSET_BITS | offset as u64);
         }
@@ -238,15 +271,19 @@ impl DedupTable {
         self.len
     }
 
+    /// Returns the time for which the table remembers a message at `now_ms`, in milliseconds. This
+    /// is less than the configured window if the table is full.
+    pub(crate) fn effective_window_ms(&self, now_ms: u64) -> u64 {
+        // A full table evicts a whole bucket, so its size stays within one bucket of the limit.
+        let is_full = self.len + self.max_bucket_entries > self.max_entries;
+        let oldest = self.buckets.front().filter(|_| is_full);
+        oldest.map_or(u64::MAX, |bucket| now_ms.saturating_sub(bucket.start_ms)).min(self.window_ms)
+    }
+
     /// Returns the deduplication entries for a `fingerprint` (a hash of the recipient and message
     /// id), oldest first. Entries that are older than the deduplication window are left out.
     pub(crate) fn lookup(&self, fingerprint: u128, now_ms: u64) -> Vec<DedupMatch> {
-        let mut locations: Vec<u64> = self
-            .index
-            .iter_hash(hash(fingerprint))
-            .copied()
-            .filter(|location| self.entry(*location).fingerprint == fingerprint)
-            .collect();
+        let mut locations: Vec<u64> = self.locations(fingerprint).collect();
         locations.sort_unstable();
         let found = locations.into_iter().map(|location| {
             let entry = *self.entry(location);
@@ -272,23 +309,24 @@ impl DedupTable {
             bucket.entries.len() >= self.max_bucket_entries || now_ms - bucket.start_ms >= span_ms
         });
         if is_full {
-            self.buckets.push_back(Bucket { start_ms: now_ms, entries: Vec::new(), dirty: true });
+            self.buckets.push_back(Bucket::new(now_ms, Vec::new()));
             self.next_bucket += 1;
         }
         let bucket = self.buckets.back_mut().expect("a bucket exists or was just created");
         let offset_ms =
             u32::try_from(now_ms - bucket.start_ms).expect("a bucket's time span fits in u32");
         bucket.entries.push(DedupEntry {
-            fingerprint: new.fingerprint,
+            hash: hash(new.fingerprint),
+            hash_high: (new.fingerprint >> 64) as u32,
             sender: new.sender,
-            content: new.content,
+            content: new.content as u32,
             seq: new.seq,
             offset_ms,
             priority: new.priority,
             status: DedupStatus::Pending,
             send_number: new.send_number,
         });
-        bucket.dirty = true;
+        bucket.has_new_entries = true;
         let offset = bucket.entries.len() - 1;
         self.len += 1;
         let location = (self.next_bucket - 1) << OFFSET_BITS | offset as u64;
@@ -312,7 +350,10 @@ impl DedupTable {
             None => self.locate(fingerprint, |entry| (entry.priority, entry.seq) == position),
         };
         if let Some(location) = location {
-            self.update(location, |entry| entry.status = status);
+            let bucket_index = self.bucket_index(location);
+            let bucket = &mut self.buckets[bucket_index];
+            bucket.entries[offset(location)].status = status;
+            bucket.has_new_statuses = true;
         }
     }
 
@@ -336,31 +377,33 @@ impl DedupTable {
     /// Writes the buckets that changed since the last flush.
     pub(crate) fn flush(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
         let first = self.first_bucket();
-        for (number, bucket) in (first..).zip(&mut self.buckets).filter(|(_, bucket)| bucket.dirty)
-        {
-            let row = BucketRow {
-                start_ms: bucket.start_ms,
-                entries: std::mem::take(&mut bucket.entries),
-            };
-            let value = rows::encode(&row, 16 + row.entries.len() * 56);
-            target.put(&layout::dedup(number), value);
-            bucket.entries = row.entries;
-            bucket.dirty = false;
+        for (number, bucket) in (first..).zip(&mut self.buckets) {
+            if std::mem::take(&mut bucket.has_new_entries) {
+                let entries = std::mem::take(&mut bucket.entries);
+                let row = BucketRow { start_ms: bucket.start_ms, entries };
+                target.put(&layout::dedup(number), rows::encode(&row, 16 + row.entries.len() * 48));
+                bucket.entries = row.entries;
+            }
+            if std::mem::take(&mut bucket.has_new_statuses) {
+                let packed = bucket.pack_statuses();
+                let value = rows::encode(&packed, 3 + packed.len());
+                target.put(&layout::dedup_statuses(number), value);
+            }
         }
     }
 
     fn evict_oldest_bucket(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
         let number = self.first_bucket();
-        let Some(bucket) = self.buckets.front() else { return };
+        let Some(bucket) = self.buckets.pop_front() else { return };
         for (offset, entry) in bucket.entries.iter().enumerate() {
-            let location = number << OFFSET_BITS | offset as u64;
-            let found =
-                self.index.find_entry(hash(entry.fingerprint), |candidate| *candidate == location);
+            let location = (number << OFFSET_BITS | offset as u64) as u32;
+            let part = &mut self.index[index_part(entry.hash)];
+            let found = part.find_entry(entry.hash, |candidate| *candidate == location);
             found.expect("every entry is in the index").remove();
         }
         self.len -= bucket.entries.len();
-        self.buckets.pop_front();
         target.delete(&layout::dedup(number));
+        target.delete(&layout::dedup_statuses(number));
     }
 
     fn first_bucket(&self) -> u64 {
@@ -376,28 +419,28 @@ impl DedupTable {
         &self.buckets[self.bucket_index(location)].entries[offset(location)]
     }
 
-    fn locate(&self, fingerprint: u128, predicate: impl Fn(&DedupEntry) -> bool) -> Option<u64> {
-        self.index.iter_hash(hash(fingerprint)).copied().find(|location| {
-            let entry = self.entry(*location);
-            entry.fingerprint == fingerprint && predicate(entry)
-        })
+    /// Returns the locations of the entries for a fingerprint, in no particular order.
+    fn locations(&self, fingerprint: u128) -> impl Iterator<Item = u64> {
+        let (hash, first) = (hash(fingerprint), self.first_bucket() << OFFSET_BITS);
+        let candidates = self.index[index_part(hash)].iter_hash(hash);
+        candidates
+            .map(move |short| first + distance(first, *short))
+            .filter(move |location| self.entry(*location).has_fingerprint(fingerprint))
     }
 
-    fn update(&mut self, location: u64, update: impl FnOnce(&mut DedupEntry)) {
-        let bucket_index = self.bucket_index(location);
-        let bucket = &mut self.buckets[bucket_index];
-        update(&mut bucket.entries[offset(location)]);
-        bucket.dirty = true;
+    fn locate(&self, fingerprint: u128, predicate: impl Fn(&DedupEntry) -> bool) -> Option<u64> {
+        self.locations(fingerprint).find(|location| predicate(self.entry(*location)))
     }
 
     fn index_entry(&mut self, location: u64) {
-        let (buckets, first) = (&self.buckets, self.first_bucket());
-        let fingerprint = |location: &u64| {
-            let bucket_index = usize::try_from((location >> OFFSET_BITS) - first)
-                .expect("the bucket count fits in usize");
-            hash(buckets[bucket_index].entries[offset(*location)].fingerprint)
+        let (buckets, first) = (&self.buckets, self.first_bucket() << OFFSET_BITS);
+        let hash_at = |short: &u32| {
+            let distance = distance(first, *short);
+            buckets[(distance >> OFFSET_BITS) as usize].entries[offset(distance)].hash
         };
-        self.index.insert_unique(fingerprint(&location), location, fingerprint);
+        let short = location as u32;
+        let hash = hash_at(&short);
+        self.index[index_part(hash)].insert_unique(hash, short, hash_at);
     }
 }
 
@@ -420,4 +463,79 @@ fn hash(fingerprint: u128) -> u64 {
 
 fn offset(location: u64) -> usize {
     (location & ((1 << OFFSET_BITS) - 1)) as usize
+}
+
+/// Returns the part of the index for a hash. The hash tables use other bits of the hash.
+fn index_part(hash: u64) -> usize {
+    (hash >> 32) as usize % INDEX_PARTS
+}
+
+/// Returns how far a location lies after the table's `first` location, given its lower 32 bits.
+/// Those bits are enough, because a table has far fewer than 4 million buckets.
+fn distance(first: u64, short: u32) -> u64 {
+    short.wrapping_sub(first as u32).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_storage::MemoryRows;
+
+    use super::*;
+
+    const CAPACITY: u64 = 6_400;
+    const HOUR_MS: u64 = 3_600_000;
+
+    fn config() -> ShardConfig {
+        let max_dedup_entries = CAPACITY as usize;
+        ShardConfig { dedup_window_ms: HOUR_MS, max_dedup_entries, ..ShardConfig::default() }
+    }
+
+    fn fingerprint(seq: u64) -> u128 {
+        u128::from(seq).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835)
+    }
+
+    /// Inserts a message that is accepted at the time `seq`.
+    fn insert(table: &mut DedupTable, rows: &mut MemoryRows, seq: u64) {
+        let (fingerprint, priority) = (fingerprint(seq), Priority::Normal);
+        let entry =
+            NewDedupEntry { fingerprint, sender: 1, content: 2, priority, seq, send_number: 0 };
+        table.insert(entry, seq, rows);
+    }
+
+    #[test]
+    fn full_table_remembers_exactly_the_window_that_it_reports() {
+        let mut rows = MemoryRows::default();
+        // The lower 32 bits of the locations wrap around during the test.
+        let mut table = DedupTable::load(&rows, &config(), (1 << 22) - 230).unwrap();
+        (0..CAPACITY / 2).for_each(|seq| insert(&mut table, &mut rows, seq));
+        assert_eq!(table.effective_window_ms(CAPACITY / 2), HOUR_MS);
+        let now_ms = 4 * CAPACITY + 1;
+        (CAPACITY / 2..now_ms).for_each(|seq| insert(&mut table, &mut rows, seq));
+        let window_ms = table.effective_window_ms(now_ms);
+        assert_eq!(window_ms, CAPACITY - 99);
+        for seq in 0..now_ms {
+            let is_known = table.lookup(fingerprint(seq), now_ms).len() == 1;
+            assert_eq!(is_known, seq >= now_ms - window_ms, "{seq}");
+        }
+        assert_eq!(table.effective_window_ms(2 * HOUR_MS), HOUR_MS);
+    }
+
+    #[test]
+    fn status_change_writes_only_a_small_row_and_survives_reload() {
+        let mut rows = MemoryRows::default();
+        let mut table = DedupTable::load(&rows, &config(), 0).unwrap();
+        (0..1_000).for_each(|seq| insert(&mut table, &mut rows, seq));
+        table.flush(&mut rows);
+        for (seq, status) in (501..).zip(&DedupStatus::ALL[1..]) {
+            table.set_status((fingerprint(seq), None), (Priority::Normal, seq), *status);
+        }
+        let mut written = MemoryRows::default();
+        table.flush(&mut written);
+        assert_eq!(written.iter().map(|(_, value)| value.len()).collect::<Vec<_>>(), [4]);
+        written.iter().for_each(|(key, value)| rows.put(key, value.clone()));
+        let loaded = DedupTable::load(&rows, &config(), table.next_bucket()).unwrap();
+        assert_eq!(loaded.buckets, table.buckets);
+        table.expire(2 * HOUR_MS, &mut rows);
+        assert!(rows.is_empty());
+    }
 }

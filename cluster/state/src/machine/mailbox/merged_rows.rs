@@ -1,14 +1,9 @@
 //! A read view that merges a shard's stored rows with its unflushed changes.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use heliograph_storage::{Error, RowsRead};
 
-use crate::machine::{
-    mailbox::cache::MailboxCache,
-    rows::layout::{self, MailboxRangeKind},
-};
+use crate::machine::{mailbox::cache::MailboxCache, rows::layout};
 
 /// A shard's stored rows merged with the unflushed changes in its mailbox cache. Created by
 /// [`ShardStateMachine::merged_rows`](crate::machine::ShardStateMachine::merged_rows).
@@ -32,42 +27,24 @@ impl<R: RowsRead + ?Sized> RowsRead for MergedRows<'_, R> {
     }
 
     /// Returns the rows in a key range, including cached rows that are not written yet. If the
-    /// range covers several mailboxes, the call may iterate over the whole cache. Use such ranges
+    /// range includes the expiry index, the call iterates over the whole cache. Use such ranges
     /// only to scan the whole shard.
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, Error> {
-        let mut rows = self.flushed.scan(from, to, limit)?;
-        match layout::classify_range(from, to) {
-            MailboxRangeKind::None => Ok(rows),
-            MailboxRangeKind::MessagesOf(mailbox) => {
-                // Append the cached messages to the stored ones. This creates no duplicates,
-                // because a message is never both in the cache and in the stored rows.
-                rows.extend(self.mailboxes.unflushed_message_rows(&mailbox, from, to).take(limit));
-                // Use Rust's stable sort, because it is fast for two lists that are each already
-                // sorted, like the stored rows and the cached rows here.
-                rows.sort_by(|a, b| a.0.cmp(&b.0));
-                rows.truncate(limit);
-                Ok(rows)
-            }
-            MailboxRangeKind::IdsOf(mailbox) => {
-                rows.extend(self.mailboxes.unflushed_id_index_rows(&mailbox, from, to));
-                rows.sort_by(|a, b| a.0.cmp(&b.0));
-                rows.truncate(limit);
-                Ok(rows)
-            }
-            MailboxRangeKind::Mailboxes => {
-                let mut rows: BTreeMap<_, _> = rows.into_iter().collect();
-                rows.extend(self.mailboxes.dirty_mailbox_rows(from, to));
-                Ok(rows.into_iter().take(limit).collect())
-            }
-            MailboxRangeKind::Any => {
-                let mut rows: BTreeMap<_, _> = rows.into_iter().collect();
-                rows.extend(self.mailboxes.dirty_mailbox_rows(from, to));
-                let unflushed = self.mailboxes.all_unflushed_rows();
-                let in_range = unflushed.filter(|(key, _)| from <= &key[..] && &key[..] < to);
-                rows.extend(in_range);
-                Ok(rows.into_iter().take(limit).collect())
-            }
+        let stored = self.flushed.scan(from, to, limit)?;
+        let mut rows: Vec<_> = self.mailboxes.unflushed_rows(from, to).take(limit).collect();
+        if layout::overlaps_expiry_index(from, to) {
+            let entries = self.mailboxes.unflushed_expiry_rows();
+            rows.extend(entries.filter(|(key, _)| from <= &key[..] && &key[..] < to));
         }
+        if rows.is_empty() {
+            return Ok(stored);
+        }
+        // The sort is stable, so a cached mailbox row stays before its stored version and hides it.
+        rows.extend(stored);
+        rows.sort_by(|a, b| a.0.cmp(&b.0));
+        rows.dedup_by(|a, b| a.0 == b.0);
+        rows.truncate(limit);
+        Ok(rows)
     }
 }
 

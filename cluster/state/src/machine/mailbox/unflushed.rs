@@ -151,16 +151,11 @@ impl UnflushedMessages {
         keys.take_while(move |key| &key[..] < to).map(|key| (Bytes::copy_from_slice(key), KEY_ONLY))
     }
 
-    /// Returns the rows that a flush would write for these cached messages, in no particular order.
-    /// Each message has three rows: the message itself, its entry in the index of expiry times, and
-    /// its entry in the index of message ids.
-    pub(crate) fn rows(&self, mailbox: &MailboxKey) -> impl Iterator<Item = (Bytes, Bytes)> {
-        self.messages.iter().flat_map(|message| {
-            let key = Bytes::copy_from_slice(&message.key(mailbox));
-            let expiry = Bytes::copy_from_slice(&message.expiry_key(mailbox));
-            let id = Bytes::copy_from_slice(&message.id_key(mailbox));
-            [(key, message.value.clone()), (expiry, KEY_ONLY), (id, KEY_ONLY)]
-        })
+    /// Returns the entries that these cached messages will have in the expiry index, in no
+    /// particular order.
+    pub(crate) fn expiry_rows(&self, mailbox: &MailboxKey) -> impl Iterator<Item = (Bytes, Bytes)> {
+        let keys = self.messages.iter().map(|message| message.expiry_key(mailbox));
+        keys.map(|key| (Bytes::copy_from_slice(&key), KEY_ONLY))
     }
 
     /// Returns the earliest expiry time among the cached messages that have not been written as

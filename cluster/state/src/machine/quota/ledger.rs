@@ -19,9 +19,9 @@ const HEAVY_MESSAGES: u32 = 32;
 const HEAVY_DISK_BYTES: u64 = 128 * 1024;
 /// Number of devices that makes a network heavy. A household stays below this number.
 const HEAVY_DEVICES: u32 = 8;
-/// Maximum number of accounts that are loaded between two flushes (about 4 MB). Heavy accounts are
-/// always cached and do not count toward the limit.
-const MAX_CACHED_ACCOUNTS: usize = 32_768;
+/// Maximum number of accounts that change between two flushes. Writing this many rows takes about
+/// 6 ms. Heavy accounts stay in the cache after a flush.
+const MAX_CHANGED_ACCOUNTS: usize = 8_192;
 /// Number of rows to read per scan when loading the heavy accounts.
 const PAGE_ROWS: usize = 1_024;
 /// Approximate encoded size of a usage row or a charge row, in bytes.
@@ -32,13 +32,22 @@ struct CachedUsage {
     current: UsageTotals,
     /// The usage as it was last written to storage.
     flushed: UsageTotals,
+    /// Whether the account is in the ledger's `changed` list.
+    is_changed: bool,
+}
+
+impl CachedUsage {
+    fn new(flushed: UsageTotals) -> Self {
+        Self { current: flushed, flushed, is_changed: false }
+    }
 }
 
 /// A write-back cache of a shard's usage rows.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     cached: BTreeMap<Account, CachedUsage>,
-    loaded_since_flush: usize,
+    /// The accounts that were updated since the last flush. A flush visits no other account.
+    changed: Vec<Account>,
 }
 
 impl Ledger {
@@ -50,12 +59,11 @@ impl Ledger {
             let page = source.scan(&from, &end, PAGE_ROWS)?;
             for (key, value) in &page {
                 let account = layout::parse_account(key).ok_or(rows::corruption("usage key"))?;
-                let current: UsageTotals = rows::decode(value)?;
-                cached.insert(account, CachedUsage { current, flushed: current });
+                cached.insert(account, CachedUsage::new(rows::decode(value)?));
             }
             match page.last() {
                 Some((key, _)) if page.len() == PAGE_ROWS => from = [key, &[0][..]].concat(),
-                _ => return Ok(Self { cached, loaded_since_flush: 0 }),
+                _ => return Ok(Self { cached, changed: Vec::new() }),
             }
         }
     }
@@ -68,12 +76,11 @@ impl Ledger {
     ) -> Result<(), storage::Error> {
         let cached = match self.cached.entry(account) {
             Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => {
-                let current = read_uncached(source, account)?;
-                self.loaded_since_flush += 1;
-                entry.insert(CachedUsage { current, flushed: current })
-            }
+            Entry::Vacant(entry) => entry.insert(CachedUsage::new(read_uncached(source, account)?)),
         };
+        if !std::mem::replace(&mut cached.is_changed, true) {
+            self.changed.push(account);
+        }
         cached.current = change(cached.current);
         Ok(())
     }
@@ -159,6 +166,11 @@ impl Ledger {
         }
     }
 
+    /// Returns `true` if `key` is the usage row of an account that is in the cache.
+    pub(crate) fn contains_row(&self, key: &[u8]) -> bool {
+        layout::parse_account(key).is_some_and(|account| self.cached.contains_key(&account))
+    }
+
     /// Returns the usage of each heavy account.
     pub(crate) fn heavy_accounts(&self) -> Vec<(Account, UsageTotals)> {
         let heavy = self.cached.iter().filter(|(_, cached)| is_heavy(cached.current));
@@ -167,30 +179,31 @@ impl Ledger {
 
     /// Flushes the cache if it has grown beyond its limit. Called after each batch of commands.
     pub(crate) fn enforce_limits(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
-        if self.loaded_since_flush > MAX_CACHED_ACCOUNTS {
+        if self.changed.len() > MAX_CHANGED_ACCOUNTS {
             self.flush(target);
         }
     }
 
     /// Writes the usage rows that have changed, and evicts the accounts that are not heavy.
     pub(crate) fn flush(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
-        for (account, cached) in &mut self.cached {
-            let (current, flushed) = (cached.current, cached.flushed);
+        for account in std::mem::take(&mut self.changed) {
+            let CachedUsage { current, flushed, .. } =
+                self.cached.remove(&account).expect("changed accounts are always cached");
+            if is_heavy(current) {
+                self.cached.insert(account, CachedUsage::new(current));
+            }
             if current == flushed {
                 continue;
             }
             let is_row_obsolete = current.is_empty() || is_heavy(current) != is_heavy(flushed);
             if is_row_obsolete && !flushed.is_empty() {
-                target.delete(&layout::usage(*account, is_heavy(flushed)));
+                target.delete(&layout::usage(account, is_heavy(flushed)));
             }
             if !current.is_empty() {
                 let row = rows::encode(&current, ROW_BYTES);
-                target.put(&layout::usage(*account, is_heavy(current)), row);
+                target.put(&layout::usage(account, is_heavy(current)), row);
             }
-            cached.flushed = current;
         }
-        self.cached.retain(|_, cached| is_heavy(cached.current));
-        self.loaded_since_flush = 0;
     }
 }
 
@@ -250,5 +263,20 @@ mod tests {
         }
         ledger.flush(&mut rows);
         assert_eq!(Ledger::load(&rows).unwrap().heavy_accounts().len(), 2 * (PAGE_ROWS + 1));
+    }
+
+    #[test]
+    fn cache_stays_bounded_and_loses_nothing_at_four_times_its_capacity() {
+        const NETWORKS: u64 = 2 * MAX_CHANGED_ACCOUNTS as u64;
+        let (mut rows, mut ledger) = (MemoryRows::default(), Ledger::default());
+        for network in 1..=NETWORKS {
+            ledger.charge(&rows, charge(network, 1)).unwrap();
+            ledger.charge(&rows, charge(0, 1)).unwrap();
+            ledger.enforce_limits(&mut rows);
+            assert!(ledger.cached.len() <= MAX_CHANGED_ACCOUNTS);
+        }
+        ledger.flush(&mut rows);
+        assert_eq!(rows.len() as u64, 2 * (NETWORKS + 1));
+        assert_eq!(ledger.get(&rows, Account::user(0)).unwrap().disk_bytes, NETWORKS);
     }
 }

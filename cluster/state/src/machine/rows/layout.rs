@@ -1,7 +1,9 @@
 //! Storage keys of a shard's rows, as documented in `docs/reference/rows.md`.
 //!
-//! Every key has the form `slot (u16) | kind (u8) | kind-specific id`. Integers are big-endian, so
-//! keys sort in numeric order.
+//! All rows of a mailbox have keys of the form `slot (u16) | 1 | mailbox | kind (u8) | id`. They
+//! are therefore adjacent, and a request for one device usually reads and changes a single page.
+//! Other keys have the form `slot (u16) | kind (u8) | id`. Integers are big-endian, so keys sort in
+//! numeric order.
 
 use heliograph_storage::BlobId;
 
@@ -14,16 +16,26 @@ use crate::{
 /// partition) number, and this value sorts after all of those.
 const SHARD_WIDE: u16 = u16::MAX;
 
-const DEVICE: u8 = 1;
+/// The length of the prefix that all keys of one mailbox share.
+pub(crate) const MAILBOX_PREFIX_BYTES: usize = 18;
+
+/// The range of a slot that holds the rows of its mailboxes.
+const MAILBOX_ROWS: u8 = 1;
 const KEY: u8 = 2;
-const MAILBOX: u8 = 3;
-const MESSAGE: u8 = 4;
-const GAPS: u8 = 5;
-const ID_INDEX: u8 = 6;
-const CONTACT: u8 = 7;
-const RECEIPT: u8 = 8;
+// `entities/layout.rs` uses the value 7.
+
+// The kinds of a mailbox's rows. The small rows that every request needs come first. Each message
+// has an entry in the index of ids, so the first row of a mailbox is never a message. Contacts come
+// last, because a long list would separate the messages from the mailbox row.
+const DEVICE: u8 = 16;
+const CHARGE: u8 = 17;
+const MAILBOX: u8 = 18;
+const GAPS: u8 = 19;
+const ID_INDEX: u8 = 20;
+const MESSAGE: u8 = 21;
 const RETAINED: u8 = 22;
-const CHARGE: u8 = 30;
+const RECEIPT: u8 = 23;
+const CONTACT: u8 = 24;
 
 const EXPIRY: u8 = 1;
 const DEDUP: u8 = 2;
@@ -52,32 +64,42 @@ fn concat_key<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
     key
 }
 
-fn mailbox_prefix(kind: u8, mailbox: &MailboxKey) -> [u8; 19] {
-    concat_key(&[&mailbox.slot().0.to_be_bytes(), &[kind], &mailbox.0])
+/// Returns the prefix that all keys of a mailbox share. It omits the first byte of `mailbox`, which
+/// is part of the slot number.
+pub(crate) fn mailbox_prefix(mailbox: &MailboxKey) -> [u8; MAILBOX_PREFIX_BYTES] {
+    concat_key(&[&mailbox.slot().0.to_be_bytes(), &[MAILBOX_ROWS], &mailbox.0[1..]])
+}
+
+fn kind_prefix(kind: u8, mailbox: &MailboxKey) -> [u8; 19] {
+    concat_key(&[&mailbox_prefix(mailbox), &[kind]])
+}
+
+/// Returns the first key after the rows of all mailboxes in `slot`.
+pub(crate) fn mailboxes_end(slot: Slot) -> [u8; 3] {
+    concat_key(&[&slot.0.to_be_bytes(), &[MAILBOX_ROWS + 1]])
+}
+
+/// Returns the byte that gives the kind of a row in a slot, or `None` for a shard-wide row.
+pub(crate) fn slot_row_kind(key: &[u8]) -> Option<u8> {
+    match *key.get(2)? {
+        _ if key.starts_with(&SHARD_WIDE.to_be_bytes()) => None,
+        MAILBOX_ROWS => key.get(MAILBOX_PREFIX_BYTES).copied(),
+        kind => Some(kind),
+    }
 }
 
 /// Returns the key of a device's row.
 pub(crate) fn device(mailbox: &MailboxKey) -> [u8; 19] {
-    mailbox_prefix(DEVICE, mailbox)
+    kind_prefix(DEVICE, mailbox)
 }
 
-/// Returns the range of storage keys for the device rows from `mailbox` to the end of its slot (its
-/// partition of the key space).
-pub(crate) fn device_range(mailbox: &MailboxKey) -> ([u8; 19], [u8; 20]) {
-    let last = concat_key(&[&mailbox.slot().0.to_be_bytes(), &[DEVICE], &[0xff; 16], &[0]]);
-    (device(mailbox), last)
-}
-
-/// Returns the range of storage keys for the mailbox rows from `from` to the end of its slot (its
-/// partition of the key space).
-pub(crate) fn mailbox_range(from: &MailboxKey) -> ([u8; 19], [u8; 20]) {
-    let last = concat_key(&[&from.slot().0.to_be_bytes(), &[MAILBOX], &[0xff; 16], &[0]]);
-    (mailbox(from), last)
-}
-
-/// Parses the mailbox from the key of a device, mailbox or message row.
+/// Parses the mailbox from the key of any of its rows.
 pub(crate) fn parse_mailbox(key: &[u8]) -> Option<MailboxKey> {
-    Some(MailboxKey(key.get(3..19)?.try_into().ok()?))
+    let [high, low, MAILBOX_ROWS, rest @ ..] = key.first_chunk::<MAILBOX_PREFIX_BYTES>()? else {
+        return None;
+    };
+    let first = u8::try_from(u16::from_be_bytes([*high, *low]) >> 4).ok()?;
+    Some(MailboxKey(concat_key(&[&[first], rest])))
 }
 
 /// Returns the key of an API key's row.
@@ -87,7 +109,7 @@ pub(crate) fn api_key(slot: Slot, key_id: u64) -> [u8; 11] {
 
 /// Returns the key of a mailbox's row.
 pub(crate) fn mailbox(mailbox: &MailboxKey) -> [u8; 19] {
-    mailbox_prefix(MAILBOX, mailbox)
+    kind_prefix(MAILBOX, mailbox)
 }
 
 /// The kinds of rows that the mailbox cache can hold.
@@ -106,75 +128,38 @@ pub(crate) enum MailboxRowKind {
 /// Parses a storage key, and returns the mailbox that the row belongs to and the kind of row.
 /// Returns `None` for kinds of rows that the mailbox cache never holds.
 pub(crate) fn parse_mailbox_row(key: &[u8]) -> Option<(MailboxKey, MailboxRowKind)> {
-    let is_shard_wide = key.starts_with(&SHARD_WIDE.to_be_bytes());
-    let mailbox = || key.get(3..19)?.try_into().ok().map(MailboxKey);
-    match (is_shard_wide, *key.get(2)?, key.len()) {
-        (false, MAILBOX, 19) => Some((mailbox()?, MailboxRowKind::Mailbox)),
-        (false, MESSAGE, 28) => {
-            Some((mailbox()?, MailboxRowKind::Message(parse_message_position(key)?)))
-        }
-        (false, ID_INDEX, 36) => {
+    let kind = match (slot_row_kind(key), key.len()) {
+        (Some(MAILBOX), 19) => MailboxRowKind::Mailbox,
+        (Some(MESSAGE), 28) => MailboxRowKind::Message(parse_message_position(key)?),
+        (Some(ID_INDEX), 36) => {
             let id_hash = u64::from_be_bytes(key.get(19..27)?.try_into().ok()?);
-            Some((mailbox()?, MailboxRowKind::Id(parse_id_index_position(key)?, id_hash)))
+            MailboxRowKind::Id(parse_id_index_position(key)?, id_hash)
         }
-        (true, EXPIRY, 36) => {
+        (None, 36) if key[2] == EXPIRY => {
             let (expires_ms, mailbox, priority, seq) = parse_expiry(key)?;
-            Some((mailbox, MailboxRowKind::Expiry((priority, seq), expires_ms)))
+            return Some((mailbox, MailboxRowKind::Expiry((priority, seq), expires_ms)));
         }
-        _ => None,
-    }
-}
-
-/// Describes which kinds of cached mailbox rows a range of storage keys can contain. A scan of the
-/// range must merge those cached rows with the stored rows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum MailboxRangeKind {
-    None,
-    /// The key range contains only mailbox rows, all in the same slot (partition of the key space).
-    Mailboxes,
-    /// The key range contains only message rows of the given mailbox.
-    MessagesOf(MailboxKey),
-    /// The key range contains only entries of the given mailbox's index of message ids.
-    IdsOf(MailboxKey),
-    Any,
-}
-
-/// Determines which kinds of rows from the mailbox cache can have a storage key in the range
-/// `from <= key < to`.
-pub(crate) fn classify_range(from: &[u8], to: &[u8]) -> MailboxRangeKind {
-    let (Some(head), Some(end)) = (from.get(..3), to.get(..3)) else {
-        return MailboxRangeKind::Any;
+        _ => return None,
     };
-    if head >= &expiry_end()[..] {
-        return MailboxRangeKind::None;
-    }
-    let is_shard_wide = head.starts_with(&SHARD_WIDE.to_be_bytes());
-    match head[2] {
-        _ if head != end || is_shard_wide => MailboxRangeKind::Any,
-        MAILBOX => MailboxRangeKind::Mailboxes,
-        MESSAGE | ID_INDEX => {
-            match from.get(3..19) {
-                Some(mailbox) if to.get(3..19) == Some(mailbox) => {
-                    let mailbox = MailboxKey(mailbox.try_into().expect("the bytes taken from the storage key have the length of a mailbox key (16)"));
-                    let is_message = head[2] == MESSAGE;
-                    if is_message {
-                        MailboxRangeKind::MessagesOf(mailbox)
-                    } else {
-                        MailboxRangeKind::IdsOf(mailbox)
-                    }
-                }
-                _ => MailboxRangeKind::Any,
-            }
-        }
-        _ => MailboxRangeKind::None,
-    }
+    Some((parse_mailbox(key)?, kind))
+}
+
+/// Returns `true` if the range `from <= key < to` can contain entries of the expiry index.
+pub(crate) fn overlaps_expiry_index(from: &[u8], to: &[u8]) -> bool {
+    from < &expiry_end()[..] && &expiry_from(0)[..] < to
+}
+
+/// Returns `true` if the range `from <= key < to` can contain entries of a mailbox's index of
+/// message ids.
+pub(crate) fn overlaps_id_index(mailbox: &MailboxKey, from: &[u8], to: &[u8]) -> bool {
+    from < &kind_prefix(ID_INDEX + 1, mailbox)[..] && &kind_prefix(ID_INDEX, mailbox)[..] < to
 }
 
 /// Returns the key of a pending message. The priority is inverted so that keys sort in delivery
 /// order.
 pub(crate) fn message(mailbox: &MailboxKey, priority: Priority, seq: u64) -> [u8; 28] {
     let priority_byte = 255 - priority.level();
-    concat_key(&[&mailbox_prefix(MESSAGE, mailbox), &[priority_byte], &seq.to_be_bytes()])
+    concat_key(&[&kind_prefix(MESSAGE, mailbox), &[priority_byte], &seq.to_be_bytes()])
 }
 
 /// Returns the first key after all pending messages of a mailbox.
@@ -185,7 +170,7 @@ pub(crate) fn messages_end(mailbox: &MailboxKey) -> [u8; 29] {
 /// Returns the storage key of a retained message, which only a WebSocket Pong has confirmed. The
 /// key differs from the key that [`message`] returns only in the byte for the kind of row.
 pub(crate) fn retained(mailbox: &MailboxKey, (priority, seq): (Priority, u64)) -> [u8; 28] {
-    concat_key(&[&mailbox_prefix(RETAINED, mailbox), &[255 - priority.level()], &seq.to_be_bytes()])
+    concat_key(&[&kind_prefix(RETAINED, mailbox), &[255 - priority.level()], &seq.to_be_bytes()])
 }
 
 /// Returns the exclusive end key for a mailbox's retained messages (confirmed only by a WebSocket
@@ -210,12 +195,7 @@ pub(crate) fn id_index(
 ) -> [u8; 36] {
     let id_hash = id_hash(fingerprint).to_be_bytes();
     let priority_byte = 255 - priority.level();
-    concat_key(&[
-        &mailbox_prefix(ID_INDEX, mailbox),
-        &id_hash,
-        &[priority_byte],
-        &seq.to_be_bytes(),
-    ])
+    concat_key(&[&kind_prefix(ID_INDEX, mailbox), &id_hash, &[priority_byte], &seq.to_be_bytes()])
 }
 
 /// Returns the lower 64 bits of a message's fingerprint (a hash of its recipient and id). The index
@@ -239,18 +219,18 @@ pub(crate) fn parse_id_index_position(key: &[u8]) -> Option<(Priority, u64)> {
 
 /// Returns the key of a mailbox's contact entry for the sender with the given fingerprint.
 pub(crate) fn contact(mailbox: &MailboxKey, sender: u64) -> [u8; 27] {
-    concat_key(&[&mailbox_prefix(CONTACT, mailbox), &sender.to_be_bytes()])
+    concat_key(&[&kind_prefix(CONTACT, mailbox), &sender.to_be_bytes()])
 }
 
 /// Returns the key of the receipt that is sent when a message leaves its mailbox.
 pub(crate) fn receipt(mailbox: &MailboxKey, (priority, seq): (Priority, u64)) -> [u8; 28] {
-    concat_key(&[&mailbox_prefix(RECEIPT, mailbox), &[255 - priority.level()], &seq.to_be_bytes()])
+    concat_key(&[&kind_prefix(RECEIPT, mailbox), &[255 - priority.level()], &seq.to_be_bytes()])
 }
 
 /// Returns the storage key of the row that lists the expired or canceled messages for one priority
 /// of a mailbox.
 pub(crate) fn gaps(mailbox: &MailboxKey, priority: Priority) -> [u8; 20] {
-    concat_key(&[&mailbox_prefix(GAPS, mailbox), &[255 - priority.level()]])
+    concat_key(&[&kind_prefix(GAPS, mailbox), &[255 - priority.level()]])
 }
 
 /// Returns a message's key in the expiry index.
@@ -296,6 +276,11 @@ pub(crate) fn dedup(bucket: u64) -> [u8; 11] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[DEDUP], &bucket.to_be_bytes()])
 }
 
+/// Returns the key of the row that stores the delivery status of a deduplication bucket's messages.
+pub(crate) fn dedup_statuses(bucket: u64) -> [u8; 12] {
+    concat_key(&[&dedup(bucket), &[0]])
+}
+
 /// Returns the first key after the deduplication table.
 pub(crate) fn dedup_end() -> [u8; 3] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[DEDUP + 1]])
@@ -335,22 +320,28 @@ pub(crate) fn heavy_usage_range() -> (Vec<u8>, [u8; 3]) {
     (usage(Account::user(0), true).to_vec(), end)
 }
 
-/// Parses the account from the key of a usage row.
+/// Parses the account from the key of a usage row. Returns `None` for any other key.
 pub(crate) fn parse_account(key: &[u8]) -> Option<Account> {
-    let id = u64::from_be_bytes(key.get(4..)?.try_into().ok()?);
-    Some(Account { is_network: key[3] == 1, id })
+    let [USAGE | HEAVY_USAGE, is_network, id @ ..] = key.strip_prefix(&SHARD_WIDE.to_be_bytes())?
+    else {
+        return None;
+    };
+    Some(Account { is_network: *is_network == 1, id: u64::from_be_bytes(id.try_into().ok()?) })
 }
 
 /// Returns the key of the row that stores the charge for the device or entity row at `key`. Both
 /// rows are in the same slot, so a split keeps them together.
 pub(crate) fn charge(key: &[u8]) -> Vec<u8> {
+    if let Some(mailbox) = parse_mailbox(key) {
+        return kind_prefix(CHARGE, &mailbox).to_vec();
+    }
     let (slot, rest) = key.split_at(2);
     [slot, &[CHARGE], rest].concat()
 }
 
 /// Returns `true` if `key` is the key of a charge row.
 pub(crate) fn is_charge(key: &[u8]) -> bool {
-    row_slot(key).is_some() && key[2] == CHARGE
+    slot_row_kind(key) == Some(CHARGE)
 }
 
 /// Returns the storage key of the lower bound for new sequence numbers. This bound is set when a
@@ -431,13 +422,13 @@ pub enum RowKind {
 /// Returns the kind of row that a storage key belongs to, or `None` for kinds that statistics do
 /// not count.
 pub fn row_kind(key: &[u8]) -> Option<RowKind> {
-    let (slot, rest) = key.split_first_chunk()?;
-    match (u16::from_be_bytes(*slot), *rest.first()?) {
-        (SHARD_WIDE, EXPIRY) => parse_expiry(key).map(|(at_ms, ..)| RowKind::Expiry { at_ms }),
-        (SHARD_WIDE, _) => None,
-        (_, DEVICE) => Some(RowKind::Device),
-        (_, KEY) => Some(RowKind::ApiKey),
-        (_, MESSAGE | RETAINED) => Some(RowKind::Message),
+    match slot_row_kind(key) {
+        Some(DEVICE) => Some(RowKind::Device),
+        Some(KEY) => Some(RowKind::ApiKey),
+        Some(MESSAGE | RETAINED) => Some(RowKind::Message),
+        None if key.get(2) == Some(&EXPIRY) => {
+            parse_expiry(key).map(|(at_ms, ..)| RowKind::Expiry { at_ms })
+        }
         _ => None,
     }
 }
@@ -453,22 +444,23 @@ mod tests {
 
     const MAILBOX_KEY: MailboxKey = MailboxKey([0xab; 16]);
     const HASH: &str = "abababababababababababababababab";
+    const PREFIX: &str = "0aba01ababababababababababababababab";
 
     #[test]
     fn key_encoding_is_stable() {
         // All expected keys for this mailbox start with `0aba`. That is the number of the mailbox's
         // slot (key space partition), taken from the first 12 bits of `MAILBOX_KEY`.
-        assert_eq!(hex(&device(&MAILBOX_KEY)), format!("0aba01{HASH}"));
+        assert_eq!(hex(&device(&MAILBOX_KEY)), format!("{PREFIX}10"));
         assert_eq!(hex(&api_key(Slot(0x0aba), 7)), "0aba020000000000000007");
-        assert_eq!(hex(&mailbox(&MAILBOX_KEY)), format!("0aba03{HASH}"));
+        assert_eq!(hex(&mailbox(&MAILBOX_KEY)), format!("{PREFIX}12"));
         let urgent = message(&MAILBOX_KEY, Priority::Urgent, 258);
-        assert_eq!(hex(&urgent), format!("0aba04{HASH}fc0000000000000102"));
-        assert_eq!(hex(&gaps(&MAILBOX_KEY, Priority::Low)), format!("0aba05{HASH}ff"));
+        assert_eq!(hex(&urgent), format!("{PREFIX}15fc0000000000000102"));
+        assert_eq!(hex(&gaps(&MAILBOX_KEY, Priority::Low)), format!("{PREFIX}13ff"));
         let id = id_index(&MAILBOX_KEY, 1 << 64 | 3, (Priority::Normal, 2));
-        assert_eq!(hex(&id), format!("0aba06{HASH}0000000000000003fe0000000000000002"));
-        assert_eq!(hex(&contact(&MAILBOX_KEY, 5)), format!("0aba07{HASH}0000000000000005"));
+        assert_eq!(hex(&id), format!("{PREFIX}140000000000000003fe0000000000000002"));
+        assert_eq!(hex(&contact(&MAILBOX_KEY, 5)), format!("{PREFIX}180000000000000005"));
         let receipt = receipt(&MAILBOX_KEY, (Priority::Low, 3));
-        assert_eq!(hex(&receipt), format!("0aba08{HASH}ff0000000000000003"));
+        assert_eq!(hex(&receipt), format!("{PREFIX}17ff0000000000000003"));
         let expiry_key = expiry(1, &MAILBOX_KEY, Priority::Normal, 2);
         assert_eq!(hex(&expiry_key), format!("ffff010000000000000001{HASH}fe0000000000000002"));
         assert_eq!(hex(&dedup(3)), "ffff020000000000000003");
@@ -481,7 +473,9 @@ mod tests {
         assert_eq!(hex(&usage(Account::user(7), false)), "ffff12000000000000000007");
         let network = Account { is_network: true, id: 7 };
         assert_eq!(hex(&usage(network, true)), "ffff13010000000000000007");
-        assert_eq!(hex(&charge(&device(&MAILBOX_KEY))), format!("0aba1e01{HASH}"));
+        assert_eq!(hex(&charge(&device(&MAILBOX_KEY))), format!("{PREFIX}11"));
+        assert_eq!(hex(&charge(b"\x0a\xba\x07x")), "0aba110778");
+        assert_eq!(hex(&dedup_statuses(3)), "ffff02000000000000000300");
         let id = BlobId([0xcd; 16]);
         assert_eq!(hex(&blob(id)), format!("ffff0c{}", "cd".repeat(16)));
         assert_eq!(hex(&blob_tombstone(id)), format!("ffff0d{}", "cd".repeat(16)));
@@ -530,30 +524,43 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_classified_by_possible_row_kinds() {
+    fn rows_of_one_mailbox_are_adjacent_and_start_with_the_small_rows() {
+        let keys = |key: &MailboxKey| {
+            [
+                device(key).to_vec(),
+                charge(&device(key)),
+                mailbox(key).to_vec(),
+                gaps(key, Priority::Low).to_vec(),
+                id_index(key, u128::MAX, (Priority::Low, 1)).to_vec(),
+                message(key, Priority::Urgent, 1).to_vec(),
+                retained(key, (Priority::Urgent, 1)).to_vec(),
+                receipt(key, (Priority::Urgent, 1)).to_vec(),
+                contact(key, u64::MAX).to_vec(),
+            ]
+        };
+        let mut next = MAILBOX_KEY;
+        next.0[15] += 1;
+        let end = mailboxes_end(next.slot()).to_vec();
+        assert!(keys(&MAILBOX_KEY).into_iter().chain(keys(&next)).chain([end]).is_sorted());
+        for mailbox in [MAILBOX_KEY, next, MailboxKey([0; 16]), MailboxKey([0xff; 16])] {
+            assert!(keys(&mailbox).iter().all(|key| parse_mailbox(key) == Some(mailbox)));
+        }
+        assert_eq!(parse_mailbox(&expiry(1, &MAILBOX_KEY, Priority::Low, 1)), None);
+    }
+
+    #[test]
+    fn ranges_overlap_only_the_indexes_that_they_can_contain() {
+        let overlaps = |from: &[u8], to: &[u8]| {
+            (overlaps_id_index(&MAILBOX_KEY, from, to), overlaps_expiry_index(from, to))
+        };
         let first = message(&MAILBOX_KEY, Priority::Urgent, 0);
-        let (gaps, end) = (gaps(&MAILBOX_KEY, Priority::Urgent), messages_end(&MAILBOX_KEY));
-        assert_eq!(classify_range(&first, &end), MailboxRangeKind::MessagesOf(MAILBOX_KEY));
         let (from, to) = id_index_range(&MAILBOX_KEY, 5);
-        assert_eq!(classify_range(&from, &to), MailboxRangeKind::IdsOf(MAILBOX_KEY));
-        let (from, to) = mailbox_range(&MAILBOX_KEY);
-        assert_eq!(classify_range(&from, &to), MailboxRangeKind::Mailboxes);
-        for (from, to) in [
-            (&first[..], &message(&MailboxKey([0xac; 16]), Priority::Low, 0)[..]),
-            (&first, &gaps),
-            (&device(&MAILBOX_KEY), &first),
-            (b"", &dedup(0)),
-            (&mailbox(&MAILBOX_KEY), &mailbox(&MailboxKey([0xac; 16]))),
-            (&expiry_from(0), &expiry_end()),
-            (&expiry_from(0), &expiry_from(9)),
-        ] {
-            assert_eq!(classify_range(from, to), MailboxRangeKind::Any, "{from:?} {to:?}");
-        }
-        for (from, to) in
-            [(&gaps[..], &gaps[..]), (&dedup(0), &dedup_end()), (&clock(), &[0xff; 3])]
-        {
-            assert_eq!(classify_range(from, to), MailboxRangeKind::None, "{from:?} {to:?}");
-        }
+        assert_eq!(overlaps(&from, &to), (true, false));
+        assert_eq!(overlaps(&device(&MAILBOX_KEY), &first), (true, false));
+        assert_eq!(overlaps(&first, &messages_end(&MAILBOX_KEY)), (false, false));
+        assert_eq!(overlaps(b"", &dedup(0)), (true, true));
+        assert_eq!(overlaps(&expiry_from(0), &expiry_from(9)), (false, true));
+        assert_eq!(overlaps(&dedup(0), &dedup_end()), (false, false));
     }
 
     #[test]

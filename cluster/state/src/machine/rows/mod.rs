@@ -496,6 +496,56 @@ mod tests {
         from_hex.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
+    fn expected_rows() -> Vec<String> {
+        let (hash, nines) = ("ab".repeat(16), "09".repeat(32));
+        let prefix = format!("0aba01{}", &hash[2..]);
+        vec![
+            // The expected device row. Its fields are
+            // `[device, public key, registration time, key ids, ownership, recovery, links]`.
+            format!(
+                "{prefix}10 0197aa6465766963652d313731c420{sevens}cd03e89109029090",
+                sevens = "07".repeat(32)
+            ),
+            // The expected row of the mailbox. Its fields are `[last_seq, count, gaps]` for each
+            // priority, followed by `bytes` and `total_accepted`.
+            format!("{prefix}12 01939493000000930302019300000093000000 5403"),
+            // The expected row of skipped sequence numbers. It holds `[first, last, reason]` for
+            // each skipped range.
+            format!("{prefix}13fe 01919193030302"),
+            // The expected entries of the index that finds messages by their id.
+            format!("{prefix}140000000000000102fe0000000000000001 01"),
+            format!("{prefix}140000000000000102fe0000000000000002 01"),
+            // The expected rows of the two pending messages. Their fields are `[fingerprint,
+            // ordinal, accepted_ms, expires_ms, has_suffix, sender, message_id,
+            // content, charge]`.
+            format!(
+                "{prefix}15fe0000000000000001 \
+                 0199c4100000000000000000000000000000010200cd03e8cd03f2c2a173a16dc407636f6e74656e74c0"
+            ),
+            format!(
+                "{prefix}15fe0000000000000002 \
+                 0199c4100000000000000000000000000000010201cd03e8cd03f2c3a173a16d\
+                 c407636f6e74656e74c0"
+            ),
+            // The expected row of the API key. Its fields are `[mailbox, device, hash, replaces,
+            // issuer]`.
+            format!("0aba020000000000000009 0195c410{hash}aa6465766963652d313731c420{nines}c0c0"),
+            // The expected entries of the index that lists messages by expiry time.
+            format!("ffff0100000000000003f2{hash}fe0000000000000001 01"),
+            format!("ffff0100000000000003f2{hash}fe0000000000000002 01"),
+            // The expected row of the deduplication table. It holds `start_ms`, followed by `[hash,
+            // hash_high, sender, content, seq, offset_ms, priority, send_number]` for each accepted
+            // message. The next row holds their statuses.
+            "ffff020000000000000000 0192cd03e893 \
+             98cd010200 030401000100 98cd010200 050402000100 98cd050600 030403000100"
+                .to_owned(),
+            "ffff02000000000000000000 01c40120".to_owned(),
+            // The expected row for the shard's clock. Its fields are
+            // `[time_ms, next_dedup_bucket]`.
+            "ffff03 0192cd03e901".to_owned(),
+        ]
+    }
+
     #[test]
     fn row_encoding_is_stable() {
         let mut shard = TestShard::new(ShardConfig::default());
@@ -519,54 +569,7 @@ mod tests {
         shard.machine.flush(&mut shard.rows).unwrap();
         let rows: Vec<_> =
             shard.rows.iter().map(|(key, value)| format!("{} {}", hex(key), hex(value))).collect();
-        let (hash, nines) = ("ab".repeat(16), "09".repeat(32));
-        let expected = [
-            // The expected device row. Its fields are
-            // `[device, public key, registration time, key ids, ownership, recovery, links]`.
-            format!(
-                "0aba01{hash} 0197aa6465766963652d313731c420{sevens}cd03e89109029090",
-                sevens = "07".repeat(32)
-            ),
-            // The expected row of the API key. Its fields are `[mailbox, device, hash, replaces,
-            // issuer]`.
-            format!("0aba020000000000000009 0195c410{hash}aa6465766963652d313731c420{nines}c0c0"),
-            // The expected row of the mailbox. Its fields are `[last_seq, count, gaps]` for each
-            // priority, followed by `bytes` and `total_accepted`.
-            format!("0aba03{hash} 01939493000000930302019300000093000000 5403"),
-            // The expected rows of the two pending messages. Their fields are `[fingerprint,
-            // ordinal, accepted_ms, expires_ms, has_suffix, sender, message_id,
-            // content, charge]`.
-            format!(
-                "0aba04{hash}fe0000000000000001 \
-                 0199c4100000000000000000000000000000010200cd03e8cd03f2c2a173a16dc407636f6e74656e74c0"
-            ),
-            format!(
-                "0aba04{hash}fe0000000000000002 \
-                 0199c4100000000000000000000000000000010201cd03e8cd03f2c3a173a16d\
-                 c407636f6e74656e74c0"
-            ),
-            // The expected row of skipped sequence numbers. It holds `[first, last, reason]` for
-            // each skipped range.
-            format!("0aba05{hash}fe 01919193030302"),
-            // The expected entries of the index that finds messages by their id.
-            format!("0aba06{hash}0000000000000102fe0000000000000001 01"),
-            format!("0aba06{hash}0000000000000102fe0000000000000002 01"),
-            // The expected entries of the index that lists messages by expiry time.
-            format!("ffff0100000000000003f2{hash}fe0000000000000001 01"),
-            format!("ffff0100000000000003f2{hash}fe0000000000000002 01"),
-            // The expected row of the deduplication table. It holds `start_ms`, followed by
-            // `[fingerprint, sender, content, seq, offset_ms, priority, status, send_number]` for
-            // each accepted message.
-            "ffff020000000000000000 \
-             0192cd03e893 \
-             98c41000000000000000000000000000000102 03040100010000 \
-             98c41000000000000000000000000000000102 05040200010000 \
-             98c41000000000000000000000000000000506 03040300010200"
-                .to_owned(),
-            // The expected row for the shard's clock. Its fields are
-            // `[time_ms, next_dedup_bucket]`.
-            "ffff03 0192cd03e901".to_owned(),
-        ];
+        let expected = expected_rows();
         for (row, expected) in rows.iter().zip(&expected) {
             let (key, value) =
                 expected.split_once(' ').expect("each expected row has a key and a value");

@@ -1,7 +1,10 @@
-//! Range scans that read rows in pages of bounded size.
+//! Range scans that read rows in pages of bounded size, or skip from mailbox to mailbox.
 
 use bytes::Bytes;
 use heliograph_storage::{self as storage, RowsRead};
+
+use super::layout;
+use crate::model::MailboxKey;
 
 /// Number of rows in the first page of a scan, when row sizes are still unknown. A row can be 64
 /// KiB, so the page is at most 512 KiB.
@@ -52,4 +55,41 @@ impl Pager {
 /// Returns the smallest key greater than `key`.
 pub(crate) fn successor_key(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
+}
+
+/// Reads one row of each mailbox in a slot, without reading the messages that lie in between.
+pub(crate) struct MailboxCursor {
+    /// Returns the key of the wanted row of a mailbox.
+    row_key: fn(&MailboxKey) -> [u8; 19],
+    /// The first mailbox that has not been visited, or `None` at the end of the slot.
+    next: Option<MailboxKey>,
+}
+
+impl MailboxCursor {
+    /// Creates a cursor over the mailboxes from `from` to the end of its slot.
+    pub(crate) fn new(from: MailboxKey, row_key: fn(&MailboxKey) -> [u8; 19]) -> Self {
+        Self { row_key, next: Some(from) }
+    }
+
+    /// Returns the mailbox at which the cursor continues, or `None` at the end of the slot.
+    pub(crate) fn position(&self) -> Option<MailboxKey> {
+        self.next
+    }
+
+    /// Returns the next mailbox that has any row, and the wanted row if that row exists.
+    pub(crate) fn next_mailbox(
+        &mut self,
+        source: &(impl RowsRead + ?Sized),
+    ) -> Result<Option<(MailboxKey, Option<Bytes>)>, storage::Error> {
+        let Some(from) = self.next.take() else { return Ok(None) };
+        let (start, end) = (layout::mailbox_prefix(&from), layout::mailboxes_end(from.slot()));
+        let Some((key, value)) = source.scan(&start, &end, 1)?.pop() else { return Ok(None) };
+        let mailbox = layout::parse_mailbox(&key).ok_or(super::corruption("mailbox key"))?;
+        let next = u128::from_be_bytes(mailbox.0).checked_add(1);
+        let next = next.map(|next| MailboxKey(next.to_be_bytes()));
+        self.next = next.filter(|next| next.slot() == from.slot());
+        let wanted = (self.row_key)(&mailbox);
+        let row = if key[..] == wanted { Some(value) } else { source.get(&wanted)? };
+        Ok(Some((mailbox, row)))
+    }
 }

@@ -112,11 +112,6 @@ impl SendersRow {
         self.usage.iter().filter(|usage| usage.is_new_device)
     }
 
-    /// Returns `true` if the mailbox has pending messages from the sender.
-    pub(crate) fn has_messages_from(&self, sender: u64) -> bool {
-        self.find(sender).is_ok() || self.find(counterpart(sender)).is_ok()
-    }
-
     /// Returns each sender's number of pending messages, and their total charge.
     pub(crate) fn charges(&self) -> impl Iterator<Item = (u32, SenderCharge)> {
         self.usage.iter().map(|&SenderUsageRow { sender, messages, bytes, .. }| {

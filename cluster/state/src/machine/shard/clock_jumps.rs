@@ -276,7 +276,7 @@ mod tests {
     fn expire(shard: &mut TestShard, time_ms: u64) {
         shard.advance_to(time_ms);
         for _ in 0..20 {
-            let due_ms = shard.machine.next_expiry(&shard.rows).unwrap();
+            let due_ms = shard.machine.next_expiry(&shard.rows, u64::MAX).unwrap();
             if due_ms.is_none_or(|due_ms| due_ms > shard.machine.time_ms()) {
                 return;
             }

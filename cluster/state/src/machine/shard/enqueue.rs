@@ -216,7 +216,7 @@ impl ShardStateMachine {
     /// Handles a message whose id the same sender has already used. Returns a duplicate outcome if
     /// the content is the same, and a conflict if the content differs.
     fn duplicate_outcome(&self, enqueue: &Enqueue, original: &DedupMatch) -> CommandOutcome {
-        if original.entry.content != enqueue.content_fingerprint {
+        if !original.entry.has_content(enqueue.content_fingerprint) {
             return CommandOutcome::Conflict;
         }
         self.enqueued_outcome(original.entry.seq, original.accepted_ms, true)

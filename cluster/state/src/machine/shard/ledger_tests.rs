@@ -100,8 +100,11 @@ fn split_divides_charges_of_devices_and_retained_messages() {
         parent.apply(0, commands);
     }
     let (total, sender) = (parent.network_usage(), message(0, "a", "1", "").sender);
-    let found =
-        queries::mailboxes_with_sender(&parent.merged_rows(), mailbox(0x70).slot(), &sender);
+    let found = queries::mailboxes_with_senders(
+        &parent.merged_rows(),
+        mailbox(0x70).slot(),
+        &queries::sender_accounts(std::slice::from_ref(&sender)),
+    );
     assert_eq!(found.unwrap(), [mailbox(0x70)], "a ban should find retained messages");
     for mut shard in [parent.split_in_half(), parent] {
         shard.apply_one(Command::CleanUpSplit { limit: 999 });

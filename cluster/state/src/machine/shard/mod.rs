@@ -18,9 +18,12 @@ mod linked_copies;
 mod model_tests;
 mod pong_retention;
 pub(super) mod precheck;
+mod read_hints;
 mod removal;
 #[cfg(test)]
 mod row_bound_tests;
+#[cfg(test)]
+mod scale_tests;
 mod split;
 #[cfg(test)]
 mod split_model_tests;
@@ -28,6 +31,7 @@ mod statistics;
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use heliograph_cluster_api::entities::Epoch;
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
@@ -79,6 +83,11 @@ pub struct ShardStateMachine {
     quota_overrides: QuotaOverrides,
     ledger: Ledger,
     time_ms: u64,
+    /// The expiry index has no entry before this time. Scans start here, because the store keeps
+    /// deleted rows until its next checkpoint, and each scan would have to skip all of them.
+    expiry_floor_ms: u64,
+    /// The same bound for the index of timers and idempotency keys.
+    due_floor_ms: u64,
     clock_jumps: ClockJumpState,
     /// The lower bound for the sequence numbers of new messages.
     seq_floor: Epoch,
@@ -124,6 +133,8 @@ impl ShardStateMachine {
             quota_overrides,
             ledger,
             time_ms,
+            expiry_floor_ms: 0,
+            due_floor_ms: 0,
             clock_jumps: ClockJumpState::load(rows)?,
             seq_floor,
             dedup,
@@ -213,11 +224,8 @@ impl ShardStateMachine {
         let entity_commands =
             batch.commands.iter().filter(|command| matches!(command, Command::Entities(_)));
         let max_due = DUE_ROWS_PER_COMMAND * entity_commands.count();
-        if max_due > 0
-            && entities::process_due(ctx.rows, &mut self.ledger, self.time_ms, max_due)?
-                .needs_dispatch
-        {
-            ctx.emit(|| Effect::EntityMessagesPending);
+        if max_due > 0 {
+            self.process_due(&mut ctx, max_due)?;
         }
         for command in &batch.commands {
             let outcome = self.apply_command(&mut ctx, command)?;
@@ -296,27 +304,62 @@ impl ShardStateMachine {
         self.dedup.len()
     }
 
-    /// Returns the shard time at which the next message expires or the next timer fires. The leader
-    /// should propose an `Expire` command at that time.
+    /// Returns the time for which duplicates are detected at the shard time `now_ms`, in
+    /// milliseconds. This is less than the configured window if the deduplication table is full.
+    pub fn dedup_window_ms(&self, now_ms: u64) -> u64 {
+        self.dedup.effective_window_ms(now_ms)
+    }
+
+    /// Returns the shard time at which the next message expires or the next timer fires, or `None`
+    /// if nothing is due by `until_ms`. The leader should propose an `Expire` command at that time.
     ///
     /// # Errors
     /// Returns a storage error if a row is unreadable or corrupt.
     pub fn next_expiry(
         &self,
         rows: &(impl RowsRead + ?Sized),
+        until_ms: u64,
     ) -> Result<Option<u64>, storage::Error> {
         if self.clock_jumps.is_catching_up() {
             return Ok(Some(self.time_ms));
         }
-        let found = rows.scan(&layout::expiry_from(0), &layout::expiry_end(), 1)?;
+        let found = self.expired_entries(rows, until_ms, 1)?;
         let parse_entry =
             |key: &[u8]| layout::parse_expiry(key).ok_or(rows::corruption("expiry key"));
         let flushed_expiry = found
             .first()
             .map(|(key, _)| parse_entry(key).map(|(expires_ms, ..)| expires_ms))
             .transpose()?;
-        let next_timer = entities::next_due(rows)?;
-        Ok(flushed_expiry.into_iter().chain(self.mailboxes.next_expiry()).chain(next_timer).min())
+        let unflushed = self.mailboxes.next_expiry().filter(|expires_ms| *expires_ms <= until_ms);
+        let next_timer = entities::next_due(rows, self.due_floor_ms, until_ms)?;
+        Ok(flushed_expiry.into_iter().chain(unflushed).chain(next_timer).min())
+    }
+
+    /// Returns up to `limit` entries of the expiry index that are due by `until_ms`.
+    fn expired_entries(
+        &self,
+        rows: &(impl RowsRead + ?Sized),
+        until_ms: u64,
+        limit: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, storage::Error> {
+        let end = layout::expiry_from(until_ms.saturating_add(1));
+        rows.scan(&layout::expiry_from(self.expiry_floor_ms), &end, limit)
+    }
+
+    /// Fires due timers and deletes expired idempotency keys, up to `limit` in total. Returns
+    /// `true` if more are due.
+    fn process_due<R: RowsWrite + ?Sized>(
+        &mut self,
+        ctx: &mut ApplyContext<'_, R>,
+        limit: usize,
+    ) -> Result<bool, storage::Error> {
+        let period = (self.due_floor_ms, self.time_ms);
+        let result = entities::process_due(ctx.rows, &mut self.ledger, period, limit)?;
+        self.due_floor_ms = result.next_due_ms.unwrap_or(self.time_ms);
+        if result.needs_dispatch {
+            ctx.emit(|| Effect::EntityMessagesPending);
+        }
+        Ok(result.next_due_ms.is_some())
     }
 
     fn apply_command<R: RowsWrite + ?Sized>(

@@ -281,7 +281,7 @@ proptest! {
             }
             let pending = model.messages.values().filter(|stored| stored.removal.is_none());
             let next = pending.map(|stored| stored.expires_ms).min();
-            prop_assert_eq!(leader.machine.next_expiry(&leader.rows).unwrap(), next);
+            prop_assert_eq!(leader.machine.next_expiry(&leader.rows, u64::MAX).unwrap(), next);
             if reload {
                 follower.reload();
             }

@@ -44,9 +44,11 @@ impl ShardStateMachine {
         limit: u32,
     ) -> Result<CommandOutcome, storage::Error> {
         ctx.mailboxes.flush_messages(ctx.rows);
-        let end = layout::expiry_from(self.time_ms.saturating_add(1));
-        let scan_limit = limit as usize + 1;
-        let due = ctx.rows.scan(&layout::expiry_from(0), &end, scan_limit)?;
+        let due = self.expired_entries(ctx.rows, self.time_ms, limit as usize + 1)?;
+        // No command adds an entry that is earlier than the shard time.
+        let next = due.get(limit as usize).map(|(key, _)| layout::parse_expiry(key));
+        let next = next.map(|entry| entry.ok_or(rows::corruption("expiry key"))).transpose()?;
+        self.expiry_floor_ms = next.map_or(self.time_ms, |(expires_ms, ..)| expires_ms);
         let mut expired: BTreeMap<MailboxKey, Vec<(Priority, u64)>> = BTreeMap::new();
         let mut count = 0;
         for (key, _) in due.iter().take(limit as usize) {
@@ -75,12 +77,9 @@ impl ShardStateMachine {
         for (mailbox, items) in expired {
             ctx.emit(|| Effect::Removed { mailbox, items, reason });
         }
-        let fired =
-            entities::process_due(ctx.rows, &mut self.ledger, self.time_ms, limit as usize)?;
-        if fired.needs_dispatch {
-            ctx.emit(|| Effect::EntityMessagesPending);
-        }
-        Ok(CommandOutcome::Expired { count, has_more: due.len() == scan_limit || fired.has_more })
+        let has_more_timers = self.process_due(ctx, limit as usize)?;
+        let has_more = next.is_some() || has_more_timers || self.clock_jumps.is_catching_up();
+        Ok(CommandOutcome::Expired { count, has_more })
     }
 
     pub(super) fn cancel<R: RowsWrite + ?Sized>(

@@ -53,11 +53,12 @@ fn kinds() -> BTreeMap<(bool, u8), &'static str> {
     let constants = include_str!("../rows/layout.rs")
         .lines()
         .filter_map(|line| line.split_once("const ")?.1.strip_suffix(';')?.split_once(": u8 = "));
+    let constants = constants.filter(|(name, _)| *name != "MAILBOX_ROWS");
     constants.map(|(name, byte)| ((rule(name).0, byte.parse().unwrap()), name)).collect()
 }
 
 fn kind_id(key: &[u8]) -> (bool, u8) {
-    (key.starts_with(&[0xff; 2]), key[2])
+    layout::slot_row_kind(key).map_or((true, key[2]), |kind| (false, kind))
 }
 
 /// Stores a message, and returns the command that cancels it.
@@ -138,7 +139,6 @@ fn every_row_that_a_client_can_create_has_an_owner_and_a_bound() {
             let owner = match (rule(kind).1, kind) {
                 (Rule::Shard, _) => continue,
                 (Rule::Device, "KEY") => Some(rows::decode::<ApiKeyRow>(value).unwrap().mailbox),
-                (Rule::Device, "CHARGE") => layout::parse_mailbox(&key[1..]),
                 (Rule::Device, _) => layout::parse_mailbox(key),
                 (Rule::Message | Rule::NotByClients, _) => None,
             };

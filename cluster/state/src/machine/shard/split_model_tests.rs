@@ -365,7 +365,7 @@ impl Cluster {
                 self.shards.iter_mut().for_each(|shard| shard.advance_to(self.time_ms));
                 for shard in &mut self.shards {
                     shard.apply_one(Command::Expire { limit: 999 });
-                    let next = shard.machine.next_expiry(&shard.rows).unwrap();
+                    let next = shard.machine.next_expiry(&shard.rows, u64::MAX).unwrap();
                     assert!(next.is_none_or(|next_ms| next_ms > self.time_ms));
                 }
                 None

@@ -350,7 +350,7 @@ fn acknowledge_removes_only_listed_messages() {
     assert_eq!(acknowledge(&mut shard, 1, &[(NORMAL, 3), (NORMAL, 1)]), 2);
     let counts = queries::mailbox_counts(&shard.merged_rows(), &mailbox(1)).unwrap();
     assert_eq!((counts.bytes, counts.queues[1].count, counts.queues[1].next_seq), (0, 0, 4));
-    assert_eq!(shard.machine.next_expiry(&shard.rows).unwrap(), None);
+    assert_eq!(shard.machine.next_expiry(&shard.rows, u64::MAX).unwrap(), None);
 }
 
 #[test]
@@ -410,7 +410,7 @@ fn due_messages_expire_in_order_and_leave_gaps() {
     for (id, ttl_ms) in [("1", 30), ("2", 10), ("3", 20), ("4", 500)] {
         enqueue(&mut shard, Enqueue { ttl_ms, ..message(1, "a", id, id) });
     }
-    assert_eq!(shard.machine.next_expiry(&shard.rows).unwrap(), Some(10));
+    assert_eq!(shard.machine.next_expiry(&shard.rows, u64::MAX).unwrap(), Some(10));
     let too_early = shard.apply(9, vec![Command::Expire { limit: 10 }]);
     assert_eq!(too_early.outcomes, [CommandOutcome::Expired { count: 0, has_more: false }]);
     let partial = shard.apply(30, vec![Command::Expire { limit: 2 }]);
@@ -464,7 +464,7 @@ fn gaps_over_limit_drop_oldest() {
 fn requested_ttl_is_clamped_to_maximum() {
     let mut shard = TestShard::new(ShardConfig { max_ttl_ms: 100, ..ShardConfig::default() });
     enqueue(&mut shard, Enqueue { ttl_ms: u64::MAX, ..message(1, "a", "1", "x") });
-    assert_eq!(shard.machine.next_expiry(&shard.rows).unwrap(), Some(100));
+    assert_eq!(shard.machine.next_expiry(&shard.rows, u64::MAX).unwrap(), Some(100));
 }
 
 #[test]
@@ -890,7 +890,7 @@ fn only_necessary_rows_are_written() {
     let kinds: BTreeSet<_> = shard.rows.iter().map(|(key, _)| (key[0], key[2])).collect();
     assert_eq!(
         shard.rows.len(),
-        3,
-        "expected mailbox, clock and deduplication rows, got {kinds:?}"
+        4,
+        "expected mailbox, clock and 2 deduplication rows, got {kinds:?}"
     );
 }
