@@ -50,6 +50,16 @@ groups:
           summary: More than 20% of messages expire before their recipient acknowledges them
           runbook: docs/runbooks/HeliographMessagesExpiring.md
           action: Check whether senders write to unused devices, or whether the TTL is too short.
+      # By default, the Python and Dart SDKs retry a send for 60 seconds, and the TypeScript SDK and
+      # the CLI for 30 seconds.
+      - alert: HeliographDedupWindowShort
+        expr: min by (namespace, job) (heliograph_cluster_dedup_window_seconds) < 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A shard forgets message ids sooner than clients stop retrying
+          runbook: docs/runbooks/HeliographDedupWindowShort.md
+          action: Check the traffic with `heliograph top`, and split the shards.
       # The delay is longer than a rolling restart of a large cluster.
       - alert: HeliographShardsUnderReplicated
         expr: sum by (namespace, job) (heliograph_cluster_under_replicated_shards) > 0

@@ -462,6 +462,16 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 115m, exp_samples: []}
       - {expr: *firing, eval_time: 235m, exp_samples: [{labels: '{alertname="HeliographMessagesExpiring"}', value: 1}]}
+  # A window below the configured hour and a brief burst are harmless. Later, the shard on one node
+  # stays too busy.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_cluster_dedup_window_seconds{instance="1"}', values: '3600x40'}
+      - {series: 'heliograph_cluster_dedup_window_seconds{instance="2"}', values: '60x10 45x2 120x10 45x15'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 10m, exp_samples: []}
+      - {expr: *firing, eval_time: 13m, exp_samples: []}
+      - {expr: *firing, eval_time: 35m, exp_samples: [{labels: '{alertname="HeliographDedupWindowShort"}', value: 1}]}
   # A restart is too short to fire the alert. A long outage fires it, although the leader
   # changes.
   - interval: 1m

@@ -111,7 +111,7 @@ final class Client {
   ///
   /// A message that failed with a temporary error may still have been accepted. Send the same
   /// content with [HeliographException.id] as [id], and the relay stores it only once. The relay
-  /// remembers an id for 1 hour by default.
+  /// remembers an id for 1 hour by default, or for less time if it is busy.
   ///
   /// The message expires after [ttl]. With [receipt], this device later gets a [Receipt]. Messages
   /// of one [priority] keep their order if the app awaits each call before the next.

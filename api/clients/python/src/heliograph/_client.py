@@ -138,7 +138,8 @@ class Client:
                 relay's, normally 30 days.
             receipt: Whether to get a `Receipt` when the message is acknowledged or expires.
             message_id: An idempotency key. The relay stores a message only once if it is sent
-                again with the same id and content, by default within an hour.
+                again with the same id and content, by default within an hour. A busy relay
+                remembers ids for less time.
 
         Raises:
             ContactError: `to` is not a contact.
