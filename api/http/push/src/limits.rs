@@ -3,10 +3,7 @@
 //! Each host has its own limits, for messages and for calls. An attacker can supply any number of
 //! hosts, so all hosts also share a limit, except for the [`MAJOR_SERVICES`].
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Weak},
-};
+use std::{collections::HashMap, sync::Arc};
 
 use http::{Uri, uri::Scheme};
 use parking_lot::Mutex;
@@ -55,8 +52,8 @@ type HostKey = (String, bool, Topic);
 /// The queues in which requests wait for their push service.
 #[derive(Debug)]
 pub(crate) struct ServiceLimits {
-    /// The queues that are in use, and unused ones that have not been removed yet.
-    hosts: Mutex<HashMap<HostKey, Weak<Semaphore>>>,
+    /// The queues that are in use, each with its number of waiting and running requests.
+    hosts: Mutex<HashMap<HostKey, (Arc<Semaphore>, usize)>>,
     other_messages: Semaphore,
     other_calls: Semaphore,
 }
@@ -65,6 +62,25 @@ pub(crate) struct ServiceLimits {
 pub(crate) struct ServicePermit<'a> {
     _host: OwnedSemaphorePermit,
     _shared: Option<SemaphorePermit<'a>>,
+    _queue: QueueUse<'a>,
+}
+
+/// A request's use of its host's queue. The last request removes the queue from the table.
+struct QueueUse<'a> {
+    limits: &'a ServiceLimits,
+    key: HostKey,
+    semaphore: Arc<Semaphore>,
+}
+
+impl Drop for QueueUse<'_> {
+    fn drop(&mut self) {
+        let mut hosts = self.limits.hosts.lock();
+        let (_, requests) = hosts.get_mut(&self.key).expect("a queue exists while it is in use");
+        *requests -= 1;
+        if *requests == 0 {
+            hosts.remove(&self.key);
+        }
+    }
 }
 
 impl ServiceLimits {
@@ -80,28 +96,45 @@ impl ServiceLimits {
     pub(crate) async fn acquire(&self, endpoint: &Uri, topic: Topic) -> ServicePermit<'_> {
         let is_major = is_major_service(endpoint);
         let key = (endpoint.host().unwrap_or_default().to_ascii_lowercase(), is_major, topic);
-        let host = self.host_queue(key).acquire_owned().await;
+        let queue = self.host_queue(key);
+        let host = Arc::clone(&queue.semaphore).acquire_owned().await;
         let shared = match topic {
             _ if is_major => None,
             Topic::Message => self.other_messages.acquire().await.ok(),
             Topic::Call => self.other_calls.acquire().await.ok(),
         };
-        ServicePermit { _host: host.expect("the semaphore is never closed"), _shared: shared }
+        ServicePermit {
+            _host: host.expect("the semaphore is never closed"),
+            _shared: shared,
+            _queue: queue,
+        }
     }
 
-    fn host_queue(&self, key: HostKey) -> Arc<Semaphore> {
-        let mut hosts = self.hosts.lock();
-        if let Some(queue) = hosts.get(&key).and_then(Weak::upgrade) {
-            return queue;
-        }
-        // Remove the unused queues whenever the table would otherwise grow.
-        if hosts.len() == hosts.capacity() {
-            hosts.retain(|_, queue| queue.strong_count() > 0);
-        }
+    fn host_queue(&self, key: HostKey) -> QueueUse<'_> {
         let (_, is_major, topic) = key;
         let limit = if is_major { MAJOR_SERVICE_LIMIT } else { OTHER_HOST_LIMIT };
-        let queue = Arc::new(limit.semaphore(topic));
-        hosts.insert(key, Arc::downgrade(&queue));
-        queue
+        let mut hosts = self.hosts.lock();
+        let (semaphore, requests) =
+            hosts.entry(key.clone()).or_insert_with(|| (Arc::new(limit.semaphore(topic)), 0));
+        *requests += 1;
+        QueueUse { limits: self, key, semaphore: Arc::clone(semaphore) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_hosts_with_requests_have_queues() {
+        let limits = ServiceLimits::new();
+        let uri = |host: usize| format!("https://{host}.example/").parse::<Uri>().unwrap();
+        let held = limits.acquire(&uri(0), Topic::Call).await;
+        for host in 0..1_000 {
+            drop(limits.acquire(&uri(host), Topic::Call).await);
+            assert_eq!(limits.hosts.lock().len(), 1);
+        }
+        drop(held);
+        assert!(limits.hosts.lock().is_empty());
     }
 }

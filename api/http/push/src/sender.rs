@@ -2,9 +2,9 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use heliograph_cache::{KeyHash, LimitTable, TableMetrics};
 use heliograph_cluster_api::Env;
 use parking_lot::Mutex;
-use ring::digest::{SHA256, digest};
 use tokio::{
     sync::{Semaphore, watch},
     time::Instant,
@@ -67,11 +67,12 @@ pub struct PushSender {
     limits: ServiceLimits,
     /// The unfinished notifications. Dropping an entry ends the notification's retries.
     pending: Mutex<HashMap<(String, Topic), watch::Sender<()>>>,
+    pending_metrics: TableMetrics,
     /// The time until which a push service has asked not to be called, by the endpoint's hash.
     ///
     /// The pause does not apply to the whole service. Otherwise one user who exhausts the rate
     /// limit of their own endpoint would delay the notifications of all users.
-    pauses: Mutex<HashMap<Vec<u8>, Instant>>,
+    pauses: LimitTable<Instant>,
 }
 
 /// A notification's entry in the table of unfinished notifications.
@@ -87,6 +88,7 @@ impl Drop for PendingEntry<'_> {
         let is_replaced = self.replaced.has_changed().is_err();
         if !is_replaced {
             pending.remove(&self.key);
+            self.sender.pending_metrics.set_len(pending.len());
         }
     }
 }
@@ -108,7 +110,8 @@ impl PushSender {
             lookup_permits: Semaphore::new(MAX_CONCURRENT_LOOKUPS),
             limits: ServiceLimits::new(),
             pending: Mutex::default(),
-            pauses: Mutex::default(),
+            pending_metrics: TableMetrics::new("push_notifications", MAX_PENDING),
+            pauses: LimitTable::new("push_pauses", MAX_PENDING),
         }
     }
 
@@ -158,7 +161,9 @@ impl PushSender {
             return None;
         }
         let (sender, replaced) = watch::channel(());
-        pending.insert(key.clone(), sender);
+        let previous = pending.insert(key.clone(), sender);
+        self.pending_metrics.record_lookup(previous.is_some());
+        self.pending_metrics.set_len(pending.len());
         Some(PendingEntry { sender: self, key, replaced })
     }
 
@@ -199,10 +204,9 @@ impl PushSender {
                 Some(_) => {}
             }
         }
-        let endpoint = digest(&SHA256, subscription.endpoint().as_bytes()).as_ref().to_vec();
+        let endpoint = self.pauses.hash(subscription.endpoint());
         let now = Instant::now();
-        let paused_until = self.pauses.lock().get(&endpoint).copied();
-        if let Some(until) = paused_until.filter(|until| now < *until) {
+        if let Some(until) = self.pauses.get(endpoint).filter(|until| now < *until) {
             return Ok(Attempt::RetryAt(until));
         }
         if notification.expires_at <= now {
@@ -228,14 +232,12 @@ impl PushSender {
         }
     }
 
-    /// Stops requests to an endpoint for `delay`, and returns the end of the pause.
-    fn pause(&self, endpoint: Vec<u8>, delay: Duration) -> Instant {
-        let (now, mut pauses) = (Instant::now(), self.pauses.lock());
-        if pauses.len() >= MAX_PENDING {
-            // Each forgotten pause costs at most one early request.
-            pauses.clear();
-        }
-        pauses.insert(endpoint, now + delay);
+    /// Stops requests to an endpoint for `delay`, and returns the end of the pause. A full table
+    /// forgets a pause that ends soon, which costs at most one early request.
+    fn pause(&self, endpoint: KeyHash, delay: Duration) -> Instant {
+        let now = Instant::now();
+        let remaining_ms = |until: &Instant| until.duration_since(now).as_millis() as u64;
+        self.pauses.update(endpoint, now, remaining_ms, |until| *until = now + delay);
         now + delay
     }
 }

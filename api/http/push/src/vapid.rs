@@ -1,14 +1,14 @@
 //! VAPID (RFC 8292): the key and tokens that identify this server to push services.
 
-use std::{collections::HashMap, sync::Arc};
+use std::sync::Arc;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use heliograph_cache::Cache;
 use heliograph_cluster_api::{
     SecretCache, SecretName,
     entities::{ChangeError, Entities, EntityId, EntityKind, Row, RowPolicy, TxnError},
 };
 use http::Uri;
-use parking_lot::Mutex;
 use ring::{
     rand::SystemRandom,
     signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _},
@@ -26,15 +26,14 @@ const TOKEN_TTL_SECS: u64 = 12 * 60 * 60;
 /// Time for which a token is reused, so that push services can cache its verification (RFC 8292,
 /// section 5). The rest of its lifetime allows for clocks that differ.
 const TOKEN_REUSE_SECS: u64 = TOKEN_TTL_SECS / 2;
-/// Capacity of the token cache. Most devices use one of a few push services. A full cache is
-/// cleared.
+/// Capacity of the token cache. Most devices use one of a few push services.
 const MAX_CACHED_TOKENS: usize = 1024;
 
 /// The P-256 key pair that identifies the cluster to push services.
 pub struct VapidKey {
     pair: EcdsaKeyPair,
     /// The signed tokens by audience and contact, each with the time at which it was signed.
-    tokens: Mutex<HashMap<TokenKey, (u64, String)>>,
+    tokens: Cache<TokenKey, (u64, String)>,
 }
 
 type TokenKey = (String, Option<String>);
@@ -86,7 +85,7 @@ impl VapidKey {
     fn from_pkcs8(pkcs8: &[u8]) -> Option<Self> {
         let rng = SystemRandom::new();
         let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8, &rng).ok()?;
-        Some(Self { pair, tokens: Mutex::default() })
+        Some(Self { pair, tokens: Cache::with_capacity("vapid_tokens", MAX_CACHED_TOKENS) })
     }
 
     #[cfg(test)]
@@ -108,17 +107,14 @@ impl VapidKey {
         now: u64,
     ) -> String {
         let key = (origin(endpoint), contact.map(str::to_owned));
-        let mut tokens = self.tokens.lock();
-        if let Some((signed_at, header)) = tokens.get(&key)
-            && (*signed_at..signed_at + TOKEN_REUSE_SECS).contains(&now)
-        {
-            return header.clone();
-        }
-        if tokens.len() >= MAX_CACHED_TOKENS {
-            tokens.clear();
+        let is_fresh = |(signed_at, _): &(u64, String)| {
+            (*signed_at..signed_at + TOKEN_REUSE_SECS).contains(&now)
+        };
+        if let Some((_, header)) = self.tokens.get_if(&key, is_fresh) {
+            return header;
         }
         let header = self.sign(&key.0, contact, now);
-        tokens.insert(key, (now, header.clone()));
+        self.tokens.insert(key, (now, header.clone()));
         header
     }
 
@@ -190,5 +186,17 @@ mod tests {
         let renewed = token("https://push.example/a", 1_000 + TOKEN_REUSE_SECS);
         assert_ne!(renewed, first);
         assert_ne!(token("https://push.example/a", 0), renewed, "the clock was set back");
+    }
+
+    #[test]
+    fn flood_of_origins_does_not_evict_token_in_use() {
+        let vapid_key = VapidKey::generate();
+        let token = |url: &str| vapid_key.authorization_header(&url.parse().unwrap(), None, 1_000);
+        let first = token("https://push.example/");
+        for host in 0..3 * MAX_CACHED_TOKENS {
+            token(&format!("https://{host}.example/"));
+            assert_eq!(token("https://push.example/"), first);
+        }
+        assert_eq!(vapid_key.tokens.len(), MAX_CACHED_TOKENS);
     }
 }

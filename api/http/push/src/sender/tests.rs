@@ -293,3 +293,24 @@ async fn queued_notification_is_dropped_when_no_longer_needed() {
     tokio::join!(fixture.notify(call()), answer);
     assert!(fixture.times().is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn flood_of_short_pauses_does_not_end_long_pause() {
+    let sender = Fixture::new(&[(201, None)]).sender;
+    let patient = sender.pauses.hash("patient");
+    let until = sender.pause(patient, MAX_BACKOFF);
+    for endpoint in 0..3 * MAX_PENDING {
+        sender.pause(sender.pauses.hash(endpoint), FIRST_BACKOFF);
+    }
+    assert_eq!(sender.pauses.get(patient), Some(until));
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_table_of_notifications_has_room_again_when_they_finish() {
+    let sender = Fixture::new(&[(201, None)]).sender;
+    let register = |recipient: usize| sender.register((recipient.to_string(), Topic::Message));
+    let mut entries: Vec<_> = (0..3 * MAX_PENDING).filter_map(register).collect();
+    assert_eq!(entries.len(), MAX_PENDING);
+    entries.pop();
+    assert!(register(usize::MAX).is_some());
+}

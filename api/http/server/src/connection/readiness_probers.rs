@@ -5,6 +5,7 @@
 
 use std::{collections::HashMap, net::IpAddr, time::Duration};
 
+use heliograph_cache::TableMetrics;
 use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
@@ -44,10 +45,17 @@ impl ProbeHistory {
 
 /// Tracks the proxies and other callers that probe `/readyz`: when each one last probed, at what
 /// interval, and whether it saw the node as ready.
-#[derive(Default)]
 pub(crate) struct ReadinessProbers {
     probers: Mutex<HashMap<ProberId, ProbeHistory>>,
     probed: Notify,
+    metrics: TableMetrics,
+}
+
+impl Default for ReadinessProbers {
+    fn default() -> Self {
+        let metrics = TableMetrics::new("readiness_probers", MAX_PROBERS);
+        Self { probers: Mutex::default(), probed: Notify::new(), metrics }
+    }
 }
 
 impl ReadinessProbers {
@@ -55,7 +63,9 @@ impl ReadinessProbers {
     pub(crate) fn record_probe(&self, prober: ProberId, is_ready: bool) {
         let now = Instant::now();
         let mut probers = self.probers.lock();
-        if probers.len() >= MAX_PROBERS && !probers.contains_key(&prober) {
+        let is_tracked = probers.contains_key(&prober);
+        self.metrics.record_lookup(is_tracked);
+        if probers.len() >= MAX_PROBERS && !is_tracked {
             probers.retain(|_, history| history.next_probe(now).is_some());
             if probers.len() >= MAX_PROBERS {
                 return;
@@ -70,6 +80,7 @@ impl ReadinessProbers {
             history.interval = Some(now - history.last_probe);
         }
         (history.last_probe, history.saw_not_ready) = (now, !is_ready);
+        self.metrics.set_len(probers.len());
         drop(probers);
         self.probed.notify_waiters();
     }
@@ -207,5 +218,16 @@ mod tests {
             Duration::ZERO,
             "a probe due after the timeout should not be awaited"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn flood_of_callers_does_not_displace_regular_prober() {
+        let probers = Arc::new(ReadinessProbers::default());
+        probe(Arc::clone(&probers), "caddy", 2, true).await;
+        for caller in 0..10 * MAX_PROBERS {
+            probers.record_probe(([10, 0, 0, 1].into(), caller.to_string()), true);
+            assert!(probers.probers.lock().len() <= MAX_PROBERS);
+        }
+        assert!(probers.is_known(prober("caddy").0));
     }
 }

@@ -84,7 +84,7 @@ impl<K: Hash> BandwidthLimiter<K> {
     /// Creates a bandwidth limiter that has no recorded usage.
     #[expect(clippy::new_without_default, reason = "a limiter should be created explicitly")]
     pub fn new() -> Self {
-        Self { buckets: Buckets::default(), key: PhantomData }
+        Self { buckets: Buckets::new("bandwidth_limits"), key: PhantomData }
     }
 
     /// Returns the number of bytes that `key` may transfer at `now`. `rate` is in bytes per second,

@@ -5,10 +5,11 @@
 
 use std::{hash::Hash, time::Duration};
 
+use heliograph_cache::LimitTable;
 use heliograph_cluster_api::entities::time_until;
 use tokio::time::Instant;
 
-use super::table::BoundedTable;
+use super::client_table;
 
 /// A sustained rate and a burst size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,10 +75,14 @@ impl Bucket {
 }
 
 /// One bucket per key. A full table forgets the keys with the smallest backlogs.
-#[derive(Default)]
-pub(super) struct Buckets(BoundedTable<Bucket>);
+pub(super) struct Buckets(LimitTable<Bucket>);
 
 impl Buckets {
+    /// Creates an empty table. `name` is its label in the metrics.
+    pub(super) fn new(name: &'static str) -> Self {
+        Self(client_table(name, 32))
+    }
+
     pub(super) fn get(&self, key: impl Hash) -> Bucket {
         self.0.get(self.0.hash(key)).unwrap_or_default()
     }

@@ -101,7 +101,7 @@ impl<K: Hash> RateLimiter<K> {
     /// Creates a rate limiter that has no recorded requests.
     #[expect(clippy::new_without_default, reason = "a limiter should be created explicitly")]
     pub fn new() -> Self {
-        Self { buckets: Buckets::default(), key: PhantomData }
+        Self { buckets: Buckets::new("rate_limits"), key: PhantomData }
     }
 
     /// Checks whether `key` may make one more request under `rate`, and counts the request if it is
@@ -196,7 +196,7 @@ mod tests {
         let (limiter, now) = (RateLimiter::new(), Instant::now());
         let is_allowed = |key: u32| limiter.acquire(&key, RATE, now).check().is_ok();
         (0..100).for_each(|heavy| limiter.overdraw(&heavy, RATE.burst, RATE, now));
-        assert!((100..300_000).all(is_allowed));
+        assert!((100..400_000).all(is_allowed));
         assert!(!(0..100).any(is_allowed));
         assert_eq!([u32::MAX; 4].map(is_allowed), [true, true, true, false]);
     }

@@ -5,11 +5,10 @@ use std::{
     sync::{Arc, Weak},
 };
 
+use heliograph_cache::{KeyHash, LimitTable};
+
 use super::account::{Account, Usage};
-use crate::limits::{
-    connections::ClientAddr,
-    table::{BoundedTable, KeyHash},
-};
+use crate::limits::{client_table, connections::ClientAddr};
 
 /// Weight of authenticated clients. They keep 75% of the clients' CPU time during a reconnect storm
 /// or an anonymous flood, however many addresses take part.
@@ -32,10 +31,10 @@ pub enum Class {
 /// The accounts of a node's clients. They outlive connections, so reconnecting resets nothing.
 pub(super) struct Ledger {
     classes: [Arc<Account>; 3],
-    accounts: BoundedTable<Arc<Account>>,
+    accounts: LimitTable<Arc<Account>>,
     /// The devices that recently used each credential. With these, a device's request does not wait
     /// behind the anonymous requests of its network before its credential is verified again.
-    credentials: BoundedTable<Weak<Account>>,
+    credentials: LimitTable<Weak<Account>>,
 }
 
 impl Ledger {
@@ -43,8 +42,8 @@ impl Ledger {
         let root = Arc::<Account>::default();
         Self {
             classes: [1, AUTHENTICATED_WEIGHT, 1].map(|weight| root.child(weight)),
-            accounts: BoundedTable::default(),
-            credentials: BoundedTable::default(),
+            accounts: client_table("cpu_accounts", 160),
+            credentials: client_table("cpu_credentials", 160),
         }
     }
 

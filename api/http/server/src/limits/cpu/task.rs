@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use heliograph_cache::KeyHash;
 use heliograph_tasks::{PollWrapper, Supervisor};
 use tokio::{runtime::Handle, time::Instant};
 
@@ -20,7 +21,7 @@ use super::{
     ledger::{Class, Ledger},
     scheduler::{Scheduler, TIME_SLICE, Ticket},
 };
-use crate::limits::{connections::ClientAddr, table::KeyHash};
+use crate::limits::connections::ClientAddr;
 
 /// Number of reads for a proxied request's head that need no turn. A proxy sends the head at once,
 /// and TLS reads 4 KiB at a time.
