@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Range,
     sync::Arc,
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -28,6 +29,11 @@ use crate::{
 /// Maximum number of chunks read from or written to disk at a time. Each needs 1 MiB and a file
 /// descriptor.
 const MAX_CONCURRENT_DISK_OPS: usize = 16;
+
+/// Number of chunks that the garbage collection checks in one step, which takes about 1 ms.
+const GC_STEP_CHUNKS: usize = 256;
+/// Pause between two steps of the garbage collection, during which log entries can be applied.
+const GC_STEP_PAUSE: Duration = Duration::from_millis(10);
 
 /// Identifies a local replica by its Raft group and its incarnation, a number that increases each
 /// time the replica is re-seeded.
@@ -347,26 +353,43 @@ impl LocalBlobs {
     /// Deletes the chunk files of blobs that no row references and whose upload deadline has
     /// passed.
     pub(super) async fn collect_garbage(&self, group: &Arc<RaftGroup>, now_ms: u64) -> Option<()> {
-        let _blob_guard = group.state.blob_lock().await?;
-        let (store, replica) = (Arc::clone(&self.replicas.stores.blobs), Arc::clone(group));
-        let result = spawn_blocking(move || {
-            let mut garbage = Vec::new();
-            let result = store.for_each_chunk(replica.id, &mut |blob, index| {
-                // After a blob's upload deadline, no log entry can add a reference to the blob. An
-                // unreferenced blob is then safe to delete.
-                if commit_deadline_ms(blob) < now_ms
-                    && read_rows(&replica, |rows| is_referenced(rows, blob)) == Some(false)
-                {
-                    garbage.push((blob, index));
-                }
-            });
-            for (blob, index) in garbage {
-                store.remove(replica.id, blob, index);
+        for (step, chunks) in
+            self.list_expired(group, now_ms).await?.chunks(GC_STEP_CHUNKS).enumerate()
+        {
+            if step > 0 {
+                tokio::time::sleep(GC_STEP_PAUSE).await;
             }
-            result
+            let _blob_guard = group.state.blob_lock().await?;
+            let (store, replica) = (Arc::clone(&self.replicas.stores.blobs), Arc::clone(group));
+            let chunks = chunks.to_vec();
+            spawn_blocking(move || {
+                for (blob, index) in chunks {
+                    // After a blob's upload deadline, no log entry can add a reference to the blob.
+                    // An unreferenced blob is then safe to delete.
+                    if read_rows(&replica, |rows| is_referenced(rows, blob)) == Some(false) {
+                        store.remove(replica.id, blob, index);
+                    }
+                }
+            })
+            .await;
+        }
+        Some(())
+    }
+
+    /// Lists the chunk files of the blobs whose upload deadline has passed. They are in the order
+    /// of their rows, so that checking them reads each page of rows only once.
+    async fn list_expired(&self, group: &RaftGroup, now_ms: u64) -> Option<Vec<(BlobId, u32)>> {
+        let _blob_guard = group.state.blob_lock().await?;
+        let (store, id) = (Arc::clone(&self.replicas.stores.blobs), group.id);
+        let result = spawn_blocking(move || {
+            let mut chunks = Vec::new();
+            let result = store.for_each_chunk(id, &mut |blob, index| {
+                chunks.extend((commit_deadline_ms(blob) < now_ms).then_some((blob, index)));
+            });
+            chunks.sort_unstable();
+            result.map(|()| chunks)
         });
-        let result = result.await;
-        result.inspect_err(|error| tracing::error!(%error, "failed to list blob chunks")).ok()
+        result.await.inspect_err(|error| tracing::error!(%error, "failed to list blob chunks")).ok()
     }
 
     async fn remove_blobs(&self, group: &RaftGroup, blobs: Vec<ReleasedBlob>) {

@@ -5,7 +5,8 @@
 //! A *scan* checks that the replica has the blobs that its rows reference. Each blob id starts with
 //! the deadline by which the blob must be committed. No blob can be added after its deadline, so a
 //! scan skips the ids whose deadline is earlier than the last successful scan. Among the later ids,
-//! it skips the blobs that an earlier scan found complete.
+//! it skips the blobs that an earlier scan found complete. After one successful scan, the replica
+//! checks each new blob individually, so the work per tick does not depend on the number of blobs.
 //!
 //! Files can also disappear while the node runs. A slow background check, the *audit*, therefore
 //! goes through all blob rows repeatedly and checks that their files exist. Deletions rarely affect
@@ -92,6 +93,9 @@ struct RepairState {
     /// The blob id at which the next search for missing blobs starts. The replica has all blobs
     /// with lower ids, except those listed in `suspects`.
     scan_from: Option<BlobId>,
+    /// Whether a scan has succeeded, and every blob that was added since then was put in
+    /// `suspects`. No further scan is then needed.
+    is_scanned: bool,
     /// Blobs with ids from `scan_from` onward that the last scan found complete. An upload's
     /// deadline is a day after its start, so every scan would otherwise open a day's chunks.
     verified: BTreeSet<BlobId>,
@@ -100,8 +104,8 @@ struct RepairState {
     /// beginning.
     snapshot_installs: u64,
     last_gc: Option<Instant>,
-    /// Blobs with ids below `scan_from` that were found missing or corrupt. A blob stays in this
-    /// set until it is repaired or no longer referenced.
+    /// Blobs that no scan will reach, and that are new or were found missing or corrupt. A blob
+    /// stays in this set until it is complete or no longer referenced.
     suspects: BTreeSet<BlobId>,
     missing: usize,
     /// The applied log index at which the replica last had all its blobs. Reset to `None` when a
@@ -180,10 +184,19 @@ impl RepairState {
         Some(page)
     }
 
+    /// Records the blobs that the shard has added. If they are unknown or many, a scan finds them.
+    fn add_acquired(&mut self, acquired: Option<Vec<BlobId>>) {
+        match acquired.filter(|blobs| self.suspects.len() + blobs.len() < MAX_SUSPECTS / 2) {
+            Some(blobs) => self.suspects.extend(blobs),
+            None => self.is_scanned = false,
+        }
+    }
+
     /// Prepares a search for missing blobs, and returns the blob id at which the search starts.
     ///
     /// `suspects` holds blobs that could not be read. The search skips all ids below its start, so
-    /// suspects with such ids are stored and checked one by one.
+    /// suspects with such ids are stored and checked one by one. If no search is needed, all
+    /// suspects are stored.
     fn start_scan(&mut self, suspects: BTreeSet<BlobId>) -> BlobId {
         suspects.iter().for_each(|blob| _ = self.verified.remove(blob));
         self.suspects.extend(suspects);
@@ -192,9 +205,10 @@ impl RepairState {
         }
         if self.scan_from.is_none() {
             self.verified.clear();
+            self.is_scanned = false;
         }
         let scan_from = self.scan_from.unwrap_or(blob_id(0, 0));
-        self.suspects.retain(|blob| *blob < scan_from);
+        self.suspects.retain(|blob| self.is_scanned || *blob < scan_from);
         scan_from
     }
 
@@ -355,6 +369,7 @@ impl BlobRepairer {
         let mut repair_state = repair_state.lock().await;
         // The caller may make this replica a voter, so check the recent blobs again.
         repair_state.verified.clear();
+        repair_state.is_scanned = false;
         self.repair_replica(group, &mut repair_state).await
     }
 
@@ -383,6 +398,7 @@ impl BlobRepairer {
         repair_state.complete_at = None;
         // The rest of this function is safe to cancel at any `.await`. `repair_state` records which
         // blobs still need to be checked, so the next call checks them.
+        repair_state.add_acquired(group.state.take_acquired());
         let from = repair_state.start_scan(suspects.unwrap_or_default());
         if repair_state.last_gc.is_none_or(|last_gc| last_gc.elapsed() >= GC_INTERVAL) {
             self.local.collect_garbage(group, now_ms).await?;
@@ -398,7 +414,11 @@ impl BlobRepairer {
                 repair_state.suspects.remove(&blob);
             }
         }
-        missing += self.repair_from(group, (from, now_ms), repair_state).await?;
+        if !repair_state.is_scanned {
+            let missing_in_scan = self.repair_from(group, (from, now_ms), repair_state).await?;
+            repair_state.is_scanned = missing_in_scan == 0;
+            missing += missing_in_scan;
+        }
         repair_state.set_missing(missing);
         self.health.checked_blobs.lock().insert(group.id);
         if missing > 0 {
@@ -652,5 +672,21 @@ mod tests {
             blob_id(0, 0),
             "a scan of all blobs should be repeated until one such scan completes"
         );
+    }
+
+    #[test]
+    fn new_blobs_need_no_scan_unless_they_are_unknown_or_many() {
+        let blob = |until_ms| blob_id(until_ms, 7);
+        let many = (200..200 + MAX_SUSPECTS as u64).map(blob).collect();
+        for (acquired, suspects) in [(Some(vec![blob(200)]), 1), (None, 0), (Some(many), 0)] {
+            let mut repair_state = RepairState::default();
+            (repair_state.scan_from, repair_state.is_scanned) = (Some(blob_id(100, 0)), true);
+            repair_state.add_acquired(acquired);
+            assert_eq!(repair_state.start_scan(BTreeSet::new()), blob_id(100, 0));
+            assert_eq!(
+                (repair_state.is_scanned, repair_state.suspects.len()),
+                (suspects > 0, suspects)
+            );
+        }
     }
 }

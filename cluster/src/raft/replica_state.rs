@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use heliograph_storage::{
-    Error, GroupId, GroupState, PendingCheckpoint, RowsRead, SnapshotInfo, SnapshotStore,
+    BlobId, Error, GroupId, GroupState, PendingCheckpoint, RowsRead, SnapshotInfo, SnapshotStore,
 };
 use heliograph_tasks::Supervisor;
 use openraft::{EntryPayload, entry::RaftPayload};
@@ -113,6 +113,8 @@ pub(crate) struct ReplicaState {
     blob_lock: RwLock<bool>,
     /// Blobs that the shard no longer references, and whose chunk files have not been deleted yet.
     released_blobs: Mutex<Vec<ReleasedBlob>>,
+    /// New blobs whose chunk files have not been checked yet, or `None` if they are not all known.
+    acquired_blobs: Mutex<Option<Vec<BlobId>>>,
     /// The number of snapshots installed since the replica was opened.
     snapshot_installs: AtomicU64,
     /// The applied index and the digest of the latest checkpoints, oldest first.
@@ -133,6 +135,9 @@ impl std::fmt::Debug for ReplicaState {
 /// Maximum number of unreferenced blobs that are queued for deletion. Blobs that do not fit in the
 /// queue are deleted by the periodic garbage collection.
 const MAX_RELEASED_BLOBS: usize = 65_536;
+/// Maximum number of new blobs that are queued for the blob repair, which takes them every second.
+/// If there are more, the repair finds them in the rows.
+const MAX_ACQUIRED_BLOBS: usize = 1_024;
 /// Maximum number of checkpoint digests to keep. At most two checkpoints are written per second,
 /// and digests are compared every 30 s by default.
 const MAX_DIGESTS: usize = 64;
@@ -231,6 +236,7 @@ impl ReplicaState {
             write_lock: tokio::sync::Mutex::new(true),
             blob_lock: RwLock::new(true),
             released_blobs: Mutex::default(),
+            acquired_blobs: Mutex::default(),
             snapshot_installs: AtomicU64::new(0),
             digests: Mutex::default(),
             owned_slots: Mutex::default(),
@@ -574,6 +580,7 @@ impl ReplicaState {
                 self.publish_shard(machine);
                 self.applied_commands.fetch_add(batch.commands.len() as u64, Ordering::Relaxed);
                 self.queue_released(machine.take_released_blobs());
+                self.queue_acquired(machine.take_acquired_blobs());
                 if let (Proposer::Local, GroupKind::Shard { observer, .. }) = (proposer, &self.kind)
                 {
                     observer.on_messages_counted(applied.counts);
@@ -590,6 +597,23 @@ impl ReplicaState {
             let capacity = MAX_RELEASED_BLOBS.saturating_sub(released_blobs.len());
             released_blobs.extend(blobs.into_iter().take(capacity));
         }
+    }
+
+    fn queue_acquired(&self, blobs: Vec<BlobId>) {
+        if !blobs.is_empty() {
+            match &mut *self.acquired_blobs.lock() {
+                Some(queue) if queue.len() + blobs.len() <= MAX_ACQUIRED_BLOBS => {
+                    queue.extend(blobs)
+                }
+                queue => *queue = None,
+            }
+        }
+    }
+
+    /// Returns the blobs that the shard has started to reference since the last call. Returns
+    /// `None` on the first call, and if there were too many.
+    pub(crate) fn take_acquired(&self) -> Option<Vec<BlobId>> {
+        self.acquired_blobs.lock().replace(Vec::new())
     }
 
     /// Returns the blobs that the shard has stopped referencing since the last call, so that their

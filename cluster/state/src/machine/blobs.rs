@@ -106,6 +106,8 @@ pub(crate) struct BlobTracker {
     /// The last tombstone that was deleted. The next scan starts there, so that it does not have to
     /// skip deleted rows. New tombstones have later deadlines.
     last_pruned: Option<bytes::Bytes>,
+    /// The blobs that a message or an entity row has acquired since this list was last emptied.
+    pub(super) acquired: Vec<BlobId>,
 }
 
 impl BlobTracker {
@@ -323,6 +325,10 @@ mod tests {
             let message = &pending.unwrap()[0];
             assert_eq!((message.content.len(), message.content_bytes()), (0, 500_000));
             assert_eq!(shard.machine.take_released_blobs(), []);
+            assert_eq!(
+                shard.machine.take_acquired_blobs(),
+                Vec::from_iter((!reload).then_some(id))
+            );
             acknowledge(&mut shard, 1);
             assert_eq!(
                 (blob_ids(&shard), shard.machine.take_released_blobs()),

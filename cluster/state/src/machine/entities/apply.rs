@@ -285,6 +285,7 @@ fn update_blob_refs(
     for (key, uploaded) in &change.blobs {
         BlobTracker::acquire(target, uploaded, BlobOwner::EntityRow(entity.clone(), key.clone()))?;
         let row = BlobRefRow { id: BlobId(uploaded.blob.id), chunks: uploaded.blob.chunk_count() };
+        blobs.acquired.push(row.id);
         rows::write(target, &layout::blob_ref(entity, key), &row);
         blob_count += 1;
     }

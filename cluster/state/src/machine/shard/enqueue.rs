@@ -123,6 +123,7 @@ impl ShardStateMachine {
         queue.last_seq = self.seq_floor.next_seq(queue.last_seq);
         let (priority, seq, expires_ms) = (enqueue.priority, queue.last_seq, row.expires_ms);
         store_blob_and_receipt(ctx.rows, &mut mailbox.row, enqueue, (priority, seq))?;
+        self.blobs.acquired.extend(row.blob.as_ref().map(|blob| storage::BlobId(blob.id)));
         let (fingerprint, blob) = (enqueue.fingerprint, row.blob.map(Box::new));
         let flag = |flag: fn(&SendersRow) -> bool| mailbox.row.senders.as_deref().is_some_and(flag);
         let (push_enabled, has_links) = (flag(|row| row.push_enabled), flag(|row| row.has_links));

@@ -161,6 +161,11 @@ impl ShardStateMachine {
         std::mem::take(&mut self.blobs.released)
     }
 
+    /// Returns the blobs that the shard has started to reference since the previous call.
+    pub fn take_acquired_blobs(&mut self) -> Vec<storage::BlobId> {
+        std::mem::take(&mut self.blobs.acquired)
+    }
+
     /// Prepares a shard that is restored from a backup. Call this before applying any command.
     ///
     /// Clients and other shards detect duplicates by sequence number, so a restored cluster must
