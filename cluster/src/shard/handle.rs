@@ -190,8 +190,8 @@ impl ShardHandle {
         self.0.removal_reason(fingerprint, sender)
     }
 
-    /// Returns the accounts that use the most storage in this shard.
-    /// This scans thousands of accounts, so avoid it on hot paths.
+    /// Returns the accounts that use the most storage in this shard. This copies up to 16,384
+    /// accounts, so avoid it on hot paths.
     pub fn heavy_accounts(&self) -> Vec<(Account, UsageTotals)> {
         self.0.heavy_accounts()
     }

@@ -50,6 +50,7 @@ use crate::{
         row_cost, sender_hash,
     },
     model::{DeviceId, MailboxKey, ShardId},
+    raft::spawn_blocking,
 };
 
 /// Maximum time between two usage reports of a leader.
@@ -197,7 +198,9 @@ impl SenderQuotas {
                 health.disk.space.record_refusal();
             }
             if let Some(topology) = self.shards.topology() {
-                let accounts = self.exchange_usage(&topology, health.disk.space());
+                // An exchange takes milliseconds if every shard reports the most accounts it can.
+                let (quotas, disk) = (Arc::clone(&self), health.disk.space());
+                let accounts = spawn_blocking(move || quotas.exchange_usage(&topology, disk)).await;
                 pause = PAUSE_PER_ACCOUNT.mul_f64(accounts as f64).min(EXCHANGE_INTERVAL);
             }
         }

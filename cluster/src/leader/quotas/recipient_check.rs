@@ -3,22 +3,29 @@
 //! Unregistered recipients get a small quota, so that senders cannot fill the disks with messages
 //! that will never be read.
 
+use heliograph_cache::{Cache, TableSpec};
 use heliograph_storage as storage;
-use parking_lot::Mutex;
 
 use crate::{
     ShardHandle,
     machine::{Command, Enqueue, queries},
-    model::{MailboxKey, MailboxMap},
+    model::MailboxKey,
 };
 
-/// Capacity of the recipient cache (a few MB). A full cache is cleared.
-const MAX_CACHED_RECIPIENTS: usize = 100_000;
+/// Size of the recipient cache. A hit saves waiting for the replica's lock, which is held while an
+/// entry is applied. A miss reads a page that the message needs anyway, so the cache is small.
+const RECIPIENT_CACHE: TableSpec =
+    TableSpec { name: "recipients", memory_divisor: 1024, entry_bytes: 64 };
 
 /// Cache of the mailboxes that have a registered device. Registration is permanent, so entries
 /// never become stale.
-#[derive(Default)]
-pub(crate) struct RecipientCache(Mutex<MailboxMap<()>>);
+pub(crate) struct RecipientCache(Cache<MailboxKey, ()>);
+
+impl Default for RecipientCache {
+    fn default() -> Self {
+        Self(Cache::new(RECIPIENT_CACHE))
+    }
+}
 
 impl RecipientCache {
     /// Returns the Raft command that stores a message. If the recipient is not registered, returns
@@ -36,16 +43,12 @@ impl RecipientCache {
         shard: &ShardHandle,
         mailbox: &MailboxKey,
     ) -> Result<bool, storage::Error> {
-        if self.0.lock().contains_key(mailbox) {
+        if self.0.get(mailbox).is_some() {
             return Ok(true);
         }
         let is_registered = shard.read(|rows| queries::device(rows, mailbox))?.is_some();
         if is_registered {
-            let mut cache = self.0.lock();
-            if cache.len() >= MAX_CACHED_RECIPIENTS {
-                cache.clear();
-            }
-            cache.insert(*mailbox, ());
+            self.0.insert(*mailbox, ());
         }
         Ok(is_registered)
     }

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use heliograph_cache::TableMetrics;
 use tokio::time::Instant;
 
 use crate::{
@@ -31,6 +32,15 @@ struct ReportEntry {
     /// The time at which this node last sent the storage usage report to the other nodes. `None` if
     /// the report was received from another node.
     broadcast_at: Option<Instant>,
+    _metrics: TableMetrics,
+}
+
+impl ReportEntry {
+    fn new(report: ShardUsageReport, updated_at: Instant, broadcast_at: Option<Instant>) -> Self {
+        let metrics = TableMetrics::new("usage_reports", MAX_REPORTED_ACCOUNTS);
+        metrics.set_len(report.accounts.len());
+        Self { report, updated_at, broadcast_at, _metrics: metrics }
+    }
 }
 
 /// Maximum number and total size of one sender's pending messages.
@@ -61,8 +71,7 @@ impl ClusterSenderUsage {
     /// Records a usage report from another shard leader.
     pub(crate) fn record_remote(&mut self, report: ShardUsageReport, now: Instant) {
         if self.0.get(&report.shard).is_none_or(|existing| existing.report.term <= report.term) {
-            self.0
-                .insert(report.shard, ReportEntry { report, updated_at: now, broadcast_at: None });
+            self.0.insert(report.shard, ReportEntry::new(report, now, None));
         }
     }
 
@@ -89,12 +98,7 @@ impl ClusterSenderUsage {
             Some(broadcast_at) if !should_broadcast => broadcast_at,
             _ => now,
         };
-        let entry = ReportEntry {
-            report: report.clone(),
-            updated_at: now,
-            broadcast_at: Some(broadcast_at),
-        };
-        self.0.insert(report.shard, entry);
+        self.0.insert(report.shard, ReportEntry::new(report.clone(), now, Some(broadcast_at)));
         should_broadcast
     }
 

@@ -35,10 +35,13 @@ pub(super) fn add_usage(totals: &mut Totals, account: Account, usage: UsageTotal
 
 /// Subtracts `removed` from `totals`, and drops the accounts that become empty.
 pub(super) fn subtract_totals(totals: &mut Totals, removed: &Totals) {
-    totals.retain(|account, total| {
-        *total = total.saturating_sub(removed.get(account).copied().unwrap_or_default());
-        !total.is_empty()
-    });
+    for (account, usage) in removed {
+        let Some(total) = totals.get_mut(account) else { continue };
+        *total = total.saturating_sub(*usage);
+        if total.is_empty() {
+            totals.remove(account);
+        }
+    }
 }
 
 /// The deduplication entries and abandoned uploads that this node has caused.

@@ -3,7 +3,7 @@
 //! The state machine only counts. Shard leaders tell each other about *heavy* accounts, whose usage
 //! has reached a threshold, and reject writes that exceed a quota before proposing them.
 
-use std::collections::{BTreeMap, btree_map::Entry};
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
@@ -22,6 +22,9 @@ const HEAVY_DEVICES: u32 = 8;
 /// Maximum number of accounts that change between two flushes. Writing this many rows takes about
 /// 6 ms. Heavy accounts stay in the cache after a flush.
 const MAX_CHANGED_ACCOUNTS: usize = 8_192;
+/// Maximum number of users, and of networks, that are listed as heavy. A leader lists them every
+/// second, and cannot report more than this.
+const MAX_LISTED_ACCOUNTS: usize = 8_192;
 /// Number of rows to read per scan when loading the heavy accounts.
 const PAGE_ROWS: usize = 1_024;
 /// Approximate encoded size of a usage row or a charge row, in bytes.
@@ -42,28 +45,36 @@ impl CachedUsage {
     }
 }
 
+/// Whether a heavy account is a network, the logarithm of its size, and its id. The logarithm
+/// rarely changes, so most updates leave the ranking as it is.
+type Rank = (bool, u32, u64);
+
 /// A write-back cache of a shard's usage rows.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     cached: BTreeMap<Account, CachedUsage>,
     /// The accounts that were updated since the last flush. A flush visits no other account.
     changed: Vec<Account>,
+    /// The heavy accounts, so that the heaviest are found without a scan.
+    ranking: BTreeSet<Rank>,
 }
 
 impl Ledger {
     /// Loads the heavy accounts. Other accounts are loaded when they are needed.
     pub(crate) fn load(source: &(impl RowsRead + ?Sized)) -> Result<Self, storage::Error> {
         let (mut from, end) = layout::heavy_usage_range();
-        let mut cached = BTreeMap::new();
+        let (mut cached, mut ranking) = (BTreeMap::new(), BTreeSet::new());
         loop {
             let page = source.scan(&from, &end, PAGE_ROWS)?;
             for (key, value) in &page {
                 let account = layout::parse_account(key).ok_or(rows::corruption("usage key"))?;
-                cached.insert(account, CachedUsage::new(rows::decode(value)?));
+                let usage = rows::decode(value)?;
+                cached.insert(account, CachedUsage::new(usage));
+                ranking.extend(rank(account, usage));
             }
             match page.last() {
                 Some((key, _)) if page.len() == PAGE_ROWS => from = [key, &[0][..]].concat(),
-                _ => return Ok(Self { cached, changed: Vec::new() }),
+                _ => return Ok(Self { cached, ranking, changed: Vec::new() }),
             }
         }
     }
@@ -81,7 +92,15 @@ impl Ledger {
         if !std::mem::replace(&mut cached.is_changed, true) {
             self.changed.push(account);
         }
+        let old_rank = rank(account, cached.current);
         cached.current = change(cached.current);
+        let new_rank = rank(account, cached.current);
+        if new_rank != old_rank {
+            if let Some(old_rank) = old_rank {
+                self.ranking.remove(&old_rank);
+            }
+            self.ranking.extend(new_rank);
+        }
         Ok(())
     }
 
@@ -171,10 +190,14 @@ impl Ledger {
         layout::parse_account(key).is_some_and(|account| self.cached.contains_key(&account))
     }
 
-    /// Returns the usage of each heavy account.
+    /// Returns the usage of the heaviest users and networks, up to [`MAX_LISTED_ACCOUNTS`] of each.
     pub(crate) fn heavy_accounts(&self) -> Vec<(Account, UsageTotals)> {
-        let heavy = self.cached.iter().filter(|(_, cached)| is_heavy(cached.current));
-        heavy.map(|(account, cached)| (*account, cached.current)).collect()
+        let heaviest = [false, true].into_iter().flat_map(|is_network| {
+            let ranks = self.ranking.range((is_network, 0, 0)..=(is_network, u32::MAX, u64::MAX));
+            ranks.rev().take(MAX_LISTED_ACCOUNTS)
+        });
+        let accounts = heaviest.map(|&(is_network, _, id)| Account { is_network, id });
+        accounts.map(|account| (account, self.cached[&account].current)).collect()
     }
 
     /// Flushes the cache if it has grown beyond its limit. Called after each batch of commands.
@@ -213,6 +236,12 @@ fn is_heavy(usage: UsageTotals) -> bool {
         || usage.disk_bytes >= HEAVY_DISK_BYTES
         || usage.devices >= HEAVY_DEVICES
         || usage.reserve_bytes > 0
+}
+
+/// Returns an account's place in the ranking, or `None` if the account is not heavy.
+fn rank(account: Account, usage: UsageTotals) -> Option<Rank> {
+    let magnitude = usage.disk_bytes.max(usage.bytes).max(1).ilog2();
+    is_heavy(usage).then_some((account.is_network, magnitude, account.id))
 }
 
 /// Reads an account that is not in the cache, and therefore not heavy.
@@ -278,5 +307,22 @@ mod tests {
         ledger.flush(&mut rows);
         assert_eq!(rows.len() as u64, 2 * (NETWORKS + 1));
         assert_eq!(ledger.get(&rows, Account::user(0)).unwrap().disk_bytes, NETWORKS);
+    }
+
+    #[test]
+    fn only_heaviest_accounts_are_listed_however_many_are_heavy() {
+        let (rows, mut ledger) = (MemoryRows::default(), Ledger::default());
+        for network in 0..3 * MAX_LISTED_ACCOUNTS as u64 {
+            ledger.charge(&rows, charge(network, HEAVY_DISK_BYTES)).unwrap();
+        }
+        let is_listed = |ledger: &Ledger| {
+            let heavy = ledger.heavy_accounts();
+            assert_eq!(heavy.len(), 2 * MAX_LISTED_ACCOUNTS);
+            heavy.iter().any(|(account, _)| *account == Account::network(NetworkId(0)))
+        };
+        ledger.charge(&rows, charge(0, HEAVY_DISK_BYTES)).unwrap();
+        assert!(is_listed(&ledger));
+        ledger.refund(&rows, charge(0, HEAVY_DISK_BYTES)).unwrap();
+        assert!(!is_listed(&ledger));
     }
 }
