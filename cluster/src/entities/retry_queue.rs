@@ -15,6 +15,9 @@ use crate::{machine::EntityAddress, model::ShardId};
 /// Maximum number of concurrent jobs per shard that deliver entity messages. These jobs mostly wait
 /// for a Raft commit, and concurrent jobs share one log entry.
 const MAX_JOBS_PER_SHARD: usize = 64;
+/// Number of failed jobs per shard that may wait for their retry before no further job starts. A
+/// search of the inbox reads past each of them, so this limits its cost if many entities fail.
+const MAX_WAITING_PER_SHARD: usize = 256;
 /// Maximum delay before retrying a failed delivery of entity messages.
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// Delays before retrying a failed delivery of entity messages, indexed by the number of failures.
@@ -59,10 +62,7 @@ pub(super) enum JobOutcome {
 /// retried, and where the search for new jobs continues.
 #[derive(Debug, Default)]
 pub(super) struct RetryQueue {
-    running: BTreeSet<DispatchJob>,
-    /// For each failed delivery job, the number of failures and the time of the next retry. The
-    /// retry time is cleared once it has triggered a search of the job's shard.
-    backoffs: BTreeMap<DispatchJob, (u32, Option<Instant>)>,
+    shards: BTreeMap<ShardId, ShardJobs>,
     /// For each shard, the entity at which the last search for inbox messages stopped.
     cursor: BTreeMap<ShardId, EntityAddress>,
     /// Shards that could not be searched for entity messages, each with the time of the next
@@ -70,11 +70,22 @@ pub(super) struct RetryQueue {
     postponed: BTreeMap<ShardId, Instant>,
 }
 
+/// The running and failed delivery jobs of one shard.
+#[derive(Debug, Default)]
+struct ShardJobs {
+    running: BTreeSet<DispatchJob>,
+    /// The time of each failed job's retry, until that time has triggered a search of the shard.
+    waiting: BTreeMap<DispatchJob, Instant>,
+    /// The number of failures of each job in `waiting`, and of each job that is due for its retry.
+    failures: BTreeMap<DispatchJob, u32>,
+}
+
 impl RetryQueue {
-    /// Returns `true` if the shard has fewer than `MAX_JOBS_PER_SHARD` running jobs that deliver
-    /// entity messages.
+    /// Returns `true` if the shard may start another job that delivers entity messages.
     pub(super) fn has_capacity(&self, shard: ShardId) -> bool {
-        self.running.iter().filter(|job| job.shard() == shard).count() < MAX_JOBS_PER_SHARD
+        self.shards.get(&shard).is_none_or(|jobs| {
+            jobs.running.len() < MAX_JOBS_PER_SHARD && jobs.waiting.len() < MAX_WAITING_PER_SHARD
+        })
     }
 
     /// Returns the entity at which the last search of the shard's inbox stopped.
@@ -97,25 +108,24 @@ impl RetryQueue {
         job: DispatchJob,
         now: Instant,
     ) -> Option<(DispatchJob, u32)> {
-        if self.running.contains(&job) {
+        let jobs = self.shards.entry(job.shard()).or_default();
+        if jobs.running.contains(&job) || jobs.waiting.get(&job).is_some_and(|at| *at > now) {
             return None;
         }
-        let failures = match self.backoffs.get(&job) {
-            Some((_, Some(retry_at))) if *retry_at > now => return None,
-            Some((failures, _)) => *failures,
-            None => 0,
-        };
-        self.backoffs.remove(&job);
-        self.running.insert(job.clone());
+        jobs.waiting.remove(&job);
+        let failures = jobs.failures.remove(&job).unwrap_or(0);
+        jobs.running.insert(job.clone());
         Some((job, failures))
     }
 
     /// Records the outcome of a message delivery job, and schedules a retry if the job failed.
     pub(super) fn finish(&mut self, job: &DispatchJob, outcome: JobOutcome, now: Instant) {
-        self.running.remove(job);
+        let jobs = self.shards.entry(job.shard()).or_default();
+        jobs.running.remove(job);
         if let JobOutcome::Failed(failures) = outcome {
             let backoff = BACKOFF.build().nth(failures as usize).unwrap_or(MAX_BACKOFF);
-            self.backoffs.insert(job.clone(), (failures, Some(now + backoff)));
+            jobs.waiting.insert(job.clone(), now + backoff);
+            jobs.failures.insert(job.clone(), failures);
         }
     }
 
@@ -133,31 +143,30 @@ impl RetryQueue {
     /// or if too many jobs are running.
     pub(super) fn on_scan_started(&mut self, shard: ShardId, now: Instant) {
         self.postponed.remove(&shard);
-        for (_, (_, retry_at)) in self.backoffs.iter_mut().filter(|(job, _)| job.shard() == shard) {
-            *retry_at = retry_at.filter(|retry_at| *retry_at > now);
-        }
+        self.shards.entry(shard).or_default().waiting.retain(|_, retry_at| *retry_at > now);
     }
 
     /// Called after the whole shard was searched for entity messages. Forgets each failed job that
     /// was due for a retry but was not restarted by the search, because such a job has no work
     /// left.
     pub(super) fn on_scan_completed(&mut self, shard: ShardId) {
-        self.backoffs.retain(|job, (_, retry_at)| job.shard() != shard || retry_at.is_some());
+        let jobs = self.shards.entry(shard).or_default();
+        jobs.failures.retain(|job, _| jobs.waiting.contains_key(job));
     }
 
     /// Forgets the failed delivery jobs and the search position of a shard that this node no longer
     /// leads.
     pub(super) fn remove_shard(&mut self, shard: ShardId) {
-        self.backoffs.retain(|job, _| job.shard() != shard);
+        let jobs = self.shards.entry(shard).or_default();
+        (jobs.waiting, jobs.failures) = Default::default();
         self.cursor.remove(&shard);
     }
 
     /// Returns the earliest time at which a shard must be searched for entity messages again, and
     /// that shard. Both retries of failed jobs and postponed searches count.
     pub(super) fn next_retry(&self) -> Option<(Instant, ShardId)> {
-        let backoffs = self.backoffs.iter();
-        let backoffs =
-            backoffs.filter_map(|(job, (_, retry_at))| Some(((*retry_at)?, job.shard())));
+        let backoffs = self.shards.values().flat_map(|jobs| &jobs.waiting);
+        let backoffs = backoffs.map(|(job, retry_at)| (*retry_at, job.shard()));
         let postponed = self.postponed.iter().map(|(shard, retry_at)| (*retry_at, *shard));
         backoffs.chain(postponed).min()
     }
@@ -226,5 +235,23 @@ mod tests {
         assert_eq!((queue.next_retry(), try_start(&mut queue, now)), (None, Some(0)));
         queue.finish(&job, JobOutcome::Done, now);
         assert_eq!(try_start(&mut queue, now), Some(0));
+    }
+
+    #[test]
+    fn many_failing_jobs_pause_only_their_shard_and_keep_their_failure_counts() {
+        let (mut queue, now) = (RetryQueue::default(), Instant::now());
+        let job = |to| DispatchJob::Send(ShardId(1), ShardId(to));
+        let mut started = 0;
+        while started < 10_000 && queue.has_capacity(ShardId(1)) {
+            queue.try_start(job(started), now).unwrap();
+            queue.finish(&job(started), JobOutcome::Failed(2), now);
+            started += 1;
+        }
+        assert_eq!(usize::from(started), MAX_WAITING_PER_SHARD);
+        assert!(queue.has_capacity(ShardId(2)));
+        let (retry_at, shard) = queue.next_retry().unwrap();
+        queue.on_scan_started(shard, retry_at);
+        assert!(queue.has_capacity(shard));
+        assert_eq!(queue.try_start(job(0), retry_at), Some((job(0), 2)));
     }
 }
