@@ -137,11 +137,6 @@ pub(crate) const EPHEMERAL_FORWARDED_TOTAL: &str =
 /// because a queue was full.
 pub(crate) const EPHEMERAL_DROPPED_TOTAL: &str =
     "heliograph_cluster_ephemeral_frames_dropped_total";
-/// Name of the counter of API key lookups that this node served from its cache.
-pub(crate) const KEY_HITS_TOTAL: &str = "heliograph_cluster_key_lease_hits_total";
-/// Name of the counter of API key lookups that missed this node's cache and needed a request to the
-/// shard that stores the key.
-pub(crate) const KEY_MISSES_TOTAL: &str = "heliograph_cluster_key_lease_misses_total";
 /// Name of the counter of resume tickets that this node issued while it was draining. A client
 /// presents the ticket when it reconnects to another node.
 pub(crate) const TICKETS_ISSUED_TOTAL: &str = "heliograph_cluster_tickets_issued_total";
@@ -248,12 +243,6 @@ pub const COUNTERS: &[(&str, &str)] = &[
     (
         EPHEMERAL_DROPPED_TOTAL,
         "Ephemeral frames (client data that is never stored) dropped because a queue was full",
-    ),
-    (KEY_HITS_TOTAL, "API key lookups served from this node's cache"),
-    (
-        KEY_MISSES_TOTAL,
-        "API key lookups that missed this node's cache and needed a request to the shard that \
-         stores the key",
     ),
     (TICKETS_ISSUED_TOTAL, "Resume tickets issued to clients while this node was draining"),
     (

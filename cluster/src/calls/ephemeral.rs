@@ -4,16 +4,17 @@
 //! the list of those nodes from the shard's leader and caches it. The list is refreshed after 1 s,
 //! or when a node reports that the recipient has disconnected. Frames may be dropped under load.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use heliograph_cache::TableSpec;
 use heliograph_cluster_api::{EphemeralFrame, EphemeralOutcome, RelayError};
 use heliograph_transport::NodeId;
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::OnceCell, time::Instant};
 
 use crate::{
+    devices::cache::DeviceCache,
     leader::{Leader, led_shards::LeaderResult, notifier::RelayNotice},
     machine::queries,
     mailbox::fingerprint,
@@ -28,9 +29,9 @@ use crate::{
 const LOCATION_TTL: Duration = Duration::from_secs(1);
 /// Time for which a recipient is cached as offline.
 const OFFLINE_TTL: Duration = Duration::from_millis(250);
-/// Capacity of the location cache. A full cache is cleared, which costs one extra lookup per
-/// recipient.
-const MAX_CACHED_RECIPIENTS: usize = 65_536;
+/// Size of the location cache. Only the entries of calls in progress are useful.
+const LOCATION_CACHE: TableSpec =
+    TableSpec { name: "call_locations", memory_divisor: 1024, entry_bytes: 224 };
 
 /// Finds the nodes that hold a device's connections.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -91,12 +92,12 @@ pub(crate) struct EphemeralRouter {
     router: Arc<ShardRouter>,
     /// Cache of the nodes to which each recipient is connected. The key also includes a hash of the
     /// sender's id, because a recipient may block some senders.
-    cache: Mutex<BTreeMap<(MailboxKey, u64), Arc<LocationEntry>>>,
+    cache: DeviceCache<(MailboxKey, u64), Arc<LocationEntry>>,
 }
 
 impl EphemeralRouter {
     pub(crate) fn new(router: Arc<ShardRouter>) -> Self {
-        Self { router, cache: Mutex::default() }
+        Self { router, cache: DeviceCache::new(LOCATION_CACHE, |(mailbox, _), _| *mailbox) }
     }
 
     /// Forwards a frame of live data, such as call audio, to the recipient's connections.
@@ -154,27 +155,15 @@ impl EphemeralRouter {
 
     /// Removes all cached locations of a recipient.
     pub(crate) fn invalidate(&self, mailbox: &MailboxKey) {
-        let mut cache = self.cache.lock();
-        let keys: Vec<_> =
-            cache.range((*mailbox, 0)..=(*mailbox, u64::MAX)).map(|(key, _)| *key).collect();
-        for key in keys {
-            cache.remove(&key);
-        }
+        self.cache.invalidate(mailbox);
     }
 
     fn cache_entry(&self, key: (MailboxKey, u64)) -> Arc<LocationEntry> {
         let now = Instant::now();
-        let mut cache = self.cache.lock();
-        if let Some(cached) = cache.get(&key)
-            && cached.is_fresh(now)
-        {
-            return Arc::clone(cached);
-        }
-        if cache.len() >= MAX_CACHED_RECIPIENTS {
-            cache.clear();
-        }
-        let entry = Arc::new(LocationEntry { requested_at: now, location: OnceCell::new() });
-        cache.insert(key, Arc::clone(&entry));
-        entry
+        self.cache.get_if(&key, |cached| cached.is_fresh(now)).unwrap_or_else(|| {
+            let entry = Arc::new(LocationEntry { requested_at: now, location: OnceCell::new() });
+            self.cache.insert(key, Arc::clone(&entry), self.cache.version());
+            entry
+        })
     }
 }

@@ -3,20 +3,15 @@
 //! A node caches a key only under a lease from the leader of the key's shard. This limits how long
 //! a revoked key can remain usable.
 
-use std::{
-    collections::BTreeMap,
-    sync::atomic::{AtomicU64, Ordering},
-};
-
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use heliograph_cache::TableSpec;
 use heliograph_cluster_api::{ApiKey, DelegationToken, Env};
-use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 
-use super::credentials::KeyRecord;
+use super::{cache::DeviceCache, credentials::KeyRecord};
 use crate::{
     leader::granted_leases::Grant,
-    model::{MailboxKey, SLOT_COUNT, ShardId, Slot},
+    model::{SLOT_COUNT, ShardId, Slot},
 };
 
 /// Prefix of every API key.
@@ -26,8 +21,9 @@ const TOKEN_PREFIX: &str = "hgd1_";
 /// Length of an API key after Base64 decoding: the device's hash slot (2 bytes), the key id (8
 /// bytes) and the secret (32 bytes).
 const KEY_BYTES: usize = 42;
-/// Capacity of a node's API key cache: 10 times the connections that the node is sized for.
-const MAX_CACHED_KEYS: usize = 100_000;
+/// Size of the API key cache, which holds about 14,000 keys per GiB of memory. A miss costs only
+/// one request to the shard's leader, so the cache need not hold the keys of idle devices.
+const KEY_CACHE: TableSpec = TableSpec { name: "api_keys", memory_divisor: 256, entry_bytes: 288 };
 
 /// The decoded fields of an API key or a delegation token.
 pub(crate) struct KeyParts {
@@ -110,102 +106,27 @@ impl KeyParts {
     }
 }
 
+/// An API key in the cache. It is valid only as long as the lease under which the shard's leader
+/// returned it.
 #[derive(Clone)]
-struct CachedKey {
-    record: KeyRecord,
-    shard: ShardId,
-    grant: Grant,
+pub(crate) struct CachedKey {
+    pub(crate) record: KeyRecord,
+    pub(crate) shard: ShardId,
+    pub(crate) grant: Grant,
 }
 
-/// Cache of the API keys used on this node. A cached key is valid only as long as the lease under
-/// which the shard's leader returned it.
-#[derive(Default)]
-pub(crate) struct KeyCache {
-    entries: Mutex<BTreeMap<(Slot, u64), CachedKey>>,
-    /// Counters of API key revocations. A key uses the counter at its hash slot modulo 32. If that
-    /// counter changes while the key is being looked up, the key may have been revoked and is not
-    /// cached.
-    epochs: [AtomicU64; 32],
-}
+/// Cache of the API keys used on this node, by hash slot and key id.
+pub(crate) type KeyCache = DeviceCache<(Slot, u64), CachedKey>;
 
-impl KeyCache {
-    /// Returns the cached record of an API key, the key's shard, and the leader's lease under which
-    /// the key was cached.
-    pub(crate) fn get(&self, slot: Slot, key_id: u64) -> Option<(KeyRecord, ShardId, Grant)> {
-        let entries = self.entries.lock();
-        let cached = entries.get(&(slot, key_id))?;
-        Some((cached.record.clone(), cached.shard, cached.grant))
-    }
-
-    fn epochs(&self, slot: Slot) -> &AtomicU64 {
-        &self.epochs[usize::from(slot.0) % self.epochs.len()]
-    }
-
-    /// Returns a counter that increases whenever an API key in this hash slot is revoked. Read the
-    /// counter before looking up a key, and pass the value to `insert`.
-    pub(crate) fn revocation_epoch(&self, slot: Slot) -> u64 {
-        self.epochs(slot).load(Ordering::Acquire)
-    }
-
-    /// Caches an API key, unless a revocation may have occurred while the key was looked up.
-    /// `revocation_epoch` is the value of the revocation counter before the lookup.
-    ///
-    /// If the cache is full, keys whose lease is no longer valid are evicted first.
-    pub(crate) fn insert(
-        &self,
-        (slot, key_id): (Slot, u64),
-        record: KeyRecord,
-        (shard, grant): (ShardId, Grant),
-        revocation_epoch: u64,
-        is_grant_valid: impl Fn(ShardId, Grant) -> bool,
-    ) -> CacheInsertResult {
-        let mut entries = self.entries.lock();
-        if self.epochs(slot).load(Ordering::Acquire) != revocation_epoch {
-            return CacheInsertResult::Stale;
-        }
-        if entries.len() >= MAX_CACHED_KEYS {
-            entries.retain(|_, cached| is_grant_valid(cached.shard, cached.grant));
-        }
-        if entries.len() < MAX_CACHED_KEYS {
-            entries.insert((slot, key_id), CachedKey { record, shard, grant });
-        }
-        CacheInsertResult::Valid
-    }
-
-    /// Removes one of a device's keys from the cache, or all of them if `key_id` is `None`.
-    pub(crate) fn invalidate(&self, mailbox: &MailboxKey, key_id: Option<u64>) {
-        let mut entries = self.entries.lock();
-        let slot = mailbox.slot();
-        self.epochs(slot).fetch_add(1, Ordering::AcqRel);
-        match key_id {
-            Some(key_id) => drop(entries.remove(&(slot, key_id))),
-            None => {
-                let device_keys: Vec<_> = entries
-                    .range((slot, 0)..=(slot, u64::MAX))
-                    .filter(|(_, cached)| cached.record.mailbox == *mailbox)
-                    .map(|(key, _)| *key)
-                    .collect();
-                for key in device_keys {
-                    entries.remove(&key);
-                }
-            }
-        }
-    }
-}
-
-/// Whether the result of an API key lookup is safe to use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CacheInsertResult {
-    /// No API key revocation occurred while the key was looked up, so the key's record can be used.
-    Valid,
-    /// A revocation occurred during the lookup, so the lookup must be repeated.
-    Stale,
+/// Creates an empty cache of API keys.
+pub(crate) fn new_key_cache() -> KeyCache {
+    KeyCache::new(KEY_CACHE, |_, cached| cached.record.mailbox)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{DeviceId, RoutingHasher};
+    use crate::model::{DeviceId, MailboxKey};
 
     fn parts(slot: u16) -> KeyParts {
         KeyParts {
@@ -274,29 +195,23 @@ mod tests {
     }
 
     #[test]
-    fn key_fetched_before_revocation_is_not_cached() {
-        let mailbox = RoutingHasher::new([0; 32]).mailbox(&DeviceId::new("d").unwrap());
-        let record = KeyRecord {
-            device: DeviceId::new("d").unwrap(),
-            mailbox,
-            hash: [0; 32],
-            sender: Default::default(),
+    fn key_fetched_before_revocation_is_not_cached_even_in_full_cache() {
+        let (cache, device) = (new_key_cache(), DeviceId::new("d").unwrap());
+        let mailbox = |id: u64| MailboxKey(u128::from(id).to_be_bytes());
+        let insert = |id: u64, version| {
+            let (device, sender) = (device.clone(), Default::default());
+            let record = KeyRecord { device, mailbox: mailbox(id), hash: [0; 32], sender };
+            let grant = Grant { node: heliograph_transport::NodeId(1), lease: 1, term: 1 };
+            cache.insert((Slot(0), id), CachedKey { record, shard: ShardId(0), grant }, version)
         };
-        let grant = Grant { node: heliograph_transport::NodeId(1), lease: 1, term: 1 };
-        let shard_grant = (ShardId(0), grant);
-        let cache = KeyCache::default();
-        let epoch = cache.revocation_epoch(mailbox.slot());
-        let insert = |id, epoch| {
-            cache.insert((mailbox.slot(), id), record.clone(), shard_grant, epoch, |_, _| true)
-        };
-        assert_eq!(insert(1, epoch), CacheInsertResult::Valid);
-        assert_eq!(insert(2, epoch), CacheInsertResult::Valid);
-        cache.invalidate(&mailbox, Some(1));
-        assert!(cache.get(mailbox.slot(), 1).is_none());
-        assert!(cache.get(mailbox.slot(), 2).is_some());
-        assert_eq!(insert(1, epoch), CacheInsertResult::Stale);
-        assert!(cache.get(mailbox.slot(), 1).is_none());
-        cache.invalidate(&mailbox, None);
-        assert!(cache.get(mailbox.slot(), 2).is_none());
+        let is_cached = |id: &u64| cache.get_if(&(Slot(0), *id), |_| true).is_some();
+        let (before, last) = (cache.version(), 3 * KEY_CACHE.capacity() as u64);
+        assert!((1..=last).all(|id| insert(id, before)));
+        assert_eq!((1..=last).filter(is_cached).count(), KEY_CACHE.capacity());
+        assert!(is_cached(&last));
+        cache.invalidate(&mailbox(last));
+        assert!(!is_cached(&last) && is_cached(&(last - 1)));
+        assert!(!insert(last, before));
+        assert!(!is_cached(&last));
     }
 }

@@ -4,12 +4,13 @@
 //! sent a message. Each recipient must therefore be recorded as a contact before its first reply
 //! can arrive.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
+use heliograph_cache::TableSpec;
 use heliograph_cluster_api::{NewMessage, RelayError};
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::cache::DeviceCache;
 use crate::{
     machine::{ContactsChange, UpdateContacts},
     mailbox::fingerprint,
@@ -20,25 +21,25 @@ use crate::{
 /// Time for which a recorded contact is cached and not recorded again.
 const CONTACT_CACHE_TTL: Duration = Duration::from_secs(60);
 
-/// Capacity of the contact cache. A full cache is cleared, and contacts are recorded again on their
-/// next use.
-const MAX_CACHED_CONTACTS: usize = 65_536;
+/// Size of the contact cache. An evicted contact is recorded again on its next use.
+const CONTACT_CACHE: TableSpec =
+    TableSpec { name: "contacts", memory_divisor: 1024, entry_bytes: 112 };
 
 /// The contacts that this node recently approved on behalf of senders, keyed by the sender's
 /// mailbox and a hash of the recipient's device id.
-#[derive(Default)]
-pub(crate) struct ContactCache(Mutex<BTreeMap<(MailboxKey, u64), Instant>>);
+pub(crate) struct ContactCache(DeviceCache<(MailboxKey, u64), Instant>);
+
+impl Default for ContactCache {
+    fn default() -> Self {
+        Self(DeviceCache::new(CONTACT_CACHE, |(mailbox, _), _| *mailbox))
+    }
+}
 
 impl ContactCache {
     /// Removes a device's contacts from this cache. Called when the device's contact settings
     /// change.
     pub(crate) fn invalidate(&self, mailbox: &MailboxKey) {
-        let mut cache = self.0.lock();
-        let keys: Vec<_> =
-            cache.range((*mailbox, 0)..=(*mailbox, u64::MAX)).map(|(key, _)| *key).collect();
-        for key in keys {
-            cache.remove(&key);
-        }
+        self.0.invalidate(mailbox);
     }
 
     /// Records a message's recipient as a contact of the sender, so that the sender's mailbox
@@ -54,17 +55,14 @@ impl ContactCache {
         let contact = fingerprint::hash_sender(&message.recipient, &topology.settings.digest_key);
         let now = Instant::now();
         let is_cached = |cached_at: &Instant| now.duration_since(*cached_at) < CONTACT_CACHE_TTL;
-        if self.0.lock().get(&(mailbox, contact)).is_some_and(is_cached) {
+        if self.0.get_if(&(mailbox, contact), is_cached).is_some() {
             return Ok(());
         }
+        let version = self.0.version();
         let record =
             UpdateContacts { mailbox, change: ContactsChange::AutoApprove(contact), key_id: None };
         router.call(&record, deadline).await??;
-        let mut cache = self.0.lock();
-        if cache.len() >= MAX_CACHED_CONTACTS {
-            cache.clear();
-        }
-        cache.insert((mailbox, contact), now);
+        self.0.insert((mailbox, contact), now, version);
         Ok(())
     }
 }

@@ -2,18 +2,18 @@
 
 use futures_util::future::try_join_all;
 use heliograph_cluster_api::{AcceptPolicy, storage::NetworkId};
+use heliograph_storage::{self as storage, RowsRead};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::{
-    ShardHandle,
     leader::{
         Leader,
         lease_grantor::wait_for_previous_leases,
         led_shards::{LeaderError, LeaderResult, propose, storage_error},
         notifier::KeyEvent,
     },
-    machine::{ApiKeyRow, Ban, Command, CommandOutcome, queries},
+    machine::{ApiKeyRow, Ban, Calendar, Command, CommandOutcome, queries},
     model::{DeviceId, MailboxKey, Slot},
     routing::{ShardRequest, Target},
     rpc::Call,
@@ -35,9 +35,8 @@ pub(crate) struct Authenticate {
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct LeasedKey {
     pub(crate) record: KeyRecord,
-    /// Id of the lease during which the requesting node may cache the key. `None` if the node
-    /// already caches too many keys.
-    pub(crate) lease: Option<u64>,
+    /// Id of the lease during which the requesting node may cache the key.
+    pub(crate) lease: u64,
     /// The leader's term.
     pub(crate) term: u64,
 }
@@ -87,51 +86,50 @@ impl ShardRequest for Authenticate {
         let Self { boot_id, slot, key_id } = self;
         let (shard, fence) = leader.shards.require_slot_leader(slot)?;
         leader.grantor.enter_term(fence);
-        let read_key =
-            || shard.read(|rows| queries::api_key(rows, slot, key_id)).map_err(storage_error);
-        let Some(key) = read_key()? else { return Ok(None) };
-        if use_revokes_other_keys(&shard, &key.mailbox, key_id)? {
-            let command = Command::UseKey { mailbox: key.mailbox, key_id };
+        let look_up = || {
+            // Grant the lease before the read, so that any later revocation notifies the node.
+            let lease = leader.grantor.grant_lease(call.from, boot_id);
+            let calendar = shard.calendar();
+            let found = shard.read(|rows| read_key(rows, slot, key_id, &calendar));
+            found.map(|found| (lease, found)).map_err(storage_error)
+        };
+        let (mut lease, mut found) = look_up()?;
+        if let Some(FoundKey { record, is_first_use: true }) = &found {
+            let command = Command::UseKey { mailbox: record.mailbox, key_id };
             propose(&shard, command, call.deadline).await?;
+            // The first use of another key may have revoked this key in the meantime.
+            (lease, found) = look_up()?;
         }
-        leader.grantor.grant_lease(call.from, boot_id);
-        let lease = leader.leases.lock().add_key(call.from, slot, key_id, key.mailbox);
-        // Read the API key again, now that it is in the requesting node's lease. That node gets no
-        // notification of a revocation that happened between the first read and this point.
-        let Some(ApiKeyRow { device, mailbox, hash, .. }) = read_key()? else { return Ok(None) };
-        let record = KeyRecord { device, mailbox, hash, sender: sender_record(&shard, &mailbox)? };
-        Ok(Some(LeasedKey { record, lease, term: fence.term }))
+        Ok(found.map(|FoundKey { record, .. }| LeasedKey { record, lease, term: fence.term }))
     }
 }
 
-/// Returns the device's attributes that affect the messages it sends.
-fn sender_record(shard: &ShardHandle, mailbox: &MailboxKey) -> Result<SenderRecord, LeaderError> {
-    let result = shard
-        .read(|rows| Ok((queries::device(rows, mailbox)?, queries::accept_policy(rows, mailbox)?)));
-    let (device, accepts) = result.map_err(storage_error)?;
-    let registered_ms =
-        device.map_or(0, |device| shard.calendar().to_date_ms(device.registered_ms));
-    let owner = shard.read(|rows| queries::device_owner(rows, mailbox)).map_err(storage_error)?;
-    Ok(SenderRecord {
-        network: owner.map(|owner| owner.network).unwrap_or_default(),
-        registered_ms,
-        auto_approves_contacts: accepts == AcceptPolicy::Contacted,
-    })
+struct FoundKey {
+    record: KeyRecord,
+    /// Whether this use of the key must be recorded, because it may revoke other keys. This applies
+    /// to the first key that a device uses and to a key that replaces another.
+    is_first_use: bool,
 }
 
-/// Returns `true` if using this API key revokes other keys. This applies to the first key that
-/// a device uses and to a key that replaces another.
-fn use_revokes_other_keys(
-    shard: &ShardHandle,
-    mailbox: &MailboxKey,
+/// Reads an API key and the attributes of its device.
+fn read_key(
+    rows: &dyn RowsRead,
+    slot: Slot,
     key_id: u64,
-) -> Result<bool, LeaderError> {
-    let result: Result<_, heliograph_storage::Error> = shard.read(|rows| {
-        let key = queries::api_key(rows, mailbox.slot(), key_id)?;
-        Ok((queries::device(rows, mailbox)?, key.and_then(|key| key.replaces)))
-    });
-    let (device, replaces) = result.map_err(storage_error)?;
-    Ok(replaces.is_some() || device.is_some_and(|device| device.ownership.is_unused()))
+    calendar: &Calendar,
+) -> Result<Option<FoundKey>, storage::Error> {
+    let Some(key) = queries::api_key(rows, slot, key_id)? else { return Ok(None) };
+    let ApiKeyRow { device, mailbox, hash, replaces, .. } = key;
+    let row = queries::device(rows, &mailbox)?;
+    let sender = SenderRecord {
+        registered_ms: row.as_ref().map_or(0, |row| calendar.to_date_ms(row.registered_ms)),
+        auto_approves_contacts: queries::accept_policy(rows, &mailbox)? == AcceptPolicy::Contacted,
+        network: queries::device_owner(rows, &mailbox)?
+            .map(|owner| owner.network)
+            .unwrap_or_default(),
+    };
+    let is_first_use = replaces.is_some() || row.is_some_and(|row| row.ownership.is_unused());
+    Ok(Some(FoundKey { record: KeyRecord { device, mailbox, hash, sender }, is_first_use }))
 }
 
 /// Revokes one or all of a device's API keys. The leader responds once no node accepts those keys.

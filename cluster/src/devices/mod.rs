@@ -4,10 +4,12 @@
 //! - `credentials`: the requests that look up or revoke API keys.
 //! - `api_keys`, `tickets`: the formats of API keys and resume tickets, and the cache of API keys.
 //! - `contacts`, `contact_cache`: contact lists, and links between one user's devices.
+//! - `cache`: a cache from which all entries of one device can be removed.
 //! - `admin`: the requests with which operators list devices and delete a sender's messages.
 
 pub(crate) mod admin;
 pub(crate) mod api_keys;
+pub(crate) mod cache;
 pub(crate) mod contact_cache;
 pub(crate) mod contacts;
 pub(crate) mod credentials;

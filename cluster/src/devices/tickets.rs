@@ -19,9 +19,10 @@
 //! Expiry uses the target's monotonic clock, so tickets do not depend on wall clocks. A restarted
 //! target rejects all earlier tickets, so used nonces need not be persisted.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use heliograph_cache::{TableMetrics, TableSpec};
 use heliograph_cluster_api::{ResumeTicket, storage::NetworkId};
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;
@@ -44,10 +45,11 @@ const MAC_BYTES: usize = 32;
 /// Maximum length of an encoded ticket. Large enough for the longest device id, which has 128
 /// bytes.
 const MAX_TICKET_BYTES: usize = 512;
-/// Maximum number of used resume tickets that a node remembers in order to reject their reuse. The
-/// value exceeds the number of connections per node. At the limit, the node rejects further
-/// tickets, and clients use their API keys instead.
-const MAX_USED_TICKETS: usize = 131_072;
+/// Size of the table of used resume tickets, which a node remembers in order to reject their reuse.
+/// It exceeds the number of connections that fit in the node's memory. At the limit, the node
+/// rejects further tickets, and clients use their API keys instead.
+const USED_TICKETS: TableSpec =
+    TableSpec { name: "used_tickets", memory_divisor: 1024, entry_bytes: 48 };
 
 /// The device and API key that a ticket authenticates.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,12 +93,14 @@ pub(crate) struct TicketVerifier {
     node: NodeId,
     boot_id: u64,
     /// Nonces of used tickets, ordered by expiry.
-    used: Mutex<BTreeMap<(u64, [u8; 16]), ()>>,
+    used: Mutex<BTreeSet<(u64, [u8; 16])>>,
+    metrics: TableMetrics,
 }
 
 impl TicketVerifier {
     pub(crate) fn new(node: NodeId, boot_id: u64) -> Self {
-        Self { node, boot_id, used: Mutex::default() }
+        let metrics = TableMetrics::new(USED_TICKETS.name, USED_TICKETS.capacity());
+        Self { node, boot_id, used: Mutex::default(), metrics }
     }
 
     /// Redeems a ticket at the process uptime `uptime_ms`. Returns `None` if the ticket is forged,
@@ -143,8 +147,14 @@ impl TicketVerifier {
             return false;
         }
         let mut used = self.used.lock();
-        *used = used.split_off(&(uptime_ms, [0; 16]));
-        used.len() < MAX_USED_TICKETS && used.insert((expires_ms, nonce), ()).is_none()
+        while used.first().is_some_and(|(expires_ms, _)| *expires_ms < uptime_ms) {
+            used.pop_first();
+        }
+        let is_used = used.contains(&(expires_ms, nonce));
+        let is_accepted = used.len() < self.metrics.capacity() && used.insert((expires_ms, nonce));
+        self.metrics.record_lookup(is_used);
+        self.metrics.set_len(used.len());
+        is_accepted
     }
 }
 
@@ -252,5 +262,14 @@ mod tests {
             assert!(tickets.redeem(&SECRET, &ticket, later.uptime_ms).is_some());
             assert!(tickets.used.lock().len() <= 31);
         }
+    }
+
+    #[test]
+    fn full_table_forgets_no_ticket_and_has_room_after_expiry() {
+        let (tickets, capacity) = (verifier(), USED_TICKETS.capacity());
+        let consume = |nonce: &usize| tickets.consume_nonce(9, (*nonce as u128).to_be_bytes(), 0);
+        assert_eq!((0..3 * capacity).filter(consume).count(), capacity);
+        assert_eq!((0..capacity).filter(consume).count(), 0);
+        assert!(tickets.consume_nonce(20, [0; 16], 10));
     }
 }

@@ -5,6 +5,9 @@
 //! expires on that node first. Once a lease has expired on the leader, its holder is guaranteed to
 //! have stopped using it.
 //!
+//! The leader does not know which API keys a node has cached, so it notifies every lease holder of
+//! a revocation. Its memory therefore does not depend on the number of keys in use.
+//!
 //! This module does no I/O. The caller passes in the current time.
 
 use std::{
@@ -17,7 +20,7 @@ use tokio::time::Instant;
 
 use crate::{
     machine::SubscriptionId,
-    model::{MailboxKey, ShardId, Slot},
+    model::{MailboxKey, ShardId},
 };
 
 /// Time after which a node's lease on its mailbox subscriptions and cached API keys expires, unless
@@ -25,10 +28,6 @@ use crate::{
 pub(crate) const LEASE_TTL: Duration = Duration::from_secs(1);
 /// Maximum number of subscriptions per node: 10 times the connections that a node is sized for.
 const MAX_SUBSCRIPTIONS_PER_NODE: usize = 200_000;
-/// Maximum number of API keys that a leader allows one node to cache. Equal to the limit on
-/// subscriptions per node. Further keys are returned without a lease, so the node cannot cache
-/// them.
-const MAX_KEYS_PER_NODE: usize = 200_000;
 
 /// Identifies a lease that a shard's leader has granted, for its holder. A mailbox subscription or
 /// a cached API key is valid only as long as its lease.
@@ -94,25 +93,21 @@ struct Lease {
     /// renewal. A session is listed if it has not confirmed its last delivery, or if its mailbox
     /// actor has stopped.
     unconfirmed: BTreeSet<u64>,
-    keys: BTreeSet<(Slot, u64)>,
 }
 
-/// The lease that this leader has granted to each node, with the mailbox subscriptions and cached
-/// API keys that the lease keeps valid.
+/// The lease that this leader has granted to each node, with the mailbox subscriptions that the
+/// lease keeps valid.
 #[derive(Debug, Default)]
 pub(crate) struct GrantedLeases {
     nodes: BTreeMap<NodeId, Lease>,
-    // `by_mailbox` and `by_key` use tuples as keys instead of nested sets, which would take 5 times
-    // the memory. Most mailboxes have one subscription, and most API keys are cached by one node.
+    /// The set is flat, because most mailboxes have one subscription. Nested sets would take 5
+    /// times the memory.
     by_mailbox: BTreeSet<(MailboxKey, SubscriptionId)>,
-    /// The API keys that nodes may have cached. Each map key holds the API key's hash slot, its id
-    /// and the caching node. The value is the mailbox of the device that owns the API key.
-    by_key: BTreeMap<(Slot, u64, NodeId), MailboxKey>,
 }
 
 impl GrantedLeases {
     /// Renews the lease of `node` if it is still valid and belongs to the process `boot_id`.
-    /// Otherwise replaces it with a new lease with id `new_id`.
+    /// Otherwise replaces it with a new lease, whose id `new_id` returns.
     ///
     /// Returns the lease id, and the mailbox subscriptions that ended because the previous lease
     /// was replaced.
@@ -120,7 +115,7 @@ impl GrantedLeases {
         &mut self,
         node: NodeId,
         boot_id: u64,
-        new_id: u64,
+        new_id: impl FnOnce() -> u64,
         now: Instant,
     ) -> (u64, Vec<LeasedSubscription>) {
         if let Some(lease) = self.nodes.get_mut(&node)
@@ -130,17 +125,16 @@ impl GrantedLeases {
             lease.expires_at = now + LEASE_TTL;
             return (lease.id, Vec::new());
         }
-        let removed = self.remove_lease(node);
+        let (id, removed) = (new_id(), self.remove_lease(node));
         let lease = Lease {
             boot_id,
-            id: new_id,
+            id,
             expires_at: now + LEASE_TTL,
             subscriptions: BTreeMap::new(),
             unconfirmed: BTreeSet::new(),
-            keys: BTreeSet::new(),
         };
         self.nodes.insert(node, lease);
-        (new_id, removed)
+        (id, removed)
     }
 
     /// Renews the lease `id` of `node`. Returns `None` if the lease is unknown or expired.
@@ -265,13 +259,9 @@ impl GrantedLeases {
         broken
     }
 
-    /// Removes a shard's mailbox subscriptions and API keys from all leases. Called when this
-    /// node's term as the shard's leader ends. Returns the removed subscriptions.
-    pub(crate) fn remove_shard(
-        &mut self,
-        shard: ShardId,
-        is_in_shard: impl Fn(Slot) -> bool,
-    ) -> Vec<LeasedSubscription> {
+    /// Removes a shard's mailbox subscriptions from all leases. Called when this node's term as the
+    /// shard's leader ends. Returns the removed subscriptions.
+    pub(crate) fn remove_shard(&mut self, shard: ShardId) -> Vec<LeasedSubscription> {
         let mut removed = Vec::new();
         for (node, lease) in &self.nodes {
             for (session_id, subscription) in &lease.subscriptions {
@@ -283,10 +273,6 @@ impl GrantedLeases {
         }
         for leased in &removed {
             self.remove_subscription(leased.id);
-        }
-        self.by_key.retain(|(slot, ..), _| !is_in_shard(*slot));
-        for lease in self.nodes.values_mut() {
-            lease.keys.retain(|(slot, _)| !is_in_shard(*slot));
         }
         removed
     }
@@ -301,62 +287,10 @@ impl GrantedLeases {
         subscription_ids(&self.by_mailbox, mailbox).collect()
     }
 
-    /// Records that `node` may cache an API key while its lease is valid. Returns the lease id, or
-    /// `None` if the node has no lease or already caches too many keys.
-    pub(crate) fn add_key(
-        &mut self,
-        node: NodeId,
-        slot: Slot,
-        key_id: u64,
-        mailbox: MailboxKey,
-    ) -> Option<u64> {
-        let lease = self.nodes.get_mut(&node)?;
-        if lease.keys.len() >= MAX_KEYS_PER_NODE && !lease.keys.contains(&(slot, key_id)) {
-            return None;
-        }
-        lease.keys.insert((slot, key_id));
-        self.by_key.insert((slot, key_id, node), mailbox);
-        Some(lease.id)
-    }
-
-    /// Returns the nodes that must be notified about a device's API key, each with its lease id.
-    /// These are the nodes that may have cached the key, and the nodes to which the device is
-    /// connected.
-    ///
-    /// A `key_id` of `None` matches all of the device's keys.
-    pub(crate) fn holders(
-        &self,
-        mailbox: &MailboxKey,
-        key_id: Option<u64>,
-    ) -> BTreeMap<NodeId, u64> {
-        let mut nodes = self.subscribed_nodes(mailbox);
-        nodes.extend(self.leased_keys(mailbox, key_id).map(|(_, _, node)| node));
-        let lease = |node: NodeId| self.nodes.get(&node).map(|lease| (node, lease.id));
-        nodes.into_iter().filter_map(lease).collect()
-    }
-
-    /// Removes a device's revoked API keys from a node's lease.
-    pub(crate) fn remove_keys(&mut self, node: NodeId, mailbox: &MailboxKey, key_id: Option<u64>) {
-        let owned: Vec<_> = self.leased_keys(mailbox, key_id).collect();
-        for (slot, id, _) in owned.into_iter().filter(|(_, _, holder)| *holder == node) {
-            if let Some(lease) = self.nodes.get_mut(&node) {
-                lease.keys.remove(&(slot, id));
-            }
-            self.by_key.remove(&(slot, id, node));
-        }
-    }
-
-    /// Returns the API keys of a device that nodes may have cached, each with the caching node. A
-    /// `key_id` of `None` matches all of the device's keys.
-    fn leased_keys(
-        &self,
-        mailbox: &MailboxKey,
-        key_id: Option<u64>,
-    ) -> impl Iterator<Item = (Slot, u64, NodeId)> {
-        let slot = mailbox.slot();
-        let (min, max) = key_id.map_or((0, u64::MAX), |key_id| (key_id, key_id));
-        let range = (slot, min, NodeId(0))..=(slot, max, NodeId(u16::MAX));
-        self.by_key.range(range).filter(move |(_, owner)| *owner == mailbox).map(|(key, _)| *key)
+    /// Returns the nodes that hold a lease, each with its lease id. Only these nodes can have valid
+    /// subscriptions or cached API keys.
+    pub(crate) fn holders(&self) -> Vec<(NodeId, u64)> {
+        self.nodes.iter().map(|(node, lease)| (*node, lease.id)).collect()
     }
 
     /// Returns the expiry time of the lease `id` of `node`, or `None` if that lease has ended. Once
@@ -381,9 +315,6 @@ impl GrantedLeases {
     /// Removes a node's lease and returns its subscriptions.
     fn remove_lease(&mut self, node: NodeId) -> Vec<LeasedSubscription> {
         let Some(lease) = self.nodes.remove(&node) else { return Vec::new() };
-        for (slot, key_id) in &lease.keys {
-            self.by_key.remove(&(*slot, *key_id, node));
-        }
         let mut removed = Vec::with_capacity(lease.subscriptions.len());
         for (session_id, subscription) in &lease.subscriptions {
             let id = SubscriptionId { node: node.0, number: *session_id };
@@ -439,16 +370,15 @@ mod tests {
     async fn expired_lease_removes_its_subscriptions_and_keys() {
         let now = Instant::now();
         let (mut leases, phone) = (GrantedLeases::default(), mailbox("phone"));
-        assert_eq!(leases.grant(A, 5, 77, now).0, 77);
+        assert_eq!(leases.grant(A, 5, || 77, now).0, 77);
         assert_eq!(leases.add_subscription(id(A, 1), 1, phone, S), SubscribeOutcome::Added);
-        assert_eq!(leases.add_key(A, phone.slot(), 9, phone), Some(77));
         assert_eq!(leases.subscribed_nodes(&phone), BTreeSet::from([A]));
-        assert_eq!(leases.holders(&phone, Some(9)), BTreeMap::from([(A, 77)]));
+        assert_eq!(leases.holders(), [(A, 77)]);
         let expiry = now + LEASE_TTL;
         assert!(leases.remove_expired(expiry - Duration::from_millis(1)).is_empty());
         assert_eq!(ids(&leases.remove_expired(expiry)), [(1, 1)]);
         assert!(leases.subscribed_nodes(&phone).is_empty());
-        assert!(leases.holders(&phone, None).is_empty());
+        assert!(leases.holders().is_empty());
         assert_eq!(leases.renew(A, 77, &[], expiry), None);
     }
 
@@ -456,11 +386,15 @@ mod tests {
     async fn lease_renews_only_with_matching_id() {
         let now = Instant::now();
         let mut leases = GrantedLeases::default();
-        leases.grant(A, 5, 77, now);
+        leases.grant(A, 5, || 77, now);
         let later = now + LEASE_TTL - Duration::from_millis(1);
         assert_eq!(leases.renew(A, 78, &[], later), None);
         assert_eq!(leases.renew(A, 77, &[], later), Some(vec![]));
-        assert_eq!(leases.grant(A, 5, 99, later).0, 77, "the same process should keep its lease");
+        assert_eq!(
+            leases.grant(A, 5, || 99, later).0,
+            77,
+            "the same process should keep its lease"
+        );
         assert!(leases.remove_expired(now + LEASE_TTL).is_empty());
         assert_eq!(leases.renew(A, 77, &[], later + LEASE_TTL), None);
     }
@@ -469,9 +403,9 @@ mod tests {
     async fn new_boot_id_removes_previous_subscriptions() {
         let now = Instant::now();
         let (mut leases, phone) = (GrantedLeases::default(), mailbox("phone"));
-        leases.grant(A, 5, 77, now);
+        leases.grant(A, 5, || 77, now);
         leases.add_subscription(id(A, 1), 1, phone, S);
-        let (lease, removed) = leases.grant(A, 6, 78, now);
+        let (lease, removed) = leases.grant(A, 6, || 78, now);
         assert_eq!((lease, ids(&removed)), (78, vec![(1, 1)]));
         assert!(leases.subscribed_nodes(&phone).is_empty());
     }
@@ -485,7 +419,7 @@ mod tests {
             SubscribeOutcome::Full,
             "a subscription from a node without a lease should be rejected"
         );
-        leases.grant(A, 5, 77, now);
+        leases.grant(A, 5, || 77, now);
         assert_eq!(leases.add_subscription(id(A, 1), 2, phone, S), SubscribeOutcome::Added);
         assert_eq!(leases.add_subscription(id(A, 1), 2, phone, S), SubscribeOutcome::Duplicate);
         assert_eq!(leases.add_subscription(id(A, 1), 1, phone, S), SubscribeOutcome::Stale);
@@ -500,7 +434,7 @@ mod tests {
     async fn lost_delivery_is_reported_at_second_renewal() {
         let now = Instant::now();
         let (mut leases, phone) = (GrantedLeases::default(), mailbox("phone"));
-        leases.grant(A, 5, 77, now);
+        leases.grant(A, 5, || 77, now);
         leases.add_subscription(id(A, 1), 1, phone, S);
         leases.record_sent(id(A, 1), 1, 4);
         let mut renew = |received: &[(u64, u64)]| leases.renew(A, 77, received, now).unwrap();
@@ -524,7 +458,7 @@ mod tests {
     async fn stopped_mailbox_is_reported_until_holder_resubscribes() {
         let now = Instant::now();
         let (mut leases, phone) = (GrantedLeases::default(), mailbox("phone"));
-        leases.grant(A, 5, 77, now);
+        leases.grant(A, 5, || 77, now);
         leases.add_subscription(id(A, 1), 1, phone, S);
         assert_eq!(ids(&leases.on_mailbox_stopped(&phone)), [(1, 1)]);
         assert_eq!(leases.subscription_mailbox(id(A, 1), 1), None);
@@ -541,44 +475,21 @@ mod tests {
         let mut leases = GrantedLeases::default();
         let (phone, tablet) = (mailbox("phone"), mailbox("tablet"));
         assert_ne!(phone.slot(), tablet.slot());
-        leases.grant(A, 5, 77, now);
-        leases.grant(B, 6, 78, now);
+        leases.grant(A, 5, || 77, now);
+        leases.grant(B, 6, || 78, now);
         leases.add_subscription(id(A, 1), 1, phone, S);
         leases.add_subscription(id(B, 1), 1, tablet, ShardId(1));
-        leases.add_key(A, phone.slot(), 9, phone);
-        leases.add_key(A, tablet.slot(), 9, tablet);
-        let removed = leases.remove_shard(S, |slot| slot == phone.slot());
-        assert_eq!(ids(&removed), [(1, 1)]);
-        assert!(leases.holders(&phone, None).is_empty());
-        assert_eq!(leases.holders(&tablet, None), BTreeMap::from([(A, 77), (B, 78)]));
+        assert_eq!(ids(&leases.remove_shard(S)), [(1, 1)]);
+        assert!(leases.subscribed_nodes(&phone).is_empty());
+        assert_eq!(leases.subscribed_nodes(&tablet), BTreeSet::from([B]));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn key_holders_are_nodes_with_leased_key_or_subscription() {
-        let now = Instant::now();
-        let (mut leases, phone) = (GrantedLeases::default(), mailbox("phone"));
-        leases.grant(A, 5, 77, now);
-        leases.grant(B, 6, 78, now);
-        leases.add_key(A, phone.slot(), 9, phone);
-        leases.add_key(B, phone.slot(), 10, phone);
-        let other_mailbox = MailboxKey([phone.0[0]; 16]);
-        leases.add_key(B, phone.slot(), 11, other_mailbox);
-        assert_eq!(leases.holders(&phone, Some(9)), BTreeMap::from([(A, 77)]));
-        assert_eq!(
-            leases.holders(&phone, Some(11)),
-            BTreeMap::new(),
-            "an API key of another device should not match this device's mailbox"
-        );
-        assert_eq!(leases.holders(&phone, None), BTreeMap::from([(A, 77), (B, 78)]));
-        leases.remove_keys(A, &phone, Some(9));
-        assert_eq!(leases.holders(&phone, None), BTreeMap::from([(B, 78)]));
-        leases.add_subscription(id(A, 3), 1, phone, S);
-        assert_eq!(
-            leases.holders(&phone, Some(9)),
-            BTreeMap::from([(A, 77)]),
-            "a node with a subscription to the mailbox should be notified about the device's \
-             API keys"
-        );
+    async fn every_node_with_lease_is_holder_until_lease_expires() {
+        let (mut leases, now) = (GrantedLeases::default(), Instant::now());
+        leases.grant(A, 5, || 77, now);
+        leases.grant(B, 6, || 78, now);
+        assert_eq!(leases.holders(), [(A, 77), (B, 78)]);
         assert!(leases.expiry(A, 77, now).is_some());
         assert!(leases.expiry(A, 76, now).is_none());
         assert!(leases.expiry(A, 77, now + LEASE_TTL).is_none());

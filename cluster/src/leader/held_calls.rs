@@ -3,9 +3,13 @@
 //! Offers are kept only in memory, because signaling contains IP addresses and is never stored. A
 //! leader change therefore drops them, and the caller must call again.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
+use heliograph_cache::{TableMetrics, TableSpec};
 use heliograph_cluster_api::CALL_OFFER_TTL;
 use tokio::time::Instant;
 
@@ -21,8 +25,9 @@ const MAX_CALLS_PER_DEVICE: usize = 4;
 /// Maximum size of one call's held signals. An encrypted video offer has about 15 KiB and an ICE
 /// candidate less than 1 KiB. All of a device's calls together fit in a connection's send queue.
 const MAX_CALL_BYTES: usize = 64 * 1024;
-/// Maximum size of all held signals on a node, which is enough for 2,000 typical calls.
-const MAX_TOTAL_BYTES: usize = 64 * 1024 * 1024;
+/// Size of all held signals on a node, which is enough for 500 typical calls per GiB of memory.
+const HELD_CALLS: TableSpec =
+    TableSpec { name: "held_calls", memory_divisor: 64, entry_bytes: 32 * 1024 };
 /// Size that is added to each signal, so that the size limits also limit the number of signals.
 const SIGNAL_OVERHEAD_BYTES: usize = 512;
 /// Maximum number of connections for which a call remembers what they have received.
@@ -44,13 +49,24 @@ struct HeldCall {
     push_at: Option<Instant>,
     /// The earliest time for another push notification.
     repeat_at: Instant,
+    /// The time under which the call is listed in [`HeldCalls::timers`].
+    timer: Instant,
 }
 
 /// The held calls of all shards that this node leads.
-#[derive(Default)]
 pub(super) struct HeldCalls {
     calls: BTreeMap<CallKey, HeldCall>,
+    /// The time at which each call expires or may need a push notification.
+    timers: BTreeSet<(Instant, CallKey)>,
     bytes: usize,
+    metrics: TableMetrics,
+}
+
+impl Default for HeldCalls {
+    fn default() -> Self {
+        let metrics = TableMetrics::new(HELD_CALLS.name, HELD_CALLS.capacity());
+        Self { calls: BTreeMap::new(), timers: BTreeSet::new(), bytes: 0, metrics }
+    }
 }
 
 impl HeldCalls {
@@ -68,15 +84,18 @@ impl HeldCalls {
             return false;
         }
         let push_at = if is_connected { now + CONFIRM_TIMEOUT } else { now };
+        let (push_at, expires_at) = (push_at.max(repeat_at), now + CALL_OFFER_TTL);
         let call = HeldCall {
             signals: Vec::new(),
             bytes: 0,
-            expires_at: now + CALL_OFFER_TTL,
+            expires_at,
             cursors: Vec::new(),
             is_confirmed: false,
-            push_at: Some(push_at.max(repeat_at)),
+            push_at: Some(push_at),
             repeat_at,
+            timer: push_at.min(expires_at),
         };
+        self.timers.insert((call.timer, key));
         self.calls.insert(key, call);
         let is_held = self.append(&key, offer, now);
         if !is_held {
@@ -91,14 +110,14 @@ impl HeldCalls {
         let bytes = signal.len() + SIGNAL_OVERHEAD_BYTES;
         if call.expires_at <= now
             || call.bytes + bytes > MAX_CALL_BYTES
-            || self.bytes + bytes > MAX_TOTAL_BYTES
+            || self.bytes + bytes > self.metrics.capacity() * HELD_CALLS.entry_bytes
         {
             return false;
         }
         // Copy the signal, because it may be a slice that keeps a much larger buffer alive.
         call.signals.push(Bytes::copy_from_slice(signal));
         call.bytes += bytes;
-        self.bytes += bytes;
+        self.set_bytes(self.bytes + bytes);
         true
     }
 
@@ -143,13 +162,22 @@ impl HeldCalls {
 
     /// Discards a call.
     pub(super) fn remove(&mut self, key: &CallKey) {
-        self.bytes -= self.calls.remove(key).map_or(0, |call| call.bytes);
+        let Some(call) = self.calls.remove(key) else { return };
+        self.timers.remove(&(call.timer, *key));
+        self.set_bytes(self.bytes - call.bytes);
+    }
+
+    fn set_bytes(&mut self, bytes: usize) {
+        self.bytes = bytes;
+        self.metrics.set_len(bytes.div_ceil(HELD_CALLS.entry_bytes));
     }
 
     /// Discards the calls to the devices that `should_remove` selects.
     pub(super) fn remove_devices(&mut self, should_remove: impl Fn(&MailboxKey) -> bool) {
-        self.calls.retain(|(mailbox, _), _| !should_remove(mailbox));
-        self.bytes = self.calls.values().map(|call| call.bytes).sum();
+        let keys = self.calls.keys().filter(|(mailbox, _)| should_remove(mailbox));
+        for key in keys.copied().collect::<Vec<_>>() {
+            self.remove(&key);
+        }
     }
 
     /// If a call's push notification is due, returns the time at which the offer expires.
@@ -161,14 +189,18 @@ impl HeldCalls {
     /// time at which its offer expires.
     pub(super) fn tick(&mut self, now: Instant) -> Vec<(MailboxKey, Instant)> {
         let mut due = Vec::new();
-        self.calls.retain(|(mailbox, _), call| {
-            if call.expires_at <= now {
-                self.bytes -= call.bytes;
-                return false;
+        while self.timers.first().is_some_and(|(timer, _)| *timer <= now)
+            && let Some((_, key)) = self.timers.pop_first()
+        {
+            match self.calls.get_mut(&key).filter(|call| now < call.expires_at) {
+                Some(call) => {
+                    due.extend(call.take_due_push(now).map(|expires_at| (key.0, expires_at)));
+                    call.timer = call.expires_at;
+                    self.timers.insert((call.timer, key));
+                }
+                None => self.remove(&key),
             }
-            due.extend(call.take_due_push(now).map(|expires_at| (*mailbox, expires_at)));
-            true
-        });
+        }
         due
     }
 }
@@ -214,8 +246,8 @@ mod tests {
         let held = (0..2000_u128).filter(|device| {
             calls.offer((MailboxKey(device.to_be_bytes()), 7), &largest, false, now)
         });
-        assert_eq!(held.count(), MAX_TOTAL_BYTES / MAX_CALL_BYTES);
+        assert_eq!(held.count(), HELD_CALLS.capacity() * HELD_CALLS.entry_bytes / MAX_CALL_BYTES);
         assert!(calls.tick(now + CALL_OFFER_TTL).is_empty());
-        assert_eq!((calls.calls.len(), calls.bytes), (0, 0));
+        assert_eq!((calls.calls.len(), calls.timers.len(), calls.bytes), (0, 0, 0));
     }
 }

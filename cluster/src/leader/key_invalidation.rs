@@ -1,4 +1,5 @@
-//! When a device's API keys are revoked or changed, notifies the nodes that have cached those keys.
+//! When a device's API keys are revoked or changed, notifies the nodes that may have cached those
+//! keys, which are all nodes that hold a lease from this leader.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -102,7 +103,7 @@ impl KeyHolders {
         event: KeyEvent,
         deadline: Instant,
     ) -> Result<(), LeaderError> {
-        let holders = self.leases.lock().holders(&mailbox, event.key_id());
+        let holders = self.leases.lock().holders();
         let notifications = holders.into_iter().map(|(node, lease)| async move {
             self.notify_key_holder((node, lease), mailbox, event, deadline).await
         });
@@ -119,7 +120,7 @@ impl KeyHolders {
             let revoked = self.revoked_keys.next_batch().await;
             let deadline = Instant::now() + 2 * LEASE_TTL;
             let notify = revoked.into_iter().flat_map(|(mailbox, key_id)| {
-                let holders = self.leases.lock().holders(&mailbox, Some(key_id));
+                let holders = self.leases.lock().holders();
                 let this = &self;
                 holders.into_iter().map(move |(node, lease)| async move {
                     let event = KeyEvent::Revoked(Some(key_id));
@@ -159,21 +160,9 @@ impl KeyHolders {
             let request = InvalidateKeys { mailbox, event };
             if rpc::call(&*notifier.network, notifier, to, request, attempt_deadline).await.is_ok()
             {
-                self.on_holder_notified(node, &mailbox, event);
                 return NotifyResult::Confirmed;
             }
             tokio::time::sleep_until(deadline.min(Instant::now() + NOTIFY_RETRY_DELAY)).await;
-        }
-    }
-
-    /// Called when `node` confirms a notification about a device's API keys. If the keys were
-    /// revoked, records that the node no longer caches them.
-    ///
-    /// If the keys only changed, they stay in the node's lease, because the node may already have
-    /// fetched them again.
-    fn on_holder_notified(&self, node: NodeId, mailbox: &MailboxKey, event: KeyEvent) {
-        if let KeyEvent::Revoked(key_id) = event {
-            self.leases.lock().remove_keys(node, mailbox, key_id);
         }
     }
 }

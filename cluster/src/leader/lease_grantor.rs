@@ -9,9 +9,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{
-    granted_leases::{GrantedLeases, LeasedSubscription},
-    led_shards::{LeaderError, LedShards},
-    mailboxes::Mailboxes,
+    granted_leases::GrantedLeases, led_shards::LeaderError, mailboxes::Mailboxes,
     notifier::Notifier,
 };
 use crate::{Fence, model::ShardId};
@@ -33,7 +31,6 @@ struct LeaderTerm {
 /// Updates the [`GrantedLeases`]: creates and renews the leases of other nodes, and ends them when
 /// they expire or when this node's Raft term as leader ends.
 pub(crate) struct LeaseGrantor {
-    shards: Arc<LedShards>,
     leases: Arc<Mutex<GrantedLeases>>,
     notifier: Arc<Notifier>,
     mailboxes: Arc<Mailboxes>,
@@ -43,14 +40,12 @@ pub(crate) struct LeaseGrantor {
 
 impl LeaseGrantor {
     pub(super) fn new(
-        shards: &Arc<LedShards>,
         leases: &Arc<Mutex<GrantedLeases>>,
         notifier: &Arc<Notifier>,
         mailboxes: &Arc<Mailboxes>,
         env: Env,
     ) -> Self {
         Self {
-            shards: Arc::clone(shards),
             leases: Arc::clone(leases),
             notifier: Arc::clone(notifier),
             mailboxes: Arc::clone(mailboxes),
@@ -62,7 +57,7 @@ impl LeaseGrantor {
     /// Returns the time at which this node became the shard's leader in the Raft term of `fence`.
     ///
     /// The first call in each term also cleans up after earlier terms: it removes the shard's
-    /// mailbox subscriptions and cached API keys from all leases.
+    /// mailbox subscriptions from all leases.
     pub(crate) fn enter_term(&self, fence: Fence) -> Instant {
         let mut leader_terms = self.leader_terms.lock();
         if let Some(current) = leader_terms.get(&fence.shard)
@@ -72,32 +67,26 @@ impl LeaseGrantor {
         }
         let since = Instant::now();
         leader_terms.insert(fence.shard, LeaderTerm { term: fence.term, since });
-        let revoked = self.revoke_grants(fence.shard);
+        let revoked = self.leases.lock().remove_shard(fence.shard);
         drop(leader_terms);
         self.notifier.notify_unsubscribed(revoked);
         since
     }
 
-    /// Called when this node stops leading a shard. Removes the shard's mailbox subscriptions and
-    /// cached API keys from all leases.
+    /// Called when this node stops leading a shard. Removes the shard's mailbox subscriptions from
+    /// all leases.
     pub(super) fn leave_term(&self, shard: ShardId) {
         let mut leader_terms = self.leader_terms.lock();
         if leader_terms.remove(&shard).is_some() {
-            let revoked = self.revoke_grants(shard);
+            let revoked = self.leases.lock().remove_shard(shard);
             drop(leader_terms);
             self.notifier.notify_unsubscribed(revoked);
         }
     }
 
-    fn revoke_grants(&self, shard: ShardId) -> Vec<LeasedSubscription> {
-        let topology = self.shards.topology();
-        let Some(topology) = topology else { return Vec::new() };
-        self.leases.lock().remove_shard(shard, |slot| topology.shard_of(slot) == shard)
-    }
-
     /// Creates or renews a node's lease, and ends any subscriptions left from its previous lease.
     pub(crate) fn grant_lease(&self, node: NodeId, boot_id: u64) -> u64 {
-        let new_id = self.env.random_u64();
+        let new_id = || self.env.random_u64();
         let (lease, revoked) = self.leases.lock().grant(node, boot_id, new_id, Instant::now());
         for leased in revoked {
             self.mailboxes.unsubscribe(&leased);

@@ -21,6 +21,7 @@ use crate::{
         event::{Deliver, MailboxEvent},
         fingerprint,
         handle::{MailboxHandle, MailboxHost, PassivatedMailbox, TrySendError},
+        idle_budget::{IdleBudget, IdlePermit},
         registry::{MailboxRegistry, MailboxWatcher},
     },
     model::{DeviceId, MailboxKey, MessageId, ShardId},
@@ -33,6 +34,7 @@ pub(crate) struct Mailboxes {
     leases: Arc<Mutex<GrantedLeases>>,
     notifier: Arc<Notifier>,
     push_triggers: Arc<PushTriggers>,
+    idle_budget: Arc<IdleBudget>,
     weak_self: Weak<Self>,
 }
 
@@ -50,6 +52,7 @@ impl Mailboxes {
             leases: Arc::clone(leases),
             notifier: Arc::clone(notifier),
             push_triggers: Arc::clone(push_triggers),
+            idle_budget: Arc::default(),
             weak_self: Weak::clone(weak_self),
         });
         let watcher: Weak<Self> = Arc::downgrade(&mailboxes);
@@ -159,6 +162,10 @@ impl MailboxHost for Mailboxes {
 
     fn activate(&self, handle: &Arc<MailboxHandle>, passivated: Box<PassivatedMailbox>) {
         self.registry.reactivate(handle, passivated);
+    }
+
+    fn try_stay_idle(&self) -> Option<IdlePermit> {
+        self.idle_budget.try_acquire()
     }
 }
 

@@ -2,7 +2,7 @@
 //! shard requests work on one [`Leader`], which has these parts:
 //!
 //! - `led_shards` checks leadership and proposes commands.
-//! - `granted_leases` records each node's subscriptions and cached API keys, and `lease_grantor`
+//! - `granted_leases` records each node's lease and subscriptions, and `lease_grantor`
 //!   creates and ends those leases.
 //! - `mailboxes` runs the mailbox actors.
 //! - `notifier` and `key_invalidation` send notices and key revocations to other nodes.
@@ -12,9 +12,8 @@
 //! - `write_queue`, `watch_registry` and `dispatch_signal` lock, watch and wake entities.
 //!
 //! A leader acts only under a valid leader lease ([`crate::ShardHandle::fence`]). When this node
-//! stops leading a shard, it discards the shard's mailbox subscriptions and API key leases. Other
-//! nodes learn of that from a new Raft term, a lease renewal or a notice. They then resubscribe at
-//! the next leader.
+//! stops leading a shard, it discards the shard's mailbox subscriptions. Other nodes learn of that
+//! from a new Raft term, a lease renewal or a notice. They then resubscribe at the next leader.
 
 mod call_forwarder;
 pub(crate) mod dispatch_signal;
@@ -84,7 +83,7 @@ impl Leader {
         let push_triggers = Arc::new(PushTriggers::new(&shards, &leases));
         let mailboxes = Mailboxes::start(&shards, &leases, &notifier, &push_triggers);
         Arc::new(Self {
-            grantor: LeaseGrantor::new(&shards, &leases, &notifier, &mailboxes, env),
+            grantor: LeaseGrantor::new(&leases, &notifier, &mailboxes, env),
             key_holders: Arc::new(KeyHolders::new(&shards, &leases, &notifier)),
             calls: CallForwarder::new(&shards, &leases, &notifier, &push_triggers),
             quotas: Arc::new(SenderQuotas::new(&shards, &notifier)),
@@ -114,13 +113,15 @@ impl Leader {
     }
 
     /// Periodically removes the subscription leases and entity watches that other nodes did not
-    /// renew, and runs the timers of held calls. Runs until the future is dropped.
+    /// renew, and the expired write locks. Also runs the timers of held calls. Runs until the
+    /// future is dropped.
     async fn run_lease_sweeper(self: Arc<Self>) {
         loop {
             tokio::time::sleep(LEASE_SWEEP_INTERVAL).await;
             self.grantor.remove_expired();
             self.calls.on_tick();
             self.watch_registry.remove_expired(Instant::now());
+            self.write_queue.remove_expired(Instant::now());
         }
     }
 }

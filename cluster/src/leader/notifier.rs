@@ -109,15 +109,6 @@ pub(crate) enum KeyEvent {
     Changed,
 }
 
-impl KeyEvent {
-    pub(super) fn key_id(self) -> Option<u64> {
-        match self {
-            Self::Revoked(key_id) => key_id,
-            Self::Changed => None,
-        }
-    }
-}
-
 /// Receives the notices and key events that are addressed to this node.
 pub(crate) trait NoticeSink: Send + Sync + 'static {
     /// Handles a notice from node `from`.

@@ -8,11 +8,13 @@
 //! queue and sends the notification.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    hash::BuildHasherDefault,
     sync::Arc,
     time::Duration,
 };
 
+use heliograph_cache::{LimitTable, TableMetrics, TableSpec};
 use heliograph_cluster_api::{WakeReason, WakeUp};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
@@ -22,7 +24,8 @@ use crate::{
     RaftRole, ShardHandle,
     machine::queries,
     mailbox::event::MessagePosition,
-    model::{MailboxKey, MailboxMap, SLOT_COUNT, ShardId, Slot},
+    model::{MailboxKey, MailboxKeyHasher, MailboxMap, SLOT_COUNT, ShardId, Slot},
+    raft::spawn_blocking,
 };
 
 /// Time for which a connected device may leave a message unconfirmed before it is notified. A round
@@ -47,6 +50,19 @@ const RATE_LIMIT_BURST: u32 = 10;
 /// next message for an affected device requests a notification again.
 const MAX_PENDING_TRIGGERS: usize = 65_536;
 
+/// Size of the table of devices that were notified in the last [`REPEAT_INTERVAL`]. A full table
+/// forgets a device that is far from its rate limit, which may then be notified once too often.
+const HISTORY: TableSpec = TableSpec { name: "push_history", memory_divisor: 512, entry_bytes: 56 };
+
+/// Size of the table of rate limits for calls, which are much rarer than messages.
+const CALL_RATE_LIMITS: TableSpec =
+    TableSpec { name: "push_call_limits", memory_divisor: 2048, entry_bytes: 32 };
+
+/// Size of the queue of postponed notifications. If it is full, a device's next message or the next
+/// search of its shard requests the notification again.
+const DEFERRED: TableSpec =
+    TableSpec { name: "push_deferred", memory_divisor: 512, entry_bytes: 56 };
+
 /// Time that a new leader waits before it searches its shard for devices that need a push
 /// notification. Devices that are online resubscribe within this time, so they are not notified.
 const SCAN_DELAY: Duration = Duration::from_secs(30);
@@ -55,6 +71,17 @@ const SCAN_DELAY: Duration = Duration::from_secs(30);
 /// phone that is switched off for longer needs a new notification.
 const SCAN_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// Pause after searching one slot, as a multiple of the time that it took. This limits the searches
+/// of all shards together to 10% of a CPU core.
+const SCAN_THROTTLE_FACTOR: u32 = 9;
+
+/// Further pause for each device that the search has found. At 200 notifications per second, the
+/// search does not outrun a push service.
+const SCAN_PAUSE_PER_DEVICE: Duration = Duration::from_millis(5);
+
+/// A table of limits by mailbox. Its hasher has no random seed, so simulations are reproducible.
+type MailboxLimits<V> = LimitTable<V, BuildHasherDefault<MailboxKeyHasher>>;
+
 /// Rate-limited queue of the devices that need a push notification.
 #[derive(Default)]
 pub(crate) struct TriggerQueue {
@@ -62,15 +89,18 @@ pub(crate) struct TriggerQueue {
     notify: Notify,
 }
 
-#[derive(Default)]
 struct State {
-    history: MailboxMap<TriggerHistory>,
+    history: MailboxLimits<TriggerHistory>,
+    /// The number of times that this node has become the leader of each slot.
+    elections: BTreeMap<Slot, u32>,
     ready: VecDeque<MailboxKey>,
     /// Push notifications that were postponed, ordered by the time at which they are due.
     deferred: BTreeSet<(Instant, MailboxKey)>,
-    /// Shards that must be searched for devices that need a push notification, each with the time
-    /// at which the search is due.
-    scans: BTreeSet<(Instant, ShardId)>,
+    deferred_metrics: TableMetrics,
+    /// The next step in each shard's search for devices that need a push notification.
+    scans: BTreeMap<ShardId, ScanStep>,
+    /// The end of the pause after the last step of any search.
+    scans_resume_at: Instant,
     /// The connected devices that were given messages and may not have confirmed them yet.
     unconfirmed: MailboxMap<Unconfirmed>,
     /// The time of the next check for each entry of `unconfirmed`.
@@ -78,14 +108,50 @@ struct State {
     /// The devices that must be woken for a call, each with the time at which the offer expires.
     calls: VecDeque<(MailboxKey, Instant)>,
     /// The time at which each device's rate limit for calls is fully reset.
-    call_rate_limits: MailboxMap<Instant>,
+    call_rate_limits: MailboxLimits<Instant>,
+}
+
+impl Default for State {
+    fn default() -> Self {
+        Self {
+            history: LimitTable::new(HISTORY.name, HISTORY.capacity()),
+            elections: BTreeMap::new(),
+            ready: VecDeque::new(),
+            deferred: BTreeSet::new(),
+            deferred_metrics: TableMetrics::new(DEFERRED.name, DEFERRED.capacity()),
+            scans: BTreeMap::new(),
+            scans_resume_at: Instant::now(),
+            unconfirmed: MailboxMap::default(),
+            checks: BTreeSet::new(),
+            calls: VecDeque::new(),
+            call_rate_limits: LimitTable::new(CALL_RATE_LIMITS.name, CALL_RATE_LIMITS.capacity()),
+        }
+    }
 }
 
 impl State {
     fn defer(&mut self, until: Instant, mailbox: MailboxKey) {
-        if self.deferred.len() < MAX_PENDING_TRIGGERS {
+        if self.deferred.len() < self.deferred_metrics.capacity() {
             self.deferred.insert((until, mailbox));
+            self.deferred_metrics.set_len(self.deferred.len());
         }
+    }
+
+    fn election(&self, mailbox: &MailboxKey) -> u32 {
+        self.elections.get(&mailbox.slot()).copied().unwrap_or(0)
+    }
+
+    fn history(&self, mailbox: &MailboxKey) -> Option<TriggerHistory> {
+        let mut entry = self.history.get(self.history.hash(mailbox))?;
+        // The device may have read its mailbox while another node was the leader.
+        entry.has_fetched |= entry.election != self.election(mailbox);
+        Some(entry)
+    }
+
+    /// Returns the earliest step of any search, and the time at which it may run.
+    fn next_scan(&self) -> Option<(Instant, ShardId, ScanStep)> {
+        let (shard, step) = self.scans.iter().min_by_key(|(_, step)| step.due)?;
+        Some((step.due.max(self.scans_resume_at), *shard, *step))
     }
 
     /// Removes and returns a connected device that has been silent for [`CONFIRM_TIMEOUT`].
@@ -101,6 +167,21 @@ impl State {
             self.checks.insert((due, mailbox));
         }
         None
+    }
+}
+
+/// The position of a shard's search, which reads one slot per step.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct ScanStep {
+    due: Instant,
+    /// The step reads the shard's first slot from this one onward.
+    from: Slot,
+}
+
+impl ScanStep {
+    /// Returns the first step of a search that starts after `delay`.
+    fn first(delay: Duration) -> Self {
+        Self { due: Instant::now() + delay, from: Slot(0) }
     }
 }
 
@@ -126,6 +207,21 @@ struct TriggerHistory {
     /// The time at which the device's rate limit for push notifications is fully reset. Each
     /// notification moves this time later by [`RATE_LIMIT_INTERVAL`].
     rate_limit_at: Instant,
+    /// The value of [`State::elections`] for the device's slot at the time of the notification.
+    election: u32,
+}
+
+impl TriggerHistory {
+    /// Returns 0 if the entry has no effect anymore. Otherwise the result is higher for a device
+    /// that is closer to its rate limit.
+    fn importance(&self, now: Instant) -> u64 {
+        let is_recent = now < self.triggered_at + REPEAT_INTERVAL;
+        u64::from(is_recent) + millis_until(self.rate_limit_at, now)
+    }
+}
+
+fn millis_until(time: Instant, now: Instant) -> u64 {
+    time.duration_since(now).as_millis() as u64
 }
 
 impl TriggerQueue {
@@ -133,7 +229,7 @@ impl TriggerQueue {
     /// have been notified of its pending messages.
     fn trigger(&self, mailbox: MailboxKey, is_new: bool) {
         let (now, mut state) = (Instant::now(), self.state.lock());
-        let previous = state.history.get(&mailbox).copied();
+        let previous = state.history(&mailbox);
         let is_recent = previous.is_some_and(|entry| {
             now < entry.triggered_at + REPEAT_INTERVAL && !(is_new && entry.has_fetched)
         });
@@ -151,13 +247,10 @@ impl TriggerQueue {
         } else if rate_limit_at > now + RATE_LIMIT_INTERVAL * RATE_LIMIT_BURST {
             state.defer(rate_limit_at - RATE_LIMIT_INTERVAL * RATE_LIMIT_BURST, mailbox);
         } else {
-            if state.history.len() >= MAX_PENDING_TRIGGERS {
-                state.history.retain(|_, entry| now < entry.triggered_at + REPEAT_INTERVAL);
-            }
-            state.history.insert(
-                mailbox,
-                TriggerHistory { triggered_at: now, has_fetched: false, rate_limit_at },
-            );
+            let (key, election) = (state.history.hash(mailbox), state.election(&mailbox));
+            let entry =
+                TriggerHistory { triggered_at: now, has_fetched: false, rate_limit_at, election };
+            state.history.update(key, entry, |old| old.importance(now), |old| *old = entry);
             state.ready.push_back(mailbox);
         }
         drop(state);
@@ -167,17 +260,16 @@ impl TriggerQueue {
     /// Requests a push notification for a call whose offer expires at `expires_at`.
     pub(super) fn trigger_call(&self, mailbox: MailboxKey, expires_at: Instant) {
         let (now, mut state) = (Instant::now(), self.state.lock());
-        let previous = state.call_rate_limits.get(&mailbox).copied();
+        let key = state.call_rate_limits.hash(mailbox);
+        let previous = state.call_rate_limits.get(key);
         let rate_limit_at = previous.map_or(now, |at| at.max(now)) + RATE_LIMIT_INTERVAL;
         if rate_limit_at > now + RATE_LIMIT_INTERVAL * RATE_LIMIT_BURST
             || state.calls.len() >= MAX_PENDING_TRIGGERS
         {
             return;
         }
-        if state.call_rate_limits.len() >= MAX_PENDING_TRIGGERS {
-            state.call_rate_limits.retain(|_, at| now < *at);
-        }
-        state.call_rate_limits.insert(mailbox, rate_limit_at);
+        let importance = |at: &Instant| millis_until(*at, now);
+        state.call_rate_limits.update(key, now, importance, |at| *at = rate_limit_at);
         state.calls.push_back((mailbox, expires_at));
         drop(state);
         self.notify.notify_one();
@@ -215,21 +307,39 @@ impl TriggerQueue {
     /// a new message may trigger another push notification.
     pub(crate) fn on_mailbox_read(&self, mailbox: &MailboxKey) {
         let mut state = self.state.lock();
-        if let Some(entry) = state.history.get_mut(mailbox) {
-            entry.has_fetched = true;
-        }
+        state
+            .history
+            .update_existing(state.history.hash(mailbox), |entry| entry.has_fetched = true);
         if let Some(entry) = state.unconfirmed.get_mut(mailbox) {
             (entry.silent_since, entry.has_responded) = (Instant::now(), true);
         }
     }
 
-    /// Schedules a search of a shard for devices that need a push notification.
-    fn schedule_scan(&self, shard: ShardId, delay: Duration) {
+    /// Records that this node has become the leader of `slots`, and schedules a search of their
+    /// shard.
+    fn on_elected(&self, shard: ShardId, slots: &[Slot]) {
         let mut state = self.state.lock();
-        state.scans.retain(|(_, queued)| *queued != shard);
-        state.scans.insert((Instant::now() + delay, shard));
+        slots.iter().for_each(|slot| *state.elections.entry(*slot).or_default() += 1);
+        state.scans.insert(shard, ScanStep::first(SCAN_DELAY));
         drop(state);
         self.notify.notify_one();
+    }
+
+    /// Replaces a search's `finished` step, unless an election has restarted the search meanwhile.
+    /// No search continues before `pause` has passed.
+    fn finish_step(
+        &self,
+        shard: ShardId,
+        finished: ScanStep,
+        next: Option<ScanStep>,
+        pause: Duration,
+    ) {
+        let mut state = self.state.lock();
+        state.scans_resume_at = Instant::now() + pause;
+        if state.scans.get(&shard) == Some(&finished) {
+            state.scans.remove(&shard);
+            state.scans.extend(next.map(|next| (shard, next)));
+        }
     }
 
     fn next(&self) -> NextAction {
@@ -247,17 +357,17 @@ impl TriggerQueue {
         if state.deferred.first().is_some_and(|(due, _)| *due <= now)
             && let Some((_, mailbox)) = state.deferred.pop_first()
         {
+            state.deferred_metrics.set_len(state.deferred.len());
             return NextAction::Deferred(mailbox);
         }
-        if state.scans.first().is_some_and(|(due, _)| *due <= now)
-            && let Some((_, shard)) = state.scans.pop_first()
-        {
-            return NextAction::Scan(shard);
+        let scan = state.next_scan();
+        if let Some((_, shard, step)) = scan.filter(|(due, ..)| *due <= now) {
+            return NextAction::Scan(shard, step);
         }
         let due = [
             state.checks.first().map(|(due, _)| *due),
             state.deferred.first().map(|(due, _)| *due),
-            state.scans.first().map(|(due, _)| *due),
+            scan.map(|(due, ..)| due),
         ];
         NextAction::Wait(due.into_iter().flatten().min())
     }
@@ -270,7 +380,7 @@ enum NextAction {
     Silent(MailboxKey, Unconfirmed),
     /// A postponed push notification for this mailbox is now due.
     Deferred(MailboxKey),
-    Scan(ShardId),
+    Scan(ShardId, ScanStep),
     Wait(Option<Instant>),
 }
 
@@ -315,17 +425,21 @@ impl PushTriggers {
     /// Prepares for a shard whose leader this node has just become. A search of the shard finds the
     /// push notifications that the previous leader did not send.
     pub(super) fn on_elected(&self, shard: ShardId) {
-        for (mailbox, entry) in &mut self.queue.state.lock().history {
-            // A device may have read its mailbox while another node was the leader.
-            entry.has_fetched |= self.shards.shard_of(mailbox.slot()) == Ok(shard);
-        }
-        self.queue.schedule_scan(shard, SCAN_DELAY);
+        self.queue.on_elected(shard, &self.slots(shard, Slot(0)).collect::<Vec<_>>());
+    }
+
+    /// Returns the slots of a shard, starting at `from`.
+    fn slots(&self, shard: ShardId, from: Slot) -> impl Iterator<Item = Slot> {
+        let topology = self.shards.topology();
+        (from.0..SLOT_COUNT).map(Slot).filter(move |slot| {
+            topology.as_ref().is_some_and(|topology| topology.shard_of(*slot) == shard)
+        })
     }
 
     /// Returns `true` if the device has pending messages, and has not read its mailbox since its
     /// last push notification.
     pub(crate) fn is_unfetched(&self, mailbox: &MailboxKey) -> bool {
-        let entry = self.queue.state.lock().history.get(mailbox).copied();
+        let entry = self.queue.state.lock().history(mailbox);
         entry.is_none_or(|entry| !entry.has_fetched) && self.needs_push(mailbox)
     }
 
@@ -394,8 +508,9 @@ impl PushTriggers {
                     if self.needs_push(&mailbox) {
                         self.trigger_unless_confirmed(mailbox, true);
                     }
+                    tokio::task::coop::consume_budget().await;
                 }
-                NextAction::Scan(shard) => self.scan_shard(shard).await,
+                NextAction::Scan(shard, step) => self.scan_slot(shard, step).await,
                 NextAction::Wait(None) => self.queue.notify.notified().await,
                 NextAction::Wait(Some(until)) => {
                     // Wait until a push notification is requested or scheduled work is due. The
@@ -406,22 +521,26 @@ impl PushTriggers {
         }
     }
 
-    async fn scan_shard(&self, shard: ShardId) {
-        let Some(handle) = self.led_replica(shard) else { return };
-        self.queue.schedule_scan(shard, SCAN_INTERVAL);
-        for slot in (0..SLOT_COUNT).map(Slot) {
-            if self.shards.shard_of(slot) != Ok(shard) {
-                continue;
-            }
-            let mailboxes = handle.read(|rows| queries::mailboxes_needing_push(rows, slot));
-            mailboxes
-                .unwrap_or_default()
-                .into_iter()
-                .for_each(|mailbox| self.trigger_unless_confirmed(mailbox, false));
-            // A shard has hundreds of hash slots to search, so yield after each slot to let other
-            // tasks run.
-            tokio::task::yield_now().await;
-        }
+    /// Searches one slot. Calls and new messages are served between two slots.
+    async fn scan_slot(&self, shard: ShardId, step: ScanStep) {
+        let Some(handle) = self.led_replica(shard) else {
+            return self.queue.finish_step(shard, step, None, Duration::ZERO);
+        };
+        let Some(slot) = self.slots(shard, step.from).next() else {
+            let next = ScanStep::first(SCAN_INTERVAL);
+            return self.queue.finish_step(shard, step, Some(next), Duration::ZERO);
+        };
+        let started = Instant::now();
+        let search = move || handle.read(|rows| queries::mailboxes_needing_push(rows, slot));
+        // Ignore read errors here, because storage failures are reported elsewhere.
+        let found = spawn_blocking(search).await.unwrap_or_default();
+        let pause =
+            started.elapsed() * SCAN_THROTTLE_FACTOR + SCAN_PAUSE_PER_DEVICE * found.len() as u32;
+        found.into_iter().for_each(|mailbox| self.trigger_unless_confirmed(mailbox, false));
+        let next = ScanStep { from: Slot(slot.0 + 1), ..step };
+        self.queue.finish_step(shard, step, Some(next), pause);
+        // A simulation reads the slot on this thread and without a pause, so let other tasks run.
+        tokio::task::yield_now().await;
     }
 }
 
@@ -500,5 +619,47 @@ mod tests {
             assert!(matches!(triggers.next(), NextAction::Call(..)));
         }
         assert!(matches!(triggers.next(), NextAction::Mailbox(_)));
+    }
+
+    /// Requests a notification for a message and for a call. Returns the number that are sent.
+    fn count_pushes(triggers: &TriggerQueue, device: u128) -> usize {
+        let mailbox = MailboxKey((device << 64).to_le_bytes());
+        triggers.trigger(mailbox, true);
+        triggers.on_mailbox_read(&mailbox);
+        triggers.trigger_call(mailbox, Instant::now());
+        (0..3).take_while(|_| !matches!(triggers.next(), NextAction::Wait(_))).count()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn full_tables_keep_exhausted_limits_and_admit_new_devices() {
+        let triggers = TriggerQueue::default();
+        let allowed: usize = (0..100).map(|_| count_pushes(&triggers, 0)).sum();
+        assert_eq!(allowed, 2 * RATE_LIMIT_BURST as usize);
+        let devices = 3 * HISTORY.capacity() as u128;
+        assert!((1..devices).all(|device| count_pushes(&triggers, device) == 2));
+        assert_eq!(count_pushes(&triggers, 0), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn postponed_notifications_are_bounded() {
+        let mut state = State::default();
+        for device in 0..3 * DEFERRED.capacity() as u128 {
+            state.defer(Instant::now(), MailboxKey(device.to_be_bytes()));
+        }
+        assert_eq!(state.deferred.len(), DEFERRED.capacity());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn election_allows_another_push_only_in_its_slots() {
+        let (triggers, phones) =
+            (TriggerQueue::default(), [1, 2].map(|byte| MailboxKey([byte; 16])));
+        let is_pushed = |phone| {
+            triggers.trigger(phone, true);
+            matches!(triggers.next(), NextAction::Mailbox(_))
+        };
+        assert_eq!(phones.map(is_pushed), [true, true]);
+        triggers.on_elected(ShardId(0), &[phones[0].slot()]);
+        assert_eq!(phones.map(is_pushed), [true, false]);
+        assert_eq!(phones.map(is_pushed), [false, false]);
     }
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use heliograph_cluster_api::{DeliveryWindow, Env};
+use heliograph_cluster_api::{DeliveryWindow, Env, WakeReason};
 use heliograph_storage::{self as storage, MemoryRows, RowsRead};
 use heliograph_tasks::Supervisor;
 use heliograph_transport::{BoxFuture, NodeId, SimFabric};
@@ -25,15 +25,16 @@ use crate::{
     ClusterSettings, Fence, Leadership, LocalShards, Placement, ProposeError, RaftRole,
     ShardHandle, ShardObserver, Topology,
     calls::ephemeral::LocateRecipient,
-    devices::registration::KeyStatus,
+    devices::{credentials::Authenticate, registration::KeyStatus},
     machine::{
-        Account, Command, CommandBatch, CommandOutcome, Effect, Enqueue, MessageOrigin, Register,
-        RegistrationRules, RemovalReason, SendOrder, ShardConfig, ShardStateMachine,
-        SubscriptionId, UsageTotals,
+        Account, Command, CommandBatch, CommandOutcome, ContactsChange, Effect, Enqueue,
+        MessageOrigin, Register, RegistrationRules, RemovalReason, SendOrder, ShardConfig,
+        ShardStateMachine, SubscriptionId, UpdateContacts, UsageTotals,
     },
     mailbox::{
         event::{Deliver, DeliveryPayload, MailboxEvent, UpdateResult},
         handle::MAX_DEFERRED_EVENTS,
+        idle_budget::IDLE_ACTORS,
     },
     messages::{
         enqueue::EnqueueResult,
@@ -94,6 +95,30 @@ mod rest {
         }
         assert_eq!(immediate, POLLS / 2);
         assert!(started.elapsed() < Duration::from_millis(9_100), "{:?}", started.elapsed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn actors_beyond_idle_budget_stop_once_their_messages_are_acknowledged() {
+        let fixture = Fixture::new().await;
+        let (leader, mailbox) = (&fixture.leader, fixture.mailbox);
+        let count_actors = async || {
+            fixture.drain_notices().await;
+            leader.mailboxes.registry.of_shard(SHARD).len()
+        };
+        for device in 0..3 * IDLE_ACTORS.capacity() as u128 {
+            assert!(receive(leader, MailboxKey(device.to_be_bytes()), 9, 0).await.is_empty());
+        }
+        assert_eq!(count_actors().await, IDLE_ACTORS.capacity());
+        fixture.send().await;
+        assert_eq!(receive(leader, mailbox, 9, 0).await, ["m0"]);
+        assert_eq!(count_actors().await, IDLE_ACTORS.capacity() + 1);
+        let items = vec![AckItem::Id(MessageId::new("m0").unwrap())];
+        assert_eq!(fixture.call(Acknowledge { mailbox, items }).await, Ok(1));
+        assert_eq!(count_actors().await, IDLE_ACTORS.capacity());
+
+        tokio::time::sleep(IDLE_PERIOD).await;
+        assert!(receive(leader, mailbox, 9, 0).await.is_empty());
+        assert_eq!(count_actors().await, 1, "stopped actors should return their permits");
     }
 
     /// A mailbox's owner can arrange for 1,000 senders to use the same message id. The recipient
@@ -277,6 +302,20 @@ impl RecordingSink {
 
 const WINDOW: DeliveryWindow = DeliveryWindow { messages: 100, bytes: 100_000 };
 
+fn registration(mailbox: MailboxKey, device: DeviceId, key_id: u64) -> Register {
+    Register {
+        mailbox,
+        device,
+        public_key: [1; 32],
+        signed: true,
+        key_id,
+        key_hash: [2; 32],
+        policy: RegistrationRules::FirstUse,
+        clears_contacts: false,
+        network: None,
+    }
+}
+
 struct Fixture {
     shard: Arc<FakeShard>,
     leader: Arc<Leader>,
@@ -315,18 +354,7 @@ impl Fixture {
         leader.notifier.set_local_sink(Arc::downgrade(&sink.unwrap_or_else(|| notices.clone())));
         shard.observer.set(Arc::downgrade(&leader)).unwrap();
         let fixture = Self { shard, leader, notices, mailbox, sent: 0.into() };
-        let register = Register {
-            mailbox,
-            device,
-            public_key: [1; 32],
-            signed: true,
-            key_id: KEY_ID,
-            key_hash: [2; 32],
-            policy: RegistrationRules::FirstUse,
-            clears_contacts: false,
-            network: None,
-        };
-        let response = fixture.call(register).await;
+        let response = fixture.call(registration(mailbox, device, KEY_ID)).await;
         assert_eq!(response, Ok(Ok(KeyStatus::Stored)));
         fixture
     }
@@ -713,4 +741,45 @@ async fn mailbox_without_subscribers_is_evicted() {
     let receive = Receive { mailbox: fixture.mailbox, limit: 9, wait_ms: 0, after: None };
     let response = fixture.call(receive).await;
     assert!(matches!(response, Ok(messages) if messages.len() == 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn lookup_of_used_key_reads_rows_once_and_makes_node_a_holder() {
+    let fixture = Fixture::new().await;
+    let request = Authenticate { boot_id: 1, slot: fixture.mailbox.slot(), key_id: KEY_ID };
+    fixture.call(request.clone()).await.unwrap().unwrap();
+    let count =
+        || [&fixture.shard.reads, &fixture.shard.applied].map(|n| n.load(Ordering::Relaxed));
+    let [reads, applied] = count();
+    let key = fixture.call(request).await.unwrap().unwrap();
+    assert_eq!(count(), [reads + 1, applied]);
+    assert_eq!(fixture.leader.leases.lock().holders(), [(LOCAL, key.lease)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn search_after_election_is_paced_and_does_not_delay_calls() {
+    const DEVICES: usize = 100;
+    let fixture = Fixture::new().await;
+    let hasher = fixture.leader.shards.topology().unwrap().key_hasher();
+    for number in 0..DEVICES {
+        let device = DeviceId::new(&format!("d{number}")).unwrap();
+        let mailbox = hasher.mailbox(&device);
+        let change = ContactsChange::SetPushEnabled(true);
+        fixture.shard.apply(Command::Register(registration(mailbox, device, 100 + number as u64)));
+        let update = UpdateContacts { mailbox, change, key_id: None };
+        fixture.shard.apply(Command::UpdateContacts(update.into()));
+        fixture.shard.apply(Command::Enqueue(Enqueue { mailbox, ..fixture.next_message() }));
+    }
+    fixture.shard.set_leadership(&fixture.leader, 2, RaftRole::Leader);
+    let triggers = &fixture.leader.push_triggers;
+    let mut woken = std::collections::BTreeSet::from([triggers.next_device_to_wake().await.device]);
+    let (started, reads) = (Instant::now(), fixture.shard.reads.load(Ordering::Relaxed));
+    assert!(reads < 1_000, "the first device should be woken before all slots are read");
+    triggers.queue.trigger_call(fixture.mailbox, started);
+    assert!(matches!(triggers.next_device_to_wake().await.reason, WakeReason::Call { .. }));
+    assert_eq!(started.elapsed(), Duration::ZERO);
+    for _ in 1..DEVICES {
+        assert!(woken.insert(triggers.next_device_to_wake().await.device));
+    }
+    assert!((400..1_000).contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
 }

@@ -20,9 +20,6 @@ const LOCK_TTL: Duration = Duration::from_millis(100);
 /// Maximum number of writers that wait for one entity's write lock. Even with this many, the last
 /// writer gets the lock within seconds.
 const MAX_WAITERS: usize = 256;
-/// When this many entity write locks are stored (about 1 MB), the expired locks that have no
-/// waiting writers are removed.
-const MAX_IDLE_LOCKS: usize = 8192;
 
 /// The write lock of one entity, with the queue of writers that wait for the lock.
 #[derive(Debug)]
@@ -84,6 +81,12 @@ impl WriteQueue {
         }
     }
 
+    /// Removes the expired locks that have no waiting writers. If this is called periodically, the
+    /// table holds only the locks of recent requests.
+    pub(crate) fn remove_expired(&self, now: Instant) {
+        self.0.lock().retain(|_, lock| !lock.waiters.is_empty() || now < lock.expires_at());
+    }
+
     /// Acquires the entity's write lock if it is available, and returns `None`. Otherwise adds the
     /// caller to the queue of waiting writers, and returns a receiver that signals when the caller
     /// gets the lock.
@@ -94,9 +97,6 @@ impl WriteQueue {
     ) -> Option<oneshot::Receiver<()>> {
         let now = Instant::now();
         let mut locks = self.0.lock();
-        if locks.len() >= MAX_IDLE_LOCKS {
-            locks.retain(|_, lock| !lock.waiters.is_empty() || now < lock.expires_at());
-        }
         let lock = match locks.entry(entity.clone()) {
             Entry::Vacant(entry) => {
                 entry.insert(EntityLock::new(cause));
@@ -197,5 +197,19 @@ mod tests {
         });
         let _waiters: Vec<_> = receivers.collect();
         assert!(!queue.acquire(&entity(), ChangeCause::Message(u64::MAX)).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn sweep_removes_only_abandoned_locks() {
+        let queue = WriteQueue::default();
+        for slot in 0..1_000 {
+            let entity = EntityAddress { slot: Slot(slot), ..entity() };
+            assert!(queue.acquire(&entity, ChangeCause::Message(0)).await);
+        }
+        let _waiter = queue.acquire_or_enqueue(&entity(), ChangeCause::Message(1));
+        queue.remove_expired(Instant::now());
+        assert_eq!(queue.0.lock().len(), 1_000);
+        queue.remove_expired(Instant::now() + LOCK_TTL);
+        assert_eq!(Vec::from_iter(queue.0.lock().keys().cloned()), [entity()]);
     }
 }

@@ -31,6 +31,7 @@ use super::{
         MailboxHandle, MailboxHost, MailboxMessage, PassivatedMailbox, RemovalPolicy,
         SubscriptionCursor,
     },
+    idle_budget::IdlePermit,
 };
 use crate::{
     RaftRole, ShardHandle,
@@ -90,6 +91,8 @@ pub(crate) struct MailboxState {
     has_traffic: bool,
     /// The timer that sends [`MailboxMessage::CheckIdle`]. It starts after the first batch.
     idle_timer: Option<AbortHandle>,
+    /// Held while the actor waits for its idle timeout without subscribers or long polls.
+    idle_permit: Option<IdlePermit>,
 }
 
 /// A fatal error in a mailbox actor. The supervisor cancels the mailbox's subscriptions, and the
@@ -153,6 +156,7 @@ impl MailboxState {
             was_active: false,
             has_traffic: false,
             idle_timer: None,
+            idle_permit: None,
         }
     }
 
@@ -161,7 +165,9 @@ impl MailboxState {
         match self.lease_state() {
             LeaseState::Held => {
                 self.process_batch()?;
-                if !self.has_traffic && self.try_passivate() {
+                let is_finished = self.is_over_idle_budget()
+                    && self.delivery.as_ref().is_none_or(DeliveryState::is_idle);
+                if (is_finished || !self.has_traffic) && self.try_passivate() {
                     myself.stop(None);
                 } else if self.idle_timer.is_none() {
                     self.start_idle_timer(myself);
@@ -214,6 +220,12 @@ impl MailboxState {
         self.subscriptions.is_empty() && self.waiters.is_empty()
     }
 
+    /// Returns `true` if the mailbox has no subscribers or long polls, and the node has too many
+    /// such actors. The actor then stops as soon as no message waits for an acknowledgement.
+    fn is_over_idle_budget(&self) -> bool {
+        self.subscriptions.is_empty() && self.waiters.is_empty() && self.idle_permit.is_none()
+    }
+
     /// Tries to stop the actor of an idle mailbox. Returns `true` if the actor must stop.
     ///
     /// A mailbox without subscribers or long polls is removed from the registry. Otherwise, if no
@@ -248,12 +260,17 @@ impl MailboxState {
                 !matches!(event, MailboxEvent::Subscribe { .. } | MailboxEvent::Unsubscribe(_));
             self.handle_event(event)?;
         }
+        let permit = self.idle_permit.take();
+        if self.subscriptions.is_empty() && self.waiters.is_empty() {
+            self.idle_permit = permit.or_else(|| self.host.try_stay_idle());
+        }
         self.handle.finish_batch(batch, self.removal_policy());
         Ok(())
     }
 
     fn removal_policy(&self) -> RemovalPolicy {
-        match self.delivery.as_ref().is_some_and(DeliveryState::has_backlog) {
+        let has_backlog = self.delivery.as_ref().is_some_and(DeliveryState::has_backlog);
+        match has_backlog || self.is_over_idle_budget() {
             true => RemovalPolicy::Wake,
             false => RemovalPolicy::Defer,
         }

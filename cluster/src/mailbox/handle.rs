@@ -6,7 +6,10 @@ use std::{collections::VecDeque, sync::Arc};
 use parking_lot::Mutex;
 use ractor::ActorRef;
 
-use super::event::{Deliver, MailboxEvent};
+use super::{
+    event::{Deliver, MailboxEvent},
+    idle_budget::IdlePermit,
+};
 use crate::{
     Fence, ShardHandle,
     machine::{PassivatedDelivery, SubscriptionId},
@@ -44,6 +47,8 @@ pub(crate) trait MailboxHost: Send + Sync + 'static {
     /// Starts a new actor from a mailbox's saved state. Called when an idle mailbox without an
     /// actor receives an event.
     fn activate(&self, handle: &Arc<MailboxHandle>, passivated: Box<PassivatedMailbox>);
+    /// Returns a permit to keep running without subscribers or long polls, if one is available.
+    fn try_stay_idle(&self) -> Option<IdlePermit>;
 }
 
 /// Messages for a mailbox actor.

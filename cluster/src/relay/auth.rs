@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::ClusterRelay;
 use crate::{
     devices::{
-        api_keys::{CacheInsertResult, KeyParts},
+        api_keys::{CachedKey, KeyParts},
         credentials::{Authenticate, KeyRecord, LeasedKey, RevokeKeys, SenderRecord},
         registration::{KeyStatus, Recover},
         tickets::{self, Bearer, TICKET_TTL},
@@ -33,8 +33,8 @@ use crate::{
 /// have 64 random bits, so even one collision is very unlikely.
 const MAX_KEY_ID_ATTEMPTS: usize = 3;
 
-/// Maximum number of attempts to look up an API key. A lookup is repeated if a key was revoked
-/// while the lookup was running.
+/// Maximum number of attempts to look up an API key. A lookup is repeated if one of the device's
+/// keys was revoked while the lookup was running.
 const MAX_AUTHENTICATE_ATTEMPTS: usize = 8;
 
 /// Returns the hash that the shard stores for a recovery code: BLAKE3 keyed with the cluster
@@ -383,30 +383,24 @@ impl ClusterRelay {
     ) -> Result<KeyRecord, RelayError> {
         let topology = self.router.topology()?;
         let SessionManager { keys, leases, boot_id, .. } = &*self.sessions;
-        if let Some((record, shard, grant)) = keys.get(slot, key_id)
-            && shard == topology.shard_of(slot)
-            && leases.is_grant_valid(shard, grant)
-        {
-            ::metrics::counter!(metrics::KEY_HITS_TOTAL).increment(1);
-            return Ok(record);
+        let is_leased = |cached: &CachedKey| {
+            cached.shard == topology.shard_of(slot)
+                && leases.is_grant_valid(cached.shard, cached.grant)
+        };
+        if let Some(cached) = keys.get_if(&(slot, key_id), is_leased) {
+            return Ok(cached.record);
         }
-        ::metrics::counter!(metrics::KEY_MISSES_TOTAL).increment(1);
         for _ in 0..MAX_AUTHENTICATE_ATTEMPTS {
-            let epoch = keys.revocation_epoch(slot);
+            let version = keys.version();
             let request = Authenticate { boot_id: *boot_id, slot, key_id };
             let Reply { response, shard, node, sent_at, .. } =
                 self.router.send(&request, None, deadline).await?;
             let LeasedKey { record, lease, term } = response.ok_or(RelayError::Unauthenticated)?;
-            let Some(lease) = lease else { return Ok(record) };
             let grant = Grant { node, lease, term };
-            if !leases.on_granted(shard, grant, sent_at) {
-                continue;
-            }
-            let is_grant_valid = |shard, grant| leases.is_grant_valid(shard, grant);
-            let shard_grant = (shard, grant);
-            let result =
-                keys.insert((slot, key_id), record.clone(), shard_grant, epoch, is_grant_valid);
-            if result == CacheInsertResult::Valid {
+            let cached = CachedKey { record: record.clone(), shard, grant };
+            if leases.on_granted(shard, grant, sent_at)
+                && keys.insert((slot, key_id), cached, version)
+            {
                 return Ok(record);
             }
         }

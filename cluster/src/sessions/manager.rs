@@ -32,7 +32,10 @@ use super::{
 };
 use crate::{
     Topology,
-    devices::{api_keys::KeyCache, contact_cache::ContactCache},
+    devices::{
+        api_keys::{KeyCache, new_key_cache},
+        contact_cache::ContactCache,
+    },
     leader::notifier::{KeyEvent, RelayNotice},
     mailbox::event::Deliver,
     membership::Membership,
@@ -64,7 +67,7 @@ pub(crate) struct SessionManager {
     pub(crate) boot_id: u64,
     pub(crate) index: Arc<SessionIndex>,
     pub(crate) leases: Arc<LeaseKeeper>,
-    pub(crate) keys: Arc<KeyCache>,
+    pub(crate) keys: KeyCache,
     pub(crate) contacts: ContactCache,
     pusher: Arc<Pusher>,
     /// Tasks that commit the remaining acknowledgements of closed connections.
@@ -97,7 +100,7 @@ impl SessionManager {
             boot_id,
             index,
             leases: Arc::new(LeaseKeeper::new(router, tasks.clone())),
-            keys: Arc::default(),
+            keys: new_key_cache(),
             contacts: ContactCache::default(),
             pusher: Arc::new(pusher),
             flush_acks: TaskTracker::new(),
@@ -325,11 +328,10 @@ impl SessionManager {
 
     /// Discards a device's cached API keys, and closes the connections of revoked keys.
     pub(crate) fn on_key_event(&self, mailbox: &MailboxKey, event: KeyEvent) {
+        self.keys.invalidate(mailbox);
         let KeyEvent::Revoked(key_id) = event else {
-            self.keys.invalidate(mailbox, None);
             return self.contacts.invalidate(mailbox);
         };
-        self.keys.invalidate(mailbox, key_id);
         for entry in self.index.sessions_for_mailbox(mailbox) {
             if key_id.is_none_or(|key_id| key_id == entry.key_id) {
                 self.index.close(&entry, CloseReason::KeyRevoked);

@@ -299,7 +299,7 @@ fn keys(calls: &mut Calls) {
     calls.routed(release, Ok(true));
     let sender = SenderRecord { registered_ms: 1, auto_approves_contacts: true, ..<_>::default() };
     let record = KeyRecord { device, mailbox, hash: [1; 32], sender };
-    let key = LeasedKey { record, lease: Some(1), term: 2 };
+    let key = LeasedKey { record, lease: 1, term: 2 };
     calls.routed(Authenticate { boot_id: 1, slot: Slot(2), key_id: 3 }, Some(key));
     calls.routed(RevokeKeys { mailbox, key_id: Some(1) }, ());
     calls.add(InvalidateKeys { mailbox, event: KeyEvent::Revoked(None) }, ());
