@@ -58,6 +58,12 @@ impl InMemoryEntities {
         Self { state: Mutex::new(state), handlers }
     }
 
+    /// Returns the number of rows that clients have read since the last call. A handler's reads
+    /// count only if [`heliograph_cluster_api::entities::Entities::deliver_message`] runs it.
+    pub fn take_rows_read(&self) -> usize {
+        std::mem::take(&mut self.state.lock().rows_read)
+    }
+
     /// Replaces a secret with a random key, as `heliograph cluster secrets replace` does.
     pub fn replace_secret(&self, name: SecretName) {
         let secrets = &mut self.state.lock().secrets;
@@ -142,6 +148,7 @@ struct State {
     /// The ids of the blobs that have been attached to a row.
     attached_blobs: BTreeSet<[u8; 16]>,
     keys_generated: u128,
+    rows_read: usize,
     secrets: Secrets,
     epoch: Epoch,
     /// Notifies all watchers when any entity changes. A watcher may therefore be notified even
@@ -240,7 +247,10 @@ impl EntityBackend for InMemoryEntities {
         _: Option<ChangeCause>,
         _: Instant,
     ) -> BoxFuture<'a, Result<EntityView, EntityError>> {
-        Box::pin(ready(Ok(self.state.lock().entity(entity).view(&ranges))))
+        let mut state = self.state.lock();
+        let view = state.entity(entity).view(&ranges);
+        state.rows_read += view.rows.len();
+        Box::pin(ready(Ok(view)))
     }
 
     fn propose<'a>(
