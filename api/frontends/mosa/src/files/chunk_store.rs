@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use heliograph_cache::{Cache, TableSpec};
 use heliograph_cluster_api::{
     ClusterServices, Env, NewMessage, QuotaCheck, Relay, RelayError,
     blobs::{BlobError, BlobService, Upload},
@@ -17,7 +18,6 @@ use heliograph_cluster_api::{
 };
 use heliograph_server::{LimitPolicy, MemoryReservation, Problem};
 use heliograph_tasks::Supervisor;
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{
@@ -41,9 +41,10 @@ const MAX_FINISH_ATTEMPTS: usize = 3;
 /// Maximum number of transactions in which one request discards an earlier upload attempt. The
 /// largest file needs 82.
 const MAX_DISCARD_STEPS: usize = 100;
-/// Capacity of the cache that maps each downloaded file to the blobs that hold its data. Each file
-/// and each blob counts as one entry. A full cache uses a few megabytes.
-const BLOB_LIST_CACHE_CAPACITY: usize = 100_000;
+/// The cache of each downloaded file's blobs. A typical file has one blob, and the largest file's
+/// entry takes about 2 MB.
+const BLOB_LISTS: TableSpec =
+    TableSpec { name: "file_blob_lists", memory_divisor: 256, entry_bytes: 200 };
 /// Maximum number of lost chunks that a node remembers. Clients retry within seconds, so a short
 /// list is enough.
 const MAX_LOST_CHUNKS: usize = 1024;
@@ -98,23 +99,13 @@ pub(crate) struct FileStore {
 /// Cache that maps each recently downloaded file to the blobs that hold its data. The key is
 /// [`rows::FileRow::etag`]. Caching helps because a complete file never changes, and clients often
 /// download it in many range requests.
-#[derive(Default)]
-pub(crate) struct BlobListCache(Mutex<VecDeque<(String, Arc<[Blob]>)>>);
+pub(crate) struct BlobListCache(Cache<String, Arc<[Blob]>>);
 
-impl BlobListCache {
-    fn get(&self, etag: &str) -> Option<Arc<[Blob]>> {
-        let entries = self.0.lock();
-        entries.iter().find(|(entries, _)| entries == etag).map(|(_, blobs)| Arc::clone(blobs))
-    }
-
-    fn insert(&self, etag: String, blobs: &Arc<[Blob]>) {
-        let mut entries = self.0.lock();
-        entries.push_back((etag, Arc::clone(blobs)));
-        while entries.iter().map(|(_, blobs)| blobs.len() + 1).sum::<usize>()
-            > BLOB_LIST_CACHE_CAPACITY
-        {
-            entries.pop_front();
-        }
+impl Default for BlobListCache {
+    fn default() -> Self {
+        Self(Cache::weighted(BLOB_LISTS, |_, blobs| {
+            BLOB_LISTS.entry_bytes - size_of::<Blob>() + size_of_val::<[Blob]>(blobs)
+        }))
     }
 }
 
@@ -123,19 +114,11 @@ impl BlobListCache {
 ///
 /// Once an HTTP response has started, the server can only abort it and cannot send an error status.
 /// When the client retries, the server finds the chunk in this list and returns an error status.
-#[derive(Default)]
-pub(crate) struct LostChunks(Mutex<VecDeque<([u8; 16], u32)>>);
+pub(crate) struct LostChunks(pub(super) Cache<([u8; 16], u32), ()>);
 
-impl LostChunks {
-    pub(super) fn list(&self) -> Vec<([u8; 16], u32)> {
-        self.0.lock().iter().copied().collect()
-    }
-
-    pub(super) fn add(&self, chunk: ([u8; 16], u32)) {
-        let mut lost_chunks = self.0.lock();
-        lost_chunks.retain(|existing| *existing != chunk);
-        lost_chunks.truncate(MAX_LOST_CHUNKS - 1);
-        lost_chunks.push_front(chunk);
+impl Default for LostChunks {
+    fn default() -> Self {
+        Self(Cache::with_capacity("file_lost_chunks", MAX_LOST_CHUNKS))
     }
 }
 
@@ -178,7 +161,7 @@ impl FileStore {
         file: &rows::FileRow,
     ) -> Result<Arc<[Blob]>, Problem> {
         let etag = file.etag(entity);
-        if let Some(cached) = self.blob_list_cache.get(&etag) {
+        if let Some(cached) = self.blob_list_cache.0.get(&etag) {
             return Ok(cached);
         }
         let found: Arc<[Blob]> =
@@ -188,7 +171,7 @@ impl FileStore {
             // file expired after the caller read the file's metadata.
             return Err(codes::NOT_FOUND.into());
         }
-        self.blob_list_cache.insert(etag, &found);
+        self.blob_list_cache.0.insert(etag, Arc::clone(&found));
         Ok(found)
     }
 
@@ -830,5 +813,21 @@ mod tests {
             let result = errors.into_iter().fold(Ok(()), prefer_retryable);
             assert!(result.unwrap_err().retry_after_seconds().is_some());
         }
+    }
+
+    #[test]
+    fn full_download_caches_admit_new_entries() {
+        let (BlobListCache(lists), LostChunks(lost)) = Default::default();
+        let blobs =
+            |count| Arc::<[Blob]>::from(vec![Blob { id: [0; 16], key: [0; 32], bytes: 1 }; count]);
+        for number in 0..4 * lists.capacity() as u32 {
+            lists.insert(number.to_string(), blobs(1));
+            lost.insert(([0; 16], number), ());
+        }
+        assert_eq!((lists.len(), lost.len()), (lists.capacity(), MAX_LOST_CHUNKS));
+        lists.insert("largest".into(), blobs(crate::files::MAX_CHUNKS as usize));
+        lost.insert(([1; 16], 0), ());
+        assert!(lists.get("largest").is_some() && lost.get(&([1; 16], 0)).is_some());
+        assert!(lists.len() < lists.capacity(), "a large file should displace several small ones");
     }
 }

@@ -82,13 +82,13 @@ impl DownloadService {
             }
         };
         let all_parts = || split_range(Arc::clone(blobs), range.clone());
-        let lost_chunks = self.file_store.lost_chunks.list();
+        let lost_chunks = &self.file_store.lost_chunks.0;
         if !lost_chunks.is_empty() {
             // An earlier download may have found that a chunk in this range is lost. Read that
             // chunk now, so that the request fails with an error status before the response starts.
             // If an operator has restored the chunk, the read succeeds and the download continues.
-            let was_lost =
-                all_parts().find(|(blob, part, _)| lost_chunks.contains(&chunk_id(blob, part)));
+            let was_lost = all_parts()
+                .find(|(blob, part, _)| lost_chunks.get(&chunk_id(blob, part)).is_some());
             read(was_lost).await?;
         }
         let first = all_parts().next();
@@ -331,7 +331,7 @@ impl Download {
                 }
                 Err(BlobError::Unavailable) if Instant::now() < deadline => {}
                 Err(BlobError::Lost) => {
-                    self.store.lost_chunks.add(chunk_id(&blob, &part));
+                    self.store.lost_chunks.0.insert(chunk_id(&blob, &part), ());
                     return Err(BodyError);
                 }
                 Err(_) => return Err(BodyError),

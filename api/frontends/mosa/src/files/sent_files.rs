@@ -118,6 +118,7 @@ impl SentFiles {
     pub(crate) async fn file_count(&self, device: &DeviceId) -> Result<u64, Problem> {
         Ok(self
             .entities
+            .for_large_entities()
             .read(&rows::usage_entity(device), self.timeout.deadline(), count_files)
             .await?)
     }
@@ -135,6 +136,7 @@ impl SentFiles {
             let op = |txn: &mut Transaction<'_>| set_banned(txn, is_banned);
             let count = self
                 .entities
+                .for_large_entities()
                 .transact(&usage, self.entities.new_idempotency_key(), deadline, op)
                 .await?;
             dropped += count;

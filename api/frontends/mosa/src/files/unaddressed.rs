@@ -2,7 +2,7 @@
 //! without a recipient. Such a file goes to the recipient of the message that has the same id.
 //!
 //! Each sender of unaddressed files has an entity that stores its recent files and messages. All
-//! nodes watch a list of these senders.
+//! nodes watch a [list of these senders](super::sender_list).
 //!
 //! The recipient of each message is stored encrypted, with a key derived from the id of the
 //! matching file. The recipient is therefore unreadable unless that file is uploaded.
@@ -19,20 +19,11 @@ use heliograph_cluster_api::{
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use serde::{Deserialize, Serialize};
 
-use crate::entity_list::scan_list;
+use super::sender_list::{ListSender, sender_list_entity};
 
-/// Kind of the one stored entity that lists all devices that upload files without naming a
-/// recipient.
-const SENDER_LIST_KIND: EntityKind = EntityKind(18);
 /// Kind of the stored entities that each hold, for one sender, the files uploaded without a
 /// recipient and the recently sent messages.
 const SENDER_UPLOADS_KIND: EntityKind = EntityKind(17);
-/// Maximum size of the list of devices that upload files without naming a recipient. When the list
-/// is full, the oldest entry is evicted. That device is listed again on its next upload.
-const MAX_LISTED_SENDERS: usize = 4_096;
-/// The cluster keeps a list of the devices that upload files without naming a recipient. This is
-/// the minimum time, in milliseconds, between two updates of one device's entry in that list.
-const RELIST_INTERVAL_MS: u64 = 24 * 60 * 60 * 1000;
 /// Maximum number of files without a recipient that are remembered per sender. The same limit
 /// applies separately to the sender's recent messages. At the limit, the oldest entry is evicted.
 pub(super) const MAX_TRACKED_PER_SENDER: usize = 100;
@@ -40,8 +31,6 @@ pub(super) const MAX_TRACKED_PER_SENDER: usize = 100;
 /// file or message restarts the timer.
 const IDLE_TTL: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
-/// Key range of the sender list's rows, whose keys are hex digits.
-const SENDER_RANGE: [&str; 2] = ["", "g"];
 /// Key range of the file rows, which are keyed by file id. In ASCII, '0' is the character after
 /// '/'.
 const FILE_RANGE: [&str; 2] = ["f/", "f0"];
@@ -49,7 +38,7 @@ const FILE_RANGE: [&str; 2] = ["f/", "f0"];
 /// derived from the message id, and [`RecipientCipher`] then hashes that file id.
 const MESSAGE_RANGE: [&str; 2] = ["m/", "m0"];
 
-/// Time at which a file, message or sender was stored for matching files with messages, in
+/// Time at which a file or message was stored for matching files with messages, in
 /// milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RecordedAt(u64);
@@ -128,38 +117,17 @@ impl RecipientCipher {
     }
 }
 
-/// Internal message without content. Its meaning depends on the entity that receives it:
-///
-/// - The list of devices that upload files without a recipient adds the sending device.
-/// - A device's own entity receives it from a timer when the device is inactive, and deletes its
-///   rows.
+/// Timer message that deletes the rows of an inactive sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Signal;
-impl Row for Signal {
+struct IdleTimeout;
+impl Row for IdleTimeout {
     const POLICY: RowPolicy = RowPolicy::Message;
-}
-
-/// Returns the id of the entity that lists all devices that upload files without naming a
-/// recipient.
-pub(crate) fn sender_list_entity() -> EntityId {
-    EntityId::new(SENDER_LIST_KIND, "all").expect("the constant is a valid entity key")
 }
 
 /// Returns the id of the entity that stores a sender's recent messages and the files that it
 /// uploaded without a recipient.
 pub(super) fn uploads_entity(sender: &DeviceId) -> EntityId {
     EntityId::for_device(SENDER_UPLOADS_KIND, sender)
-}
-
-/// Returns a sender's key in the sender list, which is a hash of its device id.
-pub(super) fn sender_key(sender: &str) -> String {
-    blake3::hash(sender.as_bytes()).to_hex()[..32].to_owned()
-}
-
-/// Returns the hashed ids of all devices that are known to upload files without naming a recipient.
-pub(super) fn list_senders(txn: &mut Transaction<'_>) -> Result<Vec<String>, TxnError> {
-    let entries = scan_list::<RecordedAt>(txn, SENDER_RANGE, usize::MAX)?;
-    Ok(entries.into_iter().map(|(key, _)| key).collect())
 }
 
 /// Remembers a file that was uploaded without a recipient. Returns two values: whether the file is
@@ -180,8 +148,8 @@ pub(super) fn register_file(
         )?;
         let now = RecordedAt(txn.now()?);
         txn.put(row_key, &now);
-        txn.set_timer("", IDLE_TTL, &Signal);
-        txn.send_to_entity(&sender_list_entity(), &Signal);
+        txn.set_timer("", IDLE_TTL, &IdleTimeout);
+        txn.send_to_entity(&sender_list_entity(), &ListSender);
     }
     let cipher = RecipientCipher::new(file);
     let [from, to] = cipher.key_range();
@@ -216,7 +184,7 @@ pub(super) fn record_messages(
             matched.push(index);
         }
     }
-    txn.set_timer("", IDLE_TTL, &Signal);
+    txn.set_timer("", IDLE_TTL, &IdleTimeout);
     Ok(matched)
 }
 
@@ -251,42 +219,13 @@ impl EntityHandler for SenderUploadsHandler {
         txn: &mut Transaction<'_>,
         message: &EntityMessage,
     ) -> Result<(), HandlerError> {
-        let Signal = message.decode()?;
+        let IdleTimeout = message.decode()?;
         let files = txn.scan::<RecordedAt>(FILE_RANGE[0], FILE_RANGE[1], usize::MAX)?.into_iter();
         let messages =
             txn.scan::<SentMessageRow>(MESSAGE_RANGE[0], MESSAGE_RANGE[1], usize::MAX)?.into_iter();
         let row_keys: Vec<_> =
             files.map(|(row_key, _)| row_key).chain(messages.map(|(row_key, _)| row_key)).collect();
         row_keys.iter().for_each(|row_key| txn.delete(row_key));
-        Ok(())
-    }
-}
-
-/// Handler that adds a device to the list of devices that upload files without naming a recipient.
-pub(crate) struct SenderListHandler;
-
-impl EntityHandler for SenderListHandler {
-    fn kind(&self) -> EntityKind {
-        SENDER_LIST_KIND
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
-        let Signal = message.decode()?;
-        let (key, now_ms) = (sender_key(message.from.key.as_str()), txn.now()?);
-        if txn
-            .get::<RecordedAt>(&key)?
-            .is_some_and(|recorded_at| now_ms < recorded_at.0 + RELIST_INTERVAL_MS)
-        {
-            return Ok(());
-        }
-        evict_oldest_if_full::<RecordedAt>(txn, SENDER_RANGE, MAX_LISTED_SENDERS, |recorded_at| {
-            *recorded_at
-        })?;
-        txn.put(key, &RecordedAt(now_ms));
         Ok(())
     }
 }
@@ -311,7 +250,10 @@ mod tests {
         let mut entity = TestEntity::new(uploads_entity(&device("alice")));
         let (first, change) = entity.transact(|txn| register_file(txn, &id(1))).unwrap();
         assert_eq!(first, (true, vec![]));
-        assert_eq!(change.outbox, [OutboxMessage::Entity(sender_list_entity(), encode(&Signal))]);
+        assert_eq!(
+            change.outbox,
+            [OutboxMessage::Entity(sender_list_entity(), encode(&ListSender))]
+        );
         let messages = [(id(2), device("bob")), (id(1), device("carol"))];
         assert_eq!(entity.transact(|txn| record_messages(txn, &messages)).unwrap().0, [1]);
         let more = [(id(2), device("dave"))];
@@ -321,7 +263,8 @@ mod tests {
         assert_eq!((is_new, found), (true, vec![device("bob"), device("dave")]));
         assert!(!entity.transact(|txn| register_file(txn, &id(2))).unwrap().0.0);
 
-        let idle_timeout = EntityMessage::new(uploads_entity(&device("alice")), encode(&Signal));
+        let idle_timeout =
+            EntityMessage::new(uploads_entity(&device("alice")), encode(&IdleTimeout));
         entity.transact(|txn| SenderUploadsHandler.on_message(txn, &idle_timeout)).unwrap();
         assert_eq!(entity.transact(|txn| register_file(txn, &id(2))).unwrap().0, (true, vec![]));
     }
@@ -339,35 +282,5 @@ mod tests {
         assert_eq!(is_new(MAX_TRACKED_PER_SENDER), (false, vec![]));
         assert_eq!(is_new(1_000), (true, vec![]), "the oldest message should have been evicted");
         assert_eq!(is_new(1_001), (true, vec![device("bob")]));
-    }
-
-    #[test]
-    fn sender_list_deduplicates_and_evicts_oldest() {
-        let mut list = TestEntity::new(sender_list_entity());
-        list.now_ms = 1;
-        let mut list_sender = |sender: String| {
-            list.now_ms += 1;
-            let signal = EntityMessage::new(uploads_entity(&device(&sender)), encode(&Signal));
-            list.transact(|txn| SenderListHandler.on_message(txn, &signal)).unwrap();
-            list.transact(list_senders).unwrap().0
-        };
-        assert_eq!(list_sender("alice".into()), [sender_key("alice")]);
-        assert_eq!(list_sender("alice".into()), [sender_key("alice")]);
-        let mut full = TestEntity::new(sender_list_entity());
-        full.now_ms = 1_000_000;
-        for first in (0..MAX_LISTED_SENDERS as u64).step_by(256) {
-            let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-                for number in first..first + 256 {
-                    txn.put(sender_key(&number.to_string()), &RecordedAt(number));
-                }
-                Ok(())
-            };
-            full.transact(put).unwrap();
-        }
-        let signal = EntityMessage::new(uploads_entity(&device("alice")), encode(&Signal));
-        full.transact(|txn| SenderListHandler.on_message(txn, &signal)).unwrap();
-        let keys = full.transact(list_senders).unwrap().0;
-        assert_eq!(keys.len(), MAX_LISTED_SENDERS);
-        assert!(keys.contains(&sender_key("alice")) && !keys.contains(&sender_key("0")));
     }
 }

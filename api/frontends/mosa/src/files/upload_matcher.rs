@@ -8,16 +8,11 @@
 //! messages cost nothing extra. Any other sender may start its first such upload a moment later.
 //! Each node therefore keeps the recent messages of those senders in memory.
 
-use std::{
-    collections::{BTreeMap, HashSet, VecDeque},
-    mem::take,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, mem::take, sync::Arc, time::Duration};
 
 use backon::{ExponentialBuilder, Retryable as _};
 use heliograph_cluster_api::{
-    entities::Entities,
+    entities::{Entities, Transaction},
     model::{DeviceId, MessageId},
 };
 use heliograph_server::{Problem, cpu};
@@ -27,13 +22,12 @@ use tokio::{sync::Notify, task::JoinSet, time::Instant};
 
 use super::{
     chunk_store::{FileStore, MatchCandidates},
+    recent_messages::RecentMessages,
     rows::FileId,
-    unaddressed::{MAX_TRACKED_PER_SENDER, list_senders, sender_key, sender_list_entity},
+    sender_list::{self, ListedSenders, SenderKey, sender_list_entity},
+    unaddressed::MAX_TRACKED_PER_SENDER,
 };
 
-/// Maximum number and age of the recent messages that a node buffers.
-const MAX_RECENT_MESSAGES: usize = 16 * 1024;
-const RECENT_MESSAGE_TTL: Duration = Duration::from_secs(10 * 60);
 /// Total time for which the node retries adding a recipient to a file that was uploaded without
 /// one.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -54,18 +48,14 @@ pub(super) fn chunked_file_id(
     entities.derive_idempotency_key(sender.as_str(), &name).ok().map(|id| id.0)
 }
 
-/// A buffered message: its sender, its id and recipient, and its arrival time.
-type RecentMessage = (DeviceId, (MessageId, DeviceId), Instant);
-
 /// Finds the recipient of each file that was uploaded without a recipient. The file goes to the
 /// device to which the sender sent a message with the same id. Each node has one instance.
 pub(crate) struct UploadMatcher {
     store: FileStore,
-    /// Hashed ids of the devices that are known to upload files without naming a recipient.
-    tracked_senders: Mutex<HashSet<String>>,
-    /// Recent messages from devices that are not in `tracked_senders`, kept in case such a device
-    /// uploads a file with the same id.
-    recent: Mutex<VecDeque<RecentMessage>>,
+    /// The devices that are known to upload files without naming a recipient, and the recent
+    /// messages of all other devices. They share a lock, so that a sender cannot become listed
+    /// between the check of the list and the buffering of its message.
+    senders: Mutex<(ListedSenders, RecentMessages)>,
     pending: Arc<PendingMatches>,
 }
 
@@ -174,8 +164,7 @@ impl UploadMatcher {
     pub(crate) fn new(store: FileStore) -> Self {
         Self {
             store,
-            tracked_senders: Mutex::default(),
-            recent: Mutex::default(),
+            senders: Mutex::new((ListedSenders::new(), RecentMessages::new())),
             pending: Arc::default(),
         }
     }
@@ -186,45 +175,37 @@ impl UploadMatcher {
         sender: &DeviceId,
         (message_id, recipient): (&MessageId, &DeviceId),
     ) {
-        // Hold the `tracked_senders` lock until the message has been added to `recent`. Otherwise,
-        // a concurrent `refresh_senders` could start tracking this sender in between, and the
-        // message would never be matched with a file.
-        let tracked_senders = self.tracked_senders.lock();
-        if !tracked_senders.is_empty() && tracked_senders.contains(&sender_key(sender.as_str())) {
+        let key = SenderKey::new(sender.as_str());
+        let (listed, recent) = &mut *self.senders.lock();
+        if listed.contains(key) {
             return self.pending.add(&self.store, sender, (message_id, recipient));
         }
-        let mut recent = self.recent.lock();
-        if recent.len() == MAX_RECENT_MESSAGES {
-            recent.pop_front();
-        }
-        recent.push_back((sender.clone(), (message_id.clone(), recipient.clone()), Instant::now()));
+        recent.push(key, (sender.clone(), message_id.clone(), recipient.clone()), Instant::now());
     }
 
-    /// Reloads the list of devices that upload files without naming a recipient. For each device
-    /// that is new in the list, matches the device's recent messages with its uploaded files.
+    /// Reads the new entries in the list of devices that upload files without naming a recipient,
+    /// and matches the recent messages of these devices with their uploaded files.
     pub(crate) async fn refresh_senders(&self) {
-        let store = &self.store;
-        let current: HashSet<String> = loop {
-            match store.entities.read(&sender_list_entity(), store.deadline(), list_senders).await {
-                Ok(names) => break names.into_iter().collect(),
+        let (entities, list) = (self.store.entities.for_large_entities(), sender_list_entity());
+        loop {
+            let position = self.senders.lock().0.position();
+            let read = |txn: &mut Transaction<'_>| sender_list::read_page(txn, position);
+            let Ok(page) = entities.read(&list, self.store.deadline(), read).await else {
                 // Retry until the list of senders has been read. This function is not called again
                 // until the list changes, so without retries the node could keep an outdated list.
-                Err(_) => tokio::time::sleep(INITIAL_BACKOFF).await,
+                tokio::time::sleep(INITIAL_BACKOFF).await;
+                continue;
+            };
+            let (listed, recent) = &mut *self.senders.lock();
+            listed.apply(&page);
+            for (_, key) in &page.entries {
+                for (sender, message_id, recipient) in recent.take(*key, Instant::now()) {
+                    self.pending.add(&self.store, &sender, (&message_id, &recipient));
+                }
             }
-        };
-        let mut tracked_senders = self.tracked_senders.lock();
-        let added: HashSet<_> = current.difference(&tracked_senders).collect();
-        if !added.is_empty() {
-            let recent = self.recent.lock();
-            let unexpired =
-                recent.iter().filter(|(.., sent_at)| sent_at.elapsed() < RECENT_MESSAGE_TTL);
-            let is_new = |sender: &DeviceId| added.contains(&sender_key(sender.as_str()));
-            for (sender, (message_id, recipient), _) in
-                unexpired.filter(|(sender, ..)| is_new(sender))
-            {
-                self.pending.add(store, sender, (message_id, recipient));
+            if page.entries.len() < sender_list::PAGE_SIZE {
+                return;
             }
         }
-        *tracked_senders = current;
     }
 }

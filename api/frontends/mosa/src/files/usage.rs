@@ -4,8 +4,8 @@
 //! ledger counts the bytes.
 
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy, Transaction,
-    TxnError,
+    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy, RowRange,
+    Transaction, TxnError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -72,6 +72,10 @@ impl EntityHandler for FileUsageHandler {
         FILE_USAGE_KIND
     }
 
+    fn is_large(&self) -> bool {
+        true
+    }
+
     fn on_message(
         &self,
         txn: &mut Transaction<'_>,
@@ -79,6 +83,7 @@ impl EntityHandler for FileUsageHandler {
     ) -> Result<(), HandlerError> {
         let UsageUpdate { is_deleted } = message.decode()?;
         let row_key = file_key(&message.from);
+        txn.prefetch([row_key.as_str(), BANNED_KEY].map(RowRange::single))?;
         let is_tracked = txn.get::<Marker>(&row_key)?.is_some();
         if is_deleted && is_tracked {
             txn.delete(&row_key);
@@ -101,10 +106,10 @@ impl EntityHandler for FileUsageHandler {
 #[cfg(test)]
 mod tests {
     use heliograph_cluster_api::{
-        entities::{ChangeSet, OutboxMessage, encode},
+        entities::{ChangeSet, Entities, HandlerRegistry, OutboxMessage, encode},
         model::DeviceId,
     };
-    use heliograph_testkit::TestEntity;
+    use heliograph_testkit::{InMemoryEntities, TestEntity, secs};
 
     use super::*;
 
@@ -167,5 +172,27 @@ mod tests {
         usage.transact(|txn| set_banned(txn, false)).unwrap();
         assert_eq!(report_usage(&mut usage, 7, false), []);
         assert_eq!(usage.transact(count_files).unwrap().0, 1);
+    }
+
+    #[tokio::test]
+    async fn new_file_reads_same_number_of_rows_with_more_files() {
+        let backend = std::sync::Arc::new(InMemoryEntities::new(HandlerRegistry::default()));
+        let (entities, mut rows_read) = (Entities::new(backend.clone()), Vec::new());
+        let usage = rows::usage_entity(&DeviceId::new("alice").unwrap());
+        for number in 0..=100 {
+            let message =
+                EntityMessage::new(file(number), encode(&UsageUpdate { is_deleted: false }));
+            let deadline = tokio::time::Instant::now() + secs(60);
+            let delivery = entities.deliver_message(
+                &usage,
+                number as u64,
+                &message,
+                &FileUsageHandler,
+                deadline,
+            );
+            delivery.await.unwrap();
+            rows_read.push(backend.take_rows_read());
+        }
+        assert_eq!(rows_read[10], rows_read[100]);
     }
 }

@@ -6,10 +6,11 @@
 //! (`docs/adr/0023-connection-actor.md`). A panic closes only this connection.
 
 mod attach;
+mod notice_limit;
 mod throttle;
 
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::VecDeque,
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
@@ -31,6 +32,7 @@ use heliograph_websocket::{
 };
 use tokio::time::{Instant, timeout_at};
 
+use self::notice_limit::{NoticeLimiter, Pair};
 use super::{
     attached::{AttachedDevices, Attachment},
     frames::{self, AuthMethod, ErrorContext},
@@ -66,12 +68,6 @@ const QUIESCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which a connection that is shutting down waits for its unfinished cluster requests,
 /// after it has stopped reading client frames.
 const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Minimum interval between `unavailable` frames about the same recipient.
-const UNAVAILABLE_NOTICE_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of remembered `unavailable` frames per connection. The connection remembers when
-/// it last sent this frame for each pair of sender and recipient, so that it can limit how often
-/// the frame is sent.
-const MAX_UNAVAILABLE_NOTICES: usize = 256;
 /// Maximum number of messages per connection that were delivered but not yet acknowledged. At the
 /// limit, delivery pauses until the client acknowledges messages by answering a WebSocket Ping.
 const MAX_UNACKNOWLEDGED: usize = 4_096;
@@ -182,7 +178,8 @@ pub(super) struct ConnectionActor {
     request_window: usize,
     /// Memory reserved for this connection's unfinished requests to the cluster.
     reservation: MemoryReservation,
-    unavailable_notices: HashMap<(Option<DeviceId>, DeviceId), Instant>,
+    /// `None` until the connection sends its first `unavailable` frame.
+    unavailable_notices: Option<Box<NoticeLimiter>>,
     /// The additional devices that share this connection. `None` until the client sends its first
     /// `attach` frame.
     attached_devices: Option<Box<AttachedDevices>>,
@@ -241,7 +238,7 @@ impl ConnectionActor {
             in_flight: None,
             pipelined: 0,
             reservation,
-            unavailable_notices: HashMap::new(),
+            unavailable_notices: None,
             attached_devices: None,
             key_check,
             link_buckets: [BandwidthBucket::default(); 2],
@@ -432,7 +429,7 @@ impl ConnectionActor {
         if !self.service.relay.settings().ephemeral_frames {
             // The operator has disabled real-time frames. A voice or video call sends about 50 of
             // them per second, so report the error only once per second.
-            return match self.should_notify_unavailable((attached_sender, recipient)) {
+            return match self.should_notify_unavailable(&(attached_sender, recipient)) {
                 true => Err(codes::SWITCHED_OFF.into()),
                 false => Ok(()),
             };
@@ -550,24 +547,15 @@ impl ConnectionActor {
         }
     }
 
-    fn notify_unavailable(&mut self, pair: (Option<DeviceId>, DeviceId), out: &mut SendBuffer) {
-        if self.should_notify_unavailable(pair.clone()) {
+    fn notify_unavailable(&mut self, pair: Pair, out: &mut SendBuffer) {
+        if self.should_notify_unavailable(&pair) {
             let frame = ControlFrame::Unavailable { recipient_id: pair.1, device_id: pair.0 };
             send_frame(out, self.is_msgpack, &frame.to_json());
         }
     }
 
-    /// Returns `true` if the sender may be told again that this recipient is unavailable. Such
-    /// notices are rate-limited for each pair of sender and recipient.
-    fn should_notify_unavailable(&mut self, pair: (Option<DeviceId>, DeviceId)) -> bool {
-        let now = Instant::now();
-        let notices = &mut self.unavailable_notices;
-        notices.retain(|_, sent_at| now.duration_since(*sent_at) < UNAVAILABLE_NOTICE_INTERVAL);
-        if notices.contains_key(&pair) || notices.len() >= MAX_UNAVAILABLE_NOTICES {
-            return false;
-        }
-        notices.insert(pair, now);
-        true
+    fn should_notify_unavailable(&mut self, pair: &Pair) -> bool {
+        self.unavailable_notices.get_or_insert_default().try_acquire(pair, Instant::now())
     }
 
     /// Polls the connection's unfinished cluster requests, and moves messages from the send queue
