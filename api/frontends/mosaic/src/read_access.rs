@@ -1,14 +1,14 @@
 //! Read access control. Every code path that returns a record to a client checks access here.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::{Arc, OnceLock};
 
+use heliograph_cache::Cache;
 use heliograph_cluster_api::{
     ClusterServices, Env,
     entities::{Entities, RowRange, Transaction},
 };
 use heliograph_mosaic_wire::{PublicKey, Tag};
 use heliograph_server::ClientAddr;
-use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use crate::{
@@ -34,6 +34,9 @@ const MAX_CACHED_REVOCATIONS: usize = 64;
 /// owns a subkey. A small number is enough, because a legitimate subkey belongs to only one user.
 const MAX_SCHEDULE_LOOKUPS: usize = 4;
 
+/// Cached revocation times, keyed by user and subkey.
+type Revocations = Cache<(PublicKey, PublicKey), Option<SubkeyRow>>;
+
 /// The identity of a client that reads records, with cached results of access checks. The caches
 /// last for only one request, so the next request sees any newly revoked keys.
 pub(crate) struct ReaderContext<'a> {
@@ -44,13 +47,19 @@ pub(crate) struct ReaderContext<'a> {
     /// The master key of the user on whose behalf the client reads. The client's own key may be a
     /// subkey of that user. Looked up on first use.
     user: OnceCell<PublicKey>,
-    /// Cached revocation times, keyed by user and subkey.
-    revocations: Mutex<BTreeMap<(PublicKey, PublicKey), Option<SubkeyRow>>>,
+    /// Created on first use, because most requests read no record that a subkey has signed.
+    revocations: OnceLock<Box<Revocations>>,
 }
 
 impl<'a> ReaderContext<'a> {
     pub(crate) fn new(key: Option<&'a PublicKey>, client_addr: &'a ClientAddr) -> Self {
-        Self { key, client_addr, user: OnceCell::new(), revocations: Mutex::default() }
+        Self { key, client_addr, user: OnceCell::new(), revocations: OnceLock::new() }
+    }
+
+    fn revocations(&self) -> &Revocations {
+        self.revocations.get_or_init(|| {
+            Box::new(Cache::with_capacity("mosaic_revocations", MAX_CACHED_REVOCATIONS))
+        })
     }
 }
 
@@ -170,17 +179,29 @@ impl AccessControl {
         user: PublicKey,
         key: PublicKey,
     ) -> Result<Option<SubkeyRow>, MosaicError> {
-        if let Some(cached) = reader.revocations.lock().get(&(user, key)) {
-            return Ok(*cached);
+        if let Some(cached) = reader.revocations().get(&(user, key)) {
+            return Ok(cached);
         }
         self.read_limiter.charge_reads(reader.client_addr, 1)?;
         let read = |txn: &mut Transaction<'_>| txn.get::<SubkeyRow>(revocation_key(&key));
         let read = self.entities.read(&author_entity(&user), self.timeout.deadline(), read).await?;
-        let mut cached = reader.revocations.lock();
-        if cached.len() >= MAX_CACHED_REVOCATIONS {
-            cached.clear();
-        }
-        cached.insert((user, key), read);
+        reader.revocations().insert((user, key), read);
         Ok(read)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_revocation_cache_keeps_frequent_signer() {
+        let client_addr = std::net::IpAddr::from([192, 0, 2, 1]).into();
+        let (reader, user) = (ReaderContext::new(None, &client_addr), PublicKey([0; 32]));
+        for seed in 0..=u8::MAX {
+            reader.revocations().insert((user, PublicKey([seed; 32])), None);
+            assert!(reader.revocations().get(&(user, user)).is_some());
+        }
+        assert_eq!(reader.revocations().len(), MAX_CACHED_REVOCATIONS);
     }
 }

@@ -1,15 +1,15 @@
 //! A client for the BitTorrent DHT, with a cache of recent lookups.
 
-use std::{collections::HashMap, io, net::SocketAddrV4, time::Duration};
+use std::{io, net::SocketAddrV4, time::Duration};
 
 use bytes::Bytes;
+use heliograph_cache::{Cache, TableSpec};
 use heliograph_mosaic_wire::{Bootstrap, BootstrapKind, PublicKey};
 use mainline::{
     Dht, MutableItem, RequestFilter, RequestSpecific, ServerSettings,
     async_dht::AsyncDht,
     errors::{ConcurrencyError, PutMutableError},
 };
-use parking_lot::Mutex;
 use tokio::{
     sync::{OnceCell, Semaphore},
     time::{Instant, timeout},
@@ -19,8 +19,12 @@ use tokio::{
 const CACHE_TTL: Duration = Duration::from_secs(30 * 60);
 /// Time for which a DHT lookup that found nothing is cached.
 const NEGATIVE_CACHE_TTL: Duration = Duration::from_secs(60);
-/// Maximum number of DHT lookup results in the cache.
-const MAX_CACHE_ENTRIES: usize = 10_000;
+/// The cache of DHT lookup results. An entry's text has at most 1,000 bytes, and usually lists a
+/// few servers. With 8 GiB of memory, the cache holds about 40,000 results.
+const LOOKUPS: TableSpec =
+    TableSpec { name: "mosaic_dht_lookups", memory_divisor: 512, entry_bytes: 400 };
+/// The memory that a cached result uses in addition to its text.
+const ENTRY_OVERHEAD_BYTES: usize = 150;
 /// Maximum number of concurrent DHT lookups.
 const MAX_CONCURRENT_LOOKUPS: usize = 64;
 /// Timeout for one DHT get or put.
@@ -132,37 +136,52 @@ impl RequestFilter for DenyAllRequests {
 }
 
 /// Cached DHT lookup results with their expiry times.
-type CacheEntries = HashMap<(BootstrapKind, PublicKey), (Instant, Option<Bytes>)>;
+type CacheEntries = Cache<(BootstrapKind, PublicKey), (Instant, Option<Bytes>)>;
 
 /// The cache and concurrency limit for clients' DHT lookups.
 pub(super) struct LookupCache {
-    entries: Mutex<CacheEntries>,
+    entries: CacheEntries,
     pub(super) permits: Semaphore,
 }
 
 impl Default for LookupCache {
     fn default() -> Self {
-        Self { entries: Mutex::default(), permits: Semaphore::new(MAX_CONCURRENT_LOOKUPS) }
+        let entries = CacheEntries::weighted(LOOKUPS, |_, (_, text)| {
+            ENTRY_OVERHEAD_BYTES + text.as_ref().map_or(0, Bytes::len)
+        });
+        Self { entries, permits: Semaphore::new(MAX_CONCURRENT_LOOKUPS) }
     }
 }
 
 impl LookupCache {
-    /// Caches a lookup result, unless the cache is full.
     pub(super) fn insert(&self, kind: BootstrapKind, key: PublicKey, value: Option<Bytes>) {
-        let now = Instant::now();
-        let expires_at = now + if value.is_some() { CACHE_TTL } else { NEGATIVE_CACHE_TTL };
-        let mut entries = self.entries.lock();
-        if entries.len() >= MAX_CACHE_ENTRIES {
-            entries.retain(|_, (expires_at, _)| now < *expires_at);
-        }
-        if entries.len() < MAX_CACHE_ENTRIES {
-            entries.insert((kind, key), (expires_at, value));
-        }
+        let ttl = if value.is_some() { CACHE_TTL } else { NEGATIVE_CACHE_TTL };
+        self.entries.insert((kind, key), (Instant::now() + ttl, value));
     }
 
     pub(super) fn get(&self, kind: BootstrapKind, key: PublicKey) -> Option<Option<Bytes>> {
-        let entries = self.entries.lock();
-        let (expires_at, value) = entries.get(&(kind, key))?;
-        (Instant::now() < *expires_at).then(|| value.clone())
+        let entry =
+            self.entries.get_if(&(kind, key), |(expires_at, _)| Instant::now() < *expires_at);
+        entry.map(|(_, value)| value)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn full_cache_stores_new_results_until_they_expire() {
+        let (cache, kind) = (LookupCache::default(), BootstrapKind::User);
+        let key = |number: usize| PublicKey(*blake3::hash(&number.to_le_bytes()).as_bytes());
+        let text = Some(Bytes::from(vec![0; LOOKUPS.entry_bytes - ENTRY_OVERHEAD_BYTES]));
+        let last = 4 * LOOKUPS.capacity();
+        (1..=last).for_each(|number| cache.insert(kind, key(number), text.clone()));
+        assert_eq!(cache.entries.len(), LOOKUPS.capacity());
+        assert_eq!(cache.get(kind, key(last)), Some(text));
+        cache.insert(kind, key(0), None);
+        assert_eq!(cache.get(kind, key(0)), Some(None));
+        tokio::time::advance(NEGATIVE_CACHE_TTL).await;
+        assert_eq!(cache.get(kind, key(0)), None);
     }
 }

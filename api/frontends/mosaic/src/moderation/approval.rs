@@ -39,6 +39,9 @@ const MAX_SCANNED_PAGES: usize = 1000;
 const MAX_PREVIEW_CHARS: usize = 2000;
 /// Interval between updates of the metric that counts the records awaiting a moderator's approval.
 const METRICS_INTERVAL: Duration = Duration::from_secs(60);
+/// Pause between the pages that the metric's scan reads, so that its cost per second does not grow
+/// with the number of hidden records.
+const METRICS_PAGE_DELAY: Duration = Duration::from_secs(1);
 
 problems!(DecisionProblems: codes::VALIDATION_FAILED, codes::NOT_FOUND, codes::UNAVAILABLE);
 
@@ -57,7 +60,7 @@ impl ApprovalQueue {
     /// Periodically updates the metric that counts the records awaiting a moderator's approval.
     pub(crate) async fn run_unapproved_gauge(self: Arc<Self>) {
         loop {
-            if let Ok(pending) = self.scan_unapproved().await {
+            if let Ok(pending) = self.scan_unapproved(METRICS_PAGE_DELAY).await {
                 gauge!(UNAPPROVED_RECORDS).set(pending.len() as f64);
             }
             tokio::time::sleep(METRICS_INTERVAL).await;
@@ -67,7 +70,10 @@ impl ApprovalQueue {
     /// Returns the newest records awaiting approval. Records whose id or author is hidden are
     /// skipped, so hiding a spammer clears the spam from the queue. The index does not show a
     /// record's kind, address or signer, so other hidden records stay until they are declined.
-    async fn scan_unapproved(&self) -> Result<Vec<(EntityId, RecordPosition)>, MosaicError> {
+    async fn scan_unapproved(
+        &self,
+        page_delay: Duration,
+    ) -> Result<Vec<(EntityId, RecordPosition)>, MosaicError> {
         let (mut pending, mut range) =
             (Vec::new(), [RowRange::with_prefix(UNAPPROVED_PREFIX, PAGE_SIZE)]);
         for _ in 0..MAX_SCANNED_PAGES {
@@ -80,7 +86,8 @@ impl ApprovalQueue {
             }));
             match page.get(PAGE_SIZE - 1) {
                 Some((last, _)) if pending.len() < PAGE_SIZE => {
-                    range[0].from = [&last[..], &[0]].concat().into()
+                    range[0].from = [&last[..], &[0]].concat().into();
+                    tokio::time::sleep(page_delay).await;
                 }
                 _ => break,
             }
@@ -127,7 +134,7 @@ pub(crate) async fn list_unapproved_mosaic_records(
     State(queue): State<Arc<ApprovalQueue>>,
 ) -> Result<Json<UnapprovedRecords>, Problem> {
     let mut records = Vec::new();
-    for (entity, position) in queue.scan_unapproved().await? {
+    for (entity, position) in queue.scan_unapproved(Duration::ZERO).await? {
         let Some(StoredRecord { record, received_ms, .. }) =
             queue.records.load_record(&entity, &position).await?
         else {

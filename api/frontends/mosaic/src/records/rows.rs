@@ -46,6 +46,7 @@
 //! g  key (32)  POSITION              public records by signer, if not the author
 //! b  hash (32)  key (32)  POSITION   records that link to a blob, by author and by signer
 //! m  key (32)  POSITION              key schedules that contain this subkey's attestation
+//! t  time (8)  POSITION              all records by the time at which the server received them
 //! u  POSITION                        records awaiting approval
 //! ```
 //!
@@ -183,6 +184,11 @@ pub(crate) fn blob_link_prefix(hash: &[u8; 32], key: &PublicKey) -> Vec<u8> {
     [b"b", &hash[..], &key.0].concat()
 }
 
+/// Returns the index key prefix for records that the server received at this time.
+pub(crate) fn received_prefix(time: Timestamp) -> Vec<u8> {
+    [b"t", &time.0.to_be_bytes()[..]].concat()
+}
+
 /// Prefix of the index keys that list the records awaiting a moderator's approval.
 pub(crate) const UNAPPROVED_PREFIX: &[u8] = b"u";
 
@@ -247,7 +253,7 @@ pub(crate) struct RecordRow {
     pub(crate) signer: SignerRow,
     /// Prefixes of the record's additional keys in the shard's index. These keys find the record by
     /// the blobs that it links to, and by the subkeys that it lists. The record's other index keys
-    /// are not stored, because they can be computed from its kind, audience and signer.
+    /// are not stored, because they can be computed from its kind and the other fields.
     ///
     /// In an inbox, these are the prefixes of the rows that list the record by its tags.
     pub(crate) index_prefixes: Vec<Bytes>,

@@ -13,7 +13,7 @@ use heliograph_cluster_api::{
     },
     model::UploadedBlob,
 };
-use heliograph_mosaic_wire::{Kind, PublicKey, Record, Reference, attested_subkeys};
+use heliograph_mosaic_wire::{Kind, PublicKey, Record, Reference, Timestamp, attested_subkeys};
 use heliograph_server::cpu;
 use heliograph_tasks::Supervisor;
 use serde::{Serialize, de::DeserializeOwned};
@@ -23,7 +23,7 @@ use super::{
     key_schedule::MAX_ATTESTED_SUBKEYS,
     rows::{
         AUTHOR, Audience, AuthorKey, RecipientKey, RecordContent, RecordPosition, RecordRow,
-        author_entity, ephemeral_key, record_key,
+        author_entity, ephemeral_key, received_prefix, record_key,
     },
     transactions::{self, StoreOptions, StoreResult},
 };
@@ -44,6 +44,8 @@ pub(crate) const MAX_INLINE_BYTES: usize = 16 * 1024;
 const MAX_FINISH_ATTEMPTS: usize = 3;
 /// Maximum number of versions of a record that are returned for one Mosaic address.
 const MAX_VERSIONS: usize = 100;
+/// Maximum number of recently received records that a query lists. Their positions take 400 KB.
+const MAX_RECEIVED_POSITIONS: usize = 8_192;
 
 /// A record loaded from storage, with the time at which it was received and who may read it.
 pub(crate) struct StoredRecord {
@@ -223,6 +225,21 @@ impl RecordStore {
         let mut entries = self.query_indexes(kind, ranges)?.try_concat().await?;
         entries.sort();
         Ok(entries)
+    }
+
+    /// Returns the sorted positions of the records that the server received at or after `since`,
+    /// and whether these are all such records.
+    pub(crate) async fn received_since(
+        &self,
+        since: Timestamp,
+    ) -> Result<(Vec<RecordPosition>, bool), MosaicError> {
+        let limit = MAX_RECEIVED_POSITIONS.div_ceil(self.entities.indexes(AUTHOR)?.len());
+        let ranges = [RowRange::new(received_prefix(since), "u", limit)];
+        let shards: Vec<_> = self.query_indexes(AUTHOR, &ranges)?.try_collect().await?;
+        let keys = shards.iter().flatten().filter_map(|(key, _)| RecordPosition::from_key(key));
+        let mut positions: Vec<_> = keys.collect();
+        positions.sort_unstable();
+        Ok((positions, shards.iter().all(|entries| entries.len() < limit)))
     }
 
     async fn store_as_blob(

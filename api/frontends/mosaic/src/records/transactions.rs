@@ -22,7 +22,8 @@ use super::{
         RecipientKey, RecordContent, RecordPosition, RecordRow, SignerRow, SubkeyRow, TagUpdate,
         UNAPPROVED_PREFIX, address_prefix, arrival_key, attestation_prefix, blob_link_prefix,
         ephemeral_key, inbox_entity, inbox_tag_prefix, is_public_kind, kind_prefix, lease_key,
-        record_key, revocation_key, signer_prefix, subkey_key, tag_entity, tag_hash,
+        received_prefix, record_key, revocation_key, signer_prefix, subkey_key, tag_entity,
+        tag_hash, timestamp_from_ms,
     },
     tombstones::{self, Tombstone},
 };
@@ -411,6 +412,7 @@ fn index_keys(
     row: &RecordRow,
 ) -> impl Iterator<Item = Vec<u8>> {
     let mut prefixes: Vec<_> = row.index_prefixes.iter().map(|prefix| prefix.to_vec()).collect();
+    prefixes.push(received_prefix(timestamp_from_ms(row.received_ms)));
     if is_public(kind, row.audience) {
         prefixes.extend(row.signer.key().iter().map(signer_prefix).chain([kind_prefix(kind)]));
     } else if row.audience == Audience::Unapproved {

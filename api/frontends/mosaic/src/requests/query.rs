@@ -14,7 +14,7 @@ use heliograph_cluster_api::{
 };
 use heliograph_mosaic_wire::{
     Cursor, Filter, FilterElement, FilterMatcher, MosaicMessage, QueryId, ReadAccess, Record,
-    ResultCode, Tag, Tags,
+    ResultCode, Tag, Tags, Timestamp,
 };
 use heliograph_server::{MemoryReservation, cpu};
 
@@ -47,6 +47,9 @@ const MAX_SOURCES: usize = 64;
 /// A query stops after it has scanned this many records in a row without finding a match. A client
 /// that uses cursors then continues with the next query. For other clients, the query is too broad.
 const MAX_CONSECUTIVE_MISSES: usize = 10_000;
+/// Number of misses in a row after which a query with `ReceivedSince` lists the records that the
+/// server has received since then, and skips all others. Most queries end sooner.
+const MISSES_BEFORE_SKIPPING: usize = 64;
 /// Number of filter bytes that count as one unit toward the client's read rate limit. Large filters
 /// are costly because their tags must be sorted, and 16 bytes can hold up to four tags.
 const FILTER_BYTES_PER_WORK: usize = 16;
@@ -78,6 +81,8 @@ pub(crate) struct QueryPlan<'a> {
     has_explicit_sources: bool,
     /// The position from the filter's cursor. The query returns only older records.
     after: Option<RecordPosition>,
+    /// The time in the filter's `ReceivedSince` element.
+    received_since: Option<Timestamp>,
 }
 
 impl<'a> QueryPlan<'a> {
@@ -101,6 +106,10 @@ impl<'a> QueryPlan<'a> {
             }
             None => None,
         };
+        let received_since = filter.elements().iter().find_map(|element| match element {
+            FilterElement::ReceivedSince(time) => Some(*time),
+            _ => None,
+        });
         match explicit_sources(filter) {
             Some(mut sources) if (1..=MAX_SOURCES).contains(&sources.len()) => {
                 if sources.iter().any(|source| source.kind == TAG) {
@@ -108,7 +117,14 @@ impl<'a> QueryPlan<'a> {
                     let user = handler.access.resolve_user(reader).await?;
                     sources.extend(user.iter().chain(reader.key).map(inbox_entity));
                 }
-                Ok(Self { matcher, scan, sources, has_explicit_sources: true, after })
+                Ok(Self {
+                    matcher,
+                    scan,
+                    sources,
+                    has_explicit_sources: true,
+                    after,
+                    received_since,
+                })
             }
             None if scan.is_selective() => {
                 let mut sources = BTreeSet::from_iter(handler.entities.indexes(AUTHOR)?);
@@ -123,7 +139,14 @@ impl<'a> QueryPlan<'a> {
                     Tags::parse(&inbox).expect("Tag::notify produces a valid tag").map(tag_entity),
                 );
                 sources.extend(user.iter().map(inbox_entity));
-                Ok(Self { matcher, scan, sources, has_explicit_sources: false, after })
+                Ok(Self {
+                    matcher,
+                    scan,
+                    sources,
+                    has_explicit_sources: false,
+                    after,
+                    received_since,
+                })
             }
             _ => Err(MosaicError::FilterTooBroad),
         }
@@ -194,6 +217,10 @@ pub(crate) struct MergeCursor<'a> {
     reservation: MemoryReservation,
     /// The position up to which the query has examined the records of all sources.
     examined: Option<RecordPosition>,
+    /// The filter's `ReceivedSince` time, until the query has tried to list the `candidates`.
+    received_since: Option<Timestamp>,
+    /// The sorted positions of all records that can match, if they are known.
+    candidates: Option<Vec<RecordPosition>>,
 }
 
 impl<'a> MergeCursor<'a> {
@@ -214,7 +241,9 @@ impl<'a> MergeCursor<'a> {
             is_exhausted: false,
             end_seq: end_seq(entity),
         });
-        Self { handler, plan, cursors: cursors.collect(), reservation, examined: plan.after }
+        let (cursors, examined, received_since) =
+            (cursors.collect(), plan.after, plan.received_since);
+        Self { handler, plan, cursors, reservation, examined, received_since, candidates: None }
     }
 
     /// Returns the cursor with which another query continues where this one has stopped, also after
@@ -244,7 +273,9 @@ impl<'a> MergeCursor<'a> {
             last_miss = Some(position);
             // Hidden spam must not become a barrier that clients without cursors cannot pass. Its
             // entries are therefore neither loaded nor counted. The rate limit bounds the scan.
-            if self.handler.access.is_hidden_entry(&position, &row) {
+            if self.skip_to_candidate(position)
+                || self.handler.access.is_hidden_entry(&position, &row)
+            {
                 continue;
             }
             let found = (&entity, position, row);
@@ -254,8 +285,23 @@ impl<'a> MergeCursor<'a> {
                 return Ok(found);
             }
             misses += 1;
+            if let Some(since) = self.received_since.take_if(|_| misses == MISSES_BEFORE_SKIPPING) {
+                self.candidates = Box::pin(self.handler.list_received(reader, since)).await?;
+            }
         }
         Err(MosaicError::FilterTooBroad)
+    }
+
+    /// Returns `true` if the record at `position` cannot match. All sources then move forward to
+    /// the next record that can match.
+    fn skip_to_candidate(&mut self, position: RecordPosition) -> bool {
+        let Some(candidates) = &self.candidates else { return false };
+        let Err(index) = candidates.binary_search(&position) else { return false };
+        match candidates.get(index) {
+            Some(next) => self.cursors.iter_mut().for_each(|source| source.skip_to(*next)),
+            None => self.cursors.clear(),
+        }
+        true
     }
 
     /// Removes and returns the newest record from the query's buffers. The query has one buffer per
@@ -266,7 +312,9 @@ impl<'a> MergeCursor<'a> {
     ) -> Result<Option<(EntityId, RecordPosition, RecordRow)>, MosaicError> {
         if self.fill_buffers(reader).await? {
             let buffered_bytes: usize = self.cursors.iter().map(SourceCursor::buffered_bytes).sum();
-            self.reservation.try_resize(buffered_bytes + self.plan.matcher.heap_bytes())?;
+            let candidate_bytes = self.candidates.as_deref().map_or(0, size_of_val);
+            self.reservation
+                .try_resize(buffered_bytes + candidate_bytes + self.plan.matcher.heap_bytes())?;
         }
         let front_position =
             |source: &&mut SourceCursor| source.buffered.front().map(|(position, _)| *position);
@@ -316,6 +364,14 @@ impl<'a> MergeCursor<'a> {
 impl SourceCursor {
     fn needs_fill(&self) -> bool {
         !self.is_exhausted && self.buffered.is_empty()
+    }
+
+    /// Skips the records that have a newer timestamp than the record at `target`.
+    fn skip_to(&mut self, target: RecordPosition) {
+        let Some(newer) = target.id().timestamp().0.checked_add(1) else { return };
+        let last_skipped = RecordPosition::last_since(Timestamp(newer));
+        self.buffered.retain(|(position, _)| *position > last_skipped);
+        self.after = self.after.max(Some(last_skipped));
     }
 
     /// Reads pages from this author, tag or shard index until at least one record is buffered or no
@@ -376,6 +432,19 @@ impl QueryHandler {
             records: Arc::clone(records),
             access: Arc::clone(access),
         }
+    }
+
+    /// Returns the sorted positions of all records that the server received at or after `since`, or
+    /// `None` if there are too many.
+    async fn list_received(
+        &self,
+        reader: &ReaderContext<'_>,
+        since: Timestamp,
+    ) -> Result<Option<Vec<RecordPosition>>, MosaicError> {
+        self.read_limiter.charge_index_lookup(reader.client_addr)?;
+        let (positions, is_complete) = self.records.received_since(since).await?;
+        self.read_limiter.charge_work(reader.client_addr, positions.len())?;
+        Ok(is_complete.then_some(positions))
     }
 
     /// Loads a record that a query found in `entity`. Returns the record only if all of these

@@ -5,6 +5,7 @@
 
 use std::{collections::HashMap, sync::Arc};
 
+use heliograph_cache::TableMetrics;
 use heliograph_server::ClientAddr;
 use parking_lot::Mutex;
 
@@ -18,8 +19,13 @@ const MAX_WATCHES: usize = 40_000;
 
 /// Counts the authors, tags and shards that subscriptions on this node follow, in total and per
 /// client IP address.
-#[derive(Default)]
-pub(crate) struct WatchQuota(Mutex<WatchCounts>);
+pub(crate) struct WatchQuota(Mutex<WatchCounts>, TableMetrics);
+
+impl Default for WatchQuota {
+    fn default() -> Self {
+        Self(Mutex::default(), TableMetrics::new("mosaic_watches", MAX_WATCHES))
+    }
+}
 
 #[derive(Default)]
 struct WatchCounts {
@@ -44,7 +50,9 @@ impl WatchQuota {
         count: usize,
     ) -> Option<WatchPermit> {
         let mut counts = self.0.lock();
-        let client_count = counts.by_client.get(&client_addr).copied().unwrap_or_default() + count;
+        let held = counts.by_client.get(&client_addr).copied();
+        self.1.record_lookup(held.is_some());
+        let client_count = held.unwrap_or_default() + count;
         // Lower the limit per IP address as the node gets closer to `MAX_WATCHES`. One client then
         // cannot take all of the node's remaining capacity for subscriptions.
         let free = MAX_WATCHES.saturating_sub(counts.total);
@@ -55,6 +63,7 @@ impl WatchQuota {
             return None;
         }
         counts.total += count;
+        self.1.set_len(counts.total);
         counts.by_client.insert(client_addr, client_count);
         Some(WatchPermit { quota: Arc::clone(self), client_addr, count })
     }
@@ -64,6 +73,7 @@ impl Drop for WatchPermit {
     fn drop(&mut self) {
         let mut counts = self.quota.0.lock();
         counts.total -= self.count;
+        self.quota.1.set_len(counts.total);
         let client_count = counts
             .by_client
             .get_mut(&self.client_addr)
@@ -102,5 +112,14 @@ mod tests {
         drop(others);
         let counts = quota.0.lock();
         assert_eq!((counts.total, counts.by_client.len()), (0, 0));
+    }
+
+    #[test]
+    fn many_clients_cannot_exceed_watch_quota() {
+        let quota = Arc::new(WatchQuota::default());
+        let acquire = |number: u32| quota.try_acquire(IpAddr::from(number.to_be_bytes()).into(), 1);
+        let permits: Vec<_> = (0..4 * MAX_WATCHES as u32).filter_map(acquire).collect();
+        assert!((MAX_WATCHES * 99 / 100..=MAX_WATCHES).contains(&permits.len()));
+        assert_eq!(quota.0.lock().by_client.len(), permits.len());
     }
 }

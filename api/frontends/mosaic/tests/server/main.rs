@@ -13,6 +13,7 @@ mod moderation;
 mod paging;
 mod pipelining;
 mod private_messages;
+mod query_cost;
 mod rate_limit;
 mod splits;
 mod storage;
