@@ -11,15 +11,16 @@ use crate::sources::production_sources;
 const ENFORCED: [&str; 4] = ["Message", "Client", "ClientWithTimer", "Operator"];
 /// The row types that need no owner. Before you add one, check that its declared bound holds for a
 /// client with any number of requests and identities.
-const UNOWNED: [&str; 15] = [
+const UNOWNED: [&str; 16] = [
     "api/frontends/admin EntryRow",
     "api/frontends/admin RingCounter",
     "api/frontends/mesh FailedLoginRow",
-    "api/frontends/mesh GatewayCountRow",
     "api/frontends/mesh HeartbeatRow",
     "api/frontends/mesh InvoiceScanRow",
     "api/frontends/mesh Lease",
     "api/frontends/mesh RefundCount",
+    "api/frontends/mesh WebhookChangeRow",
+    "api/frontends/mesh WebhookCountersRow",
     "api/http/acme AccountRow",
     "api/http/acme CertificateRow",
     "api/http/acme ChallengeResponse",

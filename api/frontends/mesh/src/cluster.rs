@@ -2,12 +2,19 @@
 
 use std::time::Duration;
 
+use futures_util::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
 use heliograph_cluster_api::{
     Env,
-    entities::{ChangeError, Entities, EntityId, Transaction, TxnError},
+    entities::{
+        ChangeError, Entities, EntityId, EntityKind, RowRange, Transaction, TxnError, index,
+    },
 };
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::Instant;
+
+/// Maximum number of entities that one request reads at the same time. With 16, a page of 200
+/// entities takes 13 round trips.
+const MAX_CONCURRENT_READS: usize = 16;
 
 /// Error from a failed cluster request.
 pub(crate) type ClusterError = ChangeError<TxnError>;
@@ -20,6 +27,12 @@ pub(crate) struct ClusterClient {
 }
 
 impl ClusterClient {
+    /// Returns a client that fetches only the rows that a transaction reads. Use it for the
+    /// cluster-wide lists, which grow with the number of users.
+    pub(crate) fn large(&self) -> Self {
+        Self { entities: self.entities.for_large_entities(), env: self.env.clone(), ..*self }
+    }
+
     /// Returns the deadline for a cluster request that starts now.
     pub(crate) fn deadline(&self) -> Instant {
         Instant::now() + self.request_timeout
@@ -39,6 +52,41 @@ impl ClusterClient {
         self.entities.read(entity, self.deadline(), body)
     }
 
+    /// Reads several entities concurrently, and returns the results in the same order.
+    pub(crate) async fn read_each<T>(
+        &self,
+        entities: Vec<EntityId>,
+        body: fn(&mut Transaction<'_>) -> Result<T, TxnError>,
+    ) -> Result<Vec<T>, ClusterError> {
+        let deadline = self.deadline();
+        let read = |entity| async move { self.entities.read(&entity, deadline, body).await };
+        stream::iter(entities).map(read).buffered(MAX_CONCURRENT_READS).try_collect().await
+    }
+
+    /// Returns the first entries in `range` from the indexes of all shards, in the order of their
+    /// keys.
+    pub(crate) async fn scan_index(
+        &self,
+        kind: EntityKind,
+        range: RowRange,
+    ) -> Result<Vec<(String, EntityId)>, ClusterError> {
+        if range.from >= range.to {
+            return Ok(Vec::new());
+        }
+        let (entities, ranges) = (&self.entities.for_large_entities(), &[range]);
+        let read = |shard| async move {
+            let entries = |txn: &mut Transaction<'_>| index::entries(txn, ranges);
+            entities.read_index(&shard, self.deadline(), entries).await
+        };
+        let shards = try_join_all(entities.indexes(kind)?.into_iter().map(read)).await?;
+        let mut entries: Vec<_> = shards.into_iter().flatten().flatten().collect();
+        entries.sort_by(|(a, _), (b, _)| a.cmp(b));
+        let page = entries.into_iter().take(ranges[0].limit.into()).map(|(key, entry)| {
+            (String::from_utf8_lossy(&key).into_owned(), EntityId { kind, key: entry.entity })
+        });
+        Ok(page.collect())
+    }
+
     /// Runs a transaction with a new idempotency key, within the request timeout.
     pub(crate) fn transact<T: Serialize + DeserializeOwned, E>(
         &self,
@@ -46,5 +94,16 @@ impl ClusterClient {
         body: impl FnMut(&mut Transaction<'_>) -> Result<T, E>,
     ) -> impl Future<Output = Result<T, ChangeError<E>>> {
         self.entities.transact(entity, self.entities.new_idempotency_key(), self.deadline(), body)
+    }
+}
+
+#[cfg(test)]
+impl ClusterClient {
+    /// Returns a client for `backend`, which can count the rows that the client reads.
+    pub(crate) fn in_memory(
+        backend: &std::sync::Arc<heliograph_testkit::InMemoryEntities>,
+    ) -> Self {
+        let entities = Entities::new(backend.clone());
+        Self { entities, env: Env::system(), request_timeout: Duration::from_secs(60) }
     }
 }

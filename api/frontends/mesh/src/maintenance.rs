@@ -6,29 +6,52 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_cluster_api::entities::Transaction;
+use heliograph_cluster_api::entities::{RowRange, Transaction};
 use heliograph_server::Problem;
 use metrics::{counter, gauge};
 
 use crate::{
     billing::{BillingService, OrderReconciler},
-    cluster::ClusterClient,
+    cluster::{ClusterClient, ClusterError},
     gateways::transactions,
     lease,
     metrics::{OLDEST_QUEUED_SECONDS, ORDERS_NEEDING_REVIEW, QUEUED_MESSAGES, REFUNDED_MESSAGES},
-    model::gateway::{gateway_entity, gateway_list_entity},
+    model::gateway::{GATEWAY_KIND, gateway_list_entity},
     plans::refunds,
 };
 
 /// Time between two runs of the task that updates the mesh metrics and checks open orders for
 /// payments.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
+/// Number of gateways whose queues are read within one request timeout.
+const PAGE_SIZE: usize = 100;
 
 /// Totals for the messages queued at all gateways.
 #[derive(Default)]
 struct QueueStats {
     messages: usize,
     oldest_secs: u64,
+}
+
+impl QueueStats {
+    /// Reads the queues of the gateways that have queued messages.
+    async fn read(cluster: &ClusterClient) -> Result<Self, ClusterError> {
+        let (mut stats, mut cursor, now_ms) = (Self::default(), String::new(), cluster.now_ms());
+        loop {
+            let range = RowRange::new(format!("{cursor}\0"), "g", PAGE_SIZE);
+            let page = cluster.scan_index(GATEWAY_KIND, range).await?;
+            let (mut keys, gateways): (Vec<_>, _) = page.into_iter().unzip();
+            for status in cluster.read_each(gateways, transactions::read_status).await? {
+                let oldest_ms = status.oldest_queued_ms.unwrap_or(now_ms);
+                stats.messages += status.queued;
+                stats.oldest_secs = stats.oldest_secs.max(now_ms.saturating_sub(oldest_ms) / 1000);
+            }
+            if keys.len() < PAGE_SIZE {
+                return Ok(stats);
+            }
+            cursor = keys.swap_remove(PAGE_SIZE - 1);
+        }
+    }
 }
 
 /// The periodic task that updates the mesh metrics and checks open orders for payments.
@@ -55,21 +78,16 @@ impl Maintenance {
     }
 
     async fn tick(&self, reconciler: &mut OrderReconciler) -> Result<(), Problem> {
-        let gateways =
-            self.cluster.read(&gateway_list_entity(), transactions::list_gateways).await?;
+        let first = |txn: &mut Transaction<'_>| transactions::list_gateways(txn, "", 1);
+        let gateways = self.cluster.large().read(&gateway_list_entity(), first).await?;
         let holds_lease =
             !(gateways.is_empty() && self.billing.is_none()) && self.acquire_lease().await?;
-        let mut stats = QueueStats::default();
-        let now_ms = self.cluster.now_ms();
         // Only one cluster node, the holder of the lease for this task, reads the gateways' queues.
         // All other nodes therefore report zero queued messages.
-        for (number, _) in gateways.into_iter().filter(|_| holds_lease) {
-            let status =
-                self.cluster.read(&gateway_entity(number), transactions::read_status).await?;
-            let oldest_ms = status.oldest_queued_ms.unwrap_or(now_ms);
-            stats.messages += status.queued;
-            stats.oldest_secs = stats.oldest_secs.max(now_ms.saturating_sub(oldest_ms) / 1000);
-        }
+        let stats = match holds_lease {
+            true => QueueStats::read(&self.cluster).await?,
+            false => QueueStats::default(),
+        };
         gauge!(QUEUED_MESSAGES).set(stats.messages as f64);
         gauge!(OLDEST_QUEUED_SECONDS).set(stats.oldest_secs as f64);
         if holds_lease {
@@ -91,6 +109,65 @@ impl Maintenance {
         let acquire = |txn: &mut Transaction<'_>| {
             lease::try_acquire(txn, self.lease_holder_id, MAINTENANCE_INTERVAL)
         };
-        Ok(self.cluster.transact(&gateway_list_entity(), acquire).await?)
+        Ok(self.cluster.large().transact(&gateway_list_entity(), acquire).await?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_cluster_api::entities::{EntityHandler, HandlerRegistry, TxnError};
+    use heliograph_testkit::InMemoryEntities;
+
+    use super::*;
+    use crate::{
+        gateways::{GatewayHandler, GatewayListHandler},
+        model::{
+            gateway::{GatewayMessage, TransmitJob, gateway_entity},
+            message::PacketContent,
+            node::{DeliveryId, SenderInfo, node_entity},
+            send_options::SendOptions,
+        },
+    };
+
+    fn transmit(packet_id: u32) -> GatewayMessage {
+        GatewayMessage::Transmit(TransmitJob {
+            delivery_id: DeliveryId(7, packet_id, 8),
+            to: 8,
+            sender: SenderInfo { number: 7, key: [1; 32], name: "A".into(), announcement_id: 1 },
+            content: PacketContent::encrypted(packet_id, vec![7; 40]),
+            hop_limit: 3,
+            needs_announcement: false,
+            options: SendOptions::default(),
+        })
+    }
+
+    #[tokio::test]
+    async fn maintenance_reads_only_gateways_with_queued_messages() {
+        const BUSY: u32 = PAGE_SIZE as u32 + 1;
+        let mut rows_read = Vec::new();
+        for gateways in [120, 1_200] {
+            let handlers: [Arc<dyn EntityHandler>; 2] =
+                [Arc::new(GatewayHandler), Arc::new(GatewayListHandler)];
+            let backend = Arc::new(InMemoryEntities::new(HandlerRegistry::new(handlers).unwrap()));
+            let cluster = Arc::new(ClusterClient::in_memory(&backend));
+            for number in 0..gateways {
+                let gateway = gateway_entity(number);
+                cluster.transact(&gateway, transactions::record_login).await.unwrap();
+                let cancel = |packet_id| GatewayMessage::Cancel(DeliveryId(7, packet_id, 8));
+                let messages = [transmit(1), transmit(2), cancel(1), cancel(2)];
+                let send = |txn: &mut Transaction<'_>| {
+                    let count = if number < BUSY { 3 } else { 4 };
+                    messages[..count].iter().for_each(|it| txn.send_to_entity(&gateway, it));
+                    Ok::<_, TxnError>(())
+                };
+                cluster.transact(&node_entity(8), send).await.unwrap();
+            }
+            assert_eq!(QueueStats::read(&cluster).await.unwrap().messages, BUSY as usize);
+            backend.take_rows_read();
+            let maintenance = Maintenance { cluster, billing: None, lease_holder_id: 1 };
+            maintenance.tick(&mut OrderReconciler::default()).await.unwrap();
+            rows_read.push(backend.take_rows_read());
+        }
+        assert_eq!(rows_read[0], rows_read[1]);
     }
 }

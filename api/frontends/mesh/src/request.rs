@@ -6,15 +6,29 @@ use axum::extract::FromRequestParts;
 use heliograph_mesh_wire::{NodeNum, is_weak_key};
 use heliograph_server::{FieldError, Path, Problem, problems};
 use http::request::Parts;
+use serde::Deserialize;
 use serde_json::json;
 use utoipa::IntoParams;
 
 use crate::codes;
 
+/// Number of entries that one request for an admin list examines. Each entry takes one read.
+pub(crate) const ADMIN_PAGE_SIZE: usize = 100;
+
 problems!(
     /// The problems that an invalid JSON request body causes.
     pub(crate) BodyProblems: codes::BAD_JSON, codes::VALIDATION_FAILED
 );
+
+/// The query parameters of a list that has several pages.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct PageParams {
+    /// The `next` field of the previous page.
+    #[serde(default)]
+    #[param(required = false)]
+    pub(crate) cursor: String,
+}
 
 /// Extractor for the `node_id` path parameter.
 #[derive(IntoParams)]

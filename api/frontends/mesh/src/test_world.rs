@@ -15,7 +15,7 @@ use crate::{
     nodes::NodeHandler,
     plans::refunds::RefundsHandler,
     posts::ChannelHandler,
-    webhooks::transactions::WebhookListHandler,
+    webhooks::WebhookListHandler,
 };
 
 /// Sort key of a scheduled message or timer: its due time in milliseconds, then a counter that

@@ -1,6 +1,6 @@
 //! The admin API requests of `heliograph mesh`.
 
-use heliograph_client::AdminClient;
+use heliograph_client::{AdminClient, ClientError};
 use heliograph_mesh_wire::api::{
     FailingWebhookList, ForgottenRadioKey, GatewayCredentials, GatewayInfo, GatewayList,
     GrantResponse, MessageStatus, OrderList, PruneAccountsRequest, PrunedAccounts,
@@ -12,6 +12,26 @@ use crate::{
 };
 
 impl ClusterClient {
+    /// Returns the items of all pages. `page` returns one page's items and the next cursor.
+    async fn collect_mesh_pages<T, F>(
+        &self,
+        page: impl Fn(AdminClient, Option<String>) -> F,
+    ) -> Result<Vec<T>, ExitError>
+    where
+        F: Future<Output = Result<(Vec<T>, Option<String>), ClientError>>,
+    {
+        let (mut items, mut cursor) = (Vec::new(), None);
+        loop {
+            let result = self.call_with_backoff(|client| page(client, cursor.clone())).await;
+            let (page, next) = result.map_err(|error| self.remote_error(error))?;
+            items.extend(page);
+            if next.is_none() {
+                return Ok(items);
+            }
+            cursor = next;
+        }
+    }
+
     /// Authorizes a radio as a Meshtastic gateway and returns its credentials.
     pub(super) async fn add_gateway(&self, node: &str) -> Result<GatewayCredentials, ExitError> {
         self.call(can_retry_idempotent, async |client| client.add_gateway(node).await).await
@@ -30,17 +50,26 @@ impl ClusterClient {
 
     /// Lists the orders for subscription plans whose payment is incomplete or too high.
     pub(super) async fn orders(&self) -> Result<OrderList, ExitError> {
-        self.call(can_retry_idempotent, async |client| client.orders().await).await
+        let page = async |client: AdminClient, cursor: Option<String>| {
+            client.orders(cursor.as_deref()).await.map(|page| (page.orders, page.next))
+        };
+        Ok(OrderList { orders: self.collect_mesh_pages(page).await?, next: None })
     }
 
     /// Lists webhooks whose deliveries are failing.
     pub(super) async fn failing_webhooks(&self) -> Result<FailingWebhookList, ExitError> {
-        self.call(can_retry_idempotent, async |client| client.failing_webhooks().await).await
+        let page = async |client: AdminClient, cursor: Option<String>| {
+            client.failing_webhooks(cursor.as_deref()).await.map(|page| (page.webhooks, page.next))
+        };
+        Ok(FailingWebhookList { webhooks: self.collect_mesh_pages(page).await?, next: None })
     }
 
     /// Lists the Meshtastic gateways.
     pub(super) async fn gateways(&self) -> Result<GatewayList, ExitError> {
-        self.call(can_retry_idempotent, async |client| client.gateways().await).await
+        let page = async |client: AdminClient, cursor: Option<String>| {
+            client.gateways(cursor.as_deref()).await.map(|page| (page.gateways, page.next))
+        };
+        Ok(GatewayList { gateways: self.collect_mesh_pages(page).await?, next: None })
     }
 
     /// Returns the status and diagnosis of a Meshtastic gateway radio.

@@ -12,6 +12,12 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::{AdminClient, ClientError, rest::parse};
 
+/// Returns the path of the page of `list` that follows `cursor`.
+fn page_path(list: &str, cursor: Option<&str>) -> String {
+    let cursor = utf8_percent_encode(cursor.unwrap_or_default(), NON_ALPHANUMERIC);
+    format!("/admin/v1/mesh/{list}?cursor={cursor}")
+}
+
 impl AdminClient {
     /// Adds a radio as a mesh gateway and returns its credentials.
     ///
@@ -42,34 +48,37 @@ impl AdminClient {
         parse(&response)
     }
 
-    /// Lists the orders for subscription plans whose payment is incomplete or too high.
+    /// Lists one page of the orders for subscription plans whose payment is incomplete or too high.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
     /// `not_found` if Meshtastic is not enabled.
-    pub async fn orders(&self) -> Result<OrderList, ClientError> {
-        let path = "/admin/v1/mesh/orders";
-        parse(&self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?)
+    pub async fn orders(&self, cursor: Option<&str>) -> Result<OrderList, ClientError> {
+        let path = page_path("orders", cursor);
+        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
     }
 
-    /// Lists webhooks whose deliveries are failing.
+    /// Lists one page of the webhooks whose deliveries are failing.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
     /// `not_found` if Meshtastic is not enabled.
-    pub async fn failing_webhooks(&self) -> Result<FailingWebhookList, ClientError> {
-        let path = "/admin/v1/mesh/webhooks";
-        parse(&self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?)
+    pub async fn failing_webhooks(
+        &self,
+        cursor: Option<&str>,
+    ) -> Result<FailingWebhookList, ClientError> {
+        let path = page_path("webhooks", cursor);
+        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
     }
 
-    /// Lists the gateway radios.
+    /// Lists one page of the gateway radios.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
     /// `not_found` if Meshtastic is not enabled.
-    pub async fn gateways(&self) -> Result<GatewayList, ClientError> {
-        let path = "/admin/v1/mesh/gateways";
-        parse(&self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?)
+    pub async fn gateways(&self, cursor: Option<&str>) -> Result<GatewayList, ClientError> {
+        let path = page_path("gateways", cursor);
+        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
     }
 
     /// Returns the status and diagnosis of a gateway radio.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use futures_util::future::try_join_all;
-use heliograph_cluster_api::entities::{RowRange, Transaction, TxnError, index};
+use heliograph_cluster_api::entities::{RowRange, Transaction, TxnError};
 use heliograph_mesh_wire::api::{PruneAccountsRequest, PrunedAccounts};
 use heliograph_server::{AuditDetails, Json, Problem};
 use serde_json::json;
@@ -73,22 +73,8 @@ async fn scan_page(
     let after = format!("{}\0", request.cursor.as_deref().unwrap_or_default());
     let from = origin::index_prefix(network, since_ms).max(after);
     let to = origin::index_prefix(network, u64::MAX);
-    let mut page = Vec::new();
-    if from >= to {
-        return Ok(page);
-    }
-    let ranges = [RowRange::new(from.into_bytes(), to.into_bytes(), PAGE_SIZE)];
-    let entities = cluster.entities.for_large_entities();
-    for shard in entities.indexes(ACCOUNT_KIND)? {
-        let read = |txn: &mut Transaction<'_>| index::entries(txn, &ranges);
-        let parts = entities.read_index(&shard, cluster.deadline(), read).await?;
-        page.extend(parts.iter().flatten().map(|(key, entry)| {
-            (String::from_utf8_lossy(key).into_owned(), entry.entity.as_str().to_owned())
-        }));
-    }
-    page.sort();
-    page.truncate(PAGE_SIZE);
-    Ok(page)
+    let page = cluster.scan_index(ACCOUNT_KIND, RowRange::new(from, to, PAGE_SIZE)).await?;
+    Ok(page.into_iter().map(|(key, account)| (key, account.key.as_str().to_owned())).collect())
 }
 
 async fn prune_account(

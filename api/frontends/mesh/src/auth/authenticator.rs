@@ -8,7 +8,7 @@ use axum::{
 };
 use heliograph_cluster_api::{
     SecretCache, SecretName,
-    entities::{Transaction, TxnError},
+    entities::{RowRange, Transaction, TxnError},
     storage,
 };
 use heliograph_server::{
@@ -104,10 +104,11 @@ async fn authenticate(
     limit.check()?;
     let mut request = body.buffer().await?;
     let check = |txn: &mut Transaction<'_>| {
+        txn.prefetch([revocation::TOMBSTONE_KEY, origin::ORIGIN_KEY].map(RowRange::single))?;
         Ok::<_, TxnError>((revocation::is_revoked(txn, &token)?, origin::index_key(txn)?.is_some()))
     };
     let account = account_entity(&token.account);
-    let (is_revoked, has_origin) = auth.cluster.read(&account, check).await?;
+    let (is_revoked, has_origin) = auth.cluster.large().read(&account, check).await?;
     if is_revoked || token.is_outdated(&auth.cluster.entities.secrets()?) {
         return Err(codes::SESSION_INVALID.into());
     }

@@ -13,7 +13,7 @@ use super::token::{TOKEN_TTL_SECS, TokenOrigin, VerifiedToken};
 use crate::model::account::AccountMessage;
 
 /// Key of the row that records when the account was deleted.
-const TOMBSTONE_KEY: &str = "deleted";
+pub(super) const TOMBSTONE_KEY: &str = "deleted";
 /// Retention time of the record that marks an account as deleted. It applies to accounts that use
 /// tokens issued by the cluster. The record must outlive those tokens, which are valid for 1 day. A
 /// second day is added because the clocks of cluster nodes can differ.

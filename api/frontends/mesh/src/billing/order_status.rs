@@ -170,11 +170,21 @@ pub(super) fn list_open_orders(
     txn: &mut Transaction<'_>,
     cursor: &str,
 ) -> Result<Vec<String>, TxnError> {
-    let next = format!("{cursor}\0");
-    let later = txn.scan::<OpenOrderRow>(&next, "g", MAX_LISTED_ORDERS)?;
-    let earlier = txn.scan::<OpenOrderRow>("", &next, MAX_LISTED_ORDERS - later.len())?;
-    let entries = earlier.iter().chain(&later);
-    Ok(entries.map(|(id, _)| String::from_utf8_lossy(id).into_owned()).collect())
+    let later = list_page(txn, cursor, MAX_LISTED_ORDERS)?;
+    let mut ids = list_page(txn, "", MAX_LISTED_ORDERS - later.len())?;
+    ids.retain(|id| id.as_str() <= cursor);
+    ids.extend(later);
+    Ok(ids)
+}
+
+/// Returns the ids of up to `limit` orders that are still polled, starting after the id `cursor`.
+pub(super) fn list_page(
+    txn: &mut Transaction<'_>,
+    cursor: &str,
+    limit: usize,
+) -> Result<Vec<String>, TxnError> {
+    let entries = txn.scan::<OpenOrderRow>(format!("{cursor}\0"), "g", limit)?;
+    Ok(entries.iter().map(|(id, _)| String::from_utf8_lossy(id).into_owned()).collect())
 }
 
 /// Maintains the list of open orders from the messages that orders send.

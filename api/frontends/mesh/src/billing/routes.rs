@@ -11,7 +11,7 @@ use heliograph_mesh_wire::{
         PlanInfo, PlanSubscription, Success, SuspendedPlan,
     },
 };
-use heliograph_server::{IdempotencyHeader, Json, Path, Problem, RequestBody};
+use heliograph_server::{IdempotencyHeader, Json, Path, Problem, Query, RequestBody};
 use http::{HeaderMap, StatusCode};
 use serde::Deserialize;
 use utoipa::ToSchema;
@@ -28,7 +28,7 @@ use crate::{
     model::account::{AccountRow, account_entity},
     network_count,
     plans::{self, PlanCatalog, quota::MAX_GRANT_MONTHS},
-    request::{BodyProblems, invalid_field},
+    request::{ADMIN_PAGE_SIZE, BodyProblems, PageParams, invalid_field},
     webhooks,
 };
 
@@ -353,20 +353,29 @@ pub(crate) async fn on_btcpay_webhook(
 }
 
 /// Lists the orders whose payment is incomplete or too high.
+///
+/// While the response has the field `next`, repeat the request with that value as `cursor`.
 #[utoipa::path(
     get, path = "/admin/v1/mesh/orders", tag = "Mesh", operation_id = "mesh_list_orders",
     security(("admin_token" = ["operator"])),
-    responses((status = 200, description = "The orders", body = OrderList), codes::UNAVAILABLE),
+    params(PageParams),
+    responses(
+        (status = 200, description = "One page of orders", body = OrderList),
+        codes::VALIDATION_FAILED, codes::UNAVAILABLE,
+    ),
 )]
 pub(crate) async fn list_orders(
     State(service): State<Arc<BillingService>>,
+    Query(PageParams { cursor }): Query<PageParams>,
 ) -> Result<Json<OrderList>, Problem> {
-    let deadline = service.cluster.deadline();
+    let list = |txn: &mut Transaction<'_>| order_status::list_page(txn, &cursor, ADMIN_PAGE_SIZE);
+    let ids = service.cluster.large().read(&open_orders_entity(), list).await?;
+    let next = ids.get(ADMIN_PAGE_SIZE - 1).cloned();
+    let (entities, ids): (_, Vec<_>) =
+        ids.into_iter().filter_map(|id| Some((order_entity(&id)?, id))).unzip();
+    let rows = service.cluster.read_each(entities, |txn| txn.get::<OrderRow>("")).await?;
     let mut orders = Vec::new();
-    for id in service.open_order_ids("").await? {
-        let Some(entity) = order_entity(&id) else { continue };
-        let read = |txn: &mut Transaction<'_>| txn.get::<OrderRow>("");
-        let order = service.cluster.entities.read(&entity, deadline, read).await?;
+    for (id, order) in ids.into_iter().zip(rows) {
         if let Some(order) = order.filter(|order| order.status != OrderStatus::Closed) {
             orders.push(OrderInfo {
                 summary: order_summary(id, &order),
@@ -376,7 +385,7 @@ pub(crate) async fn list_orders(
             });
         }
     }
-    Ok(Json(OrderList { orders }))
+    Ok(Json(OrderList { orders, next }))
 }
 
 fn order_summary(order_id: String, order: &OrderRow) -> OrderSummary {

@@ -8,6 +8,7 @@ use std::{
     sync::Arc,
 };
 
+use heliograph_cache::Cache;
 use parking_lot::Mutex;
 
 use crate::{
@@ -25,14 +26,18 @@ const MAX_RADIOS: usize = 1_000;
 pub(super) struct GatewayChannels {
     gateway: u32,
     catalog: Arc<ChannelCatalog>,
+    /// The channel of each radio. Not updated if the cluster serves only one channel.
+    radios: Cache<u32, ChannelNumber>,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
     filters: TopicFilters,
-    /// The channel of each radio. Not updated if the cluster serves only one channel.
-    radios: BTreeMap<u32, ChannelNumber>,
+    /// The channels that radios in range have used as their primary channel, each listed once.
+    primary_channels: Vec<ChannelNumber>,
+    /// The channel of the first packet of any kind.
+    first_guess: Option<ChannelNumber>,
     /// The senders that were announced through this connection, with the channel.
     announced: BTreeSet<(u32, ChannelNumber)>,
 }
@@ -44,7 +49,18 @@ impl GatewayChannels {
         catalog: Arc<ChannelCatalog>,
         radios: BTreeMap<u32, ChannelNumber>,
     ) -> Self {
-        Self { gateway, catalog, state: Mutex::new(State { radios, ..State::default() }) }
+        let cache = Cache::with_capacity("mesh_radio_channels", MAX_RADIOS);
+        let channels = Self { gateway, catalog, radios: cache, state: Mutex::default() };
+        radios.into_iter().for_each(|(radio, number)| channels.set_primary(radio, number));
+        channels
+    }
+
+    fn set_primary(&self, radio: u32, number: ChannelNumber) {
+        self.radios.insert(radio, number);
+        let channels = &mut self.state.lock().primary_channels;
+        if !channels.contains(&number) {
+            channels.push(number);
+        }
     }
 
     pub(super) fn catalog(&self) -> &ChannelCatalog {
@@ -62,12 +78,9 @@ impl GatewayChannels {
         let is_primary =
             matches!(uplink.payload, UplinkPayload::NodeInfo(_) | UplinkPayload::RoutingStatus(..));
         let Some(number) = uplink.channel.filter(|_| self.catalog.0.len() > 1) else { return };
-        let radios = &mut self.state.lock().radios;
-        if radios.len() >= MAX_RADIOS {
-            radios.pop_first();
-        }
-        if is_primary || radios.is_empty() {
-            radios.insert(uplink.from, number);
+        self.state.lock().first_guess.get_or_insert(number);
+        if is_primary {
+            self.set_primary(uplink.from, number);
         }
     }
 
@@ -75,10 +88,10 @@ impl GatewayChannels {
     /// gateway does not subscribe to it, returns the gateway's own channel.
     pub(super) fn for_radio(&self, radio: u32) -> &ServedChannel {
         let state = self.state.lock();
-        let known = [radio, self.gateway].into_iter().filter_map(|node| state.radios.get(&node));
-        let known = known.chain(state.radios.values());
+        let known = [radio, self.gateway].into_iter().filter_map(|node| self.radios.get(&node));
+        let known = known.chain(state.primary_channels.iter().copied()).chain(state.first_guess);
         let mut candidates =
-            known.filter_map(|number| self.catalog.get(*number)).chain(&self.catalog.0);
+            known.filter_map(|number| self.catalog.get(number)).chain(&self.catalog.0);
         let subscribed =
             candidates.find(|served| state.filters.accepts_encrypted(served.channel.name()));
         subscribed.unwrap_or(&self.catalog.0[0])
@@ -129,5 +142,23 @@ impl GatewayChannels {
     /// Returns the state of gateway 9 in a cluster that serves only the default channel.
     pub(super) fn factory_default() -> Self {
         Self::new(9, Arc::new(ChannelCatalog::factory_default()), BTreeMap::new())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forged_radios_do_not_displace_channel_that_is_in_use() {
+        let (channels, last) = (GatewayChannels::factory_default(), 4 * MAX_RADIOS as u32);
+        channels.set_primary(1, ChannelNumber(5));
+        for radio in 2..=last {
+            channels.set_primary(radio, ChannelNumber(6));
+            assert_eq!(channels.radios.get(&1), Some(ChannelNumber(5)));
+        }
+        assert_eq!(channels.radios.get(&last), Some(ChannelNumber(6)));
+        assert_eq!(channels.radios.len(), MAX_RADIOS);
+        assert_eq!(channels.state.lock().primary_channels.len(), 2);
     }
 }

@@ -17,7 +17,10 @@ use crate::{
         node::{GatewaySighting, NodeMessage, NodeRow, NodeUser, node_entity},
         radio_keys::{RadioKeysRow, RadioTraits},
     },
-    nodes::radio_delivery::{MAX_GATEWAYS_PER_RADIO, RADIO_TTL},
+    nodes::{
+        directory,
+        radio_delivery::{MAX_GATEWAYS_PER_RADIO, RADIO_TTL},
+    },
     packets::to_node_user,
 };
 
@@ -44,8 +47,10 @@ pub(super) async fn import(
         is_licensed: user.is_licensed,
     });
     let add = |txn: &mut Transaction<'_>| add_to_radio(txn, (&user, traits), sighting);
-    let Some(traits) = cluster.transact(&node_entity(number), add).await? else { return Ok(()) };
-    cluster.transact(&gateway, |txn| add_to_gateway(txn, number, (&user, traits), sighting)).await
+    if cluster.transact(&node_entity(number), add).await?.is_none() {
+        return Ok(());
+    }
+    cluster.transact(&gateway, |txn| add_to_gateway(txn, number)).await
 }
 
 /// Converts an entry to its stored form. Returns `None` if the entry is invalid or too old.
@@ -116,24 +121,16 @@ fn add_to_radio(
         node.heard_by.insert(index, sighting);
     }
     txn.put("", &node);
+    directory::update(txn)?;
     Ok(Some(keys.traits))
 }
 
-/// Adds the radio to the gateway's list of nearby radios, or adds its names there.
-fn add_to_gateway(
-    txn: &mut Transaction<'_>,
-    number: u32,
-    (user, traits): (&NodeUser, RadioTraits),
-    sighting: GatewaySighting,
-) -> Result<(), TxnError> {
-    if get_neighbor(txn, number)?.is_some_and(|row| row.user.is_public() || !user.is_public()) {
-        return Ok(());
+/// Adds the radio to the gateway's list of nearby radios, unless it is already there.
+fn add_to_gateway(txn: &mut Transaction<'_>, number: u32) -> Result<(), TxnError> {
+    match get_neighbor(txn, number)? {
+        Some(_) => Ok(()),
+        None => record_neighbor(txn, number, None),
     }
-    let GatewaySighting { rx, at_ms: last_heard_ms, supports_text } = sighting;
-    let (user, hops, channel) = (user.clone(), rx.hops, None);
-    let neighbor =
-        NeighborRow { user, last_heard_ms, hops, position: None, supports_text, channel, traits };
-    record_neighbor(txn, number, &neighbor)
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::observations::Observations;
+use super::{failed_logins::FailedLogins, observations::Observations};
 use crate::{
     channel_catalog::{ChannelCatalog, ChannelNumber},
     cluster::ClusterClient,
@@ -42,8 +42,6 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of reports that are written at the same time, so that thousands of reconnecting
 /// gateways do not delay messages.
 const MAX_CONCURRENT_WRITES: usize = 32;
-/// Minimum time between two writes of a gateway's failed login. Radios retry at this interval.
-const FAILED_LOGIN_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum time between two log lines about the same kind of problem.
 const LOG_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// The diagnoses that mean a wrong setting, with their metric labels.
@@ -72,9 +70,7 @@ struct State {
     /// The open connections by id, and the closed ones that are not reported yet. The latter are
     /// bounded, because a login needs a cluster that accepts writes.
     connections: BTreeMap<u64, Connection>,
-    /// The gateways with a recent failed login: when it happened, and whether it is unwritten. Only
-    /// gateways with a password get an entry.
-    failed_logins: BTreeMap<u32, (Instant, bool)>,
+    failed_logins: FailedLogins,
 }
 
 struct Connection {
@@ -136,7 +132,7 @@ impl GatewayReporter {
         remembered: BTreeSet<ChannelNumber>,
     ) -> ConnectionObserver {
         let mut state = self.state.lock();
-        state.failed_logins.remove(&gateway);
+        state.failed_logins.remove(gateway);
         state.last_connection += 1;
         let connection = state.last_connection;
         let (process, connected_at_ms) = (self.process, self.cluster.now_ms());
@@ -157,12 +153,9 @@ impl GatewayReporter {
     /// Records a wrong password for a gateway that has a password. The write happens later, so that
     /// the response time does not reveal which gateways exist.
     pub(super) fn on_failed_login(&self, gateway: u32) {
-        let failed_logins = &mut self.state.lock().failed_logins;
-        failed_logins.retain(|_, (at, _)| at.elapsed() < FAILED_LOGIN_INTERVAL);
-        failed_logins.entry(gateway).or_insert_with(|| {
+        if self.state.lock().failed_logins.record(gateway, Instant::now()) {
             self.changed.notify_one();
-            (Instant::now(), true)
-        });
+        }
     }
 
     /// Runs the task. Never returns.
@@ -207,7 +200,7 @@ impl GatewayReporter {
             let started_at = Instant::now();
             let record =
                 |txn: &mut Transaction<'_>| link_reports::record_heartbeat(txn, self.process);
-            match self.cluster.transact(&gateway_list_entity(), record).await {
+            match self.cluster.large().transact(&gateway_list_entity(), record).await {
                 Ok(()) => *last_heartbeat = Some(started_at),
                 Err(error) => tracing::debug!(%error, "failed to record gateway heartbeat"),
             }
@@ -238,11 +231,7 @@ impl GatewayReporter {
     }
 
     async fn write_failed_logins(&self) {
-        let take = |(gateway, (_, is_unwritten)): (&u32, &mut (Instant, bool))| {
-            std::mem::take(is_unwritten).then_some(*gateway)
-        };
-        let gateways: Vec<_> =
-            self.state.lock().failed_logins.iter_mut().filter_map(take).collect();
+        let gateways = self.state.lock().failed_logins.take_unwritten(Instant::now());
         for entity in gateways.into_iter().map(gateway_entity) {
             // Losing the write is harmless, because the radio tries to log in again.
             let _ = self.cluster.transact(&entity, link_reports::record_failed_login).await;

@@ -2,7 +2,6 @@
 //! radios and accounts involved.
 
 use std::{
-    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -10,23 +9,22 @@ use std::{
     time::Duration,
 };
 
+use heliograph_cache::Cache;
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::{DEFAULT_HOPS, MAX_HOPS, plaintext, stream::KnownNode};
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
     accounts,
-    channel_catalog::ChannelNumber,
     cluster::{ClusterClient, ClusterError},
     gateways::transactions,
     messages::{self, transactions::InboundMessage},
     model::{
         account::{DELETED_ACCOUNT, SERVICE_ACCOUNT, account_entity},
-        gateway::{NeighborRow, gateway_entity},
+        gateway::gateway_entity,
         message::{PacketContent, Reply, RxMetadata},
         node::{NodeRow, NodeUser, ReplyTarget, node_entity},
-        radio_keys::{RadioKeysRow, RadioTraits},
+        radio_keys::RadioTraits,
         weather::WeatherRow,
     },
     nodes::{
@@ -52,28 +50,24 @@ const MAX_RECENT_RADIOS: usize = 512;
 
 /// Cache of the mesh nodes from which the gateway recently received a packet. The cached identity
 /// is `None` if the node number belongs to an account instead of a radio.
-#[derive(Default)]
-struct RecentRadios(Mutex<BTreeMap<u32, (Instant, Option<RadioIdentity>)>>);
+struct RecentRadios(Cache<u32, (Instant, Option<RadioIdentity>)>);
 
 impl RecentRadios {
+    fn new() -> Self {
+        Self(Cache::with_capacity("mesh_recent_radios", MAX_RECENT_RADIOS))
+    }
+
     fn get(&self, number: u32) -> Option<Option<RadioIdentity>> {
-        let entries = self.0.lock();
-        let (cached_at, radio) = entries.get(&number)?;
-        (cached_at.elapsed() < RECENT_RADIO_TTL).then_some(*radio)
+        let entry = self.0.get_if(&number, |(cached_at, _)| cached_at.elapsed() < RECENT_RADIO_TTL);
+        entry.map(|(_, radio)| radio)
     }
 
     fn clear(&self) {
-        self.0.lock().clear();
+        self.0.clear();
     }
 
     fn insert(&self, number: u32, radio: Option<RadioIdentity>) {
-        let mut entries = self.0.lock();
-        if entries.len() >= MAX_RECENT_RADIOS {
-            entries.retain(|_, (cached_at, _)| cached_at.elapsed() < RECENT_RADIO_TTL);
-        }
-        if entries.len() < MAX_RECENT_RADIOS {
-            entries.insert(number, (Instant::now(), radio));
-        }
+        self.0.insert(number, (Instant::now(), radio));
     }
 }
 
@@ -109,7 +103,7 @@ impl UplinkHandler {
             service_node,
             supports_text: AtomicBool::new(false),
             reports_status: AtomicBool::new(false),
-            recent_radios: RecentRadios::default(),
+            recent_radios: RecentRadios::new(),
         }
     }
 
@@ -130,12 +124,8 @@ impl UplinkHandler {
         let Uplink { from, to, wants_ack, traits, response_hops, rx, channel, payload, .. } =
             uplink;
         let (entities, deadline) = (&self.cluster.entities, self.cluster.deadline());
-        let gateway_id = gateway_entity(self.number);
-        let user = match &payload {
-            UplinkPayload::NodeInfo(user) => Some(user.clone()),
-            _ => None,
-        };
-        if user.is_some() && !self.has_room_for(from).await? {
+        let is_node_info = matches!(payload, UplinkPayload::NodeInfo(_));
+        if is_node_info && !self.has_room_for(from).await? {
             return Ok(None);
         }
         // If the gateway itself sent this packet, treat the sender as unreachable by plaintext. A
@@ -160,16 +150,11 @@ impl UplinkHandler {
         if radio.is_none() {
             return Ok(None);
         }
-        if let Some(user) = user {
-            self.record_neighbor((from, user), (rx, supports_text), channel).await?;
-        }
-        let idempotency_key = entities.new_idempotency_key();
         let ack_id = match payload {
-            UplinkPayload::Position(position) => {
+            UplinkPayload::NodeInfo(_) => {
                 let record =
-                    |txn: &mut Transaction<'_>| transactions::record_position(txn, from, position);
-                entities.transact(&gateway_id, idempotency_key, deadline, record).await?;
-                None
+                    |txn: &mut Transaction<'_>| transactions::record_neighbor(txn, from, channel);
+                self.cluster.transact(&gateway_entity(self.number), record).await.map(|()| None)?
             }
             UplinkPayload::Weather(row) => self.on_weather(from, row).await.map(|()| None)?,
             UplinkPayload::RoutingStatus(request_id, error) => {
@@ -182,7 +167,7 @@ impl UplinkHandler {
             UplinkPayload::Encrypted(content) => {
                 self.on_encrypted_message((from, to), content, rx, response_hops).await?
             }
-            UplinkPayload::NodeInfo(_) | UplinkPayload::Other => None,
+            UplinkPayload::Position(_) | UplinkPayload::Other => None,
         };
         Ok(ack_id.filter(|_| wants_ack))
     }
@@ -232,8 +217,8 @@ impl UplinkHandler {
     }
 
     async fn on_weather(&self, from: u32, row: WeatherRow) -> Result<(), ClusterError> {
-        let record = |txn: &mut Transaction<'_>| weather::record(txn, from, row);
-        self.cluster.transact(&gateway_entity(self.number), record).await
+        let record = |txn: &mut Transaction<'_>| weather::record(txn, row);
+        self.cluster.transact(&node_entity(from), record).await
     }
 
     /// Returns `false` for an unknown radio if the gateway's list of nearby radios is full. This
@@ -243,35 +228,6 @@ impl UplinkHandler {
         let read = |txn: &mut Transaction<'_>| txn.get::<NodeRow>("");
         Ok(self.cluster.read(&gateway_entity(self.number), can_list).await?
             || self.cluster.read(&node_entity(radio), read).await?.is_some())
-    }
-
-    /// Adds a radio to the gateway's list of nearby radios. An announcement with a key that is not
-    /// pinned may be forged, so the list then gets the radio's stored name and key.
-    async fn record_neighbor(
-        &self,
-        (from, user): (u32, NodeUser),
-        (rx, supports_text): (RxMetadata, bool),
-        channel: Option<ChannelNumber>,
-    ) -> Result<(), ClusterError> {
-        let read = |txn: &mut Transaction<'_>| {
-            let user = txn.get::<NodeRow>("")?.and_then(|node| node.user);
-            Ok::<_, TxnError>((user, RadioKeysRow::load(txn)?.traits))
-        };
-        let (stored, traits) = self.cluster.read(&node_entity(from), read).await?;
-        let user = stored.filter(|stored| stored.key != user.key).unwrap_or(user);
-        let (last_heard_ms, hops) = (self.cluster.now_ms(), rx.hops);
-        let neighbor = NeighborRow {
-            user,
-            last_heard_ms,
-            hops,
-            position: None,
-            supports_text,
-            channel,
-            traits,
-        };
-        let record =
-            |txn: &mut Transaction<'_>| transactions::record_neighbor(txn, from, &neighbor);
-        self.cluster.transact(&gateway_entity(self.number), record).await
     }
 
     /// Allocates a packet id from the account `owner`. The id is used for the packet that
@@ -442,5 +398,19 @@ impl UplinkHandler {
         let (entity, deadline) = (node_entity(number), self.cluster.deadline());
         let node = self.cluster.entities.read(&entity, deadline, read).await?;
         Ok(node.and_then(|node| node.account))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn full_cache_of_recent_radios_admits_new_radios_until_they_expire() {
+        let (radios, last) = (RecentRadios::new(), 4 * MAX_RECENT_RADIOS as u32);
+        (0..=last).for_each(|number| radios.insert(number, None));
+        assert_eq!((radios.0.len(), radios.get(last)), (MAX_RECENT_RADIOS, Some(None)));
+        tokio::time::advance(RECENT_RADIO_TTL).await;
+        assert_eq!(radios.get(last), None);
     }
 }

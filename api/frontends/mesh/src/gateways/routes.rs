@@ -1,9 +1,6 @@
 //! Admin API handlers that add, remove, pause, list and diagnose gateways.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use axum::extract::State;
 use heliograph_cluster_api::entities::{Transaction, TxnError};
@@ -14,15 +11,19 @@ use heliograph_mesh_wire::{
         MeshOutcome, NodeIdRequest,
     },
 };
-use heliograph_server::{AuditDetails, Json, Problem};
+use heliograph_server::{AuditDetails, Json, Problem, Query};
 
-use super::{diagnosis::GatewayFacts, link_reports, transactions};
+use super::{
+    diagnosis::GatewayFacts,
+    link_reports,
+    transactions::{self, GatewayStatus},
+};
 use crate::{
     channel_catalog::{ChannelCatalog, ServedChannel},
-    cluster::{ClusterClient, ClusterError},
+    cluster::ClusterClient,
     codes,
-    model::gateway::{gateway_entity, gateway_list_entity, hash_password},
-    request::{BodyProblems, NodePath, parse_node_id},
+    model::gateway::{LastLoginRow, gateway_entity, gateway_list_entity, hash_password},
+    request::{ADMIN_PAGE_SIZE, BodyProblems, NodePath, PageParams, parse_node_id},
 };
 
 /// Number of random bytes in a gateway password. This many bytes cannot be guessed, and their
@@ -40,30 +41,21 @@ pub(crate) struct GatewayService {
     pub(crate) channels: Arc<ChannelCatalog>,
 }
 
-impl GatewayService {
-    /// Returns the last login time of each listed gateway, and the ids of the running processes.
-    async fn read_list(&self) -> Result<(BTreeMap<u32, u64>, BTreeSet<u64>), ClusterError> {
-        let read = |txn: &mut Transaction<'_>| {
-            let logins = transactions::list_gateways(txn)?.into_iter().collect();
-            Ok((logins, link_reports::running_processes(txn)?))
-        };
-        self.cluster.read(&gateway_list_entity(), read).await
-    }
+fn read_details(txn: &mut Transaction<'_>) -> Result<(GatewayStatus, GatewayFacts), TxnError> {
+    Ok((transactions::read_status(txn)?, GatewayFacts::read(txn)?))
+}
 
-    /// Returns the status of a gateway, and whether it has a password.
-    async fn describe(
+impl GatewayService {
+    /// Returns the status of a gateway. `running` holds the ids of the running processes.
+    fn describe(
         &self,
-        number: u32,
-        last_login_ms: u64,
+        (number, last_login_ms): (u32, u64),
+        (status, facts): &(GatewayStatus, GatewayFacts),
         running: &BTreeSet<u64>,
-    ) -> Result<(GatewayInfo, bool), ClusterError> {
-        let read = |txn: &mut Transaction<'_>| {
-            Ok::<_, TxnError>((transactions::read_status(txn)?, GatewayFacts::read(txn)?))
-        };
-        let (status, facts) = self.cluster.read(&gateway_entity(number), read).await?;
+    ) -> GatewayInfo {
         let health =
             facts.health(&self.channels, running, last_login_ms > 0, self.cluster.now_ms());
-        let gateway = GatewayInfo {
+        GatewayInfo {
             node_id: NodeNum(number),
             signed_in: last_login_ms / 1000,
             waiting: status.queued,
@@ -72,8 +64,7 @@ impl GatewayService {
             airtime_seconds: status.airtime.as_secs(),
             is_paused: status.is_paused,
             health,
-        };
-        Ok((gateway, facts.has_password()))
+        }
     }
 }
 
@@ -170,23 +161,35 @@ pub(crate) async fn set_gateway_paused(
 }
 
 /// Lists the gateways that have a password or have logged in.
+///
+/// While the response has the field `next`, repeat the request with that value as `cursor`.
 #[utoipa::path(
     get, path = "/admin/v1/mesh/gateways", tag = "Mesh", operation_id = "mesh_list_gateways",
     security(("admin_token" = ["viewer"])),
-    responses((status = 200, description = "The gateways", body = GatewayList), codes::UNAVAILABLE),
+    params(PageParams),
+    responses(
+        (status = 200, description = "One page of gateways", body = GatewayList),
+        codes::VALIDATION_FAILED, codes::UNAVAILABLE,
+    ),
 )]
 pub(crate) async fn list_gateways(
     State(service): State<Arc<GatewayService>>,
+    Query(PageParams { cursor }): Query<PageParams>,
 ) -> Result<Json<GatewayList>, Problem> {
-    let (logins, running) = service.read_list().await?;
-    let mut gateways = Vec::with_capacity(logins.len());
-    for (number, last_login_ms) in logins {
-        let (gateway, has_password) = service.describe(number, last_login_ms, &running).await?;
-        if has_password || gateway.signed_in > 0 {
-            gateways.push(gateway);
-        }
-    }
-    Ok(Json(GatewayList { gateways }))
+    let read = |txn: &mut Transaction<'_>| {
+        let logins = transactions::list_gateways(txn, &cursor, ADMIN_PAGE_SIZE)?;
+        Ok::<_, TxnError>((logins, link_reports::running_processes(txn)?))
+    };
+    let (logins, running) = service.cluster.large().read(&gateway_list_entity(), read).await?;
+    let next = logins.get(ADMIN_PAGE_SIZE - 1).map(|(number, _)| format!("{number:08x}"));
+    let entities = logins.iter().map(|(number, _)| gateway_entity(*number)).collect();
+    let details = service.cluster.read_each(entities, read_details).await?;
+    let gateways = logins
+        .into_iter()
+        .zip(details)
+        .filter(|((_, last_login_ms), (_, facts))| *last_login_ms > 0 || facts.has_password())
+        .map(|(login, details)| service.describe(login, &details, &running));
+    Ok(Json(GatewayList { gateways: gateways.collect(), next }))
 }
 
 /// Returns the status of one gateway, with a diagnosis.
@@ -204,7 +207,11 @@ pub(crate) async fn get_gateway(
     State(service): State<Arc<GatewayService>>,
     NodePath(number): NodePath,
 ) -> Result<Json<GatewayInfo>, Problem> {
-    let (logins, running) = service.read_list().await?;
-    let last_login_ms = logins.get(&number).copied().unwrap_or_default();
-    Ok(Json(service.describe(number, last_login_ms, &running).await?.0))
+    let read = |txn: &mut Transaction<'_>| {
+        let login = txn.get(format!("{number:08x}"))?.unwrap_or(LastLoginRow::NEVER);
+        Ok::<_, TxnError>((login.0, link_reports::running_processes(txn)?))
+    };
+    let (login_ms, running) = service.cluster.large().read(&gateway_list_entity(), read).await?;
+    let details = service.cluster.read(&gateway_entity(number), read_details).await?;
+    Ok(Json(service.describe((number, login_ms), &details, &running)))
 }

@@ -3,6 +3,8 @@
 //! - Jobs: the queue of messages that the gateway has to transmit.
 //! - Announcements: the web users whose public keys the gateway has broadcast.
 //! - Neighbors: the radios in the gateway's range.
+//!
+//! The index of the gateways lists those that have jobs, so that the metrics skip the others.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -20,11 +22,11 @@ use crate::{
     model::{
         channel::{ChannelMessage, PostId, channel_entity},
         gateway::{
-            AirtimeLog, AnnouncementRow, GATEWAY_KIND, GATEWAY_LIST_KIND, GatewayCountRow,
-            GatewayMessage, JobKeyRow, LastLoginRow, LastSenderRow, NeighborRow, PasswordHash,
-            PausedRow, TransmitJob, gateway_list_entity,
+            AirtimeLog, AnnouncementRow, GATEWAY_KIND, GATEWAY_LIST_KIND, GatewayMessage,
+            JobKeyRow, LastLoginRow, LastSenderRow, NeighborRow, PasswordHash, PausedRow,
+            TransmitJob, gateway_list_entity,
         },
-        node::{DeliveryId, GeoPosition, NodeMessage, node_entity},
+        node::{DeliveryId, NodeMessage, node_entity},
         node_set::parse_hex_number,
     },
 };
@@ -55,8 +57,6 @@ pub(crate) const MAX_ACTIVE_SENDERS: usize = 20;
 /// How long a web user still counts toward a gateway's limit on senders after sending a message
 /// through that gateway.
 const ACTIVE_SENDER_TTL: Duration = Duration::from_secs(60 * 60);
-/// Maximum number of entries in the gateway list.
-const MAX_GATEWAYS: usize = 1_000;
 
 /// The queued messages that a gateway should transmit next, and the data needed to decide when it
 /// may transmit them.
@@ -247,8 +247,7 @@ pub(crate) fn complete_job(
         let message = NodeMessage::Transmitted(job.delivery_id, gateway, job.content.packet_id);
         txn.send_to_entity(&node_entity(job.to), &message);
     }
-    txn.delete(key);
-    txn.delete(format!("w/{}", job.delivery_id));
+    remove_job(txn, key, job.delivery_id)?;
     if !priorities::record_turn(txn, &job)? {
         txn.put(LastSenderRow::KEY, &LastSenderRow(job.sender.number));
     }
@@ -282,57 +281,16 @@ pub(crate) fn can_list_neighbor(txn: &mut Transaction<'_>, number: u32) -> Resul
 pub(crate) fn record_neighbor(
     txn: &mut Transaction<'_>,
     number: u32,
-    neighbor: &NeighborRow,
+    channel: Option<ChannelNumber>,
 ) -> Result<(), TxnError> {
     if can_list_neighbor(txn, number)? {
         let key = format!("h/{number:08x}");
         let existing = txn.get::<NeighborRow>(&key)?;
-        let position = existing.as_ref().and_then(|existing| existing.position);
-        let channel = neighbor.channel.or(existing.and_then(|existing| existing.channel));
-        txn.put(&key, &NeighborRow { position, channel, ..neighbor.clone() });
+        let channel = channel.or(existing.and_then(|existing| existing.channel));
+        txn.put(&key, &NeighborRow { channel });
         txn.set_timer(&key, NEIGHBOR_TTL, &GatewayMessage::ExpireRow(key.clone()));
     }
     Ok(())
-}
-
-/// Sets the public key of a radio in the gateway's list of nearby radios, if the radio is listed.
-pub(crate) fn set_neighbor_key(
-    txn: &mut Transaction<'_>,
-    number: u32,
-    public_key: Option<[u8; 32]>,
-) -> Result<(), TxnError> {
-    let key = format!("h/{number:08x}");
-    if let Some(mut neighbor) = txn.get::<NeighborRow>(&key)? {
-        neighbor.user.key = public_key;
-        txn.put(&key, &neighbor);
-    }
-    Ok(())
-}
-
-/// Updates the geographic position of a radio in the gateway's list of nearby radios. Does nothing
-/// if the radio is not in the list.
-pub(crate) fn record_position(
-    txn: &mut Transaction<'_>,
-    number: u32,
-    position: GeoPosition,
-) -> Result<(), TxnError> {
-    let key = format!("h/{number:08x}");
-    if let Some(existing) = txn.get::<NeighborRow>(&key)? {
-        let last_heard_ms = txn.wall_clock()?;
-        txn.put(&key, &NeighborRow { position: Some(position), last_heard_ms, ..existing });
-    }
-    Ok(())
-}
-
-/// Returns the radios in range of the gateway that have agreed to be listed publicly, ordered by
-/// node number.
-pub(crate) fn list_neighbors(
-    txn: &mut Transaction<'_>,
-) -> Result<Vec<(u32, NeighborRow)>, TxnError> {
-    let entries = txn.scan::<NeighborRow>("h/", "h0", usize::MAX)?;
-    let parse_entry = |(key, neighbor): (Bytes, _)| Some((parse_hex_number(&key[2..])?, neighbor));
-    let entries = entries.into_iter().filter(|(_, neighbor)| neighbor.user.is_public());
-    Ok(entries.filter_map(parse_entry).collect())
 }
 
 /// Returns the channel of each radio in range of the gateway, where it is known.
@@ -352,9 +310,14 @@ pub(crate) fn record_login(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     Ok(())
 }
 
-/// Returns the node number and last login time of every gateway, ordered by node number.
-pub(crate) fn list_gateways(txn: &mut Transaction<'_>) -> Result<Vec<(u32, u64)>, TxnError> {
-    let entries = txn.scan::<LastLoginRow>("", "g", MAX_GATEWAYS)?;
+/// Returns the node number and last login time of up to `limit` gateways, ordered by node number.
+/// The list starts after the node number `cursor`, which is in hexadecimal or empty.
+pub(crate) fn list_gateways(
+    txn: &mut Transaction<'_>,
+    cursor: &str,
+    limit: usize,
+) -> Result<Vec<(u32, u64)>, TxnError> {
+    let entries = txn.scan::<LastLoginRow>(format!("{cursor}\0"), "g", limit)?;
     Ok(entries
         .iter()
         .filter_map(|(key, LastLoginRow(at_ms))| Some((parse_hex_number(key)?, *at_ms)))
@@ -374,6 +337,9 @@ fn enqueue_job(txn: &mut Transaction<'_>, job: &TransmitJob) -> Result<(), TxnEr
     cancel_job(txn, job.delivery_id)?;
     announcements::on_job_queued(txn, job)?;
     let mut queued = list_jobs(txn)?;
+    if queued.is_empty() {
+        txn.index(txn.entity().key.as_str().to_owned());
+    }
     queued.retain(|(_, candidate)| candidate.content.is_encrypted == job.content.is_encrypted);
     if queued.len() >= MAX_JOBS {
         // The gateway's queue is full, so one message must be dropped. Find the sender with the
@@ -402,10 +368,17 @@ fn enqueue_job(txn: &mut Transaction<'_>, job: &TransmitJob) -> Result<(), TxnEr
 }
 
 fn cancel_job(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), TxnError> {
-    let index_key = format!("w/{delivery_id}");
-    if let Some(JobKeyRow(key)) = txn.get(&index_key)? {
-        txn.delete(key);
-        txn.delete(index_key);
+    match txn.get(format!("w/{delivery_id}"))? {
+        Some(JobKeyRow(key)) => remove_job(txn, key.as_bytes(), delivery_id),
+        None => Ok(()),
+    }
+}
+
+fn remove_job(txn: &mut Transaction<'_>, key: &[u8], id: DeliveryId) -> Result<(), TxnError> {
+    txn.delete(key);
+    txn.delete(format!("w/{id}"));
+    if txn.scan::<TransmitJob>("j/", "j0", 1)?.is_empty() {
+        txn.unindex(txn.entity().key.as_str().to_owned());
     }
     Ok(())
 }
@@ -441,6 +414,10 @@ impl EntityHandler for GatewayListHandler {
         GATEWAY_LIST_KIND
     }
 
+    fn is_large(&self) -> bool {
+        true
+    }
+
     fn on_message(
         &self,
         txn: &mut Transaction<'_>,
@@ -448,16 +425,9 @@ impl EntityHandler for GatewayListHandler {
     ) -> Result<(), HandlerError> {
         let last_login: LastLoginRow = message.decode()?;
         let key = message.from.key.as_str();
-        if txn.get::<LastLoginRow>(key)?.is_none() {
-            let GatewayCountRow(count) = txn.get(GatewayCountRow::KEY)?.unwrap_or_default();
-            if count >= MAX_GATEWAYS {
-                return Ok(());
-            }
-            txn.put(GatewayCountRow::KEY, &GatewayCountRow(count + 1));
-        } else if last_login == LastLoginRow::NEVER {
-            return Ok(());
+        if last_login != LastLoginRow::NEVER || txn.get::<LastLoginRow>(key)?.is_none() {
+            txn.put(key, &last_login);
         }
-        txn.put(key, &last_login);
         Ok(())
     }
 }
@@ -593,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn gateway_list_is_capped_at_1000() {
+    fn gateway_list_has_one_entry_per_gateway() {
         let mut world = TestWorld::default();
         let mut log_in = |number| {
             world.advance(Duration::from_secs(1));
@@ -603,8 +573,9 @@ mod tests {
         // Gateway 0 logs in again. This updates its login time and does not add a second entry to
         // the list of gateways.
         log_in(0);
-        let gateways = world.transact(&gateway_list_entity(), list_gateways).unwrap();
-        assert_eq!((gateways.len(), gateways[0].0, gateways[999].0), (1_000, 0, 999));
-        assert!(gateways[0].1 > gateways[999].1);
+        let list = |txn: &mut Transaction<'_>| list_gateways(txn, "", usize::MAX);
+        let gateways = world.transact(&gateway_list_entity(), list).unwrap();
+        assert_eq!((gateways.len(), gateways[0].0, gateways[1_000].0), (1_001, 0, 1_000));
+        assert!(gateways[0].1 > gateways[1_000].1);
     }
 }

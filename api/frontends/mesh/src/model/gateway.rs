@@ -6,8 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     message::PacketContent,
-    node::{DeliveryId, GeoPosition, NodeUser, SenderInfo},
-    radio_keys::RadioTraits,
+    node::{DeliveryId, SenderInfo},
     send_options::SendOptions,
 };
 use crate::channel_catalog::ChannelNumber;
@@ -130,21 +129,8 @@ impl AnnouncementRow {
 /// A radio that is in range of the gateway. Its row key is `h/{node number}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NeighborRow {
-    /// The names and public key that the radio broadcasts.
-    pub(crate) user: NodeUser,
-    /// Time at which the gateway last received the radio's name or position, in milliseconds since
-    /// the Unix epoch.
-    pub(crate) last_heard_ms: u64,
-    /// Number of other radios that forwarded this radio's packet on its way to the gateway.
-    pub(crate) hops: u8,
-    /// The radio's position, if it shares one.
-    pub(crate) position: Option<GeoPosition>,
-    /// Whether the gateway can send plaintext messages to this radio.
-    pub(crate) supports_text: bool,
     /// The channel on which the gateway received the radio's announcement, if known.
     pub(crate) channel: Option<ChannelNumber>,
-    /// The restrictions that the radio announces.
-    pub(crate) traits: RadioTraits,
 }
 impl Row for NeighborRow {
     const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
@@ -161,20 +147,6 @@ impl Row for LastLoginRow {
 impl LastLoginRow {
     /// The value for a gateway that has a password but has never logged in.
     pub(crate) const NEVER: Self = Self(0);
-}
-
-/// Number of entries in the cluster-wide list of gateways. It is stored so that counting does not
-/// have to scan up to 1,000 rows.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct GatewayCountRow(pub(crate) usize);
-impl Row for GatewayCountRow {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row" };
-}
-
-impl GatewayCountRow {
-    /// Key of the row that stores the number of gateways. The key sorts after all node numbers, so
-    /// a scan of the gateways does not include it.
-    pub(crate) const KEY: &str = "~listed";
 }
 
 /// Returns the entity id of a gateway.

@@ -40,6 +40,13 @@ impl Row for NodeRow {
     const POLICY: RowPolicy = RowPolicy::Client;
 }
 
+impl NodeRow {
+    /// Returns `true` if the node is a radio that consents to being listed.
+    pub(crate) fn is_public(&self) -> bool {
+        self.user.as_ref().is_some_and(NodeUser::is_public)
+    }
+}
+
 /// Records when and how well a gateway last received a packet from a radio.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct GatewaySighting {
@@ -94,6 +101,13 @@ pub(crate) struct GeoPosition {
     pub(crate) latitude: i32,
     /// Longitude, positive to the east.
     pub(crate) longitude: i32,
+}
+
+impl GeoPosition {
+    /// Returns the latitude and the longitude in degrees.
+    pub(crate) fn to_degrees(self) -> [f64; 2] {
+        [self.latitude, self.longitude].map(|units| f64::from(units) / 1e7)
+    }
 }
 
 /// A web user's node number, name and public key. A gateway broadcasts them, so that radios can
@@ -263,6 +277,8 @@ pub(crate) enum NodeMessage {
     KeyAccepted(String, [u8; 32]),
     /// No web user has recently written to this key of the radio. A timer sends this message.
     ExpireUsedKey([u8; 32]),
+    /// The radio's weather measurements are too old. A timer sends this message.
+    ExpireWeather,
 }
 impl Row for NodeMessage {
     const POLICY: RowPolicy = RowPolicy::Message;

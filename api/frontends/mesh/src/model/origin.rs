@@ -8,7 +8,8 @@ use heliograph_cluster_api::{
 };
 use serde::{Deserialize, Serialize};
 
-const ORIGIN_KEY: &str = "origin";
+/// Key of the row that stores the account's origin.
+pub(crate) const ORIGIN_KEY: &str = "origin";
 
 #[derive(Serialize, Deserialize)]
 struct OriginRow {

@@ -6,8 +6,8 @@ use heliograph_cluster_api::entities::{Row, RowPolicy};
 use heliograph_mesh_wire::Environment;
 use serde::{Deserialize, Serialize};
 
-/// The latest weather measurements that a gateway received from a radio. Stored in the gateway's
-/// entity under `e/{node number}`. The units are those of [`Environment`].
+/// The latest weather measurements that any gateway received from a radio. Stored in the radio's
+/// entity. The units are those of [`Environment`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct WeatherRow {
     /// Time at which the gateway received the measurements, in milliseconds since the Unix epoch.
@@ -25,6 +25,9 @@ impl Row for WeatherRow {
 }
 
 impl WeatherRow {
+    /// Key of this row, and name of the timer that deletes it.
+    pub(crate) const KEY: &str = "weather";
+
     /// Keeps the measurements that are possible on Earth. Returns `None` if there are none.
     ///
     /// The limits are slightly beyond the world records. They exclude the values with which common

@@ -19,12 +19,8 @@ use crate::{
     auth::VerifiedToken,
     cluster::ClusterClient,
     codes,
-    gateways::transactions,
     messages::accepted_keys,
-    model::{
-        account::account_entity, gateway::gateway_entity, node::node_entity,
-        radio_keys::RadioKeysRow,
-    },
+    model::{account::account_entity, node::node_entity, radio_keys::RadioKeysRow},
     request::{BodyProblems, NodePath, parse_node_key},
 };
 
@@ -106,22 +102,12 @@ async fn replace_pinned_key(
 ) -> Result<ForgottenRadioKey, Problem> {
     let replace = |txn: &mut Transaction<'_>| {
         let before = key_changes::replace_pinned_key(txn, replacement)?;
-        let summary = before.map(|node| {
-            let gateways: Vec<_> = node.heard_by.iter().map(|heard| heard.rx.gateway).collect();
-            (node.user.and_then(|user| user.key), gateways)
-        });
-        Ok::<_, TxnError>(summary)
+        Ok::<_, TxnError>(before.map(|node| node.user.and_then(|user| user.key)))
     };
-    let Some((forgotten, gateways)) = cluster.transact(&node_entity(number), replace).await? else {
+    let Some(forgotten) = cluster.transact(&node_entity(number), replace).await? else {
         let detail = "No gateway has received a packet from this radio. Check the node id.";
         return Err(Problem::from(codes::NOT_FOUND).detail(detail));
     };
-    // The list of radios is built from the gateways' copies of the key.
-    for gateway in gateways {
-        let update =
-            |txn: &mut Transaction<'_>| transactions::set_neighbor_key(txn, number, replacement);
-        cluster.transact(&gateway_entity(gateway), update).await?;
-    }
     let keys = cluster.read(&node_entity(number), RadioKeysRow::load).await?;
     Ok(ForgottenRadioKey {
         node_id: NodeNum(number),

@@ -1,6 +1,7 @@
 //! Mesh nodes: radios with their pending deliveries, and the node numbers reserved by web users.
 
 pub(crate) mod acknowledged_text;
+pub(crate) mod directory;
 mod gateway_selection;
 pub(crate) mod held_messages;
 pub(crate) mod key_changes;

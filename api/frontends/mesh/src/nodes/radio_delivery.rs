@@ -13,7 +13,7 @@ use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    acknowledged_text,
+    acknowledged_text, directory,
     gateway_selection::{assign_next_gateway, send_job},
     held_messages::{self, MAX_RESEND_ATTEMPTS},
     radio_keys, used_keys,
@@ -31,6 +31,7 @@ use crate::{
         },
         node_set::parse_hex_number,
         send_options::SendOptions,
+        weather::WeatherRow,
     },
     packets::UplinkPayload,
 };
@@ -194,6 +195,7 @@ pub(crate) fn record_heard(
         node.heard_by.remove(oldest);
     }
     txn.put("", &node);
+    directory::update(txn)?;
     held_messages::on_heard(txn)?;
     if is_new {
         for (_, mut delivery) in list_deliveries(txn, "")? {
@@ -226,6 +228,7 @@ fn expire_radio(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
                 &NodeRow { command_packet_ids: node.command_packet_ids, ..NodeRow::default() },
             ),
         }
+        directory::update(txn)?;
     }
     Ok(())
 }
@@ -654,6 +657,10 @@ impl EntityHandler for NodeHandler {
             }
             NodeMessage::ExpireUsedKey(key) => used_keys::expire(txn, key)?,
             NodeMessage::ExpireRadio => expire_radio(txn)?,
+            NodeMessage::ExpireWeather => {
+                txn.delete(WeatherRow::KEY);
+                directory::update(txn)?;
+            }
             NodeMessage::ReleaseNumber(account) => {
                 if txn.get::<NodeRow>("")?.is_some_and(|node| node.account == Some(account)) {
                     txn.delete("");

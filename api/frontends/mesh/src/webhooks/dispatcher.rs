@@ -1,7 +1,12 @@
 //! Delivers webhook events. One cluster node, chosen by a lease, does this work and runs one task
 //! per webhook.
 
-use std::{collections::HashMap, convert::Infallible, sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    convert::Infallible,
+    sync::Arc,
+    time::Duration,
+};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -16,6 +21,7 @@ use ring::hmac;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
+    list::{self, ListUpdate, LogPosition},
     rows::{WebhookRow, webhook_lease_entity, webhook_list_entity},
     transactions::{self, DeliveryOutcome, WebhookAction},
 };
@@ -56,6 +62,7 @@ impl WebhookDispatcher {
         // The running delivery tasks, by webhook id. Removing an entry drops its guard, which
         // cancels the task.
         let mut workers = HashMap::<String, DropGuard>::new();
+        let mut position = None;
         let mut watch = loop {
             match self.cluster.entities.watch(&webhook_list_entity()) {
                 Ok(watch) => break watch,
@@ -69,32 +76,42 @@ impl WebhookDispatcher {
             // soon as the watch is active. The wait also ends after half of `LEASE_TTL`, so that
             // this node renews its lease for delivering webhooks in time.
             let _ = tokio::time::timeout(LEASE_TTL / 2, watch.changed()).await;
-            match self.assigned_webhooks().await {
-                Ok(assigned) => {
-                    workers.retain(|id, _| assigned.iter().any(|(existing, _)| existing == id));
-                    for (id, account_name) in assigned {
-                        workers
-                            .entry(id.clone())
-                            .or_insert_with(|| self.spawn_worker(id, account_name));
-                    }
-                }
+            match self.sync_workers(&mut workers, position).await {
+                Ok(reached) => position = reached,
                 Err(error) => tracing::debug!(%error, "failed to read webhook list"),
             }
         }
     }
 
-    /// Tries to acquire or renew the lease for delivering webhooks. Returns all enabled webhooks if
-    /// this cluster node holds the lease, and an empty list otherwise.
-    async fn assigned_webhooks(&self) -> Result<Vec<(String, String)>, ClusterError> {
-        let read = |txn: &mut Transaction<'_>| transactions::list_all(txn, true);
-        let listed = self.cluster.read(&webhook_list_entity(), read).await?;
-        if listed.is_empty() {
-            return Ok(listed);
-        }
+    /// Applies the changes of the webhook list after `known` to `workers`, and returns the position
+    /// that it has reached. Stops all workers and returns `None` if this node has no lease.
+    async fn sync_workers(
+        self: &Arc<Self>,
+        workers: &mut HashMap<String, DropGuard>,
+        known: Option<LogPosition>,
+    ) -> Result<Option<LogPosition>, ClusterError> {
+        let counters = self.cluster.large().read(&webhook_list_entity(), list::counters).await?;
         let acquire =
             |txn: &mut Transaction<'_>| lease::try_acquire(txn, self.lease_holder_id, LEASE_TTL);
-        let holds_lease = self.cluster.transact(&webhook_lease_entity(), acquire).await?;
-        Ok(if holds_lease { listed } else { Vec::new() })
+        if counters.enabled == 0 || !self.cluster.transact(&webhook_lease_entity(), acquire).await?
+        {
+            workers.clear();
+            return Ok(None);
+        }
+        let ListUpdate { position, is_complete, webhooks } =
+            list::read_update(&self.cluster, known).await?;
+        if is_complete {
+            let enabled: HashSet<_> = webhooks.iter().map(|(id, _)| id).collect();
+            workers.retain(|id, _| enabled.contains(id));
+        }
+        for (id, account_name) in webhooks {
+            if let Some(account_name) = account_name {
+                workers.entry(id.clone()).or_insert_with(|| self.spawn_worker(id, account_name));
+            } else {
+                workers.remove(&id);
+            }
+        }
+        Ok(Some(position))
     }
 
     /// Spawns the worker for one webhook. Dropping the returned guard stops it.

@@ -6,10 +6,11 @@
 //! events. One cluster node, chosen by a lease, delivers all webhooks.
 
 mod dispatcher;
+mod list;
 pub(crate) mod routes;
 mod rows;
 pub(crate) mod transactions;
 
 pub(crate) use dispatcher::WebhookDispatcher;
+pub(crate) use list::WebhookListHandler;
 pub(crate) use routes::WebhookService;
-pub(crate) use transactions::WebhookListHandler;

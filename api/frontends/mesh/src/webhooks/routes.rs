@@ -13,10 +13,11 @@ use heliograph_mesh_wire::api::{
     CreatedWebhook, FailingWebhook, FailingWebhookList, Success, Webhook, WebhookList,
     WebhookReplayRequest, WebhookRequest,
 };
-use heliograph_server::{Json, Path, Problem};
+use heliograph_server::{Json, Path, Problem, Query};
 use http::{StatusCode, Uri};
 
 use super::{
+    list,
     rows::webhook_list_entity,
     transactions::{self, MAX_WEBHOOKS_PER_ACCOUNT},
 };
@@ -26,7 +27,7 @@ use crate::{
     codes,
     model::account::{AccountRow, account_entity},
     plans::PlanCatalog,
-    request::{BodyProblems, invalid_field},
+    request::{ADMIN_PAGE_SIZE, BodyProblems, PageParams, invalid_field},
 };
 
 /// Maximum length of a webhook URL.
@@ -124,45 +125,45 @@ pub(crate) async fn list_webhooks(
 }
 
 /// Lists the failing and disabled webhooks of all accounts.
+///
+/// While the response has the field `next`, repeat the request with that value as `cursor`.
 #[utoipa::path(
     get, path = "/admin/v1/mesh/webhooks", tag = "Mesh",
     security(("admin_token" = ["operator"])),
     operation_id = "mesh_list_failing_webhooks",
+    params(PageParams),
     responses(
-        (status = 200, description = "The webhooks", body = FailingWebhookList),
-        codes::UNAVAILABLE,
+        (status = 200, description = "One page of webhooks", body = FailingWebhookList),
+        codes::VALIDATION_FAILED, codes::UNAVAILABLE,
     ),
 )]
 pub(crate) async fn list_failing_webhooks(
     State(service): State<Arc<WebhookService>>,
+    Query(PageParams { cursor }): Query<PageParams>,
 ) -> Result<Json<FailingWebhookList>, Problem> {
-    let deadline = service.cluster.deadline();
+    let cluster = service.cluster.large();
+    let read = |txn: &mut Transaction<'_>| list::list_page(txn, &cursor, ADMIN_PAGE_SIZE);
+    let page = cluster.read(&webhook_list_entity(), read).await?;
+    let next = page.get(ADMIN_PAGE_SIZE - 1).map(|last| last.key.clone());
+    let accounts = page.iter().map(|listed| account_entity(&listed.account)).collect();
+    let accounts = cluster.read_each(accounts, transactions::list_for_account).await?;
     let mut failing = Vec::new();
-    let read = |txn: &mut Transaction<'_>| {
-        Ok::<_, TxnError>([transactions::list_all(txn, true)?, transactions::list_all(txn, false)?])
-    };
-    let listed = service.cluster.entities.read(&webhook_list_entity(), deadline, read).await?;
-    for (id, owner) in listed.into_iter().flatten() {
-        let entity = account_entity(&owner);
-        let webhooks = service
-            .cluster
-            .entities
-            .read(&entity, deadline, transactions::list_for_account)
-            .await?;
+    for (listed, webhooks) in page.into_iter().zip(accounts) {
+        let id = listed.id().to_owned();
         let webhook =
             webhooks.into_iter().find(|(existing, _)| *existing == id).map(|(_, webhook)| webhook);
         if let Some(webhook) = webhook.filter(|webhook| webhook.is_disabled || webhook.failures > 0)
         {
             failing.push(FailingWebhook {
                 webhook_id: id,
-                account: owner,
+                account: listed.account,
                 host: webhook.url.parse::<Uri>().ok().and_then(|uri| uri.host().map(str::to_owned)),
                 failures: webhook.failures,
                 next: (!webhook.is_disabled).then_some(webhook.retry_at_ms / 1000),
             });
         }
     }
-    Ok(Json(FailingWebhookList { webhooks: failing }))
+    Ok(Json(FailingWebhookList { webhooks: failing, next }))
 }
 
 /// Deletes a webhook.

@@ -50,6 +50,25 @@ impl Row for WebhookOwnerRow {
     const POLICY: RowPolicy = RowPolicy::Client;
 }
 
+/// The counters of the cluster-wide list of webhooks, under the empty row key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct WebhookCountersRow {
+    /// Number of enabled webhooks.
+    pub(super) enabled: usize,
+    /// Sequence number of the list's latest change.
+    pub(super) last_change: u64,
+}
+impl Row for WebhookCountersRow {
+    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row" };
+}
+
+/// The id of the webhook that a recent change of the list affected. Stored under `log/{seq}`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct WebhookChangeRow(pub(super) String);
+impl Row for WebhookChangeRow {
+    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "A ring of fixed size" };
+}
+
 /// Returns the id of the entity that stores the lease for delivering webhooks. The lease decides
 /// which cluster node does this work. It is not stored with the list of webhooks, because each
 /// renewal would then wake the tasks that watch the list.

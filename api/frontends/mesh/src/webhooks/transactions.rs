@@ -2,35 +2,17 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{
-    EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError, time_until,
-};
+use heliograph_cluster_api::entities::{Transaction, TxnError, time_until};
 
-use super::rows::{
-    WEBHOOK_LIST_KIND, WebhookListUpdate, WebhookOwnerRow, WebhookRow, webhook_list_entity,
-};
+use super::rows::{WebhookListUpdate, WebhookRow, webhook_list_entity};
 use crate::{
     messages,
-    model::{
-        account::{AccountMessage, AccountRow},
-        message::MessageRow,
-    },
-    network_count,
+    model::{account::AccountRow, message::MessageRow},
     plans::PlanCatalog,
 };
 
 /// Maximum number of webhooks per account.
 pub(super) const MAX_WEBHOOKS_PER_ACCOUNT: usize = 5;
-/// Maximum number of enabled webhooks to which the cluster delivers events. Any further webhooks
-/// get no events until others are removed.
-const MAX_LISTED_WEBHOOKS: usize = 10_000;
-/// Maximum number of webhooks that one network may enable, which is 5% of the list. Further
-/// webhooks are disabled, so that their owners can see that they get no events.
-const MAX_WEBHOOKS_PER_NETWORK: i64 = 500;
-/// Prefix of the row keys of enabled webhooks in the cluster-wide list. Disabled webhooks use
-/// `DISABLED_PREFIX`, so they do not count toward `MAX_LISTED_WEBHOOKS`.
-const ENABLED_PREFIX: &str = "on/";
-const DISABLED_PREFIX: &str = "off/";
 /// Delays between delivery attempts, as recommended by Standard Webhooks. If the last attempt
 /// fails, the webhook is disabled.
 const RETRY_BACKOFFS: [Duration; 9] = [
@@ -222,66 +204,10 @@ pub(super) fn record_attempt(
     Ok(webhook.is_disabled)
 }
 
-/// Returns the id and owner of all enabled webhooks, or of all disabled ones.
-pub(super) fn list_all(
-    txn: &mut Transaction<'_>,
-    enabled: bool,
-) -> Result<Vec<(String, String)>, TxnError> {
-    let prefix = if enabled { ENABLED_PREFIX } else { DISABLED_PREFIX };
-    // Scan all row keys that start with `prefix`. The range ends at '~', which sorts after every
-    // hexadecimal digit.
-    let entries = txn.scan::<WebhookOwnerRow>(prefix, format!("{prefix}~"), MAX_LISTED_WEBHOOKS)?;
-    let id = |key: &[u8]| String::from_utf8_lossy(&key[prefix.len()..]).into_owned();
-    Ok(entries.into_iter().map(|(key, WebhookOwnerRow(account, _))| (id(&key), account)).collect())
-}
-
-/// Maintains the cluster-wide webhook list from the updates that accounts send.
-pub(crate) struct WebhookListHandler;
-
-impl EntityHandler for WebhookListHandler {
-    fn kind(&self) -> EntityKind {
-        WEBHOOK_LIST_KIND
-    }
-
-    fn is_large(&self) -> bool {
-        true
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
-        let WebhookListUpdate(id, is_enabled) = message.decode()?;
-        let [enabled_key, disabled_key] =
-            [ENABLED_PREFIX, DISABLED_PREFIX].map(|prefix| format!("{prefix}{id}"));
-        let mut network = network_count::network_of(txn.owner());
-        if let Some(WebhookOwnerRow(_, previous)) = txn.get(&enabled_key)? {
-            network = previous;
-            network_count::add(txn, network, -1)?;
-        }
-        txn.delete(&enabled_key);
-        txn.delete(&disabled_key);
-        let row = WebhookOwnerRow(message.from.key.as_str().to_owned(), network);
-        match is_enabled {
-            Some(true) if network_count::get(txn, network)? >= MAX_WEBHOOKS_PER_NETWORK => {
-                txn.send_to_entity(&message.from, &AccountMessage::DisableWebhook(id));
-            }
-            Some(true) => {
-                network_count::add(txn, network, 1)?;
-                txn.put(enabled_key, &row);
-            }
-            Some(false) => txn.put(disabled_key, &row),
-            None => {}
-        }
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use heliograph_cluster_api::{
-        entities::encode,
+        entities::{EntityHandler as _, EntityMessage, encode},
         storage::{NetworkId, StorageOwner},
     };
     use heliograph_testkit::TestEntity;
@@ -297,7 +223,15 @@ mod tests {
         },
         plans::{Plan, grants::grant_plan},
         test_world::TestWorld,
+        webhooks::list::{WebhookListHandler, list_page},
     };
+
+    /// Returns the ids of all enabled webhooks, or of all disabled ones.
+    fn list_all(txn: &mut Transaction<'_>, is_enabled: bool) -> Result<Vec<String>, TxnError> {
+        let listed = list_page(txn, "", usize::MAX)?.into_iter();
+        let matching = listed.filter(|webhook| webhook.key.starts_with("on/") == is_enabled);
+        Ok(matching.map(|webhook| webhook.id().to_owned()).collect())
+    }
 
     /// Returns an account that has one webhook, and one new message that the webhook has not
     /// reported yet.
@@ -392,9 +326,7 @@ mod tests {
             );
             list.transact(|txn| WebhookListHandler.on_message(txn, &message)).unwrap();
             let ids = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
-                let ids = |listed: Vec<(String, String)>| listed.into_iter().map(|(id, _)| id);
-                let [enabled, disabled] = [list_all(txn, true)?, list_all(txn, false)?];
-                Ok([ids(enabled).collect::<String>(), ids(disabled).collect()])
+                Ok([list_all(txn, true)?.concat(), list_all(txn, false)?.concat()])
             };
             list.transact(ids).unwrap().0
         };

@@ -16,6 +16,7 @@ mod identity;
 mod integrations;
 mod json_bridge;
 mod messaging;
+mod paging;
 mod posts;
 mod restore;
 mod scripted_gateway;

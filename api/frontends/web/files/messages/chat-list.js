@@ -12,6 +12,8 @@ const POLL_INTERVAL_MS = 60_000;
 const MIN_RADIOS_FOR_SEARCH = 8;
 // Radios beyond this limit can be found by searching.
 const MAX_VISIBLE_RADIOS = 100;
+// Pause in typing after which the relay searches the radios that the app has not loaded.
+const SEARCH_DELAY_MS = 300;
 
 function renderRow(radio, lastMessage, isUnread) {
   const link = createElement("a");
@@ -40,8 +42,9 @@ function renderRow(radio, lastMessage, isUnread) {
 export function initChatList(mailbox) {
   const [searchInput, list] = [$("#search"), $("#radios")];
   const { title } = document;
+  let [found, searchTimer] = [[], undefined];
   const render = () => {
-    const radios = new Map(mailbox.nodes.map((radio) => [radio.node_id, radio]));
+    const radios = new Map([...found, ...mailbox.nodes].map((radio) => [radio.node_id, radio]));
     const [lastMessages, unread] = [new Map(), new Set()];
     for (const message of mailbox.messages.values()) {
       const { node_id, at } = message;
@@ -75,7 +78,18 @@ export function initChatList(mailbox) {
         ? describe(lastError)
         : translate("offline");
   };
-  searchInput.oninput = render;
+  const search = async () => {
+    const query = searchInput.value.trim().toLowerCase();
+    const radios = query ? await mailbox.searchRadios(query).catch(() => []) : [];
+    if (query !== searchInput.value.trim().toLowerCase()) return;
+    found = radios.filter(({ long_name }) => long_name);
+    render();
+  };
+  searchInput.oninput = () => {
+    render();
+    clearTimeout(searchTimer);
+    if (!mailbox.hasAllRadios) searchTimer = setTimeout(search, SEARCH_DELAY_MS);
+  };
   for (const type of ["nodes", "messages", "deleted", "seen"]) mailbox.addEventListener(type, render);
   mailbox.addEventListener("connection", renderConnectionStatus);
   for (const type of ["offline", "online"]) addEventListener(type, renderConnectionStatus);

@@ -183,7 +183,16 @@ export class Mailbox extends EventTarget {
   // Reloads the list of radios, the plan and the block list.
   async refresh() {
     const get = (path) => this.relay.request("GET", path);
-    const [{ nodes }, plan, blocks] = await Promise.all(["nodes", "billing/subscription", "blocks"].map(get));
+    const requests = [this.relay.list("nodes", "nodes"), ...["billing/subscription", "blocks"].map(get)];
+    const [{ entries: nodes, isComplete }, plan, blocks] = await Promise.all(requests);
+    this.hasAllRadios = isComplete;
+    if (!isComplete) {
+      // Keep the names of the user's chats, whose radios may be on a later page.
+      const chats = new Set([...this.messages.values()].map(({ node_id }) => node_id));
+      for (const { node_id } of nodes) chats.delete(node_id);
+      const known = (id) => this.details.get(id) ?? this.nodes.find(({ node_id }) => node_id === id);
+      nodes.push(...[...chats].map(known).filter((radio) => radio?.long_name));
+    }
     this.plan = plan;
     this.blocked = new Set(blocks.nodes);
     this.nodes = nodes.filter(({ node_id }) => node_id !== this.account.nodeId);
@@ -297,6 +306,12 @@ export class Mailbox extends EventTarget {
   // first use).
   checkKey(nodeId, publicKey) {
     return (this.trusted[nodeId] ??= publicKey) === publicKey;
+  }
+
+  // Returns the public radios whose names start with `query`, or the radio with that node id.
+  async searchRadios(query) {
+    if (/^![0-9a-f]{8}$/.test(query)) return [await this.relay.request("GET", `nodes/${query}`)];
+    return (await this.relay.request("GET", `nodes?name=${encodeURIComponent(query)}`)).nodes;
   }
 
   // Returns what is known about a radio, which need not be listed publicly.

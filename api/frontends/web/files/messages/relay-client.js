@@ -29,6 +29,9 @@ export class ApiError extends Error {
   }
 }
 
+// Number of pages that the app loads of a list. A page has 200 entries.
+const MAX_PAGES = 5;
+
 export class RelayClient {
   // `nodes` are the base URLs of the nodes. `key` is the account's signing key pair.
   constructor(nodes, key) {
@@ -49,6 +52,17 @@ export class RelayClient {
     const others = (capabilities.nodes ?? []).map((url) => url.replace(/^ws/, "http").replace(/\/ws$/, ""));
     this.nodes = [...new Set([...this.nodes, ...others])];
     return others;
+  }
+
+  // Returns the entries on the first pages of a list. `field` is the response field that has them.
+  async list(path, field) {
+    let page = await this.request("GET", path);
+    const entries = page[field];
+    for (let count = 1; page.next && count < MAX_PAGES; count++) {
+      page = await this.request("GET", `${path}?cursor=${encodeURIComponent(page.next)}`);
+      entries.push(...page[field]);
+    }
+    return { entries, isComplete: !page.next };
   }
 
   // Sends an authenticated request and returns the JSON response. `waitMs` extends the timeout for

@@ -62,7 +62,7 @@ export function initWeatherDialog(mailbox) {
     if (performance.now() - loadedAt < MIN_RELOAD_INTERVAL_MS) return;
     loadedAt = performance.now();
     // After an error, keep the previous measurements, which show their age.
-    ({ stations } = await mailbox.relay.request("GET", "weather").catch(() => ({ stations })));
+    ({ entries: stations } = await mailbox.relay.list("weather", "stations").catch(() => ({ entries: stations })));
     render();
   };
 

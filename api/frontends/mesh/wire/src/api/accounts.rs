@@ -157,7 +157,7 @@ pub struct Radio {
     /// The X25519 public key that this account uses for the radio, in Base64.
     #[schema(required)]
     pub public_key: Option<String>,
-    /// When a gateway last received the radio's name or position, in Unix seconds.
+    /// When a gateway last received a packet from the radio, in Unix seconds.
     pub last_heard: u64,
     /// Number of radios that forward packets between this radio and a gateway.
     pub hops: u8,
@@ -181,9 +181,13 @@ pub struct Radio {
     pub position: Option<[f64; 2]>,
 }
 
-/// The radios that gateways can reach.
+/// One page of the radios that gateways can reach.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct RadioList {
-    /// The radios, sorted by `last_heard`, newest first.
+    /// At most 200 radios, starting with the most recently heard. The order ignores differences of
+    /// less than 10 minutes. The results of a search are sorted by name.
     pub nodes: Vec<Radio>,
+    /// The cursor for the next page. It is absent on the last page. Other pages may be empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
 }

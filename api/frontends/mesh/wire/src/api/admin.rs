@@ -64,11 +64,14 @@ pub struct GatewayInfo {
     pub health: GatewayHealth,
 }
 
-/// The gateways that have a password or have logged in.
+/// One page of the gateways that have a password or have logged in.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct GatewayList {
     /// The gateways, sorted by id.
     pub gateways: Vec<GatewayInfo>,
+    /// The cursor for the next page. It is absent on the last page. Other pages may be empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
 }
 
 /// A request to pause or resume a gateway's transmissions.
@@ -129,11 +132,14 @@ pub struct OrderInfo {
     pub created: u64,
 }
 
-/// The orders whose payment is incomplete or too high.
+/// One page of the orders whose payment is incomplete or too high.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct OrderList {
-    /// At most 10,000 orders, sorted by id.
+    /// The orders, sorted by id.
     pub orders: Vec<OrderInfo>,
+    /// The cursor for the next page. It is absent on the last page. Other pages may be empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
 }
 
 /// A webhook whose deliveries are failing.
@@ -153,11 +159,14 @@ pub struct FailingWebhook {
     pub next: Option<u64>,
 }
 
-/// The webhooks whose deliveries are failing.
+/// One page of the webhooks whose deliveries are failing.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct FailingWebhookList {
     /// The webhooks.
     pub webhooks: Vec<FailingWebhook>,
+    /// The cursor for the next page. It is absent on the last page. Other pages may be empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
 }
 
 /// A request to delete the accounts that were recently created from one network.

@@ -42,9 +42,12 @@ pub struct WeatherStation {
     pub rainfall: Option<f64>,
 }
 
-/// The radios that reported weather measurements in the last 3 hours.
+/// One page of the radios that reported weather measurements in the last 3 hours.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct WeatherStationList {
-    /// The radios, starting with the most recent measurement.
+    /// At most 200 radios, starting with the most recent measurement.
     pub stations: Vec<WeatherStation>,
+    /// The cursor for the next page. It is absent on the last page. Other pages may be empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
 }
