@@ -1,8 +1,9 @@
-//! An MQTT client that imitates an idle Meshtastic radio. It connects, subscribes to its channels
-//! and sends pings.
+//! An MQTT client that imitates a Meshtastic radio. It connects, subscribes to its channels, and
+//! sends pings or the packets of other radios.
 
 use std::{io, time::Duration};
 
+use heliograph_mesh_wire::{Channel, Data, NodeNum, PacketBuilder};
 use serde_json::json;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -22,6 +23,7 @@ const PINGREQ: [u8; 2] = [0xc0, 0];
 #[derive(Debug)]
 pub struct RadioClient {
     stream: BoxedStream,
+    number: NodeNum,
 }
 
 impl RadioClient {
@@ -33,7 +35,8 @@ impl RadioClient {
         let connect_timeout = dial.timeout;
         let connect = async {
             let stream = dial.tls.connect(dial.node, dial.source).await;
-            let mut radio = Self { stream: stream.map_err(WireError::NotConnected)? };
+            let stream = stream.map_err(WireError::NotConnected)?;
+            let mut radio = Self { stream, number: NodeNum(number) };
             // Use protocol level 4 (MQTT 3.1.1), a clean session, and an empty user name and
             // password.
             let mut connect_body = [b"\0\x04MQTT\x04\xc2\0", &[KEEP_ALIVE_SECONDS][..]].concat();
@@ -52,7 +55,19 @@ impl RadioClient {
         timeout(connect_timeout, connect).await.map_err(|_| WireError::Timeout)?
     }
 
-    /// Sends a packet of fewer than 128 bytes and checks that the response equals `expected`.
+    /// Uploads a broadcast of the radio `from` on the default channel. Returns once it is stored.
+    pub(crate) async fn upload(&mut self, from: NodeNum, data: &Data) -> Result<(), WireError> {
+        let channel = Channel::new("LongFast", &[1]).expect("the default channel is valid");
+        let packet = PacketBuilder::new(from, NodeNum::BROADCAST, rand::random_range(1..u32::MAX));
+        let mut body = Vec::new();
+        // The radio does not subscribe to this topic, so the relay sends no echo.
+        write_string(&format!("msh/2/e/LongFast/{}", self.number), &mut body);
+        body.extend([0, 1]);
+        body.extend_from_slice(&packet.channel_envelope(&channel, data, self.number).to_bytes());
+        self.request(0x32, &body, [0x40, 2, 0, 1]).await
+    }
+
+    /// Sends a packet of less than 16 KiB and checks that the response equals `expected`.
     async fn request<const N: usize>(
         &mut self,
         packet_type: u8,
@@ -60,7 +75,10 @@ impl RadioClient {
         expected: [u8; N],
     ) -> Result<(), WireError> {
         let mut response = [0; N];
-        let packet = [&[packet_type, body.len() as u8], body].concat();
+        let packet = match body.len() {
+            len @ ..128 => [&[packet_type, len as u8], body].concat(),
+            len => [&[packet_type, len as u8 | 0x80, (len >> 7) as u8], body].concat(),
+        };
         let exchange = async {
             self.stream.write_all(&packet).await?;
             self.stream.read_exact(&mut response).await

@@ -172,6 +172,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "heliograph-client",
             "heliograph-cluster",
             "heliograph-cluster-api",
+            "heliograph-mesh-wire",
             "heliograph-mosaic-wire",
             // Only the tests of `heliograph-chaos-tests` use the following crates. They simulate
             // radios and run the Mosaic server on simulated nodes.

@@ -7,7 +7,7 @@ use heliograph_chaos_tests::{
     cluster::ClientProtocol,
     load::{
         benchmarks::{
-            backlog, closed_loop, cold_start, failover, phones, population, rate_sweep,
+            backlog, closed_loop, cold_start, failover, growth, phones, population, rate_sweep,
             reconnect_storm,
         },
         idle_clients::{ClientKind, Distribution},
@@ -160,6 +160,9 @@ pub(crate) enum Command {
     Storm(reconnect_storm::Params),
     /// Fill and drain a backlog that is several times larger than a node's memory limit
     Backlog(backlog::Params),
+    /// Store files, Mosaic records or Meshtastic accounts and radios in steps, and measure the cost
+    /// of writes, reads and idle nodes at each step
+    Growth(growth::Params),
     /// Measure how a large backlog of undelivered messages affects memory use and throughput,
     /// compared with a small backlog
     Stored {

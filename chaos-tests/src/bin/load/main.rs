@@ -11,7 +11,7 @@ use heliograph_chaos_tests::{
     load::{
         benchmarks::{
             backlog, calls, closed_loop, cold_start, cpu_stalls, entities, failover, file_transfer,
-            fsync, idle_cpu, idle_memory, idle_overhead, mosaic_records, open_loop, phones,
+            fsync, growth, idle_cpu, idle_memory, idle_overhead, mosaic_records, open_loop, phones,
             population, rate_sweep, reconnect_storm, stored_messages,
         },
         idle_clients::IdleClients,
@@ -53,6 +53,7 @@ async fn run(cli: Cli) -> Result<String> {
         Command::Phones(params) => to_pretty_json(&phones::run(&spec?, params).await?),
         Command::Storm(params) => to_pretty_json(&reconnect_storm::run(&spec?, params).await?),
         Command::Backlog(params) => to_pretty_json(&backlog::run(&spec?, params).await?),
+        Command::Growth(params) => to_pretty_json(&growth::run(&spec?, params).await?),
         Command::Entities { concurrency, seconds, stored_count, starts } => {
             let (warm_up, duration) = (Duration::from_secs(3), Duration::from_secs(seconds));
             let params = entities::Params { concurrency, warm_up, duration, stored_count, starts };
@@ -130,6 +131,7 @@ async fn run_on_target(cli: Cli) -> Result<String> {
         | Command::Phones(_)
         | Command::Storm(_)
         | Command::Backlog(_)
+        | Command::Growth(_)
         | Command::Entities { .. }
         | Command::Records { .. }
         | Command::Suite(_) => {

@@ -162,7 +162,7 @@ async fn compare_rates(spec: &ClusterSpec, params: Params, senders: u32) -> Resu
     })
 }
 
-fn author_key(number: u32) -> SecretKey {
+pub(super) fn author_key(number: u32) -> SecretKey {
     SecretKey::new(&std::array::from_fn(|index| number.to_le_bytes()[index % 4]))
 }
 
