@@ -99,6 +99,9 @@ pub enum Error {
         /// Path of the key file.
         path: PathBuf,
     },
+    /// A non-blocking read needs data that is only on disk. Repeat it after the disk was read.
+    #[error("the data is not in memory")]
+    WouldBlock,
     /// The store was closed.
     #[error("the store is closed")]
     Closed,

@@ -90,9 +90,9 @@ pub use snapshot::{
     SnapshotStore, inspect_snapshots,
 };
 pub use state::{
-    GroupReadGuard, GroupState, GroupStateReport, GroupWriteGuard, Lookup, MAX_BATCH_BYTES,
-    MAX_KEY_BYTES, PendingCheckpoint, SledConfig, SledStore, StateInspection, StateOpenOutcome,
-    StateStore, StoreKeyRange, inspect_state, log_expectations,
+    DiskRead, GroupReadGuard, GroupState, GroupStateReport, GroupWriteGuard, MAX_BATCH_BYTES,
+    MAX_KEY_BYTES, PendingCheckpoint, ReadMode, SledConfig, SledStore, StateInspection,
+    StateOpenOutcome, StateStore, inspect_state, log_expectations,
 };
 #[cfg(feature = "test-util")]
 pub use {

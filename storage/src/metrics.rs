@@ -35,6 +35,11 @@ pub const COUNTERS: &[(&str, &str)] = &[
         "heliograph_storage_state_pages_moved_total",
         "Pages of rows that compaction rewrote, so that the file that held them can be deleted",
     ),
+    (
+        "heliograph_storage_state_page_reads_total",
+        "Pages of rows that were read and decrypted, because they were not in the node's own cache",
+    ),
+    ("heliograph_storage_state_page_writes_total", "Pages of rows written"),
     ("heliograph_storage_snapshots_written_total", "Snapshot files written"),
     ("heliograph_storage_snapshot_written_bytes_total", "Bytes of snapshot files written"),
     ("heliograph_storage_snapshots_installed_total", "Snapshots installed"),
@@ -63,6 +68,11 @@ pub const GAUGES: &[(&str, &str)] = &[
         "heliograph_storage_state_value_bytes",
         "Disk space in bytes used by the files that store the state database's pages and large \
          values",
+    ),
+    ("heliograph_storage_state_pages", "Number of pages of rows in the state database"),
+    (
+        "heliograph_storage_state_buffered_change_bytes",
+        "Memory in bytes used by changes to rows whose pages have not been rewritten yet",
     ),
     (
         "heliograph_storage_keys",
@@ -105,6 +115,24 @@ pub(crate) fn state_rebuilt() {
 pub(crate) fn value_files(files: usize, bytes: u64) {
     gauge!("heliograph_storage_state_value_files").set(files as f64);
     gauge!("heliograph_storage_state_value_bytes").set(bytes as f64);
+}
+
+/// Records the number of pages of rows, and the size of their buffered changes.
+pub(crate) fn state_pages(pages: usize, change_bytes: usize) {
+    gauge!("heliograph_storage_state_pages").set(pages as f64);
+    gauge!("heliograph_storage_state_buffered_change_bytes").set(change_bytes as f64);
+}
+
+/// Counts a page of rows that was read from its file.
+pub(crate) fn page_read() {
+    static READS: LazyLock<Counter> =
+        LazyLock::new(|| counter!("heliograph_storage_state_page_reads_total"));
+    READS.increment(1);
+}
+
+/// Counts a page of rows that was written.
+pub(crate) fn page_written() {
+    counter!("heliograph_storage_state_page_writes_total").increment(1);
 }
 
 /// Records the number of pages rewritten so that their value file can be deleted.

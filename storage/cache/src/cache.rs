@@ -9,6 +9,10 @@ use quick_cache::{Equivalent, OptionsBuilder, Weighter, sync::DefaultLifecycle};
 
 use crate::{TableMetrics, TableSpec};
 
+/// The share of a cache that is kept for entries that were used repeatedly. New entries compete for
+/// the rest, which must hold a prefetched entry until it is used.
+const HOT_SHARE: f64 = 0.8;
+
 /// A cache that evicts rarely used entries when it is full. Each operation except
 /// [`clear`](Self::clear) takes amortized constant time.
 ///
@@ -47,7 +51,7 @@ impl<K: Eq + Hash, V: Clone> Cache<K, V> {
     }
 
     /// Creates a cache for entries of different sizes. `entry_bytes` returns the memory that an
-    /// entry uses. An entry that is nearly as large as the whole cache is not stored.
+    /// entry uses. An entry that is larger than 80% of the whole cache is not stored.
     pub fn weighted(spec: TableSpec, entry_bytes: fn(&K, &V) -> usize) -> Self {
         let capacity = spec.capacity();
         Self::build(spec.name, (capacity, capacity.saturating_mul(spec.entry_bytes)), entry_bytes)
@@ -63,6 +67,7 @@ impl<K: Eq + Hash, V: Clone> Cache<K, V> {
             .shards(1)
             .estimated_items_capacity(capacity)
             .weight_capacity(max_weight as u64)
+            .hot_allocation(HOT_SHARE)
             .build()
             .expect("both capacities are set");
         let (hasher, lifecycle) = (RandomState::new(), DefaultLifecycle::default());

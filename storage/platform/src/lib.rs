@@ -25,7 +25,7 @@ use portable as system;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 pub use system::{
     evict_from_cache, limit_unacknowledged_data, lower_thread_priority, memory_limit, preallocate,
-    prefetch,
+    prefetch, read_if_cached,
 };
 
 /// Raises the soft limit on open files as far as the system allows, and returns the resulting

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File},
-    io,
+    io::{self, IoSliceMut},
     num::NonZeroU64,
     path::Path,
     time::Duration,
@@ -10,6 +10,7 @@ use std::{
 
 use rustix::{
     fs::{Advice, FallocateFlags, fadvise, fallocate},
+    io::{ReadWriteFlags, preadv2},
     process::{getpriority_process, setpriority_process},
 };
 use socket2::Socket;
@@ -35,6 +36,14 @@ pub fn preallocate(file: &File, bytes: u64) -> io::Result<()> {
 /// later read of the range waits for the disk.
 pub fn prefetch(file: &File, offset: u64, bytes: u64) {
     let _ = fadvise(file, offset, NonZeroU64::new(bytes), Advice::WillNeed);
+}
+
+/// Fills `buffer` from `offset` in a file, unless that would wait for the disk. Returns `false` if
+/// part of the range is not in the page cache, if the file system cannot tell, or after an error.
+#[must_use]
+pub fn read_if_cached(file: &File, buffer: &mut [u8], offset: u64) -> bool {
+    let bytes = buffer.len();
+    preadv2(file, &mut [IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT) == Ok(bytes)
 }
 
 /// Asks the kernel to remove a range of a file from the page cache. If the request fails, a later

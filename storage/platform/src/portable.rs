@@ -21,6 +21,12 @@ pub fn preallocate(file: &File, bytes: u64) -> io::Result<()> {
 /// Does nothing. A later read of the range waits for the disk.
 pub fn prefetch(_file: &File, _offset: u64, _bytes: u64) {}
 
+/// Returns `false`, because any read may wait for the disk.
+#[must_use]
+pub fn read_if_cached(_file: &File, _buffer: &mut [u8], _offset: u64) -> bool {
+    false
+}
+
 /// Does nothing. A later read of the range may come from the page cache instead of the disk.
 pub fn evict_from_cache(_file: &File, _offset: u64, _bytes: u64) {}
 

@@ -23,11 +23,10 @@ use super::{
     keys::{Generation, GroupMetaRow, PREFIX_BYTES, StoreKeyRange, successor},
     memtable::{
         Memtable,
-        negative_cache::NegativeCache,
         set::{MemtableSet, PendingCheckpoint},
     },
     scrub::RowScrub,
-    store::StateStore,
+    store::{ReadMode, StateStore},
     verify::digest_mismatch_error,
 };
 use crate::{Error, GroupId, ScrubStep, metrics};
@@ -103,7 +102,6 @@ impl GroupState {
         let memtables = MemtableSet {
             active: Memtable::default(),
             frozen: None,
-            negative_cache: NegativeCache::default(),
             generation: row.generation,
             applied: row.applied.clone(),
             durable_applied: row.applied,
@@ -144,12 +142,18 @@ impl GroupState {
 
     /// Locks the rows for reading. Writes and checkpoints wait until the guard is dropped.
     pub fn read(&self) -> GroupReadGuard<'_> {
-        GroupReadGuard::new(&*self.inner.store, self.inner.memtables.read())
+        GroupReadGuard::new(&self.inner.store, self.inner.memtables.read(), ReadMode::Blocking)
+    }
+
+    /// Like [`Self::read`], but a read that would wait for the disk fails with
+    /// [`Error::WouldBlock`]. [`GroupReadGuard::into_disk_reads`] returns those reads.
+    pub fn read_non_blocking(&self) -> GroupReadGuard<'_> {
+        GroupReadGuard::new(&self.inner.store, self.inner.memtables.read(), ReadMode::NonBlocking)
     }
 
     /// Locks the rows for writing. Reads wait until the guard is dropped.
     pub fn write(&self) -> GroupWriteGuard<'_> {
-        GroupWriteGuard::new(&*self.inner.store, self.inner.memtables.write())
+        GroupWriteGuard::new(&self.inner.store, self.inner.memtables.write())
     }
 
     /// Writes a frozen memtable and its applied position in one batch, then drops the memtable.
@@ -290,7 +294,7 @@ impl GroupState {
             committed.stale_ranges.pop();
         }
         let mut memtables = self.inner.memtables.write();
-        memtables.drop_frozen();
+        memtables.frozen = None;
         memtables.durable_applied = applied;
         Ok(())
     }
@@ -416,7 +420,7 @@ impl GroupState {
         let mut memtables = self.inner.memtables.write();
         memtables.generation = row.generation;
         memtables.active = Memtable::default();
-        memtables.drop_frozen();
+        memtables.frozen = None;
         memtables.applied = row.applied.clone();
         memtables.durable_applied = row.applied;
         Ok(())

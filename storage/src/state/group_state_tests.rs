@@ -159,26 +159,6 @@ fn crash_during_erase_leaves_all_rows_or_none() {
 }
 
 #[test]
-fn negative_cache_serves_misses_until_next_checkpoint() {
-    let (store, state) = open(&MemoryStateDisk::new());
-    for key in ["a", "m", "z"] {
-        state.write().put(key.as_bytes(), bytes("v"));
-    }
-    checkpoint(&state);
-    assert_eq!(state.read().get(b"c").unwrap(), None);
-    state.write().put(b"c", bytes("new"));
-    checkpoint(&state);
-    assert_eq!(state.read().get(b"c").unwrap(), Some(bytes("new")));
-    assert_eq!(state.read().get(b"p").unwrap(), None);
-    // Crash the store so that every read from it fails. A read that still succeeds must have used
-    // the cache of key ranges known to be empty.
-    store.crash();
-    assert_eq!(state.read().get(b"n").unwrap(), None);
-    assert_eq!(state.read().scan(b"n", b"z", 9).unwrap(), []);
-    assert!(matches!(state.read().get(b"z"), Err(Error::Closed)));
-}
-
-#[test]
 fn row_bytes_follow_checkpoints_and_survive_restart() {
     let (store, state) = open(&MemoryStateDisk::new());
     state.write().put(b"a", vec![0; 92].into());

@@ -1,40 +1,92 @@
 //! Lock guards for reading and writing a group's rows.
 
-use std::{collections::btree_map::Range, iter::Peekable};
+use std::{cell::RefCell, collections::btree_map::Range, fmt, iter::Peekable, sync::Arc};
 
 use bytes::Bytes;
 use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
 
 use super::{
-    keys::{MAX_KEY_BYTES, PREFIX_BYTES, StoreKeyRange, successor},
+    keys::{MAX_KEY_BYTES, PREFIX_BYTES, successor},
     memtable::{
         Memtable, MemtableEntry, RowKey,
-        negative_cache::NegativeCache,
         set::{MemtableSet, PendingCheckpoint},
     },
-    store::{Lookup, StateStore},
+    store::{ReadMode, StateStore},
 };
 use crate::{Error, MAX_VALUE_BYTES, RowsRead, RowsWrite};
-
-/// Minimum number of rows that a scan fetches from the store at once. Some fetched rows may have
-/// been deleted in a memtable, and the extra rows then avoid a second fetch.
-const MIN_SCAN_BATCH_ROWS: usize = 16;
 
 /// Maximum rows that a scan fetches at once. With 64 KiB values, this is 16 MiB.
 const MAX_SCAN_BATCH_ROWS: usize = 256;
 
+/// A read that failed with [`Error::WouldBlock`]. After it has run, its data is in the caches.
+pub struct DiskRead {
+    store: Arc<dyn StateStore>,
+    range: (Bytes, Bytes),
+    limit: usize,
+}
+
+impl DiskRead {
+    /// Reads the data from disk, so call this outside async threads. An error is left for the
+    /// repeated read to report.
+    pub fn run(self) {
+        drop(self.store.scan_with((&self.range.0, &self.range.1), self.limit, ReadMode::Blocking));
+    }
+}
+
+impl fmt::Debug for DiskRead {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DiskRead").finish_non_exhaustive()
+    }
+}
+
+/// Reads from the store in one mode, and collects the reads that would have blocked.
+struct StoreReader<'a> {
+    store: &'a Arc<dyn StateStore>,
+    mode: ReadMode,
+    disk_reads: RefCell<Vec<DiskRead>>,
+}
+
+impl<'a> StoreReader<'a> {
+    fn new(store: &'a Arc<dyn StateStore>, mode: ReadMode) -> Self {
+        Self { store, mode, disk_reads: RefCell::default() }
+    }
+
+    fn get(&self, key: &Bytes) -> Result<Option<Bytes>, Error> {
+        let result = self.store.get_with(key, self.mode);
+        result.inspect_err(|error| self.on_error(error, (key.clone(), successor(key)), 1))
+    }
+
+    fn scan(&self, from: &Bytes, to: &Bytes, limit: usize) -> Result<Vec<(Bytes, Bytes)>, Error> {
+        let result = self.store.scan_with((from, to), limit, self.mode);
+        result.inspect_err(|error| self.on_error(error, (from.clone(), to.clone()), limit))
+    }
+
+    fn on_error(&self, error: &Error, range: (Bytes, Bytes), limit: usize) {
+        if matches!(error, Error::WouldBlock) {
+            let store = Arc::clone(self.store);
+            self.disk_reads.borrow_mut().push(DiskRead { store, range, limit });
+        }
+    }
+}
+
 /// Lock guard that provides read access to a group's rows.
 pub struct GroupReadGuard<'a> {
-    store: &'a dyn StateStore,
+    store: StoreReader<'a>,
     memtables: RwLockReadGuard<'a, MemtableSet>,
 }
 
 impl<'a> GroupReadGuard<'a> {
     pub(super) fn new(
-        store: &'a dyn StateStore,
+        store: &'a Arc<dyn StateStore>,
         memtables: RwLockReadGuard<'a, MemtableSet>,
+        mode: ReadMode,
     ) -> Self {
-        Self { store, memtables }
+        Self { store: StoreReader::new(store, mode), memtables }
+    }
+
+    /// Unlocks the rows, and returns the reads that have failed with [`Error::WouldBlock`].
+    pub fn into_disk_reads(self) -> Vec<DiskRead> {
+        self.store.disk_reads.into_inner()
     }
 
     /// Returns the position of the last Raft log entry applied to these rows.
@@ -45,26 +97,26 @@ impl<'a> GroupReadGuard<'a> {
 
 impl RowsRead for GroupReadGuard<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        get(self.store, &self.memtables, key)
+        get(&self.store, &self.memtables, key)
     }
 
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, Error> {
-        scan(self.store, &self.memtables, from, to, limit)
+        scan(&self.store, &self.memtables, from, to, limit)
     }
 }
 
 /// Lock guard that provides read and write access to a group's rows.
 pub struct GroupWriteGuard<'a> {
-    store: &'a dyn StateStore,
+    store: StoreReader<'a>,
     memtables: RwLockWriteGuard<'a, MemtableSet>,
 }
 
 impl<'a> GroupWriteGuard<'a> {
     pub(super) fn new(
-        store: &'a dyn StateStore,
+        store: &'a Arc<dyn StateStore>,
         memtables: RwLockWriteGuard<'a, MemtableSet>,
     ) -> Self {
-        Self { store, memtables }
+        Self { store: StoreReader::new(store, ReadMode::Blocking), memtables }
     }
 
     /// Records the position of the last Raft log entry that has been applied to the rows.
@@ -96,11 +148,11 @@ impl<'a> GroupWriteGuard<'a> {
 
 impl RowsRead for GroupWriteGuard<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        get(self.store, &self.memtables, key)
+        get(&self.store, &self.memtables, key)
     }
 
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, Error> {
-        scan(self.store, &self.memtables, from, to, limit)
+        scan(&self.store, &self.memtables, from, to, limit)
     }
 }
 
@@ -145,7 +197,7 @@ impl RowsWrite for GroupWriteGuard<'_> {
         if let Some(taken) = self.memtables.active.take(key) {
             return Ok(taken);
         }
-        let value = get_from_frozen_or_store(self.store, &self.memtables, key)?;
+        let value = get_from_frozen_or_store(&self.store, &self.memtables, key)?;
         if value.is_some() {
             self.delete(key);
         }
@@ -168,7 +220,7 @@ fn assert_size_limits(key: &[u8], value: &[u8]) {
 }
 
 fn get(
-    store: &dyn StateStore,
+    store: &StoreReader<'_>,
     memtables: &MemtableSet,
     key: &[u8],
 ) -> Result<Option<Bytes>, Error> {
@@ -181,28 +233,18 @@ fn get(
 /// Looks up `key` in the read-only memtable of a pending checkpoint. If the key is not there, looks
 /// it up in the state store.
 fn get_from_frozen_or_store(
-    store: &dyn StateStore,
+    store: &StoreReader<'_>,
     memtables: &MemtableSet,
     key: &[u8],
 ) -> Result<Option<Bytes>, Error> {
     if let Some(change) = memtables.frozen.as_ref().and_then(|frozen| frozen.memtable.get(key)) {
         return Ok(change.value().cloned());
     }
-    let key = memtables.generation.key(key);
-    if memtables.negative_cache.contains(&key) {
-        return Ok(None);
-    }
-    Ok(match store.lookup(&key)? {
-        Lookup::Found(value) => Some(value),
-        Lookup::Gap(gap) => {
-            memtables.negative_cache.insert(gap);
-            None
-        }
-    })
+    store.get(&memtables.generation.key(key))
 }
 
 fn scan(
-    store: &dyn StateStore,
+    store: &StoreReader<'_>,
     memtables: &MemtableSet,
     from: &[u8],
     to: &[u8],
@@ -272,8 +314,7 @@ impl<'a> Iterator for MemtableIter<'a> {
 
 /// A cursor over the store's rows in a key range, which fetches them in batches.
 struct StoreCursor<'a> {
-    store: &'a dyn StateStore,
-    negative_cache: &'a NegativeCache,
+    store: &'a StoreReader<'a>,
     from: Bytes,
     to: Bytes,
     batch_rows: usize,
@@ -284,7 +325,7 @@ struct StoreCursor<'a> {
 
 impl<'a> StoreCursor<'a> {
     fn new(
-        store: &'a dyn StateStore,
+        store: &'a StoreReader<'a>,
         memtables: &'a MemtableSet,
         from: &[u8],
         to: &[u8],
@@ -292,10 +333,9 @@ impl<'a> StoreCursor<'a> {
     ) -> Self {
         Self {
             store,
-            negative_cache: &memtables.negative_cache,
             from: memtables.generation.key(from),
             to: memtables.generation.key(to),
-            batch_rows: limit.clamp(MIN_SCAN_BATCH_ROWS, MAX_SCAN_BATCH_ROWS),
+            batch_rows: limit.min(MAX_SCAN_BATCH_ROWS),
             batch: Vec::new().into_iter(),
             next: None,
             is_exhausted: false,
@@ -320,18 +360,14 @@ impl<'a> StoreCursor<'a> {
     }
 
     fn fetch_batch(&mut self) -> Result<(), Error> {
-        if self.negative_cache.contains_range(&self.from, &self.to) {
-            self.is_exhausted = true;
-            return Ok(());
-        }
         let rows = self.store.scan(&self.from, &self.to, self.batch_rows)?;
         self.is_exhausted = rows.len() < self.batch_rows;
-        match rows.last() {
-            Some((last, _)) => self.from = successor(last),
-            None => self
-                .negative_cache
-                .insert(StoreKeyRange { from: self.from.clone(), to: self.to.clone() }),
+        if let Some((last, _)) = rows.last() {
+            self.from = successor(last);
         }
+        // Another batch is needed only if a memtable has deleted some of these rows, and it may
+        // have deleted many more.
+        self.batch_rows = (2 * self.batch_rows).min(MAX_SCAN_BATCH_ROWS);
         self.batch = rows.into_iter();
         Ok(())
     }

@@ -14,6 +14,7 @@
 //! |---|---|
 //! | `00000000` | the layout version, u32 |
 //! | `00000000` group u32 | a [`GroupMetaRow`] |
+//! | `00000000` `changes` number u64 | only in the index: the location of a change record |
 
 use std::path::PathBuf;
 
@@ -101,11 +102,11 @@ impl Generation {
 
 /// A range of keys in the state store: `from <= key < to`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StoreKeyRange {
+pub(crate) struct StoreKeyRange {
     /// Inclusive lower bound.
-    pub from: Bytes,
+    pub(crate) from: Bytes,
     /// Exclusive upper bound.
-    pub to: Bytes,
+    pub(crate) to: Bytes,
 }
 
 /// Returns the smallest key that is greater than `key`.

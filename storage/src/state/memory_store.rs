@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::store::{Lookup, StateStore, check_batch};
+use super::store::{ReadMode, StateStore, check_batch};
 use crate::{Error, StoreHealth};
 
 /// Simulated disk that outlives a [`MemoryStore`]. Tests can inspect and reopen it.
@@ -101,23 +101,17 @@ impl MemoryStore {
 }
 
 impl StateStore for MemoryStore {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+    fn get_with(&self, key: &[u8], _: ReadMode) -> Result<Option<Bytes>, Error> {
         self.check_not_crashed()?;
         Ok(self.disk.rows.lock().get(key).cloned())
     }
 
-    fn lookup(&self, key: &[u8]) -> Result<Lookup, Error> {
-        self.check_not_crashed()?;
-        let rows = self.disk.rows.lock();
-        let prev = rows.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(key))).next_back();
-        let prev = prev.map(|(prev, _)| &prev[..]);
-        Ok(match rows.range::<[u8], _>((Bound::Included(key), Bound::Unbounded)).next() {
-            Some((found, value)) if found == key => Lookup::Found(value.clone()),
-            next => Lookup::gap_between(prev, key, next.map(|(next, _)| &next[..])),
-        })
-    }
-
-    fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, Error> {
+    fn scan_with(
+        &self,
+        (from, to): (&[u8], &[u8]),
+        limit: usize,
+        _: ReadMode,
+    ) -> Result<Vec<(Bytes, Bytes)>, Error> {
         self.check_not_crashed()?;
         if from >= to {
             return Ok(Vec::new());

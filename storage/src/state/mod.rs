@@ -11,7 +11,8 @@
 //! ```
 //!
 //! The store groups adjacent rows into pages. sled indexes the pages, while pages and large values
-//! are kept in separate value files.
+//! are kept in separate value files. Small changes to a page are buffered, so that one rewrite of
+//! the page covers the changes of many checkpoints.
 //!
 //! Acknowledged writes do not depend on the state store. Memtable contents are also in the Raft
 //! log, and the store can always be rebuilt from the snapshot and the log.
@@ -46,11 +47,11 @@ mod scrub_tests;
 pub(crate) use digest::Digest;
 pub use group_state::GroupState;
 pub(crate) use group_state::RowSource;
-pub use guards::{GroupReadGuard, GroupWriteGuard};
+pub use guards::{DiskRead, GroupReadGuard, GroupWriteGuard};
 pub use inspect::{GroupStateReport, StateInspection, inspect_state};
 #[cfg(any(test, fuzzing))]
 pub(crate) use journal::fuzz as fuzz_journal;
-pub use keys::{MAX_KEY_BYTES, StoreKeyRange};
+pub use keys::MAX_KEY_BYTES;
 #[cfg(feature = "test-util")]
 pub use memory_store::{CrashOutcome, MemoryStateDisk, MemoryStore};
 pub use memtable::set::PendingCheckpoint;
@@ -60,5 +61,5 @@ pub use sled_store::{
     SledStore,
     config::{SledConfig, StateOpenOutcome},
 };
-pub use store::{Lookup, MAX_BATCH_BYTES, StateStore};
+pub use store::{MAX_BATCH_BYTES, ReadMode, StateStore};
 pub use verify::log_expectations;

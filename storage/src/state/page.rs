@@ -10,8 +10,13 @@
 //!
 //! A value length of `0xffff` marks a large value that is stored in a separate file. The row then
 //! holds a pointer instead of the value: file id, offset and length (each `u32`).
+//!
+//! The buffered changes of a page have the same layout, but are in the order in which they were
+//! made. In a change, a value length of `0xfffe` deletes the row.
 
-use bytes::{Buf, BufMut, Bytes};
+use std::{cmp::Ordering, ops::Range};
+
+use bytes::BufMut;
 
 use super::{keys::MAX_KEY_BYTES, value_log::ValuePointer};
 
@@ -22,7 +27,7 @@ pub(crate) const MAX_INLINE_BYTES: usize = 256;
 
 /// Target page size, which holds on the order of 100 small rows. Changing one row rewrites the
 /// whole page.
-const TARGET_PAGE_BYTES: usize = 4 * 1024;
+pub(crate) const TARGET_PAGE_BYTES: usize = 4 * 1024;
 /// A page of rows is split when it exceeds this size. The limit is well above the target page size,
 /// so that pages are not split too often.
 const MAX_PAGE_BYTES: usize = 6 * 1024;
@@ -30,6 +35,8 @@ const MAX_PAGE_BYTES: usize = 6 * 1024;
 const ROW_HEADER_BYTES: usize = 1 + 2 + 2;
 /// Value length that marks a value as stored in a value file.
 const EXTERNAL_VALUE_MARKER: u16 = u16::MAX;
+/// Value length that marks a change as a deletion.
+const DELETED_MARKER: u16 = u16::MAX - 1;
 
 /// A row's value as stored in a page of rows. It is either the value itself or a pointer to the
 /// value in a separate file.
@@ -45,125 +52,227 @@ pub(crate) enum PageValue<'a> {
 /// A row's key and value within a page.
 pub(crate) type PageRow<'a> = (&'a [u8], PageValue<'a>);
 
-/// A decoded page of rows.
-#[derive(Debug)]
-pub(crate) struct Page {
-    content: Bytes,
-    /// The full keys of all rows, concatenated.
-    keys: Vec<u8>,
-    rows: Vec<RowSlot>,
+/// A change to one row: its key and its new value. `None` deletes the row.
+pub(crate) type RowChange<'a> = (&'a [u8], Option<PageValue<'a>>);
+
+/// The error for a page or a list of changes that is not in the format above.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Malformed;
+
+/// One row or change as it is encoded.
+struct EncodedRow<'a> {
+    /// Length of the prefix that the key shares with the previous key.
+    shared: usize,
+    suffix: &'a [u8],
+    /// The value length, which may be a marker.
+    value_bytes: u16,
+    /// The value or its pointer.
+    value: &'a [u8],
 }
 
-/// Describes where a decoded page holds the key and the value of one row.
-#[derive(Debug)]
-struct RowSlot {
-    /// End offset of the row's key in `keys`. The key starts where the previous key ends.
-    key_end: u32,
-    value: ValueLocation,
+impl<'a> EncodedRow<'a> {
+    /// Removes the first row from `encoded`. Returns `None` if no row is left.
+    #[inline]
+    fn take(encoded: &mut &'a [u8]) -> Result<Option<Self>, Malformed> {
+        let Some((&[shared, key_high, key_low, value_high, value_low], rest)) =
+            encoded.split_first_chunk::<ROW_HEADER_BYTES>()
+        else {
+            return if encoded.is_empty() { Ok(None) } else { Err(Malformed) };
+        };
+        let suffix_bytes = usize::from(u16::from_be_bytes([key_high, key_low]));
+        let value_bytes = u16::from_be_bytes([value_high, value_low]);
+        let stored_bytes = match value_bytes {
+            DELETED_MARKER => 0,
+            EXTERNAL_VALUE_MARKER => ValuePointer::FIELDS_BYTES,
+            bytes => usize::from(bytes),
+        };
+        let (row, rest) = rest.split_at_checked(suffix_bytes + stored_bytes).ok_or(Malformed)?;
+        let (suffix, value) = row.split_at(suffix_bytes);
+        *encoded = rest;
+        Ok(Some(Self { shared: shared.into(), suffix, value_bytes, value }))
+    }
+
+    /// Returns the row's value, or `None` for a deletion.
+    fn value(&self) -> Result<Option<PageValue<'a>>, Malformed> {
+        Ok(match self.value_bytes {
+            DELETED_MARKER => None,
+            EXTERNAL_VALUE_MARKER => {
+                let pointer = self.value.first_chunk().and_then(ValuePointer::from_fields);
+                Some(PageValue::External(pointer.ok_or(Malformed)?))
+            }
+            _ => Some(PageValue::Inline(self.value)),
+        })
+    }
 }
 
+/// Compares consecutive encoded rows with one key, without building their keys.
+struct KeyMatcher<'a> {
+    key: &'a [u8],
+    /// Length of the prefix that the previous row's key has in common with `key`.
+    common: usize,
+    previous: Ordering,
+    previous_key_bytes: usize,
+}
+
+impl<'a> KeyMatcher<'a> {
+    fn new(key: &'a [u8]) -> Self {
+        Self { key, common: 0, previous: Ordering::Less, previous_key_bytes: 0 }
+    }
+
+    /// Returns how the key of the next row compares with the key.
+    #[inline]
+    fn compare(&mut self, row: &EncodedRow<'_>) -> Result<Ordering, Malformed> {
+        if row.shared > self.previous_key_bytes {
+            return Err(Malformed);
+        }
+        self.previous_key_bytes = row.shared + row.suffix.len();
+        // Otherwise the row shares the byte in which the previous row differs from the key.
+        if row.shared <= self.common {
+            let rest = &self.key[row.shared..];
+            let common = row.suffix.iter().zip(rest).take_while(|(a, b)| a == b).count();
+            self.common = row.shared + common;
+            self.previous = row.suffix.get(common).cmp(&rest.get(common));
+        }
+        Ok(self.previous)
+    }
+}
+
+/// An encoded page and its buffered changes.
+///
+/// Most reads need one row or a few adjacent rows. They search the encoded bytes, which is much
+/// faster than building the keys of all rows.
 #[derive(Clone, Copy, Debug)]
-enum ValueLocation {
-    Inline { offset: u32, bytes: u16 },
-    External(ValuePointer),
+pub(crate) struct EncodedPage<'a> {
+    /// The result of [`encode`].
+    pub(crate) content: &'a [u8],
+    /// The concatenated results of [`put_changes`].
+    pub(crate) changes: &'a [u8],
 }
 
-impl Page {
-    /// Decodes a page written by [`encode`]. Returns `None` if it is malformed.
-    pub(crate) fn decode(content: Bytes) -> Option<Self> {
-        // Preallocate buffers that are large enough for most pages. Row lookups decode pages all
-        // the time, so growing the buffers would be expensive.
-        let (keys, rows) =
-            (Vec::with_capacity(2 * content.len()), Vec::with_capacity(content.len() / 32));
-        let mut page = Self { keys, rows, content: content.clone() };
-        let mut rest = &content[..];
-        let mut prev_start = 0;
-        while !rest.is_empty() {
-            if rest.len() < ROW_HEADER_BYTES {
-                return None;
-            }
-            let shared = usize::from(rest.get_u8());
-            let (key_bytes, value_bytes) = (usize::from(rest.get_u16()), rest.get_u16());
-            let start = page.keys.len();
-            let (key, tail) = rest.split_at_checked(key_bytes)?;
-            if prev_start + shared > start || shared + key_bytes > MAX_KEY_BYTES {
-                return None;
-            }
-            page.keys.extend_from_within(prev_start..prev_start + shared);
-            page.keys.extend_from_slice(key);
-            if !page.rows.is_empty() && page.keys[prev_start..start] >= page.keys[start..] {
-                return None;
-            }
-            prev_start = start;
-            let value = if value_bytes == EXTERNAL_VALUE_MARKER {
-                let (fields, tail) = tail.split_first_chunk()?;
-                rest = tail;
-                ValueLocation::External(ValuePointer::from_fields(fields)?)
-            } else {
-                let offset = (content.len() - tail.len()) as u32;
-                rest = tail.get(usize::from(value_bytes)..)?;
-                ValueLocation::Inline { offset, bytes: value_bytes }
-            };
-            page.rows.push(RowSlot { key_end: page.keys.len() as u32, value });
-        }
-        Some(page)
-    }
-
+impl<'a> EncodedPage<'a> {
     /// Returns the value or pointer for `key`, if the page contains it.
-    pub(crate) fn find(&self, key: &[u8]) -> Option<PageValue<'_>> {
-        let index = self.lower_bound(key);
-        (index < self.rows.len() && self.key(index) == key).then(|| self.entry(index))
-    }
-
-    /// Returns `true` if `key` is within this page's first and last keys, so no other page can
-    /// contain it.
-    pub(crate) fn spans(&self, key: &[u8]) -> bool {
-        let last = self.rows.len().checked_sub(1);
-        last.is_some_and(|last| self.key(0) <= key && key <= self.key(last))
-    }
-
-    /// Returns the two keys in this page that surround `key`: the last key less than `key`, and the
-    /// first key greater than or equal to `key`.
-    pub(crate) fn neighbors(&self, key: &[u8]) -> (Option<&[u8]>, Option<&[u8]>) {
-        let index = self.lower_bound(key);
-        (
-            index.checked_sub(1).map(|index| self.key(index)),
-            (index < self.rows.len()).then(|| self.key(index)),
-        )
-    }
-
-    /// Returns the rows with keys greater than or equal to `key`.
-    pub(crate) fn rows_from(&self, key: &[u8]) -> impl Iterator<Item = PageRow<'_>> {
-        (self.lower_bound(key)..self.rows.len()).map(|index| (self.key(index), self.entry(index)))
-    }
-
-    /// Returns all rows in ascending key order.
-    pub(crate) fn rows(&self) -> impl Iterator<Item = PageRow<'_>> {
-        self.rows_from(&[])
-    }
-
-    fn lower_bound(&self, key: &[u8]) -> usize {
-        let (mut low, mut high) = (0, self.rows.len());
-        while low < high {
-            let middle = low.midpoint(high);
-            if self.key(middle) < key { low = middle + 1 } else { high = middle }
-        }
-        low
-    }
-
-    fn key(&self, index: usize) -> &[u8] {
-        let start = index.checked_sub(1).map_or(0, |prev| self.rows[prev].key_end);
-        &self.keys[start as usize..self.rows[index].key_end as usize]
-    }
-
-    fn entry(&self, index: usize) -> PageValue<'_> {
-        match self.rows[index].value {
-            ValueLocation::Inline { offset: index, bytes } => {
-                PageValue::Inline(&self.content[index as usize..][..usize::from(bytes)])
+    pub(crate) fn find(mut self, key: &[u8]) -> Result<Option<PageValue<'a>>, Malformed> {
+        let (mut matcher, mut latest) = (KeyMatcher::new(key), None);
+        while let Some(change) = EncodedRow::take(&mut self.changes)? {
+            if matcher.compare(&change)?.is_eq() {
+                latest = Some(change);
             }
-            ValueLocation::External(reference) => PageValue::External(reference),
+        }
+        if let Some(change) = latest {
+            return change.value();
+        }
+        let mut matcher = KeyMatcher::new(key);
+        while let Some(row) = EncodedRow::take(&mut self.content)? {
+            match matcher.compare(&row)? {
+                Ordering::Less => {}
+                Ordering::Equal => return row.value(),
+                Ordering::Greater => break,
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the number of rows in the stored page, and the number of buffered changes.
+    pub(crate) fn counts(self) -> Result<(usize, usize), Malformed> {
+        let count = |mut encoded| {
+            let mut rows = 0;
+            while EncodedRow::take(&mut encoded)?.is_some() {
+                rows += 1;
+            }
+            Ok(rows)
+        };
+        Ok((count(self.content)?, count(self.changes)?))
+    }
+
+    /// Decodes all rows.
+    pub(crate) fn decode(self) -> Result<Page<'a>, Malformed> {
+        self.decode_range(&[], None)
+    }
+
+    /// Decodes the rows with `from <= key < to`. `None` means that there is no upper bound.
+    pub(crate) fn decode_range(
+        mut self,
+        from: &[u8],
+        to: Option<&[u8]>,
+    ) -> Result<Page<'a>, Malformed> {
+        let is_past_end = |key: &[u8]| to.is_some_and(|to| key >= to);
+        // The first row in the range shares with the previous row at most what it shares with
+        // `from`, so `from` can stand in for the skipped rows.
+        let mut page = Page { keys: from.to_vec(), rows: Vec::new() };
+        let (mut matcher, mut previous) = (KeyMatcher::new(from), 0..from.len());
+        while let Some(row) = EncodedRow::take(&mut self.content)? {
+            if page.rows.is_empty() && matcher.compare(&row)?.is_lt() {
+                continue;
+            }
+            let key = page.push_key(&previous, &row)?;
+            if !page.rows.is_empty() && page.keys[previous] >= page.keys[key.clone()] {
+                return Err(Malformed);
+            }
+            if is_past_end(&page.keys[key.clone()]) {
+                break;
+            }
+            page.rows.push((key.clone(), row.value()?.ok_or(Malformed)?));
+            previous = key;
+        }
+        let mut previous = 0..0;
+        while let Some(change) = EncodedRow::take(&mut self.changes)? {
+            previous = page.push_key(&previous, &change)?;
+            let key = &page.keys[previous.clone()];
+            if key >= from && !is_past_end(key) {
+                page.apply(previous.clone(), change.value()?);
+            }
+        }
+        Ok(page)
+    }
+}
+
+/// The decoded rows of a page.
+#[derive(Debug)]
+pub(crate) struct Page<'a> {
+    /// The full keys of all rows and changes, concatenated.
+    keys: Vec<u8>,
+    /// The position of each row's key in `keys`, and its value.
+    rows: Vec<(Range<usize>, PageValue<'a>)>,
+}
+
+impl<'a> Page<'a> {
+    /// Appends the key of `row` to `keys`, and returns its position. `previous` is the position of
+    /// the key that it shares a prefix with.
+    fn push_key(
+        &mut self,
+        previous: &Range<usize>,
+        row: &EncodedRow<'_>,
+    ) -> Result<Range<usize>, Malformed> {
+        if row.shared > previous.len() || row.shared + row.suffix.len() > MAX_KEY_BYTES {
+            return Err(Malformed);
+        }
+        let start = self.keys.len();
+        self.keys.extend_from_within(previous.start..previous.start + row.shared);
+        self.keys.extend_from_slice(row.suffix);
+        Ok(start..self.keys.len())
+    }
+
+    fn apply(&mut self, key: Range<usize>, value: Option<PageValue<'a>>) {
+        let keys = &self.keys;
+        let found = self.rows.binary_search_by_key(&&keys[key.clone()], |row| &keys[row.0.clone()]);
+        match (found, value) {
+            (Ok(index), Some(value)) => self.rows[index].1 = value,
+            (Ok(index), None) => _ = self.rows.remove(index),
+            (Err(index), Some(value)) => self.rows.insert(index, (key, value)),
+            (Err(_), None) => {}
         }
     }
+
+    /// Returns the rows in ascending key order.
+    pub(crate) fn rows(&self) -> impl ExactSizeIterator<Item = PageRow<'_>> {
+        self.rows.iter().map(|(key, value)| (&self.keys[key.clone()], *value))
+    }
+}
+
+/// Returns the shortest key that is greater than `last` and at most `first`. It becomes the key of
+/// the page that starts with `first`, and short keys save memory in the page directory.
+pub(crate) fn separator<'a>(last: &[u8], first: &'a [u8]) -> &'a [u8] {
+    &first[..=last.iter().zip(first).take_while(|(a, b)| a == b).count()]
 }
 
 /// Splits sorted rows into pages of similar size if they exceed the maximum page size.
@@ -191,19 +300,33 @@ pub(crate) fn split<'a, 'b>(rows: &'b [PageRow<'a>]) -> Vec<&'b [PageRow<'a>]> {
 pub(crate) fn encode(rows: &[PageRow<'_>]) -> Vec<u8> {
     let mut content = Vec::with_capacity(TARGET_PAGE_BYTES + TARGET_PAGE_BYTES / 8);
     let mut prev_key: &[u8] = &[];
-    for row in rows {
-        put_row(row, prev_key, &mut content);
-        prev_key = row.0;
+    for (key, entry) in rows {
+        put_row(&(key, Some(*entry)), prev_key, &mut content);
+        prev_key = key;
     }
     content
 }
 
-fn put_row((key, entry): &PageRow<'_>, prev_key: &[u8], content: &mut Vec<u8>) {
+/// Appends encoded changes to `out`. The results of several calls can be concatenated.
+pub(crate) fn put_changes(changes: &[RowChange<'_>], out: &mut Vec<u8>) {
+    let mut prev_key: &[u8] = &[];
+    for change in changes {
+        put_row(change, prev_key, out);
+        prev_key = change.0;
+    }
+}
+
+/// Returns the key of the first encoded change, or `None` if the change is malformed.
+pub(crate) fn first_key(mut changes: &[u8]) -> Option<&[u8]> {
+    Some(EncodedRow::take(&mut changes).ok()??.suffix)
+}
+
+fn put_row((key, entry): &RowChange<'_>, prev_key: &[u8], content: &mut Vec<u8>) {
     let shared = common_prefix_len(key, prev_key);
     content.put_u8(shared as u8);
     content.put_u16((key.len() - shared) as u16);
     let length = match entry {
-        PageValue::Inline(value) => {
+        Some(PageValue::Inline(value)) => {
             assert!(
                 value.len() <= MAX_INLINE_BYTES,
                 "a value of {} bytes is too large to store inline",
@@ -211,13 +334,15 @@ fn put_row((key, entry): &PageRow<'_>, prev_key: &[u8], content: &mut Vec<u8>) {
             );
             value.len() as u16
         }
-        PageValue::External(_) => EXTERNAL_VALUE_MARKER,
+        Some(PageValue::External(_)) => EXTERNAL_VALUE_MARKER,
+        None => DELETED_MARKER,
     };
     content.put_u16(length);
     content.put_slice(&key[shared..]);
     match entry {
-        PageValue::Inline(value) => content.put_slice(value),
-        PageValue::External(reference) => content.put_slice(&reference.fields()),
+        Some(PageValue::Inline(value)) => content.put_slice(value),
+        Some(PageValue::External(reference)) => content.put_slice(&reference.fields()),
+        None => {}
     }
 }
 
@@ -234,28 +359,42 @@ fn common_prefix_len(key: &[u8], prev_key: &[u8]) -> usize {
     shared.min(usize::from(u8::MAX))
 }
 
-/// Fuzz target: checks that any page decoded from `input` survives splitting and re-encoding.
+/// Fuzz target: checks that any page decoded from `input` survives splitting and re-encoding, and
+/// that a search agrees with its rows. If `input` is not a page, it is tried as a list of changes.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz(input: &[u8]) {
-    let Some(page) = Page::decode(Bytes::copy_from_slice(input)) else { return };
+    let candidates = [(input, &[][..]), (&[], input)];
+    let candidates = candidates.map(|(content, changes)| EncodedPage { content, changes });
+    candidates.iter().for_each(|encoded| _ = encoded.find(b"key"));
+    let decoded = candidates.into_iter().find_map(|it| Some((it, it.decode().ok()?)));
+    let Some((encoded, page)) = decoded else { return };
+    assert!(page.rows().all(|(key, value)| encoded.find(key) == Ok(Some(value))));
     let is_encodable = |(_, entry): &PageRow<'_>| match entry {
         PageValue::Inline(value) => value.len() <= MAX_INLINE_BYTES,
         PageValue::External(_) => true,
     };
     let rows: Vec<_> = page.rows().filter(is_encodable).collect();
-    let round_trip =
-        |rows| Page::decode(encode(rows).into()).expect("an encoded page should decode");
-    let pages: Vec<_> = split(&rows).into_iter().map(round_trip).collect();
-    let decoded: Vec<_> = pages.iter().flat_map(Page::rows).collect();
-    assert_eq!(rows, decoded);
+    for expected in split(&rows) {
+        let content = encode(expected);
+        let page = EncodedPage { content: &content, changes: &[] }.decode();
+        assert!(page.expect("an encoded page should decode").rows().eq(expected.iter().copied()));
+    }
+    assert_eq!(split(&rows).concat(), rows);
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::{
+        collection::{btree_map, btree_set, vec},
+        prelude::*,
+    };
+
     use super::*;
 
-    fn decode(content: &[u8]) -> Option<Page> {
-        Page::decode(Bytes::copy_from_slice(content))
+    fn decode(content: &[u8]) -> Option<Page<'_>> {
+        EncodedPage { content, changes: &[] }.decode().ok()
     }
 
     fn reference(file: u32) -> ValuePointer {
@@ -293,10 +432,12 @@ mod tests {
             let page = decode(&content).unwrap();
             let decoded: Vec<_> = page.rows().collect();
             assert_eq!(decoded, expected);
+            let encoded = EncodedPage { content: &content, changes: &[] };
             for (index, (key, entry)) in decoded.iter().enumerate() {
-                assert_eq!(page.find(key), Some(*entry));
-                assert_eq!(page.find(&[key, &[0xff][..]].concat()), None);
-                assert_eq!(page.rows_from(key).count(), decoded.len() - index);
+                assert_eq!(encoded.find(key), Ok(Some(*entry)));
+                assert_eq!(encoded.find(&[key, &[0xff][..]].concat()), Ok(None));
+                let rest = encoded.decode_range(key, None).unwrap();
+                assert!(rest.rows().eq(decoded[index..].iter().copied()));
             }
         }
         assert!(split(&[]).is_empty());
@@ -333,6 +474,28 @@ mod tests {
         );
     }
 
+    #[test]
+    fn changes_insert_replace_and_delete_rows_in_order() {
+        let (old, new) = (PageValue::Inline(b"old"), PageValue::Inline(b"new"));
+        let (empty, large) = (PageValue::Inline(b""), PageValue::External(reference(1)));
+        let content = encode(&[(b"b", old), (b"c", old), (b"d", empty)]);
+        let mut changes = Vec::new();
+        put_changes(&[(b"b", Some(new)), (b"c", None), (b"ca", Some(old))], &mut changes);
+        put_changes(&[(b"a", Some(large)), (b"ca", Some(new)), (b"e", None)], &mut changes);
+        assert_eq!(first_key(&changes), Some(&b"b"[..]));
+        let page = EncodedPage { content: &content, changes: &changes }.decode().unwrap();
+        let expected: [PageRow<'_>; 4] = [(b"a", large), (b"b", new), (b"ca", new), (b"d", empty)];
+        assert_eq!(page.rows().collect::<Vec<_>>(), expected);
+        assert!(decode(&changes[..15]).is_none(), "a stored page should not contain a deletion");
+    }
+
+    #[test]
+    fn separator_is_shortest_key_between_two_rows() {
+        assert_eq!(separator(b"abcx", b"abdyz"), b"abd");
+        assert_eq!(separator(b"ab", b"abcd"), b"abc");
+        assert_eq!(separator(b"", b"\0"), b"\0");
+    }
+
     /// Compares the encoding with the example in `docs/reference/state-format.md`.
     #[test]
     fn format_matches_documentation() {
@@ -349,7 +512,38 @@ mod tests {
         );
     }
 
+    /// Returns short keys from a small alphabet, so that many are prefixes of each other.
+    fn short_key() -> impl Strategy<Value = Vec<u8>> {
+        vec(0..3_u8, 0..5)
+    }
+
     proptest::proptest! {
+        #[test]
+        fn search_and_range_match_model(
+            stored in btree_set(short_key(), 0..30),
+            commits in vec(btree_map(short_key(), any::<bool>(), 1..5), 0..5),
+            from in short_key(),
+            to in short_key(),
+        ) {
+            let mut model: BTreeMap<&[u8], _> =
+                stored.iter().map(|key| (&key[..], PageValue::Inline(b"old"))).collect();
+            let content = encode(&Vec::from_iter(model.clone()));
+            let mut changes = Vec::new();
+            for (index, commit) in commits.iter().enumerate() {
+                let value = PageValue::Inline(&b"01234"[index..]);
+                let commit = commit.iter().map(|(key, put)| (&key[..], put.then_some(value)));
+                let commit: Vec<_> = commit.collect();
+                put_changes(&commit, &mut changes);
+                for (key, value) in commit {
+                    _ = value.map_or(model.remove(key), |value| model.insert(key, value));
+                }
+            }
+            let encoded = EncodedPage { content: &content, changes: &changes };
+            assert_eq!(encoded.find(&from), Ok(model.get(&from[..]).copied()));
+            model.retain(|key, _| from[..] <= **key && **key < to[..]);
+            assert!(encoded.decode_range(&from, Some(&to)).unwrap().rows().eq(model));
+        }
+
         #[test]
         fn arbitrary_input_round_trips_or_is_rejected(input: Vec<u8>) {
             fuzz(&input);

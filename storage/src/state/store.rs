@@ -2,52 +2,55 @@
 
 use bytes::Bytes;
 
-use super::keys::{MAX_KEY_BYTES, StoreKeyRange, successor};
+use super::keys::MAX_KEY_BYTES;
 use crate::{Error, StoreHealth, rows::MAX_VALUE_BYTES};
 
 /// Maximum total size of the keys and values in a batch. Each checkpoint is one batch, but
 /// memtables are limited to tens of MiB, so only a bug can reach this.
 pub const MAX_BATCH_BYTES: usize = 256 * 1024 * 1024;
 
-/// Result of looking up a key in the store.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Lookup {
-    /// The row exists and has this value.
-    Found(Bytes),
-    /// The row does not exist. The store has no rows anywhere in this key range, which contains the
-    /// requested key.
-    Gap(StoreKeyRange),
+/// Where a read may get its data from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadMode {
+    /// From the caches if possible, and otherwise from the disk.
+    Blocking,
+    /// Only from the caches of the store and the operating system. If the data is not there, the
+    /// read fails with [`Error::WouldBlock`].
+    NonBlocking,
+    /// From the files, without using or filling the store's cache. For verification and long scans.
+    Disk,
 }
 
-impl Lookup {
-    /// Returns the lookup result for a `key` that does not exist. The result is the empty key range
-    /// between `prev` and `next`, the nearest existing keys. If one of them is unknown, the range
-    /// extends only to `key` on that side.
-    pub(super) fn gap_between(prev: Option<&[u8]>, key: &[u8], next: Option<&[u8]>) -> Self {
-        let from = prev.map_or_else(|| Bytes::copy_from_slice(key), successor);
-        let to = next.map_or_else(|| successor(key), Bytes::copy_from_slice);
-        Self::Gap(StoreKeyRange { from, to })
-    }
-}
-
-/// A durable, ordered key-value store. All methods block, so calls that may hit the disk must run
-/// outside async threads.
+/// A durable, ordered key-value store. Methods block unless they are given
+/// [`ReadMode::NonBlocking`], so calls that may hit the disk must run outside async threads.
 pub trait StateStore: Send + Sync + 'static {
     /// Returns the value stored at `key`, if any.
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error>;
+    fn get_with(&self, key: &[u8], mode: ReadMode) -> Result<Option<Bytes>, Error>;
 
-    /// Returns the value at `key` or, if it is absent, a surrounding key range that is known to be
-    /// empty.
-    fn lookup(&self, key: &[u8]) -> Result<Lookup, Error>;
-
-    /// Returns the values at `keys` in the same order. Consecutive keys in the same page share one
-    /// read.
-    fn multi_get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, Error> {
-        keys.iter().map(|key| self.get(key)).collect()
+    /// Calls [`Self::get_with`] with [`ReadMode::Blocking`].
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        self.get_with(key, ReadMode::Blocking)
     }
 
-    /// Returns up to `limit` rows with `from <= key < to`, in ascending key order.
-    fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, Error>;
+    /// Returns the values at `keys` in the same order, with [`ReadMode::Disk`]. Consecutive keys in
+    /// the same page share one read.
+    fn multi_get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, Error> {
+        keys.iter().map(|key| self.get_with(key, ReadMode::Disk)).collect()
+    }
+
+    /// Returns up to `limit` rows with `from <= key < to`, in ascending key order. `range` is
+    /// `(from, to)`.
+    fn scan_with(
+        &self,
+        range: (&[u8], &[u8]),
+        limit: usize,
+        mode: ReadMode,
+    ) -> Result<Vec<(Bytes, Bytes)>, Error>;
+
+    /// Calls [`Self::scan_with`] with [`ReadMode::Disk`].
+    fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, Error> {
+        self.scan_with((from, to), limit, ReadMode::Disk)
+    }
 
     /// Returns up to `limit` keys with `from <= key < to`, in ascending order. Values are not read,
     /// so this can be used to delete corrupt rows.

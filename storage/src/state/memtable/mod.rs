@@ -1,6 +1,5 @@
 //! The memtable: an in-memory buffer of row changes that have not been written to the store.
 
-pub(crate) mod negative_cache;
 pub(crate) mod set;
 
 use std::{

@@ -7,16 +7,14 @@ use std::sync::{
 
 use bytes::Bytes;
 
-use super::{Memtable, negative_cache::NegativeCache};
+use super::Memtable;
 use crate::state::keys::Generation;
 
 /// The in-memory layers in front of a Raft group's stored rows. A read checks the active memtable,
-/// then the read-only memtable of a pending checkpoint, and then the cache of empty key ranges.
+/// and then the read-only memtable of a pending checkpoint.
 pub(crate) struct MemtableSet {
     pub(crate) active: Memtable,
     pub(crate) frozen: Option<Arc<FrozenMemtable>>,
-    /// Key ranges known to be empty in the store.
-    pub(crate) negative_cache: NegativeCache,
     pub(crate) generation: Generation,
     pub(crate) applied: Option<Bytes>,
     /// Position of the last Raft log entry whose changes have been written to the state store.
@@ -27,12 +25,6 @@ pub(crate) struct MemtableSet {
 }
 
 impl MemtableSet {
-    /// Drops the read-only memtable of a pending checkpoint, after it was committed or a snapshot
-    /// replaced it. Also clears the cache of empty key ranges, because the store has changed.
-    pub(crate) fn drop_frozen(&mut self) {
-        (self.frozen, self.negative_cache) = (None, NegativeCache::default());
-    }
-
     /// Starts a checkpoint by making the active memtable read-only. Returns `None` while another
     /// checkpoint or a snapshot is in progress.
     ///

@@ -2,11 +2,13 @@
 //!
 //! A commit has these steps:
 //!
-//! 1. Write the new pages and large values to value files, and sync them (see `page_writer`).
+//! 1. Write the new pages, change records and large values to value files, and sync them (see
+//!    `page_writer`).
 //! 2. Write the index changes and the resulting index digest to the journal, and sync it.
 //! 3. Apply the index changes to sled, page by page.
 //! 4. Flush sled, then call `sync_data()` on its file. sled's flush only calls `sync_file_range`,
 //!    which persists neither the disk's write cache nor the file length.
+//! 5. Load the new change records (see `change_buffer`).
 //!
 //! Compaction and re-encryption take the same steps, so the journal always describes the current
 //! index.
@@ -87,7 +89,7 @@ impl SledStore {
         let mut page_writer = PageWriter::new(self, &mut writer.files, &encryptor);
         page_writer.apply_changes(changes)?;
         let pages = page_writer.finish()?;
-        let mut entry = self.next_entry(writer, pages)?;
+        let mut entry = self.next_entry(writer, pages);
         for (key, row) in changes.iter().filter(|(key, _)| GroupMetaRow::group(key).is_some()) {
             entry.groups_digest.update(key, self.get(key)?.as_ref(), row.as_ref());
         }
@@ -100,24 +102,25 @@ impl SledStore {
         writer: &mut CommitState,
         pages: Vec<Change>,
     ) -> Result<(), Error> {
-        let entry = self.next_entry(writer, pages)?;
+        let entry = self.next_entry(writer, pages);
         self.commit_entry(writer, &entry)
     }
 
     /// Returns the journal entry for a commit that applies `pages` to the index.
-    fn next_entry(&self, writer: &CommitState, pages: Vec<Change>) -> Result<JournalEntry, Error> {
-        let index_digest = self.with_index(|db| db.digest_after(writer.index_digest, &pages))?;
-        Ok(JournalEntry {
+    fn next_entry(&self, writer: &CommitState, pages: Vec<Change>) -> JournalEntry {
+        JournalEntry {
             sequence: writer.sequence + 1,
             groups_digest: writer.groups_digest,
-            index_digest,
+            index_digest: self.index().digest_after(writer.index_digest, &pages),
             changes: pages,
-        })
+        }
     }
 
     fn commit_entry(&self, writer: &mut CommitState, entry: &JournalEntry) -> Result<(), Error> {
+        let first_record = self.directory().next_record();
         writer.journal.write(entry)?;
-        self.apply_to_index(writer, entry)
+        self.apply_to_index(writer, entry)?;
+        self.load_change_records(first_record)
     }
 
     /// Writes the changed pages of one commit to sled, and syncs sled.
@@ -246,7 +249,7 @@ impl SledStore {
     pub(crate) fn write_journal_only(&self, changes: &[Change]) -> JournalEntry {
         let pages = self.build_pages(changes);
         let mut writer = self.writer.lock();
-        let entry = self.next_entry(&writer, pages).unwrap();
+        let entry = self.next_entry(&writer, pages);
         writer.journal.write(&entry).unwrap();
         entry
     }

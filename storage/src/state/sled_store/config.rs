@@ -4,10 +4,14 @@ use std::{path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-/// Default size of sled's page cache. A small cache is enough, because other layers also cache
-/// data. Memtables hold recently changed rows, the state machine caches busy mailboxes, and the
-/// operating system caches the files.
+/// Default size of sled's cache. A small cache is enough, because only commits use sled.
 const DEFAULT_CACHE_BYTES: u64 = 8 * 1024 * 1024;
+
+/// By default, the change records may be as large as 1/64 of the node's memory. Their changes use
+/// about half as much memory.
+const CHANGE_BUFFER_MEMORY_DIVISOR: u64 = 64;
+/// Upper limit on the default size of the change records. Startup loads this much in about 1 s.
+const MAX_DEFAULT_CHANGE_BUFFER_BYTES: u64 = 128 * 1024 * 1024;
 
 /// Default interval at which sled's background thread reclaims space in its file. The interval is
 /// short, because at full load sled writes about 100 MB per second, and most of that data quickly
@@ -21,17 +25,14 @@ const DEFAULT_VALUE_FILE_BYTES: u64 = 32 * 1024 * 1024;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct SledConfig {
-    /// Size of sled's page cache, in bytes.
+    /// Size of sled's cache, in bytes.
     ///
-    /// sled uses more memory than this, for two reasons:
-    ///
-    /// - With 1 GiB of rows, it needs 60 MB outside the cache.
-    /// - The cache has 256 partitions, and each is updated only every 64 accesses. Up to 16,384
-    ///   extra pages therefore stay in memory.
-    ///
-    /// With 1 KiB rows and random reads, the total is about 150 MB for any setting from 8 to 24
-    /// MiB.
+    /// sled uses more memory than this. Its cache has 256 partitions, and each is updated only
+    /// every 64 accesses, so up to 16,384 extra tree nodes stay in memory.
     pub cache_bytes: u64,
+    /// Size in bytes of the small changes that are saved before each of their pages has been
+    /// rewritten once. A larger buffer reduces the disk writes of a large store. 0 disables it.
+    pub change_buffer_bytes: usize,
     /// Size at which the store starts a new value file. Disk space is freed one file at a time.
     pub value_file_bytes: u64,
     /// Whether to verify all rows against their digests at every startup, even if the index matches
@@ -47,8 +48,10 @@ pub struct SledConfig {
 
 impl Default for SledConfig {
     fn default() -> Self {
+        let share = heliograph_cache::node_memory() / CHANGE_BUFFER_MEMORY_DIVISOR;
         Self {
             cache_bytes: DEFAULT_CACHE_BYTES,
+            change_buffer_bytes: share.min(MAX_DEFAULT_CHANGE_BUFFER_BYTES) as usize,
             value_file_bytes: DEFAULT_VALUE_FILE_BYTES,
             verify_rows: false,
             flush_interval: DEFAULT_FLUSH_INTERVAL,

@@ -4,6 +4,8 @@
 //! cleaner. To limit this write amplification, sled has only one entry per page of about 100 rows,
 //! and large data goes to value files. ADRs 8, 10 and 11 in `docs/adr/` have the measurements.
 //!
+//! sled makes the index durable, and reads use a copy of it in memory (see `directory`).
+//!
 //! Writes are serialized. A concurrent read may see the state between any two writes.
 
 use std::{
@@ -11,7 +13,9 @@ use std::{
     path::Path,
 };
 
-use super::{config::SledConfig, open::catch_sled_panic};
+use parking_lot::RwLock;
+
+use super::{config::SledConfig, directory::Directory, open::catch_sled_panic};
 use crate::{
     Error,
     state::{digest::Digest, journal::Change},
@@ -34,15 +38,13 @@ const PAGES_TREE: &[u8] = b"pages";
 /// after the first three runs, and each run frees at most 8 batches of 64 objects.
 const EPOCH_FLUSH_ROUNDS: usize = 16;
 
-/// An entry of the sled index for one page of rows: the page's key, and either the page itself or a
-/// pointer to it. The page's key is less than or equal to the key of its first row.
-pub(crate) type IndexEntry = (sled::IVec, sled::IVec);
-
 /// The two sled trees of the state store. One maps keys to pages of rows, and the other holds the
 /// store's own metadata.
 pub(crate) struct PageIndex {
     system: sled::Db,
     pages: sled::Tree,
+    /// The contents of `pages`.
+    pub(crate) directory: RwLock<Directory>,
 }
 
 impl PageIndex {
@@ -59,7 +61,12 @@ impl PageIndex {
         catch_sled_panic(|| {
             let system = config.open()?;
             let pages = system.open_tree(PAGES_TREE)?;
-            Ok(Self { system, pages })
+            let mut directory = Directory::default();
+            for entry in &pages {
+                let (key, stored) = entry?;
+                directory.set(&key, Some(&stored));
+            }
+            Ok(Self { system, pages, directory: RwLock::new(directory) })
         })
     }
 
@@ -78,56 +85,47 @@ impl PageIndex {
         .map(drop)
     }
 
-    /// Returns sled's entry for the page of rows whose key range covers `key`, if there is such a
-    /// page.
-    pub(crate) fn page_at(&self, key: &[u8]) -> sled::Result<Option<IndexEntry>> {
-        self.pages.range(..=key).next_back().transpose()
+    /// Returns the entry of the page after the one at `key`, or of the first page.
+    #[cfg(test)]
+    pub(crate) fn page_after(
+        &self,
+        key: Option<&[u8]>,
+    ) -> sled::Result<Option<super::directory::IndexEntry>> {
+        Ok(self.directory.read().page_after(key).map(|page| page.entry))
     }
 
-    /// Returns the entry after the page at `key`, or the first entry if `key` is `None`.
-    pub(crate) fn page_after(&self, key: Option<&[u8]>) -> sled::Result<Option<IndexEntry>> {
-        match key {
-            Some(key) => self.pages.get_gt(key),
-            None => self.pages.first(),
-        }
-    }
-
-    /// Stores `stored`, an encoded page of rows or a pointer to one, under `key` in sled. `None`
-    /// removes the page.
+    /// Stores `stored`, an encoded page of rows or a pointer to a page or a change record, under
+    /// `key`. `None` removes the entry.
     pub(crate) fn set_page(&self, key: &[u8], stored: Option<&[u8]>) -> sled::Result<()> {
         match stored {
             Some(stored) => self.pages.insert(key, stored),
             None => self.pages.remove(key),
-        }
-        .map(drop)
+        }?;
+        self.directory.write().set(key, stored);
+        Ok(())
     }
 
-    /// Reads all page entries and returns their digest. Does not read the value files.
-    pub(crate) fn digest(&self) -> sled::Result<Digest> {
-        let mut digest = Digest::default();
-        for entry in &self.pages {
-            let (key, stored) = entry?;
-            digest.add(&key, &stored);
-        }
-        Ok(digest)
+    /// Returns the digest of all entries. Does not read the value files.
+    pub(crate) fn digest(&self) -> Digest {
+        let (directory, mut digest) = (self.directory.read(), Digest::default());
+        directory.pages().for_each(|(key, stored)| digest.add(key, stored));
+        directory.records_from(0).for_each(|(_, (key, stored))| digest.add(&key, &stored));
+        digest
     }
 
-    /// Returns the digest that the page entries will have after `changes`, given their current
-    /// `digest`. Each key may occur only once in `changes`.
-    pub(crate) fn digest_after(
-        &self,
-        mut digest: Digest,
-        changes: &[Change],
-    ) -> sled::Result<Digest> {
+    /// Returns the digest that the entries will have after `changes`, given their current `digest`.
+    /// Each key may occur only once in `changes`.
+    pub(crate) fn digest_after(&self, mut digest: Digest, changes: &[Change]) -> Digest {
+        let directory = self.directory.read();
         for (key, stored) in changes {
-            if let Some(old) = self.pages.get(key)? {
-                digest.remove(key, &old);
+            if let Some(old) = directory.get(key) {
+                digest.remove(key, old);
             }
             if let Some(stored) = stored {
                 digest.add(key, stored);
             }
         }
-        Ok(digest)
+        digest
     }
 
     /// Returns `true` if sled holds neither pages of rows nor any of the store's own metadata.

@@ -2,7 +2,7 @@
 //! after each commit. Re-encryption replaces older storage keys, a few pages at a time.
 
 use super::{
-    SledStore,
+    SledStore, change_buffer,
     commit::{CommitState, ReencryptPass},
     page_reader::PageReader,
     page_writer::PageWriter,
@@ -11,7 +11,10 @@ use crate::{
     Error,
     encryption::{EncryptedStore, Encryptor, ReencryptProgress},
     metrics,
-    state::value_log::{FileUsage, ValuePointer},
+    state::{
+        page::PageValue,
+        value_log::{FileUsage, ValuePointer},
+    },
 };
 
 /// Maximum number of rows that one re-encryption step examines. A step also ends after reading
@@ -72,12 +75,20 @@ impl SledStore {
         }
     }
 
-    /// Calls `visit` with the pointer of every page and large value in the value files.
+    /// Calls `visit` with the pointer of every page, change record and large value.
     fn for_each_pointer(&self, mut visit: impl FnMut(ValuePointer)) -> Result<(), Error> {
+        for (_, entry) in self.directory().records_from(0) {
+            change_buffer::locate(&entry).into_iter().for_each(&mut visit);
+        }
         let mut reader = PageReader::new(self);
         let mut last_key: Option<Vec<u8>> = None;
         while let Some(page) = reader.page_after(last_key.as_deref())? {
-            page.pointers().for_each(&mut visit);
+            page.pointer().into_iter().for_each(&mut visit);
+            for (_, value) in self.check_page(page.encoded().decode())?.rows() {
+                if let PageValue::External(pointer) = value {
+                    visit(pointer);
+                }
+            }
             last_key = Some(page.key().to_vec());
         }
         Ok(())
@@ -91,6 +102,7 @@ impl SledStore {
         let encryptor = self.keys.encryptor();
         let mut reader = PageReader::new(self);
         let mut page_writer = PageWriter::new(self, &mut writer.files, &encryptor);
+        page_writer.relocate_records_from(file_id)?;
         let mut last_key = None;
         for key in keys {
             let Some(page) = reader.page_at(&key)? else { continue };
@@ -138,6 +150,14 @@ impl SledStore {
             // Free the old copies now, or a key rotation would need room for all rows twice.
             self.collect_garbage(writer)?;
         }
+        if outcome.is_at_end {
+            // Delete the change records that this step has made obsolete. Startup could not read
+            // them after their storage key is destroyed.
+            let deletions = PageWriter::new(self, &mut writer.files, encryptor).finish()?;
+            if !deletions.is_empty() {
+                self.commit_pages(writer, deletions)?;
+            }
+        }
         Ok(outcome)
     }
 
@@ -152,17 +172,18 @@ impl SledStore {
         let mut outcome = StepOutcome { rewritten_bytes: 0, is_at_end: false };
         let (mut rows, mut bytes) = (0, 0);
         while rows < MAX_STEP_ROWS && bytes < MAX_STEP_BYTES {
-            let next = self.with_index(|db| db.page_after(progress.last_page_key.as_deref()))?;
-            let Some(entry) = next else {
+            let next = self.directory().page_after(progress.last_page_key.as_deref());
+            let Some(page) = next else {
                 outcome.is_at_end = true;
                 break;
             };
-            progress.last_page_key = Some(entry.0.to_vec());
+            progress.last_page_key = Some(page.key().to_vec());
             // Skip a corrupt page, so that it cannot prevent old storage keys from being destroyed.
             // A later read of the page reports the corruption.
-            let Ok(Some(loaded)) = reader.load_page(entry) else { continue };
-            let stats = page_writer.reencrypt(&loaded, progress.target_key_id)?;
-            rows += loaded.page.rows().count();
+            let Ok(Some(loaded)) = reader.load_page(page) else { continue };
+            let Ok(page) = loaded.encoded().decode() else { continue };
+            let stats = page_writer.reencrypt((&loaded, &page), progress.target_key_id)?;
+            rows += page.rows().len();
             bytes += stats.read_bytes;
             outcome.rewritten_bytes += stats.rewritten_bytes;
         }

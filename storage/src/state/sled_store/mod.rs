@@ -8,14 +8,18 @@
 //! versions. Each commit therefore saves a digest of the index in the journal, and startup compares
 //! the index with it. See `docs/adr/0024-index-digest.md`.
 
+mod change_buffer;
 mod commit;
 pub(crate) mod config;
+mod directory;
 mod index;
 mod maintenance;
 mod open;
 mod page_reader;
 mod page_writer;
 
+#[cfg(test)]
+mod change_buffer_tests;
 #[cfg(test)]
 mod digest_tests;
 #[cfg(test)]
@@ -39,12 +43,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLockReadGuard};
 
 use super::{
     digest::Digest,
     journal::{Journal, sort_and_dedup},
-    store::{Lookup, StateStore, check_batch},
+    page::Malformed,
+    store::{ReadMode, StateStore, check_batch},
     value_codec::{ValueDecodeError, decode_value},
     value_log::{ValueLog, ValuePointer},
     verify,
@@ -58,21 +63,22 @@ use crate::{
 };
 use commit::{CommitState, ReencryptPass};
 use config::{SledConfig, StateOpenOutcome};
-use index::{IndexEntry, PageIndex, close_index};
+use directory::{Directory, IndexEntry};
+use index::{PageIndex, close_index};
 use open::{
     DATABASE_FILE, VERIFY_MARKER_FILE, catch_sled_panic, clear_verification_request,
     ensure_not_locked, has_file, is_corruption, quarantine, request_verification, sync_all,
 };
-use page_reader::PageReader;
+use page_reader::{PAGE_CACHE, PageCache, PageReader};
 use page_writer::ValueLogWriters;
 
 /// System key that stores the format version.
 const VERSION_KEY: [u8; 4] = [0; 4];
 
 /// Format version of a store that may contain encrypted pages and values.
-const VERSION: u32 = 10;
+const VERSION: u32 = 12;
 /// Format version of a store without encryption.
-const VERSION_UNENCRYPTED: u32 = 9;
+const VERSION_UNENCRYPTED: u32 = 11;
 
 const KEY_MISSING: &str = "a row cannot be decrypted because its storage key is missing";
 
@@ -81,6 +87,7 @@ pub struct SledStore {
     /// The sled database. `None` only while the store is dropped.
     db: Option<PageIndex>,
     value_log: Arc<ValueLog>,
+    page_cache: PageCache,
     keys: Keyring,
     dir: PathBuf,
     path: PathBuf,
@@ -183,11 +190,12 @@ impl SledStore {
             groups_digest: Digest::default(),
             index_digest: Digest::default(),
             reencryption: ReencryptPass::default(),
-            files: ValueLogWriters::new(&value_log, config.value_file_bytes),
+            files: ValueLogWriters::new(&value_log, config),
         };
         let store = Self {
             db: Some(db),
             value_log,
+            page_cache: PageCache::new(PAGE_CACHE),
             keys: keys.clone(),
             dir: dir.to_path_buf(),
             path,
@@ -198,12 +206,16 @@ impl SledStore {
         };
         store.check_version()?;
         let expected = store.recover(entry)?;
-        let actual = store.with_index(PageIndex::digest)?;
+        let actual = store.index().digest();
         if expected.is_some_and(|expected| expected != actual) {
             return Err(store
                 .corruption_error("the index does not match the digest saved by the last commit"));
         }
-        store.writer.lock().index_digest = actual;
+        store.load_change_records(0)?;
+        let mut writer = store.writer.lock();
+        writer.index_digest = actual;
+        writer.files.sweep.resume(&store.directory());
+        drop(writer);
         Ok((store, expected.is_some()))
     }
 
@@ -242,28 +254,61 @@ impl SledStore {
         self.writer.lock().groups_digest
     }
 
+    fn index(&self) -> &PageIndex {
+        self.db.as_ref().expect("the database is open until the store is dropped")
+    }
+
+    fn directory(&self) -> RwLockReadGuard<'_, Directory> {
+        self.index().directory.read()
+    }
+
     /// Calls `f` with the sled database. If sled panics, returns an error instead.
     fn with_index<T>(&self, f: impl FnOnce(&PageIndex) -> sled::Result<T>) -> Result<T, Error> {
-        let db = self.db.as_ref().expect("the database is open until the store is dropped");
-        catch_sled_panic(|| f(db))
+        catch_sled_panic(|| f(self.index()))
     }
 
     fn corruption_error(&self, reason: &'static str) -> Error {
         Error::Corruption { path: self.path.clone(), offset: 0, reason }
     }
 
+    /// Reports a malformed page as corruption.
+    fn check_page<T>(&self, result: Result<T, Malformed>) -> Result<T, Error> {
+        result
+            .map_err(|_| self.corruption_error("a page of rows in the state database is malformed"))
+    }
+
     /// Returns a page's encrypted bytes, or `None` if it was moved concurrently.
     fn read_raw_page(&self, (key, stored): &IndexEntry) -> Result<Option<Vec<u8>>, Error> {
         match ValuePointer::decode(key, stored) {
-            Some(pointer) => self.read_raw_value(pointer),
+            Some(pointer) => self.read_raw_value(pointer, ReadMode::Disk),
             None => Ok(Some(stored.to_vec())),
         }
     }
 
     /// Returns the encrypted bytes at `pointer`, or `None` if the value file is missing or too
     /// short.
-    fn read_raw_value(&self, pointer: ValuePointer) -> Result<Option<Vec<u8>>, Error> {
+    fn read_raw_value(
+        &self,
+        pointer: ValuePointer,
+        mode: ReadMode,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        if mode == ReadMode::NonBlocking {
+            return self.value_log.read_from_memory(pointer).map(Some).ok_or(Error::WouldBlock);
+        }
         self.value_log.read(pointer).map_err(|error| io_error("read", &self.dir, error))
+    }
+
+    /// Runs `read`, and marks the store as failed if it fails.
+    fn read<T>(
+        &self,
+        mode: ReadMode,
+        read: impl FnOnce(&mut PageReader<'_>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        read(&mut PageReader::with_mode(self, mode)).inspect_err(|error| {
+            if !matches!(error, Error::WouldBlock) {
+                self.mark_failed(error);
+            }
+        })
     }
 
     /// Verifies and decrypts a stored value. The caller must obtain `keys` before reading the
@@ -301,29 +346,25 @@ impl SledStore {
 }
 
 impl StateStore for SledStore {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        let value = PageReader::new(self).get(key);
-        value.inspect_err(|error| self.mark_failed(error))
-    }
-
-    fn lookup(&self, key: &[u8]) -> Result<Lookup, Error> {
-        PageReader::new(self).lookup(key).inspect_err(|error| self.mark_failed(error))
+    fn get_with(&self, key: &[u8], mode: ReadMode) -> Result<Option<Bytes>, Error> {
+        self.read(mode, |reader| reader.get(key))
     }
 
     fn multi_get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, Error> {
-        let mut reader = PageReader::new(self);
-        let values: Result<_, Error> = keys.iter().map(|key| reader.get(key)).collect();
-        values.inspect_err(|error| self.mark_failed(error))
+        self.read(ReadMode::Disk, |reader| keys.iter().map(|key| reader.get(key)).collect())
     }
 
-    fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, Error> {
-        let rows = PageReader::new(self).scan(from, to, limit);
-        rows.inspect_err(|error| self.mark_failed(error))
+    fn scan_with(
+        &self,
+        (from, to): (&[u8], &[u8]),
+        limit: usize,
+        mode: ReadMode,
+    ) -> Result<Vec<(Bytes, Bytes)>, Error> {
+        self.read(mode, |reader| reader.scan(from, to, limit))
     }
 
     fn keys(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Bytes>, Error> {
-        let keys = PageReader::new(self).keys(from, to, limit);
-        keys.inspect_err(|error| self.mark_failed(error))
+        self.read(ReadMode::Disk, |reader| reader.keys(from, to, limit))
     }
 
     fn commit(&self, batch: Vec<(Bytes, Option<Bytes>)>) -> Result<(), Error> {

@@ -5,14 +5,18 @@
 //! never misses a row, but must skip duplicates.
 
 use bytes::Bytes;
+use heliograph_cache::{Cache, TableSpec};
 
-use super::{SledStore, index::IndexEntry};
+use super::{
+    SledStore,
+    directory::{Directory, PageVersion},
+};
 use crate::{
-    Error,
+    Error, ReadMode,
     encryption::KeyView,
+    metrics,
     state::{
-        page::{Page, PageValue},
-        store::Lookup,
+        page::{EncodedPage, PageValue},
         value_log::ValuePointer,
     },
 };
@@ -20,78 +24,71 @@ use crate::{
 /// Maximum attempts for a read whose page or value is moved concurrently.
 const MAX_READ_ATTEMPTS: u32 = 8;
 
+/// The cache of decrypted pages. It is small because the operating system caches the files, and a
+/// page that is read from there takes only a few microseconds to decrypt.
+pub(crate) const PAGE_CACHE: TableSpec =
+    TableSpec { name: "state_pages", memory_divisor: 1024, entry_bytes: 5 * 1024 };
+
 pub(crate) const VALUE_MISSING: &str = "a value file is missing or truncated";
 
-/// A decoded page and its index entry.
+/// Decrypted pages without their buffered changes, by location. A location is never reused, so an
+/// entry never becomes wrong.
+pub(crate) type PageCache = Cache<ValuePointer, Bytes>;
+
+/// A decrypted page and its buffered changes.
 pub(crate) struct LoadedPage {
-    /// sled's entry for this page of rows. The entry consists of the page's key, and either the
-    /// encoded page or a pointer to the page.
-    pub(crate) entry: IndexEntry,
-    pub(crate) page: Page,
+    pub(crate) version: PageVersion,
+    content: Bytes,
 }
 
 impl LoadedPage {
-    /// Returns the key under which sled stores this page of rows. No row in the page has a smaller
-    /// key.
+    /// Returns the page's key. No row in the page has a smaller key.
     pub(crate) fn key(&self) -> &[u8] {
-        &self.entry.0
+        self.version.key()
     }
 
-    /// Returns the value file pointers of the page and of its large values.
-    pub(crate) fn pointers(&self) -> impl Iterator<Item = ValuePointer> {
-        let external = self.page.rows().filter_map(|(_, entry)| match entry {
-            PageValue::External(pointer) => Some(pointer),
-            PageValue::Inline(_) => None,
-        });
-        self.pointer().into_iter().chain(external)
+    pub(crate) fn encoded(&self) -> EncodedPage<'_> {
+        let changes = self.version.changes.as_deref().unwrap_or_default();
+        EncodedPage { content: &self.content, changes }
     }
 
-    /// Returns the location of this page of rows in a value file. Returns `None` if the page is
-    /// small enough to be stored directly in sled.
+    /// Returns the page's location in a value file, or `None` if the index holds the page itself.
     pub(crate) fn pointer(&self) -> Option<ValuePointer> {
-        ValuePointer::decode(&self.entry.0, &self.entry.1)
+        self.version.pointer()
     }
 }
 
-/// Reads rows from pages, caching the most recently used page.
+/// Reads rows from pages, and keeps the most recently used page.
 pub(crate) struct PageReader<'a> {
     store: &'a SledStore,
+    mode: ReadMode,
     keys: KeyView,
-    cached: Option<LoadedPage>,
+    current: Option<LoadedPage>,
 }
 
 impl<'a> PageReader<'a> {
+    /// Creates a reader for background work, which bypasses the page cache.
     pub(crate) fn new(store: &'a SledStore) -> Self {
-        Self { store, keys: store.keys.view(), cached: None }
+        Self::with_mode(store, ReadMode::Disk)
+    }
+
+    pub(crate) fn with_mode(store: &'a SledStore, mode: ReadMode) -> Self {
+        Self { store, mode, keys: store.keys.view(), current: None }
     }
 
     /// Returns the value stored at `key`, if any.
     pub(crate) fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         for _ in 0..MAX_READ_ATTEMPTS {
-            // Reuse the cached page if it covers `key`, instead of searching sled. Each search
-            // copies a sled tree node, and a checkpoint looks up every row that it changes.
-            if !self.cached.as_ref().is_some_and(|loaded| loaded.page.spans(key)) {
-                self.page_at(key)?;
-            }
-            let entry = self.cached.as_ref().and_then(|loaded| loaded.page.find(key));
+            self.page_at(key)?;
+            let Some(page) = &self.current else { return Ok(None) };
+            let entry = self.store.check_page(page.encoded().find(key))?;
             let Some(entry) = entry else { return Ok(None) };
             if let Some(value) = self.value(key, entry)? {
                 return Ok(Some(value));
             }
-            self.cached = None;
+            self.current = None;
         }
         Err(self.store.corruption_error(VALUE_MISSING))
-    }
-
-    /// Returns the value at `key`. If the row does not exist, returns the empty key range between
-    /// the neighboring rows in the same page.
-    pub(crate) fn lookup(&mut self, key: &[u8]) -> Result<Lookup, Error> {
-        if let Some(value) = self.get(key)? {
-            return Ok(Lookup::Found(value));
-        }
-        let neighbors = self.cached.as_ref().map(|loaded| loaded.page.neighbors(key));
-        let (prev, next) = neighbors.unwrap_or_default();
-        Ok(Lookup::gap_between(prev, key, next))
     }
 
     /// Returns up to `limit` rows with `from <= key < to`, in ascending key order.
@@ -110,7 +107,7 @@ impl<'a> PageReader<'a> {
                 Some(value) => Some(value),
                 // A concurrent commit moved or deleted the row's value after its page was read, so
                 // look up the row again.
-                None => Self::new(reader.store).get(key)?,
+                None => Self::with_mode(reader.store, reader.mode).get(key)?,
             };
             rows.extend(value.map(|value| (Bytes::copy_from_slice(key), value)));
             Ok(rows.len() < limit)
@@ -144,14 +141,12 @@ impl<'a> PageReader<'a> {
         mut visit: impl FnMut(&Self, &[u8], PageValue<'_>) -> Result<bool, Error>,
     ) -> Result<(), Error> {
         let mut from = from.to_vec();
-        self.page_at(&from)?;
-        if self.cached.is_none() {
-            self.page_after(None)?;
-        }
-        while let Some(loaded) = self.cached.take() {
+        self.load(|directory| directory.page_at(&from).or_else(|| directory.page_after(None)))?;
+        while let Some(loaded) = self.current.take() {
             let mut last_visited = None;
-            for (key, entry) in loaded.page.rows_from(&from) {
-                if key >= to || !visit(self, key, entry)? {
+            let page = self.store.check_page(loaded.encoded().decode_range(&from, Some(to)))?;
+            for (key, entry) in page.rows() {
+                if !visit(self, key, entry)? {
                     return Ok(());
                 }
                 last_visited = Some(key);
@@ -161,56 +156,67 @@ impl<'a> PageReader<'a> {
             if let Some(last_visited) = last_visited {
                 from = [last_visited, &[0]].concat();
             }
-            self.page_after(Some(loaded.key()))?;
+            let key = Some(loaded.key());
+            self.load(|directory| directory.page_after(key).filter(|next| next.key() < to))?;
         }
         Ok(())
     }
 
     /// Returns the page that would contain `key`, if any.
     pub(crate) fn page_at(&mut self, key: &[u8]) -> Result<Option<&LoadedPage>, Error> {
-        self.load_with_retry(|store| store.with_index(|db| db.page_at(key)))
+        self.load(|directory| directory.page_at(key))
     }
 
-    /// Loads the page of rows whose key range covers `key`, if any. Removes the page from this
-    /// reader's cache and returns it.
+    /// Like [`Self::page_at`], but moves the page out of the reader.
     pub(crate) fn take_page_at(&mut self, key: &[u8]) -> Result<Option<LoadedPage>, Error> {
         self.page_at(key)?;
-        Ok(self.cached.take())
+        Ok(self.current.take())
     }
 
     /// Returns the page of rows that follows the page stored under `key`. Returns the first page if
     /// `key` is `None`.
     pub(crate) fn page_after(&mut self, key: Option<&[u8]>) -> Result<Option<&LoadedPage>, Error> {
-        self.load_with_retry(|store| store.with_index(|db| db.page_after(key)))
+        self.load(|directory| directory.page_after(key))
     }
 
-    fn load_with_retry(
+    fn load(
         &mut self,
-        find: impl Fn(&SledStore) -> Result<Option<IndexEntry>, Error>,
+        find: impl Fn(&Directory) -> Option<PageVersion>,
     ) -> Result<Option<&LoadedPage>, Error> {
         for _ in 0..MAX_READ_ATTEMPTS {
-            let Some(entry) = find(self.store)? else {
-                self.cached = None;
+            let Some(version) = find(&self.store.directory()) else {
+                self.current = None;
                 return Ok(None);
             };
-            if self.cached.as_ref().is_none_or(|cached| cached.entry != entry) {
-                self.cached = self.load_page(entry)?;
+            match &mut self.current {
+                Some(loaded) if loaded.version.entry == version.entry => loaded.version = version,
+                _ => self.current = self.load_page(version)?,
             }
-            if self.cached.is_some() {
-                return Ok(self.cached.as_ref());
+            if self.current.is_some() {
+                return Ok(self.current.as_ref());
             }
         }
         Err(self.store.corruption_error(VALUE_MISSING))
     }
 
-    /// Reads, decrypts and decodes a page. Returns `None` if it was moved concurrently.
-    pub(crate) fn load_page(&self, entry: IndexEntry) -> Result<Option<LoadedPage>, Error> {
-        let Some(stored) = self.store.read_raw_page(&entry)? else { return Ok(None) };
-        let content = self.store.decode_value(&entry.0, &stored, &self.keys)?;
-        let page = Page::decode(content).ok_or_else(|| {
-            self.store.corruption_error("a page of rows in the state database is malformed")
-        })?;
-        Ok(Some(LoadedPage { entry, page }))
+    /// Returns a page from the cache, or reads it. Returns `None` if it was moved concurrently.
+    pub(crate) fn load_page(&self, version: PageVersion) -> Result<Option<LoadedPage>, Error> {
+        let pointer = version.pointer();
+        let cache_key = pointer.filter(|_| self.mode != ReadMode::Disk);
+        if let Some(content) = cache_key.and_then(|key| self.store.page_cache.get(&key)) {
+            return Ok(Some(LoadedPage { version, content }));
+        }
+        let stored = match pointer {
+            Some(pointer) => self.store.read_raw_value(pointer, self.mode)?,
+            None => Some(version.entry.1.to_vec()),
+        };
+        let Some(stored) = stored else { return Ok(None) };
+        metrics::page_read();
+        let content = self.store.decode_value(version.key(), &stored, &self.keys)?;
+        if let Some(key) = cache_key {
+            self.store.page_cache.insert(key, content.clone());
+        }
+        Ok(Some(LoadedPage { version, content }))
     }
 
     /// Returns a row's value, reading it from its value file if it is not stored in the page.
@@ -219,7 +225,7 @@ impl<'a> PageReader<'a> {
         match entry {
             PageValue::Inline(value) => Ok(Some(Bytes::copy_from_slice(value))),
             PageValue::External(pointer) => {
-                let stored = self.store.read_raw_value(pointer)?;
+                let stored = self.store.read_raw_value(pointer, self.mode)?;
                 stored.map(|stored| self.store.decode_value(key, &stored, &self.keys)).transpose()
             }
         }

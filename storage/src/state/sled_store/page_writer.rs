@@ -2,9 +2,9 @@
 //! outside their page.
 //!
 //! Pages and large values go to separate files, because they have different lifetimes. A page is
-//! rewritten whenever one of its rows changes, while a large value lives as long as its row.
+//! rewritten as its rows change, while a large value lives as long as its row.
 //! Reclaiming the space of old pages therefore does not require copying large values such as
-//! messages.
+//! messages. Change records go to the files of the pages, because they live about as long.
 
 use std::sync::Arc;
 
@@ -12,28 +12,30 @@ use bytes::Bytes;
 
 use super::{
     SledStore,
+    change_buffer::{self, Sweep},
+    config::SledConfig,
+    directory::{IndexEntry, record_key},
     page_reader::{LoadedPage, PageReader, VALUE_MISSING},
 };
 use crate::{
-    Error,
+    Error, MAX_VALUE_BYTES, ReadMode,
     encryption::Encryptor,
+    metrics,
     state::{
         journal::Change,
-        page::{self, MAX_INLINE_BYTES, PageRow, PageValue},
+        page::{self, MAX_INLINE_BYTES, Page, PageRow, PageValue, RowChange},
         value_codec::{encode_value, encryption_key_id},
         value_log::{FileUsage, ValueLog, ValueLogWriter, ValuePointer},
     },
 };
 
-/// A change to one row: its key and its new value in the form that a page stores. `None` deletes
-/// the row.
-pub(crate) type RowChange<'a> = (&'a [u8], Option<PageValue<'a>>);
-
 /// The value file writers, which one commit uses at a time.
 pub(crate) struct ValueLogWriters {
     /// Writer for row values that are too large to be stored inside a page of rows.
     pub(crate) values: ValueLogWriter,
+    /// Writer for pages and change records.
     pub(crate) pages: ValueLogWriter,
+    pub(crate) sweep: Sweep,
     /// Live bytes per value file, or `None` if they have not been counted yet.
     pub(crate) usage: Option<FileUsage>,
     /// The limit that `StateStore::limit_garbage` has set.
@@ -44,11 +46,12 @@ pub(crate) struct ValueLogWriters {
 }
 
 impl ValueLogWriters {
-    pub(crate) fn new(files: &Arc<ValueLog>, file_bytes: u64) -> Self {
-        let writer = || ValueLogWriter::new(files.clone(), file_bytes);
+    pub(crate) fn new(files: &Arc<ValueLog>, config: &SledConfig) -> Self {
+        let writer = || ValueLogWriter::new(files.clone(), config.value_file_bytes);
         Self {
             values: writer(),
             pages: writer(),
+            sweep: Sweep::new(config.change_buffer_bytes),
             usage: None,
             max_garbage: u64::MAX,
             is_fully_compacted: false,
@@ -79,7 +82,13 @@ pub(crate) struct PageWriter<'a> {
     store: &'a SledStore,
     files: &'a mut ValueLogWriters,
     encryptor: &'a Encryptor,
+    /// The changes to the index.
     changes: Vec<Change>,
+    can_buffer: bool,
+    /// The content of the next change record.
+    record: Vec<u8>,
+    next_record: u64,
+    buffered_bytes: usize,
 }
 
 /// Bytes read and rewritten while re-encrypting a page.
@@ -94,35 +103,64 @@ impl<'a> PageWriter<'a> {
         files: &'a mut ValueLogWriters,
         encryptor: &'a Encryptor,
     ) -> Self {
-        Self { store, files, encryptor, changes: Vec::new() }
+        let directory = store.directory();
+        Self {
+            can_buffer: files.sweep.is_enabled(&directory),
+            store,
+            files,
+            encryptor,
+            changes: Vec::new(),
+            record: Vec::new(),
+            next_record: directory.next_record(),
+            buffered_bytes: 0,
+        }
     }
 
     /// Syncs the newly written pages and values to disk. Returns the changes that the caller must
     /// apply to sled so that it points to the new pages.
-    pub(crate) fn finish(self) -> Result<Vec<Change>, Error> {
+    pub(crate) fn finish(mut self) -> Result<Vec<Change>, Error> {
+        self.write_record()?;
+        let directory = self.store.directory();
+        if self.buffered_bytes > 0 {
+            self.files.sweep.on_buffered(&directory, self.buffered_bytes);
+        }
+        let first_needed = directory.first_needed_record();
+        for (_, entry) in directory.records_from(0).take_while(|(number, _)| *number < first_needed)
+        {
+            change_buffer::locate(&entry).into_iter().for_each(|old| self.files.mark_dead(old));
+            self.changes.push((Bytes::copy_from_slice(&entry.0), None));
+        }
+        drop(directory);
         self.files.values.sync()?;
         self.files.pages.sync()?;
         Ok(self.changes)
     }
 
-    /// Applies row changes, which must be sorted by key, to their pages.
+    /// Applies row changes, which must be sorted by key, to their pages. Also rewrites the pages
+    /// that the sweep of the change buffer has reached.
     pub(crate) fn apply_changes(&mut self, changes: &[Change]) -> Result<(), Error> {
         let mut rows: Vec<RowChange<'_>> = Vec::with_capacity(changes.len());
         for (key, value) in changes {
             let entry = value.as_ref().map(|value| self.store_value(key, value)).transpose()?;
             rows.push((key, entry));
         }
+        let mut swept = self.files.sweep.advance(&self.store.directory());
         let mut reader = PageReader::new(self.store);
         let mut rest = &rows[..];
         while let Some((first, _)) = rest.first() {
             let existing = reader.take_page_at(first)?;
-            let key = existing.as_ref().map(LoadedPage::key);
-            let next = self.store.with_index(|db| db.page_after(key))?;
+            let next = self.store.directory().page_after(existing.as_ref().map(LoadedPage::key));
             let is_in_page =
-                |(key, _): &RowChange<'_>| next.as_ref().is_none_or(|next| **key < *next.0);
-            let (page_changes, remaining) = rest.split_at(rest.partition_point(is_in_page));
-            self.update_page(existing.as_ref(), page_changes)?;
-            rest = remaining;
+                |(key, _): &&RowChange<'_>| next.as_ref().is_none_or(|next| *key < next.key());
+            let page_changes;
+            (page_changes, rest) = rest.split_at(rest.iter().take_while(is_in_page).count());
+            match &existing {
+                Some(page) if !swept.remove(page.key()) => self.update_page(page, page_changes)?,
+                _ => self.rewrite(existing.as_ref(), page_changes)?,
+            }
+        }
+        for key in swept {
+            self.rewrite(reader.take_page_at(&key)?.as_ref(), &[])?;
         }
         Ok(())
     }
@@ -144,14 +182,51 @@ impl<'a> PageWriter<'a> {
         Ok(PageValue::External(pointer))
     }
 
-    /// Applies row changes to one page of rows. Splits the page if it becomes too large, and
-    /// deletes it if it becomes empty.
-    fn update_page(
+    /// Applies row changes to one page of rows, by buffering them or by rewriting the page.
+    fn update_page(&mut self, page: &LoadedPage, changes: &[RowChange<'_>]) -> Result<(), Error> {
+        let encoded = self.can_buffer.then(|| change_buffer::encode_changes(page, changes));
+        let Some(encoded) = encoded.flatten() else { return self.rewrite(Some(page), changes) };
+        for (key, _) in changes {
+            if let Some(PageValue::External(replaced)) =
+                self.store.check_page(page.encoded().find(key))?
+            {
+                self.files.mark_dead(replaced);
+            }
+        }
+        if self.record.len() + encoded.len() > MAX_VALUE_BYTES {
+            self.write_record()?;
+        }
+        self.record.extend_from_slice(&encoded);
+        Ok(())
+    }
+
+    /// Writes the changes that were buffered since the last call as one change record.
+    fn write_record(&mut self) -> Result<(), Error> {
+        if self.record.is_empty() {
+            return Ok(());
+        }
+        let key = record_key(self.next_record);
+        let stored = encode_value(&key, &self.record, self.encryptor);
+        self.next_record += 1;
+        self.buffered_bytes += stored.len();
+        self.record.clear();
+        self.append_to_pages(&key, &stored)
+    }
+
+    /// Writes a page with its buffered changes and `changes`. Splits the page if it becomes too
+    /// large, and deletes it if it becomes empty.
+    fn rewrite(
         &mut self,
         existing: Option<&LoadedPage>,
         changes: &[RowChange<'_>],
     ) -> Result<(), Error> {
-        let rows = self.merge_rows(existing, changes);
+        if let Some(pointer) = existing.and_then(LoadedPage::pointer) {
+            self.files.mark_dead(pointer);
+            self.store.page_cache.remove(&pointer);
+        }
+        let page =
+            existing.map(|page| self.store.check_page(page.encoded().decode())).transpose()?;
+        let rows = self.merge_rows(page.as_ref(), changes);
         let key = existing.map_or(&[][..], LoadedPage::key);
         if rows.is_empty() {
             self.changes.extend(existing.map(|_| (Bytes::copy_from_slice(key), None)));
@@ -161,10 +236,32 @@ impl<'a> PageWriter<'a> {
         // When a page is split, write the new pages in reverse key order. The first new page
         // replaces the old page, so it must be written last. Until then, concurrent readers still
         // find all rows in the old page.
-        for rows in pages[1..].iter().rev() {
-            self.write_page(rows[0].0, rows)?;
+        for pair in pages.windows(2).rev() {
+            let last = pair[0][pair[0].len() - 1].0;
+            self.write_page(page::separator(last, pair[1][0].0), pair[1])?;
         }
         self.write_page(key, pages[0])
+    }
+
+    /// Moves the change records that are still needed out of the value file `file_id`.
+    pub(crate) fn relocate_records_from(&mut self, file_id: u32) -> Result<(), Error> {
+        let records: Vec<(u64, IndexEntry)> = {
+            let directory = self.store.directory();
+            directory.records_from(directory.first_needed_record()).collect()
+        };
+        for (_, entry) in records {
+            if let Some(old) = change_buffer::locate(&entry).filter(|old| old.file_id() == file_id)
+            {
+                self.append_to_pages(&entry.0, &self.read_for_move(old)?)?;
+                self.files.mark_dead(old);
+            }
+        }
+        Ok(())
+    }
+
+    fn read_for_move(&self, pointer: ValuePointer) -> Result<Vec<u8>, Error> {
+        let stored = self.store.read_raw_value(pointer, ReadMode::Disk)?;
+        stored.ok_or_else(|| self.store.corruption_error(VALUE_MISSING))
     }
 
     /// Moves a page and its large values out of the value file `file_id`, if they are stored there.
@@ -174,37 +271,40 @@ impl<'a> PageWriter<'a> {
         existing: &LoadedPage,
     ) -> Result<(), Error> {
         let mut moved: Vec<RowChange<'_>> = Vec::new();
-        for (key, entry) in existing.page.rows() {
+        let page = self.store.check_page(existing.encoded().decode())?;
+        for (key, entry) in page.rows() {
             if let PageValue::External(pointer) = entry
                 && pointer.file_id() == file_id
             {
-                let stored = self.store.read_raw_value(pointer)?;
-                let stored = stored.ok_or_else(|| self.store.corruption_error(VALUE_MISSING))?;
+                let stored = self.read_for_move(pointer)?;
                 let pointer = self.files.values.append(key, &stored)?;
                 self.files.mark_live(pointer);
                 moved.push((key, Some(PageValue::External(pointer))));
             }
         }
-        let is_page_in_file = existing.pointer().is_some_and(|page| page.file_id() == file_id);
-        if is_page_in_file || !moved.is_empty() { self.rewrite(existing, &moved) } else { Ok(()) }
+        if existing.pointer().is_some_and(|page| page.file_id() == file_id) {
+            return self.rewrite(Some(existing), &moved);
+        }
+        if moved.is_empty() { Ok(()) } else { self.update_page(existing, &moved) }
     }
 
-    /// Re-encrypts a page and its large values if they use a key older than `min_key_id`.
+    /// Re-encrypts a page and its large values if they use a key older than `min_key_id`. The
+    /// buffered changes of a page are newer than the page, so they need no check of their own.
     pub(crate) fn reencrypt(
         &mut self,
-        existing: &LoadedPage,
+        (existing, page): (&LoadedPage, &Page<'_>),
         min_key_id: u32,
     ) -> Result<ReencryptStats, Error> {
         let is_outdated = |key: &[u8], stored: &[u8]| {
             encryption_key_id(key, stored).is_ok_and(|key| key < min_key_id)
         };
-        let page = self.store.read_raw_page(&existing.entry)?.unwrap_or_default();
-        let mut stats = ReencryptStats { read_bytes: page.len(), rewritten_bytes: 0 };
+        let stored_page = self.store.read_raw_page(&existing.version.entry)?.unwrap_or_default();
+        let mut stats = ReencryptStats { read_bytes: stored_page.len(), rewritten_bytes: 0 };
         let mut decrypted = Vec::new();
         let keys = self.store.keys.view();
-        for (key, entry) in existing.page.rows() {
+        for (key, entry) in page.rows() {
             let PageValue::External(pointer) = entry else { continue };
-            let stored = self.store.read_raw_value(pointer)?.unwrap_or_default();
+            let stored = self.store.read_raw_value(pointer, ReadMode::Disk)?.unwrap_or_default();
             stats.read_bytes += stored.len();
             if is_outdated(key, &stored)
                 && let Ok(value) = self.store.decode_value(key, &stored, &keys)
@@ -213,37 +313,28 @@ impl<'a> PageWriter<'a> {
                 decrypted.push((key, value));
             }
         }
-        if decrypted.is_empty() && !is_outdated(existing.key(), &page) {
+        if decrypted.is_empty() && !is_outdated(existing.key(), &stored_page) {
             return Ok(stats);
         }
-        stats.rewritten_bytes += page.len() as u64;
+        stats.rewritten_bytes += stored_page.len() as u64;
         let mut changes: Vec<RowChange<'_>> = Vec::with_capacity(decrypted.len());
         for (key, value) in &decrypted {
             changes.push((key, Some(self.store_value(key, value)?)));
         }
-        self.rewrite(existing, &changes)?;
+        self.rewrite(Some(existing), &changes)?;
         Ok(stats)
     }
 
-    /// Rewrites a page of rows without splitting it.
-    pub(crate) fn rewrite(
-        &mut self,
-        existing: &LoadedPage,
-        changes: &[RowChange<'_>],
-    ) -> Result<(), Error> {
-        let rows = self.merge_rows(Some(existing), changes);
-        self.write_page(existing.key(), &rows)
-    }
-
-    /// Returns the page's rows with `changes` applied. Also marks the disk space of the old page,
-    /// and of any large values that were replaced, as unused.
+    /// Returns the page's rows with `changes` applied. Also marks the disk space of any large values
+    /// that were replaced as unused.
     fn merge_rows<'b>(
         &mut self,
-        existing: Option<&'b LoadedPage>,
+        existing: Option<&'b Page<'_>>,
         changes: &[RowChange<'b>],
     ) -> Vec<PageRow<'b>> {
-        let mut rows = Vec::new();
-        let mut old = existing.into_iter().flat_map(|existing| existing.page.rows()).peekable();
+        let mut rows =
+            Vec::with_capacity(existing.map_or(0, |old| old.rows().len()) + changes.len());
+        let mut old = existing.into_iter().flat_map(Page::rows).peekable();
         for (key, entry) in changes {
             while let Some(row) = old.next_if(|(old, _)| old < key) {
                 rows.push(row);
@@ -254,21 +345,25 @@ impl<'a> PageWriter<'a> {
             rows.extend(entry.map(|entry| (*key, entry)));
         }
         rows.extend(old);
-        existing
-            .and_then(LoadedPage::pointer)
-            .into_iter()
-            .for_each(|page| self.files.mark_dead(page));
         rows
     }
 
     fn write_page(&mut self, key: &[u8], rows: &[PageRow<'_>]) -> Result<(), Error> {
-        let mut stored = encode_value(key, &page::encode(rows), self.encryptor);
+        metrics::page_written();
+        let stored = encode_value(key, &page::encode(rows), self.encryptor);
         if stored.len() > MAX_INLINE_BYTES {
-            let pointer = self.files.pages.append(key, &stored)?;
-            self.files.mark_live(pointer);
-            stored = pointer.encode(key).to_vec();
+            return self.append_to_pages(key, &stored);
         }
         self.changes.push((Bytes::copy_from_slice(key), Some(stored.into())));
+        Ok(())
+    }
+
+    /// Appends an encoded page or change record to a value file, and points `key` to it.
+    fn append_to_pages(&mut self, key: &[u8], stored: &[u8]) -> Result<(), Error> {
+        let pointer = self.files.pages.append(key, stored)?;
+        self.files.mark_live(pointer);
+        let stored = Bytes::copy_from_slice(&pointer.encode(key));
+        self.changes.push((Bytes::copy_from_slice(key), Some(stored)));
         Ok(())
     }
 }

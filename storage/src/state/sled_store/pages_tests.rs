@@ -6,10 +6,7 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::*;
-use crate::state::{
-    journal::Change,
-    keys::{StoreKeyRange, successor},
-};
+use crate::state::journal::Change;
 
 const KEY_COUNT: u32 = 3_000;
 
@@ -93,13 +90,7 @@ proptest! {
             let found = store.multi_get(&keys.iter().map(|key| &key[..]).collect::<Vec<_>>()).unwrap();
             for (index, key) in keys.iter().enumerate() {
                 prop_assert_eq!(&found[index], &model.get(key).cloned());
-                match store.lookup(key).unwrap() {
-                    Lookup::Found(value) => prop_assert_eq!(Some(&value), model.get(key)),
-                    Lookup::Gap(gap) => {
-                        prop_assert!((&gap.from..&gap.to).contains(&key));
-                        prop_assert_eq!(model.range(gap.from..gap.to).next(), None);
-                    }
-                }
+                prop_assert_eq!(&store.get(key).unwrap(), &found[index]);
                 let expected_scan: Vec<_> = model.range(key.clone()..).take(3).collect();
                 let scanned = store.scan(key, b"z", 3).unwrap();
                 prop_assert_eq!(scanned.iter().map(|(key, value)| (key, value)).collect::<Vec<_>>(), expected_scan);
@@ -124,15 +115,6 @@ fn small_rows_share_pages_and_empty_pages_are_removed() {
     assert_eq!(count_pages(&store), count);
     store.commit(all(None).changes()).unwrap();
     assert_eq!(count_pages(&store), 0);
-}
-
-#[test]
-fn lookup_miss_returns_gap_between_neighbors() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = open(&dir);
-    store.commit(RangeUpdate { from: 0, rows: 30, step: 10, fill: Some(1) }.changes()).unwrap();
-    let gap = StoreKeyRange { from: successor(&key(10)), to: key(20) };
-    assert_eq!(store.lookup(&key(15)).unwrap(), Lookup::Gap(gap));
 }
 
 /// Reads unchanged rows while concurrent commits split their pages and delete the rows between

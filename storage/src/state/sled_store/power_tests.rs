@@ -175,6 +175,16 @@ fn batch(rng: &mut TestRng, commit: u64) -> Vec<Change> {
     (0..rows).map(|_| change(rng)).collect()
 }
 
+/// Fills about 100 pages, and then makes changes that the store buffers.
+fn buffered_batch(rng: &mut TestRng, commit: u64) -> Vec<Change> {
+    match commit {
+        0 => change_buffer_tests::initial_rows(),
+        _ => change_buffer_tests::scattered_changes(rng),
+    }
+}
+
+type BatchFn = fn(&mut TestRng, u64) -> Vec<Change>;
+
 fn apply(rows: &mut RowMap, batch: &[Change]) {
     for (key, value) in batch {
         match value {
@@ -187,6 +197,7 @@ fn apply(rows: &mut RowMap, batch: &[Change]) {
 /// Commits random batches until a simulated power loss. Returns the database directory and the two
 /// valid sets of rows: without the interrupted commit, and with it.
 fn run_until_power_loss(
+    batch: BatchFn,
     seed: u64,
     unsynced: UnsyncedData,
     explicit_sync: ExplicitSync,
@@ -249,7 +260,16 @@ fn crash_and_recover(
     unsynced: UnsyncedData,
     explicit_sync: ExplicitSync,
 ) -> Result<StateOpenOutcome, &'static str> {
-    let (dir, expected) = run_until_power_loss(seed, unsynced, explicit_sync);
+    crash_and_recover_with(batch, seed, unsynced, explicit_sync)
+}
+
+fn crash_and_recover_with(
+    batch: BatchFn,
+    seed: u64,
+    unsynced: UnsyncedData,
+    explicit_sync: ExplicitSync,
+) -> Result<StateOpenOutcome, &'static str> {
+    let (dir, expected) = run_until_power_loss(batch, seed, unsynced, explicit_sync);
     let state = dir.path().join("state");
     for _ in 0..2 {
         let (store, open_outcome) = SledStore::open(&state, SledConfig::default()).unwrap();
@@ -291,6 +311,17 @@ fn power_loss_with_partial_writeback_never_yields_wrong_rows() {
     for seed in 0..10 {
         let result = crash_and_recover(seed, UnsyncedData::SomePages, ExplicitSync::Enabled);
         assert!(result.is_ok(), "seed {seed}: {result:?}");
+    }
+}
+
+#[test]
+fn buffered_changes_survive_power_loss() {
+    for seed in 0..3 {
+        let crash = |unsynced| {
+            crash_and_recover_with(buffered_batch, seed, unsynced, ExplicitSync::Enabled)
+        };
+        assert_eq!(crash(UnsyncedData::Lost), Ok(StateOpenOutcome::Opened), "seed {seed}");
+        assert!(crash(UnsyncedData::SomePages).is_ok(), "seed {seed}");
     }
 }
 

@@ -54,8 +54,8 @@ fn count_external_values(store: &SledStore) -> usize {
     let mut reader = PageReader::new(store);
     let (mut count, mut last) = (0, None);
     while let Some(found) = reader.page_after(last.as_deref()).unwrap() {
-        count +=
-            found.page.rows().filter(|(_, entry)| matches!(entry, PageValue::External(_))).count();
+        let page = found.encoded().decode().unwrap();
+        count += page.rows().filter(|(_, entry)| matches!(entry, PageValue::External(_))).count();
         last = Some(found.key().to_vec());
     }
     count

@@ -109,6 +109,15 @@ impl ValueLog {
         }
     }
 
+    /// Reads the value at `pointer` if the operating system has it in memory. Returns `None`
+    /// otherwise, and after any error, which [`Self::read`] then reports.
+    pub(crate) fn read_from_memory(&self, pointer: ValuePointer) -> Option<Vec<u8>> {
+        let file = self.get(pointer.file_id)?.file.get().ok()?;
+        let mut value = vec![0; pointer.bytes()];
+        heliograph_platform::read_if_cached(&file, &mut value, pointer.offset.into())
+            .then_some(value)
+    }
+
     pub(crate) fn contains_file(&self, file_id: u32) -> bool {
         self.files.read().contains_key(&file_id)
     }

@@ -33,7 +33,7 @@ const RECORD_HEADER_BYTES: usize = 2 + 4 + 4;
 const MAX_STORED_BYTES: usize = MAX_VALUE_BYTES + MAX_ENCODING_OVERHEAD_BYTES;
 
 /// Location of a value in a value file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ValuePointer {
     /// Id of the value file.
     pub(super) file_id: u32,
@@ -92,6 +92,11 @@ impl ValuePointer {
     /// Returns the id of the value file.
     pub(crate) fn file_id(&self) -> u32 {
         self.file_id
+    }
+
+    /// Returns the length of the stored value.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes as usize
     }
 
     /// Returns the file offset just past the value.
