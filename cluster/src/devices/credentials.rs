@@ -89,16 +89,22 @@ impl ShardRequest for Authenticate {
         let look_up = || {
             // Grant the lease before the read, so that any later revocation notifies the node.
             let lease = leader.grantor.grant_lease(call.from, boot_id);
-            let calendar = shard.calendar();
-            let found = shard.read(|rows| read_key(rows, slot, key_id, &calendar));
-            found.map(|found| (lease, found)).map_err(storage_error)
+            let (shard, calendar) = (&shard, shard.calendar());
+            async move {
+                let found = shard.read_async(|rows| read_key(rows, slot, key_id, &calendar)).await;
+                found.map(|found| (lease, found)).map_err(storage_error)
+            }
         };
-        let (mut lease, mut found) = look_up()?;
+        let (mut lease, mut found) = look_up().await?;
         if let Some(FoundKey { record, is_first_use: true }) = &found {
             let command = Command::UseKey { mailbox: record.mailbox, key_id };
             propose(&shard, command, call.deadline).await?;
             // The first use of another key may have revoked this key in the meantime.
-            (lease, found) = look_up()?;
+            (lease, found) = look_up().await?;
+        }
+        // A split may have moved the key while it was being read from disk.
+        if !shard.owns(slot) {
+            return Err(LeaderError::WrongShard);
         }
         Ok(found.map(|FoundKey { record, .. }| LeasedKey { record, lease, term: fence.term }))
     }

@@ -85,10 +85,11 @@ impl ShardRequest for ReadEntity {
         // waiting for the entity's write lock.
         let (shard, _) = leader.shards.require_slot_leader(entity.slot)?;
         let (now_ms, offsets) = (shard.now_ms(), shard.calendar().offsets());
-        let view = shard.read(|rows| {
+        let view = shard.read_async(|rows| {
             let is_owned = queries::owns(rows, entity)?;
             is_owned.then(|| queries::view(rows, entity, ranges, now_ms)).transpose()
         });
+        let view = view.await;
         // Either the shard or the reader is behind on a split, and will soon catch up.
         let view = view.map_err(storage_error)?.ok_or(LeaderError::NotReady)?;
         Ok(EntityView { offsets, ..view })

@@ -40,7 +40,7 @@ use crate::{
         SubscriptionId, queries,
     },
     metrics,
-    model::{Message, MessageId},
+    model::{MailboxKey, Message, MessageId},
 };
 
 /// A mailbox actor stops after this long without an event, unless messages are still being
@@ -123,11 +123,30 @@ impl Actor for MailboxActor {
         state: &mut MailboxState,
     ) -> Result<(), ActorProcessingErr> {
         match message {
-            MailboxMessage::Wake => state.on_wake(&myself)?,
+            MailboxMessage::Wake => {
+                if state.delivery.is_none() {
+                    prefetch(&state.shard, state.handle.mailbox).await;
+                }
+                state.on_wake(&myself)?;
+            }
             MailboxMessage::CheckIdle => state.on_check_idle(&myself)?,
         }
         Ok(())
     }
+}
+
+/// Loads the first messages of a mailbox that was inactive into the caches. The actor's own reads
+/// are synchronous, and would otherwise wait for the disk.
+async fn prefetch(shard: &ShardHandle, mailbox: MailboxKey) {
+    /// These limits cover the whole backlog of most devices.
+    const MAX_MESSAGES: usize = 32;
+    const MAX_BYTES: usize = 64 * 1024;
+    let now_ms = shard.time_ms();
+    let read = |rows: &dyn storage::RowsRead| {
+        // The actor's own read reports an error.
+        drop(queries::pending_messages(rows, &mailbox, None, MAX_MESSAGES, MAX_BYTES, now_ms));
+    };
+    shard.read_async(read).await;
 }
 
 enum LeaseState {

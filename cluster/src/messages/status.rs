@@ -63,11 +63,15 @@ impl ShardRequest for GetMessageStatus {
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
         let Self { mailbox, sender, sender_fingerprint, fingerprint, cancel } = self;
         let (shard, _) = leader.shards.require_slot_leader(mailbox.slot())?;
-        let result = shard.read(|rows| {
+        let result = shard.read_async(|rows| {
             let access = queries::sender_access(rows, &mailbox, sender_fingerprint)?;
             Ok((queries::find_by_id(rows, &mailbox, fingerprint)?, access.is_accepted))
         });
-        let (found, is_accepted) = result.map_err(storage_error)?;
+        let (found, is_accepted) = result.await.map_err(storage_error)?;
+        // A split may have moved the mailbox while it was being read from disk.
+        if !shard.owns(mailbox.slot()) {
+            return Err(LeaderError::WrongShard);
+        }
         let pending = found.into_iter().find(|found| found.sender == sender);
         if !is_accepted {
             // The recipient does not accept messages from this sender, so the sender must learn

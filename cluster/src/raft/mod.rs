@@ -4,6 +4,7 @@ mod append_tracer;
 mod applied;
 pub(crate) mod blocking;
 mod commit_piggyback;
+mod disk_reads;
 mod follower_progress;
 mod group;
 mod history;
@@ -31,6 +32,7 @@ pub use self::leadership::{Leadership, ProposeError, RaftRole, ShardObserver};
 pub(crate) use self::{
     applied::AppliedState,
     blocking::spawn_blocking,
+    disk_reads::{prefetch, run_disk_reads},
     group::{BlobPauseGuard, RaftGroup},
     history::AppliedHistory,
     log_reversion::RevertedReplicas,

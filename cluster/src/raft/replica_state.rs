@@ -13,7 +13,8 @@ use std::{
 
 use bytes::Bytes;
 use heliograph_storage::{
-    BlobId, Error, GroupId, GroupState, PendingCheckpoint, RowsRead, SnapshotInfo, SnapshotStore,
+    BlobId, DiskRead, Error, GroupId, GroupState, PendingCheckpoint, RowsRead, SnapshotInfo,
+    SnapshotStore,
 };
 use heliograph_tasks::Supervisor;
 use openraft::{EntryPayload, entry::RaftPayload};
@@ -292,6 +293,54 @@ impl ReplicaState {
         }
     }
 
+    /// Like [`Self::read`], but reads that would wait for the disk fail. Returns those reads.
+    pub(crate) fn read_non_blocking(&self, reader: &mut dyn FnMut(&dyn RowsRead)) -> Vec<DiskRead> {
+        let inner = self.inner.lock();
+        let rows = self.store.read_non_blocking();
+        match &inner.machine {
+            Machine::Shard(machine) => reader(&machine.merged_rows(&rows)),
+            Machine::Meta(_) => reader(&rows),
+        }
+        rows.into_disk_reads()
+    }
+
+    /// Loads the rows that `commands` will probably read at `time_ms` into the caches. Returns the
+    /// reads that need the disk, for [`super::prefetch`].
+    pub(crate) fn load_rows<'a>(
+        &self,
+        time_ms: u64,
+        commands: impl IntoIterator<Item = &'a machine::Command>,
+    ) -> Vec<DiskRead> {
+        let inner = self.inner.lock();
+        let Machine::Shard(machine) = &inner.machine else { return Vec::new() };
+        let rows = self.store.read_non_blocking();
+        // Errors are ignored here, because applying the commands reports them.
+        let mut load = |key: &[u8]| {
+            if let Ok(Some(value)) = rows.get(key) {
+                machine.rows_to_read_next(key, &value, &mut |key| drop(rows.get(key)));
+            }
+        };
+        for command in commands {
+            match command {
+                machine::Command::Expire { limit } => {
+                    drop(machine.rows_to_expire(&rows, time_ms, *limit, &mut load));
+                }
+                command => machine.rows_to_read(command, &mut load),
+            }
+        }
+        rows.into_disk_reads()
+    }
+
+    /// Decodes the commands of a shard's entry. Returns `None` for all other entries.
+    pub(super) fn decode_batch(&self, entry: &Entry) -> Result<Option<CommandBatch>, io::Error> {
+        match (&self.kind, &entry.payload) {
+            (GroupKind::Shard { .. }, EntryPayload::Normal(data)) => {
+                CommandBatch::decode(&data.0).map(Some).map_err(io::Error::other)
+            }
+            _ => Ok(None),
+        }
+    }
+
     /// Checks a batch before it is proposed. See [`ShardStateMachine::precheck`].
     pub(crate) fn precheck<'a>(
         &self,
@@ -506,6 +555,17 @@ impl ReplicaState {
         entry: Entry,
         proposer: Proposer,
     ) -> Result<EntryResponse, io::Error> {
+        let batch = self.decode_batch(&entry)?;
+        self.apply_decoded(entry, batch, proposer)
+    }
+
+    /// Like [`Self::apply`], with the result of [`Self::decode_batch`] for the entry.
+    pub(super) fn apply_decoded(
+        &self,
+        entry: Entry,
+        batch: Option<CommandBatch>,
+        proposer: Proposer,
+    ) -> Result<EntryResponse, io::Error> {
         let term = *entry.log_id.leader_id;
         let mut effects = Vec::new();
         let slots_before = self.owned_slots();
@@ -521,9 +581,13 @@ impl ReplicaState {
                 }
                 EntryResponse::None
             }
-            EntryPayload::Normal(data) => {
-                self.apply_data(&mut inner, (entry.log_id.index, &data.0), proposer, &mut effects)?
-            }
+            EntryPayload::Normal(data) => self.apply_data(
+                &mut inner,
+                (entry.log_id.index, &data.0),
+                batch,
+                proposer,
+                &mut effects,
+            )?,
         };
         inner.applied.log_id = Some(entry.log_id);
         self.update_write_stall(&inner);
@@ -554,6 +618,7 @@ impl ReplicaState {
         &self,
         inner: &mut Inner,
         (index, data): (u64, &Bytes),
+        batch: Option<CommandBatch>,
         proposer: Proposer,
         effects: &mut Vec<Effect>,
     ) -> Result<EntryResponse, io::Error> {
@@ -565,7 +630,7 @@ impl ReplicaState {
                 Ok(EntryResponse::Meta(outcome))
             }
             Machine::Shard(machine) => {
-                let batch = CommandBatch::decode(data).map_err(io::Error::other)?;
+                let batch = batch.ok_or_else(unknown_entry_error)?;
                 let rows = &mut self.store.write();
                 let applied = match proposer {
                     Proposer::Local => machine.apply(rows, &batch),

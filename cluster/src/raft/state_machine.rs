@@ -13,6 +13,7 @@ use openraft::{
 
 use super::{
     applied::AppliedState,
+    disk_reads::prefetch,
     replica_state::{Proposer, ReplicaState},
     types::{CommittedLeaderId, LogId, SnapshotMeta, StoredMembership, TypeConfig},
 };
@@ -45,8 +46,12 @@ impl RaftStateMachine<TypeConfig> for GroupStateMachine {
                 None => Proposer::Remote,
             };
             self.0.run_split_hook(&entry).await?;
+            let batch = self.0.decode_batch(&entry)?;
+            if let Some(batch) = &batch {
+                prefetch(|| self.0.load_rows(batch.time_ms, &batch.commands)).await;
+            }
             let period = self.0.digest_period();
-            let response = self.0.apply(entry, proposer)?;
+            let response = self.0.apply_decoded(entry, batch, proposer)?;
             if let Some(responder) = responder {
                 responder.send(response);
             }

@@ -2,6 +2,7 @@
 //! which those connections have written and acknowledged.
 
 use heliograph_cluster_api::{AcceptPolicy, DeliveryWindow, Settings};
+use heliograph_storage::RowsRead;
 use heliograph_transport::{BoxFuture, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::{sync::oneshot, time::Instant};
@@ -88,6 +89,14 @@ impl ShardRequest for Subscribe {
     }
 
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Subscribed> {
+        // After a failover, the new leader has none of these rows in memory.
+        let read_all = |rows: &dyn RowsRead| {
+            for SubscribeEntry { mailbox, key_id, .. } in &self.entries {
+                drop(queries::api_key(rows, mailbox.slot(), *key_id));
+                drop(queries::accept_policy(rows, mailbox));
+            }
+        };
+        leader.shards.require_leader(self.shard)?.0.read_async(read_all).await;
         let (handle, fence) = leader.shards.require_leader(self.shard)?;
         leader.grantor.enter_term(fence);
         let lease = leader.grantor.grant_lease(call.from, self.boot_id);

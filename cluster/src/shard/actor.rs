@@ -7,7 +7,7 @@
 use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{AttributeValue, TraceStage};
-use heliograph_storage::RowsRead;
+use heliograph_storage::{DiskRead, RowsRead};
 use heliograph_tasks::Supervisor;
 use heliograph_transport::BoxFuture;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
@@ -30,7 +30,7 @@ use crate::{
     membership::Membership,
     metrics,
     model::ShardId,
-    raft::{EntryResponse, Leadership, ProposeError, RaftGroup, RaftRole},
+    raft::{EntryResponse, Leadership, ProposeError, RaftGroup, RaftRole, prefetch},
     shard::handle::{Fence, ShardBackend, Urgency},
     ticks::send_ticks,
     traces::Tracer,
@@ -165,7 +165,7 @@ impl Actor for ShardActor {
     ) -> Result<(), ActorProcessingErr> {
         match message {
             ShardMessage::Wake => state.schedule(&myself),
-            ShardMessage::Propose(turn) => state.propose_batch(&myself, Some(turn)),
+            ShardMessage::Propose(turn) => state.propose_batch(&myself, Some(turn)).await,
             ShardMessage::EntryCompleted(_turn) => {
                 state.proposal = ProposalState::Idle;
                 state.check_expiry(&myself);
@@ -181,7 +181,7 @@ impl Actor for ShardActor {
             ShardMessage::AckLingerElapsed(entries) => {
                 // Propose outside of a round, so that other shards do not wait for this entry.
                 if state.proposal == ProposalState::AckLinger && state.proposed_entries == entries {
-                    state.propose_batch(&myself, None);
+                    state.propose_batch(&myself, None).await;
                 }
             }
             ShardMessage::Tick => state.tick(&myself),
@@ -237,8 +237,14 @@ impl ShardState {
     }
 
     /// Proposes the next batch of commands as one Raft entry.
-    fn propose_batch(&mut self, myself: &ActorRef<ShardMessage>, turn: Option<Turn>) {
+    async fn propose_batch(&mut self, myself: &ActorRef<ShardMessage>, turn: Option<Turn>) {
         self.take_inbox();
+        // The precheck reads these rows, and would otherwise wait for each of them in turn.
+        let (state, queue) = (&self.group.state, &self.queue);
+        prefetch(|| {
+            state.load_rows(0, queue.iter().take(MAX_ENTRY_COMMANDS).map(|it| &it.command))
+        })
+        .await;
         let leadership = self.group.current_leadership();
         if leadership.role == RaftRole::Follower {
             for pending in self.queue.drain(..) {
@@ -512,15 +518,15 @@ impl ShardBackend for RaftShard {
         if matches!(blob_guard, Some(None)) {
             return Box::pin(std::future::ready(Err(ProposeError::NotLeader { leader: None })));
         }
-        let span = match &command {
-            Command::Enqueue(enqueue) => {
-                let tracer = self.tracer.as_ref();
-                let span = tracer.and_then(|tracer| tracer.start_span(enqueue.fingerprint));
-                let shard = AttributeValue::Number(self.shard.0.into());
-                span.map(|span| Box::new(span.with_attribute("shard", shard)))
-            }
+        let fingerprint = match &command {
+            Command::Enqueue(enqueue) => Some(enqueue.fingerprint),
+            Command::EnqueueUnregistered(enqueue) => Some(enqueue.fingerprint),
             _ => None,
         };
+        let span =
+            fingerprint.and_then(|fingerprint| self.tracer.as_ref()?.start_span(fingerprint));
+        let shard = AttributeValue::Number(self.shard.0.into());
+        let span = span.map(|span| Box::new(span.with_attribute("shard", shard)));
         let (reply, outcome) = oneshot::channel();
         self.inbox.push(PendingCommand { command, urgency, deadline, reply, permit }, || {
             if self.actor.cast(ShardMessage::Wake).is_err() {
@@ -553,6 +559,10 @@ impl ShardBackend for RaftShard {
 
     fn with_rows(&self, reader: &mut dyn FnMut(&dyn RowsRead)) {
         self.group.state.read(reader);
+    }
+
+    fn with_cached_rows(&self, reader: &mut dyn FnMut(&dyn RowsRead)) -> Vec<DiskRead> {
+        self.group.state.read_non_blocking(reader)
     }
 
     fn time_ms(&self) -> u64 {

@@ -2,16 +2,20 @@
 
 use std::{fmt, ops::Range, sync::Arc};
 
-use heliograph_storage::RowsRead;
+use heliograph_storage::{DiskRead, RowsRead};
 use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
 
 use crate::{
     machine::{Account, Calendar, Command, CommandOutcome, RemovalReason, UsageTotals},
     model::{ShardId, Slot},
-    raft::{Leadership, ProposeError},
+    raft::{Leadership, ProposeError, run_disk_reads},
     watch,
 };
+
+/// Maximum number of times that [`ShardHandle::read_async`] fetches data from disk before it blocks.
+/// A reader stops at its first miss, and most need at most three pages.
+const MAX_DISK_ROUNDS: usize = 8;
 
 /// A fencing token that identifies a shard's leader by its term. The leader attaches the token to
 /// the notifications that it sends, and receivers ignore notifications from an older term.
@@ -50,6 +54,11 @@ pub trait ShardBackend: Send + Sync + 'static {
     fn fence(&self) -> Option<Fence>;
     /// Runs `reader` on the shard's rows, which do not change during the call.
     fn with_rows(&self, reader: &mut dyn FnMut(&dyn RowsRead));
+    /// Like [`Self::with_rows`], but reads that would wait for the disk fail. Returns those reads.
+    fn with_cached_rows(&self, reader: &mut dyn FnMut(&dyn RowsRead)) -> Vec<DiskRead> {
+        self.with_rows(reader);
+        Vec::new()
+    }
     /// Returns the shard time as of the last applied log entry, in milliseconds since the Unix
     /// epoch.
     fn time_ms(&self) -> u64;
@@ -147,6 +156,31 @@ impl ShardHandle {
             }
         });
         result.expect("the backend runs the reader before it returns")
+    }
+
+    /// Like [`Self::read`], but fails with the missing reads if `reader` needs data from the disk.
+    pub(crate) fn try_read<T>(
+        &self,
+        mut reader: impl FnMut(&dyn RowsRead) -> T,
+    ) -> Result<T, Vec<DiskRead>> {
+        let mut result = None;
+        let disk_reads = self.0.with_cached_rows(&mut |rows| result = Some(reader(rows)));
+        result.filter(|_| disk_reads.is_empty()).ok_or(disk_reads)
+    }
+
+    /// Like [`Self::read`], but waits for the disk without blocking the thread or the shard. Use it
+    /// for the first read of a request, whose rows may not be in memory.
+    ///
+    /// `reader` runs again after each read from disk, so it must have no side effects.
+    pub async fn read_async<T>(&self, mut reader: impl FnMut(&dyn RowsRead) -> T) -> T {
+        for _ in 0..MAX_DISK_ROUNDS {
+            let disk_reads = match self.try_read(&mut reader) {
+                Ok(result) => return result,
+                Err(disk_reads) => disk_reads,
+            };
+            run_disk_reads(disk_reads).await;
+        }
+        self.read(reader)
     }
 
     /// Returns the shard time as of the last applied log entry, in milliseconds since the Unix

@@ -4,7 +4,6 @@
 //! that will never be read.
 
 use heliograph_cache::{Cache, TableSpec};
-use heliograph_storage as storage;
 
 use crate::{
     ShardHandle,
@@ -28,28 +27,26 @@ impl Default for RecipientCache {
 }
 
 impl RecipientCache {
-    /// Returns the Raft command that stores a message. If the recipient is not registered, returns
-    /// a variant of the command that enforces a smaller quota.
+    /// Returns the Raft command that stores a message. Unless the recipient is known to be
+    /// registered, returns a variant of the command that checks this when it is applied.
     pub(crate) fn enqueue_command(&self, shard: &ShardHandle, enqueue: Enqueue) -> Command {
-        match self.is_registered(shard, &enqueue.mailbox) {
-            Ok(false) => Command::EnqueueUnregistered(enqueue.into()),
-            // Ignore read errors here, because storage failures are reported elsewhere.
-            Ok(true) | Err(_) => Command::Enqueue(enqueue),
+        match self.is_known_as_registered(shard, &enqueue.mailbox) {
+            true => Command::Enqueue(enqueue),
+            false => Command::EnqueueUnregistered(enqueue.into()),
         }
     }
 
-    fn is_registered(
-        &self,
-        shard: &ShardHandle,
-        mailbox: &MailboxKey,
-    ) -> Result<bool, storage::Error> {
+    /// Does not wait for the disk, because a later message of the same connection could then
+    /// overtake this one.
+    fn is_known_as_registered(&self, shard: &ShardHandle, mailbox: &MailboxKey) -> bool {
         if self.0.get(mailbox).is_some() {
-            return Ok(true);
+            return true;
         }
-        let is_registered = shard.read(|rows| queries::device(rows, mailbox))?.is_some();
+        let device = shard.try_read(|rows| queries::device(rows, mailbox));
+        let is_registered = matches!(device, Ok(Ok(Some(_))));
         if is_registered {
             self.0.insert(*mailbox, ());
         }
-        Ok(is_registered)
+        is_registered
     }
 }

@@ -125,8 +125,8 @@ pub enum Command {
     /// operator's request. If `requested_ms` is 0, the command only reserves an unused id for the
     /// public key, and never takes an id from its owner.
     ReleaseDevice(ReleaseDevice),
-    /// Stores a message for a device id that is not registered, according to the leader. The
-    /// mailbox of an unregistered id has a small quota, and its messages expire after a day.
+    /// Stores a message for a device id that the leader does not know to be registered. If the id
+    /// is not registered, its mailbox has a small quota, and its messages expire after a day.
     EnqueueUnregistered(Box<Enqueue>),
     /// Changes which senders a mailbox accepts. The payload is boxed to keep `Command` small.
     UpdateContacts(Box<UpdateContacts>),
