@@ -237,7 +237,7 @@ pub(crate) struct IssuerFiles<'a> {
     pub(crate) key: &'a Path,
 }
 
-/// The `[node]` section: this node's id, data directory and number of threads.
+/// The `[node]` section: this node's id, data directory, number of threads and memory.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct NodeSection {
@@ -265,6 +265,12 @@ pub(crate) struct NodeSection {
     #[serde(default)]
     #[schemars(range(min = 1, max = 1024))]
     pub(crate) worker_threads: Option<u16>,
+    /// The memory from which the node sizes its caches and its limits for clients. Defaults to the
+    /// container's memory limit, or to the machine's memory. If several programs share a machine,
+    /// divide its memory between them.
+    #[serde(default)]
+    #[schemars(extend("x-minimum" = "64MiB", "x-maximum" = "1024GiB"))]
+    pub(crate) memory: Option<Size>,
 }
 
 /// The `[cluster]` section: the cluster's id, initial nodes, and numbers of shards and replicas.
@@ -458,7 +464,7 @@ pub(crate) struct ClientSection {
     #[default(50_000)]
     #[schemars(range(min = 1))]
     pub(crate) max_connections: usize,
-    /// Memory budget for all clients together. Defaults to 25% of the process's memory limit.
+    /// Memory budget for all clients together. Defaults to 25% of `node.memory`.
     #[schemars(extend("x-minimum" = Size(MIN_MEMORY_BYTES as u64), "x-maximum" = "1024GiB"))]
     pub(crate) max_memory: Option<Size>,
     /// Maximum idle time between two HTTP requests on one connection. Set it higher than the idle

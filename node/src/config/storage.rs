@@ -20,12 +20,6 @@ pub(crate) struct StorageSection {
     #[default(Size::mib(64))]
     #[schemars(extend("x-minimum" = "1MiB", "x-maximum" = "1GiB"))]
     pub(crate) log_segment_size: Size,
-    /// Size of the page cache of sled, the embedded database that holds the node's applied Raft
-    /// state. The cache uses several times this amount of memory.
-    // The default can be small, because the node keeps frequently used rows outside sled.
-    #[default(Size::mib(8))]
-    #[schemars(extend("x-minimum" = "1MiB", "x-maximum" = "1024GiB"))]
-    pub(crate) state_cache_size: Size,
     /// Maximum time that an applied change stays in memory before it is written to the state
     /// database. This limits how much of the Raft log must be replayed at startup.
     #[default(CheckpointConfig::default().max_age)]

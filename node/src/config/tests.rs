@@ -360,6 +360,7 @@ fn invalid_values_are_rejected_with_fix() {
             edit(NODE, &format!("replicas = 2\n{NODE}")),
             "`2`: `cluster.replicas` must be one of 1, 3, 5",
         ),
+        (edit("id = 2\n", "id = 2\nmemory = \"1MiB\"\n"), "`node.memory` must be"),
         (
             edit("id = 2\n", "id = 2\nworker-threads = 0\n"),
             "`node.worker-threads` must be from 1 to 1024",
@@ -397,7 +398,7 @@ fn invalid_values_are_rejected_with_fix() {
 fn invalid_optional_sections_are_rejected_with_fix() {
     let cases = [
         ("[storage]\nlog-segment-size = \"1KiB\"\n", "GiB, from 1MiB to 1GiB"),
-        ("[storage]\nstate-cache-size = \"1B\"\n", "`storage.state-cache-size` must"),
+        ("[storage]\nsnapshot-log-size = \"1B\"\n", "`storage.snapshot-log-size` must"),
         ("[shutdown]\ntimeout = \"0s\"\n", "`shutdown.timeout` must be a duration, from 1s to 10m"),
         ("[limits]\nmessage-size = \"1025KiB\"\n", "`limits.message-size` must be a size"),
         (

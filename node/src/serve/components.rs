@@ -177,9 +177,8 @@ fn open_state(
     dir: &DataDir,
     keys: &Keyring,
 ) -> Result<Arc<SledStore>, ExitError> {
-    let cache_bytes = config.state_cache_size.bytes();
     let value_file_bytes = DiskLimits::new(config, &dir.state_dir()).value_file_bytes;
-    let sled = SledConfig { cache_bytes, value_file_bytes, ..SledConfig::default() };
+    let sled = SledConfig { value_file_bytes, ..SledConfig::default() };
     let (state, outcome) = SledStore::open_encrypted(&dir.state_dir(), sled, keys)
         .context("cannot open the state store")
         .or_exit(ExitReason::DataDirectory)?;

@@ -48,10 +48,10 @@ struct TooFewDescriptors {
 }
 
 /// Raises the file descriptor limit and reduces the client limits in `config` to fit the available
-/// resources.
+/// resources. Also sets the memory from which the caches are sized.
 pub(super) fn apply_to_config(mut config: Config) -> Result<Config, ExitError> {
     let capacity = max_client_connections(&config)?;
-    let memory = memory_limit();
+    let memory = config.node.memory.map(|size| size.0).or_else(memory_limit);
     memory.into_iter().for_each(heliograph_cache::set_node_memory);
     let configured = config.client.max_connections as u64;
     let memory_capacity =
@@ -80,8 +80,8 @@ pub(super) fn apply_to_config(mut config: Config) -> Result<Config, ExitError> {
 
 /// Reduces the memory for changes that wait for a checkpoint, if the node has less than 1 GiB.
 pub(super) fn fit_checkpoints(config: &mut CheckpointConfig) {
-    let share = memory_limit().map(|bytes| bytes / UNFLUSHED_MEMORY_DIVISOR);
-    let share = share.and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(usize::MAX);
+    let share = heliograph_cache::node_memory() / UNFLUSHED_MEMORY_DIVISOR;
+    let share = usize::try_from(share).unwrap_or(usize::MAX);
     config.max_unflushed_bytes = config.max_unflushed_bytes.min(share);
 }
 
