@@ -50,10 +50,10 @@ fn write_manifest(cluster: &LocalCluster, dir: &Path) -> Result<()> {
     Ok(fs::write(dir.join("cluster.json"), json!({"format": 1, "nodes": nodes}).to_string())?)
 }
 
-async fn count_accepted(cluster: &LocalCluster) -> Result<f64> {
+async fn sum_metric(cluster: &LocalCluster, name: &str) -> Result<f64> {
     let mut sum = 0.0;
     for id in cluster.ids() {
-        sum += read_metric(cluster, id, "heliograph_cluster_messages_accepted_total", "").await?;
+        sum += read_metric(cluster, id, name, "").await?;
     }
     Ok(sum)
 }
@@ -79,7 +79,7 @@ async fn population_is_measured_and_verified_across_node_restart() -> Result<()>
         ..Params::DEFAULT
     };
     let restart = async {
-        while count_accepted(&cluster).await? < 5.0 {
+        while sum_metric(&cluster, "heliograph_cluster_messages_accepted_total").await? < 5.0 {
             sleep(POLL_INTERVAL).await;
         }
         cluster.kill(&[3]).await?;
@@ -156,5 +156,46 @@ async fn population_messages_expire_after_their_ttl() -> Result<()> {
     let params = Params { devices: 1, rate: Some(1), ttl: Some(1), ..send_only(6, &keys) };
     let error = population::run(&target, params).await.err().context("the run should fail")?;
     ensure!(error.to_string().contains("was accepted but never arrived"), "{error}");
+    Ok(())
+}
+
+/// The devices fill ten times as many pages as a node caches, and each checkpoint changes only a few
+/// rows per page. These are the conditions of a large cluster.
+#[tokio::test(flavor = "multi_thread")]
+async fn page_reads_and_writes_per_message_stay_within_limits() -> Result<()> {
+    const MESSAGES: u64 = 1_500;
+    /// The limits for each replica. Without the change buffer, a message writes about 0.8 pages.
+    const LIMITS: [(&str, f64); 2] = [
+        ("heliograph_storage_state_page_reads_total", 7.0),
+        ("heliograph_storage_state_page_writes_total", 0.4),
+    ];
+    let mut options = spec(3).to_options("pages");
+    for (name, value) in [("NODE__MEMORY", "128MiB"), ("STORAGE__CHECKPOINT_AGE", "1s")] {
+        options.settings.push((format!("HELIOGRAPH_{name}"), value.to_owned()));
+    }
+    let mut cluster = LocalCluster::start(options).await?;
+    cluster.wait_healthy(TIMEOUT).await?;
+    let dir = tempfile::tempdir()?;
+    write_manifest(&cluster, dir.path())?;
+    let (target, keys) = (TargetCluster::attach(dir.path())?, dir.path().join("keys.json"));
+    // The fixed rate keeps a fast machine from putting more messages into each checkpoint.
+    let params = |messages| Params {
+        devices: 4_000,
+        connections: 48,
+        rate: Some(100),
+        no_drain: true,
+        ..send_only(messages, &keys)
+    };
+    population::run(&target, params(300)).await?;
+    let mut before = Vec::new();
+    for (name, _) in LIMITS {
+        before.push(sum_metric(&cluster, name).await?);
+    }
+    population::run(&target, params(MESSAGES)).await?;
+    for ((name, limit), before) in LIMITS.into_iter().zip(before) {
+        let actual = (sum_metric(&cluster, name).await? - before) / (3 * MESSAGES) as f64;
+        println!("{name}: {actual:.2} per message and replica");
+        ensure!(0.0 < actual && actual <= limit, "{name}: {actual} per message and replica");
+    }
     Ok(())
 }
