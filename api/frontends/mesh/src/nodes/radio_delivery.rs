@@ -213,11 +213,21 @@ pub(crate) fn record_heard(
     Ok(Some(RadioIdentity { key: node.user.and_then(|user| user.key) }))
 }
 
+/// Interval at which a silent radio with pending messages is checked again. It is short compared
+/// with `RADIO_TTL`.
+const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+
 /// Removes the stored data of a radio that has been silent for a long time. Keeps the list of web
 /// users that the radio has blocked.
 fn expire_radio(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     let node: NodeRow = txn.get("")?.unwrap_or_default();
-    if node.account.is_none() && list_deliveries(txn, "")?.is_empty() {
+    if node.account.is_some() {
+        return Ok(());
+    }
+    if !list_deliveries(txn, "")?.is_empty() {
+        // The pending messages still need the radio's data, so check again later.
+        txn.set_timer("silent", EXPIRY_RETRY_INTERVAL, &NodeMessage::ExpireRadio);
+    } else {
         radio_keys::expire(txn)?;
         acknowledged_text::forget(txn);
         super::reply_target::forget_authors(txn);

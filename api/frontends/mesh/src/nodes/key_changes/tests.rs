@@ -283,6 +283,17 @@ fn licensed_radio_takes_no_encrypted_messages() {
 }
 
 #[test]
+fn silent_radio_is_removed_after_message_that_was_pending_at_its_expiry() {
+    let (mut mesh, day) = (Mesh::new(), Duration::from_secs(24 * 60 * 60));
+    mesh.world.advance(31 * day - Duration::from_secs(60));
+    mesh.send(ALICE);
+    mesh.world.advance(Duration::from_secs(60));
+    assert!(!mesh.world.is_empty(&node_entity(RADIO)));
+    (0..40).for_each(|_| mesh.world.advance(day));
+    assert!(mesh.world.is_empty(&node_entity(RADIO)));
+}
+
+#[test]
 fn keys_are_removed_with_silent_radio_and_deleted_account() {
     let mut mesh = Mesh::new();
     mesh.announce(NEW);
