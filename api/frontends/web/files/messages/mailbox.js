@@ -191,7 +191,9 @@ export class Mailbox extends EventTarget {
       const chats = new Set([...this.messages.values()].map(({ node_id }) => node_id));
       for (const { node_id } of nodes) chats.delete(node_id);
       const known = (id) => this.details.get(id) ?? this.nodes.find(({ node_id }) => node_id === id);
-      nodes.push(...[...chats].map(known).filter((radio) => radio?.long_name));
+      // Drop their positions, because the radios may have stopped sharing them.
+      const named = [...chats].map(known).filter((radio) => radio?.long_name);
+      nodes.push(...named.map((radio) => ({ ...radio, position: null })));
     }
     this.plan = plan;
     this.blocked = new Set(blocks.nodes);
