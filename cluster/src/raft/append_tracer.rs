@@ -76,12 +76,9 @@ impl AppendTracer {
             entries.pop_front();
         }
         let Some(entry) = entries.iter_mut().find(|entry| entry.index == index) else { return };
-        let messages = commands.iter().filter_map(|command| match command {
-            Command::Enqueue(enqueue) => {
-                let trace = self.tracer.start_span(enqueue.fingerprint)?;
-                Some(trace.with_attribute("shard", AttributeValue::Number(self.shard.0.into())))
-            }
-            _ => None,
+        let messages = commands.iter().filter_map(|command| {
+            let trace = self.tracer.start_span(command.enqueue()?.fingerprint)?;
+            Some(trace.with_attribute("shard", AttributeValue::Number(self.shard.0.into())))
         });
         entry.messages.extend(messages);
         self.emit_spans(entry);

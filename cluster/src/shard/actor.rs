@@ -518,13 +518,8 @@ impl ShardBackend for RaftShard {
         if matches!(blob_guard, Some(None)) {
             return Box::pin(std::future::ready(Err(ProposeError::NotLeader { leader: None })));
         }
-        let fingerprint = match &command {
-            Command::Enqueue(enqueue) => Some(enqueue.fingerprint),
-            Command::EnqueueUnregistered(enqueue) => Some(enqueue.fingerprint),
-            _ => None,
-        };
         let span =
-            fingerprint.and_then(|fingerprint| self.tracer.as_ref()?.start_span(fingerprint));
+            command.enqueue().and_then(|it| self.tracer.as_ref()?.start_span(it.fingerprint));
         let shard = AttributeValue::Number(self.shard.0.into());
         let span = span.map(|span| Box::new(span.with_attribute("shard", shard)));
         let (reply, outcome) = oneshot::channel();

@@ -247,6 +247,15 @@ impl Command {
         }
     }
 
+    /// Returns the message that the command stores, if it is one of the two enqueue commands.
+    pub fn enqueue(&self) -> Option<&Enqueue> {
+        match self {
+            Self::Enqueue(enqueue) => Some(enqueue),
+            Self::EnqueueUnregistered(enqueue) => Some(enqueue),
+            _ => None,
+        }
+    }
+
     /// Returns the approximate payload size in bytes, which is used to limit the size of a batch.
     pub fn content_bytes(&self) -> usize {
         match self {

@@ -45,7 +45,7 @@ impl ShardStateMachine {
     ) -> Result<CommandOutcome, storage::Error> {
         ctx.mailboxes.flush_messages(ctx.rows);
         let due = self.expired_entries(ctx.rows, self.time_ms, limit as usize + 1)?;
-        // No command adds an entry that is earlier than the shard time.
+        // No later command adds an entry below this floor.
         let next = due.get(limit as usize).map(|(key, _)| layout::parse_expiry(key));
         let next = next.map(|entry| entry.ok_or(rows::corruption("expiry key"))).transpose()?;
         self.expiry_floor_ms = next.map_or(self.time_ms, |(expires_ms, ..)| expires_ms);
