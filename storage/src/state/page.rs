@@ -269,12 +269,6 @@ impl<'a> Page<'a> {
     }
 }
 
-/// Returns the shortest key that is greater than `last` and at most `first`. It becomes the key of
-/// the page that starts with `first`, and short keys save memory in the page directory.
-pub(crate) fn separator<'a>(last: &[u8], first: &'a [u8]) -> &'a [u8] {
-    &first[..=last.iter().zip(first).take_while(|(a, b)| a == b).count()]
-}
-
 /// Splits sorted rows into pages of similar size if they exceed the maximum page size.
 pub(crate) fn split<'a, 'b>(rows: &'b [PageRow<'a>]) -> Vec<&'b [PageRow<'a>]> {
     let prev_keys = std::iter::once(&[][..]).chain(rows.iter().map(|(key, _)| *key));
@@ -487,13 +481,6 @@ mod tests {
         let expected: [PageRow<'_>; 4] = [(b"a", large), (b"b", new), (b"ca", new), (b"d", empty)];
         assert_eq!(page.rows().collect::<Vec<_>>(), expected);
         assert!(decode(&changes[..15]).is_none(), "a stored page should not contain a deletion");
-    }
-
-    #[test]
-    fn separator_is_shortest_key_between_two_rows() {
-        assert_eq!(separator(b"abcx", b"abdyz"), b"abd");
-        assert_eq!(separator(b"ab", b"abcd"), b"abc");
-        assert_eq!(separator(b"", b"\0"), b"\0");
     }
 
     /// Compares the encoding with the example in `docs/reference/state-format.md`.

@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-/// A memtable key, stored inline in the B-tree nodes so that comparisons do not follow pointers.
+/// A key in a B-tree, stored inline in the nodes so that comparisons do not follow pointers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RowKey {
     /// The key's first 8 bytes as an integer, padded with zeros. Most key comparisons need only
@@ -27,7 +27,7 @@ pub(super) struct RowKey {
 }
 
 impl RowKey {
-    fn new(key: &[u8]) -> Self {
+    pub(super) fn new(key: &[u8]) -> Self {
         let prefix = key.first_chunk().copied().unwrap_or_else(|| {
             let mut prefix = [0; 8];
             prefix[..key.len()].copy_from_slice(key);

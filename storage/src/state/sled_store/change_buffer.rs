@@ -97,9 +97,9 @@ impl Sweep {
         let start = self.cursor.clone();
         let mut pages = directory.cycle_from(&start);
         let due = pages.by_ref().take(visits).filter(|(_, has_changes)| *has_changes);
-        let due = due.map(|(key, _)| key.clone()).collect();
+        let due = due.map(|(key, _)| key.into()).collect();
         if let Some((key, _)) = pages.next() {
-            self.cursor = key.clone();
+            self.cursor = key.into();
         }
         due
     }

@@ -122,7 +122,7 @@ impl Fixture {
     }
 
     fn page_entries(&self) -> Vec<IndexEntry> {
-        self.store.directory().pages().map(|(key, page)| (key.clone(), page.clone())).collect()
+        self.store.directory().pages().map(|(key, page)| (key.into(), page.clone())).collect()
     }
 }
 

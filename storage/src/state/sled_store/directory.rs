@@ -1,17 +1,17 @@
 //! The page directory: an in-memory copy of sled's index, and the buffered changes of each page.
 //!
 //! Searching sled copies a tree node and often reads it from disk, which costs more than reading
-//! the page itself. Reads therefore use only this copy, which needs about 3% of the pages' size.
+//! the page itself. Reads therefore use only this copy, which needs about 4% of the pages' size.
 
 use std::{
     collections::BTreeMap,
-    ops::Bound::{Excluded, Included, Unbounded},
+    ops::Bound::{Excluded, Unbounded},
     sync::Arc,
 };
 
 use sled::IVec;
 
-use crate::state::value_log::ValuePointer;
+use crate::state::{memtable::RowKey, value_log::ValuePointer};
 
 /// Prefix of the index keys of change records, which is followed by the record's number. No row has
 /// such a key, because the prefix lies in the store's own key range.
@@ -62,7 +62,7 @@ struct RecordSlot {
 /// The index entries of all pages and change records.
 #[derive(Debug, Default)]
 pub(crate) struct Directory {
-    pages: BTreeMap<IVec, PageSlot>,
+    pages: BTreeMap<RowKey, PageSlot>,
     records: BTreeMap<u64, RecordSlot>,
     /// Total size of the buffered changes of all pages.
     change_bytes: usize,
@@ -83,7 +83,7 @@ impl Directory {
     pub(crate) fn get(&self, key: &[u8]) -> Option<&IVec> {
         match record_number(key) {
             Some(number) => self.records.get(&number).map(|record| &record.stored),
-            None => self.pages.get(key).map(|page| &page.stored),
+            None => self.pages.get(&RowKey::new(key)).map(|page| &page.stored),
         }
     }
 
@@ -98,8 +98,8 @@ impl Directory {
             return;
         }
         let previous = match stored {
-            Some(stored) => self.pages.insert(key.into(), PageSlot { stored, changes: None }),
-            None => self.pages.remove(key),
+            Some(stored) => self.pages.insert(RowKey::new(key), PageSlot { stored, changes: None }),
+            None => self.pages.remove(&RowKey::new(key)),
         };
         if let Some((changes, record)) = previous.and_then(|page| page.changes) {
             self.change_bytes -= changes.len();
@@ -115,7 +115,7 @@ impl Directory {
         (row_key, pointer): (&[u8], ValuePointer),
         added: &[u8],
     ) {
-        let covering = self.pages.range_mut::<[u8], _>((Unbounded, Included(row_key))).next_back();
+        let covering = self.pages.range_mut(..=RowKey::new(row_key)).next_back();
         let Some((key, page)) = covering else { return };
         if ValuePointer::decode(key, &page.stored) != Some(pointer) {
             return;
@@ -132,33 +132,33 @@ impl Directory {
 
     /// Returns the page whose key range covers `key`, if there is such a page.
     pub(crate) fn page_at(&self, key: &[u8]) -> Option<PageVersion> {
-        self.pages.range::<[u8], _>((Unbounded, Included(key))).next_back().map(version)
+        self.pages.range(..=RowKey::new(key)).next_back().map(version)
     }
 
     /// Returns the page that follows the page at `key`, or the first page if `key` is `None`.
     pub(crate) fn page_after(&self, key: Option<&[u8]>) -> Option<PageVersion> {
-        let from = key.map_or(Unbounded, Excluded);
-        self.pages.range::<[u8], _>((from, Unbounded)).next().map(version)
+        let from = key.map(RowKey::new).map_or(Unbounded, Excluded);
+        self.pages.range((from, Unbounded)).next().map(version)
     }
 
     /// Returns the keys of all pages, starting at `start` and wrapping around after the last page.
     /// Each key comes with whether its page has buffered changes.
-    pub(crate) fn cycle_from(&self, start: &[u8]) -> impl Iterator<Item = (&IVec, bool)> {
-        let after = self.pages.range::<[u8], _>((Included(start), Unbounded));
-        let before = self.pages.range::<[u8], _>((Unbounded, Excluded(start)));
-        after.chain(before).map(|(key, page)| (key, page.changes.is_some()))
+    pub(crate) fn cycle_from(&self, start: &[u8]) -> impl Iterator<Item = (&[u8], bool)> {
+        let pages = self.pages.range(RowKey::new(start)..);
+        let pages = pages.chain(self.pages.range(..RowKey::new(start)));
+        pages.map(|(key, page)| (&key[..], page.changes.is_some()))
     }
 
     /// Returns the key of the page that has the oldest buffered change. Visits all pages.
     pub(crate) fn oldest_changed_page(&self) -> Option<IVec> {
         let changed =
             self.pages.iter().filter_map(|(key, page)| Some((page.changes.as_ref()?.1, key)));
-        changed.min().map(|(_, key)| key.clone())
+        changed.min().map(|(_, key)| key[..].into())
     }
 
     /// Returns the index entries of the pages.
-    pub(crate) fn pages(&self) -> impl Iterator<Item = (&IVec, &IVec)> {
-        self.pages.iter().map(|(key, page)| (key, &page.stored))
+    pub(crate) fn pages(&self) -> impl Iterator<Item = (&[u8], &IVec)> {
+        self.pages.iter().map(|(key, page)| (&key[..], &page.stored))
     }
 
     /// Returns the index entries of the change records whose number is at least `first`.
@@ -189,7 +189,7 @@ impl Directory {
     }
 }
 
-fn version((key, page): (&IVec, &PageSlot)) -> PageVersion {
+fn version((key, page): (&RowKey, &PageSlot)) -> PageVersion {
     let changes = page.changes.as_ref().map(|(changes, _)| Arc::clone(changes));
-    PageVersion { entry: (key.clone(), page.stored.clone()), changes }
+    PageVersion { entry: (key[..].into(), page.stored.clone()), changes }
 }

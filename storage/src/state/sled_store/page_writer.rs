@@ -236,9 +236,8 @@ impl<'a> PageWriter<'a> {
         // When a page is split, write the new pages in reverse key order. The first new page
         // replaces the old page, so it must be written last. Until then, concurrent readers still
         // find all rows in the old page.
-        for pair in pages.windows(2).rev() {
-            let last = pair[0][pair[0].len() - 1].0;
-            self.write_page(page::separator(last, pair[1][0].0), pair[1])?;
+        for rows in pages[1..].iter().rev() {
+            self.write_page(rows[0].0, rows)?;
         }
         self.write_page(key, pages[0])
     }
