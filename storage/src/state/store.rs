@@ -9,7 +9,7 @@ use crate::{Error, StoreHealth, rows::MAX_VALUE_BYTES};
 /// memtables are limited to tens of MiB, so only a bug can reach this.
 pub const MAX_BATCH_BYTES: usize = 256 * 1024 * 1024;
 
-/// Where a read may get its data from.
+/// The sources from which a read may get its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadMode {
     /// From the caches if possible, and otherwise from the disk.
