@@ -5,21 +5,24 @@ import { $, element, show } from "./elements.js";
 import { request } from "./api.js";
 import { count, format, size } from "./format.js";
 
-// Pages loaded per click. A page has at most 500 devices from one shard.
+// Pages loaded per click. A page has at most 1,000 devices from one shard.
 const MAX_PAGES = 5;
 const MAX_ROWS = 20;
 
-// The devices loaded so far, and the cursor of the next page, which is null after the last page.
-let devices = [];
+// The largest of the devices loaded so far, the number of all loaded devices, and the cursor of the
+// next page, which is null after the last page.
+let largest = [];
+let loaded = 0;
 let next = null;
 
 const usedBytes = (device) => device.stored_bytes + device.waiting_bytes + device.file_bytes;
 
 async function load() {
-  if (next === null) devices = [];
+  if (next === null) [largest, loaded] = [[], 0];
   for (let page = 0; page < MAX_PAGES; page++) {
     const response = await request(next === null ? "devices" : `devices?after=${encodeURIComponent(next)}`);
-    devices.push(...response.devices);
+    largest = [...largest, ...response.devices].sort((a, b) => usedBytes(b) - usedBytes(a)).slice(0, MAX_ROWS);
+    loaded += response.devices.length;
     next = response.next;
     if (next === null) return;
   }
@@ -40,8 +43,8 @@ function render(device) {
 }
 
 function renderTable() {
-  const largest = devices.toSorted((a, b) => usedBytes(b) - usedBytes(a)).slice(0, MAX_ROWS);
-  const caption = `${count(devices.length, "device")} ${next === null ? "in total" : "loaded so far"}.`;
+  const scope = next === null ? "in total." : "loaded so far. To search all devices, run heliograph devices usage.";
+  const caption = `${count(loaded, "device")} ${scope}`;
   if (!largest.length) return [element("p", caption)];
   const headings = ["Device", "Mailbox", "Outgoing", "Files", "Status"];
   const head = element("tr", "", "", ...headings.map((text) => Object.assign(element("th", text), { scope: "col" })));

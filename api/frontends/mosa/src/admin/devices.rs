@@ -27,6 +27,14 @@ use crate::{
 /// Timeout for a ban, including the deletion of the messages and files that the device has sent.
 const BAN_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Time after which a request to ban a network stops examining devices. Each request also searches
+/// the mailboxes once, so it should cover many devices. The rest of `BAN_TIMEOUT` is for the bans.
+const NETWORK_SEARCH_TIME: Duration = Duration::from_secs(10);
+
+/// Number of devices after which a request to ban a network stops looking for more. Deleting their
+/// files must fit in `BAN_TIMEOUT`.
+const NETWORK_BAN_BATCH_SIZE: usize = 500;
+
 /// Maximum number of devices that one request looks up or bans concurrently.
 const MAX_CONCURRENT_DEVICES: usize = 16;
 
@@ -242,8 +250,8 @@ pub(crate) async fn list_networks(
 
 /// Ban the devices that recently registered from one network.
 ///
-/// This deletes the messages and files that the devices have sent. One request examines up to 500
-/// devices, so repeat it until `next` is null.
+/// This deletes the messages and files that the devices have sent. One request examines devices for
+/// up to 10 seconds, so repeat it until `next` is null.
 #[utoipa::path(
     post, path = "/admin/v1/networks/ban", tag = "Devices",
     security(("admin_token" = ["operator"])),
@@ -262,19 +270,28 @@ pub(crate) async fn ban_network(
     let cursor = request.after.as_deref().map(parse_cursor).transpose()?.unwrap_or_default();
     audit.identity(&request.network);
     audit.change("allowed", "banned");
-    let deadline = Instant::now() + BAN_TIMEOUT;
-    let mut page = service.relay.list_devices(cursor, deadline).await?;
-    page.devices.retain(|info| {
-        info.network == Some(network) && info.registered_ms / 1000 >= request.registered_since
-    });
+    let (started, mut next, mut devices) = (Instant::now(), Some(cursor), Vec::new());
+    let deadline = started + BAN_TIMEOUT;
+    while let Some(cursor) = next
+        && devices.len() < NETWORK_BAN_BATCH_SIZE
+        && started.elapsed() < NETWORK_SEARCH_TIME
+    {
+        let page = service.relay.list_devices(cursor, deadline).await?;
+        let matching = page.devices.into_iter().filter(|info| {
+            info.network == Some(network) && info.registered_ms / 1000 >= request.registered_since
+        });
+        devices.extend(matching.map(|info| info.device));
+        next = page.next;
+    }
+    let messages = service.relay.ban_all(&devices, deadline).await?;
     let bans: Vec<_> =
-        page.devices.iter().map(|info| service.set_banned(&info.device, true, deadline)).collect();
-    let deleted: Vec<_> = stream::iter(bans).buffered(MAX_CONCURRENT_DEVICES).try_collect().await?;
+        devices.iter().map(|device| service.sent_files.ban_files(device, true, deadline)).collect();
+    let files: Vec<_> = stream::iter(bans).buffered(MAX_CONCURRENT_DEVICES).try_collect().await?;
     Ok(Json(NetworkBanOutcome {
-        devices: deleted.len() as u64,
-        messages: deleted.iter().map(|(messages, _)| messages).sum(),
-        files: deleted.iter().map(|(_, files)| files).sum(),
-        next: page.next.map(|next| hex::encode(next.0)),
+        devices: devices.len() as u64,
+        messages,
+        files: files.iter().sum::<usize>() as u64,
+        next: next.map(|next| hex::encode(next.0)),
     }))
 }
 
