@@ -27,6 +27,26 @@ pub(crate) fn print_line(text: fmt::Arguments<'_>) {
     let _ = writeln!(out, "{text}").and_then(|()| out.flush());
 }
 
+/// Writes one page of a long listing to standard output. Returns `false` if the reader has closed
+/// the pipe, as `head` does, so that the command can stop without an error.
+///
+/// # Errors
+/// Returns any other write error, because the listing is then incomplete.
+pub(crate) fn print_page(lines: impl Iterator<Item = String>) -> std::io::Result<bool> {
+    write_page(&mut std::io::stdout().lock(), lines)
+}
+
+fn write_page(
+    out: &mut impl std::io::Write,
+    lines: impl Iterator<Item = String>,
+) -> std::io::Result<bool> {
+    let text: String = lines.map(|line| line + "\n").collect();
+    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(false),
+        result => result.map(|()| true),
+    }
+}
+
 /// Writes a diagnostic line to standard error, which keeps it out of the output that scripts parse.
 pub(crate) fn print_stderr(text: fmt::Arguments<'_>) {
     let _ = writeln!(std::io::stderr(), "heliograph: {text}");
@@ -154,5 +174,17 @@ mod tests {
     #[test]
     fn sanitize_replaces_control_characters() {
         assert_eq!(sanitize("hi\u{1b}[2J\r\nthere\u{9b}"), "hi [2J  there ");
+    }
+
+    #[test]
+    fn page_for_closed_pipe_ends_the_listing_and_full_disk_is_an_error() {
+        let lines = || ["a", "b"].map(str::to_owned).into_iter();
+        let mut written = Vec::new();
+        assert!(write_page(&mut written, lines()).unwrap());
+        assert_eq!(written, b"a\nb\n");
+        let (_, mut closed) = std::os::unix::net::UnixStream::pair().unwrap();
+        closed.shutdown(std::net::Shutdown::Write).unwrap();
+        assert!(!write_page(&mut closed, lines()).unwrap());
+        assert!(write_page(&mut &mut [0_u8; 1][..], lines()).is_err());
     }
 }

@@ -619,7 +619,8 @@ pub(crate) struct MetricsSection {
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct LimitsSection {
     /// Time for which the cluster remembers a message's id. A client that sends the message again
-    /// within this time gets the first response. Cannot be changed after the cluster is formed.
+    /// within this time gets the first response. A shard remembers at most 1 million ids, so a busy
+    /// shard forgets them sooner. Cannot be changed after the cluster is formed.
     #[default(Duration::from_millis(DEFAULT_DEDUP_WINDOW_MS))]
     #[serde(with = "humantime_serde")]
     #[schemars(with = "DurationText", extend("x-minimum" = "1m", "x-maximum" = "1day"))]

@@ -26,9 +26,16 @@ use crate::exit::{ExitError, ExitReason, OrExit as _};
 /// Delay before retrying an admin API request that was rejected by a rate limit. Used only if the
 /// response has no `Retry-After` value.
 const DEFAULT_RETRY_AFTER: Duration = Duration::from_millis(200);
+/// Maximum number of times that one request is repeated because of a rate limit. The server usually
+/// asks for a delay of 1 s.
+const MAX_RATE_LIMIT_RETRIES: u32 = 120;
+/// Maximum number of times that one step of a long operation is repeated while the cluster is
+/// unavailable. Together, the attempts take longer than a node needs to restart.
+const MAX_UNAVAILABLE_RETRIES: u32 = 30;
+const UNAVAILABLE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A client for a cluster's admin API. If a request fails on one node, the client tries the next
-/// configured node.
+/// configured node. If a rate limit rejects a request, the client waits and sends it again.
 pub(crate) struct ClusterClient {
     clients: Vec<AdminClient>,
 }
@@ -144,8 +151,11 @@ impl ClusterClient {
         include_names: bool,
         after: Option<&str>,
     ) -> Result<DeviceList, ExitError> {
-        self.call(can_retry_idempotent, async |client| client.devices(include_names, after).await)
-            .await
+        let request = async |client: AdminClient| client.devices(include_names, after).await;
+        match after {
+            None => self.call(can_retry_idempotent, request).await,
+            Some(_) => self.call_until_available(request).await,
+        }
     }
 
     /// Returns the status, storage usage and quotas of a registered device.
@@ -172,7 +182,7 @@ impl ClusterClient {
         &self,
         request: &NetworkBanRequest,
     ) -> Result<NetworkBanOutcome, ExitError> {
-        self.call(can_retry_idempotent, async |client| client.ban_network(request).await).await
+        self.call_until_available(async |client| client.ban_network(request).await).await
     }
 
     /// Deletes a device and frees its id.
@@ -191,7 +201,7 @@ impl ClusterClient {
         &self,
         devices: &[(String, String)],
     ) -> Result<ImportOutcome, ExitError> {
-        self.call(can_retry_idempotent, async |client| client.import_devices(devices).await).await
+        self.call_until_available(async |client| client.import_devices(devices).await).await
     }
 
     /// Lists the requests to transfer a device id to a new key that are waiting for an operator's
@@ -379,39 +389,33 @@ impl ClusterClient {
     /// Reads one chunk of a blob (a large message or a file) for a backup. Returns an empty chunk
     /// if the blob has been deleted.
     pub(crate) async fn read_blob_chunk(&self, chunk: &BlobChunkRef) -> Result<Bytes, ExitError> {
-        /// Maximum number of attempts to read a chunk of a large message or file while all replicas
-        /// that store it are unreachable. Together, the attempts take longer than a node needs to
-        /// restart.
-        const MAX_ATTEMPTS: u32 = 30;
-        const RETRY_DELAY: Duration = Duration::from_secs(1);
-        for _ in 0..MAX_ATTEMPTS {
-            match self
-                .call_with_backoff(async |client: AdminClient| client.read_blob_chunk(chunk).await)
-                .await
-            {
+        self.call_until_available(async |client| client.read_blob_chunk(chunk).await).await
+    }
+
+    /// Sends an idempotent request that is one step of a long operation. Repeats the request while
+    /// the cluster is unavailable, so that an election or a restart does not end the operation.
+    pub(crate) async fn call_until_available<T, F: Future<Output = Result<T, ClientError>>>(
+        &self,
+        request: impl Fn(AdminClient) -> F,
+    ) -> Result<T, ExitError> {
+        for _ in 0..MAX_UNAVAILABLE_RETRIES {
+            match self.call_with_backoff(&request).await {
                 Err(ClientError::Rejected(rejection)) if rejection.code == "unavailable" => {
-                    tokio::time::sleep(RETRY_DELAY).await;
+                    let delay = rejection.retry_after.unwrap_or(UNAVAILABLE_RETRY_DELAY);
+                    tokio::time::sleep(delay).await;
                 }
                 result => return result.map_err(|error| self.remote_error(error)),
             }
         }
-        Err(self.remote_error(ClientError::Timeout))
+        self.call(can_retry_idempotent, request).await
     }
 
-    /// Sends an idempotent admin API request. If a rate limit rejects the request, waits and sends
-    /// it again.
+    /// Sends an idempotent admin API request, and returns an error that the caller can examine.
     pub(crate) async fn call_with_backoff<T, F: Future<Output = Result<T, ClientError>>>(
         &self,
         request: impl Fn(AdminClient) -> F,
     ) -> Result<T, ClientError> {
-        loop {
-            match self.try_call(can_retry_idempotent, &request).await {
-                Err(ClientError::Rejected(rejection)) if rejection.code == "rate_limited" => {
-                    tokio::time::sleep(rejection.retry_after.unwrap_or(DEFAULT_RETRY_AFTER)).await;
-                }
-                result => return result,
-            }
-        }
+        self.try_call(can_retry_idempotent, request).await
     }
 
     /// Sends an admin API request to one node after another. Stops when a node succeeds, or when
@@ -424,7 +428,24 @@ impl ClusterClient {
         self.try_call(should_retry, request).await.map_err(|error| self.remote_error(error))
     }
 
+    /// A request that a rate limit rejects was not executed, so any request may be sent again.
     async fn try_call<T, F: Future<Output = Result<T, ClientError>>>(
+        &self,
+        should_retry: impl Fn(&ClientError) -> bool,
+        request: impl Fn(AdminClient) -> F,
+    ) -> Result<T, ClientError> {
+        for _ in 0..MAX_RATE_LIMIT_RETRIES {
+            match self.try_each_node(&should_retry, &request).await {
+                Err(ClientError::Rejected(rejection)) if rejection.code == "rate_limited" => {
+                    tokio::time::sleep(rejection.retry_after.unwrap_or(DEFAULT_RETRY_AFTER)).await;
+                }
+                result => return result,
+            }
+        }
+        self.try_each_node(should_retry, request).await
+    }
+
+    async fn try_each_node<T, F: Future<Output = Result<T, ClientError>>>(
         &self,
         should_retry: impl Fn(&ClientError) -> bool,
         request: impl Fn(AdminClient) -> F,
@@ -463,5 +484,62 @@ pub(crate) fn was_not_executed(error: &ClientError) -> bool {
         ClientError::Connect(_) | ClientError::Certificate(_) => true,
         ClientError::Rejected(rejection) => rejection.code == "not_ready",
         _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+        net::TcpListener,
+    };
+
+    use super::*;
+
+    const RATE_LIMITED: (u16, &str) = (429, r#"{"code": "rate_limited"}"#);
+    const UNAVAILABLE: (u16, &str) = (503, r#"{"code": "unavailable"}"#);
+    const LAST_PAGE: (u16, &str) = (200, r#"{"devices": [], "next": null}"#);
+
+    /// Sends one of `responses` to each request, and then keeps the port open.
+    async fn respond(listener: TcpListener, responses: &[(u16, &str)]) {
+        for (status, body) in responses {
+            let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+            let mut line = String::new();
+            while stream.read_line(&mut line).await.unwrap() > "\r\n".len() {
+                line.clear();
+            }
+            let headers = "connection: close\r\nretry-after: 0\r\ncontent-length";
+            let response =
+                format!("HTTP/1.1 {status} X\r\n{headers}: {}\r\n\r\n{body}", body.len());
+            stream.write_all(response.as_bytes()).await.unwrap();
+        }
+        std::future::pending().await
+    }
+
+    /// Returns `true` if the client gets a page of devices from a server with these responses.
+    async fn gets_page(after: Option<&str>, responses: &[(u16, &str)]) -> bool {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let admin = AdminClient::new(&url, "token", &ClientConfig::default()).unwrap();
+        let client = ClusterClient { clients: vec![admin] };
+        tokio::select! {
+            biased;
+            page = client.devices(false, after) => page.is_ok(),
+            () = respond(listener, responses) => unreachable!("the server never ends"),
+        }
+    }
+
+    #[tokio::test]
+    async fn rate_limited_request_is_repeated_a_limited_number_of_times() {
+        assert!(gets_page(None, &[RATE_LIMITED, RATE_LIMITED, LAST_PAGE]).await);
+        let mut responses = vec![RATE_LIMITED; MAX_RATE_LIMIT_RETRIES as usize + 1];
+        responses.push(LAST_PAGE);
+        assert!(!gets_page(None, &responses).await);
+    }
+
+    #[tokio::test]
+    async fn listing_survives_an_election_but_does_not_start_without_a_leader() {
+        assert!(gets_page(Some("00"), &[UNAVAILABLE, RATE_LIMITED, LAST_PAGE]).await);
+        assert!(!gets_page(None, &[UNAVAILABLE, LAST_PAGE]).await);
     }
 }

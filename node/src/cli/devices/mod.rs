@@ -4,9 +4,12 @@ mod args;
 mod import;
 mod usage;
 
+use std::io::IsTerminal as _;
+
+use anyhow::Context as _;
 use heliograph_client::{AdminDeviceInfo, Completion, Invitation, InvitationList, TakeoverList};
 use heliograph_cluster_api::{Quota, Size};
-use indicatif::HumanBytes;
+use indicatif::{HumanBytes, ProgressBar};
 use serde::Serialize;
 
 pub(crate) use args::DevicesArgs;
@@ -19,12 +22,13 @@ use crate::{
     cli::{
         cluster::{AdminArgs, ClusterClient},
         console::{
-            OutputFormat, format_duration, outln, plural, print_done, print_json, print_result,
+            OutputFormat, format_duration, format_json, outln, plural, print_done, print_json,
+            print_page, print_result, progress_bar,
         },
         runtime::block_on,
     },
     clock,
-    exit::ExitError,
+    exit::{ExitError, ExitReason, OrExit as _},
 };
 
 /// The placeholder printed when the node has no public URL configured.
@@ -140,6 +144,11 @@ async fn list_takeover_requests(args: &AdminArgs) -> Result<(), ExitError> {
 /// Prints all devices one page at a time, because there may be millions.
 async fn list_devices(args: &DeviceListArgs) -> Result<(), ExitError> {
     let (client, mut cursor, mut count) = (ClusterClient::from_args(&args.admin)?, None, 0);
+    // On a terminal, the rows themselves show the progress.
+    let progress = match std::io::stdout().is_terminal() {
+        true => ProgressBar::hidden(),
+        false => progress_bar("{spinner} {human_pos} devices listed", 0),
+    };
     loop {
         let page = client.devices(args.show_ids, cursor.as_deref()).await?;
         if args.admin.output == OutputFormat::Text && count == 0 && !page.devices.is_empty() {
@@ -154,15 +163,20 @@ async fn list_devices(args: &DeviceListArgs) -> Result<(), ExitError> {
                 "STATE"
             );
         }
-        for device in &page.devices {
-            print_result(args.admin.output, device, format_row(device));
-        }
+        let lines = page.devices.iter().map(|device| match args.admin.output {
+            OutputFormat::Text => format_row(device),
+            OutputFormat::Json => format_json(device),
+        });
+        let printed = progress.suspend(|| print_page(lines));
+        let is_open = printed.context("cannot write the list").or_exit(ExitReason::Unexpected)?;
+        progress.inc(page.devices.len() as u64);
         count += page.devices.len();
         cursor = page.next;
-        if cursor.is_none() {
+        if cursor.is_none() || !is_open {
             break;
         }
     }
+    progress.finish_and_clear();
     if args.admin.output == OutputFormat::Text && count == 0 {
         outln!("no registered devices");
     }

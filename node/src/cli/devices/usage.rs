@@ -10,7 +10,7 @@ use super::args::{BanNetworkArgs, DeviceListArgs};
 use crate::{
     cli::{
         cluster::ClusterClient,
-        console::{OutputFormat, outln, plural, print_json},
+        console::{OutputFormat, outln, plural, print_json, progress_bar},
     },
     clock,
     exit::ExitError,
@@ -60,13 +60,16 @@ async fn largest_devices(
     show_ids: bool,
 ) -> Result<Vec<AdminDeviceInfo>, ExitError> {
     let (mut largest, mut cursor) = (Vec::new(), None);
+    let progress = progress_bar("{spinner} {human_pos} devices examined", 0);
     loop {
         let page = client.devices(show_ids, cursor.as_deref()).await?;
+        progress.inc(page.devices.len() as u64);
         largest.extend(page.devices);
         largest.sort_by_key(|device| Reverse(device.disk_bytes));
         largest.truncate(MAX_LISTED_DEVICES);
         cursor = page.next;
         if cursor.is_none() {
+            progress.finish_and_clear();
             return Ok(largest);
         }
     }
@@ -78,8 +81,10 @@ pub(super) async fn ban_network(args: &BanNetworkArgs) -> Result<(), ExitError> 
     let mut request =
         NetworkBanRequest { network: args.network.clone(), registered_since, after: None };
     let mut total = NetworkBanOutcome::default();
+    let progress = progress_bar("{spinner} {human_pos} devices banned in {elapsed}", 0);
     loop {
         let step = client.ban_network(&request).await?;
+        progress.inc(step.devices);
         total.devices += step.devices;
         total.messages += step.messages;
         total.files += step.files;
@@ -88,6 +93,7 @@ pub(super) async fn ban_network(args: &BanNetworkArgs) -> Result<(), ExitError> 
             break;
         }
     }
+    progress.finish_and_clear();
     match args.admin.output {
         OutputFormat::Text => {
             outln!(
