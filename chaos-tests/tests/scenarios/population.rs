@@ -164,7 +164,7 @@ async fn population_messages_expire_after_their_ttl() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn page_reads_and_writes_per_message_stay_within_limits() -> Result<()> {
     const MESSAGES: u64 = 1_500;
-    /// The limits for each replica. Without the change buffer, a message writes about 0.8 pages.
+    /// The limits for each replica. They are estimates with room for slow machines.
     const LIMITS: [(&str, f64); 2] = [
         ("heliograph_storage_state_page_reads_total", 7.0),
         ("heliograph_storage_state_page_writes_total", 0.4),
