@@ -127,8 +127,9 @@ impl Elections {
     /// is not draining and has enough disk space.
     ///
     /// If no voter qualifies, a draining node also accepts a voter that is low on disk space. Only
-    /// a node that is shutting down accepts a draining voter. Any other transfer could be reversed
-    /// by the next leader, and the leadership would move endlessly.
+    /// a node that is shutting down accepts a draining voter, and only one that keeps running. Any
+    /// other transfer could be reversed by the next leader, and the leadership would move
+    /// endlessly.
     fn transfer_candidates(&self, group: &RaftGroup) -> Vec<NodeId> {
         let voters = group.raft.voter_ids().map(node_of);
         let others: Vec<NodeId> =
@@ -141,7 +142,9 @@ impl Elections {
         let membership = &self.membership;
         let is_acceptable = |node: &NodeId| {
             let is_live = membership.detector.lock().is_live(*node);
-            is_live && (membership.is_shutting_down() || membership.is_staying(*node))
+            is_live
+                && !membership.peer_table.is_shutting_down(*node)
+                && (membership.is_shutting_down() || membership.is_staying(*node))
         };
         others.into_iter().filter(is_acceptable).collect()
     }

@@ -99,6 +99,7 @@ impl Heartbeats {
     /// Returns the status that this node reports in its heartbeats.
     fn heartbeat_info(&self) -> HeartbeatInfo {
         let status = match self.readiness.not_ready_reason() {
+            _ if self.membership.is_shutting_down() => PeerStatus::ShuttingDown,
             _ if self.membership.is_draining() => PeerStatus::Draining,
             _ if self.health.disk.is_low_on_space() => PeerStatus::LowSpace,
             None => PeerStatus::Ready,

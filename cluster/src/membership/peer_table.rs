@@ -54,14 +54,21 @@ impl PeerTable {
     /// Returns `true` if the last heartbeat of `node` reported that the node is draining. After the
     /// node restarts, its first heartbeat clears this status.
     pub(crate) fn is_draining(&self, node: NodeId) -> bool {
-        let state = self.0.lock();
-        state.peers.get(&node).is_some_and(|(info, _)| info.status == PeerStatus::Draining)
+        matches!(self.status(node), Some(PeerStatus::Draining | PeerStatus::ShuttingDown))
+    }
+
+    /// Returns `true` if `node` last reported that its process is about to stop.
+    pub(crate) fn is_shutting_down(&self, node: NodeId) -> bool {
+        self.status(node) == Some(PeerStatus::ShuttingDown)
     }
 
     /// Returns `true` if `node` last reported low disk space.
     pub(crate) fn is_low_on_space(&self, node: NodeId) -> bool {
-        let state = self.0.lock();
-        state.peers.get(&node).is_some_and(|(info, _)| info.status == PeerStatus::LowSpace)
+        self.status(node) == Some(PeerStatus::LowSpace)
+    }
+
+    fn status(&self, node: NodeId) -> Option<PeerStatus> {
+        self.0.lock().peers.get(&node).map(|(info, _)| info.status)
     }
 
     /// Returns the next serving peer to redirect a client to, in round-robin order.

@@ -62,6 +62,8 @@ pub(crate) enum PeerStatus {
     Draining,
     /// The node is low on disk space. It serves clients but must not lead.
     LowSpace,
+    /// The node is draining because its process is about to stop.
+    ShuttingDown,
 }
 
 #[cfg(test)]

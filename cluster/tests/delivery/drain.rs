@@ -62,6 +62,23 @@ fn sim_draining_node_gives_up_leaderships_permanently() {
 }
 
 #[test]
+fn sim_nodes_that_stop_together_do_not_exchange_leaderships() {
+    simulate(31, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let started = tokio::time::Instant::now();
+        let drains = (0..NODES).map(|node| cluster.node(node).drain(secs(5)));
+        futures_util::future::join_all(drains).await;
+        assert!(started.elapsed() < secs(1), "the drains took {:?}", started.elapsed());
+        let terms = async || {
+            tokio::time::sleep(secs(2)).await;
+            let status = cluster.node(0).admin().status(deadline()).await.unwrap();
+            Vec::from_iter(status.groups.iter().map(|group| group.term))
+        };
+        assert_eq!(terms().await, terms().await);
+    });
+}
+
+#[test]
 fn sim_leadership_transfer_is_not_reported_as_outage() {
     simulate(31, |seed| async move {
         let cluster = Cluster::start(seed).await;
