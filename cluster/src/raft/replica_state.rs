@@ -24,6 +24,7 @@ use tokio::sync::{RwLock, RwLockReadGuard, oneshot};
 use super::{
     applied::AppliedState,
     blocking::spawn_blocking,
+    disk_reads::prefetch,
     leadership::ShardObserver,
     log_store::GroupLog,
     replica_integrity::{ReplicaIntegrity, check_integrity},
@@ -332,7 +333,7 @@ impl ReplicaState {
     }
 
     /// Decodes the commands of a shard's entry. Returns `None` for all other entries.
-    pub(super) fn decode_batch(&self, entry: &Entry) -> Result<Option<CommandBatch>, io::Error> {
+    fn decode_batch(&self, entry: &Entry) -> Result<Option<CommandBatch>, io::Error> {
         match (&self.kind, &entry.payload) {
             (GroupKind::Shard { .. }, EntryPayload::Normal(data)) => {
                 CommandBatch::decode(&data.0).map(Some).map_err(io::Error::other)
@@ -500,7 +501,9 @@ impl ReplicaState {
     /// ending at index `last` or earlier. Raft must not be running for this replica.
     pub(crate) async fn replay_from(&self, source: &GroupLog, last: u64) -> Result<(), io::Error> {
         for entry in self.log.copy_from(source, last).await? {
-            self.apply(entry, Proposer::Remote)?;
+            self.prefetch_and_apply(entry, Proposer::Remote).await?;
+            // Let heartbeats and requests run, because a long log takes seconds to apply.
+            tokio::task::yield_now().await;
         }
         Ok(())
     }
@@ -518,6 +521,12 @@ impl ReplicaState {
     ) -> Result<Option<(SnapshotMeta, SnapshotInfo)>, io::Error> {
         let Some(info) = self.snapshots.current(self.group) else { return Ok(None) };
         Ok(Some((AppliedState::decode(&info.applied)?.snapshot_meta(), info)))
+    }
+
+    /// Returns the last log index that the current snapshot covers, or 0 if there is no snapshot.
+    pub(crate) fn snapshot_index(&self) -> u64 {
+        let snapshot = self.current_snapshot().ok().flatten();
+        snapshot.and_then(|(meta, _)| meta.last_log_id).map_or(0, |last| last.index)
     }
 
     /// Returns the size of the current snapshot in bytes, or 0 if there is none.
@@ -549,7 +558,7 @@ impl ReplicaState {
         self.write_stall.update(self.unflushed_bytes.swap(total, Ordering::Relaxed), total);
     }
 
-    /// Applies one log entry and returns the response for its proposer.
+    /// Applies one log entry and returns the response for its proposer. Blocks on disk reads.
     pub(crate) fn apply(
         &self,
         entry: Entry,
@@ -559,8 +568,21 @@ impl ReplicaState {
         self.apply_decoded(entry, batch, proposer)
     }
 
+    /// Like [`Self::apply`], but first reads the entry's rows on the blocking thread pool.
+    pub(super) async fn prefetch_and_apply(
+        &self,
+        entry: Entry,
+        proposer: Proposer,
+    ) -> Result<EntryResponse, io::Error> {
+        let batch = self.decode_batch(&entry)?;
+        if let Some(batch) = &batch {
+            prefetch(|| self.load_rows(batch.time_ms, &batch.commands)).await;
+        }
+        self.apply_decoded(entry, batch, proposer)
+    }
+
     /// Like [`Self::apply`], with the result of [`Self::decode_batch`] for the entry.
-    pub(super) fn apply_decoded(
+    fn apply_decoded(
         &self,
         entry: Entry,
         batch: Option<CommandBatch>,

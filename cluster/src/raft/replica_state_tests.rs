@@ -17,6 +17,7 @@ use super::{
     log_store::{GroupLog, log_id},
     replica_integrity::ReplicaIntegrity,
     replica_state::{GroupKind, Proposer, ReplicaState},
+    state_machine::GroupStateMachine,
     types::{CommittedLeaderId, Entry, EntryData, LogId},
     write_stall::WriteStall,
 };
@@ -269,8 +270,7 @@ async fn busy_replicas_record_same_digest_at_same_index() {
         let observer = Arc::new(SilentObserver);
         let kind = GroupKind::Shard { shard: ShardId(0), limits: ShardConfig::default(), observer };
         let replica = replica_with_kind(kind, 0).await;
-        let mut machine =
-            super::state_machine::GroupStateMachine(Arc::clone(&replica.state), Default::default());
+        let mut machine = GroupStateMachine(Arc::clone(&replica.state), Default::default());
         // Apply one entry per minute of the shard's clock. `DIGEST_PERIOD_MS` is 5 minutes, so each
         // replica must write a checkpoint at the fifth entry.
         for index in 1..=7 {
@@ -288,4 +288,38 @@ async fn busy_replicas_record_same_digest_at_same_index() {
     }
     assert_eq!(digests[0].0, 5);
     assert_eq!(digests[0], digests[1]);
+}
+
+/// Returns how often another task on the same thread ran while `work` was in progress.
+async fn count_turns_during(work: impl Future<Output = ()>) -> usize {
+    let mut turns = 0;
+    let other_task = async {
+        while turns < 1000 {
+            turns += 1;
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::select! { biased; () = work => {}, () = other_task => {} }
+    turns
+}
+
+/// Applying a long log takes seconds. Without heartbeats for that long, the node seems to be dead.
+#[tokio::test(start_paused = true)]
+async fn replica_that_catches_up_lets_other_tasks_run() {
+    use openraft::storage::RaftStateMachine as _;
+
+    let source = replica(0).await;
+    source.log.force_append(1, 0, (0..=20).map(|_| EntryPayload::Blank).collect()).await.unwrap();
+    let fork = replica(0).await;
+    let replay = async { fork.state.replay_from(&source.log, 20).await.unwrap() };
+    let fork_turns = count_turns_during(replay).await;
+
+    let mut follower = GroupStateMachine(replica(0).await.state, Default::default());
+    let entries = (0..=20).map(|index| LogId { leader_id: CommittedLeaderId::new(1), index });
+    let entries = entries.map(|log_id| Ok((Entry::new(log_id, EntryPayload::Blank), None)));
+    let apply = async { follower.apply(futures_util::stream::iter(entries)).await.unwrap() };
+    let follower_turns = count_turns_during(apply).await;
+
+    assert_eq!((fork.state.applied().index(), follower.0.applied().index()), (20, 20));
+    assert!(fork_turns >= 20 && follower_turns >= 20, "{fork_turns}, {follower_turns}");
 }

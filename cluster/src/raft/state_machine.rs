@@ -13,7 +13,6 @@ use openraft::{
 
 use super::{
     applied::AppliedState,
-    disk_reads::prefetch,
     replica_state::{Proposer, ReplicaState},
     types::{CommittedLeaderId, LogId, SnapshotMeta, StoredMembership, TypeConfig},
 };
@@ -38,7 +37,12 @@ impl RaftStateMachine<TypeConfig> for GroupStateMachine {
     where
         Entries: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + Send,
     {
+        let mut is_first = true;
         while let Some(item) = entries.next().await {
+            // Let heartbeats and requests run while this replica catches up with a long log.
+            if !std::mem::take(&mut is_first) {
+                tokio::task::yield_now().await;
+            }
             let (entry, responder) = item?;
             self.0.throttle().await;
             let proposer = match responder {
@@ -46,12 +50,8 @@ impl RaftStateMachine<TypeConfig> for GroupStateMachine {
                 None => Proposer::Remote,
             };
             self.0.run_split_hook(&entry).await?;
-            let batch = self.0.decode_batch(&entry)?;
-            if let Some(batch) = &batch {
-                prefetch(|| self.0.load_rows(batch.time_ms, &batch.commands)).await;
-            }
             let period = self.0.digest_period();
-            let response = self.0.apply_decoded(entry, batch, proposer)?;
+            let response = self.0.prefetch_and_apply(entry, proposer).await?;
             if let Some(responder) = responder {
                 responder.send(response);
             }

@@ -40,6 +40,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time after which a split is canceled if a replica has not prepared its copy. At 10 MiB/s, this
 /// is enough to rewrite a shard of the default maximum size three times.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// Time for which a replica may be silent before the preparation of a split is canceled. Preparing
+/// a large shard takes minutes, which a busy node or a brief network fault must not waste.
+const MAX_REPLICA_SILENCE: Duration = Duration::from_secs(15);
 /// Time for which a split waits for the last replicas of the child, once a majority is running. A
 /// replica that misses the split gets the child's data over the network.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -144,7 +147,7 @@ impl SplitCoordinator {
         match watch.advise(&self.process.config.split, (topology, shard), sample, now) {
             Advice::Measure => group.trigger_snapshot().await,
             Advice::Split(reason)
-                if now >= self.next_split_at && self.is_sound(topology, shard) =>
+                if now >= self.next_split_at && self.is_sound(topology, shard, Duration::ZERO) =>
             {
                 let child = ShardId(topology.shard_count());
                 let split = PendingSplit { parent: shard, child, is_committed: false };
@@ -157,12 +160,16 @@ impl SplitCoordinator {
     }
 
     /// Returns `true` if the shard's replicas are not moving, and are all on live nodes that have
-    /// disk space.
-    fn is_sound(&self, topology: &Topology, shard: ShardId) -> bool {
+    /// disk space. A suspected node counts as live until it has been silent for `max_silence`.
+    fn is_sound(&self, topology: &Topology, shard: ShardId, max_silence: Duration) -> bool {
+        let is_live = |node: NodeId| {
+            let detector = self.membership.detector.lock();
+            let silence = detector.silent_for(node, Instant::now());
+            detector.is_live(node) || silence.is_some_and(|silence| silence < max_silence)
+        };
         let is_usable = |node: &NodeId| {
             *node == self.membership.local_id()
-                || !self.membership.peer_table.is_low_on_space(*node)
-                    && self.membership.detector.lock().is_live(*node)
+                || !self.membership.peer_table.is_low_on_space(*node) && is_live(*node)
         };
         topology.placement(shard).is_some_and(|placement| placement.is_settled())
             && topology.replicas(shard).iter().all(is_usable)
@@ -190,7 +197,8 @@ impl SplitCoordinator {
         split: PendingSplit,
         elapsed: Duration,
     ) {
-        if !self.is_sound(topology, split.parent) || elapsed > PREPARE_TIMEOUT {
+        if !self.is_sound(topology, split.parent, MAX_REPLICA_SILENCE) || elapsed > PREPARE_TIMEOUT
+        {
             self.next_split_at = Instant::now() + CANCEL_BACKOFF;
             if self.propose_step(split, SplitStep::Cancel).await {
                 tracing::warn!(
@@ -275,11 +283,10 @@ fn step_command(
 }
 
 fn sample(group: &RaftGroup) -> ShardSample {
-    let snapshot = group.state.current_snapshot().ok().flatten();
     ShardSample {
         applied_index: group.state.applied().index(),
         applied_commands: group.state.applied_commands(),
-        snapshot_index: snapshot.and_then(|(meta, _)| meta.last_log_id).map_or(0, |id| id.index),
+        snapshot_index: group.state.snapshot_index(),
         snapshot_bytes: group.state.snapshot_bytes(),
     }
 }

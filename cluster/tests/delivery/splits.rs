@@ -154,9 +154,28 @@ fn split_is_canceled_while_a_replica_is_unreachable() {
         sleep(Duration::from_secs(5)).await;
         let (node, shard) = (cluster.node(leader), cluster.shard_of(&bob.id).0);
         node.admin().execute(AdminCommand::Split { shard }, deadline()).await.unwrap();
-        sleep(Duration::from_secs(5)).await;
+        sleep(Duration::from_secs(20)).await;
         let topology = node.topology().unwrap();
         assert_eq!((topology.shard_count(), topology.splitting()), (4, None));
+    });
+}
+
+/// Copying a large shard takes minutes, so a brief outage of a replica must not discard that work.
+#[test]
+fn split_waits_for_a_replica_that_is_briefly_unreachable() {
+    simulate(1, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let bob = Device::register(&cluster, 0, "bob").await;
+        let leader = cluster.wait_for_leader(&bob.id).await;
+        cluster.fabric.isolate(NodeId(u16::try_from((leader + 1) % NODES + 1).unwrap()));
+        sleep(Duration::from_secs(4)).await;
+        let (node, shard) = (cluster.node(leader), cluster.shard_of(&bob.id).0);
+        node.admin().execute(AdminCommand::Split { shard }, deadline()).await.unwrap();
+        sleep(Duration::from_secs(4)).await;
+        cluster.fabric.heal();
+        sleep(Duration::from_secs(20)).await;
+        let topology = node.topology().unwrap();
+        assert_eq!((topology.shard_count(), topology.splitting()), (5, None));
     });
 }
 
