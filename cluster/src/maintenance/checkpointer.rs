@@ -149,9 +149,7 @@ impl Checkpointer {
     fn progress(&mut self, group: &RaftGroup) -> &mut GroupProgress {
         self.progress.entry((group.id, group.incarnation())).or_insert_with(|| {
             let now = Instant::now();
-            let snapshot = group.state.current_snapshot().ok().flatten();
-            let covered = snapshot.and_then(|(meta, _)| meta.last_log_id);
-            let covered = covered.map_or(0, |last| last.index);
+            let covered = group.state.snapshot_index();
             let (retained, appended) = (group.log.bytes_after(covered), group.log.appended_bytes());
             GroupProgress {
                 checkpoint_at: now,
@@ -263,9 +261,7 @@ impl Checkpointer {
         let budget = self.fit_to_disk(self.process.config.checkpoint.snapshot_log_bytes);
         let share = budget / groups.len().max(1) as u64;
         for group in groups {
-            let covered = group.state.current_snapshot().ok().flatten();
-            let covered = covered.and_then(|(meta, _)| meta.last_log_id);
-            let covered = covered.map_or(0, |last| last.index);
+            let covered = group.state.snapshot_index();
             let progress = self.progress(group);
             if progress.compacted_index == covered {
                 continue;

@@ -4,7 +4,11 @@
 //! Each decision depends only on the Raft state and the metadata, so a new leader can continue an
 //! unfinished move.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use heliograph_storage::GroupId;
 use heliograph_tasks::Supervisor;
@@ -19,6 +23,7 @@ use crate::{
         election::Elections,
         metadata_client::{MetadataClient, ProposeResult},
     },
+    disk_space::WriteKind,
     membership::Membership,
     metadata::{
         MetadataCommand, MetadataOutcome,
@@ -44,6 +49,13 @@ const MAX_CONCURRENT_CATCH_UPS: usize = 2;
 /// Maximum time to wait for a membership change before planning again. Raft continues the change
 /// after the timeout.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Size of the log after the snapshot that a new replica may always replay. That takes seconds.
+const MIN_REPLAY_BYTES: u64 = 16 * 1024 * 1024;
+/// A new replica may also replay a log of 1/8 of the snapshot's size. Applying commands is so much
+/// slower than copying rows that a new snapshot is faster than a longer log.
+const REPLAY_DIVISOR: u64 = 8;
+/// Maximum time that a new replica waits for a new snapshot. It suffices for the largest shard.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The task that changes the Raft membership of the groups that this node leads.
 pub(crate) struct Reconciler {
@@ -56,6 +68,8 @@ pub(crate) struct Reconciler {
     in_flight: Arc<Mutex<BTreeSet<GroupId>>>,
     /// Replicas for which a re-seed has been requested, by group and Raft id.
     reseed_requested: Arc<Mutex<BTreeSet<(GroupId, u64)>>>,
+    /// Groups that write a snapshot for a new replica, with the old snapshot's index and the start.
+    snapshot_requests: BTreeMap<GroupId, (u64, Instant)>,
     tasks: Supervisor,
 }
 
@@ -76,12 +90,13 @@ impl Reconciler {
             executor: Arc::clone(executor),
             in_flight: Arc::default(),
             reseed_requested: Arc::default(),
+            snapshot_requests: BTreeMap::new(),
             tasks: tasks.clone(),
         }
     }
 
     /// Periodically starts the next membership change of each group. Never returns.
-    pub(crate) async fn run(self) {
+    pub(crate) async fn run(mut self) {
         sleep(TICK_INTERVAL).await;
         loop {
             self.tick();
@@ -90,7 +105,7 @@ impl Reconciler {
         }
     }
 
-    fn tick(&self) {
+    fn tick(&mut self) {
         for (group, replica) in self.reverted.take() {
             self.request_reseed(group, replica);
         }
@@ -123,10 +138,36 @@ impl Reconciler {
                     continue;
                 }
             }
+            if matches!(step, ReconcileStep::AddLearners(_)) && !self.refresh_snapshot(&group) {
+                continue;
+            }
             if !matches!(step, ReconcileStep::Wait | ReconcileStep::CatchUp) {
                 self.spawn_step(group, desired.clone(), step);
             }
         }
+    }
+
+    /// Starts a snapshot if a new replica of `group` would otherwise have to replay a long log.
+    /// Returns `false` while the new replica should wait for that snapshot.
+    fn refresh_snapshot(&mut self, group: &Arc<RaftGroup>) -> bool {
+        let (state, index) = (&group.state, group.state.snapshot_index());
+        if let Some(&(old_index, started_at)) = self.snapshot_requests.get(&group.id) {
+            let is_over = index != old_index || started_at.elapsed() > SNAPSHOT_TIMEOUT;
+            if is_over {
+                self.snapshot_requests.remove(&group.id);
+            }
+            return is_over;
+        }
+        let max_replay_bytes = MIN_REPLAY_BYTES.max(state.snapshot_bytes() / REPLAY_DIVISOR);
+        if group.log.bytes_after(index) <= max_replay_bytes
+            || !state.disk_space().fits(WriteKind::Maintenance, state.next_snapshot_cost())
+        {
+            return true;
+        }
+        self.snapshot_requests.insert(group.id, (index, Instant::now()));
+        let group = Arc::clone(group);
+        self.tasks.spawn("refresh-snapshot", async move { group.trigger_snapshot().await });
+        false
     }
 
     /// Asks the metadata group to re-seed a follower that has lost log entries after acknowledging

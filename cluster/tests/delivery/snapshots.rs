@@ -87,6 +87,34 @@ impl Fixture {
     }
 }
 
+/// Applying a long log takes many times longer than installing the rows that it produces.
+#[test]
+fn sim_new_replica_starts_from_a_fresh_snapshot_instead_of_a_long_log() {
+    simulate(41, |seed| async move {
+        let mut cluster = Cluster::start(seed).await;
+        let alice = Device::register(&cluster, 0, "alice").await;
+        let bob = Device::register(&cluster, 0, "bob").await;
+        let leader = cluster.wait_for_leader(&bob.id).await;
+        for number in 0..ENTRIES / 2 {
+            let mut message = numbered_message(&alice, &bob, number);
+            message.content = vec![0; 6 * CONTENT_BYTES].into();
+            cluster.relay(leader).send(message, deadline()).await.unwrap();
+            bob.receive(&cluster, leader, Duration::ZERO).await;
+            assert_eq!(bob.acknowledge(&cluster, leader, &[&format!("m{number}")]).await, 1);
+        }
+        assert_eq!(cluster.log_range(leader, &bob.id).0, 1, "no snapshot should be due yet");
+        let (emptied, written) = ((leader + 1) % NODES, cluster.applied_index(leader, &bob.id));
+        cluster.stop(emptied).await;
+        cluster.delete_log(emptied, cluster.shard_of(&bob.id));
+        cluster.start_node(emptied).await;
+        eventually("the new replica catches up", TEST_TIMEOUT, async || {
+            cluster.log_range(emptied, &bob.id).1 > written
+        })
+        .await;
+        assert!(cluster.log_range(emptied, &bob.id).0 > written, "the replica replayed the log");
+    });
+}
+
 #[test]
 fn sim_interrupted_snapshot_transfer_resumes() {
     simulate(41, |seed| async move {

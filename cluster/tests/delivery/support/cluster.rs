@@ -232,6 +232,13 @@ impl Cluster {
         running.sync_task.abort();
     }
 
+    /// Deletes a stopped node's log for a shard, so that the replica must be re-seeded.
+    pub(crate) fn delete_log(&self, index: usize, shard: ShardId) {
+        let log = MemoryLog::new(Arc::clone(&self.disks[index].0), Box::new(|| {}));
+        log.drop_group(GroupId(u32::from(shard.0) + 1), Box::new(|result| result.unwrap()));
+        log.sync();
+    }
+
     /// Returns the first and last index in a node's log for the device's shard.
     pub(crate) fn log_range(&self, index: usize, device: &DeviceId) -> (u64, u64) {
         let group = GroupId(u32::from(self.shard_of(device).0) + 1);
