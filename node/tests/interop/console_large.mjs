@@ -81,5 +81,27 @@ export async function checkLargeCluster(page, screenshot) {
   const fits = (selector) => page.locator(selector).evaluate((box) => box.scrollWidth <= box.clientWidth);
   assert((await fits("html")) && (await fits("#nodes .wide")), "the page should fit the viewport");
   await filter.fill("");
+  await checkDeviceSearch(page);
   await page.unrouteAll({ behavior: "wait" });
+}
+
+// The largest device is on the last of 12 pages, and the request for one page fails once.
+async function checkDeviceSearch(page) {
+  let hasFailed = false;
+  await page.route(/\/admin\/v1\/devices(\?|$)/, (route) => {
+    const index = Number(new URL(route.request().url()).searchParams.get("after"));
+    if (index === 8 && !hasFailed) {
+      hasFailed = true;
+      return route.fulfill({ body: "a truncated response" });
+    }
+    const usage = { waiting_messages: 1, waiting_bytes: index, stored_bytes: 0, file_bytes: 0 };
+    const devices = range(1000).map(() => ({ pseudonym: `page-${index}`, ...usage }));
+    return route.fulfill({ json: { devices, next: index < 11 ? String(index + 1) : null } });
+  });
+  const section = page.locator("#devices");
+  await section.getByRole("button").click();
+  await section.getByText("The node is not responding.").waitFor();
+  await section.getByRole("button", { name: "Continue" }).click();
+  await section.getByText("12,000 devices in total.").waitFor();
+  assert.equal(await section.locator("tbody th").first().textContent(), "page-11");
 }

@@ -1,12 +1,13 @@
 // Lists the devices that use the most storage, by pseudonym. Finding them requires reading every
-// device, so a button loads a few pages at a time.
+// device, so the search starts only when the operator asks for it.
 
 import { $, element, show } from "./elements.js";
 import { request } from "./api.js";
 import { count, format, size } from "./format.js";
 
-// Pages loaded per click. A page has at most 1,000 devices from one shard.
-const MAX_PAGES = 5;
+// The delay between two pages of at most 1,000 devices. It leaves half of the operator's rate limit
+// of 20 requests per second to the rest of the console.
+const PAGE_DELAY_MS = 100;
 const MAX_ROWS = 20;
 
 // The largest of the devices loaded so far, the number of all loaded devices, and the cursor of the
@@ -17,14 +18,17 @@ let next = null;
 
 const usedBytes = (device) => device.stored_bytes + device.waiting_bytes + device.file_bytes;
 
-async function load() {
+// Loads all remaining pages, and calls `onProgress` after each page but the last.
+async function load(onProgress) {
   if (next === null) [largest, loaded] = [[], 0];
-  for (let page = 0; page < MAX_PAGES; page++) {
+  for (;;) {
     const response = await request(next === null ? "devices" : `devices?after=${encodeURIComponent(next)}`);
     largest = [...largest, ...response.devices].sort((a, b) => usedBytes(b) - usedBytes(a)).slice(0, MAX_ROWS);
     loaded += response.devices.length;
     next = response.next;
     if (next === null) return;
+    onProgress();
+    await new Promise((resolve) => setTimeout(resolve, PAGE_DELAY_MS));
   }
 }
 
@@ -43,8 +47,7 @@ function render(device) {
 }
 
 function renderTable() {
-  const scope = next === null ? "in total." : "loaded so far. To search all devices, run heliograph devices usage.";
-  const caption = `${count(loaded, "device")} ${scope}`;
+  const caption = `${count(loaded, "device")} in total.`;
   if (!largest.length) return [element("p", caption)];
   const headings = ["Device", "Mailbox", "Outgoing", "Files", "Status"];
   const head = element("tr", "", "", ...headings.map((text) => Object.assign(element("th", text), { scope: "col" })));
@@ -63,11 +66,12 @@ export function watchDevices() {
   button.onclick = async () => {
     button.disabled = true;
     try {
-      await load();
+      await load(() => show(container, element("p", `Searching: ${count(loaded, "device")} examined.`)));
       show(container, ...renderTable());
-      button.textContent = next === null ? "Reload" : "Load more";
+      button.textContent = "Reload";
     } catch (error) {
       show(container, element("p", error.message, "error"));
+      if (next !== null) button.textContent = "Continue";
     }
     button.disabled = false;
   };
