@@ -26,6 +26,16 @@ const KUBERNETES_VERSIONS: [&str; 2] = ["1.28", "1.37"];
 const CRD_API_GROUPS: [&str; 3] =
     ["gateway.networking.k8s.io/", "monitoring.coreos.com/", "cert-manager.io/"];
 
+/// Returns a `heliograph` command that, like one in a pod, finds no context and no development
+/// cluster of the person who runs the test.
+pub(crate) fn heliograph_command() -> Command {
+    let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join("empty-home");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
+    command.env_clear().env("XDG_CONFIG_HOME", home.join("config"));
+    command.env("XDG_STATE_HOME", home.join("state"));
+    command
+}
+
 /// Runs a program with the test's Python packages available.
 pub(crate) fn run(program: &str, args: &[&str]) -> Output {
     let prepend_path = |variable: &str, first: PathBuf| {
@@ -349,8 +359,7 @@ fn chart_container_commands_are_accepted_by_cli() {
         "expected one restore, one backup, one send per node, and one receive"
     );
     for command in commands {
-        let heliograph =
-            Command::new(env!("CARGO_BIN_EXE_heliograph")).args(&command).output().unwrap();
+        let heliograph = heliograph_command().args(&command).output().unwrap();
         // The arguments must parse. Each command then fails only because the pod's files or
         // services are missing.
         let expected_error = match &*command[0] {

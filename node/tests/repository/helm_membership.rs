@@ -1,11 +1,13 @@
 //! Tests what the chart renders for automatic membership. `.ci/kubernetes` tests how it behaves.
 
-use std::{fs, process::Command};
+use std::fs;
 
 use serde_json::{Value, json};
 
 use crate::{
-    helm_chart::{CHART_DIR, automatic_values, combined_output, start_fake_api_server},
+    helm_chart::{
+        CHART_DIR, automatic_values, combined_output, heliograph_command, start_fake_api_server,
+    },
     helm_customization::{find, items, named, render_objects},
 };
 
@@ -162,8 +164,8 @@ fn job_commands_are_accepted_by_cli() {
         let containers = objects.iter().map(|object| &object["spec"]["template"]["spec"]);
         let mut args = containers.map(|pod| &named(&pod["containers"], name)["args"]);
         let args = items(args.find(|args| args.is_array()).unwrap()).filter_map(Value::as_str);
-        let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
-        let output = command.args(args).env_remove("KUBERNETES_SERVICE_HOST").output().unwrap();
+        let mut command = heliograph_command();
+        let output = command.args(args).output().unwrap();
         assert!(combined_output(&output).contains(expected_error), "{}", combined_output(&output));
     }
 }
@@ -173,7 +175,7 @@ fn job_commands_are_accepted_by_cli() {
 fn rendered_config_passes_serve_check() {
     let dir = tempfile::tempdir().unwrap();
     let heliograph = |args: &[&str]| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
+        let mut command = heliograph_command();
         command.env("HELIOGRAPH_NODE__ID", "4").env("HELIOGRAPH_NODE__ADDRESS", "a.example:7400");
         let output = command.args(args).current_dir(&dir).output().unwrap();
         assert!(output.status.success(), "{}", combined_output(&output));

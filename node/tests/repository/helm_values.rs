@@ -1,13 +1,13 @@
 //! Checks that the chart's values match their schema, and that a node accepts the configuration
 //! rendered from them.
 
-use std::{collections::BTreeSet, fs, path::Path, process::Command};
+use std::{collections::BTreeSet, fs, path::Path};
 
 use heliograph_cluster_api::settings::DEFINITIONS;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::helm_template::render;
+use crate::{helm_chart::heliograph_command, helm_template::render};
 
 const VALUES: &str = include_str!("../../../helm/heliograph/values.yaml");
 const SCHEMA: &str = include_str!("../../../helm/heliograph/values.schema.json");
@@ -56,7 +56,7 @@ fn values_and_schema_have_same_keys() {
 }
 
 fn heliograph(dir: &Path, args: &[&str]) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
+    let mut command = heliograph_command();
     let output = command.args(args).current_dir(dir).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
