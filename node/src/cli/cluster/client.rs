@@ -347,7 +347,7 @@ impl ClusterClient {
     /// Starts a backup by asking the leader of every Raft group to write a snapshot.
     pub(crate) async fn start_backup(&self) -> Result<Vec<PendingSnapshot>, ExitError> {
         let request = async |client: AdminClient| client.start_backup().await;
-        self.call_with_backoff(request).await.map_err(|error| self.remote_error(error))
+        self.try_call_idempotent(request).await.map_err(|error| self.remote_error(error))
     }
 
     /// Waits until a Raft leader has written its snapshot for a backup. Returns `None` if the node
@@ -357,7 +357,7 @@ impl ClusterClient {
         pending: &PendingSnapshot,
     ) -> Result<Option<BackupSnapshot>, ExitError> {
         let request = async |client: AdminClient| client.wait_for_snapshot(pending).await;
-        self.none_if_snapshot_lost(self.call_with_backoff(request).await)
+        self.none_if_snapshot_lost(self.try_call_idempotent(request).await)
     }
 
     /// Reads one chunk of a Raft snapshot for a backup. Returns `None` if the node has deleted the
@@ -369,7 +369,7 @@ impl ClusterClient {
     ) -> Result<Option<Bytes>, ExitError> {
         let request =
             async |client: AdminClient| client.read_snapshot_chunk(snapshot, offset).await;
-        self.none_if_snapshot_lost(self.call_with_backoff(request).await)
+        self.none_if_snapshot_lost(self.try_call_idempotent(request).await)
     }
 
     /// Converts the result of a request for a backup snapshot. Returns `Ok(None)` instead of an
@@ -399,7 +399,7 @@ impl ClusterClient {
         request: impl Fn(AdminClient) -> F,
     ) -> Result<T, ExitError> {
         for _ in 0..MAX_UNAVAILABLE_RETRIES {
-            match self.call_with_backoff(&request).await {
+            match self.try_call_idempotent(&request).await {
                 Err(ClientError::Rejected(rejection)) if rejection.code == "unavailable" => {
                     let delay = rejection.retry_after.unwrap_or(UNAVAILABLE_RETRY_DELAY);
                     tokio::time::sleep(delay).await;
@@ -411,7 +411,7 @@ impl ClusterClient {
     }
 
     /// Sends an idempotent admin API request, and returns an error that the caller can examine.
-    pub(crate) async fn call_with_backoff<T, F: Future<Output = Result<T, ClientError>>>(
+    pub(crate) async fn try_call_idempotent<T, F: Future<Output = Result<T, ClientError>>>(
         &self,
         request: impl Fn(AdminClient) -> F,
     ) -> Result<T, ClientError> {

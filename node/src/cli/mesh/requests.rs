@@ -22,7 +22,7 @@ impl ClusterClient {
     {
         let (mut items, mut cursor) = (Vec::new(), None);
         loop {
-            let result = self.call_with_backoff(|client| page(client, cursor.clone())).await;
+            let result = self.try_call_idempotent(|client| page(client, cursor.clone())).await;
             let (page, next) = result.map_err(|error| self.remote_error(error))?;
             items.extend(page);
             if next.is_none() {
@@ -107,7 +107,7 @@ impl ClusterClient {
         request: &PruneAccountsRequest,
     ) -> Result<PrunedAccounts, ExitError> {
         let prune = async |client: AdminClient| client.prune_mesh_accounts(request).await;
-        self.call_with_backoff(prune).await.map_err(|error| self.remote_error(error))
+        self.try_call_idempotent(prune).await.map_err(|error| self.remote_error(error))
     }
 
     /// Forgets the key that is pinned for a Meshtastic radio, and pins `replacement` if it is set.

@@ -82,7 +82,7 @@ impl ClusterClient {
         cursor: Option<&str>,
     ) -> Result<MosaicUsagePage, ExitError> {
         let list = async |client: AdminClient| client.mosaic_usage(selector, cursor).await;
-        self.call_with_backoff(list).await.map_err(|error| self.remote_error(error))
+        self.try_call_idempotent(list).await.map_err(|error| self.remote_error(error))
     }
 
     /// Removes one page of the Mosaic records and blobs that match `selector`. With `dry_run`, only
@@ -95,6 +95,6 @@ impl ClusterClient {
     ) -> Result<MosaicUsagePage, ExitError> {
         let prune =
             async |client: AdminClient| client.prune_mosaic(selector, dry_run, cursor).await;
-        self.call_with_backoff(prune).await.map_err(|error| self.remote_error(error))
+        self.try_call_idempotent(prune).await.map_err(|error| self.remote_error(error))
     }
 }
