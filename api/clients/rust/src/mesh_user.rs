@@ -171,7 +171,7 @@ impl MeshUser {
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
-    /// `node_unknown` if no gateway has received a packet from the radio. Returns
+    /// `node_unknown` if the radio is not listed and has not written to this user. Returns
     /// [`ClientError::InvalidResponse`] if the radio has no public key.
     pub async fn encrypt(
         &self,

@@ -48,9 +48,9 @@ heliograph_server::codes! {
     TOO_MANY_NODES = 409 "too_many_nodes", "The account has added the maximum number of radios that its plan allows", "Remove a radio with DELETE /api/v1/mesh/account/nodes/…, or upgrade to a larger plan.";
     /// The token is invalid, expired or revoked.
     SESSION_INVALID = 401 "session_invalid", "The token is not valid", "Sign in again at /api/v1/mesh/auth/token.";
-    /// No gateway has received a packet from this radio yet.
-    NODE_UNKNOWN = 404 "node_unknown", "No gateway has received a packet from this radio", "Choose a radio from /api/v1/mesh/nodes, or wait until the radio broadcasts its name \
-         and public key. The next broadcast can take up to 3 hours.";
+    /// The radio is neither listed nor a contact of the account.
+    NODE_UNKNOWN = 404 "node_unknown", "This radio is not listed and has not written to you", "Choose a radio from /api/v1/mesh/nodes, or ask its owner to write first. A new \
+         radio on a public channel can take up to 3 hours to appear.";
     /// The radio announces that it is unattended.
     RADIO_UNMESSAGABLE = 403 "radio_unmessagable", "The radio does not take messages",
         "The radio announces that it is unattended, as routers and sensors do. Choose another \

@@ -1,6 +1,7 @@
 //! Decodes packets received from gateways and builds packets for gateways to transmit.
 //!
-//! Decoding uses only the channel keys, so end-to-end encrypted payloads stay opaque.
+//! Decoding uses only the channel keys, so end-to-end encrypted payloads stay opaque. It is
+//! also the only place that decides on a packet's [`Audience`].
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -14,6 +15,7 @@ use crate::{
     channel_catalog::{ChannelCatalog, ChannelNumber, ServedChannel, WebAccess},
     model::{
         account::VirtualNode,
+        audience::{Audience, PrivateName},
         channel::{PostId, PostText},
         gateway::TransmitJob,
         message::{PacketContent, Reply, RxMetadata},
@@ -33,16 +35,16 @@ const FALLBACK_NAME: &str = "Somebody";
 /// The part of a received packet's payload that the relay can read.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum UplinkPayload {
-    /// The sender's name and public key.
+    /// The sender's public key. The names are empty unless they are meant for everyone.
     NodeInfo(NodeUser),
     /// Delivery result for an earlier packet: its id and an error code, or 0 for success.
     RoutingStatus(u32, u32),
     /// An acknowledgment of the packet with this id, in the form that a radio uses for a duplicate:
     /// it has a hop limit of 0 and requests no acknowledgment in turn.
     DuplicateAck(u32),
-    /// The position that the sender shares.
+    /// The position that the sender shares with everyone.
     Position(GeoPosition),
-    /// The weather measurements that the sender shares.
+    /// The weather measurements that the sender shares with everyone.
     Weather(WeatherRow),
     /// A text for all radios on a channel that is open to web users.
     Post(RadioPost),
@@ -82,6 +84,10 @@ pub(crate) struct Uplink {
     pub(crate) rx: RxMetadata,
     /// The channel whose key decrypted the packet, if any.
     pub(crate) channel: Option<ChannelNumber>,
+    /// The recipients for which the sender meant the packet.
+    pub(crate) audience: Audience,
+    /// The sender's names, if the packet is a node info for a private channel or for one node.
+    pub(crate) private_name: Option<PrivateName>,
     /// The decoded payload.
     pub(crate) payload: UplinkPayload,
 }
@@ -106,9 +112,14 @@ impl Uplink {
             snr: packet.rx_snr,
         };
         let decrypted = channels.decrypt(&envelope.channel_id, &packet);
+        // Connecting a gateway to the Internet counts as its owner's consent to being listed.
+        let has_consent = packet.from == gateway
+            || decrypted.as_ref().is_some_and(|(_, data)| data.allows_mqtt());
+        let audience =
+            audience(&packet, decrypted.as_ref().map(|(served, _)| *served), has_consent);
         let payload = match &decrypted {
             Some((served, data)) => decode_post(&packet, served, data)
-                .unwrap_or_else(|| decode_channel_packet(&packet, gateway, data)),
+                .unwrap_or_else(|| decode_channel_packet(&packet, audience, data)),
             None if envelope.channel_id == PKI_CHANNEL => decode_pki_packet(&packet),
             None => UplinkPayload::Other,
         };
@@ -117,6 +128,11 @@ impl Uplink {
         let traits = data.and_then(Data::as_user).map_or_else(RadioTraits::default, |user| {
             RadioTraits { is_unmessagable: user.is_unattended(), is_licensed: user.is_licensed }
         });
+        let private_name = data
+            .and_then(Data::as_user)
+            .filter(|_| !audience.is_public_broadcast())
+            .map(|user| to_node_user(&user, has_consent))
+            .map(|user| PrivateName::new(audience, user.long_name, user.short_name));
         let channel = decrypted.map(|(served, _)| served.number);
         let response_hops = response_hops(packet.hop_start, packet.hop_limit);
         let Packet { from, to, id, want_ack, .. } = packet;
@@ -130,8 +146,21 @@ impl Uplink {
             response_hops,
             rx,
             channel,
+            audience,
+            private_name,
             payload,
         })
+    }
+}
+
+/// Returns the audience of a packet. `served` is the channel whose key decrypted the packet.
+fn audience(packet: &Packet, served: Option<&ServedChannel>, has_consent: bool) -> Audience {
+    match served {
+        _ if packet.recipient() != NodeNum::BROADCAST => Audience::Node(packet.to),
+        None => Audience::Unknown,
+        Some(served) if !served.channel.is_public() => Audience::Channel(served.number),
+        Some(_) if has_consent => Audience::Everyone,
+        Some(_) => Audience::RadiosInRange,
     }
 }
 
@@ -174,29 +203,31 @@ fn decode_pki_packet(packet: &Packet) -> UplinkPayload {
     })
 }
 
-fn decode_channel_packet(packet: &Packet, gateway: u32, data: &Data) -> UplinkPayload {
+fn decode_channel_packet(packet: &Packet, audience: Audience, data: &Data) -> UplinkPayload {
     if let Some((id, error)) = data.as_routing() {
         if error == 0 && !packet.want_ack && (packet.hop_start, packet.hop_limit) == (0, 0) {
             return UplinkPayload::DuplicateAck(id);
         }
         return UplinkPayload::RoutingStatus(id, u32::try_from(error).unwrap_or(u32::MAX));
     }
-    if let Some(Position { latitude: Some(latitude), longitude: Some(longitude), .. }) =
+    if let Some(user) = data.as_user() {
+        return UplinkPayload::NodeInfo(to_node_user(&user, audience == Audience::Everyone));
+    }
+    // The payloads below are shown to every account.
+    if audience != Audience::Everyone {
+        return UplinkPayload::Other;
+    }
+    if let Some(Position { latitude: Some(latitude), longitude: Some(longitude), precision_bits }) =
         data.as_position()
     {
-        return UplinkPayload::Position(GeoPosition { latitude, longitude });
+        let position = GeoPosition::with_precision(latitude, longitude, precision_bits);
+        return UplinkPayload::Position(position);
     }
-    // Measurements that a radio sends to one other radio are not meant for the public.
-    if let Some(sensors) = data.as_environment().filter(|_| !packet.recipient().is_unicast()) {
+    if let Some(sensors) = data.as_environment() {
         let weather = WeatherRow::from_sensors(&sensors, u64::from(packet.rx_time) * 1000);
         return weather.map_or(UplinkPayload::Other, UplinkPayload::Weather);
     }
-    // A gateway always appears in the public list of radios. Connecting it to the Internet counts
-    // as its owner's consent.
-    let is_public = data.allows_mqtt() || packet.from == gateway;
-    data.as_user().map_or(UplinkPayload::Other, |user| {
-        UplinkPayload::NodeInfo(to_node_user(&user, is_public))
-    })
+    UplinkPayload::Other
 }
 
 /// Converts the names and public key that a radio announced into their stored form. If the radio

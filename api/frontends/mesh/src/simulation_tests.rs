@@ -15,6 +15,7 @@ use crate::{
     messages::transactions::{ValidatedSend, send},
     model::{
         account::{AccountRow, VirtualNode, account_entity},
+        audience::Audience,
         gateway::gateway_entity,
         message::{MessageRow, PacketContent, RxMetadata, get_message},
         node::{NodeUser, node_entity},
@@ -97,7 +98,7 @@ impl Simulation {
         });
         let rx = RxMetadata { gateway: 9 + gateway, hops: 1, rssi: -90, snr: 8.5 };
         let record = |txn: &mut Transaction<'_>| {
-            nodes::radio_delivery::record_heard(txn, &payload, (rx, false))
+            nodes::radio_delivery::record_heard(txn, &payload, Audience::Everyone, (rx, false))
         };
         self.world.transact(&node_entity(10 + radio), record).unwrap();
     }

@@ -66,7 +66,7 @@ fn to_station(number: u32, node: NodeRow, weather: WeatherRow) -> WeatherStation
     WeatherStation {
         node_id: NodeNum(number),
         long_name: node.user.unwrap_or_default().long_name,
-        position: node.position.map(GeoPosition::to_degrees),
+        position: node.public.position.map(GeoPosition::to_degrees),
         measured_at: weather.measured_at_ms / 1000,
         temperature: round(weather.temperature),
         humidity: round(weather.humidity),
@@ -89,8 +89,9 @@ impl WeatherService {
 
 /// Lists the weather that radios measured in the last 3 hours.
 ///
-/// The request is free on every plan. Only radios that have enabled "OK to MQTT" appear. While the
-/// response has the field `next`, repeat the request with that value as `cursor`.
+/// The request is free on every plan. It shows only measurements that were broadcast on a public
+/// channel with "OK to MQTT". While the response has the field `next`, repeat the request with that
+/// value as `cursor`.
 #[utoipa::path(
     get, path = "/api/v1/mesh/weather", tag = "Mesh", operation_id = "list_weather_stations",
     params(PageParams),
@@ -114,6 +115,7 @@ mod tests {
     use super::*;
     use crate::{
         model::{
+            audience::Audience,
             message::RxMetadata,
             node::{NodeUser, node_entity},
         },
@@ -147,7 +149,7 @@ mod tests {
                 UplinkPayload::NodeInfo(user),
                 RxMetadata { gateway: 9, hops: 0, rssi: 0, snr: 0.0 },
             );
-            self.transact(|txn| record_heard(txn, &payload, (rx, false)));
+            self.transact(|txn| record_heard(txn, &payload, Audience::Everyone, (rx, false)));
         }
 
         fn hear_temperature(&mut self, temperature: f32, measured_at_ms: u64) {

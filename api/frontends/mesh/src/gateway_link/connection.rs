@@ -91,7 +91,8 @@ impl GatewayLink for ConnectedGateway {
                 }
                 GatewayPublish::KnownNode(entry) => {
                     counter!(PACKETS_RECEIVED, "kind" => "name").increment(1);
-                    self.uplink.on_known_node(&entry).await
+                    let is_public = self.channels.primary().channel.is_public();
+                    self.uplink.on_known_node(&entry, is_public).await
                 }
                 GatewayPublish::TextStatus(status) => {
                     counter!(PACKETS_RECEIVED, "kind" => "outcome").increment(1);

@@ -18,7 +18,7 @@ use crate::{
         radio_keys::{RadioKeysRow, RadioTraits},
     },
     nodes::{
-        directory,
+        directory, disclosure,
         radio_delivery::{MAX_GATEWAYS_PER_RADIO, RADIO_TTL},
     },
     packets::to_node_user,
@@ -28,13 +28,15 @@ use crate::{
 /// rest of the list is reserved for radios that the gateway hears now.
 const MAX_NEIGHBORS_FOR_IMPORT: usize = MAX_NEIGHBORS / 2;
 
-/// Stores one entry of the node database of `gateway`.
+/// Stores one entry of the node database of `gateway`. Drops the names unless `is_public` is set.
 pub(super) async fn import(
     cluster: &ClusterClient,
     (gateway, supports_text): (u32, bool),
     entry: &KnownNode,
+    is_public: bool,
 ) -> Result<(), ClusterError> {
-    let Some((user, sighting)) = parse_entry(entry, (gateway, supports_text), cluster.now_ms())
+    let Some((user, sighting)) =
+        parse_entry((gateway, supports_text), entry, is_public, cluster.now_ms())
     else {
         return Ok(());
     };
@@ -55,13 +57,14 @@ pub(super) async fn import(
 
 /// Converts an entry to its stored form. Returns `None` if the entry is invalid or too old.
 fn parse_entry(
-    entry: &KnownNode,
     (gateway, supports_text): (u32, bool),
+    entry: &KnownNode,
+    is_public: bool,
     now_ms: u64,
 ) -> Option<(NodeUser, GatewaySighting)> {
     let is_valid = NodeNum(entry.number).is_unicast() && !entry.via_mqtt;
-    // The bridge removes the names of radios that have not consented.
-    let user = to_node_user(entry.user.as_ref().filter(|_| is_valid)?, true);
+    // The bridge removes the names of radios that have not shown their consent on a public channel.
+    let user = to_node_user(entry.user.as_ref().filter(|_| is_valid)?, is_public);
     let at_ms = match u64::from(entry.last_heard) * 1000 {
         // The bridge sends names only for its own radio and for a radio that it has just heard.
         _ if user.is_public() => now_ms,
@@ -109,8 +112,13 @@ fn add_to_radio(
         txn.put(RadioKeysRow::KEY, &keys);
     }
     match &mut node.user {
-        Some(stored) if stored.is_public() || !user.is_public() => stored.key = user.key,
+        // An entry without names may come from a private channel, so it cannot change a listing.
+        Some(stored) if stored.is_public() && !user.is_public() => {}
+        Some(stored) if stored.is_public() => stored.key = user.key,
         stored => *stored = Some(user.clone()),
+    }
+    if user.is_public() && node.public.sightings.is_empty() {
+        disclosure::add_public_sighting(txn, &mut node, sighting);
     }
     if node.heard_by.is_empty() {
         txn.set_timer("silent", RADIO_TTL, &NodeMessage::ExpireRadio);
@@ -147,7 +155,7 @@ mod tests {
     fn parse(gateway: u32, last_heard: u32, key: u8) -> Option<(NodeUser, GatewaySighting)> {
         let user = Some(User::new(NodeNum(8), "", "", &[key; 32]));
         let entry = KnownNode { number: 8, user, last_heard, ..KnownNode::default() };
-        parse_entry(&entry, (gateway, false), u64::from(NOW) * 1000)
+        parse_entry((gateway, false), &entry, true, u64::from(NOW) * 1000)
     }
 
     /// A radio's clock may be wrong: <https://github.com/meshtastic/Meshtastic-Apple/issues/1418>.

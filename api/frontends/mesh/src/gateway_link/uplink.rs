@@ -21,6 +21,7 @@ use crate::{
     messages::{self, transactions::InboundMessage},
     model::{
         account::{DELETED_ACCOUNT, SERVICE_ACCOUNT, account_entity},
+        audience::Audience,
         gateway::gateway_entity,
         message::{PacketContent, Reply, RxMetadata},
         node::{NodeRow, NodeUser, ReplyTarget, node_entity},
@@ -28,7 +29,7 @@ use crate::{
         weather::WeatherRow,
     },
     nodes::{
-        self, key_changes,
+        self, disclosure, key_changes,
         radio_delivery::{PacketOrigin, RadioIdentity},
         radio_keys,
     },
@@ -50,15 +51,18 @@ const MAX_RECENT_RADIOS: usize = 512;
 
 /// Cache of the mesh nodes from which the gateway recently received a packet. The cached identity
 /// is `None` if the node number belongs to an account instead of a radio.
-struct RecentRadios(Cache<u32, (Instant, Option<RadioIdentity>)>);
+///
+/// The key also says whether the packet was for everyone. Otherwise a private packet would keep the
+/// next public packet from being recorded, which accounts could notice.
+struct RecentRadios(Cache<(u32, bool), (Instant, Option<RadioIdentity>)>);
 
 impl RecentRadios {
     fn new() -> Self {
         Self(Cache::with_capacity("mesh_recent_radios", MAX_RECENT_RADIOS))
     }
 
-    fn get(&self, number: u32) -> Option<Option<RadioIdentity>> {
-        let entry = self.0.get_if(&number, |(cached_at, _)| cached_at.elapsed() < RECENT_RADIO_TTL);
+    fn get(&self, key: (u32, bool)) -> Option<Option<RadioIdentity>> {
+        let entry = self.0.get_if(&key, |(cached_at, _)| cached_at.elapsed() < RECENT_RADIO_TTL);
         entry.map(|(_, radio)| radio)
     }
 
@@ -66,8 +70,8 @@ impl RecentRadios {
         self.0.clear();
     }
 
-    fn insert(&self, number: u32, radio: Option<RadioIdentity>) {
-        self.0.insert(number, (Instant::now(), radio));
+    fn insert(&self, key: (u32, bool), radio: Option<RadioIdentity>) {
+        self.0.insert(key, (Instant::now(), radio));
     }
 }
 
@@ -121,36 +125,26 @@ impl UplinkHandler {
     /// Processes a packet that the gateway received from a radio. If the packet should be
     /// acknowledged, returns the packet id to use for the acknowledgment.
     pub(super) async fn on_uplink(&self, uplink: Uplink) -> Result<Option<u32>, ClusterError> {
-        let Uplink { from, to, wants_ack, traits, response_hops, rx, channel, payload, .. } =
-            uplink;
-        let (entities, deadline) = (&self.cluster.entities, self.cluster.deadline());
+        let Uplink { from, to, wants_ack, response_hops, rx, channel, .. } = uplink;
+        let (payload, cache_key) = (&uplink.payload, (from, uplink.audience == Audience::Everyone));
         let is_node_info = matches!(payload, UplinkPayload::NodeInfo(_));
         if is_node_info && !self.has_room_for(from).await? {
             return Ok(None);
         }
-        // If the gateway itself sent this packet, treat the sender as unreachable by plaintext. A
-        // gateway cannot send a plaintext message to itself.
-        let supports_text = from != self.number && self.supports_text.load(Ordering::Relaxed);
         let is_node_update =
             matches!(payload, UplinkPayload::NodeInfo(_) | UplinkPayload::Position(_));
-        let radio = match self.recent_radios.get(from) {
+        let radio = match self.recent_radios.get(cache_key) {
             Some(radio) if !is_node_update && !self.is_awaited(from).await? => radio,
             _ => {
-                let record = |txn: &mut Transaction<'_>| {
-                    key_changes::record_packet(txn, (&payload, traits), (rx, supports_text))
-                };
-                let entity = node_entity(from);
-                let radio = entities
-                    .transact(&entity, entities.new_idempotency_key(), deadline, record)
-                    .await?;
-                self.recent_radios.insert(from, radio);
+                let radio = self.record_packet(&uplink).await?;
+                self.recent_radios.insert(cache_key, radio);
                 radio
             }
         };
         if radio.is_none() {
             return Ok(None);
         }
-        let ack_id = match payload {
+        let ack_id = match uplink.payload {
             UplinkPayload::NodeInfo(_) => {
                 let record =
                     |txn: &mut Transaction<'_>| transactions::record_neighbor(txn, from, channel);
@@ -170,6 +164,31 @@ impl UplinkHandler {
             UplinkPayload::Position(_) | UplinkPayload::Other => None,
         };
         Ok(ack_id.filter(|_| wants_ack))
+    }
+
+    /// Stores what a packet reveals about its sender. Returns `None` if the sender's number belongs
+    /// to an account.
+    async fn record_packet(&self, uplink: &Uplink) -> Result<Option<RadioIdentity>, ClusterError> {
+        let Uplink { from, traits, rx, audience, ref payload, .. } = *uplink;
+        // If the gateway itself sent this packet, treat the sender as unreachable by plaintext. A
+        // gateway cannot send a plaintext message to itself.
+        let supports_text = from != self.number && self.supports_text.load(Ordering::Relaxed);
+        let mut private_name = uplink.private_name.as_ref();
+        if let (Some(_), Audience::Node(to)) = (private_name, audience)
+            && self.node_owner(to).await?.is_none()
+        {
+            // No account may see a name that was meant for another radio.
+            private_name = None;
+        }
+        let record = |txn: &mut Transaction<'_>| {
+            let radio =
+                key_changes::record_packet(txn, (payload, traits), audience, (rx, supports_text))?;
+            if let (Some(name), UplinkPayload::NodeInfo(user)) = (private_name, payload) {
+                disclosure::record_private_name(txn, user.key, name)?;
+            }
+            Ok::<_, TxnError>(radio)
+        };
+        self.cluster.transact(&node_entity(from), record).await
     }
 
     /// Applies the acknowledgment or error that the radio `from` sent to the web user `to`. If the
@@ -348,6 +367,8 @@ impl UplinkHandler {
             response_hops,
             rx,
             channel: None,
+            audience: Audience::PlaintextGateway,
+            private_name: None,
             payload,
         })
         .await?;
@@ -386,10 +407,16 @@ impl UplinkHandler {
             .await
     }
 
-    /// Handles an entry from the node database of the gateway.
-    pub(super) async fn on_known_node(&self, entry: &KnownNode) -> Result<(), ClusterError> {
+    /// Handles an entry from the node database of the gateway. `is_public` is `false` if the
+    /// gateway's own channel is private.
+    pub(super) async fn on_known_node(
+        &self,
+        entry: &KnownNode,
+        is_public: bool,
+    ) -> Result<(), ClusterError> {
         let supports_text = self.supports_text.load(Ordering::Relaxed);
-        super::known_nodes::import(&self.cluster, (self.number, supports_text), entry).await
+        super::known_nodes::import(&self.cluster, (self.number, supports_text), entry, is_public)
+            .await
     }
 
     /// Returns the account that owns the virtual node `number`.
@@ -408,9 +435,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn full_cache_of_recent_radios_admits_new_radios_until_they_expire() {
         let (radios, last) = (RecentRadios::new(), 4 * MAX_RECENT_RADIOS as u32);
-        (0..=last).for_each(|number| radios.insert(number, None));
-        assert_eq!((radios.0.len(), radios.get(last)), (MAX_RECENT_RADIOS, Some(None)));
+        (0..=last).for_each(|number| radios.insert((number, true), None));
+        assert_eq!((radios.0.len(), radios.get((last, true))), (MAX_RECENT_RADIOS, Some(None)));
         tokio::time::advance(RECENT_RADIO_TTL).await;
-        assert_eq!(radios.get(last), None);
+        assert_eq!(radios.get((last, true)), None);
     }
 }

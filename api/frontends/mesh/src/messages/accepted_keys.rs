@@ -8,6 +8,7 @@ use heliograph_cluster_api::entities::{Transaction, TxnError};
 
 use super::conversations;
 use crate::model::{
+    message::RxMetadata,
     node::{NodeMessage, node_entity},
     radio_keys::AcceptedKeysRow,
 };
@@ -15,6 +16,9 @@ use crate::model::{
 /// Number of recent messages in a conversation that are searched for a message from the radio. An
 /// account that has replied also has an accepted key, so it does not depend on this search.
 const SEARCHED_MESSAGES: usize = 100;
+/// Number of recent messages that are searched for the time at which the radio last wrote. The
+/// number is small because every lookup of a radio reads these messages.
+const SEARCHED_FOR_RECEPTION: usize = 10;
 
 /// Returns the key that the account uses for `radio`, if it has one.
 pub(crate) fn accepted_key(
@@ -52,6 +56,16 @@ pub(crate) fn accept_key(
         txn.send_to_entity(&node_entity(radio), &NodeMessage::KeyAccepted(account, key));
     }
     Ok(())
+}
+
+/// Returns when and how the account recently received a message from `radio`. The time is in
+/// milliseconds since the Unix epoch.
+pub(crate) fn last_reception(
+    txn: &mut Transaction<'_>,
+    radio: u32,
+) -> Result<Option<(u64, RxMetadata)>, TxnError> {
+    let messages = conversations::list_messages(txn, radio, u64::MAX, SEARCHED_FOR_RECEPTION)?;
+    Ok(messages.iter().find_map(|(_, message)| Some((message.history.first()?.1, message.rx?))))
 }
 
 /// Returns `true` if the account may look up `radio` even if the radio is not listed publicly.

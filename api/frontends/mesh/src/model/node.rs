@@ -7,6 +7,7 @@ use heliograph_cluster_api::entities::{
 use serde::{Deserialize, Serialize};
 
 use super::{
+    audience::PrivateNames,
     message::{PacketContent, RxMetadata},
     send_options::SendOptions,
 };
@@ -20,12 +21,17 @@ pub(crate) const NODE_KIND: EntityKind = EntityKind(22);
 pub(crate) struct NodeRow {
     /// The account that owns this virtual node, or `None` for a radio.
     pub(crate) account: Option<String>,
-    /// The names and public key that the radio broadcasts.
+    /// The radio's pinned key, and the names that the radio has announced to everyone.
     pub(crate) user: Option<NodeUser>,
-    /// The gateways that received packets from this radio, most recent first.
+    /// The gateways that received packets from this radio, most recent first. The list includes
+    /// private packets, so it is for routing only. Accounts see [`NodeRow::listing`] instead.
     pub(crate) heard_by: Vec<GatewaySighting>,
-    /// The radio's position, if it shares one.
-    pub(crate) position: Option<GeoPosition>,
+    /// The facts from the radio's packets for everyone.
+    pub(crate) public: PublicFacts,
+    /// The names that the radio has announced on private channels or to web users.
+    pub(crate) private_names: PrivateNames,
+    /// Whether the relay learned of the radio from its text to a gateway in plaintext mode.
+    pub(crate) is_introduced_by_text: bool,
     /// Packet ids of the radio's recent STOP and START commands, oldest first. A command with one
     /// of these ids is ignored, so an attacker cannot record a command and replay it.
     pub(crate) command_packet_ids: Vec<u32>,
@@ -45,6 +51,20 @@ impl NodeRow {
     pub(crate) fn is_public(&self) -> bool {
         self.user.as_ref().is_some_and(NodeUser::is_public)
     }
+
+    /// Returns the facts that every account may see, or `None` if the radio is not listed.
+    pub(crate) fn listing(&self) -> Option<&PublicFacts> {
+        self.is_public().then_some(&self.public)
+    }
+}
+
+/// The facts that the relay has learned from a radio's packets for everyone.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct PublicFacts {
+    /// The gateways that received such packets, most recent first.
+    pub(crate) sightings: Vec<GatewaySighting>,
+    /// The radio's position, if it shares one.
+    pub(crate) position: Option<GeoPosition>,
 }
 
 /// Records when and how well a gateway last received a packet from a radio.
@@ -104,6 +124,16 @@ pub(crate) struct GeoPosition {
 }
 
 impl GeoPosition {
+    /// Keeps the first `precision_bits` bits of each coordinate, and returns the center of the
+    /// remaining area, as the firmware does. A sender that states no precision sends 0.
+    pub(crate) fn with_precision(latitude: i32, longitude: i32, precision_bits: u32) -> Self {
+        let reduce = |units: i32| match precision_bits {
+            bits @ 1..32 => (units & (-1 << (32 - bits))) | (1 << (31 - bits)),
+            _ => units,
+        };
+        Self { latitude: reduce(latitude), longitude: reduce(longitude) }
+    }
+
     /// Returns the latitude and the longitude in degrees.
     pub(crate) fn to_degrees(self) -> [f64; 2] {
         [self.latitude, self.longitude].map(|units| f64::from(units) / 1e7)
@@ -184,6 +214,8 @@ pub(crate) struct PendingDelivery {
     /// Node number of the gateway that last transmitted the message. Reset to `None` when a
     /// delivery error is reported for the message.
     pub(crate) last_gateway: Option<u32>,
+    /// Whether the sender may see `last_gateway`, which reveals roughly where the radio is.
+    pub(crate) is_gateway_public: bool,
     /// Whether the message waits for a gateway, waits for the radio's acknowledgment, or has
     /// failed.
     pub(crate) phase: DeliveryPhase,
@@ -212,6 +244,7 @@ impl PendingDelivery {
             attempts: 0,
             transmitted_at_ms: None,
             last_gateway: None,
+            is_gateway_public: false,
             phase: DeliveryPhase::Queued,
             assigned_gateways: Vec::new(),
             options,
@@ -279,6 +312,8 @@ pub(crate) enum NodeMessage {
     ExpireUsedKey([u8; 32]),
     /// The radio's weather measurements are too old. A timer sends this message.
     ExpireWeather,
+    /// The radio has long sent no packet for everyone. A timer sends this message.
+    ExpireListing,
 }
 impl Row for NodeMessage {
     const POLICY: RowPolicy = RowPolicy::Message;

@@ -64,6 +64,8 @@ pub(crate) struct AnnouncedKey {
     pub(crate) first_heard_ms: u64,
     /// Time of the latest announcement, in milliseconds since the Unix epoch.
     pub(crate) last_heard_ms: u64,
+    /// Times of the first and the latest announcement to everyone, if there was any.
+    pub(crate) public_heard_ms: Option<(u64, u64)>,
     /// The web users that the holder of this key blocked while the key was not pinned. These blocks
     /// apply only to the users who have accepted this key.
     pub(crate) blocked: Vec<u32>,

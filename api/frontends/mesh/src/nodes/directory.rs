@@ -5,7 +5,7 @@
 //! radios. A page is read from the indexes, and then from the entities of its radios.
 //!
 //! ```text
-//! h.{inverted time}.{radio}        the radio was heard at that time
+//! h.{inverted time}.{radio}        a packet for everyone was heard at that time
 //! n.{name in hexadecimal}.{radio}  the radio has that long name, in lowercase
 //! w.{inverted time}.{radio}        the radio measured the weather at that time
 //! ```
@@ -70,13 +70,13 @@ pub(super) fn name_prefix(name: &str) -> String {
     format!("n.{}", hex::encode(&lowercase.as_bytes()[..lowercase.len().min(MAX_NAME_BYTES)]))
 }
 
-/// Updates the radio's index entries. Call this after a change of the radio's name, sightings or
-/// weather.
+/// Updates the radio's index entries. Call this after a change of the radio's name, public
+/// sightings or weather.
 pub(crate) fn update(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     let node: NodeRow = txn.get("")?.unwrap_or_default();
     let stored = txn.get::<ListingRow>(LISTING_KEY)?;
     let measured_at_ms = txn.get::<WeatherRow>(WeatherRow::KEY)?.map(|row| row.measured_at_ms);
-    let wanted = node.user.filter(NodeUser::is_public).zip(node.heard_by.first());
+    let wanted = node.user.filter(NodeUser::is_public).zip(node.public.sightings.first());
     let wanted = wanted.map(|(NodeUser { long_name, .. }, last)| {
         let listed_ms = stored.as_ref().map(|stored| stored.heard_ms);
         let recent_ms = listed_ms.filter(|at_ms| at_ms.abs_diff(last.at_ms) < REORDER_INTERVAL_MS);
@@ -147,7 +147,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        model::{message::RxMetadata, node::node_entity},
+        model::{audience::Audience, message::RxMetadata, node::node_entity},
         nodes::radio_delivery::record_heard,
         packets::UplinkPayload,
     };
@@ -155,7 +155,7 @@ mod tests {
     fn hear(txn: &mut Transaction<'_>, name: &str) -> Result<(), TxnError> {
         let user = NodeUser { long_name: name.into(), ..NodeUser::default() };
         let rx = RxMetadata { gateway: 9, hops: 0, rssi: 0, snr: 0.0 };
-        record_heard(txn, &UplinkPayload::NodeInfo(user), (rx, false)).map(drop)
+        record_heard(txn, &UplinkPayload::NodeInfo(user), Audience::Everyone, (rx, false)).map(drop)
     }
 
     /// Returns a directory of the radios `Hut 0`, `Hut 1` and so on. Its items are their names.

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     model::{
+        audience::Audience,
         blocklist::{ALL_WEB_USERS, BLOCKED_NODES, BlockChange, MAX_BLOCKED_NODES},
         message::RxMetadata,
         node::{DeliveryRequest, NodeRow, NodeUser},
@@ -31,11 +32,12 @@ const MAX_REMEMBERED_COMMANDS: usize = 32;
 pub(crate) fn record_packet(
     txn: &mut Transaction<'_>,
     (payload, traits): (&UplinkPayload, RadioTraits),
+    audience: Audience,
     sighting: (RxMetadata, bool),
 ) -> Result<Option<RadioIdentity>, TxnError> {
-    let identity = record_heard(txn, payload, sighting)?;
+    let identity = record_heard(txn, payload, audience, sighting)?;
     if let (Some(_), UplinkPayload::NodeInfo(user)) = (identity, payload) {
-        record_announcement(txn, user.key, traits)?;
+        record_announcement(txn, user.key, traits, audience)?;
     }
     Ok(identity)
 }
@@ -48,7 +50,8 @@ pub(crate) fn record_correspondent(
     sighting: (RxMetadata, bool),
 ) -> Result<(), TxnError> {
     if txn.get::<NodeRow>("")?.is_none_or(|node| node.user.is_none()) {
-        record_heard(txn, &UplinkPayload::NodeInfo(NodeUser::default()), sighting)?;
+        let payload = UplinkPayload::NodeInfo(NodeUser::default());
+        record_heard(txn, &payload, Audience::Node(user), sighting)?;
     }
     let mut row = RadioKeysRow::load(txn)?;
     if !row.correspondents.contains(&user) {

@@ -12,7 +12,7 @@ use heliograph_mesh_wire::{
 use heliograph_server::{AuditDetails, Json, Problem};
 
 use super::{
-    key_changes,
+    disclosure, key_changes,
     routes::{announced_keys, read_radio},
 };
 use crate::{
@@ -29,6 +29,8 @@ use crate::{
 /// Compare the key with the radio's owner first, because announcements can be forged. The key need
 /// not be in `announced_keys`. The account's waiting messages for the previous key fail with the
 /// reason `key_changed` and are refunded.
+///
+/// For a radio on a private channel, the radio's correct key makes the account a contact.
 #[utoipa::path(
     put, path = "/api/v1/mesh/nodes/{node_id}/key", tag = "Mesh", operation_id = "accept_radio_key",
     params(NodePath),
@@ -46,7 +48,10 @@ pub(crate) async fn accept_key(
 ) -> Result<Json<RadioDetails>, Problem> {
     let key = parse_node_key("public_key", &request.public_key)?;
     // Accepting a key must not reveal a radio that the account may not look up.
-    read_radio(&cluster, &token.account, number).await?;
+    let is_member = |txn: &mut Transaction<'_>| disclosure::is_known_only_to_members(txn, key);
+    if !cluster.read(&node_entity(number), is_member).await? {
+        read_radio(&cluster, &token.account, number).await?;
+    }
     let accept = |txn: &mut Transaction<'_>| accepted_keys::accept_key(txn, number, key);
     cluster.transact(&account_entity(&token.account), accept).await?;
     Ok(Json(read_radio(&cluster, &token.account, number).await?))

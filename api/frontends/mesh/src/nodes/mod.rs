@@ -2,6 +2,7 @@
 
 pub(crate) mod acknowledged_text;
 pub(crate) mod directory;
+pub(crate) mod disclosure;
 mod gateway_selection;
 pub(crate) mod held_messages;
 pub(crate) mod key_changes;

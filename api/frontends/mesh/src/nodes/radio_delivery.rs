@@ -13,7 +13,7 @@ use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    acknowledged_text, directory,
+    acknowledged_text, directory, disclosure,
     gateway_selection::{assign_next_gateway, send_job},
     held_messages::{self, MAX_RESEND_ATTEMPTS},
     radio_keys, used_keys,
@@ -21,15 +21,17 @@ use super::{
 use crate::{
     model::{
         account::{AccountMessage, DELETED_ACCOUNT, SERVICE_ACCOUNT, account_entity},
+        audience::Audience,
         blocklist::{BLOCKED_NODES, is_blocked},
         gateway::{GatewayMessage, gateway_entity},
         message::RxMetadata,
         node::{
             DeliveryId, DeliveryPhase, DeliveryRequest, GatewaySighting, HoldState, NODE_KIND,
-            NodeMessage, NodeRow, NodeUser, PendingDelivery, ReplyTarget, list_deliveries,
-            store_delivery,
+            NodeMessage, NodeRow, NodeUser, PendingDelivery, PublicFacts, ReplyTarget,
+            list_deliveries, store_delivery,
         },
         node_set::parse_hex_number,
+        radio_keys::RadioKeysRow,
         send_options::SendOptions,
         weather::WeatherRow,
     },
@@ -137,10 +139,12 @@ pub(crate) struct RadioIdentity {
 /// identity. Returns `None` if the node number belongs to an account, because no radio may
 /// impersonate an account.
 ///
-/// An announcement never replaces the radio's first public key; see [`radio_keys`].
+/// An announcement never replaces the radio's first public key; see [`radio_keys`]. Routing uses
+/// every packet, but only a packet for everyone changes what accounts see; see [`disclosure`].
 pub(crate) fn record_heard(
     txn: &mut Transaction<'_>,
     payload: &UplinkPayload,
+    audience: Audience,
     (rx, supports_text): (RxMetadata, bool),
 ) -> Result<Option<RadioIdentity>, TxnError> {
     let existing: Option<NodeRow> = txn.get("")?;
@@ -161,28 +165,22 @@ pub(crate) fn record_heard(
             && now.saturating_sub(sighting.at_ms) < RADIO_TTL.as_millis() as u64
     };
     let is_gateway = node.heard_by.iter().any(is_self_report);
-    let has_other_key =
-        |existing: &NodeUser, user: &NodeUser| radio_keys::is_other_key(existing.key, user.key);
-    // If this radio is a gateway, other gateways may report it without its name. Such a report must
-    // not erase the stored name.
-    let would_lose_name =
-        |existing: &NodeUser, user: &NodeUser| existing.is_public() && !user.is_public();
-    if let UplinkPayload::Position(position) = payload {
-        node.position = Some(*position);
+    if let UplinkPayload::NodeInfo(user) = payload {
+        apply_node_info(&mut node, user, audience, is_gateway);
     }
-    if let UplinkPayload::NodeInfo(user) = payload
-        && !node.user.as_ref().is_some_and(|existing| {
-            has_other_key(existing, user) || is_gateway && would_lose_name(existing, user)
-        })
-    {
-        node.user = Some(user.clone());
+    let sighting = GatewaySighting { rx, at_ms: txn.wall_clock()?, supports_text };
+    if audience == Audience::Everyone {
+        disclosure::add_public_sighting(txn, &mut node, sighting);
+        if let UplinkPayload::Position(position) = payload {
+            node.public.position = Some(*position);
+        }
     }
     let is_same_gateway = |sighting: &GatewaySighting| {
         (sighting.rx.gateway, sighting.supports_text) == (rx.gateway, supports_text)
     };
     let is_new = !node.heard_by.iter().any(is_same_gateway);
     node.heard_by.retain(|existing| existing.rx.gateway != rx.gateway);
-    node.heard_by.insert(0, GatewaySighting { rx, at_ms: txn.wall_clock()?, supports_text });
+    node.heard_by.insert(0, sighting);
     if node.heard_by.len() > MAX_GATEWAYS_PER_RADIO {
         // Too many gateways are stored for this radio, so remove the gateway with the oldest
         // reception time. If the radio is itself a gateway, keep its own entry, because that entry
@@ -211,6 +209,23 @@ pub(crate) fn record_heard(
         }
     }
     Ok(Some(RadioIdentity { key: node.user.and_then(|user| user.key) }))
+}
+
+/// Stores the key and the public names of a node info, unless the radio has another pinned key.
+fn apply_node_info(node: &mut NodeRow, user: &NodeUser, audience: Audience, is_gateway: bool) {
+    if node.user.as_ref().is_some_and(|stored| radio_keys::is_other_key(stored.key, user.key)) {
+        return;
+    }
+    if node.is_public() && !user.is_public() {
+        // Only a public broadcast withdraws the radio's consent. If this radio is a gateway, other
+        // gateways may report it without its name, which must not end the listing either.
+        if is_gateway || !audience.is_public_broadcast() {
+            return;
+        }
+        node.public = PublicFacts::default();
+    }
+    node.is_introduced_by_text |= audience == Audience::PlaintextGateway;
+    node.user = Some(user.clone());
 }
 
 /// Interval at which a silent radio with pending messages is checked again. It is short compared
@@ -297,6 +312,7 @@ pub(crate) fn on_routing_status(
     if error == 0 {
         // Store which gateway received the radio's acknowledgment, so that the account can show it.
         delivery.last_gateway = Some(via_gateway);
+        delivery.is_gateway_public = disclosure::is_public_gateway(txn, via_gateway)?;
         if delivery.transmitted_at_ms.is_none() && delivery.phase != DeliveryPhase::Abandoned {
             // The radio's acknowledgment arrived before the gateway confirmed the transmission.
             // Report the `Transmitted` state first, so that the message does not skip that state.
@@ -411,17 +427,22 @@ fn on_delivery_request(
     let is_duplicate = pending.iter().any(|delivery| delivery.request.delivery_id() == delivery_id);
     pending.retain(|delivery| delivery.phase != DeliveryPhase::Abandoned);
     let is_service_reply = request.account == SERVICE_ACCOUNT;
+    let keys = RadioKeysRow::load(txn)?;
+    let takes_plaintext = node.heard_by.iter().any(|sighting| sighting.supports_text)
+        && (is_service_reply
+            || disclosure::takes_plaintext(&node, &keys, Some(request.sender.number)));
     let reason = match () {
-        () if node.user.is_none() => Some(FailureReason::UnknownNode),
+        // This check comes first, because every other result reveals that the radio was heard.
+        () if !disclosure::is_known_to_sender(&node, &keys, &request, options.radio_key) => {
+            Some(FailureReason::UnknownNode)
+        }
         () if is_sender_blocked(txn, &request)? => Some(FailureReason::Blocked),
         () if node.recent_sends_ms.len() >= MAX_SENDS_PER_WINDOW && !is_service_reply => {
             Some(FailureReason::NodeBusy)
         }
         () if is_queue_full(&pending, &request) => Some(FailureReason::NodeFull),
         () if is_duplicate => Some(FailureReason::PacketUsed),
-        () if !request.is_encrypted()
-            && !node.heard_by.iter().any(|sighting| sighting.supports_text) =>
-        {
+        () if !request.is_encrypted() && !takes_plaintext => {
             Some(FailureReason::EncryptionRequired)
         }
         () => radio_keys::check_admission(txn, &request, options.radio_key)?,
@@ -483,6 +504,7 @@ fn on_transmitted(
     delivery.assigned_gateways.clear();
     (delivery.phase, delivery.attempts, delivery.last_gateway) =
         (DeliveryPhase::AwaitingAck, delivery.attempts + 1, Some(gateway));
+    delivery.is_gateway_public = disclosure::is_public_gateway(txn, gateway)?;
     if delivery.transmitted_at_ms.replace(txn.now()?).is_none() {
         notify_state(txn, &delivery, MessageState::Transmitted, None);
     }
@@ -623,9 +645,10 @@ fn notify_state(
     reason: Option<FailureReason>,
 ) {
     let DeliveryRequest { account: name, message_id, .. } = &delivery.request;
+    let gateway = delivery.last_gateway.filter(|_| delivery.is_gateway_public);
     txn.send_to_entity(
         &account_entity(name),
-        &AccountMessage::StateChanged(message_id.clone(), state, reason, delivery.last_gateway),
+        &AccountMessage::StateChanged(message_id.clone(), state, reason, gateway),
     );
 }
 
@@ -667,6 +690,7 @@ impl EntityHandler for NodeHandler {
             }
             NodeMessage::ExpireUsedKey(key) => used_keys::expire(txn, key)?,
             NodeMessage::ExpireRadio => expire_radio(txn)?,
+            NodeMessage::ExpireListing => disclosure::expire_listing(txn)?,
             NodeMessage::ExpireWeather => {
                 txn.delete(WeatherRow::KEY);
                 directory::update(txn)?;
@@ -714,14 +738,22 @@ mod tests {
         let rx = RxMetadata { gateway: 9, hops: 0, rssi: 0, snr: 0.0 };
         // A radio packet whose sender is a web user's node number is rejected, so a radio cannot
         // impersonate a web user.
-        let identity =
-            web.transact(|txn| record_heard(txn, &UplinkPayload::Other, (rx, false))).unwrap().0;
+        let identity = web
+            .transact(|txn| {
+                record_heard(txn, &UplinkPayload::Other, Audience::Everyone, (rx, false))
+            })
+            .unwrap()
+            .0;
         assert_eq!(identity, None);
         let mut radio = TestEntity::new(node_entity(8));
         let user = NodeUser { long_name: "B".into(), short_name: "B".into(), key: None };
         let payload = UplinkPayload::NodeInfo(user);
         assert!(
-            radio.transact(|txn| record_heard(txn, &payload, (rx, false))).unwrap().0.is_some()
+            radio
+                .transact(|txn| record_heard(txn, &payload, Audience::Everyone, (rx, false)))
+                .unwrap()
+                .0
+                .is_some()
         );
         assert_eq!(
             radio.transact(|txn| claim_number(txn, "alice")).unwrap_err(),
@@ -736,8 +768,9 @@ mod tests {
         let rx = RxMetadata { gateway: 9, hops: 0, rssi: 0, snr: 0.0 };
         for key in [[1; 32], [2; 32]] {
             let payload = UplinkPayload::NodeInfo(user(key));
-            let (identity, _) =
-                radio.transact(|txn| record_heard(txn, &payload, (rx, false))).unwrap();
+            let (identity, _) = radio
+                .transact(|txn| record_heard(txn, &payload, Audience::Everyone, (rx, false)))
+                .unwrap();
             assert_eq!(identity, Some(RadioIdentity { key: Some([1; 32]) }));
         }
     }
@@ -754,7 +787,9 @@ mod tests {
                 let payload =
                     UplinkPayload::NodeInfo(NodeUser { long_name, short_name, key: Some([1; 32]) });
                 let rx = RxMetadata { gateway: *gateway, hops: 0, rssi: 0, snr: 0.0 };
-                radio.transact(|txn| record_heard(txn, &payload, (rx, false))).unwrap();
+                radio
+                    .transact(|txn| record_heard(txn, &payload, Audience::Everyone, (rx, false)))
+                    .unwrap();
             }
             radio.get::<NodeRow>("").unwrap().unwrap().user.unwrap().long_name
         };
@@ -778,7 +813,11 @@ mod tests {
             key: None,
         });
         let rx = RxMetadata { gateway: 9, hops: 0, rssi: 0, snr: 0.0 };
-        world.transact(&node_entity(8), |txn| record_heard(txn, &payload, (rx, true))).unwrap();
+        world
+            .transact(&node_entity(8), |txn| {
+                record_heard(txn, &payload, Audience::Everyone, (rx, true))
+            })
+            .unwrap();
         let requests = [ValidatedSend {
             id: "m".into(),
             to: 8,

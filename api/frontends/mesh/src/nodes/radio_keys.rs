@@ -16,6 +16,7 @@ use heliograph_mesh_wire::api::FailureReason;
 use super::used_keys;
 use crate::model::{
     account::SERVICE_ACCOUNT,
+    audience::Audience,
     blocklist::ALL_WEB_USERS,
     node::{DeliveryPhase, DeliveryRequest, NodeRow, PendingDelivery, list_deliveries},
     radio_keys::{AnnouncedKey, RadioKeysRow, RadioTraits},
@@ -59,13 +60,17 @@ pub(super) fn record_announcement(
     txn: &mut Transaction<'_>,
     key: Option<[u8; 32]>,
     traits: RadioTraits,
+    audience: Audience,
 ) -> Result<(), TxnError> {
     let (pinned, now) = (pinned_key(txn)?, txn.wall_clock()?);
     let mut row = RadioKeysRow::load(txn)?;
+    let is_public = audience == Audience::Everyone;
+    // Every account sees the restrictions of a listed radio.
+    let may_change_traits = is_public || !txn.get::<NodeRow>("")?.is_some_and(|it| it.is_public());
     // The firmware omits its key in licensed mode.
-    if key == pinned || key.is_none() && traits.is_licensed {
+    if may_change_traits && (key == pinned || key.is_none() && traits.is_licensed) {
         row.traits = traits;
-    } else if key.is_some() {
+    } else if may_change_traits && key.is_some() {
         // The announcement may be forged, so it can lift a restriction but cannot add one.
         row.traits.is_unmessagable &= traits.is_unmessagable;
         row.traits.is_licensed &= traits.is_licensed;
@@ -89,7 +94,11 @@ pub(super) fn record_announcement(
             let victim = (0..row.keys.len()).rev().min_by_key(|index| value(&row.keys[*index]));
             row.keys.remove(victim.unwrap_or_default());
         }
-        row.keys.insert(0, AnnouncedKey { last_heard_ms: now, ..entry });
+        let public_heard_ms = match entry.public_heard_ms {
+            times if is_public => Some((times.map_or(now, |(first_ms, _)| first_ms), now)),
+            times => times,
+        };
+        row.keys.insert(0, AnnouncedKey { last_heard_ms: now, public_heard_ms, ..entry });
     }
     txn.put(RadioKeysRow::KEY, &row);
     Ok(())

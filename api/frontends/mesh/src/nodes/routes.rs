@@ -13,7 +13,10 @@ use heliograph_server::{Json, Problem, Query};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::directory::{self, Directory};
+use super::{
+    directory::{self, Directory},
+    disclosure,
+};
 use crate::{
     auth::VerifiedToken,
     cluster::ClusterClient,
@@ -21,28 +24,40 @@ use crate::{
     messages::accepted_keys,
     model::{
         account::{AccountRow, account_entity},
+        audience::Audience,
         node::{GeoPosition, NodeRow, node_entity},
         node_set::parse_hex_number,
-        radio_keys::{AcceptedKeysRow, RadioKeysRow, RadioTraits},
+        radio_keys::{AcceptedKeysRow, RadioKeysRow},
     },
     request::{NodePath, PageParams},
 };
 
-/// Converts a radio's stored data to its form in the API. Returns `None` for an unknown radio.
-fn to_radio(number: u32, node: &NodeRow, traits: RadioTraits) -> Option<Radio> {
-    let (user, last) = (node.user.as_ref()?, node.heard_by.first()?);
+/// Converts a radio's stored data to its form in the API, as the web user with the node number
+/// `viewer` may see it. Returns `None` for an unknown radio.
+fn to_radio(
+    number: u32,
+    node: &NodeRow,
+    keys: &RadioKeysRow,
+    viewer: Option<u32>,
+) -> Option<Radio> {
+    let key = node.user.as_ref()?.key;
+    let public = node.listing().cloned().unwrap_or_default();
+    let last = public.sightings.first();
+    let (long_name, short_name) =
+        disclosure::names_for(node, viewer.map_or(Audience::Everyone, Audience::Node));
+    let traits = viewer.map_or(keys.traits, |viewer| keys.traits_for(viewer));
     Some(Radio {
         node_id: NodeNum(number),
-        long_name: user.long_name.clone(),
-        short_name: user.short_name.clone(),
-        public_key: user.key.map(|key| STANDARD.encode(key)),
-        last_heard: last.at_ms / 1000,
-        hops: last.rx.hops,
-        gateways: node.heard_by.len(),
-        supports_text: node.heard_by.iter().any(|sighting| sighting.supports_text),
+        long_name,
+        short_name,
+        public_key: key.map(|key| STANDARD.encode(key)),
+        last_heard: last.map_or(0, |last| last.at_ms / 1000),
+        hops: last.map_or(0, |last| last.rx.hops),
+        gateways: public.sightings.len(),
+        supports_text: disclosure::takes_plaintext(node, keys, viewer),
         is_unmessagable: traits.is_unmessagable,
         is_licensed: traits.is_licensed,
-        position: node.position.filter(|_| user.is_public()).map(GeoPosition::to_degrees),
+        position: public.position.map(GeoPosition::to_degrees),
     })
 }
 
@@ -50,7 +65,7 @@ fn to_radio(number: u32, node: &NodeRow, traits: RadioTraits) -> Option<Radio> {
 fn read_public_radio(txn: &mut Transaction<'_>) -> Result<Option<Radio>, TxnError> {
     let number = parse_hex_number(txn.entity().key.as_str().as_bytes());
     let (node, keys) = (txn.get::<NodeRow>("")?.unwrap_or_default(), RadioKeysRow::load(txn)?);
-    Ok(number.filter(|_| node.is_public()).and_then(|number| to_radio(number, &node, keys.traits)))
+    Ok(number.filter(|_| node.is_public()).and_then(|number| to_radio(number, &node, &keys, None)))
 }
 
 /// Lists the public radios.
@@ -74,7 +89,7 @@ pub(crate) struct SearchParams {
     name: Option<String>,
 }
 
-/// Lists the radios that are in range of a gateway and have agreed to be listed publicly.
+/// Lists the radios that have broadcast their name on a public channel with "OK to MQTT".
 ///
 /// While the response has the field `next`, repeat the request with that value as `cursor`.
 #[utoipa::path(
@@ -106,7 +121,8 @@ pub(crate) async fn list_nodes(
 
 /// Returns a radio with its announced keys.
 ///
-/// The radio must be listed publicly, or must have exchanged messages with the account.
+/// The radio must be listed publicly, or must be a contact of the account. The response is based
+/// on the radio's public broadcasts and on its packets for this account.
 #[utoipa::path(
     get, path = "/api/v1/mesh/nodes/{node_id}", tag = "Mesh", operation_id = "get_radio",
     params(NodePath),
@@ -137,13 +153,21 @@ pub(super) async fn read_radio(
     let read = |txn: &mut Transaction<'_>| {
         let own_node = txn.get::<AccountRow>("")?.and_then(|account| account.node);
         let is_visible = is_public || accepted_keys::is_contact(txn, number)?;
-        Ok::<_, TxnError>((is_visible, own_node, AcceptedKeysRow::load(txn)?))
+        let reception = accepted_keys::last_reception(txn, number)?;
+        Ok::<_, TxnError>((is_visible, own_node, reception, AcceptedKeysRow::load(txn)?))
     };
-    let (true, own_node, accepted) = cluster.read(&account_entity(account), read).await? else {
+    let (true, own_node, reception, accepted) =
+        cluster.read(&account_entity(account), read).await?
+    else {
         return Err(codes::NODE_UNKNOWN.into());
     };
-    let traits = own_node.map_or(keys.traits, |own_node| keys.traits_for(own_node.number));
-    let radio = to_radio(number, &node, traits).ok_or(codes::NODE_UNKNOWN)?;
+    let viewer = own_node.map(|own_node| own_node.number);
+    let mut radio = to_radio(number, &node, &keys, viewer).ok_or(codes::NODE_UNKNOWN)?;
+    if let Some((at_ms, rx)) = reception.filter(|(at_ms, _)| at_ms / 1000 >= radio.last_heard) {
+        (radio.last_heard, radio.hops) = (at_ms / 1000, rx.hops);
+        radio.gateways = radio.gateways.max(1);
+    }
+    let keys = disclosure::visible_keys(&node, &keys);
     let key = accepted.get(number).or(node.user.and_then(|user| user.key));
     let new_key =
         keys.newer_than(key).filter(|entry| entry.last_heard_ms > accepted.chosen_at_ms(number));

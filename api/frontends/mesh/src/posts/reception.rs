@@ -6,20 +6,22 @@ use super::timeline;
 use crate::{
     cluster::{ClusterClient, ClusterError},
     model::{
+        audience::Audience,
         channel::channel_entity,
         node::{NodeRow, node_entity},
     },
+    nodes::disclosure,
     packets::RadioPost,
 };
 
-/// Stores a radio's post together with the radio's current name.
+/// Stores a radio's post together with the name that the channel's readers may see.
 pub(crate) async fn store_post(
     cluster: &ClusterClient,
     RadioPost { channel, id, text, reply }: &RadioPost,
 ) -> Result<(), ClusterError> {
     let read = |txn: &mut Transaction<'_>| txn.get::<NodeRow>("");
-    let user = cluster.read(&node_entity(id.0), read).await?.and_then(|node| node.user);
-    let name = user.map(|user| user.long_name).unwrap_or_default();
+    let node = cluster.read(&node_entity(id.0), read).await?.unwrap_or_default();
+    let (name, _) = disclosure::names_for(&node, Audience::Channel(*channel));
     let store = |txn: &mut Transaction<'_>| timeline::receive(txn, *id, &name, text, *reply);
     // With `ensure`, the copies from further gateways cost only a read.
     cluster.entities.ensure(&channel_entity(*channel), cluster.deadline(), store).await

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod airtime;
+mod audience;
 mod authentication;
 mod billing;
 mod bridge;

@@ -60,6 +60,13 @@ impl Channel {
         &self.name
     }
 
+    /// Returns `true` if anyone can read the channel, because its key is missing, all zeros or one
+    /// of the default keys. The name does not matter, and neither does the notation of the key.
+    pub fn is_public(&self) -> bool {
+        let is_default = self.key.len() == DEFAULT_KEY.len() && self.key[..15] == DEFAULT_KEY[..15];
+        is_default || self.key.iter().all(|byte| *byte == 0)
+    }
+
     /// Returns the 1-byte channel hash that packets carry. Different channels can have the same
     /// hash.
     pub fn hash(&self) -> u8 {
@@ -127,6 +134,16 @@ mod tests {
         assert_eq!(expand_key(&[7; 17]), [&[7; 17][..], &[0; 15]].concat());
         assert_eq!(Channel::new("", &[7; 33]).unwrap_err(), KeyTooLong);
         assert_eq!(Channel::new("LongFast", &[1]).unwrap().hash(), 8);
+    }
+
+    #[test]
+    fn only_well_known_keys_make_a_channel_public() {
+        for key in [&[][..], &[0], &[1], &[255], &DEFAULT_KEY, &expand_key(&[9]), &[0; 32]] {
+            assert!(Channel::new("Secret", key).unwrap().is_public(), "{key:?}");
+        }
+        for key in [&[1, 2][..], &[7; 16], &[DEFAULT_KEY, [7; 16]].concat()] {
+            assert!(!Channel::new("LongFast", key).unwrap().is_public(), "{key:?}");
+        }
     }
 
     #[test]

@@ -7,6 +7,7 @@ use crate::{
     messages::deletion,
     model::{
         account::account_entity,
+        audience::Audience,
         blocklist::{ALL_WEB_USERS, BLOCKED_NODES, BlockChange},
         gateway::{GatewayMessage, TransmitJob, gateway_entity},
         grant::BILLING_MONTH,
@@ -49,7 +50,12 @@ impl Fixture {
         let rx = RxMetadata { gateway, hops: 1, rssi: -90, snr: 8.5 };
         let payload = UplinkPayload::NodeInfo(user);
         let record = |txn: &mut Transaction<'_>| {
-            nodes::radio_delivery::record_heard(txn, &payload, (rx, supports_text))
+            nodes::radio_delivery::record_heard(
+                txn,
+                &payload,
+                Audience::Everyone,
+                (rx, supports_text),
+            )
         };
         assert!(self.0.transact(&node_entity(RADIO), record).unwrap().is_some());
     }
@@ -137,6 +143,7 @@ fn message_moves_from_pending_to_delivered() {
     assert_eq!(mesh.message("m").radio_key, Some([2; 32]));
     assert_eq!(mesh.transmit(9), Some(5));
     assert_eq!((mesh.state("m"), mesh.message("m").gateway), (MessageState::Transmitted, Some(9)));
+    mesh.hear_radio(4);
     mesh.report_status(5, 0);
     let row = mesh.message("m");
     assert_eq!(row.gateway, Some(4), "should record the gateway that received the acknowledgment");

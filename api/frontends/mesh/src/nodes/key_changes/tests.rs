@@ -74,7 +74,9 @@ impl Mesh {
     fn announce_with(&mut self, key: Option<[u8; 32]>, traits: RadioTraits) {
         let user = NodeUser { long_name: "Hut".into(), short_name: "H".into(), key };
         let payload = UplinkPayload::NodeInfo(user);
-        self.on_radio(|txn| record_packet(txn, (&payload, traits), (RX, false)));
+        self.on_radio(|txn| {
+            record_packet(txn, (&payload, traits), Audience::Everyone, (RX, false))
+        });
     }
 
     fn accept(&mut self, user: User, key: [u8; 32]) {

@@ -157,11 +157,12 @@ pub struct Radio {
     /// The X25519 public key that this account uses for the radio, in Base64.
     #[schema(required)]
     pub public_key: Option<String>,
-    /// When a gateway last received a packet from the radio, in Unix seconds.
+    /// When a gateway last received a public broadcast of the radio, or its message to this
+    /// account, in Unix seconds. The value is 0 if there is no such packet.
     pub last_heard: u64,
     /// Number of radios that forward packets between this radio and a gateway.
     pub hops: u8,
-    /// Number of gateways in range of the radio.
+    /// Number of gateways that this account knows to be in range of the radio.
     pub gateways: usize,
     /// Whether a nearby gateway can send unencrypted text to this radio. The gateway can read such
     /// a text, and the radio sees the gateway as the sender.
@@ -176,7 +177,8 @@ pub struct Radio {
     #[serde(default)]
     #[schema(required)]
     pub is_licensed: bool,
-    /// Latitude and longitude in degrees, if the radio shares its position.
+    /// Latitude and longitude in degrees, if the radio broadcasts its position on a public channel.
+    /// The position has the precision that the radio states.
     #[schema(required, min_items = 2, max_items = 2, example = json!([46.56, 7.97]))]
     pub position: Option<[f64; 2]>,
 }

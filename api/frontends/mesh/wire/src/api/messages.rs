@@ -164,7 +164,8 @@ pub struct MessageStatus {
     #[schema(nullable = false, example = 8.5)]
     pub snr: Option<f64>,
     /// The gateway that received the message or its acknowledgment. Before that, the gateway that
-    /// first transmitted the message.
+    /// first transmitted the message. A message to a radio names only a gateway that has received a
+    /// public broadcast of that radio.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub gateway_node_id: Option<NodeNum>,
@@ -348,7 +349,7 @@ impl MessageState {
 #[serde(rename_all = "snake_case")]
 #[schema(as = RadioFailureReason)]
 pub enum FailureReason {
-    /// No gateway has ever received a packet from the target radio.
+    /// The target radio is neither listed nor a contact of the account.
     UnknownNode,
     /// The target radio has already received the maximum number of messages from web users in the
     /// last hour.

@@ -17,7 +17,12 @@ impl Fixture {
     fn hear_packet(&mut self, gateway: u32, hops: u8) {
         let rx = RxMetadata { gateway, hops, rssi: -90, snr: 8.5 };
         let record = |txn: &mut Transaction<'_>| {
-            nodes::radio_delivery::record_heard(txn, &UplinkPayload::Other, (rx, true))
+            nodes::radio_delivery::record_heard(
+                txn,
+                &UplinkPayload::Other,
+                Audience::Everyone,
+                (rx, true),
+            )
         };
         self.0.transact(&node_entity(RADIO), record).unwrap();
         self.0.advance(5 * SECOND);
