@@ -189,6 +189,7 @@ impl RadioSession {
                     self.mqtt = module.mqtt.or(self.mqtt.take())
                 }
                 Some(FromRadioPayload::Channel(channel)) if channel.role != 0 => {
+                    self.known_nodes.on_channel(&channel);
                     let settings = channel.settings.unwrap_or_default();
                     self.has_uplink |= settings.uplink_enabled;
                     self.has_downlink |= settings.downlink_enabled;
@@ -326,7 +327,8 @@ mod tests {
             root: "r".into(),
         };
         change(&mut mqtt);
-        let settings = Some(ChannelSettings { uplink_enabled: true, downlink_enabled: true });
+        let settings =
+            Some(ChannelSettings { key: Vec::new(), uplink_enabled: true, downlink_enabled: true });
         vec![
             FromRadioPayload::Channel(ChannelSlot { index: 0, settings, role: 1 }),
             FromRadioPayload::ModuleConfig(ModuleConfig { mqtt: Some(mqtt) }),

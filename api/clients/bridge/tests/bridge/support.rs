@@ -262,7 +262,8 @@ impl FakeRadio {
         let ToRadioPayload::WantConfig(request) = conn.recv().await else {
             panic!("expected a configuration request")
         };
-        let settings = Some(ChannelSettings { uplink_enabled: true, downlink_enabled: true });
+        let settings =
+            Some(ChannelSettings { key: Vec::new(), uplink_enabled: true, downlink_enabled: true });
         let root_topic = "msh/EU_868".into();
         let mqtt = MqttModuleConfig {
             enabled: true,

@@ -166,7 +166,8 @@ impl Link for ClientApi {
     fn send_config(&mut self, config_id: u32, nodes: Vec<KnownNode>) {
         self.output.extend(DEBUG_LOG_LINE);
         self.send(FromRadioPayload::MyInfo(MyNodeInfo { number: self.number.0 }));
-        let settings = Some(ChannelSettings { uplink_enabled: true, downlink_enabled: true });
+        let settings =
+            Some(ChannelSettings { key: Vec::new(), uplink_enabled: true, downlink_enabled: true });
         self.send(FromRadioPayload::Channel(ChannelSlot {
             index: 0,
             settings,

@@ -378,7 +378,8 @@ impl SimNode {
             return Vec::new();
         }
         let payload = Some(Payload::Decoded(data.clone()));
-        self.to_app.push(Packet { payload, ..packet.clone() });
+        // An application gets the index of the channel instead of its hash.
+        self.to_app.push(Packet { payload, channel: 0, ..packet.clone() });
         let mut responses = Vec::new();
         if let Some((id, error)) = data.as_routing() {
             self.on_routing_result(id, error);

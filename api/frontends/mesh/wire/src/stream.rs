@@ -123,6 +123,9 @@ pub struct KnownNode {
     /// Time of the node's last packet in Unix seconds, or 0 if the radio's clock was not set.
     #[prost(fixed32, tag = "5")]
     pub last_heard: u32,
+    /// Index of the channel slot on which the radio received the node's names.
+    #[prost(uint32, tag = "7")]
+    pub channel: u32,
     /// Whether the node's last packet had passed through MQTT.
     #[prost(bool, tag = "8")]
     pub via_mqtt: bool,
@@ -172,13 +175,13 @@ pub struct MqttModuleConfig {
     pub proxy_enabled: bool,
 }
 
-/// One of a radio's channel slots. The channel key is not decoded.
+/// One of a radio's channel slots.
 #[derive(Clone, PartialEq, Message)]
 pub struct ChannelSlot {
     /// Index of the channel slot.
     #[prost(int32, tag = "1")]
     pub index: i32,
-    /// The channel's MQTT settings.
+    /// The channel's key and MQTT settings.
     #[prost(message, optional, tag = "2")]
     pub settings: Option<ChannelSettings>,
     /// The channel's role: 0 for disabled, 1 for primary, 2 for secondary.
@@ -186,15 +189,29 @@ pub struct ChannelSlot {
     pub role: i32,
 }
 
-/// The MQTT settings of a [`ChannelSlot`].
-#[derive(Clone, Copy, PartialEq, Message)]
+/// The key and the MQTT settings of a [`ChannelSlot`].
+#[derive(Clone, PartialEq, Message)]
+#[prost(skip_debug)]
 pub struct ChannelSettings {
+    /// The channel key. A secondary channel without a key uses the key of the primary channel.
+    #[prost(bytes = "vec", tag = "2")]
+    pub key: Vec<u8>,
     /// Whether packets on this channel are published to the MQTT server.
     #[prost(bool, tag = "5")]
     pub uplink_enabled: bool,
     /// Whether packets from the MQTT server are transmitted on this channel.
     #[prost(bool, tag = "6")]
     pub downlink_enabled: bool,
+}
+
+/// Omits the key to keep it out of logs.
+impl std::fmt::Debug for ChannelSettings {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ChannelSettings")
+            .field("uplink_enabled", &self.uplink_enabled)
+            .field("downlink_enabled", &self.downlink_enabled)
+            .finish_non_exhaustive()
+    }
 }
 
 /// The status of a radio's transmit queue.
@@ -343,7 +360,8 @@ mod tests {
             hex(FromRadioPayload::ModuleConfig(module)),
             "94c3000f08014a0b0a09080128014201724801"
         );
-        let settings = Some(ChannelSettings { uplink_enabled: true, downlink_enabled: true });
+        let settings =
+            Some(ChannelSettings { key: Vec::new(), uplink_enabled: true, downlink_enabled: true });
         let slot = ChannelSlot { index: 1, settings, role: 2 };
         assert_eq!(
             hex(FromRadioPayload::Channel(slot)),
