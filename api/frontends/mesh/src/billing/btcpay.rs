@@ -66,6 +66,8 @@ pub(super) struct Invoice {
     pub(super) status: InvoiceStatus,
     #[serde(default)]
     additional_status: String,
+    #[serde(default)]
+    archived: bool,
     amount: Value,
     pub(super) currency: String,
     #[serde(default)]
@@ -97,6 +99,15 @@ impl Invoice {
     /// Returns `true` if the invoice was paid partially, late or in excess.
     pub(super) fn has_irregular_payment(&self) -> bool {
         matches!(self.additional_status.as_str(), "PaidPartial" | "PaidLate" | "PaidOver")
+    }
+
+    /// Returns `true` if BTCPay has stopped waiting for the confirmation of a full payment, and the
+    /// operator has not dismissed the invoice. BTCPay never settles such an invoice by itself. It
+    /// also does not let the operator mark it as invalid again, so archiving dismisses it.
+    pub(super) fn is_unconfirmed(&self) -> bool {
+        self.status == InvoiceStatus::Invalid
+            && self.additional_status != "Marked"
+            && !self.archived
     }
 
     /// Returns `true` if more than the invoiced amount was paid.
@@ -183,7 +194,8 @@ impl BtcPayClient {
 
     /// Lists an order's invoices. There can be several if a creation response was lost.
     pub(super) async fn list_invoices(&self, order_id: &str) -> Result<Vec<Invoice>, BtcPayError> {
-        self.request(Method::GET, &format!("?orderId={order_id}"), None).await
+        // An archived invoice can still be paid or reversed.
+        self.request(Method::GET, &format!("?orderId={order_id}&includeArchived=true"), None).await
     }
 
     /// Lists up to `take` invoices of the store, newest first, after the first `skip`. Also returns

@@ -30,17 +30,20 @@ pub(super) const MAX_LISTED_ORDERS: usize = 10_000;
 /// Returns the order status that an invoice implies. A settled invoice counts as paid only if its
 /// order id, amount and currency match.
 pub(super) fn classify_invoice(order: &OrderRow, id: &str, invoice: &Invoice) -> OrderStatus {
+    // BTCPay rounds the amount to the currency's decimal places and changes the currency's case.
+    // Only the invoice that the relay created may be rounded, so that a buyer cannot round down.
+    let is_own = order.invoice.as_ref().is_some_and(|(own_id, _)| *own_id == invoice.id);
+    let is_price = |amount| amount == order.amount || is_own && order.amount.rounds_to(amount);
     let matches_order = invoice.order_id() == Some(id)
-        && invoice.amount() == Some(order.amount)
-        && invoice.currency == order.currency;
+        && invoice.amount().is_some_and(is_price)
+        && invoice.currency.trim().eq_ignore_ascii_case(order.currency.trim());
     match invoice.status {
         InvoiceStatus::Settled if matches_order => OrderStatus::Paid,
         InvoiceStatus::Settled => OrderStatus::NeedsReview,
-        // The invoice was not settled, but money arrived. The payment was late or had the wrong
-        // amount, so an operator must review it.
-        InvoiceStatus::Expired | InvoiceStatus::Invalid if invoice.has_irregular_payment() => {
-            OrderStatus::NeedsReview
-        }
+        // The invoice was not settled, but money arrived. The payment was late, had the wrong
+        // amount or confirmed too slowly, so an operator must review it.
+        InvoiceStatus::Expired if invoice.has_irregular_payment() => OrderStatus::NeedsReview,
+        InvoiceStatus::Invalid if invoice.is_unconfirmed() => OrderStatus::NeedsReview,
         InvoiceStatus::Expired | InvoiceStatus::Invalid => OrderStatus::Closed,
         InvoiceStatus::New => OrderStatus::Open,
     }

@@ -21,6 +21,12 @@ impl Amount {
     pub(crate) fn checked_mul(self, count: u32) -> Option<Self> {
         self.0.checked_mul(count.into()).map(Self)
     }
+
+    /// Returns `true` if rounding this amount to some number of decimal places gives `rounded`.
+    pub(crate) fn rounds_to(self, rounded: Self) -> bool {
+        let mut steps = std::iter::successors(Some(1), |step| Some(step * 10)).take(DECIMALS + 1);
+        steps.any(|step: u64| self.0.saturating_add(step / 2) / step * step == rounded.0)
+    }
 }
 
 impl FromStr for Amount {

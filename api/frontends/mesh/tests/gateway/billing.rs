@@ -109,12 +109,15 @@ fn handle_request(
             store.invoices.iter().rev().skip(skip).take(take).cloned().collect()
         }
         Some(query) => {
-            let id = query.strip_prefix("orderId=").unwrap();
+            let id = query.split('&').find_map(|it| it.strip_prefix("orderId=")).unwrap();
             if store.garbled_order.as_deref() == Some(id) {
                 return Ok(Response::new(Full::from("<html>")));
             }
             let matches_order = |invoice: &&Value| invoice["metadata"]["orderId"] == id;
-            store.invoices.iter().filter(matches_order).cloned().collect()
+            let is_listed = |invoice: &&Value| {
+                invoice["archived"] != true || query.contains("includeArchived=true")
+            };
+            store.invoices.iter().filter(matches_order).filter(is_listed).cloned().collect()
         }
         None => {
             let mut invoice: Value = serde_json::from_slice(request.body()).unwrap();
@@ -306,6 +309,76 @@ async fn mismatched_payment_grants_no_plan() {
     assert_eq!(current_plan(&user).await, ("wanderer".into(), 1));
 }
 
+/// Changes the invoice at `index`, sends its webhook, and returns the new state of `order`.
+async fn state_after(
+    (server, node, user): &(FakeBtcPay, MeshTestNode, TestUser),
+    (index, order): (usize, &Value),
+    changes: Value,
+) -> Value {
+    server.update_invoice(index, &changes);
+    assert_eq!(server.send_webhook(node, index, "any", SECRET).await, 200);
+    let path = format!("billing/invoices/{}", order["order_id"].as_str().unwrap());
+    user.request("GET", &path, Value::Null).await.1["state"].take()
+}
+
+/// <https://github.com/btcpayserver/btcpayserver/issues/2146>
+#[tokio::test]
+async fn currency_in_another_case_still_grants_plan() {
+    let shop = setup().await;
+    let (_, order) = buy(&shop.2, 1).await;
+    let changes = json!({ "status": "Settled", "currency": "usd" });
+    assert_eq!(state_after(&shop, (0, &order), changes).await, "paid");
+}
+
+/// BTCPay rounds a price to the decimal places of its currency:
+/// <https://github.com/btcpayserver/btcpayserver/pull/2724>.
+#[tokio::test]
+async fn rounded_amount_grants_plan_only_on_the_orders_own_invoice() {
+    let shop = setup().await;
+    let (_, order) = buy(&shop.2, 11).await;
+    assert_eq!(order["amount"], "54.89");
+    for (id, amount, state) in [
+        ("created by the buyer", "55", "odd"),
+        ("invoice-0", "54", "odd"),
+        ("invoice-0", "54.9", "paid"),
+        ("invoice-0", "55", "paid"),
+    ] {
+        let changes = json!({ "status": "Settled", "id": id, "amount": amount });
+        assert_eq!(state_after(&shop, (0, &order), changes).await, state, "{id} {amount}");
+    }
+}
+
+/// BTCPay omits archived invoices unless the request asks for them:
+/// <https://github.com/btcpayserver/btcpayserver-doc/issues/854>.
+#[tokio::test]
+async fn order_follows_archived_invoice() {
+    let shop = setup().await;
+    let (_, order) = buy(&shop.2, 1).await;
+    for (changes, state) in [
+        (json!({ "archived": true, "status": "Expired", "additionalStatus": "PaidLate" }), "odd"),
+        (json!({ "status": "Settled", "additionalStatus": "Marked" }), "paid"),
+        (json!({ "status": "Invalid" }), "over"),
+    ] {
+        assert_eq!(state_after(&shop, (0, &order), changes).await, state);
+    }
+}
+
+/// BTCPay gives up on a full payment that confirms too slowly, although the money usually arrives:
+/// <https://github.com/btcpayserver/btcpayserver/pull/925>.
+#[tokio::test]
+async fn payment_that_confirms_too_slowly_is_listed_until_operator_decides() {
+    let shop = setup().await;
+    let accept = json!({ "status": "Settled", "additionalStatus": "Marked" });
+    let decisions = [(accept, "paid"), (json!({ "archived": true }), "over")];
+    for (index, (decision, state)) in decisions.into_iter().enumerate() {
+        let (_, order) = buy(&shop.2, 1).await;
+        let changes = json!({ "status": "Invalid" });
+        assert_eq!(state_after(&shop, (index, &order), changes).await, "odd");
+        assert_eq!(shop.1.admin_get("orders").await["orders"][0]["order_id"], order["order_id"]);
+        assert_eq!(state_after(&shop, (index, &order), decision).await, state);
+    }
+}
+
 #[tokio::test]
 async fn order_follows_invoice_through_expiry_late_payment_and_reversal() {
     let (server, node, user) = setup().await;
@@ -438,7 +511,7 @@ async fn each_restore_finds_payments_and_reversals_without_webhook() {
     buy_and_pay(&server, (&node, &user), 1).await;
     buy_and_pay(&server, (&node, &user), 2).await;
     let backups = [1, 2].map(|day| restored(&entities, day));
-    server.update_invoice(1, &json!({ "status": "Invalid" }));
+    server.update_invoice(1, &json!({ "status": "Invalid", "additionalStatus": "Marked" }));
     buy_and_pay(&server, (&node, &user), 4).await;
     let (_, partial) = buy(&user, 8).await;
     server.update_invoice(3, &json!({ "status": "Expired", "additionalStatus": "PaidPartial" }));

@@ -170,10 +170,10 @@ pub enum OrderStatus {
     Open,
     /// The order is paid, and the ordered plan was granted to the account.
     Paid,
-    /// The order ended without a payment: it expired, or its payment was never confirmed.
+    /// The order ended without a payment: it expired, or the operator canceled it.
     #[serde(rename = "over")]
     Closed,
-    /// The payment was partial, late or did not match the order. An operator must review it.
+    /// The payment was partial, late, unconfirmed or wrong. An operator must review it.
     #[serde(rename = "odd")]
     NeedsReview,
 }
