@@ -92,6 +92,14 @@ pub(crate) async fn serve(
     let _ = writer.shutdown().await;
 }
 
+/// A running subscription.
+struct SubscriptionHandle {
+    /// Tells the subscription to stop.
+    cancel: CancellationToken,
+    /// Is cancelled when the subscription has stopped and no longer counts toward any limit.
+    stopped: CancellationToken,
+}
+
 struct StreamSession {
     client: Arc<Client>,
     handlers: Arc<Handlers>,
@@ -99,8 +107,7 @@ struct StreamSession {
     writer: Arc<StreamWriter>,
     /// Memory reserved for the request that is being processed.
     reservation: MemoryReservation,
-    /// The cancellation token of each active subscription.
-    subscriptions: Arc<Mutex<HashMap<QueryId, CancellationToken>>>,
+    subscriptions: Arc<Mutex<HashMap<QueryId, SubscriptionHandle>>>,
     subscription_tasks: JoinSet<()>,
 }
 
@@ -166,8 +173,8 @@ impl StreamSession {
 
     /// Cancels all subscriptions and waits for them to finish their current writes.
     async fn cancel_subscriptions(&mut self) {
-        for cancel in self.subscriptions.lock().values() {
-            cancel.cancel();
+        for subscription in self.subscriptions.lock().values() {
+            subscription.cancel.cancel();
         }
         while self.subscription_tasks.join_next().await.is_some() {}
     }
@@ -349,10 +356,12 @@ impl StreamSession {
     }
 
     async fn unsubscribe(&mut self, query_id: QueryId) -> io::Result<()> {
-        let cancel = self.subscriptions.lock().remove(&query_id);
-        let outcome = match cancel {
-            Some(cancel) => {
+        let subscription = self.subscriptions.lock().remove(&query_id);
+        let outcome = match subscription {
+            Some(SubscriptionHandle { cancel, stopped }) => {
                 cancel.cancel();
+                // The client's next request may need the slot and the watches.
+                stopped.cancelled().await;
                 ResultCode::SUCCESS
             }
             None => ResultCode::NOT_FOUND,
@@ -368,15 +377,16 @@ impl StreamSession {
             let outcome = if is_duplicate { ResultCode::INVALID } else { ResultCode::TOO_FAST };
             return self.writer.send(&MosaicMessage::QueryClosed(query_id, outcome)).await;
         };
-        let cancel = CancellationToken::new();
-        self.subscriptions.lock().insert(query_id, cancel.clone());
+        let (cancel, stopped) = (CancellationToken::new(), CancellationToken::new());
+        let handle = SubscriptionHandle { cancel: cancel.clone(), stopped: stopped.clone() };
+        self.subscriptions.lock().insert(query_id, handle);
         let (client, handlers) = (Arc::clone(&self.client), Arc::clone(&self.handlers));
         let (writer, subscriptions) = (Arc::clone(&self.writer), Arc::clone(&self.subscriptions));
         let task = async move {
-            let _permit = permit;
             let subscriber =
                 Subscriber { client: &client, writer: &writer, query_id, cancel: &cancel };
             let result = handlers.subscriptions.handle_subscribe(&subscriber, limit, &filter).await;
+            drop(permit);
             // If the server ended the subscription, free its query id for reuse and tell the
             // client. If the subscription was cancelled, no further response is needed.
             if !cancel.is_cancelled()
@@ -389,6 +399,7 @@ impl StreamSession {
         let task = cpu::inherit(task);
         let broken = self.writer.broken.clone();
         self.subscription_tasks.spawn(async move {
+            let _stopped = stopped.drop_guard();
             if catch_panic("mosaic-subscription", task).await.is_none() {
                 // Close the stream, because the client would wait for records forever.
                 broken.cancel();

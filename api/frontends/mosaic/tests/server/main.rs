@@ -19,6 +19,7 @@ mod splits;
 mod storage;
 mod subkeys;
 mod submit;
+mod subscriptions;
 mod tags;
 mod tcp;
 mod users;
