@@ -265,6 +265,65 @@ async function testDeliveryStates(browser) {
   await page.close();
 }
 
+// Checks that the page replaces a push subscription that the browser has dropped or changed:
+// https://github.com/binwiederhier/ntfy/issues/1533. The browser's push service is mocked.
+async function testPushRenewal(browser) {
+  const page = await openMessagingPage(browser, 360, "block");
+  await page.addInitScript(() => {
+    const current = () => {
+      const { endpoint } = localStorage;
+      const unsubscribe = async () => delete localStorage.endpoint;
+      return endpoint ? { endpoint, unsubscribe, toJSON: () => ({ endpoint }) } : null;
+    };
+    const subscribe = async () => {
+      localStorage.endpoint = "new";
+      return current();
+    };
+    const pushManager = { getSubscription: async () => current(), subscribe };
+    navigator.serviceWorker.getRegistration = async () => ({ pushManager });
+    Object.defineProperty(Notification, "permission", { value: "granted" });
+  });
+  const updates = [];
+  await page.route("**/mesh/push", (route) => {
+    if (route.request().method() === "GET") return route.fallback();
+    updates.push(route.request().postDataJSON()?.endpoint ?? "deleted");
+    route.fulfill({ json: {} });
+  });
+  const toggle = (isOn) => page.locator(`#toggle-notifications[aria-pressed=${isOn}]`);
+  const reopen = async (changeSubscription, isOn) => {
+    await page.evaluate(changeSubscription);
+    await page.reload();
+    await page.getByRole("button", { name: "Cleo" }).click();
+    await toggle(isOn).waitFor();
+  };
+  await signUp(page, "Cleo");
+  await reopen(() => {}, false);
+  await toggle(false).click();
+  await toggle(true).waitFor();
+  await reopen(() => {}, true);
+  await reopen(() => (localStorage.endpoint = "changed"), true);
+  await reopen(() => delete localStorage.endpoint, true);
+  await toggle(true).click();
+  await toggle(false).waitFor();
+  await reopen(() => {}, false);
+  assert.deepEqual(updates, ["new", "changed", "new", "deleted"]);
+  await page.close();
+}
+
+// Checks that a page that returns from the background does not wait for a dead long poll:
+// https://github.com/binwiederhier/ntfy/issues/1203.
+async function testReturnFromBackground(browser) {
+  const page = await openMessagingPage(browser, 360, "block");
+  const longPoll = /messages\/changes\?.*wait=50/;
+  await page.route(longPoll, () => {});
+  await Promise.all([page.waitForRequest(longPoll, { timeout: 90_000 }), signUp(page, "Dan")]);
+  await Promise.all([
+    page.waitForRequest(longPoll, { timeout: 15_000 }),
+    page.evaluate(() => document.dispatchEvent(new Event("visibilitychange"))),
+  ]);
+  await page.close();
+}
+
 async function main() {
   const executablePath = execFileSync("which", ["chromium"], { encoding: "utf8" }).trim();
   const browser = await chromium.launch({ executablePath });
@@ -341,6 +400,8 @@ async function main() {
   await desktop.getByRole("button", { name: "Delete account" }).click();
   await desktop.getByRole("button", { name: "Create account" }).waitFor();
   await testDeliveryStates(browser);
+  await testPushRenewal(browser);
+  await testReturnFromBackground(browser);
   assert.deepEqual(errors, []);
   await browser.close();
   console.log("passed");

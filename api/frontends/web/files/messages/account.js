@@ -2,7 +2,7 @@
 
 import { $, runAction, createElement, downloadText } from "../dom.js";
 import { translate } from "../i18n.js";
-import { deleteDatabase } from "./store.js";
+import * as store from "./store.js";
 import { loadWordList, entropyToPhrase } from "./recovery-phrase.js";
 
 // Sets up the toggle for push notifications, which also arrive while the page is closed.
@@ -12,41 +12,45 @@ async function initNotifications({ relay }) {
   button.hidden = !registration;
   if (!registration) return;
   let subscription = await registration.pushManager.getSubscription();
-  const render = () => (button.ariaPressed = String(Boolean(subscription)));
-  const subscribe = async (applicationServerKey) => {
-    subscription = await registration.pushManager.subscribe({ userVisibleOnly: true, applicationServerKey });
-    await relay.request("PUT", "push", subscription.toJSON());
-  };
-  // A subscription works with only one key, and the operator may have replaced the relay's key.
-  const renewSubscription = async () => {
-    const usedKey = subscription?.options?.applicationServerKey;
-    if (!usedKey) return;
+  // The endpoint that this browser last gave to the relay. It is set while notifications are on.
+  let pushEndpoint = await store.get("pushEndpoint");
+  const isActive = () => Boolean(subscription) && subscription.endpoint === pushEndpoint;
+  const render = () => (button.ariaPressed = String(isActive()));
+  // Makes sure that the relay has a working subscription. The browser may have dropped or replaced
+  // its subscription, and the operator may have replaced the relay's key.
+  const subscribe = async () => {
     const { push_key } = await relay.request("GET", "push");
     const currentKey = atob(push_key.replaceAll("-", "+").replaceAll("_", "/"));
-    if (currentKey === String.fromCharCode(...new Uint8Array(usedKey))) return;
-    await subscription.unsubscribe();
-    subscription = undefined;
-    await subscribe(push_key);
-  };
-  const toggleSubscription = async () => {
-    if (subscription) {
-      await relay.request("DELETE", "push");
+    const usedKey = subscription?.options?.applicationServerKey;
+    if (usedKey && currentKey !== String.fromCharCode(...new Uint8Array(usedKey))) {
       await subscription.unsubscribe();
       subscription = undefined;
-    } else {
-      const { push_key } = await relay.request("GET", "push");
-      await subscribe(push_key);
     }
+    if (isActive()) return;
+    subscription ??= await registration.pushManager.subscribe({
+      userVisibleOnly: true,
+      applicationServerKey: push_key,
+    });
+    await relay.request("PUT", "push", subscription.toJSON());
+    pushEndpoint = subscription.endpoint;
+    await store.put({ pushEndpoint });
+  };
+  const unsubscribe = async () => {
+    await relay.request("DELETE", "push");
+    pushEndpoint = undefined;
+    await store.put({ pushEndpoint });
+    await subscription.unsubscribe();
+    subscription = undefined;
   };
   button.onclick = async () => {
-    await runAction(button, toggleSubscription, ({ message }) =>
+    await runAction(button, isActive() ? unsubscribe : subscribe, ({ message }) =>
       alert(translate("error_generic", { reason: message })),
     );
     render();
   };
   render();
   // After a failure, the toggle shows whether a subscription remains, and the next visit tries again.
-  await renewSubscription().catch(() => {});
+  if (pushEndpoint && Notification.permission === "granted") await subscribe().catch(() => {});
   render();
 }
 
@@ -97,7 +101,8 @@ export function initAccountDialog(mailbox) {
   };
   initNotifications(mailbox);
   $("#sign-out").onclick = () => {
-    if (confirm(account.entropy ? translate("sign_out_no_backup") : translate("sign_out_confirm"))) deleteDatabase();
+    const question = account.entropy ? translate("sign_out_no_backup") : translate("sign_out_confirm");
+    if (confirm(question)) store.deleteDatabase();
   };
   mailbox.addEventListener("connection", () => dialog.open || render());
   render();

@@ -129,6 +129,7 @@ export function initChannels(mailbox) {
     for (let after, pauseMs = 0; current === channel; await sleep(pauseMs)) {
       const wait = after === undefined ? 0 : LONG_POLL_SECONDS;
       const path = `channels/${encodedId(channel)}/posts?after=${after ?? 0}&wait=${wait}`;
+      const { signal } = poller.polls;
       try {
         const page = await poller.request("GET", path, undefined, 1000 * wait);
         if (current !== channel) return;
@@ -136,8 +137,8 @@ export function initChannels(mailbox) {
         showPosts(page.posts);
         [after, pauseMs] = [page.after, POLL_PAUSE_MS];
       } catch {
-        if (current === channel) statusText.textContent = translate("channel_load_failed");
-        pauseMs = RETRY_MS;
+        if (current === channel && !signal.aborted) statusText.textContent = translate("channel_load_failed");
+        pauseMs = signal.aborted ? 0 : RETRY_MS;
       }
     }
   };

@@ -43,16 +43,19 @@ const nodeNumber = (nodeId) => parseInt(nodeId.slice(1), 16);
 // Returns the fields that make a message a reply or a reaction.
 const replyFields = ({ reply_to, is_reaction }) => ({ reply_to, is_reaction });
 
-// Waits for 75% to 100% of `ms`, or until the browser comes back online.
+// Waits for 75% to 100% of `ms`, or until the browser comes back online or shows the page again.
 const sleepWithJitter = (ms) =>
   new Promise((resolve) => {
     const timer = setTimeout(wake, ms * (0.75 + Math.random() / 4));
     function wake() {
       clearTimeout(timer);
       removeEventListener("online", wake);
+      document.removeEventListener("visibilitychange", wakeIfVisible);
       resolve();
     }
+    const wakeIfVisible = () => document.hidden || wake();
     addEventListener("online", wake);
+    document.addEventListener("visibilitychange", wakeIfVisible);
   });
 
 export class Mailbox extends EventTarget {
@@ -148,11 +151,12 @@ export class Mailbox extends EventTarget {
       ;
       backoffMs = this.lastError ? Math.min(2 * backoffMs, MAX_BACKOFF_MS) : MIN_BACKOFF_MS
     ) {
+      const { signal } = this.relay.polls;
       try {
         await this.poll();
         this.lastError = undefined;
       } catch (error) {
-        this.lastError = error;
+        if (!signal.aborted) this.lastError = error;
       }
       await this.paused;
       this.emit("connection");

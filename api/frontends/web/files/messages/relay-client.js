@@ -38,6 +38,8 @@ export class RelayClient {
     this.nodes = [...new Set(nodes)];
     this.key = key;
     this.polls = new AbortController();
+    // A phone drops the connections of a page in the background, often without reporting an error.
+    document.addEventListener("visibilitychange", () => document.hidden || this.cancelPolls());
   }
 
   // Aborts the long polls that are in flight.
