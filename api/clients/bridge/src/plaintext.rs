@@ -125,7 +125,7 @@ impl PlaintextProxy {
             None => {
                 // Packets that arrived over MQTT came from the relay, so do not send them back.
                 let is_for_relay = !packet.via_mqtt && sender != packet.recipient();
-                data.as_text().filter(|_| is_for_relay)?;
+                data.to_text_lossy().filter(|_| is_for_relay)?;
                 (INBOUND_TOPIC, sender)
             }
         };
@@ -164,7 +164,7 @@ fn inbound_json(packet: &Packet) -> Option<Vec<u8>> {
         message_id: format!("{:08x}{:08x}", packet.from, packet.id),
         source_node_id: packet.sender(),
         gateway_node_id: packet.recipient(),
-        text: data.as_text()?.to_owned(),
+        text: data.to_text_lossy()?,
         hop_count: packet.hops(),
         rssi: is_over_air.then_some(packet.rx_rssi),
         snr: is_over_air.then_some(packet.rx_snr),
@@ -303,6 +303,14 @@ mod tests {
         // recipient and drop a report from its own radio.
         assert!(check_status(TARGET, 6, Arrived).is_some());
         assert!(check_status(RADIO, 6, MaxRetransmit).is_none());
+    }
+
+    /// The radio has already acknowledged the text, so its sender would never learn of a loss.
+    #[test]
+    fn text_with_invalid_utf8_is_still_reported() {
+        let data = Data { payload: b"\xffhelp"[..].into(), ..Data::text("") };
+        let (_, json) = relay_message(&PlaintextProxy::default(), &packet(TARGET, data)).unwrap();
+        assert_eq!(json["text"], "?help");
     }
 
     #[test]

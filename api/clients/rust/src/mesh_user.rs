@@ -293,7 +293,7 @@ impl MeshUser {
             let payload = STANDARD.decode(&encrypted.payload).ok()?;
             let shared = self.node_key.shared_key(&key).ok()?;
             let data = shared.decrypt(&payload, sender, encrypted.packet_id).ok()?;
-            data.as_text().is_some().then(|| (public_key.clone(), data))
+            data.to_text_lossy().is_some().then(|| (public_key.clone(), data))
         };
         let current = radio.and_then(|details| details.radio.public_key.as_ref());
         let accepted = || message.public_key.iter().chain(current);
@@ -307,7 +307,7 @@ impl MeshUser {
             state: status.state.to_string(),
             // The server sets `text` only for a plaintext message, whose sender is not
             // authenticated.
-            text: message.text.clone().or_else(|| Some(decrypted.as_ref()?.as_text()?.to_owned())),
+            text: message.text.clone().or_else(|| decrypted.as_ref()?.to_text_lossy()),
             is_plaintext: message.text.is_some(),
             packet_ids: message.packet_ids.clone(),
             reply_to: decrypted.as_ref().map_or(message.reply_to, Data::reply_to),

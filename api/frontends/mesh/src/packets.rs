@@ -169,7 +169,7 @@ fn decode_post(packet: &Packet, served: &ServedChannel, data: &Data) -> Option<U
     let is_public = served.config.web_access != WebAccess::None
         && packet.recipient() == NodeNum::BROADCAST
         && data.allows_mqtt();
-    let text = PostText(data.as_text().filter(|_| is_public)?.to_owned());
+    let text = PostText(data.to_text_lossy().filter(|_| is_public)?);
     let id = PostId(packet.from, packet.id);
     let reply = Reply::new(data.reply_to(), data.is_reaction());
     Some(UplinkPayload::Post(RadioPost { channel: served.number, id, text, reply }))

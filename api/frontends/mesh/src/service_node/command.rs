@@ -17,10 +17,10 @@ pub(super) enum RadioCommand {
 
 impl RadioCommand {
     pub(super) fn parse(text: &str) -> Self {
-        let mut words = text.split_whitespace();
-        let word = words.next().unwrap_or_default().trim_matches(|c: char| !c.is_alphanumeric());
-        let target =
-            words.next().and_then(|id| format!("!{}", id.trim_start_matches('!')).parse().ok());
+        let mut words =
+            text.split_whitespace().map(|word| word.trim_matches(|c: char| !c.is_alphanumeric()));
+        let word = words.next().unwrap_or_default();
+        let target = words.next().and_then(|id| format!("!{id}").parse().ok());
         match word.to_ascii_uppercase().as_str() {
             "STOP" | "BLOCK" => Self::Stop(target),
             "START" | "UNBLOCK" => Self::Start(target),
@@ -98,6 +98,9 @@ mod tests {
             ("stop it", RadioCommand::Stop(None)),
             ("Start", RadioCommand::Start(None)),
             ("START !580e288e please", RadioCommand::Start(node)),
+            ("START !580e288e.", RadioCommand::Start(node)),
+            // A radio with the setting `send_bell` appends the bell character to its texts.
+            ("STOP !580e288e\x07", RadioCommand::Stop(node)),
             ("", RadioCommand::Help),
             ("who are you?", RadioCommand::Help),
             ("don't stop", RadioCommand::Help),

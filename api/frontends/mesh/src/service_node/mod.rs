@@ -170,7 +170,7 @@ impl ServiceNode {
         };
         let decrypted = keys.pinned.iter().chain(&keys.others).find_map(decrypt);
         let Some((key, shared_key, data)) = decrypted else { return Ok(None) };
-        if let Some(text) = data.as_text() {
+        if let Some(text) = data.to_text_lossy() {
             let own_number = NodeNum(service.number);
             let encrypt = |text: &str, packet_ids: &[u32]| {
                 let encrypt = |packet_id: &u32| {
@@ -185,7 +185,7 @@ impl ServiceNode {
                 packet_ids.iter().map(encrypt).collect()
             };
             let source = CommandSource { radio: from, content, key: Some(key), reply_hops };
-            self.execute_command(RadioCommand::parse(text), source, encrypt).await?;
+            self.execute_command(RadioCommand::parse(&text), source, encrypt).await?;
         }
         // Use a new id for each acknowledgment, because radios drop packets whose ids they have
         // seen.

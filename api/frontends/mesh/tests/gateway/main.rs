@@ -11,6 +11,7 @@ mod channels;
 mod cut_off;
 mod delivery;
 mod diagnosis;
+mod faulty_radios;
 mod groups;
 mod idempotency;
 mod identity;

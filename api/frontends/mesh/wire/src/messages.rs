@@ -378,11 +378,14 @@ impl Data {
         self.bitfield.is_some_and(|bits| bits & 1 == 1)
     }
 
-    /// Returns the sender's position, if this message contains one and the sender allows MQTT
-    /// upload.
+    /// Returns the sender's position, if this message contains a plausible one and the sender
+    /// allows MQTT upload.
     pub fn as_position(&self) -> Option<Position> {
         let is_position = self.port() == PortNum::Position && self.allows_mqtt();
-        is_position.then(|| Position::decode(&*self.payload).ok()).flatten()
+        is_position
+            .then(|| Position::decode(&*self.payload).ok())
+            .flatten()
+            .filter(Position::is_plausible)
     }
 
     /// Creates a position message.
@@ -390,7 +393,18 @@ impl Data {
         Self::new(PortNum::Position, position.encode_to_vec())
     }
 
-    /// Returns the text if this is a valid UTF-8 text message.
+    /// Returns the text if this is a text message. Radios also send line noise and truncated
+    /// characters, so invalid UTF-8 becomes `?`, which keeps the text within its size limit.
+    pub fn to_text_lossy(&self) -> Option<String> {
+        let parts = self
+            .payload
+            .utf8_chunks()
+            .flat_map(|chunk| [chunk.valid(), if chunk.invalid().is_empty() { "" } else { "?" }]);
+        (self.port() == PortNum::Text).then(|| parts.collect())
+    }
+
+    /// Returns the text if this is a valid UTF-8 text message. For a text from a real radio, use
+    /// [`Data::to_text_lossy`].
     pub fn as_text(&self) -> Option<&str> {
         (self.port() == PortNum::Text).then(|| str::from_utf8(&self.payload).ok()).flatten()
     }
@@ -399,6 +413,19 @@ impl Data {
         // Set the flag that allows gateways to upload the message to MQTT, because all messages
         // that Heliograph creates travel over MQTT.
         Self { port: port.into(), payload: payload.into(), bitfield: Some(1), ..Self::default() }
+    }
+}
+
+impl Position {
+    /// Returns `false` for coordinates that are not on Earth, and for 0° N 0° E, which a receiver
+    /// without a fix reports.
+    fn is_plausible(&self) -> bool {
+        let [latitude, longitude] =
+            [self.latitude, self.longitude].map(|units| units.unwrap_or_default().unsigned_abs());
+        // With reduced precision, the firmware sends the center of the cell that contains 0.
+        let center = (1_u32 << 31).checked_shr(self.precision_bits).unwrap_or_default();
+        let has_no_fix = latitude == longitude && [0, center].contains(&latitude);
+        latitude <= 900_000_000 && longitude <= 1_800_000_000 && !has_no_fix
     }
 }
 
