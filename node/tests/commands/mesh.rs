@@ -260,4 +260,18 @@ fn gateway_connects_with_printed_credentials_until_removed() {
         let output = run_mesh(&["gateway", "add", RADIO, "--connection", connection], &target);
         assert!(output.as_ref().unwrap().contains(setting), "{output:?}");
     }
+    assert_broker_commands(|args| run_mesh(&[&["gateway"], args].concat(), &target));
+}
+
+/// Checks the commands for a broker's login. `gateway` runs a subcommand of `mesh gateway`.
+fn assert_broker_commands(gateway: impl Fn(&[&str]) -> Result<String, String>) {
+    let login = "!a1b2c3d4";
+    let host = format!("{}.example.org", "a".repeat(50));
+    let refused = gateway(&["add", login, "--host", &host]).unwrap_err();
+    assert!(refused.contains("62 bytes"), "{refused}");
+    let settings = gateway(&["add", login, "--host", &host, "--connection", "broker"]).unwrap();
+    assert!(settings.contains(&format!("\naddress {host}:")), "{settings}");
+    gateway(&["add", "!0badcafe", "--login", login]).unwrap();
+    let status = gateway(&["status", "!0badcafe"]).unwrap();
+    assert!(status.contains(&format!("It uses the login of {login}.")), "{status}");
 }

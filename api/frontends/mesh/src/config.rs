@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use heliograph_mesh_wire::{MAX_HOPS, PKI_CHANNEL};
+use heliograph_mesh_wire::{MAX_HOPS, PKI_CHANNEL, limits::MAX_CHANNEL_NAME_BYTES};
 use heliograph_server::{Security, Subnet};
 use http::Uri;
 
@@ -14,9 +14,6 @@ use crate::{
     gateways::airtime,
     plans::Plan,
 };
-
-/// Maximum length of a channel name. The firmware stores 12 bytes, including a terminator.
-const MAX_CHANNEL_NAME_BYTES: usize = 11;
 
 /// Configuration of the mesh frontend on one cluster node.
 #[derive(Clone, Debug)]
@@ -100,8 +97,12 @@ impl MeshConfig {
 
     pub(crate) fn parse_channels(&self) -> Result<ChannelCatalog, MeshConfigError> {
         if self.channels.is_empty() {
-            let single = parse_channel(&ChannelConfig::new(&self.channel, &self.channel_key));
-            return Ok(ChannelCatalog(vec![single.ok_or(MeshConfigError::InvalidChannelKey)?]));
+            let config = ChannelConfig::new(&self.channel, &self.channel_key);
+            return match validate_channel(&config, &ChannelCatalog(Vec::new())) {
+                Ok(single) => Ok(ChannelCatalog(vec![single])),
+                Err(ChannelProblem::Key) => Err(MeshConfigError::InvalidChannelKey),
+                Err(problem) => Err(MeshConfigError::InvalidChannel { id: config.id, problem }),
+            };
         }
         let mut catalog = ChannelCatalog(Vec::new());
         for config in &self.channels {
@@ -175,7 +176,7 @@ pub enum MeshConfigError {
     /// The channel key is not valid Base64 or is too long.
     #[error("the channel key must be Base64 of at most 32 bytes, as radios display it")]
     InvalidChannelKey,
-    /// An entry of the channel list is invalid.
+    /// A channel is invalid.
     #[error("channel `{id}`: {problem}")]
     InvalidChannel {
         /// The id of the channel.
@@ -224,6 +225,17 @@ mod tests {
             ),
         ] {
             assert_eq!(problem_with(second.clone()), expected, "{second:?}");
+        }
+    }
+
+    #[test]
+    fn single_channel_that_no_radio_can_have_is_rejected() {
+        for (name, is_valid) in
+            [("ElevenBytes", true), ("TwelveLetter", false), ("Привет", false), ("A#1", false)]
+        {
+            let config =
+                MeshConfig { channel: name.into(), ..MeshConfig::new(([127, 0, 0, 1], 0).into()) };
+            assert_eq!(config.parse_channels().is_ok(), is_valid, "{name}");
         }
     }
 

@@ -90,6 +90,7 @@ pub(crate) const METRICS: MetricSet = MetricSet {
                 "json-only",
                 "uplink-off",
                 "downlink-off",
+                "not-admitted",
             ],
         ),
         (WEBHOOK_DELIVERIES, "outcome", &["accepted", "rejected", "unreachable"]),

@@ -8,7 +8,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use heliograph_mesh_wire::{
     Channel, DEFAULT_HOPS, Data, Envelope, MAX_HOPS, NodeNum, PKI_CHANNEL, Packet, PacketBuilder,
-    Position, SharedContact, User, is_weak_key, packet_priority, plaintext,
+    Position, SharedContact, User, is_weak_key, limits::MAX_LONG_NAME_BYTES, packet_priority,
+    plaintext,
 };
 
 use crate::{
@@ -25,8 +26,6 @@ use crate::{
     },
 };
 
-/// Maximum length of a name that no radio truncates.
-const MAX_NAME_BYTES: usize = 24;
 /// Name suffix that shows radio users that the sender is a web user.
 const WEB_SUFFIX: &str = " [web]";
 /// Display name for a web user whose own name is empty or not allowed.
@@ -302,7 +301,7 @@ pub(crate) fn web_display_name(name: &str) -> String {
     // Bidirectional control characters could reverse the text that follows the name.
     let is_bidi_control = |c: char| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let name = name.replace(is_bidi_control, "");
-    let max_len = name.len().min(MAX_NAME_BYTES - WEB_SUFFIX.len());
+    let max_len = name.len().min(MAX_LONG_NAME_BYTES - WEB_SUFFIX.len());
     let end = (0..=max_len).rfind(|end| name.is_char_boundary(*end)).unwrap_or_default();
     let name = match name[..end].trim() {
         "" => FALLBACK_NAME,
@@ -393,7 +392,7 @@ mod tests {
             ("\u{202e}", "Somebody [web]"),
         ] {
             assert_eq!(web_display_name(name), expected);
-            assert!(expected.len() <= MAX_NAME_BYTES);
+            assert!(expected.len() <= MAX_LONG_NAME_BYTES);
         }
     }
 

@@ -236,6 +236,7 @@ impl HttpServices {
         routes
             .add(NAME, &self.gateways, routes!(list_gateways, add_gateway))
             .add(NAME, &self.gateways, routes!(get_gateway, remove_gateway))
+            .add(NAME, &self.gateways, routes!(admit_gateway))
             .add(NAME, &self.gateways, routes!(set_gateway_paused))
             .add(NAME, &self.cluster, routes!(forget_key, replace_key))
             .add(NAME, &self.cluster, routes!(accounts::prune::prune_accounts))

@@ -143,7 +143,7 @@ pub(super) enum GatewayCommand {
     Pause(GatewayArgs),
     /// Resume sending messages through a gateway radio that was paused
     Resume(GatewayArgs),
-    /// Remove a gateway radio from the cluster, and revoke its MQTT password
+    /// Remove a gateway radio from the cluster, and revoke its MQTT password or shared login
     Remove(GatewayArgs),
 }
 
@@ -164,6 +164,14 @@ pub(super) struct AddGatewayArgs {
     /// How the radio connects to the cluster
     #[arg(long, value_enum, default_value_t)]
     pub(super) connection: GatewayConnection,
+    /// Host name or IPv4 address under which the gateway reaches the cluster (default: the host of
+    /// `client.public-url`)
+    #[arg(long, value_name = "HOST")]
+    pub(super) host: Option<String>,
+    /// Admit the radio on the login of this gateway instead of issuing a password, because both use
+    /// the same MQTT broker
+    #[arg(long, value_name = "NODE", conflicts_with_all = ["connection", "host"])]
+    pub(super) login: Option<String>,
     /// Maximum time to wait until the gateway works; 0s does not wait (default: 10m in a terminal,
     /// otherwise 0s)
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
@@ -183,6 +191,8 @@ pub(super) enum GatewayConnection {
     NoTls,
     /// Through the Meshtastic app on a phone, which works with every radio
     Phone,
+    /// Through your own MQTT broker, such as Mosquitto
+    Broker,
 }
 
 /// Arguments of `mesh gateway status`.

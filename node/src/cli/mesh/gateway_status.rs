@@ -43,6 +43,12 @@ pub(super) async fn show_status(args: &GatewayStatusArgs) -> Result<(), ExitErro
                 outln!("  {:<3}  {step}", if is_done { "yes" } else { "no" });
             }
             outln!();
+            if let Some(login) = health.login {
+                outln!("It uses the login of {login}.");
+            }
+            if let Some(root) = &health.root {
+                outln!("Its topic root is {root:?}.");
+            }
             print_advice(&gateway);
         }
     }

@@ -1,6 +1,7 @@
 //! `heliograph mesh`: manages Meshtastic gateways and the plans of web users through the admin API.
 
 mod args;
+mod broker;
 mod forget_key;
 mod gateway_status;
 mod requests;
@@ -10,7 +11,9 @@ use std::{
     time::Duration,
 };
 
-use heliograph_mesh_wire::api::{GatewayCredentials, PruneAccountsRequest, PrunedAccounts};
+use heliograph_mesh_wire::api::{
+    AddGatewayRequest, GatewayCredentials, PruneAccountsRequest, PrunedAccounts,
+};
 
 pub(crate) use args::MeshArgs;
 
@@ -99,11 +102,26 @@ async fn prune_accounts(args: &PruneArgs) -> Result<(), ExitError> {
 async fn add_gateway(args: &AddGatewayArgs) -> Result<(), ExitError> {
     let GatewayArgs { node, admin } = &args.gateway;
     let client = ClusterClient::from_args(admin)?;
-    let access = client.add_gateway(node).await?;
     let is_text = admin.output == OutputFormat::Text;
-    match is_text {
-        true => print_radio_settings(&access, args.connection),
-        false => print_json(&access),
+    if let Some(login) = &args.login {
+        client.admit_gateway(node, login).await?;
+        print_done(admin.output, &format!("admitted gateway {node} on the login of {login}"));
+        if is_text {
+            outln!();
+            broker::print_radio_note();
+        }
+    } else {
+        let is_broker = args.connection == GatewayConnection::Broker;
+        let request =
+            AddGatewayRequest { node_id: node.clone(), host: args.host.clone(), is_broker };
+        let access = client.add_gateway(&request).await?;
+        match (is_text, is_broker) {
+            (true, true) => {
+                broker::print_settings(&access, access.host.as_deref().unwrap_or(PLACEHOLDER_HOST));
+            }
+            (true, false) => print_radio_settings(&access, args.connection),
+            (false, _) => print_json(&access),
+        }
     }
     // Scripts must not hang, so wait by default only if a person is watching.
     let is_interactive = is_text && io::stdin().is_terminal() && io::stdout().is_terminal();
@@ -170,12 +188,13 @@ fn connection_note(
         GatewayConnection::NoTls => access.tls.then_some(
             "Without TLS, the password travels unencrypted, so the cluster accepts the connection \
              only from a private IP address. Connect the radio to the nodes' network or to a VPN, \
-             and put a node's private address in `mqtt.address`.",
+             and pass a node's private address with `--host`.",
         ),
         GatewayConnection::Phone => Some(
             "The gateway works only while the Meshtastic app is connected to the radio and the \
              phone is online.",
         ),
+        GatewayConnection::Broker => None,
     }
 }
 
@@ -238,7 +257,8 @@ async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
         let oldest_wait =
             gateway.waiting_since.map(|since| format_duration(now.saturating_sub(since)));
         let oldest_wait = oldest_wait.unwrap_or_else(|| "–".to_owned());
-        let note = if gateway.is_paused { "  paused" } else { "" };
+        let login = gateway.health.login.map(|login| format!("  login {login}"));
+        let note = login.unwrap_or_default() + if gateway.is_paused { "  paused" } else { "" };
         let (id, waiting, radios) = (&gateway.node_id, gateway.waiting, gateway.neighbors);
         let airtime = format!("{} s", gateway.airtime_seconds);
         outln!(
@@ -247,7 +267,7 @@ async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
         );
     }
     for gateway in &list.gateways {
-        if !gateway.health.diagnosis.is_working() {
+        if !gateway.health.diagnosis.is_working() || !gateway.health.unadmitted.is_empty() {
             outln!("\n{}:", gateway.node_id);
             print_wrapped("  ", &gateway.health.advice);
         }

@@ -2,8 +2,8 @@
 
 use heliograph_client::{AdminClient, ClientError};
 use heliograph_mesh_wire::api::{
-    FailingWebhookList, ForgottenRadioKey, GatewayCredentials, GatewayInfo, GatewayList,
-    GrantResponse, MessageStatus, OrderList, PruneAccountsRequest, PrunedAccounts,
+    AddGatewayRequest, FailingWebhookList, ForgottenRadioKey, GatewayCredentials, GatewayInfo,
+    GatewayList, GrantResponse, MessageStatus, OrderList, PruneAccountsRequest, PrunedAccounts,
 };
 
 use crate::{
@@ -33,8 +33,17 @@ impl ClusterClient {
     }
 
     /// Authorizes a radio as a Meshtastic gateway and returns its credentials.
-    pub(super) async fn add_gateway(&self, node: &str) -> Result<GatewayCredentials, ExitError> {
-        self.call(can_retry_idempotent, async |client| client.add_gateway(node).await).await
+    pub(super) async fn add_gateway(
+        &self,
+        request: &AddGatewayRequest,
+    ) -> Result<GatewayCredentials, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.add_gateway(request).await).await
+    }
+
+    /// Admits a gateway on the MQTT login of another gateway.
+    pub(super) async fn admit_gateway(&self, node: &str, login: &str) -> Result<(), ExitError> {
+        self.call(can_retry_idempotent, async |client| client.admit_gateway(node, login).await)
+            .await
     }
 
     /// Grants a plan to a web user for the given number of months.

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use heliograph_mesh_wire::api::{
-    FailingWebhookList, ForgottenRadioKey, GatewayCredentials, GatewayInfo, GatewayList,
-    GatewayPauseRequest, GrantRequest, GrantResponse, MessageStatus, NodeIdRequest, OrderList,
-    PruneAccountsRequest, PrunedAccounts, RadioKeyRequest, RefundRequest,
+    AddGatewayRequest, FailingWebhookList, ForgottenRadioKey, GatewayCredentials, GatewayInfo,
+    GatewayList, GatewayLoginRequest, GatewayPauseRequest, GrantRequest, GrantResponse,
+    MessageStatus, OrderList, PruneAccountsRequest, PrunedAccounts, RadioKeyRequest, RefundRequest,
 };
 use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -23,11 +23,26 @@ impl AdminClient {
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
-    /// `not_found` if Meshtastic is not enabled.
-    pub async fn add_gateway(&self, node_id: &str) -> Result<GatewayCredentials, ClientError> {
+    /// `not_found` if Meshtastic is not enabled, and with `validation_failed` if a radio cannot
+    /// store the cluster's address.
+    pub async fn add_gateway(
+        &self,
+        request: &AddGatewayRequest,
+    ) -> Result<GatewayCredentials, ClientError> {
         let (method, path) = (Method::POST, "/admin/v1/mesh/gateways");
-        let body = NodeIdRequest { node_id: node_id.into() };
-        parse(&self.call_json(method, path, &body, Duration::ZERO).await?)
+        parse(&self.call_json(method, path, request, Duration::ZERO).await?)
+    }
+
+    /// Admits a mesh gateway on the MQTT login of the gateway `login`.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `validation_failed` if `login` has no password or no room for another gateway.
+    pub async fn admit_gateway(&self, node_id: &str, login: &str) -> Result<(), ClientError> {
+        let node_id = utf8_percent_encode(node_id, NON_ALPHANUMERIC);
+        let path = format!("/admin/v1/mesh/gateways/{node_id}/login");
+        let body = GatewayLoginRequest { login: login.into() };
+        self.call_json(Method::PUT, &path, &body, Duration::ZERO).await.map(drop)
     }
 
     /// Gives a Meshtastic web user a subscription plan for `months` months. Returns the time at
@@ -92,11 +107,11 @@ impl AdminClient {
         parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
     }
 
-    /// Revokes a gateway radio's password.
+    /// Revokes a gateway radio's password, or its admission on another gateway's login.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
-    /// `not_found` if the radio has no password or Meshtastic is not enabled.
+    /// `not_found` if the radio has neither, or if Meshtastic is not enabled.
     pub async fn remove_gateway(&self, node_id: &str) -> Result<(), ClientError> {
         let node_id = utf8_percent_encode(node_id, NON_ALPHANUMERIC);
         let path = format!("/admin/v1/mesh/gateways/{node_id}");

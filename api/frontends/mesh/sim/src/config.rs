@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use heliograph_mesh_wire::Channel;
+use heliograph_mesh_wire::{Channel, limits::MAX_LONG_NAME_BYTES};
 
 /// Maximum number of radios in one simulated mesh.
 const MAX_NODES: usize = 50;
-/// Maximum length of the configured radio name, in bytes. This is 4 bytes less than the size of the
-/// name field in the firmware.
-const MAX_NAME_BYTES: usize = 36;
+/// Maximum length of the configured radio name, in bytes. It leaves room for the number that the
+/// other radios append.
+const MAX_NAME_BYTES: usize = MAX_LONG_NAME_BYTES - " 50".len();
 
 /// Settings for a simulated gateway radio and its mesh.
 #[derive(Clone, Debug)]

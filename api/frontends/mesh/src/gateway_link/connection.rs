@@ -29,7 +29,7 @@ use crate::{
         gateway::{PasswordHash, gateway_entity},
         node::node_entity,
     },
-    mqtt::{Downlink, GatewayLink, GatewayPublish, NotStored, TopicFilters},
+    mqtt::{Downlink, GatewayPublish, PublishError, TopicFilters},
     nodes::acknowledged_text,
     packets::{self, Uplink, UplinkPayload},
     service_node::ServiceNode,
@@ -77,8 +77,12 @@ struct JobWatch {
     is_stale: bool,
 }
 
-impl GatewayLink for ConnectedGateway {
-    fn on_publish(&self, published: GatewayPublish) -> BoxFuture<'_, Result<(), NotStored>> {
+/// The gateway's part of the methods of [`crate::mqtt::GatewayLink`].
+impl ConnectedGateway {
+    pub(super) fn on_publish(
+        &self,
+        published: GatewayPublish,
+    ) -> BoxFuture<'_, Result<(), PublishError>> {
         Box::pin(async move {
             let is_envelope = matches!(published, GatewayPublish::Envelope(_));
             let result = match published {
@@ -112,18 +116,18 @@ impl GatewayLink for ConnectedGateway {
                         | EntityError::NetworkQuotaExceeded
                 )
             );
-            if is_temporary && !is_envelope { Err(NotStored) } else { Ok(()) }
+            if is_temporary && !is_envelope { Err(PublishError::NotStored) } else { Ok(()) }
         })
     }
 
-    fn on_filters_changed(&self, filters: TopicFilters) {
+    pub(super) fn on_filters_changed(&self, filters: TopicFilters) {
         self.uplink.set_supports_text(filters.accepts_text());
         self.channels.set_filters(filters.clone());
         self.scheduler.lock().set_filters(filters);
         self.wakeup.notify_one();
     }
 
-    fn next_downlink(&self) -> BoxFuture<'_, Downlink> {
+    pub(super) fn next_downlink(&self) -> BoxFuture<'_, Downlink> {
         Box::pin(async move {
             let mut job_watch = self.job_watch.lock().await;
             loop {
@@ -161,9 +165,10 @@ impl GatewayLink for ConnectedGateway {
         })
     }
 
-    fn on_downlink_acked(&self, id: u64) -> BoxFuture<'_, ()> {
+    /// Records a transmission, and returns its airtime.
+    pub(super) fn on_downlink_acked(&self, id: u64) -> BoxFuture<'_, Option<Duration>> {
         Box::pin(async move {
-            let Some((purpose, airtime)) = self.scheduler.lock().complete(id) else { return };
+            let (purpose, airtime) = self.scheduler.lock().complete(id)?;
             let kind = match &purpose {
                 DownlinkKind::Job(_) => "message",
                 DownlinkKind::Announcement(_) => "announcement",
@@ -198,6 +203,7 @@ impl GatewayLink for ConnectedGateway {
                 tracing::debug!(%error, "failed to record gateway transmission");
             }
             self.wakeup.notify_one();
+            Some(airtime)
         })
     }
 }

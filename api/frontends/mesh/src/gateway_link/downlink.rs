@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use heliograph_mesh_wire::Envelope;
+use heliograph_mesh_wire::{Envelope, plaintext::OUTBOUND_TOPIC_PREFIX};
 use metrics::histogram;
 use tokio::time::Instant;
 
@@ -248,7 +248,11 @@ impl DownlinkScheduler {
         self.next_send_at = Some(now + airtime.max(MIN_PACKET_INTERVAL));
         self.last_id += 1;
         self.in_flight.insert(self.last_id, (kind, airtime));
-        let OutboundPacket { topic, payload, .. } = packet;
+        let OutboundPacket { mut topic, payload, .. } = packet;
+        if !topic.starts_with(OUTBOUND_TOPIC_PREFIX) {
+            let root = self.filters.root().expect("envelopes are sent only under a known root");
+            topic.insert_str(0, root);
+        }
         SchedulerAction::Send(Downlink { id: self.last_id, topic, payload, needs_ack: true })
     }
 
@@ -328,6 +332,7 @@ impl DownlinkScheduler {
 /// An MQTT message that asks a gateway to transmit a packet. Also holds the size of the radio
 /// packet without its header, for estimating the transmit time.
 struct OutboundPacket {
+    /// The topic. That of an envelope lacks the gateway's root.
     topic: String,
     payload: Bytes,
     on_air_bytes: usize,
@@ -402,7 +407,7 @@ mod tests {
                 .add(filter, SubscriptionOptions { requires_ack: true, echo: true })
                 .unwrap();
         }
-        scheduler.set_filters(subscriptions);
+        scheduler.set_filters(subscriptions.with_root(subscriptions.subscribed_root()));
         scheduler
     }
 
@@ -430,8 +435,8 @@ mod tests {
 
     #[test]
     fn gateway_receives_only_subscribed_topics() {
-        let [encrypted, text] = ["/2/e/PKI/!00000007", "mesh/outbound/!00000008"];
-        let ack = "/2/e/LongFast/!00000007";
+        let [encrypted, text] = ["msh/2/e/PKI/!00000007", "mesh/outbound/!00000008"];
+        let ack = "msh/2/e/LongFast/!00000007";
         for (filters, expected) in [
             (&["msh/2/e/#", "mesh/outbound/+"][..], &[ack, encrypted, text][..]),
             (&["msh/2/e/PKI/+", "msh/2/e/LongFast/+"], &[ack, encrypted]),

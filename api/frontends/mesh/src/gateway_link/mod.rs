@@ -2,6 +2,9 @@
 //! Internet access.
 //!
 //! - `login`: authenticates the gateway. `login_limiter` limits the rate of failed logins.
+//! - `login_link`: passes the traffic of one connection to the gateways that its login carries.
+//!   `opener` creates the state of each gateway.
+//! - `topic_root`: finds the topic root to which a gateway listens.
 //! - `connection`: holds the state of a connected gateway.
 //! - `channels`: chooses the channel for packets to each radio.
 //! - `uplink`: processes the packets that the gateway receives from other radios.
@@ -18,10 +21,13 @@ mod failed_logins;
 mod known_nodes;
 mod login;
 mod login_limiter;
+mod login_link;
 mod node_info_exchange;
 mod observations;
 mod observed_link;
+mod opener;
 mod reporter;
+mod topic_root;
 mod uplink;
 
 pub(crate) use login::GatewayAuthenticator;

@@ -89,6 +89,8 @@ impl Observations {
         report.has_downlink = catalog.0.iter().any(|served| {
             can_transmit(served) && (!report.has_uplink || self.decrypted.contains(&served.number))
         });
+        report.root = self.filters.root().map(str::to_owned);
+        report.awaits_root = report.root.is_none() && !self.filters.is_empty();
         report.supports_text = self.filters.accepts_text();
         report.channels = used.iter().map(|served| served.number).collect();
         let can_post = |served: &&&ServedChannel| {

@@ -1,16 +1,22 @@
-//! Watches the traffic of a gateway's connection, so that the operator can get a diagnosis.
+//! Watches the traffic of a gateway's connection, so that the relay learns the gateway's topic root
+//! and the operator can get a diagnosis.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use heliograph_mesh_wire::Envelope;
+use parking_lot::Mutex;
 
-use super::{connection::ConnectedGateway, reporter::ConnectionObserver};
+use super::{connection::ConnectedGateway, reporter::ConnectionObserver, topic_root::TopicRoot};
 use crate::{
     channel_catalog::ChannelCatalog,
-    mqtt::{Downlink, GatewayLink, GatewayPublish, NotStored, TopicFilters},
+    mqtt::{GatewayPublish, PublishError, TopicFilters},
 };
+
+/// Minimum time between two writes that record a packet of a gateway behind a broker. Together with
+/// the 3 hours between a radio's announcements, it is less than the diagnosis waits for a packet.
+const PUBLISH_RECORD_INTERVAL_MS: u64 = 30 * 60 * 1000;
 
 /// A connected gateway whose subscriptions and packets are observed before they are handled.
 pub(super) struct ObservedLink {
@@ -18,6 +24,7 @@ pub(super) struct ObservedLink {
     pub(super) gateway: ConnectedGateway,
     pub(super) observer: ConnectionObserver,
     pub(super) channels: Arc<ChannelCatalog>,
+    pub(super) root: Mutex<TopicRoot>,
 }
 
 impl ObservedLink {
@@ -32,10 +39,31 @@ impl ObservedLink {
             None => observations.on_unreadable(&envelope, &self.channels),
         });
     }
-}
 
-impl GatewayLink for ObservedLink {
-    fn on_publish(&self, published: GatewayPublish) -> BoxFuture<'_, Result<(), NotStored>> {
+    /// Records that the gateway published under `root` at the time `now_ms`.
+    pub(super) fn observe_root(&self, root: Box<str>, now_ms: u64) {
+        let mut state = self.root.lock();
+        if state.published.as_ref() != Some(&root) {
+            state.published = Some(root);
+            self.apply_filters(state.resolve());
+        }
+        if state.is_broker {
+            self.observer.observe(|observations| {
+                let recorded = &mut observations.base.published_at_ms;
+                let is_due =
+                    recorded.is_none_or(|at| now_ms.abs_diff(at) >= PUBLISH_RECORD_INTERVAL_MS);
+                if is_due {
+                    *recorded = Some(now_ms);
+                }
+                is_due
+            });
+        }
+    }
+
+    pub(super) fn on_publish(
+        &self,
+        published: GatewayPublish,
+    ) -> BoxFuture<'_, Result<(), PublishError>> {
         match &published {
             GatewayPublish::Envelope(envelope) => self.observe_envelope(envelope),
             GatewayPublish::FirmwareJson => self
@@ -46,19 +74,17 @@ impl GatewayLink for ObservedLink {
         self.gateway.on_publish(published)
     }
 
-    fn on_filters_changed(&self, filters: TopicFilters) {
+    pub(super) fn on_filters_changed(&self, filters: TopicFilters) {
+        let mut state = self.root.lock();
+        state.filters = filters;
+        self.apply_filters(state.resolve());
+    }
+
+    fn apply_filters(&self, filters: TopicFilters) {
         self.observer.observe(|observations| {
             observations.filters = filters.clone();
             true
         });
         self.gateway.on_filters_changed(filters);
-    }
-
-    fn next_downlink(&self) -> BoxFuture<'_, Downlink> {
-        self.gateway.next_downlink()
-    }
-
-    fn on_downlink_acked(&self, id: u64) -> BoxFuture<'_, ()> {
-        self.gateway.on_downlink_acked(id)
     }
 }

@@ -45,13 +45,14 @@ const MAX_CONCURRENT_WRITES: usize = 32;
 /// Minimum time between two log lines about the same kind of problem.
 const LOG_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// The diagnoses that mean a wrong setting, with their metric labels.
-const PROBLEMS: [(GatewayDiagnosis, &str); 6] = [
+const PROBLEMS: [(GatewayDiagnosis, &str); 7] = [
     (GatewayDiagnosis::UnknownChannel, "unknown-channel"),
     (GatewayDiagnosis::WrongKey, "wrong-key"),
     (GatewayDiagnosis::EncryptionOff, "encryption-off"),
     (GatewayDiagnosis::JsonOnly, "json-only"),
     (GatewayDiagnosis::UplinkOff, "uplink-off"),
     (GatewayDiagnosis::DownlinkOff, "downlink-off"),
+    (GatewayDiagnosis::NotAdmitted, "not-admitted"),
 ];
 
 /// Reports the condition of the gateways that connect to this process.

@@ -6,8 +6,12 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
-use heliograph_mesh_wire::api::{GatewayDiagnosis, GatewayHealth};
+use heliograph_mesh_wire::{
+    NodeNum,
+    api::{GatewayDiagnosis, GatewayHealth},
+};
 
+use super::admission;
 use crate::{
     channel_catalog::ChannelCatalog,
     model::{
@@ -29,6 +33,8 @@ const QUIET_MESH_TIMEOUT: Duration = Duration::from_secs(4 * 60 * 60);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct GatewayFacts {
     password_hash: Option<PasswordHash>,
+    /// The gateway on whose login this gateway is admitted.
+    login: Option<u32>,
     has_failed_login: bool,
     report: Option<LinkReport>,
 }
@@ -37,12 +43,18 @@ impl GatewayFacts {
     pub(crate) fn read(txn: &mut Transaction<'_>) -> Result<Self, TxnError> {
         Ok(Self {
             password_hash: txn.get("")?,
+            login: admission::shared_login(txn)?,
             has_failed_login: txn.get::<FailedLoginRow>(FailedLoginRow::KEY)?.is_some(),
             report: txn.get(LinkReport::KEY)?,
         })
     }
 
-    pub(crate) fn has_password(&self) -> bool {
+    /// Returns `true` if the gateway has a password or a shared login.
+    pub(crate) fn is_added(&self) -> bool {
+        self.has_password() || self.login.is_some()
+    }
+
+    fn has_password(&self) -> bool {
         self.password_hash.is_some()
     }
 
@@ -50,13 +62,15 @@ impl GatewayFacts {
     /// says whether the gateway has ever logged in.
     pub(crate) fn health(
         &self,
+        gateway: NodeNum,
         channels: &ChannelCatalog,
         running: &BTreeSet<u64>,
         has_logged_in: bool,
         now_ms: u64,
     ) -> GatewayHealth {
         let has_valid_login = |report: &&LinkReport| {
-            report.password_hash.is_none() || report.password_hash == self.password_hash
+            (report.password_hash.is_none() || report.password_hash == self.password_hash)
+                && (report.login.is_none() || report.login == self.login)
         };
         let latest = self.report.as_ref().filter(has_valid_login);
         let open = latest.filter(|report| !report.is_closed && running.contains(&report.process));
@@ -66,18 +80,23 @@ impl GatewayFacts {
             None if latest.is_some() || has_logged_in && self.report.is_none() => {
                 GatewayDiagnosis::Disconnected
             }
-            None if self.has_password() => GatewayDiagnosis::NeverConnected,
+            None if self.is_added() => GatewayDiagnosis::NeverConnected,
             None => GatewayDiagnosis::NoPassword,
         };
         let report = open.cloned().unwrap_or_default();
         let used = report.channels.iter().filter_map(|number| channels.get(*number));
+        let advice = broker_advice(diagnosis, &report, self.login)
+            .unwrap_or_else(|| advice(diagnosis, &report, channels));
         GatewayHealth {
             is_connected: open.is_some(),
             has_downlink: report.has_downlink || report.supports_text,
             has_uplink: report.has_uplink,
             channels: used.map(|served| served.config.id.clone()).collect(),
             diagnosis,
-            advice: advice(diagnosis, &report, channels),
+            advice: advice + &unadmitted_advice(&report.unadmitted, gateway),
+            login: self.login.map(NodeNum),
+            root: report.root.clone(),
+            unadmitted: report.unadmitted.iter().copied().map(NodeNum).collect(),
         }
     }
 }
@@ -86,13 +105,24 @@ impl GatewayFacts {
 pub(crate) fn diagnose_connection(report: &LinkReport, now_ms: u64) -> GatewayDiagnosis {
     let age = Duration::from_millis(now_ms.saturating_sub(report.connected_at_ms));
     let uplink_timeout = if report.had_uplink { QUIET_MESH_TIMEOUT } else { FIRST_PACKET_TIMEOUT };
+    let is_silent = report.published_at_ms.is_some_and(|at_ms| {
+        Duration::from_millis(now_ms.saturating_sub(at_ms)) >= QUIET_MESH_TIMEOUT
+    });
     match report {
         LinkReport { has_unencrypted: true, .. } => GatewayDiagnosis::EncryptionOff,
         LinkReport { wrong_key_channel: Some(_), .. } => GatewayDiagnosis::WrongKey,
         LinkReport { unknown_channel: Some(_), .. } => GatewayDiagnosis::UnknownChannel,
         LinkReport { supports_text: true, .. } => GatewayDiagnosis::Ok,
         LinkReport { has_json: true, has_uplink: false, .. } => GatewayDiagnosis::JsonOnly,
-        LinkReport { has_downlink: false, .. } if report.has_uplink || age >= SUBSCRIBE_TIMEOUT => {
+        LinkReport { has_uplink: false, had_uplink: false, .. }
+            if !report.unadmitted.is_empty() =>
+        {
+            GatewayDiagnosis::NotAdmitted
+        }
+        _ if is_silent => GatewayDiagnosis::UplinkOff,
+        LinkReport { has_downlink: false, awaits_root: false, .. }
+            if report.has_uplink || age >= SUBSCRIBE_TIMEOUT =>
+        {
             GatewayDiagnosis::DownlinkOff
         }
         LinkReport { has_uplink: false, .. } if age >= uplink_timeout => {
@@ -102,6 +132,51 @@ pub(crate) fn diagnose_connection(report: &LinkReport, now_ms: u64) -> GatewayDi
         LinkReport { has_heard_radio: false, .. } => GatewayDiagnosis::NoRadios,
         _ => GatewayDiagnosis::Ok,
     }
+}
+
+/// Returns the advice for a gateway behind a broker, where it differs. `login` is the gateway on
+/// whose login the gateway is admitted.
+fn broker_advice(
+    diagnosis: GatewayDiagnosis,
+    report: &LinkReport,
+    login: Option<u32>,
+) -> Option<String> {
+    Some(match (diagnosis, login.map(NodeNum)) {
+        (GatewayDiagnosis::NeverConnected | GatewayDiagnosis::Disconnected, Some(login)) => {
+            format!(
+                "The gateway uses the login of {login}, which is not connected. Run `heliograph mesh \
+             gateway status '{login}'`."
+            )
+        }
+        (GatewayDiagnosis::DownlinkOff, _) if report.is_broker => {
+            let root = report.root.as_deref().unwrap_or("ROOT");
+            format!(
+                "The broker does not subscribe to the gateway's topics, so the gateway cannot \
+                 transmit messages. Bridge {:?} in both directions.",
+                format!("{root}/2/e/#")
+            )
+        }
+        (GatewayDiagnosis::UplinkOff, _) if report.is_broker => {
+            "The broker is connected, but forwards nothing from the gateway. Check that the \
+             gateway is connected to the broker, that `uplink_enabled` is true on its channel, and \
+             that the bridge's topics include its `mqtt.root`."
+                .to_owned()
+        }
+        _ => return None,
+    })
+}
+
+/// Returns the sentences that name the gateways that are not admitted on `login`, if there are any.
+fn unadmitted_advice(unadmitted: &[u32], login: NodeNum) -> String {
+    let Some(first) = unadmitted.first().copied().map(NodeNum) else { return String::new() };
+    let ids = Vec::from_iter(unadmitted.iter().map(|it| NodeNum(*it).to_string())).join(", ");
+    let others =
+        if unadmitted.len() < LinkReport::MAX_UNADMITTED { "" } else { " and possibly others" };
+    format!(
+        " The cluster drops the packets of gateways that are not admitted on this login: \
+         {ids}{others}. If such a gateway is yours, admit it, as in `heliograph mesh gateway add \
+         '{first}' --login '{login}'`."
+    )
 }
 
 fn advice(diagnosis: GatewayDiagnosis, report: &LinkReport, channels: &ChannelCatalog) -> String {
@@ -117,13 +192,16 @@ fn advice(diagnosis: GatewayDiagnosis, report: &LinkReport, channels: &ChannelCa
              a text on the channel from the gateway."
         }
         GatewayDiagnosis::NoPassword => {
-            "The gateway has no valid password. Issue one with `heliograph mesh gateway add`."
+            "The gateway has no valid password. Issue one with `heliograph mesh gateway add`, or \
+             add `--login` if the gateway shares a broker with another gateway."
         }
+        GatewayDiagnosis::NotAdmitted => "Only other gateways have published on this login.",
         GatewayDiagnosis::NeverConnected => {
             "The gateway has not logged in with its current password. Check the radio's network, \
              its `mqtt.address` and the firewall. Firmware without TLS silently rejects \
              `mqtt.tls_enabled`. For such a radio, run `heliograph mesh gateway add` again with \
-             `--connection phone` or `--connection no-tls`."
+             `--connection phone` or `--connection no-tls`. If the gateway shares a broker with \
+             another gateway, use `--login`."
         }
         GatewayDiagnosis::LoginFailed => {
             "The gateway reaches the cluster, but sends a wrong password. Set `mqtt.username` and \
@@ -194,11 +272,33 @@ mod tests {
     }
 
     #[test]
+    fn gateway_behind_connected_broker_works_only_while_it_publishes() {
+        let new = LinkReport { is_broker: true, awaits_root: true, ..LinkReport::default() };
+        let working = LinkReport {
+            has_downlink: true,
+            has_uplink: true,
+            has_heard_radio: true,
+            awaits_root: false,
+            published_at_ms: Some(3_600_000),
+            ..new.clone()
+        };
+        for (report, seconds, expected) in [
+            (&new, 119, Waiting),
+            (&new, 120, UplinkOff),
+            (&working, 5 * 3600 - 1, Ok),
+            (&working, 5 * 3600, UplinkOff),
+        ] {
+            assert_eq!(diagnose_connection(report, seconds * 1000), expected, "{seconds}");
+        }
+    }
+
+    #[test]
     fn gateway_of_crashed_process_is_disconnected() {
         let report = Some(LinkReport { process: 7, ..LinkReport::default() });
         let facts = GatewayFacts { report, ..GatewayFacts::default() };
         let diagnose = |process| {
-            facts.health(&ChannelCatalog::factory_default(), &[process].into(), true, 0).diagnosis
+            let channels = ChannelCatalog::factory_default();
+            facts.health(NodeNum(9), &channels, &[process].into(), true, 0).diagnosis
         };
         assert_eq!([diagnose(7), diagnose(8)], [Waiting, Disconnected]);
     }

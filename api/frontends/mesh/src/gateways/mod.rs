@@ -1,6 +1,7 @@
 //! Management of gateways, which are radios that are connected to the Internet. For each gateway,
 //! this module tracks the messages to transmit and the radios in range.
 
+pub(crate) mod admission;
 pub(crate) mod airtime;
 mod announcements;
 pub(crate) mod diagnosis;

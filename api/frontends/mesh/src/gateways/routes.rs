@@ -7,13 +7,15 @@ use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::{
     NodeNum,
     api::{
-        GatewayChannel, GatewayCredentials, GatewayInfo, GatewayList, GatewayPauseRequest,
-        MeshOutcome, NodeIdRequest,
+        AddGatewayRequest, GatewayChannel, GatewayCredentials, GatewayInfo, GatewayList,
+        GatewayLoginRequest, GatewayPauseRequest, MeshOutcome,
     },
+    limits,
 };
 use heliograph_server::{AuditDetails, Json, Problem, Query};
 
 use super::{
+    admission::{self, LoginState, MAX_ADMITTED},
     diagnosis::GatewayFacts,
     link_reports,
     transactions::{self, GatewayStatus},
@@ -23,12 +25,13 @@ use crate::{
     cluster::ClusterClient,
     codes,
     model::gateway::{LastLoginRow, gateway_entity, gateway_list_entity, hash_password},
-    request::{ADMIN_PAGE_SIZE, BodyProblems, NodePath, PageParams, parse_node_id},
+    request::{ADMIN_PAGE_SIZE, BodyProblems, NodePath, PageParams, invalid_field, parse_node_id},
 };
 
 /// Number of random bytes in a gateway password. This many bytes cannot be guessed, and their
-/// hexadecimal form fits the radios' password limit of 31 characters.
+/// hexadecimal form fits into a radio's settings.
 const PASSWORD_BYTES: usize = 12;
+const _: () = assert!(2 * PASSWORD_BYTES <= limits::MAX_PASSWORD_BYTES);
 
 /// Manages gateways for operators.
 pub(crate) struct GatewayService {
@@ -53,8 +56,13 @@ impl GatewayService {
         (status, facts): &(GatewayStatus, GatewayFacts),
         running: &BTreeSet<u64>,
     ) -> GatewayInfo {
-        let health =
-            facts.health(&self.channels, running, last_login_ms > 0, self.cluster.now_ms());
+        let health = facts.health(
+            NodeNum(number),
+            &self.channels,
+            running,
+            last_login_ms > 0,
+            self.cluster.now_ms(),
+        );
         GatewayInfo {
             node_id: NodeNum(number),
             signed_in: last_login_ms / 1000,
@@ -70,10 +78,11 @@ impl GatewayService {
 
 /// Issues a gateway's MQTT password.
 ///
-/// The password is shown only once and replaces any previous one.
+/// The password is shown only once and replaces any previous one, or the gateway's shared login.
+/// The request fails if a radio cannot store the cluster's address.
 #[utoipa::path(
     post, path = "/admin/v1/mesh/gateways", tag = "Mesh", operation_id = "mesh_add_gateway",
-    request_body = NodeIdRequest,
+    request_body = AddGatewayRequest,
     responses(
         (status = 200, description = "The settings for the gateway", body = GatewayCredentials),
         BodyProblems, codes::UNAVAILABLE,
@@ -82,10 +91,21 @@ impl GatewayService {
 pub(crate) async fn add_gateway(
     State(service): State<Arc<GatewayService>>,
     audit: AuditDetails,
-    Json(NodeIdRequest { node_id }): Json<NodeIdRequest>,
+    Json(AddGatewayRequest { node_id, host, is_broker }): Json<AddGatewayRequest>,
 ) -> Result<Json<GatewayCredentials>, Problem> {
     let number = parse_node_id("node_id", &node_id)?;
     audit.identity(&node_id);
+    let host = host.or_else(|| service.host.clone());
+    if let Some(host) = host.as_deref().filter(|_| !is_broker) {
+        limits::check_address(host, service.port).map_err(|error| {
+            let detail = format!(
+                "is {host:?}, but {error}. Pass another name or the IPv4 address of the cluster, \
+                 with the flag `--host` of `heliograph mesh gateway add`"
+            );
+            invalid_field("host", "invalid", detail)
+        })?;
+    }
+    admission::revoke(&service.cluster, number).await?;
     let mut password = [0; PASSWORD_BYTES];
     service.cluster.env.entropy.fill(&mut password);
     let password = hex::encode(password);
@@ -102,7 +122,7 @@ pub(crate) async fn add_gateway(
     Ok(Json(GatewayCredentials {
         node_id: NodeNum(number),
         password,
-        host: service.host.clone(),
+        host,
         port: service.port,
         tls: service.uses_tls,
         channel: service.channels.0[0].config.name.clone(),
@@ -110,13 +130,50 @@ pub(crate) async fn add_gateway(
     }))
 }
 
-/// Revokes a gateway's password, also for an open connection.
+/// Admits a gateway on the MQTT login of another gateway.
+///
+/// Use this for gateways that reach the cluster through one broker. The admission replaces the
+/// gateway's own password or previous login, and also applies to an open connection.
+#[utoipa::path(
+    put, path = "/admin/v1/mesh/gateways/{node_id}/login", tag = "Mesh",
+    operation_id = "mesh_admit_gateway",
+    params(NodePath),
+    request_body = GatewayLoginRequest,
+    responses(
+        (status = 200, description = "The gateway is admitted", body = MeshOutcome),
+        BodyProblems, codes::UNAVAILABLE,
+    ),
+)]
+pub(crate) async fn admit_gateway(
+    State(service): State<Arc<GatewayService>>,
+    NodePath(number): NodePath,
+    audit: AuditDetails,
+    Json(request): Json<GatewayLoginRequest>,
+) -> Result<Json<MeshOutcome>, Problem> {
+    let login = parse_node_id("login", &request.login)?;
+    audit.identity(format_args!("{} on {}", NodeNum(number), NodeNum(login)));
+    let state = service.cluster.read(&gateway_entity(login), LoginState::read).await?;
+    if login == number || state.password_hash.is_none() {
+        let detail = "must be another gateway that has a password. Add that gateway first";
+        return Err(invalid_field("login", "invalid", detail));
+    }
+    if !state.has_room_for(number) || !admission::admit(&service.cluster, number, login).await? {
+        let detail = format!("already has {MAX_ADMITTED} further gateways. Use a second login");
+        return Err(invalid_field("login", "invalid", detail));
+    }
+    tracing::info!("gateway admitted on a shared login");
+    Ok(Json(MeshOutcome::Done))
+}
+
+/// Revokes a gateway's password or its shared login, also for an open connection.
+///
+/// Revoking a password also disconnects the gateways that are admitted on its login.
 #[utoipa::path(
     delete, path = "/admin/v1/mesh/gateways/{node_id}", tag = "Mesh",
     operation_id = "mesh_remove_gateway",
     params(NodePath),
     responses(
-        (status = 200, description = "The password was revoked", body = MeshOutcome),
+        (status = 200, description = "The access was revoked", body = MeshOutcome),
         codes::NOT_FOUND, codes::VALIDATION_FAILED, codes::UNAVAILABLE,
     ),
 )]
@@ -125,7 +182,8 @@ pub(crate) async fn remove_gateway(
     NodePath(number): NodePath,
 ) -> Result<Json<MeshOutcome>, Problem> {
     let revoke = |txn: &mut Transaction<'_>| transactions::set_password(txn, None);
-    match service.cluster.transact(&gateway_entity(number), revoke).await? {
+    let was_admitted = admission::revoke(&service.cluster, number).await?;
+    match service.cluster.transact(&gateway_entity(number), revoke).await? || was_admitted {
         true => Ok(Json(MeshOutcome::Done)),
         false => {
             Err(Problem::from(codes::NOT_FOUND).detail("The gateway has no password to revoke."))
@@ -160,7 +218,7 @@ pub(crate) async fn set_gateway_paused(
     Ok(Json(MeshOutcome::Done))
 }
 
-/// Lists the gateways that have a password or have logged in.
+/// Lists the gateways that the operator has added or that have logged in.
 ///
 /// While the response has the field `next`, repeat the request with that value as `cursor`.
 #[utoipa::path(
@@ -187,7 +245,7 @@ pub(crate) async fn list_gateways(
     let gateways = logins
         .into_iter()
         .zip(details)
-        .filter(|((_, last_login_ms), (_, facts))| *last_login_ms > 0 || facts.has_password())
+        .filter(|((_, last_login_ms), (_, facts))| *last_login_ms > 0 || facts.is_added())
         .map(|(login, details)| service.describe(login, &details, &running));
     Ok(Json(GatewayList { gateways: gateways.collect(), next }))
 }

@@ -23,6 +23,30 @@ impl Row for PasswordHash {
     const POLICY: RowPolicy = RowPolicy::Operator;
 }
 
+/// The other gateways that the operator has admitted on this gateway's MQTT login.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct AdmittedRow(pub(crate) Vec<u32>);
+impl Row for AdmittedRow {
+    const POLICY: RowPolicy = RowPolicy::Operator;
+}
+
+impl AdmittedRow {
+    /// Key of the row in the entity of the gateway that has the password.
+    pub(crate) const KEY: &str = "admitted";
+}
+
+/// The node number of the gateway on whose MQTT login this gateway is admitted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SharedLoginRow(pub(crate) u32);
+impl Row for SharedLoginRow {
+    const POLICY: RowPolicy = RowPolicy::Operator;
+}
+
+impl SharedLoginRow {
+    /// Key of the row in the entity of the admitted gateway.
+    pub(crate) const KEY: &str = "login";
+}
+
 /// Marks a gateway as paused by an operator: it receives but does not transmit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PausedRow;

@@ -44,6 +44,19 @@ pub(crate) struct LinkReport {
     /// Whether this or an earlier connection with the same password passed on a packet of another
     /// radio.
     pub(crate) has_heard_radio: bool,
+    /// Whether a broker holds the connection, which therefore outlives the gateway's own.
+    pub(crate) is_broker: bool,
+    /// The gateway that has logged in, if that is another gateway.
+    pub(crate) login: Option<u32>,
+    /// The topic root to which the gateway listens. The next connection starts with this root.
+    pub(crate) root: Option<String>,
+    /// Whether the connection has subscriptions, but the gateway's root is not known yet.
+    pub(crate) awaits_root: bool,
+    /// Approximate time of the gateway's last packet through a broker, in milliseconds since the
+    /// Unix epoch.
+    pub(crate) published_at_ms: Option<u64>,
+    /// The first gateways that published on this gateway's login without being admitted.
+    pub(crate) unadmitted: Vec<u32>,
 }
 impl Row for LinkReport {
     const POLICY: RowPolicy = RowPolicy::Client;
@@ -52,6 +65,9 @@ impl Row for LinkReport {
 impl LinkReport {
     /// Key of the row in the gateway's entity.
     pub(crate) const KEY: &str = "link";
+    /// Maximum length of [`LinkReport::unadmitted`]. A broker that is bridged to a public server
+    /// forwards thousands of gateways, and the operator reads the list in a terminal.
+    pub(crate) const MAX_UNADMITTED: usize = 16;
 }
 
 /// Marks a gateway whose last login attempt had a wrong password.

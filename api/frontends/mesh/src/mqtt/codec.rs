@@ -16,6 +16,7 @@ pub(super) use v5::{DisconnectReasonCode, PublishAckReason};
 
 use super::{
     LoginError,
+    link::find_node_id,
     topics::{SubscribeError, SubscriptionOptions},
     validation::{Violation, check_packet},
 };
@@ -26,6 +27,9 @@ pub(super) const MAX_PACKET_BYTES: u32 = 4096;
 const MIN_CLIENT_PACKET_BYTES: u32 = 64;
 /// The name and level with which a CONNECT packet of MQTT 3.1, 3.1.1 and 5 starts.
 const PROTOCOLS: [&[u8]; 3] = [b"\0\x06MQIsdp\x03", b"\0\x04MQTT\x04", b"\0\x04MQTT\x05"];
+/// The same for a bridge from another broker. Mosquitto sets the highest bit of the level
+/// (`try_private`) to ask that its own messages are not sent back.
+const BRIDGE_PROTOCOLS: [&[u8]; 2] = [b"\0\x06MQIsdp\x83", b"\0\x04MQTT\x84"];
 /// CONNACK for an unsupported protocol version. It uses the 3.1.1 format, the oldest supported one.
 pub(super) const CONNACK_UNSUPPORTED_PROTOCOL: [u8; 4] = [0x20, 2, 0, 1];
 
@@ -50,6 +54,8 @@ pub(super) struct Publish {
     pub(super) packet_id: Option<NonZeroU16>,
     /// Whether the publish is a retransmission.
     pub(super) dup: bool,
+    /// Whether the publisher set the retain flag. The server never sets it.
+    pub(super) is_retained: bool,
     /// The MQTT 5 properties, if there are any, and an upper bound on their encoded size.
     pub(super) properties: Option<Box<(v5::PublishProperties, usize)>>,
 }
@@ -103,7 +109,8 @@ pub(super) struct ConnAck {
 
 /// Decoder and encoder state for one MQTT version.
 pub(super) enum MqttCodec {
-    V3(v3::Codec),
+    /// Also holds whether the client has declared that it is a bridge from another broker.
+    V3(v3::Codec, bool),
     /// Also holds the size of the largest packet that the client accepts.
     V5(v5::Codec, u32),
 }
@@ -112,6 +119,7 @@ impl MqttCodec {
     /// Detects the MQTT version from the client's first bytes. Returns `None` if more input is
     /// needed.
     pub(super) fn detect(input: &mut BytesMut) -> Result<Option<Self>, DecodeError> {
+        let is_bridge = take_bridge_bit(input);
         let version = VersionCodec.decode(input)?;
         // The library does not check that the protocol's name matches its level.
         let body =
@@ -121,13 +129,19 @@ impl MqttCodec {
             return Err(DecodeError::InvalidProtocol);
         }
         Ok(version.map(|version| match version {
-            ProtocolVersion::MQTT3 => Self::V3(v3::Codec::new(MAX_PACKET_BYTES)),
+            ProtocolVersion::MQTT3 => Self::V3(v3::Codec::new(MAX_PACKET_BYTES), is_bridge),
             ProtocolVersion::MQTT5 => Self::V5(v5::Codec::new(MAX_PACKET_BYTES, 0), u32::MAX),
         }))
     }
 
     pub(super) fn is_v5(&self) -> bool {
         matches!(self, Self::V5(..))
+    }
+
+    /// Returns `true` if the client forwards for a broker. Radios and their proxies put the node id
+    /// into the client id.
+    pub(super) fn is_broker(&self, connect: &Connect) -> bool {
+        matches!(self, Self::V3(_, true)) || find_node_id(&connect.client_id).is_none()
     }
 
     /// Checks the next packet. Returns `false` if more input is needed.
@@ -147,7 +161,7 @@ impl MqttCodec {
             return Ok(None);
         }
         let connect = match self {
-            Self::V3(codec) => match codec.decode(input)? {
+            Self::V3(codec, _) => match codec.decode(input)? {
                 None => return Ok(None),
                 Some((v3::Packet::Connect(connect), _)) => Connect {
                     client_id: connect.client_id.into(),
@@ -206,10 +220,10 @@ impl MqttCodec {
             return Ok(None);
         }
         match self {
-            Self::V3(codec) => codec
+            Self::V3(codec, is_bridge) => codec
                 .decode(input)
                 .map_err(to_disconnect_reason)?
-                .map(|(packet, length)| convert_v3(packet, length as usize))
+                .map(|(packet, length)| convert_v3(packet, length as usize, *is_bridge))
                 .transpose(),
             Self::V5(codec, _) => codec
                 .decode(input)
@@ -368,7 +382,7 @@ impl MqttCodec {
             properties: publish.properties.map(|properties| properties.0),
         });
         match self {
-            Self::V3(codec) => codec.encode(v3::Packet::Publish(packet), out),
+            Self::V3(codec, _) => codec.encode(v3::Packet::Publish(packet), out),
             Self::V5(codec, _) => codec.encode(v5::Packet::Publish(packet), out),
         }
         .expect("outgoing publishes are below the MQTT size limit");
@@ -397,7 +411,7 @@ impl MqttCodec {
     ) {
         let start = out.len();
         match self {
-            Self::V3(codec) => codec.encode(v3(), out),
+            Self::V3(codec, _) => codec.encode(v3(), out),
             Self::V5(codec, _) => codec.encode(v5(), out),
         }
         .expect("control packets are below the MQTT size limit");
@@ -406,6 +420,16 @@ impl MqttCodec {
             out.truncate(start);
         }
     }
+}
+
+/// Clears the bridge bit of a CONNECT packet, which the codec library does not know. Returns `true`
+/// if the bit was set.
+fn take_bridge_bit(input: &mut [u8]) -> bool {
+    let Some(at) = input.iter().skip(1).position(|byte| byte & 0x80 == 0) else { return false };
+    let body = &mut input[at + 2..];
+    let Some(known) = BRIDGE_PROTOCOLS.iter().find(|it| body.starts_with(it)) else { return false };
+    body[known.len() - 1] &= 0x7f;
+    true
 }
 
 /// Returns an upper bound on the encoded size of a publish.
@@ -449,13 +473,19 @@ fn convert_publish(
         payload: publish.payload,
         packet_id: publish.packet_id,
         dup: publish.dup,
+        is_retained: publish.retain,
     }))
 }
 
-fn convert_v3(packet: v3::Packet, length: usize) -> Result<ClientPacket, DisconnectReasonCode> {
-    // With MQTT 3.1.1, always send a client's own messages back to it. A radio takes this echo as
-    // confirmation that its message arrived.
-    let options = |qos| SubscriptionOptions { requires_ack: qos != QoS::AtMostOnce, echo: true };
+fn convert_v3(
+    packet: v3::Packet,
+    length: usize,
+    is_bridge: bool,
+) -> Result<ClientPacket, DisconnectReasonCode> {
+    // With MQTT 3.1.1, send a client's own messages back to it. A radio takes this echo as
+    // confirmation that its message arrived. A broker would pass it on as a second message.
+    let options =
+        |qos| SubscriptionOptions { requires_ack: qos != QoS::AtMostOnce, echo: !is_bridge };
     Ok(match packet {
         v3::Packet::Publish(publish) => convert_publish(*publish, length)?,
         v3::Packet::PublishAck { packet_id } => ClientPacket::PubAck(packet_id),

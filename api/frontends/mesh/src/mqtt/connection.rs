@@ -23,7 +23,7 @@ use tokio::{
 };
 
 use super::{
-    Downlink, GatewayLink, Login, NotStored, SessionRegistry,
+    Downlink, GatewayLink, Login, PublishError, SessionRegistry,
     codec::{CONNACK_UNSUPPORTED_PROTOCOL, ConnAck, Connect, DisconnectReasonCode, MqttCodec},
     link::MqttPeer,
     session::{CloseReason, MAX_PENDING_UPLINKS, MqttSession, SessionEvent, negotiate_keep_alive},
@@ -148,7 +148,8 @@ async fn handshake(
     };
     let Connect { client_id, username, password, .. } = &connect;
     let [client_id, username] = [client_id.clone(), username.clone()];
-    let login = Login { client_id, username, password: password.clone(), peer: *peer };
+    let is_broker = codec.is_broker(&connect);
+    let login = Login { client_id, username, password: password.clone(), is_broker, peer: *peer };
     let Some(node) = login.node_number() else {
         codec.reject_client_id(&mut socket.write_buf);
         return Ok(None);
@@ -187,15 +188,17 @@ fn drive_session<'a>(
 ) -> impl Future<Output = io::Result<CloseReason>> + 'a {
     let link: &'a dyn GatewayLink = &**link;
     let mut timer = Box::pin(sleep_until(session.deadline()));
-    let mut pending_work: Option<BoxFuture<'a, Result<(), NotStored>>> = None;
+    let mut pending_work: Option<BoxFuture<'a, Result<(), PublishError>>> = None;
     let mut next_downlink: Option<BoxFuture<'a, Downlink>> = None;
+    let mut follow_login = link.follow_login();
     poll_fn(move |cx| {
+        let Poll::Pending = follow_login.poll_unpin(cx);
         for _ in 0..STEPS_PER_POLL {
             let now = Instant::now();
             match session.next_event(&mut socket.write_buf, now) {
-                Ok(Some(SessionEvent::Publish(published))) => {
+                Ok(Some(SessionEvent::Publish(origin, published))) => {
                     pending_work =
-                        Some(cpu::turn().then(move |()| link.on_publish(published)).boxed())
+                        Some(cpu::turn().then(move |()| link.on_publish(origin, published)).boxed())
                 }
                 Ok(Some(SessionEvent::DownlinkAcked(id))) => {
                     pending_work = Some(link.on_downlink_acked(id).map(Ok).boxed())
@@ -227,10 +230,7 @@ fn drive_session<'a>(
             if let Some(Poll::Ready(result)) = pending_work.as_mut().map(|work| work.poll_unpin(cx))
             {
                 pending_work = None;
-                match result {
-                    Ok(()) => session.complete_event(&mut socket.write_buf),
-                    Err(NotStored) => session.fail_event(),
-                }
+                session.finish_event(result, &mut socket.write_buf);
             } else if let Poll::Ready(progress) = socket.poll(session, cx) {
                 // Read from the socket before sending new messages. The number of unacknowledged
                 // messages is limited, and an incoming PUBACK may allow one more.

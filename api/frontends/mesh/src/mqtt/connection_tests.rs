@@ -1,6 +1,7 @@
 //! Tests of complete MQTT connections over an in-memory pipe, with a fake backend.
 
 use std::{
+    convert::Infallible,
     future::pending,
     sync::Arc,
     task::{Context, Waker},
@@ -19,7 +20,7 @@ use tokio::{
 };
 
 use super::{
-    Authenticator, Downlink, GatewayLink, GatewayPublish, Login, LoginError, NotStored,
+    Authenticator, Downlink, GatewayLink, GatewayPublish, Login, LoginError, Origin, PublishError,
     SessionRegistry, TopicFilters,
     connection::run_connection,
     session_tests::{GATEWAY, NODE_CONNECT, envelope, publish, subscribe},
@@ -55,13 +56,23 @@ impl Authenticator for FakeLink {
 }
 
 impl GatewayLink for FakeLink {
-    fn on_publish(&self, published: GatewayPublish) -> BoxFuture<'_, Result<(), NotStored>> {
+    fn on_publish(
+        &self,
+        _: Origin,
+        published: GatewayPublish,
+    ) -> BoxFuture<'_, Result<(), PublishError>> {
         Box::pin(async move {
-            let GatewayPublish::Envelope(envelope) = published else { return Err(NotStored) };
+            let GatewayPublish::Envelope(envelope) = published else {
+                return Err(PublishError::NotStored);
+            };
             self.0.events_tx.send(format!("heard {}", envelope.len())).unwrap();
             self.0.committed.notified().await;
             Ok(())
         })
+    }
+
+    fn follow_login(&self) -> BoxFuture<'_, Infallible> {
+        Box::pin(pending())
     }
 
     fn on_filters_changed(&self, _: TopicFilters) {}
@@ -147,7 +158,7 @@ async fn stock_firmware_connects_subscribes_publishes_and_times_out() {
         node.write_all(&[*byte]).await.unwrap();
     }
     expect_bytes(&mut node, &[0x20, 2, 0, 0]).await;
-    let topic = "/2/e/PKI/!580e288e".to_owned();
+    let topic = "msh/2/e/PKI/!580e288e".to_owned();
     let downlink =
         Downlink { id: 7, topic, payload: Bytes::from_static(b"sealed"), needs_ack: true };
     harness.backend.downlinks.lock().push(downlink);

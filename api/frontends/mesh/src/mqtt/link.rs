@@ -1,7 +1,7 @@
 //! The traits and types through which the MQTT server passes logins and messages to the rest of the
 //! mesh frontend.
 
-use std::{fmt, net::IpAddr, sync::Arc};
+use std::{convert::Infallible, fmt, net::IpAddr, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -19,6 +19,8 @@ pub(crate) struct Login {
     pub(crate) username: String,
     /// The MQTT password, or empty if none was sent.
     pub(crate) password: Zeroizing<String>,
+    /// Whether the client forwards for a broker, instead of being a radio or a radio's proxy.
+    pub(crate) is_broker: bool,
     /// The remote end of the connection.
     pub(crate) peer: MqttPeer,
 }
@@ -53,7 +55,7 @@ impl Login {
 }
 
 /// Returns the first node id in `text` that is not followed by another hex digit.
-fn find_node_id(text: &str) -> Option<NodeNum> {
+pub(super) fn find_node_id(text: &str) -> Option<NodeNum> {
     text.match_indices('!').find_map(|(index, _)| {
         let is_terminated = !text.as_bytes().get(index + 9).is_some_and(u8::is_ascii_hexdigit);
         let node: Option<NodeNum> = text.get(index..index + 9)?.parse().ok();
@@ -90,9 +92,17 @@ pub(crate) trait Authenticator: Send + Sync + 'static {
 /// The interface through which an MQTT connection passes a gateway's messages to the rest of the
 /// frontend, and gets the messages to send to the gateway. Dropped when the connection closes.
 pub(crate) trait GatewayLink: Send + Sync + 'static {
-    /// Handles a message that the gateway published. The caller has checked that the message names
-    /// this gateway and no other. The PUBACK is sent only after the returned future completes.
-    fn on_publish(&self, published: GatewayPublish) -> BoxFuture<'_, Result<(), NotStored>>;
+    /// Handles a published message. The caller has checked that the message names the gateway in
+    /// `origin` and no other. The PUBACK is sent only after the returned future completes.
+    fn on_publish(
+        &self,
+        origin: Origin,
+        published: GatewayPublish,
+    ) -> BoxFuture<'_, Result<(), PublishError>>;
+
+    /// Applies the operator's changes to the login, such as a revoked password. The connection
+    /// polls this future for as long as it is open, with or without subscriptions.
+    fn follow_login(&self) -> BoxFuture<'_, Infallible>;
 
     /// Called when the gateway's MQTT subscriptions change. `filters` contains all current
     /// subscriptions.
@@ -107,9 +117,23 @@ pub(crate) trait GatewayLink: Send + Sync + 'static {
     fn on_downlink_acked(&self, id: u64) -> BoxFuture<'_, ()>;
 }
 
-/// The cluster could not store a published message for now, and the gateway must send it again.
+/// The reason why a published message was not processed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct NotStored;
+pub(crate) enum PublishError {
+    /// The cluster could not store the message for now, and the gateway must send it again.
+    NotStored,
+    /// The operator has not admitted the message's gateway on this login.
+    NotAdmitted,
+}
+
+/// The source of a published message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Origin {
+    /// The gateway that the message names. A broker forwards the messages of several gateways.
+    pub(crate) gateway: NodeNum,
+    /// The root of the topic, if the message is an envelope on a channel's topic.
+    pub(crate) root: Option<Box<str>>,
+}
 
 /// A decoded publish from a gateway.
 #[derive(Clone, Debug, PartialEq)]
@@ -132,9 +156,8 @@ pub(crate) struct Downlink {
     /// Identifies this message. The id is passed to [`GatewayLink::on_downlink_acked`] when the
     /// gateway acknowledges the message.
     pub(crate) id: u64,
-    /// The MQTT topic, in the form `…/2/e/{channel}/{sender}`. Before sending, the part before
-    /// `/2/e/` is replaced with the prefix that the gateway uses. The topic of a plaintext message
-    /// starts with [`plaintext::OUTBOUND_TOPIC_PREFIX`] instead.
+    /// The MQTT topic, in the form `{root}/2/e/{channel}/{sender}`. The topic of a plaintext
+    /// message starts with [`plaintext::OUTBOUND_TOPIC_PREFIX`] instead.
     pub(crate) topic: String,
     /// The body of the MQTT message: an encoded Meshtastic envelope, or a JSON document for a
     /// plaintext message.
@@ -154,6 +177,7 @@ mod tests {
             client_id: client_id.into(),
             username: username.into(),
             password,
+            is_broker: false,
             peer: MqttPeer::loopback(),
         };
         login.node_number().map(|node| node.0)

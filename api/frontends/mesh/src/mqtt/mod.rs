@@ -34,7 +34,7 @@ pub(crate) mod websocket;
 pub(crate) use connection::connect_in_memory;
 pub(crate) use connection::serve;
 pub(crate) use link::{
-    Authenticator, Downlink, GatewayLink, GatewayPublish, Login, LoginError, NotStored,
+    Authenticator, Downlink, GatewayLink, GatewayPublish, Login, LoginError, Origin, PublishError,
 };
 pub(crate) use session_registry::SessionRegistry;
 #[cfg(test)]

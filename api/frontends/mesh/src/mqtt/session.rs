@@ -15,12 +15,12 @@ use heliograph_mesh_wire::{
 use tokio::time::Instant;
 
 use super::{
-    Downlink, GatewayPublish,
+    Downlink, GatewayPublish, Origin, PublishError,
     codec::{
         ClientPacket, Connect, DisconnectReasonCode, MqttCodec, Publish, PublishAckReason,
         max_encoded_len,
     },
-    topics::{Topic, TopicFilters},
+    topics::{Topic, TopicFilters, envelope_root},
 };
 
 /// Maximum number of messages from one gateway that wait to be processed. The value equals the
@@ -57,7 +57,7 @@ pub(super) enum CloseReason {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum SessionEvent {
     /// The gateway published an MQTT message that passed validation and must now be processed.
-    Publish(GatewayPublish),
+    Publish(Origin, GatewayPublish),
     /// The gateway acknowledged the outgoing MQTT message (`Downlink`) with this id.
     DownlinkAcked(u64),
 }
@@ -68,11 +68,11 @@ struct PendingUplink {
     ack_reason: PublishAckReason,
     /// The decoded content of the gateway's MQTT message. `None` if the message is rejected or
     /// ignored.
-    decoded: Option<GatewayPublish>,
+    decoded: Option<(Origin, GatewayPublish)>,
 }
 
 enum Task {
-    Uplink(PendingUplink),
+    Uplink(Box<PendingUplink>),
     DownlinkAcked(u64),
 }
 
@@ -88,6 +88,7 @@ struct InFlightPublish {
 pub(super) struct MqttSession {
     codec: MqttCodec,
     gateway: NodeNum,
+    is_broker: bool,
     max_packet_bytes: usize,
     max_in_flight: usize,
     filters: TopicFilters,
@@ -132,12 +133,14 @@ impl MqttSession {
         let device_limit = if is_node { MAX_NODE_PACKET_BYTES } else { usize::MAX };
         let client_limit = usize::try_from(connect.max_packet_bytes).unwrap_or(usize::MAX);
         let (seconds, _) = negotiate_keep_alive(connect.keep_alive);
+        let is_broker = codec.is_broker(connect);
         Self {
             codec,
             gateway,
+            is_broker,
             max_packet_bytes: device_limit.min(client_limit),
             max_in_flight: MAX_IN_FLIGHT.min(connect.receive_max.into()),
-            filters: TopicFilters::default(),
+            filters: TopicFilters::new(is_broker),
             filters_changed: false,
             input,
             tasks: VecDeque::new(),
@@ -214,7 +217,8 @@ impl MqttSession {
         match packet {
             ClientPacket::Publish(publish) => {
                 let (ack_reason, decoded) = self.validate_publish(&publish);
-                self.tasks.push_back(Task::Uplink(PendingUplink { publish, ack_reason, decoded }));
+                let uplink = PendingUplink { publish, ack_reason, decoded };
+                self.tasks.push_back(Task::Uplink(Box::new(uplink)));
             }
             ClientPacket::PubAck(id) => {
                 // Ignore a PUBACK with an unknown packet id. If the server sent a message twice,
@@ -247,15 +251,29 @@ impl MqttSession {
         }
     }
 
-    /// Validates an MQTT message from the gateway. Returns the reason code for the PUBACK, and the
-    /// decoded message if it should be processed. The gateway id in the topic and in the payload
-    /// must be the id that the gateway logged in with.
-    fn validate_publish(&self, publish: &Publish) -> (PublishAckReason, Option<GatewayPublish>) {
-        let payload = &publish.payload;
-        let parsed = match Topic::parse(&publish.topic) {
+    /// Validates an MQTT message from the client. Returns the reason code for the PUBACK, and the
+    /// decoded message if it should be processed.
+    ///
+    /// The topic and the payload must name the same gateway. Only the messages on a channel's topic
+    /// may name another gateway than the login does, and the link decides whether it is admitted.
+    fn validate_publish(
+        &self,
+        publish: &Publish,
+    ) -> (PublishAckReason, Option<(Origin, GatewayPublish)>) {
+        // A broker repeats its retained messages at each login, however old they are. Radios retain
+        // no packets.
+        if publish.is_retained && self.is_broker {
+            return (PublishAckReason::Success, None);
+        }
+        let (payload, topic) = (&publish.payload, Topic::parse(&publish.topic));
+        let gateway = match topic {
+            Some(Topic::Envelope(gateway) | Topic::FirmwareJson(gateway)) => gateway,
+            _ => self.gateway,
+        };
+        let parsed = match topic {
             None => return (PublishAckReason::TopicNameInvalid, None),
             Some(Topic::Ignored) => return (PublishAckReason::Success, None),
-            Some(Topic::FirmwareJson) => Some((true, GatewayPublish::FirmwareJson)),
+            Some(Topic::FirmwareJson(_)) => Some((true, GatewayPublish::FirmwareJson)),
             Some(Topic::Text) => serde_json::from_slice(payload).ok().map(|text: InboundText| {
                 (text.gateway_node_id == self.gateway, GatewayPublish::Text(text))
             }),
@@ -267,16 +285,20 @@ impl MqttSession {
             Some(Topic::KnownNode(gateway)) => KnownNode::parse(payload)
                 .ok()
                 .map(|entry| (gateway == self.gateway, GatewayPublish::KnownNode(entry.into()))),
-            Some(topic) => Envelope::parse(payload).ok().map(|envelope| {
-                let is_own = envelope.gateway_id.parse() == Ok(self.gateway)
-                    && (topic == Topic::Map || topic == Topic::Envelope(self.gateway));
-                (is_own, GatewayPublish::Envelope(payload.clone()))
-            }),
+            Some(Topic::Envelope(_) | Topic::Map) => {
+                Envelope::parse(payload).ok().map(|envelope| {
+                    let is_consistent = envelope.gateway_id.parse() == Ok(gateway);
+                    (is_consistent, GatewayPublish::Envelope(payload.clone()))
+                })
+            }
         };
         match parsed {
             None => (PublishAckReason::PayloadFormatInvalid, None),
             Some((false, _)) => (PublishAckReason::NotAuthorized, None),
-            Some((true, decoded)) => (PublishAckReason::Success, Some(decoded)),
+            Some((true, decoded)) => {
+                let root = envelope_root(&publish.topic).map(Into::into);
+                (PublishAckReason::Success, Some((Origin { gateway, root }, decoded)))
+            }
         }
     }
 
@@ -296,8 +318,8 @@ impl MqttSession {
                     return Ok(Some(SessionEvent::DownlinkAcked(*id)));
                 }
                 Some(Task::Uplink(uplink)) => match &uplink.decoded {
-                    Some(decoded) => {
-                        let event = SessionEvent::Publish(decoded.clone());
+                    Some((origin, decoded)) => {
+                        let event = SessionEvent::Publish(origin.clone(), decoded.clone());
                         self.is_processing = true;
                         return Ok(Some(event));
                     }
@@ -317,11 +339,12 @@ impl MqttSession {
     pub(super) fn complete_event(&mut self, out: &mut BytesMut) {
         self.is_processing = false;
         if let Some(Task::Uplink(uplink)) = self.tasks.pop_front() {
-            let PendingUplink { publish, ack_reason, .. } = uplink;
+            let PendingUplink { publish, ack_reason, decoded } = *uplink;
             if let Some(id) = publish.packet_id {
                 self.codec.encode_puback(id, ack_reason, out);
             }
-            if ack_reason == PublishAckReason::Success {
+            let is_own = decoded.is_none_or(|(origin, _)| origin.gateway == self.gateway);
+            if ack_reason == PublishAckReason::Success && is_own {
                 self.echo(publish, out);
             }
         }
@@ -330,10 +353,22 @@ impl MqttSession {
         }
     }
 
+    /// Marks the event that `next_event` returned as handled, with the given result.
+    pub(super) fn finish_event(&mut self, result: Result<(), PublishError>, out: &mut BytesMut) {
+        match (result, self.tasks.front_mut()) {
+            (Err(PublishError::NotStored), _) => return self.fail_event(),
+            (Err(PublishError::NotAdmitted), Some(Task::Uplink(uplink))) => {
+                uplink.ack_reason = PublishAckReason::NotAuthorized;
+            }
+            _ => {}
+        }
+        self.complete_event(out);
+    }
+
     /// Marks the message that `next_event` returned as not stored. MQTT has no way to ask for a
     /// message again, so the session closes without acknowledging this or any later message. The
     /// gateway resends them after it reconnects. A QoS 0 message is only dropped.
-    pub(super) fn fail_event(&mut self) {
+    fn fail_event(&mut self) {
         self.is_processing = false;
         let needs_puback = |task: &Task| matches!(task, Task::Uplink(uplink) if uplink.publish.packet_id.is_some());
         if self.tasks.pop_front().as_ref().is_some_and(needs_puback) {
@@ -369,13 +404,12 @@ impl MqttSession {
     /// Writes a PUBLISH packet for the gateway to `out`. Writes nothing if the message matches no
     /// subscription or is too large. Returns `true` if the gateway is expected to send a PUBACK.
     fn publish_downlink(&mut self, downlink: Downlink, out: &mut BytesMut, now: Instant) -> bool {
-        let Some((topic, options)) = self.filters.resolve_topic(&downlink.topic) else {
-            return false;
-        };
-        let Downlink { id, payload, needs_ack, .. } = downlink;
+        let Downlink { id, topic, payload, needs_ack } = downlink;
+        let Some(options) = self.filters.options_for(&topic) else { return false };
         let requires_ack = needs_ack && options.requires_ack;
         let packet_id = requires_ack.then(|| self.next_packet_id());
-        let publish = Publish { topic, payload, packet_id, dup: false, properties: None };
+        let publish =
+            Publish { topic, payload, packet_id, dup: false, is_retained: false, properties: None };
         if max_encoded_len(&publish) > self.max_packet_bytes {
             // This should not happen, because valid messages from radios and web users are smaller
             // than a gateway's packet size limit.

@@ -10,7 +10,7 @@ use mqtt_proto::{v3, v5};
 use tokio::time::Instant;
 
 use super::{
-    Downlink, GatewayPublish,
+    Downlink, GatewayPublish, Origin, PublishError,
     codec::{DisconnectReasonCode, MqttCodec},
     session::{CloseReason, MAX_PENDING_UPLINKS, MqttSession, SessionEvent},
 };
@@ -27,6 +27,11 @@ pub(super) fn envelope(gateway: NodeNum) -> Bytes {
     let channel = Channel::new("LongFast", &[1]).unwrap();
     let packet = PacketBuilder::new(NodeNum(7), NodeNum::BROADCAST, 8);
     packet.channel_envelope(&channel, &Data::text("hello"), gateway).to_bytes()
+}
+
+fn envelope_event(gateway: NodeNum, root: &str) -> SessionEvent {
+    let origin = Origin { gateway, root: Some(root.into()) };
+    SessionEvent::Publish(origin, GatewayPublish::Envelope(envelope(gateway)))
 }
 
 /// Encodes a PUBLISH packet, with QoS 1 if `id` is set.
@@ -86,7 +91,7 @@ impl TestSession {
     }
 
     fn send_downlink(&mut self, id: u64, channel: &str) {
-        let topic = format!("/2/e/{channel}/!580e288e");
+        let topic = format!("msh/EU_868/2/e/{channel}/!580e288e");
         let downlink = Downlink { id, topic, payload: "sealed".into(), needs_ack: true };
         self.session.send(downlink, &mut self.out, self.now);
     }
@@ -123,18 +128,12 @@ fn publish_is_forwarded_and_echoed_when_subscribed() {
     assert_eq!(&node.out.split()[..], [0x90, 3, 0, 2, 1]);
     let own_envelope = envelope(GATEWAY);
     let sent = publish("msh/EU_868/2/e/LongFast/!a1b2c3d4", &own_envelope, None, false);
-    assert_eq!(
-        node.process(&sent),
-        Ok(vec![SessionEvent::Publish(GatewayPublish::Envelope(own_envelope.clone()))])
-    );
+    assert_eq!(node.process(&sent), Ok(vec![envelope_event(GATEWAY, "msh/EU_868")]));
     assert_eq!(node.out.split(), sent, "the publish should be echoed unchanged");
     // The gateway does not subscribe to the channel `Other`, so the server does not send this
     // message back to it.
     let sent = publish("msh/EU_868/2/e/Other/!a1b2c3d4", &own_envelope, None, false);
-    assert_eq!(
-        node.process(&sent),
-        Ok(vec![SessionEvent::Publish(GatewayPublish::Envelope(own_envelope))])
-    );
+    assert_eq!(node.process(&sent), Ok(vec![envelope_event(GATEWAY, "msh/EU_868")]));
     assert!(node.out.is_empty());
     assert_eq!(node.process(&[0xc0, 0]), Ok(vec![]));
     assert_eq!(&node.out.split()[..], [0xd0, 0]);
@@ -170,6 +169,35 @@ fn publish_for_another_gateway_is_not_forwarded() {
     }
 }
 
+#[test]
+fn link_decides_whether_another_gateway_is_admitted() {
+    let other = NodeNum(0xa1b2_c3d5);
+    for (result, code) in [(Ok(()), 0), (Err(PublishError::NotAdmitted), 0x87)] {
+        let mut phone = TestSession::new(PHONE_CONNECT);
+        phone.process(&subscribe(2, "#", 1, true)).unwrap();
+        phone.out.clear();
+        phone.session.feed(&publish("a/b/2/e/LongFast/!a1b2c3d5", &envelope(other), Some(9), true));
+        let event = phone.session.next_event(&mut phone.out, phone.now);
+        assert_eq!(event, Ok(Some(envelope_event(other, "a/b"))));
+        phone.session.finish_event(result, &mut phone.out);
+        let packets = phone.take_v5_packets();
+        let [v5::Packet::Puback(ack)] = &packets[..] else { panic!("{packets:?}") };
+        assert_eq!(ack.reason_code as u8, code);
+    }
+}
+
+#[test]
+fn bridge_gets_no_echo_and_its_retained_packets_are_ignored() {
+    let mut bridge = TestSession::new(&packet(0x10, b"\0\x04MQTT\x84\x02\0\x3c\0\x09!a1b2c3d4"));
+    bridge.process(&subscribe(2, "hikers/#", 1, false)).unwrap();
+    assert_eq!(&bridge.out.split()[..], [0x90, 3, 0, 2, 1]);
+    let mut sent = publish("hikers/north/2/e/LongFast/!a1b2c3d4", &envelope(GATEWAY), None, false);
+    assert_eq!(bridge.process(&sent), Ok(vec![envelope_event(GATEWAY, "hikers/north")]));
+    sent[0] |= 1;
+    assert_eq!(bridge.process(&sent), Ok(vec![]));
+    assert!(bridge.out.is_empty());
+}
+
 /// MQTT 5: 3.8.3-3.
 #[test]
 fn no_local_option_suppresses_echo() {
@@ -197,6 +225,7 @@ fn downlink_holds_window_slot_until_puback() {
         node.session
             .take_changed_filters()
             .expect("subscribing should change the filters")
+            .with_root(Some("msh/EU_868"))
             .accepts_encrypted("LongFast")
     };
     assert!(
@@ -241,7 +270,7 @@ fn undeliverable_downlink_completes_immediately() {
 #[test]
 fn unacknowledged_downlink_is_resent_twice_then_disconnects() {
     let mut node = TestSession::new(NODE_CONNECT);
-    node.process(&subscribe(2, "msh/2/e/PKI/+", 1, false)).unwrap();
+    node.process(&subscribe(2, "msh/EU_868/2/e/PKI/+", 1, false)).unwrap();
     node.send_downlink(70, "PKI");
     node.out.clear();
     for _ in 0..2 {
@@ -358,7 +387,7 @@ fn publish_before_disconnect_is_processed() {
         node.session.feed(&[&sent[..], &last, &sent].concat());
         assert_eq!(
             node.session.next_event(&mut node.out, node.now),
-            Ok(Some(SessionEvent::Publish(GatewayPublish::Envelope(own_envelope.clone()))))
+            Ok(Some(envelope_event(GATEWAY, "msh")))
         );
         assert!(!node.session.wants_input(&node.out));
         node.session.complete_event(&mut node.out);

@@ -24,12 +24,14 @@ const ENVELOPE_INFIX: &str = "/2/e/";
 const IGNORED_INFIXES: [&str; 2] = ["/2/stat/", "/2/c/"];
 const JSON_INFIX: &str = "/2/json/";
 const MAP_SUFFIX: &str = "/2/map/";
-/// Topic root of radios with factory settings and no region.
-const DEFAULT_ROOT: &str = "msh";
+/// Maximum length of the root of a published topic. A radio's root has at most 31 bytes, and a
+/// broker can add a prefix.
+const MAX_ROOT_BYTES: usize = 96;
 
 /// Allowed values for the first level of an MQTT topic filter, which is the part before the first
-/// `/`. A filter that starts with another value is accepted only if it contains `VERSION_INFIX`.
-const ALLOWED_FIRST_LEVELS: [&str; 5] = ["#", "+", DEFAULT_ROOT, "mesh", "kosmo"];
+/// `/`. A filter that starts with another value is accepted only if it contains `VERSION_INFIX`, or
+/// if it comes from a broker.
+const ALLOWED_FIRST_LEVELS: [&str; 5] = ["#", "+", "msh", "mesh", "kosmo"];
 /// The protocol version in an MQTT topic. Every Meshtastic topic contains this string after its
 /// configurable prefix.
 const VERSION_INFIX: &str = "/2/";
@@ -48,8 +50,8 @@ pub(super) enum Topic {
     TextStatus,
     /// An entry from the node database of the gateway with this node number.
     KnownNode(NodeNum),
-    /// A copy of a packet in the firmware's JSON format.
-    FirmwareJson,
+    /// A copy of a packet in the firmware's JSON format, from the gateway with this node number.
+    FirmwareJson(NodeNum),
     /// A valid Meshtastic topic whose messages the relay does not need. Such messages are accepted
     /// and discarded.
     Ignored,
@@ -58,9 +60,10 @@ pub(super) enum Topic {
 impl Topic {
     /// Parses a topic. Returns `None` if no radio or bridge publishes to it.
     pub(super) fn parse(topic: &str) -> Option<Self> {
-        if let Some((_, rest)) = topic.split_once(ENVELOPE_INFIX) {
+        if let Some((root, rest)) = topic.split_once(ENVELOPE_INFIX) {
             let (channel, gateway) = rest.rsplit_once('/')?;
-            return gateway.parse().ok().filter(|_| !channel.is_empty()).map(Self::Envelope);
+            let is_valid = !channel.is_empty() && root.len() <= MAX_ROOT_BYTES;
+            return gateway.parse().ok().filter(|_| is_valid).map(Self::Envelope);
         }
         if let Some(gateway) = topic.strip_prefix(KNOWN_NODE_TOPIC_PREFIX) {
             return gateway.parse().ok().map(Self::KnownNode);
@@ -69,11 +72,19 @@ impl Topic {
             INBOUND_TOPIC => return Some(Self::Text),
             STATUS_TOPIC => return Some(Self::TextStatus),
             _ if topic.ends_with(MAP_SUFFIX) => return Some(Self::Map),
-            _ if topic.contains(JSON_INFIX) => return Some(Self::FirmwareJson),
+            _ if topic.contains(JSON_INFIX) => {
+                let gateway = topic.rsplit('/').next()?.parse();
+                return Some(gateway.map_or(Self::Ignored, Self::FirmwareJson));
+            }
             _ => {}
         }
         IGNORED_INFIXES.iter().any(|other| topic.contains(other)).then_some(Self::Ignored)
     }
+}
+
+/// Returns the root of an envelope's topic or filter, such as `msh/EU_868`.
+pub(super) fn envelope_root(topic: &str) -> Option<&str> {
+    Some(topic.split_once(ENVELOPE_INFIX)?.0)
 }
 
 /// The reason why a subscription is rejected.
@@ -99,13 +110,36 @@ pub(crate) struct SubscriptionOptions {
     pub(crate) echo: bool,
 }
 
-/// A gateway's subscriptions. Clones share the same allocation.
+/// The subscriptions of a connection, optionally as they apply to one gateway. Clones share the
+/// same allocation.
 #[derive(Clone, Default)]
-pub(crate) struct TopicFilters(Arc<[(Box<str>, SubscriptionOptions)]>);
+pub(crate) struct TopicFilters {
+    filters: Arc<[(Box<str>, SubscriptionOptions)]>,
+    /// The root to which the gateway listens. Without it, no envelope can be sent.
+    root: Option<Arc<str>>,
+    /// Whether the client is a broker, whose filters can end above any root.
+    is_broker: bool,
+}
 
 impl TopicFilters {
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    /// Creates the empty subscriptions of a new connection.
+    pub(super) fn new(is_broker: bool) -> Self {
+        Self { is_broker, ..Self::default() }
+    }
+
+    /// Returns the subscriptions as they apply to a gateway that listens to `root`.
+    pub(crate) fn with_root(&self, root: Option<&str>) -> Self {
+        Self { root: root.map(Into::into), ..self.clone() }
+    }
+
+    /// Returns the subscriptions without those for plaintext messages.
+    pub(crate) fn without_text(&self) -> Self {
+        let kept = self.filters.iter().filter(|(it, _)| !it.starts_with(OUTBOUND_TOPIC_PREFIX));
+        Self { filters: kept.cloned().collect(), ..self.clone() }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.filters.is_empty()
     }
 
     /// Adds a filter, or updates its options if it already exists.
@@ -121,17 +155,19 @@ impl TopicFilters {
             return Err(SubscribeError::InvalidFilter);
         }
         let first = filter.split('/').next().unwrap_or_default();
-        if !ALLOWED_FIRST_LEVELS.contains(&first) && !filter.contains(VERSION_INFIX) {
+        let is_mesh_topic = ALLOWED_FIRST_LEVELS.contains(&first) || filter.contains(VERSION_INFIX);
+        // A broker that is not recognized at login still turns the echo off, if it uses MQTT 5.
+        if !is_mesh_topic && !self.is_broker && options.echo {
             return Err(SubscribeError::NotMeshTopic);
         }
-        if let Some(index) = self.0.iter().position(|(existing, _)| **existing == *filter) {
-            Arc::make_mut(&mut self.0)[index].1 = options;
+        if let Some(index) = self.filters.iter().position(|(existing, _)| **existing == *filter) {
+            Arc::make_mut(&mut self.filters)[index].1 = options;
             return Ok(());
         }
-        if self.0.len() >= MAX_FILTERS {
+        if self.filters.len() >= MAX_FILTERS {
             return Err(SubscribeError::TooManyFilters);
         }
-        self.0 = self.0.iter().cloned().chain([(filter.into(), options)]).collect();
+        self.filters = self.filters.iter().cloned().chain([(filter.into(), options)]).collect();
         Ok(())
     }
 
@@ -140,7 +176,7 @@ impl TopicFilters {
     /// filter such as `#` is not enough.
     pub(crate) fn accepts_text(&self) -> bool {
         let wildcard = format!("{OUTBOUND_TOPIC_PREFIX}+");
-        self.0.iter().any(|(filter, _)| {
+        self.filters.iter().any(|(filter, _)| {
             filter.starts_with(OUTBOUND_TOPIC_PREFIX) && matches(filter, &wildcard)
         })
     }
@@ -152,20 +188,27 @@ impl TopicFilters {
         // The gateway must accept packets from every sender. To check this, use a test topic with
         // `+` in place of the sender's id. Only a filter with a wildcard for the sender matches
         // that topic.
-        let accepts =
-            |channel| self.resolve_topic(&format!("{ENVELOPE_INFIX}{channel}/+")).is_some();
+        let accepts = |channel| {
+            let topic = self.root().map(|root| format!("{root}{ENVELOPE_INFIX}{channel}/+"));
+            topic.is_some_and(|topic| self.options_for(&topic).is_some())
+        };
         accepts(PKI_CHANNEL) && accepts(channel)
     }
 
-    /// Returns the prefix of the gateway's MQTT topics, such as `msh/EU_868`. The prefix is taken
-    /// from the gateway's subscriptions. Returns `None` if no subscription contains one.
+    /// Returns the root to which the gateway listens, such as `msh/EU_868`, if it is known.
     pub(crate) fn root(&self) -> Option<&str> {
-        self.0.iter().find_map(|(filter, _)| Some(filter.split_once(ENVELOPE_INFIX)?.0))
+        self.root.as_deref()
+    }
+
+    /// Returns the first root that a filter spells out.
+    pub(crate) fn subscribed_root(&self) -> Option<&str> {
+        let mut roots = self.filters.iter().filter_map(|(filter, _)| envelope_root(filter));
+        roots.find(|root| !root.contains('+') && root.len() <= MAX_ROOT_BYTES)
     }
 
     /// Returns the channel names that the filters spell out, in the order of subscription.
     pub(crate) fn channel_names(&self) -> impl Iterator<Item = &str> {
-        let names = self.0.iter().filter_map(|(filter, _)| {
+        let names = self.filters.iter().filter_map(|(filter, _)| {
             Some(filter.split_once(ENVELOPE_INFIX)?.1.rsplit_once('/')?.0)
         });
         names.filter(|name| !name.contains('+'))
@@ -173,38 +216,19 @@ impl TopicFilters {
 
     /// Removes a filter. Returns `true` if it existed.
     pub(super) fn remove(&mut self, filter: &str) -> bool {
-        let before = self.0.len();
-        self.0 = self.0.iter().filter(|(existing, _)| **existing != *filter).cloned().collect();
-        self.0.len() < before
+        let before = self.filters.len();
+        self.filters =
+            self.filters.iter().filter(|(existing, _)| **existing != *filter).cloned().collect();
+        self.filters.len() < before
     }
 
     /// Merges the options of all filters that match `topic`. An option is set if any filter sets
     /// it.
     pub(super) fn options_for(&self, topic: &str) -> Option<SubscriptionOptions> {
-        let matching = self.0.iter().filter(|(filter, _)| matches(filter, topic));
+        let matching = self.filters.iter().filter(|(filter, _)| matches(filter, topic));
         matching.map(|(_, options)| *options).reduce(|merged, other| SubscriptionOptions {
             requires_ack: merged.requires_ack || other.requires_ack,
             echo: merged.echo || other.echo,
-        })
-    }
-
-    /// Returns the MQTT topic on which to send a message to this gateway, and the options of the
-    /// matching subscription. Returns `None` if no subscription matches.
-    ///
-    /// The result is `topic` with its prefix replaced by the prefix that the gateway subscribed to.
-    /// This is needed because the Meshtastic phone app checks the prefix.
-    pub(super) fn resolve_topic(&self, topic: &str) -> Option<(String, SubscriptionOptions)> {
-        if topic.starts_with(OUTBOUND_TOPIC_PREFIX) {
-            return self.options_for(topic).map(|options| (topic.to_owned(), options));
-        }
-        let (_, rest) = topic.split_once(ENVELOPE_INFIX)?;
-        let declared_roots =
-            self.0.iter().filter_map(|(filter, _)| Some(filter.split_once(ENVELOPE_INFIX)?.0));
-        let mut roots =
-            declared_roots.filter(|root| !root.contains(['+', '#'])).chain([DEFAULT_ROOT]);
-        roots.find_map(|root| {
-            let resolved = format!("{root}{ENVELOPE_INFIX}{rest}");
-            self.options_for(&resolved).map(|options| (resolved, options))
         })
     }
 }
@@ -273,7 +297,11 @@ mod tests {
         assert_eq!(Topic::parse("msh/EU_868/2/map/"), Some(Topic::Map));
         assert_eq!(Topic::parse("kosmo/mesh/inbound"), Some(Topic::Text));
         assert_eq!(Topic::parse("kosmo/mesh/status"), Some(Topic::TextStatus));
-        assert_eq!(Topic::parse("msh/2/json/mqtt/!658ea130"), Some(Topic::FirmwareJson));
+        assert_eq!(
+            Topic::parse("msh/2/json/mqtt/!658ea130"),
+            Some(Topic::FirmwareJson(NodeNum(0x658e_a130)))
+        );
+        assert_eq!(Topic::parse("msh/2/json/mqtt/"), Some(Topic::Ignored));
         assert_eq!(Topic::parse("msh/2/stat/!658ea130"), Some(Topic::Ignored));
         for invalid in [
             "",
@@ -282,6 +310,7 @@ mod tests {
             "msh/2/e//!658ea130",
             "msh/2/e/LongFast/658ea130",
             "home/temperature",
+            &format!("{}/2/e/PKI/!658ea130", "a".repeat(MAX_ROOT_BYTES + 1)),
         ] {
             assert_eq!(Topic::parse(invalid), None, "{invalid}");
         }
@@ -352,23 +381,25 @@ mod tests {
         for filter in ["home/#", "home/temperature", "$SYS/#", "/will"] {
             assert_eq!(filters.add(filter, OPTIONS), Err(SubscribeError::NotMeshTopic), "{filter}");
         }
+        assert_eq!(TopicFilters::new(true).add("my/own/#", OPTIONS), Ok(()));
     }
 
     #[test]
-    fn downlink_topic_uses_subscribed_root() {
-        let resolve = |filter: &str, topic: &str| {
+    fn encrypted_messages_need_subscription_that_covers_gateways_root() {
+        for (filter, root, expected) in [
+            ("#", Some("msh/EU_868"), true),
+            ("msh/#", Some("msh/EU_868"), true),
+            ("msh/EU_868/#", Some("msh/EU_868"), true),
+            ("msh/+/2/e/+/+", Some("msh/EU_868"), true),
+            ("msh/EU_868/2/e/#", Some("msh/EU_868"), true),
+            ("msh/EU_868/2/e/#", Some("msh/EU_868/north"), false),
+            ("msh/EU_868/2/e/LongFast/+", Some("msh/EU_868"), false),
+            ("msh/#", None, false),
+        ] {
             let mut filters = TopicFilters::default();
             filters.add(filter, OPTIONS).unwrap();
-            filters.resolve_topic(topic).map(|(resolve, _)| resolve)
-        };
-        let topic = "/2/e/PKI/!580e288e";
-        assert_eq!(resolve("msh/EU_868/2/e/PKI/+", topic).unwrap(), "msh/EU_868/2/e/PKI/!580e288e");
-        assert_eq!(resolve("#", topic).unwrap(), "msh/2/e/PKI/!580e288e");
-        assert_eq!(resolve("+/2/e/+/+", topic).unwrap(), "msh/2/e/PKI/!580e288e");
-        assert_eq!(resolve("msh/EU_868/2/e/LongFast/+", topic), None);
-        let topic = "mesh/outbound/!580e288e";
-        assert_eq!(resolve("mesh/outbound/+", topic).unwrap(), topic);
-        assert_eq!(resolve("msh/EU_868/2/e/PKI/+", topic), None);
+            assert_eq!(filters.with_root(root).accepts_encrypted("LongFast"), expected, "{filter}");
+        }
     }
 
     #[test]
@@ -383,6 +414,7 @@ mod tests {
             let mut filters = TopicFilters::default();
             filters.add(filter, OPTIONS).unwrap();
             assert_eq!(filters.accepts_text(), expected, "{filter}");
+            assert!(!filters.without_text().accepts_text(), "{filter}");
         }
     }
 }

@@ -91,6 +91,21 @@ impl MeshTestNode {
         send_json(self.admin_addr, admin_request("POST", path).json(body)).await
     }
 
+    /// Admits `gateway` on the login of another gateway, and returns the status of the response.
+    pub async fn admit_gateway(&self, gateway: NodeNum, login: NodeNum) -> u16 {
+        let request = admin_request("PUT", &format!("gateways/{gateway}/login"));
+        send_json(self.admin_addr, request.json(json!({ "login": login }))).await.0
+    }
+
+    /// Waits until the `field` of a gateway's health has the `expected` value. Returns the health.
+    pub async fn wait_for_health(&self, gateway: NodeNum, field: &str, expected: Value) -> Value {
+        eventually(&format!("{field} of {gateway} is {expected}"), TEST_TIMEOUT, async || {
+            let health = self.admin_get(&format!("gateways/{gateway}")).await["health"].take();
+            if health[field] == expected { Ok(health) } else { Err(health) }
+        })
+        .await
+    }
+
     /// Sends a DELETE request to the admin API and returns the status and JSON body.
     pub async fn admin_delete(&self, path: &str) -> (u16, Value) {
         send_json(self.admin_addr, admin_request("DELETE", path)).await

@@ -9,6 +9,7 @@
 //! - `pki`: end-to-end encryption between two nodes.
 //! - `contact`: the contact links of the Meshtastic apps.
 //! - `hops`: changes the hop limit of an encoded envelope.
+//! - `limits`: the longest settings that radios and their apps keep.
 //! - `stream`: the serial and TCP protocol between a radio and an application.
 //! - `plaintext`: the JSON messages that a relay and a bridge exchange in plaintext mode.
 //! - `api`: the requests and responses of the relay's HTTP API.
@@ -39,6 +40,7 @@ pub mod api;
 mod channel;
 mod contact;
 mod hops;
+pub mod limits;
 mod messages;
 mod node_num;
 mod packet_builder;

@@ -17,6 +17,29 @@ pub enum MeshOutcome {
     Done,
 }
 
+/// A request to issue a gateway's MQTT password.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct AddGatewayRequest {
+    /// The id of the gateway.
+    #[schema(value_type = NodeNum)]
+    pub node_id: String,
+    /// The host under which the gateway reaches the cluster. Defaults to that of the public URL.
+    #[serde(default)]
+    #[schema(example = "relay.example.org")]
+    pub host: Option<String>,
+    /// Whether a broker logs in for the gateway. The address then need not fit into a radio.
+    #[serde(default)]
+    pub is_broker: bool,
+}
+
+/// A request to admit a gateway on the MQTT login of another gateway.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct GatewayLoginRequest {
+    /// The id of the gateway that has the password.
+    #[schema(value_type = NodeNum)]
+    pub login: String,
+}
+
 /// The MQTT credentials and settings to enter on a gateway.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 pub struct GatewayCredentials {
@@ -64,7 +87,7 @@ pub struct GatewayInfo {
     pub health: GatewayHealth,
 }
 
-/// One page of the gateways that have a password or have logged in.
+/// One page of the gateways that the operator has added or that have logged in.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct GatewayList {
     /// The gateways, sorted by id.

@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::NodeNum;
+
 /// The most important finding about a gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -33,6 +35,8 @@ pub enum GatewayDiagnosis {
     UplinkOff,
     /// The gateway does not subscribe to its channel.
     DownlinkOff,
+    /// Only gateways that are not admitted on the gateway's login have published on it.
+    NotAdmitted,
     /// A finding that a later release added.
     #[serde(other)]
     Other,
@@ -60,6 +64,14 @@ pub struct GatewayHealth {
     pub diagnosis: GatewayDiagnosis,
     /// An explanation of the finding for the operator, with the next step.
     pub advice: String,
+    /// The gateway on whose MQTT login this gateway is admitted, or null if it has its own login.
+    #[schema(required)]
+    pub login: Option<NodeNum>,
+    /// The MQTT topic root to which the connected gateway listens, or null if it is unknown.
+    #[schema(required, example = "msh/EU_868")]
+    pub root: Option<String>,
+    /// Up to 16 gateways that published on this gateway's login without being admitted.
+    pub unadmitted: Vec<NodeNum>,
 }
 
 /// A channel that a gateway can use.

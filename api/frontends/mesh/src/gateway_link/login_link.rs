@@ -1,0 +1,248 @@
+//! Passes the traffic of one MQTT connection to the gateways that its login carries.
+//!
+//! A login belongs to one gateway. If the client is a broker, the operator can admit further
+//! gateways on that login. Each has its own queue, airtime budget, topic root and diagnosis.
+
+use std::{
+    convert::Infallible,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::future::{BoxFuture, FutureExt as _, join_all, select_all};
+use heliograph_cluster_api::entities::{EntityWatch, Transaction};
+use parking_lot::Mutex;
+use tokio::sync::{Mutex as AsyncMutex, Notify};
+
+use super::{
+    observed_link::ObservedLink,
+    opener::{Access, GatewayOpener},
+};
+use crate::{
+    gateways::{
+        admission::{self, LoginState},
+        transactions,
+    },
+    model::{
+        gateway::{PasswordHash, gateway_entity},
+        link_report::LinkReport,
+        node::{NodeRow, node_entity},
+    },
+    mqtt::{Downlink, GatewayLink, GatewayPublish, LoginError, Origin, PublishError, TopicFilters},
+};
+
+/// Delay before trying again after the login could not be read from the cluster.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The gateways of one MQTT connection.
+pub(super) struct LoginLink {
+    opener: Arc<GatewayOpener>,
+    /// The gateway that has logged in.
+    own: Arc<ObservedLink>,
+    /// Hash of the password used at login. `None` on trusted networks.
+    password_hash: Option<PasswordHash>,
+    is_revoked: AtomicBool,
+    admitted: Mutex<Admitted>,
+    /// Signals a change of the admitted gateways.
+    changed: Notify,
+    watch: AsyncMutex<EntityWatch>,
+}
+
+/// The further gateways of a login.
+#[derive(Default)]
+struct Admitted {
+    gateways: Vec<Arc<ObservedLink>>,
+    /// The subscriptions of the connection, for gateways that are admitted later.
+    filters: TopicFilters,
+}
+
+impl LoginLink {
+    /// Opens the gateway `number`, which has logged in, and the gateways that its login admits.
+    pub(super) async fn open(
+        opener: &Arc<GatewayOpener>,
+        number: u32,
+        password_hash: Option<PasswordHash>,
+        is_broker: bool,
+    ) -> Result<Self, LoginError> {
+        let watch = opener.cluster.entities.watch(&gateway_entity(number));
+        let link = Self {
+            opener: Arc::clone(opener),
+            watch: AsyncMutex::new(watch.map_err(|_| LoginError::Unavailable)?),
+            own: Arc::new(opener.open(number, Access::Own { password_hash, is_broker }).await?),
+            password_hash,
+            is_revoked: AtomicBool::new(false),
+            admitted: Mutex::default(),
+            changed: Notify::new(),
+        };
+        // An unavailable gateway must not lock out the others. `follow_login` tries again.
+        let _ = link.reload().await;
+        Ok(link)
+    }
+
+    /// Reads the login, closes the gateways that it no longer admits, and opens the new ones.
+    async fn reload(&self) -> Result<(), LoginError> {
+        let entity = gateway_entity(self.own.number);
+        let state = self.opener.cluster.read(&entity, LoginState::read).await;
+        let LoginState { password_hash, mut admitted } =
+            state.map_err(|_| LoginError::Unavailable)?;
+        if self.password_hash.is_some() && self.password_hash != password_hash {
+            self.is_revoked.store(true, Ordering::Relaxed);
+            admitted.clear();
+        }
+        if self.admitted.lock().gateways.extract_if(.., |it| !admitted.contains(&it.number)).count()
+            > 0
+        {
+            self.changed.notify_one();
+        }
+        admitted.retain(|number| self.find(*number).is_none());
+        join_all(admitted.into_iter().map(|number| self.admit(number))).await.into_iter().collect()
+    }
+
+    async fn admit(&self, number: u32) -> Result<(), LoginError> {
+        // Concurrent requests of operators can leave a gateway in the list of its previous login.
+        let login =
+            self.opener.cluster.read(&gateway_entity(number), admission::shared_login).await;
+        if login.map_err(|_| LoginError::Unavailable)? != Some(self.own.number) {
+            return Ok(());
+        }
+        let gateway = self.opener.open(number, Access::Shared(self.own.number)).await?;
+        self.own.observer.observe(|observations| {
+            observations.base.unadmitted.retain(|other| *other != number);
+            true
+        });
+        let mut admitted = self.admitted.lock();
+        gateway.on_filters_changed(admitted.filters.without_text());
+        admitted.gateways.push(Arc::new(gateway));
+        self.changed.notify_one();
+        Ok(())
+    }
+
+    fn gateways(&self) -> Vec<Arc<ObservedLink>> {
+        [&self.own].into_iter().chain(&self.admitted.lock().gateways).cloned().collect()
+    }
+
+    fn find(&self, number: u32) -> Option<Arc<ObservedLink>> {
+        let admitted = self.admitted.lock();
+        [&self.own].into_iter().chain(&admitted.gateways).find(|it| it.number == number).cloned()
+    }
+
+    /// Names a gateway that is not admitted in the diagnosis of the login.
+    async fn report_unadmitted(&self, number: u32) {
+        let mut is_new = false;
+        self.own.observer.observe(|observations| {
+            let named = &observations.base.unadmitted;
+            is_new = named.len() < LinkReport::MAX_UNADMITTED && !named.contains(&number);
+            false
+        });
+        if !is_new {
+            return;
+        }
+        // The relay's own packets name a web user as their gateway, and a loop between brokers can
+        // bring them back.
+        let read = |txn: &mut Transaction<'_>| txn.get::<NodeRow>("");
+        let node = self.opener.cluster.read(&node_entity(number), read).await;
+        let is_radio = node.is_ok_and(|node| node.is_none_or(|node| node.account.is_none()));
+        if is_radio && self.find(number).is_none() {
+            self.own.observer.observe(|observations| {
+                observations.base.unadmitted.push(number);
+                true
+            });
+        }
+    }
+
+    /// Charges a packet of `sender` to the other gateways with the same root. The broker gives the
+    /// packet to all of them, and a radio transmits whatever it gets.
+    async fn charge_same_root(&self, sender: &ObservedLink, airtime: Duration) {
+        let filters = sender.root.lock().resolve();
+        let mut others = self.gateways();
+        others.retain(|other| {
+            other.number != sender.number && other.root.lock().resolve().root() == filters.root()
+        });
+        let charge = |other: Arc<ObservedLink>| async move {
+            let record = |txn: &mut Transaction<'_>| transactions::record_airtime(txn, airtime);
+            let entity = gateway_entity(other.number);
+            if let Err(error) = self.opener.cluster.transact(&entity, record).await {
+                tracing::debug!(%error, "failed to record gateway transmission");
+            }
+        };
+        join_all(others.into_iter().map(charge)).await;
+    }
+}
+
+impl GatewayLink for LoginLink {
+    fn on_publish(
+        &self,
+        origin: Origin,
+        published: GatewayPublish,
+    ) -> BoxFuture<'_, Result<(), PublishError>> {
+        Box::pin(async move {
+            if self.is_revoked.load(Ordering::Relaxed) {
+                return Ok(());
+            }
+            let Some(gateway) = self.find(origin.gateway.0) else {
+                self.report_unadmitted(origin.gateway.0).await;
+                return Err(PublishError::NotAdmitted);
+            };
+            if let Some(root) = origin.root {
+                gateway.observe_root(root, self.opener.cluster.now_ms());
+            }
+            gateway.on_publish(published).await
+        })
+    }
+
+    fn follow_login(&self) -> BoxFuture<'_, Infallible> {
+        Box::pin(async move {
+            let mut watch = self.watch.lock().await;
+            loop {
+                watch.changed().await;
+                // The boxes keep the future of an idle connection small.
+                while Box::pin(self.reload()).await.is_err() {
+                    Box::pin(tokio::time::sleep(RETRY_DELAY)).await;
+                }
+            }
+        })
+    }
+
+    fn on_filters_changed(&self, filters: TopicFilters) {
+        let mut admitted = self.admitted.lock();
+        // The topics of plaintext messages name no gateway, so they belong to the login's own.
+        for gateway in &admitted.gateways {
+            gateway.on_filters_changed(filters.without_text());
+        }
+        admitted.filters = filters.clone();
+        self.own.on_filters_changed(filters);
+    }
+
+    fn next_downlink(&self) -> BoxFuture<'_, Downlink> {
+        Box::pin(async move {
+            loop {
+                let gateways = self.gateways();
+                let next = select_all(gateways.iter().map(|link| link.gateway.next_downlink()));
+                // A gateway that was just revoked must not get another packet.
+                tokio::select! {
+                    biased;
+                    () = self.changed.notified() => {}
+                    (downlink, index) = next.map(|(downlink, index, _)| (downlink, index)) => {
+                        // The lower half of the id says whose packet is acknowledged.
+                        let id = (downlink.id << 32) | u64::from(gateways[index].number);
+                        return Downlink { id, ..downlink };
+                    }
+                }
+            }
+        })
+    }
+
+    fn on_downlink_acked(&self, id: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let number = u32::try_from(id & u64::from(u32::MAX)).expect("the mask has 32 bits");
+            if let Some(link) = self.find(number)
+                && let Some(airtime) = link.gateway.on_downlink_acked(id >> 32).await
+            {
+                self.charge_same_root(&link, airtime).await;
+            }
+        })
+    }
+}
