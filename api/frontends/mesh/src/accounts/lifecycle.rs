@@ -92,10 +92,11 @@ pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> 
     if let Some(node) = &account.node {
         txn.send_to_entity(&node_entity(node.number), &NodeMessage::AccountDeleted);
     }
-    for set in [BLOCKED_NODES, ALLOWED_NODES] {
-        for number in set.list(txn)? {
-            set.remove(txn, number);
-        }
+    for number in BLOCKED_NODES.list(txn)? {
+        BLOCKED_NODES.remove(txn, number);
+    }
+    for number in ALLOWED_NODES.list(txn)? {
+        plans::quota::disallow_node(txn, number);
     }
     origin::remove(txn)?;
     plans::members::remove_all(txn)?;

@@ -27,6 +27,7 @@ mod observations;
 mod observed_link;
 mod opener;
 mod reporter;
+mod subscribers;
 mod topic_root;
 mod uplink;
 

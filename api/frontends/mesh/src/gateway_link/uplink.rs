@@ -14,6 +14,7 @@ use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::{DEFAULT_HOPS, MAX_HOPS, plaintext, stream::KnownNode};
 use tokio::time::Instant;
 
+use super::subscribers;
 use crate::{
     accounts,
     cluster::{ClusterClient, ClusterError},
@@ -29,7 +30,7 @@ use crate::{
         weather::WeatherRow,
     },
     nodes::{
-        self, disclosure, key_changes,
+        self, disclosure, key_changes, links,
         radio_delivery::{PacketOrigin, RadioIdentity},
         radio_keys,
     },
@@ -318,8 +319,8 @@ impl UplinkHandler {
         Ok(received.ack_id)
     }
 
-    /// Handles a plaintext message that a radio sent to the gateway. The message is either a STOP
-    /// or START command, or a reply to the web user who last sent plaintext to that radio.
+    /// Handles a plaintext message that a radio sent to the gateway. The message is a command, a
+    /// reply to a web user, or a message to the accounts that have linked the radio.
     pub(super) async fn on_text(&self, text: plaintext::InboundText) -> Result<(), ClusterError> {
         let from = text.source_node_id.0;
         let rx = RxMetadata {
@@ -372,20 +373,60 @@ impl UplinkHandler {
             payload,
         })
         .await?;
-        // Ignore the text unless it can be a reply. It can be a reply only if this gateway has
-        // delivered a web user's plaintext message to the radio.
-        let Some((ReplyTarget { account, number, .. }, is_deliverable)) = reply_target else {
-            return Ok(());
+        let inbound =
+            InboundMessage { from, key: None, other_keys: Vec::new(), content, rx, reply };
+        self.route_text(&inbound, reply_target, response_hops).await
+    }
+
+    /// Executes a plaintext message as a command, or delivers it to its web users. `reply_target`
+    /// is the result of [`nodes::find_reply_target`].
+    async fn route_text(
+        &self,
+        inbound: &InboundMessage,
+        reply_target: Option<(ReplyTarget, bool)>,
+        response_hops: u8,
+    ) -> Result<(), ClusterError> {
+        let InboundMessage { from, content, reply, .. } = inbound;
+        let has_reply_target = reply_target.is_some();
+        let partner =
+            reply_target.and_then(|(target, is_deliverable)| is_deliverable.then_some(target));
+        let read = |txn: &mut Transaction<'_>| {
+            let selected = links::select(txn, reply.map(|reply| reply.to), partner.as_ref())?;
+            Ok::<_, TxnError>((links::has_links(txn)?, selected))
         };
-        if !self.service_node.on_plaintext_command(from, &content, response_hops).await?
-            && is_deliverable
+        let (has_links, selected) = self.cluster.read(&node_entity(*from), read).await?;
+        // If the radio has no contact with web users, its text is meant for the gateway's owner.
+        let is_for_relay = has_reply_target || has_links || ServiceNode::is_link_command(content);
+        if !is_for_relay
+            || self.service_node.on_plaintext_command(*from, content, response_hops).await?
         {
-            self.deliver_to_account(
-                account,
-                number,
-                &InboundMessage { from, key: None, other_keys: Vec::new(), content, rx, reply },
-            )
-            .await?;
+            return Ok(());
+        }
+        // Try every recipient, so that one unavailable account cannot delay the others.
+        let mut result = Ok(());
+        if let Some(ReplyTarget { account, number, .. }) = partner {
+            result = self.deliver_to_account(account, number, inbound).await.map(drop);
+        }
+        for link in &selected {
+            result = result.and(self.deliver_to_link(link, inbound, response_hops).await);
+        }
+        result
+    }
+
+    /// Delivers a plaintext message to an account that has linked the radio.
+    async fn deliver_to_link(
+        &self,
+        link: &links::RadioLink,
+        inbound: &InboundMessage,
+        response_hops: u8,
+    ) -> Result<(), ClusterError> {
+        let subscriber = subscribers::resolve(&self.cluster, &self.plans, inbound.from, link);
+        let Some(subscriber) = subscriber.await? else { return Ok(()) };
+        let ack_id =
+            self.deliver_to_account(link.account.clone(), subscriber.number, inbound).await?;
+        if ack_id.is_some() && subscriber.needs_notice {
+            let user = (link.account.as_str(), subscriber.number);
+            self.service_node.send_link_notice(inbound.from, user, response_hops).await?;
         }
         Ok(())
     }

@@ -301,6 +301,10 @@ pub(crate) enum NodeMessage {
     AccountDeleted,
     /// An operator has pruned the account with this name. Frees the number if the account owns it.
     ReleaseNumber(String),
+    /// The account with this name has added the radio to its allowlist.
+    Linked(String),
+    /// The account with this name has removed the radio from its allowlist.
+    Unlinked(String),
     /// No gateway has received a packet from the radio for `RADIO_TTL`, so the radio's data can be
     /// removed.
     ExpireRadio,

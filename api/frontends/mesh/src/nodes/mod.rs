@@ -7,6 +7,7 @@ mod gateway_selection;
 pub(crate) mod held_messages;
 pub(crate) mod key_changes;
 pub(crate) mod key_routes;
+pub(crate) mod links;
 mod opt_out;
 pub(crate) mod radio_delivery;
 pub(crate) mod radio_keys;

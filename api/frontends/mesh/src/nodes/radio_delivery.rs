@@ -695,6 +695,8 @@ impl EntityHandler for NodeHandler {
                 txn.delete(WeatherRow::KEY);
                 directory::update(txn)?;
             }
+            NodeMessage::Linked(account) => super::links::on_linked(txn, account)?,
+            NodeMessage::Unlinked(account) => super::links::on_unlinked(txn, &account)?,
             NodeMessage::ReleaseNumber(account) => {
                 if txn.get::<NodeRow>("")?.is_some_and(|node| node.account == Some(account)) {
                     txn.delete("");

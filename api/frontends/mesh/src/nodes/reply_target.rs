@@ -44,6 +44,15 @@ pub(super) fn forget_authors(txn: &mut Transaction<'_>) {
     txn.delete(AUTHORS_KEY);
 }
 
+/// Returns the author of the plaintext message `packet_id`, if that message reached the radio.
+pub(super) fn find_author(
+    txn: &mut Transaction<'_>,
+    packet_id: Option<u32>,
+) -> Result<Option<ReplyTarget>, TxnError> {
+    let AuthorsRow(authors) = txn.get(AUTHORS_KEY)?.unwrap_or_default();
+    Ok(authors.into_iter().find_map(|(id, author)| (Some(id) == packet_id).then_some(author)))
+}
+
 /// Returns the web user who should receive this radio's plaintext reply through `gateway`. This is
 /// the author of the packet `reply_to`, or else the user whose plaintext message last reached the
 /// radio. Returns `None` if that message used another gateway.
@@ -55,9 +64,8 @@ pub(crate) fn find_reply_target(
     gateway: u32,
     reply_to: Option<u32>,
 ) -> Result<Option<(ReplyTarget, bool)>, TxnError> {
-    let AuthorsRow(authors) = txn.get(AUTHORS_KEY)?.unwrap_or_default();
-    let target = match authors.into_iter().find(|(packet_id, _)| Some(*packet_id) == reply_to) {
-        Some((_, author)) => Some(author),
+    let target = match find_author(txn, reply_to)? {
+        Some(author) => Some(author),
         None => txn.get::<NodeRow>("")?.and_then(|node| node.reply_target),
     };
     let Some(target) = target.filter(|target| target.gateway == gateway) else {

@@ -15,6 +15,7 @@ use super::{
 use crate::model::{
     account::AccountRow,
     grant::{BILLING_MONTH, PlanGrant, QuotaUsage},
+    node::{NodeMessage, node_entity},
     node_set::NodeSet,
 };
 
@@ -106,7 +107,10 @@ pub(crate) fn allow_node(
     node: u32,
 ) -> Result<bool, TxnError> {
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
+    let linked = NodeMessage::Linked(txn.entity().key.as_str().to_owned());
     if ALLOWED_NODES.contains(txn, node)? {
+        // The radio may have had another link when it was added.
+        txn.send_to_entity(&node_entity(node), &linked);
         return Ok(true);
     }
     let now = txn.now()?;
@@ -118,8 +122,16 @@ pub(crate) fn allow_node(
         usage.nodes_added += 1;
         account.usage = usage;
         txn.put("", &account);
+        txn.send_to_entity(&node_entity(node), &linked);
     }
     Ok(has_capacity)
+}
+
+/// Removes a radio from the account's allowlist, and ends the account's link to the radio.
+pub(crate) fn disallow_node(txn: &mut Transaction<'_>, node: u32) {
+    ALLOWED_NODES.remove(txn, node);
+    let unlinked = NodeMessage::Unlinked(txn.entity().key.as_str().to_owned());
+    txn.send_to_entity(&node_entity(node), &unlinked);
 }
 
 /// Maximum number of shared plans that one account can be a member of.

@@ -47,7 +47,9 @@ pub(crate) async fn list_plans(State(service): State<Arc<PlanService>>) -> Json<
 
 /// Adds a radio to the account's allowlist of radios that it may send to.
 ///
-/// The members of the account's plan may send to the radio too.
+/// The members of the account's plan may send to the radio too. The first account that adds a radio
+/// also receives the unencrypted texts with which the radio writes first. Any other account
+/// receives them after the radio has sent `LINK` and the account's node id to a gateway.
 #[utoipa::path(
     post, path = "/api/v1/mesh/account/nodes", tag = "Mesh", operation_id = "name_radio",
     request_body = NodeIdRequest,
@@ -85,7 +87,7 @@ pub(crate) async fn remove_allowed_node(
     NodePath(node): NodePath,
 ) -> Result<Json<NodeIdResponse>, Problem> {
     let remove = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-        quota::ALLOWED_NODES.remove(txn, node);
+        quota::disallow_node(txn, node);
         Ok(())
     };
     service.cluster.transact(&account_entity(&token.account), remove).await?;

@@ -11,6 +11,8 @@ pub(super) enum RadioCommand {
     Stop(Option<NodeNum>),
     /// Unblocks the given web user, or all web users.
     Start(Option<NodeNum>),
+    /// Unblocks the given web user, and confirms that user's link to the radio.
+    Link(NodeNum),
     /// Requests usage help. Any unrecognized text maps to this command.
     Help,
 }
@@ -28,13 +30,21 @@ impl RadioCommand {
         }
     }
 
+    /// Parses LINK. Only a gateway accepts this command, because a link applies to the messages that
+    /// the radio sends to a gateway.
+    fn parse_link(text: &str) -> Option<Self> {
+        let (word, id) = text.trim().split_once(' ')?;
+        let node = format!("!{}", id.trim().trim_start_matches('!')).parse().ok()?;
+        word.eq_ignore_ascii_case("LINK").then_some(Self::Link(node))
+    }
+
     /// Parses a command but allows no extra words, so that text such as "Stop by at eight" is not a
     /// command.
     pub(super) fn parse_strict(text: &str) -> Self {
-        let command = Self::parse(text);
+        let command = Self::parse_link(text).unwrap_or_else(|| Self::parse(text));
         let expected_words = match command {
             Self::Stop(None) | Self::Start(None) => 1,
-            Self::Stop(Some(_)) | Self::Start(Some(_)) => 2,
+            Self::Stop(Some(_)) | Self::Start(Some(_)) | Self::Link(_) => 2,
             Self::Help => 0,
         };
         if text.split_whitespace().count() == expected_words { command } else { Self::Help }
@@ -46,6 +56,7 @@ impl RadioCommand {
         match self {
             Self::Stop(target) => Some(BlockChange::Block(number(target))),
             Self::Start(target) => Some(BlockChange::Unblock(number(target))),
+            Self::Link(node) => Some(BlockChange::Unblock(node.0)),
             Self::Help => None,
         }
     }
@@ -54,7 +65,7 @@ impl RadioCommand {
     /// the radio blocks all web users.
     pub(super) fn reply_text(self, accepts_web_users: bool) -> String {
         match self {
-            Self::Start(Some(_)) if !accepts_web_users => {
+            Self::Start(Some(_)) | Self::Link(_) if !accepts_web_users => {
                 "All web users are blocked because you sent STOP. Send START to unblock them \
                  all."
                     .into()
@@ -74,6 +85,10 @@ impl RadioCommand {
             Self::Start(Some(node)) => {
                 format!("Done: {node} can write to you. Send STOP {node} to block.")
             }
+            Self::Link(node) => format!(
+                "Done: {node} gets your texts to a gateway while this radio is in that user's \
+                 plan. Send STOP {node} to undo."
+            ),
             Self::Help => {
                 "Send STOP to block all web users, STOP !a1b2c3d4 to block one, or START to \
                  unblock."
@@ -115,6 +130,8 @@ mod tests {
             ("STOP", RadioCommand::Stop(None)),
             ("start !580e288e", RadioCommand::Start(Some(NodeNum(0x580e_288e)))),
             ("Stop by at eight, the door is open", RadioCommand::Help),
+            ("Link 580e288e", RadioCommand::Link(NodeNum(0x580e_288e))),
+            ("Link is down", RadioCommand::Help),
             ("Start without me", RadioCommand::Help),
         ] {
             assert_eq!(RadioCommand::parse_strict(text), expected, "{text}");
@@ -129,6 +146,7 @@ mod tests {
             RadioCommand::Stop(node),
             RadioCommand::Start(None),
             RadioCommand::Start(node),
+            RadioCommand::Link(NodeNum(1)),
             RadioCommand::Help,
         ] {
             assert!(

@@ -5,6 +5,7 @@
 //! broadcasts the service node's name and public key before it broadcasts those of any web user.
 
 mod command;
+mod links;
 
 use std::sync::Arc;
 
@@ -196,8 +197,8 @@ impl ServiceNode {
             .copied())
     }
 
-    /// Handles a plaintext message that a radio sent to a gateway. If the text is exactly a STOP or
-    /// START command, executes the command and returns `true`. Returns `false` for any other text.
+    /// Handles a plaintext message that a radio sent to a gateway. If the text is exactly a
+    /// command, executes the command and returns `true`. Returns `false` for any other text.
     pub(crate) async fn on_plaintext_command(
         &self,
         from: u32,
@@ -207,6 +208,9 @@ impl ServiceNode {
         let command = content.as_text().map_or(RadioCommand::Help, RadioCommand::parse_strict);
         if command == RadioCommand::Help {
             return Ok(false);
+        }
+        if let RadioCommand::Link(user) = command {
+            self.confirm_link(from, user).await?;
         }
         let build_reply = |text: &str, packet_ids: &[u32]| {
             vec![PacketContent::plaintext(

@@ -2,6 +2,8 @@
 //!
 //! Such a bridge exchanges plaintext messages, without Meshtastic envelopes or delivery reports.
 
+use std::collections::VecDeque;
+
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_mesh::MeshConfig;
 use heliograph_mesh_wire::NodeNum;
@@ -22,22 +24,23 @@ use crate::support::{
 };
 
 const GATEWAY: NodeNum = NodeNum(0xa1b2_c3d4);
-const RADIO: NodeNum = NodeNum(0x55b5_52b4);
+pub(crate) const RADIO: NodeNum = NodeNum(0x55b5_52b4);
 const CONNECT: &[u8] = b"\x10\x19\0\x04MQTT\x04\xc2\0\x0f\0\x09!a1b2c3d4\0\0\0\0";
 const SUBSCRIBE: &[u8] = b"\x82\x14\0\x01\0\x0fmesh/outbound/+\x01";
 
-struct JsonBridge(TcpStream, Vec<u8>);
+/// The socket, its unparsed input, and the packets that arrived while waiting for a PUBACK.
+pub(crate) struct JsonBridge(TcpStream, Vec<u8>, VecDeque<Packet>);
 
 impl JsonBridge {
-    async fn new(node: &MeshTestNode) -> Self {
+    pub(crate) async fn new(node: &MeshTestNode) -> Self {
         let address = node.mqtt_url.strip_prefix("mqtt://").unwrap();
         let mut socket = TcpStream::connect(address).await.unwrap();
         socket.write_all(&[CONNECT, SUBSCRIBE].concat()).await.unwrap();
-        Self(socket, Vec::new())
+        Self(socket, Vec::new(), VecDeque::new())
     }
 
     /// Publishes a text that the bridge's radio received, and waits for the relay's PUBACK.
-    async fn publish_text(&mut self, id: &str, text: &str) {
+    pub(crate) async fn publish_text(&mut self, id: &str, text: &str) {
         let inbound = json!({
             "message_id": id, "source_node_id": RADIO, "gateway_node_id": GATEWAY, "text": text,
             "hop_count": 3, "rssi": -90, "snr": 8.5, "received_at": "2026-04-12T09:25:00Z",
@@ -45,16 +48,21 @@ impl JsonBridge {
         self.publish_inbound(&inbound).await;
     }
 
-    async fn publish_inbound(&mut self, inbound: &Value) {
+    pub(crate) async fn publish_inbound(&mut self, inbound: &Value) {
         let topic = "kosmo/mesh/inbound";
         let body = [&[0, 18], topic.as_bytes(), &[0, 9], inbound.to_string().as_bytes()].concat();
         let length = [(body.len() % 128) as u8 | 0x80, u8::try_from(body.len() / 128).unwrap()];
         self.0.write_all(&[&[0x32], &length[..], &body].concat()).await.unwrap();
-        while !matches!(self.next_packet().await, Packet::Puback(_)) {}
+        loop {
+            match self.read_packet().await {
+                Packet::Puback(_) => return,
+                packet => self.2.push_back(packet),
+            }
+        }
     }
 
     /// Returns the next text that the relay wants to send, and acknowledges it.
-    async fn accept_outbound(&mut self) -> Value {
+    pub(crate) async fn accept_outbound(&mut self) -> Value {
         loop {
             if let Packet::Publish(publish) = self.next_packet().await {
                 let id = publish.qos_pid.pid().unwrap().value().to_be_bytes();
@@ -65,6 +73,13 @@ impl JsonBridge {
     }
 
     async fn next_packet(&mut self) -> Packet {
+        match self.2.pop_front() {
+            Some(packet) => packet,
+            None => self.read_packet().await,
+        }
+    }
+
+    async fn read_packet(&mut self) -> Packet {
         let read = async {
             loop {
                 if let Ok(Some(packet)) = Packet::decode(&self.1) {

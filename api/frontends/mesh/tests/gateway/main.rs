@@ -17,6 +17,7 @@ mod idempotency;
 mod identity;
 mod integrations;
 mod json_bridge;
+mod links;
 mod messaging;
 mod mosquitto;
 mod paging;

@@ -1,0 +1,156 @@
+//! Decides which accounts receive the plaintext messages with which a radio writes first.
+//!
+//! Such a message is addressed to a gateway, so it goes to the accounts that have *linked* the
+//! radio by adding it to their allowlist. Any account can add any radio, so the radio's owner has
+//! the last word:
+//!
+//! - The first link works at once, because an emergency must not depend on a setup step. The radio
+//!   gets a notice that names the account, and can end the link with STOP.
+//! - Any further link works only after the radio has confirmed it with LINK.
+//! - Only a confirmed link receives a message that may be a reply to another web user.
+
+use std::time::Duration;
+
+use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError, time_until};
+use serde::{Deserialize, Serialize};
+
+use super::reply_target;
+use crate::model::{
+    blocklist::{BLOCKED_NODES, is_blocked},
+    node::{NodeRow, ReplyTarget},
+};
+
+/// Maximum number of links of one radio. It is enough for a family, and limits the number of
+/// transactions that one message causes. A further confirmation replaces the oldest link.
+const MAX_LINKS: usize = 16;
+/// Time after which the notice about an unconfirmed link is repeated. A notice can be lost, and one
+/// per day costs little airtime.
+const NOTICE_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+const LINKS_KEY: &str = "links";
+
+/// An account that may receive the radio's plaintext messages.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RadioLink {
+    pub(crate) account: String,
+    /// The node number under which the radio knows the account. A STOP for this number still
+    /// applies after the account has changed its key.
+    known_as: Option<u32>,
+    is_confirmed: bool,
+    /// Time of the last notice to the radio, in milliseconds since the Unix epoch.
+    notified_ms: u64,
+}
+
+impl RadioLink {
+    /// Returns `true` if the radio has blocked this account by its node id.
+    fn is_stopped(&self, txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
+        self.known_as.map_or(Ok(false), |number| BLOCKED_NODES.contains(txn, number))
+    }
+
+    /// Returns `true` if the account, whose node number is now `number`, may receive a message.
+    pub(crate) fn is_allowed(
+        &self,
+        txn: &mut Transaction<'_>,
+        number: u32,
+    ) -> Result<bool, TxnError> {
+        Ok(!self.is_stopped(txn)? && !is_blocked(txn, number)?)
+    }
+
+    /// Returns `true` if the radio must be told that the web user `number` receives its messages.
+    pub(crate) fn needs_notice(&self, number: u32, now_ms: u64) -> bool {
+        let due_ms = self.notified_ms + NOTICE_INTERVAL.as_millis() as u64;
+        !self.is_confirmed
+            && (self.known_as != Some(number) || time_until(due_ms, now_ms, NOTICE_INTERVAL) == 0)
+    }
+}
+
+/// The links of a radio, oldest first. The row outlives the radio's other data, because a radio for
+/// emergencies may be silent for a long time.
+#[derive(Default, Serialize, Deserialize)]
+struct LinksRow(Vec<RadioLink>);
+impl Row for LinksRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
+
+fn load(txn: &mut Transaction<'_>) -> Result<Vec<RadioLink>, TxnError> {
+    Ok(txn.get::<LinksRow>(LINKS_KEY)?.unwrap_or_default().0)
+}
+
+fn store(txn: &mut Transaction<'_>, links: Vec<RadioLink>) {
+    match links.is_empty() {
+        true => txn.delete(LINKS_KEY),
+        false => txn.put(LINKS_KEY, &LinksRow(links)),
+    }
+}
+
+/// Records that `account` has added the radio to its allowlist, unless the radio has a link.
+pub(super) fn on_linked(txn: &mut Transaction<'_>, account: String) -> Result<(), TxnError> {
+    let is_radio = txn.get::<NodeRow>("")?.is_none_or(|node| node.account.is_none());
+    if is_radio && load(txn)?.is_empty() {
+        store(txn, vec![RadioLink { account, ..RadioLink::default() }]);
+    }
+    Ok(())
+}
+
+/// Removes the link of `account`. A link that the radio has stopped stays, so that its owner cannot
+/// become the first link again with another key or account.
+pub(super) fn on_unlinked(txn: &mut Transaction<'_>, account: &str) -> Result<(), TxnError> {
+    let mut links = load(txn)?;
+    if let Some(index) = links.iter().position(|link| link.account == account) {
+        match links[index].is_stopped(txn)? {
+            true => links[index].account.clear(),
+            false => drop(links.remove(index)),
+        }
+        store(txn, links);
+    }
+    Ok(())
+}
+
+/// Records that the radio has confirmed the link of `account`, whose node number is `number`.
+pub(crate) fn confirm(
+    txn: &mut Transaction<'_>,
+    account: &str,
+    number: u32,
+) -> Result<(), TxnError> {
+    let (mut links, account) = (load(txn)?, account.to_owned());
+    links.retain(|link| link.account != account);
+    links.push(RadioLink { account, known_as: Some(number), is_confirmed: true, notified_ms: 0 });
+    links.drain(..links.len().saturating_sub(MAX_LINKS));
+    store(txn, links);
+    Ok(())
+}
+
+/// Records that the radio was told about the link of `account`, whose node number is `number`.
+pub(crate) fn record_notice(
+    txn: &mut Transaction<'_>,
+    account: &str,
+    number: u32,
+) -> Result<(), TxnError> {
+    let mut links = load(txn)?;
+    if let Some(link) = links.iter_mut().find(|link| link.account == account) {
+        (link.known_as, link.notified_ms) = (Some(number), txn.now()?);
+        store(txn, links);
+    }
+    Ok(())
+}
+
+/// Returns `true` if the radio has a link, even if it has stopped that link.
+pub(crate) fn has_links(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
+    Ok(!load(txn)?.is_empty())
+}
+
+/// Returns the links that apply to one message of the radio. `reply_to` is the packet that the
+/// message refers to, and `partner` is the web user who already receives the message as a reply.
+pub(crate) fn select(
+    txn: &mut Transaction<'_>,
+    reply_to: Option<u32>,
+    partner: Option<&ReplyTarget>,
+) -> Result<Vec<RadioLink>, TxnError> {
+    let addressee = reply_target::find_author(txn, reply_to)?;
+    let mut links = load(txn)?;
+    links.retain(|link| {
+        !link.account.is_empty()
+            && addressee.as_ref().is_none_or(|author| author.account == link.account)
+            && partner.is_none_or(|partner| link.is_confirmed && partner.account != link.account)
+    });
+    Ok(links)
+}

@@ -1,0 +1,130 @@
+//! Tests for linked radios that write first through a plaintext bridge.
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use heliograph_mesh::{MeshConfig, Plan};
+use heliograph_mesh_wire::SecretKey;
+use heliograph_testkit::eventually;
+use serde_json::{Value, json};
+
+use crate::{
+    json_bridge::{JsonBridge, RADIO},
+    support::{MeshTestNode, TEST_TIMEOUT, TestSender, fake_cluster, free_addr},
+};
+
+struct Site {
+    _node: MeshTestNode,
+    bridge: JsonBridge,
+    /// The first account that has linked the radio.
+    first: TestSender,
+    /// The second account that has linked the radio.
+    second: TestSender,
+}
+
+impl Site {
+    /// Starts a node on which the radio has written `help` to the first of its two subscribers.
+    async fn start() -> Self {
+        let plans = vec![Plan { name: "guardian".into(), nodes: Some(5), ..Plan::default() }];
+        let config = MeshConfig { plans, ..MeshConfig::new(free_addr()) };
+        let node = MeshTestNode::start_with(&fake_cluster(), config);
+        let first = TestSender::register(node.client_addr, 1).await;
+        let second = TestSender::register(node.client_addr, 2).await;
+        let mut bridge = JsonBridge::new(&node).await;
+        link(&first).await;
+        // The link reaches the radio's entity asynchronously. The relay ignores duplicate texts.
+        eventually("the subscriber has the text", TEST_TIMEOUT, async || {
+            bridge.publish_text("help", "help").await;
+            inbox(&first).await == ["help"]
+        })
+        .await;
+        link(&second).await;
+        Self { _node: node, bridge, first, second }
+    }
+
+    async fn write(&mut self, text: &str) {
+        self.bridge.publish_text(text, text).await;
+    }
+
+    /// Lets the second account write to the radio, and returns the packet id of its message.
+    async fn write_from_second(&mut self) -> Value {
+        let message = json!({ "target_node_id": RADIO, "text": "hello", "message_id": "m" });
+        assert_eq!(self.second.user.request("POST", "messages", message).await.0, 202);
+        loop {
+            let outbound = self.bridge.accept_outbound().await;
+            if outbound["text"] == "Alice [web]: hello" {
+                self.second.user.wait_for_state("m", "TRANSMITTED").await;
+                return outbound["packet_id"].clone();
+            }
+        }
+    }
+}
+
+async fn link(sender: &TestSender) {
+    let radio = json!({ "node_id": RADIO });
+    assert_eq!(sender.user.request("POST", "account/nodes", radio).await.0, 200);
+}
+
+async fn unlink(sender: &TestSender) {
+    let path = format!("account/nodes/{RADIO}");
+    assert_eq!(sender.user.request("DELETE", &path, Value::Null).await.0, 200);
+}
+
+async fn inbox(sender: &TestSender) -> Vec<String> {
+    let (_, inbox) = sender.user.request("GET", "inbox", Value::Null).await;
+    let messages = inbox["messages"].as_array().unwrap().iter();
+    messages.map(|message| message["text"].as_str().unwrap().to_owned()).collect()
+}
+
+#[tokio::test]
+async fn linked_radio_that_writes_first_reaches_its_subscriber_and_is_told_so() {
+    let mut site = Site::start().await;
+    let notice = site.bridge.accept_outbound().await;
+    let stop = format!("STOP {}", site.first.number);
+    assert!(notice["text"].as_str().unwrap().contains(&stop), "{notice}");
+
+    unlink(&site.first).await;
+    site.write("anybody?").await;
+    assert_eq!(inbox(&site.first).await, ["help"]);
+}
+
+#[tokio::test]
+async fn further_subscriber_receives_texts_only_after_the_radio_confirms_it() {
+    let mut site = Site::start().await;
+    site.write("private").await;
+    site.write(&format!("LINK {}", site.second.number)).await;
+    site.write("to both").await;
+    assert_eq!(inbox(&site.first).await, ["help", "private", "to both"]);
+    assert_eq!(inbox(&site.second).await, ["to both"]);
+}
+
+#[tokio::test]
+async fn stopped_link_is_not_restored_by_a_new_key_or_by_linking_again() {
+    let mut site = Site::start().await;
+    site.write(&format!("STOP {}", site.first.number)).await;
+    site.write("one").await;
+    let key = STANDARD.encode(SecretKey::new([77; 32]).public_key());
+    let node = json!({ "public_key": key, "name": "Mallory" });
+    assert_eq!(site.first.user.request("PUT", "account/node", node).await.0, 200);
+    site.write("two").await;
+    unlink(&site.first).await;
+    link(&site.first).await;
+    link(&site.second).await;
+    site.write("three").await;
+    assert_eq!(inbox(&site.first).await, ["help"]);
+    assert!(inbox(&site.second).await.is_empty());
+}
+
+#[tokio::test]
+async fn reply_to_another_user_reaches_only_confirmed_links_and_only_if_it_names_no_message() {
+    let mut site = Site::start().await;
+    let packet_id = site.write_from_second().await;
+    site.write("reply").await;
+    site.write(&format!("LINK {}", site.first.number)).await;
+    site.write("emergency").await;
+    let quote = json!({
+        "message_id": "quote", "source_node_id": RADIO, "gateway_node_id": "!a1b2c3d4",
+        "text": "quote", "reply_to": packet_id, "received_at": "2026-04-12T09:25:00Z",
+    });
+    site.bridge.publish_inbound(&quote).await;
+    assert_eq!(inbox(&site.first).await, ["help", "emergency"]);
+    assert_eq!(inbox(&site.second).await, ["reply", "emergency", "quote"]);
+}
