@@ -29,6 +29,10 @@ heliograph_server::codes! {
     API_PLAN_REQUIRED = 403 "api_plan_required", "The account's plan does not include API features",
         "Bulk sending and webhooks need a plan whose `api` field is true. Upgrade to such a \
          plan, or send one message at a time.";
+    /// An operator has suspended the account.
+    ACCOUNT_SUSPENDED = 403 "account_suspended", "The account is suspended",
+        "The operator has suspended this account, so it cannot exchange messages with radios. \
+         Contact the operator. You can still read and delete your data.";
     /// The account has blocked the radio, or the radio has blocked the account.
     BLOCKED = 403 "blocked", "Messages between you and this radio are blocked", "Either you have blocked this radio, or the radio's owner has blocked you. To remove \
          your own block, call DELETE /api/v1/mesh/blocks/….";

@@ -229,6 +229,7 @@ impl HttpServices {
     }
 
     fn add_admin_routes(&self, routes: &mut Routes<'_>) {
+        use accounts::suspension_routes::*;
         use gateways::routes::*;
         use nodes::key_routes::*;
 
@@ -240,6 +241,9 @@ impl HttpServices {
             .add(NAME, &self.gateways, routes!(set_gateway_paused))
             .add(NAME, &self.cluster, routes!(forget_key, replace_key))
             .add(NAME, &self.cluster, routes!(accounts::prune::prune_accounts))
+            .add(NAME, &self.plans.accounts, routes!(suspend_account, unsuspend_account))
+            .add(NAME, &self.plans.accounts, routes!(list_suspensions))
+            .add(NAME, &self.plans.accounts, routes!(find_accounts))
             .add(NAME, &self.billing, routes!(billing::routes::list_orders))
             .add(NAME, &self.webhooks, routes!(webhooks::routes::list_failing_webhooks))
             .add(NAME, &self.plans, routes!(plans::routes::grant_plan))

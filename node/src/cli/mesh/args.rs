@@ -24,6 +24,19 @@ pub(super) enum MeshCommand {
     Grant(GrantArgs),
     /// Refund messages to the monthly message quota of a user of the Meshtastic web app
     Refund(RefundArgs),
+    /// Find the accounts of the web users behind a node id that was seen on the mesh
+    ///
+    /// For a web user's node id, the command shows that user's account. For a radio, it shows the
+    /// accounts that recently sent unencrypted messages to the radio.
+    Accounts(AccountsArgs),
+    /// Suspend the account of a web user, and cancel its waiting messages and posts
+    ///
+    /// The account can no longer reach radios, even if the user deletes it and signs in again.
+    Suspend(SuspendArgs),
+    /// Lift the suspension of a web user's account
+    Unsuspend(SuspendArgs),
+    /// List the suspended accounts of web users
+    Suspensions(ListArgs),
     /// Show the delivery status of a message between a web user and a Meshtastic radio, without its
     /// content
     Message(MessageArgs),
@@ -86,6 +99,31 @@ pub(super) struct RefundArgs {
     /// Number of messages to add back to the user's monthly quota
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) messages: u32,
+    /// Options for connecting to the admin API.
+    #[command(flatten)]
+    pub(super) admin: AdminArgs,
+}
+
+/// Arguments of `mesh accounts`.
+#[derive(Debug, Args)]
+pub(super) struct AccountsArgs {
+    /// Node id of a web user or a radio, quoted for the shell, such as '!a1b2c3d4'
+    #[arg(value_name = "NODE")]
+    pub(super) node: String,
+    /// Options for connecting to the admin API.
+    #[command(flatten)]
+    pub(super) admin: AdminArgs,
+}
+
+/// Arguments of `mesh suspend` and `mesh unsuspend`.
+#[derive(Debug, Args)]
+pub(super) struct SuspendArgs {
+    /// Node id under which radios see the user, or the account as `mesh accounts` shows it
+    ///
+    /// If the user signs in through your identity provider, you can also pass the `sub` (subject)
+    /// claim of the user's token.
+    #[arg(long, value_name = "ACCOUNT", allow_hyphen_values = true)]
+    pub(super) account: String,
     /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
@@ -206,7 +244,7 @@ pub(super) struct GatewayStatusArgs {
     pub(super) gateway: GatewayArgs,
 }
 
-/// Arguments of `mesh gateway list`, `mesh orders` and `mesh webhooks`.
+/// Arguments of `mesh gateway list`, `mesh orders`, `mesh suspensions` and `mesh webhooks`.
 #[derive(Debug, Args)]
 pub(super) struct ListArgs {
     /// Options for connecting to the admin API.

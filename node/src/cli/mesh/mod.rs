@@ -5,6 +5,7 @@ mod broker;
 mod forget_key;
 mod gateway_status;
 mod requests;
+mod suspension;
 
 use std::{
     io::{self, IsTerminal as _},
@@ -58,6 +59,10 @@ pub(crate) fn run(args: &MeshArgs) -> Result<(), ExitError> {
         MeshCommand::Gateway(GatewayCommand::Remove(args)) => block_on(remove_gateway(args)),
         MeshCommand::Grant(args) => block_on(grant_plan(args)),
         MeshCommand::Refund(args) => block_on(refund(args)),
+        MeshCommand::Accounts(args) => block_on(suspension::find_accounts(args)),
+        MeshCommand::Suspend(args) => block_on(suspension::set_suspended(args, true)),
+        MeshCommand::Unsuspend(args) => block_on(suspension::set_suspended(args, false)),
+        MeshCommand::Suspensions(args) => block_on(suspension::list(args)),
         MeshCommand::Message(args) => block_on(show_message(args)),
         MeshCommand::ForgetKey(args) => block_on(forget_key::run(args)),
         MeshCommand::Prune(args) => block_on(prune_accounts(args)),

@@ -2,8 +2,9 @@
 
 use heliograph_client::{AdminClient, ClientError};
 use heliograph_mesh_wire::api::{
-    AddGatewayRequest, FailingWebhookList, ForgottenRadioKey, GatewayCredentials, GatewayInfo,
-    GatewayList, GrantResponse, MessageStatus, OrderList, PruneAccountsRequest, PrunedAccounts,
+    AccountStatus, AccountStatusList, AddGatewayRequest, FailingWebhookList, ForgottenRadioKey,
+    GatewayCredentials, GatewayInfo, GatewayList, GrantResponse, MessageStatus, OrderList,
+    PruneAccountsRequest, PrunedAccounts,
 };
 
 use crate::{
@@ -99,6 +100,30 @@ impl ClusterClient {
     pub(super) async fn refund(&self, account: &str, messages: u32) -> Result<(), ExitError> {
         self.call(was_not_executed, async |client| client.refund_messages(account, messages).await)
             .await
+    }
+
+    /// Suspends a web user's account, or lifts its suspension.
+    pub(super) async fn set_account_suspended(
+        &self,
+        account: &str,
+        is_suspended: bool,
+    ) -> Result<AccountStatus, ExitError> {
+        let set =
+            async |client: AdminClient| client.set_account_suspended(account, is_suspended).await;
+        self.call(can_retry_idempotent, set).await
+    }
+
+    /// Lists the suspended accounts.
+    pub(super) async fn suspensions(&self) -> Result<AccountStatusList, ExitError> {
+        let page = async |client: AdminClient, cursor: Option<String>| {
+            client.suspensions(cursor.as_deref()).await.map(|page| (page.accounts, page.next))
+        };
+        Ok(AccountStatusList { accounts: self.collect_mesh_pages(page).await?, next: None })
+    }
+
+    /// Lists the accounts behind a node id.
+    pub(super) async fn node_accounts(&self, node: &str) -> Result<AccountStatusList, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.node_accounts(node).await).await
     }
 
     /// Returns the delivery status of a web user's mesh message.

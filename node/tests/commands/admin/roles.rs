@@ -27,6 +27,7 @@ const OPERATIONS: [(&str, &str); 3] = [
          list_devices get_device ban_device list_takeover_requests list_invitations \
          create_invitation revoke_invitation mesh_list_orders mesh_list_failing_webhooks \
          mesh_pause_gateway mesh_get_message_status mesh_refund_messages \
+         mesh_find_accounts mesh_suspend_account mesh_unsuspend_account mesh_list_suspensions \
          list_unapproved_mosaic_records approve_mosaic_record decline_mosaic_record \
          hide_mosaic_data unhide_mosaic_data list_hidden_mosaic_data list_mosaic_moderation_log \
          list_mosaic_users add_mosaic_user remove_mosaic_user get_mosaic_usage",

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use heliograph_mesh_wire::api::{
-    AddGatewayRequest, FailingWebhookList, ForgottenRadioKey, GatewayCredentials, GatewayInfo,
-    GatewayList, GatewayLoginRequest, GatewayPauseRequest, GrantRequest, GrantResponse,
-    MessageStatus, OrderList, PruneAccountsRequest, PrunedAccounts, RadioKeyRequest, RefundRequest,
+    AccountStatus, AccountStatusList, AddGatewayRequest, FailingWebhookList, ForgottenRadioKey,
+    GatewayCredentials, GatewayInfo, GatewayList, GatewayLoginRequest, GatewayPauseRequest,
+    GrantRequest, GrantResponse, MessageStatus, OrderList, PruneAccountsRequest, PrunedAccounts,
+    RadioKeyRequest, RefundRequest,
 };
 use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -179,6 +180,47 @@ impl AdminClient {
         let body = RefundRequest { account: account.into(), messages };
         let path = "/admin/v1/mesh/refunds";
         self.call_json(Method::POST, path, &body, Duration::ZERO).await.map(drop)
+    }
+
+    /// Suspends the account of a Meshtastic web user, or lifts its suspension.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `validation_failed` if the account is unknown. The call is safe to retry.
+    pub async fn set_account_suspended(
+        &self,
+        account: &str,
+        is_suspended: bool,
+    ) -> Result<AccountStatus, ClientError> {
+        let account = utf8_percent_encode(account, NON_ALPHANUMERIC);
+        let path = format!("/admin/v1/mesh/suspensions/{account}");
+        let method = if is_suspended { Method::PUT } else { Method::DELETE };
+        parse(&self.client.call_authenticated(method, &path, None, Duration::ZERO).await?)
+    }
+
+    /// Lists one page of the suspended accounts of Meshtastic web users.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if Meshtastic is not enabled.
+    pub async fn suspensions(
+        &self,
+        cursor: Option<&str>,
+    ) -> Result<AccountStatusList, ClientError> {
+        let path = page_path("suspensions", cursor);
+        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
+    }
+
+    /// Lists the owner of a virtual node, or the accounts that recently sent unencrypted messages
+    /// to a radio.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if Meshtastic is not enabled.
+    pub async fn node_accounts(&self, node_id: &str) -> Result<AccountStatusList, ClientError> {
+        let node_id = utf8_percent_encode(node_id, NON_ALPHANUMERIC);
+        let path = format!("/admin/v1/mesh/nodes/{node_id}/accounts");
+        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
     }
 
     /// Returns the delivery status of a web user's message, without its content.

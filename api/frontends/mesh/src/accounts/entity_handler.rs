@@ -7,7 +7,10 @@ use heliograph_cluster_api::entities::{
 
 use crate::{
     messages::{self, deletion},
-    model::account::{ACCOUNT_KIND, AccountMessage},
+    model::{
+        account::{ACCOUNT_KIND, AccountMessage},
+        suspension,
+    },
     plans::{self, grants},
     posts, webhooks,
 };
@@ -63,6 +66,7 @@ fn handle_message(
             posts::submission::refund(txn, period_start_ms)
         }
         AccountMessage::DisableWebhook(id) => webhooks::transactions::disable(txn, id),
+        AccountMessage::WithdrawTraffic => suspension::withdraw_traffic(txn),
         AccountMessage::ResumePlan => grants::resume_if_expired(txn),
         AccountMessage::ExpireInboundRate(gateway) => {
             txn.delete(format!("i/{gateway:08x}"));

@@ -86,7 +86,7 @@ pub(crate) fn allocate_packet_ids(
     Ok(ids)
 }
 
-/// Deletes the account and all of its data. Messages are deleted in batches.
+/// Deletes the account and all of its data. Messages are deleted in batches. A suspension stays.
 pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     let account: AccountRow = txn.get("")?.unwrap_or_default();
     if let Some(node) = &account.node {

@@ -6,6 +6,7 @@ pub(crate) mod lifecycle;
 pub(crate) mod prune;
 pub(crate) mod routes;
 pub(crate) mod sign_in;
+pub(crate) mod suspension_routes;
 
 pub(crate) use entity_handler::AccountHandler;
 pub(crate) use routes::AccountService;

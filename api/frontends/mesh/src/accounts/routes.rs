@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use axum::{Extension, extract::State};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use heliograph_cluster_api::{entities::Transaction, storage};
+use heliograph_cluster_api::{
+    entities::{Transaction, TxnError},
+    storage,
+};
 use heliograph_mesh_wire::{
     NodeNum,
     api::{Account, NodeIdResponse, PacketIds, PacketIdsRequest, Success, VirtualNodeRequest},
@@ -19,6 +22,7 @@ use crate::{
     model::{
         account::{AccountRow, VirtualNode, account_entity},
         node::node_entity,
+        suspension,
     },
     nodes::{self, radio_delivery::ClaimError},
     packets,
@@ -47,8 +51,11 @@ pub(crate) async fn get_account(
     State(service): State<Arc<AccountService>>,
     Extension(token): Extension<VerifiedToken>,
 ) -> Result<Json<Account>, Problem> {
-    let read = |txn: &mut Transaction<'_>| txn.get::<AccountRow>("");
-    let existing = service.cluster.read(&account_entity(&token.account), read).await?;
+    let read = |txn: &mut Transaction<'_>| {
+        Ok::<_, TxnError>((txn.get::<AccountRow>("")?, suspension::is_suspended(txn)?))
+    };
+    let (existing, is_suspended) =
+        service.cluster.read(&account_entity(&token.account), read).await?;
     let node = existing.and_then(|account| account.node);
     Ok(Json(Account {
         account: token.account,
@@ -56,6 +63,7 @@ pub(crate) async fn get_account(
         public_key: node.as_ref().map(|node| STANDARD.encode(node.key)),
         contact_url: node.as_ref().map(packets::contact_url),
         name: node.map(|node| node.name),
+        is_suspended,
     }))
 }
 

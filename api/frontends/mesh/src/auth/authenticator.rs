@@ -24,7 +24,7 @@ use super::{oidc::ExternalIssuers, revocation, token::TokenIssuer};
 use crate::{
     cluster::ClusterClient,
     codes,
-    model::{account::account_entity, origin},
+    model::{account::account_entity, origin, suspension},
 };
 
 /// Request rate limit per account.
@@ -36,6 +36,11 @@ problems!(
     /// The problems that authentication can return.
     AuthProblems: codes::TOKEN_MISSING, codes::TOKEN_INVALID, codes::SESSION_INVALID,
     codes::RATE_LIMITED, codes::UNAVAILABLE,
+);
+
+problems!(
+    /// The problem of a `POST` or `PUT` request from a suspended account.
+    SuspensionProblems: codes::ACCOUNT_SUSPENDED
 );
 
 /// Verifies bearer tokens and applies each account's request rate limit.
@@ -74,6 +79,12 @@ impl TokenAuthenticator {
                 operation.security = Some(vec![SecurityRequirement::new(SECURITY_SCHEME, [""; 0])]);
                 operation.responses.responses.extend(AuthProblems::responses());
             }
+            for operation in [&mut item.post, &mut item.put].into_iter().flatten() {
+                for (status, response) in SuspensionProblems::responses() {
+                    // A route that has its own problems with this status lists the code itself.
+                    operation.responses.responses.entry(status).or_insert(response);
+                }
+            }
         }
         (schemas, paths, router.route_layer(from_fn_with_state(Arc::clone(self), authenticate)))
     }
@@ -104,17 +115,24 @@ async fn authenticate(
     limit.check()?;
     let mut request = body.buffer().await?;
     let check = |txn: &mut Transaction<'_>| {
-        txn.prefetch([revocation::TOMBSTONE_KEY, origin::ORIGIN_KEY].map(RowRange::single))?;
-        Ok::<_, TxnError>((revocation::is_revoked(txn, &token)?, origin::index_key(txn)?.is_some()))
+        let keys = [revocation::TOMBSTONE_KEY, origin::ORIGIN_KEY, suspension::SUSPENSION_KEY];
+        txn.prefetch(keys.map(RowRange::single))?;
+        let (is_revoked, origin) = (revocation::is_revoked(txn, &token)?, origin::index_key(txn)?);
+        Ok::<_, TxnError>((is_revoked, origin.is_some(), suspension::is_suspended(txn)?))
     };
     let account = account_entity(&token.account);
-    let (is_revoked, has_origin) = auth.cluster.large().read(&account, check).await?;
+    let (is_revoked, has_origin, is_suspended) = auth.cluster.large().read(&account, check).await?;
     if is_revoked || token.is_outdated(&auth.cluster.entities.secrets()?) {
         return Err(codes::SESSION_INVALID.into());
     }
+    // A suspended account can only read and delete its data.
+    let is_write = matches!(*request.method(), Method::POST | Method::PUT);
+    if is_suspended && is_write {
+        return Err(codes::ACCOUNT_SUSPENDED.into());
+    }
     // Any key can sign in, so the accounts of one network share their storage.
     storage::identify_group("mesh accounts");
-    if !has_origin && matches!(*request.method(), Method::POST | Method::PUT) {
+    if !has_origin && is_write {
         auth.cluster.transact(&account, origin::record).await?;
     }
     request.extensions_mut().insert(token);

@@ -15,6 +15,7 @@ use crate::{
         blocklist::is_blocked,
         gateway::gateway_entity,
         node::{NodeRow, SenderInfo, node_entity},
+        suspension::is_suspended,
     },
     nodes::radio_keys::{self, KnownKeys},
     packets::{Uplink, UplinkPayload, web_display_name},
@@ -74,7 +75,8 @@ impl NodeInfoRequest {
     }
 
     /// Returns the node info that `gateway` should transmit. Returns `None` if the recipient is not
-    /// a web user, has blocked the radio, or if the gateway has sent too many responses.
+    /// a web user, is suspended or has blocked the radio, or if the gateway has sent too many
+    /// responses.
     pub(super) async fn respond(
         self,
         cluster: &ClusterClient,
@@ -101,7 +103,9 @@ impl NodeInfoRequest {
         let is_available = |txn: &mut Transaction<'_>| {
             let node = txn.get::<AccountRow>("")?.and_then(|account| account.node);
             Ok::<_, TxnError>(
-                node.is_some_and(|node| node.number == user) && !is_blocked(txn, radio)?,
+                node.is_some_and(|node| node.number == user)
+                    && !is_blocked(txn, radio)?
+                    && !is_suspended(txn)?,
             )
         };
         let acquire = |txn: &mut Transaction<'_>| {

@@ -27,6 +27,7 @@ use crate::{
         message::{PacketContent, Reply, RxMetadata},
         node::{NodeRow, NodeUser, ReplyTarget, node_entity},
         radio_keys::RadioTraits,
+        suspension,
         weather::WeatherRow,
     },
     nodes::{
@@ -251,14 +252,17 @@ impl UplinkHandler {
     }
 
     /// Allocates a packet id from the account `owner`. The id is used for the packet that
-    /// acknowledges a radio's packet on behalf of that account.
+    /// acknowledges a radio's packet on behalf of that account. A suspended account gets no id.
     async fn allocate_ack_id(
         &self,
         owner: &str,
         deadline: Instant,
     ) -> Result<Option<u32>, ClusterError> {
         let entities = &self.cluster.entities;
-        let allocate = |txn: &mut Transaction<'_>| accounts::lifecycle::allocate_packet_ids(txn, 1);
+        let allocate = |txn: &mut Transaction<'_>| match suspension::is_suspended(txn)? {
+            true => Ok(Vec::new()),
+            false => accounts::lifecycle::allocate_packet_ids(txn, 1),
+        };
         let (entity, idempotency_key) = (account_entity(owner), entities.new_idempotency_key());
         Ok(entities.transact(&entity, idempotency_key, deadline, allocate).await?.first().copied())
     }

@@ -53,7 +53,7 @@ problems!(
     /// The problems that both single and bulk sending can return.
     SendProblems: codes::NODE_MISSING, codes::MESSAGE_ID_IN_USE, codes::PLAN_REQUIRED,
     codes::QUOTA_EXCEEDED, codes::NODE_NOT_ALLOWED, codes::BLOCKED, codes::TEXT_BLOCKED,
-    codes::ACCOUNT_FULL,
+    codes::ACCOUNT_FULL, codes::ACCOUNT_SUSPENDED,
 );
 
 /// Sends, reads and deletes single messages.
@@ -382,6 +382,7 @@ impl From<SendError> for Problem {
     fn from(error: SendError) -> Self {
         match error {
             SendError::NoNode => codes::NODE_MISSING.into(),
+            SendError::Suspended => codes::ACCOUNT_SUSPENDED.into(),
             SendError::DuplicateId => codes::MESSAGE_ID_IN_USE.into(),
             SendError::RateLimited(wait_ms) => {
                 let seconds = u32::try_from(wait_ms.div_ceil(1000)).unwrap_or(u32::MAX);

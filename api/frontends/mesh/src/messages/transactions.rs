@@ -18,6 +18,7 @@ use crate::{
         },
         node::{DeliveryRequest, NodeMessage, SenderInfo, node_entity},
         send_options::SendOptions,
+        suspension::{self, Destination},
     },
     packets::prefix_sender_name,
     plans::{self, Plan, PlanCatalog, QuotaError, refunds},
@@ -73,6 +74,9 @@ pub(crate) enum SendError {
     /// The account has no virtual node yet.
     #[error("the account has no virtual node")]
     NoNode,
+    /// An operator has suspended the account.
+    #[error("the account is suspended")]
+    Suspended,
     /// A different message already has this id.
     #[error("the message id is already in use")]
     DuplicateId,
@@ -106,6 +110,9 @@ pub(crate) fn send(
     (account_name, plans): (&str, &PlanCatalog),
     requests: &[ValidatedSend],
 ) -> Result<(), SendError> {
+    if suspension::is_suspended(txn)? {
+        return Err(SendError::Suspended);
+    }
     let mut new_requests = Vec::new();
     for request in requests {
         match txn.get::<MessageRow>(message_key(&request.id))? {
@@ -192,7 +199,10 @@ pub(crate) fn send_idempotent(
 ) -> Result<Result<(), SendError>, SendError> {
     match send(txn, sender, requests) {
         Err(
-            retryable @ (SendError::RateLimited(_) | SendError::AccountFull | SendError::Txn(_)),
+            retryable @ (SendError::RateLimited(_)
+            | SendError::AccountFull
+            | SendError::Suspended
+            | SendError::Txn(_)),
         ) => Err(retryable),
         result => Ok(result),
     }
@@ -218,6 +228,7 @@ fn request_delivery(
         hops: request.hops,
     };
     txn.send_to_entity(&node_entity(request.to), &NodeMessage::Deliver(delivery, options));
+    suspension::record_destination(txn, Destination::Radio(request.to));
     Ok(radio_key)
 }
 
@@ -245,7 +256,7 @@ pub(crate) struct ReceiveOutcome {
     /// rejected for one of these reasons:
     ///
     /// - The account no longer uses the node number that the message was sent to.
-    /// - The account has blocked the radio.
+    /// - The account has blocked the radio, or is suspended.
     /// - A storage limit, rate limit or quota is reached.
     pub(crate) ack_id: Option<u32>,
     /// Whether to notify the account's browser of the new message with a push notification.
@@ -262,7 +273,7 @@ pub(crate) fn receive(
 ) -> Result<ReceiveOutcome, TxnError> {
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
     let is_owner = account.node.as_ref().is_some_and(|node| node.number == to);
-    if !is_owner || is_blocked(txn, inbound.from)? {
+    if !is_owner || is_blocked(txn, inbound.from)? || suspension::is_suspended(txn)? {
         return Ok(ReceiveOutcome::default());
     }
     let mut id = format!("{:08x}{:08x}", inbound.from, inbound.content.packet_id);

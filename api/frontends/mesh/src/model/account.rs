@@ -155,6 +155,8 @@ pub(crate) enum AccountMessage {
     PacketIdAdded(String, u32),
     /// Disables the webhook with this id, because its network has too many enabled webhooks.
     DisableWebhook(String),
+    /// Withdraws the next batch of a suspended account's waiting messages and posts.
+    WithdrawTraffic,
 }
 impl Row for AccountMessage {
     const POLICY: RowPolicy = RowPolicy::Message;

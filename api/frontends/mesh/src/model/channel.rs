@@ -113,7 +113,7 @@ pub(crate) enum ChannelMessage {
     Post(WebPost),
     /// A gateway accepted the post for transmission.
     Transmitted(PostId),
-    /// The time for transmitting the post has passed.
+    /// The time for transmitting the post has passed, or its author was suspended.
     Timeout(PostId),
     /// The post has been stored for the maximum time.
     Expire(PostId),

@@ -18,4 +18,5 @@ pub(crate) mod node_set;
 pub(crate) mod origin;
 pub(crate) mod radio_keys;
 pub(crate) mod send_options;
+pub(crate) mod suspension;
 pub(crate) mod weather;

@@ -305,6 +305,10 @@ pub(crate) enum NodeMessage {
     Linked(String),
     /// The account with this name has removed the radio from its allowlist.
     Unlinked(String),
+    /// An operator has suspended the account with this name, so its waiting messages fail.
+    SenderSuspended(String),
+    /// Forgets the deleted account that owned this node number. A timer sends this message.
+    ExpireFormerOwner,
     /// No gateway has received a packet from the radio for `RADIO_TTL`, so the radio's data can be
     /// removed.
     ExpireRadio,

@@ -1,6 +1,7 @@
 //! Mesh nodes: radios with their pending deliveries, and the node numbers reserved by web users.
 
 pub(crate) mod acknowledged_text;
+pub(crate) mod attribution;
 pub(crate) mod directory;
 pub(crate) mod disclosure;
 mod gateway_selection;

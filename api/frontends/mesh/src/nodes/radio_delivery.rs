@@ -697,12 +697,20 @@ impl EntityHandler for NodeHandler {
             }
             NodeMessage::Linked(account) => super::links::on_linked(txn, account)?,
             NodeMessage::Unlinked(account) => super::links::on_unlinked(txn, &account)?,
+            NodeMessage::SenderSuspended(account) => {
+                let is_own = |request: &DeliveryRequest, _| request.account == account;
+                for delivery in radio_keys::select_deliveries(txn, is_own)? {
+                    abandon_delivery(txn, delivery, FailureReason::AccountSuspended);
+                }
+            }
+            NodeMessage::ExpireFormerOwner => super::attribution::forget_former_owner(txn),
             NodeMessage::ReleaseNumber(account) => {
                 if txn.get::<NodeRow>("")?.is_some_and(|node| node.account == Some(account)) {
                     txn.delete("");
                 }
             }
             NodeMessage::AccountDeleted => {
+                super::attribution::remember_former_owner(txn, message.from.key.as_str());
                 let node: NodeRow = txn.get("")?.unwrap_or_default();
                 txn.put("", &NodeRow { account: Some(DELETED_ACCOUNT.to_owned()), ..node });
             }

@@ -44,6 +44,12 @@ pub(super) fn forget_authors(txn: &mut Transaction<'_>) {
     txn.delete(AUTHORS_KEY);
 }
 
+/// Returns the accounts whose plaintext messages last reached the radio, newest first.
+pub(super) fn author_accounts(txn: &mut Transaction<'_>) -> Result<Vec<String>, TxnError> {
+    let AuthorsRow(authors) = txn.get(AUTHORS_KEY)?.unwrap_or_default();
+    Ok(authors.into_iter().map(|(_, author)| author.account).collect())
+}
+
 /// Returns the author of the plaintext message `packet_id`, if that message reached the radio.
 pub(super) fn find_author(
     txn: &mut Transaction<'_>,

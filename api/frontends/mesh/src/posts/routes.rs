@@ -162,6 +162,7 @@ pub(crate) async fn list_posts(
         BodyProblems, codes::NOT_FOUND, codes::CHANNEL_READ_ONLY, codes::CHANNEL_BUSY,
         codes::CHANNEL_OFFLINE, codes::NODE_MISSING, codes::PLAN_REQUIRED, codes::QUOTA_EXCEEDED,
         codes::NODE_NOT_ALLOWED, codes::TEXT_BLOCKED, codes::INVALID_HEADER,
+        codes::ACCOUNT_SUSPENDED,
     ),
 )]
 pub(crate) async fn create_post(

@@ -12,6 +12,7 @@ use crate::{
         account::AccountRow,
         channel::{ChannelMessage, PostId, PostText, WebPost, channel_entity},
         node::SenderInfo,
+        suspension::{self, Destination},
     },
     packets::{prefix_sender_name, web_display_name},
     plans::{PlanCatalog, quota, refunds},
@@ -57,6 +58,9 @@ pub(super) fn submit(
     Submission { channel, text, hop_limit, idempotency_key }: &Submission<'_>,
 ) -> Result<PostId, SendError> {
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
+    if suspension::is_suspended(txn)? {
+        return Err(SendError::Suspended);
+    }
     let node = account.node.clone().ok_or(SendError::NoNode)?;
     // The prefix marks the post as a web post even on radios that missed the author's announcement.
     let line = prefix_sender_name(&node.name, text);
@@ -88,6 +92,7 @@ pub(super) fn submit(
     txn.send_to_entity(&channel_entity(channel.number), &ChannelMessage::Post(post));
     txn.put("", &account);
     let id = PostId(node.number, packet_id);
+    suspension::record_destination(txn, Destination::Post(channel.number.0, id));
     let RecentPostsRow(mut recent) = txn.get(RECENT_POSTS_KEY)?.unwrap_or_default();
     recent.push((*idempotency_key, id));
     recent.drain(..recent.len().saturating_sub(MAX_RECENT_POSTS));

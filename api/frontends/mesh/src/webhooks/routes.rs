@@ -63,7 +63,7 @@ impl WebhookService {
     request_body = WebhookRequest,
     responses(
         (status = 201, description = "The new webhook", body = CreatedWebhook),
-        BodyProblems, codes::API_PLAN_REQUIRED, codes::TOO_MANY_WEBHOOKS,
+        BodyProblems, codes::API_PLAN_REQUIRED, codes::TOO_MANY_WEBHOOKS, codes::ACCOUNT_SUSPENDED,
     ),
 )]
 pub(crate) async fn add_webhook(

@@ -28,5 +28,6 @@ mod secrets;
 mod shared_login;
 mod storage;
 mod support;
+mod suspension;
 mod weather;
 mod websocket;

@@ -99,6 +99,14 @@ impl ScriptedGateway {
         }
     }
 
+    /// Returns the sender of the next packet that the gateway is asked to transmit.
+    pub async fn next_sender(&mut self) -> NodeNum {
+        while self.downlinks.is_empty() {
+            self.read().await;
+        }
+        self.downlinks.remove(0).packet.unwrap().sender()
+    }
+
     /// Asserts that the next packet from `sender` is on `channel`, and returns its content.
     pub async fn next_data_from(&mut self, sender: NodeNum, channel: &Channel) -> Data {
         let (name, packet) = self.next_packet_from(sender).await;

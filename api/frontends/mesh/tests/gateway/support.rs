@@ -106,6 +106,11 @@ impl MeshTestNode {
         .await
     }
 
+    /// Sends a PUT request without a body to the admin API and returns the status and JSON body.
+    pub async fn admin_put(&self, path: &str) -> (u16, Value) {
+        send_json(self.admin_addr, admin_request("PUT", path)).await
+    }
+
     /// Sends a DELETE request to the admin API and returns the status and JSON body.
     pub async fn admin_delete(&self, path: &str) -> (u16, Value) {
         send_json(self.admin_addr, admin_request("DELETE", path)).await

@@ -4,7 +4,7 @@ import { $, createElement } from "../dom.js";
 import { translate } from "../i18n.js";
 import { renderStatus, formatLastHeard, formatTime, reasonMessage } from "./format.js";
 import { previewText } from "./replies.js";
-import { OWN_KEY_CHANGED } from "./mailbox.js";
+import { OWN_KEY_CHANGED, SUSPENDED } from "./mailbox.js";
 
 // Interval between reloads of the list.
 const POLL_INTERVAL_MS = 60_000;
@@ -70,10 +70,11 @@ export function initChatList(mailbox) {
   };
   const renderConnectionStatus = () => {
     const { lastError } = mailbox;
-    const describe = ({ code, message }) => (code === OWN_KEY_CHANGED ? reasonMessage(code) : message);
+    const describe = ({ code, message }) => ([OWN_KEY_CHANGED, SUSPENDED].includes(code) ? reasonMessage(code) : message);
     const isOnline = navigator.onLine && !lastError;
+    const onlineStatus = mailbox.isSuspended ? reasonMessage(SUSPENDED) : "";
     $("#connection-status").textContent = isOnline
-      ? ""
+      ? onlineStatus
       : lastError?.isFinal
         ? describe(lastError)
         : translate("offline");
@@ -91,7 +92,7 @@ export function initChatList(mailbox) {
     if (!mailbox.hasAllRadios) searchTimer = setTimeout(search, SEARCH_DELAY_MS);
   };
   for (const type of ["nodes", "messages", "deleted", "seen"]) mailbox.addEventListener(type, render);
-  mailbox.addEventListener("connection", renderConnectionStatus);
+  for (const type of ["connection", "plan"]) mailbox.addEventListener(type, renderConnectionStatus);
   for (const type of ["offline", "online"]) addEventListener(type, renderConnectionStatus);
   addEventListener("hashchange", render);
   setInterval(() => {

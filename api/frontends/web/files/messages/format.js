@@ -36,6 +36,7 @@ const REASON_MESSAGES = {
   not_readable: translate("reason_decryption_failed"),
   packet_id_in_use: translate("reason_packet_id_in_use"),
   blocked: translate("reason_blocked"),
+  account_suspended: translate("reason_suspended"),
   unknown_node: translate("reason_unknown_radio"),
   node_unknown: translate("reason_unknown_radio"),
   node_rate_limited: translate("reason_radio_busy"),

@@ -30,6 +30,8 @@ export const PENDING_STATES = [UNSENT, "PENDING", "QUEUED", "TRANSMITTED"];
 const NEW_KEY = "new_key";
 // Error code when another client has replaced the key of the account's own mesh node.
 export const OWN_KEY_CHANGED = "own_key_changed";
+// Error code when the operator has suspended the account.
+export const SUSPENDED = "account_suspended";
 
 // Truncates a name to the maximum length without splitting a character.
 function truncateName(name) {
@@ -184,11 +186,12 @@ export class Mailbox extends EventTarget {
     this.after = after;
   }
 
-  // Reloads the list of radios, the plan and the block list.
+  // Reloads the list of radios, the plan, the block list and whether the account is suspended.
   async refresh() {
     const get = (path) => this.relay.request("GET", path);
-    const requests = [this.relay.list("nodes", "nodes"), ...["billing/subscription", "blocks"].map(get)];
-    const [{ entries: nodes, isComplete }, plan, blocks] = await Promise.all(requests);
+    const requests = [this.relay.list("nodes", "nodes"), ...["billing/subscription", "blocks", "account"].map(get)];
+    const [{ entries: nodes, isComplete }, plan, blocks, remote] = await Promise.all(requests);
+    this.isSuspended = remote.is_suspended;
     this.hasAllRadios = isComplete;
     if (!isComplete) {
       // Keep the names of the user's chats, whose radios may be on a later page.

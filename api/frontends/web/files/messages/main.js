@@ -5,7 +5,7 @@ import { translate } from "../i18n.js";
 import { initAccountDialog } from "./account.js";
 import { initContactDialog } from "./contact.js";
 import { initChannels } from "./channels.js";
-import { Mailbox } from "./mailbox.js";
+import { Mailbox, SUSPENDED } from "./mailbox.js";
 import { initMap } from "./map.js";
 import { initChatList } from "./chat-list.js";
 import { initPlanDialog } from "./plan.js";
@@ -17,6 +17,7 @@ const baseUrl = new URL(".", location.href).href.replace(/\/$/, "");
 
 function describeError({ name, code, message }) {
   if (name === "NotSupportedError") return translate("browser_unsupported");
+  if (code === SUSPENDED) return translate("reason_suspended");
   // The name is the only field that the user enters.
   if (code === "validation_failed") return translate("name_rejected");
   return translate("error_generic", { reason: message });

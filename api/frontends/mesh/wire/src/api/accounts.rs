@@ -76,6 +76,8 @@ pub struct Account {
     #[serde(default)]
     #[schema(required)]
     pub contact_url: Option<String>,
+    /// Whether the operator has suspended the account. It can then only read and delete its data.
+    pub is_suspended: bool,
 }
 
 /// The key and name of a virtual node, which is an account's identity on the mesh.

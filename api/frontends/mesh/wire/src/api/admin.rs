@@ -139,6 +139,35 @@ pub struct RefundRequest {
     pub messages: u32,
 }
 
+/// The account of a web user, as an operator sees it.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[schema(as = MeshAccountStatus)]
+pub struct AccountStatus {
+    /// The account's name, which stays the same if the user deletes the account and signs in again.
+    #[schema(example = "I48nlUrTy6s217GbnEEUVCAeUycd1RH9cV9uwcd7o04")]
+    pub account: String,
+    /// The id of the account's virtual node, or null if it has none.
+    #[schema(required)]
+    pub node_id: Option<NodeNum>,
+    /// The name that radios display.
+    #[schema(required, example = "Ann")]
+    pub name: Option<String>,
+    /// When the account was suspended, in Unix seconds. Null if it is not suspended.
+    #[schema(required)]
+    pub suspended_since: Option<u64>,
+}
+
+/// One page of accounts.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[schema(as = MeshAccountStatusList)]
+pub struct AccountStatusList {
+    /// The accounts.
+    pub accounts: Vec<AccountStatus>,
+    /// The cursor for the next page. It is absent on the last page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
+}
+
 /// An order whose payment is incomplete or too high.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct OrderInfo {

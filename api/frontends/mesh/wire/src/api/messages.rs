@@ -380,4 +380,6 @@ pub enum FailureReason {
     RadioUnmessagable,
     /// The radio operates under an amateur radio license, which forbids encryption.
     RadioLicensed,
+    /// An operator suspended the sender's account before the message was delivered.
+    AccountSuspended,
 }
