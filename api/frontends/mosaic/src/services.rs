@@ -88,7 +88,7 @@ impl Services {
 
         Self {
             pages: PageService::new(&read_limiter, &blocklist, &records, &access, &queries).into(),
-            moderation: ModerationService::new(&blocklist, &records, &blobs, &users).into(),
+            moderation: ModerationService::new(&blocklist, &records, &blobs).into(),
             approvals: ApprovalQueue::new(&blocklist, &records).into(),
             usage: UsageService::new(cluster, config, &records, &users).into(),
             handlers: Arc::new(Handlers {

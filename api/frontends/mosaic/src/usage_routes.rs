@@ -2,7 +2,11 @@
 //!
 //! Each request scans one page and returns a cursor for the next page.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use axum::extract::State;
 use bytes::Bytes;
@@ -23,7 +27,9 @@ use utoipa::IntoParams;
 
 use crate::{
     admin_api::{AdminProblems, TAG, parse_param},
-    blobs::rows::{ANONYMOUS_OWNER, BLOB, owner_origin, remove_owners},
+    blobs::rows::{
+        ANONYMOUS_OWNER, BLOB, blob_entity, blob_hash, load_owners, owner_origin, remove_owners,
+    },
     config::MosaicConfig,
     error::MosaicError,
     origin::OriginFilter,
@@ -112,6 +118,8 @@ struct Item {
     record: Option<(RecordPosition, Kind)>,
     bytes: u64,
     age: Duration,
+    /// The hash of this blob, or the hashes of the blobs that this record links to.
+    blobs: Vec<[u8; 32]>,
 }
 
 impl Selector {
@@ -227,7 +235,7 @@ impl UsageService {
     ) -> Result<Option<Item>, MosaicError> {
         let is_schedule = item.record.is_some_and(|(_, kind)| kind == Kind::KEY_SCHEDULE);
         if (is_schedule && selector.kind.is_none())
-            || (selector.owner.is_none() && self.users.is_any_added(&[item.owner]).await?)
+            || self.is_protected(selector, item.owner).await?
         {
             return Ok(None);
         }
@@ -253,6 +261,31 @@ impl UsageService {
             self.entities.transact(&item.entity, key, self.timeout.deadline(), remove).await?
         };
         Ok(is_removed.then_some(item))
+    }
+
+    /// Returns `true` if `owner` is an added user that `selector` does not name.
+    async fn is_protected(
+        &self,
+        selector: &Selector,
+        owner: PublicKey,
+    ) -> Result<bool, MosaicError> {
+        Ok(selector.owner.is_none() && self.users.is_any_added(&[owner]).await?)
+    }
+
+    /// Returns the hash in hexadecimal if the blob is still stored after all pages are pruned.
+    async fn remaining_blob(
+        &self,
+        selector: &Selector,
+        hash: [u8; 32],
+    ) -> Result<Option<String>, MosaicError> {
+        let entity = blob_entity(&hash);
+        for owner in self.entities.read(&entity, self.timeout.deadline(), load_owners).await? {
+            let upload = self.read_item(selector, Bytes::copy_from_slice(&owner.0), entity.clone());
+            if upload.await?.is_none() || self.is_protected(selector, owner).await? {
+                return Ok(Some(hex::encode(hash)));
+            }
+        }
+        Ok(None)
     }
 
     /// Scans one page of records and blobs, starting at `cursor`. Returns
@@ -374,7 +407,7 @@ pub(crate) async fn get_mosaic_usage(
 ) -> Result<Json<MosaicUsagePage>, Problem> {
     let (items, next) =
         service.select_page(params.cursor.as_deref(), &Selector::parse(&params)?).await?;
-    Ok(usage_response(&items, next))
+    Ok(usage_response(&items, next, Vec::new()))
 }
 
 /// Delete stored Mosaic data permanently
@@ -422,14 +455,21 @@ pub(crate) async fn prune_mosaic_data(
     if is_dry_run != Some(true) && !pruned.is_empty() {
         tracing::info!(items = pruned.len(), "operator pruned Mosaic data");
     }
-    Ok(usage_response(&pruned, next))
+    let blobs: BTreeSet<_> = pruned.iter().flat_map(|item| &item.blobs).copied().collect();
+    let remaining: Vec<_> = stream::iter(blobs)
+        .map(|hash| service.remaining_blob(&selector, hash))
+        .buffered(CONCURRENCY)
+        .try_collect()
+        .await?;
+    Ok(usage_response(&pruned, next, remaining.into_iter().flatten().collect()))
 }
 
 fn read_blob(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Option<Item>, TxnError> {
     let owner = PublicKey(*key.first_chunk().ok_or(TxnError::Malformed)?);
     let Some(blob) = txn.get::<Blob>("")? else { return Ok(None) };
     let age = Duration::from_millis(txn.shard_time()?.saturating_sub(blob.upload_started_ms()));
-    Ok(Some(Item { entity: txn.entity().clone(), owner, record: None, bytes: blob.bytes, age }))
+    let (entity, blobs) = (txn.entity().clone(), Vec::from_iter(blob_hash(txn.entity())));
+    Ok(Some(Item { entity, owner, record: None, bytes: blob.bytes, age, blobs }))
 }
 
 fn read_record(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Option<Item>, TxnError> {
@@ -443,10 +483,14 @@ fn read_record(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Option<Item>, Tx
     };
     let age = Duration::from_millis(txn.now()?.saturating_sub(row.received_ms));
     let (entity, record) = (txn.entity().clone(), Some((position, Kind(kind))));
-    Ok(Some(Item { entity, owner, record, bytes, age }))
+    Ok(Some(Item { entity, owner, record, bytes, age, blobs: row.linked_blobs().collect() }))
 }
 
-fn usage_response(items: &[Item], next: Option<String>) -> Json<MosaicUsagePage> {
+fn usage_response(
+    items: &[Item],
+    next: Option<String>,
+    remaining: Vec<String>,
+) -> Json<MosaicUsagePage> {
     let mut totals = BTreeMap::<_, (u64, u64)>::new();
     for item in items {
         let total = totals.entry((item.owner, item.record.map(|(_, kind)| kind))).or_default();
@@ -457,5 +501,5 @@ fn usage_response(items: &[Item], next: Option<String>) -> Json<MosaicUsagePage>
         let kind = kind.map_or_else(|| "blob".to_owned(), |kind| format!("{:016x}", kind.0));
         MosaicUsage { key, kind, items, bytes }
     });
-    Json(MosaicUsagePage { usage: usage.collect(), next })
+    Json(MosaicUsagePage { usage: usage.collect(), next, remaining })
 }

@@ -2,7 +2,7 @@
 
 use heliograph_mosaic_wire::{
     Reference,
-    api::{MosaicBlocklist, ServedUsers, UnapprovedRecords},
+    api::{HideResponse, MosaicBlocklist, ServedUsers, UnapprovedRecords},
 };
 
 use super::args::UserCommand;
@@ -11,6 +11,7 @@ use crate::{
         cluster::{AdminArgs, ClusterClient},
         console::{
             OutputFormat, format_duration, outln, print_done, print_json, print_result, sanitize,
+            shell_word,
         },
     },
     clock,
@@ -26,10 +27,44 @@ pub(super) async fn hide(
 ) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(admin)?;
     for key in keys {
-        client.hide_records(key, reason, remove).await?;
-        print_done(admin.output, if remove { "removed" } else { "hidden" });
+        let response = client.hide_records(key, reason, remove).await?;
+        print_result(admin.output, &response, describe_takedown(&response, reason, remove));
     }
     Ok(())
+}
+
+/// Describes what a takedown has done, what remains, and the commands that take down the rest.
+fn describe_takedown(response: &HideResponse, reason: &str, remove: bool) -> String {
+    if response.is_missing {
+        return "done: blocked the id, but no record with this id is stored. If a newer version has \
+                replaced the record, hide its address. If the record was removed earlier, \
+                `heliograph mosaic log` shows what was kept."
+            .to_owned();
+    }
+    let mut lines = vec![format!("done: {}", if remove { "removed" } else { "hidden" })];
+    let (addresses, blobs): (Vec<_>, Vec<_>) =
+        response.remaining.iter().partition(|key| key.parse::<Reference>().is_ok());
+    for (keys, heading) in [
+        (addresses, "Other versions of the record remain. To include all versions, run:"),
+        (
+            blobs,
+            "These files remain, because another key has uploaded them and may belong to an \
+             innocent user.\nTo include a file, run:",
+        ),
+    ] {
+        lines.extend(keys.first().map(|_| heading.to_owned()));
+        lines.extend(keys.iter().map(|key| hide_command(key, reason, remove)));
+    }
+    if response.is_truncated {
+        lines.push("More files remain. After --remove, `heliograph mosaic log` lists all.".into());
+    }
+    lines.join("\n")
+}
+
+/// Returns an indented command that hides or removes `key`.
+pub(super) fn hide_command(key: &str, reason: &str, remove: bool) -> String {
+    let flag = if remove { " --remove" } else { "" };
+    format!("  heliograph mosaic hide {key} --reason={}{flag}", shell_word(reason))
 }
 
 /// Removes keys, records, kinds or blobs from the blocklist.
@@ -187,4 +222,26 @@ async fn list_users(admin: &AdminArgs) -> Result<(), ExitError> {
 
 fn format_age(since: u64) -> String {
     format_duration(clock::since_epoch().as_secs().saturating_sub(since))
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_mosaic_wire::api::MosaicOutcome;
+
+    use super::*;
+
+    #[test]
+    fn takedown_prints_the_command_that_removes_each_remaining_file() {
+        let hash = "ab".repeat(32);
+        let response = HideResponse {
+            outcome: MosaicOutcome::Done,
+            remaining: vec![hash.clone()],
+            is_truncated: false,
+            is_missing: false,
+        };
+        let text = describe_takedown(&response, "court order", true);
+        let command = format!("\n  heliograph mosaic hide {hash} --reason='court order' --remove");
+        assert!(text.starts_with("done: removed\nThese files remain"), "{text}");
+        assert!(text.ends_with(&command), "{text}");
+    }
 }

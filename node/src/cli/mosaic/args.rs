@@ -136,8 +136,9 @@ pub(super) enum MosaicCommand {
     /// Stop serving and accepting a user's records, a record, a kind of record, or an uploaded file
     /// (blob)
     #[command(
-        after_help = "Hiding a record also hides the files that it links to, unless only other \
-            users have uploaded them. Hiding an address covers all past and future versions."
+        after_help = "Hiding a record also hides the files that it links to, unless another \
+            key has uploaded them. The command lists such files, with the command that hides each. \
+            Hiding an address covers all past and future versions."
     )]
     Hide {
         /// Reason for hiding the data, which `mosaic hidden` shows

@@ -1,6 +1,7 @@
 //! `heliograph mosaic remove` and `heliograph mosaic import`.
 
 use std::{
+    collections::BTreeSet,
     io::{BufRead as _, BufReader, Seek as _},
     path::Path,
     time::Duration,
@@ -10,12 +11,12 @@ use anyhow::{Context as _, anyhow};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use heliograph_mosaic_client::MosaicConnection;
-use heliograph_mosaic_wire::{Kind, Record, Reference, ResultCode, SecretKey};
+use heliograph_mosaic_wire::{Kind, MosaicMessage, Record, Reference, ResultCode, SecretKey, Tag};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    RATE_LIMIT_BACKOFF, REQUEST_TIMEOUT, args::ServerArgs, connect::connect, connect_for_reading,
-    new_draft, rejection_error, submit,
+    QUERY_ID, RATE_LIMIT_BACKOFF, REQUEST_TIMEOUT, args::ServerArgs, connect::connect,
+    connect_for_reading, new_draft, rejection_error, submit,
 };
 use crate::{
     cli::console::{plural, print_done, print_result, print_stderr, progress_bar},
@@ -33,6 +34,8 @@ pub(super) async fn remove(
     records: &[Reference],
 ) -> Result<(), ExitError> {
     let connection = connect(server, Some(key)).await?;
+    let lookup = tokio::time::timeout(REQUEST_TIMEOUT, linked_files(&connection, key, records));
+    let files = lookup.await.unwrap_or_default();
     // Put the server's public key in the signed removal request, so that an attacker cannot replay
     // the request to another server.
     let mut payload = connection.server_key().0.to_vec();
@@ -47,6 +50,7 @@ pub(super) async fn remove(
     match outcome {
         ResultCode::ACCEPTED => {
             print_done(server.output, "removed permanently");
+            print_remaining_files(&files, records);
             Ok(())
         }
         ResultCode::SUCCESS => {
@@ -63,6 +67,43 @@ pub(super) async fn remove(
             Err(ExitError::new(ExitReason::Remote, error))
         }
         outcome => rejection_error(outcome),
+    }
+}
+
+/// Returns the files that the user's records among `references` link to. A failure ends the search
+/// early, because it must not prevent the removal.
+async fn linked_files(
+    connection: &MosaicConnection,
+    key: &SecretKey,
+    references: &[Reference],
+) -> BTreeSet<[u8; 32]> {
+    let mut files = BTreeSet::new();
+    let mut records = references.to_vec();
+    records.retain(|reference| reference.as_blob_hash().is_none());
+    if !records.is_empty()
+        && let Ok(mut stream) = connection.request(&MosaicMessage::Get(QUERY_ID, records)).await
+    {
+        while let Ok(MosaicMessage::Record(_, bytes)) = stream.recv().await {
+            let own = Record::verify(bytes).ok().filter(|it| it.author() == key.public_key());
+            files.extend(own.iter().flat_map(Record::tags).filter_map(Tag::as_blob_hash));
+        }
+    }
+    files
+}
+
+/// Explains which files may still be served after the removal of `references`.
+fn print_remaining_files(linked: &BTreeSet<[u8; 32]>, references: &[Reference]) {
+    let kept = linked.iter().filter(|hash| !references.contains(&Reference::from_blob_hash(hash)));
+    let flags: Vec<_> = kept.map(|hash| format!("--blob {}", hex::encode(hash))).collect();
+    if !flags.is_empty() {
+        print_stderr(format_args!(
+            "The records linked to files, which were not removed. To remove your uploads of them, \
+             run this command again with: {}",
+            flags.join(" ")
+        ));
+    }
+    if references.iter().any(|reference| reference.as_blob_hash().is_some()) {
+        print_stderr(format_args!("A file stays available if another key has also uploaded it."));
     }
 }
 

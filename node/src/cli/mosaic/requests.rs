@@ -2,7 +2,8 @@
 
 use heliograph_client::{AdminClient, MosaicSelector};
 use heliograph_mosaic_wire::api::{
-    BlocklistEntry, ModerationLogEntry, MosaicUsagePage, MosaicUserPage, UnapprovedRecord,
+    BlocklistEntry, HideResponse, ModerationLogEntry, MosaicUsagePage, MosaicUserPage,
+    UnapprovedRecord,
 };
 
 use crate::{
@@ -18,7 +19,7 @@ impl ClusterClient {
         key: &str,
         reason: &str,
         remove: bool,
-    ) -> Result<(), ExitError> {
+    ) -> Result<HideResponse, ExitError> {
         let hide = async |client: AdminClient| client.hide_records(key, reason, remove).await;
         self.call(can_retry_idempotent, hide).await
     }

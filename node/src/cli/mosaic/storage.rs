@@ -1,14 +1,17 @@
 //! `heliograph mosaic usage`, which reports how much Mosaic data is stored, and
 //! `heliograph mosaic prune`, which removes such data.
 
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use heliograph_client::MosaicSelector;
 use heliograph_mosaic_wire::api::{MosaicUsage, MosaicUsagePage};
 use indicatif::HumanBytes;
 use serde::Serialize;
 
-use super::args::SelectorArgs;
+use super::{admin::hide_command, args::SelectorArgs};
 use crate::{
     cli::{
         cluster::{AdminArgs, ClusterClient},
@@ -20,6 +23,14 @@ use crate::{
 /// Maximum number of rows in the summary that `mosaic prune` prints, so that it fits on one screen.
 /// The printed total also counts the omitted rows.
 const MAX_PRUNE_ROWS: usize = 20;
+
+/// The pages of a storage report, combined.
+struct Report {
+    /// The total for each user and type of data, largest first.
+    rows: Vec<MosaicUsage>,
+    /// The hashes of the related blobs that pruning leaves in place.
+    remaining: BTreeSet<String>,
+}
 
 /// Prints the storage used by the selected Mosaic data.
 pub(super) async fn usage(
@@ -63,11 +74,11 @@ impl From<&SelectorArgs> for MosaicSelector {
     }
 }
 
-/// Fetches all pages of a Mosaic storage report. Returns the total for each user and type of data,
-/// largest first.
+/// Fetches all pages of a Mosaic storage report.
 async fn collect_usage(
     fetch: impl AsyncFn(Option<&str>) -> Result<MosaicUsagePage, ExitError>,
-) -> Result<Vec<MosaicUsage>, ExitError> {
+) -> Result<Report, ExitError> {
+    let mut remaining = BTreeSet::new();
     let (mut totals, mut cursor) = (BTreeMap::<_, (u64, u64)>::new(), None);
     loop {
         let page = fetch(cursor.as_deref()).await?;
@@ -75,6 +86,7 @@ async fn collect_usage(
             let total = totals.entry((key, kind)).or_default();
             *total = (total.0 + items, total.1 + bytes);
         }
+        remaining.extend(page.remaining);
         cursor = page.next;
         if cursor.is_none() {
             break;
@@ -84,23 +96,26 @@ async fn collect_usage(
     let mut rows: Vec<_> =
         rows.map(|((key, kind), (items, bytes))| MosaicUsage { key, kind, items, bytes }).collect();
     rows.sort_by_key(|row| Reverse(row.bytes));
-    Ok(rows)
+    Ok(Report { rows, remaining })
 }
 
-fn print_usage(output: OutputFormat, mut rows: Vec<MosaicUsage>, top: usize, label: &str) {
+fn print_usage(output: OutputFormat, report: Report, top: usize, label: &str) {
     #[derive(Serialize)]
     struct Output {
         usage: Vec<MosaicUsage>,
         omitted: usize,
         items: u64,
         bytes: u64,
+        #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+        remaining: BTreeSet<String>,
     }
+    let Report { mut rows, remaining } = report;
     let items: u64 = rows.iter().map(|row| row.items).sum();
     let bytes: u64 = rows.iter().map(|row| row.bytes).sum();
     let omitted = if top == 0 { 0 } else { rows.len().saturating_sub(top) };
     rows.truncate(rows.len() - omitted);
     if output == OutputFormat::Json {
-        return print_json(&Output { usage: rows, omitted, items, bytes });
+        return print_json(&Output { usage: rows, omitted, items, bytes, remaining });
     }
     if !rows.is_empty() {
         outln!("{:<58}  {:<16}  {:>8}  {:>11}", "KEY", "KIND", "ITEMS", "SIZE");
@@ -112,4 +127,12 @@ fn print_usage(output: OutputFormat, mut rows: Vec<MosaicUsage>, top: usize, lab
         outln!("({} not shown)", plural(omitted, "smaller row"));
     }
     outln!("{label}: {}, {}", plural(items, "item"), HumanBytes(bytes));
+    if !remaining.is_empty() {
+        outln!(
+            "The filters do not select every upload of these related files. To remove one, run:"
+        );
+    }
+    for hash in &remaining {
+        outln!("{}", hide_command(hash, "pruned", true));
+    }
 }

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use heliograph_mosaic_wire::api::{
-    BlocklistEntry, HideRequest, ModerationLogEntry, ModerationLogPage, MosaicBlocklist,
-    MosaicUsagePage, MosaicUserPage, UnapprovedRecord, UnapprovedRecords,
+    BlocklistEntry, HideRequest, HideResponse, ModerationLogEntry, ModerationLogPage,
+    MosaicBlocklist, MosaicUsagePage, MosaicUserPage, UnapprovedRecord, UnapprovedRecords,
 };
 use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -90,7 +90,7 @@ impl AdminClient {
     }
 
     /// Hides one Mosaic record, or all records of a user, from clients. If `remove` is set, also
-    /// deletes those records permanently.
+    /// deletes those records permanently. The response lists the related content that remains.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
@@ -100,13 +100,13 @@ impl AdminClient {
         key: &str,
         reason: &str,
         remove: bool,
-    ) -> Result<(), ClientError> {
+    ) -> Result<HideResponse, ClientError> {
         let body = json!(HideRequest { reason: reason.to_owned(), remove });
         let extra_timeout = if remove { REMOVE_TIMEOUT } else { Duration::ZERO };
-        self.client
-            .call_authenticated(Method::PUT, &path(key), Some(&body), extra_timeout)
-            .await
-            .map(drop)
+        let path = path(key);
+        parse(
+            &self.client.call_authenticated(Method::PUT, &path, Some(&body), extra_timeout).await?,
+        )
     }
 
     /// Lets clients read Mosaic records again that an operator had hidden. Records that were

@@ -57,11 +57,16 @@ impl EntityHandler for BlobHandler {
     }
 }
 
-pub(super) fn blob_entity(hash: &[u8; 32]) -> EntityId {
+pub(crate) fn blob_entity(hash: &[u8; 32]) -> EntityId {
     EntityId::new(BLOB, &hex::encode(hash)).expect("64 hex digits are a valid entity key")
 }
 
-pub(super) fn load_owners(txn: &mut Transaction<'_>) -> Result<Vec<PublicKey>, TxnError> {
+/// Returns the hash of the blob that `entity` stores.
+pub(crate) fn blob_hash(entity: &EntityId) -> Option<[u8; 32]> {
+    hex::FromHex::from_hex(entity.key.as_str()).ok()
+}
+
+pub(crate) fn load_owners(txn: &mut Transaction<'_>) -> Result<Vec<PublicKey>, TxnError> {
     let rows = txn.scan::<Origin>(b"o", b"p", usize::MAX)?;
     Ok(rows.iter().filter_map(|(key, _)| key.last_chunk().copied().map(PublicKey)).collect())
 }

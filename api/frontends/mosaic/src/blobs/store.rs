@@ -130,15 +130,9 @@ impl BlobStore {
         Ok(false)
     }
 
-    /// Returns the users who have uploaded the blob.
-    pub(crate) async fn named_owners(
-        &self,
-        hash: &[u8; 32],
-    ) -> Result<Vec<PublicKey>, MosaicError> {
-        let (entity, deadline) = (blob_entity(hash), self.timeout.deadline());
-        let mut owners = self.entities.read(&entity, deadline, load_owners).await?;
-        owners.retain(|owner| *owner != ANONYMOUS_OWNER);
-        Ok(owners)
+    /// Returns the keys that have uploaded the blob, which may include [`ANONYMOUS_OWNER`].
+    pub(crate) async fn owners(&self, hash: &[u8; 32]) -> Result<Vec<PublicKey>, MosaicError> {
+        Ok(self.entities.read(&blob_entity(hash), self.timeout.deadline(), load_owners).await?)
     }
 
     /// Removes a blob regardless of its owners.

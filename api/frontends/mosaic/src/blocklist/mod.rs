@@ -65,7 +65,9 @@ impl State {
         match entry.action {
             ModerationAction::Hidden | ModerationAction::Removed => self.targets.insert(target),
             ModerationAction::Shown => self.targets.remove(&target),
-            ModerationAction::Approved | ModerationAction::Declined => false,
+            ModerationAction::Approved | ModerationAction::Declined | ModerationAction::Kept => {
+                false
+            }
         };
     }
 }
@@ -193,7 +195,8 @@ impl Blocklist {
         self.contains(&ModerationTarget::Blob(*hash))
     }
 
-    fn contains(&self, target: &ModerationTarget) -> bool {
+    /// Returns `true` if the blocklist has an entry for exactly this target.
+    pub(crate) fn contains(&self, target: &ModerationTarget) -> bool {
         self.state.borrow().as_ref().is_none_or(|state| state.targets.contains(target))
     }
 }

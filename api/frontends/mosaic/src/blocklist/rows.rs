@@ -73,7 +73,7 @@ pub(super) fn apply_action(
             txn.put(key, &BlocklistRow { reason: reason.to_owned(), since_ms, is_removed });
         }
         ModerationAction::Shown => txn.delete(key),
-        ModerationAction::Approved | ModerationAction::Declined => {}
+        ModerationAction::Approved | ModerationAction::Declined | ModerationAction::Kept => {}
     }
     let epoch = txn.epoch()?;
     let number = epoch.next_seq(last_log_number(txn)?);

@@ -5,10 +5,10 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use axum::extract::State;
 use heliograph_cluster_api::entities::Transaction;
 use heliograph_mosaic_wire::{
-    Reference,
+    PublicKey, Reference,
     api::{
-        BlocklistEntry, HideRequest, ModerationAction, ModerationLogPage, MosaicBlocklist,
-        MosaicOutcome,
+        BlocklistEntry, HideRequest, HideResponse, ModerationAction, ModerationLogPage,
+        MosaicBlocklist, MosaicOutcome,
     },
 };
 use heliograph_server::{AuditDetails, FieldError, Json, Problem, Query, codes};
@@ -16,6 +16,7 @@ use serde::Deserialize;
 use tokio::time::sleep;
 use utoipa::IntoParams;
 
+use super::survey::{Findings, Listing, Survey};
 use crate::{
     admin_api::{AdminProblems, TAG, invalid, parse_param},
     blobs::store::BlobStore,
@@ -23,7 +24,6 @@ use crate::{
         Blocklist, rows,
         target::{ModerationTarget, TargetPath},
     },
-    publishing_policy::UserService,
     records::{rows::RecordPosition, store::RecordStore, transactions},
 };
 
@@ -36,6 +36,8 @@ const MAX_REASON_CHARS: usize = 200;
 const PAGE_SIZE: usize = 200;
 /// Maximum number of blocklist entries in one response. With the longest reasons, they take 5 MB.
 const BLOCKLIST_PAGE_SIZE: usize = 5_000;
+/// Maximum number of entries in a response's list of remaining content, which then takes 70 KB.
+const MAX_REMAINING: usize = 1_000;
 /// Start of the reason for which a blob is hidden together with a record.
 const LINKED_FROM: &str = "linked from ";
 
@@ -59,7 +61,6 @@ pub(crate) struct ModerationService {
     blocklist: Arc<Blocklist>,
     records: Arc<RecordStore>,
     blobs: Arc<BlobStore>,
-    users: Arc<UserService>,
 }
 
 impl ModerationService {
@@ -67,20 +68,38 @@ impl ModerationService {
         blocklist: &Arc<Blocklist>,
         records: &Arc<RecordStore>,
         blobs: &Arc<BlobStore>,
-        users: &Arc<UserService>,
     ) -> Self {
         Self {
             blocklist: Arc::clone(blocklist),
             records: Arc::clone(records),
             blobs: Arc::clone(blobs),
-            users: Arc::clone(users),
         }
+    }
+
+    fn survey(&self) -> Survey<'_> {
+        Survey { blocklist: &self.blocklist, records: &self.records, blobs: &self.blobs }
+    }
+
+    /// Deletes the public records that the subkey `key` has signed for other authors.
+    async fn remove_signed_records(&self, key: &PublicKey) -> Result<(), Problem> {
+        let (survey, listing) = (self.survey(), Listing::SignedBy(key));
+        let mut page = survey.page(listing, None).await?;
+        while let Some((last, _)) = page.last() {
+            for entry in &page {
+                let Some(record) = survey.load(entry).await? else { continue };
+                let prune = |txn: &mut Transaction<'_>| transactions::prune(txn, &record);
+                self.records.change_author(&record.author(), prune).await?;
+            }
+            page = survey.page(listing, Some(last)).await?;
+        }
+        Ok(())
     }
 
     async fn remove_target(&self, target: &ModerationTarget) -> Result<(), Problem> {
         match target {
             ModerationTarget::User(user) => {
                 self.records.erase_user_records(user, RecordPosition::NEWEST).await?;
+                self.remove_signed_records(user).await?;
                 self.blobs.remove_user_blobs(user).await?;
             }
             ModerationTarget::Blob(hash) => self.blobs.remove_blob(hash).await?,
@@ -100,31 +119,6 @@ impl ModerationService {
         Ok(())
     }
 
-    /// Returns the blobs that belong to the records at an id or address.
-    ///
-    /// A linked blob does not belong to a record if only other users have uploaded it. Otherwise,
-    /// a spammer could have anybody's files taken down by linking to them.
-    /// A spammer can also upload a copy, so the blobs of other added users are exempt too.
-    async fn attachments(&self, reference: &Reference) -> Result<Vec<ModerationTarget>, Problem> {
-        let mut attachments = BTreeSet::new();
-        for (entity, position) in self.records.resolve_reference(reference).await? {
-            let Some(stored) = self.records.load_record(&entity, &position).await? else {
-                continue;
-            };
-            let keys = [stored.record.author(), stored.record.signer()];
-            for hash in BTreeSet::from_iter(transactions::linked_blobs(&stored.record)) {
-                let owners = self.blobs.named_owners(&hash).await?;
-                let (own, others): (Vec<_>, Vec<_>) =
-                    owners.into_iter().partition(|owner| keys.contains(owner));
-                if others.is_empty() || !own.is_empty() && !self.users.is_any_added(&others).await?
-                {
-                    attachments.insert(ModerationTarget::Blob(hash));
-                }
-            }
-        }
-        Ok(attachments.into_iter().collect())
-    }
-
     async fn reason_for(&self, target: &ModerationTarget) -> Result<Option<String>, Problem> {
         let entry = self.blocklist.read(|txn| rows::load_entry(txn, &target.to_string())).await?;
         Ok(entry.map(|entry| entry.reason))
@@ -134,9 +128,10 @@ impl ModerationService {
     async fn hide_attachments(
         &self,
         reference: &Reference,
+        attachments: BTreeSet<ModerationTarget>,
     ) -> Result<Vec<(ModerationTarget, String)>, Problem> {
         let (own_reason, mut hidden) = (format!("{LINKED_FROM}{reference}"), Vec::new());
-        for blob in self.attachments(reference).await? {
+        for blob in attachments {
             // The reason decides whether unhiding the record also unhides the blob.
             let reason = match self.reason_for(&blob).await? {
                 None => own_reason.clone(),
@@ -150,9 +145,10 @@ impl ModerationService {
     }
 
     /// Unhides the blobs that were hidden only because this record links to them.
-    async fn unhide_attachments(&self, reference: &Reference) -> Result<(), Problem> {
-        for blob in self.attachments(reference).await? {
-            if self.reason_for(&blob).await? == Some(format!("{LINKED_FROM}{reference}")) {
+    async fn unhide_attachments(&self, target: &ModerationTarget) -> Result<(), Problem> {
+        let Findings { attachments, remaining, .. } = self.survey().run(target).await?;
+        for blob in attachments.into_iter().chain(remaining) {
+            if self.reason_for(&blob).await? == Some(format!("{LINKED_FROM}{target}")) {
                 self.blocklist.record_moderation(ModerationAction::Shown, &blob, "").await?;
             }
         }
@@ -163,20 +159,20 @@ impl ModerationService {
 /// Hide a Mosaic user, record, kind or blob
 ///
 /// No node serves or accepts the data any longer. Hiding a record also hides the blobs that it
-/// links to, unless only other users, or another added user, have uploaded them. With `remove`, the
-/// stored data is also deleted permanently, which can take several minutes.
+/// links to, unless another key has uploaded them. The response lists those blobs. With `remove`,
+/// the stored data is also deleted permanently, which can take several minutes.
 #[utoipa::path(
     put, path = "/admin/v1/mosaic/hidden/{key}", tag = TAG, params(TargetPath),
     security(("admin_token" = ["operator"])),
     request_body = HideRequest,
-    responses((status = 200, description = "The data is hidden.", body = MosaicOutcome), AdminProblems, codes::BAD_JSON),
+    responses((status = 200, description = "The data is hidden.", body = HideResponse), AdminProblems, codes::BAD_JSON),
 )]
 pub(crate) async fn hide_mosaic_data(
     State(service): State<Arc<ModerationService>>,
     target: ModerationTarget,
     audit: AuditDetails,
     Json(HideRequest { reason, remove }): Json<HideRequest>,
-) -> Result<Json<MosaicOutcome>, Problem> {
+) -> Result<Json<HideResponse>, Problem> {
     audit.new_value(if remove { "removed" } else { "hidden" });
     if reason.is_empty() || reason.chars().count() > MAX_REASON_CHARS {
         let detail = format!("must have 1 to {MAX_REASON_CHARS} characters").into();
@@ -188,13 +184,26 @@ pub(crate) async fn hide_mosaic_data(
         return Err(invalid("remove", detail));
     }
     service.blocklist.record_moderation(ModerationAction::Hidden, &target, &reason).await?;
+    let Findings { attachments, mut remaining, is_missing } = match target {
+        // Reading all records of a user takes too long for a request that only hides the user.
+        ModerationTarget::User(_) if !remove => Findings::default(),
+        _ => service.survey().run(&target).await?,
+    };
+    if !remove {
+        remaining.retain(|other| !service.blocklist.contains(other));
+    }
     let mut hidden = Vec::new();
     if let ModerationTarget::Record(reference) | ModerationTarget::Address(reference) = &target {
-        hidden = service.hide_attachments(reference).await?;
+        hidden = service.hide_attachments(reference, attachments).await?;
     }
     // Remove the record last, because a retry needs it to find the blobs.
     hidden.push((target, reason));
     if remove {
+        // Log the remaining content first, because no retry can find it once the records are gone.
+        let note = format!("related to {target}");
+        for other in &remaining {
+            service.blocklist.record_moderation(ModerationAction::Kept, other, &note).await?;
+        }
         // Wait before deleting the content. Until a node has loaded the new blocklist, it still
         // accepts new submissions of that content.
         sleep(PROPAGATION_DELAY).await;
@@ -204,7 +213,12 @@ pub(crate) async fn hide_mosaic_data(
         }
     }
     tracing::info!(is_removed = remove, "operator hid Mosaic content");
-    Ok(Json(MosaicOutcome::Done))
+    Ok(Json(HideResponse {
+        outcome: MosaicOutcome::Done,
+        remaining: remaining.iter().take(MAX_REMAINING).map(ToString::to_string).collect(),
+        is_truncated: remaining.len() > MAX_REMAINING,
+        is_missing,
+    }))
 }
 
 /// Stop hiding a Mosaic user, record, kind or blob
@@ -220,8 +234,8 @@ pub(crate) async fn unhide_mosaic_data(
     target: ModerationTarget,
 ) -> Result<Json<MosaicOutcome>, Problem> {
     service.blocklist.record_moderation(ModerationAction::Shown, &target, "").await?;
-    if let ModerationTarget::Record(reference) | ModerationTarget::Address(reference) = &target {
-        service.unhide_attachments(reference).await?;
+    if matches!(target, ModerationTarget::Record(_) | ModerationTarget::Address(_)) {
+        service.unhide_attachments(&target).await?;
     }
     tracing::info!("operator unhid Mosaic content");
     Ok(Json(MosaicOutcome::Done))

@@ -283,6 +283,13 @@ impl RecordRow {
         }
     }
 
+    /// Returns the hashes of the blobs that a record in its author's entity links to. See
+    /// [`blob_link_prefix`].
+    pub(crate) fn linked_blobs(&self) -> impl Iterator<Item = [u8; 32]> {
+        let links = self.index_prefixes.iter().filter_map(|prefix| prefix.strip_prefix(b"b"));
+        links.filter_map(|link| link.first_chunk().copied())
+    }
+
     /// Creates a row that holds only the public key of a record's author, and not the record's
     /// content. Readers use that public key to load the content from the author's own list of
     /// records.

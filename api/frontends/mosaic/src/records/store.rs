@@ -23,7 +23,7 @@ use super::{
     key_schedule::MAX_ATTESTED_SUBKEYS,
     rows::{
         AUTHOR, Audience, AuthorKey, RecipientKey, RecordContent, RecordPosition, RecordRow,
-        author_entity, ephemeral_key, received_prefix, record_key,
+        SignerRow, author_entity, ephemeral_key, received_prefix, record_key,
     },
     transactions::{self, StoreOptions, StoreResult},
 };
@@ -225,6 +225,18 @@ impl RecordStore {
         let mut entries = self.query_indexes(kind, ranges)?.try_concat().await?;
         entries.sort();
         Ok(entries)
+    }
+
+    /// Returns the keys in `range` of the rows that list the records of `author` by address.
+    pub(crate) async fn scan_addresses(
+        &self,
+        author: &PublicKey,
+        range: RowRange,
+    ) -> Result<IndexEntries, MosaicError> {
+        let (entity, ranges) = (author_entity(author), [range]);
+        let scan = |txn: &mut Transaction<'_>| txn.scan_ranges::<SignerRow>(&ranges);
+        let rows = self.entities.read(&entity, self.timeout.deadline(), scan).await?;
+        Ok(rows.into_iter().map(|(key, _)| (key, entity.clone())).collect())
     }
 
     /// Returns the sorted positions of the records that the server received at or after `since`,

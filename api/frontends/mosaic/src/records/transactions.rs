@@ -396,13 +396,7 @@ fn index_prefixes(record: &Record, attested: &[PublicKey]) -> Vec<Bytes> {
 
 /// Returns the hashes of the blobs that the record's tags link to.
 pub(crate) fn linked_blobs(record: &Record) -> impl Iterator<Item = [u8; 32]> {
-    record.tags().filter_map(Tag::as_url).filter_map(blob_hash_from_url)
-}
-
-/// Parses the hex blob hash at the start of a URL's last segment.
-fn blob_hash_from_url(url: &[u8]) -> Option<[u8; 32]> {
-    let name = url.rsplit(|byte| matches!(byte, b'/' | b':')).next()?;
-    hex::FromHex::from_hex(name.get(..64)?).ok()
+    record.tags().filter_map(Tag::as_blob_hash)
 }
 
 /// Returns all index keys of a record.

@@ -2,6 +2,7 @@
 
 use heliograph_mosaic_wire::{FilterElement, Kind, Record, RecordDraft, ResultCode, Tag};
 use heliograph_testkit::{eventually, secs};
+use serde_json::{Value, json};
 
 use crate::{
     TestNode,
@@ -55,9 +56,9 @@ async fn hidden_content_is_not_served_until_unhidden() {
     }
 }
 
-async fn hide(node: &TestNode, key: impl std::fmt::Display, remove: bool) {
+async fn hide(node: &TestNode, key: impl std::fmt::Display, remove: bool) -> Value {
     let body = format!(r#"{{"reason": "spam", "remove": {remove}}}"#);
-    node.admin_request(&format!("PUT hidden/{key}"), &body).await;
+    node.try_admin_request(&format!("PUT hidden/{key}"), &body).await.expect_status(200).json()
 }
 
 /// Asserts that no request returns `post`, which must have a tag.
@@ -144,6 +145,101 @@ async fn spammer_cannot_get_the_blob_of_an_added_user_taken_down_by_uploading_a_
     let spam = RecordDraft { tags, ..draft(&spammer, 1, b"spam") };
     hide(&node, publish(&node.connect(None).await, &spam, &spammer).await.id(), false).await;
     assert!(can_download_picture(&node, None).await);
+}
+
+fn picture_hash() -> String {
+    blake3::hash(PICTURE).to_string()
+}
+
+/// Starts a node on which `uploaders` have uploaded the picture, and user 1 has posted a link to it.
+async fn node_with_post(uploaders: &[Option<u8>]) -> (TestNode, Record) {
+    let (node, author, tags) = (TestNode::start().await, user_key(1), &picture_link());
+    for uploader in uploaders {
+        upload_picture(&node, *uploader, PICTURE).await;
+    }
+    let post = RecordDraft { tags, ..draft(&author, 1, b"look") };
+    let post = publish(&node.connect(None).await, &post, &author).await;
+    (node, post)
+}
+
+/// Asserts that the removal of a post's `target` keeps the picture and says how to remove it.
+async fn assert_picture_is_listed(uploaders: &[Option<u8>], target: fn(&Record) -> String) {
+    let (node, post) = node_with_post(uploaders).await;
+    assert_eq!(hide(&node, target(&post), true).await["remaining"], json!([picture_hash()]));
+    assert!(can_download_picture(&node, None).await, "{uploaders:?}");
+    let log = node.try_admin_request("GET log", "").await.json();
+    let mut entries = log["entries"].as_array().unwrap().iter();
+    assert!(entries.any(|it| it["action"] == "kept" && it["key"] == picture_hash()), "{log}");
+
+    assert_eq!(hide(&node, picture_hash(), true).await, json!({ "outcome": "done" }));
+    node.admin_request(&format!("DELETE hidden/{}", picture_hash()), "").await;
+    assert!(!can_download_picture(&node, None).await, "the picture should be deleted");
+}
+
+#[tokio::test]
+async fn removal_keeps_and_lists_a_blob_that_another_key_has_uploaded() {
+    let id = |post: &Record| post.id().to_string();
+    tokio::join!(
+        assert_picture_is_listed(&[Some(2)], id),
+        assert_picture_is_listed(&[None], id),
+        assert_picture_is_listed(&[Some(2), Some(1)], id),
+        assert_picture_is_listed(&[Some(2)], |post| post.address().to_string()),
+        assert_picture_is_listed(&[Some(2)], |post| post.author().to_string()),
+    );
+}
+
+#[tokio::test]
+async fn removal_of_a_user_lists_uploads_that_another_key_shares() {
+    let (node, _) = node_with_post(&[Some(2), Some(3)]).await;
+    let response = hide(&node, user_key(2).public_key(), true).await;
+    assert_eq!(response["remaining"], json!([picture_hash()]));
+}
+
+#[tokio::test]
+async fn pruning_lists_the_linked_blobs_that_it_leaves() {
+    let by_author = format!("key={}", user_key(1).public_key());
+    for (uploaders, filter, remains) in [
+        (&[Some(1)][..], by_author.as_str(), false),
+        (&[Some(1), Some(2)], by_author.as_str(), true),
+        (&[Some(1)], &format!("kind={:016x}", draft(&user_key(1), 1, b"").kind.0), true),
+    ] {
+        let (node, _) = node_with_post(uploaders).await;
+        let page = node.try_admin_request(&format!("POST prune?{filter}"), "").await.json();
+        let expected = if remains { json!([picture_hash()]) } else { Value::Null };
+        assert_eq!(page["remaining"], expected, "{filter}");
+    }
+}
+
+#[tokio::test]
+async fn takedown_reports_other_versions_and_covers_the_blobs_of_all_versions() {
+    let (node, author, link) = (TestNode::start().await, user_key(1), picture_link());
+    let connection = node.connect(None).await;
+    upload_picture(&node, Some(1), PICTURE).await;
+    let version =
+        |time| RecordDraft { kind: Kind(0x1f), nonce: [9; 8], ..draft(&author, time, b"x") };
+    let oldest = publish(&connection, &RecordDraft { tags: &link, ..version(1) }, &author).await;
+    let second = publish(&connection, &version(2), &author).await;
+    for time in 3..=102 {
+        publish(&connection, &version(time), &author).await;
+    }
+    let response = hide(&node, second.id(), false).await;
+    assert_eq!(response["remaining"], json!([oldest.address().to_string()]));
+    let unknown = version(200).sign(&author).unwrap();
+    assert_eq!(hide(&node, unknown.id(), false).await["is_missing"], true);
+
+    assert_eq!(hide(&node, oldest.address(), false).await, json!({ "outcome": "done" }));
+    assert!(!can_download_picture(&node, None).await);
+}
+
+#[tokio::test]
+async fn removal_of_a_subkey_deletes_the_records_that_it_has_signed() {
+    let (node, author, subkey) = (TestNode::start().await, user_key(1), user_key(2));
+    let connection = node.connect(None).await;
+    submit(&connection, &schedule(&author, 1, (0, 0), &subkey)).await;
+    let post = publish(&connection, &draft(&author, 2, b"spam"), &subkey).await;
+    hide(&node, subkey.public_key(), true).await;
+    node.admin_request(&format!("DELETE hidden/{}", subkey.public_key()), "").await;
+    assert_eq!(get(&connection, &[post.id()]).await.1, ResultCode::NOT_FOUND);
 }
 
 #[tokio::test]

@@ -41,6 +41,25 @@ pub struct HideRequest {
     pub remove: bool,
 }
 
+/// The result of hiding Mosaic data.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct HideResponse {
+    /// The outcome of the command.
+    #[serde(flatten)]
+    pub outcome: MosaicOutcome,
+    /// Related content that was left alone: the hashes of blobs that another key has uploaded, and
+    /// the address (`moref0…`) of a record that has other versions. To take one down, hide it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub remaining: Vec<String>,
+    /// Whether `remaining` has only the first 1,000 entries. After a removal, the moderation log
+    /// has all of them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_truncated: bool,
+    /// Whether no record with the given id is stored. A newer version may have replaced it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_missing: bool,
+}
+
 /// One page of the Mosaic users, records, kinds and blobs that are hidden from all clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MosaicBlocklist {
@@ -110,6 +129,8 @@ pub enum ModerationAction {
     Approved,
     /// A reply stays visible only to its author and the users that it notifies.
     Declined,
+    /// The data was left in place when related data was deleted.
+    Kept,
 }
 
 impl fmt::Display for ModerationAction {
@@ -191,6 +212,10 @@ pub struct MosaicUsagePage {
     /// The `cursor` parameter for the next page. Null on the last page.
     #[schema(required, example = "1-")]
     pub next: Option<String>,
+    /// After pruning, the hashes of the blobs that stay although this page's records link to them,
+    /// or although one of their uploads was deleted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub remaining: Vec<String>,
 }
 
 /// The amount of Mosaic data of one kind that is stored for one user.

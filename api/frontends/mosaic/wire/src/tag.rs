@@ -45,6 +45,13 @@ impl<'a> Tag<'a> {
         self.0.get(8..).filter(|_| Self::URLS.into_iter().any(|kind| self.has_type(kind)))
     }
 
+    /// Returns the hash of the blob that this tag links to. The hash is in hexadecimal at the start
+    /// of the URL's last segment.
+    pub fn as_blob_hash(self) -> Option<[u8; 32]> {
+        let name = self.as_url()?.rsplit(|byte| matches!(byte, b'/' | b':')).next()?;
+        blake3::Hash::from_hex(name.get(..64)?).ok().map(Into::into)
+    }
+
     /// Encodes a tag that lists `key` in a key schedule.
     pub fn subkey(key: &PublicKey) -> Vec<u8> {
         encode_tag(Self::SUBKEY, &[&[0; 4], &key.0])
