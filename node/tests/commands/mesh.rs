@@ -146,8 +146,8 @@ fn run_mesh(command: &[&str], target: &[&str]) -> Result<String, String> {
     if output.status.success() { Ok(utf8(&output.stdout)) } else { Err(utf8(&output.stderr)) }
 }
 
-/// Looks up a message, refunds two messages and grants a plan. `user` must have sent three
-/// messages.
+/// Looks up a message, refunds two messages, grants a plan and suspends the account. `user` must
+/// have sent three messages.
 async fn check_operator_commands(user: &MeshUser, gateway: &str, dir: &Path) {
     let account = user.node_id();
     let target = ["--account", &account, "--data-dir", dir.to_str().unwrap()];
@@ -165,6 +165,13 @@ async fn check_operator_commands(user: &MeshUser, gateway: &str, dir: &Path) {
     assert_eq!(eventually("the request succeeds", TIMEOUT, request).await["messages_left"], 4);
     run_mesh(&["grant", "--plan", "wanderer"], &target).unwrap();
     assert_eq!(eventually("the request succeeds", TIMEOUT, request).await["messages_left"], 50);
+
+    let found = run_mesh(&["accounts", &account], &target[2..]).unwrap();
+    assert!(found.contains(&account) && found.contains("Ann"), "{found}");
+    run_mesh(&["suspend"], &target).unwrap();
+    assert!(run_mesh(&["suspensions"], &target[2..]).unwrap().contains(&account));
+    run_mesh(&["unsuspend"], &target).unwrap();
+    assert_eq!(run_mesh(&["suspensions"], &target[2..]).unwrap(), "no account is suspended\n");
 }
 
 /// Connects like Meshtastic firmware, with TLS 1.2 and MQTT 3.1.1. Returns the connection, or the
