@@ -9,6 +9,7 @@
 //! - [`server_dir`]: the additional files in the data directory of `serve --domain`.
 //! - [`pki`]: certificate authorities and certificates.
 //! - [`private_ca`]: the private certificate authorities that outgoing requests trust.
+//! - [`outbound_proxy`]: the proxy that outgoing requests use.
 //! - [`telemetry`]: logs, metrics and traces.
 //!
 //! Every failure becomes an [`exit::ExitError`], which holds an error message and an exit code.
@@ -28,6 +29,7 @@ mod exit;
 mod features;
 mod frontends;
 mod fs_util;
+mod outbound_proxy;
 mod pki;
 mod private_ca;
 mod serve;
@@ -63,6 +65,9 @@ fn run(command: Command) -> Result<(), ExitError> {
     // These commands read the variable with their configuration, relative to its directory.
     if !matches!(command, Command::Serve(_) | Command::Restore(_) | Command::Doctor(_)) {
         private_ca::trust_from_environment().or_exit(ExitReason::Configuration)?;
+    }
+    if matches!(command, Command::Backup(_) | Command::Restore(_)) {
+        telemetry::print_request_warnings();
     }
     match command {
         Command::Serve(args) => cli::one_server::run(&args),

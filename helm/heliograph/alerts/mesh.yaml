@@ -42,15 +42,3 @@ groups:
           action: >-
             Run `heliograph mesh orders` and contact the customer. In BTCPay, mark the invoice as
             settled to grant the plan, or as invalid after a refund.
-      - alert: HeliographMeshWebhooksFailing
-        expr: >-
-          sum(rate(heliograph_mesh_webhook_deliveries_total{outcome!="accepted"}[30m]))
-          > sum(rate(heliograph_mesh_webhook_deliveries_total{outcome="accepted"}[30m]))
-        for: 30m
-        labels: {severity: info}
-        annotations:
-          summary: More than 50% of webhook deliveries fail
-          runbook: docs/runbooks/HeliographMeshWebhooksFailing.md
-          action: >-
-            If all webhooks fail, check that the nodes can reach the internet. Deliveries are
-            retried for 3 days.

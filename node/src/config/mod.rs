@@ -76,8 +76,9 @@ pub(crate) struct Config {
     /// [Run behind a load balancer](../guides/proxies.md#use-a-layer-4-load-balancer).
     #[serde(default)]
     pub(crate) proxy_protocol: ProxyProtocolSection,
-    /// Settings for all outgoing HTTPS requests, such as those to object stores and webhooks. See
-    /// [Trust a private CA](../guides/certificates.md#trust-a-private-ca).
+    /// Settings for all outgoing requests, such as those to object stores and webhooks. See
+    /// [Trust a private CA](../guides/certificates.md#trust-a-private-ca) and
+    /// [Use a proxy](../guides/outgoing-requests.md#use-a-proxy).
     #[serde(default)]
     pub(crate) outbound: OutboundSection,
     /// Settings for the admin API.

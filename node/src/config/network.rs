@@ -60,4 +60,15 @@ pub(crate) struct OutboundSection {
     /// and the system's trust store. A change takes effect after a restart. The environment variable
     /// also applies to commands that read no configuration file, such as `heliograph backup`.
     pub(crate) ca_file: Option<PathBuf>,
+    /// The URL of an HTTP proxy for outgoing requests, without credentials. If unset, the node uses
+    /// the environment variables `HTTPS_PROXY`, `HTTP_PROXY` and `ALL_PROXY`. A change takes effect
+    /// after a restart.
+    #[schemars(extend("x-allowed" = "a URL such as http://proxy.example.org:3128"))]
+    pub(crate) proxy: Option<String>,
+    /// File with the credentials for `proxy`, as one line of the form `USER:PASSWORD`.
+    pub(crate) proxy_credentials_file: Option<PathBuf>,
+    /// The domains, IP addresses and networks that the node calls without the proxy, separated by
+    /// commas. If unset, the node uses the environment variable `NO_PROXY`. Loopback and cloud
+    /// metadata addresses never use the proxy.
+    pub(crate) no_proxy: Option<String>,
 }

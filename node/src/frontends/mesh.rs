@@ -90,7 +90,7 @@ fn load_issuer(section: &IssuerSection) -> Result<ExternalIssuer, ExitError> {
 }
 
 /// Loads the billing settings and secrets. Returns `None` if billing is disabled.
-fn load_billing(section: &BillingSection) -> Result<Option<BillingConfig>, ExitError> {
+pub(crate) fn load_billing(section: &BillingSection) -> Result<Option<BillingConfig>, ExitError> {
     let Some(url) = section.url.clone() else { return Ok(None) };
     let read_secret = |key: &str, path: &Option<PathBuf>| -> Result<Zeroizing<String>, ExitError> {
         let path = path.as_ref().with_context(|| format!("`{key}` is missing"));

@@ -169,7 +169,7 @@ fn build_mosa(config: &Config) -> Result<MosaFrontend, ExitError> {
 
 /// Returns the contact URL given to push services: the operator's email address, or else the public
 /// HTTPS URL.
-fn push_contact(config: &Config) -> Option<String> {
+pub(crate) fn push_contact(config: &Config) -> Option<String> {
     let contact = config.push.contact.as_ref().map(|contact| format!("mailto:{contact}"));
     contact.or(config.client.public_url.clone().filter(|url| url.starts_with("https:")))
 }

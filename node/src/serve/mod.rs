@@ -62,12 +62,12 @@ use anyhow::Context as _;
 use crate::{
     config::{self, Config},
     exit::{ExitError, ExitReason, OrExit as _},
-    private_ca,
+    outbound_proxy, private_ca,
     telemetry::{self, metrics},
 };
 
 /// Loads the configuration file, applies environment overrides, and fits the listen addresses to
-/// the host. From then on, the process trusts the CAs in `outbound.ca-file`.
+/// the host. From then on, the process uses the CAs and the proxy in `[outbound]`.
 pub(crate) fn load_config(path: &Path) -> Result<Config, ExitError> {
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
@@ -79,6 +79,7 @@ pub(crate) fn load_config(path: &Path) -> Result<Config, ExitError> {
     if let Some(path) = &config.outbound.ca_file {
         private_ca::trust(path).context("`outbound.ca-file`").or_exit(ExitReason::Configuration)?;
     }
+    outbound_proxy::apply(&config).or_exit(ExitReason::Configuration)?;
     Ok(config)
 }
 
@@ -94,6 +95,7 @@ pub(crate) fn run(
         return Ok(());
     }
     let level = telemetry::init_logging(&config.log);
+    outbound_proxy::log();
     let reload_log_level = || match load_config(config_file) {
         Ok(config) => level.set(&config.log),
         Err(failure) => {

@@ -88,6 +88,12 @@ pub(crate) fn register(start_time_seconds: f64, key_rotation_interval: Duration)
             histograms: &[],
             labels: heliograph_cache::metrics::LABELS,
         },
+        MetricSet {
+            counters: heliograph_egress::metrics::COUNTERS,
+            gauges: &[],
+            histograms: &[],
+            labels: heliograph_egress::metrics::LABELS,
+        },
         server::metrics::METRICS,
         frontends::METRICS,
         METRICS,

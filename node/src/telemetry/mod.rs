@@ -83,6 +83,15 @@ pub(crate) fn init_logging(config: &LogSection) -> LogLevelHandle {
     LogLevelHandle(handle)
 }
 
+/// Prints the warnings about failed outgoing requests, for a command that has no log. The command
+/// would otherwise be silent for minutes while it retries.
+pub(crate) fn print_request_warnings() {
+    let filter = Targets::new().with_target("heliograph_egress", tracing::Level::WARN);
+    let layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+    let layer = layer.without_time().with_target(false).with_ansi(false);
+    tracing_subscriber::registry().with(layer.with_filter(filter)).init();
+}
+
 /// Writes an audit record to standard error, regardless of the log level and the log format.
 pub(crate) fn write_audit_line(line: &str) {
     // The writer only queues the line, which cannot fail.

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use heliograph_cluster::Tracer;
 use heliograph_cluster_api::{AttributeValue, Span, TraceSink, TraceStage};
-use heliograph_egress::{EgressClient, EgressPolicy, RequestLimits};
+use heliograph_egress::{Dependency, EgressClient, EgressPolicy, RequestLimits};
 use heliograph_tasks::Supervisor;
 use http_body_util::Full;
 use hyper::{Request, Response};
@@ -52,7 +52,7 @@ pub(crate) fn spawn_exporter(
 ) -> Result<Option<(Tracer, Supervisor)>, opentelemetry_otlp::ExporterBuildError> {
     let Some(collector) = &config.collector_url else { return Ok(None) };
     let url = format!("{}/v1/traces", collector.trim_end_matches('/'));
-    let client = OtlpHttpClient(EgressClient::new(EgressPolicy::allow_all()));
+    let client = OtlpHttpClient(EgressClient::new(Dependency::Traces, EgressPolicy::allow_all()));
     let exporter = SpanExporter::builder().with_http().with_http_client(client);
     let mut exporter = exporter.with_endpoint(url).build()?;
     let resource = Resource::builder_empty().with_attributes([
@@ -142,7 +142,6 @@ async fn run_exporter(
     mut spans: mpsc::Receiver<SpanData>,
     shutdown: CancellationToken,
 ) {
-    let mut last_export_ok = true;
     let mut batch = Vec::with_capacity(MAX_BATCH_SPANS);
     loop {
         collect_batch(&mut spans, &mut batch, &shutdown).await;
@@ -150,18 +149,12 @@ async fn run_exporter(
             return;
         }
         let count = batch.len() as u64;
-        let result = exporter.export(std::mem::take(&mut batch)).await;
-        if let Err(error) = &result {
+        // The HTTP client logs the cause of a failure.
+        if exporter.export(std::mem::take(&mut batch)).await.is_err() {
             ::metrics::counter!(metrics::SPANS_DROPPED_TOTAL).increment(count);
-            if last_export_ok {
-                tracing::warn!(%error, "failed to export traces, dropping spans; check `traces.collector-url`");
+            if shutdown.is_cancelled() {
+                return;
             }
-        } else if !last_export_ok {
-            tracing::info!("trace export recovered");
-        }
-        last_export_ok = result.is_ok();
-        if shutdown.is_cancelled() && !last_export_ok {
-            return;
         }
     }
 }

@@ -496,12 +496,50 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 95m, exp_samples: []}
       - {expr: *firing, eval_time: 195m, exp_samples: [{labels: '{alertname="HeliographMeshAirtimeExhausted"}', value: 1}]}
-  # A few webhook deliveries always fail, which must not fire the alert.
+  # A few webhook deliveries always fail, which must not fire an alert.
   - interval: 1m
     input_series:
-      - {series: 'heliograph_mesh_webhook_deliveries_total{outcome="accepted"}', values: '0+10x200'}
-      - {series: 'heliograph_mesh_webhook_deliveries_total{outcome="rejected"}', values: '0+1x200'}
-      - {series: 'heliograph_mesh_webhook_deliveries_total{outcome="unreachable"}', values: '0+1x100 100+20x100'}
+      - {series: 'heliograph_egress_requests_total{dependency="webhooks",outcome="ok"}', values: '0+10x200'}
+      - {series: 'heliograph_egress_requests_total{dependency="webhooks",outcome="rejected"}', values: '0+1x200'}
+      - {series: 'heliograph_egress_requests_total{dependency="webhooks",outcome="unreachable"}', values: '0+1x100 100+20x100'}
     promql_expr_test:
       - {expr: *firing, eval_time: 95m, exp_samples: []}
-      - {expr: *firing, eval_time: 190m, exp_samples: [{labels: '{alertname="HeliographMeshWebhooksFailing"}', value: 1}]}
+      - {expr: *firing, eval_time: 190m, exp_samples: [{labels: '{alertname="HeliographUserEndpointsFailing"}', value: 1}]}
+  # A stranger's push endpoint is the only one, and always fails.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_egress_requests_total{dependency="user-push",outcome="ok"}', values: '0x200'}
+      - {series: 'heliograph_egress_requests_total{dependency="user-push",outcome="timeout"}', values: '0+5x200'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 190m, exp_samples: [{labels: '{alertname="HeliographUserEndpointsFailing"}', value: 1}]}
+  # A major push service rejects all notifications for a stranger's endpoint.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_egress_requests_total{dependency="push",outcome="ok"}', values: '0x200'}
+      - {series: 'heliograph_egress_requests_total{dependency="push",outcome="rejected"}', values: '0+5x200'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 190m, exp_samples: [{labels: '{alertname="HeliographUserEndpointsFailing"}', value: 1}]}
+  # A few requests to the major push services time out. Later, connections are refused.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_egress_requests_total{dependency="push",outcome="ok"}', values: '0+10x100 1000x100'}
+      - {series: 'heliograph_egress_requests_total{dependency="push",outcome="timeout"}', values: '0+1x200'}
+      - {series: 'heliograph_egress_requests_total{dependency="push",outcome="unreachable"}', values: '0x100 0+10x100'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 95m, exp_samples: []}
+      - {expr: *firing, eval_time: 135m, exp_samples: [{labels: '{alertname="HeliographDependencyFailing"}', value: 1}]}
+  # The idle billing server fails twice. Later, it responds to every request with 404.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_egress_requests_total{dependency="billing",outcome="ok"}', values: '0x200'}
+      - {series: 'heliograph_egress_requests_total{dependency="billing",outcome="rejected"}', values: '0x50 2x49 2+1x100'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: []}
+      - {expr: *firing, eval_time: 125m, exp_samples: [{labels: '{alertname="HeliographDependencyFailing"}', value: 1}]}
+  # The proxy is down. No user's URL can cause that.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_egress_requests_total{dependency="webhooks",outcome="ok"}', values: '0x200'}
+      - {series: 'heliograph_egress_requests_total{dependency="webhooks",outcome="proxy"}', values: '0+1x200'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 190m, exp_samples: [{labels: '{alertname="HeliographDependencyFailing"}', value: 1}]}

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use heliograph_cluster_api::entities::{EntityHandler, NoopHandler};
-use heliograph_egress::{EgressClient, EgressPolicy};
+use heliograph_egress::{Dependency, EgressClient, EgressPolicy};
 use heliograph_push::PushClient;
 use heliograph_server::{Frontend, FrontendContext, Port, ServerBuilder, Subnet};
 
@@ -78,18 +78,16 @@ impl MeshFrontend {
             request_timeout: config.request_timeout,
         });
         let networks = config.networks.clone();
-        let egress = EgressClient::new(EgressPolicy::new(move |address| {
-            networks.iter().any(|network| network.contains(address))
-        }));
+        let policy = EgressPolicy::new(move |ip| networks.iter().any(|subnet| subnet.contains(ip)));
         let plans = Arc::new(PlanCatalog(config.plans.clone()));
         let push = Arc::new(PushNotifier::new(
             cluster.clone(),
-            PushClient::new(egress.clone()),
+            PushClient::new(policy.clone()),
             config.contact.clone(),
             context.tasks.clone(),
         ));
         let services =
-            HttpServices::new(&config, &cluster, &channels, &plans, &push, &egress, &context.drain);
+            HttpServices::new(&config, &cluster, &channels, &plans, &push, &policy, &context.drain);
 
         let billing = config.billing.is_some().then(|| services.billing.clone());
         let maintenance = Maintenance { cluster: cluster.clone(), billing, lease_holder_id };
@@ -97,7 +95,7 @@ impl MeshFrontend {
         let dispatcher = WebhookDispatcher {
             cluster: cluster.clone(),
             plans: plans.clone(),
-            egress,
+            egress: EgressClient::new(Dependency::Webhooks, policy),
             push: push.clone(),
             lease_holder_id,
         };

@@ -23,8 +23,6 @@ pub(crate) const QUEUE_WAIT_SECONDS: &str = "heliograph_mesh_queue_wait_seconds"
 pub(crate) const QUEUED_MESSAGES: &str = "heliograph_mesh_queued_messages";
 /// Age of the oldest queued message, in seconds.
 pub(crate) const OLDEST_QUEUED_SECONDS: &str = "heliograph_mesh_oldest_queued_message_age_seconds";
-/// Webhook delivery attempts, by `outcome`.
-pub(crate) const WEBHOOK_DELIVERIES: &str = "heliograph_mesh_webhook_deliveries_total";
 
 /// Messages refunded to monthly quotas.
 pub(crate) const REFUNDED_MESSAGES: &str = "heliograph_mesh_refunds_total";
@@ -40,7 +38,6 @@ pub(crate) const METRICS: MetricSet = MetricSet {
         (PACKETS_TRANSMITTED, "Packets that gateways accepted for transmission, by kind"),
         (PACKETS_RECEIVED, "Packets received from gateways, by kind"),
         (FAILED_LOGINS, "Rejected MQTT logins, by reason"),
-        (WEBHOOK_DELIVERIES, "Webhook delivery attempts, by outcome"),
         (
             REFUNDED_MESSAGES,
             "Messages that were refunded to the monthly quotas of accounts. Only one node \
@@ -93,6 +90,5 @@ pub(crate) const METRICS: MetricSet = MetricSet {
                 "not-admitted",
             ],
         ),
-        (WEBHOOK_DELIVERIES, "outcome", &["accepted", "rejected", "unreachable"]),
     ],
 };

@@ -220,7 +220,7 @@ mod tests {
     use std::time::Duration;
 
     use base64::{Engine as _, engine::general_purpose::STANDARD};
-    use heliograph_push::{EgressClient, EgressPolicy};
+    use heliograph_push::EgressPolicy;
 
     use super::*;
 
@@ -233,7 +233,7 @@ mod tests {
         let fakes = heliograph_testkit::cluster();
         let request_timeout = Duration::from_secs(10);
         let cluster = ClusterClient { entities: fakes.entities, env: fakes.env, request_timeout };
-        let client = PushClient::new(EgressClient::new(EgressPolicy::new(|_| false)));
+        let client = PushClient::new(EgressPolicy::new(|_| false));
         let tasks = Supervisor::new(Default::default());
         let notifier = Arc::new(PushNotifier::new(Arc::new(cluster), client, None, tasks));
         let row = SubscriptionRow(subscription.clone());

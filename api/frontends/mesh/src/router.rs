@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use heliograph_egress::EgressClient;
+use heliograph_egress::{Dependency, EgressClient, EgressPolicy};
 use heliograph_mesh_wire::api::{SendRequest, WebhookEvent};
 use heliograph_server::{DrainController, Port, Routes, Security, ServerBuilder};
 use utoipa::{
@@ -66,11 +66,10 @@ impl HttpServices {
         channels: &Arc<ChannelCatalog>,
         plans: &Arc<PlanCatalog>,
         notifier: &Arc<PushNotifier>,
-        egress: &EgressClient,
+        policy: &EgressPolicy,
         drain: &Arc<DrainController>,
     ) -> Self {
-        let external_issuers =
-            Arc::new(ExternalIssuers::new(&config.issuers, egress.clone().with_trusted_permits()));
+        let external_issuers = Arc::new(ExternalIssuers::new(&config.issuers, policy.clone()));
         let auth = Arc::new(TokenAuthenticator::new(cluster.clone(), external_issuers.clone()));
         let resolver = Arc::new(AccountResolver { cluster: cluster.clone(), external_issuers });
         let word_filter = WordFilter::new(&config.blocked_words, config.spam_filter);
@@ -110,7 +109,7 @@ impl HttpServices {
             webhooks: Arc::new(WebhookService {
                 cluster: cluster.clone(),
                 plans: plans.clone(),
-                egress: egress.clone(),
+                egress: EgressClient::new(Dependency::Webhooks, policy.clone()),
             }),
             gateways: Arc::new(GatewayService {
                 cluster: cluster.clone(),

@@ -11,17 +11,13 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_cluster_api::Env;
-use heliograph_egress::{EgressClient, EgressPolicy, RequestError, RequestLimits};
+use heliograph_egress::{Dependency, EgressClient, EgressPolicy, RequestError, RequestLimits};
 use heliograph_mosaic_wire::{PublicKey, Record, ResultCode};
-use http::{Request, StatusCode, Uri, header};
-use parking_lot::Mutex;
+use http::{Request, Uri, header};
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::{
-    sync::Semaphore,
-    time::{Instant, timeout},
-};
+use tokio::{sync::Semaphore, time::timeout};
 
 /// Maximum number of concurrent requests from one node. This is half of the node's limit for the
 /// operator's services, so that submissions cannot delay payments or certificate renewals.
@@ -30,8 +26,6 @@ const MAX_CONCURRENT_REQUESTS: usize = 4;
 const MAX_RESPONSE_BYTES: usize = 4096;
 /// Minimum length of the secret, as Standard Webhooks requires.
 const MIN_SECRET_BYTES: usize = 24;
-/// Minimum time between two warnings, so that an outage does not flood the log.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Settings of the admission webhook.
 #[derive(Clone, Debug)]
@@ -87,16 +81,6 @@ enum Decision {
     Reject,
 }
 
-#[derive(Debug, thiserror::Error)]
-enum WebhookError {
-    #[error(transparent)]
-    Request(#[from] RequestError),
-    #[error("the response has status {0}")]
-    Status(StatusCode),
-    #[error("the response is not a JSON object whose `action` is `accept` or `reject`")]
-    Body,
-}
-
 /// The client of the admission webhook.
 pub(crate) struct AdmissionWebhook {
     config: AdmissionWebhookConfig,
@@ -105,8 +89,6 @@ pub(crate) struct AdmissionWebhook {
     permits: Semaphore,
     /// Whether the request that finished last has failed.
     is_failing: AtomicBool,
-    /// The time of the last warning, and the number of failures since then.
-    warnings: Mutex<(Option<Instant>, u64)>,
 }
 
 impl AdmissionWebhook {
@@ -115,10 +97,9 @@ impl AdmissionWebhook {
             config,
             env: env.clone(),
             // The operator chooses the URL, so it may be in a private network.
-            egress: EgressClient::new(EgressPolicy::allow_all()),
+            egress: EgressClient::new(Dependency::Admission, EgressPolicy::allow_all()),
             permits: Semaphore::new(MAX_CONCURRENT_REQUESTS),
             is_failing: AtomicBool::new(false),
-            warnings: Mutex::default(),
         }
     }
 
@@ -180,14 +161,11 @@ impl AdmissionWebhook {
         match result {
             Ok(Decision::Accept) => Ok(()),
             Ok(Decision::Reject) => Err(ResultCode::UNAUTHORIZED),
-            Err(error) => {
-                self.warn(&error);
-                on_failure
-            }
+            Err(_) => on_failure,
         }
     }
 
-    async fn send(&self, body: String) -> Result<Decision, WebhookError> {
+    async fn send(&self, body: String) -> Result<Decision, RequestError> {
         let mut id = [0; 16];
         self.env.entropy.fill(&mut id);
         let (id, timestamp) = (hex::encode(id), self.env.clock.wall_ms() / 1000);
@@ -198,24 +176,9 @@ impl AdmissionWebhook {
             .header("webhook-id", id)
             .header("webhook-timestamp", timestamp)
             .header("webhook-signature", format!("v1,{}", STANDARD.encode(signature)))
-            .body(body.into())
-            .expect("the URL is valid and the headers are ASCII");
+            .body(body.into());
         let limits =
             RequestLimits { timeout: self.config.timeout, max_body_bytes: MAX_RESPONSE_BYTES };
-        let response = self.egress.send(request, limits).await?;
-        if !response.status().is_success() {
-            return Err(WebhookError::Status(response.status()));
-        }
-        serde_json::from_slice(response.body()).map_err(|_| WebhookError::Body)
-    }
-
-    fn warn(&self, error: &WebhookError) {
-        let (last_warning, failures) = &mut *self.warnings.lock();
-        *failures += 1;
-        if last_warning.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
-            let (failures, on_failure) = (std::mem::take(failures), self.config.on_failure);
-            tracing::warn!(%error, failures, ?on_failure, "Mosaic admission webhook failed");
-            *last_warning = Some(Instant::now());
-        }
+        self.egress.fetch(request, limits, |body| serde_json::from_slice(body).ok()).await
     }
 }

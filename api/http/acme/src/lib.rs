@@ -42,7 +42,7 @@ use heliograph_cluster_api::{
     Secret, SecretName,
     entities::{ChangeError, Entities, EntityHandler, Transaction, TxnError},
 };
-use heliograph_egress::{EgressClient, EgressPolicy, parse_roots};
+use heliograph_egress::{Dependency, EgressClient, EgressPolicy, parse_roots};
 use heliograph_server::{Frontend, FrontendContext, Security, ServerBuilder};
 use rustls::server::ResolvesServerCert;
 use tokio::{
@@ -164,10 +164,11 @@ impl AcmeFrontend {
     /// Returns [`AcmeError::InvalidRoots`] if the configured root certificates are not valid PEM.
     pub fn new(config: AcmeConfig) -> Result<Self, AcmeError> {
         let egress = if config.roots_pem.is_empty() {
-            EgressClient::new(EgressPolicy::allow_all())
+            EgressClient::new(Dependency::Acme, EgressPolicy::allow_all())
         } else {
             let roots = parse_roots(&config.roots_pem).filter(|roots| !roots.is_empty());
             EgressClient::with_roots(
+                Dependency::Acme,
                 EgressPolicy::allow_all(),
                 roots.ok_or(AcmeError::InvalidRoots)?,
             )

@@ -5,6 +5,9 @@
 //! make a node call internal services. The client connects only to the resolved addresses that
 //! [`EgressPolicy`] has checked, and it never follows redirects.
 //!
+//! Each client is for one [`Dependency`]. It counts every request and logs failures ([`metrics`]),
+//! so callers need no metrics or warnings of their own. It also uses the operator's [`Proxies`].
+//!
 //! # Example
 //!
 //! A user supplies the URL of an internal service. The client rejects it and sends nothing.
@@ -12,13 +15,13 @@
 //! ```
 //! use std::time::Duration;
 //!
-//! use heliograph_egress::{EgressClient, EgressPolicy, RequestError, RequestLimits};
+//! use heliograph_egress::{Dependency, EgressClient, EgressPolicy, RequestError, RequestLimits};
 //! use http::Request;
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! // The allowlist is empty, so only public addresses may be called.
-//! let client = EgressClient::new(EgressPolicy::new(|_| false));
+//! let client = EgressClient::new(Dependency::Webhooks, EgressPolicy::new(|_| false));
 //! assert!(client.is_allowed(&"https://hooks.example.org/events".parse()?));
 //!
 //! let request = Request::post("https://127.0.0.1:9000/admin").body("event".into())?;
@@ -28,31 +31,37 @@
 //! # }
 //! ```
 
+mod connector;
+mod dependency;
+mod error;
+pub mod metrics;
 mod policy;
+mod proxy;
+#[cfg(test)]
+mod request_tests;
 mod trust;
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, time::Duration};
 
 use bytes::Bytes;
-use http::{Request, Response, Uri};
+use http::{Request, Response, StatusCode, Uri, header::PROXY_AUTHORIZATION};
 use http_body_util::{BodyExt as _, Full, Limited};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::{
-    client::legacy::{Client, connect::HttpConnector},
-    rt::TokioExecutor,
-};
+use hyper_rustls::HttpsConnector;
+use hyper_util::{client::legacy::Client, rt::TokioExecutor};
 use rustls::{
     RootCertStore,
-    crypto::ring::default_provider,
     pki_types::{CertificateDer, pem::PemObject as _},
 };
 use tokio::sync::Semaphore;
 
-pub use policy::EgressPolicy;
-pub use trust::{CertificateError, set_private_roots, trusted_roots};
+use crate::connector::{Connector, Route, add_tls};
 
-/// Maximum time to wait for a TCP connection to open.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+pub use connector::with_tls;
+pub use dependency::{Dependency, MAJOR_PUSH_SERVICES};
+pub use error::{ProxyError, RequestError};
+pub use policy::EgressPolicy;
+pub use proxy::{Proxies, ProxySettings, proxies, set_proxies};
+pub use trust::{CertificateError, set_private_roots, trusted_roots};
 
 /// Maximum concurrent requests per node to URLs from untrusted users. This allows hundreds of
 /// requests per second to responsive endpoints. Hanging endpoints delay only other untrusted
@@ -68,32 +77,11 @@ static TRUSTED_PERMITS: Semaphore = Semaphore::const_new(MAX_TRUSTED_REQUESTS);
 const MAX_PUSH_REQUESTS: usize = 64;
 static PUSH_PERMITS: Semaphore = Semaphore::const_new(MAX_PUSH_REQUESTS);
 
-const PRIVATE_CA_ADVICE: &str = "; to trust a private CA, add it to the system's trust store, or \
-    set `outbound.ca-file` (environment variable HELIOGRAPH_OUTBOUND__CA_FILE) to its PEM file";
-
 /// Returns the maximum number of sockets that outbound requests can hold. Each request counts
 /// twice: its connection, and a DNS lookup that may outlive the request. Requests to the major push
 /// services count once, because a user cannot delay their DNS lookups.
 pub const fn max_file_descriptors() -> usize {
     2 * (MAX_UNTRUSTED_REQUESTS + MAX_TRUSTED_REQUESTS) + MAX_PUSH_REQUESTS
-}
-
-/// The reason that an outbound request got no response.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum RequestError {
-    /// The egress policy forbids the URL. Nothing was sent.
-    #[error("the egress policy does not allow this address")]
-    Forbidden,
-    /// The server is unreachable, or its response is malformed or too large.
-    #[error("request failed ({0})")]
-    Transport(String),
-    /// The request timed out. The server may have processed it.
-    #[error("request timed out")]
-    Timeout,
-    /// The server's TLS certificate was rejected. Nothing was sent.
-    #[error("{}{}", .0, .0.if_untrusted(PRIVATE_CA_ADVICE))]
-    Certificate(CertificateError),
 }
 
 /// Time and size limits for one outbound request.
@@ -106,12 +94,12 @@ pub struct RequestLimits {
     pub max_body_bytes: usize,
 }
 
-/// HTTP client that enforces an [`EgressPolicy`]. Clones share the underlying client.
+/// HTTP client for one [`Dependency`] that enforces an [`EgressPolicy`]. Clones share the
+/// underlying client.
 #[derive(Clone)]
 pub struct EgressClient {
-    client: Client<HttpsConnector<HttpConnector<EgressPolicy>>, Full<Bytes>>,
-    policy: EgressPolicy,
-    permits: &'static Semaphore,
+    client: Client<HttpsConnector<Connector>, Full<Bytes>>,
+    connector: Connector,
 }
 
 impl fmt::Debug for EgressClient {
@@ -121,66 +109,104 @@ impl fmt::Debug for EgressClient {
 }
 
 impl EgressClient {
-    /// Creates an HTTP client that calls only the addresses that `policy` allows. It verifies
-    /// servers with the [`trusted_roots`].
-    pub fn new(policy: EgressPolicy) -> Self {
-        Self::with_roots(policy, trusted_roots())
+    /// Creates an HTTP client for `dependency` that calls only the addresses that `policy` allows.
+    /// It verifies servers with the [`trusted_roots`].
+    pub fn new(dependency: Dependency, policy: EgressPolicy) -> Self {
+        Self::with_roots(dependency, policy, trusted_roots())
     }
 
     /// Like [`new`](Self::new), but verifies servers with the CA certificates in `roots`.
-    pub fn with_roots(policy: EgressPolicy, roots: RootCertStore) -> Self {
-        let mut http = HttpConnector::new_with_resolver(policy.clone());
-        http.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        // Disable Happy Eyeballs so that a request holds only one socket at a time.
-        http.set_happy_eyeballs_timeout(None);
-        let connector = with_tls(http, roots);
+    pub fn with_roots(dependency: Dependency, policy: EgressPolicy, roots: RootCertStore) -> Self {
+        Self::with_connector(Connector::new(dependency, policy, proxies()), roots)
+    }
+
+    fn with_connector(connector: Connector, roots: RootCertStore) -> Self {
         // Disable pooling, or an attacker who supplies many hosts could accumulate idle
         // connections.
-        let client =
-            Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build(connector);
-        let permits = if policy.is_trusted { &TRUSTED_PERMITS } else { &UNTRUSTED_PERMITS };
-        Self { client, policy, permits }
+        let client = Client::builder(TokioExecutor::new())
+            .pool_max_idle_per_host(0)
+            .build(add_tls(connector.clone(), roots));
+        Self { client, connector }
     }
 
-    /// Makes this client use the concurrency limit that is reserved for the operator's own
-    /// services. Requests to URLs from untrusted users then cannot delay this client's requests.
-    #[must_use]
-    pub fn with_trusted_permits(self) -> Self {
-        Self { permits: &TRUSTED_PERMITS, ..self }
-    }
-
-    /// Makes this client use the concurrency limit that is reserved for the major push services.
-    /// Use the client only for hosts that a user cannot make hang.
-    #[must_use]
-    pub fn with_push_permits(self) -> Self {
-        Self { permits: &PUSH_PERMITS, ..self }
+    /// Returns the dependency that this client calls.
+    pub fn dependency(&self) -> Dependency {
+        self.connector.dependency
     }
 
     /// Returns `true` if the policy allows the URI, as far as can be checked without a DNS lookup.
     pub fn is_allowed(&self, uri: &Uri) -> bool {
-        self.policy.allows_uri(uri)
+        self.connector.policy.allows_uri(uri)
     }
 
     /// Sends a request without retries. Waits for a permit if the node is at its concurrency limit.
     ///
+    /// Returns the response whatever its status, but reports a status that is not normal for the
+    /// dependency as a failure.
+    ///
     /// # Errors
-    /// Returns [`RequestError::Forbidden`] if the policy rejects the URI, in which case nothing was
-    /// sent. After [`RequestError::Transport`] or [`RequestError::Timeout`], the server may have
-    /// processed the request.
+    /// After [`RequestError::Transport`] or [`RequestError::Timeout`], the server may have
+    /// processed the request. After any other error, nothing was sent.
     pub async fn send(
         &self,
         request: Request<Full<Bytes>>,
         limits: RequestLimits,
     ) -> Result<Response<Bytes>, RequestError> {
+        let (dependency, uri) = (self.connector.dependency, request.uri().clone());
+        let result = self.exchange(request, limits).await;
+        let status = result.as_ref().ok().map(Response::status);
+        let unexpected = status.filter(|it| !dependency.expects(*it)).map(RequestError::Status);
+        metrics::record(dependency, uri.host(), result.as_ref().err().or(unexpected.as_ref()));
+        result
+    }
+
+    /// Like [`send`](Self::send), but requires a status of 2xx and a body that `parse` accepts.
+    /// `request` is the result of a request builder, so that a malformed URL is reported too.
+    ///
+    /// # Errors
+    /// Also returns [`RequestError::InvalidRequest`], [`RequestError::Status`] or
+    /// [`RequestError::InvalidResponse`].
+    pub async fn fetch<T>(
+        &self,
+        request: http::Result<Request<Full<Bytes>>>,
+        limits: RequestLimits,
+        parse: impl FnOnce(&[u8]) -> Option<T>,
+    ) -> Result<T, RequestError> {
+        let uri = request.as_ref().ok().map(|request| request.uri().clone());
+        let response = match request {
+            Ok(request) => self.exchange(request, limits).await,
+            Err(_) => Err(RequestError::InvalidRequest),
+        };
+        let result = response.and_then(|response| match response.status() {
+            status if !status.is_success() => Err(RequestError::Status(status)),
+            _ => parse(response.body()).ok_or(RequestError::InvalidResponse),
+        });
+        let host = uri.as_ref().and_then(Uri::host);
+        metrics::record(self.connector.dependency, host, result.as_ref().err());
+        result
+    }
+
+    async fn exchange(
+        &self,
+        mut request: Request<Full<Bytes>>,
+        limits: RequestLimits,
+    ) -> Result<Response<Bytes>, RequestError> {
         if !self.is_allowed(request.uri()) {
             return Err(RequestError::Forbidden);
         }
+        let route = self.connector.route(request.uri()).map_err(RequestError::Proxy)?;
+        let forwarder = if let Route::Forward(proxy) = &route { Some(proxy) } else { None };
+        if let Some(credentials) = forwarder.and_then(|proxy| proxy.basic_auth()) {
+            request.headers_mut().insert(PROXY_AUTHORIZATION, credentials.clone());
+        }
         let exchange = tokio::time::timeout(limits.timeout, async {
-            let _permit = self.permits.acquire().await.expect("the semaphore is never closed");
-            let uri = request.uri().clone();
+            let _permit = self.permits().acquire().await.expect("the semaphore is never closed");
             let response = self.client.request(request).await;
-            let response = response.map_err(|error| self.request_error(&uri, &error))?;
+            let response = response.map_err(|error| RequestError::from_client(&error))?;
             let (head, body) = response.into_parts();
+            if forwarder.is_some() && head.status == StatusCode::PROXY_AUTHENTICATION_REQUIRED {
+                return Err(RequestError::Proxy(ProxyError::Unauthorized));
+            }
             let body = Limited::new(body, limits.max_body_bytes).collect().await;
             let body = body.map_err(|error| RequestError::Transport(error.to_string()))?;
             Ok(Response::from_parts(head, body.to_bytes()))
@@ -188,44 +214,14 @@ impl EgressClient {
         exchange.await.unwrap_or(Err(RequestError::Timeout))
     }
 
-    fn request_error(&self, uri: &Uri, error: &(dyn std::error::Error + 'static)) -> RequestError {
-        let Some(error) = CertificateError::find(error).map(RequestError::Certificate) else {
-            return RequestError::Transport(root_cause(error));
-        };
-        trust::warn(uri.host().filter(|_| self.policy.is_trusted), &error);
-        error
+    /// Returns the concurrency limit. Hosts that users choose cannot delay other requests.
+    fn permits(&self) -> &'static Semaphore {
+        match self.connector.dependency {
+            Dependency::Push => &PUSH_PERMITS,
+            dependency if dependency.has_user_hosts() => &UNTRUSTED_PERMITS,
+            _ => &TRUSTED_PERMITS,
+        }
     }
-}
-
-/// Describes the innermost cause of an error, such as `Connection refused`. Omits the details after
-/// a colon, because they can contain the host name of a user's endpoint.
-fn root_cause(mut error: &dyn std::error::Error) -> String {
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    error.to_string().split(':').next().unwrap_or_default().to_owned()
-}
-
-/// Adds TLS for `https` URLs to a TCP connector. Servers are verified with `roots`.
-///
-/// This is the basis of every HTTP client in Heliograph. It enforces no policy, so code that runs on
-/// a node uses [`EgressClient`] instead.
-pub fn with_tls<R>(
-    mut http: HttpConnector<R>,
-    roots: RootCertStore,
-) -> HttpsConnector<HttpConnector<R>> {
-    let tls = rustls::ClientConfig::builder_with_provider(Arc::new(default_provider()))
-        .with_safe_default_protocol_versions()
-        .expect("the ring provider supports the default TLS versions")
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    http.enforce_http(false);
-    http.set_nodelay(true);
-    HttpsConnectorBuilder::new()
-        .with_tls_config(tls)
-        .https_or_http()
-        .enable_http1()
-        .wrap_connector(http)
 }
 
 /// Parses CA certificates in PEM format. Returns `None` if one of them is invalid.
@@ -247,13 +243,14 @@ mod tests {
     async fn failed_connection_reports_its_cause() {
         let request = Request::get("http://127.0.0.1:1/").body(Full::default()).unwrap();
         let limits = RequestLimits { timeout: Duration::from_secs(60), max_body_bytes: 0 };
-        let client = EgressClient::new(EgressPolicy::new(|_| true));
+        let client = EgressClient::new(Dependency::Billing, EgressPolicy::new(|_| true));
         let error = client.send(request, limits).await.unwrap_err();
         assert!(error.to_string().contains("Connection refused"), "{error}");
     }
 
     #[tokio::test]
     async fn hanging_untrusted_requests_are_capped_and_spare_trusted_permits() {
+        let _exclusive = request_tests::USER_PERMITS.write().await;
         let endpoint = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/", endpoint.local_addr().unwrap());
         let limits = RequestLimits { timeout: Duration::from_secs(60), max_body_bytes: 0 };
@@ -261,8 +258,8 @@ mod tests {
             let request = Request::get(&url).body(Full::default()).unwrap();
             async move { client.send(request, limits).await }
         };
-        let untrusted = EgressClient::new(EgressPolicy::new(|_| true));
-        let trusted = untrusted.clone().with_trusted_permits();
+        let client = |dependency| EgressClient::new(dependency, EgressPolicy::new(|_| true));
+        let (untrusted, trusted) = (client(Dependency::Webhooks), client(Dependency::Billing));
         let mut requests = JoinSet::new();
         (0..2 * MAX_UNTRUSTED_REQUESTS).for_each(|_| drop(requests.spawn(send(untrusted.clone()))));
         let mut hanging = Vec::new();
@@ -280,7 +277,7 @@ mod tests {
         assert!(matches!(result, Err(RequestError::Timeout)));
         requests.spawn(send(trusted));
         endpoint.accept().await.expect("the trusted request should connect");
-        requests.spawn(send(untrusted.clone().with_push_permits()));
+        requests.spawn(send(client(Dependency::Push)));
         endpoint.accept().await.expect("the push request should connect");
         drop(hanging);
         endpoint.accept().await.expect("a waiting request should connect once a permit is free");

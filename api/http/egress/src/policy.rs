@@ -15,6 +15,8 @@ use tower_service::Service;
 
 /// Predicate that returns `true` for non-public addresses that may be called.
 type AllowlistFn = dyn Fn(IpAddr) -> bool + Send + Sync;
+/// The pending result of a DNS lookup.
+type Lookup<T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send>>;
 
 /// Decides which addresses a node may call. Also acts as a DNS resolver that omits forbidden
 /// addresses.
@@ -23,7 +25,9 @@ pub struct EgressPolicy {
     allowlist: Arc<AllowlistFn>,
     /// Whether this policy is used only for URLs that the operator configured, and never for URLs
     /// from untrusted users.
-    pub(crate) is_trusted: bool,
+    is_trusted: bool,
+    /// Returns all addresses of a host name. Tests replace it, because they cannot use public DNS.
+    pub(crate) lookup: fn(String) -> Lookup<Vec<SocketAddr>>,
 }
 
 impl std::fmt::Debug for EgressPolicy {
@@ -35,13 +39,13 @@ impl std::fmt::Debug for EgressPolicy {
 impl EgressPolicy {
     /// Creates a policy that allows public addresses and any address that `allowlist` accepts.
     pub fn new(allowlist: impl Fn(IpAddr) -> bool + Send + Sync + 'static) -> Self {
-        Self { allowlist: Arc::new(allowlist), is_trusted: false }
+        Self { allowlist: Arc::new(allowlist), is_trusted: false, lookup: system_lookup }
     }
 
     /// Creates a policy that allows every address, even without TLS. Use it only for URLs that the
     /// operator configured.
     pub fn allow_all() -> Self {
-        Self { allowlist: Arc::new(|_| true), is_trusted: true }
+        Self { allowlist: Arc::new(|_| true), is_trusted: true, lookup: system_lookup }
     }
 
     fn allows_address(&self, address: IpAddr) -> bool {
@@ -54,12 +58,35 @@ impl EgressPolicy {
     /// allowlisted address or a trusted policy.
     pub(crate) fn allows_uri(&self, uri: &Uri) -> bool {
         let host = uri.host().unwrap_or_default();
-        match host.trim_matches(['[', ']']).parse::<IpAddr>() {
-            Ok(address) if uri.scheme_str() == Some("http") => (self.allowlist)(address),
-            Ok(address) => self.allows_address(address),
-            Err(_) => self.is_trusted || uri.scheme_str() == Some("https"),
+        match parse_address(host) {
+            Some(address) if uri.scheme_str() == Some("http") => (self.allowlist)(address),
+            Some(address) => self.allows_address(address),
+            None => self.is_trusted || uri.scheme_str() == Some("https"),
         }
     }
+
+    /// Returns the allowed addresses of `host`, with the port 0. Fails if there is none.
+    pub(crate) async fn resolve(&self, host: &str) -> io::Result<Vec<SocketAddr>> {
+        let mut addresses = match parse_address(host) {
+            Some(address) => vec![SocketAddr::new(address, 0)],
+            None => (self.lookup)(host.to_owned()).await?,
+        };
+        addresses.retain(|address| self.allows_address(address.ip()));
+        if addresses.is_empty() {
+            let text = "the host name resolves to no address that the egress policy allows";
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
+        }
+        Ok(addresses)
+    }
+}
+
+fn system_lookup(host: String) -> Lookup<Vec<SocketAddr>> {
+    Box::pin(async move { Ok(tokio::net::lookup_host((host, 0)).await?.collect()) })
+}
+
+/// Returns the IP address if the host of a URL is one.
+pub(crate) fn parse_address(host: &str) -> Option<IpAddr> {
+    host.trim_matches(['[', ']']).parse().ok()
 }
 
 /// Returns `true` if the address is globally routable. RFC 6890 lists the ranges that are not.
@@ -96,7 +123,7 @@ fn is_public(address: IpAddr) -> bool {
 impl Service<Name> for EgressPolicy {
     type Response = std::vec::IntoIter<SocketAddr>;
     type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
+    type Future = Lookup<Self::Response>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
@@ -104,16 +131,7 @@ impl Service<Name> for EgressPolicy {
 
     fn call(&mut self, name: Name) -> Self::Future {
         let policy = self.clone();
-        Box::pin(async move {
-            let resolved = tokio::net::lookup_host((name.as_str(), 0)).await?;
-            let permitted: Vec<_> =
-                resolved.filter(|resolved| policy.allows_address(resolved.ip())).collect();
-            if permitted.is_empty() {
-                let text = "the host name resolves to no address that the egress policy allows";
-                return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
-            }
-            Ok(permitted.into_iter())
-        })
+        Box::pin(async move { Ok(policy.resolve(name.as_str()).await?.into_iter()) })
     }
 }
 

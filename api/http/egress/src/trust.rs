@@ -7,14 +7,9 @@ use std::{
     error::Error,
     fmt, io,
     sync::{LazyLock, Mutex, PoisonError},
-    time::Duration,
 };
 
 use rustls::{CertificateError as Cause, RootCertStore, pki_types::TrustAnchor};
-use tokio::time::Instant;
-
-/// Minimum interval between two warnings about certificates. Users can cause them with their URLs.
-const WARNING_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 /// The built-in public CAs and the system's trust store, which a container may not have.
 static BASE_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
@@ -89,19 +84,6 @@ impl fmt::Display for CertificateError {
 }
 
 impl Error for CertificateError {}
-
-/// Logs a certificate error, because most callers only retry a failed request. `host` is set only
-/// for URLs that the operator configured. Warnings about users' URLs cannot suppress those.
-pub(crate) fn warn(host: Option<&str>, error: &dyn fmt::Display) {
-    static LAST_WARNINGS: Mutex<[Option<Instant>; 2]> = Mutex::new([None; 2]);
-    let now = Instant::now();
-    let mut last_warnings = LAST_WARNINGS.lock().unwrap_or_else(PoisonError::into_inner);
-    let last_warning = &mut last_warnings[usize::from(host.is_some())];
-    if last_warning.is_none_or(|last| now >= last + WARNING_INTERVAL) {
-        *last_warning = Some(now);
-        tracing::warn!(host, %error, "outgoing request failed because of a TLS certificate");
-    }
-}
 
 #[cfg(test)]
 mod tests {

@@ -14,13 +14,13 @@
 //! device.
 //!
 //! ```
-//! use heliograph_push::{EgressClient, EgressPolicy, PushClient, PushSubscription};
+//! use heliograph_push::{EgressPolicy, PushClient, PushSubscription};
 //!
 //! // The `p256dh` and `auth` keys of the browser's subscription.
 //! let key = "BCVxsr7N_eNgVRqvHtD0zTZsEc6-VV-JvLexhqUzORcx\
 //!            aOzi6-AYWXvTBHm4bjyPjs7Vd8pZGH6SRpkNtoIAiw4";
 //! let secret = "BTBZMqHH6r4Tts7J_aSIgg";
-//! let client = PushClient::new(EgressClient::new(EgressPolicy::new(|_| false)));
+//! let client = PushClient::new(EgressPolicy::new(|_| false));
 //!
 //! let public = PushSubscription::new("https://push.example.org/JzLQ3raZ", key, secret)?;
 //! assert!(client.is_allowed(&public));
@@ -44,14 +44,14 @@ use std::{
 
 use bytes::Bytes;
 use heliograph_cluster_api::BoxFuture;
-use heliograph_egress::{RequestError, RequestLimits};
+use heliograph_egress::{Dependency, EgressClient, RequestError, RequestLimits};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::Full;
 use ring::rand::SystemRandom;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-pub use heliograph_egress::{EgressClient, EgressPolicy};
+pub use heliograph_egress::EgressPolicy;
 pub use sender::{PushSender, Recipient};
 pub use vapid::{VAPID_KEY, VapidKey, VapidKeyCache};
 
@@ -166,15 +166,10 @@ enum PushError {
     #[error("the push subscription is no longer valid")]
     Gone,
     /// The push service is overloaded or unreachable. The request may be retried.
-    #[error("the push service is temporarily unavailable ({cause})")]
-    Unavailable { cause: String, retry_after: Option<Duration> },
+    #[error("the push service is temporarily unavailable")]
+    Unavailable { retry_after: Option<Duration> },
     #[error("the push service has a private address that is not allowed")]
     Forbidden,
-    #[error(
-        "the push service rejected this server's identity ({0}). Check the node's clock, and set \
-         `push.contact` to a real email address."
-    )]
-    Unauthorized(StatusCode),
     /// A retry will not help. This includes 413, because the payload cannot be any smaller.
     #[error("the push service rejected the notification ({0})")]
     Rejected(StatusCode),
@@ -186,7 +181,7 @@ type Exchange = BoxFuture<'static, Result<Response<Bytes>, RequestError>>;
 #[derive(Clone)]
 pub struct PushClient {
     egress: EgressClient,
-    /// Sends a request through `egress`. Tests replace it with a scripted push service.
+    /// Sends a request to the push service. Tests replace it with a scripted push service.
     transport: Arc<dyn Fn(Request<Full<Bytes>>) -> Exchange + Send + Sync>,
 }
 
@@ -197,14 +192,14 @@ impl fmt::Debug for PushClient {
 }
 
 impl PushClient {
-    /// Creates a client that sends its requests through `egress`.
-    pub fn new(egress: EgressClient) -> Self {
-        let shared = egress.clone();
+    /// Creates a client that calls only the addresses that `policy` allows.
+    pub fn new(policy: EgressPolicy) -> Self {
+        let major = EgressClient::new(Dependency::Push, policy.clone());
+        let egress = EgressClient::new(Dependency::UserPush, policy);
+        let other = egress.clone();
         let transport = Arc::new(move |request: Request<Full<Bytes>>| -> Exchange {
-            let egress = match limits::is_major_service(request.uri()) {
-                true => shared.clone().with_push_permits(),
-                false => shared.clone(),
-            };
+            let egress =
+                if limits::is_major_service(request.uri()) { major.clone() } else { other.clone() };
             Box::pin(async move { egress.send(request, REQUEST_LIMITS).await })
         });
         Self { egress, transport }
@@ -257,9 +252,7 @@ impl PushClient {
         match (self.transport)(request).await {
             Ok(response) => check_response(&response, now),
             Err(RequestError::Forbidden) => Err(PushError::Forbidden),
-            Err(error) => {
-                Err(PushError::Unavailable { cause: error.to_string(), retry_after: None })
-            }
+            Err(_) => Err(PushError::Unavailable { retry_after: None }),
         }
     }
 }
@@ -269,11 +262,9 @@ fn check_response(response: &Response<Bytes>, now: u64) -> Result<(), PushError>
     match status.as_u16() {
         200..=299 => Ok(()),
         404 | 410 => Err(PushError::Gone),
-        401 | 403 => Err(PushError::Unauthorized(status)),
-        408 | 429 | 500..=599 => Err(PushError::Unavailable {
-            cause: status.to_string(),
-            retry_after: retry_after(response, now),
-        }),
+        408 | 429 | 500..=599 => {
+            Err(PushError::Unavailable { retry_after: retry_after(response, now) })
+        }
         _ => Err(PushError::Rejected(status)),
     }
 }

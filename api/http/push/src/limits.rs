@@ -1,20 +1,16 @@
 //! Concurrency limits that keep a hanging push service from delaying the others.
 //!
 //! Each host has its own limits, for messages and for calls. An attacker can supply any number of
-//! hosts, so all hosts also share a limit, except for the [`MAJOR_SERVICES`].
+//! hosts, so all hosts also share a limit, except for the [`MAJOR_PUSH_SERVICES`].
 
 use std::{collections::HashMap, sync::Arc};
 
+use heliograph_egress::MAJOR_PUSH_SERVICES;
 use http::{Uri, uri::Scheme};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use crate::Topic;
-
-/// The push services of Chrome and Android, Safari, Firefox and the ntfy app. A user cannot make
-/// these hosts hang.
-const MAJOR_SERVICES: [&str; 4] =
-    ["fcm.googleapis.com", "web.push.apple.com", "updates.push.services.mozilla.com", "ntfy.sh"];
 
 /// Maximum numbers of concurrent requests.
 struct Limit {
@@ -38,12 +34,12 @@ impl Limit {
     }
 }
 
-/// Returns `true` if the endpoint belongs to one of the [`MAJOR_SERVICES`].
+/// Returns `true` if the endpoint belongs to one of the [`MAJOR_PUSH_SERVICES`].
 pub(crate) fn is_major_service(endpoint: &Uri) -> bool {
     // A connection to any other port of these hosts can hang.
     endpoint.scheme() == Some(&Scheme::HTTPS)
         && endpoint.port_u16().is_none_or(|port| port == 443)
-        && endpoint.host().is_some_and(|host| MAJOR_SERVICES.contains(&host))
+        && endpoint.host().is_some_and(|host| MAJOR_PUSH_SERVICES.contains(&host))
 }
 
 /// A host, whether it is a major service, and a topic.

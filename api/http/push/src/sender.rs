@@ -220,13 +220,12 @@ impl PushSender {
                 // The next attempt notifies the newer subscription, if there is one.
                 Ok(Attempt::RetryAt(now))
             }
-            Err(PushError::Unavailable { cause, retry_after }) => {
-                tracing::debug!(cause, "push service is unavailable");
+            Err(PushError::Unavailable { retry_after }) => {
                 let until = retry_after.map(|delay| self.pause(endpoint, delay));
                 Ok(Attempt::RetryAt(until.unwrap_or(now)))
             }
             Err(error) => {
-                tracing::info!(%error, "failed to send push notification");
+                tracing::debug!(%error, "dropping push notification");
                 Ok(Attempt::Finished)
             }
         }

@@ -23,7 +23,10 @@ mod source;
 mod verify;
 
 use self::args::BackupCommand;
-pub(crate) use self::args::{BackupArgs, RestoreArgs};
+pub(crate) use self::{
+    args::{BackupArgs, RestoreArgs},
+    s3::check_s3_location,
+};
 use crate::exit::ExitError;
 
 /// Runs `heliograph backup` or one of its subcommands.

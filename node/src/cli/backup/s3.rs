@@ -11,11 +11,11 @@ use std::{
 use anyhow::{Context as _, anyhow};
 use async_trait::async_trait;
 use futures_util::TryStreamExt as _;
-use heliograph_egress::{EgressClient, EgressPolicy, RequestError, RequestLimits};
+use heliograph_egress::{Dependency, EgressClient, EgressPolicy, RequestError, RequestLimits};
 use http_body_util::{BodyExt as _, Full};
 use indicatif::{HumanBytes, ProgressBar};
 use object_store::{
-    ClientOptions, ObjectStore, ObjectStoreExt as _,
+    ClientOptions, ObjectStore, ObjectStoreExt as _, RetryConfig,
     aws::AmazonS3Builder,
     client::{
         HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
@@ -61,11 +61,24 @@ fn map_store_error<T>(url: &str, result: object_store::Result<T>) -> Result<T, E
     result.or_exit(ExitReason::Remote)
 }
 
+/// Checks that `url` can be listed, without retries. Returns `None` for a local path.
+pub(crate) async fn check_s3_location(url: &Path) -> Option<Result<(), ExitError>> {
+    let retries = RetryConfig { max_retries: 0, ..RetryConfig::default() };
+    Some(match S3Location::with_retries(url, retries).transpose()? {
+        Ok(location) => location.list_children().await.map(drop),
+        Err(error) => Err(error),
+    })
+}
+
 impl S3Location {
     /// Parses a URL such as `s3://bucket/folder`. Returns `None` for a local path.
     ///
     /// The credentials, region and endpoint are read from the standard AWS environment variables.
     pub(super) fn parse(url: &Path) -> Result<Option<Self>, ExitError> {
+        Self::with_retries(url, RetryConfig::default())
+    }
+
+    fn with_retries(url: &Path, retries: RetryConfig) -> Result<Option<Self>, ExitError> {
         let Some(url) = url.to_str().filter(|_| Self::is_s3_url(url)) else {
             return Ok(None);
         };
@@ -73,7 +86,11 @@ impl S3Location {
         let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
         let store = AmazonS3Builder::from_env()
             .with_bucket_name(bucket)
-            .with_http_connector(EgressConnector(EgressClient::new(EgressPolicy::allow_all())));
+            .with_retry(retries)
+            .with_http_connector(EgressConnector(EgressClient::new(
+                Dependency::S3,
+                EgressPolicy::allow_all(),
+            )));
         let store = store.build().with_context(|| format!("cannot use {url}"));
         let store = Arc::new(store.or_exit(ExitReason::Configuration)?);
         let prefix =

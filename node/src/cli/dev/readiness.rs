@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
-use heliograph_egress::{EgressClient, EgressPolicy, RequestLimits};
+use heliograph_egress::{Dependency, EgressClient, EgressPolicy, RequestLimits};
 use http::{Request, StatusCode};
 use http_body_util::Full;
 use tokio::time::Instant;
@@ -76,7 +76,10 @@ async fn fetch_mosaic_key(address: SocketAddr) -> Option<String> {
 /// Sends a GET request for `path`, and returns the status and body.
 async fn http_get(address: SocketAddr, path: &str) -> Option<(StatusCode, Bytes)> {
     let request = Request::get(format!("http://{address}{path}")).body(Full::default()).ok()?;
-    let response = EgressClient::new(EgressPolicy::allow_all()).send(request, LIMITS).await.ok()?;
+    let response = EgressClient::new(Dependency::LocalNode, EgressPolicy::allow_all())
+        .send(request, LIMITS)
+        .await
+        .ok()?;
     Some((response.status(), response.into_body()))
 }
 

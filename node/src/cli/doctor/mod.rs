@@ -2,7 +2,9 @@
 //!
 //! - [`system`]: checks the clock, the disk and operating system limits.
 //! - [`network`]: checks this node's ports and the connections to its peers.
+//! - [`dependencies`]: calls the other servers that the node uses.
 
+mod dependencies;
 mod network;
 mod system;
 
@@ -35,6 +37,10 @@ pub(crate) struct DoctorArgs {
     /// Data directory of the server to check, if you passed `--data-dir` to `serve --domain`
     #[arg(long, value_name = "DIR", conflicts_with = "config")]
     data_dir: Option<PathBuf>,
+    /// Location of the backups to check, such as `s3://bucket/folder`. The credentials come from
+    /// the `AWS_*` environment variables
+    #[arg(long, value_name = "URL")]
+    backups: Option<PathBuf>,
     /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     output: OutputFormat,
@@ -120,7 +126,8 @@ pub(crate) fn run(args: &DoctorArgs) -> Result<(), ExitError> {
             check_membership(&config).into_iter().for_each(&mut report);
             check_certificates(&config).into_iter().for_each(&mut report);
             system::run_checks(&config).into_iter().for_each(&mut report);
-            network::run_checks(&config, report);
+            network::run_checks(&config, &mut report);
+            dependencies::run_checks(&config, args.backups.as_deref()).into_iter().for_each(report);
         }
         Err(failure) => {
             report(Finding::error(

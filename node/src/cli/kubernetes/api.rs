@@ -4,7 +4,7 @@ use std::{env, fs, path::Path, time::Duration};
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
-use heliograph_egress::{EgressClient, EgressPolicy, RequestLimits, parse_roots};
+use heliograph_egress::{Dependency, EgressClient, EgressPolicy, RequestLimits, parse_roots};
 use http::{Method, Request, StatusCode, header};
 use http_body_util::Full;
 use serde_json::Value;
@@ -50,7 +50,11 @@ impl ApiServer {
         let roots = parse_roots(read_credential("ca.crt")?.as_bytes())
             .context("the service account's ca.crt is not a valid certificate")?;
         Ok(Self {
-            client: EgressClient::with_roots(EgressPolicy::allow_all(), roots),
+            client: EgressClient::with_roots(
+                Dependency::Kubernetes,
+                EgressPolicy::allow_all(),
+                roots,
+            ),
             url: format!("https://{host}:{}", variable("KUBERNETES_SERVICE_PORT")?),
             namespace: namespace.to_owned(),
         })

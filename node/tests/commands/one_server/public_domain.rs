@@ -1,7 +1,7 @@
 //! Follows an operator who sets up a public server with the default ports and directories. Pebble,
 //! the test server from Let's Encrypt, is the certificate authority.
 
-use std::fs;
+use std::{fs, process::Command};
 
 use serde_json::json;
 
@@ -52,9 +52,12 @@ fn add_dns_record(machine: &Machine, name: &str) {
 
 fn serve(machine: &Machine, domain: &str) -> Daemon {
     let mut command = machine.limited_command(&format!("heliograph serve --domain {domain}"));
+    Daemon::spawn(use_pebble(machine, &mut command), &machine.path("server.log"))
+}
+
+fn use_pebble<'a>(machine: &Machine, command: &'a mut Command) -> &'a mut Command {
     command.env("HELIOGRAPH_ACME__DIRECTORY", "https://127.0.0.1:14000/dir");
-    command.env("HELIOGRAPH_ACME__CA_FILE", machine.path("pebble/client-ca.crt"));
-    Daemon::spawn(&mut command, &machine.path("server.log"))
+    command.env("HELIOGRAPH_ACME__CA_FILE", machine.path("pebble/client-ca.crt"))
 }
 
 /// Runs a client command as `device`, trusting only the certificates that Pebble issues.
@@ -84,6 +87,11 @@ fn assert_operator_commands_need_no_flags(machine: &Machine) {
     let run = |line: &str| succeed(&mut machine.command(&format!("heliograph {line}")));
     eventually_succeed(&mut machine.command("heliograph cluster status"));
     assert!(run("doctor").contains("relay.example.org points to 127.0.0.1"));
+    // The machine reaches its certificate authority, but no push service.
+    let doctor = succeed(use_pebble(machine, &mut machine.command("heliograph doctor")));
+    for finding in ["ok       acme ", "warning  push ", "warning  user-push "] {
+        assert!(doctor.contains(finding), "{doctor}");
+    }
     let public_key = run("backup keygen --private-key-file backup.key");
     let backup = run(&format!("backup --into backups --public-key {}", public_key.trim()));
     assert!(backup.contains("2 devices, 1 message"), "{backup}");

@@ -26,12 +26,13 @@ that you list in `metrics.allowed-cidrs` can also read `/metrics` on the client 
 contains a device id or a client's address.
 ";
 /// The heading of each section of the page, and the name prefixes of the metrics in that section.
-const SECTIONS: [(&str, &[&str]); 8] = [
+const SECTIONS: [(&str, &[&str]); 9] = [
     ("Node", &["heliograph_node_", "heliograph_admin_", "heliograph_tasks_", "heliograph_cache_"]),
     ("Clients", &["heliograph_server_", "heliograph_websocket_", "heliograph_mosa_"]),
     ("Cluster", &["heliograph_cluster_"]),
     ("Storage", &["heliograph_storage_"]),
     ("Connections between nodes", &["heliograph_transport_"]),
+    ("Requests to other servers", &["heliograph_egress_"]),
     ("Meshtastic", &["heliograph_mesh_"]),
     ("Mosaic", &["heliograph_mosaic_"]),
     ("Process", &["process_"]),

@@ -3,4 +3,5 @@
 mod logging;
 #[cfg(all(feature = "mesh", feature = "mosaic"))]
 mod metrics;
+mod outbound;
 pub(crate) mod traces;

@@ -8,7 +8,7 @@ use base64::{
 };
 use bytes::Bytes;
 use heliograph_cluster_api::Env;
-use heliograph_egress::{EgressClient, EgressPolicy, RequestError, RequestLimits};
+use heliograph_egress::{Dependency, EgressClient, EgressPolicy, RequestError, RequestLimits};
 use heliograph_oidc::{Algorithm, KeySet, TokenError, Verifier};
 use http::{Request, Response, StatusCode, header, request};
 use parking_lot::Mutex;
@@ -128,7 +128,7 @@ pub(super) struct Provider {
 impl Provider {
     pub(super) fn new(config: OidcConfig, env: Env) -> Self {
         // The operator configured the issuer, which often has a private address.
-        let http = EgressClient::new(EgressPolicy::allow_all());
+        let http = EgressClient::new(Dependency::Oidc, EgressPolicy::allow_all());
         Self { config, env, http, discovered: Mutex::default() }
     }
 

@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
-use heliograph_egress::{EgressClient, RequestLimits};
+use heliograph_egress::{Dependency, EgressClient, EgressPolicy, RequestLimits};
 use heliograph_oidc::{Algorithm, KeySet, Verifier, unverified_issuer};
 use http::Request;
 use http_body_util::Full;
@@ -78,11 +78,12 @@ fn derive_account_name(iss: &str, sub: &str) -> String {
 }
 
 impl ExternalIssuers {
-    pub(crate) fn new(issuers: &[ExternalIssuer], egress: EgressClient) -> Self {
+    pub(crate) fn new(issuers: &[ExternalIssuer], policy: EgressPolicy) -> Self {
         let to_entry = |issuer: &ExternalIssuer| IssuerEntry {
             config: issuer.clone(),
             jwks: Mutex::default(),
         };
+        let egress = EgressClient::new(Dependency::TokenIssuer, policy);
         Self { entries: issuers.iter().map(to_entry).collect(), egress }
     }
 
@@ -136,13 +137,8 @@ impl ExternalIssuers {
     }
 
     async fn fetch_keys(&self, url: &str) -> Option<KeySet> {
-        let request = Request::get(url).body(Full::<Bytes>::default()).ok()?;
-        let response = self.egress.send(request, JWKS_REQUEST_LIMITS).await;
-        let response = response
-            .inspect_err(|error| tracing::warn!(%error, "failed to fetch token issuer's JWKS"))
-            .ok()?;
-        serde_json::from_slice(response.body())
-            .inspect_err(|_| tracing::warn!("token issuer returned an invalid JWKS"))
-            .ok()
+        let request = Request::get(url).body(Full::<Bytes>::default());
+        let parse = |body: &[u8]| serde_json::from_slice(body).ok();
+        self.egress.fetch(request, JWKS_REQUEST_LIMITS, parse).await.ok()
     }
 }

@@ -4,9 +4,9 @@
 
 use std::{fmt, time::Duration};
 
-use heliograph_egress::{EgressClient, EgressPolicy, RequestLimits};
+use heliograph_egress::{Dependency, EgressClient, EgressPolicy, RequestError, RequestLimits};
 use heliograph_server::Problem;
-use http::{HeaderValue, Method, Request, StatusCode, header};
+use http::{Method, Request, header};
 use http_body_util::Full;
 use ring::hmac;
 use serde::{Deserialize, de::DeserializeOwned};
@@ -36,6 +36,16 @@ pub struct BillingConfig {
     pub api_key: Zeroizing<String>,
     /// Secrets that verify webhook signatures. There are two during a rotation.
     pub webhook_secrets: Vec<Zeroizing<String>>,
+}
+
+impl BillingConfig {
+    /// Checks that the server lists the store's invoices for the API key.
+    ///
+    /// # Errors
+    /// Returns the reason that the request failed. The request is read-only and safe to retry.
+    pub async fn check(self) -> Result<(), RequestError> {
+        BtcPayClient::new(self).list_page(0, 1).await.map(drop).map_err(|error| error.0)
+    }
 }
 
 impl fmt::Debug for BillingConfig {
@@ -121,32 +131,17 @@ impl Invoice {
     }
 }
 
-/// Error from a request to the BTCPay server.
+/// Error from a request to the BTCPay server, which the HTTP client has already logged. The server
+/// may still have processed the request.
+///
+/// No request names a single invoice, so even status 404 means that the URL or the store is wrong.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum BtcPayError {
-    /// The BTCPay server did not respond, or its response is invalid. The server may still have
-    /// processed the request.
-    #[error("the billing server is unavailable")]
-    Unavailable,
-    /// The invoice does not exist.
-    #[error("invoice not found on the billing server")]
-    NotFound,
-    /// The server rejected the request because the API key, store id or URL is wrong.
-    #[error("the billing server rejected the request ({0})")]
-    Rejected(StatusCode),
-}
+#[error(transparent)]
+pub(super) struct BtcPayError(RequestError);
 
 impl From<BtcPayError> for Problem {
-    fn from(error: BtcPayError) -> Self {
-        match error {
-            BtcPayError::NotFound => codes::NOT_FOUND.into(),
-            BtcPayError::Unavailable => codes::BILLING_UNAVAILABLE.into(),
-            BtcPayError::Rejected(status) => {
-                // Log an error, because the operator must fix the configuration.
-                tracing::error!(%status, "billing server rejected request, check its URL, store id and API key");
-                codes::BILLING_UNAVAILABLE.into()
-            }
-        }
+    fn from(_: BtcPayError) -> Self {
+        codes::BILLING_UNAVAILABLE.into()
     }
 }
 
@@ -163,7 +158,11 @@ impl BtcPayClient {
             hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes())
         };
         let webhook_keys = config.webhook_secrets.iter().map(key).collect();
-        Self { config, egress: EgressClient::new(EgressPolicy::allow_all()), webhook_keys }
+        Self {
+            config,
+            egress: EgressClient::new(Dependency::Billing, EgressPolicy::allow_all()),
+            webhook_keys,
+        }
     }
 
     /// Returns `true` if `signature` is valid for the raw webhook body.
@@ -219,26 +218,16 @@ impl BtcPayClient {
     ) -> Result<T, BtcPayError> {
         let BillingConfig { url, store_id, api_key, .. } = &self.config;
         let url = format!("{}/api/v1/stores/{store_id}/invoices{path}", url.trim_end_matches('/'));
-        let mut authorization = HeaderValue::from_str(&format!("token {}", api_key.trim()))
-            .map_err(|_| BtcPayError::Rejected(StatusCode::UNAUTHORIZED))?;
-        authorization.set_sensitive(true);
-        let request = Request::builder()
+        let mut request = Request::builder()
             .method(method)
             .uri(url)
-            .header(header::AUTHORIZATION, authorization)
-            .header(header::CONTENT_TYPE, "application/json")
-            .body(Full::from(body.map(Value::to_string).unwrap_or_default()))
-            .map_err(|_| BtcPayError::Rejected(StatusCode::BAD_REQUEST))?;
-        // After a timeout or network error, the server may still have processed the request.
-        let response = self
-            .egress
-            .send(request, REQUEST_LIMITS)
-            .await
-            .map_err(|_| BtcPayError::Unavailable)?;
-        match response.status() {
-            StatusCode::NOT_FOUND => Err(BtcPayError::NotFound),
-            status if status.is_client_error() => Err(BtcPayError::Rejected(status)),
-            _ => serde_json::from_slice(response.body()).map_err(|_| BtcPayError::Unavailable),
+            .header(header::AUTHORIZATION, format!("token {}", api_key.trim()))
+            .header(header::CONTENT_TYPE, "application/json");
+        if let Some(key) = request.headers_mut().and_then(|it| it.get_mut(header::AUTHORIZATION)) {
+            key.set_sensitive(true);
         }
+        let request = request.body(Full::from(body.map(Value::to_string).unwrap_or_default()));
+        let parse = |body: &[u8]| serde_json::from_slice(body).ok();
+        self.egress.fetch(request, REQUEST_LIMITS, parse).await.map_err(BtcPayError)
     }
 }

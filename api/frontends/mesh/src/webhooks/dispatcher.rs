@@ -16,7 +16,6 @@ use heliograph_mesh_wire::api::WebhookEvent;
 use heliograph_tasks::Supervisor;
 use http::{Request, StatusCode, header};
 use http_body_util::Full;
-use metrics::counter;
 use ring::hmac;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -29,7 +28,6 @@ use crate::{
     cluster::{ClusterClient, ClusterError},
     lease,
     messages::message_status,
-    metrics::WEBHOOK_DELIVERIES,
     model::{account::account_entity, message::MessageRow},
     plans::PlanCatalog,
     push::PushNotifier,
@@ -187,25 +185,19 @@ impl WebhookDispatcher {
             // This is unexpected, because the URL was validated when the webhook was added.
             Err(_) => return DeliveryOutcome::Gone,
         };
-        let (outcome, label) = match result {
-            Ok(response) if response.status().is_success() => {
-                (DeliveryOutcome::Accepted, "accepted")
-            }
-            Ok(response) if response.status() == StatusCode::GONE => {
-                (DeliveryOutcome::Gone, "rejected")
-            }
+        match result {
+            Ok(response) if response.status().is_success() => DeliveryOutcome::Accepted,
+            Ok(response) if response.status() == StatusCode::GONE => DeliveryOutcome::Gone,
             Ok(response) => {
                 let retry_after = response.headers().get(header::RETRY_AFTER);
                 let retry_after = retry_after.and_then(|value| value.to_str().ok()?.parse().ok());
                 // Cap `Retry-After` at one day. A larger value indicates a broken endpoint.
                 let retry_after =
                     retry_after.map(|seconds: u64| Duration::from_secs(seconds.min(24 * 3600)));
-                (DeliveryOutcome::RetryLater(retry_after), "rejected")
+                DeliveryOutcome::RetryLater(retry_after)
             }
-            Err(_) => (DeliveryOutcome::RetryLater(None), "unreachable"),
-        };
-        counter!(WEBHOOK_DELIVERIES, "outcome" => label).increment(1);
-        outcome
+            Err(_) => DeliveryOutcome::RetryLater(None),
+        }
     }
 }
 

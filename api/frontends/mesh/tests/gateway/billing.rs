@@ -40,6 +40,8 @@ struct FakeStore {
     /// Number of responses to drop after the invoice has been created.
     responses_to_drop: usize,
     is_down: bool,
+    /// The status with which the server responds to every request, as it does for a wrong URL.
+    forced_status: Option<u16>,
     /// The id of an order for which the fake server returns invalid JSON.
     garbled_order: Option<String>,
 }
@@ -101,6 +103,9 @@ fn handle_request(
     let mut store = store.lock().unwrap();
     if store.is_down {
         return Err("away".into());
+    }
+    if let Some(status) = store.forced_status {
+        return Ok(Response::builder().status(status).body(Full::from("[]")).unwrap());
     }
     let response = match request.uri().query() {
         Some(query) if query.starts_with("skip=") => {
@@ -421,6 +426,20 @@ async fn queue_metrics_update_while_billing_server_is_down() {
         recorder.handle().render().contains("heliograph_mesh_queued_messages 1")
     })
     .await;
+}
+
+#[tokio::test]
+async fn unexpected_status_from_billing_server_is_counted_and_explained_to_buyer() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _recorder_guard = metrics::set_default_local_recorder(&recorder);
+    let (server, _node, user) = setup().await;
+    for forced in [404, 301, 401] {
+        server.store.lock().unwrap().forced_status = Some(forced);
+        let (status, problem) = buy(&user, 1).await;
+        assert_eq!((status, &problem["code"]), (503, &json!("billing_unavailable")), "{forced}");
+    }
+    let metrics = recorder.handle().render();
+    assert!(metrics.contains(r#"{dependency="billing",outcome="rejected"}"#), "{metrics}");
 }
 
 #[tokio::test]

@@ -14,8 +14,8 @@ use heliograph_mosa_wire::devices::{
     self, BrowserSubscription, DevicePushStatus, PushChanged, PushEndpoint, PushKeys,
 };
 use heliograph_push::{
-    EgressClient, EgressPolicy, InvalidSubscription, Notification, PushClient, PushSender,
-    PushSubscription, Recipient, VapidKey, VapidKeyCache,
+    EgressPolicy, InvalidSubscription, Notification, PushClient, PushSender, PushSubscription,
+    Recipient, VapidKey, VapidKeyCache,
 };
 use heliograph_server::{Json, Problem};
 use heliograph_tasks::Supervisor;
@@ -292,5 +292,5 @@ fn push_client(config: &PushConfig) -> PushClient {
     let networks = config.networks.clone();
     let egress_policy =
         EgressPolicy::new(move |address| networks.iter().any(|network| network.contains(address)));
-    PushClient::new(EgressClient::new(egress_policy))
+    PushClient::new(egress_policy)
 }

@@ -8,7 +8,7 @@ use http::{HeaderMap, Response};
 use tokio::time::sleep;
 
 use super::*;
-use crate::{EgressClient, EgressPolicy, MESSAGE_TTL, limits::is_major_service};
+use crate::{EgressPolicy, MESSAGE_TTL, limits::is_major_service};
 
 /// The wall clock's start, which is Fri, 15 Jan 2027 08:00:00 GMT.
 const START_MS: u64 = 1_800_000_000_000;
@@ -38,7 +38,7 @@ impl Fixture {
         let (start, script) = (Instant::now(), script.to_vec());
         let requests = Arc::<Mutex<Vec<Seen>>>::default();
         let log = Arc::clone(&requests);
-        let mut client = PushClient::new(EgressClient::new(EgressPolicy::new(|_| false)));
+        let mut client = PushClient::new(EgressPolicy::new(|_| false));
         client.transport = Arc::new(move |request| {
             let mut log = log.lock();
             let (status, retry_after) = script[log.len().min(script.len() - 1)];

@@ -1,0 +1,104 @@
+//! The services that Heliograph calls, and the rules that differ between them.
+
+use http::StatusCode;
+
+/// The hosts of [`Dependency::Push`]: the push services of Chrome and Android, Safari, Firefox and
+/// the ntfy app. A user cannot make these hosts hang.
+pub const MAJOR_PUSH_SERVICES: [&str; 4] =
+    ["fcm.googleapis.com", "web.push.apple.com", "updates.push.services.mozilla.com", "ntfy.sh"];
+
+/// The kind of service that an [`EgressClient`](crate::EgressClient) calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Dependency {
+    /// The ACME certificate authority.
+    Acme,
+    /// The operator's admission webhook for Mosaic.
+    Admission,
+    /// The operator's BTCPay server.
+    Billing,
+    /// The Kubernetes API server. Only commands call it, and never through a proxy.
+    Kubernetes,
+    /// A node that `heliograph dev` started on this machine.
+    LocalNode,
+    /// The identity provider of the console.
+    Oidc,
+    /// The major push services. Users choose the path of a URL, but the hosts are a fixed list.
+    Push,
+    /// The object store for backups, and the services that issue its credentials. Only commands
+    /// call them.
+    S3,
+    /// An identity provider whose tokens the Meshtastic API accepts.
+    TokenIssuer,
+    /// The OpenTelemetry collector.
+    Traces,
+    /// A push service at a host that a user chose.
+    UserPush,
+    /// A user's webhook.
+    Webhooks,
+}
+
+impl Dependency {
+    /// Returns the name that metrics, logs and `heliograph doctor` show.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Acme => "acme",
+            Self::Admission => "admission",
+            Self::Billing => "billing",
+            Self::Kubernetes => "kubernetes",
+            Self::LocalNode => "local-node",
+            Self::Oidc => "oidc",
+            Self::Push => "push",
+            Self::S3 => "s3",
+            Self::TokenIssuer => "token-issuer",
+            Self::Traces => "traces",
+            Self::UserPush => "user-push",
+            Self::Webhooks => "webhooks",
+        }
+    }
+
+    /// Returns what the operator should check when requests fail.
+    pub fn advice(self) -> &'static str {
+        match self {
+            Self::Acme => "check `acme.directory`",
+            Self::Admission => "check `mosaic.admission.url` and the service behind it",
+            Self::Billing => "check `mesh.billing.url`, the store id and the API key",
+            Self::Kubernetes => "check the pod's service account and network policies",
+            Self::LocalNode => "check the node's log",
+            Self::Oidc => "check `admin.oidc`",
+            Self::Push => {
+                "check the node's Internet access; after status 401 or 403, check its clock, and \
+                 set `push.contact` to a real email address"
+            }
+            Self::S3 => "check the bucket's name and the AWS_* environment variables",
+            Self::TokenIssuer => {
+                "check `jwks-url` in `mesh.issuers`, and `mesh.allowed-private-networks`"
+            }
+            Self::Traces => "check `traces.collector-url`",
+            Self::UserPush | Self::Webhooks => {
+                "if the requests of all users fail, check the node's DNS and Internet access"
+            }
+        }
+    }
+
+    /// Returns `true` if users choose the hosts. Such a host is never logged, and never passed to a
+    /// proxy by name.
+    pub(crate) fn has_user_hosts(self) -> bool {
+        matches!(self, Self::UserPush | Self::Webhooks)
+    }
+
+    /// Returns `true` if a working service responds with `status` in normal operation.
+    pub(crate) fn expects(self, status: StatusCode) -> bool {
+        match (self, status.as_u16()) {
+            (_, 200..=299) => true,
+            // The subscription or the webhook has ended.
+            (Self::Push | Self::UserPush, 404 | 410) | (Self::Webhooks, 410) => true,
+            // A nonce or an authorization code has expired. The caller logs other causes.
+            (Self::Acme | Self::Oidc, 400) => true,
+            // The object does not exist, or has changed.
+            (Self::S3, 404) | (Self::Kubernetes, 404 | 409) => true,
+            // The node is not ready yet.
+            (Self::LocalNode, 503) => true,
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! Calls each configured service with the node's own HTTP client, proxy and trusted CAs.
+//!
+//! No check changes anything. A failure is a warning, because the node runs without the service.
+
+use std::{fs, path::Path, time::Duration};
+
+use futures_util::{
+    FutureExt as _,
+    future::{LocalBoxFuture, join_all},
+};
+use heliograph_egress::{
+    Dependency, EgressClient, EgressPolicy, MAJOR_PUSH_SERVICES, RequestError, RequestLimits,
+};
+use http::{Method, Request, StatusCode, Uri, header};
+use http_body_util::Full;
+use serde_json::Value;
+
+use super::Finding;
+use crate::{
+    cli::{backup, console::sanitize, runtime::block_on},
+    config::Config,
+    frontends,
+};
+
+/// Limits for one check. The largest response is an identity provider's metadata.
+const LIMITS: RequestLimits =
+    RequestLimits { timeout: Duration::from_secs(10), max_body_bytes: 512 * 1024 };
+
+type Check<'a> = LocalBoxFuture<'a, Finding>;
+
+/// Runs all checks concurrently. `backups` is the location of the backups, if it is known.
+pub(super) fn run_checks(config: &Config, backups: Option<&Path>) -> Vec<Finding> {
+    let proxies = heliograph_egress::proxies().describe().into_iter();
+    let mut findings = Vec::from_iter(proxies.map(|proxy| match proxy {
+        Ok(proxy) => Finding::ok("proxy", format!("outgoing requests use {proxy}")),
+        Err(error) => Finding::warning(
+            "proxy",
+            error.to_string(),
+            "correct the variable, or set `outbound.proxy`",
+        ),
+    }));
+    let mut checks = operator_checks(config);
+    #[cfg(feature = "mesh")]
+    checks.extend(mesh_checks(config));
+    checks.extend(internet_checks(config));
+    let run = async {
+        let mut findings = join_all(checks).await;
+        findings.extend(check_object_store(backups).await);
+        Ok(findings)
+    };
+    findings.extend(block_on(run).unwrap_or_else(|failure| {
+        vec![Finding::error("dependencies", failure.to_string(), "try again")]
+    }));
+    findings
+}
+
+/// Returns the checks of the services that the operator runs or has chosen.
+fn operator_checks(config: &Config) -> Vec<Check<'_>> {
+    let client = |dependency| EgressClient::new(dependency, EgressPolicy::allow_all());
+    let mut checks = Vec::new();
+    if !config.acme.names.is_empty() {
+        // The configuration check has already reported an unusable file.
+        let pem = config.acme.ca_file.as_ref().and_then(|path| fs::read(path).ok());
+        let roots = pem.and_then(|pem| heliograph_egress::parse_roots(&pem));
+        let roots = roots.unwrap_or_else(heliograph_egress::trusted_roots);
+        let client = EgressClient::with_roots(Dependency::Acme, EgressPolicy::allow_all(), roots);
+        checks.push(check_json(client, config.acme.directory.clone(), "newOrder"));
+    }
+    if let Some(issuer) = &config.admin.oidc.issuer {
+        let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
+        checks.push(check_json(client(Dependency::Oidc), url, "token_endpoint"));
+    }
+    if let Some(collector) = &config.traces.collector_url {
+        checks.push(check_collector(client(Dependency::Traces), collector).boxed_local());
+    }
+    #[cfg(feature = "mosaic")]
+    if let Some(url) = &config.mosaic.admission.url {
+        checks.push(check_reachable(client(Dependency::Admission), url.clone()));
+    }
+    checks
+}
+
+#[cfg(feature = "mesh")]
+fn mesh_checks(config: &Config) -> Vec<Check<'_>> {
+    let (mesh, mut checks) = (&config.mesh, Vec::new());
+    if mesh.listen.is_none() {
+        return checks;
+    }
+    // The configuration check has already reported unreadable secrets.
+    if let Ok(Some(billing)) = frontends::mesh::load_billing(&mesh.billing) {
+        let check = async move {
+            let (url, result) = (billing.url.clone(), billing.check().await);
+            to_finding(Dependency::Billing, &url, result.map(|()| "accepts the API key"))
+        };
+        checks.push(check.boxed_local());
+    }
+    let networks = mesh.allowed_private_networks.clone();
+    let policy = EgressPolicy::new(move |address| networks.iter().any(|it| it.contains(address)));
+    let client = EgressClient::new(Dependency::TokenIssuer, policy);
+    let urls = mesh.issuers.iter().filter_map(|issuer| issuer.jwks_url.clone());
+    checks.extend(urls.map(|url| check_json(client.clone(), url, "keys")));
+    checks
+}
+
+/// Returns the checks of the services that users choose. A node that has no contact for push
+/// services is probably not public, and is not checked.
+fn internet_checks(config: &Config) -> Vec<Check<'_>> {
+    if frontends::push_contact(config).is_none() {
+        return Vec::new();
+    }
+    // A major service stands in for the hosts of users. Through a proxy, those hosts take another
+    // path, which needs public DNS and tunnels to IP addresses.
+    let mut targets = Vec::from_iter(MAJOR_PUSH_SERVICES.map(|host| (Dependency::Push, host)));
+    targets.push((Dependency::UserPush, MAJOR_PUSH_SERVICES[0]));
+    #[cfg(feature = "mesh")]
+    targets.extend(config.mesh.listen.map(|_| (Dependency::Webhooks, MAJOR_PUSH_SERVICES[0])));
+    let checks = targets.into_iter().map(|(dependency, host)| {
+        let client = EgressClient::new(dependency, EgressPolicy::new(|_| false));
+        check_reachable(client, format!("https://{host}/"))
+    });
+    checks.collect()
+}
+
+/// Checks that `url` serves a JSON object with `field`.
+fn check_json(client: EgressClient, url: String, field: &'static str) -> Check<'static> {
+    Box::pin(async move {
+        let parse = |body: &[u8]| serde_json::from_slice::<Value>(body).ok()?.get(field).map(drop);
+        let result = client.fetch(Request::get(&url).body(Full::default()), LIMITS, parse).await;
+        to_finding(client.dependency(), &url, result.map(|()| "responds as expected"))
+    })
+}
+
+/// Exports an empty list of spans.
+async fn check_collector(client: EgressClient, collector: &str) -> Finding {
+    let url = format!("{}/v1/traces", collector.trim_end_matches('/'));
+    let request = Request::post(&url)
+        .header(header::CONTENT_TYPE, "application/x-protobuf")
+        .header(header::CONTENT_LENGTH, 0);
+    let result = client.fetch(request.body(Full::default()), LIMITS, |_| Some(())).await;
+    to_finding(Dependency::Traces, &url, result.map(|()| "accepts traces"))
+}
+
+/// Checks a service that has no harmless request. Most statuses show that the service is reachable.
+fn check_reachable(client: EgressClient, url: String) -> Check<'static> {
+    Box::pin(async move {
+        let request = Request::builder().method(Method::HEAD).uri(&url).body(Full::default());
+        let is_admission = client.dependency() == Dependency::Admission;
+        // These statuses come from a gateway or a proxy that cannot reach the service. A redirect
+        // would fail the webhook's real requests too.
+        let is_failure = |status: StatusCode| {
+            matches!(status.as_u16(), 502..=504) || (is_admission && status.is_redirection())
+        };
+        let result = match client.fetch(request, LIMITS, |_| Some(())).await {
+            Err(RequestError::Status(status)) if !is_failure(status) => Ok(()),
+            result => result,
+        };
+        to_finding(client.dependency(), &url, result.map(|()| "is reachable"))
+    })
+}
+
+async fn check_object_store(location: Option<&Path>) -> Option<Finding> {
+    let (location, name) = (location?, Dependency::S3.name());
+    Some(match backup::check_s3_location(location).await? {
+        Ok(()) => Finding::ok(name, format!("{} can be listed", location.display())),
+        Err(error) => Finding::warning(name, sanitize(&error.to_string()), Dependency::S3.advice()),
+    })
+}
+
+/// Shows only the host of `url`, because the other parts can contain a secret.
+fn to_finding(dependency: Dependency, url: &str, result: Result<&str, RequestError>) -> Finding {
+    let uri = url.parse::<Uri>().unwrap_or_default();
+    let (name, host) = (dependency.name(), uri.host().unwrap_or("the configured URL"));
+    match result {
+        Ok(message) => Finding::ok(name, format!("{host} {message}")),
+        Err(error) => Finding::warning(name, format!("{host}: {error}"), error.advice(dependency)),
+    }
+}

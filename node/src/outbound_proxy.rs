@@ -1,0 +1,39 @@
+//! Selects the proxy that a node's outgoing requests use.
+
+use std::{env, fs};
+
+use anyhow::{Context as _, ensure};
+use heliograph_egress::{Proxies, ProxySettings};
+use zeroize::Zeroizing;
+
+use crate::config::Config;
+
+/// Makes all HTTP clients that are created from now on use the proxy in `[outbound]`, or else the
+/// one in the environment.
+pub(crate) fn apply(config: &Config) -> anyhow::Result<()> {
+    let outbound = &config.outbound;
+    ensure!(
+        outbound.proxy.is_some() || outbound.proxy_credentials_file.is_none(),
+        "`outbound.proxy-credentials-file` requires `outbound.proxy`"
+    );
+    let credentials = outbound.proxy_credentials_file.as_ref().map(fs::read_to_string).transpose();
+    let credentials = credentials.context("cannot read `outbound.proxy-credentials-file`")?;
+    let credentials = credentials.map(Zeroizing::new);
+    let settings = ProxySettings {
+        url: outbound.proxy.as_deref(),
+        credentials: credentials.as_ref().map(|text| text.as_str()),
+        no_proxy: outbound.no_proxy.as_deref(),
+    };
+    heliograph_egress::set_proxies(Proxies::new(settings, |name| env::var(name).ok())?);
+    Ok(())
+}
+
+/// Logs the proxies in use, because the operator may not know that a node has inherited one.
+pub(crate) fn log() {
+    for proxy in heliograph_egress::proxies().describe() {
+        match proxy {
+            Ok(proxy) => tracing::info!(proxy, "outgoing requests use a proxy"),
+            Err(error) => tracing::warn!(%error, "outgoing requests that need the proxy will fail"),
+        }
+    }
+}
