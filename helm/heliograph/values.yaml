@@ -128,13 +128,19 @@ proxyProtocol:
   # Whether the trusted networks may also connect without the header.
   optional: false
 
-# Private certificate authorities (CAs) for outgoing requests, including backups and restores. See
-# docs/guides/certificates.md.
+# Private certificate authorities (CAs) and a proxy for outgoing requests, including backups and
+# restores. See docs/guides/certificates.md and docs/guides/outgoing-requests.md.
 outbound:
   # ConfigMap with the CA certificates in PEM format. Restart the pods after you change its content.
   caConfigMapName: ""
   # Key of the certificates in that ConfigMap.
   caKey: ca.crt
+  # URL of an HTTP proxy without a password, for example http://proxy.example.org:3128.
+  proxy: ""
+  # Secret whose key `url` holds the proxy's URL with a password. It takes precedence over `proxy`.
+  proxySecretName: ""
+  # Domains, IP addresses and networks that are called without the proxy, separated by commas.
+  noProxy: .svc,.cluster.local
 
 # Obtains and renews the nodes' HTTPS certificate from an ACME certificate authority (CA), such as
 # Let's Encrypt.

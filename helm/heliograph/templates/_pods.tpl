@@ -85,6 +85,22 @@ app.kubernetes.io/instance: {{ (index . 0).Release.Name }}
 {{- end -}}
 {{- end -}}
 
+{{- /* The `env` entries that send a container's outgoing requests through the proxy. */ -}}
+{{- define "heliograph.outboundProxyEnv" -}}
+{{- $outbound := .Values.outbound | default dict -}}
+{{- if or $outbound.proxy $outbound.proxySecretName -}}
+{{- range list "HTTPS_PROXY" "HTTP_PROXY" -}}
+- name: {{ . }}
+  {{- if $outbound.proxySecretName }}
+  valueFrom: { secretKeyRef: { name: {{ $outbound.proxySecretName | quote }}, key: url } }
+  {{- else }}
+  value: {{ $outbound.proxy | quote }}
+  {{- end }}
+{{ end -}}
+- { name: NO_PROXY, value: {{ $outbound.noProxy | default "" | quote }} }
+{{- end -}}
+{{- end -}}
+
 {{- /* The `env` entry that makes a container trust the private CAs in the volume below. */ -}}
 {{- define "heliograph.outboundCaEnv" -}}
 {{- if (.Values.outbound).caConfigMapName -}}

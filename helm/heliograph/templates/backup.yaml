@@ -52,6 +52,7 @@ spec:
                 - { name: HELIOGRAPH_ADMIN_TOKEN_FILE, value: /admin/token }
                 - { name: HELIOGRAPH_ADMIN_CA_FILE, value: /tls/ca.crt }
                 {{- with include "heliograph.outboundCaEnv" $ }}{{ nindent 16 . }}{{ end }}
+                {{- with include "heliograph.outboundProxyEnv" $ }}{{ nindent 16 . }}{{ end }}
                 {{- with include "heliograph.objectStoreEnv" $ | trim }}{{ nindent 16 . }}{{ end }}
               {{- with .secretName }}
               envFrom:

@@ -289,6 +289,7 @@ env:
   - { name: HELIOGRAPH_ADMIN_TOKEN_FILE, value: /etc/heliograph/admin/token }
   {{- end }}
   {{- with include "heliograph.outboundCaEnv" . }}{{ nindent 2 . }}{{ end }}
+  {{- with include "heliograph.outboundProxyEnv" . }}{{ nindent 2 . }}{{ end }}
   {{- with include "heliograph.wrappingKeyEnv" . }}{{ nindent 2 . }}{{ end }}
   {{- if .usesObjectStore }}
   {{- with include "heliograph.objectStoreEnv" . | trim }}{{ nindent 2 . }}{{ end }}

@@ -230,6 +230,26 @@ fn nodes_backup_and_restore_trust_the_private_ca() {
     }
 }
 
+#[test]
+#[ignore = "requires helm"]
+fn nodes_backup_and_restore_use_the_proxy() {
+    let url = "http://proxy.example.org:3128";
+    let secret = json!({ "secretKeyRef": { "name": "proxy", "key": "url" } });
+    for (outbound, field, expected) in [
+        (json!({ "proxy": url }), "value", json!(url)),
+        (json!({ "proxySecretName": "proxy" }), "valueFrom", secret),
+    ] {
+        let objects = render(&json!({ "outbound": outbound }), &[]);
+        for name in ["heliograph", "backup", "restore"] {
+            let mut all = pods(&objects).into_iter().flat_map(containers);
+            let env = &all.find(|it| it["name"] == name).unwrap()["env"];
+            assert_eq!(named(env, "HTTPS_PROXY")[field], expected, "{name}");
+            assert_eq!(named(env, "HTTP_PROXY")[field], expected, "{name}");
+            assert_eq!(named(env, "NO_PROXY")["value"], ".svc,.cluster.local", "{name}");
+        }
+    }
+}
+
 /// Renders the chart with automatic membership and `changes`.
 fn render_automatic(changes: &Value) -> Vec<Value> {
     let mut values = json!({
