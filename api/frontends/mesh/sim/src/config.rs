@@ -40,6 +40,9 @@ pub struct RadioSimConfig {
     pub is_server_private: bool,
     /// Whether the proxy application uses a serial cable, which stays connected during a restart.
     pub is_serial: bool,
+    /// Whether the radios start with firmware 2.7, whose node numbers are not derived from their
+    /// keys. See [`RadioSim::upgrade_firmware`](crate::RadioSim::upgrade_firmware).
+    pub has_old_firmware: bool,
 }
 
 impl Default for RadioSimConfig {
@@ -58,6 +61,7 @@ impl Default for RadioSimConfig {
             ignores_mqtt: false,
             is_server_private: true,
             is_serial: false,
+            has_old_firmware: false,
         }
     }
 }

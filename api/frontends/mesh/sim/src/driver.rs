@@ -92,6 +92,14 @@ impl RadioSimHandle {
         self.call(move |sim, now| sim.apply(radio, action, now)).await;
     }
 
+    /// Upgrades a radio and returns its new node number, or `None` after the simulator has stopped.
+    /// See [`RadioSim::upgrade_firmware`].
+    pub async fn upgrade_firmware(&mut self, radio: usize) -> Option<NodeNum> {
+        let number = self.call(move |sim, now| sim.upgrade_firmware(radio, now)).await?;
+        self.node_numbers[radio] = number;
+        Some(number)
+    }
+
     /// Returns the current public key of a radio, or `None` after the simulator has stopped.
     pub async fn public_key(&self, radio: usize) -> Option<[u8; 32]> {
         self.call(move |sim, _| sim.public_key(radio)).await

@@ -27,6 +27,8 @@ const NODE_INFO_THROTTLE: Duration = Duration::from_secs(10 * 60);
 const URGENT_NODE_INFO_THROTTLE: Duration = Duration::from_secs(60);
 /// A radio ignores a node info request if the same node sent another request within this time.
 const REPEATED_REQUEST_WINDOW: Duration = Duration::from_secs(12 * 60 * 60);
+/// Maximum size of a payload that leaves room for a signature.
+const MAX_SIGNED_BYTES: usize = 166;
 /// Packet priority of acknowledgments.
 const PRIORITY_ACK: i32 = 120;
 
@@ -106,6 +108,8 @@ pub(crate) struct SimNode {
     pub(crate) number: NodeNum,
     pub(crate) location: Location,
     pub(crate) is_ok_to_mqtt: bool,
+    /// Whether the radio signs its broadcasts, which it does after a firmware upgrade.
+    is_signing: bool,
     next_broadcast_at: Duration,
     last_node_info_at: Option<Duration>,
     key: SecretKey,
@@ -138,6 +142,7 @@ impl SimNode {
             number,
             location: Location::InRange,
             is_ok_to_mqtt: true,
+            is_signing: false,
             next_broadcast_at: Duration::ZERO,
             last_node_info_at: None,
             key,
@@ -178,6 +183,21 @@ impl SimNode {
         self.next_broadcast_at = now + NODE_INFO_INTERVAL;
         self.last_node_info_at = None;
         self.peers.iter_mut().for_each(|peer| peer.last_request_at = None);
+    }
+
+    /// Gives the radio a number that is not derived from its key, as firmware 2.7 does.
+    pub(crate) fn use_old_firmware(&mut self) {
+        self.set_number(NodeNum::from_public_key(&derive_secret(&self.public_key(), "hardware")));
+    }
+
+    pub(crate) fn upgrade_firmware(&mut self) {
+        self.set_number(NodeNum::from_public_key(&self.public_key()));
+        self.is_signing = true;
+    }
+
+    fn set_number(&mut self, number: NodeNum) {
+        self.number = number;
+        self.user.id = User::new(number, "", "", &[]).id;
     }
 
     pub(crate) fn change_key(&mut self) {
@@ -327,9 +347,11 @@ impl SimNode {
     pub(crate) fn channel_packet(&mut self, to: NodeNum, data: &Data, want_ack: bool) -> Packet {
         let id = self.rng.next_u32();
         let outgoing = PacketBuilder { want_ack, ..PacketBuilder::new(self.number, to, id) };
-        let envelope =
-            outgoing.channel_envelope(&self.channel, &self.with_mqtt_flag(data), self.number);
-        envelope.packet.unwrap_or_default()
+        let mut data = self.with_mqtt_flag(data);
+        if self.is_signing && to == NodeNum::BROADCAST && data.payload.len() <= MAX_SIGNED_BYTES {
+            data = data.signed(&self.key, self.number, id);
+        }
+        outgoing.channel_envelope(&self.channel, &data, self.number).packet.unwrap_or_default()
     }
 
     fn track_unacked(&mut self, packet: Packet, is_text: bool, now: Duration) {

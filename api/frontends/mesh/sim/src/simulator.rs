@@ -126,24 +126,26 @@ impl RadioSim {
     ///
     /// # Errors
     /// Returns an error if `config` is invalid.
-    pub fn new(config: RadioSimConfig, seed: &Seed) -> Result<Self, RadioSimConfigError> {
+    pub fn new(mut config: RadioSimConfig, seed: &Seed) -> Result<Self, RadioSimConfigError> {
         config.validate()?;
         let node = |index: usize| {
             let name = match index {
                 0 => config.name.clone(),
                 _ => format!("{} {}", config.name, index + 1),
             };
-            SimNode::new(&seed.identity, seed.run, &name, config.channel.clone())
+            let mut node = SimNode::new(&seed.identity, seed.run, &name, config.channel.clone());
+            if config.has_old_firmware {
+                node.use_old_firmware();
+            }
+            node
         };
         let nodes: Vec<SimNode> = (0..config.nodes).map(node).collect();
-        let link: Box<dyn Link> = match config.proxy_enabled {
-            true => Box::new(ClientApi::new(
-                nodes[0].number,
-                config.root_topic.clone(),
-                config.is_serial,
-            )),
-            false => Box::new(mqtt_client(&config, nodes[0].number)),
-        };
+        // Use the node id as the username, which is what `heliograph mesh gateway add` instructs
+        // users to do.
+        if config.username.is_empty() && !config.password.is_empty() {
+            config.username = nodes[0].number.to_string();
+        }
+        let link = new_link(&config, nodes[0].number);
         Ok(Self { config, nodes, medium: Medium::default(), link, events: Vec::new() })
     }
 
@@ -248,6 +250,22 @@ impl RadioSim {
                 self.transmit(radio, packet, now);
             }
         }
+    }
+
+    /// Upgrades a radio to firmware 2.8 and restarts it. Returns its new node number.
+    ///
+    /// The radio keeps its key and its MQTT settings, derives its number from the key, and signs
+    /// its broadcasts. The caller must close the socket on [`RadioSimEvent::Disconnected`].
+    ///
+    /// # Panics
+    /// Panics if there is no radio with that index.
+    pub fn upgrade_firmware(&mut self, radio: usize, now: Duration) -> NodeNum {
+        self.nodes[radio].upgrade_firmware();
+        self.restart(radio, now);
+        if radio == 0 {
+            self.link = new_link(&self.config, self.nodes[0].number);
+        }
+        self.nodes[radio].number
     }
 
     /// Takes a radio out of this mesh, for [`RadioSim::add_radio`] of another mesh. The radio's
@@ -430,14 +448,17 @@ impl RadioSim {
     }
 }
 
+fn new_link(config: &RadioSimConfig, number: NodeNum) -> Box<dyn Link> {
+    match config.proxy_enabled {
+        true => Box::new(ClientApi::new(number, config.root_topic.clone(), config.is_serial)),
+        false => Box::new(mqtt_client(config, number)),
+    }
+}
+
 /// Creates the MQTT client for a radio that connects to the server directly.
 fn mqtt_client(config: &RadioSimConfig, number: NodeNum) -> MqttClient {
     let filter = |channel: &str| format!("{}/2/e/{channel}/+", config.root_topic);
     let filters = [config.channel.name(), "PKI"].map(filter).to_vec();
     let id = number.to_string();
-    // Use the node id as the username, which is what `heliograph mesh gateway add` instructs users
-    // to do.
-    let is_password_only = config.username.is_empty() && !config.password.is_empty();
-    let username = if is_password_only { &id } else { &config.username };
-    MqttClient::new(&id, username, &config.password, config.keep_alive_secs, filters)
+    MqttClient::new(&id, &config.username, &config.password, config.keep_alive_secs, filters)
 }

@@ -7,6 +7,7 @@
 //! - `packet_builder`: construction of outgoing packets.
 //! - `channel`: encryption with a shared channel key.
 //! - `pki`: end-to-end encryption between two nodes.
+//! - `signature`: the signatures of broadcasts.
 //! - `contact`: the contact links of the Meshtastic apps.
 //! - `hops`: changes the hop limit of an encoded envelope.
 //! - `limits`: the longest settings that radios and their apps keep.
@@ -46,6 +47,7 @@ mod node_num;
 mod packet_builder;
 mod pki;
 pub mod plaintext;
+mod signature;
 pub mod stream;
 mod telemetry;
 

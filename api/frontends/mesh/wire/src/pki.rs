@@ -52,6 +52,10 @@ impl SecretKey {
         PublicKey::from(&self.0).to_bytes()
     }
 
+    pub(crate) fn as_bytes(&self) -> &[u8; 32] {
+        self.0.as_bytes()
+    }
+
     /// Derives the symmetric key shared with the node that has public key `peer`.
     ///
     /// # Errors
