@@ -18,6 +18,7 @@ use crate::{
         account::account_entity,
         blocklist::{BLOCKED_NODES, MAX_BLOCKED_NODES},
     },
+    radio_numbers::{self, RadioNumbers},
     request::{BodyProblems, NodePath, parse_node_id},
 };
 
@@ -32,7 +33,8 @@ pub(crate) async fn list_blocks(
 ) -> Result<Json<BlockedRadios>, Problem> {
     let read = |txn: &mut Transaction<'_>| BLOCKED_NODES.list(txn);
     let blocked = cluster.read(&account_entity(&token.account), read).await?;
-    let nodes = blocked.into_iter().map(NodeNum).collect();
+    let radios = RadioNumbers::find_all(&cluster, &token.account, &blocked).await?;
+    let nodes = radio_numbers::shown_ids(&radios);
     Ok(Json(BlockedRadios { nodes }))
 }
 
@@ -72,8 +74,9 @@ pub(crate) async fn unblock_node(
     Extension(token): Extension<VerifiedToken>,
     NodePath(node): NodePath,
 ) -> Result<Json<NodeIdResponse>, Problem> {
+    let radio = RadioNumbers::find(&cluster, &token.account, node).await?;
     let remove = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-        BLOCKED_NODES.remove(txn, node);
+        radio.all().for_each(|number| BLOCKED_NODES.remove(txn, number));
         Ok(())
     };
     cluster.transact(&account_entity(&token.account), remove).await?;

@@ -45,6 +45,7 @@
 //!   `gateways`: the domains. Each has HTTP handlers, usually in `routes.rs`. Its
 //!   state transitions are in files named after their subject, such as `nodes/radio_delivery.rs`.
 //! - `weather`: the measurements of radios with weather sensors.
+//! - `radio_numbers`: finds the old and the new number of a radio whose firmware was upgraded.
 //! - `auth`: access tokens and account lookup.
 //! - `mqtt`: the MQTT endpoint.
 //! - `packets`: decoding and construction of Meshtastic packets.
@@ -78,6 +79,7 @@ mod packets;
 mod plans;
 mod posts;
 mod push;
+mod radio_numbers;
 mod request;
 mod router;
 mod service_node;

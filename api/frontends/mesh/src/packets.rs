@@ -112,7 +112,9 @@ impl Uplink {
         };
         let decrypted = channels.decrypt(&envelope.channel_id, &packet);
         // Connecting a gateway to the Internet counts as its owner's consent to being listed.
+        // The radio of an upgraded gateway has another number than the gateway.
         let has_consent = packet.from == gateway
+            || envelope.gateway_id.parse() == Ok(packet.sender())
             || decrypted.as_ref().is_some_and(|(_, data)| data.allows_mqtt());
         let audience =
             audience(&packet, decrypted.as_ref().map(|(served, _)| *served), has_consent);

@@ -4,12 +4,9 @@ use std::sync::Arc;
 
 use axum::{Extension, extract::State};
 use heliograph_cluster_api::entities::{EntityId, Transaction, TxnError};
-use heliograph_mesh_wire::{
-    NodeNum,
-    api::{
-        CreatedOrder, Order, OrderInfo, OrderList, OrderRequest, OrderStatus, OrderSummary,
-        PlanInfo, PlanSubscription, Success, SuspendedPlan,
-    },
+use heliograph_mesh_wire::api::{
+    CreatedOrder, Order, OrderInfo, OrderList, OrderRequest, OrderStatus, OrderSummary, PlanInfo,
+    PlanSubscription, Success, SuspendedPlan,
 };
 use heliograph_server::{IdempotencyHeader, Json, Path, Problem, Query, RequestBody};
 use http::{HeaderMap, StatusCode};
@@ -28,6 +25,7 @@ use crate::{
     model::account::{AccountRow, account_entity},
     network_count,
     plans::{self, PlanCatalog, quota::MAX_GRANT_MONTHS},
+    radio_numbers::{self, RadioNumbers},
     request::{ADMIN_PAGE_SIZE, BodyProblems, PageParams, invalid_field},
     webhooks,
 };
@@ -180,6 +178,9 @@ pub(crate) async fn get_subscription(
     let shared_nodes =
         plans::shared_allowlist::shared_nodes(&service.cluster, &service.plans, &token.account)
             .await?;
+    let nodes = RadioNumbers::find_all(&service.cluster, &token.account, &nodes).await?;
+    let shared = RadioNumbers::find_all(&service.cluster, &token.account, &shared_nodes).await?;
+    let [nodes, shared_nodes] = [nodes, shared].map(|radios| radio_numbers::shown_ids(&radios));
     let usage = plans::quota::current_usage(&account, now_ms);
     let (grant, plan) = (account.active_grant(now_ms), service.plans.for_account(&account, now_ms));
     let remaining = |monthly_limit: Option<u32>, used: u32| {
@@ -198,8 +199,8 @@ pub(crate) async fn get_subscription(
         month_ends: usage.period_end_ms() / 1000,
         suspended_plans: suspended_plans.collect(),
         disabled_webhooks,
-        nodes: nodes.into_iter().map(NodeNum).collect(),
-        shared_nodes: shared_nodes.into_iter().map(NodeNum).collect(),
+        nodes,
+        shared_nodes,
     }))
 }
 

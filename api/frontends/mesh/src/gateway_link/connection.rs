@@ -18,6 +18,7 @@ use tokio::{
 use super::{
     channels::GatewayChannels,
     downlink::{DownlinkKind, DownlinkScheduler, SchedulerAction},
+    key_proof,
     node_info_exchange::{NodeInfoRequest, NodeInfoResponse},
     uplink::UplinkHandler,
 };
@@ -301,6 +302,7 @@ impl ConnectedGateway {
             UplinkPayload::RoutingStatus(request_id, _) => Some(request_id),
             _ => None,
         };
+        let is_node_info = matches!(uplink.payload, UplinkPayload::NodeInfo(_));
         if let Some(ack_id) = self.uplink.on_uplink(uplink).await? {
             let text_hops = self.text_hop_limit(from, to, acknowledged_id).await?;
             let channel = &self.channels.for_radio(from).channel;
@@ -308,6 +310,9 @@ impl ConnectedGateway {
             let ack = packets::with_hop_limit(ack, text_hops.unwrap_or(response_hops));
             self.scheduler.lock().enqueue_ack(ack);
             self.wakeup.notify_one();
+        }
+        if is_node_info {
+            key_proof::record(&self.cluster, self.channels.catalog(), envelope).await?;
         }
         let has_airtime =
             || self.scheduler.lock().has_airtime(&self.channels, self.cluster.now_ms());

@@ -14,12 +14,13 @@ use crate::{
     model::{
         gateway::{NeighborRow, gateway_entity},
         message::RxMetadata,
-        node::{GatewaySighting, NodeMessage, NodeRow, NodeUser, node_entity},
+        node::{GatewaySighting, NodeMessage, NodeUser, node_entity},
         radio_keys::{RadioKeysRow, RadioTraits},
     },
     nodes::{
         directory, disclosure,
         radio_delivery::{MAX_GATEWAYS_PER_RADIO, RADIO_TTL},
+        radio_keys, renumbering,
     },
     packets::to_node_user,
 };
@@ -96,7 +97,8 @@ fn add_to_radio(
     (user, traits): (&NodeUser, RadioTraits),
     sighting: GatewaySighting,
 ) -> Result<Option<RadioTraits>, TxnError> {
-    let mut node: NodeRow = txn.get("")?.unwrap_or_default();
+    let mut node = radio_keys::load_node(txn)?.unwrap_or_default();
+    let had_key = node.user.as_ref().is_some_and(|stored| stored.key.is_some());
     // A gateway keeps the old key of a radio that was reset, so a different key is not news.
     let has_other_key = |stored: &NodeUser| stored.key.is_some() && stored.key != user.key;
     if node.account.is_some() || node.user.as_ref().is_some_and(has_other_key) {
@@ -130,6 +132,9 @@ fn add_to_radio(
     }
     txn.put("", &node);
     directory::update(txn)?;
+    if !had_key {
+        renumbering::reserve_for_pinned_key(txn)?;
+    }
     Ok(Some(keys.traits))
 }
 
@@ -143,11 +148,15 @@ fn add_to_gateway(txn: &mut Transaction<'_>, number: u32) -> Result<(), TxnError
 
 #[cfg(test)]
 mod tests {
+    use heliograph_cluster_api::entities::OutboxMessage;
     use heliograph_mesh_wire::User;
     use heliograph_testkit::TestEntity;
 
     use super::*;
-    use crate::nodes::{key_changes::replace_pinned_key, radio_delivery::claim_number};
+    use crate::{
+        model::node::NodeRow,
+        nodes::{key_changes::replace_pinned_key, radio_delivery::claim_number},
+    };
 
     const NOW: u32 = 1_800_000_000;
     const DAY: u32 = 24 * 60 * 60;
@@ -175,7 +184,11 @@ mod tests {
             let (traits, changes) = radio
                 .transact(|txn| add_to_radio(txn, (&user, RadioTraits::default()), sighting))
                 .unwrap();
-            assert!(changes.outbox.is_empty());
+            // The entry may reserve the radio's future number, but nothing may reach a gateway.
+            let reserved = node_entity(NodeNum::from_public_key(&[1; 32]).0);
+            for message in &changes.outbox {
+                assert!(matches!(message, OutboxMessage::Entity(to, _) if *to == reserved));
+            }
             traits.is_some()
         };
         assert!(add(9, NOW - DAY, 1) && add(9, NOW - 2 * DAY, 1) && add(10, NOW - 3 * DAY, 1));

@@ -4,6 +4,7 @@ use std::{net::IpAddr, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use heliograph_cluster_api::{entities::Transaction, storage};
+use heliograph_mesh_wire::NodeNum;
 use heliograph_server::{ClientAddr, Subnet};
 use metrics::counter;
 use tokio::time::Instant;
@@ -14,6 +15,7 @@ use super::{
 };
 use crate::{
     cluster::ClusterClient,
+    gateways::former_id,
     metrics::FAILED_LOGINS,
     model::gateway::{PasswordHash, gateway_entity, hash_password},
     mqtt::{Authenticator, GatewayLink, Login, LoginError},
@@ -54,13 +56,20 @@ impl GatewayAuthenticator {
         }
     }
 
-    /// Checks a gateway's password. An unknown gateway gets the same error as a wrong password.
+    /// Returns the id of the gateway whose radio has the node number `number`.
+    async fn find_gateway(&self, number: u32) -> Result<u32, LoginError> {
+        let former = former_id::find(&self.opener.cluster, number).await;
+        Ok(former.map_err(|_| LoginError::Unavailable)?.map_or(number, |former| former.number))
+    }
+
+    /// Checks the password of the radio `number`, and returns the id of its gateway. An unknown
+    /// gateway gets the same error as a wrong password.
     async fn check_password(
         &self,
         number: u32,
         presented_hash: PasswordHash,
         client_addr: ClientAddr,
-    ) -> Result<(), LoginError> {
+    ) -> Result<u32, LoginError> {
         // When too many logins have failed, report that the server is unavailable. A "wrong
         // password" error would make phones stop retrying.
         let check_limit = || {
@@ -71,8 +80,9 @@ impl GatewayAuthenticator {
             Err(LoginError::Unavailable)
         };
         check_limit()?;
+        let gateway = self.find_gateway(number).await?;
         let read = |txn: &mut Transaction<'_>| txn.get::<PasswordHash>("");
-        let stored_hash = self.opener.cluster.read(&gateway_entity(number), read).await;
+        let stored_hash = self.opener.cluster.read(&gateway_entity(gateway), read).await;
         let stored_hash = stored_hash.map_err(|_| LoginError::Unavailable)?;
         // Check the limit on failed logins a second time, now that the password hash has been read.
         // The first check is not enough, because many concurrent password guesses can pass it
@@ -83,12 +93,12 @@ impl GatewayAuthenticator {
         if stored_hash != Some(presented_hash) {
             counter!(FAILED_LOGINS, "reason" => "bad-credentials").increment(1);
             if stored_hash.is_some() {
-                self.opener.reporter.on_failed_login(number);
+                self.opener.reporter.on_failed_login(gateway);
             }
             return Err(self.login_limiter.record_failure(client_addr, number, Instant::now()));
         }
         self.login_limiter.record_success(client_addr, number);
-        Ok(())
+        Ok(gateway)
     }
 
     fn is_trusted(&self, address: Option<IpAddr>) -> bool {
@@ -103,11 +113,15 @@ impl Authenticator for GatewayAuthenticator {
         login: Login,
     ) -> BoxFuture<'_, Result<Arc<dyn GatewayLink>, LoginError>> {
         Box::pin(async move {
-            let number = login.node_number().ok_or(LoginError::BadCredentials)?.0;
+            let radio = login.node_number().ok_or(LoginError::BadCredentials)?.0;
             let is_trusted = self.is_trusted(login.peer.address);
             let presented_hash = (!is_trusted).then(|| hash_password(&login.password));
-            if let Some(presented_hash) = presented_hash {
-                self.check_password(number, presented_hash, login.peer.client_addr).await?;
+            let number = match presented_hash {
+                Some(hash) => self.check_password(radio, hash, login.peer.client_addr).await?,
+                None => self.find_gateway(radio).await?,
+            };
+            if !login.is_for(NodeNum(number)) {
+                return Err(LoginError::BadCredentials);
             }
             // A gateway in a trusted network can log in under any node number.
             match is_trusted {

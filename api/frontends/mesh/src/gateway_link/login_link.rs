@@ -4,6 +4,7 @@
 //! gateways on that login. Each has its own queue, airtime budget, topic root and diagnosis.
 
 use std::{
+    collections::BTreeMap,
     convert::Infallible,
     sync::{
         Arc,
@@ -18,13 +19,15 @@ use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 
 use super::{
+    key_proof,
     observed_link::ObservedLink,
     opener::{Access, GatewayOpener},
 };
 use crate::{
+    cluster::ClusterError,
     gateways::{
         admission::{self, LoginState},
-        transactions,
+        former_id, transactions,
     },
     model::{
         gateway::{PasswordHash, gateway_entity},
@@ -46,6 +49,8 @@ pub(super) struct LoginLink {
     password_hash: Option<PasswordHash>,
     is_revoked: AtomicBool,
     admitted: Mutex<Admitted>,
+    /// The new node number of each gateway whose radio was upgraded, by the id of the gateway.
+    new_numbers: Mutex<BTreeMap<u32, u32>>,
     /// Signals a change of the admitted gateways.
     changed: Notify,
     watch: AsyncMutex<EntityWatch>,
@@ -75,6 +80,7 @@ impl LoginLink {
             password_hash,
             is_revoked: AtomicBool::new(false),
             admitted: Mutex::default(),
+            new_numbers: Mutex::default(),
             changed: Notify::new(),
         };
         // An unavailable gateway must not lock out the others. `follow_login` tries again.
@@ -127,6 +133,35 @@ impl LoginLink {
     fn find(&self, number: u32) -> Option<Arc<ObservedLink>> {
         let admitted = self.admitted.lock();
         [&self.own].into_iter().chain(&admitted.gateways).find(|it| it.number == number).cloned()
+    }
+
+    /// Returns the gateway of this login whose radio has the node number `radio`. An upgraded radio
+    /// must prove its key first, and `published` may be that proof.
+    async fn find_publisher(
+        &self,
+        radio: u32,
+        published: &GatewayPublish,
+    ) -> Result<Option<Arc<ObservedLink>>, ClusterError> {
+        let known = self.new_numbers.lock().iter().find(|it| *it.1 == radio).map(|it| *it.0);
+        if let Some(gateway) = self.find(radio).or_else(|| self.find(known?)) {
+            return Ok(Some(gateway));
+        }
+        let cluster = &self.opener.cluster;
+        if let GatewayPublish::Envelope(envelope) = published {
+            key_proof::record(cluster, &self.own.channels, envelope).await?;
+        }
+        // A client in a trusted network can use any node number, so it needs no proof.
+        let former = former_id::find(cluster, radio).await?;
+        let former = former.filter(|former| former.is_proved || self.password_hash.is_none());
+        let Some(gateway) = former.and_then(|former| self.find(former.number)) else {
+            return Ok(None);
+        };
+        self.new_numbers.lock().insert(gateway.number, radio);
+        self.own.observer.observe(|observations| {
+            observations.base.unadmitted.retain(|other| *other != radio);
+            true
+        });
+        Ok(Some(gateway))
     }
 
     /// Names a gateway that is not admitted in the diagnosis of the login.
@@ -182,7 +217,8 @@ impl GatewayLink for LoginLink {
             if self.is_revoked.load(Ordering::Relaxed) {
                 return Ok(());
             }
-            let Some(gateway) = self.find(origin.gateway.0) else {
+            let gateway = self.find_publisher(origin.gateway.0, &published).await;
+            let Some(gateway) = gateway.map_err(|_| PublishError::NotStored)? else {
                 self.report_unadmitted(origin.gateway.0).await;
                 return Err(PublishError::NotAdmitted);
             };

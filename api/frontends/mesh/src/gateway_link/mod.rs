@@ -8,6 +8,7 @@
 //! - `connection`: holds the state of a connected gateway.
 //! - `channels`: chooses the channel for packets to each radio.
 //! - `uplink`: processes the packets that the gateway receives from other radios.
+//! - `key_proof`: accepts the signature with which an upgraded radio proves its key.
 //! - `known_nodes`: stores the radios that a bridge reports from its radio's node database.
 //! - `node_info_exchange`: responds to radios that lack a web user's key.
 //! - `downlink`: schedules the packets that the gateway transmits to other radios.
@@ -18,6 +19,7 @@ mod channels;
 mod connection;
 mod downlink;
 mod failed_logins;
+mod key_proof;
 mod known_nodes;
 mod login;
 mod login_limiter;

@@ -12,13 +12,13 @@ use crate::{
     gateways::node_info_limit,
     model::{
         account::{AccountRow, SERVICE_ACCOUNT, account_entity},
-        blocklist::is_blocked,
         gateway::gateway_entity,
         node::{NodeRow, SenderInfo, node_entity},
         suspension::is_suspended,
     },
     nodes::radio_keys::{self, KnownKeys},
     packets::{Uplink, UplinkPayload, web_display_name},
+    radio_numbers::RadioNumbers,
 };
 
 /// The reason why a packet from a radio calls for the node info of its recipient.
@@ -100,11 +100,12 @@ impl NodeInfoRequest {
             Trigger::EncryptedMessage => return Ok(None),
         };
         let account = account_entity(&owner);
+        let numbers = RadioNumbers::find(cluster, &owner, radio).await?;
         let is_available = |txn: &mut Transaction<'_>| {
             let node = txn.get::<AccountRow>("")?.and_then(|account| account.node);
             Ok::<_, TxnError>(
                 node.is_some_and(|node| node.number == user)
-                    && !is_blocked(txn, radio)?
+                    && !numbers.is_blocked(txn)?
                     && !is_suspended(txn)?,
             )
         };

@@ -33,9 +33,8 @@ impl ObservedLink {
         let Some(packet) = envelope.packet.as_ref().filter(|it| !it.via_mqtt) else { return };
         let decrypted = self.channels.decrypt(&envelope.channel_id, packet);
         self.observer.observe(|observations| match decrypted {
-            Some((served, _)) => {
-                observations.on_decrypted(served.number, packet.from != self.number)
-            }
+            Some((served, _)) => observations
+                .on_decrypted(served.number, envelope.gateway_id.parse() != Ok(packet.sender())),
             None => observations.on_unreadable(&envelope, &self.channels),
         });
     }

@@ -6,10 +6,10 @@ use crate::{
     cluster::{ClusterClient, ClusterError},
     model::{
         account::{AccountRow, account_entity},
-        node::node_entity,
+        node::{RadioLink, node_entity},
     },
-    nodes::links::RadioLink,
     plans::{PlanCatalog, quota::ALLOWED_NODES, shared_allowlist::shared_nodes},
+    radio_numbers::RadioNumbers,
 };
 
 /// An account whose link to a radio is in effect.
@@ -28,15 +28,16 @@ pub(super) async fn resolve(
     radio: u32,
     link: &RadioLink,
 ) -> Result<Option<Subscriber>, ClusterError> {
+    let numbers = RadioNumbers::find(cluster, &link.account, radio).await?;
     let read = |txn: &mut Transaction<'_>| {
         let node = txn.get::<AccountRow>("")?.and_then(|account| account.node);
-        Ok::<_, TxnError>((node.map(|node| node.number), ALLOWED_NODES.contains(txn, radio)?))
+        Ok::<_, TxnError>((node.map(|node| node.number), numbers.is_in(txn, &ALLOWED_NODES)?))
     };
     let (Some(number), is_listed) = cluster.read(&account_entity(&link.account), read).await?
     else {
         return Ok(None);
     };
-    if !is_listed && !shared_nodes(cluster, plans, &link.account).await?.contains(&radio) {
+    if !is_listed && !numbers.is_among(&shared_nodes(cluster, plans, &link.account).await?) {
         return Ok(None);
     }
     let check = |txn: &mut Transaction<'_>| {

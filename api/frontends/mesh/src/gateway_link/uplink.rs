@@ -25,7 +25,7 @@ use crate::{
         audience::Audience,
         gateway::gateway_entity,
         message::{PacketContent, Reply, RxMetadata},
-        node::{NodeRow, NodeUser, ReplyTarget, node_entity},
+        node::{NodeRow, NodeUser, RadioLink, ReplyTarget, node_entity},
         radio_keys::RadioTraits,
         suspension,
         weather::WeatherRow,
@@ -39,6 +39,7 @@ use crate::{
     plans::PlanCatalog,
     posts::reception::store_post,
     push::PushNotifier,
+    radio_numbers::RadioNumbers,
     service_node::ServiceNode,
     weather,
 };
@@ -246,9 +247,8 @@ impl UplinkHandler {
     /// limits how many fake radios an attacker can create. A known radio can always announce a key.
     async fn has_room_for(&self, radio: u32) -> Result<bool, ClusterError> {
         let can_list = |txn: &mut Transaction<'_>| transactions::can_list_neighbor(txn, radio);
-        let read = |txn: &mut Transaction<'_>| txn.get::<NodeRow>("");
         Ok(self.cluster.read(&gateway_entity(self.number), can_list).await?
-            || self.cluster.read(&node_entity(radio), read).await?.is_some())
+            || self.cluster.read(&node_entity(radio), radio_keys::load_node).await?.is_some())
     }
 
     /// Allocates a packet id from the account `owner`. The id is used for the packet that
@@ -303,8 +303,10 @@ impl UplinkHandler {
         inbound: &InboundMessage,
     ) -> Result<Option<u32>, ClusterError> {
         let entities = &self.cluster.entities;
-        let store = |txn: &mut Transaction<'_>| {
-            messages::transactions::receive(txn, &self.plans, to, inbound)
+        let radio = RadioNumbers::find(&self.cluster, &owner, inbound.from).await?;
+        let store = |txn: &mut Transaction<'_>| match radio.is_blocked(txn)? {
+            true => Ok(messages::transactions::ReceiveOutcome::default()),
+            false => messages::transactions::receive(txn, &self.plans, to, inbound),
         };
         let (entity, idempotency_key) = (account_entity(&owner), entities.new_idempotency_key());
         let received =
@@ -420,7 +422,7 @@ impl UplinkHandler {
     /// Delivers a plaintext message to an account that has linked the radio.
     async fn deliver_to_link(
         &self,
-        link: &links::RadioLink,
+        link: &RadioLink,
         inbound: &InboundMessage,
         response_hops: u8,
     ) -> Result<(), ClusterError> {

@@ -5,6 +5,7 @@ pub(crate) mod admission;
 pub(crate) mod airtime;
 mod announcements;
 pub(crate) mod diagnosis;
+pub(crate) mod former_id;
 pub(crate) mod link_reports;
 pub(crate) mod node_info_limit;
 mod priorities;

@@ -17,7 +17,7 @@ use heliograph_server::{AuditDetails, Json, Problem, Query};
 use super::{
     admission::{self, LoginState, MAX_ADMITTED},
     diagnosis::GatewayFacts,
-    link_reports,
+    former_id, link_reports,
     transactions::{self, GatewayStatus},
 };
 use crate::{
@@ -181,6 +181,7 @@ pub(crate) async fn remove_gateway(
     State(service): State<Arc<GatewayService>>,
     NodePath(number): NodePath,
 ) -> Result<Json<MeshOutcome>, Problem> {
+    let number = former_id::resolve(&service.cluster, number).await?;
     let revoke = |txn: &mut Transaction<'_>| transactions::set_password(txn, None);
     let was_admitted = admission::revoke(&service.cluster, number).await?;
     match service.cluster.transact(&gateway_entity(number), revoke).await? || was_admitted {
@@ -212,6 +213,7 @@ pub(crate) async fn set_gateway_paused(
     Json(GatewayPauseRequest { is_paused }): Json<GatewayPauseRequest>,
 ) -> Result<Json<MeshOutcome>, Problem> {
     audit.new_value(if is_paused { "paused" } else { "active" });
+    let number = former_id::resolve(&service.cluster, number).await?;
     let pause = |txn: &mut Transaction<'_>| transactions::set_paused(txn, is_paused);
     service.cluster.transact(&gateway_entity(number), pause).await?;
     tracing::info!(is_paused, "gateway pause state changed");
@@ -265,6 +267,7 @@ pub(crate) async fn get_gateway(
     State(service): State<Arc<GatewayService>>,
     NodePath(number): NodePath,
 ) -> Result<Json<GatewayInfo>, Problem> {
+    let number = former_id::resolve(&service.cluster, number).await?;
     let read = |txn: &mut Transaction<'_>| {
         let login = txn.get(format!("{number:08x}"))?.unwrap_or(LastLoginRow::NEVER);
         Ok::<_, TxnError>((login.0, link_reports::running_processes(txn)?))

@@ -7,9 +7,12 @@
 use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
-use crate::model::{
-    message::{MAX_MESSAGES, MessageIdRow, MessageRow, get_message},
-    node_set::parse_hex_number,
+use crate::{
+    model::{
+        message::{MAX_MESSAGES, MessageIdRow, MessageRow, get_message},
+        node_set::parse_hex_number,
+    },
+    radio_numbers::RadioNumbers,
 };
 
 /// Maximum number of conversations in an account's list of recent conversations. A client can still
@@ -83,6 +86,22 @@ pub(super) fn list_recent(txn: &mut Transaction<'_>) -> Result<Vec<ConversationS
         }
     }
     Ok(summaries)
+}
+
+/// Like [`list_messages`], for all node numbers of a radio.
+pub(super) fn list_messages_of_radio(
+    txn: &mut Transaction<'_>,
+    radio: RadioNumbers,
+    before_seq: u64,
+    limit: usize,
+) -> Result<Vec<(String, MessageRow)>, TxnError> {
+    let mut messages = Vec::new();
+    for node in radio.all() {
+        messages.extend(list_messages(txn, node, before_seq, limit)?);
+    }
+    messages.sort_by_key(|(_, row)| std::cmp::Reverse(row.created_seq));
+    messages.truncate(limit);
+    Ok(messages)
 }
 
 /// Returns the messages exchanged with a radio before `before_seq`, newest first.

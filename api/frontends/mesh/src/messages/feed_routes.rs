@@ -32,6 +32,7 @@ use crate::{
     codes,
     model::{account::account_entity, message::MessageRow},
     push,
+    radio_numbers::RadioNumbers,
     request::{NodePath, invalid_field},
 };
 
@@ -218,12 +219,20 @@ pub(crate) async fn list_conversations(
 ) -> Result<Json<ConversationList>, Problem> {
     let conversations =
         service.cluster.read(&account_entity(&token.account), conversations::list_recent).await?;
-    let conversations = conversations.iter().map(|(messages, last)| Conversation {
-        node_id: NodeNum(last.1.node),
-        messages: *messages,
-        last: radio_message(last),
-    });
-    Ok(Json(ConversationList { conversations: conversations.collect() }))
+    let numbers: Vec<_> = conversations.iter().map(|(_, (_, last))| last.node).collect();
+    let radios = RadioNumbers::find_all(&service.cluster, &token.account, &numbers).await?;
+    let mut merged = Vec::<(u32, Conversation)>::new();
+    for ((messages, last), radio) in conversations.into_iter().zip(radios) {
+        match merged.iter_mut().find(|(current, _)| *current == radio.current) {
+            Some((_, newer)) => newer.messages += messages,
+            None => {
+                let (node_id, last) = (NodeNum(radio.shown), radio_message(&last));
+                merged.push((radio.current, Conversation { node_id, messages, last }));
+            }
+        }
+    }
+    let conversations = merged.into_iter().map(|(_, conversation)| conversation).collect();
+    Ok(Json(ConversationList { conversations }))
 }
 
 /// Lists the messages of the conversation with a radio, newest first.
@@ -248,8 +257,10 @@ pub(crate) async fn get_conversation(
 ) -> Result<Json<ConversationPage>, Problem> {
     let [before] = parse_query_numbers(query, ["before"])?;
     let before = if before == 0 { u64::MAX } else { before };
-    let read =
-        |txn: &mut Transaction<'_>| conversations::list_messages(txn, node, before, PAGE_SIZE);
+    let radio = RadioNumbers::find(&service.cluster, &token.account, node).await?;
+    let read = |txn: &mut Transaction<'_>| {
+        conversations::list_messages_of_radio(txn, radio, before, PAGE_SIZE)
+    };
     let messages = service.cluster.read(&account_entity(&token.account), read).await?;
     // If the page is full, older messages may exist. In that case, return the `before` value
     // that fetches the next page.
@@ -276,8 +287,12 @@ pub(crate) async fn delete_conversation(
     Extension(token): Extension<VerifiedToken>,
     NodePath(node): NodePath,
 ) -> Result<Json<NodeIdResponse>, Problem> {
-    let delete = |txn: &mut Transaction<'_>| deletion::delete_conversation(txn, node, u64::MAX);
-    service.cluster.transact(&account_entity(&token.account), delete).await?;
+    // The first batches of two numbers do not fit in one transaction.
+    for number in RadioNumbers::find(&service.cluster, &token.account, node).await?.all() {
+        let delete =
+            |txn: &mut Transaction<'_>| deletion::delete_conversation(txn, number, u64::MAX);
+        service.cluster.transact(&account_entity(&token.account), delete).await?;
+    }
     Ok(Json(NodeIdResponse { node_id: NodeNum(node) }))
 }
 

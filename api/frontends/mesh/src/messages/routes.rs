@@ -16,6 +16,7 @@ use http::StatusCode;
 use tokio::time::Instant;
 
 use super::{
+    accepted_keys,
     deletion::{self, DeleteOutcome},
     replies::parse_reply,
     transactions::{self, SendError, ValidatedSend},
@@ -30,7 +31,8 @@ use crate::{
         message::{self, MAX_MESSAGES, MessageRow, PacketContent},
         send_options::SendOptions,
     },
-    plans::{PlanCatalog, QuotaError, shared_allowlist::shared_nodes},
+    plans::{PlanCatalog, QuotaError, quota::ALLOWED_NODES, shared_allowlist::shared_nodes},
+    radio_numbers::RadioNumbers,
     request::{BodyProblems, decode_base64, invalid_field, parse_node_id},
     word_filter::WordFilter,
 };
@@ -80,14 +82,24 @@ impl MessageService {
         idempotency: &IdempotencyHeader,
     ) -> Result<(), Problem> {
         let shared_nodes = shared_nodes(&self.cluster, &self.plans, account_name).await?;
-        for request in &mut *requests {
-            request.is_shared_node = shared_nodes.contains(&request.to);
-        }
+        let targets: Vec<_> = requests.iter().map(|request| request.to).collect();
+        let radios = RadioNumbers::find_all(&self.cluster, account_name, &targets).await?;
         let body =
             serde_json::to_vec(requests).expect("strings, numbers and bytes always serialize");
         let idempotency_key = idempotency
             .key(&format!("{account_name} {}", blake3::hash(&body)), &self.cluster.entities)?;
         let send = |txn: &mut Transaction<'_>| {
+            for (request, radio) in requests.iter_mut().zip(&radios) {
+                if radio.is_blocked(txn)? && message::get_message(txn, &request.id)?.is_none() {
+                    return Ok(Err(SendError::Blocked));
+                }
+                if let Some(key) = accepted_keys::accepted_key(txn, radio.previous)? {
+                    // An unlisted radio takes messages only from accounts that have its key.
+                    accepted_keys::accept_first_key(txn, radio.current, key)?;
+                }
+                request.is_shared_node =
+                    radio.is_in(txn, &ALLOWED_NODES)? || radio.is_among(&shared_nodes);
+            }
             transactions::send_idempotent(txn, (account_name, &self.plans), requests)
         };
         Ok(self

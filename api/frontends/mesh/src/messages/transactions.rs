@@ -63,7 +63,8 @@ pub(crate) struct ValidatedSend {
     pub(crate) hops: u8,
     /// The message's priority and other options.
     pub(crate) options: SendOptions,
-    /// Whether the radio is on the allowlist of the group whose plan the account uses.
+    /// Whether the radio is allowed even if `to` is not on the account's own allowlist. The radio
+    /// may be on the list of the account's group, or be listed under its other node number.
     #[serde(skip)]
     pub(crate) is_shared_node: bool,
 }

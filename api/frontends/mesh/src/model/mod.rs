@@ -17,6 +17,7 @@ pub(crate) mod node;
 pub(crate) mod node_set;
 pub(crate) mod origin;
 pub(crate) mod radio_keys;
+pub(crate) mod renumbering;
 pub(crate) mod send_options;
 pub(crate) mod suspension;
 pub(crate) mod weather;

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     audience::PrivateNames,
     message::{PacketContent, RxMetadata},
+    renumbering::{Renumbering, Reservation},
     send_options::SendOptions,
 };
 
@@ -94,6 +95,18 @@ pub(crate) struct ReplyTarget {
     /// Time at which the web user's plaintext message reached the radio, in milliseconds since the
     /// Unix epoch.
     pub(crate) at_ms: u64,
+}
+
+/// An account that may receive the radio's plaintext messages.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RadioLink {
+    pub(crate) account: String,
+    /// The node number under which the radio knows the account. A STOP for this number still
+    /// applies after the account has changed its key.
+    pub(crate) known_as: Option<u32>,
+    pub(crate) is_confirmed: bool,
+    /// Time of the last notice to the radio, in milliseconds since the Unix epoch.
+    pub(crate) notified_ms: u64,
 }
 
 /// The names and public key that the radio broadcasts.
@@ -278,6 +291,23 @@ impl DeliveryRequest {
     }
 }
 
+/// The state that follows a radio from its old node number to its new number.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Handover {
+    /// The radio's key and its two numbers.
+    pub(crate) renumbering: Renumbering,
+    /// See [`NodeRow::recent_sends_ms`].
+    pub(crate) recent_sends_ms: Vec<u64>,
+    /// See [`NodeRow::reply_target`].
+    pub(crate) reply_target: Option<ReplyTarget>,
+    /// The packet id and author of the latest plaintext messages to the radio, newest first.
+    pub(crate) authors: Vec<(u32, ReplyTarget)>,
+    /// Node numbers of the web users that the radio has written to.
+    pub(crate) correspondents: Vec<u32>,
+    /// The accounts that have linked the radio, oldest first.
+    pub(crate) links: Vec<RadioLink>,
+}
+
 /// Returns the entity id of a mesh node.
 pub(crate) fn node_entity(number: u32) -> EntityId {
     EntityId::new(NODE_KIND, &format!("{number:08x}")).expect("hex digits are a valid entity key")
@@ -322,6 +352,19 @@ pub(crate) enum NodeMessage {
     ExpireWeather,
     /// The radio has long sent no packet for everyone. A timer sends this message.
     ExpireListing,
+    /// A radio will get this number with firmware 2.8. The flag says whether the radio has just
+    /// authenticated under its old number.
+    Reserve(Reservation, bool),
+    /// The radio that reserved this number has been silent for long. A timer sends this message.
+    ExpireReservation,
+    /// The radio has proved this key under its new number.
+    HandOver([u8; 32]),
+    /// Holds the state of the radio's old number.
+    TakeOver(Handover),
+    /// Holds a message that was waiting under the radio's old number.
+    Adopt(PendingDelivery),
+    /// An operator has forgotten this key, so the key no longer belongs to this old number.
+    ReleaseKey([u8; 32], u32),
 }
 impl Row for NodeMessage {
     const POLICY: RowPolicy = RowPolicy::Message;

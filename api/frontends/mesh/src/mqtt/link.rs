@@ -44,13 +44,15 @@ impl MqttPeer {
 
 impl Login {
     /// Returns the gateway's node number, which is taken from the MQTT client id or user name.
-    /// Returns `None` if they contain different node numbers, so that one gateway's password cannot
-    /// authenticate another gateway.
     pub(crate) fn node_number(&self) -> Option<NodeNum> {
-        match (find_node_id(&self.client_id), find_node_id(&self.username)) {
-            (Some(from_client_id), Some(from_username)) if from_client_id != from_username => None,
-            (from_client_id, from_username) => from_client_id.or(from_username),
-        }
+        find_node_id(&self.client_id).or_else(|| find_node_id(&self.username))
+    }
+
+    /// Returns `true` if the user name fits a login as `gateway`. A firmware upgrade changes the
+    /// node id in the client id, but not the id that the operator has entered as the user name.
+    pub(crate) fn is_for(&self, gateway: NodeNum) -> bool {
+        find_node_id(&self.username)
+            .is_none_or(|named| named == gateway || Some(named) == self.node_number())
     }
 }
 
@@ -180,7 +182,7 @@ mod tests {
             is_broker: false,
             peer: MqttPeer::loopback(),
         };
-        login.node_number().map(|node| node.0)
+        login.node_number().filter(|node| login.is_for(*node)).map(|node| node.0)
     }
 
     #[test]

@@ -21,6 +21,7 @@ use crate::{
     cluster::{ClusterClient, ClusterError},
     model::{
         node::{NODE_KIND, NodeRow, NodeUser},
+        renumbering::Renumbering,
         weather::WeatherRow,
     },
 };
@@ -82,6 +83,8 @@ pub(crate) fn update(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
         let recent_ms = listed_ms.filter(|at_ms| at_ms.abs_diff(last.at_ms) < REORDER_INTERVAL_MS);
         ListingRow { heard_ms: recent_ms.unwrap_or(last.at_ms), long_name, measured_at_ms }
     });
+    let is_renumbered = Renumbering::load_if_old(txn)?.is_some();
+    let wanted = wanted.filter(|_| !is_renumbered);
     if wanted == stored {
         return Ok(());
     }

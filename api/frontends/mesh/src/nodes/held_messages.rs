@@ -104,6 +104,18 @@ pub(super) fn admit(
     Ok(must_wait)
 }
 
+/// Holds a message that was waiting under the radio's old node number, after all other messages.
+/// The radio has just been heard, so the resends start immediately.
+pub(super) fn adopt(
+    txn: &mut Transaction<'_>,
+    delivery: &mut PendingDelivery,
+) -> Result<(), TxnError> {
+    let positions = list_deliveries(txn, "")?.into_iter().map(|(_, other)| other.position + 1);
+    delivery.position = positions.max().unwrap_or_default();
+    hold(txn, delivery)?;
+    on_heard(txn)
+}
+
 /// Holds a message until the radio is heard. No gateway may have the message in its queue.
 pub(super) fn hold(
     txn: &mut Transaction<'_>,

@@ -8,16 +8,19 @@ use heliograph_mesh_wire::api::FailureReason;
 use super::{
     opt_out,
     radio_delivery::{RadioIdentity, abandon_delivery, record_heard},
-    radio_keys::{blocks, pinned_key, record_announcement, select_deliveries},
-    used_keys,
+    radio_keys::{
+        blocks, find_entry, load_node, pinned_key, record_announcement, select_deliveries,
+    },
+    renumbering, used_keys,
 };
 use crate::{
     model::{
         audience::Audience,
         blocklist::{ALL_WEB_USERS, BLOCKED_NODES, BlockChange, MAX_BLOCKED_NODES},
         message::RxMetadata,
-        node::{DeliveryRequest, NodeRow, NodeUser},
+        node::{DeliveryRequest, NodeMessage, NodeRow, NodeUser, node_entity},
         radio_keys::{RadioKeysRow, RadioTraits},
+        renumbering::Reservation,
     },
     packets::UplinkPayload,
 };
@@ -38,8 +41,27 @@ pub(crate) fn record_packet(
     let identity = record_heard(txn, payload, audience, sighting)?;
     if let (Some(_), UplinkPayload::NodeInfo(user)) = (identity, payload) {
         record_announcement(txn, user.key, traits, audience)?;
+        renumbering::reserve_for_pinned_key(txn)?;
     }
     Ok(identity)
+}
+
+/// Records that the holder of `key` has sent a packet from this number. If the number is reserved
+/// for the key, the radio's blocks become this number's own, and the old number hands over.
+///
+/// The proof must cover the sender's number. A recorded proof then only repeats a true statement,
+/// and a repeated proof has no effect.
+pub(crate) fn record_proof(txn: &mut Transaction<'_>, key: [u8; 32]) -> Result<(), TxnError> {
+    let reservation = Reservation::load(txn)?.filter(|row| row.key == key && !row.is_proved);
+    let Some(mut reservation) = reservation else { return Ok(()) };
+    for (user, is_authenticated) in std::mem::take(&mut reservation.blocked) {
+        opt_out::apply_block_change(txn, Some(BlockChange::Block(user)), is_authenticated)?;
+    }
+    if reservation.is_pinned {
+        txn.send_to_entity(&node_entity(reservation.old), &NodeMessage::HandOver(key));
+    }
+    txn.put(Reservation::KEY, &Reservation { is_proved: true, ..reservation });
+    Ok(())
 }
 
 /// Records that the radio has written to the web user with node number `user`, so that the user can
@@ -70,11 +92,11 @@ pub(crate) fn replace_pinned_key(
     txn: &mut Transaction<'_>,
     replacement: Option<[u8; 32]>,
 ) -> Result<Option<NodeRow>, TxnError> {
-    let before: NodeRow = txn.get("")?.unwrap_or_default();
+    let before = load_node(txn)?.unwrap_or_default();
     let mut node = before.clone();
     let Some(user) = &mut node.user else { return Ok(None) };
     let forgotten = std::mem::replace(&mut user.key, replacement);
-    if forgotten.is_some() && forgotten != replacement {
+    if let Some(key) = forgotten.filter(|_| forgotten != replacement) {
         fail_deliveries(txn, FailureReason::KeyChanged, |request, key| {
             request.is_encrypted() && key == forgotten
         })?;
@@ -82,8 +104,10 @@ pub(crate) fn replace_pinned_key(
         row.keys.retain(|entry| Some(entry.key) != forgotten);
         (row.traits, row.forgotten_key) = (RadioTraits::default(), forgotten);
         txn.put(RadioKeysRow::KEY, &row);
+        renumbering::release(txn, key)?;
     }
     txn.put("", &node);
+    renumbering::reserve_for_pinned_key(txn)?;
     Ok(Some(before))
 }
 
@@ -98,7 +122,28 @@ pub(crate) fn apply_command(
     packet_id: u32,
     change: Option<BlockChange>,
 ) -> Result<bool, TxnError> {
-    let Some(key) = key else { return opt_out::apply_command(txn, packet_id, change, false) };
+    let Some(key) = key else {
+        let is_open = opt_out::apply_command(txn, packet_id, change, false)?;
+        renumbering::reserve_for_pinned_key(txn)?;
+        return Ok(is_open);
+    };
+    record_proof(txn, key)?;
+    let (node, keys) = (txn.get::<NodeRow>("")?.unwrap_or_default(), RadioKeysRow::load(txn)?);
+    let is_replay = node.command_packet_ids.contains(&packet_id)
+        || find_entry(txn, &keys, key)?.command_packet_ids.contains(&packet_id);
+    let is_open = apply_encrypted_command(txn, key, packet_id, change)?;
+    if !is_replay {
+        renumbering::reserve(txn, key, true)?;
+    }
+    Ok(is_open)
+}
+
+fn apply_encrypted_command(
+    txn: &mut Transaction<'_>,
+    key: [u8; 32],
+    packet_id: u32,
+    change: Option<BlockChange>,
+) -> Result<bool, TxnError> {
     if pinned_key(txn)? != Some(key) {
         let is_open = apply_command_for_key(txn, key, packet_id, change)?;
         return Ok(is_open && !BLOCKED_NODES.contains(txn, ALL_WEB_USERS)?);

@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 use super::reply_target;
 use crate::model::{
     blocklist::{BLOCKED_NODES, is_blocked},
-    node::{NodeRow, ReplyTarget},
+    node::{NodeRow, RadioLink, ReplyTarget},
+    renumbering::Reservation,
 };
 
 /// Maximum number of links of one radio. It is enough for a family, and limits the number of
@@ -27,18 +28,6 @@ const MAX_LINKS: usize = 16;
 /// per day costs little airtime.
 const NOTICE_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 const LINKS_KEY: &str = "links";
-
-/// An account that may receive the radio's plaintext messages.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RadioLink {
-    pub(crate) account: String,
-    /// The node number under which the radio knows the account. A STOP for this number still
-    /// applies after the account has changed its key.
-    known_as: Option<u32>,
-    is_confirmed: bool,
-    /// Time of the last notice to the radio, in milliseconds since the Unix epoch.
-    notified_ms: u64,
-}
 
 impl RadioLink {
     /// Returns `true` if the radio has blocked this account by its node id.
@@ -71,7 +60,7 @@ impl Row for LinksRow {
     const POLICY: RowPolicy = RowPolicy::Client;
 }
 
-fn load(txn: &mut Transaction<'_>) -> Result<Vec<RadioLink>, TxnError> {
+pub(super) fn load(txn: &mut Transaction<'_>) -> Result<Vec<RadioLink>, TxnError> {
     Ok(txn.get::<LinksRow>(LINKS_KEY)?.unwrap_or_default().0)
 }
 
@@ -80,6 +69,23 @@ fn store(txn: &mut Transaction<'_>, links: Vec<RadioLink>) {
         true => txn.delete(LINKS_KEY),
         false => txn.put(LINKS_KEY, &LinksRow(links)),
     }
+}
+
+/// Takes over the links of the radio's old node number. They replace an unconfirmed link to the new
+/// number, because any account can compute that number and link it in advance.
+pub(super) fn take_over(
+    txn: &mut Transaction<'_>,
+    mut links: Vec<RadioLink>,
+) -> Result<(), TxnError> {
+    if !links.is_empty() {
+        for newer in load(txn)?.into_iter().filter(|link| link.is_confirmed) {
+            links.retain(|link| link.account != newer.account);
+            links.push(newer);
+        }
+        links.drain(..links.len().saturating_sub(MAX_LINKS));
+        store(txn, links);
+    }
+    Ok(())
 }
 
 /// Records that `account` has added the radio to its allowlist, unless the radio has a link.
@@ -147,8 +153,11 @@ pub(crate) fn select(
 ) -> Result<Vec<RadioLink>, TxnError> {
     let addressee = reply_target::find_author(txn, reply_to)?;
     let mut links = load(txn)?;
+    // Until the radio's old number has handed over, the first link may be stored there.
+    let awaits_links = Reservation::load(txn)?.is_some_and(|row| row.is_pinned);
     links.retain(|link| {
         !link.account.is_empty()
+            && (link.is_confirmed || !awaits_links)
             && addressee.as_ref().is_none_or(|author| author.account == link.account)
             && partner.is_none_or(|partner| link.is_confirmed && partner.account != link.account)
     });

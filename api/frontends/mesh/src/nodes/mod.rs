@@ -12,6 +12,7 @@ pub(crate) mod links;
 mod opt_out;
 pub(crate) mod radio_delivery;
 pub(crate) mod radio_keys;
+pub(crate) mod renumbering;
 mod reply_target;
 pub(crate) mod routes;
 mod used_keys;

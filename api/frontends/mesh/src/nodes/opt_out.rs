@@ -38,7 +38,7 @@ pub(crate) fn apply_command(
     Ok(!BLOCKED_NODES.contains(txn, ALL_WEB_USERS)?)
 }
 
-fn apply_block_change(
+pub(super) fn apply_block_change(
     txn: &mut Transaction<'_>,
     change: Option<BlockChange>,
     is_authenticated: bool,

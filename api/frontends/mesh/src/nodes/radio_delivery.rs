@@ -16,7 +16,7 @@ use super::{
     acknowledged_text, directory, disclosure,
     gateway_selection::{assign_next_gateway, send_job},
     held_messages::{self, MAX_RESEND_ATTEMPTS},
-    radio_keys, used_keys,
+    radio_keys, renumbering, used_keys,
 };
 use crate::{
     model::{
@@ -32,6 +32,7 @@ use crate::{
         },
         node_set::parse_hex_number,
         radio_keys::RadioKeysRow,
+        renumbering::{Renumbering, reserved_key},
         send_options::SendOptions,
         weather::WeatherRow,
     },
@@ -110,7 +111,7 @@ pub(crate) fn claim_number(txn: &mut Transaction<'_>, account: &str) -> Result<(
     if node.account.as_deref() == Some(account) {
         return Ok(());
     }
-    if node.account.is_some() || !node.heard_by.is_empty() {
+    if node.account.is_some() || !node.heard_by.is_empty() || reserved_key(txn)?.is_some() {
         return Err(ClaimError::Taken);
     }
     node.account = Some(account.to_owned());
@@ -147,7 +148,7 @@ pub(crate) fn record_heard(
     audience: Audience,
     (rx, supports_text): (RxMetadata, bool),
 ) -> Result<Option<RadioIdentity>, TxnError> {
-    let existing: Option<NodeRow> = txn.get("")?;
+    let existing = radio_keys::load_node(txn)?;
     if existing.is_none() && !matches!(payload, UplinkPayload::NodeInfo(_)) {
         // Store nothing about an unknown radio until it announces its name and key, because the
         // sender's number in a packet is easy to forge.
@@ -160,8 +161,11 @@ pub(crate) fn record_heard(
     txn.set_timer("silent", RADIO_TTL, &NodeMessage::ExpireRadio);
     let now = txn.now()?;
     let own_number = parse_hex_number(txn.entity().key.as_str().as_bytes());
+    // A gateway keeps its id when its radio gets a new number.
+    let old_number = Renumbering::load(txn)?.map(|row| row.old);
+    let supports_text = supports_text && old_number != Some(rx.gateway);
     let is_self_report = |sighting: &GatewaySighting| {
-        Some(sighting.rx.gateway) == own_number
+        [own_number, old_number].contains(&Some(sighting.rx.gateway))
             && now.saturating_sub(sighting.at_ms) < RADIO_TTL.as_millis() as u64
     };
     let is_gateway = node.heard_by.iter().any(is_self_report);
@@ -416,6 +420,9 @@ fn on_delivery_request(
     request: DeliveryRequest,
     options: SendOptions,
 ) -> Result<(), TxnError> {
+    if renumbering::forward(txn, &request, options)? {
+        return Ok(());
+    }
     let mut node: NodeRow = txn.get("")?.unwrap_or_default();
     let now = txn.now()?;
     node.recent_sends_ms.retain(|at| {
@@ -471,6 +478,20 @@ fn on_delivery_request(
         notify_account(txn, &delivery, AccountMessage::DelayChanged, true);
     }
     Ok(())
+}
+
+/// Continues the delivery of a message that the radio's old node number has already admitted.
+fn adopt_delivery(
+    txn: &mut Transaction<'_>,
+    mut delivery: PendingDelivery,
+) -> Result<(), TxnError> {
+    if is_sender_blocked(txn, &delivery.request)? {
+        abandon_delivery(txn, delivery, FailureReason::Blocked);
+        return Ok(());
+    }
+    let delivery_id = delivery.request.delivery_id();
+    txn.set_timer(format!("x/{delivery_id}"), DELIVERY_TTL, &NodeMessage::Expired(delivery_id));
+    held_messages::adopt(txn, &mut delivery)
 }
 
 /// Returns `true` if the radio's `pending` messages leave no room for `request`.
@@ -675,7 +696,9 @@ impl EntityHandler for NodeHandler {
         txn: &mut Transaction<'_>,
         message: &EntityMessage,
     ) -> Result<(), HandlerError> {
-        match message.decode()? {
+        let decoded = message.decode()?;
+        renumbering::copy_to_new_number(txn, &decoded)?;
+        match decoded {
             NodeMessage::Deliver(request, options) => on_delivery_request(txn, request, options)?,
             NodeMessage::Transmitted(delivery_id, gateway, packet_id) => {
                 on_transmitted(txn, delivery_id, gateway, packet_id)?
@@ -689,6 +712,20 @@ impl EntityHandler for NodeHandler {
                 }
             }
             NodeMessage::ExpireUsedKey(key) => used_keys::expire(txn, key)?,
+            NodeMessage::Reserve(reservation, is_authenticated) => {
+                for delivery in renumbering::on_reserve(txn, &reservation, is_authenticated)? {
+                    abandon_delivery(txn, delivery, FailureReason::Blocked);
+                }
+            }
+            NodeMessage::ExpireReservation => renumbering::expire_reservation(txn)?,
+            NodeMessage::HandOver(key) => {
+                for delivery in renumbering::hand_over(txn, key)? {
+                    remove_delivery(txn, &delivery);
+                }
+            }
+            NodeMessage::TakeOver(handover) => renumbering::take_over(txn, handover)?,
+            NodeMessage::Adopt(delivery) => adopt_delivery(txn, delivery)?,
+            NodeMessage::ReleaseKey(key, old) => renumbering::on_release(txn, key, old)?,
             NodeMessage::ExpireRadio => expire_radio(txn)?,
             NodeMessage::ExpireListing => disclosure::expire_listing(txn)?,
             NodeMessage::ExpireWeather => {

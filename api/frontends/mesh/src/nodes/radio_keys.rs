@@ -7,6 +7,8 @@
 //!   for the radio yet. Only an operator can replace it.
 //! - Later *announced* keys are shown to users, and have no other effect.
 //! - Each account has its own *accepted* key; see `messages::accepted_keys`.
+//!
+//! A number that is reserved for a key has that key pinned from the start; see `renumbering`.
 
 use std::time::Duration;
 
@@ -20,6 +22,7 @@ use crate::model::{
     blocklist::ALL_WEB_USERS,
     node::{DeliveryPhase, DeliveryRequest, NodeRow, PendingDelivery, list_deliveries},
     radio_keys::{AnnouncedKey, RadioKeysRow, RadioTraits},
+    renumbering::{Reservation, reserved_key},
 };
 
 /// Maximum number of announced keys per radio. A real radio has one or two. Forged keys can push a
@@ -40,7 +43,16 @@ pub(crate) struct KnownKeys {
 
 /// Returns the radio's pinned key.
 pub(super) fn pinned_key(txn: &mut Transaction<'_>) -> Result<Option<[u8; 32]>, TxnError> {
-    Ok(txn.get::<NodeRow>("")?.and_then(|node| node.user?.key))
+    Ok(txn.get::<NodeRow>("")?.and_then(|node| node.user?.key).or(reserved_key(txn)?))
+}
+
+/// Reads the radio's row. If the number is reserved, the row exists and has the reserved key.
+pub(crate) fn load_node(txn: &mut Transaction<'_>) -> Result<Option<NodeRow>, TxnError> {
+    let mut node: Option<NodeRow> = txn.get("")?;
+    if let Some(key) = reserved_key(txn)? {
+        node.get_or_insert_default().user.get_or_insert_default().key = Some(key);
+    }
+    Ok(node)
 }
 
 /// Returns the radio's pinned key and its other announced keys.
@@ -129,7 +141,8 @@ pub(super) fn check_admission(
     let traits = row.traits_for(request.sender.number);
     // The blocks of the pinned key apply to all users, because the relay cannot check which key a
     // message is really encrypted for.
-    let mut is_blocked = false;
+    let mut is_blocked =
+        Reservation::load(txn)?.is_some_and(|row| row.blocks(request.sender.number));
     for key in accepted.into_iter().chain(pinned_key(txn)?) {
         is_blocked |= blocks(&find_entry(txn, &row, key)?, request);
     }
@@ -142,7 +155,7 @@ pub(super) fn check_admission(
 }
 
 /// Returns what is known about `key`, even if the key is not in the list of announced keys.
-fn find_entry(
+pub(super) fn find_entry(
     txn: &mut Transaction<'_>,
     row: &RadioKeysRow,
     key: [u8; 32],

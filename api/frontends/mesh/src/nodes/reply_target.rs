@@ -39,6 +39,21 @@ pub(super) fn remember_author(
     Ok(())
 }
 
+/// Returns the packet id and author of the latest plaintext messages, newest first.
+pub(super) fn list_authors(txn: &mut Transaction<'_>) -> Result<Vec<(u32, ReplyTarget)>, TxnError> {
+    Ok(txn.get::<AuthorsRow>(AUTHORS_KEY)?.unwrap_or_default().0)
+}
+
+/// Adds the authors of the messages that reached the radio under its old node number.
+pub(super) fn add_older_authors(
+    txn: &mut Transaction<'_>,
+    older: Vec<(u32, ReplyTarget)>,
+) -> Result<(), TxnError> {
+    let authors = list_authors(txn)?.into_iter().chain(older).take(MAX_AUTHORS).collect();
+    txn.put(AUTHORS_KEY, &AuthorsRow(authors));
+    Ok(())
+}
+
 /// Deletes the authors of a radio whose data has expired.
 pub(super) fn forget_authors(txn: &mut Transaction<'_>) {
     txn.delete(AUTHORS_KEY);

@@ -29,6 +29,7 @@ use crate::{
         node_set::parse_hex_number,
         radio_keys::{AcceptedKeysRow, RadioKeysRow},
     },
+    radio_numbers::RadioNumbers,
     request::{NodePath, PageParams},
 };
 
@@ -145,6 +146,8 @@ pub(super) async fn read_radio(
     account: &str,
     number: u32,
 ) -> Result<RadioDetails, Problem> {
+    let numbers = RadioNumbers::find(cluster, account, number).await?;
+    let number = numbers.shown;
     let read = |txn: &mut Transaction<'_>| {
         Ok::<_, TxnError>((txn.get::<NodeRow>("")?.unwrap_or_default(), RadioKeysRow::load(txn)?))
     };
@@ -152,7 +155,9 @@ pub(super) async fn read_radio(
     let is_public = node.is_public();
     let read = |txn: &mut Transaction<'_>| {
         let own_node = txn.get::<AccountRow>("")?.and_then(|account| account.node);
-        let is_visible = is_public || accepted_keys::is_contact(txn, number)?;
+        let is_visible = is_public
+            || accepted_keys::is_contact(txn, number)?
+            || accepted_keys::is_contact(txn, numbers.previous)?;
         let reception = accepted_keys::last_reception(txn, number)?;
         Ok::<_, TxnError>((is_visible, own_node, reception, AcceptedKeysRow::load(txn)?))
     };

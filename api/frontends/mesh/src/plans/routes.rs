@@ -23,6 +23,7 @@ use crate::{
     cluster::ClusterClient,
     codes,
     model::{account::account_entity, grant::PlanGrant},
+    radio_numbers::RadioNumbers,
     request::{BodyProblems, NodePath, invalid_field, parse_node_id},
 };
 
@@ -64,7 +65,13 @@ pub(crate) async fn add_allowed_node(
     Json(NodeIdRequest { node_id }): Json<NodeIdRequest>,
 ) -> Result<Json<NodeIdResponse>, Problem> {
     let node = parse_node_id("node_id", &node_id)?;
-    let add = |txn: &mut Transaction<'_>| quota::allow_node(txn, &service.plans, node);
+    let radio = RadioNumbers::find(&service.cluster, &token.account, node).await?;
+    let add = |txn: &mut Transaction<'_>| {
+        // A radio that is listed under its other number takes no second place in the plan.
+        let listed = quota::ALLOWED_NODES.list(txn)?;
+        let number = radio.all().find(|number| listed.contains(number)).unwrap_or(node);
+        quota::allow_node(txn, &service.plans, number)
+    };
     match service.cluster.transact(&account_entity(&token.account), add).await? {
         true => Ok(Json(NodeIdResponse { node_id: NodeNum(node) })),
         false => Err(codes::TOO_MANY_NODES.into()),
@@ -86,8 +93,9 @@ pub(crate) async fn remove_allowed_node(
     Extension(token): Extension<VerifiedToken>,
     NodePath(node): NodePath,
 ) -> Result<Json<NodeIdResponse>, Problem> {
+    let radio = RadioNumbers::find(&service.cluster, &token.account, node).await?;
     let remove = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-        quota::disallow_node(txn, node);
+        radio.all().for_each(|number| quota::disallow_node(txn, number));
         Ok(())
     };
     service.cluster.transact(&account_entity(&token.account), remove).await?;

@@ -35,6 +35,7 @@ use crate::{
         blocklist::BLOCKED_NODES,
         channel::{PostRow, channel_entity},
     },
+    radio_numbers::RadioNumbers,
     request::BodyProblems,
 };
 
@@ -130,7 +131,9 @@ pub(crate) async fn list_posts(
         let ((mut posts, last_seq), epoch) = cluster.read(&entity, read).await?;
         after = last_seq;
         if !posts.is_empty() {
-            let reader = service.reader(&token).await?;
+            let mut reader = service.reader(&token).await?;
+            let radios = RadioNumbers::find_all(cluster, &token.account, &reader.blocked).await?;
+            reader.blocked = radios.into_iter().flat_map(RadioNumbers::all).collect();
             posts.retain(|post| reader.can_see(post));
         }
         let is_done = !posts.is_empty()

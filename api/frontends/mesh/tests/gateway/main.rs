@@ -12,6 +12,7 @@ mod cut_off;
 mod delivery;
 mod diagnosis;
 mod faulty_radios;
+mod firmware_upgrade;
 mod groups;
 mod idempotency;
 mod identity;

@@ -44,12 +44,22 @@ impl ScriptedGateway {
 
     /// Logs in. Returns `None` if the node rejects the login.
     pub async fn log_in(node: &MeshTestNode, number: NodeNum, password: &str) -> Option<Self> {
+        Self::log_in_as(node, number, number, password).await
+    }
+
+    /// Logs in with the node id `user` as the user name.
+    pub async fn log_in_as(
+        node: &MeshTestNode,
+        number: NodeNum,
+        user: NodeNum,
+        password: &str,
+    ) -> Option<Self> {
         let address = node.mqtt_url.strip_prefix("mqtt://").unwrap();
         let socket = TcpStream::connect(address).await.unwrap();
         let mut gateway =
             Self { number, socket, input: Vec::new(), downlinks: Vec::new(), last_packet_id: 0 };
-        let id = string(&number.to_string());
-        gateway.write(0x10, &[b"\0\x04MQTT\x04\xc2\0\xf0", &id, &id, &string(password)]).await;
+        let [id, user] = [number, user].map(|id| string(&id.to_string()));
+        gateway.write(0x10, &[b"\0\x04MQTT\x04\xc2\0\xf0", &id, &user, &string(password)]).await;
         let Packet::Connack(connack) = gateway.read().await else { panic!("expected a CONNACK") };
         (connack.code == ConnectReturnCode::Accepted).then_some(gateway)
     }

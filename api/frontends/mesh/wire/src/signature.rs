@@ -13,7 +13,7 @@ use crate::{Data, NodeNum, PUBLIC_KEY_BYTES, SecretKey};
 const LAYOUT_VERSION: u8 = 1;
 
 impl Data {
-    /// Returns this payload, signed for the broadcast `id` of `from` in the layout of firmware 2.8.1.
+    /// Returns this payload, signed for the broadcast `id` of `from` as firmware 2.8.1 does.
     #[must_use]
     pub fn signed(self, key: &SecretKey, from: NodeNum, id: u32) -> Self {
         let [message, _] = self.signed_bytes(from, id);
