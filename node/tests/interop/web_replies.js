@@ -1,6 +1,6 @@
-// Tests channels, replies, reactions and the weather on the messaging page in Chromium. The script
-// also plays a gateway radio, with its own protobuf encoder and the ciphers of Node.js. The channel
-// LongFast must be open for posts.
+// Tests channels, replies, reactions, the weather and a firmware upgrade on the messaging page in
+// Chromium. The script also plays a gateway radio, with its own protobuf encoder and the ciphers of
+// Node.js. The channel LongFast must be open for posts.
 //
 // Usage: node web_replies.js NODE_URL MQTT_URL. Prints "passed". Set SCREENSHOTS to a directory to
 // save each view in narrow, wide, light and dark variants.
@@ -10,6 +10,7 @@ const { execFileSync } = require("node:child_process");
 const crypto = require("node:crypto");
 const { once } = require("node:events");
 const net = require("node:net");
+const { crc32 } = require("node:zlib");
 const { chromium } = require("playwright-core");
 
 const [, , address, mqttUrl] = process.argv;
@@ -35,8 +36,21 @@ const IS_REACTION = fixed32Field(8, 1);
 const mqttString = (text) => concat([0, text.length], text);
 const mqttPacket = (header, ...parts) => concat([header], varint(concat(...parts).length), ...parts);
 
+// Returns an X25519 key pair, and the Ed25519 key whose signatures are XEdDSA signatures for it.
+function generateKeys() {
+  const exportKey = (key, field) => Buffer.from(key.export({ format: "jwk" })[field], "base64url");
+  const signingKey = crypto.generateKeyPairSync("ed25519").privateKey;
+  // XEdDSA needs a sign bit of 0, which half of all keys have.
+  if (exportKey(signingKey, "x")[31] > 127) return generateKeys();
+  const scalar = crypto.createHash("sha512").update(exportKey(signingKey, "d")).digest().subarray(0, 32);
+  const key = concat(Buffer.from("302e020100300506032b656e04220420", "hex"), scalar);
+  const privateKey = crypto.createPrivateKey({ key, format: "der", type: "pkcs8" });
+  return { privateKey, publicKey: exportKey(privateKey, "x"), signingKey };
+}
+
 class Radio {
-  keys = crypto.generateKeyPairSync("x25519");
+  keys = generateKeys();
+  number = RADIO;
   lastPacketId = 0xf0000000;
 
   async connect() {
@@ -57,7 +71,7 @@ class Radio {
   }
 
   // Uploads a packet whose payload is `encrypt(packetId)`. Returns the packet id.
-  async upload(channel, to, encrypt, from = RADIO) {
+  async upload(channel, to, encrypt, from = this.number) {
     const id = ++this.lastPacketId;
     const header = concat(fixed32Field(1, from), fixed32Field(2, to), integerField(3, CHANNEL_HASHES[channel]));
     const packet = concat(header, bytesField(5, encrypt(id)), fixed32Field(6, id));
@@ -75,9 +89,19 @@ class Radio {
   }
 
   announce(name) {
-    const publicKey = Buffer.from(this.keys.publicKey.export({ format: "jwk" }).x, "base64url");
+    const { publicKey } = this.keys;
     const user = concat(bytesField(1, RADIO_ID), bytesField(2, name), bytesField(3, "ALP"), bytesField(8, publicKey));
     return this.broadcast(encodeData(NODEINFO_PORT, user));
+  }
+
+  // Takes the number that is derived from the key, and signs a node info as firmware 2.8.0 does.
+  upgrade(name) {
+    const { publicKey, signingKey } = this.keys;
+    this.number = crc32(publicKey);
+    const user = concat(bytesField(2, name), bytesField(3, "ALP"), bytesField(8, publicKey));
+    const signed = concat(...[this.number, this.lastPacketId + 1, NODEINFO_PORT].map(uint32), user);
+    const signature = bytesField(10, crypto.sign(null, signed, signingKey));
+    return this.broadcast(encodeData(NODEINFO_PORT, user, signature), this.number);
   }
 
   setContact({ node_id, public_key }) {
@@ -89,7 +113,7 @@ class Radio {
 
   sendText(text, ...fields) {
     return this.upload("PKI", this.contact.number, (id) => {
-      const nonce = concat(...[id, 7, RADIO].map(uint32), [0]);
+      const nonce = concat(...[id, 7, this.number].map(uint32), [0]);
       const cipher = crypto.createCipheriv("aes-256-ccm", this.contact.key, nonce, { authTagLength: 8 });
       const data = encodeData(TEXT_PORT, text, ...fields);
       return concat(cipher.update(data), cipher.final(), cipher.getAuthTag(), uint32(7));
@@ -222,6 +246,29 @@ async function testChannel(page, radio) {
   await page.getByRole("link", { name: "Back to all radios" }).click();
 }
 
+// Upgrades the radio while the chat from `testReplies` is open.
+async function testFirmwareUpgrade(page, radio) {
+  await radio.upgrade("Alp Hut");
+  const newId = `!${radio.number.toString(16).padStart(8, "0")}`;
+  await radio.sendText("I have new firmware");
+  // The two numbers are joined with a short delay.
+  const notice = page.getByText(`New id ${newId} after a firmware update, previously ${RADIO_ID}`);
+  for (let attempt = 0; attempt < 30 && !(await notice.isVisible()); attempt++) {
+    await page.reload();
+    await page.waitForTimeout(1000);
+  }
+  assert.equal(new URL(page.url()).hash, `#${newId}`);
+  const items = page.locator("#chat .message-list li");
+  await items.getByText("I have new firmware").waitFor();
+  assert.match(await items.first().innerText(), /^Is the path over the northern ridge/);
+  const input = page.getByRole("textbox", { name: "Message Alp Hut" });
+  await input.fill("Good");
+  const { target_node_id, sealed } = await captureRequest(page, "messages", () => input.press("Enter"));
+  assert.deepEqual([target_node_id, radio.decrypt(sealed[0])], [newId, encodeData(TEXT_PORT, "Good")]);
+  assert.equal(await page.locator(`#radios a[href="#${RADIO_ID}"]`).count(), 0);
+  await takeScreenshots(page, "upgrade");
+}
+
 async function main() {
   const radio = new Radio();
   await radio.connect();
@@ -249,6 +296,7 @@ async function main() {
   await testWeather(page);
   await testChannel(page, radio);
   await testReplies(page, radio);
+  await testFirmwareUpgrade(page, radio);
   assert.deepEqual(errors, []);
   radio.socket.destroy();
   await browser.close();

@@ -45,6 +45,8 @@ export function initChatList(mailbox) {
   let [found, searchTimer] = [[], undefined];
   const render = () => {
     const radios = new Map([...found, ...mailbox.nodes].map((radio) => [radio.node_id, radio]));
+    // The list of radios can be older than the news of a radio's new id.
+    for (const oldId of Object.keys(mailbox.renumbered)) radios.delete(oldId);
     const [lastMessages, unread] = [new Map(), new Set()];
     for (const message of mailbox.messages.values()) {
       const { node_id, at } = message;
@@ -91,7 +93,7 @@ export function initChatList(mailbox) {
     clearTimeout(searchTimer);
     if (!mailbox.hasAllRadios) searchTimer = setTimeout(search, SEARCH_DELAY_MS);
   };
-  for (const type of ["nodes", "messages", "deleted", "seen"]) mailbox.addEventListener(type, render);
+  for (const type of ["nodes", "messages", "deleted", "renumbered", "seen"]) mailbox.addEventListener(type, render);
   for (const type of ["connection", "plan"]) mailbox.addEventListener(type, renderConnectionStatus);
   for (const type of ["offline", "online"]) addEventListener(type, renderConnectionStatus);
   addEventListener("hashchange", render);

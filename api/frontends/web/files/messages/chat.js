@@ -131,6 +131,8 @@ export function initChat(mailbox) {
   const renderRadio = () => {
     const radio = mailbox.radio(nodeId);
     const details = [formatLastHeard(radio), radio.hops > 0 && translate("hops", { count: radio.hops })];
+    const previous = Object.keys(mailbox.renumbered).find((oldId) => mailbox.renumbered[oldId] === nodeId);
+    if (previous) details.push(translate("radio_renumbered", { id: nodeId, previous }));
     $("#radio-name").textContent = radio.long_name;
     $("#last-heard").textContent = details.filter(Boolean).join(" · ");
     input.ariaLabel = translate("compose_to", { peer: radio.long_name });
@@ -208,8 +210,12 @@ export function initChat(mailbox) {
     if (!document.hidden) mailbox.markRead(nodeId);
   };
   const openChat = () => {
-    drafts.set(nodeId, input.value);
+    drafts.set(mailbox.renumbered[nodeId] ?? nodeId, input.value);
     [nodeId = ""] = location.hash.match(/![0-9a-f]{8}$/) ?? [];
+    if (mailbox.renumbered[nodeId]) {
+      nodeId = mailbox.renumbered[nodeId];
+      history.replaceState(null, "", `#${nodeId}`);
+    }
     $("#mailbox").dataset.view = nodeId ? "chat" : "list";
     view.hidden = !nodeId;
     if (!nodeId) return;
@@ -242,6 +248,7 @@ export function initChat(mailbox) {
     renderRadio();
     reloadRadio();
   });
+  mailbox.addEventListener("renumbered", () => nodeId && openChat());
   mailbox.addEventListener("radio", ({ detail }) => detail === nodeId && renderRadio());
   // A received or failed message may mean that the radio has a new key or takes replies now.
   mailbox.addEventListener("messages", ({ detail }) => {

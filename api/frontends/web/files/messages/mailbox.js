@@ -21,6 +21,8 @@ const MAX_KEY_ATTEMPTS = 100;
 const MAX_NAME_BYTES = 32;
 // How long the relay tracks an order, to allow for late payments.
 const ORDER_TRACKING_MS = 3 * 86_400_000;
+// Number of unlisted radios that one refresh checks for a new node id, with one request each.
+const MAX_ID_CHECKS = 5;
 
 // The state of a message that the relay has not accepted yet.
 export const UNSENT = "WRITTEN";
@@ -68,6 +70,7 @@ export class Mailbox extends EventTarget {
     // - `clear`: whether the user chose unencrypted messages, by node id
     // - `nodes`, `orders`: the known radios and the plan orders
     // - `relay`: URLs of the relay's nodes
+    // - `renumbered`: the new node id of each radio whose firmware was upgraded, by old node id
     // - `seen`: time of the last read message, by node id
     // - `trusted`: pinned public key, by node id
     const { after = 0, clear = {}, nodes = [], orders = [], relay = [], seen = {}, trusted = {} } = stored;
@@ -75,6 +78,9 @@ export class Mailbox extends EventTarget {
     this.account = account;
     this.messages = new Map(messages.map((message) => [message.message_id, message]));
     Object.assign(this, { after, clear, nodes, orders, seen, trusted });
+    this.renumbered = stored.renumbered ?? {};
+    // The unlisted radios that were checked for a new node id.
+    this.checkedIds = new Set();
     this.blocked = new Set();
     // The radios whose chats were opened, with their announced keys, by node id.
     this.details = new Map();
@@ -84,7 +90,7 @@ export class Mailbox extends EventTarget {
   static async load(baseUrl) {
     const account = await store.get("account");
     if (!account) return undefined;
-    const keys = ["after", "clear", "nodes", "orders", "relay", "seen", "trusted"];
+    const keys = ["after", "clear", "nodes", "orders", "relay", "renumbered", "seen", "trusted"];
     const stored = await Promise.all(keys.map(async (name) => [name, await store.get(name)]));
     return new Mailbox(baseUrl, account, await store.getMessages(), Object.fromEntries(stored));
   }
@@ -193,6 +199,7 @@ export class Mailbox extends EventTarget {
     const [{ entries: nodes, isComplete }, plan, blocks, remote] = await Promise.all(requests);
     this.isSuspended = remote.is_suspended;
     this.hasAllRadios = isComplete;
+    await this.findNewIds(nodes);
     if (!isComplete) {
       // Keep the names of the user's chats, whose radios may be on a later page.
       const chats = new Set([...this.messages.values()].map(({ node_id }) => node_id));
@@ -208,6 +215,29 @@ export class Mailbox extends EventTarget {
     await store.put({ nodes: this.nodes });
     this.emit("nodes");
     this.emit("plan");
+  }
+
+  // Looks up the radios of the chats that are missing from `listed`, as they may have new node ids.
+  async findNewIds(listed) {
+    const missing = new Set([...this.messages.values()].map(({ node_id }) => node_id));
+    for (const { node_id } of listed) {
+      missing.delete(node_id);
+      this.checkedIds.delete(node_id);
+    }
+    for (const nodeId of [...missing].filter((id) => !this.checkedIds.has(id)).slice(0, MAX_ID_CHECKS)) {
+      this.checkedIds.add(nodeId);
+      // The radio may have expired. Opening its chat repeats the lookup.
+      await this.loadRadio(nodeId).catch(() => {});
+    }
+  }
+
+  // Moves a chat and its settings to the radio's new node id.
+  async renumber(oldId, newId) {
+    const { clear, renumbered, seen, trusted } = this;
+    renumbered[oldId] = newId;
+    for (const byId of [clear, seen, trusted]) if (oldId in byId) byId[newId] ??= byId[oldId];
+    await this.saveMessages(this.chatMessages(oldId), { clear, renumbered, seen, trusted });
+    this.emit("renumbered");
   }
 
   // Blocks or unblocks a radio.
@@ -305,7 +335,12 @@ export class Mailbox extends EventTarget {
     this.emit("deleted", ids);
   }
 
-  async saveMessages(messages, values = {}) {
+  async saveMessages(changed, values = {}) {
+    // A message keeps the old id as `oldNodeId`, because decryption and retries need that id.
+    const messages = changed.map((message) => {
+      const newId = this.renumbered[message.node_id];
+      return newId ? { ...message, node_id: newId, oldNodeId: message.node_id } : message;
+    });
     await store.put(values, messages);
     for (const message of messages) this.messages.set(message.message_id, message);
     if (messages.length) this.emit("messages", messages);
@@ -343,7 +378,9 @@ export class Mailbox extends EventTarget {
   }
 
   async loadRadio(nodeId) {
-    await this.updateRadio(await this.relay.request("GET", `nodes/${nodeId}`));
+    const radio = await this.relay.request("GET", `nodes/${nodeId}`);
+    if (radio.node_id !== nodeId) await this.renumber(nodeId, radio.node_id);
+    await this.updateRadio(radio);
   }
 
   // Uses `publicKey` for all further messages to a radio.
@@ -405,7 +442,7 @@ export class Mailbox extends EventTarget {
     // A message can arrive before the announcement of its key, so also try the radio's latest keys.
     const announced = this.radio(node_id).announced_keys?.map((key) => key.public_key) ?? [];
     const keys = new Set([public_key, trustedKey, ...other_public_keys, ...announced].filter(Boolean));
-    const sender = nodeNumber(direction === "out" ? this.account.nodeId : node_id);
+    const sender = nodeNumber(direction === "out" ? this.account.nodeId : (message.oldNodeId ?? node_id));
     const { packet_id, payload } = message.sealed;
     for (const radioKey of keys) {
       try {
@@ -444,7 +481,7 @@ export class Mailbox extends EventTarget {
             ? { text: message.text.replace(/\s+/g, " "), ...replyFields(message) }
             : await this.encryptMessage(message);
           if (!content) return await this.updateUnsynced(message, { state: "FAILED", reason: NEW_KEY });
-          const body = { message_id, target_node_id: node_id, ...content };
+          const body = { message_id, target_node_id: message.oldNodeId ?? node_id, ...content };
           const { state } = await this.relay.request("POST", "messages", body);
           return await this.updateUnsynced(message, { state });
         } catch (error) {

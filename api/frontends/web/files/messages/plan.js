@@ -62,11 +62,14 @@ export function initPlanDialog(mailbox) {
       createElement("button", translate("remove"), "secondary"),
     ];
     removeButton.onclick = () => runPlanAction(removeButton, () => mailbox.setInPlan(nodeId, false));
+    if (radio) row.append(createElement("small", nodeId));
     row.append(removeButton);
     return row;
   };
   const renderSharedRadio = (nodeId) => {
-    const row = createElement("li", mailbox.nodes.find(({ node_id }) => node_id === nodeId)?.long_name ?? nodeId);
+    const radio = mailbox.nodes.find(({ node_id }) => node_id === nodeId);
+    const row = createElement("li", radio?.long_name ?? nodeId);
+    if (radio) row.append(createElement("small", nodeId));
     row.append(createElement("small", translate("plan_shared_radio")));
     return row;
   };
