@@ -61,7 +61,10 @@ impl Dependency {
         match self {
             Self::Acme => "check `acme.directory`",
             Self::Admission => "check `mosaic.admission.url` and the service behind it",
-            Self::Billing => "check `mesh.billing.url`, the store id and the API key",
+            Self::Billing => {
+                "check `mesh.billing.url`; after status 401, 403 or 404, also check the store id \
+                 and the API key"
+            }
             Self::Kubernetes => "check the pod's service account and network policies",
             Self::LocalNode => "check the node's log",
             Self::Oidc => "check `admin.oidc`",
