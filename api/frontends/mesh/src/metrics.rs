@@ -74,7 +74,7 @@ pub(crate) const METRICS: MetricSet = MetricSet {
         (
             PACKETS_RECEIVED,
             "kind",
-            &["message", "text", "name", "outcome", "position", "weather", "other"],
+            &["message", "text", "name", "outcome", "position", "weather", "other", "invalid"],
         ),
         (FAILED_LOGINS, "reason", &["bad-credentials", "rate-limited"]),
         (

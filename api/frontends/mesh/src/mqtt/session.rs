@@ -101,6 +101,8 @@ pub(super) struct MqttSession {
     /// Whether the caller is still handling an event. That event is the first entry of `tasks`. The
     /// flag is cleared when the caller calls `complete_event`.
     is_processing: bool,
+    /// Whether the client has published a payload that was rejected.
+    has_sent_invalid: bool,
     in_flight: VecDeque<InFlightPublish>,
     last_packet_id: u16,
     idle_timeout: Duration,
@@ -145,6 +147,7 @@ impl MqttSession {
             input,
             tasks: VecDeque::new(),
             is_processing: false,
+            has_sent_invalid: false,
             in_flight: VecDeque::new(),
             last_packet_id: 0,
             // The MQTT specification lets a client stay silent for 1.5 times the keep-alive
@@ -217,6 +220,7 @@ impl MqttSession {
         match packet {
             ClientPacket::Publish(publish) => {
                 let (ack_reason, decoded) = self.validate_publish(&publish);
+                self.record_if_invalid(ack_reason);
                 let uplink = PendingUplink { publish, ack_reason, decoded };
                 self.tasks.push_back(Task::Uplink(Box::new(uplink)));
             }
@@ -248,6 +252,19 @@ impl MqttSession {
             }
             ClientPacket::PingReq => self.codec.encode_pingresp(out),
             ClientPacket::Disconnect => self.on_client_closed(),
+        }
+    }
+
+    /// Counts a rejected payload and warns once, because MQTT 3.1.1 cannot tell the client about it.
+    fn record_if_invalid(&mut self, reason: PublishAckReason) {
+        if let PublishAckReason::PayloadFormatInvalid | PublishAckReason::NotAuthorized = reason {
+            ::metrics::counter!(crate::metrics::PACKETS_RECEIVED, "kind" => "invalid").increment(1);
+            if !std::mem::replace(&mut self.has_sent_invalid, true) {
+                tracing::warn!(
+                    ?reason,
+                    "dropping a gateway's message that is malformed or names another gateway"
+                );
+            }
         }
     }
 
