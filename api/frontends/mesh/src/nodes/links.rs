@@ -6,7 +6,8 @@
 //!
 //! - The first link works at once, because an emergency must not depend on a setup step. The radio
 //!   gets a notice that names the account, and can end the link with STOP.
-//! - Any further link works only after the radio has confirmed it with LINK.
+//! - Any further link works only after the radio has confirmed it with LINK. That command also ends
+//!   an unconfirmed first link, which may be a stranger's.
 //! - Only a confirmed link receives a message that may be a reply to another web user.
 
 use std::time::Duration;
@@ -119,6 +120,8 @@ pub(crate) fn confirm(
 ) -> Result<(), TxnError> {
     let (mut links, account) = (load(txn)?, account.to_owned());
     links.retain(|link| link.account != account);
+    // Keep the ended link's entry, so that no account can become the first link again.
+    links.iter_mut().filter(|link| !link.is_confirmed).for_each(|link| link.account.clear());
     links.push(RadioLink { account, known_as: Some(number), is_confirmed: true, notified_ms: 0 });
     links.drain(..links.len().saturating_sub(MAX_LINKS));
     store(txn, links);

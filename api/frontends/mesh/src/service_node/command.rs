@@ -87,7 +87,7 @@ impl RadioCommand {
             }
             Self::Link(node) => format!(
                 "Done: {node} gets your texts to a gateway while this radio is in that user's \
-                 plan. Send STOP {node} to undo."
+                 plan. Users without a LINK no longer do. Send STOP {node} to undo."
             ),
             Self::Help => {
                 "Send STOP to block all web users, STOP !a1b2c3d4 to block one, or START to \

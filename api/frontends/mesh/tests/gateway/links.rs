@@ -91,9 +91,11 @@ async fn further_subscriber_receives_texts_only_after_the_radio_confirms_it() {
     let mut site = Site::start().await;
     site.write("private").await;
     site.write(&format!("LINK {}", site.second.number)).await;
+    site.write("not to the unconfirmed link").await;
+    site.write(&format!("LINK {}", site.first.number)).await;
     site.write("to both").await;
     assert_eq!(inbox(&site.first).await, ["help", "private", "to both"]);
-    assert_eq!(inbox(&site.second).await, ["to both"]);
+    assert_eq!(inbox(&site.second).await, ["not to the unconfirmed link", "to both"]);
 }
 
 #[tokio::test]
