@@ -19,6 +19,9 @@ use crate::{
 
 /// Time after which a sign-in challenge expires.
 pub(crate) const CHALLENGE_TTL: Duration = Duration::from_secs(5 * 60);
+/// Maximum number of blocked and linked nodes that fit in one transaction with a batch of messages
+/// and a full list of plan members.
+const MAX_NODES_BESIDE_SWEEP: usize = 25;
 
 /// Marks a challenge as used. Returns `false` if it was used before.
 pub(crate) fn consume_challenge(txn: &mut Transaction<'_>, nonce: &str) -> Result<bool, TxnError> {
@@ -92,10 +95,12 @@ pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> 
     if let Some(node) = &account.node {
         txn.send_to_entity(&node_entity(node.number), &NodeMessage::AccountDeleted);
     }
-    for number in BLOCKED_NODES.list(txn)? {
+    let (blocked, allowed) = (BLOCKED_NODES.list(txn)?, ALLOWED_NODES.list(txn)?);
+    let has_long_lists = blocked.len() + allowed.len() > MAX_NODES_BESIDE_SWEEP;
+    for number in blocked {
         BLOCKED_NODES.remove(txn, number);
     }
-    for number in ALLOWED_NODES.list(txn)? {
+    for number in allowed {
         plans::quota::disallow_node(txn, number);
     }
     origin::remove(txn)?;
@@ -110,7 +115,11 @@ pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> 
     // message change. If the user signs in again, the new account continues with these values.
     let AccountRow { last_change_seq, usage, .. } = account;
     txn.put("", &AccountRow { last_change_seq, usage, ..AccountRow::default() });
-    messages::deletion::sweep_messages(txn, account.last_change_seq)
+    if has_long_lists {
+        messages::deletion::schedule_sweep(txn, Duration::ZERO, last_change_seq);
+        return Ok(());
+    }
+    messages::deletion::sweep_messages(txn, last_change_seq)
 }
 
 #[cfg(test)]

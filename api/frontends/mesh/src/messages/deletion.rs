@@ -45,7 +45,7 @@ pub(crate) fn sweep_messages(txn: &mut Transaction<'_>, until_seq: u64) -> Resul
         txn.cancel_timer(message_key(id));
     }
     if batch.len() == DELETE_BATCH_SIZE {
-        txn.set_timer("sweep", Duration::ZERO, &AccountMessage::SweepMessages(until_seq));
+        schedule_sweep(txn, Duration::ZERO, until_seq);
     } else if let Some(account) =
         txn.get::<AccountRow>("")?.filter(|account| account.node.is_none())
     {
@@ -54,14 +54,15 @@ pub(crate) fn sweep_messages(txn: &mut Transaction<'_>, until_seq: u64) -> Resul
             // the row now, because the billing period has ended and the user has not set up the
             // account again.
             0 => txn.delete(""),
-            remaining_ms => txn.set_timer(
-                "sweep",
-                Duration::from_millis(remaining_ms),
-                &AccountMessage::SweepMessages(until_seq),
-            ),
+            remaining_ms => schedule_sweep(txn, Duration::from_millis(remaining_ms), until_seq),
         }
     }
     Ok(())
+}
+
+/// Sets the timer that runs [`sweep_messages`] after `delay`.
+pub(crate) fn schedule_sweep(txn: &mut Transaction<'_>, delay: Duration, until_seq: u64) {
+    txn.set_timer("sweep", delay, &AccountMessage::SweepMessages(until_seq));
 }
 
 /// Removes a message from the account, and from the indexes of changes and conversations.

@@ -18,8 +18,8 @@ pub struct Plan {
     /// Maximum messages from radios per month. Unlimited if not set.
     #[serde(default)]
     pub answers: Option<u32>,
-    /// Maximum number of radios that an account on this plan can choose as recipients. If not set,
-    /// the account can send to any radio.
+    /// Maximum number of radios that an account on this plan can choose as recipients, up to 200.
+    /// If not set, the account can send to any radio.
     #[serde(default)]
     pub nodes: Option<u32>,
     /// Maximum number of member accounts that a subscriber, such as an organization, can add to its

@@ -21,6 +21,9 @@ use crate::model::{
 
 /// The account's allowlist of radios, for plans that require one.
 pub(crate) const ALLOWED_NODES: NodeSet = NodeSet("n/");
+/// Maximum size of an allowlist, whatever the plan says. Deleting an account ends all of its links
+/// in one transaction.
+const MAX_ALLOWED_NODES: u32 = 200;
 /// Maximum number of months of a plan that an operator can grant, or a user can order, at one time.
 pub(crate) const MAX_GRANT_MONTHS: u32 = 120;
 
@@ -117,7 +120,7 @@ pub(crate) fn allow_node(
     let max = plans.for_account(&account, now).and_then(|plan| plan.nodes).unwrap_or(0);
     let mut usage = current_usage(&account, now);
     let has_capacity = usage.nodes_added < usage.scaled_limit(max)
-        && ALLOWED_NODES.insert(txn, node, max as usize)?;
+        && ALLOWED_NODES.insert(txn, node, max.min(MAX_ALLOWED_NODES) as usize)?;
     if has_capacity {
         usage.nodes_added += 1;
         account.usage = usage;

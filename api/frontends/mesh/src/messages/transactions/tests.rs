@@ -8,7 +8,7 @@ use crate::{
     model::{
         account::account_entity,
         audience::Audience,
-        blocklist::{ALL_WEB_USERS, BLOCKED_NODES, BlockChange},
+        blocklist::{ALL_WEB_USERS, BLOCKED_NODES, BlockChange, MAX_BLOCKED_NODES},
         gateway::{GatewayMessage, TransmitJob, gateway_entity},
         grant::BILLING_MONTH,
         message::get_message,
@@ -531,6 +531,28 @@ fn deleted_account_leaves_only_reserved_node_number() {
     assert_eq!(mesh.0.transact(&node_entity(WEB_USER), claim), Err(ClaimError::Taken));
     mesh.0.advance(Duration::from_secs(91 * 24 * 3600));
     assert!(mesh.0.is_empty(&account_entity("alice")));
+}
+
+#[test]
+fn account_with_full_lists_can_be_deleted() {
+    let (mut mesh, alice) = (Fixture::new(&[9]), account_entity("alice"));
+    for number in 0..150 {
+        mesh.0.advance(10 * SECOND);
+        mesh.send(&format!("m{number}"), &[number + 1]).unwrap();
+    }
+    let catalog = PlanCatalog(vec![plans::Plan { nodes: Some(1000), ..plans::Plan::default() }]);
+    let mut linked = 0;
+    for number in 1..=500 {
+        let fill = |txn: &mut Transaction<'_>| {
+            BLOCKED_NODES.insert(txn, 1000 + number, MAX_BLOCKED_NODES)?;
+            plans::quota::allow_node(txn, &catalog, number)
+        };
+        linked += u32::from(mesh.0.transact(&alice, fill).unwrap());
+    }
+    assert_eq!(linked, 200);
+    mesh.0.transact(&alice, delete_account).unwrap();
+    mesh.0.advance(SECOND);
+    assert_eq!(mesh.0.transact(&alice, |txn| list_changes(txn, 0, 1)).unwrap(), []);
 }
 
 #[test]
