@@ -157,7 +157,7 @@ fn commands_in_alerts_runbooks_and_guides_exist() {
             Command::new(env!("CARGO_BIN_EXE_heliograph")).args(words).arg("--help").output();
         let help = help.unwrap();
         let text = String::from_utf8(help.stdout).unwrap();
-        let mut options = command.split(' ').filter(|word| word.starts_with("--"));
+        let mut options = command.split([' ', '=']).filter(|word| word.starts_with("--"));
         assert!(help.status.success() && options.all(|option| text.contains(option)), "{command}");
     }
 }
