@@ -129,7 +129,8 @@ proxyProtocol:
   optional: false
 
 # Private certificate authorities (CAs) and a proxy for outgoing requests, including backups and
-# restores. See docs/guides/certificates.md and docs/guides/outgoing-requests.md.
+# restores. See docs/guides/certificates.md and
+# docs/guides/outgoing-requests.md.
 outbound:
   # ConfigMap with the CA certificates in PEM format. Restart the pods after you change its content.
   caConfigMapName: ""
