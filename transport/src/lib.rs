@@ -75,9 +75,9 @@ mod tripwire;
 pub use identity::{Identity, IdentityError};
 pub use network::{
     BoxFuture, CallError, GuestCallError, Handler, Lane, MAX_FRAME_BYTES, MAX_GUEST_BYTES, Network,
-    NodeId, NotifyError, PeerEvent, SHARED_LANES,
+    NodeId, NotifyError, PeerEvent, RoundTripTime, SHARED_LANES,
 };
 pub use protocol::{Capabilities, MAX_PROTOCOL, MIN_PROTOCOL, PeerInfo, ProtocolRange};
 pub use quic::{BindError, QuicConfig, QuicLimits, QuicNetwork};
 #[cfg(feature = "test-util")]
-pub use sim::{SimConfig, SimFabric, SimNetwork};
+pub use sim::{Distance, SimConfig, SimFabric, SimNetwork};

@@ -5,6 +5,7 @@ use std::{
     future::{Future, ready},
     pin::Pin,
     sync::Arc,
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -94,6 +95,15 @@ impl Lane {
             _ => Self::Bulk,
         }
     }
+}
+
+/// The measured round-trip time of the connection to a peer, as defined in RFC 9002, section 5.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RoundTripTime {
+    /// The moving average. It includes queuing and the delays of busy nodes, so it suits timeouts.
+    pub smoothed: Duration,
+    /// The lowest sample since the connection was opened. It reflects only the distance.
+    pub minimum: Duration,
 }
 
 /// The reason that a call to a peer got no response.
@@ -240,6 +250,9 @@ pub trait Network: Send + Sync + 'static {
 
     /// Returns the protocol version and capabilities of `peer`, if it is connected.
     fn peer_info(&self, peer: NodeId) -> Option<PeerInfo>;
+
+    /// Returns the round-trip time to `peer`, if it is connected.
+    fn round_trip_time(&self, peer: NodeId) -> Option<RoundTripTime>;
 
     /// Sends a request to `to` and waits for the response until `deadline`.
     ///

@@ -344,7 +344,7 @@ mod tests {
     use std::sync::Arc;
 
     use heliograph_storage::{MemorySnapshotDisk, MemorySnapshots};
-    use heliograph_transport::{Handler, NotifyError, PeerInfo};
+    use heliograph_transport::{Handler, NotifyError, PeerInfo, RoundTripTime};
     use openraft::entry::RaftEntry as _;
     use parking_lot::Mutex;
 
@@ -396,6 +396,10 @@ mod tests {
         }
 
         fn peer_info(&self, _: NodeId) -> Option<PeerInfo> {
+            None
+        }
+
+        fn round_trip_time(&self, _: NodeId) -> Option<RoundTripTime> {
             None
         }
 

@@ -358,6 +358,7 @@ impl World {
             HandlerRegistry::new([Arc::new(AccountHandler) as Arc<dyn EntityHandler>]).unwrap();
         let network = self.fabric.start_node_with(node_id(index), announcement);
         self.fabric.set_address(node_id(index), format!("node-{index}:1"));
+        self.fabric.set_zone(node_id(index), self.spec.zones.get(index).unwrap_or(&&*config.zone));
         let started = Node::start(config, stores, network, env).await;
         let node = started.unwrap_or_else(|error| panic!("node {index} failed to start: {error}"));
         self.relays.borrow_mut()[index] = Some(node.relay());

@@ -54,7 +54,7 @@ use crate::{
     metrics::Metrics,
     network::{
         BoxFuture, CallError, GuestCallError, Handler, Lane, MAX_FRAME_BYTES, Network, NodeId,
-        NotifyError,
+        NotifyError, RoundTripTime,
     },
     protocol::{Capabilities, PeerInfo},
     tripwire::{self, Token},
@@ -246,6 +246,11 @@ impl Network for QuicNetwork {
 
     fn peer_info(&self, peer: NodeId) -> Option<PeerInfo> {
         self.shared.peer(peer).and_then(|peer| peer.info())
+    }
+
+    fn round_trip_time(&self, peer: NodeId) -> Option<RoundTripTime> {
+        let (link, _) = self.shared.peer(peer)?.link(Lane::Urgent)?;
+        Some(link.round_trip_time())
     }
 
     fn call(

@@ -56,10 +56,7 @@ impl State {
                 let connection = self.next_id();
                 // Wait for four one-way delays, because connecting takes two round trips: one for
                 // the TLS handshake and one for the handshake of the node protocol.
-                let delay = self.sample_delay()
-                    + self.sample_delay()
-                    + self.sample_delay()
-                    + self.sample_delay();
+                let delay: Duration = (0..4).map(|_| self.sample_delay(low, high)).sum();
                 let generations = (generation, other);
                 let event = Event::ServerHello { low, high, generations, connection };
                 self.schedule(Instant::now() + delay, event);
@@ -100,7 +97,7 @@ impl State {
             .retain(|(from, to, _), _| (*from, *to) != (low, high) && (*from, *to) != (high, low));
         // `ready` is the time at which the first stream data reaches the accepting node. That node
         // treats the connection as open only from then on, so no other frame may arrive earlier.
-        let ready = Instant::now() + self.sample_delay();
+        let ready = Instant::now() + self.sample_delay(low, high);
         self.open(low, high, connection, ready);
         self.schedule(ready, Event::Accepted { low, high, connection });
     }
@@ -146,7 +143,7 @@ impl State {
             self.schedule(Instant::now() + self.config.idle_timeout, event);
             return true;
         } else {
-            Instant::now() + self.sample_delay()
+            Instant::now() + self.sample_delay(local, peer)
         };
         self.schedule(at, Event::Closed { local: peer, peer: local, connection, cause });
         true

@@ -42,7 +42,11 @@ async fn travel(
     (from, generation): (NodeId, u64),
     address: &str,
 ) -> Option<(NodeId, Process)> {
-    let delay = inner.state.lock().sample_delay();
+    let delay = {
+        let mut state = inner.state.lock();
+        let to = state.addresses.get(address).copied().unwrap_or(from);
+        state.sample_delay(from, to)
+    };
     sleep(delay).await;
     let mut state = inner.state.lock();
     let to = *state.addresses.get(address)?;

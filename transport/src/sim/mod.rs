@@ -77,6 +77,30 @@ impl Default for SimConfig {
     }
 }
 
+/// The delay and packet loss between two zones, in addition to those of [`SimConfig`].
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Distance {
+    /// Round-trip time without jitter.
+    pub round_trip: Duration,
+    /// Maximum random delay that is added in each direction.
+    pub jitter: Duration,
+    /// Probability, from 0 to 1, that a packet is lost.
+    pub loss_probability: f64,
+}
+
+impl Distance {
+    /// Returns three regions `a`, `b` and `c`, with round-trip times of 30, 80 and 150 ms. The
+    /// jitter and loss are those of a good link between data centers.
+    pub fn three_regions() -> [(&'static str, &'static str, Self); 3] {
+        let distance = |ms| Self {
+            round_trip: Duration::from_millis(ms),
+            jitter: Duration::from_millis(ms) / 50,
+            loss_probability: 0.0001,
+        };
+        [("a", "b", distance(30)), ("a", "c", distance(80)), ("b", "c", distance(150))]
+    }
+}
+
 /// The simulation state that a `SimFabric` shares with the `SimNetwork` of each node.
 pub(crate) struct Inner {
     state: Mutex<State>,
@@ -151,6 +175,19 @@ impl SimFabric {
     /// Makes `address` resolve to node `id`, so that the node can receive guest calls.
     pub fn set_address(&self, id: NodeId, address: String) {
         self.inner.state.lock().addresses.insert(address, id);
+    }
+
+    /// Places node `id` in a zone. See [`SimFabric::set_distance`].
+    pub fn set_zone(&self, id: NodeId, zone: &str) {
+        self.inner.state.lock().zones.insert(id, zone.to_owned());
+    }
+
+    /// Sets the distance between two zones, for packets that are sent from now on.
+    pub fn set_distance(&self, a: &str, b: &str, distance: Distance) {
+        let distances = &mut self.inner.state.lock().distances;
+        for (from, to) in [(a, b), (b, a)] {
+            distances.entry(from.to_owned()).or_default().insert(to.to_owned(), distance);
+        }
     }
 
     /// Kills node `id` as `kill -9` would. The node's calls and handlers stop, its peers detect the

@@ -12,7 +12,7 @@ use super::{
 use crate::{
     network::{
         BoxFuture, CallError, GuestCallError, Handler, Lane, MAX_FRAME_BYTES, Network, NodeId,
-        NotifyError,
+        NotifyError, RoundTripTime,
     },
     protocol::PeerInfo,
 };
@@ -51,6 +51,12 @@ impl Network for SimNetwork {
 
     fn peer_info(&self, peer: NodeId) -> Option<PeerInfo> {
         self.inner.state.lock().peer_info(self.id, self.generation, peer)
+    }
+
+    fn round_trip_time(&self, peer: NodeId) -> Option<RoundTripTime> {
+        let state = self.inner.state.lock();
+        let is_connected = state.is_connected(self.id, self.generation, peer);
+        is_connected.then(|| state.round_trip_time(self.id, peer))
     }
 
     fn call(

@@ -16,10 +16,10 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{sync::oneshot, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use super::SimConfig;
+use super::{Distance, SimConfig};
 use crate::{
     backoff::Backoff,
-    network::{Handler, Lane, NodeId, PeerEvent},
+    network::{Handler, Lane, NodeId, PeerEvent, RoundTripTime},
     protocol::{Capabilities, PeerInfo},
 };
 
@@ -143,6 +143,9 @@ pub(crate) struct State {
     pub(super) nodes: BTreeMap<NodeId, Node>,
     /// The node that listens at each address, for guest calls.
     pub(super) addresses: BTreeMap<String, NodeId>,
+    pub(super) zones: BTreeMap<NodeId, String>,
+    /// The distance from each zone to the other zones.
+    pub(super) distances: BTreeMap<String, BTreeMap<String, Distance>>,
     pub(super) connections: BTreeMap<(NodeId, NodeId), ConnectionHalf>,
     pub(super) streams: BTreeMap<StreamKey, VecDeque<InFlight>>,
     /// Blocked (sender, receiver) paths and the time at which each was blocked.
@@ -169,6 +172,8 @@ impl State {
             rng: StdRng::seed_from_u64(seed),
             nodes: BTreeMap::new(),
             addresses: BTreeMap::new(),
+            zones: BTreeMap::new(),
+            distances: BTreeMap::new(),
             connections: BTreeMap::new(),
             streams: BTreeMap::new(),
             blocked: BTreeMap::new(),
@@ -197,18 +202,36 @@ impl State {
         self.events.insert((at, seq), event);
     }
 
-    pub(super) fn sample_delay(&mut self) -> Duration {
-        let config = &self.config;
-        let mut delay = self.rng.random_range(config.min_delay..=config.max_delay);
+    fn distance(&self, from: NodeId, to: NodeId) -> Distance {
+        let distance = || self.distances.get(self.zones.get(&from)?)?.get(self.zones.get(&to)?);
+        distance().copied().unwrap_or_default()
+    }
+
+    /// Returns the round-trip time that QUIC would measure, without spikes and lost packets.
+    pub(super) fn round_trip_time(&self, from: NodeId, to: NodeId) -> RoundTripTime {
+        let Distance { round_trip, jitter, .. } = self.distance(from, to);
+        let SimConfig { min_delay, max_delay, .. } = self.config;
+        RoundTripTime {
+            smoothed: round_trip + jitter + min_delay + max_delay,
+            minimum: round_trip + min_delay * 2,
+        }
+    }
+
+    /// Returns a random one-way delay for a packet, including its retransmissions.
+    pub(super) fn sample_delay(&mut self, from: NodeId, to: NodeId) -> Duration {
+        let (config, distance) = (&self.config, self.distance(from, to));
+        let mut delay =
+            self.rng.random_range(config.min_delay..=config.max_delay + distance.jitter);
         if self.rng.random_bool(config.spike_probability) {
             delay = self.rng.random_range(delay..=config.max_spike_delay.max(delay));
         }
+        let loss_probability = (config.loss_probability + distance.loss_probability).min(1.0);
         let mut losses = 0;
-        while losses < MAX_RETRANSMISSIONS && self.rng.random_bool(config.loss_probability) {
-            delay += config.retransmit_timeout * 2u32.pow(losses);
+        while losses < MAX_RETRANSMISSIONS && self.rng.random_bool(loss_probability) {
+            delay += (config.retransmit_timeout + distance.round_trip) * 2u32.pow(losses);
             losses += 1;
         }
-        delay
+        delay + distance.round_trip / 2
     }
 
     pub(crate) fn start_node(&mut self, id: NodeId, capabilities: Capabilities) -> u64 {
@@ -325,7 +348,7 @@ impl State {
         let keys: Vec<_> =
             self.streams.range((from, to, 0)..=(from, to, u8::MAX)).map(|(key, _)| *key).collect();
         for key in keys {
-            let delay = self.config.retransmit_timeout + self.sample_delay();
+            let delay = self.config.retransmit_timeout + self.sample_delay(from, to);
             let arrives_at = Instant::now() + delay;
             let stream = self
                 .streams

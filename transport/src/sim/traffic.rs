@@ -72,7 +72,7 @@ impl State {
     }
 
     fn enqueue(&mut self, key: StreamKey, packet: Packet) {
-        let arrives_at = Instant::now() + self.sample_delay();
+        let arrives_at = Instant::now() + self.sample_delay(key.0, key.1);
         let conn = &self.connections[&(key.0, key.1)];
         let (connection, arrives_at) = (conn.connection, arrives_at.max(conn.not_before));
         let stream = self.streams.entry(key).or_default();

@@ -56,6 +56,7 @@ contract!(
     call_to_self_returns_not_connected,
     adjacent_releases_negotiate_common_protocol,
     peer_info_reports_remote_capabilities,
+    round_trip_time_is_known_only_for_connected_peers,
 );
 
 /// Waits until the separate connection for large transfers (`Lane::Bulk`) to `peer` is established.
@@ -340,6 +341,13 @@ async fn peer_info_reports_remote_capabilities<H: Harness>() {
         one.network.peer_info(two.id).unwrap().capabilities.boot_id,
         two.network.peer_info(one.id).unwrap().capabilities.boot_id
     );
+}
+
+async fn round_trip_time_is_known_only_for_connected_peers<H: Harness>() {
+    let (one, two) = connected_pair(&mut H::new(MAX_CALLS)).await;
+    let time = one.network.round_trip_time(two.id).unwrap();
+    assert!(Duration::ZERO < time.minimum && time.minimum <= time.smoothed, "{time:?}");
+    assert_eq!(one.network.round_trip_time(NodeId(9)), None);
 }
 
 /// Checks that a node of this release and a node that also supports an older protocol version agree

@@ -9,7 +9,7 @@ use crate::support::{
 };
 use bytes::Bytes;
 use heliograph_transport::{
-    CallError, Lane, Network, NodeId, NotifyError, PeerEvent, SimConfig, SimFabric,
+    CallError, Distance, Lane, Network, NodeId, NotifyError, PeerEvent, SimConfig, SimFabric,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::time::{Instant, advance, sleep};
@@ -28,6 +28,28 @@ async fn next_peer_event(node: &mut TestNode) -> PeerEvent {
     match wait_for(&mut node.observed, |observed| matches!(observed, Observed::Peer(_))).await {
         Observed::Peer(event) => event,
         _ => unreachable!("the predicate matches only peer events"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_between_zones_takes_their_round_trip_time() {
+    let mut harness = SimHarness::new(1_000);
+    let (one, _two) = connected_pair(&mut harness).await;
+    harness.fabric.reconfigure(|config| {
+        (config.spike_probability, config.loss_probability) = (0.0, 0.0);
+    });
+    for (a, b, distance) in Distance::three_regions() {
+        harness.fabric.set_distance(a, b, distance);
+    }
+    for (zones, expected_ms) in [(["a", "a"], 0), (["b", "a"], 30), (["b", "c"], 150)] {
+        harness.fabric.set_zone(ONE, zones[0]);
+        harness.fabric.set_zone(TWO, zones[1]);
+        let started_at = Instant::now();
+        one.network.call(TWO, Lane::Urgent, bytes("ping"), test_deadline()).await.unwrap();
+        let reported = one.network.round_trip_time(TWO).unwrap();
+        for time in [started_at.elapsed(), reported.smoothed, reported.minimum] {
+            assert!((expected_ms..expected_ms + 13).contains(&time.as_millis()), "{time:?}");
+        }
     }
 }
 

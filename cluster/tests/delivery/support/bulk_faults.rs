@@ -10,7 +10,8 @@ use std::{
 
 use bytes::Bytes;
 use heliograph_transport::{
-    BoxFuture, CallError, Handler, Lane, Network, NodeId, NotifyError, PeerInfo, SimNetwork,
+    BoxFuture, CallError, Handler, Lane, Network, NodeId, NotifyError, PeerInfo, RoundTripTime,
+    SimNetwork,
 };
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -147,6 +148,10 @@ impl Network for FaultyNetwork {
 
     fn peer_info(&self, peer: NodeId) -> Option<PeerInfo> {
         self.inner.peer_info(peer)
+    }
+
+    fn round_trip_time(&self, peer: NodeId) -> Option<RoundTripTime> {
+        self.inner.round_trip_time(peer)
     }
 
     fn call(

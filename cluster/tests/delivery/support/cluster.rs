@@ -14,7 +14,7 @@ use heliograph_storage::{
     MemoryLogDisk, MemorySnapshotDisk, MemorySnapshots, MemoryStateDisk, MemoryStore,
 };
 use heliograph_testkit::eventually;
-use heliograph_transport::{Capabilities, NodeId, SimFabric};
+use heliograph_transport::{Capabilities, Distance, NodeId, SimFabric};
 use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use tokio::{
@@ -32,6 +32,8 @@ use crate::{
 
 pub(crate) const NODES: usize = 3;
 const SHARDS: u16 = 4;
+/// The zone of each node.
+pub(crate) const ZONES: [&str; NODES] = ["a", "b", "c"];
 /// Maximum simulated time for any wait before the test fails.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -94,6 +96,18 @@ impl Cluster {
         Self::start_with(seed, CheckpointConfig::default(), &BulkLaneFaults::default()).await
     }
 
+    /// Moves the nodes into three regions. The round-trip time is 30 ms between nodes 0 and 1,
+    /// 80 ms between nodes 0 and 2, and 150 ms between nodes 1 and 2.
+    #[expect(dead_code, reason = "no test uses regions yet")]
+    pub(crate) fn spread_over_regions(&self) {
+        for (index, zone) in ZONES.iter().enumerate() {
+            self.fabric.set_zone(id(index), zone);
+        }
+        for (a, b, distance) in Distance::three_regions() {
+            self.fabric.set_distance(a, b, distance);
+        }
+    }
+
     /// Starts a cluster with the given checkpoint settings. `bulk_faults` lets the test delay or
     /// fail large transfers between nodes, such as snapshots.
     pub(crate) async fn start_with(
@@ -144,7 +158,10 @@ impl Cluster {
         let log =
             Arc::new(MemoryLog::new(Arc::clone(log_disk), Box::new(move || wake.notify_one())));
         let sync_task = tokio::spawn(run_log_sync(Arc::clone(&log), queued));
-        let members = (0..NODES).map(|index| InitialMember::new(id(index), format!("n{index}:1")));
+        let members = (0..NODES).map(|index| InitialMember {
+            zone: ZONES[index].to_owned(),
+            ..InitialMember::new(id(index), format!("n{index}:1"))
+        });
         let mut config = Config::new(id(index), [7; 16], members.collect());
         config.shards = SHARDS;
         config.checkpoint = self.checkpoint.clone();

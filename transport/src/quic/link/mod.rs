@@ -25,7 +25,7 @@ use super::{CloseCode, hello::LinkKind};
 use crate::{
     frame::{FrameHeader, FrameKind},
     metrics::Metrics,
-    network::{BoxFuture, CallError, Lane, NodeId, NotifyError, SHARED_LANES},
+    network::{BoxFuture, CallError, Lane, NodeId, NotifyError, RoundTripTime, SHARED_LANES},
     protocol::PeerInfo,
     tripwire::{Token, TokenRegistration},
 };
@@ -156,6 +156,10 @@ impl Link {
         }
         self.pending.close();
         self.closed.cancel();
+    }
+
+    pub(super) fn round_trip_time(&self) -> RoundTripTime {
+        RoundTripTime { smoothed: self.connection.rtt(), minimum: self.connection.min_rtt() }
     }
 
     /// Returns the send queues of this connection's lanes (QUIC streams), ordered by stream index.
