@@ -387,7 +387,7 @@ mod tests {
             nodes: Some([1].into()),
             zones: Some([(1, String::new())].into()),
             settings: Some(SettingValues::parse(&[("registration", "open")]).unwrap()),
-            confirm_single_replica: None,
+            ..Default::default()
         };
         assert_eq!(drift(&topology, &config), []);
     }

@@ -31,6 +31,10 @@ pub struct DesiredState {
     /// Cluster settings. A setting that is no longer listed returns to the value that it had
     /// before it was listed. Other settings keep their values.
     pub settings: Option<SettingValues>,
+    /// The zones in which leaders should run, the most preferred zone first. An empty list spreads
+    /// the leaders over all zones.
+    #[schema(examples(json!(["east", "west"])))]
+    pub leader_zones: Option<Vec<String>>,
     /// Confirms that `replicas` may be lowered to 1, which deletes all other copies of the data. The
     /// value is the plan id from the rejection of the same request without this field. It is valid
     /// once, and the cluster does not store it.

@@ -31,6 +31,7 @@ pub fn current_state(topology: &Topology) -> DesiredState {
         nodes: Some(wanted_nodes(topology)),
         zones: Some(zones),
         settings: Some(topology.settings.all()),
+        leader_zones: Some(topology.leader_zones().to_vec()),
         confirm_single_replica: None,
     }
 }
@@ -46,7 +47,8 @@ pub fn current_state(topology: &Topology) -> DesiredState {
 pub fn apply(topology: &mut Topology, desired: &DesiredState) -> Result<(), DesiredStateError> {
     desired.validate_placement()?;
     let previous_size = (wanted_nodes(topology), topology.settings.replicas);
-    let DesiredState { replicas, nodes, zones, settings, confirm_single_replica } = desired.clone();
+    let DesiredState { replicas, nodes, zones, settings, leader_zones, confirm_single_replica } =
+        desired.clone();
     if replicas == Some(1) && topology.settings.replicas > 1 {
         let plan = single_replica_plan(topology);
         if confirm_single_replica.as_ref() != Some(&plan) {
@@ -66,6 +68,7 @@ pub fn apply(topology: &mut Topology, desired: &DesiredState) -> Result<(), Desi
         nodes: nodes.or(stored.nodes),
         zones: zones.or(stored.zones),
         settings: settings.or(stored.settings),
+        leader_zones: leader_zones.or(stored.leader_zones),
         confirm_single_replica: None,
     };
     let size = (wanted_nodes(topology), topology.settings.replicas);

@@ -192,6 +192,11 @@ impl Topology {
         self.extensions.desired.zones.as_ref()?.get(&node.0).map(String::as_str)
     }
 
+    /// Returns the zones in which leaders should run, the most preferred zone first.
+    pub fn leader_zones(&self) -> &[String] {
+        self.extensions.desired.leader_zones.as_deref().unwrap_or_default()
+    }
+
     /// Returns the hasher that maps device ids to mailbox keys.
     pub fn key_hasher(&self) -> RoutingHasher {
         RoutingHasher::new(self.settings.routing_key)

@@ -18,6 +18,7 @@ struct Document {
     nodes: Option<Nodes>,
     zones: Option<BTreeMap<String, String>>,
     settings: Option<toml::Table>,
+    leader_zones: Option<Vec<String>>,
     confirm_single_replica: Option<String>,
 }
 
@@ -40,7 +41,7 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<DesiredState> {
 
 /// Parses a document, and checks the rules that do not depend on the state of a cluster.
 pub(crate) fn parse(text: &str) -> anyhow::Result<DesiredState> {
-    let Document { replicas, nodes, zones, settings, confirm_single_replica } =
+    let Document { replicas, nodes, zones, settings, leader_zones, confirm_single_replica } =
         toml::from_str(text)?;
     let nodes = match nodes {
         Some(Nodes::Count(count)) if count > MAX_DESIRED_NODES => {
@@ -59,7 +60,8 @@ pub(crate) fn parse(text: &str) -> anyhow::Result<DesiredState> {
     let zones = zones.map(|zones| zones.into_iter().map(parse_zone).collect()).transpose()?;
     let settings = settings.map(|all| all.into_iter().map(parse_setting).collect()).transpose()?;
     let settings = settings.map(SettingValues);
-    let desired = DesiredState { replicas, nodes, zones, settings, confirm_single_replica: None };
+    let desired =
+        DesiredState { replicas, nodes, zones, settings, leader_zones, ..DesiredState::default() };
     if desired == DesiredState::default() {
         bail!("the document is empty: set `nodes`, `replicas`, `[zones]` or `[settings]`");
     }
@@ -105,7 +107,7 @@ mod tests {
             nodes: Some([1, 2, 3].into()),
             zones: Some([(2, "east".to_owned())].into()),
             settings: Some(SettingValues::parse(&settings).unwrap()),
-            confirm_single_replica: None,
+            ..DesiredState::default()
         };
         assert_eq!(desired.unwrap(), expected);
         assert_eq!(parse("nodes = [4, 1]").unwrap().nodes, Some([1, 4].into()));
