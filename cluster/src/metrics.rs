@@ -379,7 +379,7 @@ pub const LABELS: &[(&str, &str, &[&str])] = &[
     (
         DESIRED_STATE_DIFFERENCES,
         "kind",
-        &["joining-nodes", "leaving-nodes", "replicas", "zones", "settings"],
+        &["joining-nodes", "leaving-nodes", "replicas", "zones", "leader-zones", "settings"],
     ),
     (ALARMS, "kind", AlarmKind::NAMES),
     (REJECTED_TOTAL, "reason", REJECTION_REASONS),

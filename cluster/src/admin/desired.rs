@@ -65,6 +65,9 @@ pub(super) fn desired_status(
     if !convergence.joining.is_empty() {
         waiting.push(format!("{} must start and join", name_nodes(&convergence.joining)));
     }
+    waiting.extend(convergence.empty_leader_zones.iter().map(|zone| {
+        format!("leader zone {zone:?} has no node: add a node there, or correct `leader-zones`")
+    }));
     if convergence.needs_moves() {
         waiting.extend(blockers(topology, nodes, groups));
         let has_saved_copy = |alarm: &&Alarm| {
@@ -133,6 +136,10 @@ fn remaining_moves(topology: &Topology, convergence: &Convergence) -> Vec<String
     if convergence.unspread_groups > 0 {
         let groups = count(convergence.unspread_groups, "group");
         lines.push(format!("{groups} must be spread over the zones"));
+    }
+    if convergence.unordered_groups > 0 {
+        let groups = count(convergence.unordered_groups, "group");
+        lines.push(format!("{groups} must follow the leader zones"));
     }
     lines
 }

@@ -113,14 +113,20 @@ fn first_bits(hash: blake3::Hash) -> u64 {
 }
 
 /// Returns the desired state that makes the other configured members join and copy the data.
-fn desired_state(config: &Config) -> DesiredState {
+///
+/// It keeps those of the backup's `leader_zones` in which a configured member is. The new cluster
+/// may run elsewhere, and could then never reach the others.
+fn desired_state(config: &Config, leader_zones: &[String]) -> DesiredState {
     if config.members.len() < 2 {
         return DesiredState::default();
     }
     let nodes = config.members.iter().map(|member| member.id).chain([config.node]);
+    let mut leader_zones = leader_zones.to_vec();
+    leader_zones.retain(|zone| config.members.iter().any(|member| member.zone == *zone));
     DesiredState {
         replicas: Some(config.replicas),
         nodes: Some(nodes.map(|node| node.0).collect()),
+        leader_zones: (!leader_zones.is_empty()).then_some(leader_zones),
         ..DesiredState::default()
     }
 }
@@ -171,10 +177,11 @@ impl RestorePlan {
         hasher.update(&config.cluster_id);
         hasher.update(&config.node.0.to_be_bytes());
         let bits = first_bits(hasher.finalize());
+        let desired = desired_state(config, old.leader_zones());
         let mut settings = old.settings;
         settings.replicas = config.replicas;
         let mut extensions = old.extensions.clone();
-        extensions.desired = desired_state(config);
+        extensions.desired = desired;
         extensions.first_storage_id = None;
         extensions.restore =
             Some(Restore { backup: backup_hash(manifest), is_copying: config.replicas > 1 });
@@ -442,6 +449,15 @@ mod tests {
         );
         assert_eq!((metadata.settings.digest_key, metadata.settings.replicas), ([7; 32], 3));
         assert_eq!(PendingRestore::load(stores.log.as_ref()).unwrap().others.len(), 4);
+    }
+
+    #[test]
+    fn restored_cluster_keeps_the_leader_zones_that_it_has() {
+        let (mut config, old) = (config(1, 3), ["c", "b", "a"].map(str::to_owned));
+        assert_eq!(desired_state(&config, &old).leader_zones, None);
+        config.members[0].zone = "a".to_owned();
+        config.members[1].zone = "c".to_owned();
+        assert_eq!(desired_state(&config, &old).leader_zones.unwrap(), ["c", "a"]);
     }
 
     #[tokio::test]

@@ -14,8 +14,13 @@ use crate::{
     config::{Config, InitialMember},
     membership::Membership,
     metadata::{
-        MetadataCommand, MetadataOutcome, group_ids::METADATA_GROUP, group_placement::Placement,
-        member::Member, settings::ClusterSettings, topology::Topology,
+        MetadataCommand, MetadataOutcome,
+        group_ids::METADATA_GROUP,
+        group_placement::Placement,
+        leader_zones::leader_rank,
+        member::Member,
+        settings::ClusterSettings,
+        topology::{Extensions, Topology},
     },
     placement,
     process::{JoinRejection, NodeFailure, Process, pending_restore::PendingRestore},
@@ -278,11 +283,12 @@ impl Bootstrap {
         let zoned = members.iter().map(|member| (member.id, member.zone.clone()));
         let mut zoned: Vec<(NodeId, String)> = zoned.collect();
         zoned.sort_unstable();
-        let nodes: Vec<NodeId> = zoned.iter().map(|(id, _)| *id).collect();
         let mut settings = ClusterSettings { replicas: config.replicas, ..config.settings.clone() };
+        let mut leader_zones = Vec::new();
         if let Some(initial) = self.membership.initial_cluster() {
             settings.replicas = initial.replicas;
             settings.set(&initial.settings);
+            leader_zones = initial.leader_zones;
         }
         settings.store_defaults();
         self.process.env.entropy.fill(&mut settings.routing_key);
@@ -291,7 +297,12 @@ impl Bootstrap {
         let members = members
             .iter()
             .map(|member| Member::initial(member.id, member.address.clone(), member.zone.clone()));
-        let shards = placement::initial_placement(&zoned, config.shards, settings.replicas);
+        let shards =
+            placement::initial_placement(&zoned, config.shards, settings.replicas, &leader_zones);
+        zoned.sort_by_key(|(_, zone)| leader_rank(&leader_zones, zone));
+        let nodes: Vec<NodeId> = zoned.iter().map(|(id, _)| *id).collect();
+        let mut extensions = Extensions::default();
+        extensions.desired.leader_zones = (!leader_zones.is_empty()).then_some(leader_zones);
         Topology {
             version: 1,
             members: members.collect(),
@@ -299,7 +310,7 @@ impl Bootstrap {
             shards: shards.iter().map(|nodes| Placement::initial(nodes)).collect(),
             settings,
             features,
-            extensions: Default::default(),
+            extensions,
         }
     }
 

@@ -165,7 +165,9 @@ pub(crate) async fn initialize(
     }
     let addresses = members.iter().map(|member| member.address.clone()).collect();
     let settings = initial.settings.unwrap_or_default();
-    let (request, mut rejected) = (InitialCluster { members, replicas, settings }, None);
+    let leader_zones = initial.leader_zones.unwrap_or_default();
+    let request = InitialCluster { members, replicas, settings, leader_zones };
+    let mut rejected = None;
     for (address, node, response) in survey.call_all(network, addresses, &request).await {
         match response {
             Ok(presence) => survey.record(node, presence),
@@ -203,6 +205,7 @@ pub(crate) async fn check_request(
         replicas: Some(initial.replicas),
         nodes: Some(initial.members.iter().map(|member| member.id.0).collect()),
         settings: Some(initial.settings.clone()),
+        leader_zones: Some(initial.leader_zones.clone()),
         ..DesiredState::default()
     };
     let nodes = match validate(process, &state) {

@@ -5,7 +5,11 @@ use std::{sync::Arc, time::Duration};
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
-use super::{election::Elections, heartbeat::Heartbeats, metadata_client::MetadataClient};
+use super::{
+    election::{Elections, LeaderTransfer},
+    heartbeat::Heartbeats,
+    metadata_client::MetadataClient,
+};
 use crate::{
     coordination::election,
     health::NodeHealth,
@@ -17,11 +21,14 @@ use crate::{
 
 /// Interval for checking whether leadership transfers have completed.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Timeout after which a leadership transfer is retried, with another node if possible.
+/// Timeout after which a leadership transfer is retried, with another node if possible. The time
+/// for `TRANSFER_ROUND_TRIPS` is added to it.
 ///
 /// A transfer normally takes a few milliseconds. The shard accepts no proposals during a transfer,
 /// so this timeout must be well below the 1 s that a request may wait.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(250);
+/// A transfer needs one round trip for the last entries, and one for the election.
+const TRANSFER_ROUND_TRIPS: u32 = 2;
 
 /// Timeout for the request that tells the metadata leader that this node has restarted, which ends
 /// the node's drain.
@@ -104,13 +111,12 @@ impl Elections {
                 _ => continue,
             }
             let pending = pending.filter(|transfer| transfer.term == leadership.term);
-            if pending.is_some_and(|transfer| transfer.started_at.elapsed() < TRANSFER_TIMEOUT) {
+            if pending.is_some_and(|transfer| !self.has_timed_out(&transfer)) {
                 continue;
             }
-            let first = group.id.0 as usize + round;
-            let order =
-                candidates.iter().cycle().skip(first % candidates.len()).take(candidates.len());
-            let mut ready = order.filter(|transferee| election::is_caught_up(&group, **transferee));
+            let order = self.order_candidates(&group, candidates, round);
+            let mut ready =
+                order.iter().filter(|transferee| election::is_caught_up(&group, **transferee));
             let previous = pending.map(|transfer| transfer.transferee);
             let transferee = ready
                 .clone()
@@ -121,6 +127,34 @@ impl Elections {
             }
         }
         remaining
+    }
+
+    fn has_timed_out(&self, transfer: &LeaderTransfer) -> bool {
+        let round_trip = self.membership.network.round_trip_time(transfer.transferee);
+        let round_trip = round_trip.map_or(Duration::ZERO, |time| time.smoothed);
+        transfer.started_at.elapsed() >= TRANSFER_TIMEOUT + round_trip * TRANSFER_ROUND_TRIPS
+    }
+
+    /// Orders the `candidates` for the leadership of `group`, the best first.
+    ///
+    /// With leader zones, the group's target gives the order. Otherwise each group starts with
+    /// another candidate, which spreads the leaderships.
+    fn order_candidates(
+        &self,
+        group: &RaftGroup,
+        mut candidates: Vec<NodeId>,
+        round: usize,
+    ) -> Vec<NodeId> {
+        let first = (group.id.0 as usize + round) % candidates.len();
+        candidates.rotate_left(first);
+        if let Some(topology) = self.membership.topology()
+            && !topology.leader_zones().is_empty()
+            && let Some(placement) = topology.placement_of(group.id)
+        {
+            let position = |node: NodeId| placement.target.iter().position(|it| it.node == node);
+            candidates.sort_by_key(|node| position(*node).unwrap_or(usize::MAX));
+        }
+        candidates
     }
 
     /// Returns the other voters that can take over the leadership of `group`. Such a voter is live,

@@ -151,7 +151,12 @@ async fn init_is_accepted_only_if_it_is_valid_and_all_seeds_are_empty() {
         let member =
             |id| Candidate { id, address: address(id), zone: String::new(), has_data: false };
         let members = ids.iter().copied().map(NodeId).map(member).collect();
-        let request = InitialCluster { members, replicas, settings: Default::default() };
+        let request = InitialCluster {
+            members,
+            replicas,
+            settings: Default::default(),
+            leader_zones: Vec::new(),
+        };
         let (address, deadline) = (address(id), Instant::now() + secs(10));
         let (_, _response) =
             rpc::call_as_guest(&*sender.network, &address, &request, deadline).await.unwrap();

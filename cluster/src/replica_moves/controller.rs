@@ -347,7 +347,11 @@ mod tests {
             joining: Vec::new(),
             is_settled: !unsettled.contains(&group),
         };
-        ClusterView { nodes: NODES.map(node).to_vec(), groups: (0..2).map(group).collect() }
+        ClusterView {
+            nodes: NODES.map(node).to_vec(),
+            groups: (0..2).map(group).collect(),
+            ..ClusterView::default()
+        }
     }
 
     #[test]

@@ -117,6 +117,7 @@ pub(super) fn publish_metrics(topology: Option<&Topology>) {
         ("leaving-nodes", convergence.leaving.len()),
         ("replicas", convergence.resizing_groups),
         ("zones", convergence.unspread_groups),
+        ("leader-zones", convergence.unordered_groups + convergence.empty_leader_zones.len()),
         ("settings", overridden),
     ] {
         ::metrics::gauge!(metrics::DESIRED_STATE_DIFFERENCES, "kind" => kind).set(count as f64);

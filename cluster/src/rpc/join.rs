@@ -64,6 +64,7 @@ pub(crate) struct InitialCluster {
     pub(crate) replicas: u8,
     /// Settings that take precedence over those in the nodes' configuration.
     pub(crate) settings: SettingValues,
+    pub(crate) leader_zones: Vec<String>,
 }
 
 /// A process that asks for admission. Its certificate provides the node id.

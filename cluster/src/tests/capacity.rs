@@ -48,7 +48,7 @@ fn build_topology(count: u16, shards: u16) -> Topology {
     for id in METADATA_VOTERS + 1..=count {
         metadata.add_learner(NodeId(id));
     }
-    let shards = initial_placement(&nodes, shards, REPLICAS);
+    let shards = initial_placement(&nodes, shards, REPLICAS, &[]);
     Topology {
         version: 1,
         members: nodes.iter().map(member).collect(),
@@ -215,18 +215,24 @@ fn simulate_failure(view: &ClusterView, dead: &BTreeSet<NodeId>) -> FailoverStat
 fn large_cluster() -> ClusterView {
     let nodes = nodes(100);
     let groups =
-        (0..).zip(initial_placement(&nodes, 4096, REPLICAS)).map(|(index, target)| GroupView {
-            group: GroupId(index),
-            desired_replicas: usize::from(REPLICAS),
-            weight: 1,
-            voters: target.clone(),
-            target,
-            joining: Vec::new(),
-            is_settled: true,
+        (0..).zip(initial_placement(&nodes, 4096, REPLICAS, &[])).map(|(index, target)| {
+            GroupView {
+                group: GroupId(index),
+                desired_replicas: usize::from(REPLICAS),
+                weight: 1,
+                voters: target.clone(),
+                target,
+                joining: Vec::new(),
+                is_settled: true,
+            }
         });
     let available_node =
         |(id, zone)| NodeView { id, zone, status: PlacementStatus::Available, is_live: true };
-    ClusterView { groups: groups.collect(), nodes: nodes.into_iter().map(available_node).collect() }
+    ClusterView {
+        groups: groups.collect(),
+        nodes: nodes.into_iter().map(available_node).collect(),
+        leader_zones: Vec::new(),
+    }
 }
 
 /// Plans repairs until none are left. Returns the number of rounds and the number of moves.

@@ -390,7 +390,12 @@ fn joining(calls: &mut Calls) {
         vec![Candidate { id: node, address: address.clone(), zone: zone.clone(), has_data: false }];
     calls.add(GetPresence, Presence::NoCluster(members.clone()));
     calls.add(
-        InitialCluster { members, replicas: 1, settings: Default::default() },
+        InitialCluster {
+            members,
+            replicas: 1,
+            settings: Default::default(),
+            leader_zones: vec![zone.clone()],
+        },
         Err(WaitReason::NoSeed),
     );
     let applicant = Applicant {

@@ -17,6 +17,7 @@ mod epoch;
 mod faults;
 mod health;
 mod joining;
+mod leader_zones;
 mod lifecycle;
 mod quorum_recovery;
 mod restore;

@@ -12,6 +12,8 @@ use crate::{SettingError, SettingValues};
 pub const MAX_DESIRED_NODES: u16 = 1_000;
 /// Maximum length of a zone name, which is a short label chosen by the operator.
 const MAX_ZONE_BYTES: usize = 64;
+/// Maximum number of leader zones. It is more than the number of zones that a cluster spans.
+const MAX_LEADER_ZONES: usize = 16;
 
 /// The nodes, replica count, zones and settings that a cluster should have. An absent field is left
 /// as it is.
@@ -73,6 +75,15 @@ pub enum DesiredStateError {
     /// A node's zone name is too long or contains control characters.
     #[error("the zone of node {0} must have at most 64 bytes and no control characters")]
     ZoneName(NodeNumber),
+    /// The list of leader zones is too long, or contains an invalid name.
+    #[error(
+        "`leader-zones` must have at most {MAX_LEADER_ZONES} names, each with 1 to \
+         {MAX_ZONE_BYTES} bytes and no control characters"
+    )]
+    LeaderZoneList,
+    /// The list of leader zones contains a zone twice.
+    #[error("`leader-zones` contains {0:?} twice: list each zone once")]
+    RepeatedLeaderZone(String),
     /// A setting is unknown, or its value is invalid.
     #[error(transparent)]
     Setting(#[from] SettingError),
@@ -117,7 +128,7 @@ impl DesiredState {
         if let Some((node, _)) = self.zones.iter().flatten().find(|(_, zone)| !is_zone_name(zone)) {
             return Err(DesiredStateError::ZoneName(*node));
         }
-        Ok(())
+        validate_leader_zones(self.leader_zones.as_deref().unwrap_or_default())
     }
 
     /// Lists the values that differ from those in `current`. Ignores a replica count, node list or
@@ -134,6 +145,10 @@ impl DesiredState {
             let actual = current.zones.as_ref().and_then(|zones| zones.get(node));
             let (desired, actual) = (format!("{desired:?}"), actual.map_or("", String::as_str));
             changes.push(Comparison::new(format!("zones.{node}"), desired, format!("{actual:?}")));
+        }
+        if let Some(desired) = &self.leader_zones {
+            let actual = format_zones(current.leader_zones.as_deref().unwrap_or_default());
+            changes.push(Comparison::new("leader-zones", format_zones(desired), actual));
         }
         changes.extend(current.settings.iter().flat_map(|actual| self.compare_settings(actual)));
         changes.retain(|change| !change.is_equal());
@@ -154,6 +169,26 @@ impl DesiredState {
 /// Returns `true` if `zone` is a valid zone name. The empty name means no zone.
 pub fn is_zone_name(zone: &str) -> bool {
     zone.len() <= MAX_ZONE_BYTES && !zone.chars().any(char::is_control)
+}
+
+/// Checks a list of leader zones. It may name a zone that has no node, because the nodes of a
+/// region can join later.
+fn validate_leader_zones(zones: &[String]) -> Result<(), DesiredStateError> {
+    if zones.len() > MAX_LEADER_ZONES || zones.iter().any(|it| it.is_empty() || !is_zone_name(it)) {
+        return Err(DesiredStateError::LeaderZoneList);
+    }
+    match zones.iter().enumerate().find(|(at, zone)| zones[..*at].contains(zone)) {
+        Some((_, zone)) => Err(DesiredStateError::RepeatedLeaderZone(zone.clone())),
+        None => Ok(()),
+    }
+}
+
+/// Formats zone names as a list, such as `"east", "west"`.
+pub fn format_zones(zones: &[impl AsRef<str>]) -> String {
+    if zones.is_empty() {
+        return "none".to_owned();
+    }
+    Vec::from_iter(zones.iter().map(|zone| format!("{:?}", zone.as_ref()))).join(", ")
 }
 
 /// Formats ascending node ids as ranges, such as `1-3, 5`.
@@ -256,6 +291,30 @@ mod tests {
         for settings in [json!({"sender-share": 0}), json!({"color": "red"})] {
             assert!(matches!(validate(json!({ "settings": settings })), Some(E::Setting(_))));
         }
+    }
+
+    #[test]
+    fn leader_zones_must_be_few_distinct_names() {
+        use DesiredStateError as E;
+        let validate = |zones: Value| state(json!({ "leader_zones": zones })).validate().err();
+        assert_eq!((validate(json!([])), validate(json!(["a", "b"]))), (None, None));
+        assert_eq!(validate(json!(["a", "b", "a"])), Some(E::RepeatedLeaderZone("a".into())));
+        let many = Vec::from_iter((0..=MAX_LEADER_ZONES).map(|zone| zone.to_string()));
+        for zones in [json!([""]), json!(["a\n"]), json!(["a".repeat(65)]), json!(many)] {
+            assert_eq!(validate(zones), Some(E::LeaderZoneList));
+        }
+    }
+
+    #[test]
+    fn reordering_or_clearing_leader_zones_is_a_change() {
+        let current = state(json!({"leader_zones": ["a", "b"]}));
+        let changes = |json| {
+            Vec::from_iter(state(json).changes_from(&current).into_iter().map(|it| it.desired))
+        };
+        assert_eq!(changes(json!({"leader_zones": ["b", "a"]})), [r#""b", "a""#]);
+        assert_eq!(changes(json!({"leader_zones": []})), ["none"]);
+        assert_eq!(changes(json!({"leader_zones": ["a", "b"]})), [""; 0]);
+        assert_eq!(changes(json!({})), [""; 0]);
     }
 
     #[test]

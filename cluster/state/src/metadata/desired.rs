@@ -7,12 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use heliograph_cluster_api::{
     SettingValues,
-    admin::{Comparison, DesiredState, DesiredStateError, NodeNumber, format_nodes, plan_id},
+    admin::{
+        Comparison, DesiredState, DesiredStateError, NodeNumber, format_nodes, format_zones,
+        plan_id,
+    },
 };
 use heliograph_transport::NodeId;
 
 use super::{
     group_placement::Placement,
+    leader_zones,
     member::{Member, MemberState},
     topology::Topology,
 };
@@ -193,6 +197,10 @@ pub struct Convergence {
     pub resizing_groups: usize,
     /// Number of Raft groups whose voters could be spread over the zones more evenly.
     pub unspread_groups: usize,
+    /// Number of Raft groups that do not prefer their leaders in the order of the leader zones.
+    pub unordered_groups: usize,
+    /// The leader zones in which no wanted node has joined.
+    pub empty_leader_zones: Vec<String>,
     /// Each desired value beside the actual value.
     pub comparisons: Vec<Comparison>,
 }
@@ -215,18 +223,22 @@ impl Convergence {
         if desired.zones.as_ref().is_some_and(|zones| !zones.is_empty()) {
             convergence.compare_zones(topology, &wanted);
         }
+        if !topology.leader_zones().is_empty() {
+            convergence.compare_leader_zones(topology, &wanted);
+        }
         convergence.comparisons.extend(desired.compare_settings(&topology.settings.all()));
         Some(convergence)
     }
 
-    /// Returns `true` if the nodes, the replica count and the zones are as desired.
+    /// Returns `true` if the nodes, the replica count, the zones and the leader zones are as
+    /// desired.
     pub fn is_converged(&self) -> bool {
-        self.joining.is_empty() && !self.needs_moves()
+        self.joining.is_empty() && self.empty_leader_zones.is_empty() && !self.needs_moves()
     }
 
-    /// Returns `true` if replicas must still move, or members must still be removed.
+    /// Returns `true` if replicas or leaders must still move, or members must still be removed.
     pub fn needs_moves(&self) -> bool {
-        self.leaving.len() + self.resizing_groups + self.unspread_groups > 0
+        self.leaving.len() + self.resizing_groups + self.unspread_groups + self.unordered_groups > 0
     }
 
     fn compare_nodes(&mut self, topology: &Topology, wanted: &BTreeSet<NodeNumber>) {
@@ -270,5 +282,25 @@ impl Convergence {
         let text = |count: usize| format!("{count} of {groups} groups spread");
         let actual = text(groups - self.unspread_groups);
         self.comparisons.push(Comparison::new("zones", text(groups), actual));
+    }
+
+    fn compare_leader_zones(&mut self, topology: &Topology, wanted: &BTreeSet<NodeNumber>) {
+        let has_host = |zone: &&str| {
+            let mut members = topology.members.iter();
+            members.any(|it| it.zone == *zone && it.admitted && wanted.contains(&it.id.0))
+        };
+        let (zones, empty): (Vec<_>, Vec<_>) =
+            topology.leader_zones().iter().map(String::as_str).partition(has_host);
+        self.empty_leader_zones = empty.into_iter().map(str::to_owned).collect();
+        let groups = topology.placements().count();
+        let is_honored = |placement| leader_zones::is_honored(topology, placement, &zones);
+        let ordered = topology.placements().filter(|(_, it)| is_honored(it)).count();
+        self.unordered_groups = groups - ordered;
+        let actual = match self.unordered_groups {
+            0 => format_zones(&zones),
+            _ => format!("{} in {ordered} of {groups} groups", format_zones(&zones)),
+        };
+        let desired = format_zones(topology.leader_zones());
+        self.comparisons.push(Comparison::new("leader-zones", desired, actual));
     }
 }

@@ -241,3 +241,28 @@ fn convergence_compares_desired_with_actual() {
         ["1-4, 6 / 1-5", "5 / 3", "2 of 2 groups spread / 0 of 2 groups spread", "off / on"]
     );
 }
+
+#[test]
+fn leader_zones_are_reached_once_they_have_nodes_and_order_every_group() {
+    let mut cluster = Cluster::new();
+    let leader_zones = Some(vec!["d".to_owned(), "b".to_owned()]);
+    cluster.run(apply(DesiredState { leader_zones, ..DesiredState::default() }));
+    let progress = |cluster: &Cluster| {
+        let convergence = Convergence::of(cluster.topology()).unwrap();
+        (convergence.comparisons.last().unwrap().actual.clone(), convergence.is_converged())
+    };
+    assert_eq!(progress(&cluster), ("none".to_owned(), false));
+    // A document without the key keeps the leader zones.
+    cluster.run(apply(zones(&[(1, "a"), (2, "b"), (3, "c"), (4, "d")], DesiredState::default())));
+    assert_eq!(progress(&cluster), (r#""d", "b" in 0 of 2 groups"#.to_owned(), false));
+    let groups = Vec::from_iter(cluster.topology().placements().map(|(group, _)| group));
+    for (version, target, is_reached) in [(1, [2, 4, 1], false), (2, [4, 2, 1], true)] {
+        for &group in &groups {
+            let target = target.map(NodeId).to_vec();
+            cluster.run(C::SetTarget { group, target, expected_version: version - 1 });
+            cluster.run(C::Settled { group, version });
+        }
+        assert_eq!(progress(&cluster).1, is_reached);
+    }
+    assert_eq!(progress(&cluster).0, r#""d", "b""#);
+}

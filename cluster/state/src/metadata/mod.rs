@@ -10,6 +10,7 @@ mod enrollment_tests;
 pub mod features;
 pub mod group_ids;
 pub mod group_placement;
+pub mod leader_zones;
 pub mod member;
 pub mod settings;
 pub mod shard_map;

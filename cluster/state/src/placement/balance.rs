@@ -10,7 +10,7 @@
 //! the replica counts per node are a sum of matroid bases.
 
 use super::{
-    planner_state::{GroupIndex, NodeIndex, PlannerState},
+    planner_state::{GroupIndex, NodeIndex, PlannerState, leaders_by_rank},
     view::MoveReason,
 };
 
@@ -133,11 +133,14 @@ impl PlannerState<'_> {
             group.target.iter().filter(|node| self.nodes[**node].zone == zone).count()
         };
         let in_source_zone = in_zone(source_zone);
+        let must_stay = self.is_required(group, from);
         for (zone, nodes) in unvisited.iter_mut().enumerate() {
             // Do not make the group's spread across availability zones worse. After the move, the
             // destination zone may hold at most as many of its replicas as the source zone held
-            // before.
-            if nodes.is_empty() || (zone != source_zone && in_zone(zone) + 1 > in_source_zone) {
+            // before. A leader zone also keeps the replica that it needs.
+            if nodes.is_empty()
+                || (zone != source_zone && (must_stay || in_zone(zone) + 1 > in_source_zone))
+            {
                 continue;
             }
             nodes.retain(|node| {
@@ -163,23 +166,29 @@ fn reconstruct_path(end: NodeIndex, reached_by: &[Option<Hop>]) -> Vec<Hop> {
 }
 
 impl PlannerState<'_> {
-    /// Plans leadership transfers so that each node is the preferred leader of about the same
-    /// number of groups. Where a direct transfer is not possible, uses the shortest chain of
-    /// transfers.
+    /// Puts each group's target in the order of the leader zones. Then plans leadership transfers
+    /// so that the nodes of each rank lead about the same number of groups when it is their turn.
+    /// Where a direct transfer is not possible, uses the shortest chain of transfers.
     pub(super) fn balance_leaders(&mut self) {
         let mut led = vec![Vec::new(); self.nodes.len()];
-        for (index, group) in self.groups.iter().enumerate() {
-            if group.weight > 0
-                && group.is_settled
-                && !group.is_changed
-                && self.is_safe(group, &group.target)
-                && let Some(&first) = group.target.first()
-            {
-                led[first].push(index);
+        let mut planned = 0;
+        for index in 0..self.groups.len() {
+            let group = &self.groups[index];
+            if !group.is_settled || group.is_changed || !self.is_safe(group, &group.target) {
+                continue;
+            }
+            if !group.target.is_sorted_by_key(|node| self.nodes[*node].rank) {
+                if planned < self.limits.max_leader_changes {
+                    self.set_target(index, group.target.clone(), MoveReason::BalanceLeaders);
+                    planned += 1;
+                }
+            } else if group.weight > 0 {
+                for leader in leaders_by_rank(&self.nodes, &group.target) {
+                    led[leader].push(index);
+                }
             }
         }
         let mut is_exhausted = vec![false; self.nodes.len()];
-        let mut planned = 0;
         while planned < self.limits.max_leader_changes {
             let candidates = (0..self.nodes.len())
                 .filter(|node| self.nodes[*node].is_ready() && !is_exhausted[*node]);
@@ -188,8 +197,11 @@ impl PlannerState<'_> {
             };
             for (group, transferee) in self.find_transfer_path(source, &led, &mut is_exhausted) {
                 let mut target = self.groups[group].target.clone();
-                if let Some(position) = target.iter().position(|node| *node == transferee) {
-                    target.swap(0, position);
+                let rank = self.nodes[transferee].rank;
+                if let Some(first) = target.iter().position(|node| self.nodes[*node].rank == rank)
+                    && let Some(position) = target.iter().position(|node| *node == transferee)
+                {
+                    target.swap(first, position);
                     self.set_target(group, target, MoveReason::BalanceLeaders);
                     planned += 1;
                 }
@@ -199,7 +211,7 @@ impl PlannerState<'_> {
 
     /// Finds a chain of leadership transfers that reduces the number of groups that the node
     /// `source` leads. The chain must end at a node that leads at least two fewer groups than
-    /// `source`.
+    /// `source`. All nodes in the chain have the same rank.
     ///
     /// If there is no such chain, marks all visited nodes in `is_exhausted`, so that later searches
     /// skip them.
@@ -220,8 +232,9 @@ impl PlannerState<'_> {
                 if group.is_changed {
                     continue;
                 }
-                for &transferee in &group.target[1..] {
+                for &transferee in &group.target {
                     let is_new = transferee != source
+                        && self.nodes[transferee].rank == self.nodes[source].rank
                         && reached_by[transferee].is_none()
                         && !is_exhausted[transferee];
                     if !is_new || !self.nodes[transferee].is_ready() {

@@ -85,7 +85,9 @@ fn plan_zone_spread(planner: &mut PlannerState<'_>) {
         if !planner.can_move() || planner.moving >= planner.limits.max_balancing {
             return;
         }
-        if let Some((target, reason)) = planner.plan_zone_change(index) {
+        let change =
+            planner.plan_zone_change(index).or_else(|| planner.plan_leader_zone_change(index));
+        if let Some((target, reason)) = change {
             planner.set_target(index, target, reason);
         }
     }

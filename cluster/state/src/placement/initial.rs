@@ -12,11 +12,12 @@ use super::{
 ///
 /// `nodes` lists each node with its zone. Shards get fewer than `replicas` replicas if there are
 /// not enough nodes. Replicas, leaders and failover successors are spread as evenly as the zones
-/// allow.
+/// and the `leader_zones` allow.
 pub fn initial_placement(
     nodes: &[(NodeId, String)],
     shards: u16,
     replicas: u8,
+    leader_zones: &[String],
 ) -> Vec<Vec<NodeId>> {
     let draft = round_robin(&interleave_zones(nodes), usize::from(shards), usize::from(replicas));
     let available_node = |(id, zone): &(NodeId, String)| NodeView {
@@ -40,9 +41,10 @@ pub fn initial_placement(
     let mut view = ClusterView {
         nodes: nodes.iter().map(available_node).collect(),
         groups: draft.into_iter().enumerate().map(shard).collect(),
+        leader_zones: leader_zones.to_vec(),
     };
     // Assigning replicas round-robin gives an uneven result if the availability zones differ in
-    // size. Run the placement planner to correct that.
+    // size, and ignores the leader zones. Run the placement planner to correct that.
     run_to_completion(&mut view);
     view.groups.into_iter().map(|group| group.target).collect()
 }
@@ -108,7 +110,7 @@ mod tests {
             replicas in prop_oneof![Just(1_u8), Just(3), Just(5)],
         ) {
             let ids: Vec<_> = (1..=nodes).map(NodeId).collect();
-            let map = initial_placement(&without_zones(&ids), shards, replicas);
+            let map = initial_placement(&without_zones(&ids), shards, replicas, &[]);
             let mut leaders = BTreeMap::new();
             let mut replica_count = BTreeMap::new();
             for shard in &map {
@@ -133,7 +135,7 @@ mod tests {
     #[test]
     fn failover_spreads_leaderships_over_remaining_nodes() {
         let ids = [NodeId(1), NodeId(2), NodeId(3)];
-        let map = initial_placement(&without_zones(&ids), 12, 3);
+        let map = initial_placement(&without_zones(&ids), 12, 3, &[]);
         let successors: Vec<_> =
             map.iter().filter(|shard| shard[0] == NodeId(1)).map(|shard| shard[1].0).collect();
         assert_eq!(successors, [2, 3, 2, 3]);
@@ -142,7 +144,7 @@ mod tests {
     #[test]
     fn every_shard_spans_all_three_zones() {
         let nodes = in_zones(&["a", "a", "a", "b", "b", "c"]);
-        for replicas in initial_placement(&nodes, 32, 3) {
+        for replicas in initial_placement(&nodes, 32, 3, &[]) {
             let zone = |id: &NodeId| nodes.iter().find(|(node, _)| node == id).unwrap().1.clone();
             let zones: BTreeSet<_> = replicas.iter().map(zone).collect();
             assert_eq!(zones.len(), 3, "{replicas:?}");

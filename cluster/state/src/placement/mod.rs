@@ -6,6 +6,8 @@
 //! The planner guarantees the following, and its tests check each point:
 //!
 //! - A group's replicas are on distinct nodes and spread across zones as evenly as possible.
+//! - A group's target is in the order of the leader zones, and the first of these zones have a
+//!   replica. The order does not depend on which nodes are live.
 //! - A group that is still moving is left alone, unless its destination node is lost or leaving.
 //! - A step changes one replica, replaces at most a minority of the voters, and keeps a live
 //!   majority.
@@ -15,6 +17,7 @@
 mod balance;
 mod entry_points;
 mod initial;
+mod leader_zones;
 mod observe;
 mod planner_state;
 mod repair;
@@ -27,6 +30,8 @@ pub use view::{
     ClusterView, GroupView, MoveReason, NodeView, PlacementStatus, PlacementStep, PlannerLimits,
 };
 
+#[cfg(test)]
+mod leader_zone_tests;
 #[cfg(test)]
 mod planner_tests;
 #[cfg(test)]

@@ -67,7 +67,8 @@ pub fn observe(
         .shards()
         .zip(&topology.shards)
         .map(|(shard, placement)| group(group_of(shard), placement, usize::from(replicas), 1));
-    ClusterView { nodes, groups: std::iter::once(metadata).chain(shards).collect() }
+    let groups = std::iter::once(metadata).chain(shards).collect();
+    ClusterView { nodes, groups, leader_zones: topology.leader_zones().to_vec() }
 }
 
 fn placement_status(

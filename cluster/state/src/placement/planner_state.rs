@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use heliograph_transport::NodeId;
 
 use super::view::{ClusterView, MoveReason, PlacementStatus, PlacementStep, PlannerLimits};
+use crate::metadata::leader_zones::{leader_rank, required_zones};
 
 /// An index into `PlannerState::nodes`.
 pub(super) type NodeIndex = usize;
@@ -18,17 +19,26 @@ pub(super) type GroupIndex = usize;
 pub(super) struct PlannerNode {
     pub(super) id: NodeId,
     pub(super) zone: usize,
+    /// The position of the node's zone among the leader zones. All unlisted zones share the last
+    /// rank, so without leader zones all nodes have the same rank.
+    pub(super) rank: usize,
     pub(super) status: PlacementStatus,
     pub(super) is_live: bool,
     /// Number of replicas assigned to the node.
     pub(super) load: usize,
-    /// Number of Raft groups for which this node is the preferred leader.
+    /// Number of Raft groups that prefer this node as leader among the nodes of its rank.
     pub(super) leader_count: usize,
     /// Number of replicas that are being copied to this node and are not voters yet.
     pub(super) incoming: usize,
 }
 
 impl PlannerNode {
+    /// Creates a lost node without replicas.
+    fn lost(id: NodeId, zone: usize, rank: usize) -> Self {
+        let status = PlacementStatus::Lost;
+        Self { id, zone, rank, status, is_live: false, load: 0, leader_count: 0, incoming: 0 }
+    }
+
     /// Returns `true` if the node may keep its current replicas.
     pub(super) fn is_usable(&self) -> bool {
         self.status.is_usable()
@@ -60,6 +70,8 @@ pub(super) struct PlannerState<'a> {
     pub(super) nodes: Vec<PlannerNode>,
     pub(super) groups: Vec<PlannerGroup>,
     pub(super) zones: usize,
+    /// The leader zones that have a usable node, the most preferred zone first.
+    leader_zones: Vec<usize>,
     /// Number of nodes that may keep their replicas. This includes nodes that currently accept no
     /// new replicas, for example because they are draining.
     pub(super) usable: usize,
@@ -77,30 +89,16 @@ impl<'a> PlannerState<'a> {
             let zone_count = zones.len();
             let zone = *zones.entry(node.zone.as_str()).or_insert(zone_count);
             index.insert(node.id, nodes.len());
-            nodes.push(PlannerNode {
-                id: node.id,
-                zone,
-                status: node.status,
-                is_live: node.is_live,
-                load: 0,
-                leader_count: 0,
-                incoming: 0,
-            });
+            let rank = leader_rank(&view.leader_zones, &node.zone);
+            let (status, is_live) = (node.status, node.is_live);
+            nodes.push(PlannerNode { status, is_live, ..PlannerNode::lost(node.id, zone, rank) });
         }
         // A Raft group may list a node that is missing from the planner's list of nodes. Treat such
         // a node as lost, and assign it to an extra availability zone that contains no known node.
         let unknown_zone = zones.len();
         let mut find = |nodes: &mut Vec<PlannerNode>, id: &NodeId| {
             *index.entry(*id).or_insert_with(|| {
-                nodes.push(PlannerNode {
-                    id: *id,
-                    zone: unknown_zone,
-                    status: PlacementStatus::Lost,
-                    is_live: false,
-                    load: 0,
-                    leader_count: 0,
-                    incoming: 0,
-                });
+                nodes.push(PlannerNode::lost(*id, unknown_zone, view.leader_zones.len()));
                 nodes.len() - 1
             })
         };
@@ -120,9 +118,12 @@ impl<'a> PlannerState<'a> {
             });
         }
         let usable = nodes.iter().filter(|node| node.is_usable()).count();
-        let zones = zones.len() + 1;
+        let is_usable = |zone: &usize| nodes.iter().any(|it| it.zone == *zone && it.is_usable());
+        let listed = view.leader_zones.iter().filter_map(|zone| zones.get(zone.as_str()).copied());
+        let leader_zones = listed.filter(is_usable).collect();
+        let (zones, steps) = (zones.len() + 1, Vec::new());
         let mut planner =
-            Self { view, limits, nodes, groups, zones, usable, moving: 0, steps: Vec::new() };
+            Self { view, limits, nodes, groups, zones, leader_zones, usable, moving: 0, steps };
         planner.compute_loads();
         planner
     }
@@ -135,8 +136,8 @@ impl<'a> PlannerState<'a> {
             for node in &group.joining {
                 self.nodes[*node].incoming += 1;
             }
-            if let Some(first) = group.target.first() {
-                self.nodes[*first].leader_count += group.weight;
+            for leader in leaders_by_rank(&self.nodes, &group.target) {
+                self.nodes[leader].leader_count += group.weight;
             }
             self.moving += usize::from(!group.is_settled);
         }
@@ -164,6 +165,18 @@ impl<'a> PlannerState<'a> {
         counts
     }
 
+    /// Returns the leader zones in which `group` needs a replica, the most preferred zone first.
+    pub(super) fn required_zones(&self, group: &PlannerGroup) -> &[usize] {
+        required_zones(&self.leader_zones, group.desired_replicas)
+    }
+
+    /// Returns `true` if `node` has the only replica of `group` in a zone that needs one.
+    pub(super) fn is_required(&self, group: &PlannerGroup, node: NodeIndex) -> bool {
+        let zone = self.nodes[node].zone;
+        self.required_zones(group).contains(&zone)
+            && group.target.iter().all(|other| *other == node || self.nodes[*other].zone != zone)
+    }
+
     /// Returns the number of `replicas` that are on live nodes.
     pub(super) fn count_live(&self, replicas: &[NodeIndex]) -> usize {
         replicas.iter().filter(|node| self.nodes[**node].is_live).count()
@@ -189,8 +202,8 @@ impl<'a> PlannerState<'a> {
     /// Returns a copy of the node list `target`, without the node `removed` and with the node
     /// `added` at the end.
     ///
-    /// The first node in the list is the preferred leader. If that node is removed, the live and
-    /// available node that leads the fewest groups moves to the front.
+    /// The first node of each rank is the preferred leader within that rank. If such a node is
+    /// removed, the live and available node of that rank that leads the fewest groups succeeds it.
     pub(super) fn swap_replica(
         &self,
         target: &[NodeIndex],
@@ -199,10 +212,14 @@ impl<'a> PlannerState<'a> {
     ) -> Vec<NodeIndex> {
         let is_retained = |node: &NodeIndex| Some(*node) != removed;
         let mut changed: Vec<NodeIndex> = target.iter().copied().filter(is_retained).collect();
-        if removed.is_some() && target.first().copied() == removed {
-            let ready = (0..changed.len()).filter(|index| self.nodes[changed[*index]].is_ready());
-            if let Some(index) = ready.min_by_key(|index| self.nodes[changed[*index]].leader_count)
-            {
+        if let Some(removed) = removed
+            && leaders_by_rank(&self.nodes, target).contains(&removed)
+        {
+            let node = |index: &usize| &self.nodes[changed[*index]];
+            let ready = (0..changed.len()).filter(|index| {
+                node(index).is_ready() && node(index).rank == self.nodes[removed].rank
+            });
+            if let Some(index) = ready.min_by_key(|index| node(index).leader_count) {
                 changed[..=index].rotate_right(1);
             }
         }
@@ -210,26 +227,27 @@ impl<'a> PlannerState<'a> {
         changed
     }
 
-    /// Adds a step to the plan that assigns a Raft group to the nodes in `target`. Also updates the
-    /// numbers of replicas and leaders per node.
+    /// Adds a step to the plan that assigns a Raft group to the nodes in `target`, in the order of
+    /// the leader zones. Also updates the numbers of replicas and leaders per node.
     pub(super) fn set_target(
         &mut self,
         group: GroupIndex,
-        target: Vec<NodeIndex>,
+        mut target: Vec<NodeIndex>,
         reason: MoveReason,
     ) {
+        target.sort_by_key(|node| self.nodes[*node].rank);
         let entry = &mut self.groups[group];
         for node in &entry.target {
             self.nodes[*node].load -= entry.weight;
         }
-        if let Some(first) = entry.target.first() {
-            self.nodes[*first].leader_count -= entry.weight;
+        for leader in leaders_by_rank(&self.nodes, &entry.target) {
+            self.nodes[leader].leader_count -= entry.weight;
         }
         for node in &target {
             self.nodes[*node].load += entry.weight;
         }
-        if let Some(first) = target.first() {
-            self.nodes[*first].leader_count += entry.weight;
+        for leader in leaders_by_rank(&self.nodes, &target) {
+            self.nodes[leader].leader_count += entry.weight;
         }
         for node in target.iter().filter(|node| !entry.voters.contains(node)) {
             if !entry.joining.contains(node) {
@@ -247,4 +265,16 @@ impl<'a> PlannerState<'a> {
         entry.target = target;
         entry.is_changed = true;
     }
+}
+
+/// Returns the first node of each rank in `target`. Such a node leads the group while all nodes of
+/// better ranks are down.
+pub(super) fn leaders_by_rank(nodes: &[PlannerNode], target: &[NodeIndex]) -> Vec<NodeIndex> {
+    let mut leaders: Vec<NodeIndex> = Vec::new();
+    for &node in target {
+        if leaders.iter().all(|leader| nodes[*leader].rank != nodes[node].rank) {
+            leaders.push(node);
+        }
+    }
+    leaders
 }

@@ -10,6 +10,7 @@ use super::{
         ClusterView, GroupView, MoveReason, NodeView, PlacementStatus, PlacementStep, PlannerLimits,
     },
 };
+use crate::metadata::leader_zones::{leader_rank, required_zones};
 
 fn node(id: u16, zone: &str) -> NodeView {
     NodeView {
@@ -33,10 +34,10 @@ fn group(index: u32, target: &[u16]) -> GroupView {
     }
 }
 
-fn view(zones: &[&str], groups: &[&[u16]]) -> ClusterView {
+pub(super) fn view(zones: &[&str], groups: &[&[u16]]) -> ClusterView {
     let nodes = (1..).zip(zones).map(|(id, zone)| node(id, zone));
     let groups = (1..).zip(groups).map(|(index, target)| group(index, target));
-    ClusterView { nodes: nodes.collect(), groups: groups.collect() }
+    ClusterView { nodes: nodes.collect(), groups: groups.collect(), leader_zones: Vec::new() }
 }
 
 fn same_nodes(a: &[NodeId], b: &[NodeId]) -> bool {
@@ -44,14 +45,14 @@ fn same_nodes(a: &[NodeId], b: &[NodeId]) -> bool {
 }
 
 impl ClusterView {
-    fn set_status(&mut self, id: u16, status: PlacementStatus) {
+    pub(super) fn set_status(&mut self, id: u16, status: PlacementStatus) {
         let node = self.nodes.iter_mut().find(|node| node.id == NodeId(id)).unwrap();
         node.status = status;
         node.is_live = status != PlacementStatus::Lost;
     }
 
     /// Applies a step's target like the metadata state machine does.
-    fn apply_step(&mut self, step: &PlacementStep) {
+    pub(super) fn apply_step(&mut self, step: &PlacementStep) {
         let group = self.groups.iter_mut().find(|group| group.group == step.group).unwrap();
         group.joining.retain(|node| step.target.contains(node));
         for node in &step.target {
@@ -76,7 +77,7 @@ impl ClusterView {
         self.nodes.iter().any(|node| node.id == *id && node.is_live)
     }
 
-    fn zone(&self, id: &NodeId) -> &str {
+    pub(super) fn zone(&self, id: &NodeId) -> &str {
         self.nodes.iter().find(|node| node.id == *id).map_or("", |node| node.zone.as_str())
     }
 
@@ -86,11 +87,11 @@ impl ClusterView {
     }
 }
 
-fn ids(step: &PlacementStep) -> Vec<u16> {
+pub(super) fn ids(step: &PlacementStep) -> Vec<u16> {
     step.target.iter().map(|id| id.0).collect()
 }
 
-fn reasons(steps: &[PlacementStep]) -> Vec<MoveReason> {
+pub(super) fn reasons(steps: &[PlacementStep]) -> Vec<MoveReason> {
     steps.iter().map(|step| step.reason).collect()
 }
 
@@ -313,15 +314,20 @@ fn single_replica_group_grows_to_two_while_moving() {
     assert_eq!(on_first, 2);
 }
 
-/// Returns four measures of how bad a replica placement is, with the most important first:
-/// misplaced replicas, imbalance across zones, imbalance of replicas, and imbalance of leaders.
-fn cost(view: &ClusterView) -> [usize; 4] {
+/// Returns six measures of how bad a replica placement is, with the most important first:
+/// misplaced replicas, imbalance across zones, leader zones without a replica, imbalance of
+/// replicas, targets that are out of order, and imbalance of leaders.
+fn cost(view: &ClusterView) -> [usize; 6] {
     let usable = |id: &NodeId| {
         matches!(view.status(id), PlacementStatus::Available | PlacementStatus::Cordoned)
     };
     let count = view.nodes.iter().filter(|node| usable(&node.id)).count();
     let mut misplaced = 0;
     let mut zone_skew = 0;
+    let (mut missing, mut unordered) = (0, 0);
+    let rank = |id: &NodeId| leader_rank(&view.leader_zones, view.zone(id));
+    let mut leader_zones = view.leader_zones.clone();
+    leader_zones.retain(|zone| view.nodes.iter().any(|it| it.zone == *zone && usable(&it.id)));
     let mut loads: BTreeMap<NodeId, usize> = BTreeMap::new();
     let mut leader_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
     for group in &view.groups {
@@ -336,10 +342,16 @@ fn cost(view: &ClusterView) -> [usize; 4] {
             *loads.entry(*id).or_default() += group.weight;
         }
         zone_skew += zones.values().map(|count| count * count).sum::<usize>();
-        *leader_counts.entry(group.target[0]).or_default() += group.weight;
+        let required = required_zones(&leader_zones, group.desired_replicas);
+        missing += required.iter().filter(|zone| !zones.contains_key(zone.as_str())).count();
+        unordered += usize::from(!group.target.is_sorted_by_key(rank));
+        let mut ranks = BTreeSet::new();
+        for id in group.target.iter().filter(|id| ranks.insert(rank(id))) {
+            *leader_counts.entry(*id).or_default() += group.weight;
+        }
     }
     let squares = |counts: &BTreeMap<NodeId, usize>| counts.values().map(|n| n * n).sum::<usize>();
-    [misplaced, zone_skew, squares(&loads), squares(&leader_counts)]
+    [misplaced, zone_skew, missing, squares(&loads), unordered, squares(&leader_counts)]
 }
 
 /// Checks that one planned placement change is safe. For example, it must change at most one
@@ -348,6 +360,8 @@ fn check_step(view: &ClusterView, step: &PlacementStep) -> Result<(), TestCaseEr
     let group = view.groups.iter().find(|group| group.group == step.group).unwrap();
     let target: BTreeSet<_> = step.target.iter().collect();
     prop_assert_eq!(target.len(), step.target.len(), "target contains a node twice");
+    let rank = |id: &NodeId| leader_rank(&view.leader_zones, view.zone(id));
+    prop_assert!(step.target.is_sorted_by_key(rank), "target ignores the leader zones");
     let is_blocked = group.joining.iter().any(|id| view.status(id) == PlacementStatus::Lost);
     prop_assert!(group.is_settled || is_blocked, "unsettled group changed");
     let dropped = group.voters.iter().filter(|id| !target.contains(id)).count();
@@ -406,13 +420,23 @@ fn any_view(
             all.truncate(size);
             GroupView { desired_replicas: desired, ..group(index, &all) }
         });
-        ClusterView { groups: groups.collect(), nodes }
+        ClusterView { groups: groups.collect(), nodes, leader_zones: Vec::new() }
     })
+}
+
+/// Like `any_view`, with up to five leader zones, of which some may have no node.
+pub(super) fn any_view_with_leader_zones(
+    statuses: impl Strategy<Value = PlacementStatus>,
+) -> impl Strategy<Value = ClusterView> {
+    let zones = ["a", "b", "c", "d", "e"].map(str::to_owned).to_vec();
+    let zones = prop::sample::subsequence(zones, 1..=5).prop_shuffle();
+    (any_view(statuses), zones)
+        .prop_map(|(view, leader_zones)| ClusterView { leader_zones, ..view })
 }
 
 /// Repeatedly plans placement changes and completes them for a random Raft group, until no more
 /// changes are needed. Checks that every planned change is safe.
-fn converge(
+pub(super) fn converge(
     view: &mut ClusterView,
     limits: PlannerLimits,
     mut seed: u64,
@@ -459,7 +483,9 @@ fn assert_cost_decreases(view: &mut ClusterView) -> Result<(), TestCaseError> {
             view.apply_step(step);
         }
         let is_two_step_move = view.groups[0].desired_replicas == 1
-            && steps.iter().any(|step| step.reason == MoveReason::BalanceReplicas);
+            && steps.iter().any(|step| {
+                matches!(step.reason, MoveReason::BalanceReplicas | MoveReason::SpreadZones)
+            });
         prop_assert!(cost(view) < before || is_two_step_move, "{steps:?}");
         for index in 0..view.groups.len() {
             view.settle(index);
@@ -470,7 +496,7 @@ fn assert_cost_decreases(view: &mut ClusterView) -> Result<(), TestCaseError> {
 
 /// Returns the score of the most even way to spread `desired` replicas over availability zones that
 /// have `sizes` nodes. The score is the sum of the squared number of replicas in each zone.
-fn min_zone_skew(sizes: &[usize], desired: usize) -> usize {
+pub(super) fn min_zone_skew(sizes: &[usize], desired: usize) -> usize {
     let mut counts = vec![0; sizes.len()];
     for _ in 0..desired {
         let free = (0..sizes.len()).filter(|zone| counts[*zone] < sizes[*zone]);
@@ -515,6 +541,13 @@ proptest! {
     fn every_plan_lowers_cost(view in any_view(status())) {
         let mut view = view;
         assert_cost_decreases(&mut view)?;
+    }
+
+    #[test]
+    fn planning_with_leader_zones_lowers_cost_and_converges(view in any_view_with_leader_zones(status()), seed: u64) {
+        assert_cost_decreases(&mut view.clone())?;
+        let mut view = view;
+        converge(&mut view, PlannerLimits::BACKGROUND, seed)?;
     }
 
     #[test]

@@ -87,10 +87,14 @@ impl PlannerState<'_> {
     /// Chooses the node for a group's new replica. `remaining` lists the replicas that the group
     /// keeps.
     ///
-    /// Prefers the availability zone with the fewest of those replicas, and within that zone the
-    /// node with the fewest replicas in total. Returns `None` if no node in such a zone can receive
-    /// a replica now.
-    fn choose_node(&self, group: &PlannerGroup, remaining: &[NodeIndex]) -> Option<NodeIndex> {
+    /// Prefers the availability zone with the fewest of those replicas, then a leader zone that
+    /// lacks its replica, and then the node with the fewest replicas in total. Returns `None` if no
+    /// node in such a zone can receive a replica now.
+    pub(super) fn choose_node(
+        &self,
+        group: &PlannerGroup,
+        remaining: &[NodeIndex],
+    ) -> Option<NodeIndex> {
         let counts = self.zone_counts(remaining);
         let is_candidate = |node: &NodeIndex| {
             self.nodes[*node].is_ready()
@@ -98,10 +102,15 @@ impl PlannerState<'_> {
                 && !group.voters.contains(node)
         };
         let candidates = || (0..self.nodes.len()).filter(is_candidate);
-        let in_zone = |node: &NodeIndex| counts[self.nodes[*node].zone];
-        let best_zone = candidates().map(|node| in_zone(&node)).min()?;
+        let zone_cost = |node: &NodeIndex| {
+            let node = &self.nodes[*node];
+            let is_missing =
+                counts[node.zone] == 0 && self.required_zones(group).contains(&node.zone);
+            (counts[node.zone], if is_missing { node.rank } else { usize::MAX })
+        };
+        let best_zone = candidates().map(|node| zone_cost(&node)).min()?;
         let free =
-            candidates().filter(|node| in_zone(node) == best_zone && self.can_receive(*node));
+            candidates().filter(|node| zone_cost(node) == best_zone && self.can_receive(*node));
         free.min_by_key(|node| {
             let node = &self.nodes[*node];
             (node.load, node.incoming, node.id)
@@ -109,13 +118,13 @@ impl PlannerState<'_> {
     }
 
     /// Chooses the replica to remove from a Raft group that has too many replicas. Prefers a
-    /// replica on a node that is down, and then one in the zone that has the most of the group's
-    /// replicas.
-    fn choose_surplus(&self, group: &PlannerGroup) -> Option<NodeIndex> {
+    /// replica on a node that is down, then one in the zone that has the most of the group's
+    /// replicas, and then one that no leader zone needs.
+    pub(super) fn choose_surplus(&self, group: &PlannerGroup) -> Option<NodeIndex> {
         let counts = self.zone_counts(&group.target);
         group.target.iter().copied().max_by_key(|index| {
             let node = &self.nodes[*index];
-            (!node.is_live, counts[node.zone], node.load, node.id)
+            (!node.is_live, counts[node.zone], !self.is_required(group, *index), node.load, node.id)
         })
     }
 

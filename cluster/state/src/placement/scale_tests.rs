@@ -25,16 +25,21 @@ fn available_node((id, zone): (NodeId, String)) -> NodeView {
 
 fn large_cluster() -> ClusterView {
     let nodes = nodes(1..=NODES);
-    let groups = (0..).zip(initial_placement(&nodes, GROUPS, 3)).map(|(index, target)| GroupView {
-        group: GroupId(index),
-        desired_replicas: 3,
-        weight: 1,
-        voters: target.clone(),
-        target,
-        joining: Vec::new(),
-        is_settled: true,
-    });
-    ClusterView { groups: groups.collect(), nodes: nodes.into_iter().map(available_node).collect() }
+    let groups =
+        (0..).zip(initial_placement(&nodes, GROUPS, 3, &[])).map(|(index, target)| GroupView {
+            group: GroupId(index),
+            desired_replicas: 3,
+            weight: 1,
+            voters: target.clone(),
+            target,
+            joining: Vec::new(),
+            is_settled: true,
+        });
+    ClusterView {
+        groups: groups.collect(),
+        nodes: nodes.into_iter().map(available_node).collect(),
+        leader_zones: Vec::new(),
+    }
 }
 
 fn plan_and_apply(view: &mut ClusterView, limits: PlannerLimits) -> usize {
@@ -148,6 +153,22 @@ fn large_cluster_repairs_and_rebalances_after_multiple_failures() {
     }
     converge(&mut view, PlannerLimits::REBALANCE);
     assert_even(&view);
+}
+
+#[test]
+fn large_cluster_follows_leader_zones_and_stays_even() {
+    let mut view = large_cluster();
+    view.leader_zones = vec!["zone-3".to_owned(), "zone-1".to_owned()];
+    converge(&mut view, PlannerLimits::UNLIMITED);
+    for (position, zones) in [&[3][..], &[1], &[0, 2, 4]].into_iter().enumerate() {
+        let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
+        for group in &view.groups {
+            *counts.entry(group.target[position]).or_default() += 1;
+        }
+        let expected = (1..=NODES).filter(|id| zones.contains(&(id % ZONES))).map(NodeId);
+        assert!(counts.keys().copied().eq(expected), "{counts:?}");
+        assert!(counts.values().max().unwrap() - counts.values().min().unwrap() <= 1, "{counts:?}");
+    }
 }
 
 /// Measures the time to plan replica placement. Run it with `cargo test --release -p

@@ -80,6 +80,8 @@ pub struct ClusterView {
     pub nodes: Vec<NodeView>,
     /// The metadata group and the shards.
     pub groups: Vec<GroupView>,
+    /// The zones in which leaders should run, the most preferred zone first.
+    pub leader_zones: Vec<String>,
 }
 
 /// Limits on concurrent placement changes.
@@ -133,11 +135,13 @@ pub enum MoveReason {
     Grow,
     /// The group has too many replicas.
     Shrink,
-    /// The group's replicas can be spread more evenly across zones.
+    /// The group's replicas can be spread more evenly across zones, or a leader zone lacks a
+    /// replica.
     SpreadZones,
     /// A node holds more replicas than others.
     BalanceReplicas,
-    /// A node is the preferred leader of more groups than others.
+    /// A node is the preferred leader of more groups than others, or the group does not follow the
+    /// leader zones.
     BalanceLeaders,
 }
 

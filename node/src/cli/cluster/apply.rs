@@ -183,6 +183,7 @@ fn reasons_to_wait(
     };
     if (desired.nodes.is_some() && desired.nodes != progress.state.nodes)
         || (desired.replicas.is_some() && desired.replicas != progress.state.replicas)
+        || (desired.leader_zones.is_some() && desired.leader_zones != progress.state.leader_zones)
     {
         return Err(ApplyError::Superseded);
     }
@@ -256,6 +257,12 @@ mod tests {
     #[test]
     fn waiting_fails_if_another_command_changes_the_nodes() {
         let result = reasons(6, "nodes = 1", ApplyGoal::Removed);
+        assert!(matches!(result, Err(ApplyError::Superseded)), "{result:?}");
+    }
+
+    #[test]
+    fn waiting_fails_if_another_command_changes_the_leader_zones() {
+        let result = reasons(6, "leader-zones = ['a']", ApplyGoal::Converged);
         assert!(matches!(result, Err(ApplyError::Superseded)), "{result:?}");
     }
 }

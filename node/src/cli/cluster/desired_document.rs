@@ -63,7 +63,10 @@ pub(crate) fn parse(text: &str) -> anyhow::Result<DesiredState> {
     let desired =
         DesiredState { replicas, nodes, zones, settings, leader_zones, ..DesiredState::default() };
     if desired == DesiredState::default() {
-        bail!("the document is empty: set `nodes`, `replicas`, `[zones]` or `[settings]`");
+        bail!(
+            "the document is empty: set `nodes`, `replicas`, `leader-zones`, `[zones]` or \
+             `[settings]`"
+        );
     }
     desired.validate()?;
     Ok(DesiredState { confirm_single_replica, ..desired })
@@ -123,6 +126,7 @@ mod tests {
             ("nodes = 'all'", "a list of ids"),
             ("nodes = 0", "must have 1 to 1000 nodes"),
             ("nodes = [1, 2, 2]", "node 2 twice"),
+            ("leader-zones = ['a', 'a']", "contains \"a\" twice"),
             ("[zones]\neast = '1'", "`east` in `[zones]` is not a node id"),
             ("[settings]\nreplicas = 3", "unknown setting `replicas`"),
             ("[settings]\nsender-share = 0", "from 1 to 100"),

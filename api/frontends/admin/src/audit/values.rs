@@ -40,10 +40,14 @@ pub(crate) fn desired_state(audit: &AuditDetails, desired: &DesiredState, is_dry
     let texts = desired.settings.iter().flat_map(SettingValues::texts);
     let settings =
         BTreeMap::from_iter(texts.map(|(it, text)| (it.name(), loggable(it.name(), &text))));
-    let DesiredState { replicas, nodes, zones, .. } = desired;
-    audit.new_value(
-        json!({ "replicas": replicas, "nodes": nodes, "zones": zones, "settings": settings }),
-    );
+    let DesiredState { replicas, nodes, zones, leader_zones, .. } = desired;
+    audit.new_value(json!({
+        "replicas": replicas,
+        "nodes": nodes,
+        "zones": zones,
+        "leader_zones": leader_zones,
+        "settings": settings,
+    }));
 }
 
 /// Records the values that a desired state changes.
