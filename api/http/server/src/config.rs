@@ -156,8 +156,9 @@ impl std::fmt::Debug for PemSource {
 }
 
 /// Smallest allowed memory budget for all clients together. A client may reserve memory only if the
-/// same amount remains free, so the budget must be at least twice the size of the largest response.
-pub const MIN_MEMORY_BYTES: usize = 16 * 1024 * 1024;
+/// same amount remains free, so the budget must be at least twice what the largest request needs. A
+/// file upload needs up to 12 MiB for its body and the decoded data.
+pub const MIN_MEMORY_BYTES: usize = 32 * 1024 * 1024;
 
 /// Limits on a listener's connections and requests.
 #[derive(Debug, Clone)]

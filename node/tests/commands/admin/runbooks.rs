@@ -203,7 +203,7 @@ fn send_partial_requests(client: &HttpClient, key: &str) -> Vec<TcpStream> {
 #[test]
 fn raising_client_memory_limit_stops_rejections() {
     const REJECTIONS_METRIC: &str = "heliograph_server_client_memory_rejections_total";
-    let node = SingleNode::start("max-memory = \"16MiB\"");
+    let node = SingleNode::start("max-memory = \"32MiB\"");
     let alice = node.client.register("alice");
     let requests = send_partial_requests(&node.client, &alice);
     wait_until(
@@ -216,7 +216,7 @@ fn raising_client_memory_limit_stops_rejections() {
     let node = node.restart("max-memory = \"256MiB\"");
     let mut requests = send_partial_requests(&node.client, &alice);
     let held = || metric(&node.client, "heliograph_server_client_memory_bytes", &[]);
-    wait_until("requests use more memory than the old limit", held, |bytes| {
+    wait_until("requests use more memory than the old limit allowed one client", held, |bytes| {
         *bytes > f64::from(16 << 20)
     });
     let mut last = requests.pop().unwrap();

@@ -15,7 +15,9 @@ use heliograph_mosa_wire::{
     files::{Chunk, OutgoingFile, SentFile, UploadMetadata, UploadStatus},
     messages::Sent,
 };
-use heliograph_server::{ClientContext, FieldError, Json, Problem, RequestBody, cpu};
+use heliograph_server::{
+    ClientContext, FieldError, Json, MIN_MEMORY_BYTES, Problem, RequestBody, cpu,
+};
 use http::{Method, StatusCode};
 
 use super::{
@@ -40,6 +42,8 @@ pub(crate) const MAX_UPLOAD_BYTES: usize = 5 * 1024 * 1024;
 /// Maximum size of an upload's request body, allowing for Base64, line breaks and the other JSON
 /// fields.
 const MAX_UPLOAD_BODY_BYTES: usize = MAX_UPLOAD_BYTES / 10 * 14;
+// An upload holds its body and the decoded data, and a client may use 50% of the memory budget.
+const _: () = assert!(MAX_UPLOAD_BODY_BYTES + MAX_UPLOAD_BYTES <= MIN_MEMORY_BYTES / 2);
 /// Maximum number of chunks per file, enough for the largest file in 64 KiB chunks.
 pub(crate) const MAX_CHUNKS: u32 = 32 * 1024;
 /// Maximum length of a file name or media type, in bytes.

@@ -477,7 +477,7 @@ mod tests {
 
     #[test]
     fn queued_bytes_stay_reserved_until_written() {
-        let memory = MemoryBudget::standalone(64 << 10);
+        let memory = MemoryBudget::standalone(80 << 10);
         let [slow, fast] = [(); 2].map(|()| SendQueue::new(memory.reservation()));
         let cx = Context::from_waker(Waker::noop());
         assert!(slow.push(ephemeral(24 << 10)).is_ok());
@@ -496,7 +496,7 @@ mod tests {
         slow.close();
         drop(fast);
         assert!(
-            memory.reservation().try_resize(64 << 10).is_ok(),
+            memory.reservation().try_resize(40 << 10).is_ok(),
             "all memory should have been released"
         );
     }

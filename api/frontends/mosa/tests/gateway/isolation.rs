@@ -28,10 +28,12 @@ fn start_with_min_memory() -> TestServer {
     start_server_with(config)
 }
 
-/// Sends a request without the last byte of its body and returns the open connection.
+/// Sends a request without the last byte of its body and returns the open connection. The request
+/// comes from another client address than the test's other requests.
 async fn send_incomplete_body(server: &TestServer, key: &ApiKey) -> TcpStream {
     let head = request("POST", SEND)
         .bearer(key)
+        .header("x-forwarded-for", "192.0.2.1")
         .header("content-type", "application/json")
         .header("content-length", LARGE_BODY_BYTES);
     with_timeout(async {
@@ -53,12 +55,11 @@ async fn incomplete_bodies_cannot_exhaust_shared_memory() {
     let server = start_with_min_memory();
     let alice = server.relay.device("alice");
     let mut streams = Vec::new();
-    for _ in 0..2 * MIN_MEMORY_BYTES / LARGE_BODY_BYTES {
+    for _ in 0..MIN_MEMORY_BYTES / LARGE_BODY_BYTES {
         streams.push(send_incomplete_body(&server, &alice).await);
     }
-    // The earlier unfinished requests hold much of the server's memory. One request may use only a
-    // part of the remaining memory. The last request needs more than that, so the server must
-    // reject it.
+    // The earlier unfinished requests hold all the memory that their client may use, so the server
+    // must reject the last request.
     let last = streams.last_mut().unwrap();
     let response = read_response(last).await.unwrap();
     assert_eq!((response.status, response.problem_code().as_str()), (503, "overloaded"));
@@ -104,7 +105,7 @@ async fn incomplete_websocket_messages_cannot_exhaust_shared_memory() {
         }
         greedy.push(socket);
         assert!(
-            greedy.len() * part.len() < 2 * MIN_MEMORY_BYTES,
+            greedy.len() * part.len() < MIN_MEMORY_BYTES,
             "a connection should be rejected before the memory limit is far exceeded"
         );
     }

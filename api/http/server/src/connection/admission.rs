@@ -57,7 +57,7 @@ pub(crate) struct ListenerState {
 /// Counts one connection toward the listener's connection limits until it is dropped.
 pub(crate) struct AdmissionPermit {
     _permit: OwnedSemaphorePermit,
-    client_permit: Option<ConnectionPermit>,
+    _client_permit: Option<ConnectionPermit>,
 }
 
 impl ListenerState {
@@ -100,14 +100,14 @@ impl ListenerState {
         }
         let permit = permit.ok()?;
         if Subnet::any_contains(&self.trusted_proxies, address) {
-            return Some(AdmissionPermit { _permit: permit, client_permit: None });
+            return Some(AdmissionPermit { _permit: permit, _client_permit: None });
         }
         let client_addr = self.client_addr_for_ip(address);
         let client_permit = self.limiter.try_acquire(
             client_addr,
             per_client_limit(free, capacity).min(self.max_connections(client_addr)),
         )?;
-        Some(AdmissionPermit { _permit: permit, client_permit: Some(client_permit) })
+        Some(AdmissionPermit { _permit: permit, _client_permit: Some(client_permit) })
     }
 
     /// Counts a connection whose client is not known yet toward the listener's total limit.
@@ -242,14 +242,9 @@ impl ListenerState {
         }
     }
 
-    /// Returns the memory budget for an admitted connection.
-    pub(crate) fn budget(&self, admission: &AdmissionPermit) -> MemoryBudget {
-        self.memory.budget(
-            admission
-                .client_permit
-                .as_ref()
-                .map(|client_permit| Arc::clone(&client_permit.memory_usage)),
-        )
+    /// Returns the memory budget of a client.
+    pub(crate) fn budget(&self, client_addr: ClientAddr) -> MemoryBudget {
+        self.memory.budget(client_addr)
     }
 }
 
@@ -257,7 +252,7 @@ impl AdmissionPermit {
     /// Creates a permit for a connection that exceeds the listener's connection limit. Such a
     /// connection stays open only briefly, to receive an error or a health probe result.
     pub(crate) fn overflow(permit: OwnedSemaphorePermit) -> Self {
-        Self { _permit: permit, client_permit: None }
+        Self { _permit: permit, _client_permit: None }
     }
 }
 

@@ -151,7 +151,7 @@ impl ConnectionContext {
         self.client_addr
     }
 
-    /// Returns the connection's memory budget.
+    /// Returns the client's memory budget.
     pub fn budget(&self) -> &MemoryBudget {
         &self.budget
     }

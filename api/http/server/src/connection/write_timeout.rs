@@ -5,10 +5,12 @@ use std::{
     future::Future,
     io::{self, IoSlice},
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     time::{Sleep, sleep},
@@ -26,11 +28,15 @@ pub(crate) struct WriteTimeoutStream<T> {
     stream: T,
     timeout: Duration,
     stall_timer: Option<Pin<Box<Sleep>>>,
-    request_memory: MemoryReservation,
+    request_memory: Arc<Mutex<MemoryReservation>>,
 }
 
 impl<T> WriteTimeoutStream<T> {
-    pub(crate) fn new(stream: T, timeout: Duration, request_memory: MemoryReservation) -> Self {
+    pub(crate) fn new(
+        stream: T,
+        timeout: Duration,
+        request_memory: Arc<Mutex<MemoryReservation>>,
+    ) -> Self {
         Self { stream, timeout, stall_timer: None, request_memory }
     }
 
@@ -44,7 +50,7 @@ impl<T> WriteTimeoutStream<T> {
         poll: Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
         if poll.is_ready() {
-            self.request_memory.clear();
+            self.request_memory.lock().clear();
         }
         self.poll_timeout(cx, poll)
     }
@@ -75,7 +81,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for WriteTimeoutStream<T> {
         let before = buf.filled().len();
         ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
         let read = buf.filled().len() - before;
-        Poll::Ready(this.request_memory.try_grow(read).map_err(io::Error::other))
+        Poll::Ready(this.request_memory.lock().try_grow(read).map_err(io::Error::other))
     }
 }
 

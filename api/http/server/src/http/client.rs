@@ -19,22 +19,15 @@ use crate::{
     },
 };
 
-/// The direct peer of a connection.
-#[derive(Clone, Debug)]
-pub(crate) struct PeerInfo {
-    /// IP address of the client or of the nearest proxy.
-    pub(crate) address: IpAddr,
-    /// The connection's memory budget.
-    pub(crate) budget: MemoryBudget,
-}
-
 /// Extractor for the client's address, origin and resource limits. Clones share their state.
 #[derive(Clone)]
 pub struct ClientContext(Arc<State>);
 
 struct State {
     listener: Arc<ListenerState>,
-    peer: PeerInfo,
+    /// IP address of the client or of the nearest proxy.
+    peer: IpAddr,
+    budget: MemoryBudget,
     activity: Arc<Activity>,
     /// The IP address whose limits apply, and whether a proxy failed to identify the client.
     rate_limit_ip: (IpAddr, bool),
@@ -46,19 +39,17 @@ struct State {
 impl ClientContext {
     pub(crate) fn new(
         listener: &Arc<ListenerState>,
-        peer: PeerInfo,
+        peer: IpAddr,
         activity: Arc<Activity>,
         headers: &HeaderMap,
     ) -> Self {
         let proxies = listener.proxies();
+        let (address, is_ambiguous) = forwarded::rate_limit_ip(headers, peer, proxies);
+        let client_addr = listener.client_addr_for_ip(address).with_ambiguous(is_ambiguous);
         Self(Arc::new(State {
-            rate_limit_ip: forwarded::rate_limit_ip(headers, peer.address, proxies),
-            origin: forwarded::request_origin(
-                headers,
-                listener.scheme,
-                Some(peer.address),
-                proxies,
-            ),
+            rate_limit_ip: (address, is_ambiguous),
+            budget: listener.budget(client_addr),
+            origin: forwarded::request_origin(headers, listener.scheme, Some(peer), proxies),
             listener: Arc::clone(listener),
             peer,
             activity,
@@ -121,9 +112,9 @@ impl ClientContext {
         }
     }
 
-    /// Returns the connection's memory budget.
+    /// Returns the memory budget of the client at [`ClientContext::addr`].
     pub fn budget(&self) -> &MemoryBudget {
-        &self.0.peer.budget
+        &self.0.budget
     }
 
     /// Reserves `bytes` of the client memory budget until the reservation is dropped.
@@ -151,7 +142,7 @@ impl ClientContext {
 
     /// Returns the IP address of the client or of the nearest proxy.
     pub(crate) fn peer_ip(&self) -> IpAddr {
-        self.0.peer.address
+        self.0.peer
     }
 }
 

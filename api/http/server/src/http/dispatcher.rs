@@ -294,10 +294,10 @@ impl Policy {
             let name = HeaderValue::from_static(protocol.name);
             response_headers.insert(header::SEC_WEBSOCKET_PROTOCOL, name);
         }
-        let config = Arc::clone(&protocol.config);
+        let (config, budget) = (Arc::clone(&protocol.config), client.budget().clone());
         let on_upgrade =
             Box::new(move |stream, read_buf: Bytes, conn: ConnectionContext| -> BoxFuture<_> {
-                let host = upgrade::WebSocketHost::new(conn, permit);
+                let host = upgrade::WebSocketHost::new(conn, &budget, permit);
                 let connection =
                     websocket::WebSocketConnection::new(stream, &read_buf, config, handler, host);
                 Box::pin(connection)

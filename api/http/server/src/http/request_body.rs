@@ -177,11 +177,15 @@ async fn wait_for_bandwidth(throttle: &dyn Throttle, bytes: usize) -> Duration {
     start.elapsed()
 }
 
+/// Returns the problem for a request that does not fit into its client's memory budget. The
+/// response closes the connection, because the rest of the body is not read.
+pub(crate) fn request_memory_exhausted() -> Problem {
+    Problem::from(codes::OVERLOADED).header(header::CONNECTION, HeaderValue::from_static("close"))
+}
+
 fn read_error(error: &axum::Error) -> Problem {
     if is_memory_exhausted(error) {
-        // Close the connection, because the rest of the body is not read.
-        let close = HeaderValue::from_static("close");
-        return Problem::from(codes::OVERLOADED).header(header::CONNECTION, close);
+        return request_memory_exhausted();
     }
     Problem::from(codes::BAD_REQUEST).detail("The request body is incomplete.")
 }

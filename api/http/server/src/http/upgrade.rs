@@ -34,7 +34,7 @@ pub struct UpgradeRequest<'a> {
     pub request: &'a Parts,
     /// Headers to add to the handshake response.
     pub response_headers: &'a mut HeaderMap,
-    /// The connection's memory budget.
+    /// The client's memory budget.
     pub budget: MemoryBudget,
     /// The scheme and host that the client used, for building URLs.
     pub origin: Origin,
@@ -142,8 +142,14 @@ pub(crate) struct WebSocketHost {
 }
 
 impl WebSocketHost {
-    pub(crate) fn new(conn: ConnectionContext, permit: Option<ConnectionPermit>) -> Self {
-        let ConnectionContext { budget, round, .. } = conn;
+    /// Creates the resources of a connection. `budget` comes from the upgrade request, because the
+    /// peer in `conn` may be a proxy.
+    pub(crate) fn new(
+        conn: ConnectionContext,
+        budget: &MemoryBudget,
+        permit: Option<ConnectionPermit>,
+    ) -> Self {
+        let round = conn.round;
         let closing = Box::pin(round.closing());
         Self { reservation: budget.reservation(), closing, round, _permit: permit }
     }

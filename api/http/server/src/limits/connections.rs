@@ -1,5 +1,4 @@
-//! Limits the number of connections from each client address, and tracks the resources that each
-//! address uses.
+//! Limits the number of connections from each client address.
 //!
 //! An address may hold `free² / capacity + 1` connections. `capacity` is the listener's maximum
 //! number of connections, and `free` is the unused part of that maximum.
@@ -12,7 +11,7 @@ use std::{
     collections::HashMap,
     fmt,
     net::{IpAddr, Ipv6Addr},
-    sync::{Arc, atomic::AtomicUsize},
+    sync::Arc,
 };
 
 use parking_lot::Mutex;
@@ -130,7 +129,6 @@ pub(crate) fn is_nearly_full(free: usize, capacity: usize) -> bool {
 #[derive(Default)]
 struct ClientUsage {
     connections: usize,
-    memory_usage: Arc<AtomicUsize>,
     /// Notified when this client address has almost reached its maximum number of connections.
     nearly_full: Arc<Notify>,
 }
@@ -161,8 +159,7 @@ impl ConnectionLimiter {
             return None;
         }
         usage.connections += 1;
-        let memory_usage = Arc::clone(&usage.memory_usage);
-        Some(ConnectionPermit { limiter: Arc::clone(self), client, memory_usage })
+        Some(ConnectionPermit { limiter: Arc::clone(self), client })
     }
 
     /// Returns a `Notify` that fires when `client` has almost reached its connection limit. Returns
@@ -176,8 +173,6 @@ impl ConnectionLimiter {
 pub(crate) struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
     client: ClientAddr,
-    /// Bytes of the client memory budget that the address holds.
-    pub(crate) memory_usage: Arc<AtomicUsize>,
 }
 
 impl Drop for ConnectionPermit {

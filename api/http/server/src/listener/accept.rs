@@ -25,7 +25,6 @@ use tokio_util::task::TaskTracker;
 use crate::{
     Subnet,
     connection::{admission::AdmissionPermit, stream::Stream},
-    http::client::PeerInfo,
     limits::cpu::{self, Class},
     listener::{
         proxy_protocol::HeaderReader,
@@ -189,8 +188,7 @@ impl AcceptLoop {
         let class = if is_prober { Class::Operator } else { shared.state.cpu_class() };
         let client = shared.state.cpu_client(address);
         let tls = TlsPolicy { acceptor: tls, allow_plaintext };
-        let peer = PeerInfo { address, budget: shared.state.budget(&admission) };
-        let task = Stage::new(handshake_and_serve(tcp, tls, peer, shared));
+        let task = Stage::new(handshake_and_serve(tcp, tls, address, shared));
         let task = self.shared.state.cpu.meter(class, client, task);
         self.connections.spawn(async move {
             let _admission = admission;
@@ -297,7 +295,7 @@ async fn starts_with_tls_handshake(tcp: &TcpStream) -> io::Result<bool> {
 async fn handshake_and_serve(
     tcp: TcpStream,
     tls: TlsPolicy,
-    peer: PeerInfo,
+    peer: IpAddr,
     shared: Arc<Shared>,
 ) -> Option<Stage> {
     let stream = handshake(tcp, tls, &shared).await?;

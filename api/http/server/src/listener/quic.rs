@@ -205,7 +205,7 @@ fn admit(state: &ListenerState, address: IpAddr) -> Option<(AdmissionPermit, Mem
         return None;
     }
     let admission = state.admit(address)?;
-    let mut window_memory = state.budget(&admission).reservation();
+    let mut window_memory = state.budget(state.client_addr_for_ip(address)).reservation();
     window_memory.try_resize(2 * WINDOW_BYTES as usize).ok()?;
     Some((admission, window_memory))
 }

@@ -35,7 +35,8 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::task_tracker::TaskTrackerToken};
 
 use crate::{
-    ConnectionContext, HttpResponse, ListenerLimits, MemoryBudget, Problem, codes,
+    ConnectionContext, HttpResponse, ListenerLimits, MemoryBudget, MemoryReservation, Problem,
+    codes,
     connection::{
         activity::{Activity, ActivityStream, Phase, RequestGuard},
         admission::ListenerState,
@@ -44,8 +45,9 @@ use crate::{
         write_timeout::{WriteTimeoutStream, is_memory_exhausted},
     },
     http::{
-        client::{ClientContext, PeerInfo},
+        client::ClientContext,
         dispatcher::Dispatcher,
+        request_body::request_memory_exhausted,
         upgrade::{OnUpgrade, PendingUpgrade},
     },
     limits::cpu::{
@@ -84,13 +86,9 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    fn connection_context(
-        &self,
-        address: IpAddr,
-        budget: MemoryBudget,
-        stream: &Stream,
-    ) -> ConnectionContext {
+    fn connection_context(&self, address: IpAddr, stream: &Stream) -> ConnectionContext {
         let (client_addr, round) = (self.state.client_addr_for_ip(address), self.drain.current());
+        let budget = self.state.budget(client_addr);
         let peer_certs = match stream {
             Stream::Right(tls) => tls.get_ref().1.peer_certificates(),
             Stream::Left(_) => None,
@@ -104,9 +102,14 @@ impl Shared {
 struct HttpConnection {
     shared: Arc<Shared>,
     handler: Arc<Dispatcher>,
-    peer: PeerInfo,
+    peer: IpAddr,
     /// Whether the peer is a trusted proxy, whose requests belong to different clients.
     is_proxied: bool,
+    /// The bytes that the stream has read for the current request. Behind a proxy, the reservation
+    /// moves to the budget of each request's client.
+    request_memory: Arc<Mutex<MemoryReservation>>,
+    /// The budget that pays for a request until its head is complete.
+    head_budget: MemoryBudget,
     activity: Arc<Activity>,
     /// The callback that takes over the connection after a `101 Switching Protocols` response.
     on_upgrade: Mutex<Option<OnUpgrade>>,
@@ -115,6 +118,24 @@ struct HttpConnection {
 }
 
 impl HttpConnection {
+    fn new(shared: &Arc<Shared>, handler: &Arc<Dispatcher>, peer: IpAddr) -> Arc<Self> {
+        let is_proxied = shared.state.is_trusted_proxy(peer);
+        // A proxy has not identified the client before the head is complete.
+        let client_addr = shared.state.client_addr_for_ip(peer).with_ambiguous(is_proxied);
+        let head_budget = shared.state.budget(client_addr);
+        Arc::new(Self {
+            shared: Arc::clone(shared),
+            handler: Arc::clone(handler),
+            peer,
+            is_proxied,
+            request_memory: Arc::new(Mutex::new(head_budget.reservation())),
+            head_budget,
+            activity: Arc::default(),
+            on_upgrade: Mutex::default(),
+            linger: AtomicBool::new(false),
+        })
+    }
+
     /// Handles one request. hyper drops the future if the client disconnects.
     async fn respond(
         self: Arc<Self>,
@@ -143,6 +164,8 @@ impl HttpConnection {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         if self.is_proxied {
+            // The next request may come from another client.
+            *self.request_memory.lock() = self.head_budget.reservation();
             expect_proxied_request();
         }
         if response.body().size_hint().exact().is_some() {
@@ -162,19 +185,19 @@ impl HttpConnection {
 
     async fn dispatch(&self, mut request: Request<Body>) -> Result<HttpResponse, Problem> {
         let Self { shared, handler, peer, activity, .. } = self;
-        let client = ClientContext::new(
-            &shared.state,
-            peer.clone(),
-            Arc::clone(activity),
-            request.headers(),
-        );
+        let client =
+            ClientContext::new(&shared.state, *peer, Arc::clone(activity), request.headers());
         let is_probe = handler.is_probe(request.uri().path());
-        let is_proxy_probe = self.is_proxied && client.ip() == Some(peer.address) && is_probe;
+        let is_proxy_probe = self.is_proxied && client.ip() == Some(*peer) && is_probe;
         let class = if is_proxy_probe { cpu::Class::Operator } else { shared.state.cpu_class() };
         let credential = request.headers().get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
         let forwarded =
             || client.ip().map_or_else(|| client.addr(), |ip| shared.state.cpu_client(ip));
         start_request(class, self.is_proxied.then(forwarded), credential);
+        let budget = client.budget().clone();
+        if self.is_proxied && self.request_memory.lock().try_move_to(&budget).is_err() {
+            return Err(request_memory_exhausted());
+        }
         cpu::turn().await;
         check_head(&shared.state.limits, &request)?;
         if shared.is_overflow && !is_probe {
@@ -189,7 +212,7 @@ impl HttpConnection {
         })?;
         // If there is not enough memory to send the response, send an overload error instead. The
         // client can safely retry, because only read-only requests have responses this large.
-        with_reservation(response, peer.budget.reservation()).map_err(|_| codes::OVERLOADED.into())
+        with_reservation(response, budget.reservation()).map_err(|_| codes::OVERLOADED.into())
     }
 }
 
@@ -219,32 +242,30 @@ enum NextStage {
 pub(crate) fn serve(
     stream: Stream,
     alpn: Option<&[u8]>,
-    peer: PeerInfo,
+    peer: IpAddr,
     shared: Arc<Shared>,
 ) -> Stage {
     let alpn_handler =
         shared.stream_handlers.iter().find(|(name, _)| Some(name.as_bytes()) == alpn);
     match (alpn_handler, shared.handler.clone()) {
         (None, Some(handler)) => Stage::new(async move {
-            let (address, budget) = (peer.address, peer.budget.clone());
             match serve_http(stream, handler, peer, &shared).await {
                 NextStage::Close => None,
                 NextStage::Linger(stream) => Some(Stage::last(async move {
-                    let client_addr = shared.state.client_addr_for_ip(address);
+                    let client_addr = shared.state.client_addr_for_ip(peer);
                     let evicted = shared.state.eviction_requested(Some(client_addr));
                     linger(stream, shared.shutdown.clone(), evicted).await;
                 })),
                 NextStage::Upgrade(stream, read_buf, on_upgrade) => {
-                    let conn = shared.connection_context(address, budget, &stream);
+                    let conn = shared.connection_context(peer, &stream);
                     Some(frontend_stage(on_upgrade(stream, read_buf, conn), &shared))
                 }
             }
         }),
-        _ if shared.state.is_banned(peer.address) => Stage::last(std::future::ready(())),
+        _ if shared.state.is_banned(peer) => Stage::last(std::future::ready(())),
         (alpn_handler, _) => {
             let (_, serve) = alpn_handler.unwrap_or_else(|| &shared.stream_handlers[0]);
-            let PeerInfo { address, budget } = peer;
-            let conn = shared.connection_context(address, budget, &stream);
+            let conn = shared.connection_context(peer, &stream);
             frontend_stage(serve(Box::new(stream), conn), &shared)
         }
     }
@@ -275,30 +296,21 @@ async fn until_killed(
 async fn serve_http(
     stream: Stream,
     handler: Arc<Dispatcher>,
-    peer: PeerInfo,
+    peer: IpAddr,
     shared: &Arc<Shared>,
 ) -> NextStage {
     let limits = &shared.state.limits;
-    let activity = Arc::new(Activity::default());
+    let http = HttpConnection::new(shared, &handler, peer);
+    let request_memory = Arc::clone(&http.request_memory);
     let io = TokioIo::new(ActivityStream {
-        stream: WriteTimeoutStream::new(stream, limits.write_timeout, peer.budget.reservation()),
-        activity: Arc::clone(&activity),
+        stream: WriteTimeoutStream::new(stream, limits.write_timeout, request_memory),
+        activity: Arc::clone(&http.activity),
         listener: Arc::clone(&shared.state),
-        client_addr: shared.state.client_addr_for_ip(peer.address),
+        client_addr: shared.state.client_addr_for_ip(peer),
     });
-    let is_proxied = shared.state.is_trusted_proxy(peer.address);
-    if is_proxied {
+    if http.is_proxied {
         expect_proxied_request();
     }
-    let http = Arc::new(HttpConnection {
-        shared: Arc::clone(shared),
-        handler: Arc::clone(&handler),
-        peer,
-        is_proxied,
-        activity,
-        on_upgrade: Mutex::default(),
-        linger: AtomicBool::new(false),
-    });
     let service = service_fn(|request: Request<Incoming>| {
         let guard = RequestGuard::new(&http.activity);
         Arc::clone(&http).respond(request, guard).map(Ok::<_, Infallible>).boxed()

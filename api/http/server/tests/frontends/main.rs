@@ -4,6 +4,7 @@
 
 mod echo;
 mod limits;
+mod memory;
 mod protocol;
 mod proxy_protocol;
 mod routing;
