@@ -23,7 +23,7 @@ pub struct Params {
     #[arg(long, default_value_t = 1_024, value_parser = value_parser!(u64).range(1..=1 << 30))]
     pub mib: u64,
     /// Memory limit of a node in MiB, to compare the peak memory with. It is not enforced
-    #[arg(long, default_value_t = 256, value_parser = value_parser!(u64).range(64..))]
+    #[arg(long, default_value_t = 256, value_parser = value_parser!(u64).range(128..))]
     pub memory_mib: u64,
     /// Message size in bytes, before Base64 encoding
     #[arg(long, default_value_t = 4_096, value_parser = value_parser!(u32).range(1..))]
