@@ -4,8 +4,9 @@
 //! are rejected. Each id is reduced to normalized forms called skeletons. An entity per skeleton
 //! records the device that owns it.
 
-use std::{iter::once, sync::Arc};
+use std::{collections::BTreeSet, iter::once, sync::Arc};
 
+use futures_util::future::{join3, try_join_all};
 use heliograph_cluster_api::{
     ClusterServices, DeviceAdmin,
     entities::{Entities, EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError, time_until},
@@ -220,25 +221,26 @@ impl ConfusableIds {
         device: &DeviceId,
         deadline: Instant,
     ) -> Result<Option<ConfusableCheck>, Problem> {
-        if self.relay.device(device, deadline).await?.is_some() {
+        // An id may be registered without its skeletons, so look up its Latin spellings as well.
+        let spellings = spellings(device).into_iter().filter_map(|it| DeviceId::new(&it).ok());
+        let spellings: BTreeSet<_> = spellings.filter(|plain| plain != device).collect();
+        let skeletons = skeleton_entities(device);
+        let read_owner = |txn: &mut Transaction<'_>| txn.get::<Owner>("");
+        // The lookups run concurrently, because each may be a round trip to another region.
+        let (existing, spelled, owners) = join3(
+            self.relay.device(device, deadline),
+            try_join_all(spellings.iter().map(|plain| self.relay.device(plain, deadline))),
+            try_join_all(skeletons.iter().map(|it| self.entities.read(it, deadline, read_owner))),
+        )
+        .await;
+        if existing?.is_some() {
             return Ok(None);
         }
-        // The index of look-alike ids does not contain devices that registered before the index was
-        // introduced. To find those devices, check whether any Latin spelling of the new id is a
-        // registered device id.
-        for spelling in spellings(device) {
-            if let Some(plain) = DeviceId::new(&spelling).ok().filter(|plain| plain != device)
-                && self.relay.device(&plain, deadline).await?.is_some()
-            {
-                return Err(confusable_id_error());
-            }
+        if spelled?.iter().any(Option::is_some) {
+            return Err(confusable_id_error());
         }
         let mut stale_owners = Vec::new();
-        for entity in skeleton_entities(device) {
-            let read = |txn: &mut Transaction<'_>| txn.get::<Owner>("");
-            let owner =
-                self.entities.read(&entity, deadline, read).await?.map(|Owner(other)| other);
-            let Some(other) = owner.filter(|other| other != device) else { continue };
+        for Owner(other) in owners?.into_iter().flatten().filter(|owner| owner.0 != *device) {
             if self.relay.device(&other, deadline).await?.is_some() {
                 return Err(confusable_id_error());
             }

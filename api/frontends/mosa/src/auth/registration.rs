@@ -271,7 +271,10 @@ pub(crate) async fn register(
             }
         },
         _ => {
-            service.limiter.count_new_device(&client, &device, &settings, deadline).await?;
+            // Only a new device id is checked for look-alikes.
+            if confusable_check.is_some() {
+                service.limiter.count_new_device(&client, &settings, deadline).await?;
+            }
             service.register_device(&client, registration, confusable_check, deadline).await?
         }
     };

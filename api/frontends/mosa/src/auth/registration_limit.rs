@@ -12,7 +12,6 @@ use heliograph_cluster_api::{
         Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy,
         Transaction, TxnError,
     },
-    model::DeviceId,
 };
 use heliograph_server::{ClientAddr, ClientContext, Gcra, LimitPolicy, Problem, Rate, RateLimiter};
 use serde::{Deserialize, Serialize};
@@ -156,11 +155,10 @@ impl RegistrationLimiter {
     }
 
     /// Counts a new device against its IP address's registration limit, and fails if the limit is
-    /// exceeded. Devices that are already registered are not counted.
+    /// exceeded.
     pub(crate) async fn count_new_device(
         &self,
         client: &ClientContext,
-        device: &DeviceId,
         settings: &Settings,
         deadline: Instant,
     ) -> Result<(), Problem> {
@@ -172,9 +170,6 @@ impl RegistrationLimiter {
             per_hour: client_addr.scale_limit(settings.registrations_per_hour),
             burst: client_addr.scale_limit(settings.registrations_burst),
         };
-        if self.relay.device(device, deadline).await?.is_some() {
-            return Ok(());
-        }
         self.record_registration(&self.registration_limit_entity(&client_addr)?, rate, deadline)
             .await
             .inspect_err(|problem| {
