@@ -79,7 +79,7 @@ impl ShardRequest for ReadEntity {
         let Self { entity, ranges, lock_for } = &self;
         leader.shards.require_slot_leader(entity.slot)?;
         if let Some(cause) = lock_for {
-            acquire_write_lock(leader, entity, *cause, call.deadline).await?;
+            acquire_write_lock(leader, entity, *cause, call).await?;
         }
         // Check again that this node leads the shard, because it may have lost the leadership while
         // waiting for the entity's write lock.
@@ -118,7 +118,7 @@ impl ShardRequest for EntityChange {
         // without it. If such changes skipped the lock, a steady stream of them could forever block
         // another writer that needs two reads to prepare its change.
         if let ChangeCause::Ensure(_) = cause {
-            acquire_write_lock(leader, &entity, cause, call.deadline).await?;
+            acquire_write_lock(leader, &entity, cause, call).await?;
         }
         let outcome = propose(&handle, Command::Entities(command.into()), call.deadline).await?;
         leader.write_queue.release(&entity, cause);
@@ -267,9 +267,13 @@ async fn acquire_write_lock(
     leader: &Leader,
     entity: &EntityAddress,
     cause: ChangeCause,
-    deadline: Instant,
+    call: Call,
 ) -> Result<(), LeaderError> {
-    match tokio::time::timeout_at(deadline, leader.write_queue.acquire(entity, cause)).await {
+    let topology = leader.shards.topology.borrow().clone().ok_or(LeaderError::NotReady)?;
+    let replicas = topology.replicas(topology.shard_of(entity.slot));
+    let round_trip = leader.notifier.longest_round_trip(replicas.into_iter().chain([call.from]));
+    let lock = leader.write_queue.acquire(entity, cause, round_trip);
+    match tokio::time::timeout_at(call.deadline, lock).await {
         Ok(true) => Ok(()),
         Ok(false) => Err(LeaderError::Overloaded),
         Err(_) => Err(LeaderError::NotReady),

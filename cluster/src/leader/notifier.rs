@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, OnceLock, Weak},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -132,6 +133,12 @@ pub(crate) struct Notifier {
 impl Notifier {
     pub(crate) fn new(network: Arc<dyn Network>) -> Self {
         Self { local: network.local_id(), network, local_sink: OnceLock::new() }
+    }
+
+    /// Returns the longest round-trip time to any of `nodes` that is connected.
+    pub(crate) fn longest_round_trip(&self, nodes: impl Iterator<Item = NodeId>) -> Duration {
+        let times = nodes.filter_map(|node| self.network.round_trip_time(node));
+        times.map(|time| time.smoothed).max().unwrap_or_default()
     }
 
     /// Sets the receiver of notices for this node. Must be called once, before any request is

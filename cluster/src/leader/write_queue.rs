@@ -14,9 +14,11 @@ use tokio::{sync::oneshot, time::Instant};
 
 use crate::machine::EntityAddress;
 
-/// Maximum time that a write lock is held. A change takes a few milliseconds, and a crashed holder
-/// must not block other writers.
+/// Maximum time that a write lock is held, in addition to the holder's network delays. A change
+/// takes a few milliseconds, and a crashed holder must not block other writers.
 const LOCK_TTL: Duration = Duration::from_millis(100);
+/// Number of round trips for which a writer may hold a lock: two reads, the change and its commit.
+const LOCK_ROUND_TRIPS: u32 = 4;
 /// Maximum number of writers that wait for one entity's write lock. Even with this many, the last
 /// writer gets the lock within seconds.
 const MAX_WAITERS: usize = 256;
@@ -25,25 +27,18 @@ const MAX_WAITERS: usize = 256;
 #[derive(Debug)]
 struct EntityLock {
     holder: ChangeCause,
-    acquired_at: Instant,
-    waiters: VecDeque<(ChangeCause, oneshot::Sender<()>)>,
+    expires_at: Instant,
+    /// The waiting writers, each with the time for which it may hold the lock.
+    waiters: VecDeque<(ChangeCause, Duration, oneshot::Sender<()>)>,
 }
 
 impl EntityLock {
-    fn new(holder: ChangeCause) -> Self {
-        Self { holder, acquired_at: Instant::now(), waiters: VecDeque::new() }
-    }
-
-    fn expires_at(&self) -> Instant {
-        self.acquired_at + LOCK_TTL
-    }
-
     /// Passes the entity's write lock to the next writer that is still waiting. Returns `false` if
     /// no writer is waiting.
     fn grant_next(&mut self) -> bool {
-        while let Some((next, granted)) = self.waiters.pop_front() {
+        while let Some((next, ttl, granted)) = self.waiters.pop_front() {
             if granted.send(()).is_ok() {
-                (self.holder, self.acquired_at) = (next, Instant::now());
+                (self.holder, self.expires_at) = (next, Instant::now() + ttl);
                 return true;
             }
         }
@@ -58,8 +53,16 @@ pub(crate) struct WriteQueue(Mutex<BTreeMap<EntityAddress, EntityLock>>);
 impl WriteQueue {
     /// Waits until the change identified by `cause` holds the entity's write lock. Returns `false`
     /// if too many writers are already waiting.
-    pub(crate) async fn acquire(&self, entity: &EntityAddress, cause: ChangeCause) -> bool {
-        let Some(mut granted) = self.acquire_or_enqueue(entity, cause) else { return true };
+    ///
+    /// `round_trip` is the longest round-trip time to the writer or to a replica of the shard.
+    pub(crate) async fn acquire(
+        &self,
+        entity: &EntityAddress,
+        cause: ChangeCause,
+        round_trip: Duration,
+    ) -> bool {
+        let ttl = LOCK_TTL + round_trip * LOCK_ROUND_TRIPS;
+        let Some(mut granted) = self.acquire_or_enqueue(entity, cause, ttl) else { return true };
         loop {
             let Some(expires_at) = self.check_expiry(entity) else { return true };
             tokio::select! {
@@ -84,7 +87,7 @@ impl WriteQueue {
     /// Removes the expired locks that have no waiting writers. If this is called periodically, the
     /// table holds only the locks of recent requests.
     pub(crate) fn remove_expired(&self, now: Instant) {
-        self.0.lock().retain(|_, lock| !lock.waiters.is_empty() || now < lock.expires_at());
+        self.0.lock().retain(|_, lock| !lock.waiters.is_empty() || now < lock.expires_at);
     }
 
     /// Acquires the entity's write lock if it is available, and returns `None`. Otherwise adds the
@@ -94,23 +97,28 @@ impl WriteQueue {
         &self,
         entity: &EntityAddress,
         cause: ChangeCause,
+        ttl: Duration,
     ) -> Option<oneshot::Receiver<()>> {
         let now = Instant::now();
         let mut locks = self.0.lock();
         let lock = match locks.entry(entity.clone()) {
             Entry::Vacant(entry) => {
-                entry.insert(EntityLock::new(cause));
+                entry.insert(EntityLock {
+                    holder: cause,
+                    expires_at: now + ttl,
+                    waiters: VecDeque::new(),
+                });
                 return None;
             }
             Entry::Occupied(entry) => entry.into_mut(),
         };
-        if lock.holder == cause || (lock.waiters.is_empty() && lock.expires_at() <= now) {
-            (lock.holder, lock.acquired_at) = (cause, now);
+        if lock.holder == cause || (lock.waiters.is_empty() && lock.expires_at <= now) {
+            (lock.holder, lock.expires_at) = (cause, now + ttl);
             return None;
         }
         let (grant, granted) = oneshot::channel();
         if lock.waiters.len() < MAX_WAITERS {
-            lock.waiters.push_back((cause, grant));
+            lock.waiters.push_back((cause, ttl, grant));
         }
         // If the queue of waiting writers is full, `grant` is dropped without being queued. The
         // returned receiver then gets an error, which rejects the writer.
@@ -122,11 +130,11 @@ impl WriteQueue {
     fn check_expiry(&self, entity: &EntityAddress) -> Option<Instant> {
         let mut locks = self.0.lock();
         let lock = locks.get_mut(entity)?;
-        if lock.expires_at() <= Instant::now() && !lock.grant_next() {
+        if lock.expires_at <= Instant::now() && !lock.grant_next() {
             locks.remove(entity);
             return None;
         }
-        Some(lock.expires_at())
+        Some(lock.expires_at)
     }
 }
 
@@ -147,13 +155,13 @@ mod tests {
     async fn lock_is_granted_in_fifo_order() {
         let queue = Arc::new(WriteQueue::default());
         let entity = entity();
-        assert!(queue.acquire(&entity, ChangeCause::Message(0)).await);
+        assert!(queue.acquire(&entity, ChangeCause::Message(0), Duration::ZERO).await);
         let order = Arc::new(Mutex::new(Vec::new()));
         let mut waiters = Vec::new();
         for number in 1..5 {
             let (queue, order, entity) = (Arc::clone(&queue), Arc::clone(&order), entity.clone());
             waiters.push(tokio::spawn(async move {
-                assert!(queue.acquire(&entity, ChangeCause::Message(number)).await);
+                assert!(queue.acquire(&entity, ChangeCause::Message(number), Duration::ZERO).await);
                 order.lock().push(number);
                 queue.release(&entity, ChangeCause::Message(number));
             }));
@@ -173,12 +181,12 @@ mod tests {
     async fn unreleased_lock_expires() {
         let queue = WriteQueue::default();
         let started = Instant::now();
-        assert!(queue.acquire(&entity(), ChangeCause::Message(0)).await);
+        assert!(queue.acquire(&entity(), ChangeCause::Message(0), Duration::ZERO).await);
         assert!(
-            queue.acquire(&entity(), ChangeCause::Message(0)).await,
+            queue.acquire(&entity(), ChangeCause::Message(0), Duration::ZERO).await,
             "a writer should be able to acquire a lock that it already holds"
         );
-        assert!(queue.acquire(&entity(), ChangeCause::Message(1)).await);
+        assert!(queue.acquire(&entity(), ChangeCause::Message(1), Duration::ZERO).await);
         assert!(started.elapsed() >= LOCK_TTL && started.elapsed() < LOCK_TTL * 2);
         // The first writer's lock has expired and passed to the second writer. A late release by
         // the first writer must not release the second writer's lock.
@@ -189,14 +197,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn full_queue_rejects_new_waiters() {
         let queue = WriteQueue::default();
-        assert!(queue.acquire(&entity(), ChangeCause::Message(0)).await);
+        assert!(queue.acquire(&entity(), ChangeCause::Message(0), Duration::ZERO).await);
         let receivers = (1..=MAX_WAITERS as u64).map(|number| {
             queue
-                .acquire_or_enqueue(&entity(), ChangeCause::Message(number))
+                .acquire_or_enqueue(&entity(), ChangeCause::Message(number), LOCK_TTL)
                 .expect("the lock should already be held")
         });
         let _waiters: Vec<_> = receivers.collect();
-        assert!(!queue.acquire(&entity(), ChangeCause::Message(u64::MAX)).await);
+        assert!(!queue.acquire(&entity(), ChangeCause::Message(u64::MAX), Duration::ZERO).await);
     }
 
     #[tokio::test(start_paused = true)]
@@ -204,9 +212,9 @@ mod tests {
         let queue = WriteQueue::default();
         for slot in 0..1_000 {
             let entity = EntityAddress { slot: Slot(slot), ..entity() };
-            assert!(queue.acquire(&entity, ChangeCause::Message(0)).await);
+            assert!(queue.acquire(&entity, ChangeCause::Message(0), Duration::ZERO).await);
         }
-        let _waiter = queue.acquire_or_enqueue(&entity(), ChangeCause::Message(1));
+        let _waiter = queue.acquire_or_enqueue(&entity(), ChangeCause::Message(1), LOCK_TTL);
         queue.remove_expired(Instant::now());
         assert_eq!(queue.0.lock().len(), 1_000);
         queue.remove_expired(Instant::now() + LOCK_TTL);
