@@ -153,6 +153,7 @@ impl ReplicaOpener {
             snapshots: Arc::clone(&self.replicas.stores.snapshots),
             snapshot_permits: Arc::clone(&self.snapshot_permits),
             follower_acks: Arc::default(),
+            lease: Arc::default(),
             reverted: Arc::clone(&self.reverted),
             disk_stalled: self.health.disk.stall_flag(),
             gate: self.checker.replica_gate(id, incarnation),

@@ -5,9 +5,11 @@
 //! The follower may already have those entries, or may lack the entry before them. A *probe*, which
 //! is an `AppendEntries` request without entries, detects both cases cheaply.
 
+use openraft::EntryPayload;
+
 use super::{
     rpc::{AppendRequest, AppendResponse},
-    types::LogId,
+    types::{Entry, LogId},
 };
 
 /// Minimum size of an `AppendEntries` request for which the leader first sends an empty request, to
@@ -40,6 +42,17 @@ impl FollowerProgress {
             AppendResponse::Conflict | AppendResponse::HigherVote(_) => None,
         };
     }
+}
+
+/// Returns the approximate size of the request's entries, in bytes.
+pub(super) fn entry_bytes(request: &AppendRequest) -> usize {
+    /// Approximate size of an entry without its payload.
+    const HEADER_BYTES: usize = 32;
+    let bytes = |entry: &Entry| match &entry.payload {
+        EntryPayload::Normal(data) => HEADER_BYTES + data.0.len(),
+        _ => HEADER_BYTES,
+    };
+    request.entries.iter().map(bytes).sum()
 }
 
 /// Returns the log id of the request's last entry, or its `prev_log_id` if it has no entries.

@@ -12,12 +12,18 @@ use std::{
 use bytes::Bytes;
 use heliograph_storage::{GroupId, LogPosition, SnapshotReceiver, SnapshotStore};
 use heliograph_tasks::Supervisor;
-use heliograph_transport::NodeId;
-use openraft::{Instant, Raft, async_runtime::WatchReceiver, raft::TransferLeaderRequest};
+use heliograph_transport::{Network, NodeId};
+use openraft::{
+    Raft, async_runtime::WatchReceiver, errors::ClientWriteError, impls::ProgressResponder,
+    raft::TransferLeaderRequest,
+};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use tokio::task::coop::unconstrained;
 
 use super::{
+    append_pipeline::is_distant,
     blocking::spawn_blocking,
+    leader_lease::LeaderLease,
     leadership::{Leadership, ProposeError, RaftRole},
     log_store::GroupLog,
     network::GroupNetworkFactory,
@@ -32,10 +38,6 @@ use crate::{
     metadata::group_ids::METADATA_GROUP,
     watch,
 };
-
-/// Duration of the leader lease after the last acknowledgment by a quorum. A partitioned leader
-/// stops acting as leader when the lease expires.
-const LEADER_LEASE_TTL: Duration = Duration::from_secs(1);
 
 /// Placeholder value of `catch_up_index`. It means that the replica has not yet received a commit
 /// index from a leader.
@@ -69,6 +71,8 @@ pub(crate) struct RaftGroup {
     at_start: (u64, Option<LogPosition>),
     snapshots: Arc<dyn SnapshotStore>,
     incoming_snapshot: Mutex<Option<IncomingSnapshot>>,
+    network: Arc<dyn Network>,
+    lease: Arc<LeaderLease>,
     leadership: watch::Sender<Leadership>,
     /// The term in which this replica last started to transfer its leadership to another node, or 0
     /// if it never did.
@@ -111,6 +115,7 @@ impl RaftGroup {
         let snapshots = Arc::clone(&network.snapshots);
         let disk_stalled = Arc::clone(&network.disk_stalled);
         let (gate, at_start) = (network.gate.clone(), (log.term(), log.state().last));
+        let (lease, transport) = (Arc::clone(&network.lease), Arc::clone(&network.network));
         let machine = GroupStateMachine(Arc::clone(&state), tasks);
         let raft = Raft::new(raft_id, config, network, log.clone(), machine).await;
         let raft = raft.map_err(io::Error::other)?;
@@ -124,6 +129,8 @@ impl RaftGroup {
             at_start,
             snapshots,
             incoming_snapshot: Mutex::default(),
+            network: transport,
+            lease,
             leadership: watch::Sender::new(Leadership::default()),
             transfer_term: AtomicU64::new(0),
             is_retired: AtomicBool::new(false),
@@ -316,12 +323,12 @@ impl RaftGroup {
         if leadership.role != RaftRole::Leader || is_transferring || self.is_retired() {
             return None;
         }
-        let metrics = self.raft.data_metrics();
-        let acked = metrics.borrow_watched().last_quorum_acked;
-        let is_lease_valid = acked.is_some_and(|acked| acked.elapsed() < LEADER_LEASE_TTL);
-        let is_lease_valid =
-            is_lease_valid || heliograph_storage::injected_bug::InjectedBug::NoFence.is_enabled();
-        (is_lease_valid || self.is_sole_voter()).then_some(leadership.term)
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let voter_sets = metrics.membership_config.membership().get_joint_config();
+        let is_held = self.lease.is_held(*self.raft.node_id(), leadership.term, voter_sets);
+        (is_held || heliograph_storage::injected_bug::InjectedBug::NoFence.is_enabled())
+            .then_some(leadership.term)
     }
 
     /// Returns `true` if this replica has been elected leader and its disk works. The replica may
@@ -330,10 +337,15 @@ impl RaftGroup {
         self.current_leadership().role != RaftRole::Follower && !self.is_retired()
     }
 
-    /// Returns `true` if this replica is the only voter. A sole voter needs no lease: no other
-    /// replica can lead, and no peer responses exist to renew a lease.
-    fn is_sole_voter(&self) -> bool {
-        self.raft.voter_ids().eq([*self.raft.node_id()])
+    /// Returns `true` if this replica needs a distant voter for a majority.
+    pub(crate) fn has_distant_quorum(&self) -> bool {
+        let distance = |node| match node == self.network.local_id() {
+            true => Some(false),
+            false => is_distant(&*self.network, node),
+        };
+        let voters: Vec<_> = self.raft.voter_ids().map(node_of).map(distance).collect();
+        let nearby = voters.iter().filter(|is_distant| **is_distant == Some(false)).count();
+        nearby <= voters.len() / 2 && voters.contains(&Some(true))
     }
 
     /// Gives up the leader lease for `term`, because leadership is being transferred.
@@ -366,19 +378,35 @@ impl RaftGroup {
 
     /// Proposes one log entry and returns the result of applying it.
     pub(crate) async fn propose(&self, data: Bytes) -> Result<EntryResponse, ProposeError> {
-        use openraft::errors::{ClientWriteError, RaftError};
-        if self.disk_stalled.load(Ordering::SeqCst) {
-            return Err(ProposeError::NotLeader { leader: None });
+        self.submit(data).await.await
+    }
+
+    /// Passes one log entry to Raft, and returns a future for the result of applying it. Entries
+    /// enter the log in the order in which these calls return.
+    pub(crate) async fn submit(
+        &self,
+        data: Bytes,
+    ) -> impl Future<Output = Result<EntryResponse, ProposeError>> + use<> {
+        let (responder, result) = ProgressResponder::complete_only();
+        let is_stalled = self.disk_stalled.load(Ordering::SeqCst);
+        if !is_stalled {
+            self.state.disk_space().record_entries(data.len() as u64);
+            // If Raft has stopped, it drops the responder, and the future reports that.
+            let _ = self.raft.client_write_ff(EntryData(data), Some(responder)).await;
         }
-        self.state.disk_space().record_entries(data.len() as u64);
-        match self.raft.client_write(EntryData(data)).await {
-            Ok(response) => Ok(response.data),
-            // Report `NotLeader`, which allows the caller to retry. A retry is safe because
-            // openraft returns `ForwardToLeader` only if it has not appended the entry.
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-                Err(ProposeError::NotLeader { leader: forward.leader_id.map(node_of) })
+        async move {
+            if is_stalled {
+                return Err(ProposeError::NotLeader { leader: None });
             }
-            Err(_) => Err(ProposeError::Unknown),
+            match result.await {
+                Ok(Ok(response)) => Ok(response.data),
+                // Report `NotLeader`, which allows the caller to retry. A retry is safe because
+                // openraft returns `ForwardToLeader` only if it has not appended the entry.
+                Ok(Err(ClientWriteError::ForwardToLeader(forward))) => {
+                    Err(ProposeError::NotLeader { leader: forward.leader_id.map(node_of) })
+                }
+                Ok(Err(_)) | Err(_) => Err(ProposeError::Unknown),
+            }
         }
     }
 
@@ -396,7 +424,9 @@ impl RaftGroup {
                     self.check_follower_space(body.len() as u64).await?;
                     self.state.disk_space().record_entries(body.len() as u64);
                 }
-                let response = self.raft.append_entries(request).await.ok()?;
+                // The first poll must pass the request to Raft, so that pipelined requests keep their
+                // order. Without `unconstrained`, a busy task would yield instead.
+                let response = unconstrained(self.raft.append_entries(request)).await.ok()?;
                 if has_entries && matches!(response, rpc::AppendResponse::Success) {
                     // Free the space of a snapshot transfer that an earlier leader abandoned.
                     *self.incoming_snapshot.lock() = None;

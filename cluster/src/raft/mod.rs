@@ -1,5 +1,6 @@
 //! Connects openraft to Heliograph's log store, state store and transport.
 
+mod append_pipeline;
 mod append_tracer;
 mod applied;
 pub(crate) mod blocking;
@@ -8,6 +9,7 @@ mod disk_reads;
 mod follower_progress;
 mod group;
 mod history;
+mod leader_lease;
 mod leadership;
 mod log_reversion;
 mod log_store;

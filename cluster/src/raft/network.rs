@@ -10,22 +10,24 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{Stream, future::BoxFuture, stream::BoxStream};
+use futures_util::{Stream, future::BoxFuture};
 use heliograph_storage::{GroupId, SnapshotInfo, SnapshotStore};
 use heliograph_transport::{CallError, Lane, Network, NodeId};
 use openraft::{
-    EntryPayload, RaftNetworkFactory, RaftNetworkV2, Snapshot,
+    RaftNetworkFactory, RaftNetworkV2, Snapshot,
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
-    network::{RPCOption, stream_append_sequential},
-    raft::StreamAppendResult,
+    network::RPCOption,
 };
+use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{sync::Semaphore, time::Instant};
 
 use super::{
+    append_pipeline::{self, AppendResponses, AppendResult, Follower},
     blocking::spawn_blocking,
     commit_piggyback::piggyback_commits,
-    follower_progress::{FollowerProgress, last_log_id, probe_request},
+    follower_progress::{FollowerProgress, entry_bytes, last_log_id, probe_request},
+    leader_lease::LeaderLease,
     log_reversion::{FollowerAcks, RevertedReplicas},
     rollback_gate::ReplicaGate,
     rpc::{
@@ -33,7 +35,7 @@ use super::{
         SnapshotEnd, SnapshotOffset, SnapshotResponse, TransferRequest, TransferResponse,
         VoteRequest, VoteResponse,
     },
-    types::{CommittedLeaderId, Payload, TypeConfig, Vote, incarnation_of, node_of},
+    types::{CommittedLeaderId, TypeConfig, Vote, incarnation_of, node_of},
 };
 use crate::metadata::group_ids::METADATA_GROUP;
 
@@ -51,6 +53,10 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 /// would receive large appends twice. For 16 groups, 512 KiB/s each adds up to 8 MiB/s.
 const MIN_PEER_BYTES_PER_SECOND: u64 = 512 * 1024;
 
+/// Interval at which a client checks the distance to its peer. The check locks the connection, so it
+/// is not done for every request.
+const DISTANCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Creates the Raft RPC clients of one group.
 #[derive(Clone)]
 pub(crate) struct GroupNetworkFactory {
@@ -60,6 +66,7 @@ pub(crate) struct GroupNetworkFactory {
     /// Limits the number of snapshots that the node sends at a time.
     pub(crate) snapshot_permits: Arc<Semaphore>,
     pub(crate) follower_acks: Arc<FollowerAcks>,
+    pub(crate) lease: Arc<LeaderLease>,
     pub(crate) reverted: Arc<RevertedReplicas>,
     /// Whether the local disk is stalled. While it is, the group neither sends nor serves RPCs.
     pub(crate) disk_stalled: Arc<AtomicBool>,
@@ -75,7 +82,8 @@ impl RaftNetworkFactory<TypeConfig> for GroupNetworkFactory {
             replica: target,
             target: node_of(target),
             incarnation: incarnation_of(target),
-            progress: FollowerProgress::default(),
+            progress: Mutex::default(),
+            distance: Mutex::default(),
         }
     }
 }
@@ -87,7 +95,9 @@ pub(crate) struct GroupClient {
     replica: u64,
     target: NodeId,
     incarnation: u32,
-    progress: FollowerProgress,
+    progress: Mutex<FollowerProgress>,
+    /// Whether the peer is distant, and the time at which that was last checked.
+    distance: Mutex<Option<(bool, Instant)>>,
 }
 
 type GroupSnapshot = Snapshot<CommittedLeaderId, u64, openraft::EmptyNode, SnapshotInfo>;
@@ -106,13 +116,6 @@ fn rpc_error(error: &CallError) -> RPCError<TypeConfig> {
 /// Returns the extra time that a peer is allowed for receiving `bytes` bytes.
 fn transfer_timeout(bytes: usize) -> Duration {
     Duration::from_millis(bytes as u64 * 1000 / MIN_PEER_BYTES_PER_SECOND)
-}
-
-fn payload_bytes(payload: &Payload) -> usize {
-    match payload {
-        EntryPayload::Normal(data) => data.0.len(),
-        _ => 0,
-    }
 }
 
 fn decode_error() -> RPCError<TypeConfig> {
@@ -155,14 +158,27 @@ impl GroupClient {
         rpc::decode(&response).ok_or_else(decode_error)
     }
 
+    /// Sends one request. `bytes_ahead` is the size of the earlier requests that are in flight.
     async fn append(
         &self,
         request: &AppendRequest,
-        bytes: usize,
-        option: &RPCOption,
-    ) -> Result<AppendResponse, RPCError<TypeConfig>> {
-        let timeout = option.hard_ttl() + transfer_timeout(bytes);
-        self.call(self.shared_lane(), RpcKind::Append, request, bytes, timeout).await
+        bytes_ahead: usize,
+        timeout: Duration,
+    ) -> AppendResult {
+        let (bytes, sent_at) = (entry_bytes(request), Instant::now());
+        let timeout = timeout + transfer_timeout(bytes_ahead + bytes);
+        let response =
+            self.call(self.shared_lane(), RpcKind::Append, request, bytes, timeout).await?;
+        if !matches!(response, AppendResponse::HigherVote(_)) {
+            self.factory.lease.on_response(self.replica, request.vote.leader_id.term, sent_at);
+        }
+        Ok(response)
+    }
+
+    /// Records how much of the peer's log matches, according to its response to `request`.
+    fn record_progress(&self, request: &AppendRequest, response: &AppendResponse) {
+        self.progress.lock().on_response(last_log_id(request), response);
+        self.factory.follower_acks.on_response(self.replica, request, response);
     }
 
     /// Checks with empty `AppendEntries` requests whether the entries in `request` need to be sent.
@@ -172,16 +188,16 @@ impl GroupClient {
     async fn probe(
         &self,
         request: &AppendRequest,
-        option: &RPCOption,
+        timeout: Duration,
     ) -> Result<Option<AppendResponse>, RPCError<TypeConfig>> {
         if let Some(last) = last_log_id(request) {
-            let response = self.append(&probe_request(request, last), 0, option).await?;
+            let response = self.append(&probe_request(request, last), 0, timeout).await?;
             if !matches!(response, AppendResponse::Conflict) {
                 return Ok(Some(response));
             }
         }
         let Some(previous) = request.prev_log_id else { return Ok(None) };
-        let response = self.append(&probe_request(request, previous), 0, option).await?;
+        let response = self.append(&probe_request(request, previous), 0, timeout).await?;
         Ok((!response.is_success()).then_some(response))
     }
 
@@ -192,13 +208,13 @@ impl GroupClient {
     async fn is_reverted(
         &self,
         request: &AppendRequest,
-        option: &RPCOption,
+        timeout: Duration,
     ) -> Result<bool, RPCError<TypeConfig>> {
         let previous = request
             .prev_log_id
             .filter(|_| self.factory.follower_acks.has_acked(self.replica, request));
         let Some(previous) = previous else { return Ok(false) };
-        let response = self.append(&probe_request(request, previous), 0, option).await?;
+        let response = self.append(&probe_request(request, previous), 0, timeout).await?;
         Ok(matches!(response, AppendResponse::Conflict))
     }
 
@@ -251,8 +267,50 @@ impl GroupClient {
     }
 }
 
-type AppendResponses<'s> =
-    BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+/// A client with the timeout of its current replication stream.
+#[derive(Clone, Copy)]
+struct AppendClient<'a> {
+    client: &'a GroupClient,
+    timeout: Duration,
+}
+
+impl Follower for AppendClient<'_> {
+    fn is_distant(self) -> bool {
+        let GroupClient { factory, target, distance, .. } = self.client;
+        let mut distance = distance.lock();
+        distance.take_if(|(_, checked_at)| checked_at.elapsed() >= DISTANCE_CHECK_INTERVAL);
+        let check = || append_pipeline::is_distant(&*factory.network, *target) == Some(true);
+        distance.get_or_insert_with(|| (check(), Instant::now())).0
+    }
+
+    async fn append_alone(self, request: &AppendRequest) -> AppendResult {
+        let Self { client, timeout } = self;
+        let should_probe = client.progress.lock().should_probe(request, entry_bytes(request));
+        let probe_response = match should_probe {
+            true => client.probe(request, timeout).await?,
+            false => None,
+        };
+        let response = match probe_response {
+            Some(response) => response,
+            None => client.append(request, 0, timeout).await?,
+        };
+        client.record_progress(request, &response);
+        if matches!(response, AppendResponse::Conflict)
+            && client.is_reverted(request, timeout).await?
+        {
+            client.factory.reverted.insert(client.factory.group, client.replica);
+            let reason = "the peer has lost acknowledged entries and will be re-seeded";
+            return Err(Unreachable::from_string(reason).into());
+        }
+        Ok(response)
+    }
+
+    async fn append_behind(self, request: &AppendRequest, bytes_ahead: usize) -> AppendResult {
+        let response = self.client.append(request, bytes_ahead, self.timeout).await?;
+        self.client.record_progress(request, &response);
+        Ok(response)
+    }
+}
 
 impl RaftNetworkV2<TypeConfig> for GroupClient {
     type SnapshotData = SnapshotInfo;
@@ -262,23 +320,7 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
         rpc: AppendRequest,
         option: RPCOption,
     ) -> Result<AppendResponse, RPCError<TypeConfig>> {
-        let bytes = rpc.entries.iter().map(|entry| payload_bytes(&entry.payload) + 32).sum();
-        let probe_response = match self.progress.should_probe(&rpc, bytes) {
-            true => self.probe(&rpc, &option).await?,
-            false => None,
-        };
-        let response = match probe_response {
-            Some(response) => response,
-            None => self.append(&rpc, bytes, &option).await?,
-        };
-        self.progress.on_response(last_log_id(&rpc), &response);
-        self.factory.follower_acks.on_response(self.replica, &rpc, &response);
-        if matches!(response, AppendResponse::Conflict) && self.is_reverted(&rpc, &option).await? {
-            self.factory.reverted.insert(self.factory.group, self.replica);
-            let reason = "the peer has lost acknowledged entries and will be re-seeded";
-            return Err(Unreachable::from_string(reason).into());
-        }
-        Ok(response)
+        AppendClient { client: self, timeout: option.hard_ttl() }.append_alone(&rpc).await
     }
 
     fn stream_append<'s, S>(
@@ -289,13 +331,15 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
     where
         S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
     {
-        match self.factory.group {
+        let follower = AppendClient { client: self, timeout: option.hard_ttl() };
+        let responses = match follower.client.factory.group {
             // Send a new commit index at once to followers of the metadata group, because they act
             // on each committed entry. For a shard, delay the commit index so that it can be sent
             // with the next entries.
-            METADATA_GROUP => stream_append_sequential(self, input, option),
-            _ => stream_append_sequential(self, piggyback_commits(input), option),
-        }
+            METADATA_GROUP => append_pipeline::stream_append(follower, input),
+            _ => append_pipeline::stream_append(follower, piggyback_commits(input)),
+        };
+        Box::pin(std::future::ready(Ok(responses)))
     }
 
     async fn vote(
@@ -345,8 +389,7 @@ mod tests {
 
     use heliograph_storage::{MemorySnapshotDisk, MemorySnapshots};
     use heliograph_transport::{Handler, NotifyError, PeerInfo, RoundTripTime};
-    use openraft::entry::RaftEntry as _;
-    use parking_lot::Mutex;
+    use openraft::{EntryPayload, entry::RaftEntry as _};
 
     use super::*;
     use crate::raft::types::{Entry, EntryData, LogId};
@@ -436,6 +479,7 @@ mod tests {
             snapshots: Arc::new(MemorySnapshots::open(&disk).unwrap()),
             snapshot_permits: Arc::new(Semaphore::new(1)),
             follower_acks: Arc::default(),
+            lease: Arc::default(),
             reverted: Arc::default(),
             disk_stalled: Arc::default(),
             gate,

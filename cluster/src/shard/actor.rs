@@ -1,8 +1,8 @@
 //! The shard actor, which batches commands into Raft entries.
 //!
-//! At most one entry is in flight. Commands that arrive meanwhile go into the next entry, which the
-//! shard proposes in the node's next round (see [`super::rounds`]). Commands that would change
-//! nothing get their response without an entry.
+//! Commands that arrive while the shard cannot propose another entry (see [`super::in_flight`]) go
+//! into the next entry, which the shard proposes in the node's next round (see [`super::rounds`]).
+//! Commands that would change nothing get their response without an entry.
 
 use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
@@ -17,6 +17,7 @@ use tokio::{
 };
 
 use super::{
+    in_flight::InFlightEntries,
     inbox::{PendingCommand, ShardInbox},
     rounds::{ProposalRounds, Turn},
     time::ShardTime,
@@ -24,8 +25,8 @@ use super::{
 use crate::{
     health::NodeHealth,
     machine::{
-        Account, Calendar, Command, CommandBatch, CommandOutcome, RemovalReason, UsageTotals,
-        Verdict,
+        Account, Calendar, ClockCommand, Command, CommandBatch, CommandOutcome, RemovalReason,
+        UsageTotals, Verdict,
     },
     membership::Membership,
     metrics,
@@ -71,10 +72,10 @@ pub(crate) enum ShardMessage {
     Wake,
     /// The round that the shard has joined is starting.
     Propose(Turn),
-    /// The entry in flight has completed. The message carries the entry's turn, so that the shard
-    /// can join the next round before the current round ends.
-    EntryCompleted(Option<Turn>),
-    /// The response to the entry in flight does not match its commands.
+    /// The entry with this number has completed. The message carries the entry's turn, so that the
+    /// shard can join the next round before the current round ends.
+    EntryCompleted(u64, Option<Turn>),
+    /// The response to an entry does not match its commands.
     EntryMismatched,
     /// The queued acknowledgments have waited for `ACK_LINGER`. The number is the count of proposed
     /// entries when the wait began. If that count has changed, this message is outdated.
@@ -108,7 +109,6 @@ enum ProposalState {
     AckLinger,
     /// The shard has joined the next round.
     Joined,
-    InFlight,
 }
 
 pub(crate) struct ShardState {
@@ -121,7 +121,7 @@ pub(crate) struct ShardState {
     /// `ACK_LINGER`.
     urgent: usize,
     proposal: ProposalState,
-    proposed_entries: u64,
+    in_flight: InFlightEntries,
     /// Whether a tick has passed since the leader last checked for expired data.
     is_expiry_check_due: bool,
     /// The `Expire` command that is queued or in flight, and the time at which it was queued.
@@ -149,7 +149,7 @@ impl Actor for ShardActor {
             queue: VecDeque::new(),
             urgent: 0,
             proposal: ProposalState::Idle,
-            proposed_entries: 0,
+            in_flight: InFlightEntries::default(),
             is_expiry_check_due: false,
             expiry: None,
             rounds: arguments.rounds,
@@ -166,8 +166,11 @@ impl Actor for ShardActor {
         match message {
             ShardMessage::Wake => state.schedule(&myself),
             ShardMessage::Propose(turn) => state.propose_batch(&myself, Some(turn)).await,
-            ShardMessage::EntryCompleted(_turn) => {
-                state.proposal = ProposalState::Idle;
+            ShardMessage::EntryCompleted(number, _turn) => {
+                for pending in state.in_flight.complete(number).into_iter().rev() {
+                    state.urgent += usize::from(pending.is_urgent());
+                    state.queue.push_front(pending);
+                }
                 state.check_expiry(&myself);
                 state.schedule(&myself);
             }
@@ -180,7 +183,8 @@ impl Actor for ShardActor {
             }
             ShardMessage::AckLingerElapsed(entries) => {
                 // Propose outside of a round, so that other shards do not wait for this entry.
-                if state.proposal == ProposalState::AckLinger && state.proposed_entries == entries {
+                if state.proposal == ProposalState::AckLinger && state.in_flight.proposed == entries
+                {
                     state.propose_batch(&myself, None).await;
                 }
             }
@@ -220,24 +224,28 @@ impl ShardState {
     /// While the shard waits for a round or an entry, new commands stay in the inbox. The inbox then
     /// does not wake the actor again.
     fn schedule(&mut self, myself: &ActorRef<ShardMessage>) {
-        if matches!(self.proposal, ProposalState::Joined | ProposalState::InFlight) {
+        if self.proposal == ProposalState::Joined || !self.in_flight.has_room() {
             return;
         }
         self.take_inbox();
         if self.urgent > 0 {
             self.proposal = ProposalState::Joined;
+            if self.in_flight.is_pipelined {
+                self.rounds.on_pipelining(self.in_flight.latency);
+            }
             let myself = myself.clone();
             // Ignore a send error, which occurs only if the shard actor has stopped.
             self.rounds.join(move |turn| drop(myself.cast(ShardMessage::Propose(turn))));
         } else if !self.queue.is_empty() && self.proposal == ProposalState::Idle {
             self.proposal = ProposalState::AckLinger;
-            let entries = self.proposed_entries;
+            let entries = self.in_flight.proposed;
             myself.send_after(ACK_LINGER, move || ShardMessage::AckLingerElapsed(entries));
         }
     }
 
     /// Proposes the next batch of commands as one Raft entry.
     async fn propose_batch(&mut self, myself: &ActorRef<ShardMessage>, turn: Option<Turn>) {
+        self.proposal = ProposalState::Idle;
         self.take_inbox();
         // The precheck reads these rows, and would otherwise wait for each of them in turn.
         let (state, queue) = (&self.group.state, &self.queue);
@@ -251,16 +259,25 @@ impl ShardState {
                 pending.reject(ProposeError::NotLeader { leader: leadership.leader });
             }
             self.urgent = 0;
-            self.proposal = ProposalState::Idle;
             return;
         }
         let (time_ms, clock) = self.time.next_entry_time();
         let batch = self.take_batch();
-        let batch = self.precheck(batch, time_ms);
-        if batch.is_empty() {
-            self.proposal = ProposalState::Idle;
-            return self.schedule(myself);
+        let (batch, deferred) = self.precheck(batch, time_ms);
+        if !batch.is_empty() {
+            self.propose_entry(myself, batch, (time_ms, clock), turn).await;
         }
+        self.in_flight.defer(deferred);
+        self.schedule(myself);
+    }
+
+    async fn propose_entry(
+        &mut self,
+        myself: &ActorRef<ShardMessage>,
+        batch: Vec<PendingCommand>,
+        (time_ms, clock): (u64, Option<ClockCommand>),
+        turn: Option<Turn>,
+    ) {
         metrics::ENTRY_COMMANDS_HISTOGRAM.record(batch.len() as f64);
         let clients = batch.iter().filter(|pending| pending.is_urgent()).count();
         let (mut commands, mut responders): (Vec<_>, Vec<_>) =
@@ -278,18 +295,20 @@ impl ShardState {
             commands.insert(0, Command::Clock(clock));
             responders.insert(0, detached_responder());
         }
-        let data = CommandBatch { time_ms, commands }.encode();
-        self.proposal = ProposalState::InFlight;
-        self.proposed_entries += 1;
-        let (group, rounds) = (Arc::clone(&self.group), Arc::clone(&self.rounds));
-        let myself = myself.clone();
+        let batch = CommandBatch { time_ms, commands };
+        let (data, proposed_at) = (batch.encode(), Instant::now());
+        let number = self.in_flight.push(batch.commands);
+        let result = self.group.submit(data).await;
+        // A pipelined entry takes far longer than a round, so the round does not wait for it.
+        let turn = turn.filter(|_| !self.in_flight.is_pipelined);
+        let (rounds, myself) = (Arc::clone(&self.rounds), myself.clone());
         self.tasks.spawn_critical("propose", async move {
-            let proposed_at = Instant::now();
-            let result = group.propose(data).await;
+            let result = result.await;
             if turn.is_some() {
                 rounds.on_completed(clients, proposed_at.elapsed());
             }
-            let message = respond_all(responders, result, turn);
+            let message =
+                respond_all(responders, result, ShardMessage::EntryCompleted(number, turn));
             // Ignore a send error, which occurs only if the shard actor has stopped.
             let _ = myself.cast(message);
         });
@@ -329,19 +348,29 @@ impl ShardState {
         commands
     }
 
-    /// Removes the commands that would change nothing from a batch, and responds to them.
-    fn precheck(&mut self, batch: Vec<PendingCommand>, time_ms: u64) -> Vec<PendingCommand> {
+    /// Responds to the commands of a batch that would change nothing. Returns the commands to
+    /// propose, and those to check again when the commands before them have been applied.
+    fn precheck(
+        &self,
+        batch: Vec<PendingCommand>,
+        time_ms: u64,
+    ) -> (Vec<PendingCommand>, Vec<PendingCommand>) {
+        let (mut proposed, mut deferred) = (Vec::new(), Vec::new());
         // Without a lease, the local state may be outdated.
         if self.group.leased_term().is_none() {
-            return batch;
+            return (batch, deferred);
         }
-        let commands = batch.iter().map(|pending| &pending.command);
+        // Check the batch as the continuation of the commands that are still in flight.
+        let earlier = self.in_flight.related_to(&batch);
+        let commands = earlier.iter().copied().chain(batch.iter().map(|pending| &pending.command));
         // Applying the batch runs into the same storage error, and reports it.
-        let Ok(verdicts) = self.group.state.precheck(time_ms, commands) else { return batch };
+        let Ok(mut verdicts) = self.group.state.precheck(time_ms, commands) else {
+            return (batch, deferred);
+        };
+        verdicts.drain(..earlier.len());
         if verdicts.iter().all(|verdict| *verdict == Verdict::Propose) {
-            return batch;
+            return (batch, deferred);
         }
-        let (mut proposed, mut deferred) = (Vec::new(), Vec::new());
         for (pending, verdict) in batch.into_iter().zip(verdicts) {
             match verdict {
                 Verdict::Propose => proposed.push(pending),
@@ -350,11 +379,7 @@ impl ShardState {
                 Verdict::Defer => deferred.push(pending),
             }
         }
-        for pending in deferred.into_iter().rev() {
-            self.urgent += usize::from(pending.is_urgent());
-            self.queue.push_front(pending);
-        }
-        proposed
+        (proposed, deferred)
     }
 
     /// Runs the periodic work of the shard. A busy shard nearly always has an entry in flight, so
@@ -362,7 +387,8 @@ impl ShardState {
     fn tick(&mut self, myself: &ActorRef<ShardMessage>) {
         self.time.update_alarm();
         self.is_expiry_check_due = true;
-        if self.proposal != ProposalState::InFlight {
+        self.in_flight.is_pipelined = self.group.has_distant_quorum();
+        if self.in_flight.is_empty() {
             self.check_expiry(myself);
         }
     }
@@ -426,11 +452,11 @@ fn detached_responder() -> Responder {
 }
 
 /// Sends the outcome of each command in a completed Raft entry to the command's caller. Returns the
-/// message that tells the shard actor how the entry ended.
+/// message for the shard actor, which is `completed` unless the response does not match the entry.
 fn respond_all(
     responders: Vec<Responder>,
     result: Result<EntryResponse, ProposeError>,
-    turn: Option<Turn>,
+    completed: ShardMessage,
 ) -> ShardMessage {
     match result {
         Ok(EntryResponse::Shard(outcomes)) if outcomes.len() == responders.len() => {
@@ -438,14 +464,14 @@ fn respond_all(
                 // The caller may have timed out. The command is applied regardless.
                 let _ = reply.send(Ok(outcome));
             }
-            ShardMessage::EntryCompleted(turn)
+            completed
         }
         Ok(_) => ShardMessage::EntryMismatched,
         Err(error) => {
             for (reply, _permit) in responders {
                 let _ = reply.send(Err(error.clone()));
             }
-            ShardMessage::EntryCompleted(turn)
+            completed
         }
     }
 }

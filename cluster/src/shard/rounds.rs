@@ -12,7 +12,7 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, mpsc},
-    time::timeout,
+    time::{Instant, sleep_until, timeout},
 };
 
 use super::batch_policy::BatchPolicy;
@@ -26,6 +26,10 @@ const MAX_ROUND_TIME: Duration = Duration::from_millis(10);
 /// the node has CPU time to spare, and waiting would only add latency.
 const MIN_COMMANDS_TO_WAIT: usize = 8;
 
+/// Number of rounds per commit latency if shards pipeline their entries. A command then waits for
+/// 5% of that latency on average.
+const ROUNDS_PER_LATENCY: u32 = 10;
+
 /// Permission to propose one entry. The round is complete when all its turns have been dropped.
 pub(crate) struct Turn {
     _round: mpsc::Sender<()>,
@@ -38,6 +42,8 @@ struct State {
     policy: BatchPolicy,
     /// The shards that have joined the next round.
     waiting: Vec<StartTurn>,
+    /// Minimum time from the start of the next round to the start of the round after it.
+    spacing: Duration,
 }
 
 /// The schedule of proposals that all shard actors of a node share.
@@ -73,6 +79,15 @@ impl ProposalRounds {
         }
     }
 
+    /// Records that a shard in the next round pipelines entries, which take `latency` to commit.
+    ///
+    /// Such a shard ends its turn without waiting for its entry. A pause after the round lets its
+    /// next entry fill up instead.
+    pub(crate) fn on_pipelining(&self, latency: Duration) {
+        let spacing = &mut self.state.lock().spacing;
+        *spacing = (latency / ROUNDS_PER_LATENCY).clamp(*spacing, MAX_ROUND_TIME);
+    }
+
     /// Starts one round after another. Runs until the future is dropped.
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
@@ -82,10 +97,15 @@ impl ProposalRounds {
             let _ = timeout(linger, self.wait_until(|state| state.policy.is_full())).await;
             // Let the shards that have just received their first command join.
             tokio::task::yield_now().await;
+            let (started_at, spacing) =
+                (Instant::now(), std::mem::take(&mut self.state.lock().spacing));
             let (commands, mut turns) = self.start_round();
             if commands >= MIN_COMMANDS_TO_WAIT {
                 // A shard that misses the timeout joins a later round when its entry has completed.
                 let _ = timeout(MAX_ROUND_TIME, turns.recv()).await;
+            }
+            if !spacing.is_zero() {
+                sleep_until(started_at + spacing).await;
             }
         }
     }
@@ -113,7 +133,7 @@ impl ProposalRounds {
 
 #[cfg(test)]
 mod tests {
-    use tokio::{sync::oneshot, time::Instant};
+    use tokio::sync::oneshot;
 
     use super::*;
 
@@ -160,6 +180,18 @@ mod tests {
         let _in_flight = join(&rounds, MIN_COMMANDS_TO_WAIT - 1).await.unwrap();
         join(&rounds, 1).await.unwrap();
         assert_eq!(started_at.elapsed(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rounds_of_pipelining_shards_are_spaced_by_their_latency() {
+        for (latency_ms, spacing) in [(30, Duration::from_millis(3)), (5000, MAX_ROUND_TIME)] {
+            let (rounds, started_at) = (start(), Instant::now());
+            for _ in 0..3 {
+                rounds.on_pipelining(Duration::from_millis(latency_ms));
+                join(&rounds, 1).await.unwrap();
+            }
+            assert_eq!(started_at.elapsed(), spacing * 2);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -17,6 +17,7 @@ mod multi_device;
 mod network_quota;
 mod ordering;
 mod phone_week;
+mod pipelining;
 mod pushes;
 mod receipts;
 mod recovery_codes;

@@ -98,7 +98,6 @@ impl Cluster {
 
     /// Moves the nodes into three regions. The round-trip time is 30 ms between nodes 0 and 1,
     /// 80 ms between nodes 0 and 2, and 150 ms between nodes 1 and 2.
-    #[expect(dead_code, reason = "no test uses regions yet")]
     pub(crate) fn spread_over_regions(&self) {
         for (index, zone) in ZONES.iter().enumerate() {
             self.fabric.set_zone(id(index), zone);

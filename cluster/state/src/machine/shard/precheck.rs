@@ -38,7 +38,8 @@ pub enum Verdict {
 impl ShardStateMachine {
     /// Returns a verdict for each command of a batch that would be proposed at `time_ms`.
     ///
-    /// The verdicts are valid only on a leader that holds its lease and has no batch in flight.
+    /// The verdicts are valid only on a leader that holds its lease. If the leader has commands in
+    /// flight for the same mailboxes or slots, `commands` must start with those commands.
     ///
     /// # Errors
     /// Returns a storage error if a row is unreadable or corrupt.
