@@ -158,6 +158,11 @@ impl FailureDetector {
         self.peers.get(&node).is_some_and(|peer| !peer.is_suspected)
     }
 
+    /// Returns `true` if the last heartbeat from `reporter` listed `node` as a suspect.
+    pub(crate) fn is_suspected_by(&self, reporter: NodeId, node: NodeId) -> bool {
+        self.peers.get(&reporter).is_some_and(|peer| peer.suspects.contains(&node))
+    }
+
     /// Returns the time since the last heartbeat from `node`, or `None` if there was none.
     pub(crate) fn silent_for(&self, node: NodeId, now: Instant) -> Option<Duration> {
         let peer = self.peers.get(&node)?;

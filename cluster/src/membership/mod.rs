@@ -319,13 +319,17 @@ impl Membership {
         };
         let has_leader = |shard: &ShardId| {
             let Some((leader, _)) = self.leaders.leader(*shard) else { return false };
-            if leader != self.local_id() {
-                return is_reachable(&leader);
+            let is_remote = leader != self.local_id();
+            if is_remote && !is_reachable(&leader) {
+                return false;
             }
-            // This node is the shard's leader. Count it as a working leader only if it can reach a
-            // majority of the voters.
+            // A leader works only while it reaches a majority of the voters. The leader may be cut
+            // off together with this node, or it may reach voters that this node does not.
+            let is_available = |node: NodeId| {
+                is_reachable(&node) || (is_remote && !detector.is_suspected_by(leader, node))
+            };
             topology.placement(*shard).is_some_and(|Placement { voters, .. }| {
-                voters.iter().filter(|replica| is_reachable(&replica.node)).count()
+                voters.iter().filter(|replica| is_available(replica.node)).count()
                     > voters.len() / 2
             })
         };

@@ -307,6 +307,30 @@ fn sim_only_an_isolated_node_gives_up_its_clients() {
 }
 
 #[test]
+fn sim_both_nodes_of_an_isolated_zone_give_up_their_clients() {
+    simulate(0, |seed| async move {
+        let world = World::start_with_spec(seed, ClusterSpec::FIVE_NODES).await;
+        world.wait_until_balanced().await;
+        let (isolated, others) = ([0, 3], [1, 2, 4]);
+        let shards = world.topology().shards.len();
+        let leads = |shard| isolated.contains(&world.leader_of(shard));
+        assert!(world.topology().shards().any(leads), "the isolated zone should have a leader");
+        for inside in isolated {
+            for outside in others {
+                world.fabric.partition(node_id(inside), node_id(outside));
+            }
+        }
+        assert_connected(&world, &others, Duration::from_secs(12)).await;
+        // Each node still hears the other, but a leader without its followers serves no request.
+        for index in isolated {
+            let relay = world.node(index).relay();
+            assert_eq!(relay.status().shards_without_leader as usize, shards);
+            assert_eq!(relay.connectivity(), Connectivity::CutOff);
+        }
+    });
+}
+
+#[test]
 fn sim_nodes_that_keep_a_shard_in_a_minority_are_not_cut_off() {
     simulate(0, |seed| async move {
         let mut world = World::start_with_spec(seed, ClusterSpec::FIVE_NODES).await;
