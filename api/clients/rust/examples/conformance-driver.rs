@@ -1,7 +1,7 @@
 //! The driver with which the SDK conformance suite controls the Rust client.
 //!
-//! `api/clients/conformance/README.md` describes the protocol. The Rust client leaves storage and the
-//! choice of a node to the application, so this program also shows how to add both.
+//! `api/clients/conformance/README.md` describes the protocol. The Rust client leaves storage to
+//! the application, so this program also shows how to add it.
 
 use std::{
     cell::RefCell,
@@ -16,7 +16,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_client::{
     AckMode, ApiKey, Client, ClientConfig, ClientError, ClientEvent, Contact, DeviceEncryptionKey,
-    DeviceKey, FileUpload, OutgoingMessage, ReceivedMessage, retry_with_failover,
+    DeviceKey, FileUpload, Nodes, OutgoingMessage, ReceivedMessage, retry_with_failover,
 };
 use heliograph_cluster_api::model::{DeviceId, MessageId, Priority};
 use serde::Deserialize;
@@ -28,7 +28,7 @@ use tokio::{
 
 /// Maximum time for one call with all its retries. A leader election takes up to 4 s.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Delay before a WebSocket is reopened. Failed attempts then back off by themselves.
+/// Delay before a WebSocket is reopened.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// Number of file bytes per request, as `api/clients/README.md` requires.
 const CHUNK_BYTES: usize = 512 * 1024;
@@ -59,8 +59,7 @@ struct Device {
     key: DeviceKey,
     encryption_key: DeviceEncryptionKey,
     config: ClientConfig,
-    /// One client for each node.
-    clients: RefCell<Vec<Client>>,
+    nodes: RefCell<Nodes>,
     received: RefCell<HashMap<MessageId, ReceivedMessage>>,
     start_listening: Notify,
 }
@@ -73,12 +72,12 @@ impl Device {
             config.heartbeat_interval = Duration::from_secs(seconds);
         }
         let clients = urls.iter().map(|url| Client::new(url, &config));
-        let clients = RefCell::new(clients.collect::<Result<_, _>>()?);
+        let nodes = RefCell::new(Nodes::new(clients.collect::<Result<_, _>>()?));
         let key = DeviceKey::load_or_generate(&store.join("device.key"))?;
         let encryption_key = DeviceEncryptionKey::new(id.clone(), &key);
         let (received, start_listening) = Default::default();
         let device =
-            Self { id, store, key, encryption_key, config, clients, received, start_listening };
+            Self { id, store, key, encryption_key, config, nodes, received, start_listening };
         match fs::read_to_string(device.store.join("api-key")) {
             Ok(api_key) => device.use_api_key(&ApiKey::from_text(&api_key)),
             Err(_) => device.register().await?,
@@ -87,9 +86,7 @@ impl Device {
     }
 
     fn use_api_key(&self, api_key: &ApiKey) {
-        for client in self.clients.borrow_mut().iter_mut() {
-            *client = client.with_key(api_key.clone());
-        }
+        self.nodes.replace_with(|nodes| nodes.with_key(api_key));
     }
 
     async fn register(&self) -> Result<()> {
@@ -104,8 +101,8 @@ impl Device {
         &self,
         request: &impl AsyncFn(&Client) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
-        let clients = self.clients.borrow().clone();
-        retry_with_failover(&clients, Instant::now() + CALL_TIMEOUT, |client| request(client)).await
+        let nodes = self.nodes.borrow().clone();
+        retry_with_failover(&nodes, Instant::now() + CALL_TIMEOUT, |client| request(client)).await
     }
 
     /// Sends `request` to any node, and renews the API key if the cluster rejects it.
@@ -230,8 +227,19 @@ impl Device {
     async fn listen(&self) -> Result<()> {
         self.start_listening.notified().await;
         loop {
-            let (_sender, mut events) =
-                self.call(async |client| client.connect(AckMode::Explicit).await).await?;
+            let nodes = self.nodes.borrow().clone();
+            let (_sender, mut events) = match nodes.connect(AckMode::Explicit).await {
+                Ok(connection) => connection,
+                Err(error) if error.is_unauthenticated() => {
+                    self.register().await?;
+                    continue;
+                }
+                Err(error) => {
+                    ensure!(error.is_retryable(), error);
+                    sleep(error.retry_after().unwrap_or(RECONNECT_DELAY)).await;
+                    continue;
+                }
+            };
             while let Some(event) = events.next().await {
                 match event {
                     ClientEvent::Message(message) => self.report(&message),
@@ -242,7 +250,6 @@ impl Device {
                     _ => {}
                 }
             }
-            self.clients.borrow_mut().rotate_left(1);
             sleep(RECONNECT_DELAY).await;
         }
     }

@@ -176,6 +176,18 @@ impl ClientError {
         }
     }
 
+    /// Returns `true` if the error is about the request or the client, such as a rate limit.
+    pub(crate) fn is_client_error(&self) -> bool {
+        // A WebSocket frame has no HTTP status.
+        matches!(self, Self::Rejected(rejection)
+            if matches!(rejection.status, 400..=499) || rejection.code == "rate_limited")
+    }
+
+    /// Returns `true` if the error is a reason to move to another node.
+    pub(crate) fn is_node_failure(&self) -> bool {
+        self.is_retryable() && !self.is_client_error()
+    }
+
     /// Returns `true` if the server rejected the API key, because the key was revoked or belongs to
     /// another cluster. The device can register again to get a new API key.
     pub fn is_unauthenticated(&self) -> bool {

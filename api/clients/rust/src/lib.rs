@@ -1,8 +1,9 @@
 //! Typed REST and WebSocket client for a Heliograph gateway.
 //!
 //! A [`Client`] connects to one endpoint. Every request has a timeout, and its error indicates
-//! whether a retry can succeed. [`send_until_accepted`] retries a message on several endpoints,
-//! with the same message id, until it is accepted.
+//! whether a retry can succeed. [`Nodes`] chooses between several endpoints, which may be in
+//! different regions. [`send_until_accepted`] retries a message on them, with the same message id,
+//! until it is accepted.
 //!
 //! # Examples
 //!
@@ -47,6 +48,7 @@ mod error;
 mod files;
 #[cfg(feature = "mesh")]
 mod mesh_user;
+mod nodes;
 mod recovery_codes;
 mod rest;
 mod retry;
@@ -74,6 +76,7 @@ pub use heliograph_admin_wire::{
 };
 #[cfg(feature = "mesh")]
 pub use mesh_user::{MeshUser, RadioMessage};
+pub use nodes::Nodes;
 pub use rest::{Client, ClientConfig};
 pub use retry::{retry_with_failover, send_until_accepted};
 pub use types::{AckMode, ReceiveOptions};

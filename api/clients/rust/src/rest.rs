@@ -70,6 +70,9 @@ pub struct ClientConfig {
     pub timeout: Duration,
     /// The time without any incoming data after which the client sends a WebSocket Ping. If nothing
     /// arrives for the same time again, the client closes the connection.
+    ///
+    /// With several [`Nodes`](crate::Nodes), the Ping comes after a third of this time. This time
+    /// also sets how long a preferred node must be online before the client returns to it.
     pub heartbeat_interval: Duration,
     /// Trusted CA certificates in PEM format, used to verify the gateway's certificate. If empty,
     /// the client trusts the public CAs and the system's trust store.
@@ -92,8 +95,8 @@ impl Default for ClientConfig {
         // The request timeout is longer than the gateway's own default timeout of 10 s. For a slow
         // request, the client therefore receives the gateway's error before it times out itself.
         let timeout = Duration::from_secs(15);
-        // The gateway sends a Ping at least every 45 s, so a healthy connection needs no more Pings.
-        let heartbeat_interval = Duration::from_secs(50);
+        // All SDKs have this default, so that they leave a silent node equally fast.
+        let heartbeat_interval = Duration::from_secs(30);
         let clock = Env::system().clock;
         Self { timeout, heartbeat_interval, roots_pem: Vec::new(), gateway_name: None, clock }
     }

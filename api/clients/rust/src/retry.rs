@@ -1,11 +1,11 @@
-//! Retries failed requests with backoff, sending each attempt to the next server URL.
+//! Retries failed requests with backoff, on the node that [`Nodes`] chooses.
 
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::{Client, ClientError, OutgoingMessage, SendReceipt};
+use crate::{Client, ClientError, Nodes, OutgoingMessage, SendReceipt};
 
 /// Delays before retrying a request that has failed on every server URL. Jitter adds up to 100%.
 /// For comparison, a Raft leader election takes 2 to 4 s.
@@ -20,48 +20,41 @@ const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
 ///
 /// # Errors
 /// Returns the first non-retryable error, or the last error if the deadline passes.
-///
-/// # Panics
-/// Panics if `clients` is empty.
 pub async fn send_until_accepted(
-    clients: &[Client],
+    nodes: &Nodes,
     message: &OutgoingMessage,
     deadline: Instant,
 ) -> Result<SendReceipt, ClientError> {
-    retry_with_failover(clients, deadline, |client| client.send(message)).await
+    retry_with_failover(nodes, deadline, |client| client.send(message)).await
 }
 
-/// Tries `request` on each client in turn until it succeeds, fails permanently, or `deadline`
-/// passes.
+/// Tries `request` until it succeeds, fails permanently, or `deadline` passes. Moves to another
+/// node after each failure of a node, but not after a status 4xx such as a rate limit.
 ///
 /// # Errors
 /// Returns the first non-retryable error, or the last error if the deadline passes.
-///
-/// # Panics
-/// Panics if `clients` is empty.
 pub async fn retry_with_failover<'a, T, F>(
-    clients: &'a [Client],
+    nodes: &'a Nodes,
     deadline: Instant,
     request: impl Fn(&'a Client) -> F,
 ) -> Result<T, ClientError>
 where
     F: Future<Output = Result<T, ClientError>>,
 {
-    assert!(!clients.is_empty(), "at least one client is required");
     let mut backoff = BACKOFF.build();
     let mut last_error = ClientError::Timeout;
     for attempt in 0usize.. {
-        let client = &clients[attempt % clients.len()];
-        match timeout_at(deadline, request(client)).await {
+        match timeout_at(deadline, nodes.attempt(&request)).await {
             Ok(Ok(response)) => return Ok(response),
             Ok(Err(error)) if !error.is_retryable() => return Err(error),
             Ok(Err(error)) => last_error = error,
             Err(_) => break,
         }
         let retry_after = last_error.retry_after();
-        // Retry on the next server URL immediately. Wait first in only two cases: the server asked
-        // for a delay, or the request has just failed on every URL.
-        if retry_after.is_none() && (attempt + 1) % clients.len() != 0 {
+        // Retry on the next server URL immediately. Wait first if the server asked for a delay, if
+        // the retry goes to the same node, or if the request has just failed on every URL.
+        let is_round_over = (attempt + 1) % nodes.clients().len() == 0;
+        if retry_after.is_none() && last_error.is_node_failure() && !is_round_over {
             continue;
         }
         let Some(delay) = retry_after.or_else(|| backoff.next()) else { break };

@@ -22,7 +22,7 @@ pub(crate) mod send;
 mod session;
 mod target;
 
-use heliograph_client::{Client, ClientError};
+use heliograph_client::{ClientError, Nodes};
 
 pub(crate) use self::{
     args::{ContactArgs, FileArgs, ReceiveArgs, SendArgs},
@@ -32,8 +32,9 @@ pub(crate) use self::{
 use crate::exit::{ExitError, ExitReason};
 
 /// Converts a client error to an exit error that lists the URLs that were tried.
-fn remote_error(clients: &[Client], error: ClientError) -> ExitError {
-    let urls: Vec<String> = clients.iter().map(|client| client.endpoint().to_string()).collect();
+fn remote_error(nodes: &Nodes, error: ClientError) -> ExitError {
+    let urls: Vec<String> =
+        nodes.clients().iter().map(|client| client.endpoint().to_string()).collect();
     let context = format!("request to {} failed", urls.join(", "));
     ExitError::new(ExitReason::Remote, anyhow::Error::new(error).context(context))
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, io, time::Duration};
 use anyhow::Context as _;
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use heliograph_client::{
-    AckMode, Client, ClientError, ClientEvent, DeviceEncryptionKey, EventStream, MessageSender,
+    AckMode, ClientError, ClientEvent, DeviceEncryptionKey, EventStream, MessageSender, Nodes,
     ReceiveOptions, ReceivedMessage,
 };
 use heliograph_cluster_api::model::Priority;
@@ -97,7 +97,8 @@ async fn fetch_pending(
             options.after = Some((message.priority, message.seq));
         }
         if args.ack && !acks.is_empty() {
-            try_each_endpoint(session, async |client| client.acknowledge(&acks).await).await?;
+            with_valid_key(session, async |nodes| nodes.try_each(|it| it.acknowledge(&acks)).await)
+                .await?;
         }
         if page.len() < PAGE_SIZE {
             return Ok(());
@@ -116,28 +117,23 @@ async fn fetch_page(
     options: ReceiveOptions,
 ) -> Result<Vec<ReceivedMessage>, ReceiveError> {
     let device = session.device.clone();
-    try_each_endpoint(session, async |client| client.receive(&device, options).await).await
+    with_valid_key(session, async |nodes| nodes.try_each(|it| it.receive(&device, options)).await)
+        .await
 }
 
-/// Sends `request` to one node after another, until a node succeeds or returns a permanent error.
-/// If a node rejects the API key, registers the device again and repeats the request.
-async fn try_each_endpoint<T>(
+/// Sends `request`. If a node rejects the API key, registers the device again and repeats the
+/// request.
+async fn with_valid_key<T>(
     session: &mut DeviceSession,
-    request: impl AsyncFn(&Client) -> Result<T, ClientError>,
+    request: impl AsyncFn(&Nodes) -> Result<T, ClientError>,
 ) -> Result<T, ReceiveError> {
-    let mut last_error = ClientError::MissingApiKey;
-    for index in 0..session.clients.len() {
-        let mut result = request(&session.clients[index]).await;
-        if result.as_ref().is_err_and(ClientError::is_unauthenticated) {
+    match request(&session.clients).await {
+        Err(error) if error.is_unauthenticated() => {
             session.register().await.map_err(ReceiveError::Local)?;
-            result = request(&session.clients[index]).await;
+            Ok(request(&session.clients).await?)
         }
-        match result {
-            Err(error) if error.is_retryable() => last_error = error,
-            result => return Ok(result?),
-        }
+        result => Ok(result?),
     }
-    Err(last_error.into())
 }
 
 /// Prints pending and new messages from a WebSocket connection. Reconnects to the next node if the
@@ -146,8 +142,7 @@ async fn follow(args: &ReceiveArgs, session: &mut DeviceSession) -> Result<(), R
     let mut seen = SeenSeqs::default();
     let (mut backoff, mut has_warned) = (BACKOFF.build(), false);
     for attempt in 0_usize.. {
-        let connect =
-            try_each_endpoint(session, async |client| client.connect(AckMode::Explicit).await);
+        let connect = with_valid_key(session, async |nodes| nodes.connect(AckMode::Explicit).await);
         let error = match connect.await {
             Ok((sender, events)) => {
                 backoff = BACKOFF.build();
@@ -161,9 +156,6 @@ async fn follow(args: &ReceiveArgs, session: &mut DeviceSession) -> Result<(), R
             console::print_stderr(format_args!("{error}; reconnecting"));
             has_warned = true;
         }
-        // Move the node that just failed to the end of the list, so that the next attempt connects
-        // to another node.
-        session.clients.rotate_left(1);
         tokio::time::sleep(backoff.next().expect("the backoff has no attempt limit")).await;
     }
     Ok(())

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::Context as _;
 use heliograph_client::{
-    ApiKey, Client, ClientError, Contact, DeviceEncryptionKey, DeviceKey, RecoveryCode,
+    ApiKey, Client, ClientError, Contact, DeviceEncryptionKey, DeviceKey, Nodes, RecoveryCode,
     retry_with_failover,
 };
 use heliograph_cluster_api::model::DeviceId;
@@ -44,7 +44,7 @@ struct ApiKeyFile {
 /// HTTP client per cluster node.
 pub(super) struct DeviceSession {
     /// One HTTP client for each node URL. Each client authenticates with the device's API key.
-    pub(super) clients: Vec<Client>,
+    pub(super) clients: Nodes,
     /// The id of the local device.
     pub(super) device: DeviceId,
     /// The key pair with which the device encrypts and decrypts messages.
@@ -56,7 +56,7 @@ pub(super) struct DeviceSession {
     pub(super) key_file: PathBuf,
     api_key_path: PathBuf,
     /// The same clients as `clients`, but without an API key.
-    anonymous_clients: Vec<Client>,
+    anonymous_clients: Nodes,
     context: Option<ClusterContext>,
 }
 
@@ -156,25 +156,16 @@ impl DeviceSession {
     /// Registers the device and saves the API key. An existing device that proves ownership of its
     /// key receives a new API key.
     pub(super) async fn register(&mut self) -> Result<(), ExitError> {
-        let mut last_error = None;
-        for client in &self.clients {
-            match client.register(&self.device, &self.key).await {
-                Ok(api_key) => {
-                    self.save_api_key(&api_key)?;
-                    self.set_api_key(&api_key);
-                    return Ok(());
-                }
-                Err(error) if !error.is_retryable() => {
-                    return Err(remote_error(&self.clients, error));
-                }
-                Err(error) => last_error = Some(error),
-            }
-        }
-        Err(remote_error(&self.clients, last_error.unwrap_or(ClientError::MissingApiKey)))
+        let Self { clients, device, key, .. } = &*self;
+        let api_key = clients.try_each(|client| client.register(device, key)).await;
+        let api_key = api_key.map_err(|error| remote_error(clients, error))?;
+        self.save_api_key(&api_key)?;
+        self.set_api_key(&api_key);
+        Ok(())
     }
 
     fn set_api_key(&mut self, api_key: &ApiKey) {
-        self.clients = self.clients.iter().map(|client| client.with_key(api_key.clone())).collect();
+        self.clients = self.clients.with_key(api_key);
     }
 
     fn load_api_key(&self) -> Result<Option<ApiKey>, ExitError> {

@@ -4,7 +4,7 @@
 use std::{fs, path::PathBuf};
 
 use anyhow::{Context as _, bail};
-use heliograph_client::{Client, ClientConfig, DeviceKey};
+use heliograph_client::{Client, ClientConfig, DeviceKey, Nodes};
 use heliograph_cluster_api::model::DeviceId;
 
 use super::args::{DeviceArgs, GatewayArgs};
@@ -58,7 +58,7 @@ impl LocalDevice {
 pub(super) struct Target {
     pub(super) device: LocalDevice,
     /// One HTTP client for each node URL. The clients have no API key yet.
-    pub(super) clients: Vec<Client>,
+    pub(super) clients: Nodes,
     /// The context that provided the values of missing options.
     pub(super) context: Option<ClusterContext>,
 }
@@ -101,7 +101,7 @@ impl Target {
         }
         let client =
             |url: &String| Client::new(url, &config).with_context(|| format!("--url {url}"));
-        let clients = urls.iter().map(client).collect::<Result<_, _>>()?;
+        let clients = Nodes::new(urls.iter().map(client).collect::<Result<_, _>>()?);
         Ok(Self { device: LocalDevice::new(&args.device, context.as_ref())?, clients, context })
     }
 }

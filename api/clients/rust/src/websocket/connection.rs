@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     ApiError, AuthMethod, Client, ClientError, ClientEvent, ReceivedMessage, SendReceipt,
-    rest::request_error, websocket::shared::Shared,
+    nodes::Visit, rest::request_error, websocket::shared::Shared,
 };
 
 /// Maximum size of a received frame or body. A 1 MiB message encodes to 1.34 MiB, and a response
@@ -34,6 +34,8 @@ use crate::{
 const MAX_FRAME_BYTES: usize = 4 * 1024 * 1024;
 /// Timeout for sending the Close frame, which is best effort.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A client with several nodes pings more often, because it has another node to move to.
+const EARLY_PINGS_PER_HEARTBEAT: u32 = 3;
 /// Size of the socket read buffer, in bytes.
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 
@@ -110,7 +112,7 @@ struct PingState {
 /// Reads and writes the frames of one WebSocket connection until the connection closes.
 pub(crate) async fn run(
     connection: Connection,
-    heartbeat_interval: Duration,
+    visit: &Visit,
     shared: &Shared,
     commands: &mut mpsc::Receiver<Vec<u8>>,
     events: &mpsc::Sender<ClientEvent>,
@@ -119,7 +121,7 @@ pub(crate) async fn run(
     let pings = PingState::default();
     let mut reader = Reader {
         reader,
-        heartbeat_interval,
+        visit,
         decoder: Decoder::new(EndpointRole::Client, MAX_FRAME_BYTES),
         shared,
         pings: &pings,
@@ -194,7 +196,7 @@ async fn write_loop(
 
 struct Reader<'a> {
     reader: ReadHalf<Stream>,
-    heartbeat_interval: Duration,
+    visit: &'a Visit,
     decoder: Decoder,
     shared: &'a Shared,
     pings: &'a PingState,
@@ -246,14 +248,29 @@ impl Reader<'_> {
         code
     }
 
-    /// Reads from the socket. Returns `None` if the connection failed, or if it stays silent after a
-    /// Ping.
+    /// Reads from the socket. Returns `None` if the connection failed, if it stays silent after a
+    /// Ping, or if the client has abandoned the node.
+    ///
+    /// Only this wait may be interrupted. An event that is decoded counts as received, so it must
+    /// reach the application.
     async fn read(&mut self, buffer: &mut [u8]) -> Option<usize> {
-        if let Ok(result) = timeout(self.heartbeat_interval, self.reader.read(buffer)).await {
+        let (visit, heartbeat) = (self.visit, self.visit.client().heartbeat_interval);
+        visit.consider_return();
+        let silence = match visit.has_alternative() {
+            true => heartbeat / EARLY_PINGS_PER_HEARTBEAT,
+            false => heartbeat,
+        };
+        let read = timeout(silence, self.reader.read(buffer));
+        let read = match self.auth.is_authenticated {
+            true => visit.wait(read).await?,
+            false => visit.watch(read).await?,
+        };
+        if let Ok(result) = read {
             return result.ok();
         }
         self.pings.heartbeat_due.notify_one();
-        timeout(self.heartbeat_interval, self.reader.read(buffer)).await.ok()?.ok()
+        let remaining = heartbeat.saturating_mul(2) - silence;
+        visit.watch(timeout(remaining, self.reader.read(buffer))).await?.ok()?.ok()
     }
 
     /// Decodes the WebSocket frames in `input` into client events. The second return value is

@@ -33,8 +33,8 @@ pub enum ClientEvent {
     /// The server reported an error on the WebSocket, and no `send` call is waiting for that
     /// response.
     Rejected(ApiError),
-    /// The client reconnected automatically, because the node that it was connected to shut down.
-    /// No messages were lost or duplicated.
+    /// The client reconnected automatically, because its node shut down or because it moved to
+    /// another of its [`Nodes`](crate::Nodes). No messages were lost or duplicated.
     Resumed(AuthMethod),
     /// The WebSocket closed, and no more events follow. Contains the server's close code, if the
     /// server sent one.

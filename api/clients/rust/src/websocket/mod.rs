@@ -21,7 +21,8 @@ use tokio::{
 };
 
 use crate::{
-    AckMode, AuthMethod, Client, ClientError, ClientEvent, OutgoingMessage, SendReceipt,
+    AckMode, AuthMethod, Client, ClientError, ClientEvent, Nodes, OutgoingMessage, SendReceipt,
+    nodes::{Purpose, Visit, with_checks},
     websocket::{
         connection::Connection,
         reconnect::Reconnector,
@@ -89,6 +90,7 @@ impl MessageSender {
             self.commands.send(frame).await.map_err(|_| ClientError::ConnectionLost)?;
             response.await.unwrap_or(Err(ClientError::ConnectionLost))
         };
+        let work = with_checks(work, || self.shared.visit.lock().iter().for_each(Visit::check));
         let result = timeout(self.timeout, work).await.unwrap_or(Err(ClientError::Timeout));
         if matches!(result, Err(ClientError::Timeout))
             && let Some(pending) = self.shared.pending.lock().as_mut()
@@ -158,15 +160,38 @@ impl Client {
         &self,
         ack_mode: AckMode,
     ) -> Result<(MessageSender, EventStream), ClientError> {
-        timeout(self.timeout, connect(self, ack_mode)).await.unwrap_or(Err(ClientError::Timeout))
+        Nodes::new(vec![self.clone()]).connect(ack_mode).await
+    }
+}
+
+impl Nodes {
+    /// Opens a WebSocket like [`Client::connect`], with at most one attempt for each address.
+    ///
+    /// With several addresses, the WebSocket then moves between the nodes by itself, and reports
+    /// each move as [`ClientEvent::Resumed`]. It closes if no node accepts it within the client's
+    /// timeout.
+    ///
+    /// # Errors
+    /// Returns the first error that another node would not fix, or else the last error.
+    pub async fn connect(
+        &self,
+        ack_mode: AckMode,
+    ) -> Result<(MessageSender, EventStream), ClientError> {
+        self.one_round(move || async move {
+            let visit = self.visit(Purpose::Stream);
+            let connecting = timeout(visit.client().timeout, connect(&visit, ack_mode));
+            visit.attempt(async { connecting.await.unwrap_or(Err(ClientError::Timeout)) }).await
+        })
+        .await
     }
 }
 
 /// Connects, upgrades to WebSocket and authenticates.
 async fn connect(
-    client: &Client,
+    visit: &Visit,
     ack_mode: AckMode,
 ) -> Result<(MessageSender, EventStream), ClientError> {
+    let client = visit.client();
     let key = client.key.as_ref().ok_or(ClientError::MissingApiKey)?;
     let (credential, ack) = (Credential::Token(key.expose()), ack_mode.requested_policy());
     let auth = ClientFrame::Auth { credential, ack, received: Vec::new() }.to_json();
@@ -177,7 +202,7 @@ async fn connect(
     let (events, mut events_rx) = mpsc::channel(EVENT_QUEUE_CAPACITY);
     let (auth_tx, auth_rx) = oneshot::channel();
     let reconnector = Reconnector {
-        client: client.clone(),
+        visit: visit.clone(),
         ack_mode,
         shared: Arc::clone(&shared),
         commands: commands_rx,

@@ -1,4 +1,5 @@
-//! Automatic reconnection when a node shuts down (WebSocket close code 1012).
+//! Automatic reconnection when a node shuts down (WebSocket close code 1012). A client with
+//! several nodes also reconnects when it loses or abandons its node.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,7 +13,8 @@ use tokio::{
 };
 
 use crate::{
-    AckMode, AuthMethod, Client, ClientEvent,
+    AckMode, AuthMethod, ClientError, ClientEvent,
+    nodes::{Purpose, Visit},
     websocket::{
         connection::{self, Connection, ConnectionOutcome, Stream},
         shared::Shared,
@@ -33,7 +35,8 @@ const STABLE_CONNECTION_TIME: Duration = Duration::from_secs(2);
 /// The background task that runs a client's WebSocket connection, and reconnects when the connected
 /// node shuts down.
 pub(crate) struct Reconnector {
-    pub(crate) client: Client,
+    /// The node of the current connection.
+    pub(crate) visit: Visit,
     pub(crate) ack_mode: AckMode,
     pub(crate) shared: Arc<Shared>,
     pub(crate) commands: mpsc::Receiver<Vec<u8>>,
@@ -56,23 +59,29 @@ impl Reconnector {
         let mut retry: Option<RetryState> = None;
         let code = loop {
             let (auth_method, connected_at) = (connection.auth_method, Instant::now());
-            let Self { client, shared, commands, events, .. } = &mut self;
-            let outcome =
-                connection::run(connection, client.heartbeat_interval, shared, commands, events)
-                    .await;
+            let Self { visit, shared, commands, events, .. } = &mut self;
+            *shared.visit.lock() = Some(visit.clone());
+            let outcome = connection::run(connection, visit, shared, commands, events).await;
             let ConnectionOutcome { code, hint, was_authenticated, closed_by_app } = outcome;
             if closed_by_app || self.events.is_closed() {
                 break code;
             }
+            let is_moving = self.visit.has_alternative()
+                && code.is_none_or(|code| ClientError::Closed(code).is_retryable());
+            if is_moving {
+                self.visit.leave();
+            }
+            // The application's own list knows which nodes are near, and a node's hint does not.
+            let hint = hint.filter(|_| !is_moving);
             if was_authenticated {
-                if code != Some(CloseCode::Restart.code()) {
+                if code != Some(CloseCode::Restart.code()) && !is_moving {
                     break code;
                 }
                 match &mut retry {
                     Some(retry) if connected_at.elapsed() < STABLE_CONNECTION_TIME => {
                         retry.hint = hint;
                     }
-                    _ => retry = Some(RetryState::new(hint, self.client.timeout)),
+                    _ => retry = Some(RetryState::new(hint, self.visit.client().timeout)),
                 }
             }
             let is_rejected = code == Some(CloseCode::KeyRevoked.code())
@@ -91,16 +100,16 @@ impl Reconnector {
     }
 
     /// Opens a new WebSocket after the connected node has shut down. First tries the URL and the
-    /// single-use credential that this node provided. Then tries the configured server URL with the
-    /// API key.
-    async fn reconnect(&self, retry: &mut RetryState) -> Option<Connection> {
+    /// single-use credential that this node provided. Then tries the configured server URLs with
+    /// the API key.
+    async fn reconnect(&mut self, retry: &mut RetryState) -> Option<Connection> {
         // The node that shut down may have provided a URL and a single-use credential for
         // reconnecting. Take them out of `retry`, because the credential is valid for only one
         // attempt.
         if let Some(hint) = retry.hint.take()
             && let Some(uri) = self.redirect_uri(&hint.url)
             && let Ok(Ok(dialed)) =
-                timeout_at(retry.deadline, connection::dial(&self.client, &uri)).await
+                timeout_at(retry.deadline, connection::dial(self.visit.client(), &uri)).await
         {
             return Some(self.build_connection(
                 dialed,
@@ -108,20 +117,22 @@ impl Reconnector {
                 Credential::Ticket(&hint.ticket),
             ));
         }
-        // Reconnect with the API key. The key is secret, so send it only to the URL that the
+        // Reconnect with the API key. The key is secret, so send it only to the URLs that the
         // application configured, and never to a URL that a node provided.
-        let uri = self.client.endpoint.join("/ws");
-        let key = self.client.key.as_ref()?;
         loop {
             retry.backoff().await?;
-            if let Ok(Ok(dialed)) =
-                timeout_at(retry.deadline, connection::dial(&self.client, &uri)).await
-            {
-                return Some(self.build_connection(
-                    dialed,
-                    AuthMethod::ApiKey,
-                    Credential::Token(key.expose()),
-                ));
+            self.visit = self.visit.nodes.visit(Purpose::Stream);
+            let client = self.visit.client();
+            let (uri, key) = (client.endpoint.join("/ws"), client.key.as_ref()?);
+            let dial = self.visit.watch(connection::dial(client, &uri));
+            match timeout_at(retry.deadline, dial).await.ok()? {
+                Some(Ok(dialed)) => {
+                    let credential = Credential::Token(key.expose());
+                    return Some(self.build_connection(dialed, AuthMethod::ApiKey, credential));
+                }
+                Some(Err(ClientError::Rejected(rejection))) if rejection.status == 429 => {}
+                // Any other status can come from a misconfigured proxy.
+                _ => self.visit.leave(),
             }
         }
     }
@@ -133,7 +144,7 @@ impl Reconnector {
         let uri: Uri = http.parse().ok()?;
         uri.host()?;
         let is_tls = uri.scheme() == Some(&Scheme::HTTPS);
-        let must_be_tls = self.client.endpoint.uri.scheme() == Some(&Scheme::HTTPS);
+        let must_be_tls = self.visit.client().endpoint.uri.scheme() == Some(&Scheme::HTTPS);
         (is_tls || !must_be_tls).then_some(uri)
     }
 

@@ -6,7 +6,7 @@ use std::{collections::HashMap, sync::atomic::AtomicU64};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::{SendReceipt, error::ClientError, websocket::resume_state::ResumeState};
+use crate::{SendReceipt, error::ClientError, nodes::Visit, websocket::resume_state::ResumeState};
 
 /// A message that the client is sending and that the server has not accepted yet. Its WebSocket
 /// frame is kept, so that the client can resend it after a reconnect.
@@ -27,4 +27,6 @@ pub(crate) struct Shared {
     pub(crate) pending: Mutex<Option<HashMap<String, PendingSend>>>,
     pub(crate) resume_state: Mutex<ResumeState>,
     pub(crate) next_seq: AtomicU64,
+    /// The node of the current connection, which a slow send checks.
+    pub(crate) visit: Mutex<Option<Visit>>,
 }

@@ -4,7 +4,8 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use heliograph_client::{
     AckItem, AckMode, ApiKey, AuthMethod, Client, ClientConfig, ClientError, ClientEvent,
-    DeviceKey, EphemeralKind, OutgoingMessage, ReceiveOptions, RevokeScope, send_until_accepted,
+    DeviceKey, EphemeralKind, Nodes, OutgoingMessage, ReceiveOptions, RevokeScope,
+    send_until_accepted,
 };
 use heliograph_cluster_api::{
     CloseReason, Push, RegistrationPolicy, RelayError, RelayHealth,
@@ -119,20 +120,22 @@ async fn send_until_accepted_fails_over_and_retries() {
     let listener = heliograph_testkit::free_addr();
     let dead = Client::new(&format!("http://{listener}"), &ClientConfig::default()).unwrap();
     let clients = [dead.with_key(key.clone()), client(&server).with_key(key)];
+    let nodes = |clients: &[Client]| Nodes::new(clients.to_vec());
     let outgoing = OutgoingMessage::new(device("bob"), "x");
     let deadline = || Instant::now() + TEST_TIMEOUT;
-    send_until_accepted(&clients, &outgoing, deadline()).await.unwrap();
+    send_until_accepted(&nodes(&clients), &outgoing, deadline()).await.unwrap();
     // Send the same message again, as a client would after a lost response, and make the first
     // attempt fail. The retry reports that the message was already accepted.
     server.relay.fail_next([RelayError::Unavailable]);
-    let retry = send_until_accepted(&clients[1..], &outgoing, deadline()).await.unwrap();
+    let retry = send_until_accepted(&nodes(&clients[1..]), &outgoing, deadline()).await.unwrap();
     assert!(retry.duplicate);
     assert_eq!(server.relay.pending("bob"), 1);
     server.relay.fail_next([RelayError::MessageConflict]);
-    let rejected = send_until_accepted(&clients, &outgoing, deadline()).await.unwrap_err();
+    let rejected = send_until_accepted(&nodes(&clients), &outgoing, deadline()).await.unwrap_err();
     assert_eq!(error_code(rejected), "message_conflict");
     let short_deadline = Instant::now() + Duration::from_millis(200);
-    let error = send_until_accepted(&clients[..1], &outgoing, short_deadline).await.unwrap_err();
+    let error =
+        send_until_accepted(&nodes(&clients[..1]), &outgoing, short_deadline).await.unwrap_err();
     assert!(matches!(error, ClientError::Connect(_)));
 }
 

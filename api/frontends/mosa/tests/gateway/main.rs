@@ -6,6 +6,7 @@
 mod attached;
 mod bandwidth;
 mod client;
+mod client_regions;
 mod contacts;
 mod content;
 mod device_links;
