@@ -4,10 +4,12 @@ import 'dart:io';
 
 import 'client_tests.dart';
 import 'format_tests.dart';
+import 'region_tests.dart';
 import 'support.dart';
 
 Future<void> main(List<String> arguments) async {
   formatTests();
   clientTests();
+  regionTests();
   if (!await runTests(arguments.firstOrNull ?? '')) exit(1);
 }

@@ -107,7 +107,7 @@ void _storeTests() {
 void _requestTests() {
   test('send survives a silent node, a captive portal and a proxy error', () async {
     final (relay, client) = await _setUp(requestTimeout: const Duration(seconds: 1));
-    relay.intercept = (call) => switch (relay.calls.length) {
+    relay.intercept = (call) => switch (relay.calls.indexOf(call) + 1) {
       1 => true,
       2 => call.respond(200, '<h1>Log in</h1>'),
       3 => call.respond(502, ''),

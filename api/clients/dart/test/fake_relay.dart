@@ -10,9 +10,9 @@ import 'support.dart';
 typedef Call = ({int node, String path, Json body, HttpRequest http});
 
 final class FakeRelay {
-  static Future<FakeRelay> start() async {
+  static Future<FakeRelay> start({int nodes = 2}) async {
     final relay = FakeRelay();
-    for (var node = 0; node < 2; node++) {
+    for (var node = 0; node < nodes; node++) {
       final server = await HttpServer.bind(InternetAddress.loopbackIPv4, 0);
       server.listen((request) => relay._serve(node, request).ignore());
       relay.urls.add('http://127.0.0.1:${server.port}');
@@ -22,7 +22,12 @@ final class FakeRelay {
   }
 
   final urls = <String>[];
+
+  /// All requests except the [probes].
   final calls = <Call>[];
+
+  /// The requests for the status.
+  final probes = <Call>[];
 
   /// The open, authenticated WebSockets.
   final sockets = <WebSocket>[];
@@ -61,11 +66,13 @@ final class FakeRelay {
   Future<void> _serve(int node, HttpRequest http) async {
     final text = http.method == 'POST' ? await utf8.decodeStream(http) : '{}';
     final call = (node: node, path: http.uri.path, body: jsonDecode(text) as Json, http: http);
-    calls.add(call);
+    (call.path.endsWith('/status') ? probes : calls).add(call);
     if (intercept(call)) return;
     switch (call.path.split('/').last) {
       case 'ws':
         await _serveSocket(await WebSocketTransformer.upgrade(http));
+      case 'status':
+        call.respond(200, {'status': 'online'});
       case 'challenge':
         call.respond(200, {'challenge': '00', 'text': '127.0.0.1\ndevice\n00'});
       case 'register':

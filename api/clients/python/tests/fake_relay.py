@@ -55,6 +55,9 @@ class FakeRelay:
         self.sockets: asyncio.Queue[web.WebSocketResponse] = asyncio.Queue()
         self.disconnects: asyncio.Queue[None] = asyncio.Queue()
         self.answers_pings = True
+        # Nodes that respond to nothing, and nodes that respond only to probes.
+        self.silent: set[str] = set()
+        self.isolated: set[str] = set()
 
     def bodies(self, name: str) -> list[Any]:
         return [body for _, body in self.requests[name]]
@@ -68,11 +71,16 @@ class FakeRelay:
     async def handle(self, request: web.Request) -> web.StreamResponse:
         name = request.path.rsplit("/")[-1]
         body: Any = await request.json() if request.can_read_body else None
-        self.requests[name].append((f"http://{request.host}", body))
+        self.requests[name].append((url := f"http://{request.host}", body))
+        if url in self.silent or (url in self.isolated and name != "status"):
+            return await hang(request)
         if self.faults[name] and (fault := self.faults[name].popleft()):
             return await fault(request)
         if name == "ws":
             return await self.serve_socket(request)
+        if name == "status":
+            assert "Authorization" not in request.headers
+            return web.json_response({"status": "degraded" if url in self.isolated else "online"})
         if name == "challenge":
             text = f"{self.name}\n{request.query['device_id']}\nc"
             return web.json_response({"challenge": "c", "text": text})
@@ -116,7 +124,8 @@ class FakeRelay:
         self.sockets.put_nowait(socket)
         try:
             async for _ in socket:
-                pass
+                if self.answers_pings and f"http://{request.host}" not in self.silent:
+                    await socket.send_json({"type": "error", "code": "unknown_type"})
         finally:
             self.disconnects.put_nowait(None)
         return socket

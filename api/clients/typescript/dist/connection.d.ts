@@ -5,6 +5,9 @@ export interface ConnectionOptions {
     /**
      * The time without traffic after which the client probes its connection, in milliseconds. The
      * client reconnects if the connection stays silent for the same time again. The default is 30 s.
+     *
+     * With several URLs, the first probe comes after a third of this time. This time also sets how
+     * long a preferred node must be online before the client returns to it.
      */
     heartbeatMs?: number;
     /** Called with a node's URL after connecting, and with `undefined` after losing the node. */

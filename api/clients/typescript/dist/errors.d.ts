@@ -17,6 +17,7 @@ export interface ErrorDetails extends ErrorOptions {
  * - `file_changed`: a file was modified during its upload.
  * - `decryption_failed`: the data was modified, or the claimed sender did not encrypt it.
  * - `gateway_mismatch`: the relay's name does not match its URL.
+ * - `redirected`: the server responded with a redirect, which the client never follows.
  * - `invalid_store`: a stored key is corrupt.
  * - `unsupported`: the platform lacks a required feature.
  * - `already_receiving`: another `messages()` loop of the client is running.

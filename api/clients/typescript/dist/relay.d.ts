@@ -1,6 +1,7 @@
 import { type Bytes } from "./bytes.js";
 import { HeliographError } from "./errors.js";
 import { type Identity } from "./identity.js";
+import { Nodes } from "./nodes.js";
 import { Scope } from "./scope.js";
 import type { KeyStore } from "./store.js";
 /** Longer than the relay's own timeout of 10 s, so that the relay's error arrives first. */
@@ -28,12 +29,11 @@ interface Request {
 export declare class Relay {
     #private;
     readonly scope: Scope;
+    readonly nodes: Nodes;
     apiKey: string;
-    constructor(urls: string[], identity: Identity, store: KeyStore, options: RelayOptions);
-    /** The URL of the node that gets the next request. */
-    get url(): string;
-    /** Moves to the node after `url`, unless a concurrent request has already moved on. */
-    failOver(url: string): void;
+    constructor(urls: string[], identity: Identity, store: KeyStore, options: RelayOptions & {
+        heartbeatMs?: number;
+    });
     /** Loads the saved API key, or registers the device if there is none. */
     signIn(): Promise<void>;
     /** Registers again, unless a concurrent request has already replaced the key `rejected`. */
@@ -52,6 +52,8 @@ export declare function parseUrls(urls: string | readonly string[]): string[];
 export declare function checkGatewayName(name: string, expected: string): void;
 /** A 401 about the timestamp means that the clock is wrong, which a new API key does not fix. */
 export declare const isApiKeyRejected: (error: unknown) => boolean;
+/** A status 4xx is about the request or the client, so it is no reason to leave the node. */
+export declare const isClientError: (error: unknown) => boolean;
 export declare const closedError: () => HeliographError;
 export declare function responseError({ status, headers }: Response, body: Bytes): HeliographError;
 export {};

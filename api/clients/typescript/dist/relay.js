@@ -2,6 +2,7 @@
 import { fromUtf8, toBase64 } from "./bytes.js";
 import { HeliographError } from "./errors.js";
 import { sign } from "./identity.js";
+import { Nodes } from "./nodes.js";
 import { Scope, backoffMs } from "./scope.js";
 /** Longer than the relay's own timeout of 10 s, so that the relay's error arrives first. */
 export const REQUEST_TIMEOUT_MS = 15_000;
@@ -10,27 +11,17 @@ const DEFAULT_RETRY_MS = 30_000;
 const [MIN_BACKOFF_MS, MAX_BACKOFF_MS] = [25, 1000];
 export class Relay {
     scope = new Scope();
+    nodes;
     apiKey = "";
-    #urls;
-    #index = 0;
     #identity;
     #store;
     #options;
     #registration;
     constructor(urls, identity, store, options) {
-        this.#urls = urls;
+        this.nodes = new Nodes(urls, this.scope, options.heartbeatMs);
         this.#identity = identity;
         this.#store = store;
         this.#options = options;
-    }
-    /** The URL of the node that gets the next request. */
-    get url() {
-        return this.#urls[this.#index];
-    }
-    /** Moves to the node after `url`, unless a concurrent request has already moved on. */
-    failOver(url) {
-        if (url === this.url)
-            this.#index = (this.#index + 1) % this.#urls.length;
     }
     /** Loads the saved API key, or registers the device if there is none. */
     async signIn() {
@@ -83,19 +74,19 @@ export class Relay {
     /** Tries each node in turn until `attempt` succeeds, fails permanently or runs out of time. */
     async #retry(attempt) {
         const deadline = performance.now() + (this.#options.retryMs ?? DEFAULT_RETRY_MS);
-        for (let failures = 1;; failures++) {
-            const url = this.url;
+        for (let failures = 1, waits = 0;; failures++) {
+            const { url } = this.nodes;
+            void this.nodes.considerReturn(url);
             try {
                 return await attempt(url);
             }
             catch (error) {
                 if (!(error instanceof HeliographError && error.isRetryable))
                     throw error;
-                this.failOver(url);
-                const rounds = failures / this.#urls.length;
-                const backoff = Number.isInteger(rounds)
-                    ? backoffMs(rounds - 1, MIN_BACKOFF_MS, MAX_BACKOFF_MS)
-                    : 0;
+                if (!isClientError(error))
+                    this.nodes.failOver(url);
+                const mustWait = isClientError(error) || failures % this.nodes.count === 0;
+                const backoff = mustWait ? backoffMs(waits++, MIN_BACKOFF_MS, MAX_BACKOFF_MS) : 0;
                 const delayMs = (error.retryAfterMs ?? 0) + backoff;
                 if (performance.now() + delayMs >= deadline)
                     throw error;
@@ -134,9 +125,17 @@ export class Relay {
         const timeoutMs = REQUEST_TIMEOUT_MS + (request.transferBytes ?? 0);
         const timer = setTimeout(() => controller.abort(new Error("timed out")), timeoutMs);
         const remove = this.scope.onClose(() => controller.abort());
+        const abandon = () => controller.abort(new Error("another node is in better health"));
+        const cleanups = [
+            remove,
+            this.nodes.onAbandon(url, "requests", abandon),
+            this.nodes.watch(url),
+        ];
         let response, body;
         try {
-            response = await fetch(url + request.path, { ...init, headers, signal: controller.signal });
+            // A redirect could send the API key or a signature to a URL that the app did not list.
+            const options = { ...init, headers, redirect: "manual", signal: controller.signal };
+            response = await fetch(url + request.path, options);
             body = new Uint8Array(await response.arrayBuffer());
         }
         catch (cause) {
@@ -144,10 +143,12 @@ export class Relay {
         }
         finally {
             clearTimeout(timer);
-            remove();
+            for (const cleanup of cleanups)
+                cleanup();
         }
         if (!response.ok)
             throw responseError(response, body);
+        this.nodes.recordSuccess(url);
         return { status: response.status, body };
     }
 }
@@ -176,6 +177,8 @@ export function checkGatewayName(name, expected) {
 }
 /** A 401 about the timestamp means that the clock is wrong, which a new API key does not fix. */
 export const isApiKeyRejected = (error) => error instanceof HeliographError && error.status === 401 && !error.code.startsWith("timestamp_");
+/** A status 4xx is about the request or the client, so it is no reason to leave the node. */
+export const isClientError = (error) => error instanceof HeliographError && Math.floor((error.status ?? 0) / 100) === 4;
 export const closedError = () => new HeliographError("closed", "The client has been closed.");
 function unreachable(url, cause) {
     // Node.js reports "fetch failed", and puts the reason into a nested error.
@@ -194,6 +197,11 @@ function parseJson(url, body) {
     }
 }
 export function responseError({ status, headers }, body) {
+    // A browser hides the status of a redirect, and reports 0.
+    if (status < 400) {
+        const message = "The server responded with a redirect. Pass the relay's final URL instead.";
+        return new HeliographError("redirected", message, { status });
+    }
     let problem = {};
     try {
         problem = JSON.parse(fromUtf8(body)) ?? {};

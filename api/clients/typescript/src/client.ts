@@ -93,7 +93,8 @@ export class Client {
   /**
    * Loads or creates the device's key in `store`, and registers the device if necessary.
    *
-   * `urls` are the addresses of one cluster. The client moves to the next URL when a node fails.
+   * `urls` are the addresses of one cluster, in order of preference. The client moves to another
+   * URL when its node fails or is cut off from the cluster, and returns when the node has recovered.
    * Throws `device_taken` if `deviceId` is registered with another key.
    */
   static async connect(

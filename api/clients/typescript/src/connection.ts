@@ -1,11 +1,18 @@
 // A connection on which the relay pushes frames. It reconnects until its scope is closed.
 
 import { HeliographError } from "./errors.js";
-import { REQUEST_TIMEOUT_MS, type Relay, isApiKeyRejected, responseError } from "./relay.js";
+import { DEFAULT_HEARTBEAT_MS, type Nodes } from "./nodes.js";
+import {
+  REQUEST_TIMEOUT_MS,
+  type Relay,
+  isApiKeyRejected,
+  isClientError,
+  responseError,
+} from "./relay.js";
 import { type Scope, backoffMs } from "./scope.js";
 
-/** Longer than the 25 s between the keepalive comments of an event stream. */
-const DEFAULT_HEARTBEAT_MS = 30_000;
+/** A client with several URLs pings more often, because it has another node to move to. */
+const EARLY_PINGS_PER_HEARTBEAT = 3;
 /** With 32 heartbeat intervals, the largest message can arrive over a link of 12 kbit/s. */
 const MAX_REPLY_INTERVALS = 32;
 const [MIN_BACKOFF_MS, MAX_BACKOFF_MS] = [100, 2500];
@@ -19,6 +26,9 @@ export interface ConnectionOptions {
   /**
    * The time without traffic after which the client probes its connection, in milliseconds. The
    * client reconnects if the connection stays silent for the same time again. The default is 30 s.
+   *
+   * With several URLs, the first probe comes after a third of this time. This time also sets how
+   * long a preferred node must be online before the client returns to it.
    */
   heartbeatMs?: number;
   /** Called with a node's URL after connecting, and with `undefined` after losing the node. */
@@ -95,13 +105,15 @@ export class Connection {
     let failures = 0;
     let isKeyNew = false;
     while (!this.#scope.isClosed) {
-      const { url, apiKey } = this.#relay;
+      const [{ url }, { apiKey }] = [this.#relay.nodes, this.#relay];
+      let mustStay = false;
       try {
         await this.#connect(url, apiKey, () => {
           [failures, isKeyNew] = [0, false];
           this.#options.onConnectionChange?.(url);
         });
       } catch (error) {
+        mustStay = isClientError(error);
         if (isApiKeyRejected(error) && !isKeyNew) {
           isKeyNew = await this.#relay.renewApiKey(apiKey).then(() => true, ignoreIfRetryable);
         } else {
@@ -109,7 +121,7 @@ export class Connection {
         }
       }
       if (this.#scope.isClosed) return;
-      this.#relay.failOver(url);
+      if (!mustStay) this.#relay.nodes.failOver(url);
       await this.#scope.sleep(backoffMs(failures++, MIN_BACKOFF_MS, MAX_BACKOFF_MS));
     }
   }
@@ -128,9 +140,10 @@ export class Connection {
       this.#replyIntervals = Math.min(2 * this.#replyIntervals, MAX_REPLY_INTERVALS);
       end();
     };
+    // Browsers cannot send a Ping. The relay responds to this frame with an `unknown_type` error.
+    const ping = () => this.send({ type: "ping" });
     const probe = () => {
-      // Browsers cannot send a Ping. The relay responds to this frame with an `unknown_type` error.
-      this.send({ type: "ping" });
+      ping();
       setTimer(heartbeatMs * this.#replyIntervals, giveUp);
     };
     const open = typeof WebSocket === "undefined" ? openEventStream : openWebSocket;
@@ -141,7 +154,10 @@ export class Connection {
         this.#transport = transport;
         onAuthenticated();
       },
-      onTraffic: () => setTimer(heartbeatMs, probe),
+      onTraffic: () => {
+        setTimer(heartbeatMs, probe);
+        monitor.onTraffic();
+      },
       onFrame: (json) => {
         const frame: Frame = JSON.parse(json);
         if (frame.type === "error" && frame.code === "unknown_type") this.#replyIntervals = 1;
@@ -151,10 +167,12 @@ export class Connection {
       },
       onEnd: end,
     });
+    const monitor = monitorNode(this.#relay.nodes, url, heartbeatMs, ping, () => end());
     setTimer(Math.min(REQUEST_TIMEOUT_MS, 2 * heartbeatMs), () => end());
     const remove = this.#scope.onClose(end);
     const error = await ended;
     remove();
+    monitor.stop();
     clearTimeout(timer);
     transport.close();
     if (this.#transport) {
@@ -163,6 +181,36 @@ export class Connection {
     }
     if (error) throw error;
   }
+}
+
+/** Watches the node of a connection whenever a reply is due, and calls `leave` to move away. */
+function monitorNode(
+  nodes: Nodes,
+  url: string,
+  heartbeatMs: number,
+  ping: () => void,
+  leave: () => void,
+) {
+  const remove = nodes.onAbandon(url, "streams", leave);
+  let stopWatching = nodes.watch(url);
+  let timer: ReturnType<typeof setTimeout> | undefined;
+  const onSilence = () => {
+    ping();
+    stopWatching = nodes.watch(url);
+  };
+  return {
+    onTraffic() {
+      stopWatching();
+      clearTimeout(timer);
+      if (nodes.count > 1) timer = setTimeout(onSilence, heartbeatMs / EARLY_PINGS_PER_HEARTBEAT);
+      void nodes.considerReturn(url);
+    },
+    stop() {
+      stopWatching();
+      clearTimeout(timer);
+      remove();
+    },
+  };
 }
 
 function ignoreIfRetryable(error: unknown): false {
@@ -216,7 +264,8 @@ function openEventStream(url: string, token: string, listener: Listener): Transp
   const lost = () => undefined;
   const receive = async () => {
     const headers = { Authorization: `Bearer ${token}` };
-    const response = await fetch(`${url}/api/v1/messages/stream`, { headers, signal }).catch(lost);
+    const init = { headers, redirect: "error", signal } as const;
+    const response = await fetch(`${url}/api/v1/messages/stream`, init).catch(lost);
     if (!response || signal.aborted) return;
     if (!response.ok) {
       const body = await response.arrayBuffer().catch(lost);

@@ -3,6 +3,7 @@
 import { type Bytes, fromUtf8, toBase64 } from "./bytes.js";
 import { HeliographError } from "./errors.js";
 import { type Identity, sign } from "./identity.js";
+import { Nodes } from "./nodes.js";
 import { Scope, backoffMs } from "./scope.js";
 import type { KeyStore } from "./store.js";
 
@@ -43,29 +44,23 @@ interface Problem {
 
 export class Relay {
   readonly scope = new Scope();
+  readonly nodes: Nodes;
   apiKey = "";
-  #urls: string[];
-  #index = 0;
   #identity: Identity;
   #store: KeyStore;
   #options: RelayOptions;
   #registration: Promise<void> | undefined;
 
-  constructor(urls: string[], identity: Identity, store: KeyStore, options: RelayOptions) {
-    this.#urls = urls;
+  constructor(
+    urls: string[],
+    identity: Identity,
+    store: KeyStore,
+    options: RelayOptions & { heartbeatMs?: number },
+  ) {
+    this.nodes = new Nodes(urls, this.scope, options.heartbeatMs);
     this.#identity = identity;
     this.#store = store;
     this.#options = options;
-  }
-
-  /** The URL of the node that gets the next request. */
-  get url(): string {
-    return this.#urls[this.#index]!;
-  }
-
-  /** Moves to the node after `url`, unless a concurrent request has already moved on. */
-  failOver(url: string): void {
-    if (url === this.url) this.#index = (this.#index + 1) % this.#urls.length;
   }
 
   /** Loads the saved API key, or registers the device if there is none. */
@@ -121,17 +116,16 @@ export class Relay {
   /** Tries each node in turn until `attempt` succeeds, fails permanently or runs out of time. */
   async #retry<T>(attempt: (url: string) => Promise<T>): Promise<T> {
     const deadline = performance.now() + (this.#options.retryMs ?? DEFAULT_RETRY_MS);
-    for (let failures = 1; ; failures++) {
-      const url = this.url;
+    for (let failures = 1, waits = 0; ; failures++) {
+      const { url } = this.nodes;
+      void this.nodes.considerReturn(url);
       try {
         return await attempt(url);
       } catch (error) {
         if (!(error instanceof HeliographError && error.isRetryable)) throw error;
-        this.failOver(url);
-        const rounds = failures / this.#urls.length;
-        const backoff = Number.isInteger(rounds)
-          ? backoffMs(rounds - 1, MIN_BACKOFF_MS, MAX_BACKOFF_MS)
-          : 0;
+        if (!isClientError(error)) this.nodes.failOver(url);
+        const mustWait = isClientError(error) || failures % this.nodes.count === 0;
+        const backoff = mustWait ? backoffMs(waits++, MIN_BACKOFF_MS, MAX_BACKOFF_MS) : 0;
         const delayMs = (error.retryAfterMs ?? 0) + backoff;
         if (performance.now() + delayMs >= deadline) throw error;
         await this.scope.sleep(delayMs);
@@ -169,17 +163,26 @@ export class Relay {
     const timeoutMs = REQUEST_TIMEOUT_MS + (request.transferBytes ?? 0);
     const timer = setTimeout(() => controller.abort(new Error("timed out")), timeoutMs);
     const remove = this.scope.onClose(() => controller.abort());
+    const abandon = () => controller.abort(new Error("another node is in better health"));
+    const cleanups = [
+      remove,
+      this.nodes.onAbandon(url, "requests", abandon),
+      this.nodes.watch(url),
+    ];
     let response, body;
     try {
-      response = await fetch(url + request.path, { ...init, headers, signal: controller.signal });
+      // A redirect could send the API key or a signature to a URL that the app did not list.
+      const options = { ...init, headers, redirect: "manual", signal: controller.signal } as const;
+      response = await fetch(url + request.path, options);
       body = new Uint8Array(await response.arrayBuffer());
     } catch (cause) {
       throw this.scope.isClosed ? closedError() : unreachable(url, cause);
     } finally {
       clearTimeout(timer);
-      remove();
+      for (const cleanup of cleanups) cleanup();
     }
     if (!response.ok) throw responseError(response, body);
+    this.nodes.recordSuccess(url);
     return { status: response.status, body };
   }
 }
@@ -216,6 +219,10 @@ export function checkGatewayName(name: string, expected: string): void {
 export const isApiKeyRejected = (error: unknown): boolean =>
   error instanceof HeliographError && error.status === 401 && !error.code.startsWith("timestamp_");
 
+/** A status 4xx is about the request or the client, so it is no reason to leave the node. */
+export const isClientError = (error: unknown): boolean =>
+  error instanceof HeliographError && Math.floor((error.status ?? 0) / 100) === 4;
+
 export const closedError = () => new HeliographError("closed", "The client has been closed.");
 
 function unreachable(url: string, cause: unknown): HeliographError {
@@ -236,6 +243,11 @@ function parseJson<T>(url: string, body: Bytes): T {
 }
 
 export function responseError({ status, headers }: Response, body: Bytes): HeliographError {
+  // A browser hides the status of a redirect, and reports 0.
+  if (status < 400) {
+    const message = "The server responded with a redirect. Pass the relay's final URL instead.";
+    return new HeliographError("redirected", message, { status });
+  }
   let problem: Problem = {};
   try {
     problem = JSON.parse(fromUtf8(body)) ?? {};

@@ -93,6 +93,7 @@ const SDK_ASSETS: &[Asset] = &[
     ("sdk/identity.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/identity.js")),
     ("sdk/index.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/index.js")),
     ("sdk/messages.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/messages.js")),
+    ("sdk/nodes.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/nodes.js")),
     ("sdk/relay.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/relay.js")),
     ("sdk/scope.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/scope.js")),
     ("sdk/store.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/store.js")),

@@ -25,13 +25,16 @@ final class Client {
 
   /// Loads the secret of [deviceId] from [store], or creates the secret and registers the device.
   ///
-  /// [urls] lists one or more nodes of the same cluster. If the device is already registered, this
-  /// method does not use the network, so an app can start offline.
+  /// [urls] lists one or more nodes of the same cluster, in order of preference. The client moves
+  /// to another URL when its node fails or is cut off from the cluster, and returns when the node
+  /// has recovered. If the device is already registered, this method does not use the network, so
+  /// an app can start offline.
   ///
   /// - [requestTimeout] limits one attempt of a request, and [retryFor] limits all its attempts.
   ///   Each chunk of a file gets 4 times as long.
   /// - After [heartbeat] of silence, [messages] probes the connection. It reconnects if the silence
-  ///   lasts twice as long.
+  ///   lasts twice as long. With several URLs, the first probe comes after a third of this time.
+  ///   This time also sets how long a preferred node must be online before the client returns.
   /// - [relayName] is the host of the relay's public URL. Set it if [urls] have other hosts.
   /// - [securityContext] holds the trusted certificate authorities, if they are not the system's.
   static Future<Client> connect(
@@ -49,7 +52,7 @@ final class Client {
     if ([requestTimeout, retryFor, heartbeat].any((duration) => duration <= Duration.zero)) {
       throw ArgumentError('requestTimeout, retryFor and heartbeat must be positive');
     }
-    final nodes = Nodes(urls, securityContext, requestTimeout, retryFor);
+    final nodes = Nodes(urls, securityContext, requestTimeout, retryFor, heartbeat);
     final identity = await Identity.derive(crypto, deviceId, await _loadSecret(store));
     final session = Session(nodes, identity, store, relayName);
     try {

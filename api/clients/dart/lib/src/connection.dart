@@ -6,6 +6,7 @@ import 'bytes.dart';
 import 'exception.dart';
 import 'lifetime.dart';
 import 'nodes.dart';
+import 'selector.dart';
 
 /// Time for the closing handshake. A frozen node never completes it.
 const _closeTimeout = Duration(milliseconds: 500);
@@ -17,10 +18,15 @@ final class Connection {
     _webSocket.done.ignore();
   }
 
-  /// Connects to [node].
+  /// Connects to [node], for which the caller has started [visit].
   ///
   /// This does not use [WebSocket.connect], which cannot abort a connection to a frozen node.
-  static Future<Connection> open(Node node, Lifetime lifetime, Duration timeout) async {
+  static Future<Connection> open(
+    Node node,
+    Visit visit,
+    Lifetime lifetime,
+    Duration timeout,
+  ) async {
     final http = node.newHttpClient();
     Future<HttpClientResponse> upgrade() async {
       final request = await http.getUrl(node.resolve('/ws'));
@@ -34,10 +40,19 @@ final class Connection {
     }
 
     try {
-      final response = await lifetime.wait(upgrade(), timeout);
+      final response = await visit.watch(lifetime.wait(upgrade(), timeout));
       if (response.statusCode != HttpStatus.switchingProtocols) {
         const message = 'The node rejected the WebSocket handshake.';
-        throw HeliographException('unreachable', message, retryAfter: retryAfter(response));
+        // Any other status can come from a misconfigured proxy, so it counts as a failed node.
+        final status = response.statusCode == HttpStatus.tooManyRequests
+            ? response.statusCode
+            : null;
+        throw HeliographException(
+          'unreachable',
+          message,
+          status: status,
+          retryAfter: retryAfter(response),
+        );
       }
       return Connection._(await response.detachSocket(), lifetime);
     } finally {

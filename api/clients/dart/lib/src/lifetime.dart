@@ -7,15 +7,19 @@ const _closed = HeliographException('closed', 'The client is closed.');
 
 /// The time during which a client or a stream is open. Ending it interrupts every wait.
 final class Lifetime {
+  /// Creates a lifetime whose waits throw [_error] when it ends.
+  Lifetime([this._error = _closed]);
+
+  final Exception _error;
   final _listeners = <void Function()>{};
   var _hasEnded = false;
 
   /// Whether [end] was called.
   bool get hasEnded => _hasEnded;
 
-  /// Throws the `closed` exception if the lifetime has ended.
+  /// Throws if the lifetime has ended.
   void check() {
-    if (_hasEnded) throw _closed;
+    if (_hasEnded) throw _error;
   }
 
   /// Ends the lifetime.
@@ -42,7 +46,7 @@ final class Lifetime {
 
     future.then((value) => result.isCompleted ? null : result.complete(value), onError: fail);
     final timer = timeout == null ? null : Timer(timeout, () => fail(TimeoutException(null)));
-    final removeListener = onEnd(() => fail(_closed));
+    final removeListener = onEnd(() => fail(_error));
     return result.future.whenComplete(() {
       timer?.cancel();
       removeListener();

@@ -9,12 +9,16 @@ import 'dart:typed_data';
 
 import 'exception.dart';
 import 'lifetime.dart';
+import 'selector.dart';
 
 /// The largest valid response is a file chunk of 512 KiB. The rest is room for a proxy's pages.
 const _maxResponseBytes = 4 * 1024 * 1024;
 
 /// Each request needs its own connection, and a node allows 200 connections per client address.
 const _maxConcurrentRequests = 32;
+
+/// `dart:io` cannot abort a TLS handshake, so each probe of a frozen node can leave a socket open.
+const _maxUnfinishedProbes = 32;
 
 /// A successful HTTP response.
 typedef Response = ({int status, Uint8List body});
@@ -37,6 +41,7 @@ final class Node {
 
   final SecurityContext? _securityContext;
   HttpClient? _pool;
+  var _unfinishedProbes = 0;
 
   /// Creates an HTTP client that trusts the app's certificate authorities.
   HttpClient newHttpClient() => HttpClient(context: _securityContext);
@@ -45,9 +50,39 @@ final class Node {
   Uri resolve(String path) => Uri.parse('${url.toString().replaceFirst(RegExp(r'/+$'), '')}$path');
 
   /// Sends one request: a POST if there is a [json] body, and otherwise a GET.
-  Future<Response> request(String path, {Object? json, Map<String, String>? headers}) async {
-    final pool = _pool ??= newHttpClient();
-    final request = await pool.openUrl(json == null ? 'GET' : 'POST', resolve(path));
+  Future<Response> request(String path, {Object? json, Map<String, String>? headers}) =>
+      _send(_pool ??= newHttpClient(), path, json, headers);
+
+  /// Requests the node's status, without an API key.
+  Future<Health> _probe(Lifetime lifetime, Duration timeout) async {
+    if (lifetime.hasEnded || _unfinishedProbes >= _maxUnfinishedProbes) return Health.down;
+    final http = newHttpClient();
+    _unfinishedProbes++;
+    final response = _send(
+      http,
+      '/api/v1/gateway/status',
+      null,
+      null,
+    ).whenComplete(() => _unfinishedProbes--);
+    try {
+      final status = field<String>(await lifetime.wait(response, timeout), 'status');
+      return status == 'online' ? Health.online : Health.degraded;
+    } on KeyRejected {
+      return Health.rejected;
+    } on Exception catch (error) {
+      return isClientError(error) ? Health.rejected : Health.down;
+    } finally {
+      http.close(force: true);
+    }
+  }
+
+  Future<Response> _send(
+    HttpClient http,
+    String path,
+    Object? json,
+    Map<String, String>? headers,
+  ) async {
+    final request = await http.openUrl(json == null ? 'GET' : 'POST', resolve(path));
     // A redirect could send the API key to another host.
     request.followRedirects = false;
     request.headers.set('x-mosa-timestamp', DateTime.now().millisecondsSinceEpoch ~/ 1000);
@@ -73,6 +108,7 @@ final class Node {
   HeliographException unreachable(Object cause) {
     // Other exceptions can contain the URL's path or the response, which may hold secrets.
     final reason = switch (cause) {
+      NodeAbandoned() => 'another node is in better health',
       TimeoutException() => 'no response in time',
       SocketException(:final osError, :final message) => osError?.message ?? message,
       TlsException(:final osError, :final message) => (osError?.message ?? message).trim(),
@@ -91,15 +127,25 @@ final class Node {
   }
 }
 
-/// The nodes that the app configured. All requests use the same node until it fails.
+/// The nodes that the app configured. All requests use the node that a [Selector] chooses.
 final class Nodes {
   /// Parses [urls], or throws an [ArgumentError].
-  Nodes(Iterable<String> urls, SecurityContext? context, this.requestTimeout, this._retryFor)
-    : _nodes = [for (final url in urls) Node._(_parseUrl(url), context)] {
+  Nodes(
+    Iterable<String> urls,
+    SecurityContext? context,
+    this.requestTimeout,
+    this._retryFor,
+    Duration heartbeat,
+  ) : _nodes = [for (final url in urls) Node._(_parseUrl(url), context)] {
     if (_nodes.isEmpty) throw ArgumentError('Must contain at least one URL', 'urls');
     for (final node in _nodes) {
       lifetime.onEnd(node._disconnect);
     }
+    _selector = Selector(
+      _nodes.length,
+      heartbeat,
+      (node, timeout) => _nodes[node]._probe(lifetime, timeout),
+    );
   }
 
   /// Ends when the client closes.
@@ -111,16 +157,21 @@ final class Nodes {
   final Duration _retryFor;
   final List<Node> _nodes;
   final _waiting = Queue<Completer<void>>();
+  late final Selector _selector;
   var _running = 0;
-  var _index = 0;
+
+  /// Whether there is another node to move to.
+  bool get hasSeveral => _nodes.length > 1;
 
   /// The node for the next request.
-  Node get current => _nodes[_index];
+  Node get current => _nodes[_selector.current];
 
   /// Moves on to the next node, unless another failed request has already left [failed].
-  void leave(Node failed) {
-    if (failed == current) _index = (_index + 1) % _nodes.length;
-  }
+  void leave(Node failed) => _selector.leave(_nodes.indexOf(failed));
+
+  /// Registers a request or a stream that uses [node]. The caller must call [Visit.end].
+  Visit visit(Node node, {bool isStream = false}) =>
+      _selector.visit(_nodes.indexOf(node), isStream: isStream);
 
   /// Calls [attempt] with one node after another, until it succeeds or fails permanently.
   ///
@@ -134,10 +185,18 @@ final class Nodes {
       final node = current;
       final timeout = requestTimeout * timeScale;
       final isLast = remaining() < timeout;
+      final visit = this.visit(node)..considerReturn();
       try {
         lifetime.check();
         if (remaining() <= Duration.zero) throw TimeoutException(null);
-        return await lifetime.wait(attempt(node), isLast ? remaining() : timeout);
+        final result = await visit.watch(
+          lifetime.wait(attempt(node), isLast ? remaining() : timeout),
+        );
+        _selector.recordSuccess();
+        return result;
+      } on NodeAbandoned catch (error) {
+        node._disconnect();
+        lastError = node.unreachable(error);
       } on HeliographException catch (error) {
         if (!error.isTemporary) rethrow;
         lastError = error;
@@ -152,11 +211,13 @@ final class Nodes {
       } on FormatException catch (error) {
         lastError = node.unreachable(error);
       } finally {
+        visit.end();
         _release();
       }
-      leave(node);
+      if (!isClientError(lastError)) leave(node);
+      final mustWait = isClientError(lastError) || attempts % _nodes.length == 0;
       var delay = lastError.retryAfter ?? Duration.zero;
-      if (attempts % _nodes.length == 0 || delay > Duration.zero) delay += backoff.next();
+      if (mustWait || delay > Duration.zero) delay += backoff.next();
       if (delay >= remaining()) throw lastError;
       await lifetime.sleep(delay);
     }
@@ -173,6 +234,10 @@ final class Nodes {
 
   void _release() => _waiting.isEmpty ? _running-- : _waiting.removeFirst().complete();
 }
+
+/// Returns whether [error] has status 4xx, which is no reason to leave the node.
+bool isClientError(Exception error) =>
+    error is HeliographException && (error.status ?? 0) ~/ 100 == 4;
 
 /// Returns the field [name] of a JSON response, or throws a [FormatException].
 T field<T>(Response response, String name) {

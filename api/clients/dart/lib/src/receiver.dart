@@ -7,6 +7,7 @@ import 'exception.dart';
 import 'incoming.dart';
 import 'lifetime.dart';
 import 'nodes.dart';
+import 'selector.dart';
 import 'session.dart';
 
 /// A new connection can repeat messages whose acknowledgment was in flight. By default, a mailbox
@@ -15,6 +16,9 @@ const _maxRememberedAcks = 10000;
 
 /// The longest delay before a reconnect. A connection that lasts longer resets the backoff.
 const _maxDelay = Duration(milliseconds: 2500);
+
+/// A client with several URLs pings more often, because it has another node to move to.
+const _earlyPingsPerHeartbeat = 3;
 
 /// One stream of messages, which reconnects until the app cancels it.
 final class Receiver {
@@ -54,13 +58,18 @@ final class Receiver {
         final node = _session.nodes.current;
         final uptime = Stopwatch()..start();
         var retryAfter = Duration.zero;
+        final visit = _session.nodes.visit(node, isStream: true);
+        bool mustStay;
         try {
-          await _receiveFrom(node);
+          mustStay = await _receiveFrom(node, visit);
         } on HeliographException catch (error) {
           if (!error.isTemporary) rethrow;
           retryAfter = error.retryAfter ?? Duration.zero;
+          mustStay = isClientError(error);
+        } finally {
+          visit.end();
         }
-        _session.nodes.leave(node);
+        if (!mustStay) _session.nodes.leave(node);
         if (uptime.elapsed > _maxDelay) backoff.reset();
         await _lifetime.sleep(retryAfter + backoff.next());
       }
@@ -73,13 +82,15 @@ final class Receiver {
   }
 
   /// Delivers messages until the connection to [node] ends.
-  Future<void> _receiveFrom(Node node) async {
+  ///
+  /// Returns whether the connection ended because of the API key, which is not the node's fault.
+  Future<bool> _receiveFrom(Node node, Visit visit) async {
     final timeout = _session.nodes.requestTimeout;
-    final connection = await _network(node, Connection.open(node, _lifetime, timeout));
+    final connection = await _network(node, Connection.open(node, visit, _lifetime, timeout));
     final apiKey = _session.apiKey;
     try {
       connection.send({'type': 'auth', 'token': apiKey, 'ack': 'explicit'});
-      var read = connection.next(timeout);
+      var read = visit.watch(connection.next(timeout));
       while (true) {
         final frame = await _network(node, read);
         if (frame == null) break;
@@ -89,9 +100,11 @@ final class Receiver {
           case 'message' || 'file' || 'receipt':
             await _deliver(frame);
         }
-        read = _nextFrame(connection);
+        visit.considerReturn();
+        read = _nextFrame(connection, visit);
       }
       await _handleClose(connection.closeCode, apiKey);
+      return const [3000, 4401].contains(connection.closeCode);
     } finally {
       unawaited(connection.close());
     }
@@ -100,19 +113,24 @@ final class Receiver {
   /// Makes the network errors of [future] temporary. Errors of the app's store stay fatal.
   Future<T> _network<T>(Node node, Future<T> future) => future.onError<Object>(
     (error, _) => throw node.unreachable(error),
-    test: (error) => error is IOException || error is TimeoutException || error is FormatException,
+    test: (error) =>
+        error is IOException ||
+        error is TimeoutException ||
+        error is FormatException ||
+        error is NodeAbandoned,
   );
 
   /// Waits for a frame, and probes a silent connection.
   ///
   /// [WebSocket.pingInterval] would close a healthy connection while the app has paused the stream.
   /// The relay responds to the `ping` frame with an `error` frame, which proves that it is running.
-  Future<Map<String, Object?>?> _nextFrame(Connection connection) async {
+  Future<Map<String, Object?>?> _nextFrame(Connection connection, Visit visit) async {
+    final silence = _session.nodes.hasSeveral ? _heartbeat ~/ _earlyPingsPerHeartbeat : _heartbeat;
     try {
-      return await connection.next(_heartbeat);
+      return await visit.wait(connection.next(silence));
     } on TimeoutException {
       connection.send({'type': 'ping'});
-      return connection.next(_heartbeat);
+      return visit.watch(connection.next(_heartbeat * 2 - silence));
     }
   }
 

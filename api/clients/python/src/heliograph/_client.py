@@ -54,11 +54,15 @@ class Client:
         """Signs in as a device. The first call creates the device's key and registers the device.
 
         Args:
-            urls: The URL of the relay, or the URLs of several of its nodes.
+            urls: The URL of the relay, or the URLs of several nodes in order of preference. The
+                client moves to another URL when its node fails or is cut off from the cluster,
+                and returns when the node has recovered.
             device_id: The device's name on the relay, such as `alice`.
             store: The directory for the device's key and contacts. It is created if necessary.
             timeout: The number of seconds for which each request is retried.
             heartbeat: The seconds of silence after which a message stream tests its connection.
+                With several URLs, the first test comes after a third of this time. This time also
+                sets how long a preferred node must be online before the client returns to it.
             ssl: The TLS settings, for example to trust a private certificate authority.
             gateway_name: The relay's public host name, if `urls` contains other host names.
             invite: The invitation token, if the relay requires one to register.
@@ -79,6 +83,7 @@ class Client:
             files,
             api_key,
             timeout=timeout,
+            heartbeat=heartbeat,
             ssl=ssl,
             gateway_name=gateway_name,
             invite=invite,
@@ -87,7 +92,7 @@ class Client:
             # Any authenticated request registers the device if the saved API key is not valid.
             await relay.call("GET", "/api/v1/contacts/policy")
         except BaseException:
-            await relay.session.close()
+            await relay.close()
             raise
         return cls(relay, files, heartbeat)
 
@@ -234,7 +239,7 @@ class Client:
         try:
             await asyncio.gather(*(stream.aclose() for stream in self._streams))
         finally:
-            await self._relay.session.close()
+            await self._relay.close()
 
     async def __aenter__(self) -> Self:
         return self

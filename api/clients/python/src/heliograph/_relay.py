@@ -18,6 +18,7 @@ from urllib.parse import quote, urlsplit
 import aiohttp
 
 from ._errors import DeadlineError, HeliographError, RelayError
+from ._nodes import Health, NodeAbandonedError, Nodes
 from ._store import Store
 
 logger = logging.getLogger("heliograph")
@@ -46,12 +47,12 @@ class Relay:
         api_key: str | None,
         *,
         timeout: float,
+        heartbeat: float,
         ssl: SSLContext | None,
         gateway_name: str | None,
         invite: str | None,
     ) -> None:
-        self._urls = urls
-        self._current = 0
+        self.nodes = Nodes(urls, heartbeat, self._fetch_health)
         self._store = store
         self._api_key = api_key
         self._timeout = timeout
@@ -67,15 +68,12 @@ class Relay:
             timeout=aiohttp.ClientTimeout(total=None, sock_connect=ATTEMPT_SECONDS),
         )
 
-    @property
-    def url(self) -> str:
-        """The URL of the node to use next."""
-        return self._urls[self._current]
-
-    def fail_over(self, failed_url: str) -> None:
-        """Moves to the next node, unless a concurrent request has already done so."""
-        if self.url == failed_url:
-            self._current = (self._current + 1) % len(self._urls)
+    async def close(self) -> None:
+        """Closes all connections."""
+        try:
+            await self.nodes.close()
+        finally:
+            await self.session.close()
 
     def discard_api_key(self, rejected: str) -> None:
         """Makes the next request register again, unless a concurrent request already has."""
@@ -122,17 +120,20 @@ class Relay:
         delays = backoff(0.025, 1.0)
         failures, has_registered = 0, False
         while True:
-            url, api_key = self.url, None
+            url, api_key = self.nodes.url, None
             limit = self._transfer_seconds if is_transfer else ATTEMPT_SECONDS
             try:
                 # A slow chunk may finish after the deadline.
                 async with asyncio.timeout_at(None if is_transfer else deadline), self._slots:
                     if self.session.closed:
                         raise HeliographError("the client is closed")
-                    url, started = self.url, clock()
-                    async with asyncio.timeout(limit):
-                        api_key = await self.api_key(url)
-                        result = await attempt(url, api_key)
+                    url, started = self.nodes.url, clock()
+                    self.nodes.consider_return(url)
+                    with self.nodes.visit(url) as visit:
+                        async with self.nodes.watch(visit), asyncio.timeout(limit):
+                            api_key = await self.api_key(url)
+                            result = await attempt(url, api_key)
+                self.nodes.record_success()
                 if is_transfer:
                     self._set_transfer_timeout(3 * (clock() - started))
                 return result
@@ -152,18 +153,29 @@ class Relay:
                     # The link may be slow instead of dead, so try again with more time.
                     self._set_transfer_timeout(2 * limit)
                     deadline += limit
-            self.fail_over(url)
+            if not is_client_error(failure):
+                self.nodes.fail_over(url)
             failures += 1
-            delay = next(delays) if failures % len(self._urls) == 0 else 0.0
+            must_wait = is_client_error(failure) or failures % len(self.nodes.urls) == 0
+            delay = next(delays) if must_wait else 0.0
             code = ""
             if isinstance(failure, RelayError):
                 code, delay = failure.code, delay + failure.retry_after
             if clock() + delay >= deadline:
                 message = f"no node completed the request in time: {describe(failure)}"
                 raise DeadlineError(message, code) from failure
-            if failures == len(self._urls):
-                logger.warning("request failed on every node, retrying: %s", summarize(failure))
+            if failures == len(self.nodes.urls):
+                logger.warning("request keeps failing, retrying: %s", summarize(failure))
             await asyncio.sleep(delay)
+
+    async def _fetch_health(self, url: str) -> Health:
+        try:
+            response = _parse_json(await self._request("GET", url + "/api/v1/gateway/status"))
+        except (aiohttp.ClientError, HeliographError) as error:
+            return Health.REJECTED if is_client_error(error) else Health.DOWN
+        if not isinstance(status := response.get("status"), str):
+            return Health.DOWN
+        return Health.ONLINE if status == "online" else Health.DEGRADED
 
     def _set_transfer_timeout(self, seconds: float) -> None:
         self._transfer_seconds = min(max(seconds, MIN_TRANSFER_SECONDS), MAX_TRANSFER_SECONDS)
@@ -216,7 +228,7 @@ class Relay:
                 if len(body) > _MAX_RESPONSE_BYTES:
                     raise aiohttp.ClientPayloadError("the response is too large")
             if response.status >= 300:
-                raise _relay_error(response.status, response.headers, bytes(body))
+                raise relay_error(response.status, response.headers, bytes(body))
             return bytes(body)
 
 
@@ -260,6 +272,11 @@ def is_retryable(error: RelayError) -> bool:
     return error.status in (408, 429) or 500 <= error.status <= 599
 
 
+def is_client_error(error: Exception) -> bool:
+    """Returns whether the error has status 4xx, which is no reason to leave the node."""
+    return isinstance(error, RelayError) and 400 <= error.status <= 499
+
+
 def is_api_key_rejected(error: RelayError) -> bool:
     """Returns whether registering again may fix the error. A wrong clock also causes a 401."""
     return error.status == 401 and not error.code.startswith("timestamp_")
@@ -271,6 +288,8 @@ def summarize(error: BaseException) -> str:
         return error.code or f"status {error.status}"
     if isinstance(error, aiohttp.ClientConnectorError):
         return str(error).replace(" ssl:default", "")
+    if isinstance(error, NodeAbandonedError):
+        return "another node is in better health"
     return "timed out" if isinstance(error, TimeoutError) else type(error).__name__
 
 
@@ -299,7 +318,8 @@ def _parse_json(body: bytes) -> dict[str, Any]:
     raise aiohttp.ClientPayloadError("the response is not a JSON object")
 
 
-def _relay_error(status: int, headers: Mapping[str, str], body: bytes) -> RelayError:
+def relay_error(status: int, headers: Mapping[str, str], body: bytes) -> RelayError:
+    """Converts an error response to an exception."""
     code, detail = "", "the server returned an error without details"
     with contextlib.suppress(aiohttp.ClientPayloadError):
         match problem := _parse_json(body):

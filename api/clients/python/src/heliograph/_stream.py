@@ -13,7 +13,8 @@ import aiohttp
 from . import _relay
 from ._errors import HeliographError, RelayError
 from ._messages import Incoming, decode, parse_frame
-from ._relay import Relay, backoff, is_retryable, logger, summarize
+from ._nodes import Visit
+from ._relay import Relay, backoff, is_client_error, is_retryable, logger, relay_error, summarize
 from ._store import Store
 
 # A message has at most 1 MiB of content, which takes 1.4 MiB in a frame.
@@ -26,6 +27,8 @@ _MAX_REMEMBERED_ACKS = 10_000
 _STABLE_CONNECTION_SECONDS = 5.0
 # Closing is best effort, and a dead node must not delay the reconnect.
 _CLOSE_SECONDS = 1.0
+# A client with several URLs pings more often, because it has another node to move to.
+_EARLY_PINGS_PER_HEARTBEAT = 3
 _API_KEY_CLOSE_CODES = (3000, 4401)
 _FATAL_CLOSE_CODES = {
     1002: ("", "the relay reported a WebSocket protocol error"),
@@ -37,6 +40,10 @@ _FATAL_CLOSE_CODES = {
 # Priority, sequence number and message id. The id is included because a cluster that has lost its
 # quorum can assign a sequence number again.
 _Key = tuple[str, int, str]
+
+
+class _StayError(ConnectionError):
+    """The connection ended because of this client, which is no reason to leave the node."""
 
 
 class MessageStream:
@@ -101,35 +108,41 @@ class Receiver:
 
     async def run(self) -> AsyncGenerator[Incoming, None]:
         """Yields messages until an error occurs that reconnecting cannot fix."""
-        delays = backoff(0.1, 2.5)
+        nodes, delays = self._relay.nodes, backoff(0.1, 2.5)
         while not self._relay.session.closed:
-            url, connected_at, retry_after = self._relay.url, None, 0.0
+            url, connected_at, retry_after, must_stay = nodes.url, None, 0.0, False
             try:
                 async with contextlib.AsyncExitStack() as stack:
-                    async with asyncio.timeout(_relay.ATTEMPT_SECONDS):
+                    visit = stack.enter_context(nodes.visit(url, is_stream=True))
+                    async with nodes.watch(visit), asyncio.timeout(_relay.ATTEMPT_SECONDS):
                         api_key = await self._relay.api_key(url)
                         socket = await self._open(url)
                         stack.push_async_callback(_close, socket)
                         await socket.send_json(
                             {"type": "auth", "token": api_key, "ack": "explicit"}
                         )
-                        while (await self._receive(socket, api_key)).get("type") != "auth_success":
-                            pass
+                        frame: dict[str, Any] = {}
+                        while frame.get("type") != "auth_success":
+                            frame = self._parse(await socket.receive(), api_key)
                     self._has_registered = self._has_warned = False
                     connected_at = time.monotonic()
                     while True:
-                        if message := await self._accept(await self._receive(socket, api_key)):
+                        nodes.consider_return(url)
+                        frame = self._parse(await self._receive(socket, visit), api_key)
+                        if message := await self._accept(frame):
                             yield message
             except RelayError as error:
                 if not is_retryable(error):
                     raise
-                retry_after = error.retry_after
+                retry_after, must_stay = error.retry_after, is_client_error(error)
                 self._warn(error)
             except (aiohttp.ClientError, ConnectionError, TimeoutError) as error:
                 # Losing a connection is routine. Only a failure to connect is worth a warning.
                 if connected_at is None:
                     self._warn(error)
-            self._relay.fail_over(url)
+                must_stay = isinstance(error, _StayError)
+            if not must_stay:
+                nodes.fail_over(url)
             if connected_at and time.monotonic() - connected_at > _STABLE_CONNECTION_SECONDS:
                 delays = backoff(0.1, 2.5)
             await asyncio.sleep(next(delays) + retry_after)
@@ -143,12 +156,29 @@ class Receiver:
             )
         except RelayError as redirect:
             raise ConnectionError from redirect
+        except aiohttp.WSServerHandshakeError as error:
+            if error.status == 429:
+                raise relay_error(error.status, error.headers or {}, b"") from error
+            raise
 
     async def _receive(
-        self, socket: aiohttp.ClientWebSocketResponse, api_key: str
-    ) -> dict[str, Any]:
-        """Returns the next frame. Raises `ConnectionError` if the client should reconnect."""
-        received = await socket.receive()
+        self, socket: aiohttp.ClientWebSocketResponse, visit: Visit
+    ) -> aiohttp.WSMessage:
+        """Waits for the next frame. If there is another node to move to, tests a silent node."""
+        nodes = self._relay.nodes
+        if len(nodes.urls) == 1:
+            return await socket.receive()
+        with contextlib.suppress(TimeoutError):
+            silence = self._heartbeat / _EARLY_PINGS_PER_HEARTBEAT
+            async with visit.interruptible(), asyncio.timeout(silence):
+                return await socket.receive()
+        async with nodes.watch(visit):
+            # aiohttp hides Pongs. The relay responds to this frame with an `error` frame.
+            await socket.send_json({"type": "ping"})
+            return await socket.receive()
+
+    def _parse(self, received: aiohttp.WSMessage, api_key: str) -> dict[str, Any]:
+        """Returns the frame. Raises `ConnectionError` if the client should reconnect."""
         if received.type is aiohttp.WSMsgType.TEXT:
             try:
                 return parse_frame(received.data)
@@ -163,6 +193,7 @@ class Receiver:
                 raise RelayError("token_invalid", "the relay rejected a new API key", code)
             self._has_registered = True
             self._relay.discard_api_key(api_key)
+            raise _StayError
         raise ConnectionError
 
     async def _accept(self, frame: Mapping[str, Any]) -> Incoming | None:
