@@ -14,6 +14,17 @@ pub struct RequiredFault {
     pub min_count: u32,
 }
 
+/// The limits on Raft elections and leadership transfers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeadershipLimits {
+    /// The maximum increase of a group's term after one fault or recovery action.
+    pub max_term_changes: u64,
+    /// The time after a fault from which no term may change, although the fault still lasts.
+    pub settle_after_fault: Duration,
+    /// The time after a recovery action, or after the start, from which no term may change.
+    pub settle_after_recovery: Duration,
+}
+
 /// The requirements that a test run must meet to pass: limits on downtime and memory, and the
 /// faults that must take effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,6 +44,8 @@ pub struct Expectation {
     pub require_all_checks: bool,
     /// The faults that must take effect during the test run, each with a minimum count.
     pub required_faults: Vec<RequiredFault>,
+    /// The limits on changes of leadership, if the run checks them.
+    pub leadership: Option<LeadershipLimits>,
 }
 
 impl Expectation {
@@ -46,6 +59,7 @@ impl Expectation {
             memory_slack: DEFAULT_MEMORY_SLACK,
             require_all_checks: false,
             required_faults: Vec::new(),
+            leadership: None,
         }
     }
 }

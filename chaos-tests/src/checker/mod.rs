@@ -17,6 +17,7 @@
 //!   up.
 //! * [`availability::health`]: the status is `healthy` only while the cluster can lose any one
 //!   node.
+//! * [`availability::leadership`]: a fault causes few elections, and a settled cluster has none.
 //! * [`availability::fairness`]: honest clients stay fast and get no errors during an attack.
 //! * [`logs`]: no node logs an unexpected error.
 //! * [`resources`]: no node leaks memory, file descriptors or threads.
@@ -40,7 +41,7 @@ pub(crate) mod test_histories;
 
 use self::safety::messages::MessageResults;
 pub use self::{
-    expectation::{DEFAULT_MEMORY_SLACK, Expectation, RequiredFault},
+    expectation::{DEFAULT_MEMORY_SLACK, Expectation, LeadershipLimits, RequiredFault},
     loss_window::abandoned_writes,
     verdict::{
         Anomaly, AttackImpact, CheckResult, CoverageGap, Downtime, TestOutcome, Verdict,
@@ -81,7 +82,7 @@ fn check_messages(history: &History, adjusted: &History) -> Vec<CheckResult> {
 /// The verdict always includes the checks of messages and of downtime. It includes each other check
 /// only if that check found events to examine, or if `expectation` requires all checks. The
 /// fairness check applies only to runs with an attack, and the check of confirmations only to runs
-/// in which an operator confirmed a loss.
+/// in which an operator confirmed a loss. The leadership check needs limits in `expectation`.
 pub fn check(history: &History, expectation: &Expectation) -> Verdict {
     let (liveness, downtimes) = availability::liveness::check(history, expectation);
     // Mark the outcome of the writes that an operator gave up as unknown, to keep the checks from
@@ -110,6 +111,8 @@ pub fn check(history: &History, expectation: &Expectation) -> Verdict {
             || !result.coverage_gaps.is_empty()
     };
     checks.extend(optional.into_iter().filter(is_relevant));
+    let limits = expectation.leadership.as_ref();
+    checks.extend(limits.map(|limits| availability::leadership::check(history, limits)));
     let confirmations = safety::confirmed_loss::check(history);
     checks.extend((confirmations.checked_count > 0).then_some(confirmations));
     let (fairness, attacks) = availability::fairness::check(history);

@@ -217,6 +217,17 @@ pub enum Anomaly {
         /// The newer term that had already been observed.
         newer_term: u64,
     },
+    /// A Raft group changed its term too often after a fault, or changed it in a settled cluster.
+    LeadershipFlapped {
+        /// The affected Raft group.
+        group: u32,
+        /// A description of the latest fault or recovery action.
+        after: String,
+        /// The increase of the group's term since then.
+        term_changes: u64,
+        /// Whether the cluster should already have settled, so that no change was allowed.
+        is_settled: bool,
+    },
     /// The status was `healthy` although the loss of one node would have made a group unavailable.
     FalselyHealthy {
         /// The node that reported the status.
@@ -628,7 +639,7 @@ impl Verdict {
     pub fn has_safety_violation(&self) -> bool {
         let mut failed = self.checks.iter().filter(|check| check.anomaly_count > 0);
         failed.any(|check| {
-            !["liveness", "completion", "rejections", "fairness", "logs", "resources"]
+            !["liveness", "completion", "rejections", "fairness", "leadership", "logs", "resources"]
                 .contains(&check.name)
         })
     }

@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::{ClientProtocol, ClusterOptions, ManifestNode, PeerNetwork, ports::PortBlock};
 use crate::{
-    address::{MAX_INITIAL_NODES, MAX_NODES, node_ip, proxy_ip},
+    address::{MAX_INITIAL_NODES, MAX_NODES, node_ip, proxy_ip, zone_of},
     wire::TlsMode,
 };
 
@@ -188,9 +188,7 @@ impl ClusterLayout {
 
     /// Returns a node's zone, or an empty string if the cluster has no zones.
     pub(super) fn zone(&self, id: u16) -> String {
-        (id - 1)
-            .checked_rem(self.zones)
-            .map_or_else(String::new, |index| format!("zone-{}", index + 1))
+        zone_of(id, self.zones)
     }
 
     /// Returns the directory that `init-tls` writes to.

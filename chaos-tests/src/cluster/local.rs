@@ -101,14 +101,16 @@ impl LocalCluster {
         let security = layout.security()?;
         let nodes: Vec<ManifestNode> = layout.members().iter().map(|id| layout.node(*id)).collect();
         let links = match options.peer_network {
-            PeerNetwork::Direct => None,
+            PeerNetwork::Direct => {
+                ensure!(options.distances.0.is_empty(), "distances need proxied links");
+                None
+            }
             PeerNetwork::Proxied => {
                 // Also start a network proxy for the spare node, which may join the cluster later.
                 let ids = 1..=layout.spare_node_id();
-                let links = ids.map(|id| (id, layout.peer_address(id))).collect();
-                let links = LinkProxies::start(links).await?;
-                links.set_impairment(options.impairment, 0);
-                Some(links)
+                let links: Vec<_> = ids.map(|id| (id, layout.peer_address(id))).collect();
+                let distance = |a, b| options.distances.between(&layout.zone(a), &layout.zone(b));
+                Some(LinkProxies::start(&links, distance)?)
             }
         };
         let mut cluster = Self {

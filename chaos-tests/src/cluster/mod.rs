@@ -16,6 +16,7 @@ mod options;
 pub mod pods;
 mod ports;
 mod process;
+mod regions;
 mod replicas;
 mod rollback;
 mod splits;

@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use crate::faults::Impairment;
+use crate::faults::Distances;
 
 /// Maximum time for a node to become ready before the test fails. The limit is high, because a
 /// debug build starts slowly on a busy machine.
@@ -15,14 +15,14 @@ pub struct ClusterOptions {
     pub name: &'static str,
     /// The number of nodes.
     pub nodes: u16,
-    /// The number of zones, to which nodes are assigned round-robin. 0 disables zones.
+    /// The number of zones (`a`, `b` and so on), to which nodes are assigned round-robin. 0 disables zones.
     pub zones: u16,
     /// Whether disk faults can be injected.
     pub disks: DiskMode,
     /// Whether nodes connect to each other directly or through fault-injecting proxies.
     pub peer_network: PeerNetwork,
-    /// The initial impairment of links between nodes. Applies only if the links are proxied.
-    pub impairment: Impairment,
+    /// The distances between zones, which need proxied links. Clients are not affected.
+    pub distances: Distances,
     /// Whether clock faults can be injected.
     pub clocks: ClockMode,
     /// The protocol that nodes use on their client port.
@@ -91,7 +91,7 @@ impl ClusterOptions {
             zones: 0,
             disks: DiskMode::Real,
             peer_network: PeerNetwork::Direct,
-            impairment: Impairment::default(),
+            distances: Distances::default(),
             clocks: ClockMode::Real,
             client_protocol: ClientProtocol::Plain,
             mqtt_enabled: false,

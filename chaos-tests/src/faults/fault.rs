@@ -56,12 +56,27 @@ pub enum Fault {
     },
     /// Heals the network partition.
     Heal,
+    /// Cuts a region off from the other nodes and kills its nodes. The other nodes see no closed
+    /// connection, so they must detect the loss by missing heartbeats.
+    LoseRegion {
+        /// The name of the region's zone.
+        zone: String,
+        /// The ids of the region's nodes.
+        nodes: Vec<u16>,
+    },
+    /// Reconnects and restarts the nodes of a lost region, and waits until they are ready.
+    ReturnRegion {
+        /// The name of the region's zone.
+        zone: String,
+        /// The ids of the region's nodes.
+        nodes: Vec<u16>,
+    },
     /// Impairs the links between nodes, for example with packet loss or delay.
     Links {
         /// The impairment to apply to every link.
         links: super::Impairment,
     },
-    /// Removes the impairment from all links.
+    /// Removes the impairment from all links. The distances between zones remain.
     ResetLinks,
     /// Offsets the wall clocks of nodes.
     Clock {
@@ -262,6 +277,8 @@ impl Fault {
             Self::Resume { .. } => "resume",
             Self::Partition { .. } => "partition",
             Self::Heal => "heal",
+            Self::LoseRegion { .. } => "lose-region",
+            Self::ReturnRegion { .. } => "return-region",
             Self::Links { .. } => "links",
             Self::ResetLinks => "reset-links",
             Self::Clock { .. } => "clock",
@@ -301,6 +318,7 @@ impl Fault {
             Self::Restart { .. }
                 | Self::Resume { .. }
                 | Self::Heal
+                | Self::ReturnRegion { .. }
                 | Self::ResetLinks
                 | Self::ResetClocks { .. }
                 | Self::RepairDisk { .. }
@@ -342,6 +360,8 @@ impl Fault {
             | Self::Pause { nodes }
             | Self::Slow { nodes, .. }
             | Self::Resume { nodes }
+            | Self::LoseRegion { nodes, .. }
+            | Self::ReturnRegion { nodes, .. }
             | Self::Clock { nodes, .. }
             | Self::Strobe { nodes, .. }
             | Self::ResetClocks { nodes }
@@ -387,6 +407,7 @@ impl Fault {
             Self::Kill { nodes }
             | Self::PowerCut { nodes, .. }
             | Self::Pause { nodes }
+            | Self::LoseRegion { nodes, .. }
             // Count a node with an injected disk fault as down, because it cannot take part in a
             // quorum.
             | Self::Disk { nodes, .. }
@@ -394,9 +415,10 @@ impl Fault {
             Self::Stop { node } | Self::LoseDisk { node } | Self::Corrupt { node, .. } => {
                 QuorumEffect::Down(vec![*node])
             }
-            Self::Restart { nodes } | Self::RepairDisk { nodes } | Self::Resume { nodes } => {
-                QuorumEffect::Up(nodes.clone())
-            }
+            Self::Restart { nodes }
+            | Self::RepairDisk { nodes }
+            | Self::Resume { nodes }
+            | Self::ReturnRegion { nodes, .. } => QuorumEffect::Up(nodes.clone()),
             // An operator who makes mistakes may stop any node.
             Self::Incident { .. } | Self::GuideStep { .. } => {
                 QuorumEffect::Down(GUIDE_NODES.to_vec())
@@ -460,6 +482,9 @@ impl fmt::Display for Fault {
         }
         match self {
             Self::Partition { shape, .. } => write!(f, " ({shape})"),
+            Self::LoseRegion { zone, .. } | Self::ReturnRegion { zone, .. } => {
+                write!(f, " (zone {zone})")
+            }
             Self::Slow { stopped_percent, .. } => write!(f, " ({stopped_percent} % stopped)"),
             Self::Clock { seconds, .. } | Self::Strobe { seconds, .. } => {
                 write!(f, " ({seconds:+} s)")

@@ -5,13 +5,16 @@
 //! * [`power_cut`] simulates power loss, and [`corruption`] corrupts the files of a stopped node.
 //! * [`netfilter`] creates partitions inside a private network namespace.
 //! * [`LinkProxies`] drop, delay and corrupt datagrams between nodes.
+//! * [`Distances`] make the same proxies simulate distant regions.
 //! * [`Guide`] lists the steps of each recovery guide.
 //! * [`clock`] makes wall clocks jump.
 
 mod attack;
 pub mod clock;
 pub mod corruption;
+mod delay_queue;
 pub mod disk;
+mod distance;
 mod fault;
 mod guide;
 mod impairment;
@@ -24,6 +27,7 @@ pub use self::{
     clock::FaultyClock,
     corruption::CorruptionKind,
     disk::{DiskSize, FaultyDisk, SmallDisk},
+    distance::{Distance, DistancePreset, Distances},
     fault::{Build, Fault, QuorumEffect, SplitPhase},
     guide::{Action, GUIDE_NODES, Guide},
     impairment::{DatagramPlan, Impairment},

@@ -9,7 +9,10 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::address::{node_ip, proxy_ip};
+use crate::{
+    address::{node_ip, proxy_ip},
+    namespace,
+};
 
 /// The nftables table that holds the partition rules.
 const TABLE: &str = "inet heliograph_chaos";
@@ -21,6 +24,20 @@ pub struct DropRules {
     pub links: Vec<(u16, u16)>,
     /// The client ports to block, as `(node id, port)` pairs.
     pub clients: Vec<(u16, u16)>,
+}
+
+/// Checks that partitions can be created, and would affect no other program.
+///
+/// # Errors
+/// Returns an error outside a private network namespace, or if `nft` is missing or fails.
+pub fn check_available() -> Result<()> {
+    ensure!(namespace::is_inside(), "partitions require a private network namespace");
+    nft(&["list", "tables"], "").map(drop)
+}
+
+/// Returns the links between two sets of nodes, in both directions.
+pub fn links_between(left: &[u16], right: &[u16]) -> Vec<(u16, u16)> {
+    left.iter().flat_map(|a| right.iter().flat_map(|b| [(*a, *b), (*b, *a)])).collect()
 }
 
 /// Installs `drop_rules`, replacing any previous rules.

@@ -2,13 +2,15 @@
 //! also forward tripwires, which are idle TCP connections that nodes use to detect a peer's crash.
 //!
 //! Peers reach node `j` at `127.20.9.j`, where a proxy forwards to `127.20.0.j`. The proxy uses a
-//! separate socket for each peer so that it can route replies. [`Impairment`] and a seed decide how
-//! each datagram is treated. Tripwire connections are forwarded unchanged, and close when either
-//! side closes.
+//! separate socket for each peer so that it can route replies. A datagram first crosses the
+//! [`Distance`] between the two nodes. [`Impairment`] and a seed then decide how it is treated.
+//! Tripwire connections are forwarded unchanged, and close when either side closes.
+//!
+//! The proxies run on their own threads, so that a busy load generator does not add to the delays.
 
 use std::{
-    collections::HashMap,
-    net::SocketAddr,
+    collections::{HashMap, hash_map::Entry},
+    net::{IpAddr, SocketAddr},
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
@@ -18,22 +20,26 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use rand::{SeedableRng as _, rngs::SmallRng};
+use socket2::SockRef;
 use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpSocket, TcpStream, UdpSocket},
-    sync::Semaphore,
-    time::{Instant, sleep_until},
+    runtime::{Builder, Handle},
+    time::Instant,
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{DatagramPlan, Impairment};
+use super::{
+    DatagramPlan, Distance, Impairment,
+    delay_queue::{Datagram, DelayQueue},
+};
 use crate::address::{node_ip, proxy_ip};
 
 /// The maximum size of a UDP datagram, in bytes.
 const MAX_DATAGRAM_BYTES: usize = 65_535;
-/// The maximum number of datagrams that the proxies can delay at the same time. Additional
-/// datagrams are dropped, as they would be by a router with a full queue.
-const MAX_IN_FLIGHT: usize = 4096;
+/// The requested size of each UDP socket's buffers, in bytes. The default of about 200 KiB would
+/// overflow during a node's bursts, and the resulting loss would limit the speed of a long link.
+const SOCKET_BUFFER_BYTES: usize = 8 << 20;
 /// The maximum queuing delay on a bandwidth-limited link. Datagrams that would wait longer are
 /// dropped.
 const MAX_QUEUE_DELAY: Duration = Duration::from_millis(500);
@@ -43,7 +49,7 @@ const MAX_QUEUE_DELAY: Duration = Duration::from_millis(500);
 pub struct LinkStats {
     /// The number of datagrams that the proxies received.
     pub received: u64,
-    /// The number of datagrams that the proxies dropped, delayed, duplicated or corrupted.
+    /// The number of datagrams that an [`Impairment`] dropped, delayed, duplicated or corrupted.
     pub impaired: u64,
 }
 
@@ -59,42 +65,59 @@ struct Shared {
     impairment: Mutex<(Impairment, SmallRng)>,
     received: AtomicU64,
     impaired: AtomicU64,
-    in_flight: Arc<Semaphore>,
-    stop: CancellationToken,
+    received_bytes: AtomicU64,
+    delayed: DelayQueue,
+}
+
+/// One direction of the link between two nodes.
+struct Path {
+    socket: Arc<UdpSocket>,
+    to: SocketAddr,
+    distance: Option<Distance>,
+    rng: SmallRng,
+    /// The time at which the latest datagram has crossed the distance.
+    last_arrival: Instant,
 }
 
 impl LinkProxies {
     /// Starts a proxy for each node on the given address. The links are initially unimpaired.
+    /// `distance` returns the permanent distance between two nodes, if they have one.
     ///
     /// # Errors
     /// Returns an error if an address cannot be bound.
-    pub async fn start(peers: Vec<(u16, SocketAddr)>) -> Result<Self> {
+    pub fn start<'a>(
+        peers: &[(u16, SocketAddr)],
+        distance: impl Fn(u16, u16) -> Option<&'a Distance>,
+    ) -> Result<Self> {
         let stop = CancellationToken::new();
-        let state = Arc::new(Shared {
-            impairment: Mutex::new((Impairment::default(), SmallRng::seed_from_u64(0))),
-            received: AtomicU64::new(0),
-            impaired: AtomicU64::new(0),
-            in_flight: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
-            stop: stop.clone(),
-        });
-        for (id, address) in peers {
+        let proxies = Self {
+            state: Arc::new(Shared {
+                impairment: Mutex::new((Impairment::default(), SmallRng::seed_from_u64(0))),
+                received: AtomicU64::new(0),
+                impaired: AtomicU64::new(0),
+                received_bytes: AtomicU64::new(0),
+                delayed: DelayQueue::start()?,
+            }),
+            _stop: stop.clone().drop_guard(),
+        };
+        let runtime = start_runtime(stop)?;
+        let _entered = runtime.enter();
+        for &(id, address) in peers {
             let node = SocketAddr::new(node_ip(id), address.port());
-            let udp = UdpSocket::bind(address).await.context("cannot bind the proxy's UDP port")?;
-            let tcp =
-                TcpListener::bind(address).await.context("cannot bind the proxy's TCP port")?;
-            let proxy = UdpProxy { state: state.clone(), listener: Arc::new(udp), node, id };
-            tokio::spawn(stop.clone().run_until_cancelled_owned(proxy.run()));
-            tokio::spawn(stop.clone().run_until_cancelled_owned(proxy_tripwires(
-                state.clone(),
-                tcp,
-                id,
-                node,
-            )));
+            let listener = bind_udp(address).context("cannot bind the proxy's UDP port")?;
+            let tcp = bind_tcp(address).context("cannot bind the proxy's TCP port")?;
+            let distances = peers
+                .iter()
+                .filter_map(|(peer, _)| Some((node_ip(*peer), distance(*peer, id)?.clone())))
+                .collect();
+            let state = proxies.state.clone();
+            tokio::spawn(UdpProxy { state, listener, node, id, distances }.run());
+            tokio::spawn(proxy_tripwires(tcp, id, node));
         }
-        Ok(Self { state, _stop: stop.drop_guard() })
+        Ok(proxies)
     }
 
-    /// Sets the impairment of all links.
+    /// Sets the impairment of all links. Their distances stay as they are.
     pub fn set_impairment(&self, impairment: Impairment, seed: u64) {
         let mut guard = self.state.impairment.lock().unwrap_or_else(PoisonError::into_inner);
         *guard = (impairment, SmallRng::seed_from_u64(seed));
@@ -107,14 +130,21 @@ impl LinkProxies {
             impaired: self.state.impaired.load(Ordering::Relaxed),
         }
     }
+
+    /// Returns a function that reads the total size of all received datagrams, in bytes.
+    pub(crate) fn byte_counter(&self) -> impl Fn() -> u64 + use<> {
+        let state = self.state.clone();
+        move || state.received_bytes.load(Ordering::Relaxed)
+    }
 }
 
 impl Shared {
     /// Decides whether to drop, delay, duplicate or corrupt a datagram. Also applies the bandwidth
     /// limit and updates the datagram counters.
     fn plan(&self, len: usize, next_send_at: &mut Instant) -> DatagramPlan {
-        self.received.fetch_add(1, Ordering::Relaxed);
         let mut guard = self.impairment.lock().unwrap_or_else(PoisonError::into_inner);
+        self.received.fetch_add(1, Ordering::Relaxed);
+        self.received_bytes.fetch_add(len as u64, Ordering::Relaxed);
         let (impairment, rng) = &mut *guard;
         let mut plan = impairment.plan(len, rng);
         if impairment.bytes_per_second > 0 {
@@ -134,34 +164,35 @@ impl Shared {
         plan
     }
 
-    /// Sends a datagram with the corruption and delays that `plan` specifies.
-    async fn forward(
-        &self,
-        mut bytes: Vec<u8>,
-        plan: DatagramPlan,
-        socket: &Arc<UdpSocket>,
-        to: SocketAddr,
-    ) {
-        if let Some(bit) = plan.flipped_bit {
-            bytes[bit / 8] ^= 1 << (bit % 8);
-        }
+    /// Sends a datagram along `path`, with the current impairment.
+    fn forward(&self, bytes: &[u8], path: &mut Path, next_send_at: &mut Instant) {
+        let (now, plan) = (Instant::now(), self.plan(bytes.len(), next_send_at));
+        let Some(arrival) = path.cross(now) else { return };
         for delay in plan.delays {
-            if delay.is_zero() {
-                // Ignore send errors, because they are expected: the socket reports an error if an
-                // earlier datagram went to a node that is down.
-                let _ = socket.send_to(&bytes, to).await;
-                continue;
+            let mut bytes = bytes.to_vec();
+            if let Some(bit) = plan.flipped_bit {
+                bytes[bit / 8] ^= 1 << (bit % 8);
             }
-            let Ok(permit) = self.in_flight.clone().try_acquire_owned() else { continue };
-            let (bytes, socket) = (bytes.clone(), socket.clone());
-            let send_at = Instant::now() + delay;
-            let delayed_send = async move {
-                sleep_until(send_at).await;
-                let _ = socket.send_to(&bytes, to).await;
-                drop(permit);
-            };
-            tokio::spawn(self.stop.clone().run_until_cancelled_owned(delayed_send));
+            let datagram = Datagram { bytes, socket: path.socket.clone(), to: path.to };
+            match arrival + delay {
+                due if due > now => self.delayed.push(due, datagram),
+                _ => datagram.send(),
+            }
         }
+    }
+}
+
+impl Path {
+    fn new(socket: Arc<UdpSocket>, to: SocketAddr, distance: Option<Distance>) -> Self {
+        Self { socket, to, distance, rng: rand::make_rng(), last_arrival: Instant::now() }
+    }
+
+    /// Returns the time at which a datagram has crossed the distance, or `None` if it is lost.
+    fn cross(&mut self, now: Instant) -> Option<Instant> {
+        let Some(distance) = &self.distance else { return Some(now) };
+        // Jitter comes from queues, which keep the order. QUIC would treat reordering as loss.
+        self.last_arrival = self.last_arrival.max(now + distance.sample_delay(&mut self.rng)?);
+        Some(self.last_arrival)
     }
 }
 
@@ -171,27 +202,27 @@ struct UdpProxy {
     listener: Arc<UdpSocket>,
     node: SocketAddr,
     id: u16,
+    /// The distance to each distant peer, by the peer's address.
+    distances: HashMap<IpAddr, Distance>,
 }
 
 impl UdpProxy {
     async fn run(self) {
-        let mut sessions: HashMap<SocketAddr, Arc<UdpSocket>> = HashMap::new();
+        let mut sessions: HashMap<SocketAddr, Path> = HashMap::new();
         let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
         let mut next_send_at = Instant::now();
         loop {
             // Ignore receive errors, because they are expected: the socket reports an error if an
             // earlier reply went to a node that is down.
             let Ok((length, peer)) = self.listener.recv_from(&mut buffer).await else { continue };
-            let session = match sessions.get(&peer) {
-                Some(session) => session.clone(),
-                None => {
-                    let Ok(session) = self.open_session(peer).await else { continue };
-                    sessions.insert(peer, session.clone());
-                    session
+            let path = match sessions.entry(peer) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => {
+                    let Ok(path) = self.open_session(peer) else { continue };
+                    entry.insert(path)
                 }
             };
-            let plan = self.state.plan(length, &mut next_send_at);
-            self.state.forward(buffer[..length].to_vec(), plan, &session, self.node).await;
+            self.state.forward(&buffer[..length], path, &mut next_send_at);
         }
     }
 
@@ -200,38 +231,60 @@ impl UdpProxy {
     ///
     /// The number of these sockets stays small, because a peer changes its address only when it
     /// restarts.
-    async fn open_session(&self, peer: SocketAddr) -> Result<Arc<UdpSocket>> {
-        let session = Arc::new(UdpSocket::bind(SocketAddr::new(proxy_ip(self.id), 0)).await?);
-        let (socket, state, listener) =
-            (session.clone(), self.state.clone(), self.listener.clone());
-        let return_path = async move {
+    fn open_session(&self, peer: SocketAddr) -> std::io::Result<Path> {
+        let session = bind_udp(SocketAddr::new(proxy_ip(self.id), 0))?;
+        let distance = self.distances.get(&peer.ip()).cloned();
+        let (socket, state) = (session.clone(), self.state.clone());
+        let mut return_path = Path::new(self.listener.clone(), peer, distance.clone());
+        tokio::spawn(async move {
             let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
             let mut next_send_at = Instant::now();
             loop {
                 let Ok((length, _)) = socket.recv_from(&mut buffer).await else { continue };
-                let plan = state.plan(length, &mut next_send_at);
-                state.forward(buffer[..length].to_vec(), plan, &listener, peer).await;
+                state.forward(&buffer[..length], &mut return_path, &mut next_send_at);
             }
-        };
-        tokio::spawn(self.state.stop.clone().run_until_cancelled_owned(return_path));
-        Ok(session)
+        });
+        Ok(Path::new(session, self.node, distance))
     }
+}
+
+/// Starts a runtime on a new thread. Canceling `stop` ends the thread and all tasks of the runtime.
+fn start_runtime(stop: CancellationToken) -> std::io::Result<Handle> {
+    let runtime = Builder::new_current_thread().enable_io().build()?;
+    let handle = runtime.handle().clone();
+    let thread = std::thread::Builder::new().name("link-proxies".to_owned());
+    thread.spawn(move || runtime.block_on(stop.cancelled()))?;
+    Ok(handle)
+}
+
+fn bind_udp(address: SocketAddr) -> std::io::Result<Arc<UdpSocket>> {
+    let socket = std::net::UdpSocket::bind(address)?;
+    socket.set_nonblocking(true)?;
+    // Linux silently caps these sizes at `net.core.rmem_max` and `net.core.wmem_max`.
+    SockRef::from(&socket).set_recv_buffer_size(SOCKET_BUFFER_BYTES)?;
+    SockRef::from(&socket).set_send_buffer_size(SOCKET_BUFFER_BYTES)?;
+    UdpSocket::from_std(socket).map(Arc::new)
+}
+
+fn bind_tcp(address: SocketAddr) -> std::io::Result<TcpListener> {
+    let listener = std::net::TcpListener::bind(address)?;
+    listener.set_nonblocking(true)?;
+    TcpListener::from_std(listener)
 }
 
 /// Forwards the TCP connections that peers open to one node. These connections (called tripwires)
 /// stay idle, and peers use them only to detect a crash of the node. If either side closes a
 /// connection, the proxy also closes the other side.
-async fn proxy_tripwires(state: Arc<Shared>, listener: TcpListener, id: u16, node: SocketAddr) {
+async fn proxy_tripwires(listener: TcpListener, id: u16, node: SocketAddr) {
     loop {
         let Ok((mut inbound, _)) = listener.accept().await else { continue };
-        let inbound = async move {
+        tokio::spawn(async move {
             if let Ok(mut outbound) = dial(id, node).await {
                 // Ignore forwarding errors. The connection carries no important data: nodes only
                 // watch for it to close, which signals a crash.
                 let _ = copy_bidirectional(&mut inbound, &mut outbound).await;
             }
-        };
-        tokio::spawn(state.stop.clone().run_until_cancelled_owned(inbound));
+        });
     }
 }
 
@@ -251,9 +304,23 @@ mod tests {
         let node = UdpSocket::bind(SocketAddr::new(node_ip(4), 0)).await.unwrap();
         let port = node.local_addr().unwrap().port();
         let address = SocketAddr::new(proxy_ip(4), port);
-        let proxies = LinkProxies::start(vec![(4, address)]).await.unwrap();
+        let proxies = LinkProxies::start(&[(4, address)], |_, _| None).unwrap();
         let peer = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         (node, proxies, peer, address)
+    }
+
+    /// Like [`setup`], but the peer is node 5, at a distance with the given times.
+    fn setup_distant(
+        round_trip_ms: f64,
+        jitter_ms: f64,
+    ) -> (Arc<UdpSocket>, LinkProxies, Arc<UdpSocket>, SocketAddr) {
+        let [node, peer] = [4, 5].map(|id| bind_udp(SocketAddr::new(node_ip(id), 0)).unwrap());
+        let port = node.local_addr().unwrap().port();
+        let peers = [4, 5].map(|id| (id, SocketAddr::new(proxy_ip(id), port)));
+        let between = ["a", "b"].map(str::to_owned);
+        let distance = Distance { between, round_trip_ms, jitter_ms, loss_probability: 0.0 };
+        let proxies = LinkProxies::start(&peers, |a, b| (a != b).then_some(&distance)).unwrap();
+        (node, proxies, peer, peers[0].1)
     }
 
     async fn receive(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
@@ -298,5 +365,51 @@ mod tests {
         peer.send_to(b"whole", address).await.unwrap();
         assert_eq!(receive(&node).await.0, b"whole");
         assert_eq!(proxies.stats(), LinkStats { received: 3, impaired: 2 });
+    }
+
+    #[tokio::test]
+    async fn distance_delays_both_directions_during_and_after_impairment() {
+        let (node, proxies, peer, address) = setup_distant(60.0, 0.0);
+        for (delay_ms, one_way_ms) in [(0, 30), (20, 50), (0, 30)] {
+            proxies.set_impairment(Impairment { delay_ms, ..Impairment::default() }, 1);
+            let started = Instant::now();
+            peer.send_to(b"question", address).await.unwrap();
+            let (_, from) = receive(&node).await;
+            let outbound = started.elapsed();
+            node.send_to(b"answer", from).await.unwrap();
+            receive(&peer).await;
+            let times = [outbound, started.elapsed() - outbound];
+            assert!(times.iter().all(|time| time.as_millis() >= one_way_ms), "{times:?}");
+        }
+        assert_eq!(proxies.stats(), LinkStats { received: 6, impaired: 2 });
+        assert_eq!(proxies.byte_counter()(), 3 * 14);
+    }
+
+    #[tokio::test]
+    async fn jitter_of_distance_keeps_datagrams_in_order() {
+        let (node, _proxies, peer, address) = setup_distant(10.0, 50.0);
+        for number in 0..100 {
+            peer.send_to(&[number], address).await.unwrap();
+        }
+        for number in 0..100 {
+            assert_eq!(receive(&node).await.0, [number]);
+        }
+    }
+
+    /// At 100 MiB/s, a one-way delay of 75 ms keeps about 6,500 datagrams of 1,200 bytes in flight.
+    #[tokio::test]
+    async fn long_link_holds_many_datagrams() {
+        let (_node, proxies, peer, address) = setup_distant(120_000.0, 0.0);
+        let deadline = Instant::now() + Duration::from_secs(50);
+        // Send in small batches, so that no socket buffer overflows.
+        for batch in 1..=200 {
+            for _ in 0..50 {
+                peer.send_to(&[0; 1_200], address).await.unwrap();
+            }
+            while proxies.state.delayed.len() < batch * 50 {
+                assert!(Instant::now() < deadline, "the proxy dropped a datagram of batch {batch}");
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        }
     }
 }

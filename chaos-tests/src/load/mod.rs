@@ -18,6 +18,7 @@
 //! * [`benchmarks::calls`] compares the latency of live frames with a plain TCP forwarder.
 //! * [`benchmarks::file_transfer`] measures the speed and memory use of a large file transfer.
 //! * [`benchmarks::failover`] measures recovery time after a leader's node is killed.
+//! * [`benchmarks::regions`] measures latency, failover and catch-up across three regions.
 //! * [`benchmarks::cold_start`] measures the startup time of a node with a lot of data.
 //! * [`benchmarks::fsync`] and [`benchmarks::cpu_stalls`] measure the machine's own latency floor.
 //!

@@ -17,7 +17,7 @@ use crate::{
     workload::{ClientOptions, Driver, ReceiveMode, Recipient, Schedule, SendMode, TestDevice},
 };
 
-/// The number of messages in flight while the mailboxes are being filled, 64 per sender.
+/// The default number of messages in flight while the mailboxes are being filled, 64 per sender.
 const IN_FLIGHT: u32 = 64 * DEFAULT_SENDERS;
 /// The longest backoff before a device reconnects. It is about the relay's usual `Retry-After`.
 const BACKOFF: Duration = Duration::from_millis(1_300);
@@ -29,6 +29,8 @@ pub(super) struct Prefill {
     mailboxes: u32,
     /// The registered owners of the mailboxes.
     pub(super) owners: Vec<Device>,
+    /// The number of messages in flight while the mailboxes are being filled.
+    pub(super) in_flight: u32,
     next_sender: u32,
     stored: u64,
 }
@@ -47,7 +49,14 @@ impl Prefill {
     fn with_mode(mode: Mode, mailboxes: u32, content_bytes: usize) -> Self {
         let options = ClientOptions { backoff: BACKOFF, ..ClientOptions::BENCHMARK };
         let driver = new_driver(mode, content_bytes, options);
-        Self { driver, mailboxes, owners: Vec::new(), next_sender: mailboxes, stored: 0 }
+        Self {
+            driver,
+            mailboxes,
+            owners: Vec::new(),
+            in_flight: IN_FLIGHT,
+            next_sender: mailboxes,
+            stored: 0,
+        }
     }
 
     /// Registers the owners that a backlog of `messages` messages needs. The mailbox of an
@@ -73,7 +82,8 @@ impl Prefill {
         let senders = self.next_sender..self.next_sender + DEFAULT_SENDERS;
         self.next_sender = senders.end;
         let schedule = || Schedule::closed_loop(0..self.mailboxes, stored..messages);
-        start_senders(driver, endpoints, senders, SendMode::WebSocket, IN_FLIGHT, schedule).await?;
+        start_senders(driver, endpoints, senders, SendMode::WebSocket, self.in_flight, schedule)
+            .await?;
         let completed = || driver.accepted() - stored;
         let report =
             watch("messages stored", messages - stored, driver.recorder(), completed).await?;

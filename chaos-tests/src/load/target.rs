@@ -17,7 +17,7 @@ use crate::{
         ClientProtocol, ClusterOptions, LocalCluster, ManifestNode, PeerNetwork, ProcessUsage,
         process_usage, read_manifest,
     },
-    faults::Impairment,
+    faults::DistancePreset,
     wire::ClientEndpoint,
 };
 
@@ -49,8 +49,8 @@ pub struct ClusterSpec {
     pub client: ClientProtocol,
     /// Whether nodes accept MQTT connections from radios.
     pub radios: bool,
-    /// The one-way network delay between nodes, in milliseconds.
-    pub link_delay_ms: u32,
+    /// The distances between the nodes, which are then spread over three zones.
+    pub distances: Option<DistancePreset>,
 }
 
 /// The environment variable that sets the number of worker threads in a node's async runtime.
@@ -71,22 +71,19 @@ impl ClusterSpec {
             let threads = (cpus / usize::from(self.nodes.max(1))).max(1);
             settings.push((WORKER_THREADS_ENV.to_owned(), threads.to_string()));
         }
-        let Self {
-            nodes,
-            client: client_protocol,
-            radios: mqtt_enabled,
-            link_delay_ms: delay_ms,
-            ..
-        } = self;
-        let peer_network = if delay_ms > 0 { PeerNetwork::Proxied } else { PeerNetwork::Direct };
-        let impairment = Impairment { delay_ms, ..Impairment::default() };
+        let Self { nodes, client: client_protocol, radios: mqtt_enabled, distances, .. } = self;
+        let (zones, peer_network) = match distances {
+            Some(_) => (DistancePreset::ZONES, PeerNetwork::Proxied),
+            None => (0, PeerNetwork::Direct),
+        };
         ClusterOptions {
             nodes,
             settings,
             client_protocol,
             mqtt_enabled,
             peer_network,
-            impairment,
+            zones,
+            distances: distances.map(DistancePreset::distances).unwrap_or_default(),
             ..ClusterOptions::three_nodes(name)
         }
     }

@@ -33,7 +33,6 @@ use crate::{
     },
     fd_limit,
     history::{NEMESIS_PROCESS, NodeRoles, Operation, Phase},
-    namespace,
     recorder::Recorder,
     workload::Workload,
 };
@@ -147,12 +146,9 @@ impl Nemesis {
             Fault::Partition { cuts, clients, .. } => {
                 return self.partition(cluster, cuts, clients).await;
             }
-            Fault::Heal => {
-                if self.is_partitioned {
-                    netfilter::remove()?;
-                    self.is_partitioned = false;
-                }
-            }
+            Fault::Heal => self.heal_partition()?,
+            Fault::LoseRegion { nodes, .. } => return self.lose_region(cluster, nodes).await,
+            Fault::ReturnRegion { nodes, .. } => cluster.return_region(nodes).await?,
             Fault::Links { links } => return impair_links(cluster, *links).await,
             Fault::ResetLinks => cluster.links()?.set_impairment(Impairment::default(), 0),
             Fault::Clock { .. } | Fault::Strobe { .. } | Fault::ResetClocks { .. } => {
@@ -282,9 +278,8 @@ impl Nemesis {
         cuts: &[(u16, u16)],
         clients: &[u16],
     ) -> Result<InjectionResult> {
-        if !namespace::is_inside() {
-            let reason = "partitions require a private network namespace";
-            return Ok(InjectionResult::Skipped(reason.to_owned()));
+        if let Err(error) = netfilter::check_available() {
+            return Ok(InjectionResult::Skipped(format!("{error:#}")));
         }
         let port = |node: &u16| anyhow::Ok((*node, cluster.node(*node)?.http.port()));
         let clients = clients.iter().map(port).collect::<Result<_>>()?;
@@ -292,6 +287,26 @@ impl Nemesis {
             return Ok(InjectionResult::Skipped(format!("{error:#}")));
         }
         self.is_partitioned = true;
+        confirm_installed(netfilter::dropped_packets, "packets were dropped").await
+    }
+
+    fn heal_partition(&mut self) -> Result<()> {
+        if std::mem::take(&mut self.is_partitioned) {
+            netfilter::remove()?;
+        }
+        Ok(())
+    }
+
+    async fn lose_region(
+        &mut self,
+        cluster: &mut LocalCluster,
+        nodes: &[u16],
+    ) -> Result<InjectionResult> {
+        if let Err(error) = netfilter::check_available() {
+            return Ok(InjectionResult::Skipped(format!("{error:#}")));
+        }
+        self.is_partitioned = true;
+        cluster.lose_region(nodes).await?;
         confirm_installed(netfilter::dropped_packets, "packets were dropped").await
     }
 
@@ -459,9 +474,7 @@ impl Nemesis {
         for (_, periodic) in std::mem::take(&mut self.periodic_faults) {
             periodic.stop().await;
         }
-        if std::mem::take(&mut self.is_partitioned) {
-            netfilter::remove()?;
-        }
+        self.heal_partition()?;
         if let Some(storm) = self.storm.take() {
             storm.stop().await;
         }

@@ -7,9 +7,10 @@ use anyhow::{Context as _, Result, bail, ensure};
 use serde::{Deserialize, Deserializer};
 
 use crate::{
-    checker::{DEFAULT_MEMORY_SLACK, Expectation, RequiredFault},
+    address::zone_names,
+    checker::{DEFAULT_MEMORY_SLACK, Expectation, LeadershipLimits, RequiredFault},
     cluster::PeerNetwork,
-    faults::{Attack, CorruptionKind, Guide, Impairment, UnsyncedWrites},
+    faults::{Attack, CorruptionKind, Distances, Guide, Impairment, UnsyncedWrites},
     workload::WorkloadConfig,
 };
 
@@ -22,12 +23,13 @@ const REPLICATION_FACTOR: u16 = 3;
 const PARKED_BLOBS: u32 = 8;
 
 /// The name and TOML text of each built-in profile.
-pub const BUILT_IN_PROFILES: [(&str, &str); 14] = [
+pub const BUILT_IN_PROFILES: [(&str, &str); 15] = [
     ("smoke", include_str!("../../profiles/smoke.toml")),
     ("standard", include_str!("../../profiles/standard.toml")),
     ("disk", include_str!("../../profiles/disk.toml")),
     ("power", include_str!("../../profiles/power.toml")),
     ("network", include_str!("../../profiles/network.toml")),
+    ("regions", include_str!("../../profiles/regions.toml")),
     ("clocks", include_str!("../../profiles/clocks.toml")),
     ("membership", include_str!("../../profiles/membership.toml")),
     ("splits", include_str!("../../profiles/splits.toml")),
@@ -50,9 +52,18 @@ pub struct Profile {
     /// The number of nodes: 3 or 5.
     #[serde(default = "default_nodes")]
     pub nodes: u16,
-    /// The number of zones, to which nodes are assigned round-robin.
+    /// The number of zones (`a`, `b` and so on), to which nodes are assigned round-robin.
     #[serde(default)]
     pub zones: u16,
+    /// The delay, jitter and loss between zones during the whole run: a list, or a preset's name.
+    #[serde(default)]
+    pub distances: Distances,
+    /// The zones in which leaders should run, the most preferred zone first. Each step starts only
+    /// after the leaders have moved to the first zone.
+    #[serde(default)]
+    pub leader_zones: Vec<String>,
+    /// The limits on changes of leadership. Without them, a run may have any number of elections.
+    pub leadership: Option<LeadershipProfile>,
     /// The duration of fault injection, in minutes. The test runs longer if it needs more time to
     /// run every step of the profile once.
     pub minutes: f64,
@@ -126,6 +137,20 @@ pub struct WorkloadProfile {
     pub registrations: u32,
 }
 
+/// The limits on Raft elections and leadership transfers during a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+pub struct LeadershipProfile {
+    /// The maximum increase of a group's term after one fault or recovery action.
+    pub max_term_changes: u64,
+    /// The time after a fault from which no term may change. Faults must last longer.
+    #[serde(deserialize_with = "deserialize_duration")]
+    pub settle_after_fault: Duration,
+    /// The time after a recovery from which no term may change. `step-interval` must be longer.
+    #[serde(deserialize_with = "deserialize_duration")]
+    pub settle_after_recovery: Duration,
+}
+
 /// An error that nodes are expected to log under this fault profile. Such an error does not fail
 /// the test run.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -185,6 +210,22 @@ pub enum FaultSpec {
     Partition {
         /// The shape of a network partition.
         shape: PartitionShape,
+    },
+    /// Loses a region without warning: its nodes die, and no connection to them is closed. The
+    /// region returns with its disks when the step ends.
+    LoseRegion {
+        /// The name of the region's zone.
+        zone: String,
+    },
+    /// Cuts a region off from the other regions. Its nodes still reach each other and their clients.
+    IsolateRegion {
+        /// The name of the region's zone.
+        zone: String,
+    },
+    /// Cuts only the link between two regions. The other regions still reach both.
+    CutRegions {
+        /// The names of the two regions' zones.
+        between: [String; 2],
     },
     /// Impairs the links between nodes.
     Links {
@@ -423,6 +464,32 @@ impl Profile {
                 }
             }
         }
+        self.validate_regions()
+    }
+
+    /// Checks the distances, the leader zones, the limits on leadership and the faults of regions.
+    fn validate_regions(&self) -> Result<()> {
+        let zones = zone_names(self.zones.min(self.nodes));
+        self.distances.validate(&zones)?;
+        let specs = self.step.iter().flat_map(|step| &step.faults);
+        for zone in specs.flat_map(FaultSpec::zones).chain(&self.leader_zones) {
+            ensure!(zones.contains(zone), "unknown zone {zone}: the zones are {zones:?}");
+        }
+        for step in &self.step {
+            // Each of these faults replaces the packet filter rules of an earlier one.
+            let cuts = |spec: &&FaultSpec| matches!(spec.kind(), "partition" | "lose-region");
+            ensure!(
+                step.faults.iter().all(|spec| spec.zones().is_empty())
+                    || step.faults.iter().filter(cuts).count() == 1,
+                "a step with a fault of a region can have no second one, and no partition"
+            );
+        }
+        ensure!(
+            self.leadership.is_none_or(|limits| limits.settle_after_fault < self.fault_duration
+                && limits.settle_after_recovery < self.step_interval),
+            "the cluster would never count as settled: make fault-duration longer than \
+             settle-after-fault, and step-interval longer than settle-after-recovery"
+        );
         Ok(())
     }
 
@@ -445,6 +512,11 @@ impl Profile {
             memory_slack: u64::from(self.memory_slack_mib) << 20,
             require_all_checks: true,
             required_faults: required_faults.into_iter().map(to_requirement).collect(),
+            leadership: self.leadership.map(|limits| LeadershipLimits {
+                max_term_changes: limits.max_term_changes,
+                settle_after_fault: limits.settle_after_fault,
+                settle_after_recovery: limits.settle_after_recovery,
+            }),
         }
     }
 
@@ -496,7 +568,8 @@ impl Profile {
 
     /// Returns whether nodes connect to each other directly or through proxies.
     pub fn peer_network(&self) -> PeerNetwork {
-        if self.proxied_links { PeerNetwork::Proxied } else { PeerNetwork::Direct }
+        let is_proxied = self.proxied_links || !self.distances.0.is_empty();
+        if is_proxied { PeerNetwork::Proxied } else { PeerNetwork::Direct }
     }
 }
 
@@ -517,6 +590,15 @@ impl PartitionShape {
 }
 
 impl FaultSpec {
+    /// Returns the zones that this entry of a profile names.
+    fn zones(&self) -> &[String] {
+        match self {
+            Self::LoseRegion { zone } | Self::IsolateRegion { zone } => std::slice::from_ref(zone),
+            Self::CutRegions { between } => between,
+            _ => &[],
+        }
+    }
+
     /// Returns the name of the kind of fault that this entry of a profile injects, such as `kill`.
     pub fn kind(&self) -> &'static str {
         match self {
@@ -524,7 +606,10 @@ impl FaultSpec {
             Self::Stop { .. } => "stop",
             Self::Pause { .. } => "pause",
             Self::Slow { .. } => "slow",
-            Self::Partition { .. } => "partition",
+            Self::Partition { .. } | Self::IsolateRegion { .. } | Self::CutRegions { .. } => {
+                "partition"
+            }
+            Self::LoseRegion { .. } => "lose-region",
             Self::Links { .. } => "links",
             Self::Clock { .. } => "clock",
             Self::Strobe { .. } => "strobe",
@@ -603,6 +688,22 @@ mod tests {
                     .any(|to_requirement| to_requirement.min_count > 0),
                 "{name}"
             );
+        }
+    }
+
+    #[test]
+    fn invalid_regions_profile_error_names_problem() {
+        let (_, text) = BUILT_IN_PROFILES.iter().find(|(name, _)| *name == "regions").unwrap();
+        for (from, to, problem) in [
+            ("zones = 3", "zones = 2", "between two of the zones"),
+            ("zone = \"c\"", "zone = \"d\"", "unknown zone d"),
+            ("leader-zones = [\"a\"", "leader-zones = [\"east\"", "unknown zone east"),
+            ("\"c\" }]", "\"c\" }, { kind = \"partition\", shape = \"ring\" }]", "no partition"),
+            ("fault-duration = \"30s", "fault-duration = \"3s", "never count as settled"),
+        ] {
+            let profile: Profile = toml::from_str(&text.replace(from, to)).unwrap();
+            let error = profile.validate().unwrap_err().to_string();
+            assert!(error.contains(problem), "{to}: {error}");
         }
     }
 

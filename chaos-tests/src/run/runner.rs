@@ -19,7 +19,7 @@ use super::{
 use crate::{
     checker::{self, Expectation, Verdict, check, resources::UsageLimits},
     cluster::{ClientProtocol, ClockMode, ClusterOptions, DiskMode, LocalCluster, READY_TIMEOUT},
-    faults::{DiskSize, Fault, Guide, Impairment, clock, disk},
+    faults::{DiskSize, Fault, Guide, clock, disk},
     fd_limit,
     history::History,
     nemesis::{InjectionResult, Nemesis},
@@ -210,7 +210,7 @@ fn cluster_options(config: &RunConfig) -> ClusterOptions {
             false => DiskMode::Real,
         },
         peer_network: profile.peer_network(),
-        impairment: Impairment::default(),
+        distances: profile.distances.clone(),
         clocks: match profile.faulty_clocks && clock::find_libfaketime().is_some() {
             true => ClockMode::Faulty,
             false => ClockMode::Real,
@@ -285,7 +285,16 @@ impl<W: ProgressListener> Runner<'_, W> {
     async fn run_nemesis(&mut self, stop: &CancellationToken) -> Result<()> {
         let profile = &self.config.profile;
         self.listener.on_step("warming up");
-        self.run_traffic(if profile.has_attacks() { QUIET_PERIOD } else { WARM_UP }).await?;
+        if !profile.leader_zones.is_empty() {
+            self.cluster.set_leader_zones(&profile.leader_zones).await?;
+        }
+        let warm_up = match profile.leadership {
+            // The cluster must have settled before the first fault, as before any other.
+            Some(_) => profile.step_interval,
+            None if profile.has_attacks() => QUIET_PERIOD,
+            None => WARM_UP,
+        };
+        self.run_traffic(warm_up).await?;
         let memory_slack = profile.expectation().memory_slack;
         self.resource_limits =
             observer::record_initial_resources(&mut self.cluster, &self.recorder, memory_slack);
@@ -318,8 +327,8 @@ impl<W: ProgressListener> Runner<'_, W> {
             return self.run_guide(guide, fault_duration, rng).await;
         }
         let leader = self.cluster.status().await.ok().and_then(|status| status.metadata_leader());
-        let nodes = self.config.profile.nodes;
-        let mut picker = NodePicker { nodes, leader, targeted: Vec::new(), joined: None };
+        let Profile { nodes, zones, .. } = self.config.profile;
+        let mut picker = NodePicker { nodes, zones, leader, targeted: Vec::new(), joined: None };
         let (mut recoveries, mut corrupted) = (Vec::<Fault>::new(), Vec::new());
         for spec in &step.faults {
             let faults = schedule::resolve_faults(spec, &mut picker, rng);
@@ -416,10 +425,14 @@ impl<W: ProgressListener> Runner<'_, W> {
         }
     }
 
-    /// Runs the workload for `duration`, then waits until another message is accepted.
+    /// Runs the workload for `duration`. Then waits until the leaders are in their preferred zone,
+    /// if they have one, and until another message is accepted.
     async fn run_traffic(&mut self, duration: Duration) -> Result<()> {
         self.listener.on_step("running traffic");
         self.wait(duration).await;
+        if let Some(zone) = self.config.profile.leader_zones.first() {
+            self.cluster.wait_for_leaders_in(zone).await?;
+        }
         self.workload.driver.wait_for_accepted(1, RECOVERY_TIMEOUT).await
     }
 

@@ -5,7 +5,10 @@
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
 
 use super::profile::{FaultSpec, NodeSelector, PartitionShape, Step};
-use crate::faults::{Fault, UnsyncedWrites};
+use crate::{
+    address::zone_of,
+    faults::{Fault, UnsyncedWrites, netfilter::links_between},
+};
 
 /// The order in which the steps of a fault profile run. Each round runs all steps once, in shuffled
 /// order.
@@ -48,6 +51,8 @@ impl Schedule {
 pub(super) struct NodePicker {
     /// The number of nodes, whose ids start at 1.
     pub(super) nodes: u16,
+    /// The number of zones, to which the nodes are assigned round-robin.
+    pub(super) zones: u16,
     /// The leader of the metadata group, if known.
     pub(super) leader: Option<u16>,
     /// The nodes that earlier faults in the current step of the profile have already targeted.
@@ -88,6 +93,18 @@ impl NodePicker {
         self.targeted.extend(&candidates);
         candidates
     }
+
+    /// Returns all nodes of `zone`.
+    fn nodes_in(&self, zone: &str) -> Vec<u16> {
+        (1..=self.nodes).filter(|node| zone_of(*node, self.zones) == zone).collect()
+    }
+
+    /// Chooses all nodes of `zone`, so that later faults of this step target other nodes.
+    fn choose_zone(&mut self, zone: &str) -> Vec<u16> {
+        let nodes = self.nodes_in(zone);
+        self.targeted.extend(&nodes);
+        nodes
+    }
 }
 
 /// Returns one fault for each node.
@@ -127,11 +144,7 @@ pub(super) fn resolve_faults(
         FaultSpec::Disk { target, rules } => {
             Fault::Disk { nodes: choose(*target, rng), rules: rules.clone() }
         }
-        FaultSpec::PowerCut { target, unsynced } => {
-            let nodes = choose(*target, rng);
-            let random_mode = UnsyncedWrites::ALL[rng.random_range(0..UnsyncedWrites::ALL.len())];
-            Fault::PowerCut { nodes, unsynced: unsynced.unwrap_or(random_mode), seed: rng.random() }
-        }
+        FaultSpec::PowerCut { target, unsynced } => power_cut(choose(*target, rng), *unsynced, rng),
         FaultSpec::Stop { target } => {
             return each(choose(*target, rng), |node| Fault::Stop { node });
         }
@@ -171,6 +184,9 @@ pub(super) fn resolve_faults(
         // The runner gets these faults from `Mistakes`, because they depend on earlier steps.
         FaultSpec::Mistakes { .. } => return Vec::new(),
         FaultSpec::Partition { shape } => return partition_faults(*shape, picker, rng),
+        FaultSpec::LoseRegion { zone } => lose_region(zone, picker),
+        FaultSpec::IsolateRegion { zone } => isolate_region(zone, picker),
+        FaultSpec::CutRegions { between } => cut_regions(between, picker),
         FaultSpec::Links { links } => return vec![Fault::Links { links: *links }],
         FaultSpec::Overload { senders } => return vec![Fault::Overload { senders: *senders }],
         FaultSpec::Storm { clients } => return vec![Fault::Storm { clients: *clients }],
@@ -212,6 +228,9 @@ pub(super) fn recovery_for(fault: &Fault) -> Option<Fault> {
             Some(Fault::Resume { nodes: nodes.clone() })
         }
         Fault::Partition { .. } => Some(Fault::Heal),
+        Fault::LoseRegion { zone, nodes } => {
+            Some(Fault::ReturnRegion { zone: zone.clone(), nodes: nodes.clone() })
+        }
         Fault::Links { .. } => Some(Fault::ResetLinks),
         Fault::Clock { nodes, .. } | Fault::Strobe { nodes, .. } => {
             Some(Fault::ResetClocks { nodes: nodes.clone() })
@@ -231,6 +250,27 @@ pub(super) fn is_rolling(step: &Step) -> bool {
     step.faults.iter().all(|spec| {
         matches!(spec, FaultSpec::Upgrade { .. } | FaultSpec::Drain { .. } | FaultSpec::Restore {})
     })
+}
+
+fn power_cut(nodes: Vec<u16>, unsynced: Option<UnsyncedWrites>, rng: &mut SmallRng) -> Fault {
+    let random_mode = UnsyncedWrites::ALL[rng.random_range(0..UnsyncedWrites::ALL.len())];
+    Fault::PowerCut { nodes, unsynced: unsynced.unwrap_or(random_mode), seed: rng.random() }
+}
+
+fn lose_region(zone: &str, picker: &mut NodePicker) -> Fault {
+    Fault::LoseRegion { zone: zone.to_owned(), nodes: picker.choose_zone(zone) }
+}
+
+fn isolate_region(zone: &str, picker: &mut NodePicker) -> Fault {
+    let inside = picker.choose_zone(zone);
+    let outside: Vec<u16> = (1..=picker.nodes).filter(|node| !inside.contains(node)).collect();
+    let cuts = links_between(&inside, &outside);
+    Fault::Partition { shape: format!("zone {zone} isolated"), cuts, clients: Vec::new() }
+}
+
+fn cut_regions([a, b]: &[String; 2], picker: &NodePicker) -> Fault {
+    let cuts = links_between(&picker.nodes_in(a), &picker.nodes_in(b));
+    Fault::Partition { shape: format!("between zones {a} and {b}"), cuts, clients: Vec::new() }
 }
 
 fn partition_faults(
@@ -336,7 +376,7 @@ mod tests {
     use crate::faults::QuorumEffect;
 
     fn picker(nodes: u16) -> NodePicker {
-        NodePicker { nodes, leader: Some(2), targeted: Vec::new(), joined: None }
+        NodePicker { nodes, zones: 3, leader: Some(2), targeted: Vec::new(), joined: None }
     }
 
     fn rng(seed: u64) -> SmallRng {
@@ -437,6 +477,28 @@ mod tests {
                     swizzle.iter().map(|fault| isolated_count(fault, nodes)).collect();
                 assert!(sizes[0] == 1 && sizes[1] == 2 && sizes[2] == 1, "{sizes:?}");
             }
+        }
+    }
+
+    #[test]
+    fn faults_of_regions_affect_whole_zones_and_spare_other_links() {
+        let resolve = |spec| resolve_faults(&spec, &mut picker(5), &mut rng(1)).remove(0);
+        let (zone, nodes) = ("a".to_owned(), vec![1, 4]);
+        let lost = resolve(FaultSpec::LoseRegion { zone: zone.clone() });
+        assert_eq!(lost.quorum_effect(5), QuorumEffect::Down(nodes.clone()));
+        assert_eq!(recovery_for(&lost), Some(Fault::ReturnRegion { zone: zone.clone(), nodes }));
+        let between = ["b", "c"].map(str::to_owned);
+        for (spec, pairs) in [
+            (
+                FaultSpec::IsolateRegion { zone },
+                &[(1, 2), (1, 3), (1, 5), (4, 2), (4, 3), (4, 5)][..],
+            ),
+            (FaultSpec::CutRegions { between }, &[(2, 3), (5, 3)]),
+        ] {
+            let Fault::Partition { cuts, .. } = resolve(spec) else { panic!() };
+            let expected: Vec<_> =
+                pairs.iter().flat_map(|(a, b)| both_directions(*a, *b)).collect();
+            assert_eq!(cuts, expected);
         }
     }
 

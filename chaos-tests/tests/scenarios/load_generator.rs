@@ -50,7 +50,7 @@ async fn run_closed_and_open_loop(
         shards: 4,
         client,
         radios: false,
-        link_delay_ms: 0,
+        distances: None,
     })
     .await?;
     let plan = closed_loop::Params {
@@ -91,7 +91,7 @@ async fn stored_benchmark_fills_mailboxes_beyond_unregistered_quota() -> Result<
         shards: 1,
         client: ClientProtocol::Plain,
         radios: false,
-        link_delay_ms: 0,
+        distances: None,
     };
     let load = closed_loop::Params {
         in_flight: IN_FLIGHT,

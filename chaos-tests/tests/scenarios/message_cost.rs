@@ -21,7 +21,7 @@ const CLUSTER: ClusterSpec = ClusterSpec {
     shards: 3,
     client: ClientProtocol::Plain,
     radios: false,
-    link_delay_ms: 0,
+    distances: None,
 };
 
 const fn limit(proposals: f64, entries: f64, rpcs: f64, log_bytes: f64) -> MessageCost {

@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const fn spec(nodes: u16) -> ClusterSpec {
-    ClusterSpec { nodes, shards: 3, client: ClientProtocol::Plain, radios: false, link_delay_ms: 0 }
+    ClusterSpec { nodes, shards: 3, client: ClientProtocol::Plain, radios: false, distances: None }
 }
 
 /// Returns the parameters of a run in which offline devices only send.

@@ -15,7 +15,7 @@ use heliograph_chaos_tests::{
 #[tokio::test(flavor = "multi_thread")]
 async fn work_per_uploaded_mib_stays_within_limits() -> Result<()> {
     let client = ClientProtocol::Plain;
-    let spec = ClusterSpec { nodes: 3, shards: 3, client, radios: false, link_delay_ms: 0 };
+    let spec = ClusterSpec { nodes: 3, shards: 3, client, radios: false, distances: None };
     let target = TargetCluster::start(&spec).await?;
     let params = file_transfer::Params { mib: 16, concurrency: 4 };
     let cost = file_transfer::run(&target, params).await?.per_mib;

@@ -5,10 +5,11 @@ use std::{path::PathBuf, time::Duration};
 use clap::{Args, Parser, Subcommand, value_parser};
 use heliograph_chaos_tests::{
     cluster::ClientProtocol,
+    faults::DistancePreset,
     load::{
         benchmarks::{
             backlog, closed_loop, cold_start, failover, growth, phones, population, rate_sweep,
-            reconnect_storm,
+            reconnect_storm, regions,
         },
         idle_clients::{ClientKind, Distribution},
         suite,
@@ -35,10 +36,10 @@ pub(crate) struct Cli {
     /// Protocol on the new cluster's client port. `phones` and `storm` always use TLS
     #[arg(long, global = true, value_enum, default_value_t = ClientProtocol::Plain)]
     client: ClientProtocol,
-    /// One-way network delay between the new cluster's nodes in milliseconds, to simulate distant
-    /// zones
-    #[arg(long, global = true, default_value_t = 0, value_name = "MS")]
-    link_delay_ms: u32,
+    /// Spread the new cluster over three distant zones: `three-regions` for round-trip times of 30,
+    /// 80 and 150 ms, or one round-trip time for all zones, such as `150ms`
+    #[arg(long, global = true, value_name = "PRESET")]
+    distances: Option<DistancePreset>,
     #[command(subcommand)]
     pub(crate) command: Command,
 }
@@ -61,8 +62,8 @@ impl Cli {
             self.command,
             Command::Idle { client_kind: ClientKind::Radios, .. } | Command::Entities { .. }
         );
-        let Self { nodes, client, link_delay_ms, .. } = *self;
-        ClusterSpec { nodes, shards, client, radios, link_delay_ms }
+        let Self { nodes, client, distances, .. } = *self;
+        ClusterSpec { nodes, shards, client, radios, distances }
     }
 }
 
@@ -145,6 +146,12 @@ pub(crate) enum Command {
         #[command(flatten)]
         kill: FailoverFlags,
     },
+    /// Measure a cluster in three regions: send latency, throughput, the stall when a region is
+    /// lost, and the rate at which an empty node catches up
+    ///
+    /// The benchmark takes about 5 minutes, and uses `--distances three-regions` by default. Losing
+    /// a region needs `unshare`, `ip`, `nft` and unprivileged user namespaces.
+    Regions(regions::Params),
     /// Measure short REST sessions of phones that are mostly offline, over TLS and with the default
     /// rate limits and quotas
     Phones(phones::Params),

@@ -12,12 +12,13 @@ use heliograph_chaos_tests::{
         benchmarks::{
             backlog, calls, closed_loop, cold_start, cpu_stalls, entities, failover, file_transfer,
             fsync, growth, idle_cpu, idle_memory, idle_overhead, mosaic_records, open_loop, phones,
-            population, rate_sweep, reconnect_storm, stored_messages,
+            population, rate_sweep, reconnect_storm, regions, stored_messages,
         },
         idle_clients::IdleClients,
         suite,
         target::TargetCluster,
     },
+    namespace,
 };
 use serde::Serialize;
 
@@ -29,12 +30,17 @@ use self::args::{Cli, Command, RateFlags, TrafficFlags};
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> Result<()> {
+    let cli = Cli::parse();
+    if matches!(&cli.command, Command::Regions(params) if params.parts.contains(&regions::Part::Loss))
+    {
+        namespace::enter().context("cannot lose a region here: leave `loss` out of `--parts`")?;
+    }
     // Raise the file descriptor limit before any node starts, so that the node processes inherit
     // the higher limit.
     fd_limit::raise_to_max();
     // Use a single thread to leave the other cores to the nodes and to avoid cross-thread wake-ups.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let json = runtime.block_on(run(Cli::parse()))?;
+    let json = runtime.block_on(run(cli))?;
     println!("{json}");
     Ok(())
 }
@@ -54,6 +60,7 @@ async fn run(cli: Cli) -> Result<String> {
         Command::Storm(params) => to_pretty_json(&reconnect_storm::run(&spec?, params).await?),
         Command::Backlog(params) => to_pretty_json(&backlog::run(&spec?, params).await?),
         Command::Growth(params) => to_pretty_json(&growth::run(&spec?, params).await?),
+        Command::Regions(params) => to_pretty_json(&regions::run(&spec?, params).await?),
         Command::Entities { concurrency, seconds, stored_count, starts } => {
             let (warm_up, duration) = (Duration::from_secs(3), Duration::from_secs(seconds));
             let params = entities::Params { concurrency, warm_up, duration, stored_count, starts };
@@ -132,6 +139,7 @@ async fn run_on_target(cli: Cli) -> Result<String> {
         | Command::Storm(_)
         | Command::Backlog(_)
         | Command::Growth(_)
+        | Command::Regions(_)
         | Command::Entities { .. }
         | Command::Records { .. }
         | Command::Suite(_) => {

@@ -20,9 +20,9 @@ use crate::{
 /// The time that the cluster gets to detect a dead or paused node process. The time is short,
 /// because such a process stops responding as soon as the signal reaches it.
 const PROCESS_DETECTION_DELAY: Duration = Duration::from_secs(1);
-/// The time that the cluster gets to detect a disk fault or a network partition. Nodes detect a
-/// failed disk within 7 s and a partition after 3 s. The remaining time is a margin for busy
-/// machines.
+/// The time that the cluster gets to detect a disk fault, a network partition or a lost region.
+/// Nodes detect a failed disk within 7 s and a partition after 3 s. The remaining time is a margin
+/// for busy machines.
 const DETECTION_DELAY: Duration = Duration::from_secs(10);
 
 /// The nodes and network links that are currently down. Each has the time from which the cluster's
@@ -44,6 +44,7 @@ impl Outages {
             Fault::Heal | Fault::Partition { .. } => self.links.clear(),
             Fault::Incident { guide: Guide::GrowOneServer, .. } => self.is_single_server = true,
             Fault::Restart { .. }
+            | Fault::ReturnRegion { .. }
             | Fault::Resume { .. }
             | Fault::RepairDisk { .. }
             | Fault::Replace { .. }
@@ -62,6 +63,7 @@ impl Outages {
             | Fault::PowerCut { .. }
             | Fault::LoseDisk { .. } => PROCESS_DETECTION_DELAY,
             Fault::Disk { rules, .. } if rules.lines().any(disables_disk) => DETECTION_DELAY,
+            Fault::LoseRegion { .. } => DETECTION_DELAY,
             Fault::Partition { cuts, .. } => {
                 return self.links.extend(cuts.iter().map(|cut| (*cut, at + DETECTION_DELAY)));
             }
@@ -170,6 +172,10 @@ mod tests {
             [Fault::Pause { nodes: vec![3] }, Fault::Resume { nodes: vec![3] }],
             [Fault::Kill { nodes: vec![3] }, Fault::Restart { nodes: vec![3] }],
             [cut, Fault::Heal],
+            [
+                Fault::LoseRegion { zone: "c".into(), nodes: vec![3] },
+                Fault::ReturnRegion { zone: "c".into(), nodes: vec![3] },
+            ],
         ];
         for case in &cases {
             let fault = &case[..1];

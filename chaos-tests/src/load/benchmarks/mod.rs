@@ -19,4 +19,5 @@ pub mod phones;
 pub mod population;
 pub mod rate_sweep;
 pub mod reconnect_storm;
+pub mod regions;
 pub mod stored_messages;
