@@ -62,6 +62,10 @@ pub(crate) const MEMBER_NODES: &str = "heliograph_cluster_member_nodes";
 /// Name of the counter of changes that this node has made to the assignment of replicas to nodes,
 /// labeled by reason.
 pub(crate) const PLACEMENT_CHANGES_TOTAL: &str = "heliograph_cluster_placement_changes_total";
+/// Round-trip time from this node to each other zone.
+pub(crate) const ZONE_ROUND_TRIP_SECONDS: &str = "heliograph_cluster_zone_round_trip_seconds";
+/// Groups that may have no quorum after the loss of a zone, labeled by that zone.
+pub(crate) const ZONE_LOSS_GROUPS_AT_RISK: &str = "heliograph_cluster_zone_loss_groups_at_risk";
 /// Blobs that are missing from this node's replicas.
 pub(crate) const BLOBS_MISSING: &str = "heliograph_cluster_missing_blobs";
 /// Blobs fetched from other replicas.
@@ -302,6 +306,16 @@ pub const GAUGES: &[(&str, &str)] = &[
          Always 0 except on the metadata leader",
     ),
     (
+        ZONE_ROUND_TRIP_SECONDS,
+        "Median round-trip time from this node to the nodes of another zone. 0 if that zone is \
+         unreachable or no longer exists",
+    ),
+    (
+        ZONE_LOSS_GROUPS_AT_RISK,
+        "Raft groups that are not certain to keep a quorum if the zone is lost now. Always 0 \
+         except on the metadata leader of a cluster with at least two zones",
+    ),
+    (
         BLOBS_MISSING,
         "Blobs missing from this node's replicas. Check the node's log if the value stays above \
          0 for minutes",
@@ -381,6 +395,10 @@ pub const LABELS: &[(&str, &str, &[&str])] = &[
         "kind",
         &["joining-nodes", "leaving-nodes", "replicas", "zones", "leader-zones", "settings"],
     ),
+    // The zones are unknown at startup. Prometheus treats an empty label as absent.
+    (ZONE_ROUND_TRIP_SECONDS, "from_zone", &[""]),
+    (ZONE_ROUND_TRIP_SECONDS, "to_zone", &[""]),
+    (ZONE_LOSS_GROUPS_AT_RISK, "lost_zone", &[""]),
     (ALARMS, "kind", AlarmKind::NAMES),
     (REJECTED_TOTAL, "reason", REJECTION_REASONS),
     (TICKETS_TOTAL, "outcome", &["accepted", "rejected"]),

@@ -144,6 +144,6 @@ fn remaining_moves(topology: &Topology, convergence: &Convergence) -> Vec<String
     lines
 }
 
-fn name_nodes(nodes: &[NodeNumber]) -> String {
+pub(super) fn name_nodes(nodes: &[NodeNumber]) -> String {
     format!("{} {}", if nodes.len() == 1 { "node" } else { "nodes" }, format_nodes(nodes))
 }

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use heliograph_cluster_api::admin::{
-    Alarm, GroupStatus, Liveness, MoveStatus, NodeState, NodeStatus,
+    Alarm, GroupStatus, LinkState, Liveness, MoveStatus, NodeState, NodeStatus, ZoneLink,
+    ZoneStatus,
 };
 
 use super::voter_health::Reports;
@@ -18,12 +19,15 @@ pub(super) fn health_reasons(
     groups: &[GroupStatus],
     moves: &[MoveStatus],
     alarms: &[Alarm],
+    zones: &[ZoneStatus],
+    links: &[ZoneLink],
 ) -> Vec<String> {
     let mut reasons = Vec::new();
     let leaderless: Vec<_> = groups.iter().filter(|group| group.leader.is_none()).collect();
     if !leaderless.is_empty() {
         reasons.push(format!("there is no leader for {}", format_groups(&leaderless)));
     }
+    reasons.extend(zone_reasons(zones, links));
     reasons.extend(nodes.iter().filter_map(|node| node_reason(node, groups)));
     for (node, report) in reports {
         let responding_peers = report.silent_peers.iter().filter(|peer| reports.contains_key(peer));
@@ -52,6 +56,22 @@ pub(super) fn health_reasons(
     reasons
 }
 
+/// Returns a reason for each unreachable zone, and for each cut link between two other zones.
+///
+/// A cluster that would not survive the loss of a zone can still be healthy, because the operator
+/// may have chosen that layout.
+pub(super) fn zone_reasons(zones: &[ZoneStatus], links: &[ZoneLink]) -> Vec<String> {
+    let lost: Vec<_> = zones.iter().filter(|it| it.unreachable).map(|it| &it.name).collect();
+    let cut = links.iter().filter(|link| {
+        link.state == LinkState::Unreachable
+            && !lost.contains(&&link.from)
+            && !lost.contains(&&link.to)
+    });
+    let cut =
+        cut.map(|link| format!("zones {} and {} cannot reach each other", link.from, link.to));
+    lost.iter().map(|zone| format!("zone {zone} is unreachable")).chain(cut).collect()
+}
+
 /// Returns the reason why this node makes the cluster's health degraded. Returns `None` if the node
 /// causes no problem.
 fn node_reason(node: &NodeStatus, groups: &[GroupStatus]) -> Option<String> {
@@ -73,7 +93,7 @@ fn node_reason(node: &NodeStatus, groups: &[GroupStatus]) -> Option<String> {
     (is_expected && is_missing).then(|| format!("node {id} is not ready: {reason}"))
 }
 
-fn format_groups(groups: &[&GroupStatus]) -> String {
+pub(super) fn format_groups(groups: &[&GroupStatus]) -> String {
     if groups.len() > MAX_NAMED_GROUPS {
         return format!("{} groups", groups.len());
     }

@@ -8,6 +8,8 @@
 //! - `admission`, `admission_rules`: admit nodes that ask to join without a token.
 //! - `report`, `node_report`, `status`: each node's report, and the cluster status built from them.
 //! - `voter_health`, `health_reasons`: find unhealthy voters and explain a degraded cluster.
+//! - `zone_survival`: decides whether the cluster would survive the loss of a zone.
+//! - `zone_status`, `zone_metrics`: report that result, and the round-trip times between zones.
 //! - `backup`, `snapshots`: take consistent snapshots of all groups.
 //! - `dead_letters`: lists, retries and discards dead letters.
 //! - `leader_operations`: starts a rebalance, adjusts the date, and accepts the loss of blobs.
@@ -32,6 +34,11 @@ pub(crate) mod service;
 pub(crate) mod snapshots;
 mod status;
 mod voter_health;
+pub(crate) mod zone_metrics;
+mod zone_status;
+mod zone_survival;
+#[cfg(test)]
+mod zone_tests;
 
 use std::time::Duration;
 

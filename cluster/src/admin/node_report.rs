@@ -1,6 +1,6 @@
 //! Builds this node's report for the cluster status.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use heliograph_transport::NodeId;
 use openraft::async_runtime::WatchReceiver as _;
@@ -8,14 +8,14 @@ use tokio::time::Instant;
 
 use super::{
     controller_handle::ControllerHandle,
-    report::{GroupReport, NodeReport},
+    report::{GroupReport, NodeReport, median},
 };
 use crate::{
     coordination::disk_watchdog,
     health::NodeHealth,
     membership::Membership,
     process::Process,
-    raft::RaftGroup,
+    raft::{RaftGroup, node_of},
     readiness::{Readiness, monitor},
     replicas::Replicas,
 };
@@ -103,7 +103,29 @@ impl NodeReporter {
                 self.process.config.replace_after,
                 self.process.started_at.elapsed(),
             ),
+            round_trips_us: self.zone_round_trips_us(),
         }
+    }
+
+    /// Returns the median round-trip time to each other zone, in microseconds. Silent peers are left
+    /// out, because a connection keeps its last measurement until it times out.
+    pub(super) fn zone_round_trips_us(&self) -> BTreeMap<String, u64> {
+        let Some(topology) = self.membership.topology() else { return BTreeMap::new() };
+        let local = topology.member(self.membership.local_id());
+        let Some(local) = local.filter(|it| !it.zone.is_empty()) else { return BTreeMap::new() };
+        let silent = self.peers_silent_for(SILENCE_TIMEOUT, Duration::MAX);
+        let mut times = BTreeMap::<_, Vec<_>>::new();
+        for peer in &topology.members {
+            if !peer.zone.is_empty()
+                && peer.zone != local.zone
+                && !silent.contains(&peer.id)
+                && let Some(time) = self.membership.network.round_trip_time(peer.id)
+            {
+                let micros = u64::try_from(time.smoothed.as_micros()).unwrap_or(u64::MAX);
+                times.entry(&peer.zone).or_default().push(micros);
+            }
+        }
+        times.into_iter().filter_map(|(zone, times)| Some((zone.clone(), median(times)?))).collect()
     }
 
     /// Returns the members that have sent no heartbeat for longer than `timeout`. A member that has
@@ -129,6 +151,7 @@ fn group_report(group: &RaftGroup, replicas: &Replicas) -> GroupReport {
     let is_active_leader = group.leased_term().is_some();
     let is_catching_up = !group.has_caught_up();
     let backlog = is_active_leader.then(|| replicas.backlog(group)).flatten();
+    let voter_sets = voter_sets(group);
     let metrics = group.raft.data_metrics();
     let metrics = metrics.borrow_watched();
     let voters: Vec<u64> = group.raft.voter_ids().collect();
@@ -147,5 +170,20 @@ fn group_report(group: &RaftGroup, replicas: &Replicas) -> GroupReport {
         voters,
         is_catching_up,
         backlog,
+        voter_sets,
     }
+}
+
+/// Returns the sets of voters that a new leader of the group may need. Until a membership is
+/// committed, other replicas may still use the previous membership.
+fn voter_sets(group: &RaftGroup) -> Vec<Vec<NodeId>> {
+    let metrics = group.raft.server_metrics();
+    let metrics = metrics.borrow_watched();
+    let memberships = [&metrics.committed_membership_config, &metrics.membership_config];
+    let sets = memberships.into_iter().flat_map(|it| it.membership().get_joint_config());
+    let mut sets: Vec<Vec<_>> =
+        sets.map(|set| set.iter().copied().map(node_of).collect()).collect();
+    sets.retain(|set| !set.is_empty());
+    sets.dedup();
+    sets
 }

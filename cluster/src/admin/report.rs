@@ -1,5 +1,7 @@
 //! The report in which a node describes itself and its replicas.
 
+use std::collections::BTreeMap;
+
 use heliograph_cluster_api::admin::{
     Alarm, Backlog, CertificateExpiry, DiskUsage, RebalanceProgress,
 };
@@ -41,6 +43,8 @@ pub(crate) struct NodeReport {
     pub(crate) silent_peers: Vec<NodeId>,
     /// The members that have sent this node no heartbeat for the time in `replace_after`.
     pub(crate) lost_peers: Vec<NodeId>,
+    /// The median round-trip time to each other zone that the node reaches, in microseconds.
+    pub(crate) round_trips_us: BTreeMap<String, u64>,
 }
 
 /// A node's report on one of its replicas.
@@ -65,4 +69,13 @@ pub(crate) struct GroupReport {
     pub(crate) is_catching_up: bool,
     /// The shard's waiting messages. Reported only by a leader that has counted them.
     pub(crate) backlog: Option<Backlog>,
+    /// The sets of voters in the replica's committed and latest Raft memberships. There is only one
+    /// set unless the voters are changing.
+    pub(crate) voter_sets: Vec<Vec<NodeId>>,
+}
+
+/// Returns the median of some round-trip times, which a single busy node does not distort.
+pub(super) fn median(mut times: Vec<u64>) -> Option<u64> {
+    times.sort_unstable();
+    times.get(times.len().checked_sub(1)? / 2).copied()
 }

@@ -17,6 +17,7 @@ use super::{
     node_report::NodeObservation,
     report::{GroupReport, NodeReport},
     voter_health::{self, Reports},
+    zone_status::{Zones, zone_status},
 };
 use crate::{
     integrity::inspect::group_name,
@@ -64,7 +65,8 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> ClusterStatus {
     let reports =
         inputs.observations.values().filter_map(|observation| observation.report.as_ref());
     let alarms: Vec<_> = reports.flat_map(|report| report.alarms.clone()).collect();
-    let reasons = health_reasons(&responses, &nodes, &groups, &moves, &alarms);
+    let Zones { zones, links, summary } = zone_status(inputs.topology, &responses, &nodes, &groups);
+    let reasons = health_reasons(&responses, &nodes, &groups, &moves, &alarms, &zones, &links);
     ClusterStatus {
         cluster_id: hex::encode(inputs.cluster_id),
         topology_version: inputs.topology.version,
@@ -85,6 +87,9 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> ClusterStatus {
             .topology
             .splitting()
             .map(|split| SplitStatus { shard: split.parent.0, new_shard: split.child.0 }),
+        zones,
+        zone_links: links,
+        zone_summary: summary,
     }
 }
 
@@ -300,6 +305,7 @@ mod tests {
             voters: Vec::new(),
             is_catching_up: false,
             backlog: None,
+            voter_sets: Vec::new(),
         }
     }
 

@@ -30,6 +30,7 @@ use tokio::{sync::oneshot, time::Instant};
 
 use self::components::Components;
 use crate::{
+    admin::zone_metrics,
     config::{Config, ConfigError, Stores},
     coordination::{announcer, disk_watchdog::DiskWatchdog, drain, seed_client::SeedClient},
     integrity,
@@ -385,6 +386,8 @@ fn spawn_loops(node: &Arc<Components>) {
     tasks.spawn_restarting("compare-digests", Arc::clone(checker), integrity::compare_periodically);
     tasks.spawn_restarting("health-monitor", Arc::clone(&node.readiness), monitor::run);
     tasks.spawn_restarting("traffic-monitor", Arc::clone(node), traffic_monitor::run);
+    let admin = (Arc::clone(&node.admin_handler), Arc::clone(&node.admin));
+    tasks.spawn_restarting("zone-metrics", admin, zone_metrics::run);
     tasks.spawn_restarting("backlog-scan", Arc::clone(replicas), traffic_monitor::scan_backlogs);
     tasks.spawn_restarting("blob-repair", Arc::clone(&node.blob_repairer), |repairer| {
         repairer.run_repair_loop()

@@ -25,6 +25,7 @@ mod rollback;
 mod seeds;
 mod splits;
 mod world;
+mod zone_status;
 
 use std::{
     collections::{BTreeSet, VecDeque},

@@ -46,7 +46,7 @@ impl<S: Send + Sync> FromRequestParts<S> for NodeParam {
     }
 }
 
-/// Get the status of the nodes and Raft groups.
+/// Get the status of the nodes, zones and Raft groups.
 #[utoipa::path(
     get, path = "/admin/v1/status", operation_id = "getClusterStatus", tag = "cluster",
     security(("admin_token" = ["viewer"])),

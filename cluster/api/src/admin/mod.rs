@@ -10,6 +10,7 @@ mod progress;
 mod salvage;
 mod status;
 mod traffic;
+mod zones;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -25,6 +26,7 @@ pub use progress::RebalanceProgress;
 pub use salvage::{SalvageAction, SalvageReport};
 pub use status::*;
 pub use traffic::{Backlog, Traffic};
+pub use zones::{LinkState, Survival, ZoneLink, ZoneStatus};
 
 /// A node id, assigned by the operator.
 pub type NodeNumber = u16;

@@ -7,7 +7,9 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Alarm, Backlog, DesiredStatus, NodeNumber, RebalanceProgress, Traffic};
+use super::{
+    Alarm, Backlog, DesiredStatus, NodeNumber, RebalanceProgress, Traffic, ZoneLink, ZoneStatus,
+};
 use crate::SettingValues;
 
 /// The status of the whole cluster.
@@ -56,6 +58,16 @@ pub struct ClusterStatus {
     /// The shard split that is in progress, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub split: Option<SplitStatus>,
+    /// The zones, ordered by name. Absent if no node has a zone.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub zones: Vec<ZoneStatus>,
+    /// The network between each pair of zones. Absent if there are fewer than two zones.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub zone_links: Vec<ZoneLink>,
+    /// Sentences that say whether the cluster would survive the loss of a zone, and what to do if
+    /// it would not. Absent if no node has a zone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone_summary: Option<String>,
 }
 
 /// A shard split that is in progress.

@@ -26,7 +26,7 @@ pub(crate) struct ClusterArgs {
 /// The subcommands of `cluster`.
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
-    /// Show the status of nodes, shards and replica moves
+    /// Show the status of nodes, zones, shards and replica moves
     #[command(after_help = "Exits with 0 if the cluster is healthy, 10 if it is degraded and 11 \
         if it is unavailable.")]
     Status(StatusArgs),

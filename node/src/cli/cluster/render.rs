@@ -3,13 +3,14 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write as _,
+    iter::once,
 };
 
 use heliograph_cluster_api::{
     SettingValues,
     admin::{
-        CertificateKind, ClusterStatus, Comparison, DesiredStatus, GroupStatus, Liveness,
-        NodeNumber, NodeStatus, ReplicaStatus, UpgradeStatus,
+        CertificateKind, ClusterStatus, Comparison, DesiredStatus, GroupStatus, LinkState,
+        Liveness, NodeNumber, NodeStatus, ReplicaStatus, UpgradeStatus, ZoneLink, ZoneStatus,
     },
 };
 use indicatif::HumanBytes;
@@ -60,6 +61,7 @@ pub(super) fn format_status(status: &ClusterStatus, now: u64) -> String {
     text += &format_certificates(&status.nodes, now);
     text.extend(status.upgrade.as_ref().map(format_upgrade));
     text.push('\n');
+    text += &format_zones(status);
     text.extend(status.desired.as_ref().map(format_desired));
     text += &format_groups(&status.groups);
     if let Some(split) = status.split {
@@ -79,6 +81,49 @@ pub(super) fn format_status(status: &ClusterStatus, now: u64) -> String {
         text += INCARNATION_LEGEND;
     }
     text
+}
+
+/// Formats the section "Zones", which is empty if no node has a zone.
+fn format_zones(status: &ClusterStatus) -> String {
+    let Some(summary) = &status.zone_summary else { return String::new() };
+    let header = ["ZONE", "REACHABLE NODES", "LEADERS", "LEADER PREFERENCE", "SURVIVES ITS LOSS"];
+    let mut rows = vec![header.map(str::to_owned).to_vec()];
+    rows.extend(status.zones.iter().map(|zone| {
+        vec![
+            zone.name.clone(),
+            format!("{} of {}", zone.live.len(), zone.nodes.len()),
+            zone.leader_count.to_string(),
+            zone.leader_preference.map_or("-".to_owned(), |position| position.to_string()),
+            zone.survives_loss.to_string(),
+        ]
+    }));
+    // Print one sentence per line, so that the text fits a terminal.
+    let mut text = format!("Zones\n{}{}\n\n", format_table(&rows), summary.replace(". ", ".\n"));
+    if !status.zone_links.is_empty() {
+        text += &format_round_trips(&status.zones, &status.zone_links);
+        text.push('\n');
+    }
+    text
+}
+
+/// Formats the round-trip times as a table with one row and one column for each zone.
+fn format_round_trips(zones: &[ZoneStatus], links: &[ZoneLink]) -> String {
+    let cell = |row: &String, column: &String| {
+        let (from, to) = (row.min(column), row.max(column));
+        let link = links.iter().find(|link| link.from == *from && link.to == *to);
+        match link.map(|link| (link.state, link.round_trip_us)) {
+            None => "-".to_owned(),
+            Some((_, Some(micros))) => format!("{:.1} ms", micros as f64 / 1e3),
+            Some((LinkState::Unreachable, None)) => "unreachable".to_owned(),
+            Some((_, None)) => "unknown".to_owned(),
+        }
+    };
+    let names = || zones.iter().map(|zone| &zone.name);
+    let mut rows = vec![Vec::from_iter(once("ROUND TRIP".to_owned()).chain(names().cloned()))];
+    for row in names() {
+        rows.push(once(row.clone()).chain(names().map(|column| cell(row, column))).collect());
+    }
+    format_table(&rows)
 }
 
 /// Formats the desired state beside the actual state. Lists a setting only if it differs.
@@ -383,6 +428,49 @@ Replicas are listed by node id. 2#1 is incarnation 1 of the replica on node 2.
 The incarnation increases when a replica is re-seeded.
 ";
         assert_eq!(format_status(&sample_status(), 0), expected);
+    }
+
+    #[test]
+    fn zones_render_with_survival_and_round_trip_times() {
+        let zone = |name: &str, live: &[u16], preference: Option<u8>, survives: &str| {
+            json!({"name": name, "nodes": [1], "live": live, "unreachable": live.is_empty(),
+                "leads": live.len(), "leader_preference": preference, "survives_loss": survives,
+                "groups_at_risk": 0})
+        };
+        let zones = [
+            zone("a", &[1], Some(1), "no"),
+            zone("b", &[1], None, "unknown"),
+            zone("c", &[], None, "yes"),
+        ];
+        let links = json!([
+            {"from": "a", "to": "b", "state": "connected", "round_trip_us": 30_240},
+            {"from": "a", "to": "c", "state": "unreachable"},
+            {"from": "b", "to": "c", "state": "unknown"},
+        ]);
+        let status = ClusterStatus {
+            zones: serde_json::from_value(json!(zones)).unwrap(),
+            zone_links: serde_json::from_value(links).unwrap(),
+            zone_summary: Some("This is the result. This is the advice.".to_owned()),
+            ..sample_status()
+        };
+        let expected = "
+
+Zones
+ZONE  REACHABLE NODES  LEADERS  LEADER PREFERENCE  SURVIVES ITS LOSS
+a     1 of 1           1        1                  no
+b     1 of 1           1        -                  unknown
+c     0 of 1           0        -                  yes
+This is the result.
+This is the advice.
+
+ROUND TRIP  a            b        c
+a           -            30.2 ms  unreachable
+b           30.2 ms      -        unknown
+c           unreachable  unknown  -
+
+GROUP ";
+        let text = format_status(&status, 0);
+        assert!(text.contains(expected), "{text}");
     }
 
     #[test]

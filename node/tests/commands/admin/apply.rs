@@ -32,5 +32,14 @@ fn apply_previews_rejects_stores_and_waits() {
     for expected in ["settings.files  off      on", "waiting: node 2 must start and join"] {
         assert!(status.contains(expected), "{status}");
     }
+    assert!(!status.contains("Zones"), "{status}");
     apply("nodes = 1", "--wait", 0, "done: the cluster has reached the desired state");
+
+    // A layout that cannot survive the loss of a zone neither blocks the wait nor is unhealthy.
+    apply("[zones]\n1 = 'east'", "--wait", 0, "done: the cluster has reached the desired state");
+    let (code, status) = cluster(dir.path(), &["status"]);
+    assert_eq!(code, Some(0), "{status}");
+    for expected in ["\nZones\n", "The cluster would not survive the loss of zone east."] {
+        assert!(status.contains(expected), "{status}");
+    }
 }
