@@ -15,6 +15,7 @@ import { resolve } from "node:path";
 import { pathToFileURL } from "node:url";
 
 import { checkLargeCluster } from "./console_large.mjs";
+import { LOST_ZONE, checkZones } from "./console_zones.mjs";
 
 const { chromium } = createRequire(import.meta.url)("playwright-core");
 const [, , folder, file, settings] = process.argv;
@@ -71,6 +72,14 @@ function checkVerdicts() {
   assert.match(one.all, /systemctl start heliograph/);
   assert.doesNotMatch(one.all, /"remove"/, "no other node can take its replicas");
   assert.match(summarize(cluster(4, [2])).all, /"remove"/);
+
+  const lostZone = { ...cluster(3, [3]), ...LOST_ZONE };
+  assert.match(summarize(lostZone).headline, /; zone us-east-1 is unreachable, and node 3 is down\.$/);
+  lostZone.nodes[2].state = "restarting";
+  assert.equal(summarize(lostZone).severity, "info", "a planned restart is not the loss of a zone");
+  const zones = LOST_ZONE.zones.map((zone) => ({ ...zone, unreachable: false }));
+  const cutLink = { ...cluster(3), ...LOST_ZONE, zones, zone_links: LOST_ZONE.zone_links.slice(0, 2) };
+  assert.match(summarize(cutLink).headline, /; zones eu-central-1 and us-east-1 cannot reach each other\.$/);
 
   const two = summarize(cluster(3, [2, 3]));
   assert.equal(two.severity, "critical");
@@ -213,6 +222,7 @@ async function checkInBrowser() {
 
   await drain(page);
   await finishUpgrade(page);
+  await checkZones(page, screenshot);
   await checkLargeCluster(page, screenshot);
   process.kill(nodes[2].pid, "SIGKILL");
   await page.getByText("Messages are accepted and delivered; node 3 is down.").waitFor();

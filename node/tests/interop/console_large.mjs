@@ -104,4 +104,6 @@ async function checkDeviceSearch(page) {
   await section.getByRole("button", { name: "Continue" }).click();
   await section.getByText("12,000 devices in total.").waitFor();
   assert.equal(await section.locator("tbody th").first().textContent(), "page-11");
+  const fits = await section.locator(".wide").evaluate((box) => box.scrollWidth <= box.clientWidth);
+  assert(fits, "the device table should fit the viewport");
 }

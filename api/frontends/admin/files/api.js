@@ -2,10 +2,10 @@
 
 const STORAGE_KEY = "heliograph-admin-token";
 // The default timeout is longer than any admin operation. Polled endpoints use a shorter one, which
-// still allows for unreachable peers.
+// still allows for unreachable peers. The optional endpoints have the shortest, because they delay the
+// status, and "backup" does not respond without a quorum.
 const TIMEOUT_MS = 12_000;
-const POLL_TIMEOUT_MS = 6000;
-const POLLED_PATHS = ["status", "stuck", "backup", "whoami"];
+const POLL_TIMEOUTS_MS = { status: 6000, whoami: 6000, stuck: 3000, backup: 3000 };
 
 // A failed request, with an error code and a message for the operator.
 export class ApiError extends Error {
@@ -31,7 +31,7 @@ export async function request(path, method = "GET", bearer = token.get(), json =
   if (bearer !== null && !/^[\x21-\x7e]+$/.test(bearer)) throw new ApiError("token_invalid");
   // The node accepts the session cookie only with a header that other sites cannot send.
   const headers = bearer === null ? { "X-Heliograph-Console": "1" } : { Authorization: `Bearer ${bearer}` };
-  const signal = AbortSignal.timeout(POLLED_PATHS.includes(path) ? POLL_TIMEOUT_MS : TIMEOUT_MS);
+  const signal = AbortSignal.timeout(POLL_TIMEOUTS_MS[path] ?? TIMEOUT_MS);
   let response, body;
   try {
     response = await fetch(`admin/v1/${path}`, { method, headers, signal, body: JSON.stringify(json) });

@@ -1,4 +1,5 @@
-// Findings about leaderless shards and about nodes that are down or drained. No side effects.
+// Findings about leaderless shards, unreachable zones, and nodes that are down or drained. No side
+// effects.
 
 import { canMoveFrom, majority, missingVoters, groupsDependingOn, healthyVoters } from "./groups.js";
 import { START_COMMAND, LOG_COMMAND, hosts, ids, isDown, isDrained } from "./node-state.js";
@@ -77,6 +78,21 @@ function otherDownNodes({ nodes, groups }) {
 function majorityWarning({ nodes, groups }) {
   const needed = nodes.filter(({ id, liveness }) => liveness === "live" && groupsDependingOn(id, groups).length);
   return needed.length ? ` Do not stop ${formatNodes(ids(needed), "or")}, or a shard will lose its majority.` : "";
+}
+
+// Reports zones that are unreachable although they were not drained, and cut links between zones.
+export function zoneFailures({ nodes, zones = [], zone_links = [], zone_summary }) {
+  const lost = zones.filter(({ unreachable }) => unreachable);
+  const isLost = (name) => lost.some((zone) => zone.name === name);
+  const isUnplanned = (zone) => nodes.some((node) => zone.nodes.includes(node.id) && !isDrained(node));
+  const names = lost.filter(isUnplanned).map(({ name }) => name);
+  const labels = zone_links
+    .filter(({ from, to, state }) => state === "unreachable" && !isLost(from) && !isLost(to))
+    .map(({ from, to }) => `zones ${from} and ${to} cannot reach each other`);
+  if (names.length) labels.unshift(`${names.length === 1 ? "zone" : "zones"} ${list(names)} ${are(names)} unreachable`);
+  if (!labels.length) return null;
+  const steps = [{ instruction: "Check the network between the zones before you restart nodes.", link: "#zones" }];
+  return { severity: "warning", label: labels.join(", and "), text: zone_summary.replaceAll("`", ""), steps };
 }
 
 // Reports nodes that are down without having been drained.

@@ -18,6 +18,7 @@ import { showTraffic, watchTraffic } from "./traffic.js";
 import { showDeadLetters } from "./dead-letters.js";
 import { watchTokens } from "./tokens.js";
 import { verdict, errorVerdict } from "./verdict.js";
+import { showZones } from "./zones.js";
 import { formatDuration } from "./format.js";
 
 // The polling interval, and the minimum delay after a slow response. A status request takes 2 s
@@ -50,6 +51,7 @@ function showAll(status, stuck, backup) {
   showVerdict(verdict(status, { stuck, backup, now, electionSeconds }), status);
   showTraffic(status);
   showNodes(status, now, highlightLedBy);
+  showZones(status);
   showShards(status);
   showDesired(status);
   showMoves(status);
@@ -57,6 +59,7 @@ function showAll(status, stuck, backup) {
   showSettings(status);
   for (const section of document.querySelectorAll("#console > section"))
     section.hidden = !may(section.dataset.role ?? "viewer");
+  $("#zones").hidden = !status.zones;
   for (const button of document.querySelectorAll("button[data-role]")) restrict(button, button.dataset.role);
 }
 

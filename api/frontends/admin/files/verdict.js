@@ -5,7 +5,7 @@
 // an `instruction`, and optionally a shell `command`, an `action` for a button (see actions.js) or
 // a `link` within the page. `isPrimary` marks the recommended button.
 
-import { MAX_ELECTION_SECONDS, down, drained, isElecting, leaderless } from "./availability.js";
+import { MAX_ELECTION_SECONDS, down, drained, isElecting, leaderless, zoneFailures } from "./availability.js";
 import { hostOf, isDrained, lowOnDisk } from "./node-state.js";
 import { backups, certificates, corrupt, full, leaving, moving, unready, upgrade, deadLetters } from "./maintenance.js";
 import { capitalize, list } from "./format.js";
@@ -18,7 +18,8 @@ const MAX_SUMMARIZED = 2;
 // Maximum number of the cluster's own reasons that a finding quotes.
 const MAX_REASONS = 6;
 const MAINTENANCE_CHECKS = [deadLetters, certificates, backups];
-const CHECKS = [leaderless, down, corrupt, full, unready, ...MAINTENANCE_CHECKS, leaving, drained, upgrade, moving];
+const AVAILABILITY_CHECKS = [leaderless, zoneFailures, down];
+const CHECKS = [...AVAILABILITY_CHECKS, corrupt, full, unready, ...MAINTENANCE_CHECKS, leaving, drained, upgrade, moving];
 
 // `context` is { stuck, backup, now, electionSeconds }: the dead letters and the last backup (each
 // null if unknown), the current Unix time in seconds, and the duration of the current elections.

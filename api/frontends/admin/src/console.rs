@@ -21,7 +21,7 @@ const FILES: &[(&str, &[u8])] = files! {
     "dead-letters.js" "desired.js" "devices.js" "elements.js" "findings.js" "format.js" "groups.js"
     "maintenance.js" "moves.js" "node-state.js" "nodes.js" "settings.js" "shards.js" "verdict.js"
     "chart.js" "node-rows.js" "traffic.js"
-    "session.js" "tokens.js"
+    "session.js" "tokens.js" "zones.js"
 };
 
 /// Serves the console's static files. They contain no secrets, so no token is required.
