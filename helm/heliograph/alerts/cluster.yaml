@@ -95,6 +95,18 @@ groups:
           action: >-
             Check UDP and TCP port 7400 between the nodes, and check their certificates. The logs
             name the unreachable peer and the error.
+      # A rolling restart puts zones at risk for as long as it takes, which can be hours in a large
+      # cluster. The alert therefore waits while nodes keep starting.
+      - alert: HeliographZoneLossNotSurvivable
+        expr: >-
+          max by (namespace, job, lost_zone) (heliograph_cluster_zone_loss_groups_at_risk) > 0
+          unless on (namespace, job) (time() - heliograph_node_start_time_seconds < 15 * 60)
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster might not survive the loss of a zone
+          runbook: docs/runbooks/HeliographZoneLossNotSurvivable.md
+          action: Run `heliograph cluster status`. Its section "Zones" shows the cause and the fix.
       # A crash or restart causes 1 or 2 elections per shard within a second, so only a sustained
       # rate fires the alert.
       - alert: HeliographFrequentElections

@@ -87,6 +87,22 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 65m, exp_samples: []}
       - {expr: *firing, eval_time: 115m, exp_samples: [{labels: '{alertname="HeliographQuorumLost"}', value: 1}]}
+  # A rolling restart keeps zone a at risk for two hours, with one restart every 13 minutes. Later,
+  # zone c fails, and the metadata leader changes during that outage. The second cluster has one zone.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_node_start_time_seconds{job="heliograph",instance="1"}', values: '0x12 780x12 1560x12 2340x12 3120x300'}
+      - {series: 'heliograph_node_start_time_seconds{job="heliograph",instance="2"}', values: '0x64 3900x12 4680x12 5460x12 6240x12 7020x300'}
+      - {series: 'heliograph_cluster_zone_loss_groups_at_risk{job="heliograph",instance="1",lost_zone="a"}', values: '17x120 0x78 17x20 0x100'}
+      - {series: 'heliograph_cluster_zone_loss_groups_at_risk{job="heliograph",instance="2",lost_zone="a"}', values: '0x220 17x40 0x60'}
+      - {series: 'heliograph_cluster_zone_loss_groups_at_risk{job="heliograph",instance="2",lost_zone="c"}', values: '0x320'}
+      - {series: 'heliograph_cluster_zone_loss_groups_at_risk{job="heliograph-small",instance="1"}', values: '0x320'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 60m, exp_samples: []}
+      - {expr: *firing, eval_time: 120m, exp_samples: []}
+      - {expr: *firing, eval_time: 225m, exp_samples: []}
+      - {expr: *firing, eval_time: 235m, exp_samples: [{labels: '{alertname="HeliographZoneLossNotSurvivable"}', value: 1}]}
+      - {expr: *firing, eval_time: 270m, exp_samples: []}
   # A disk stalls for two minutes.
   - interval: 1m
     input_series:
