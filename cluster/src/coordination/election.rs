@@ -334,7 +334,12 @@ fn choose_transferee(
     if can_lead(local) {
         // Do not transfer the leadership while the group's replicas are moving to other nodes,
         // because the leader carries out the move.
-        let preferred = eligible.next()?.node;
+        let mut preferred = eligible.next()?.node;
+        if preferred != local && !is_ready(preferred) {
+            // While the preferred leader is down, a node in a better leader zone takes its place.
+            let is_better = |node| topology.leader_rank(node) < topology.leader_rank(local);
+            preferred = eligible.find(|it| is_better(it.node) && is_ready(it.node))?.node;
+        }
         let should_transfer = placement.is_settled() && preferred != local;
         return (should_transfer && is_ready(preferred)).then_some(preferred);
     }
@@ -405,6 +410,20 @@ mod tests {
             assert_eq!(transferee_of(&topology, A, &[B]), Some(C), "a dead node must be skipped");
             assert_eq!(transferee_of(&topology, A, &[B, C]), None);
         }
+    }
+
+    #[test]
+    fn leadership_moves_to_second_leader_zone_while_first_is_down() {
+        let mut topology = topology(&[]);
+        assert_eq!(transferee_of(&topology, C, &[A]), None);
+        (topology.members[0].zone, topology.members[1].zone) = ("a".into(), "b".into());
+        topology.extensions.desired.leader_zones = Some(vec!["a".into(), "b".into()]);
+        assert_eq!(transferee_of(&topology, C, &[A]), Some(B));
+        assert_eq!(transferee_of(&topology, B, &[A]), None);
+        assert_eq!(transferee_of(&topology, C, &[]), Some(A));
+        // Until the planner has reordered the target, a transfer to B would only be reversed.
+        topology.extensions.desired.leader_zones = Some(vec!["b".into()]);
+        assert_eq!(transferee_of(&topology, A, &[]), None);
     }
 
     #[test]

@@ -2,11 +2,15 @@
 
 use std::time::Duration;
 
+use heliograph_cluster::model::ShardId;
 use heliograph_cluster_api::admin::{AdminCommand, AdminOutcome, DesiredState};
 use heliograph_testkit::{eventually, secs};
-use tokio::time::Instant;
+use heliograph_transport::Distance;
+use tokio::time::{Instant, sleep};
 
 use crate::{
+    for_each_seed,
+    seeds::seeds_or,
     simulate,
     world::{ClusterSpec, World},
 };
@@ -43,6 +47,39 @@ pub(crate) async fn wait_for_leaders_in(world: &World, zone: &str) -> Vec<usize>
         Ok(status.nodes.iter().map(|node| count(node.id)).collect())
     })
     .await
+}
+
+#[test]
+fn sim_leaders_follow_the_zones_through_drain_failure_and_split() {
+    for_each_seed(seeds_or(0..1), |seed| {
+        simulate(seed, |seed| async move {
+            let mut world = World::start_with_spec(seed, SIX_NODES).await;
+            for (a, b, distance) in Distance::three_regions() {
+                world.fabric.set_distance(a, b, distance);
+            }
+            // Zone b is the second choice although zone a is nearer.
+            world.apply(&preferring(6, &["c", "b"])).await;
+            world.converge().await;
+            assert_eq!(wait_for_leaders_in(&world, "c").await, [0, 0, 2, 0, 0, 2]);
+            let version = world.topology().version;
+
+            world.stop(2).await;
+            world.stop(5).await;
+            assert_eq!(wait_for_leaders_in(&world, "b").await, [0, 2, 0, 0, 2, 0]);
+            world.heal_and_settle().await;
+            wait_for_leaders_in(&world, "c").await;
+
+            world.crash(2);
+            world.crash(5);
+            assert_eq!(wait_for_leaders_in(&world, "b").await, [0, 2, 0, 0, 2, 0]);
+            sleep(secs(15)).await;
+            assert_eq!(world.topology().version, version, "failures must not change any target");
+            world.heal_and_settle().await;
+
+            world.split(ShardId(0)).await;
+            assert_eq!(wait_for_leaders_in(&world, "c").await.iter().sum::<usize>(), 5);
+        });
+    });
 }
 
 #[test]

@@ -12,6 +12,13 @@ pub fn leader_rank(leader_zones: &[String], zone: &str) -> usize {
     leader_zones.iter().position(|listed| listed == zone).unwrap_or(leader_zones.len())
 }
 
+impl Topology {
+    /// Returns the [`leader_rank`] of the zone of `node`.
+    pub fn leader_rank(&self, node: NodeId) -> usize {
+        leader_rank(self.leader_zones(), zone_of(self, node))
+    }
+}
+
 /// Returns the zones in which a group with `replicas` replicas needs a replica. `zones` lists the
 /// leader zones that have a node, in order.
 ///
@@ -24,8 +31,12 @@ pub fn required_zones<T>(zones: &[T], replicas: usize) -> &[T] {
 /// Returns `true` if a group's target is in the order of the leader zones, and the group has a
 /// voter in each required zone. `zones` lists the leader zones that have a node, in order.
 pub(super) fn is_honored(topology: &Topology, placement: &Placement, zones: &[&str]) -> bool {
-    let zone_of = |node: NodeId| topology.member(node).map_or("", |member| member.zone.as_str());
-    let has_voter = |zone: &&str| placement.voters.iter().any(|it| zone_of(it.node) == *zone);
-    placement.target.is_sorted_by_key(|it| leader_rank(topology.leader_zones(), zone_of(it.node)))
+    let has_voter =
+        |zone: &&str| placement.voters.iter().any(|it| zone_of(topology, it.node) == *zone);
+    placement.target.is_sorted_by_key(|it| topology.leader_rank(it.node))
         && required_zones(zones, placement.target.len()).iter().all(has_voter)
+}
+
+fn zone_of(topology: &Topology, node: NodeId) -> &str {
+    topology.member(node).map_or("", |member| member.zone.as_str())
 }
