@@ -50,8 +50,8 @@ pub(crate) const KEY_RETIREMENT_SECONDS: &str =
 pub(crate) const MEMTABLE_BYTES: &str = "heliograph_cluster_memtable_bytes";
 /// Groups whose replicas are moving. Only the metadata leader reports a value other than 0.
 pub(crate) const GROUPS_MOVING: &str = "heliograph_cluster_groups_moving";
-/// Nodes whose replicas are being replaced after a long outage. Only the metadata leader reports a
-/// value other than 0.
+/// Nodes that have been unreachable for `replace_after`. Only the metadata leader reports a value
+/// other than 0.
 pub(crate) const NODES_LOST: &str = "heliograph_cluster_lost_nodes";
 /// Differences between the desired state and the actual state, labeled by kind.
 pub(crate) const DESIRED_STATE_DIFFERENCES: &str = "heliograph_cluster_desired_state_differences";
@@ -302,8 +302,8 @@ pub const GAUGES: &[(&str, &str)] = &[
     (MEMBER_NODES, "Nodes that have joined the cluster. Always 0 except on the metadata leader"),
     (
         NODES_LOST,
-        "Nodes that have been unreachable for so long that their replicas are being replaced. \
-         Always 0 except on the metadata leader",
+        "Nodes that have been unreachable for longer than `cluster.replace-after`. Their replicas \
+         are being replaced, unless their whole zone is down. Always 0 except on the metadata leader",
     ),
     (
         ZONE_ROUND_TRIP_SECONDS,

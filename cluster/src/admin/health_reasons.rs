@@ -1,13 +1,17 @@
 //! Lists the reasons why a cluster is not healthy. The cluster is healthy if the list is empty.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use heliograph_cluster_api::admin::{
     Alarm, GroupStatus, LinkState, Liveness, MoveStatus, NodeState, NodeStatus, ZoneLink,
     ZoneStatus,
 };
+use heliograph_transport::NodeId;
 
-use super::voter_health::Reports;
+use super::{desired::name_nodes, voter_health::Reports};
 
 /// Up to this many groups are listed by name. A longer list would hide the cause.
 const MAX_NAMED_GROUPS: usize = 3;
@@ -29,6 +33,7 @@ pub(super) fn health_reasons(
     }
     reasons.extend(zone_reasons(zones, links));
     reasons.extend(nodes.iter().filter_map(|node| node_reason(node, groups)));
+    reasons.extend(zone_wait_reasons(reports, nodes, groups));
     for (node, report) in reports {
         let responding_peers = report.silent_peers.iter().filter(|peer| reports.contains_key(peer));
         reasons
@@ -91,6 +96,36 @@ fn node_reason(node: &NodeStatus, groups: &[GroupStatus]) -> Option<String> {
     let is_missing = node.liveness != Liveness::Live || !node.ready;
     let reason = node.reason.as_deref().unwrap_or_default();
     (is_expected && is_missing).then(|| format!("node {id} is not ready: {reason}"))
+}
+
+/// Explains, for each zone with an outage, how long the metadata leader still waits for its nodes.
+fn zone_wait_reasons(
+    reports: &Reports<'_>,
+    nodes: &[NodeStatus],
+    groups: &[GroupStatus],
+) -> Vec<String> {
+    let leader = groups.first().and_then(|metadata| reports.get(&NodeId(metadata.leader?)));
+    let Some(leader) = leader else { return Vec::new() };
+    let mut zones: BTreeMap<&str, (Vec<u16>, Duration)> = BTreeMap::new();
+    // A node that responds has returned, or only its link to the leader is down.
+    for node in nodes.iter().filter(|node| node.liveness != Liveness::Live) {
+        if let Some(&wait) = leader.zone_waits.get(&NodeId(node.id)) {
+            let (ids, shortest) = zones.entry(&node.zone).or_insert((Vec::new(), wait));
+            ids.push(node.id);
+            *shortest = wait.min(*shortest);
+        }
+    }
+    let describe = |(zone, (ids, wait)): (&str, (Vec<u16>, Duration))| {
+        let minutes = wait.as_secs().div_ceil(60);
+        format!(
+            "zone {zone:?} has an outage, so the replicas of {} are not replaced for another {}h \
+             {}m: remove the nodes that will not return",
+            name_nodes(&ids),
+            minutes / 60,
+            minutes % 60
+        )
+    };
+    zones.into_iter().map(describe).collect()
 }
 
 pub(super) fn format_groups(groups: &[&GroupStatus]) -> String {

@@ -94,6 +94,7 @@ impl NodeReporter {
             traffic: Some(self.process.traffic.report()),
             groups,
             progress,
+            zone_waits: self.controller.zone_waits(),
             corrupt_groups,
             alarms: self.health.alarms.list(self.membership.local_id().0),
             disk_failed: !self.replicas.is_storage_healthy(),

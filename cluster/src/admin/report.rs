@@ -1,6 +1,6 @@
 //! The report in which a node describes itself and its replicas.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use heliograph_cluster_api::admin::{
     Alarm, Backlog, CertificateExpiry, DiskUsage, RebalanceProgress,
@@ -30,6 +30,9 @@ pub(crate) struct NodeReport {
     pub(crate) groups: Vec<GroupReport>,
     /// The progress of replica moves, if the node leads the metadata group.
     pub(crate) progress: Option<RebalanceProgress>,
+    /// The silent members that keep their replicas because of an outage of their zone, each with
+    /// the time that remains.
+    pub(crate) zone_waits: BTreeMap<NodeId, Duration>,
     /// The groups whose replica on this node is corrupt and has not been re-seeded yet.
     pub(crate) corrupt_groups: Vec<u32>,
     /// The node's active alarms.

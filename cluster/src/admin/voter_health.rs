@@ -137,6 +137,21 @@ impl VoterCheck {
         report.is_none_or(|it| it.alarms.iter().any(|it| it.kind == AlarmKind::ReplicaDiverged))
     }
 
+    /// Returns the members from which no live peer of this node receives heartbeats. Returns `None`
+    /// if no peer responds.
+    pub(crate) async fn silent_for_all_peers(&self) -> Option<Vec<NodeId>> {
+        let topology = self.membership.topology()?;
+        let mut peers = Vec::from_iter(topology.members.iter().map(|member| member.id));
+        peers.retain(|node| self.membership.detector.lock().is_live(*node));
+        let deadline = Instant::now() + REPORT_TIMEOUT;
+        let reports =
+            join_all(peers.iter().map(|node| self.client.fetch_report(*node, deadline))).await;
+        reports.into_iter().flatten().map(|report| report.silent_peers).reduce(|mut all, silent| {
+            all.retain(|node| silent.contains(node));
+            all
+        })
+    }
+
     /// Checks which of the planned changes of Raft voters are safe to make now. Returns one value
     /// per change, which is `true` if the change is safe. Logs the reason when a change is
     /// postponed.

@@ -22,6 +22,9 @@ use crate::{
 /// Default for `replace_after`. 10 minutes is longer than a node upgrade and restart, and far
 /// shorter than the mean time until a second disk fails.
 const DEFAULT_REPLACE_AFTER: Duration = Duration::from_secs(10 * 60);
+/// Default for `replace_zone_after`. Almost all outages of a cloud region end within a day, and a
+/// day leaves an operator time to decide.
+const DEFAULT_REPLACE_ZONE_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 /// Minimum for `replace_after`. With a shorter time, an ordinary restart would move replicas.
 const MIN_REPLACE_AFTER: Duration = Duration::from_secs(10);
 
@@ -201,6 +204,9 @@ pub struct Config {
     pub settings: ClusterSettings,
     /// Time that a node may be unreachable before its replicas are recreated on other nodes.
     pub replace_after: Duration,
+    /// Time that a node may be unreachable while its whole zone is down. It never shortens
+    /// `replace_after`.
+    pub replace_zone_after: Duration,
     /// Single-use token for joining as a node that is not in `members`, or for rejoining after a
     /// disk loss.
     pub join_token: Option<JoinToken>,
@@ -253,6 +259,7 @@ impl Config {
             replicas: 3,
             settings: ClusterSettings::default(),
             replace_after: DEFAULT_REPLACE_AFTER,
+            replace_zone_after: DEFAULT_REPLACE_ZONE_AFTER,
             join_token: None,
             raft: RaftConfig::default(),
             checkpoint: CheckpointConfig::default(),

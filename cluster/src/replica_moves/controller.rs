@@ -7,7 +7,11 @@
 //! Each write carries the placement version that it was planned for. If two nodes both act as
 //! leader, one of the writes is rejected.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use heliograph_cluster_api::admin::RebalanceProgress;
 use heliograph_storage::GroupId;
@@ -24,7 +28,9 @@ use crate::{
         topology::Topology,
     },
     metrics,
-    placement::{self, ClusterView, NodeLiveness, PlacementStatus, PlacementStep, PlannerLimits},
+    placement::{
+        self, ClusterView, NodeLiveness, PlacementStatus, PlacementStep, PlannerLimits, ZoneOutages,
+    },
     process::Process,
     raft::{EntryResponse, RaftGroup, spawn_blocking},
     replicas::Replicas,
@@ -52,6 +58,7 @@ pub(crate) struct Controller {
     voter_check: Arc<VoterCheck>,
     /// Start time of the controller. Nodes that never sent a heartbeat count as silent since then.
     started_at: Instant,
+    zone_outages: ZoneOutages,
     leader_state: Option<LeaderState>,
 }
 
@@ -89,6 +96,10 @@ impl Controller {
             controller: Arc::clone(controller),
             voter_check: Arc::clone(voter_check),
             started_at: Instant::now(),
+            zone_outages: ZoneOutages::new(
+                process.config.replace_after,
+                process.config.replace_zone_after,
+            ),
             leader_state: None,
         }
     }
@@ -106,8 +117,9 @@ impl Controller {
     async fn tick(&mut self) {
         let metadata = self.replicas.group(METADATA_GROUP);
         let term = metadata.as_ref().and_then(|metadata| metadata.leased_term());
-        let (Some(metadata), Some(term), Some(topology)) =
-            (metadata, term, self.membership.topology())
+        // Followers observe too, so that they know the outages when they become leader.
+        let observed = self.membership.topology().map(|it| (self.observe_nodes(&it), it));
+        let (Some(metadata), Some(term), Some((liveness, topology))) = (metadata, term, observed)
         else {
             self.leader_state = None;
             self.controller.publish(None);
@@ -117,7 +129,11 @@ impl Controller {
             return;
         };
         desired_state::publish_metrics(Some(&topology));
-        let view = self.observe(&topology);
+        let (replace_after, replicas) =
+            (self.process.config.replace_after, topology.settings.replicas);
+        let is_awaited = |node: NodeId| self.zone_outages.waits().contains_key(&node);
+        let view = placement::observe(&topology, &liveness, replace_after, replicas, is_awaited);
+        self.check_ended_waits().await;
         let now = Instant::now();
         if self.leader_state.as_ref().is_none_or(|leader_state| leader_state.term != term) {
             tracing::info!(term, "placement controller is now active on this node");
@@ -149,7 +165,8 @@ impl Controller {
         leader_state.publish(&self.controller, started, remaining);
     }
 
-    fn observe(&self, topology: &Topology) -> ClusterView {
+    /// Returns the liveness of all members, and updates the record of zone outages with it.
+    fn observe_nodes(&mut self, topology: &Topology) -> BTreeMap<NodeId, NodeLiveness> {
         let now = Instant::now();
         let uptime = now.saturating_duration_since(self.started_at);
         let detector = self.membership.detector.lock();
@@ -166,8 +183,24 @@ impl Controller {
         });
         let liveness = liveness.collect();
         drop(detector);
-        let replicas = topology.settings.replicas;
-        placement::observe(topology, &liveness, self.process.config.replace_after, replicas)
+        self.zone_outages.update(topology, &liveness, uptime);
+        self.controller.publish_zone_waits(self.zone_outages.waits());
+        liveness
+    }
+
+    /// Asks the other nodes whether they hear the nodes whose wait for their zone has ended. This
+    /// node cannot distinguish a lost zone from a lost link to that zone.
+    async fn check_ended_waits(&mut self) {
+        let ended = self.zone_outages.waits().iter().filter(|(_, wait)| wait.is_zero());
+        let ended = Vec::from_iter(ended.map(|(node, _)| *node));
+        if ended.is_empty() {
+            return;
+        }
+        let Some(silent) = self.voter_check.silent_for_all_peers().await else { return };
+        let uptime = self.started_at.elapsed();
+        for node in ended {
+            self.zone_outages.record_peer_check(node, !silent.contains(&node), uptime);
+        }
     }
 }
 
@@ -197,12 +230,14 @@ impl LeaderState {
             };
             let (lost, leaving) =
                 (nodes_with(PlacementStatus::Lost), nodes_with(PlacementStatus::Leaving));
+            let awaited = nodes_with(PlacementStatus::Awaited);
             tracing::info!(
                 ?lost,
+                ?awaited,
                 ?leaving,
                 "the status of some nodes changed, replica placement will be checked again"
             );
-            ::metrics::gauge!(metrics::NODES_LOST).set(lost.len() as f64);
+            ::metrics::gauge!(metrics::NODES_LOST).set((lost.len() + awaited.len()) as f64);
             self.node_statuses = node_statuses;
             self.stable_since = now;
             self.idle_at = None;

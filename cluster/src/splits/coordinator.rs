@@ -25,6 +25,7 @@ use crate::{
         topology::{PendingSplit, Topology},
     },
     model::ShardId,
+    placement::down_zones,
     process::Process,
     raft::{RaftGroup, encode_split},
     replicas::Replicas,
@@ -159,7 +160,7 @@ impl SplitCoordinator {
         }
     }
 
-    /// Returns `true` if the shard's replicas are not moving, and are all on live nodes that have
+    /// Returns `true` if the shard's replicas are not moving, and all participants are live and have
     /// disk space. A suspected node counts as live until it has been silent for `max_silence`.
     fn is_sound(&self, topology: &Topology, shard: ShardId, max_silence: Duration) -> bool {
         let is_live = |node: NodeId| {
@@ -172,7 +173,27 @@ impl SplitCoordinator {
                 || !self.membership.peer_table.is_low_on_space(*node) && is_live(*node)
         };
         topology.placement(shard).is_some_and(|placement| placement.is_settled())
-            && topology.replicas(shard).iter().all(is_usable)
+            && self.participants(topology, shard).iter().all(is_usable)
+    }
+
+    /// Returns the nodes that must prepare a split of `shard`.
+    ///
+    /// These are all of its replicas, except a minority in a zone that stays down. Such replicas are
+    /// not replaced for a long time. They catch up like a replica that crashed during the split.
+    fn participants(&self, topology: &Topology, shard: ShardId) -> Vec<NodeId> {
+        let (detector, now) = (self.membership.detector.lock(), Instant::now());
+        let down = down_zones(topology, |node| {
+            node == self.membership.local_id() || detector.is_live(node)
+        });
+        let is_awaited = |node: &NodeId| {
+            let silence = detector.silent_for(*node, now);
+            let silence = silence.unwrap_or_else(|| self.process.started_at.elapsed());
+            silence >= self.process.config.replace_after
+                && topology.member(*node).is_some_and(|it| down.contains(it.zone.as_str()))
+        };
+        let replicas = topology.replicas(shard);
+        let present = Vec::from_iter(replicas.iter().copied().filter(|node| !is_awaited(node)));
+        if present.len() * 2 > replicas.len() { present } else { replicas }
     }
 
     async fn continue_split(
@@ -209,7 +230,8 @@ impl SplitCoordinator {
             return;
         }
         let Some(placement) = topology.placement(split.parent) else { return };
-        let progress = self.collect_progress(split, topology.replicas(split.parent)).await;
+        let progress =
+            self.collect_progress(split, self.participants(topology, split.parent)).await;
         if progress.iter().all(|progress| *progress == ForkProgress::Prepared) {
             let commit = SplitStep::Commit { placement_version: placement.version };
             if self.propose_step(split, commit).await {

@@ -25,6 +25,7 @@ mod rollback;
 mod seeds;
 mod splits;
 mod world;
+mod zone_outage;
 mod zone_status;
 
 use std::{

@@ -303,6 +303,7 @@ impl World {
         }
         config.split.is_automatic = self.spec.splits_automatically;
         config.replace_after = self.spec.replace_after;
+        config.replace_zone_after = self.spec.replace_after * 6;
         config.join_token = self.join_tokens.get(&index).cloned();
         // Save the applied state and take Raft snapshots often, so that even a short test includes
         // these operations and the log purges that follow them.

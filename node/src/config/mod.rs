@@ -305,6 +305,7 @@ pub(crate) struct ClusterSection {
     #[schemars(extend("enum" = [1, 3, 5]))]
     pub(crate) replicas: u8,
     /// Time that a node may be unreachable before its replicas are recreated on other nodes.
+    /// While its whole zone is down, the cluster waits at least 24 hours instead.
     // With less than the minimum, an ordinary restart would cause a replacement.
     #[serde(default = "default_replace_after", with = "humantime_serde")]
     #[schemars(with = "DurationText", extend("x-minimum" = "10s"))]

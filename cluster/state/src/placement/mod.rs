@@ -8,7 +8,8 @@
 //! - A group's replicas are on distinct nodes and spread across zones as evenly as possible.
 //! - A group's target is in the order of the leader zones, and the first of these zones have a
 //!   replica. The order does not depend on which nodes are live.
-//! - A group that is still moving is left alone, unless its destination node is lost or leaving.
+//! - A group that is still moving is left alone, unless its destination node is lost, leaving
+//!   or in a zone that stays down.
 //! - A step changes one replica, replaces at most a minority of the voters, and keeps a live
 //!   majority.
 //! - Every step improves the placement, so planning terminates and a balanced cluster needs no
@@ -22,6 +23,7 @@ mod observe;
 mod planner_state;
 mod repair;
 mod view;
+mod zone_outages;
 
 pub use entry_points::{count_remaining_moves, plan};
 pub use initial::initial_placement;
@@ -29,6 +31,7 @@ pub use observe::{NodeLiveness, observe};
 pub use view::{
     ClusterView, GroupView, MoveReason, NodeView, PlacementStatus, PlacementStep, PlannerLimits,
 };
+pub use zone_outages::{ZoneOutages, down_zones};
 
 #[cfg(test)]
 mod leader_zone_tests;
@@ -36,3 +39,5 @@ mod leader_zone_tests;
 mod planner_tests;
 #[cfg(test)]
 mod scale_tests;
+#[cfg(test)]
+mod zone_outage_tests;

@@ -31,12 +31,21 @@ pub struct NodeLiveness {
     pub is_live: bool,
 }
 
-/// Builds the planner's view of the cluster.
+impl NodeLiveness {
+    /// Returns `true` if the node has been down for at least `timeout`.
+    pub fn is_overdue(&self, timeout: Duration) -> bool {
+        !self.is_live && self.silent_for >= timeout
+    }
+}
+
+/// Builds the planner's view of the cluster. `is_awaited` returns `true` for a silent node that
+/// keeps its replicas because of an outage of its zone.
 pub fn observe(
     topology: &Topology,
     liveness: &BTreeMap<NodeId, NodeLiveness>,
     replace_after: Duration,
     replicas: u8,
+    is_awaited: impl Fn(NodeId) -> bool,
 ) -> ClusterView {
     let node = |member: &Member| {
         // Hide an invited node from the planner, so that it gets no replicas. The node has not
@@ -45,10 +54,14 @@ pub fn observe(
             return None;
         }
         let liveness = liveness.get(&member.id)?;
+        let status = match placement_status(member, liveness, replace_after) {
+            PlacementStatus::Lost if is_awaited(member.id) => PlacementStatus::Awaited,
+            status => status,
+        };
         Some(NodeView {
             id: member.id,
             zone: member.zone.clone(),
-            status: placement_status(member, liveness, replace_after),
+            status,
             is_live: liveness.is_live,
         })
     };
@@ -79,7 +92,7 @@ fn placement_status(
     if member.state == MemberState::Leaving {
         return PlacementStatus::Leaving;
     }
-    if !liveness.is_live && liveness.silent_for >= replace_after {
+    if liveness.is_overdue(replace_after) {
         return PlacementStatus::Lost;
     }
     match liveness.is_live && member.can_host_replicas() {
@@ -146,7 +159,7 @@ mod tests {
     }
 
     fn statuses(topology: &Topology, silent: &[(u16, u64)]) -> Vec<PlacementStatus> {
-        let view = observe(topology, &liveness(silent), REPLACE_AFTER, 3);
+        let view = observe(topology, &liveness(silent), REPLACE_AFTER, 3, |_| false);
         view.nodes.iter().map(|node| node.status).collect()
     }
 
@@ -175,7 +188,8 @@ mod tests {
         let mut topology = topology();
         topology.members[2].state = MemberState::Leaving;
         topology.members[3].state = MemberState::Leaving;
-        let view = |replicas| observe(&topology, &liveness(&[]), REPLACE_AFTER, replicas);
+        let view =
+            |replicas| observe(&topology, &liveness(&[]), REPLACE_AFTER, replicas, |_| false);
         assert_eq!([1, 3].map(|replicas| view(replicas).groups[0].desired_replicas), [2, 3]);
     }
 
@@ -190,7 +204,7 @@ mod tests {
     fn reseeding_replica_counts_as_joining() {
         let mut topology = topology();
         topology.shards[1].reseed(NodeId(2)).unwrap();
-        let view = observe(&topology, &liveness(&[]), REPLACE_AFTER, 5);
+        let view = observe(&topology, &liveness(&[]), REPLACE_AFTER, 5, |_| false);
         let [metadata, first, second] = &view.groups[..] else { panic!("expected three groups") };
         assert_eq!(
             (metadata.group, metadata.weight, metadata.desired_replicas),

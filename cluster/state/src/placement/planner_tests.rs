@@ -40,6 +40,10 @@ pub(super) fn view(zones: &[&str], groups: &[&[u16]]) -> ClusterView {
     ClusterView { nodes: nodes.collect(), groups: groups.collect(), leader_zones: Vec::new() }
 }
 
+fn is_live(status: PlacementStatus) -> bool {
+    !matches!(status, PlacementStatus::Lost | PlacementStatus::Awaited)
+}
+
 fn same_nodes(a: &[NodeId], b: &[NodeId]) -> bool {
     a.len() == b.len() && a.iter().all(|node| b.contains(node))
 }
@@ -48,7 +52,7 @@ impl ClusterView {
     pub(super) fn set_status(&mut self, id: u16, status: PlacementStatus) {
         let node = self.nodes.iter_mut().find(|node| node.id == NodeId(id)).unwrap();
         node.status = status;
-        node.is_live = status != PlacementStatus::Lost;
+        node.is_live = is_live(status);
     }
 
     /// Applies a step's target like the metadata state machine does.
@@ -66,7 +70,7 @@ impl ClusterView {
 
     /// Simulates that a Raft group completes its membership change, so that its desired nodes
     /// become its voters.
-    fn settle(&mut self, index: usize) {
+    pub(super) fn settle(&mut self, index: usize) {
         let group = &mut self.groups[index];
         group.voters.clone_from(&group.target);
         group.joining.clear();
@@ -318,9 +322,7 @@ fn single_replica_group_grows_to_two_while_moving() {
 /// misplaced replicas, imbalance across zones, leader zones without a replica, imbalance of
 /// replicas, targets that are out of order, and imbalance of leaders.
 fn cost(view: &ClusterView) -> [usize; 6] {
-    let usable = |id: &NodeId| {
-        matches!(view.status(id), PlacementStatus::Available | PlacementStatus::Cordoned)
-    };
+    let usable = |id: &NodeId| view.status(id).is_usable();
     let count = view.nodes.iter().filter(|node| usable(&node.id)).count();
     let mut misplaced = 0;
     let mut zone_skew = 0;
@@ -388,6 +390,7 @@ fn status() -> impl Strategy<Value = PlacementStatus> {
     prop_oneof![
         8 => Just(PlacementStatus::Available),
         1 => Just(PlacementStatus::Cordoned),
+        1 => Just(PlacementStatus::Awaited),
         1 => Just(PlacementStatus::Leaving),
         2 => Just(PlacementStatus::Lost),
     ]
@@ -407,7 +410,7 @@ fn any_view(
             .zip(nodes)
             .map(|(id, (zone, status))| NodeView {
                 status,
-                is_live: status != PlacementStatus::Lost,
+                is_live: is_live(status),
                 ..node(id, ["a", "b", "c", "d"][zone])
             })
             .collect();

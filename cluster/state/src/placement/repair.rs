@@ -13,14 +13,30 @@ impl PlannerState<'_> {
     /// Returns the next change needed to give a group the right number of replicas on usable nodes.
     pub(super) fn plan_repair(&self, index: GroupIndex) -> Option<Change> {
         let group = &self.groups[index];
+        if group.is_changed || group.target.is_empty() {
+            return None;
+        }
         // Normally, wait until the group's current replica move has finished. Do not wait if the
         // replica is moving to a lost or leaving node, because that move may never finish.
         let is_blocked = || group.joining.iter().any(|node| !self.nodes[*node].is_usable());
-        if group.is_changed || group.target.is_empty() || !(group.is_settled || is_blocked()) {
-            return None;
-        }
-        let change = self.needed_change(group)?;
+        let change = match group.is_settled || is_blocked() {
+            true => self.needed_change(group)?,
+            false => self.avoid_awaited_node(group)?,
+        };
         self.is_safe(group, &change.0).then_some(change)
+    }
+
+    /// Ends a move to a node whose zone stays down. For the whole outage, the move would block the
+    /// group's repairs and count toward the limits on concurrent moves.
+    fn avoid_awaited_node(&self, group: &PlannerGroup) -> Option<Change> {
+        let mut joining = group.joining.iter().copied();
+        let node = joining.find(|node| self.nodes[*node].status == PlacementStatus::Awaited)?;
+        if group.voters.contains(&node) {
+            // The node has discarded its replica, so it has no data that is worth the wait.
+            return self.plan_replacement(group, node, MoveReason::Replace);
+        }
+        let previous = group.voters.iter().copied().find(|voter| !group.target.contains(voter));
+        Some((self.swap_replica(&group.target, Some(node), previous), MoveReason::Replace))
     }
 
     fn needed_change(&self, group: &PlannerGroup) -> Option<Change> {
@@ -120,11 +136,21 @@ impl PlannerState<'_> {
     /// Chooses the replica to remove from a Raft group that has too many replicas. Prefers a
     /// replica on a node that is down, then one in the zone that has the most of the group's
     /// replicas, and then one that no leader zone needs.
+    ///
+    /// The last replica in a zone that is down stays if the group is safe with it, because the
+    /// group would otherwise lose its spread.
     pub(super) fn choose_surplus(&self, group: &PlannerGroup) -> Option<NodeIndex> {
         let counts = self.zone_counts(&group.target);
+        let is_crowded = counts.iter().any(|count| *count > 1);
         group.target.iter().copied().max_by_key(|index| {
             let node = &self.nodes[*index];
-            (!node.is_live, counts[node.zone], !self.is_required(group, *index), node.load, node.id)
+            let is_safe =
+                self.is_safe(group, &self.swap_replica(&group.target, Some(*index), None));
+            let is_zone_down = || !self.nodes.iter().any(|it| it.zone == node.zone && it.is_live);
+            let keeps_spread = is_crowded && counts[node.zone] == 1 && is_zone_down();
+            let is_expendable = !node.is_live && !keeps_spread;
+            let is_optional = !self.is_required(group, *index);
+            (is_safe, is_expendable, counts[node.zone], is_optional, node.load, node.id)
         })
     }
 

@@ -24,6 +24,9 @@ pub enum PlacementStatus {
     /// The node keeps its replicas but accepts no new ones, for example because it is draining or
     /// briefly unreachable.
     Cordoned,
+    /// The node would be lost, but keeps its replicas because its whole zone is down or has only
+    /// just returned.
+    Awaited,
     /// The node is being removed, so all its replicas must move away.
     Leaving,
     /// The node has been unreachable for so long that it is considered lost. Its replicas are
@@ -34,7 +37,7 @@ pub enum PlacementStatus {
 impl PlacementStatus {
     /// Returns `true` if the node may keep its current replicas.
     pub(super) fn is_usable(self) -> bool {
-        matches!(self, Self::Available | Self::Cordoned)
+        matches!(self, Self::Available | Self::Cordoned | Self::Awaited)
     }
 }
 
