@@ -121,10 +121,7 @@ impl Bootstrap {
                     Some(member) if member.admitted => {
                         if metadata.is_some_and(|metadata| metadata.is_up_to_date()) {
                             self.membership.clear_discovered_peers();
-                            if let Some(address) = &self.process.config.address {
-                                own_address::update(address, &self.membership, &self.metadata)
-                                    .await;
-                            }
+                            self.update_address(&member.address);
                             return Ok(());
                         }
                         // The local metadata replica is not catching up. The cluster may have
@@ -167,6 +164,15 @@ impl Bootstrap {
                 changed = topology.changed() => if changed.is_err() { return Ok(()) },
                 () = tokio::time::sleep(delay) => {}
             }
+        }
+    }
+
+    /// Starts to change this node's address if the configured address differs from `stored`.
+    fn update_address(&self, stored: &str) {
+        if let Some(address) = self.process.config.address.clone().filter(|it| it != stored) {
+            let (membership, metadata) = (Arc::clone(&self.membership), Arc::clone(&self.metadata));
+            let update = own_address::update(address, membership, metadata);
+            self.process.tasks.spawn("address-update", update);
         }
     }
 

@@ -19,6 +19,6 @@ pub(crate) mod drain;
 pub(crate) mod election;
 pub(crate) mod heartbeat;
 pub(crate) mod metadata_client;
-mod own_address;
+pub(crate) mod own_address;
 mod restore_start;
 pub(crate) mod seed_client;

@@ -246,8 +246,8 @@ pub(crate) struct NodeSection {
     #[schemars(range(min = 1))]
     pub(crate) id: u16,
     /// The address at which other nodes reach this node, as `host:port`. Required if
-    /// `cluster.seeds` is set. The cluster records it when the node joins. Only the node with the
-    /// lowest id can change its address later.
+    /// `cluster.seeds` is set. The cluster records it when the node joins. After a change, the
+    /// cluster records the new address as soon as another node reaches it.
     #[serde(default)]
     #[schemars(extend("x-allowed" = "host:port, such as relay-1.example.org:7400"))]
     pub(crate) address: Option<String>,
