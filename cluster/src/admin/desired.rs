@@ -32,7 +32,11 @@ pub(super) async fn apply(
     desired::apply(&mut changed, &state).map_err(AdminError::DesiredState)?;
     // A setting also changes if `state` no longer lists it.
     let effect = DesiredState { settings: Some(changed.settings.all()), ..state.clone() };
-    let changes = effect.changes_from(&desired::current_state(&topology));
+    // The node list of a scope is only a part of the cluster's list.
+    let effect = DesiredState { nodes: changed.extensions.desired.nodes.clone(), ..effect };
+    let mut changes = effect.changes_from(&desired::current_state(&topology));
+    let scopes = changed.extensions.scopes.compare(&topology.extensions.scopes);
+    changes.extend(scopes.into_iter().filter(|change| !change.is_equal()));
     if dry_run {
         return Ok(ApplyReport { changes, stored: false, topology_version: topology.version });
     }

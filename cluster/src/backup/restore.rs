@@ -182,6 +182,7 @@ impl RestorePlan {
         settings.replicas = config.replicas;
         let mut extensions = old.extensions.clone();
         extensions.desired = desired;
+        extensions.scopes = Default::default();
         extensions.first_storage_id = None;
         extensions.restore =
             Some(Restore { backup: backup_hash(manifest), is_copying: config.replicas > 1 });

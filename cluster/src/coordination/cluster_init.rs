@@ -5,6 +5,9 @@
 //! and is not part of a cluster. It then gives the initial nodes their member list, and they
 //! bootstrap like nodes with configured members. Each of them first checks its own seeds, because
 //! any holder of a certificate can send such a list.
+//!
+//! With scopes, the initial nodes are the first nodes of all ranges. No region can therefore create
+//! a cluster without the others, even if it has lost its disks and cannot resolve their names.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -156,6 +159,13 @@ pub(crate) async fn initialize(
     if survey.has_cluster {
         return Ok(AdminOutcome::Done);
     }
+    if initial.scope.as_ref().is_some_and(|scope| scope.owner_generation.is_none()) {
+        return Err(blocked(
+            "no seed is part of a cluster, and only the owner creates one. Install the owner's \
+             region, and check that the regions reach each other"
+                .to_owned(),
+        ));
+    }
     let mut members = survey.initial_members(&nodes).map_err(blocked)?;
     let zones = initial.zones.unwrap_or_default();
     for member in &mut members {
@@ -234,8 +244,16 @@ pub(crate) async fn check_request(
 /// Returns the initial nodes and the replica count.
 fn validate(process: &Process, initial: &DesiredState) -> Result<(Vec<NodeId>, u8), AdminError> {
     initial.validate().map_err(AdminError::DesiredState)?;
-    let nodes = initial.nodes.as_ref().ok_or(AdminError::InitWithoutNodes)?;
-    let replicas = initial.replicas.unwrap_or(if nodes.len() < 3 { 1 } else { 3 });
+    let nodes = match &initial.scope {
+        Some(scope) => scope.ranges.values().map(|range| range.first()).collect(),
+        None => initial.nodes.clone().ok_or(AdminError::InitWithoutNodes)?,
+    };
+    let default = if nodes.len() < 3 { 1 } else { 3 };
+    let replicas = match initial.replicas {
+        // The owner raises the count when it applies its document.
+        Some(replicas) if initial.scope.is_some() => replicas.min(default),
+        replicas => replicas.unwrap_or(default),
+    };
     if usize::from(replicas) > nodes.len() {
         let error = DesiredStateError::TooFewNodes { nodes: nodes.len(), replicas };
         return Err(AdminError::DesiredState(error));

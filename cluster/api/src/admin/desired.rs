@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::NodeNumber;
+use super::{NodeNumber, Scope, ScopeError};
 use crate::{SettingError, SettingValues};
 
 /// Maximum length of the node list. Every node stores the list and connects to every other node.
@@ -37,6 +37,9 @@ pub struct DesiredState {
     /// the leaders over all zones.
     #[schema(examples(json!(["east", "west"])))]
     pub leader_zones: Option<Vec<String>>,
+    /// Limits the document to a range of node ids, so that each region can have its own document.
+    /// Once a document has had a scope, all later documents need one.
+    pub scope: Option<Scope>,
     /// Confirms that `replicas` may be lowered to 1, which deletes all other copies of the data. The
     /// value is the plan id from the rejection of the same request without this field. It is valid
     /// once, and the cluster does not store it.
@@ -87,6 +90,9 @@ pub enum DesiredStateError {
     /// A setting is unknown, or its value is invalid.
     #[error(transparent)]
     Setting(#[from] SettingError),
+    /// The document conflicts with the documents of other scopes.
+    #[error(transparent)]
+    Scope(#[from] ScopeError),
     /// The replica count would be lowered to 1 without a valid confirmation.
     #[error(
         "lowering `replicas` from {from} to 1 deletes all but one copy of every message: if you \
@@ -117,6 +123,7 @@ impl DesiredState {
     /// # Errors
     /// Returns a [`DesiredStateError`] for the first invalid value.
     pub fn validate_placement(&self) -> Result<(), DesiredStateError> {
+        self.validate_scope()?;
         if let Some(replicas) = self.replicas.filter(|replicas| ![1, 3, 5].contains(replicas)) {
             return Err(DesiredStateError::ReplicaCount(replicas));
         }
@@ -129,6 +136,21 @@ impl DesiredState {
             return Err(DesiredStateError::ZoneName(*node));
         }
         validate_leader_zones(self.leader_zones.as_deref().unwrap_or_default())
+    }
+
+    fn validate_scope(&self) -> Result<(), ScopeError> {
+        // This pattern has no `..`, so that a new field must be assigned to the scope or the owner.
+        let Self { replicas, nodes, zones, settings, leader_zones, scope, confirm_single_replica } =
+            self;
+        let Some(scope) = scope else { return Ok(()) };
+        let owner_key = [
+            replicas.map(|_| "replicas"),
+            settings.as_ref().map(|_| "settings"),
+            leader_zones.as_ref().map(|_| "leader-zones"),
+            confirm_single_replica.as_ref().map(|_| "confirm-single-replica"),
+        ];
+        let nodes = nodes.iter().flatten().chain(zones.iter().flat_map(BTreeMap::keys));
+        scope.validate(nodes.copied(), owner_key.into_iter().flatten().next())
     }
 
     /// Lists the values that differ from those in `current`. Ignores a replica count, node list or

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use heliograph_cluster_api::{
     SettingValues,
     admin::{
-        Comparison, DesiredState, DesiredStateError, NodeNumber, format_nodes, format_zones,
-        plan_id,
+        Comparison, DesiredState, DesiredStateError, MAX_DESIRED_NODES, NodeNumber, format_nodes,
+        format_zones, plan_id,
     },
 };
 use heliograph_transport::NodeId;
@@ -18,7 +18,7 @@ use super::{
     group_placement::Placement,
     leader_zones,
     member::{Member, MemberState},
-    topology::Topology,
+    topology::{Extensions, Topology},
 };
 
 /// Number of voters with which the metadata group counts as fully replicated, even if shards have
@@ -36,6 +36,7 @@ pub fn current_state(topology: &Topology) -> DesiredState {
         zones: Some(zones),
         settings: Some(topology.settings.all()),
         leader_zones: Some(topology.leader_zones().to_vec()),
+        scope: None,
         confirm_single_replica: None,
     }
 }
@@ -51,8 +52,20 @@ pub fn current_state(topology: &Topology) -> DesiredState {
 pub fn apply(topology: &mut Topology, desired: &DesiredState) -> Result<(), DesiredStateError> {
     desired.validate_placement()?;
     let previous_size = (wanted_nodes(topology), topology.settings.replicas);
-    let DesiredState { replicas, nodes, zones, settings, leader_zones, confirm_single_replica } =
-        desired.clone();
+    let Extensions { scopes, desired: stored, .. } = &mut topology.extensions;
+    let desired = scopes.merge(desired, stored, previous_size.0.clone())?;
+    let DesiredState {
+        replicas,
+        nodes,
+        zones,
+        settings,
+        leader_zones,
+        scope,
+        confirm_single_replica,
+    } = desired.clone();
+    if nodes.as_ref().is_some_and(|nodes| nodes.len() > usize::from(MAX_DESIRED_NODES)) {
+        return Err(DesiredStateError::NodeList);
+    }
     if replicas == Some(1) && topology.settings.replicas > 1 {
         let plan = single_replica_plan(topology);
         if confirm_single_replica.as_ref() != Some(&plan) {
@@ -73,12 +86,16 @@ pub fn apply(topology: &mut Topology, desired: &DesiredState) -> Result<(), Desi
         zones: zones.or(stored.zones),
         settings: settings.or(stored.settings),
         leader_zones: leader_zones.or(stored.leader_zones),
+        scope: None,
         confirm_single_replica: None,
     };
     let size = (wanted_nodes(topology), topology.settings.replicas);
     // A cluster may already have too few nodes, for example after a quorum recovery. That must not
-    // prevent other changes.
-    if size != previous_size && size.0.len() < usize::from(size.1) {
+    // prevent other changes. Scopes apply their documents in any order, so one of them may rely on
+    // nodes that the others have not listed yet.
+    let is_checked =
+        if scope.is_some() { size.0.len() < previous_size.0.len() } else { size != previous_size };
+    if is_checked && size.0.len() < usize::from(size.1) {
         return Err(DesiredStateError::TooFewNodes { nodes: size.0.len(), replicas: size.1 });
     }
     if let Some((node, _)) = desired.zones.iter().flatten().find(|(id, _)| !size.0.contains(*id)) {
@@ -226,6 +243,8 @@ impl Convergence {
         if !topology.leader_zones().is_empty() {
             convergence.compare_leader_zones(topology, &wanted);
         }
+        let scopes = &topology.extensions.scopes;
+        convergence.comparisons.extend(scopes.compare(scopes));
         convergence.comparisons.extend(desired.compare_settings(&topology.settings.all()));
         Some(convergence)
     }

@@ -12,6 +12,9 @@ pub mod group_ids;
 pub mod group_placement;
 pub mod leader_zones;
 pub mod member;
+pub mod scopes;
+#[cfg(test)]
+mod scopes_tests;
 pub mod settings;
 pub mod shard_map;
 mod state_machine;

@@ -11,6 +11,7 @@ use super::{
     group_ids::{METADATA_GROUP, group_of, shard_of},
     group_placement::{Placement, Replica},
     member::{Member, Removal},
+    scopes::Scopes,
     settings::ClusterSettings,
 };
 use crate::{
@@ -59,6 +60,9 @@ pub struct Extensions {
     /// The number of times that an operator has lowered the replica count to 1. The plan id for that
     /// change includes this number, so that an earlier document cannot repeat the change.
     pub single_replica_confirmations: u32,
+    /// The scopes whose documents share the desired state.
+    #[serde(default)]
+    pub scopes: Scopes,
 }
 
 /// The record of the restore that created a cluster.

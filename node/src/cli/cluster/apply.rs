@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use heliograph_client::ClientError;
-use heliograph_cluster_api::admin::{ApplyReport, ClusterStatus, Comparison, DesiredState};
+use heliograph_cluster_api::admin::{
+    ApplyReport, ClusterStatus, Comparison, DesiredState, NodeNumber,
+};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
@@ -48,6 +50,8 @@ pub(super) async fn run(args: &ApplyArgs) -> Result<(), ExitError> {
         let Some(goal) = args.wait.filter(|_| report.stored) else { return Ok(()) };
         applier.wait(&desired, &report, goal).await?;
         let message = match goal {
+            ApplyGoal::Converged if desired.scope.is_some() => "this scope has its desired nodes",
+            ApplyGoal::Removed if desired.scope.is_some() => "this scope has no surplus nodes",
             ApplyGoal::Converged => "the cluster has reached the desired state",
             ApplyGoal::Removed => "the cluster has no nodes other than the desired ones",
         };
@@ -181,15 +185,19 @@ fn reasons_to_wait(
     let Some(progress) = status.desired.as_ref().filter(|_| is_current) else {
         return Ok(vec![format!("node {node} has not received the desired state yet")]);
     };
-    if (desired.nodes.is_some() && desired.nodes != progress.state.nodes)
+    // A document with a scope never waits for another scope, whose region may be down.
+    let is_own = |node: &NodeNumber| desired.scope.as_ref().is_none_or(|it| it.covers(*node));
+    let stored = progress.state.nodes.iter().flatten().copied().filter(is_own);
+    if desired.nodes.as_ref().is_some_and(|nodes| !stored.eq(nodes.iter().copied()))
         || (desired.replicas.is_some() && desired.replicas != progress.state.replicas)
         || (desired.leader_zones.is_some() && desired.leader_zones != progress.state.leader_zones)
     {
         return Err(ApplyError::Superseded);
     }
     let is_reached = match goal {
-        ApplyGoal::Converged => progress.converged,
-        ApplyGoal::Removed => progress.leaving.is_empty(),
+        ApplyGoal::Converged if desired.scope.is_none() => progress.converged,
+        ApplyGoal::Converged => !progress.joining.iter().chain(&progress.leaving).any(is_own),
+        ApplyGoal::Removed => !progress.leaving.iter().any(is_own),
     };
     if is_reached {
         return Ok(Vec::new());
@@ -252,6 +260,15 @@ mod tests {
         assert_eq!(reasons(5, "nodes = 2", ApplyGoal::Converged).unwrap(), 1);
         assert_eq!(reasons(5, "nodes = 2", ApplyGoal::Removed).unwrap(), 0);
         assert_eq!(reasons(4, "nodes = 1", ApplyGoal::Removed).unwrap(), 1);
+    }
+
+    #[test]
+    fn scope_waits_only_for_its_own_nodes() {
+        for (name, expected) in [("a", 0), ("b", 1)] {
+            let ranges = "ranges = { a = '1-1', b = '2-2' }";
+            let document = format!("nodes = 1\n[scope]\nname = '{name}'\n{ranges}");
+            assert_eq!(reasons(5, &document, ApplyGoal::Converged).unwrap(), expected, "{name}");
+        }
     }
 
     #[test]

@@ -1,11 +1,15 @@
 //! Reads the TOML document that `heliograph cluster apply` takes.
 
-use std::{collections::BTreeMap, fs, io, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs, io,
+    path::Path,
+};
 
 use anyhow::{Context as _, bail};
 use heliograph_cluster_api::{
     SettingValues,
-    admin::{DesiredState, DesiredStateError, MAX_DESIRED_NODES, NodeNumber},
+    admin::{DesiredState, DesiredStateError, MAX_DESIRED_NODES, NodeNumber, NodeRange, Scope},
     settings::Definition,
 };
 use serde::Deserialize;
@@ -19,7 +23,18 @@ struct Document {
     zones: Option<BTreeMap<String, String>>,
     settings: Option<toml::Table>,
     leader_zones: Option<Vec<String>>,
+    scope: Option<ScopeTable>,
     confirm_single_replica: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+struct ScopeTable {
+    name: String,
+    ranges: BTreeMap<String, NodeRange>,
+    owner_generation: Option<u32>,
+    #[serde(default)]
+    removed_ranges: BTreeSet<NodeRange>,
 }
 
 #[derive(Deserialize)]
@@ -41,13 +56,22 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<DesiredState> {
 
 /// Parses a document, and checks the rules that do not depend on the state of a cluster.
 pub(crate) fn parse(text: &str) -> anyhow::Result<DesiredState> {
-    let Document { replicas, nodes, zones, settings, leader_zones, confirm_single_replica } =
+    let Document { replicas, nodes, zones, settings, leader_zones, scope, confirm_single_replica } =
         toml::from_str(text)?;
+    let scope = scope.map(|ScopeTable { name, ranges, owner_generation, removed_ranges }| Scope {
+        name,
+        ranges,
+        owner_generation,
+        removed_ranges,
+    });
     let nodes = match nodes {
         Some(Nodes::Count(count)) if count > MAX_DESIRED_NODES => {
             bail!(DesiredStateError::NodeList)
         }
-        Some(Nodes::Count(count)) => Some((1..=count).collect()),
+        Some(Nodes::Count(count)) => {
+            let first = scope.as_ref().map(Scope::range).transpose()?.map_or(1, NodeRange::first);
+            Some((first..=NodeNumber::MAX).take(count.into()).collect())
+        }
         Some(Nodes::Ids(ids)) => {
             // A repeated id is probably a typo, which would remove the node that was meant.
             if let Some((_, id)) = ids.iter().enumerate().find(|(at, id)| ids[..*at].contains(id)) {
@@ -60,8 +84,15 @@ pub(crate) fn parse(text: &str) -> anyhow::Result<DesiredState> {
     let zones = zones.map(|zones| zones.into_iter().map(parse_zone).collect()).transpose()?;
     let settings = settings.map(|all| all.into_iter().map(parse_setting).collect()).transpose()?;
     let settings = settings.map(SettingValues);
-    let desired =
-        DesiredState { replicas, nodes, zones, settings, leader_zones, ..DesiredState::default() };
+    let desired = DesiredState {
+        replicas,
+        nodes,
+        zones,
+        settings,
+        leader_zones,
+        scope,
+        ..DesiredState::default()
+    };
     if desired == DesiredState::default() {
         bail!(
             "the document is empty: set `nodes`, `replicas`, `leader-zones`, `[zones]` or \
@@ -116,6 +147,18 @@ mod tests {
         assert_eq!(parse("nodes = [4, 1]").unwrap().nodes, Some([1, 4].into()));
         let confirmed = parse("replicas = 1\nconfirm-single-replica = 'plan-1'").unwrap();
         assert_eq!(confirmed.confirm_single_replica.as_deref(), Some("plan-1"));
+    }
+
+    #[test]
+    fn count_of_a_scope_starts_at_its_first_id() {
+        let text = "nodes = 2\n[scope]\nname = 'b'\nranges = { a = '1-9', b = '11-19' }\n\
+                    owner-generation = 2\nremoved-ranges = ['21-29']";
+        let desired = parse(text).unwrap();
+        assert_eq!(desired.nodes, Some([11, 12].into()));
+        let scope = desired.scope.unwrap();
+        assert_eq!((scope.owner_generation, scope.covers(21)), (Some(2), true));
+        let error = parse(&text.replace("nodes = 2", "nodes = 10")).unwrap_err();
+        assert!(error.to_string().contains("node 20 is outside"), "{error}");
     }
 
     #[test]

@@ -41,13 +41,17 @@ pub(crate) fn desired_state(audit: &AuditDetails, desired: &DesiredState, is_dry
     let settings =
         BTreeMap::from_iter(texts.map(|(it, text)| (it.name(), loggable(it.name(), &text))));
     let DesiredState { replicas, nodes, zones, leader_zones, .. } = desired;
-    audit.new_value(json!({
+    let mut value = json!({
         "replicas": replicas,
         "nodes": nodes,
         "zones": zones,
         "leader_zones": leader_zones,
         "settings": settings,
-    }));
+    });
+    if let Some(scope) = &desired.scope {
+        value["scope"] = json!(scope);
+    }
+    audit.new_value(value);
 }
 
 /// Records the values that a desired state changes.
