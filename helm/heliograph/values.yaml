@@ -26,8 +26,9 @@ image:
 # pods also use global.imagePullSecrets.
 imagePullSecrets: []
 
-# Number of nodes. Each node is a pod with its own volume. New nodes join by themselves, and surplus
-# nodes are decommissioned before their pods stop. See docs/guides/kubernetes.md.
+# Number of nodes in this release. Each node is a pod with its own volume. New nodes join by
+# themselves, and surplus nodes are decommissioned before their pods stop. See
+# docs/guides/kubernetes.md.
 nodes: 3
 # Ids of nodes to decommission although `nodes` includes them, for example [2]. With manual
 # membership: the nodes that you removed with `heliograph cluster remove` before you lowered `nodes`.
@@ -47,13 +48,16 @@ zones: []
 # The zones of nodes whose volumes were created before you set `zones`, by node id. Example:
 # { "1": eu-west-1b, "2": eu-west-1a }.
 nodeZones: {}
+# The zones in which leaders should run, the most preferred zone first, for example [east, west]. An
+# empty list spreads the leaders over all zones. See docs/guides/regions.md.
+leaderZones: []
 # Cluster settings, with the names and values of `heliograph cluster set`. Example:
 # { message-size: 32KiB }. A change restarts no pod. A setting that you delete here returns to the
 # value that it had before you added it.
 settings: {}
 
 # Who adds and removes nodes: the chart (automatic), or you (manual). The default is automatic, but
-# it is manual if clusterId is set. See docs/guides/kubernetes-manual.md.
+# it is manual if clusterId is set without multiRegion. See docs/guides/kubernetes-manual.md.
 membership: ""
 # The cluster id, as 32 hexadecimal digits. By default, it is derived from the namespace and the
 # release's name. It cannot be changed later. If you set it, also set `membership`.
@@ -61,6 +65,39 @@ clusterId: ""
 # Secret with join tokens, for manual membership only. Each key is a node id, and its value is that
 # node's token. Create the Secret when you need the first token.
 joinSecretName: heliograph-join
+
+# Joins the releases in several Kubernetes clusters into one Heliograph cluster. Give all releases the
+# same values, except for `region`. See docs/guides/regions.md.
+multiRegion:
+  # The name of this release's region, which is also the zone of its nodes. The values `zones` and
+  # `nodeZones` then only place the volumes.
+  region: ""
+  # All regions, by name. Example: { east: { nodeIds: 1-99, address: "relay-{id}.example.org" } }.
+  # The range of node ids cannot be changed later. The address is the DNS name at which all regions
+  # reach a node on UDP and TCP port 7400, with `{id}` in place of the node's id.
+  regions: {}
+  # The region whose release applies `replicas`, `leaderZones` and the cluster settings, and takes
+  # the backups. The other releases ignore those values.
+  owner: ""
+  # Increase this number whenever you change the owner. The cluster rejects the values of an
+  # earlier owner.
+  ownerGeneration: 1
+  # The ranges of the regions to remove permanently, for example [1-99]. Only the owner applies this
+  # list. The cluster never accepts these node ids again.
+  removedNodeIds: []
+  # Networks from which the nodes of all regions connect, for example [10.0.0.0/8]. The
+  # NetworkPolicy and the pods' load balancers accept peers from these networks.
+  networks: []
+  # One Service for each pod, for regions that cannot reach each other's pods directly. These
+  # Services are kept until you delete them, like the volumes.
+  podServices:
+    # Creates the Services, which are named like heliograph-node-101.
+    enabled: false
+    # Type of the Services.
+    type: LoadBalancer
+    # Annotations of the Services, in which the chart replaces `{id}` and `{address}`. Example:
+    # { external-dns.alpha.kubernetes.io/hostname: "{address}" }.
+    annotations: {}
 
 # ValidatingAdmissionPolicies that keep the nodes' pods running if the StatefulSet is scaled down,
 # edited or created again.
@@ -549,6 +586,8 @@ overrides:
   mosaicService: {}
   # The headless Service.
   peersService: {}
+  # The Service of each pod, from multiRegion.podServices.
+  podServices: {}
   # The nodes' ServiceAccount.
   serviceAccount: {}
   # The backup job's ServiceAccount.

@@ -7,7 +7,8 @@
 {{- if not (has (int $.Values.replicas) (list 1 3 5)) -}}
 {{- fail (printf "replicas is %d, but must be 1, 3 or 5: an even count tolerates no more failures than the odd count below it" (int $.Values.replicas)) -}}
 {{- end -}}
-{{- if lt (int $.Values.nodes) (int $.Values.replicas) -}}
+{{- include "heliograph.validateRegions" . -}}
+{{- if and (not (include "heliograph.region" .)) (lt (int $.Values.nodes) (int $.Values.replicas)) -}}
 {{- fail (printf "nodes is %d, but replicas is %d, and each replica needs its own node: increase nodes or decrease replicas" (int $.Values.nodes) (int $.Values.replicas)) -}}
 {{- end -}}
 {{- include "heliograph.validateMembership" . -}}

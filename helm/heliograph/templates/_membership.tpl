@@ -1,9 +1,11 @@
 {{- /*
 Renders "true" if the chart adds and removes nodes by itself, and nothing otherwise. A clusterId
-usually comes with a certificate for each node, so it selects manual membership by default.
+usually comes with a certificate for each node, so it selects manual membership by default, except
+in a cluster of several regions.
 */ -}}
 {{- define "heliograph.isAutomatic" -}}
-{{- if eq (.Values.membership | default (ternary "automatic" "manual" (empty .Values.clusterId))) "automatic" }}true{{ end -}}
+{{- $isManual := and .Values.clusterId (not (include "heliograph.region" .)) -}}
+{{- if eq (.Values.membership | default (ternary "automatic" "manual" (not $isManual))) "automatic" }}true{{ end -}}
 {{- end -}}
 
 {{- /* Renders "true" if the admin API listens on the pod network, with HTTPS. */ -}}
@@ -15,16 +17,17 @@ usually comes with a certificate for each node, so it selects manual membership 
 {{- .Values.clusterId | default (printf "%s/%s" .Release.Namespace (include "heliograph.fullname" .) | sha256sum | trunc 32) -}}
 {{- end -}}
 
-{{- /* The ids of the nodes that belong to the cluster, separated by commas. */ -}}
+{{- /* The ids of the release's nodes that belong to the cluster, separated by commas. */ -}}
 {{- define "heliograph.nodeIds" -}}
-{{- $ids := untilStep 1 (int (add1 (int .Values.nodes))) 1 -}}
+{{- $ids := list -}}
+{{- range include "heliograph.countedNodes" . | fromJsonArray }}{{ $ids = append $ids (int .) }}{{ end -}}
 {{- range .Values.removedNodes }}{{ $ids = without $ids (int .) }}{{ end -}}
 {{- join "," $ids -}}
 {{- end -}}
 
-{{- /* The number of pods. A StatefulSet cannot skip a number, so this is the highest node id. */ -}}
+{{- /* The number of pods. A StatefulSet cannot skip a number, so the highest node id decides. */ -}}
 {{- define "heliograph.podCount" -}}
-{{- if (.Values.quorumRecovery).survivors }}0{{ else }}{{ include "heliograph.nodeIds" . | splitList "," | last }}{{ end -}}
+{{- if (.Values.quorumRecovery).survivors }}0{{ else }}{{ sub (include "heliograph.nodeIds" . | splitList "," | last) (include "heliograph.firstNode" .) | add1 }}{{ end -}}
 {{- end -}}
 
 {{- /*
@@ -59,16 +62,25 @@ render templates find nothing with `lookup`; docs/guides/kubernetes-manual.md ha
 {{- /* The document for `heliograph cluster apply`. */ -}}
 {{- define "heliograph.desiredState" -}}
 {{- $ids := include "heliograph.nodeIds" . -}}
+{{- $region := include "heliograph.region" . -}}
+{{- $isOwner := include "heliograph.isOwner" . -}}
+nodes = [{{ replace "," ", " $ids }}]
+{{- if $isOwner }}
 replicas = {{ int .Values.replicas }}
+leader-zones = {{ toJson (.Values.leaderZones | default list) }}
 {{- with .Values.confirmSingleReplica }}
 confirm-single-replica = {{ toJson . }}
 {{- end }}
-nodes = [{{ replace "," ", " $ids }}]
-{{- if or .Values.zones .Values.nodeZones }}
+{{- end }}
+{{- if $region }}
+
+{{ include "heliograph.scope" . }}
+{{- end }}
+{{- if or $region .Values.zones .Values.nodeZones }}
 
 [zones]
 {{- range $id := splitList "," $ids }}
-{{- with get ($.Values.nodeZones | default dict) $id }}
+{{- with $region | default (get ($.Values.nodeZones | default dict) $id) }}
 {{ $id }} = {{ toJson . }}
 {{- else }}
 {{- if $.Values.zones }}
@@ -78,10 +90,12 @@ nodes = [{{ replace "," ", " $ids }}]
 {{- end }}
 {{- end }}
 {{- /* An empty table undoes the settings of other revisions, but an absent table would not. */}}
+{{- if $isOwner }}
 
 [settings]
 {{- range $name, $value := include "heliograph.settings" . | fromJson }}
 {{ $name }} = {{ toJson $value }}
+{{- end }}
 {{- end }}
 {{- end -}}
 
@@ -121,6 +135,7 @@ hash covers all values. With Helm, it also changes on every upgrade.
 heliograph/plan: {{ dict
   "revision" (include "heliograph.revision" .)
   "pods" (include "heliograph.podCount" . | int)
+  "range" (include "heliograph.regionField" (list . "nodeIds") | default nil)
   "confirmsRecovery" (not (empty (.Values.quorumRecovery).confirmPlan))
   "volumeSize" (toString .Values.persistence.size)
   "adminUrls" (include "heliograph.adminUrls" . | trimAll "\"")
@@ -161,15 +176,19 @@ defaultMode: 0440
 {{- if not .Values.admin.secretName -}}
 {{- fail "admin.secretName is required, because the chart applies its values through the admin API: set it to a Secret with the admin token in the key `token`" -}}
 {{- end -}}
-{{- if lt (len $ids) (int .Values.replicas) -}}
+{{- if include "heliograph.region" . -}}
+{{- if not $ids -}}
+{{- fail "removedNodes leaves this region without nodes: to remove the region, list its range in multiRegion.removedNodeIds of the owner's release" -}}
+{{- end -}}
+{{- else if lt (len $ids) (int .Values.replicas) -}}
 {{- fail (printf "removedNodes leaves %d nodes, but replicas is %d: increase nodes" (len $ids) (int .Values.replicas)) -}}
 {{- end -}}
 {{- if and $live (not .Values.clusterId) (not (dig "metadata" "annotations" "heliograph/replicas-owner" "" $live)) -}}
 {{- fail "clusterId is empty, but the release was installed with a clusterId: pass the release's values again" -}}
 {{- end -}}
 {{- range (.Values.quorumRecovery).survivors -}}
-{{- if gt (int .) (int $.Values.nodes) -}}
-{{- fail (printf "quorumRecovery.survivors lists node %d, but nodes is %d" (int .) (int $.Values.nodes)) -}}
+{{- if not (has (float64 .) (include "heliograph.countedNodes" $ | fromJsonArray)) -}}
+{{- fail (printf "quorumRecovery.survivors lists node %d, but nodes is %d, starting at id %s" (int .) (int $.Values.nodes) (include "heliograph.firstNode" $)) -}}
 {{- end -}}
 {{- end -}}
 {{- else -}}
@@ -178,6 +197,7 @@ defaultMode: 0440
 {{- end -}}
 {{- range $name, $value := dict
   "admissionPolicy.enabled" (.Values.admissionPolicy).enabled
+  "leaderZones" .Values.leaderZones
   "nodeZones" .Values.nodeZones
   "quorumRecovery.survivors" (.Values.quorumRecovery).survivors
   "settings" .Values.settings

@@ -48,6 +48,7 @@ example, the Service `heliograph-peers` has the key `peersService`.
 {{- $key := print (camelcase $suffix) $object.kind | untitle -}}
 {{- /* With zones, the chart creates the claims. Without zones, the StatefulSet creates them. */ -}}
 {{- if eq $object.kind "PersistentVolumeClaim" }}{{ $key = "volumeClaims" }}{{ end -}}
+{{- if eq (dig "metadata" "labels" "heliograph/service" "" $object) "pod" }}{{ $key = "podServices" }}{{ end -}}
 {{- range dig "spec" "volumeClaimTemplates" list $object -}}
 {{- include "heliograph.merge" (list . $overrides.volumeClaims) -}}
 {{- end -}}

@@ -25,16 +25,16 @@ rules:
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
     resourceNames:
-      {{- range untilStep 1 (int (add1 (int .Values.nodes))) 1 }}
-      - data-{{ $name }}-{{ . }}
+      {{- range include "heliograph.countedNodes" . | fromJsonArray }}
+      - data-{{ $name }}-{{ int . }}
       {{- end }}
     verbs: [get, patch]
   - { apiGroups: [""], resources: [pods], verbs: [list] }
   - apiGroups: [""]
     resources: [pods]
     resourceNames:
-      {{- range untilStep 1 (int (add1 (int .Values.nodes))) 1 }}
-      - {{ $name }}-{{ . }}
+      {{- range include "heliograph.countedNodes" . | fromJsonArray }}
+      - {{ $name }}-{{ int . }}
       {{- end }}
     verbs: [delete]
   - { apiGroups: [batch], resources: [jobs], verbs: [list] }

@@ -2,7 +2,8 @@
 
 {{- define "heliograph.backup" -}}
 {{- with .Values.backup }}
-{{- if .schedule }}
+{{- /* A backup contains the whole cluster, so only one release takes it. */}}
+{{- if and .schedule (include "heliograph.isOwner" $) }}
 {{- $name := include "heliograph.fullname" $ }}
 {{- /* Clients trust the CA in tls.secretName only if no other certificate is configured. */}}
 {{- $hasClientCa := and (include "heliograph.isAutomatic" $) (not (or ($.Values.tls.certManager).enabled $.Values.client.tlsSecretName $.Values.acme.names)) }}

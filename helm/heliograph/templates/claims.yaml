@@ -3,7 +3,8 @@
 {{- define "heliograph.claims" -}}
 {{- /* All pods of a StatefulSet share one template, so only a pod's claim can pin it to a zone. */ -}}
 {{- if .Values.zones }}
-{{- range $node := untilStep 1 (int (add1 (int .Values.nodes))) 1 }}
+{{- range include "heliograph.countedNodes" . | fromJsonArray }}
+{{- $node := int . }}
 {{- if not (hasKey ($.Values.nodeZones | default dict) (toString $node)) }}
 {{- $name := printf "data-%s-%d" (include "heliograph.fullname" $) $node }}
 {{- $zone := include "heliograph.nodeZone" (list $ $node) | fromJson }}

@@ -15,7 +15,7 @@ data:
     {{- include "heliograph.config" . }}
   {{- end }}
   {{- /* A release with a clusterId has pods with manual membership, or may be replacing them. */}}
-  {{- if .Values.clusterId }}
+  {{- if and .Values.clusterId (eq (include "heliograph.firstNode" .) "1") }}
   # All pods with manual membership share this file. Each gets its id from HELIOGRAPH_NODE__ID.
   config.toml: |
     {{- include "heliograph.manualConfig" . }}
@@ -33,15 +33,20 @@ data:
 {{- include "heliograph.configBody" (dict "Values" $values "Chart" .Chart "Release" .Release) -}}
 {{- end -}}
 
-{{- define "heliograph.automaticConfig" -}}
-{{- $values := toJson .Values | fromJson -}}
+{{- /* The names in the HTTPS certificate of every node, as a JSON array. */ -}}
+{{- define "heliograph.certificateNames" -}}
 {{- $names := list -}}
 {{- range $service := list (include "heliograph.fullname" .) (print (include "heliograph.fullname" .) "-admin") -}}
 {{- $host := printf "%s.%s.svc" $service $.Release.Namespace -}}
 {{- $names = concat $names (list $service $host (printf "%s.%s" $host $.Values.clusterDomain)) -}}
 {{- end -}}
 {{- if .Values.client.publicUrl }}{{ $names = append $names (include "heliograph.publicHost" .) }}{{ end -}}
-{{- $_ := set $values "automatic" (dict "certificateNames" (append $names "localhost" | uniq)) -}}
+{{- append $names "localhost" | uniq | toJson -}}
+{{- end -}}
+
+{{- define "heliograph.automaticConfig" -}}
+{{- $values := toJson .Values | fromJson -}}
+{{- $_ := set $values "automatic" (dict "certificateNames" (include "heliograph.certificateNames" . | fromJsonArray)) -}}
 {{- $_ := set $values.admin.service "enabled" true -}}
 {{- /* The Job applies the cluster settings. In this file, a change would restart the pods. */ -}}
 {{- $_ := unset (unset (unset $values.client "registration") "acknowledgement") "push" -}}
@@ -53,6 +58,9 @@ data:
 {{- $name := include "heliograph.fullname" . }}
     [node]
     data-dir = "/var/lib/heliograph"
+    {{- with and .Values.automatic (include "heliograph.region" .) }}
+    zone = {{ quote . }}
+    {{- end }}
 
     [cluster]
     id = {{ include "heliograph.clusterId" . | quote }}
@@ -60,7 +68,7 @@ data:
     shards = {{ int . }}
     {{- end }}
     {{- if .Values.automatic }}
-    seeds = ["{{ include "heliograph.peerDomain" . }}:7400"]
+    seeds = {{ include "heliograph.seeds" . }}
     {{- end }}
     {{- /* The restored node waits for the listed nodes, and then gives them replicas. */}}
     {{- if or (not .Values.automatic) .Values.restore.from }}

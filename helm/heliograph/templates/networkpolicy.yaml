@@ -19,6 +19,9 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "heliograph.selectorLabels" . | nindent 14 }}
+        {{- range (.Values.multiRegion).networks }}
+        - ipBlock: { cidr: {{ quote . }} }
+        {{- end }}
       ports:
         - { port: 7400, protocol: UDP }
         - { port: 7400, protocol: TCP }

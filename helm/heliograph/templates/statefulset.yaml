@@ -17,9 +17,9 @@ spec:
   {{- with include "heliograph.statefulSetReplicas" . }}
   replicas: {{ . }}
   {{- end }}
-  # A pod's ordinal is its node id, and node ids start at 1.
+  # A pod's ordinal is its node id.
   ordinals:
-    start: 1
+    start: {{ include "heliograph.firstNode" . }}
   serviceName: {{ $name }}-peers
   # A new cluster forms only when all initial members are running.
   podManagementPolicy: Parallel
@@ -270,7 +270,12 @@ env:
         fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
   {{- if $isAutomatic }}
   - name: HELIOGRAPH_NODE__ADDRESS
-    value: {{ $name }}-$(HELIOGRAPH_NODE__ID).{{ include "heliograph.peerDomain" . }}:7400
+    value: {{ include "heliograph.peerHost" (list . "$(HELIOGRAPH_NODE__ID)") }}:7400
+  {{- if include "heliograph.region" . }}
+  # The Jobs reach the admin API by the pod's local name, which is not the node's address.
+  - name: HELIOGRAPH_CLIENT__CERTIFICATE_NAMES
+    value: {{ append (include "heliograph.certificateNames" . | fromJsonArray) (printf "%s-$(HELIOGRAPH_NODE__ID).%s" $name (include "heliograph.peerDomain" .)) | toJson | squote }}
+  {{- end }}
   - { name: HELIOGRAPH_ADMIN_CA_FILE, value: /etc/heliograph/tls/client-ca.crt }
   {{- end }}
   {{- if and .Values.joinSecretName (not $isAutomatic) }}

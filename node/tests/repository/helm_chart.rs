@@ -148,6 +148,29 @@ pub(crate) fn automatic_values() -> Value {
     })
 }
 
+/// Returns the values of one of three releases that share a cluster. East is the owner.
+pub(crate) fn region_values(region: &str) -> Value {
+    let entry = |ids, name| json!({ "nodeIds": ids, "address": format!("n{{id}}.{name}.example") });
+    json!({
+        "clusterId": "ab".repeat(16),
+        "nodes": 2,
+        "admin": { "secretName": "admin" },
+        "admissionPolicy": { "enabled": false },
+        "networkPolicy": { "enabled": true },
+        "multiRegion": {
+            "region": region,
+            "regions": {
+                "east": entry("1-99", "east"),
+                "west": entry("101-199", "west"),
+                "north": entry("201-299", "north"),
+            },
+            "owner": "east",
+            "networks": ["10.0.0.0/8"],
+            "podServices": { "enabled": true, "annotations": { "dns": "{address} {id}" } },
+        },
+    })
+}
+
 /// Returns `values` with `key` set to another source of the client certificate, and with
 /// conflicting features disabled.
 fn with_certificate(mut values: Value, key: &str, value: Value) -> Value {
@@ -191,6 +214,7 @@ fn rendered_manifests_pass_kubernetes_validation() {
         json!({}),
         all_features_values(),
         automatic_values(),
+        region_values("west"),
         with_certificate(all_features_values(), "acme", acme),
         with_certificate(all_features_values(), "client", client),
     ];

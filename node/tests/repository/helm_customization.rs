@@ -5,7 +5,8 @@ use std::{fs, os::unix::fs::symlink};
 use serde_json::{Value, json};
 
 use crate::helm_chart::{
-    BACKUP_PUBLIC_KEY, CHART_DIR, all_features_values, automatic_values, combined_output, run,
+    BACKUP_PUBLIC_KEY, CHART_DIR, all_features_values, automatic_values, combined_output,
+    region_values, run,
 };
 
 const YAML_TO_JSON: &str = "import json, sys, yaml
@@ -105,9 +106,10 @@ fn every_override_reaches_an_object() {
     let overrides: Value =
         keys.clone().map(|key| (key, json!({ "patched": { key: 1 } }))).collect();
     let mut objects = render(&json!({ "overrides": overrides }), &[]);
-    let mut automatic = automatic_values();
-    automatic["overrides"] = overrides;
-    objects.extend(render_objects(CHART_DIR, &automatic, &[]));
+    for mut values in [automatic_values(), region_values("west")] {
+        values["overrides"] = overrides.clone();
+        objects.extend(render_objects(CHART_DIR, &values, &[]));
+    }
     for key in keys.filter(|key| !key.starts_with("all")) {
         assert!(objects.iter().any(|object| object["patched"][key] == 1), "{key}");
     }

@@ -43,6 +43,7 @@ fn changed_values() -> Value {
         "confirmSingleReplica": "plan-0123456789ab",
         "zones": [{ "name": "east", "storageClass": "e" }, { "name": "west", "storageClass": "w" }],
         "nodeZones": { "1": "north" },
+        "leaderZones": ["west"],
         "settings": { "message-size": "32KiB", "requests-burst": 1_000_000 },
         "client": { "registration": "invite", "acknowledgement": "explicit", "push": false },
         "calls": { "stunUrls": ["stun:a.example:3478"] },
@@ -68,6 +69,7 @@ fn plan_contains_the_values() {
     let state: Value = toml::from_str(annotation(&objects, "heliograph/desired-state")).unwrap();
     let expected = json!({
         "replicas": 5,
+        "leader-zones": ["west"],
         "confirm-single-replica": "plan-0123456789ab",
         "nodes": [1, 3, 4, 5, 6, 7],
         "zones": { "1": "north", "3": "east", "4": "west", "5": "east", "6": "west", "7": "east" },

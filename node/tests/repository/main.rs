@@ -11,6 +11,7 @@ mod helm_chart;
 mod helm_customization;
 mod helm_membership;
 mod helm_reference;
+mod helm_regions;
 mod helm_template;
 mod helm_values;
 mod ignored_tests;

@@ -26,7 +26,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    NAMESPACE, PodCluster, RELEASE_NAME,
+    NAMESPACE, RELEASE_NAME,
     container::{self, ContainerInstance, Sandbox},
     control_plane::{ControlPlane, expect_str},
     manifest::PodSpec,
@@ -188,7 +188,10 @@ impl Hosts {
         let (disks, dir) = (self.dir.join("disks"), self.dir.join("pods").join(uid));
         let group = spec.security_context.fs_group;
         let volumes = volumes::create(&self.api, &pod["spec"], group, (&disks, &dir))?;
-        let hostname = ordinal.map_or_else(|| name.to_owned(), PodCluster::hostname);
+        let hostname = match pod["spec"]["subdomain"].as_str() {
+            Some(service) => format!("{name}.{service}.{NAMESPACE}.svc.cluster.local"),
+            None => name.to_owned(),
+        };
         let (netns, address) = self.network.attach(&hostname)?;
         let sandbox = Sandbox {
             netns: &netns,

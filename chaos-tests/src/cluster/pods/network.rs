@@ -16,6 +16,8 @@ use crate::cluster::run_checked;
 
 /// The address of this program on the pod network, through which external clients connect.
 pub(super) const GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 1));
+/// The domain of each pod's second name, which stands for its address in other Kubernetes clusters.
+const EXTERNAL_DOMAIN: &str = "example.org";
 const BRIDGE: &str = "pods";
 /// The directory in which `ip` stores named network namespaces.
 const NETNS_DIR: &str = "/run/netns";
@@ -101,8 +103,8 @@ impl PodNetwork {
         for (name, address) in &self.host_entries {
             text += &format!("{address} {name}\n");
             // The name of a headless Service resolves to the addresses of all its pods.
-            if let Some((_, service)) = name.split_once('.').filter(|_| *address != GATEWAY) {
-                text += &format!("{address} {service}\n");
+            if let Some((pod, service)) = name.split_once('.').filter(|_| *address != GATEWAY) {
+                text += &format!("{address} {service}\n{address} {pod}.{EXTERNAL_DOMAIN}\n");
             }
         }
         self.hosts_file.write_all_at(text.as_bytes(), 0)?;

@@ -3,20 +3,24 @@
 //! - [`plan`]: the state that the chart's values ask for.
 //! - [`rollout`]: the steps that lead to that state.
 //! - [`update`]: the rules for restarting pods.
+//! - [`turns`]: the additional rules for releases that share a cluster.
 //! - [`api`]: the client for the Kubernetes API.
 
 mod api;
 mod plan;
+#[cfg(test)]
+mod region_tests;
 mod rollout;
 #[cfg(test)]
 mod tests;
+mod turns;
 mod update;
 
 use std::{env, process::Stdio, time::Duration};
 
 use anyhow::{Context as _, anyhow, ensure};
 use clap::{Args, Subcommand};
-use heliograph_cluster_api::admin::ClusterStatus;
+use heliograph_cluster_api::admin::{ClusterStatus, NodeNumber};
 use tokio::{io::AsyncWriteExt as _, process::Command, time::timeout};
 
 use self::{
@@ -121,9 +125,24 @@ impl Cluster for ClusterCommands {
         Ok(serde_json::from_slice(&output.stdout).ok())
     }
 
+    async fn set_drained(
+        &self,
+        urls: &str,
+        node: NodeNumber,
+        is_drained: bool,
+    ) -> anyhow::Result<()> {
+        let verb = if is_drained { "drain" } else { "undrain" };
+        let mut command = Command::new(env::current_exe()?);
+        command.args(["cluster", verb, &node.to_string(), "--url", urls]).kill_on_drop(true);
+        let status = command.status().await.context("cannot start a process")?;
+        ensure!(status.success(), "`cluster {verb} {node}` failed");
+        Ok(())
+    }
+
     async fn run(&self, step: ClusterStep, plan: &Plan) -> anyhow::Result<()> {
         let args: &[&str] = match step {
             ClusterStep::Init => &["cluster", "init"],
+            ClusterStep::Apply => &["cluster", "apply"],
             ClusterStep::RemoveNodes => &["cluster", "apply", "--wait=removed"],
             ClusterStep::Converge => &["cluster", "apply", "--wait"],
         };

@@ -1,9 +1,9 @@
 //! The plan that the chart stores in the annotations of its StatefulSet.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::Range};
 
 use anyhow::Context as _;
-use heliograph_cluster_api::admin::NodeNumber;
+use heliograph_cluster_api::admin::{NodeNumber, NodeRange};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -20,8 +20,11 @@ pub(super) const STATE_ANNOTATION: &str = "heliograph/desired-state";
 pub(super) struct Plan {
     /// A hash of the values. The Jobs that were rendered with this plan have it as a label.
     pub(super) revision: String,
-    /// The number of pods, which is the highest wanted node id. It is 0 during a quorum recovery.
+    /// The number of pods, up to that of the highest wanted node. It is 0 during a quorum recovery.
     pub(super) pods: u64,
+    /// The node ids of this release, if it shares the cluster with the releases of other regions.
+    #[serde(default)]
+    pub(super) range: Option<NodeRange>,
     /// Whether the values confirm a quorum recovery plan.
     #[serde(default)]
     pub(super) confirms_recovery: bool,
@@ -38,6 +41,20 @@ impl Plan {
     /// Returns the ids of the nodes that the values list.
     pub(super) fn nodes(&self) -> anyhow::Result<BTreeSet<NodeNumber>> {
         Ok(desired_document::parse(&self.desired_state)?.nodes.unwrap_or_default())
+    }
+
+    /// Returns the ids of the nodes that run if the StatefulSet has `pods` pods.
+    pub(super) fn nodes_of_pods(&self, pods: u64) -> Range<u64> {
+        let first = u64::from(self.range.map_or(1, NodeRange::first));
+        first..first + pods
+    }
+
+    /// Returns the number of pods with which `node` runs, or `None` for another release's node.
+    pub(super) fn pods_for(&self, node: NodeNumber) -> Option<u64> {
+        match self.range {
+            None => Some(node.into()),
+            Some(range) => range.contains(node).then(|| u64::from(node - range.first()) + 1),
+        }
     }
 }
 

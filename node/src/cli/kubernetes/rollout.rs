@@ -14,11 +14,12 @@ use futures_util::future::{try_join, try_join_all};
 use heliograph_cluster_api::admin::{ClusterHealth, ClusterStatus, NodeNumber, NodeState};
 use http::Method;
 use serde_json::{Value, json};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{
     api::Namespace,
     plan::{self, Plan, StatefulSet, parse_quantity},
+    turns::{self, Turn, Turns},
     update::{self, Pod, Progress},
 };
 use crate::cli::console::{outln, plural};
@@ -31,6 +32,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(15);
 /// Number of checks in which the cluster must be unavailable before a quorum recovery stops it. They
 /// take at least 30 s, which is longer than an election or the restart of a pod.
 const AVAILABILITY_CHECKS: usize = 15;
+/// Maximum time for which a step waits for the releases of other regions. It is long enough to
+/// install them by hand. Kubernetes runs the Job three times.
+const OTHER_REGIONS_TIMEOUT: Duration = Duration::from_secs(600);
 /// The label of the chart's Jobs that names their StatefulSet.
 const OWNER_LABEL: &str = "heliograph/statefulset";
 /// The label of the chart's Jobs that holds [`Plan::revision`].
@@ -41,6 +45,8 @@ const REVISION_LABEL: &str = "heliograph/revision";
 pub(super) enum ClusterStep {
     /// Creates the cluster, unless it exists.
     Init,
+    /// Applies the desired state, and waits only until the cluster has stored it.
+    Apply,
     /// Applies the desired state, and waits until all unwanted nodes are removed.
     RemoveNodes,
     /// Applies the desired state, and waits until the cluster has reached it.
@@ -54,6 +60,14 @@ pub(super) trait Cluster {
 
     /// Returns the status from the first of the comma-separated `urls` that reports one.
     async fn status(&self, urls: &str) -> anyhow::Result<Option<ClusterStatus>>;
+
+    /// Drains `node` until it restarts, or ends that drain.
+    async fn set_drained(
+        &self,
+        urls: &str,
+        node: NodeNumber,
+        is_drained: bool,
+    ) -> anyhow::Result<()>;
 }
 
 /// One run of the chart's Job.
@@ -137,10 +151,13 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
     ) -> anyhow::Result<()> {
         // `Init` waits only for the listed nodes. Any other pod may hold the only copy of the
         // cluster's data, even if it is not running.
-        if nodes.iter().copied().map(u64::from).eq(1..=pods) {
-            self.cluster.run(ClusterStep::Init, plan).await?;
+        if nodes.iter().copied().map(u64::from).eq(plan.nodes_of_pods(pods)) {
+            self.run_first_step(ClusterStep::Init, plan).await?;
         } else {
             outln!("expecting an existing cluster, because the values remove nodes");
+        }
+        if plan.range.is_some() {
+            self.run_first_step(ClusterStep::Apply, plan).await?;
         }
         tokio::select! {
             biased; // Start no pod for a node that has been removed.
@@ -151,6 +168,19 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
         self.cluster.run(ClusterStep::Converge, plan).await
     }
 
+    /// Runs a step that may depend on the releases of other regions, which may never be installed.
+    async fn run_first_step(&self, step: ClusterStep, plan: &Plan) -> anyhow::Result<()> {
+        let Some(range) = plan.range else { return self.cluster.run(step, plan).await };
+        timeout(OTHER_REGIONS_TIMEOUT, self.cluster.run(step, plan)).await.with_context(|| {
+            format!(
+                "the nodes {range} are not part of a working cluster, for the reason above. Check \
+                 that every region is installed with the same multiRegion.regions, clusterId and \
+                 CAs, that UDP and TCP port 7400 are open between them, and that no release has \
+                 removed this range. Then upgrade this release again"
+            )
+        })?
+    }
+
     /// Keeps starting the pods of members that have none, as after an installation on the volumes
     /// of a larger cluster. Their groups may need them for the quorum that removes them.
     async fn start_members(&self, plan: &Plan) -> anyhow::Result<Infallible> {
@@ -158,22 +188,27 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
             sleep(POLL_INTERVAL).await;
             let Some(status) = self.cluster.status(&plan.admin_urls).await? else { continue };
             let members = status.nodes.iter().filter(|node| node.state != NodeState::Invited);
-            let highest = members.map(|node| u64::from(node.id)).max().unwrap_or(0);
-            if highest > self.read().await?.replicas {
+            let highest = members.filter_map(|node| Some((plan.pods_for(node.id)?, node.id))).max();
+            let Some((pods, node)) = highest else { continue };
+            if pods > self.read().await?.replicas {
                 outln!(
-                    "node {highest} is a member without a pod, so its pod runs until the node is \
-                     decommissioned: to keep the node, set the value `nodes` to {highest}"
+                    "node {node} is a member without a pod, so its pod runs until the node is \
+                     decommissioned: to keep the node, set the value `nodes` to {pods}"
                 );
-                self.scale(plan, |current| current.max(highest)).await?;
+                self.scale(plan, |current| current.max(pods)).await?;
             }
         }
     }
 
     /// Restarts the outdated pods of `nodes`, and waits until all their pods are ready.
     async fn update_pods(&self, plan: &Plan, nodes: &BTreeSet<NodeNumber>) -> anyhow::Result<()> {
-        let mut printed = None;
+        let (mut printed, mut turns) = (None, plan.range.map(|_| Turns::default()));
+        let mut may_have_abandoned_drains = turns.is_some();
         loop {
             if let Some(pods) = self.read_pods(plan).await? {
+                if std::mem::take(&mut may_have_abandoned_drains) {
+                    self.end_abandoned_drains(plan, &pods).await?;
+                }
                 let progress = Progress::new(nodes, &pods);
                 if progress.is_complete() {
                     return Ok(());
@@ -184,12 +219,25 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
                     let mut urls = Vec::from_iter(plan.admin_urls.split(','));
                     let position = nodes.range(..pod.node).count().min(urls.len());
                     urls.rotate_left(position);
-                    let status = self.cluster.status(&urls.join(",")).await?;
-                    // Without a status, readiness alone decides. The update may be the step that
-                    // exposes the admin API, or that gives the nodes the Job's token.
-                    reason = status.and_then(|status| update::blocker(pod, &pods, status));
+                    let urls = urls.join(",");
+                    let status = self.cluster.status(&urls).await?;
+                    let turn = match &mut turns {
+                        Some(turns) => turns.decide(pod, &pods, status),
+                        // Without a status, readiness alone decides. The update may be the step
+                        // that exposes the admin API, or that gives the nodes the Job's token.
+                        None => status
+                            .and_then(|status| update::blocker(pod, &pods, status))
+                            .map_or(Turn::Restart, Turn::Wait),
+                    };
+                    reason = match turn {
+                        Turn::Restart => self.restart(plan, pod, &pods).await.map(|()| None)?,
+                        Turn::Drain => self.set_drained(&urls, pod.node, true).await,
+                        Turn::Undrain(reason) => {
+                            self.set_drained(&urls, pod.node, false).await.or(Some(reason))
+                        }
+                        Turn::Wait(reason) => Some(reason),
+                    };
                     if reason.is_none() {
-                        self.restart(plan, pod, &pods).await?;
                         break;
                     }
                 }
@@ -200,6 +248,23 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
             }
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Returns the reason for a failure, after which the caller decides again.
+    async fn set_drained(&self, urls: &str, node: NodeNumber, is_drained: bool) -> Option<String> {
+        let result = self.cluster.set_drained(urls, node, is_drained).await;
+        result.err().map(|error| format!("{error:#}"))
+    }
+
+    /// Undrains the nodes that a Job drained for a restart which the values no longer need.
+    async fn end_abandoned_drains(&self, plan: &Plan, pods: &[Pod]) -> anyhow::Result<()> {
+        let Some(status) = self.cluster.status(&plan.admin_urls).await? else { return Ok(()) };
+        for pod in pods.iter().filter(|pod| !pod.is_outdated && !pod.is_terminating) {
+            if turns::is_drained(&status, pod.node) {
+                self.cluster.set_drained(&plan.admin_urls, pod.node, false).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Deletes `pod`, unless the pods have changed since the decision was made from `pods`.
@@ -279,7 +344,7 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
     /// Requests the planned size for each volume that is smaller.
     async fn grow_volumes(&self, plan: &Plan) -> anyhow::Result<()> {
         let size = &plan.volume_size;
-        for node in 1..=plan.pods {
+        for node in plan.nodes_of_pods(plan.pods) {
             let name = format!("data-{}-{node}", self.name);
             let resource = format!("persistentvolumeclaims/{name}");
             let claim = self.namespace.call(Method::GET, &resource, None).await?;
@@ -346,7 +411,7 @@ pub(super) async fn guard(namespace: &impl Namespace, name: &str) -> Infallible 
     loop {
         let attempt = async {
             let StatefulSet { plan, replicas, .. } = read(namespace, name).await?;
-            let wanted = plan.nodes()?.last().copied().map_or(0, u64::from);
+            let wanted = plan.nodes()?.last().and_then(|node| plan.pods_for(*node)).unwrap_or(0);
             // A quorum recovery stops either all pods or none.
             let target = |current: u64| match (current, plan.pods) {
                 (0, 0) => 0,

@@ -210,6 +210,10 @@ impl Cluster for Fake {
             .filter(|_| !live.is_empty() && !release.rejects_token()))
     }
 
+    async fn set_drained(&self, _: &str, node: u16, _: bool) -> anyhow::Result<()> {
+        panic!("the only release of a cluster drained node {node}")
+    }
+
     async fn run(&self, step: ClusterStep, plan: &Plan) -> anyhow::Result<()> {
         let event = format!("{step:?} {}", plan.pods);
         ensure!(!self.0.borrow().rejects_token(), "unauthorized");

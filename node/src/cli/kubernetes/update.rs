@@ -18,7 +18,7 @@ use crate::cli::cluster::wait_condition::{always_needs_node, has_majority_withou
 pub(super) struct Pod {
     pub(super) node: NodeNumber,
     pub(super) uid: Value,
-    is_ready: bool,
+    pub(super) is_ready: bool,
     pub(super) is_terminating: bool,
     /// Whether the pod was created from an earlier pod template.
     pub(super) is_outdated: bool,
