@@ -105,6 +105,7 @@ async def retries_repeat_the_same_message(context, language):
     require(stored == [message_id], f"one message was stored as {stored}")
     require(len(attempts) >= 4, "the send succeeded although no attempt did")
     require(attempts[0].node != attempts[1].node, "the retry went to the same node")
+    require(attempts[2].node == attempts[3].node, "the SDK left a node because of a rate limit")
     require(attempts[3].time - attempts[2].time > 1.9, "the retry ignored Retry-After")
     require(encode(b"only once").encode() not in attempts[0].body, "the message is not encrypted")
 

@@ -110,7 +110,11 @@ class Cluster:
         await self._process.wait()
 
     def kill_first_node(self):
-        os.kill(json.loads(self._manifest.read_text())["nodes"][0]["pid"], signal.SIGKILL)
+        self.signal([0], signal.SIGKILL)
+
+    def signal(self, nodes, number):
+        for node in nodes:
+            os.kill(json.loads(self._manifest.read_text())["nodes"][node]["pid"], number)
 
     async def call(self, device, path, body=None):
         """Sends a request with the API key of `device` to the last node, without any SDK."""
@@ -120,11 +124,14 @@ class Cluster:
             "X-MOSA-Timestamp": str(int(time.time())),
         }
         data = None if body is None else json.dumps(body).encode()
-        url = f"http://127.0.0.1:{self.ports[-1]}/api/v1/{path}"
+        return await self.request(-1, path, data, headers)
+
+    async def request(self, node, path, data=None, headers=None):
+        url = f"http://127.0.0.1:{self.ports[node]}/api/v1/{path}"
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
         def send():
-            request = urllib.request.Request(url, data, headers)
+            request = urllib.request.Request(url, data, headers or {})
             with opener.open(request, timeout=TIMEOUT_SECONDS) as response:
                 return response.read()
 

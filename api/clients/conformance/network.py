@@ -62,6 +62,7 @@ class Network:
         self.hook = lambda request: None
         # If set, connections to all other nodes are closed at once.
         self.only_node = None
+        self._silent_nodes = set()
         self.api_key = None
         self.downloaded = 0
         # The numbers of downloaded file bytes at which a connection is closed or frozen, once.
@@ -84,6 +85,15 @@ class Network:
         for task in self._tasks:
             task.cancel()
 
+    def silence(self, nodes):
+        """Freezes the open and the future connections to `nodes`. All other nodes recover."""
+        self._silent_nodes = nodes
+        for connection in self.connections:
+            if connection.node in nodes:
+                connection.is_frozen = True
+            elif connection.is_frozen:
+                connection.device_writer.close()
+
     def requests_to(self, path):
         return [request for request in self.requests if request.path.endswith(path)]
 
@@ -95,7 +105,7 @@ class Network:
             if self.only_node not in (None, node):
                 return
             node_reader, node_writer = await asyncio.open_connection("127.0.0.1", port)
-            connection = Connection(node, writer)
+            connection = Connection(node, writer, is_frozen=node in self._silent_nodes)
             self.connections.add(connection)
             directions = [
                 asyncio.create_task(self._to_node(connection, reader, node_writer)),
@@ -116,13 +126,15 @@ class Network:
                 self.requests.append(request)
                 if "authorization" in request.headers:
                     self.api_key = request.headers["authorization"].split()[-1]
+                # If the hook freezes the connection, this request still reaches the node.
+                is_lost = connection.is_frozen
                 self.hook(request)
                 if request.response:
                     connection.device_writer.write(request.response)
                     return
                 connection.request = request
                 connection.is_websocket = "upgrade" in request.headers
-                if request.fault != "stall":
+                if request.fault != "stall" and not is_lost:
                     node_writer.write(raw)
             while data := await reader.read(READ_BYTES):
                 if not connection.is_frozen:
