@@ -68,7 +68,7 @@ pub fn observe(
     let nodes: Vec<NodeView> = topology.members.iter().filter_map(node).collect();
     let usable = nodes.iter().filter(|node| node.status.is_usable());
     let staying = nodes.iter().filter(|node| node.status != PlacementStatus::Leaving).count();
-    let voters = match usable.count() {
+    let voters = match voter_hosts(usable) {
         METADATA_VOTERS.. => METADATA_VOTERS,
         // Give the metadata group fewer voters if too few nodes will stay in the cluster.
         // Otherwise, a leaving node could not be removed, because the metadata group would still
@@ -82,6 +82,16 @@ pub fn observe(
         .map(|(shard, placement)| group(group_of(shard), placement, usize::from(replicas), 1));
     let groups = std::iter::once(metadata).chain(shards).collect();
     ClusterView { nodes, groups, leader_zones: topology.leader_zones().to_vec() }
+}
+
+/// Returns how many of `nodes` may be metadata voters. With three or more zones, no zone may hold a
+/// majority of five voters, because three voters would survive the loss of that zone.
+fn voter_hosts<'a>(nodes: impl Iterator<Item = &'a NodeView>) -> usize {
+    let mut zones = BTreeMap::<&str, usize>::new();
+    nodes.for_each(|node| *zones.entry(&node.zone).or_default() += 1);
+    let has_spread = zones.len() >= SMALL_CLUSTER_METADATA_VOTERS;
+    let max_per_zone = if has_spread { METADATA_VOTERS / 2 } else { METADATA_VOTERS };
+    zones.values().map(|count| max_per_zone.min(*count)).sum()
 }
 
 fn placement_status(
@@ -191,6 +201,22 @@ mod tests {
         let view =
             |replicas| observe(&topology, &liveness(&[]), REPLACE_AFTER, replicas, |_| false);
         assert_eq!([1, 3].map(|replicas| view(replicas).groups[0].desired_replicas), [2, 3]);
+    }
+
+    #[test]
+    fn metadata_group_has_three_voters_if_five_would_depend_on_one_zone() {
+        for (zones, expected) in [("aaabc", 3), ("aabbc", 5), ("aaabb", 5), ("aaaaa", 5)] {
+            let member = |(id, zone): (u16, char)| Member {
+                admitted: true,
+                ..Member::initial(NodeId(id), format!("n{id}:7400"), zone.into())
+            };
+            let members: Vec<_> = (1..).zip(zones.chars()).map(member).collect();
+            let live = NodeLiveness { silent_for: Duration::ZERO, is_live: true };
+            let liveness = members.iter().map(|member| (member.id, live)).collect();
+            let topology = Topology { members, ..topology() };
+            let view = observe(&topology, &liveness, REPLACE_AFTER, 3, |_| false);
+            assert_eq!(view.groups[0].desired_replicas, expected, "{zones}");
+        }
     }
 
     #[test]
