@@ -44,6 +44,9 @@ const FILL_BYTES_IN_FLIGHT: usize = 8 << 20;
 /// The age at which a shard replaces its snapshot in the catch-up measurement. With the default of
 /// 1 hour, an empty node would receive much of the data from the Raft log.
 const SNAPSHOT_AGE: Duration = Duration::from_secs(5);
+/// The size of the Raft log that a node keeps in the catch-up measurement. With the default of
+/// 256 MiB, the leaders would still have all entries and send no snapshot.
+const KEPT_LOG_SIZE: &str = "2MiB";
 /// Maximum time for an empty node to catch up. It allows 1 GiB at about 1 MiB/s.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1_000);
 /// The interval at which the traffic between nodes is sampled while a node catches up.
@@ -191,7 +194,9 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<RegionsReport> {
 /// Measures how fast a node catches up across the longest distance, from leaders at the other end.
 async fn run_catch_up(mut options: ClusterOptions, params: &Params) -> Result<Vec<CatchUp>> {
     let age = format!("{}s", SNAPSHOT_AGE.as_secs());
-    options.settings.push(("HELIOGRAPH_STORAGE__SNAPSHOT_AGE".to_owned(), age));
+    for (key, value) in [("SNAPSHOT_AGE", age), ("SNAPSHOT_LOG_SIZE", KEPT_LOG_SIZE.to_owned())] {
+        options.settings.push((format!("HELIOGRAPH_STORAGE__{key}"), value));
+    }
     let longest =
         options.distances.0.iter().max_by(|a, b| a.round_trip_ms.total_cmp(&b.round_trip_ms));
     let longest = longest.context("the zones have no distance")?.clone();
@@ -348,6 +353,11 @@ impl<'a> Bench<'a> {
         // In a larger cluster, the nodes of a zone share that zone's replicas.
         let stored_mib = mib as f64 / self.cluster.nodes_in(zone).len() as f64;
         let metrics = MetricsSnapshot::capture(&self.split_endpoints(zone).0[..1]).await?;
+        let snapshots_installed = metrics.sum("heliograph_storage_snapshots_installed_total");
+        ensure!(
+            content_bytes == BLOB_MESSAGE_BYTES || snapshots_installed > 0.0,
+            "the node caught up from the Raft log, so no snapshot was measured"
+        );
         backlog.drain(&endpoints, MAILBOXES).await?;
         backlog.finish().await?;
         Ok(CatchUp {
@@ -357,7 +367,7 @@ impl<'a> Bench<'a> {
             mib_per_second: stored_mib / seconds,
             transferred_mib,
             transfer_mib_per_second: middle_rate(&samples) / MIB,
-            snapshots_installed: metrics.sum("heliograph_storage_snapshots_installed_total"),
+            snapshots_installed,
         })
     }
 
