@@ -70,6 +70,7 @@ mod protocol;
 pub mod quic;
 #[cfg(feature = "test-util")]
 pub mod sim;
+mod transfer_window;
 mod tripwire;
 
 pub use identity::{Identity, IdentityError};
@@ -81,3 +82,4 @@ pub use protocol::{Capabilities, MAX_PROTOCOL, MIN_PROTOCOL, PeerInfo, ProtocolR
 pub use quic::{BindError, QuicConfig, QuicLimits, QuicNetwork};
 #[cfg(feature = "test-util")]
 pub use sim::{Distance, SimConfig, SimFabric, SimNetwork};
+pub use transfer_window::{MAX_TRANSFER_WINDOW_BYTES, TransferWindow, WindowSlot};

@@ -44,7 +44,8 @@ pub struct QuicLimits {
     /// with [`crate::CallError::Overloaded`].
     pub max_lane_frames: usize,
     /// Maximum bytes in the send queue of one lane (a QUIC stream to a peer). Further calls fail
-    /// with [`crate::CallError::Overloaded`].
+    /// with [`crate::CallError::Overloaded`]. The bulk lanes also have room for the largest
+    /// [`crate::TransferWindow`].
     pub max_lane_bytes: usize,
     /// Maximum concurrent calls served for one peer. Further calls are rejected as overloaded.
     pub max_calls_per_peer: usize,

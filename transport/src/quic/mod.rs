@@ -13,6 +13,7 @@
 //! The protocol is specified in `docs/reference/node-protocol.md`.
 
 pub(crate) mod config;
+mod congestion;
 mod guest;
 mod handshake;
 mod hello;

@@ -20,8 +20,11 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use super::{BindError, QuicLimits, hello::LinkKind, link};
-use crate::identity::{Identity, node_dns_name, node_id_from_certificate};
+use super::{BindError, QuicLimits, congestion::LossTolerantCubicConfig, hello::LinkKind, link};
+use crate::{
+    identity::{Identity, node_dns_name, node_id_from_certificate},
+    transfer_window::MAX_TRANSFER_WINDOW_BYTES,
+};
 
 /// The ALPN protocol name. Future versions of the node-to-node protocol need no new name, because
 /// the handshake frame negotiates them. QUIC fails the TLS handshake if the peer does not offer it.
@@ -63,17 +66,17 @@ const ACK_ELICITING_THRESHOLD: u32 = 10;
 /// packets would be detected later.
 const MAX_ACK_DELAY: Duration = Duration::from_millis(5);
 
-/// QUIC receive window for each stream (lane) from a peer. 8 MiB holds two frames of the maximum
-/// size.
-const LANE_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
+/// QUIC receive window for each stream (lane) from a peer. It holds the largest window of a
+/// transfer. A node needs this much memory only while it waits for a lost packet.
+const LANE_WINDOW_BYTES: u32 = MAX_TRANSFER_WINDOW_BYTES as u32;
 
-/// QUIC receive window for a whole connection. With 32 MiB, a few stalled streams cannot use up the
+/// QUIC receive window for a whole connection. With 64 MiB, a few stalled streams cannot use up the
 /// window and block the other streams.
-const CONNECTION_WINDOW_BYTES: u32 = 32 * 1024 * 1024;
+const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
 
-/// Maximum unacknowledged data per connection. 16 MiB sustains 10 Gbit/s at a round-trip time of 12
-/// ms.
-const SEND_WINDOW_BYTES: u64 = 16 * 1024 * 1024;
+/// Maximum unacknowledged data per connection. 32 MiB sustains 10 Gbit/s at a round-trip time of
+/// 25 ms, and leaves room for the other lanes when one lane has filled its window.
+const SEND_WINDOW_BYTES: u64 = 32 * 1024 * 1024;
 
 /// Maximum incoming connections that quinn queues before they are accepted.
 const MAX_INCOMING: usize = 256;
@@ -250,7 +253,7 @@ fn transport_config(limits: &QuicLimits) -> Result<TransportConfig, BindError> {
         .initial_rtt(INITIAL_RTT)
         .mtu_discovery_config(Some(mtu))
         .ack_frequency_config(Some(acks))
-        .congestion_controller_factory(Arc::new(congestion))
+        .congestion_controller_factory(Arc::new(LossTolerantCubicConfig(Arc::new(congestion))))
         .enable_segmentation_offload(true);
     Ok(config)
 }

@@ -4,6 +4,7 @@
 
 mod contract;
 mod guest;
+mod long_distance;
 mod protocol_violations;
 mod quic;
 mod sim;

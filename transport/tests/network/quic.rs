@@ -10,8 +10,8 @@ use crate::support::{
 };
 use bytes::Bytes;
 use heliograph_transport::{
-    BindError, BoxFuture, CallError, Capabilities, Handler, Identity, IdentityError, Lane, Network,
-    NodeId, PeerEvent, QuicConfig, QuicLimits, QuicNetwork,
+    BindError, BoxFuture, CallError, Capabilities, Handler, Identity, IdentityError, Lane,
+    MAX_TRANSFER_WINDOW_BYTES, Network, NodeId, PeerEvent, QuicConfig, QuicLimits, QuicNetwork,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -265,4 +265,18 @@ async fn probe_verifies_both_certificates_and_keeps_existing_connections() {
 
     assert!(one.network.is_connected(two.id));
     assert!(two.observed.try_recv().is_err(), "the probe should not cause a peer event");
+}
+
+#[tokio::test]
+async fn full_transfer_window_leaves_room_in_bulk_queue() {
+    let (one, two) = connected_pair(&mut QuicHarness::new(100)).await;
+    let call = |bytes| one.network.call(two.id, Lane::Bulk, vec![7; bytes].into(), test_deadline());
+    let deadline = test_deadline();
+    while call(0).await.is_err() {
+        assert!(Instant::now() < deadline, "the bulk connection should be established");
+        tokio::task::yield_now().await;
+    }
+    // The runtime has one thread, so all calls are queued before the first one is sent.
+    let calls = (0..(MAX_TRANSFER_WINDOW_BYTES >> 20) + 2).map(|_| call(1 << 20));
+    assert!(futures_util::future::join_all(calls).await.iter().all(Result::is_ok));
 }

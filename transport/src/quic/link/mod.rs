@@ -27,6 +27,7 @@ use crate::{
     metrics::Metrics,
     network::{BoxFuture, CallError, Lane, NodeId, NotifyError, RoundTripTime, SHARED_LANES},
     protocol::PeerInfo,
+    transfer_window::MAX_TRANSFER_WINDOW_BYTES,
     tripwire::{Token, TokenRegistration},
 };
 use pending_calls::{PendingCalls, Reply};
@@ -132,8 +133,13 @@ impl Link {
         limits: LaneLimits,
         metrics: Arc<Metrics>,
     ) -> Self {
+        // A transfer can queue its whole window at once, which must leave room for other calls.
+        let max_bytes = match kind {
+            LinkKind::Control => limits.max_bytes,
+            LinkKind::Bulk => limits.max_bytes + MAX_TRANSFER_WINDOW_BYTES,
+        };
         let lanes = (0..lane_count(kind))
-            .map(|index| LaneQueue::new(lane_at(kind, index), limits.max_frames, limits.max_bytes))
+            .map(|index| LaneQueue::new(lane_at(kind, index), limits.max_frames, max_bytes))
             .collect();
         Self {
             id,
