@@ -12,6 +12,7 @@
 //! - [`settings`]: the definitions of the cluster settings.
 //! - [`Secrets`]: the replaceable keys that authenticate clients and the relay.
 //! - [`model`]: identifiers, priorities and messages.
+//! - [`gcra`]: the algorithm of all rate limits.
 //! - [`base64`]: the encoding of binary data in JSON.
 //!
 //! The `heliograph-testkit` crate has in-memory implementations for tests.
@@ -35,6 +36,7 @@ mod device_link;
 pub mod entities;
 mod env;
 mod features;
+pub mod gcra;
 mod join_token;
 pub mod model;
 mod quota;

@@ -1,78 +1,13 @@
-//! The generic cell rate algorithm (GCRA), on which all rate and bandwidth limits are built.
-//!
-//! The algorithm measures usage as time. Each unit, such as a request or a byte, adds to a backlog
-//! that drains in real time. A limiter stores only the time at which its backlog will be empty.
+//! The state of a rate limit for each client. [`heliograph_cluster_api::gcra`] has the algorithm.
 
-use std::{hash::Hash, time::Duration};
+use std::hash::Hash;
 
 use heliograph_cache::LimitTable;
-use heliograph_cluster_api::entities::time_until;
+pub(super) use heliograph_cluster_api::gcra::Bucket;
+pub use heliograph_cluster_api::gcra::Gcra;
 use tokio::time::Instant;
 
 use super::client_table;
-
-/// A sustained rate and a burst size.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Gcra {
-    count: u64,
-    period: Duration,
-    burst: u64,
-}
-
-impl Gcra {
-    /// Allows `count` units per `period`, and `burst` units at once. A `count` of 0 is treated as 1.
-    pub const fn new(count: u64, period: Duration, burst: u64) -> Self {
-        Self { count: if count == 0 { 1 } else { count }, period, burst }
-    }
-
-    /// Counts one event against a limit whose state is stored in a row. `due_ms` is that state, or 0
-    /// at first. Returns the new state, which is the time at which a full burst is allowed again.
-    ///
-    /// # Errors
-    /// If the limit is exceeded, returns the milliseconds until the event would be allowed.
-    pub fn acquire_stored(self, due_ms: u64, now_ms: u64) -> Result<u64, u64> {
-        let backlog = Duration::from_millis(time_until(due_ms, now_ms, self.cost(self.burst)));
-        match self.wait(backlog, 1) {
-            Duration::ZERO => Ok(now_ms + (backlog + self.cost(1)).as_millis() as u64),
-            wait => Err(wait.as_nanos().div_ceil(1_000_000) as u64),
-        }
-    }
-
-    /// Returns the backlog that `units` add.
-    pub(super) fn cost(self, units: u64) -> Duration {
-        let nanos = self.period.as_nanos() * u128::from(units) / u128::from(self.count);
-        Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX))
-    }
-
-    /// Returns the time until `units` are allowed, which is zero if they are allowed now.
-    pub(super) fn wait(self, backlog: Duration, units: u64) -> Duration {
-        (backlog + self.cost(units)).saturating_sub(self.cost(self.burst))
-    }
-
-    /// Returns the largest number of units that need no wait.
-    pub(super) fn available(self, backlog: Duration) -> u64 {
-        let room = self.cost(self.burst).saturating_sub(backlog).as_nanos();
-        // This inverts `cost`, which rounds down.
-        let units = ((room + 1) * u128::from(self.count) - 1) / self.period.as_nanos();
-        units.min(self.burst.into()) as u64
-    }
-}
-
-/// The state of one limit in memory.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Bucket {
-    empty_at: Option<Instant>,
-}
-
-impl Bucket {
-    pub(super) fn backlog(self, now: Instant) -> Duration {
-        self.empty_at.map_or(Duration::ZERO, |empty_at| empty_at.saturating_duration_since(now))
-    }
-
-    pub(super) fn add(&mut self, cost: Duration, now: Instant) {
-        self.empty_at = Some(now + self.backlog(now) + cost);
-    }
-}
 
 /// One bucket per key. A full table forgets the keys with the smallest backlogs.
 pub(super) struct Buckets(LimitTable<Bucket>);
@@ -95,21 +30,5 @@ impl Buckets {
     ) -> R {
         let importance = |bucket: &Bucket| bucket.backlog(now).as_nanos() as u64;
         self.0.update(self.0.hash(key), Bucket::default(), importance, change)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    proptest::proptest! {
-        #[test]
-        fn units_are_available_exactly_after_their_wait(rate in 1..1_000_000_u64, units in 1..500_u64) {
-            let limit = Gcra::new(rate, Duration::from_secs(1), 500);
-            let full = limit.cost(500);
-            let backlog = full - limit.wait(full, units);
-            assert_eq!(limit.available(backlog), units);
-            assert_eq!(limit.available(backlog + Duration::from_nanos(1)), units - 1);
-        }
     }
 }
