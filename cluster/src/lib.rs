@@ -92,6 +92,7 @@
 //! - `process`: the identity and lifetime of this node's process.
 //! - `config`: the startup configuration.
 //! - `raft`: openraft on top of our log, state store and network.
+//! - `catch_up`: paces the transfers of snapshots and missing blobs.
 //! - `disk_space`: decides which writes fit on the disk.
 //! - `rpc`: typed requests between nodes, and the join and heartbeat messages.
 //! - `ticks`: periodic messages for actors.
@@ -104,6 +105,7 @@ mod admin;
 pub mod backup;
 mod blobs;
 mod calls;
+mod catch_up;
 mod config;
 mod coordination;
 mod devices;

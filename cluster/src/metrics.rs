@@ -70,6 +70,8 @@ pub(crate) const ZONE_LOSS_GROUPS_AT_RISK: &str = "heliograph_cluster_zone_loss_
 pub(crate) const BLOBS_MISSING: &str = "heliograph_cluster_missing_blobs";
 /// Blobs fetched from other replicas.
 pub(crate) const BLOBS_FETCHED_TOTAL: &str = "heliograph_cluster_fetched_blobs_total";
+/// Bytes of snapshots sent and of missing blobs fetched, labeled by the zone of the peer.
+pub(crate) const CATCH_UP_BYTES_TOTAL: &str = "heliograph_cluster_catch_up_bytes_total";
 /// Name of the counter of blob reads that failed because no replica has a copy of the blob.
 pub(crate) const LOST_BLOB_READS_TOTAL: &str = "heliograph_cluster_lost_blob_reads_total";
 
@@ -191,6 +193,11 @@ pub const COUNTERS: &[(&str, &str)] = &[
          shrink, zones, balance, leaders)",
     ),
     (BLOBS_FETCHED_TOTAL, "Missing blobs that this node fetched from another replica"),
+    (
+        CATCH_UP_BYTES_TOTAL,
+        "Bytes of snapshots that this node sent and of missing blobs that it fetched, by whether \
+         the peer is in the same zone",
+    ),
     (
         LOST_BLOB_READS_TOTAL,
         "Reads that found every copy of a blob lost, excluding losses that an operator has \
@@ -401,6 +408,7 @@ pub const LABELS: &[(&str, &str, &[&str])] = &[
     (ZONE_LOSS_GROUPS_AT_RISK, "lost_zone", &[""]),
     (ALARMS, "kind", AlarmKind::NAMES),
     (REJECTED_TOTAL, "reason", REJECTION_REASONS),
+    (CATCH_UP_BYTES_TOTAL, "peer_zone", &["same", "other"]),
     (TICKETS_TOTAL, "outcome", &["accepted", "rejected"]),
     (
         ENTITY_CHANGES_TOTAL,

@@ -100,6 +100,16 @@ pub trait BlobService: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<UploadedBlob, BlobError>>;
 
+    /// Writes all chunks of a blob and finishes its upload. Use this method if the whole content is
+    /// in memory, because it usually takes only one round trip.
+    fn write_blob<'a>(
+        &'a self,
+        owner: &'a EntityId,
+        upload: &'a Upload,
+        content: Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<UploadedBlob, BlobError>>;
+
     /// Deletes the chunks of an upload that will never be attached to a row.
     ///
     /// Do not call this if a transaction with an unknown outcome may have attached the blob. Any

@@ -8,13 +8,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
     RelayError,
     blobs::{BlobError, BlobService, Upload},
     entities::EntityId,
 };
-use heliograph_storage::{BlobId, BlobKey};
+use heliograph_storage::{BlobId, BlobKey, checksum_of, compute_root_checksum};
 use heliograph_transport::BoxFuture;
 use tokio::{
     sync::Semaphore,
@@ -42,6 +42,10 @@ const UPLOAD_TTL: Duration = Blob::UPLOAD_LEASE;
 /// Maximum number of blobs that this node copies between shards at the same time. Each shard can
 /// have one copy blocked by a destination shard that does not respond.
 const MAX_CONCURRENT_COPIES: usize = 32;
+
+/// Maximum number of chunks of one blob that are written at a time. The largest upload request of a
+/// client has 5 chunks.
+const MAX_CONCURRENT_CHUNKS: usize = 5;
 
 /// A [`BlobService`] that stores each blob on the replicas of its owner's shard.
 pub(crate) struct ClusterBlobs {
@@ -129,24 +133,30 @@ impl ClusterBlobs {
         }
     }
 
-    async fn put(
+    /// Encrypts a chunk and stores it on a majority. Returns the result of `inspect` for the
+    /// encrypted chunk, and the replicas that have stored the chunk.
+    async fn put<T: Send + 'static>(
         &self,
         shard: ShardId,
         upload: &Upload,
-        index: u32,
-        chunk: Bytes,
+        (index, chunk): (u32, Bytes),
         deadline: Instant,
-    ) -> Result<(), BlobError> {
+        inspect: fn(BlobId, u32, &[u8]) -> T,
+    ) -> Result<(T, BTreeSet<u64>), BlobError> {
         let permit = timeout_at(deadline, self.writer.upload_permits.acquire()).await;
         let _permit = permit.ok().and_then(Result::ok).ok_or(BlobError::Unavailable)?;
         let key = BlobKey::new(upload.key);
-        let chunk = spawn_blocking(move || Bytes::from(key.encrypt(index, &chunk))).await;
         let (group, blob) = (group_of(shard), BlobId(upload.id));
+        let (inspected, chunk) = spawn_blocking(move || {
+            let chunk = key.encrypt(index, &chunk);
+            (inspect(blob, index, &chunk), Bytes::from(chunk))
+        })
+        .await;
         let put = PutChunk { group, blob, index, chunk };
         let lease_seems_valid =
             commit_deadline_ms(blob) >= self.writer.shard_time.shard_time_ms(shard);
         match self.writer.replicate_chunk(shard, put, deadline).await {
-            Ok(_) => Ok(()),
+            Ok(replicas) => Ok((inspected, replicas)),
             // The replicas rejected the upload as expired, because this node underestimated the
             // time on the shard's clock when it set the upload's deadline. The estimate is now
             // corrected, so the client can start a new upload.
@@ -155,6 +165,37 @@ impl ClusterBlobs {
             Err(ChunkWriteError::NoSpace) => Err(BlobError::NoSpace),
             Err(ChunkWriteError::NoQuorum) => Err(BlobError::Unavailable),
         }
+    }
+
+    /// Writes all chunks of a blob concurrently. If the same majority has stored every chunk, no
+    /// further request is needed to finish the upload.
+    async fn put_all(
+        &self,
+        shard: ShardId,
+        upload: &Upload,
+        content: Bytes,
+        deadline: Instant,
+    ) -> Result<UploadedBlob, BlobError> {
+        let bytes = content.len() as u64;
+        let put = |index: u32| {
+            let offset = index as usize * CHUNK_BYTES;
+            let chunk = content.slice(offset..content.len().min(offset + CHUNK_BYTES));
+            self.put(shard, upload, (index, chunk), deadline, checksum_of)
+        };
+        let puts = stream::iter(0..chunk_count(bytes)).map(put).buffered(MAX_CONCURRENT_CHUNKS);
+        let (checksums, stored_on): (Vec<_>, Vec<_>) = puts.try_collect().await?;
+        let replicas = stored_on.into_iter().reduce(|all, next| &all & &next).unwrap_or_default();
+        let topology = self.membership.topology().ok_or(BlobError::Unavailable)?;
+        let placement = topology.placement(shard).ok_or(BlobError::Unavailable)?;
+        if quorum_coverage(placement, &replicas) != QuorumCoverage::Full {
+            return self.complete_upload(shard, upload, bytes, deadline).await;
+        }
+        Ok(UploadedBlob {
+            blob: Blob { id: upload.id, key: upload.key, bytes },
+            root: compute_root_checksum(checksums),
+            replicas: replicas.into_iter().collect(),
+            child_shard: topology.parent_of(shard).map(|_| shard.0),
+        })
     }
 
     /// Finishes the upload of a blob. Makes every replica fetch the chunks that it lacks, and waits
@@ -223,8 +264,9 @@ impl BlobService for ClusterBlobs {
             if chunk.len() > CHUNK_BYTES {
                 return Err(BlobError::TooLarge);
             }
-            let put = |shard| self.put(shard, upload, index, chunk.clone(), deadline);
-            self.upload_step(owner, deadline, put).await
+            let put =
+                |shard| self.put(shard, upload, (index, chunk.clone()), deadline, |_, _, _| ());
+            self.upload_step(owner, deadline, put).await.map(drop)
         })
     }
 
@@ -237,6 +279,17 @@ impl BlobService for ClusterBlobs {
     ) -> BoxFuture<'a, Result<UploadedBlob, BlobError>> {
         let complete = move |shard| self.complete_upload(shard, upload, bytes, deadline);
         Box::pin(self.upload_step(owner, deadline, complete))
+    }
+
+    fn write_blob<'a>(
+        &'a self,
+        owner: &'a EntityId,
+        upload: &'a Upload,
+        content: Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<UploadedBlob, BlobError>> {
+        let put_all = move |shard| self.put_all(shard, upload, content.clone(), deadline);
+        Box::pin(self.upload_step(owner, deadline, put_all))
     }
 
     fn abort_upload<'a>(

@@ -6,7 +6,7 @@
 //! explains the design. All blob requests are idempotent, and use the bulk connection.
 //!
 //! - `write`: encrypts chunks and sends them until a majority has them on disk.
-//! - `read`: tries one replica after another.
+//! - `read`: tries one replica after another, starting with the nearest.
 //! - `local`: the blob files on this node's disk, and the requests that store and read a chunk.
 //! - `pending_writes`: the chunks that this node is still writing.
 //! - `server`: the requests about whole blobs, and the way to send a request to all replicas.
@@ -50,8 +50,12 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// about 3 MiB of memory while it is encrypted and sent.
 const MAX_CONCURRENT_TRANSFERS: usize = 24;
 
+/// Round-trip times are compared in steps of 5 ms. The nodes of a LAN then count as equally near,
+/// so that reads do not all go to one of them.
+const DISTANCE_STEP_MS: u128 = 5;
+
 /// Returns the nodes that have, or may have, a voting replica of `group`. The local node comes
-/// first.
+/// first, then the connected nodes of its zone, and then the other nodes by their distance.
 fn replica_nodes(membership: &Membership, group: GroupId) -> Vec<NodeId> {
     let Some(topology) = membership.topology() else { return Vec::new() };
     let Some(placement) = topology.placement_of(group) else { return Vec::new() };
@@ -62,6 +66,12 @@ fn replica_nodes(membership: &Membership, group: GroupId) -> Vec<NodeId> {
             nodes.push(node);
         }
     }
-    nodes.sort_by_key(|node| *node != membership.local_id());
+    let zone = |node| topology.member(node).map(|member| &member.zone);
+    let local = membership.local_id();
+    nodes.sort_by_cached_key(|&node| {
+        let round_trip = membership.network.round_trip_time(node);
+        let distance = round_trip.map(|time| time.minimum.as_millis() / DISTANCE_STEP_MS);
+        (node != local, distance.is_none(), zone(node) != zone(local), distance)
+    });
     nodes
 }

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_storage::{BlobId, BlobKey, GroupId};
-use heliograph_transport::Lane;
+use heliograph_transport::{Lane, NodeId};
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::Instant};
 
@@ -113,11 +113,14 @@ impl BlobReader {
     ) -> Result<Bytes, BlobReadError> {
         let permit = tokio::time::timeout_at(deadline, self.download_permits.acquire()).await;
         let _permit = permit.ok().and_then(Result::ok).ok_or(BlobReadError::Unavailable)?;
+        let (network, local) = (&*self.membership.network, &*self.local);
+        let request = |node, request: GetChunk| async move {
+            let deadline = deadline.min(Instant::now() + ATTEMPT_TIMEOUT);
+            let call = rpc::call(network, local, (node, Lane::Bulk), request, deadline);
+            tokio::time::timeout_at(deadline, call).await.ok()?.ok()
+        };
         loop {
-            match self
-                .find_chunk((location, blob, index), ATTEMPT_TIMEOUT, deadline, decrypt.clone())
-                .await
-            {
+            match self.find_chunk((location, blob, index), request, decrypt.clone()).await {
                 Err(BlobReadError::Unavailable) if Instant::now() + RETRY_BACKOFF < deadline => {
                     tokio::time::sleep(RETRY_BACKOFF).await;
                 }
@@ -130,29 +133,24 @@ impl BlobReader {
         }
     }
 
-    /// Requests a blob chunk from one replica after another, and waits up to `timeout` for each
-    /// replica.
+    /// Requests a blob chunk from one replica after another. `request` makes one call, and
+    /// returns `None` if the replica does not respond.
     ///
     /// The chunk is reported as lost only after all replicas were queried twice. One round is not
     /// enough: replica A could respond that it has no copy and then fetch the chunk from replica B.
     /// Replica B could then lose its copy before it is queried.
-    pub(super) async fn find_chunk(
+    pub(super) async fn find_chunk<F: Future<Output = Option<ChunkResult>>>(
         &self,
         (location, blob, index): (BlobLocation, BlobId, u32),
-        timeout: Duration,
-        deadline: Instant,
+        request: impl Fn(NodeId, GetChunk) -> F,
         decrypt: impl Fn(Bytes) -> Option<Bytes> + Clone + Send + 'static,
     ) -> Result<Bytes, BlobReadError> {
         let group = self.group(location)?;
-        let (network, local) = (&*self.membership.network, &*self.local);
         for _ in 0..2 {
             let mut responses = Vec::new();
             for node in replica_nodes(&self.membership, group) {
-                let attempt_deadline = deadline.min(Instant::now() + timeout);
-                let request = GetChunk { group, blob, index };
-                let call = rpc::call(network, local, (node, Lane::Bulk), request, attempt_deadline);
-                let result = tokio::time::timeout_at(attempt_deadline, call).await;
-                match result.ok().and_then(|response| location.interpret(response.ok()?)) {
+                let response = request(node, GetChunk { group, blob, index }).await;
+                match response.and_then(|response| location.interpret(response)) {
                     Some(ChunkResult::Chunk(ciphertext)) => {
                         let decrypt = decrypt.clone();
                         if let Some(chunk) = spawn_blocking(move || decrypt(ciphertext)).await {

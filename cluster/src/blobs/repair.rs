@@ -22,6 +22,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::{StreamExt as _, stream};
 use heliograph_cluster_api::admin::{AlarmKind, Alarms};
 use heliograph_storage::{BlobId, GroupId};
 use heliograph_transport::{Lane, NodeId};
@@ -42,10 +43,11 @@ use crate::{
     membership::Membership,
     metadata::group_ids::{METADATA_GROUP, group_of, shard_of},
     metrics,
+    model::CHUNK_BYTES,
     process::Process,
     raft::{RaftGroup, spawn_blocking},
     replicas::Replicas,
-    rpc::Encoded,
+    rpc::{self, Encoded},
 };
 
 /// Interval between checks of a replica's new blobs.
@@ -56,14 +58,15 @@ const GC_INTERVAL: Duration = Duration::from_secs(60 * 60);
 /// Number of blob rows read per scan.
 const PAGE_SIZE: usize = 128;
 
-/// Maximum number of blobs fetched from other replicas at a time. Fetches have their own semaphore,
-/// so that two nodes that fetch from each other cannot deadlock.
-const MAX_CONCURRENT_FETCHES: usize = 4;
+/// Maximum number of chunks that are being fetched or stored. They take at most 32 MiB, which is two
+/// of the largest transfer windows. Fetches have their own semaphore, so that two nodes that fetch
+/// from each other cannot deadlock.
+const MAX_CONCURRENT_FETCHES: usize = 32;
+/// Maximum number of chunks that a replica fetches at a time to complete one upload. A client waits
+/// for them, so no other limit applies, and each needs 1 MiB.
+const MAX_UPLOAD_FETCHES: usize = 4;
 /// Timeout for fetching one blob chunk from one other replica.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Total time allowed for fetching one chunk, as a multiple of `FETCH_TIMEOUT`. This allows one
-/// timeout for each replica of the largest possible group.
-const MAX_FETCH_ATTEMPTS: u32 = 5;
 /// Maximum number of missing or unreadable blobs that the repair tracks individually for one
 /// replica. When this number is reached, the repair checks all blobs of the replica instead.
 const MAX_SUSPECTS: usize = 1024;
@@ -238,6 +241,8 @@ pub(crate) struct BlobRepairer {
     reader: Arc<BlobReader>,
     /// Limits fetches from other replicas to [`MAX_CONCURRENT_FETCHES`].
     fetch_permits: Semaphore,
+    /// The same for fetches under a rate limit, which must not keep the other fetches waiting.
+    rate_limited_permits: Semaphore,
     repair_state: Mutex<BTreeMap<ReplicaKey, Arc<tokio::sync::Mutex<RepairState>>>>,
 }
 
@@ -258,6 +263,7 @@ impl BlobRepairer {
             local: Arc::clone(local),
             reader: Arc::clone(reader),
             fetch_permits: Semaphore::new(MAX_CONCURRENT_FETCHES),
+            rate_limited_permits: Semaphore::new(MAX_CONCURRENT_FETCHES),
             repair_state: Mutex::default(),
         })
     }
@@ -364,13 +370,15 @@ impl BlobRepairer {
     ///
     /// If a repair is already running, this function waits for it. Returning early instead would
     /// mean that a busy replica is never reported as having all blobs.
-    pub(super) async fn complete_at(&self, group: &Arc<RaftGroup>) -> Option<u64> {
-        let repair_state = self.repair_state(group);
-        let mut repair_state = repair_state.lock().await;
+    pub(super) async fn complete_at(self: &Arc<Self>, group: &Arc<RaftGroup>) -> Option<u64> {
+        let mut repair_state = self.repair_state(group).lock_owned().await;
         // The caller may make this replica a voter, so check the recent blobs again.
         repair_state.verified.clear();
         repair_state.is_scanned = false;
-        self.repair_replica(group, &mut repair_state).await
+        // The caller waits only for seconds. Canceling the repair would discard the chunks in flight.
+        let (repairer, group) = (Arc::clone(self), Arc::clone(group));
+        let repair = async move { repairer.repair_replica(&group, &mut repair_state).await };
+        self.process.tasks.spawn("repair-replica", repair).await.ok()??
     }
 
     async fn repair_replica(
@@ -404,16 +412,13 @@ impl BlobRepairer {
             self.local.collect_garbage(group, now_ms).await?;
             repair_state.last_gc = Some(Instant::now());
         }
-        let mut missing = 0;
-        for blob in repair_state.suspects.clone() {
-            if let Some(row) = read_rows(group, |rows| blobs::read(rows, blob))?
-                && !self.ensure_blob(group, (blob, &row), repair_state).await?
-            {
-                missing += 1;
-            } else {
-                repair_state.suspects.remove(&blob);
-            }
+        let mut suspects = Vec::new();
+        for &blob in &repair_state.suspects {
+            suspects
+                .extend(read_rows(group, |rows| blobs::read(rows, blob))?.map(|row| (blob, row)));
         }
+        repair_state.suspects = self.ensure_blobs(group, suspects, repair_state).await?;
+        let mut missing = repair_state.suspects.len();
         if !repair_state.is_scanned {
             let missing_in_scan = self.repair_from(group, (from, now_ms), repair_state).await?;
             repair_state.is_scanned = missing_in_scan == 0;
@@ -431,7 +436,7 @@ impl BlobRepairer {
     }
 
     /// Repairs all blobs from the id `from` onward and returns the number that are still missing.
-    /// Records its progress after each blob, because the caller may cancel it.
+    /// Records its progress after each page of blobs.
     async fn repair_from(
         &self,
         group: &Arc<RaftGroup>,
@@ -446,14 +451,14 @@ impl BlobRepairer {
             // Nearly all blobs are complete, and a thread switch costs more than checking one blob.
             let unverified = page.iter().filter(|(blob, _)| !verified.contains(blob));
             let complete = self.local.find_complete(group.id, unverified).await;
-            for (blob, row) in page {
+            let is_complete = |blob| verified.contains(&blob) || complete.contains(&blob);
+            let incomplete = page.iter().filter(|(blob, _)| !is_complete(*blob)).cloned().collect();
+            let still_missing = self.ensure_blobs(group, incomplete, repair_state).await?;
+            for (blob, _) in page {
                 from = next_id(blob);
                 let is_expired = commit_deadline_ms(blob) < now_ms;
-                if verified.contains(&blob) || complete.contains(&blob) {
-                    repair_state.verified.extend((!is_expired).then_some(blob));
-                } else if !self.ensure_blob(group, (blob, &row), repair_state).await? {
-                    missing += 1;
-                }
+                repair_state.verified.extend((is_complete(blob) && !is_expired).then_some(blob));
+                missing += usize::from(still_missing.contains(&blob));
                 if missing == 0 && is_expired {
                     repair_state.scan_from = Some(from);
                 }
@@ -466,32 +471,46 @@ impl BlobRepairer {
         }
     }
 
-    /// Repairs a blob if necessary. Returns `false` while the blob is missing and may still be
-    /// found.
-    async fn ensure_blob(
+    /// Repairs those of `blobs` that need it, several at a time. Returns the blobs that are still
+    /// missing and may be found later.
+    async fn ensure_blobs(
         &self,
         group: &Arc<RaftGroup>,
-        (blob, row): (BlobId, &BlobRow),
+        blobs: Vec<(BlobId, BlobRow)>,
         repair_state: &mut RepairState,
-    ) -> Option<bool> {
-        // Do not try to fetch a blob that is known to be missing from every replica. The function
-        // `tick` asks for such blobs again, at a limited rate.
-        if row.is_written_off() || repair_state.lost.contains(&blob) {
-            return Some(true);
+    ) -> Option<BTreeSet<BlobId>> {
+        let mut incomplete = Vec::new();
+        for (blob, row) in blobs {
+            // Do not try to fetch a blob that is known to be missing from every replica. The
+            // function `tick` asks for such blobs again, at a limited rate.
+            if row.is_written_off() || repair_state.lost.contains(&blob) {
+                continue;
+            }
+            self.local.pending_writes.wait_for(blob).await;
+            if !self.local.has_all_chunks(group.id, (blob, &row)).await {
+                repair_state.alarm_at.get_or_insert_with(|| Instant::now() + ALARM_DELAY);
+                incomplete.push((blob, row));
+            }
         }
-        self.local.pending_writes.wait_for(blob).await;
-        if self.local.has_all_chunks(group.id, (blob, row)).await {
-            return Some(true);
+        let repair = |(blob, row): (BlobId, BlobRow)| async move {
+            (blob, self.repair_blob(group, (blob, &row)).await)
+        };
+        let mut missing = BTreeSet::new();
+        let mut outcomes =
+            stream::iter(incomplete).map(repair).buffer_unordered(MAX_CONCURRENT_FETCHES);
+        loop {
+            // Update the alarms during the repair, because fetching many blobs can take hours.
+            match tokio::time::timeout(TICK_INTERVAL, outcomes.next()).await {
+                Ok(None) => return Some(missing),
+                Ok(Some((blob, outcome))) => match outcome? {
+                    RepairOutcome::Done => {}
+                    RepairOutcome::Lost => _ = repair_state.lost.insert(blob),
+                    RepairOutcome::Unavailable => _ = missing.insert(blob),
+                },
+                Err(_) => {}
+            }
+            repair_state.update_alarms();
         }
-        // Update the alarms for missing blobs before fetching the blob, because fetching many blobs
-        // can take hours.
-        repair_state.alarm_at.get_or_insert_with(|| Instant::now() + ALARM_DELAY);
-        repair_state.update_alarms();
-        let outcome = self.repair_blob(group, (blob, row)).await?;
-        if outcome == RepairOutcome::Lost {
-            repair_state.lost.insert(blob);
-        }
-        Some(outcome != RepairOutcome::Unavailable)
     }
 
     /// Fetches each missing chunk of a blob from any replica that has it.
@@ -531,29 +550,81 @@ impl BlobRepairer {
         group: &Arc<RaftGroup>,
         (blob, row): (BlobId, &BlobRow),
     ) -> Option<RepairOutcome> {
-        let _permit = self.fetch_permits.acquire().await.ok()?;
+        let mut outcomes = stream::iter(0..row.chunk_count())
+            .map(|index| self.repair_chunk(group, (blob, index), chunk_bytes(row, index)))
+            .buffer_unordered(MAX_CONCURRENT_FETCHES);
         let mut outcome = RepairOutcome::Done;
-        for index in 0..row.chunk_count() {
-            let (store, id) = (Arc::clone(&self.replicas.stores.blobs), group.id);
-            if spawn_blocking(move || store.checksum(id, blob, index)).await.is_some() {
-                continue;
-            }
-            let deadline = Instant::now() + FETCH_TIMEOUT * MAX_FETCH_ATTEMPTS;
-            match self
-                .reader
-                .find_chunk((BlobLocation::Group(id), blob, index), FETCH_TIMEOUT, deadline, Some)
-                .await
-            {
-                Ok(chunk) => self.local.store_chunk(group, (blob, index), chunk).await?,
-                Err(BlobReadError::Lost | BlobReadError::WrittenOff) => {
-                    outcome = RepairOutcome::Lost
-                }
-                Err(BlobReadError::NotFound | BlobReadError::Unavailable) => {
-                    return Some(RepairOutcome::Unavailable);
-                }
+        while let Some(chunk_outcome) = outcomes.next().await {
+            match chunk_outcome? {
+                RepairOutcome::Done => {}
+                RepairOutcome::Lost => outcome = RepairOutcome::Lost,
+                RepairOutcome::Unavailable => return Some(RepairOutcome::Unavailable),
             }
         }
         Some(outcome)
+    }
+
+    /// Fetches a chunk of `bytes` bytes from the nearest replica that has it, unless it is here.
+    async fn repair_chunk(
+        &self,
+        group: &RaftGroup,
+        (blob, index): (BlobId, u32),
+        bytes: usize,
+    ) -> Option<RepairOutcome> {
+        let nodes = replica_nodes(&self.membership, group.id);
+        let nearest = nodes.into_iter().find(|node| *node != self.membership.local_id());
+        let _permit = self.permits_for(nearest).acquire().await.ok()?;
+        if self.has_chunk(group.id, blob, index).await {
+            return Some(RepairOutcome::Done);
+        }
+        let request = |node, request| self.request_for_repair(node, request, bytes);
+        let chunk_id = (BlobLocation::Group(group.id), blob, index);
+        Some(match self.reader.find_chunk(chunk_id, request, Some).await {
+            Ok(chunk) => {
+                self.local.store_chunk(group, (blob, index), chunk).await?;
+                RepairOutcome::Done
+            }
+            Err(BlobReadError::Lost | BlobReadError::WrittenOff) => RepairOutcome::Lost,
+            Err(BlobReadError::NotFound | BlobReadError::Unavailable) => RepairOutcome::Unavailable,
+        })
+    }
+
+    /// Requests a chunk of `bytes` bytes from `node`, within the limits for catching up.
+    async fn request_for_repair(
+        &self,
+        node: NodeId,
+        request: GetChunk,
+        bytes: usize,
+    ) -> Option<ChunkResult> {
+        let Membership { network, catch_up, .. } = &*self.membership;
+        let permit = match network.is_connected(node) {
+            true => Some(catch_up.acquire(node, bytes).await),
+            // The call is local, or fails at once.
+            false => None,
+        };
+        let deadline = Instant::now() + FETCH_TIMEOUT;
+        let call = rpc::call(&**network, &*self.local, (node, Lane::Bulk), request, deadline);
+        let response = tokio::time::timeout_at(deadline, call).await.ok()?;
+        match (permit, &response) {
+            (Some(permit), Ok(ChunkResult::Chunk(_))) => permit.delivered(),
+            (Some(permit), Ok(_)) => permit.unused(),
+            (Some(permit), Err(error)) if error.is_unprocessed() => permit.unused(),
+            _ => {}
+        }
+        response.ok()
+    }
+
+    /// Returns the semaphore for fetching a chunk that will probably come from `source`.
+    fn permits_for(&self, source: Option<NodeId>) -> &Semaphore {
+        match source.is_some_and(|node| self.membership.catch_up.is_limited(node)) {
+            true => &self.rate_limited_permits,
+            false => &self.fetch_permits,
+        }
+    }
+
+    async fn has_chunk(&self, group: GroupId, blob: BlobId, index: u32) -> bool {
+        let store = Arc::clone(&self.replicas.stores.blobs);
+        spawn_blocking(move || store.checksum(group, blob, index)).await.is_some()
     }
 
     /// Fetches all chunks of a blob from `node`. Returns whether the local copy is now complete.
@@ -563,10 +634,17 @@ impl BlobRepairer {
         (blob, row): (BlobId, &BlobRow),
         node: NodeId,
     ) -> Option<bool> {
-        let _permit = self.fetch_permits.acquire().await.ok()?;
-        let chunk_count = row.chunk_count();
-        for index in 0..chunk_count {
-            if !self.fetch_chunk(group, (group.id, blob, index), node).await? {
+        let fetch = |index| async move {
+            let _permit = self.permits_for(Some(node)).acquire().await.ok()?;
+            let request = GetChunk { group: group.id, blob, index };
+            let response = self.request_for_repair(node, request, chunk_bytes(row, index)).await;
+            let Some(ChunkResult::Chunk(chunk)) = response else { return Some(false) };
+            self.local.store_chunk(group, (blob, index), chunk).await.map(|()| true)
+        };
+        let mut fetches =
+            stream::iter(0..row.chunk_count()).map(fetch).buffer_unordered(MAX_CONCURRENT_FETCHES);
+        while let Some(is_fetched) = fetches.next().await {
+            if !is_fetched? {
                 return Some(false);
             }
         }
@@ -590,18 +668,31 @@ impl BlobRepairer {
         if let Some(ancestors) = sources.get(1..).filter(|ancestors| !ancestors.is_empty()) {
             self.local.link_chunks(group, (blob, chunk_count), ancestors.to_vec()).await?;
         }
-        'chunks: for index in 0..chunk_count {
-            let (store, id) = (Arc::clone(&self.replicas.stores.blobs), group.id);
-            if spawn_blocking(move || store.checksum(id, blob, index)).await.is_some() {
-                continue;
-            }
-            for source in &sources {
-                for node in replica_nodes(&self.membership, *source) {
-                    if node != self.membership.local_id()
-                        && self.fetch_chunk(group, (*source, blob, index), node).await?
-                    {
-                        continue 'chunks;
-                    }
+        let mut fetches = stream::iter(0..chunk_count)
+            .map(|index| self.complete_chunk(group, (blob, index), &sources))
+            .buffer_unordered(MAX_UPLOAD_FETCHES);
+        while let Some(result) = fetches.next().await {
+            result?;
+        }
+        Some(())
+    }
+
+    /// Fetches a chunk of an upload from any replica of `sources`, unless it is here.
+    async fn complete_chunk(
+        &self,
+        group: &Arc<RaftGroup>,
+        (blob, index): (BlobId, u32),
+        sources: &[GroupId],
+    ) -> Option<()> {
+        if self.has_chunk(group.id, blob, index).await {
+            return Some(());
+        }
+        for source in sources {
+            for node in replica_nodes(&self.membership, *source) {
+                if node != self.membership.local_id()
+                    && self.fetch_chunk(group, (*source, blob, index), node).await?
+                {
+                    return Some(());
                 }
             }
         }
@@ -621,6 +712,12 @@ impl BlobRepairer {
         let Ok(ChunkResult::Chunk(chunk)) = response else { return Some(false) };
         self.local.store_chunk(group, (blob, index), chunk).await.map(|()| true)
     }
+}
+
+/// Returns the size of one chunk of a blob, without the few bytes that encryption adds.
+fn chunk_bytes(row: &BlobRow, index: u32) -> usize {
+    let offset = u64::from(index) * CHUNK_BYTES as u64;
+    row.bytes.saturating_sub(offset).min(CHUNK_BYTES as u64) as usize
 }
 
 /// The result of an attempt to repair a blob.

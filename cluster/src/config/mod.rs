@@ -151,7 +151,7 @@ pub struct RaftConfig {
     /// Upper bound of the Raft election timeout.
     pub election_timeout_max: Duration,
     /// Maximum number of snapshots that this node sends concurrently, across all groups. Further
-    /// transfers are queued.
+    /// transfers are queued. Transfers under `catch-up-bandwidth` are counted separately.
     pub max_concurrent_snapshots: usize,
 }
 

@@ -36,6 +36,10 @@ const FULL_DISK_GARBAGE_DIVISOR: u64 = 16;
 /// after a checkpoint.
 const FULL_DISK_CHECKPOINT_AGE: Duration = Duration::from_secs(2);
 
+/// Maximum number of entries that a group keeps after its snapshot for a follower that catches up.
+/// They need about 200 MB of memory, and last for an hour at 1,000 entries per second.
+const MAX_HELD_ENTRIES: u64 = 4_000_000;
+
 /// Records when a Raft group last wrote a checkpoint, wrote a snapshot and compacted its log.
 struct GroupProgress {
     checkpoint_at: Instant,
@@ -117,11 +121,30 @@ impl Checkpointer {
         if self.health.disk.has_failed() {
             return;
         }
-        self.compact_logs(&groups).await;
-        for group in self.due_snapshots(&groups) {
+        let unheld = self.without_held_logs(&groups);
+        self.compact_logs(&unheld).await;
+        for group in self.due_snapshots(&unheld) {
             self.snapshot(group).await;
         }
         self.compact_state(&groups).await;
+    }
+
+    /// Returns `groups` without those that keep their snapshot and log for a follower that catches
+    /// up. A group does so only while its log fits on the disk and in memory.
+    fn without_held_logs(&mut self, groups: &[Arc<RaftGroup>]) -> Vec<Arc<RaftGroup>> {
+        let mut spare_bytes = self.health.disk.space.max_garbage_bytes();
+        let mut unheld = groups.to_vec();
+        unheld.retain(|group| {
+            let progress = self.progress(group);
+            let bytes = progress.bytes_since_snapshot(group);
+            let entries = group.state.applied().index().saturating_sub(progress.snapshot_index);
+            let is_held = group.is_log_held() && bytes < spare_bytes && entries < MAX_HELD_ENTRIES;
+            if is_held {
+                spare_bytes -= bytes;
+            }
+            !is_held
+        });
+        unheld
     }
 
     /// Frees the space of deleted and replaced rows, which would otherwise wait for new writes.
@@ -243,6 +266,13 @@ impl Checkpointer {
     }
 
     async fn snapshot(&mut self, group: &RaftGroup) {
+        if group.is_log_held() {
+            tracing::warn!(
+                group = group.id.0,
+                "log is too large to keep for a replica that is catching up, so its transfer may \
+                 start again; raise catch-up-bandwidth or add disk space"
+            );
+        }
         let (index, log_bytes) = (group.state.applied().index(), group.log.appended_bytes());
         let progress = self.progress(group);
         progress.snapshot_index = index;

@@ -26,6 +26,7 @@ use self::{
     peer_table::PeerTable,
 };
 use crate::{
+    catch_up::CatchUpLimiter,
     config::InitialMember,
     metadata::{group_placement::Placement, member::MemberState, topology::Topology},
     model::ShardId,
@@ -43,6 +44,8 @@ pub(crate) struct Membership {
     process: Arc<Process>,
     pub(crate) network: Arc<dyn Network>,
     pub(crate) topology: watch::Sender<Option<Arc<Topology>>>,
+    /// Paces the transfers of snapshots and missing blobs between this node and its peers.
+    pub(crate) catch_up: Arc<CatchUpLimiter>,
     pub(crate) leaders: Arc<LeaderTable>,
     pub(crate) detector: Mutex<FailureDetector>,
     /// Each peer's wall clock from its last heartbeat (Unix milliseconds), with the time of
@@ -71,10 +74,12 @@ pub(crate) struct Membership {
 
 impl Membership {
     pub(crate) fn new(process: &Arc<Process>, network: Arc<dyn Network>) -> Arc<Self> {
+        let topology = watch::Sender::new(None);
         Arc::new(Self {
             process: Arc::clone(process),
+            catch_up: CatchUpLimiter::new(&network, topology.subscribe()),
             network,
-            topology: watch::Sender::new(None),
+            topology,
             leaders: Arc::default(),
             detector: Mutex::default(),
             peer_clocks: Mutex::default(),

@@ -5,7 +5,6 @@ use std::{io, sync::Arc};
 use heliograph_storage::{GroupId, GroupState};
 use heliograph_tasks::Supervisor;
 use heliograph_transport::BoxFuture;
-use tokio::sync::Semaphore;
 
 use crate::{
     health::NodeHealth,
@@ -16,7 +15,7 @@ use crate::{
     process::{NodeFailure, Process},
     raft::{
         GroupKind, GroupLog, GroupNetworkFactory, RaftGroup, ReplicaIntegrity, ReplicaState,
-        RevertedReplicas, ShardObserver, WriteStall, raft_id, spawn_blocking,
+        RevertedReplicas, ShardObserver, SnapshotTransfers, WriteStall, raft_id, spawn_blocking,
     },
     relay::ClusterRelay,
     replicas::Replicas,
@@ -46,7 +45,7 @@ pub(crate) struct ReplicaOpener {
     tracer: Option<Tracer>,
     raft_config: Arc<openraft::Config>,
     /// Limits the number of snapshots that are sent to peers concurrently.
-    snapshot_permits: Arc<Semaphore>,
+    snapshot_transfers: Arc<SnapshotTransfers>,
     /// Throttles the application of entries when checkpoints fall behind.
     write_stall: Arc<WriteStall>,
     tasks: Supervisor,
@@ -71,7 +70,10 @@ impl ReplicaOpener {
             observer: relay.clone(),
             tracer: config.tracer.clone(),
             raft_config: config.raft_config(),
-            snapshot_permits: Arc::new(Semaphore::new(config.raft.max_concurrent_snapshots)),
+            snapshot_transfers: SnapshotTransfers::new(
+                &membership.catch_up,
+                config.raft.max_concurrent_snapshots,
+            ),
             write_stall: Arc::new(WriteStall::new(config.checkpoint.max_unflushed_bytes)),
             tasks: process.tasks.clone(),
         })
@@ -151,7 +153,8 @@ impl ReplicaOpener {
             network: Arc::clone(&self.membership.network),
             group: id,
             snapshots: Arc::clone(&self.replicas.stores.snapshots),
-            snapshot_permits: Arc::clone(&self.snapshot_permits),
+            snapshot_transfers: Arc::clone(&self.snapshot_transfers),
+            log_holds: Arc::default(),
             follower_acks: Arc::default(),
             lease: Arc::default(),
             reverted: Arc::clone(&self.reverted),

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use heliograph_storage::{GroupId, LogPosition, SnapshotReceiver, SnapshotStore};
+use heliograph_storage::{GroupId, LogPosition, SnapshotStore};
 use heliograph_tasks::Supervisor;
 use heliograph_transport::{Network, NodeId};
 use openraft::{
@@ -25,19 +25,17 @@ use super::{
     blocking::spawn_blocking,
     leader_lease::LeaderLease,
     leadership::{Leadership, ProposeError, RaftRole},
+    log_hold::LogHolds,
     log_store::GroupLog,
     network::GroupNetworkFactory,
     replica_state::ReplicaState,
     rollback_gate::ReplicaGate,
-    rpc::{self, RpcKind, SnapshotBegin, SnapshotChunk, SnapshotEnd, SnapshotOffset},
+    rpc::{self, RpcKind, SnapshotBegin, SnapshotEnd, SnapshotOffset},
+    snapshot_receiver::IncomingSnapshot,
     state_machine::GroupStateMachine,
-    types::{EntryData, EntryResponse, TypeConfig, incarnation_of, node_of},
+    types::{EntryData, EntryResponse, LogId, TypeConfig, incarnation_of, node_of},
 };
-use crate::{
-    disk_space::{Reservation, WriteKind},
-    metadata::group_ids::METADATA_GROUP,
-    watch,
-};
+use crate::{disk_space::WriteKind, metadata::group_ids::METADATA_GROUP, watch};
 
 /// Placeholder value of `catch_up_index`. It means that the replica has not yet received a commit
 /// index from a leader.
@@ -48,13 +46,6 @@ const NO_INDEX: u64 = u64::MAX;
 const NO_SPACE_DELAY: Duration = Duration::from_millis(500);
 
 pub(crate) type GroupRaft = Raft<TypeConfig, GroupStateMachine>;
-
-/// A snapshot that is being received from a peer.
-struct IncomingSnapshot {
-    applied: Bytes,
-    receiver: Box<dyn SnapshotReceiver>,
-    space: Reservation,
-}
 
 /// The local replica of one Raft group. Shared through an `Arc`.
 pub(crate) struct RaftGroup {
@@ -70,9 +61,10 @@ pub(crate) struct RaftGroup {
     /// with the current values.
     at_start: (u64, Option<LogPosition>),
     snapshots: Arc<dyn SnapshotStore>,
-    incoming_snapshot: Mutex<Option<IncomingSnapshot>>,
     network: Arc<dyn Network>,
     lease: Arc<LeaderLease>,
+    incoming_snapshot: IncomingSnapshot,
+    log_holds: Arc<LogHolds>,
     leadership: watch::Sender<Leadership>,
     /// The term in which this replica last started to transfer its leadership to another node, or 0
     /// if it never did.
@@ -113,6 +105,7 @@ impl RaftGroup {
         tasks: Supervisor,
     ) -> Result<Arc<Self>, io::Error> {
         let snapshots = Arc::clone(&network.snapshots);
+        let log_holds = Arc::clone(&network.log_holds);
         let disk_stalled = Arc::clone(&network.disk_stalled);
         let (gate, at_start) = (network.gate.clone(), (log.term(), log.state().last));
         let (lease, transport) = (Arc::clone(&network.lease), Arc::clone(&network.network));
@@ -128,9 +121,10 @@ impl RaftGroup {
             checked_leader: Mutex::default(),
             at_start,
             snapshots,
-            incoming_snapshot: Mutex::default(),
             network: transport,
             lease,
+            incoming_snapshot: IncomingSnapshot::default(),
+            log_holds,
             leadership: watch::Sender::new(Leadership::default()),
             transfer_term: AtomicU64::new(0),
             is_retired: AtomicBool::new(false),
@@ -154,7 +148,7 @@ impl RaftGroup {
             tracing::warn!(group = self.id.0, %error, "Raft did not stop cleanly");
         }
         self.log.close_history();
-        *self.incoming_snapshot.lock() = None;
+        self.incoming_snapshot.clear();
         self.state.retire().await;
     }
 
@@ -171,6 +165,17 @@ impl RaftGroup {
         if let Err(error) = self.raft.trigger().snapshot().await {
             tracing::warn!(group = self.id.0, %error, "failed to trigger snapshot, Raft has stopped");
         }
+    }
+
+    /// Returns `true` while a follower catches up from this replica's snapshot. A new snapshot or a
+    /// purge of the log could make that follower start again.
+    pub(crate) fn is_log_held(&self) -> bool {
+        let metrics = self.raft.data_metrics();
+        let metrics = metrics.borrow_watched();
+        let index = |log_id: Option<LogId>| log_id.map_or(0, |log_id| log_id.index);
+        self.log_holds.check(index(metrics.last_log), |replica| {
+            Some(index(*metrics.replication.as_ref()?.get(&replica)?))
+        })
     }
 
     /// Makes the leader reject commands that reference a blob until the returned guard is dropped.
@@ -429,7 +434,7 @@ impl RaftGroup {
                 let response = unconstrained(self.raft.append_entries(request)).await.ok()?;
                 if has_entries && matches!(response, rpc::AppendResponse::Success) {
                     // Free the space of a snapshot transfer that an earlier leader abandoned.
-                    *self.incoming_snapshot.lock() = None;
+                    self.incoming_snapshot.clear();
                 }
                 if !matches!(response, rpc::AppendResponse::HigherVote(_)) {
                     self.catch_up_index.fetch_min(committed, Ordering::Relaxed);
@@ -446,7 +451,10 @@ impl RaftGroup {
                 Some(rpc::encode(&response))
             }
             RpcKind::SnapshotBegin => self.on_snapshot_begin(rpc::decode(&body)?).await,
-            RpcKind::SnapshotChunk => self.on_snapshot_chunk(rpc::decode(&body)?).await,
+            RpcKind::SnapshotChunk => {
+                let written = self.incoming_snapshot.write(rpc::decode(&body)?).await?;
+                Some(rpc::encode(&SnapshotOffset(written)))
+            }
             RpcKind::SnapshotEnd => self.on_snapshot_end(rpc::decode(&body)?).await,
         }
     }
@@ -458,9 +466,7 @@ impl RaftGroup {
         if begin.bytes > self.state.store().row_bytes() {
             self.check_follower_space(growth).await?;
         }
-        let mut incoming = self.incoming_snapshot.lock();
-        if incoming.as_ref().is_none_or(|current| current.applied != begin.applied) {
-            *incoming = None;
+        let offset = self.incoming_snapshot.begin(&begin.applied, || {
             // The file replaces the old snapshot. Its rows are then stored beside the old rows.
             let bytes = begin.bytes.saturating_add(growth);
             let space = self.state.disk_space().reserve(WriteKind::Maintenance, bytes)?;
@@ -468,43 +474,15 @@ impl RaftGroup {
             let receiver = receiver.inspect_err(|error| {
                 tracing::error!(group = self.id.0, %error, "failed to start receiving snapshot");
             });
-            *incoming =
-                Some(IncomingSnapshot { applied: begin.applied, receiver: receiver.ok()?, space });
-        }
-        let offset = incoming.as_ref()?.receiver.offset();
-        Some(rpc::encode(&SnapshotOffset(offset)))
-    }
-
-    async fn on_snapshot_chunk(&self, request: SnapshotChunk) -> Option<Bytes> {
-        let mut incoming = self.incoming_snapshot.lock().take()?;
-        if incoming.applied != request.applied {
-            *self.incoming_snapshot.lock() = Some(incoming);
-            return None;
-        }
-        let (incoming, appended) = spawn_blocking(move || {
-            let appended = match incoming.receiver.offset() {
-                offset if offset == request.offset => {
-                    incoming.receiver.append(request.offset, request.chunk)
-                }
-                _ => Ok(()), // Ignore a repeated chunk. The response carries the offset to resume at.
-            };
-            (incoming, appended)
-        })
-        .await;
-        appended.ok()?;
-        let offset = incoming.receiver.offset();
-        *self.incoming_snapshot.lock() = Some(incoming);
+            Some((receiver.ok()?, space))
+        })?;
         Some(rpc::encode(&SnapshotOffset(offset)))
     }
 
     async fn on_snapshot_end(&self, end: SnapshotEnd) -> Option<Bytes> {
-        let incoming = self.incoming_snapshot.lock().take()?;
-        if incoming.applied != end.applied {
-            return None;
-        }
-        let _space = incoming.space;
+        let (receiver, _space) = self.incoming_snapshot.take(&end.applied).await?;
         let guard = self.state.write_lock().await?;
-        let info = spawn_blocking(move || incoming.receiver.finish()).await.inspect_err(|error| {
+        let info = spawn_blocking(move || receiver.finish()).await.inspect_err(|error| {
             tracing::warn!(group = self.id.0, %error, "failed to verify or store received snapshot");
         });
         let info = info.ok()?;

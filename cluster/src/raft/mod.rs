@@ -11,6 +11,7 @@ mod group;
 mod history;
 mod leader_lease;
 mod leadership;
+mod log_hold;
 mod log_reversion;
 mod log_store;
 mod network;
@@ -23,6 +24,8 @@ mod rpc;
 mod runtime;
 #[cfg(test)]
 pub(crate) mod samples_tests;
+mod snapshot_receiver;
+mod snapshot_sender;
 mod split_entry;
 mod state_machine;
 #[cfg(test)]
@@ -45,6 +48,7 @@ pub(crate) use self::{
     rollback_gate::{ReplicaGate, RollbackGate},
     rpc::{RpcKind, decode_header, peek_vote},
     runtime::{HEARTBEAT_LEAD_TIME, MIN_HEARTBEAT_INTERVAL, seed_thread_rng},
+    snapshot_sender::SnapshotTransfers,
     split_entry::{SplitHook, decode_split, encode_split},
     types::{
         EntryData, EntryResponse, Payload, forced_membership, incarnation_of, node_of, raft_id,

@@ -9,7 +9,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use futures_util::{Stream, future::BoxFuture};
 use heliograph_storage::{GroupId, SnapshotInfo, SnapshotStore};
 use heliograph_transport::{CallError, Lane, Network, NodeId};
@@ -20,31 +19,24 @@ use openraft::{
 };
 use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
-use tokio::{sync::Semaphore, time::Instant};
+use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 
 use super::{
     append_pipeline::{self, AppendResponses, AppendResult, Follower},
-    blocking::spawn_blocking,
     commit_piggyback::piggyback_commits,
     follower_progress::{FollowerProgress, entry_bytes, last_log_id, probe_request},
     leader_lease::LeaderLease,
+    log_hold::LogHolds,
     log_reversion::{FollowerAcks, RevertedReplicas},
     rollback_gate::ReplicaGate,
     rpc::{
-        self, AppendRequest, AppendResponse, RpcKind, RpcTarget, SnapshotBegin, SnapshotChunk,
-        SnapshotEnd, SnapshotOffset, SnapshotResponse, TransferRequest, TransferResponse,
-        VoteRequest, VoteResponse,
+        self, AppendRequest, AppendResponse, RpcKind, RpcTarget, SnapshotResponse, TransferRequest,
+        TransferResponse, VoteRequest, VoteResponse,
     },
+    snapshot_sender::{SnapshotSender, SnapshotTransfers},
     types::{CommittedLeaderId, TypeConfig, Vote, incarnation_of, node_of},
 };
 use crate::metadata::group_ids::METADATA_GROUP;
-
-/// Size of a snapshot chunk. 512 KiB is 1/8 of a transport frame and takes 50 ms at 10 MB/s, far
-/// below any deadline.
-const CHUNK_BYTES: usize = 512 * 1024;
-/// Timeout for sending one snapshot chunk. It can be generous because the bulk connection does not
-/// delay other traffic.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The lowest rate at which a follower is assumed to receive one group's entries. The timeout of an
 /// append grows with its size at this rate.
@@ -64,7 +56,8 @@ pub(crate) struct GroupNetworkFactory {
     pub(crate) group: GroupId,
     pub(crate) snapshots: Arc<dyn SnapshotStore>,
     /// Limits the number of snapshots that the node sends at a time.
-    pub(crate) snapshot_permits: Arc<Semaphore>,
+    pub(crate) snapshot_transfers: Arc<SnapshotTransfers>,
+    pub(crate) log_holds: Arc<LogHolds>,
     pub(crate) follower_acks: Arc<FollowerAcks>,
     pub(crate) lease: Arc<LeaderLease>,
     pub(crate) reverted: Arc<RevertedReplicas>,
@@ -84,6 +77,7 @@ impl RaftNetworkFactory<TypeConfig> for GroupNetworkFactory {
             incarnation: incarnation_of(target),
             progress: Mutex::default(),
             distance: Mutex::default(),
+            snapshot_turn: None,
         }
     }
 }
@@ -98,6 +92,8 @@ pub(crate) struct GroupClient {
     progress: Mutex<FollowerProgress>,
     /// Whether the peer is distant, and the time at which that was last checked.
     distance: Mutex<Option<(bool, Instant)>>,
+    /// See [`SnapshotSender::send`].
+    snapshot_turn: Option<OwnedSemaphorePermit>,
 }
 
 type GroupSnapshot = Snapshot<CommittedLeaderId, u64, openraft::EmptyNode, SnapshotInfo>;
@@ -123,15 +119,6 @@ fn decode_error() -> RPCError<TypeConfig> {
         "cannot decode the peer's response: it may come from an incompatible release",
     )
     .into()
-}
-
-fn streaming_error(error: RPCError<TypeConfig>) -> StreamingError<TypeConfig> {
-    match error {
-        RPCError::Timeout(error) => error.into(),
-        RPCError::Unreachable(error) => error.into(),
-        RPCError::Network(error) => error.into(),
-        RPCError::RemoteError(error) => match error.source {},
-    }
 }
 
 impl GroupClient {
@@ -220,50 +207,6 @@ impl GroupClient {
 
     fn shared_lane(&self) -> Lane {
         Lane::Shared(self.factory.group.0)
-    }
-
-    async fn send_snapshot(
-        &self,
-        vote: Vote,
-        info: &SnapshotInfo,
-    ) -> Result<SnapshotResponse, StreamingError<TypeConfig>> {
-        // If the wait for a permit is long, a newer snapshot may replace this one. The transfer
-        // then fails, and openraft retries with the newer snapshot.
-        let _permit =
-            self.factory.snapshot_permits.acquire().await.expect("the semaphore is never closed");
-        let begin = SnapshotBegin { vote, applied: info.applied.clone(), bytes: info.bytes };
-        let response = self.call_bulk(RpcKind::SnapshotBegin, &begin, 0);
-        let SnapshotOffset(mut offset) = response.await?;
-        while offset < info.bytes {
-            let (snapshots, source) = (Arc::clone(&self.factory.snapshots), info.clone());
-            let result =
-                spawn_blocking(move || snapshots.read_chunk(&source, offset, CHUNK_BYTES)).await;
-            let chunk: Bytes = result
-                .map_err(|error| StreamingError::from(Unreachable::<TypeConfig>::new(&error)))?;
-            let size_hint = chunk.len();
-            let request = SnapshotChunk { applied: info.applied.clone(), offset, chunk };
-            let SnapshotOffset(next) =
-                self.call_bulk(RpcKind::SnapshotChunk, &request, size_hint).await?;
-            if next <= offset {
-                return Err(Unreachable::<TypeConfig>::from_string(
-                    "the peer rejected a snapshot chunk",
-                )
-                .into());
-            }
-            offset = next;
-        }
-        let end = SnapshotEnd { vote, applied: info.applied.clone() };
-        self.call_bulk(RpcKind::SnapshotEnd, &end, 0).await
-    }
-
-    async fn call_bulk<A: DeserializeOwned>(
-        &self,
-        kind: RpcKind,
-        request: &impl Serialize,
-        size_hint: usize,
-    ) -> Result<A, StreamingError<TypeConfig>> {
-        let response = self.call(Lane::Bulk, kind, request, size_hint, CHUNK_TIMEOUT).await;
-        response.map_err(streaming_error)
     }
 }
 
@@ -365,10 +308,20 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse, StreamingError<TypeConfig>> {
+        let sender = SnapshotSender {
+            network: &*self.factory.network,
+            snapshots: &self.factory.snapshots,
+            transfers: &self.factory.snapshot_transfers,
+            holds: &self.factory.log_holds,
+            disk_stalled: &self.factory.disk_stalled,
+            gate: &self.factory.gate,
+            replica: self.replica,
+            info: &snapshot.snapshot,
+        };
         tokio::select! {
             biased; // Check for cancellation first, so that no more chunks are sent.
             closed = cancel => Err(closed.into()),
-            sent = self.send_snapshot(vote, &snapshot.snapshot) => sent,
+            sent = sender.send(vote, &mut self.snapshot_turn) => Ok(sent?),
         }
     }
 
@@ -387,12 +340,17 @@ mod tests {
 
     use std::sync::Arc;
 
+    use bytes::Bytes;
     use heliograph_storage::{MemorySnapshotDisk, MemorySnapshots};
     use heliograph_transport::{Handler, NotifyError, PeerInfo, RoundTripTime};
     use openraft::{EntryPayload, entry::RaftEntry as _};
 
     use super::*;
-    use crate::raft::types::{Entry, EntryData, LogId};
+    use crate::{
+        catch_up::CatchUpLimiter,
+        raft::types::{Entry, EntryData, LogId},
+        watch,
+    };
 
     const TARGET: u64 = 2 << 32;
     /// Payload size of each test entry.
@@ -473,11 +431,13 @@ mod tests {
         let disk = MemorySnapshotDisk::new();
         let gate = ReplicaGate { gate: Arc::default(), group: GroupId(1), incarnation: 0 };
         gate.gate.checked_by.write().insert(node_of(TARGET));
+        let limiter = CatchUpLimiter::new(&network, watch::Sender::new(None).subscribe());
         let mut factory = GroupNetworkFactory {
             network,
             group: GroupId(1),
             snapshots: Arc::new(MemorySnapshots::open(&disk).unwrap()),
-            snapshot_permits: Arc::new(Semaphore::new(1)),
+            snapshot_transfers: SnapshotTransfers::new(&limiter, 1),
+            log_holds: Arc::default(),
             follower_acks: Arc::default(),
             lease: Arc::default(),
             reverted: Arc::default(),

@@ -160,6 +160,7 @@ impl Reconciler {
         }
         let max_replay_bytes = MIN_REPLAY_BYTES.max(state.snapshot_bytes() / REPLAY_DIVISOR);
         if group.log.bytes_after(index) <= max_replay_bytes
+            || group.is_log_held()
             || !state.disk_space().fits(WriteKind::Maintenance, state.next_snapshot_cost())
         {
             return true;

@@ -25,12 +25,18 @@ impl InMemoryBlobs {
     pub fn total_bytes(&self) -> usize {
         self.state.lock().chunks.values().map(Bytes::len).sum()
     }
+
+    /// Returns the number of chunk writes that have started.
+    pub fn writes(&self) -> usize {
+        self.state.lock().writes_started
+    }
 }
 
 #[derive(Default)]
 struct State {
     chunks: BTreeMap<([u8; 16], u32), Bytes>,
     uploads_started: u128,
+    writes_started: usize,
 }
 
 impl BlobService for InMemoryBlobs {
@@ -55,6 +61,7 @@ impl BlobService for InMemoryBlobs {
             if chunk.len() > CHUNK_BYTES {
                 return Err(BlobError::TooLarge);
             }
+            self.state.lock().writes_started += 1;
             let _guard = self.write_gate.read().await;
             self.state.lock().chunks.insert((upload.id, index), chunk);
             Ok(())
@@ -75,6 +82,21 @@ impl BlobService for InMemoryBlobs {
         let uploaded = UploadedBlob { blob, root: [0; 32], replicas: vec![1], child_shard: None };
         let is_complete = written as u64 == bytes;
         Box::pin(ready(if is_complete { Ok(uploaded) } else { Err(BlobError::Incomplete) }))
+    }
+
+    fn write_blob<'a>(
+        &'a self,
+        owner: &'a EntityId,
+        upload: &'a Upload,
+        content: Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<UploadedBlob, BlobError>> {
+        Box::pin(async move {
+            for (index, chunk) in (0..).zip(content.chunks(CHUNK_BYTES)) {
+                self.write_chunk(owner, upload, index, content.slice_ref(chunk), deadline).await?;
+            }
+            self.finish_upload(owner, upload, content.len() as u64, deadline).await
+        })
     }
 
     fn abort_upload<'a>(

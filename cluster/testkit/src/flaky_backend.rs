@@ -1,11 +1,14 @@
-//! A test backend that simulates lost responses.
+//! A test backend that simulates lost responses or a distant leader.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use heliograph_cluster_api::entities::{
     ChangeCause, CommitOutcome, Entities, EntityBackend, EntityError, EntityId, EntityKind,
     EntityProposal, EntityView, EntityWatch, IdempotencyKey, RowRange,
@@ -16,13 +19,30 @@ use tokio::time::Instant;
 pub fn with_lost_responses(entities: &Entities) -> Entities {
     Entities::new(Arc::new(FlakyBackend {
         inner: entities.backend(),
-        proposals: AtomicU64::new(0),
+        proposals: Some(AtomicU64::new(0)),
+        round_trip: Duration::ZERO,
     }))
+}
+
+/// Returns a client whose reads and proposals each take `round_trip`.
+pub fn with_round_trip(entities: &Entities, round_trip: Duration) -> Entities {
+    Entities::new(Arc::new(FlakyBackend { inner: entities.backend(), proposals: None, round_trip }))
 }
 
 struct FlakyBackend {
     inner: Arc<dyn EntityBackend>,
-    proposals: AtomicU64,
+    /// The number of proposals so far, or `None` if no response is lost.
+    proposals: Option<AtomicU64>,
+    round_trip: Duration,
+}
+
+impl FlakyBackend {
+    fn delay<'a, T: Send + 'a>(&self, response: BoxFuture<'a, T>) -> BoxFuture<'a, T> {
+        if self.round_trip.is_zero() {
+            return response;
+        }
+        Box::pin(tokio::time::sleep(self.round_trip).then(|()| response))
+    }
 }
 
 impl EntityBackend for FlakyBackend {
@@ -33,7 +53,7 @@ impl EntityBackend for FlakyBackend {
         lock_for: Option<ChangeCause>,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<EntityView, EntityError>> {
-        self.inner.read(entity, ranges, lock_for, deadline)
+        self.delay(self.inner.read(entity, ranges, lock_for, deadline))
     }
 
     fn propose<'a>(
@@ -42,9 +62,9 @@ impl EntityBackend for FlakyBackend {
         proposal: EntityProposal,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<CommitOutcome, EntityError>> {
-        let number = self.proposals.fetch_add(1, Ordering::Relaxed);
-        if !number.is_multiple_of(3) {
-            return self.inner.propose(entity, proposal, deadline);
+        let number = self.proposals.as_ref().map(|count| count.fetch_add(1, Ordering::Relaxed));
+        if number.is_none_or(|number| !number.is_multiple_of(3)) {
+            return self.delay(self.inner.propose(entity, proposal, deadline));
         }
         Box::pin(async move {
             // Submit the proposal twice and discard the first response, to simulate a retry after a

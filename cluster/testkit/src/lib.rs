@@ -49,7 +49,7 @@ use heliograph_cluster_api::{
 pub use admin::StubAdmin;
 pub use blobs::InMemoryBlobs;
 pub use entities::InMemoryEntities;
-pub use flaky_backend::with_lost_responses;
+pub use flaky_backend::{with_lost_responses, with_round_trip};
 pub use ports::{free_addr, free_ports};
 pub use relay::{FakeSession, InMemoryRelay, PANIC_MESSAGE_ID};
 pub use test_entity::TestEntity;

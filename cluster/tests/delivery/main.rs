@@ -36,6 +36,7 @@ mod splits;
 mod support;
 mod traces;
 mod traffic;
+mod transfers;
 
 /// Runs `scenario` in a new runtime with paused time. All randomness is derived from `seed`.
 fn simulate<F: Future<Output = ()>>(seed: u64, scenario: impl FnOnce(u64) -> F) {

@@ -324,6 +324,18 @@ settings! {
         default: Duration::from_millis(DAY),
         allowed: Allowed::range(Milliseconds, SECOND, MAX_TTL_MS),
     }
+    /// Bandwidth limit per node for copying replicas between zones, in bytes per second
+    ///
+    /// The limit covers the snapshots that a node sends to other zones, together with the missing
+    /// blobs that it fetches from other zones. It does not apply within a zone, or to Raft entries,
+    /// backups and the uploads and downloads of clients.
+    catch_up_bandwidth: u64 {
+        key: "limits.catch-up-bandwidth",
+        default: 0,
+        // At the minimum, a shard of 4 GiB takes about an hour. A transfer must take far less than
+        // a day, because the rotation of storage keys restarts it.
+        allowed: Allowed::range_or_unlimited(Bytes, MIB, u64::MAX),
+    }
 }
 
 /// Encodes a [`Duration`] as its raw value, a number of milliseconds.

@@ -9,7 +9,11 @@ use heliograph_cluster_api::{
 use super::services::Services;
 use crate::support::cluster::deadline;
 
-contract!(blob_is_read_one_chunk_at_a_time, incomplete_or_aborted_upload_cannot_finish);
+contract!(
+    blob_is_read_one_chunk_at_a_time,
+    blob_written_at_once_is_finished,
+    incomplete_or_aborted_upload_cannot_finish
+);
 
 fn album() -> EntityId {
     EntityId::new(EntityKind(1), "album").unwrap()
@@ -47,6 +51,18 @@ async fn blob_is_read_one_chunk_at_a_time(services: &Services) {
     ] {
         assert_eq!(blobs.read(&album, &uploaded.blob, range, deadline()).await.unwrap(), expected);
     }
+}
+
+async fn blob_written_at_once_is_finished(services: &Services) {
+    let (blobs, album, boundary) = (&services.blobs, album(), CHUNK_BYTES as u64);
+    let upload = blobs.start_upload(&album).unwrap();
+    let content = [vec![1; CHUNK_BYTES], vec![2, 3]].concat().into();
+    let written = blobs.write_blob(&album, &upload, content, deadline()).await.unwrap();
+    let finished = blobs.finish_upload(&album, &upload, boundary + 2, deadline()).await.unwrap();
+    assert_eq!((&written.blob, written.root), (&finished.blob, finished.root));
+    assert_eq!(attach(services, "picture", &written).await, Ok(()));
+    let end = blobs.read(&album, &written.blob, boundary..u64::MAX, deadline()).await;
+    assert_eq!(end.unwrap(), [2, 3][..]);
 }
 
 async fn incomplete_or_aborted_upload_cannot_finish(services: &Services) {

@@ -27,6 +27,13 @@ struct State {
     in_flight: BTreeMap<NodeId, usize>,
     max_in_flight: usize,
     lost: usize,
+    /// Every request whose number is a multiple of this value finds the send queue full.
+    overload_period: Option<usize>,
+    requests: usize,
+    /// The rate of each link in bytes per second, or `None` if links are infinitely fast.
+    link_rate: Option<u32>,
+    /// The time at which each link, from one node to another, has sent all queued requests.
+    idle_at: BTreeMap<(NodeId, NodeId), Instant>,
 }
 
 /// Injected faults and request statistics for large transfers between nodes, such as snapshots.
@@ -52,6 +59,16 @@ impl BulkLaneFaults {
     /// `heal` is called.
     pub(crate) fn fail_after(&self, calls: usize) {
         self.0.lock().fail_after = Some(calls);
+    }
+
+    /// Rejects one of every `period` requests, as a full send queue does.
+    pub(crate) fn overload_every(&self, period: usize) {
+        self.0.lock().overload_period = Some(period);
+    }
+
+    /// Makes the requests from one node to another queue for a link of this speed.
+    pub(crate) fn set_link_rate(&self, bytes_per_second: u32) {
+        self.0.lock().link_rate = Some(bytes_per_second);
     }
 
     pub(crate) fn heal(&self) {
@@ -88,6 +105,24 @@ impl BulkLaneFaults {
         let count = *count;
         state.max_in_flight = state.max_in_flight.max(count);
         InFlightGuard { faults: self.clone(), node }
+    }
+
+    fn is_overloaded(&self) -> bool {
+        let mut state = self.0.lock();
+        state.requests += 1;
+        let is_full =
+            state.overload_period.is_some_and(|period| state.requests.is_multiple_of(period));
+        state.lost += usize::from(is_full);
+        is_full
+    }
+
+    /// Queues a request of `bytes` bytes for a link, and returns how long the request is delayed.
+    fn enqueue(&self, link: (NodeId, NodeId), bytes: usize) -> Duration {
+        let (mut state, now) = (self.0.lock(), Instant::now());
+        let (Some(rate), delay) = (state.link_rate, state.delay) else { return state.delay };
+        let idle_at = state.idle_at.entry(link).or_insert(now);
+        *idle_at = now.max(*idle_at) + Duration::from_secs(bytes as u64) / rate;
+        *idle_at - now + delay
     }
 
     fn should_fail(&self) -> bool {
@@ -166,10 +201,12 @@ impl Network for FaultyNetwork {
         }
         let (inner, faults) = (Arc::clone(&self.inner), self.faults.clone());
         Box::pin(async move {
+            if faults.is_overloaded() {
+                return Err(CallError::Overloaded(to));
+            }
             let digest = digest(&request);
             let _guard = faults.start_call(inner.local_id());
-            let delay = faults.0.lock().delay;
-            tokio::time::sleep(delay).await;
+            tokio::time::sleep(faults.enqueue((inner.local_id(), to), request.len())).await;
             if faults.should_fail() {
                 return Err(CallError::ConnectionLost(to));
             }

@@ -1,0 +1,187 @@
+//! Sends a snapshot to a follower, with several chunks in flight.
+//!
+//! After an error, openraft starts the transfer again. The follower then reports how much it has
+//! stored, and the transfer resumes there. [`super::snapshot_receiver`] is the other side.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use heliograph_storage::{SnapshotInfo, SnapshotStore};
+use heliograph_transport::{CallError, Lane, Network};
+use openraft::errors::Unreachable;
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::Instant,
+};
+
+use super::{
+    blocking::spawn_blocking,
+    log_hold::LogHolds,
+    rollback_gate::ReplicaGate,
+    rpc::{
+        self, RpcKind, RpcTarget, SnapshotBegin, SnapshotChunk, SnapshotEnd, SnapshotOffset,
+        SnapshotResponse,
+    },
+    types::{TypeConfig, Vote, incarnation_of, node_of},
+};
+use crate::{
+    catch_up::{CatchUpLimiter, ChunkPermit},
+    metadata::group_ids::METADATA_GROUP,
+};
+
+/// Size of a snapshot chunk. 512 KiB is 1/8 of a transport frame and takes 50 ms at 10 MB/s, far
+/// below any deadline.
+const CHUNK_BYTES: usize = 512 * 1024;
+/// Timeout for sending one snapshot chunk. The smallest window needs that long at 100 KiB/s.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
+/// The lowest rate at which a follower is assumed to verify and install a snapshot. The timeout of
+/// the last request grows at this rate, because the whole snapshot is sent again after a timeout.
+const MIN_INSTALL_BYTES_PER_SECOND: u64 = 2 * 1024 * 1024;
+/// Delay before a request is repeated because the send queue was full. A fast link sends a few
+/// chunks in this time.
+const OVERLOAD_BACKOFF: Duration = Duration::from_millis(50);
+
+type SendError = Unreachable<TypeConfig>;
+
+/// The state that the snapshot transfers of all groups on a node share.
+pub(crate) struct SnapshotTransfers {
+    limiter: Arc<CatchUpLimiter>,
+    /// Limits the number of concurrent transfers that run at full speed.
+    full_speed: Arc<Semaphore>,
+    /// Limits the number of concurrent transfers under a rate limit. They can take hours, so they
+    /// must not keep the other transfers waiting.
+    rate_limited: Arc<Semaphore>,
+}
+
+impl SnapshotTransfers {
+    pub(crate) fn new(limiter: &Arc<CatchUpLimiter>, max_concurrent: usize) -> Arc<Self> {
+        Arc::new(Self {
+            limiter: Arc::clone(limiter),
+            full_speed: Arc::new(Semaphore::new(max_concurrent)),
+            rate_limited: Arc::new(Semaphore::new(max_concurrent)),
+        })
+    }
+}
+
+/// Sends one group's snapshot to one replica.
+pub(super) struct SnapshotSender<'a> {
+    pub(super) network: &'a dyn Network,
+    pub(super) snapshots: &'a Arc<dyn SnapshotStore>,
+    pub(super) transfers: &'a SnapshotTransfers,
+    pub(super) holds: &'a LogHolds,
+    pub(super) disk_stalled: &'a AtomicBool,
+    pub(super) gate: &'a ReplicaGate,
+    /// The Raft id of the receiving replica.
+    pub(super) replica: u64,
+    pub(super) info: &'a SnapshotInfo,
+}
+
+impl SnapshotSender<'_> {
+    /// Sends the snapshot and makes the replica install it.
+    ///
+    /// A newer snapshot may replace this one while the transfer waits for its turn. The call then
+    /// fails, and keeps the turn in `kept_turn` for openraft's attempt with the newer snapshot.
+    pub(super) async fn send(
+        &self,
+        vote: Vote,
+        kept_turn: &mut Option<OwnedSemaphorePermit>,
+    ) -> Result<SnapshotResponse, SendError> {
+        let SnapshotInfo { group, applied, bytes, .. } = self.info;
+        let turn = match kept_turn.take() {
+            Some(turn) => turn,
+            None => self.wait_for_turn().await,
+        };
+        if self.snapshots.current(*group).as_ref() != Some(self.info) {
+            *kept_turn = Some(turn);
+            return Err(SendError::from_string("a newer snapshot has replaced the snapshot"));
+        }
+        let begin = SnapshotBegin { vote, applied: applied.clone(), bytes: *bytes };
+        let SnapshotOffset(start) =
+            self.call(RpcKind::SnapshotBegin, begin, 0, CHUNK_TIMEOUT).await?;
+        // Chunks are read one after another, and their permits limit how many are in flight.
+        stream::iter((start..*bytes).step_by(CHUNK_BYTES))
+            .then(|offset| self.read_chunk(offset))
+            .map(|chunk| async move { self.send_chunk(chunk?).await })
+            .buffer_unordered(usize::MAX)
+            .boxed()
+            .try_collect::<()>()
+            .await?;
+        let timeout = CHUNK_TIMEOUT + Duration::from_secs(bytes / MIN_INSTALL_BYTES_PER_SECOND);
+        self.holds.renew(self.replica, timeout);
+        let end = SnapshotEnd { vote, applied: applied.clone() };
+        self.call(RpcKind::SnapshotEnd, end, 0, timeout).await
+    }
+
+    async fn wait_for_turn(&self) -> OwnedSemaphorePermit {
+        let SnapshotTransfers { limiter, full_speed, rate_limited } = self.transfers;
+        // The metadata is small, and a node cannot route requests without it.
+        let is_slow =
+            self.info.group != METADATA_GROUP && limiter.is_limited(node_of(self.replica));
+        let turns = Arc::clone(if is_slow { rate_limited } else { full_speed });
+        turns.acquire_owned().await.expect("the semaphore is never closed")
+    }
+
+    /// Waits until the chunk at `offset` may be sent, and then reads it.
+    async fn read_chunk(&self, offset: u64) -> Result<OutgoingChunk<'_>, SendError> {
+        let bytes = (self.info.bytes - offset).min(CHUNK_BYTES as u64) as usize;
+        let permit = self.transfers.limiter.acquire(node_of(self.replica), bytes).await;
+        let (snapshots, info) = (Arc::clone(self.snapshots), self.info.clone());
+        let chunk = spawn_blocking(move || snapshots.read_chunk(&info, offset, bytes)).await;
+        let chunk = chunk.map_err(|error| SendError::new(&error))?;
+        self.holds.renew(self.replica, CHUNK_TIMEOUT);
+        let request = SnapshotChunk { applied: self.info.applied.clone(), offset, chunk };
+        Ok(OutgoingChunk { request, permit })
+    }
+
+    async fn send_chunk(&self, chunk: OutgoingChunk<'_>) -> Result<(), SendError> {
+        let OutgoingChunk { request, permit } = chunk;
+        let (offset, bytes) = (request.offset, request.chunk.len());
+        let SnapshotOffset(stored) =
+            self.call(RpcKind::SnapshotChunk, request, bytes, CHUNK_TIMEOUT).await?;
+        if stored < offset + bytes as u64 {
+            return Err(SendError::from_string("the peer rejected a snapshot chunk"));
+        }
+        permit.delivered();
+        Ok(())
+    }
+
+    /// Sends a request on the bulk lane, and repeats it while the lane's queue is full.
+    async fn call<A: DeserializeOwned>(
+        &self,
+        kind: RpcKind,
+        request: impl Serialize,
+        size_hint: usize,
+        timeout: Duration,
+    ) -> Result<A, SendError> {
+        let peer = node_of(self.replica);
+        if self.disk_stalled.load(Ordering::SeqCst) || !self.gate.allows(peer) {
+            return Err(SendError::from_string("the local disk is stalled or not yet checked"));
+        }
+        let target =
+            RpcTarget { group: self.info.group, incarnation: incarnation_of(self.replica) };
+        let encoded = rpc::encode_request(kind, target, &request, size_hint);
+        drop(request);
+        let deadline = Instant::now() + timeout;
+        let response = loop {
+            match self.network.call(peer, Lane::Bulk, encoded.clone(), deadline).await {
+                Err(CallError::Overloaded(_)) if Instant::now() + OVERLOAD_BACKOFF < deadline => {}
+                result => break result.map_err(|error| SendError::new(&error))?,
+            }
+            tokio::time::sleep(OVERLOAD_BACKOFF).await;
+        };
+        rpc::decode(&response).ok_or_else(|| SendError::from_string("cannot decode the response"))
+    }
+}
+
+/// A chunk that has been read and may be sent.
+struct OutgoingChunk<'a> {
+    request: SnapshotChunk,
+    permit: ChunkPermit<'a>,
+}
