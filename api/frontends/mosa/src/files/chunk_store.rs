@@ -7,13 +7,16 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::future::join3;
 use heliograph_cache::{Cache, TableSpec};
 use heliograph_cluster_api::{
     ClusterServices, Env, NewMessage, QuotaCheck, Relay, RelayError,
     blobs::{BlobError, BlobService, Upload},
-    entities::{ChangeError, Entities, EntityError, EntityId, IdempotencyKey, Transaction},
+    entities::{
+        ChangeError, Entities, EntityError, EntityId, IdempotencyKey, Transaction, TxnError,
+    },
     is_new_device,
-    model::{Blob, CHUNK_BYTES, DeviceId},
+    model::{Blob, DeviceId, chunk_count},
     storage::{NetworkId, StorageOwner},
 };
 use heliograph_server::{LimitPolicy, MemoryReservation, Problem};
@@ -24,8 +27,8 @@ use super::{
     incoming::{FileError, IncomingChunk},
     lifecycle::{
         PendingNotifications, UnaddressedFile, UploadProgress, add_chunk, add_recipients,
-        discard_attempt, find_new_recipients, list_blobs, mark_notified, missing_chunks,
-        pending_notifications, remove_rejecting_recipient,
+        discard_attempt, find_downloadable, find_new_recipients, list_blobs, mark_notified,
+        missing_chunks, pending_notifications, remove_rejecting_recipient,
     },
     rows::{self, FileId},
     unaddressed::{record_messages, register_file, uploads_entity},
@@ -45,6 +48,9 @@ const MAX_DISCARD_STEPS: usize = 100;
 /// entry takes about 2 MB.
 const BLOB_LISTS: TableSpec =
     TableSpec { name: "file_blob_lists", memory_divisor: 256, entry_bytes: 200 };
+/// Maximum number of chunks in a file whose blobs are listed together with its metadata. So few rows
+/// arrive in one response anyway, and a larger file takes long to download.
+const MAX_EAGER_CHUNKS: u32 = 64;
 /// Maximum number of lost chunks that a node remembers. Clients retry within seconds, so a short
 /// list is enough.
 const MAX_LOST_CHUNKS: usize = 1024;
@@ -154,6 +160,30 @@ impl FileStore {
         }
     }
 
+    /// Returns a complete file if `device` may download it, and whether that download is pending.
+    ///
+    /// The same read fills the cache of [`Self::file_blobs`] for a small file, which saves a round
+    /// trip to the leader.
+    pub(super) async fn find_download(
+        &self,
+        entity: &EntityId,
+        device: &DeviceId,
+    ) -> Result<Option<(rows::FileRow, bool)>, Problem> {
+        let find = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
+            let found = find_downloadable(txn, device)?;
+            let is_small =
+                found.as_ref().is_some_and(|(file, _)| file.received_chunks <= MAX_EAGER_CHUNKS);
+            Ok((found, is_small.then(|| list_blobs(txn)).transpose()?))
+        };
+        let (found, blobs) = self.entities.read(entity, self.deadline(), find).await?;
+        if let (Some((file, _)), Some(blobs)) = (&found, blobs)
+            && blobs.iter().map(|blob| blob.bytes).sum::<u64>() == file.bytes
+        {
+            self.blob_list_cache.0.insert(file.etag(entity), blobs.into());
+        }
+        Ok(found)
+    }
+
     /// Returns the blobs of a complete file, in order.
     pub(super) async fn file_blobs(
         &self,
@@ -208,7 +238,15 @@ impl FileStore {
         incoming: IncomingChunk,
         data: Bytes,
     ) -> Result<UploadProgress, Problem> {
-        let existing = self.prepare_for_chunk(file, &incoming).await?;
+        // Each of the three lookups may need a round trip to a different leader.
+        let (entities, usage) = (self.large_entities(), rows::usage_entity(&incoming.sender));
+        let (existing, files, max_ttl) = join3(
+            self.prepare_for_chunk(file, &incoming),
+            entities.read(&usage, self.deadline(), count_files),
+            self.check_message_quota(&incoming),
+        )
+        .await;
+        let existing = existing?;
         let idempotency_key = self.entities.new_idempotency_key();
         if let Some(progress) = existing.filter(|progress| progress.is_duplicate) {
             return Ok(progress);
@@ -218,7 +256,10 @@ impl FileStore {
             .is_none()
             .then(|| self.relay.reserve_upload(owner, incoming.bytes))
             .transpose()?;
-        let max_ttl = self.check_quota(&incoming, existing.is_some()).await?;
+        if existing.is_none() {
+            self.check_file_quota(&incoming, files?)?;
+        }
+        let max_ttl = max_ttl?;
         if existing.is_some() {
             let op = |txn: &mut Transaction<'_>| add_chunk(txn, &incoming, max_ttl, None);
             let added =
@@ -277,25 +318,13 @@ impl FileStore {
         }
     }
 
-    /// Checks the storage quotas before a file chunk is stored, using the same rules as for
-    /// messages. Returns the longest time for which the file may be kept.
-    ///
-    /// `is_stored` is `true` if the chunk is already stored and the request only updates the file's
-    /// attributes.
-    async fn check_quota(
-        &self,
-        incoming: &IncomingChunk,
-        is_stored: bool,
-    ) -> Result<Duration, Problem> {
-        let IncomingChunk { sender, is_new_device, attributes, total_chunks, bytes, .. } = incoming;
-        let usage = rows::usage_entity(sender);
+    /// Checks that a sender who already has `files` files may store another chunk.
+    fn check_file_quota(&self, incoming: &IncomingChunk, files: u64) -> Result<(), Problem> {
+        let IncomingChunk { sender, bytes, .. } = incoming;
         let stored_bytes = self.relay.file_bytes(sender);
-        let files = self.large_entities().read(&usage, self.deadline(), count_files).await?;
         let quota_override = self.relay.quota(sender).sender_files_size;
         let max_bytes = quota_override.unwrap_or_else(|| self.relay.settings().sender_files_size);
-        if !is_stored
-            && (max_bytes > 0 && stored_bytes + bytes > max_bytes || files >= MAX_FILES_PER_SENDER)
-        {
+        if max_bytes > 0 && stored_bytes + bytes > max_bytes || files >= MAX_FILES_PER_SENDER {
             let limit = LimitPolicy {
                 name: "files",
                 quota: MAX_FILES_PER_SENDER as u32,
@@ -303,6 +332,13 @@ impl FileStore {
             };
             return Err(Problem::from(codes::FILES_FULL).limit_exceeded(limit));
         }
+        Ok(())
+    }
+
+    /// Checks the storage quotas before a file chunk is stored, using the same rules as for
+    /// messages. Returns the longest time for which the file may be kept.
+    async fn check_message_quota(&self, incoming: &IncomingChunk) -> Result<Duration, Problem> {
+        let IncomingChunk { sender, is_new_device, attributes, total_chunks, bytes, .. } = incoming;
         let quota_check = QuotaCheck {
             sender: sender.clone(),
             is_new_device: *is_new_device,
@@ -320,13 +356,13 @@ impl FileStore {
         (upload, data): (&Upload, Bytes),
         idempotency_key: IdempotencyKey,
     ) -> Result<UploadProgress, UploadError> {
-        for (index, offset) in (0..).zip((0..data.len()).step_by(CHUNK_BYTES)) {
-            let chunk = data.slice(offset..data.len().min(offset + CHUNK_BYTES));
-            self.blobs.write_chunk(file, upload, index, chunk, self.deadline()).await?;
-        }
-        for _ in 0..MAX_FINISH_ATTEMPTS {
-            let uploaded =
-                self.blobs.finish_upload(file, upload, incoming.bytes, self.deadline()).await?;
+        let deadline = Instant::now() + self.step_timeout * chunk_count(incoming.bytes).max(1);
+        let mut uploaded = self.blobs.write_blob(file, upload, data, deadline).await?;
+        for attempt in 0..MAX_FINISH_ATTEMPTS {
+            if attempt > 0 {
+                uploaded =
+                    self.blobs.finish_upload(file, upload, incoming.bytes, self.deadline()).await?;
+            }
             let op = |txn: &mut Transaction<'_>| add_chunk(txn, incoming, max_ttl, Some(&uploaded));
             match self.large_entities().transact(file, idempotency_key, self.deadline(), op).await {
                 // The shard's voting replicas changed during the upload. Repeat the last step of
@@ -537,7 +573,7 @@ mod tests {
     use futures_util::future::join_all;
     use heliograph_cluster_api::{
         ContactChange, ContactState, Contacts as _, Quota,
-        entities::{EntityHandler, HandlerRegistry, TxnError},
+        entities::{EntityHandler, HandlerRegistry},
         model::{MessageId, Priority},
     };
     use heliograph_testkit::{InMemoryBlobs, InMemoryRelay};
@@ -643,6 +679,24 @@ mod tests {
             "only the first chunk and its identical duplicate should be accepted"
         );
         assert_eq!(fixture.blobs.total_bytes(), 10);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn chunk_needs_three_round_trips_to_leaders_and_download_needs_one() {
+        const ROUND_TRIP: Duration = Duration::from_secs(1);
+        let mut fixture = Fixture::new();
+        fixture.store.entities =
+            heliograph_testkit::with_round_trip(&fixture.store.entities, ROUND_TRIP);
+        for index in 0..2 {
+            let start = Instant::now();
+            fixture.upload(1, IncomingChunk { index, ..chunk("bob", 10) }).await.unwrap();
+            // The checks come first, and then the read and the commit of the transaction.
+            assert_eq!(start.elapsed(), 3 * ROUND_TRIP);
+        }
+        let (start, store) = (Instant::now(), &fixture.store);
+        let (row, _) = store.find_download(&file(1), &device("bob")).await.unwrap().unwrap();
+        assert_eq!(store.file_blobs(&file(1), &row).await.unwrap().len(), 2);
+        assert_eq!(start.elapsed(), ROUND_TRIP);
     }
 
     #[tokio::test]

@@ -147,11 +147,7 @@ pub(crate) async fn fetch_file(
         )
     };
     let entity = file_id.as_deref().and_then(rows::file_entity).ok_or_else(not_found)?;
-    let found = service
-        .entities
-        .read(&entity, service.timeout.deadline(), |txn| find_downloadable(txn, device))
-        .await?;
-    let found = match found {
+    let found = match service.file_store.find_download(&entity, device).await? {
         None => service.find_file_via_link(&entity, device).await?,
         found => found,
     };

@@ -5,11 +5,13 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use heliograph_cluster_api::{
     ClusterServices,
-    blobs::BlobService,
+    blobs::{BlobError, BlobService},
     entities::{Entities, EntityId, Transaction},
     model::UploadedBlob,
 };
 use heliograph_mosaic_wire::{PublicKey, ResultCode};
+use heliograph_server::{MemoryBudget, cpu};
+use tokio::task::JoinSet;
 
 use crate::{
     anonymous_lease::blob_cost,
@@ -25,6 +27,10 @@ use crate::{
     write_services::WriteChecks,
 };
 
+/// Maximum number of chunks that are still being written while the next chunk is received. With 4
+/// chunks per round trip, a client can send 50 MiB/s to replicas that are 80 ms away.
+const MAX_BACKGROUND_WRITES: usize = 3;
+
 /// A blob upload in progress.
 pub(crate) struct BlobUpload {
     hash: [u8; 32],
@@ -33,12 +39,26 @@ pub(crate) struct BlobUpload {
     /// Time for which the blob is kept, if it is uploaded without authentication. `None` if the
     /// upload does not expire.
     retention: Option<Duration>,
+    /// The chunks that are being written.
+    writes: JoinSet<Result<(), BlobError>>,
     /// The upload to the blob store. `None` if the blob already exists, in which case the data is
     /// only hashed to prove possession.
     upload: Option<PendingUpload>,
     hasher: blake3::Hasher,
     chunks: u32,
     bytes: u64,
+}
+
+impl BlobUpload {
+    /// Waits until at most `remaining` chunks are still being written.
+    async fn wait_for_writes(&mut self, remaining: usize) -> Result<(), BlobError> {
+        while self.writes.len() > remaining
+            && let Some(result) = self.writes.join_next().await
+        {
+            result.unwrap_or(Err(BlobError::Unavailable))?;
+        }
+        Ok(())
+    }
 }
 
 /// Checks and stores blob uploads.
@@ -141,8 +161,8 @@ impl BlobUploader {
         select_account(None);
         let start = || self.records.uploads.start(&entity, bytes as u64);
         let upload = current_owners.is_empty().then(start).transpose().map_err(to_outcome)?;
-        let (hasher, chunks, bytes) = (blake3::Hasher::new(), 0, 0);
-        Ok(BlobUpload { hash, entity, owner, retention, upload, hasher, chunks, bytes })
+        let (writes, hasher, chunks, bytes) = (JoinSet::new(), blake3::Hasher::new(), 0, 0);
+        Ok(BlobUpload { hash, entity, owner, retention, writes, upload, hasher, chunks, bytes })
     }
 
     /// Checks that the disk and the quotas have space for a blob of this owner.
@@ -163,24 +183,27 @@ impl BlobUploader {
         }
     }
 
-    /// Hashes and writes the next chunk of a blob upload.
+    /// Hashes and writes the next chunk of a blob upload. If `budget` has memory to spare, the
+    /// write continues in the background, and a later call reports its failure.
     pub(crate) async fn write_blob_chunk(
         &self,
         incoming: &mut BlobUpload,
         chunk: Bytes,
+        budget: &MemoryBudget,
     ) -> Result<(), MosaicError> {
         incoming.hasher.update(&chunk);
         incoming.bytes += chunk.len() as u64;
         if let Some(PendingUpload { upload, .. }) = &incoming.upload {
-            self.blob_service
-                .write_chunk(
-                    &incoming.entity,
-                    upload,
-                    incoming.chunks,
-                    chunk,
-                    self.timeout.deadline(),
-                )
-                .await?;
+            let mut memory = budget.reservation();
+            let has_memory = !budget.is_under_pressure() && memory.try_resize(chunk.len()).is_ok();
+            let (blobs, deadline) = (Arc::clone(&self.blob_service), self.timeout.deadline());
+            let (entity, upload, index) =
+                (incoming.entity.clone(), upload.clone(), incoming.chunks);
+            incoming.writes.spawn(cpu::inherit(async move {
+                let _memory = memory;
+                blobs.write_chunk(&entity, &upload, index, chunk, deadline).await
+            }));
+            incoming.wait_for_writes(if has_memory { MAX_BACKGROUND_WRITES } else { 0 }).await?;
         }
         incoming.chunks += 1;
         Ok(())
@@ -189,8 +212,9 @@ impl BlobUploader {
     /// Completes a blob upload, and stores the blob if its content matches its hash.
     pub(crate) async fn finish_blob_upload(
         &self,
-        incoming: BlobUpload,
+        mut incoming: BlobUpload,
     ) -> Result<ResultCode, MosaicError> {
+        incoming.wait_for_writes(0).await?;
         let BlobUpload { hash, entity, owner, retention, upload, hasher, bytes, .. } = incoming;
         let to_outcome = |is_new| match is_new {
             Some(true) => ResultCode::ACCEPTED,
@@ -216,7 +240,7 @@ impl BlobUploader {
                 let add_owner = |txn: &mut Transaction<'_>, blob: &UploadedBlob| {
                     add_owner(txn, owner, retention, Some(blob))
                 };
-                let is_new = self.records.commit_upload(&mut pending, add_owner).await?;
+                let is_new = self.records.commit_upload(&mut pending, None, add_owner).await?;
                 pending.may_be_attached = is_new == Some(true);
                 to_outcome(is_new)
             }

@@ -227,7 +227,8 @@ impl StreamSession {
             let chunk = self.read_body(remaining.min(CHUNK_BYTES)).await?;
             remaining -= chunk.len();
             if let Ok(incoming) = &mut upload
-                && let Err(error) = handlers.uploads.write_blob_chunk(incoming, chunk).await
+                && let Err(error) =
+                    handlers.uploads.write_blob_chunk(incoming, chunk, &self.client.budget).await
             {
                 tracing::debug!(%error, "failed to write blob chunk");
                 upload = Err(ResultCode::TEMPORARY_ERROR);

@@ -269,30 +269,34 @@ impl RecordStore {
         }
         let (chunk, deadline) = (record.bytes().clone(), self.timeout.deadline());
         let mut pending = self.uploads.start(entity, chunk.len() as u64)?;
-        self.blob_service.write_chunk(entity, &pending.upload, 0, chunk, deadline).await?;
+        let written =
+            self.blob_service.write_blob(entity, &pending.upload, chunk, deadline).await?;
         let store = |txn: &mut Transaction<'_>, blob: &UploadedBlob| {
             transactions::prefetch(txn, [record])?;
             transactions::store(txn, record, options, Some(blob))
         };
-        let result = self.commit_upload(&mut pending, store).await?;
+        let result = self.commit_upload(&mut pending, Some(written), store).await?;
         pending.may_be_attached = result == StoreResult::New;
         Ok(result)
     }
 
     /// Finishes a blob upload, then runs `change` in a transaction on its entity. `change` receives
-    /// the uploaded blob and may store a reference to it.
+    /// the uploaded blob and may store a reference to it. `finished` is the blob if its upload is
+    /// already finished.
     pub(crate) async fn commit_upload<T: Serialize + DeserializeOwned>(
         &self,
         pending: &mut PendingUpload,
+        mut finished: Option<UploadedBlob>,
         change: impl Fn(&mut Transaction<'_>, &UploadedBlob) -> Result<T, TxnError>,
     ) -> Result<T, MosaicError> {
         let idempotency_key = self.entities.new_idempotency_key();
         let PendingUpload { entity, upload, bytes, may_be_attached, .. } = pending;
         for _ in 0..MAX_FINISH_ATTEMPTS {
-            let uploaded = self
-                .blob_service
-                .finish_upload(entity, upload, *bytes, self.timeout.deadline())
-                .await?;
+            let deadline = self.timeout.deadline();
+            let uploaded = match finished.take() {
+                Some(uploaded) => uploaded,
+                None => self.blob_service.finish_upload(entity, upload, *bytes, deadline).await?,
+            };
             let change = |txn: &mut Transaction<'_>| change(txn, &uploaded);
             *may_be_attached = true;
             match self

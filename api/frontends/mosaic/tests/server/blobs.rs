@@ -4,6 +4,7 @@ use bytes::Bytes;
 use heliograph_mosaic::MosaicConfig;
 use heliograph_mosaic_client::MosaicConnection;
 use heliograph_mosaic_wire::{Kind, MosaicMessage, RecordDraft, ResultCode, ServerRole, Tag};
+use heliograph_testkit::{eventually, secs};
 
 use crate::{DIRECT_MESSAGE, TestNode, draft, now, publish, user_key, with_timeout};
 
@@ -36,6 +37,23 @@ async fn blob_is_verified_and_served_by_hash() {
         let found = MosaicMessage::BlobResult(ResultCode::SUCCESS, hash, blob);
         assert_eq!(with_timeout(stream.recv()).await.unwrap(), found);
     }
+}
+
+#[tokio::test]
+async fn next_chunk_is_written_without_waiting_for_previous_chunk() {
+    let node = TestNode::start().await;
+    let connection = node.connect(None).await;
+    let blob = Bytes::from(vec![7; 2_500_000]);
+    let hash = *blake3::hash(&blob).as_bytes();
+    let paused = node.blobs.write_gate.write().await;
+    let resume = async {
+        eventually("all chunks are being written", secs(10), async || node.blobs.writes() == 3)
+            .await;
+        drop(paused);
+    };
+    let submission = MosaicMessage::BlobSubmission(hash, blob);
+    let (result, ()) = tokio::join!(round_trip(&connection, &submission), resume);
+    assert_eq!(result, MosaicMessage::BlobSubmissionResult(ResultCode::ACCEPTED, hash));
 }
 
 pub(crate) const PICTURE: &[u8] = b"a picture";
