@@ -4,6 +4,7 @@ use std::{env, path::Path, time::Duration};
 
 use anyhow::Context as _;
 use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster::{
     backup::{
         BACKUP_FORMAT, BackupStats, Manifest, ManifestGroup, ReferencedBlob, ShardRowCounter,
@@ -38,6 +39,9 @@ use crate::{
 const MAX_ATTEMPTS: u32 = 5;
 /// Delay between backup attempts, long enough for a leader election to finish.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Maximum number of chunks that are requested at a time. A snapshot may be in another region, and
+/// 4 chunks of 2 MiB allow 53 MiB/s at a round-trip time of 150 ms.
+const MAX_CONCURRENT_CHUNKS: usize = 4;
 /// Start of the name of the directory that holds a backup until it is uploaded.
 const STAGING_PREFIX: &str = "heliograph-backup-";
 
@@ -259,19 +263,36 @@ async fn download_snapshot(
     let receiver = store.receive(GroupId(snapshot.group), Bytes::from(applied), snapshot.bytes);
     let mut receiver = receiver.map_err(write_error)?;
     let mut hasher = blake3::Hasher::new();
+    // The size of the first chunk gives the offsets of the others.
+    let mut chunk_bytes = None;
     while receiver.offset() < snapshot.bytes {
-        let offset = receiver.offset();
-        let Some(chunk) = client.read_snapshot_chunk(snapshot, offset).await? else {
-            return Ok(None);
-        };
-        if chunk.is_empty() || chunk.len() as u64 > snapshot.bytes - offset {
-            return Err(invalid_snapshot());
+        let mut chunks =
+            stream::iter(next_offsets(receiver.offset(), chunk_bytes, snapshot.bytes))
+                .map(|offset| async move {
+                    (offset, client.read_snapshot_chunk(snapshot, offset).await)
+                })
+                .buffered(MAX_CONCURRENT_CHUNKS);
+        while let Some((offset, chunk)) = chunks.next().await {
+            let Some(chunk) = chunk? else { return Ok(None) };
+            let fits = offset == receiver.offset() && chunk.len() as u64 <= snapshot.bytes - offset;
+            if chunk.is_empty() || !fits {
+                return Err(invalid_snapshot());
+            }
+            chunk_bytes.get_or_insert(chunk.len());
+            hasher.update(&chunk);
+            receiver.append(offset, chunk).map_err(write_error)?;
         }
-        hasher.update(&chunk);
-        receiver.append(offset, chunk).map_err(write_error)?;
     }
     receiver.finish().map_err(write_error)?;
     Ok(Some(hasher.finalize().to_hex().to_string()))
+}
+
+/// Returns the offsets of the chunks from `start` onward that may be requested concurrently.
+///
+/// The last chunk is requested alone, because a node may delete a snapshot once its end was read.
+fn next_offsets(start: u64, chunk_bytes: Option<usize>, total: u64) -> impl Iterator<Item = u64> {
+    let end = chunk_bytes.map_or(0, |bytes| total.saturating_sub(bytes as u64));
+    (start..end.max(start + 1)).step_by(chunk_bytes.unwrap_or(1))
 }
 
 /// Downloads the blobs (large messages and files) of one Raft group into the backup, and returns
@@ -295,9 +316,12 @@ async fn download_blobs(
             count += 1;
             continue;
         }
-        for index in 0..chunk_count {
+        let read = |index| async move {
             let chunk = BlobChunkRef { group, blob: hex::encode(blob.0), chunk: index };
-            let chunk = client.read_blob_chunk(&chunk).await?;
+            client.read_blob_chunk(&chunk).await.map(|chunk| (index, chunk))
+        };
+        let mut chunks = stream::iter(0..chunk_count).map(read).buffered(MAX_CONCURRENT_CHUNKS);
+        while let Some((index, chunk)) = chunks.try_next().await? {
             if chunk.is_empty() {
                 break;
             }
@@ -335,4 +359,19 @@ fn scan_snapshot(
         .with_context(|| format!("cannot read back the snapshot of {name}"))
         .or_exit(ExitReason::DataDirectory)?;
     Ok((counter.finish(), blobs))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_and_last_chunk_are_requested_alone() {
+        let offsets = |start, bytes, total| Vec::from_iter(next_offsets(start, bytes, total));
+        assert_eq!(offsets(0, None, 45), [0]);
+        assert_eq!(offsets(10, Some(10), 45), [10, 20, 30]);
+        assert_eq!(offsets(40, Some(10), 45), [40]);
+        assert_eq!(offsets(10, Some(10), 40), [10, 20]);
+        assert_eq!(offsets(30, Some(10), 40), [30]);
+    }
 }
