@@ -67,10 +67,13 @@ impl DeliveryChecker {
     /// Returns the number of messages that the relay has accepted but has not yet delivered to
     /// their recipients.
     pub(crate) fn outstanding(&self) -> usize {
-        let missing = |mailbox: &MailboxHistory| {
-            mailbox.accepted.keys().filter(|id| !mailbox.seen.contains(*id)).count()
-        };
-        self.mailboxes.values().map(missing).sum()
+        self.mailboxes.keys().map(|mailbox| self.outstanding_in(*mailbox)).sum()
+    }
+
+    /// Like [`Self::outstanding`], for one mailbox.
+    pub(crate) fn outstanding_in(&self, mailbox: usize) -> usize {
+        let Some(mailbox) = self.mailboxes.get(&mailbox) else { return 0 };
+        mailbox.accepted.keys().filter(|id| !mailbox.seen.contains(*id)).count()
     }
 
     /// Returns the number of accepted messages whose id matches `is_selected`.

@@ -49,6 +49,23 @@ fn random_relay(relays: &Relays, rng: &mut SmallRng) -> Option<Arc<dyn Relay>> {
     (!live.is_empty()).then(|| Arc::clone(live[rng.random_range(0..live.len())]))
 }
 
+/// Returns the message with this id from `sender` to the mailbox's device.
+pub(crate) fn message(sender: &str, mailbox: usize, id: &str, priority: Priority) -> NewMessage {
+    NewMessage {
+        sender: DeviceId::new(sender).unwrap(),
+        is_new_device: false,
+        auto_approves_contacts: false,
+        recipient: device(mailbox),
+        message_id: MessageId::new(id).unwrap(),
+        priority,
+        ttl: None,
+        content: content(id),
+        metadata_bytes: 0,
+        receipt: None,
+        network: Default::default(),
+    }
+}
+
 /// Sends messages to random mailboxes, one at a time, until `end`. Each message gets up to four
 /// attempts.
 pub(crate) async fn run_sender(
@@ -71,19 +88,7 @@ pub(crate) async fn run_sender(
                 tokio::time::sleep(Duration::from_millis(200)).await;
                 continue;
             };
-            let message = NewMessage {
-                sender: DeviceId::new(&format!("sender-{sender_index}")).unwrap(),
-                is_new_device: false,
-                auto_approves_contacts: false,
-                recipient: device(mailbox),
-                message_id: MessageId::new(&id).unwrap(),
-                priority,
-                ttl: None,
-                content: content(&id),
-                metadata_bytes: 0,
-                receipt: None,
-                network: Default::default(),
-            };
+            let message = message(&format!("sender-{sender_index}"), mailbox, &id, priority);
             match relay.send(message, Instant::now() + ATTEMPT_TIMEOUT).await {
                 Ok(accepted) => {
                     checker.borrow_mut().record_accepted(mailbox, &id, (priority, accepted.seq));

@@ -1,6 +1,6 @@
 //! Deterministic simulation tests.
 //!
-//! Three to five nodes run in one single-threaded runtime with paused time, a simulated network and
+//! Up to seven nodes run in one single-threaded runtime with paused time, a simulated network and
 //! simulated disks. A seed determines the whole run and is printed on failure.
 //!
 //! Set `SIM_SEEDS=500..1000` to run other seeds, and `SIM_LOG=heliograph_cluster=debug` to show the
@@ -20,6 +20,7 @@ mod joining;
 mod leader_zones;
 mod lifecycle;
 mod quorum_recovery;
+mod regions;
 mod restore;
 mod rollback;
 mod seeds;

@@ -9,6 +9,7 @@ mod desired;
 mod health;
 mod joining;
 mod lifecycle;
+mod regions;
 mod rollback;
 mod splits;
 mod workload;
@@ -179,6 +180,8 @@ pub(crate) struct World {
     active_senders: Rc<Cell<usize>>,
     /// The registered device of each mailbox.
     principals: Vec<Principal>,
+    /// The mailboxes with which tests across regions measure stalls.
+    probe_mailboxes: Vec<regions::ProbeMailbox>,
     boot_count: u64,
     /// Indexes of the nodes that imitate a previous release, which lacks `Feature::Synthetic`.
     old_release_nodes: BTreeSet<usize>,
@@ -246,6 +249,7 @@ impl World {
             clients: LocalSet::new(),
             active_senders: Rc::default(),
             principals: Vec::new(),
+            probe_mailboxes: Vec::new(),
             boot_count: 0,
             old_release_nodes: BTreeSet::new(),
             join_tokens: BTreeMap::new(),
