@@ -283,8 +283,9 @@ impl Config {
             cluster_name: "heliograph".to_owned(),
             heartbeat_interval: millis(self.raft.heartbeat_interval - HEARTBEAT_LEAD_TIME),
             // Skip a Raft heartbeat if log entries were sent to the follower recently, because
-            // those entries serve the same purpose.
-            heartbeat_min_interval: Some(millis(self.raft.heartbeat_interval / 2)),
+            // those entries serve the same purpose. This time, the heartbeat interval and a round
+            // trip must together stay well below the leader lease of 1 s.
+            heartbeat_min_interval: Some(millis(self.raft.heartbeat_interval / 4)),
             election_timeout_min: millis(self.raft.election_timeout_min),
             election_timeout_max: millis(self.raft.election_timeout_max),
             snapshot_policy: openraft::SnapshotPolicy::Never,

@@ -11,7 +11,6 @@ use super::{
     metadata_client::MetadataClient,
 };
 use crate::{
-    coordination::election,
     health::NodeHealth,
     membership::Membership,
     metadata::{MetadataCommand, member::MemberState, topology::Topology},
@@ -116,7 +115,7 @@ impl Elections {
             }
             let order = self.order_candidates(&group, candidates, round);
             let mut ready =
-                order.iter().filter(|transferee| election::is_caught_up(&group, **transferee));
+                order.iter().filter(|transferee| self.is_caught_up(&group, **transferee));
             let previous = pending.map(|transfer| transfer.transferee);
             let transferee = ready
                 .clone()

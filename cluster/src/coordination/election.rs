@@ -11,6 +11,7 @@ use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::election_delays::{ElectionDelays, FIRST_CAMPAIGN_DELAY};
 use crate::{
     health::NodeHealth,
     membership::Membership,
@@ -21,16 +22,10 @@ use crate::{
     replicas::Replicas,
 };
 
-/// Delay before the first-ranked follower campaigns. By then, its peers have also detected the
-/// leader's failure.
-const FIRST_CAMPAIGN_DELAY: Duration = Duration::from_millis(15);
-/// Time between the elections that successive followers start after a leader fails. The followers
-/// start one after another in a fixed order, which avoids split votes.
-const DELAY_PER_RANK: Duration = Duration::from_millis(150);
 /// Maximum number of elections that a follower starts early. After these attempts, the follower
 /// waits for Raft's normal election timeout.
 const MAX_CAMPAIGNS: u32 = 4;
-/// Maximum number of attempts to elect the first leader of a new shard. Together they take 1.8 s,
+/// Maximum number of attempts to elect the first leader of a new shard. On a LAN they take 1.8 s,
 /// after which Raft's normal election timeout applies.
 const MAX_SPLIT_CAMPAIGNS: u32 = 15;
 /// Time that followers wait after startup for an existing leader before they campaign.
@@ -38,11 +33,9 @@ const MAX_SPLIT_CAMPAIGNS: u32 = 15;
 /// It exceeds `LEADER_LEASE_TTL` (1 s), so any lease that this node confirmed before restarting has
 /// expired. It also covers two heartbeat intervals.
 const STARTUP_DELAY: Duration = Duration::from_millis(1100);
-/// Maximum number of entries that a replica may lag and still receive a leadership transfer.
+/// Maximum number of entries that a replica may lag and still receive a leadership transfer, in
+/// addition to the entries in flight.
 const MAX_TRANSFER_LAG: u64 = 64;
-/// Timeout after which a leadership transfer is retried. A transfer needs one round trip and an
-/// election, normally a few milliseconds.
-const TRANSFER_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// A leadership transfer in progress. The leader accepts no proposals until it completes.
 #[derive(Clone, Copy, Debug)]
@@ -81,6 +74,10 @@ impl Elections {
         })
     }
 
+    fn delays(&self) -> ElectionDelays {
+        ElectionDelays { round_trip: self.membership.round_trip.get() }
+    }
+
     /// Starts an election to replace a dead leader. First makes this follower stop honoring the
     /// dead leader's lease. Then waits for a delay that differs for each follower, to avoid split
     /// votes.
@@ -93,9 +90,16 @@ impl Elections {
             return; // A node with a failed, stalled or full disk may vote but must not lead.
         }
         let Some(rank) = self.rank(&group, Some(dead)) else { return };
-        let mut delay = FIRST_CAMPAIGN_DELAY + DELAY_PER_RANK * rank;
+        let (delays, mut term) = (self.delays(), group.current_leadership().term);
+        self.wait_for_agreement(&group, dead, Instant::now() + delays.agreement()).await;
+        let mut delay = FIRST_CAMPAIGN_DELAY + delays.per_rank() * rank;
         for _ in 0..MAX_CAMPAIGNS {
             tokio::time::sleep(delay).await;
+            if group.current_leadership().term != term {
+                // An election is in progress, and another campaign could depose its winner.
+                tokio::time::sleep(delays.result()).await;
+                term = group.current_leadership().term;
+            }
             let leader = group.current_leadership().leader;
             let has_leader = leader.is_some_and(|leader| leader != dead);
             let is_stopping = group.is_stopped() || self.process.stopping.is_cancelled();
@@ -105,7 +109,21 @@ impl Elections {
             ::metrics::counter!(metrics::ELECTIONS_TOTAL).increment(1);
             group.expire_leader_lease().await;
             group.trigger_election().await;
-            delay = DELAY_PER_RANK * 2;
+            delay = delays.retry();
+        }
+    }
+
+    /// Waits until a majority of the voters suspects `dead`, or until the deadline. Other voters
+    /// would reject a campaign, and between regions the next attempt comes much later.
+    async fn wait_for_agreement(&self, group: &RaftGroup, dead: NodeId, deadline: Instant) {
+        let voters: Vec<NodeId> = group.raft.voter_ids().map(node_of).collect();
+        let agrees = |voter: &&NodeId| {
+            **voter == self.membership.local_id()
+                || self.membership.detector.lock().is_suspected_by(**voter, dead)
+        };
+        while voters.iter().filter(agrees).count() <= voters.len() / 2 && Instant::now() < deadline
+        {
+            tokio::time::sleep_until(deadline.min(Instant::now() + FIRST_CAMPAIGN_DELAY)).await;
         }
     }
 
@@ -129,12 +147,12 @@ impl Elections {
             group.expire_leader_lease().await;
             let Some(rank) = self.rank(&group, None) else { return };
             // Nodes do not start at the same moment, so even the node that campaigns first waits
-            // for one `DELAY_PER_RANK`.
-            tokio::time::sleep(DELAY_PER_RANK * (rank + 1)).await;
+            // for the delay of one rank.
+            tokio::time::sleep(self.delays().per_rank() * (rank + 1)).await;
             if group.current_leadership() == leadership {
                 group.trigger_election().await;
             }
-            delay = DELAY_PER_RANK * 2;
+            delay = self.delays().retry();
         }
     }
 
@@ -149,7 +167,7 @@ impl Elections {
         let has_voters = group.raft.wait(Some(STARTUP_DELAY));
         let _ = has_voters.metrics(|it| it.membership_config.voter_ids().count() > 0, "").await;
         let Some(rank) = self.rank(&group, None) else { return };
-        tokio::time::sleep(DELAY_PER_RANK * 2 * rank).await;
+        tokio::time::sleep(self.delays().retry() * rank).await;
         for attempt in 1..=MAX_SPLIT_CAMPAIGNS {
             if group.log.term() != term
                 || group.is_stopped()
@@ -158,7 +176,7 @@ impl Elections {
                 return;
             }
             group.trigger_election().await;
-            tokio::time::sleep(FIRST_CAMPAIGN_DELAY * attempt).await;
+            tokio::time::sleep(self.delays().split_retry(attempt)).await;
         }
     }
 
@@ -178,7 +196,7 @@ impl Elections {
             return;
         }
         let Some(rank) = self.rank(&group, None) else { return };
-        tokio::time::sleep(FIRST_CAMPAIGN_DELAY + DELAY_PER_RANK * rank).await;
+        tokio::time::sleep(FIRST_CAMPAIGN_DELAY + self.delays().per_rank() * rank).await;
         if group.current_leadership() == leadership && !self.process.stopping.is_cancelled() {
             ::metrics::counter!(metrics::ELECTIONS_TOTAL).increment(1);
             group.trigger_election().await;
@@ -216,23 +234,63 @@ impl Elections {
     }
 
     /// Transfers the leadership of each group that this node leads to the group's preferred leader,
-    /// if that replica has caught up. If this node must give up its leaderships, any voter that is
-    /// able to lead may be chosen.
+    /// if that replica is stable and has caught up. If a link of this node is cut, transfers the
+    /// leaderships to voters that reach more nodes.
     pub(crate) async fn balance_leaders(&self) {
         let Some(topology) = self.membership.topology() else { return };
         if self.membership.is_draining() || self.health.disk.is_degraded() {
             return;
         }
+        let (local, has_cut_link) = (self.membership.local_id(), self.membership.has_cut_link());
+        let is_ready = |node| self.membership.can_lead(node) && self.is_stable(&topology, node);
         for group in self.replicas.all_groups() {
             let Some(placement) = topology.placement_of(group.id) else { continue };
-            let transferee =
-                choose_transferee(&topology, placement, self.membership.local_id(), |node| {
-                    self.membership.can_lead(node)
-                });
+            if !group.is_leader() || self.is_transferring(&group) {
+                continue;
+            }
+            let transferee = match has_cut_link {
+                true => self.better_connected_voter(&group, placement),
+                false => choose_transferee(&topology, placement, local, is_ready),
+            };
             if let Some(transferee) = transferee {
                 self.transfer_if_ready(&group, transferee).await;
             }
         }
+    }
+
+    /// Returns `true` if `node` has worked for long enough to get its leaderships back.
+    fn is_stable(&self, topology: &Topology, node: NodeId) -> bool {
+        let zone = |node| topology.member(node).map(|member| &member.zone);
+        let changes_zone =
+            !topology.leader_zones().is_empty() && zone(node) != zone(self.membership.local_id());
+        self.membership.stability.lock().is_stable(node, changes_zone, Instant::now())
+    }
+
+    /// Returns the most preferred of the voters that reach the most nodes, if it reaches more nodes
+    /// than this node.
+    fn better_connected_voter(&self, group: &RaftGroup, placement: &Placement) -> Option<NodeId> {
+        let mut voters = placement.target_nodes();
+        voters.extend(group.raft.voter_ids().map(node_of));
+        voters.retain(|node| self.membership.can_lead(*node) && self.is_caught_up(group, *node));
+        self.membership.stability.lock().better_connected(self.membership.local_id(), &voters)
+    }
+
+    /// Returns `true` if this node has started to transfer the group's leadership in this term.
+    fn is_transferring(&self, group: &RaftGroup) -> bool {
+        let term = group.current_leadership().term;
+        self.transfers.lock().get(&group.id).is_some_and(|transfer| transfer.term == term)
+    }
+
+    /// Returns `true` if `node` is a voter that lags this leader by at most `MAX_TRANSFER_LAG`
+    /// entries and the entries in flight.
+    pub(super) fn is_caught_up(&self, group: &RaftGroup, node: NodeId) -> bool {
+        let Some(raft_id) = group.voter_id(node) else { return false };
+        let max_lag = MAX_TRANSFER_LAG + self.membership.round_trip.max_entries_in_flight();
+        let metrics = group.raft.data_metrics();
+        let metrics = metrics.borrow_watched();
+        let last_index = metrics.last_log.map_or(0, |log_id| log_id.index);
+        let matched = metrics.replication.as_ref().and_then(|all| all.get(&raft_id).copied());
+        matched.flatten().is_some_and(|matched| matched.index + max_lag >= last_index)
     }
 
     /// Transfers the leadership if this node is the leader and `transferee` is a live, caught-up
@@ -247,7 +305,7 @@ impl Elections {
         }
         // No separate check that the target node is a voter is needed, because `is_caught_up`
         // includes it.
-        if is_caught_up(group, transferee) {
+        if self.is_caught_up(group, transferee) {
             self.transfer(group, transferee, leadership.term).await;
         }
     }
@@ -256,15 +314,14 @@ impl Elections {
     /// calls this after it has removed its own replica from the group.
     pub(crate) async fn hand_over(&self, group: &RaftGroup, placement: &Placement) {
         // Leave a started transfer to `retry_transfers`, which tries another voter after a timeout.
-        let term = group.current_leadership().term;
-        if self.transfers.lock().get(&group.id).is_some_and(|transfer| transfer.term == term) {
+        if self.is_transferring(group) {
             return;
         }
         let mut voters = placement.target_nodes();
         voters.extend(group.raft.voter_ids().map(node_of));
         voters.retain(|node| self.membership.detector.lock().is_live(*node));
         voters.sort_by_key(|node| !self.membership.can_lead(*node));
-        if let Some(transferee) = voters.into_iter().find(|node| is_caught_up(group, *node)) {
+        if let Some(transferee) = voters.into_iter().find(|node| self.is_caught_up(group, *node)) {
             self.transfer_if_ready(group, transferee).await;
         }
     }
@@ -310,7 +367,7 @@ impl Elections {
             // Prefer nodes that are not draining.
             candidates.sort_by_key(|node| self.membership.peer_table.is_draining(*node));
             if candidates.contains(&in_flight.transferee)
-                && in_flight.started_at.elapsed() < TRANSFER_TIMEOUT
+                && in_flight.started_at.elapsed() < self.delays().transfer_timeout()
             {
                 continue;
             }
@@ -346,16 +403,6 @@ fn choose_transferee(
     // Only current voters can take over the leadership.
     let mut ready = eligible.filter(|replica| placement.voters.contains(replica));
     ready.find(|replica| is_ready(replica.node)).map(|replica| replica.node)
-}
-
-/// Returns `true` if `node` is a voter that lags this leader by at most `MAX_TRANSFER_LAG` entries.
-pub(crate) fn is_caught_up(group: &RaftGroup, node: NodeId) -> bool {
-    let Some(raft_id) = group.voter_id(node) else { return false };
-    let metrics = group.raft.data_metrics();
-    let metrics = metrics.borrow_watched();
-    let last_index = metrics.last_log.map_or(0, |log_id| log_id.index);
-    let matched = metrics.replication.as_ref().and_then(|all| all.get(&raft_id).copied());
-    matched.flatten().is_some_and(|matched| matched.index + MAX_TRANSFER_LAG >= last_index)
 }
 
 #[cfg(test)]

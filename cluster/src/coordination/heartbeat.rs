@@ -1,7 +1,7 @@
 //! Exchanges heartbeats with all peers, runs the failure detector and starts elections when a peer
 //! fails.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use heliograph_transport::{Lane, NodeId, PeerEvent};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -62,6 +62,8 @@ impl Heartbeats {
             }
         }
         let mut suspects = self.membership.detector.lock().suspects();
+        let reach = self.membership.detector.lock().reach(self.membership.local_id());
+        self.membership.measure_round_trips();
         self.update_gauges(led_shards.len());
         // When a node lists itself as failed in its heartbeat, its peers elect new leaders
         // immediately. The node may do so only if it leads no group, or two leaders would be active
@@ -79,6 +81,7 @@ impl Heartbeats {
             info: self.heartbeat_info(),
             metadata_version: self.membership.topology().map_or(0, |topology| topology.version),
             secrets_version: self.membership.secrets_version(),
+            reach,
         };
         let heartbeat = heartbeat.encode();
         for (peer, _) in self.membership.peers() {
@@ -121,6 +124,36 @@ impl Heartbeats {
             ticker.tick().await;
             let changes = self.membership.detector.lock().tick(Instant::now());
             self.on_liveness_changes(changes);
+            self.check_links();
+            // A node without a replica of a shard learns of its new leader from a heartbeat.
+            if self.membership.has_new_leadership.swap(false, Ordering::Relaxed) {
+                self.send();
+            }
+        }
+    }
+
+    /// Compares the reach of all nodes, and hands the leaderships over if a link of this node is
+    /// cut.
+    fn check_links(&self) {
+        let (membership, now) = (&self.membership, Instant::now());
+        let local = membership.local_id();
+        let reach = membership.detector.lock().reach(local);
+        let mut stability = membership.stability.lock();
+        let had_cut_link = stability.has_cut_link(local);
+        stability.on_reach(local, reach, now);
+        stability.tick(membership.round_trip.get(), now);
+        let has_cut_link = stability.has_cut_link(local);
+        drop(stability);
+        if has_cut_link && !had_cut_link {
+            tracing::warn!(
+                suspected = ?membership.detector.lock().suspects(),
+                "other nodes reach peers that this node does not, moving leaderships to them"
+            );
+            let elections = Arc::clone(&self.elections);
+            let transfers = async move { elections.balance_leaders().await };
+            self.process.tasks.spawn("leader-transfer", transfers);
+        } else if had_cut_link && !has_cut_link {
+            tracing::info!("this node reaches as many peers as the other nodes again");
         }
     }
 
@@ -139,6 +172,12 @@ impl Heartbeats {
         }
         self.membership.peer_table.on_heartbeat(from, heartbeat.info, now);
         let changes = self.membership.detector.lock().on_heartbeat(from, heartbeat.suspects, now);
+        // Hold the detector's lock, so that a concurrent suspicion is recorded after the reach.
+        let detector = self.membership.detector.lock();
+        if detector.is_live(from) {
+            self.membership.stability.lock().on_reach(from, heartbeat.reach, now);
+        }
+        drop(detector);
         self.on_liveness_changes(changes);
     }
 
@@ -191,6 +230,10 @@ impl Heartbeats {
             recovered = ?changes.recovered,
             "peer liveness changed"
         );
+        for node in &changes.suspected {
+            let is_planned = self.membership.peer_table.is_draining(*node);
+            self.membership.stability.lock().on_suspected(*node, is_planned, Instant::now());
+        }
         if !changes.suspected.is_empty() {
             ::metrics::counter!(metrics::SUSPICIONS_TOTAL)
                 .increment(changes.suspected.len() as u64);

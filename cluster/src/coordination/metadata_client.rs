@@ -151,7 +151,10 @@ impl MetadataClient {
             .replicas
             .group(METADATA_GROUP)
             .and_then(|metadata| metadata.current_leadership().leader);
-        let mut others = self.membership.peers().into_iter().map(|(node, _)| node);
+        let mut others = self.membership.peers();
+        // Try silent nodes last, because a call to one of them can take the whole timeout.
+        others.sort_by_cached_key(|(node, _)| self.membership.detector.lock().is_suspected(*node));
+        let mut others = others.into_iter().map(|(node, _)| node);
         let (network, mut failure) = (&*self.membership.network, ProposeResult::NotApplied);
         for _ in 0..MAX_ATTEMPTS {
             let Some(node) = next.take().or_else(|| others.next()) else { break };

@@ -7,6 +7,7 @@
 //! - `metadata_client`: sends requests to the leader of the metadata group.
 //! - `heartbeat`: exchanges heartbeats and runs the failure detector.
 //! - `election`, `drain`: replace a failed leader, and hand leaderships to other nodes.
+//! - `election_delays`: derives the delays of elections from the round-trip time.
 //! - `disk_fail_safe`, `disk_watchdog`: give up leaderships when the disk fails, fills up or
 //!   stalls.
 
@@ -17,6 +18,7 @@ pub(crate) mod disk_fail_safe;
 pub(crate) mod disk_watchdog;
 pub(crate) mod drain;
 pub(crate) mod election;
+mod election_delays;
 pub(crate) mod heartbeat;
 pub(crate) mod metadata_client;
 pub(crate) mod own_address;

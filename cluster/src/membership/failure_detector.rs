@@ -163,6 +163,17 @@ impl FailureDetector {
         self.peers.get(&reporter).is_some_and(|peer| peer.suspects.contains(&node))
     }
 
+    /// Returns `true` if `node` has sent a heartbeat and is suspected.
+    pub(crate) fn is_suspected(&self, node: NodeId) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.is_suspected)
+    }
+
+    /// Returns the number of live peers that do not suspect `local`, which is this node.
+    pub(crate) fn reach(&self, local: NodeId) -> u16 {
+        let is_reached = |peer: &&Peer| !peer.is_suspected && !peer.suspects.contains(&local);
+        u16::try_from(self.peers.values().filter(is_reached).count()).unwrap_or(u16::MAX)
+    }
+
     /// Returns the time since the last heartbeat from `node`, or `None` if there was none.
     pub(crate) fn silent_for(&self, node: NodeId, now: Instant) -> Option<Duration> {
         let peer = self.peers.get(&node)?;
@@ -289,6 +300,17 @@ mod tests {
         let mut detector = FailureDetector::default();
         let now = run_heartbeats(&mut detector, Instant::now(), 3);
         assert!(detector.on_heartbeat(B, BTreeSet::from([A]), now).is_empty());
+    }
+
+    #[test]
+    fn reach_counts_links_that_work_in_both_directions() {
+        let (mut detector, local) = (FailureDetector::default(), NodeId(1));
+        let now = run_heartbeats(&mut detector, Instant::now(), 3);
+        assert_eq!(detector.reach(local), 2);
+        detector.on_heartbeat(A, BTreeSet::from([local]), now);
+        assert_eq!(detector.reach(local), 1);
+        detector.on_tripwire_broken(B, now);
+        assert_eq!(detector.reach(local), 0);
     }
 
     #[test]

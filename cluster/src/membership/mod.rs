@@ -6,6 +6,8 @@ pub(crate) mod failure_detector;
 pub(crate) mod leader_table;
 pub(crate) mod peer_secrets;
 pub(crate) mod peer_table;
+pub(crate) mod round_trip;
+pub(crate) mod stability;
 
 use std::{
     collections::BTreeMap,
@@ -23,7 +25,7 @@ use tokio::time::Instant;
 
 use self::{
     failure_detector::FailureDetector, leader_table::LeaderTable, peer_secrets::PeerSecrets,
-    peer_table::PeerTable,
+    peer_table::PeerTable, round_trip::LongestRoundTrip, stability::Stability,
 };
 use crate::{
     catch_up::CatchUpLimiter,
@@ -48,6 +50,11 @@ pub(crate) struct Membership {
     pub(crate) catch_up: Arc<CatchUpLimiter>,
     pub(crate) leaders: Arc<LeaderTable>,
     pub(crate) detector: Mutex<FailureDetector>,
+    /// If both locks are needed, lock `detector` first.
+    pub(crate) stability: Mutex<Stability>,
+    pub(crate) round_trip: LongestRoundTrip,
+    /// Whether this node has become the leader of a shard, and has yet to announce that.
+    pub(crate) has_new_leadership: AtomicBool,
     /// Each peer's wall clock from its last heartbeat (Unix milliseconds), with the time of
     /// receipt.
     pub(crate) peer_clocks: Mutex<BTreeMap<NodeId, (u64, Instant)>>,
@@ -82,6 +89,9 @@ impl Membership {
             topology,
             leaders: Arc::default(),
             detector: Mutex::default(),
+            stability: Mutex::default(),
+            round_trip: LongestRoundTrip::default(),
+            has_new_leadership: AtomicBool::new(false),
             peer_clocks: Mutex::default(),
             peer_table: PeerTable::default(),
             peer_metadata_versions: Mutex::default(),
@@ -294,6 +304,19 @@ impl Membership {
             && self.detector.lock().is_live(node)
     }
 
+    /// Returns `true` if another node reaches more peers than this node does.
+    pub(crate) fn has_cut_link(&self) -> bool {
+        self.stability.lock().has_cut_link(self.local_id())
+    }
+
+    /// Updates the round-trip time to the most distant live peer.
+    pub(crate) fn measure_round_trips(&self) {
+        let peers = self.peers().into_iter().map(|(peer, _)| peer);
+        let peers = peers.filter(|peer| !self.detector.lock().is_suspected(*peer));
+        let round_trips = peers.filter_map(|peer| self.network.round_trip_time(peer));
+        self.round_trip.set(round_trips.map(|it| it.minimum).max().unwrap_or_default());
+    }
+
     /// Returns how much of the cluster this node reaches at this moment.
     pub(crate) fn connectivity(&self) -> Connectivity {
         let is_member = |topology: &Arc<Topology>| {
@@ -318,9 +341,10 @@ impl Membership {
         let Some(topology) = self.topology().filter(|_| !self.is_refused()) else { return 0 };
         let (detector, now) = (self.detector.lock(), Instant::now());
         let is_reachable = |node: &NodeId| {
-            detector
-                .silent_for(*node, now)
-                .is_none_or(|silent_for| silent_for <= UNREACHABLE_TIMEOUT)
+            // A peer that has never sent a heartbeat has been silent since this process started.
+            let silent_for =
+                detector.silent_for(*node, now).unwrap_or(now - self.process.started_at);
+            *node == self.local_id() || silent_for <= UNREACHABLE_TIMEOUT
         };
         let has_leader = |shard: &ShardId| {
             let Some((leader, _)) = self.leaders.leader(*shard) else { return false };

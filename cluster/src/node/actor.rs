@@ -5,7 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -35,7 +35,7 @@ use crate::{
     model::ShardId,
     node::local_replica::{LocalReplicaState, ReplicaAction},
     process::{NodeFailure, Process},
-    raft::{GroupLog, RaftGroup, ShardObserver, raft_id},
+    raft::{GroupLog, RaftGroup, RaftRole, ShardObserver, raft_id},
     replicas::{QuarantineReason, ReplicaRequest, Replicas},
     shard::{
         actor::{RaftShard, ShardActor, ShardArguments, ShardMessage},
@@ -541,6 +541,9 @@ impl NodeState {
                     let Some((shard, observer)) = &shard else { return };
                     if let Some(leader) = leadership.leader {
                         membership.leaders.update(*shard, leadership.term, leader);
+                    }
+                    if leadership.role == RaftRole::Leader {
+                        membership.has_new_leadership.store(true, Ordering::Relaxed);
                     }
                     observer.on_leadership_change(*shard, leadership);
                 })

@@ -80,7 +80,7 @@ impl HeartbeatLoop {
             self.elections.transfer_leaderships(Instant::now()).await;
         }
         self.ticks += 1;
-        if self.ticks.is_multiple_of(LEADER_BALANCE_TICKS) {
+        if self.ticks.is_multiple_of(LEADER_BALANCE_TICKS) || self.membership.has_cut_link() {
             self.elections.balance_leaders().await;
         }
     }

@@ -21,7 +21,7 @@ use super::{
 
 /// The round-trip time from which a peer counts as distant. The zones of one region are closer than
 /// this, and there the larger batches of sequential requests save more time than pipelining does.
-const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(5);
+pub(super) const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(5);
 /// Maximum number of requests in flight to one follower. This allows a request every 5 ms at a
 /// round-trip time of 300 ms.
 const MAX_REQUESTS: usize = 64;

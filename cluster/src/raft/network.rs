@@ -11,7 +11,7 @@ use std::{
 
 use futures_util::{Stream, future::BoxFuture};
 use heliograph_storage::{GroupId, SnapshotInfo, SnapshotStore};
-use heliograph_transport::{CallError, Lane, Network, NodeId};
+use heliograph_transport::{CallError, Lane, Network, NodeId, RoundTripTime};
 use openraft::{
     RaftNetworkFactory, RaftNetworkV2, Snapshot,
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
@@ -90,8 +90,8 @@ pub(crate) struct GroupClient {
     target: NodeId,
     incarnation: u32,
     progress: Mutex<FollowerProgress>,
-    /// Whether the peer is distant, and the time at which that was last checked.
-    distance: Mutex<Option<(bool, Instant)>>,
+    /// The round-trip time to the peer, and the time at which it was last checked.
+    distance: Mutex<Option<(RoundTripTime, Instant)>>,
     /// See [`SnapshotSender::send`].
     snapshot_turn: Option<OwnedSemaphorePermit>,
 }
@@ -122,6 +122,14 @@ fn decode_error() -> RPCError<TypeConfig> {
 }
 
 impl GroupClient {
+    /// Returns the recent round-trip time to the peer, or zero if the peer was not connected.
+    fn round_trip(&self) -> RoundTripTime {
+        let mut distance = self.distance.lock();
+        distance.take_if(|(_, checked_at)| checked_at.elapsed() >= DISTANCE_CHECK_INTERVAL);
+        let check = || self.factory.network.round_trip_time(self.target).unwrap_or_default();
+        distance.get_or_insert_with(|| (check(), Instant::now())).0
+    }
+
     async fn call<A: DeserializeOwned>(
         &self,
         lane: Lane,
@@ -139,7 +147,8 @@ impl GroupClient {
         }
         let target = RpcTarget { group: self.factory.group, incarnation: self.incarnation };
         let request = rpc::encode_request(kind, target, request, size_hint);
-        let deadline = Instant::now() + timeout;
+        // openraft's timeouts are constants. Allow for the distance, and for one lost packet.
+        let deadline = Instant::now() + timeout + self.round_trip().smoothed * 2;
         let response = self.factory.network.call(self.target, lane, request, deadline).await;
         let response = response.map_err(|error| rpc_error(&error))?;
         rpc::decode(&response).ok_or_else(decode_error)
@@ -219,11 +228,7 @@ struct AppendClient<'a> {
 
 impl Follower for AppendClient<'_> {
     fn is_distant(self) -> bool {
-        let GroupClient { factory, target, distance, .. } = self.client;
-        let mut distance = distance.lock();
-        distance.take_if(|(_, checked_at)| checked_at.elapsed() >= DISTANCE_CHECK_INTERVAL);
-        let check = || append_pipeline::is_distant(&*factory.network, *target) == Some(true);
-        distance.get_or_insert_with(|| (check(), Instant::now())).0
+        self.client.round_trip().minimum >= append_pipeline::DISTANT_ROUND_TRIP
     }
 
     async fn append_alone(self, request: &AppendRequest) -> AppendResult {
@@ -342,7 +347,7 @@ mod tests {
 
     use bytes::Bytes;
     use heliograph_storage::{MemorySnapshotDisk, MemorySnapshots};
-    use heliograph_transport::{Handler, NotifyError, PeerInfo, RoundTripTime};
+    use heliograph_transport::{Handler, NotifyError, PeerInfo};
     use openraft::{EntryPayload, entry::RaftEntry as _};
 
     use super::*;

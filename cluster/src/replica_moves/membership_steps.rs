@@ -11,7 +11,8 @@ use crate::{
     raft::{incarnation_of, node_of, raft_id},
 };
 
-/// Maximum number of entries that a learner may lag and still be promoted to voter.
+/// Maximum number of entries that a learner may lag and still be promoted to voter, in addition to
+/// the entries in flight.
 const MAX_PROMOTION_LAG: u64 = 64;
 
 /// A group's Raft membership and replication progress, as seen by its leader.
@@ -29,6 +30,8 @@ pub(crate) struct ObservedMembership {
     pub(crate) matched: BTreeMap<u64, u64>,
     /// The leader's last log index.
     pub(crate) last_index: u64,
+    /// The number of entries by which a member can lag only because of its distance.
+    pub(crate) max_in_flight: u64,
 }
 
 /// The next action that a leader takes to move its group's replicas to their assigned nodes.
@@ -55,7 +58,8 @@ pub(crate) enum ReconcileStep {
 
 impl ObservedMembership {
     fn is_caught_up(&self, id: u64) -> bool {
-        self.matched.get(&id).is_some_and(|matched| matched + MAX_PROMOTION_LAG >= self.last_index)
+        let max_lag = MAX_PROMOTION_LAG + self.max_in_flight;
+        self.matched.get(&id).is_some_and(|matched| matched + max_lag >= self.last_index)
     }
 }
 
@@ -150,6 +154,7 @@ mod tests {
             voters: vec![id_set(&[(A, 0), (B, 0), (C, 0)])],
             is_committed: true,
             last_index: 1000,
+            max_in_flight: 0,
             ..ObservedMembership::default()
         }
     }

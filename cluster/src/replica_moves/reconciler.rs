@@ -126,7 +126,10 @@ impl Reconciler {
             {
                 continue;
             }
-            let step = membership_steps::next_step(desired, &observe_membership(&group));
+            let step = membership_steps::next_step(
+                desired,
+                &observe_membership(&group, self.membership.round_trip.max_entries_in_flight()),
+            );
             // Limit the number of shards that copy data to new replicas at the same time. Copies
             // that have already started count toward the limit. Groups are visited in a fixed
             // order, so the same groups keep their priority.
@@ -311,7 +314,7 @@ impl StepExecutor {
     }
 }
 
-fn observe_membership(group: &RaftGroup) -> ObservedMembership {
+fn observe_membership(group: &RaftGroup, max_in_flight: u64) -> ObservedMembership {
     let server = group.raft.server_metrics();
     let (effective, committed) = {
         let server = server.borrow_watched();
@@ -328,5 +331,6 @@ fn observe_membership(group: &RaftGroup) -> ObservedMembership {
         is_leader_removed: effective.membership().get_node(group.raft.node_id()).is_none(),
         matched: matched.collect(),
         last_index: data.last_log.as_ref().map_or(0, |log_id| log_id.index),
+        max_in_flight,
     }
 }

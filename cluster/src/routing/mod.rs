@@ -195,6 +195,15 @@ impl ShardRouter {
         let mut encoded = None;
         loop {
             let node = match plan.next_step(self.leader(shard)) {
+                // A call to a silent node would hang until its connection times out. If the node
+                // leads the shard after all, the other replicas redirect to it.
+                RouteStep::Try(node)
+                    if self.leader(shard) != Some(node)
+                        && self.membership.detector.lock().is_suspected(node) =>
+                {
+                    plan.on_failure(node, RouteFailure::Unreachable, self.leader(shard));
+                    continue;
+                }
                 RouteStep::Try(node) => node,
                 // A removed node has no peers. Fail at once, so that the client tries another node.
                 RouteStep::Backoff(_) if self.membership.is_refused() => {

@@ -10,7 +10,7 @@ use super::{encode_notice, service_tag};
 use crate::model::ShardId;
 
 /// A heartbeat, sent to every peer every 500 ms and immediately when the sender suspects a new
-/// node.
+/// node. A new leadership is announced within 100 ms.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Heartbeat {
     /// The sender's wall clock, milliseconds since the Unix epoch.
@@ -27,6 +27,8 @@ pub(crate) struct Heartbeat {
     pub(crate) metadata_version: u64,
     /// The highest version of the sender's cluster secrets, or 0 while it has no metadata.
     pub(crate) secrets_version: u32,
+    /// The number of peers with which the sender exchanges heartbeats in both directions.
+    pub(crate) reach: u16,
 }
 
 impl Heartbeat {
@@ -85,10 +87,11 @@ mod tests {
             },
             metadata_version: 0,
             secrets_version: 0,
+            reach: 4,
         };
         let bytes = heartbeat.encode();
-        let mut expected = vec![3, 1, 0x96, 0xCD, 3, 0xE8, 0x91, 0x92, 3, 7, 0x91, 2, 0x94, 5, 6];
-        expected.extend_from_slice(b"\xA8Draining\xA1w\x00\x00");
+        let mut expected = vec![3, 1, 0x97, 0xCD, 3, 0xE8, 0x91, 0x92, 3, 7, 0x91, 2, 0x94, 5, 6];
+        expected.extend_from_slice(b"\xA8Draining\xA1w\x00\x00\x04");
         assert_eq!(bytes.as_ref(), expected);
         assert_eq!(decode::<Heartbeat>(&bytes[1..]), Some(heartbeat));
         assert_eq!(decode::<Heartbeat>(&[]), None);

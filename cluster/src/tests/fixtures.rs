@@ -221,6 +221,7 @@ fn heartbeats() -> Vec<Heartbeat> {
         info,
         metadata_version: 0,
         secrets_version: 0,
+        reach: 4,
     };
     vec![Heartbeat { metadata_version: 9, secrets_version: 2, ..heartbeat.clone() }, heartbeat]
 }

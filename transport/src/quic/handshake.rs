@@ -25,7 +25,7 @@ use crate::{
 const LANE_VERSION: u8 = 1;
 
 /// Maximum time that the handshake with a peer waits for the TCP connection for crash detection
-/// (the tripwire) to open.
+/// (the tripwire) to open, in addition to the two round trips that opening it takes.
 ///
 /// After this time, the handshake continues without the TCP connection, which is attempted again
 /// later. If a firewall blocks TCP, each new QUIC connection is therefore delayed by this time.
@@ -230,7 +230,7 @@ async fn client_handshake(
         Some((port, token)) => {
             let address = (connection.remote_address().ip().to_canonical(), port).into();
             let tripwire = tripwire::dial(address, shared.local_addr, &token);
-            let connected = timeout(TRIPWIRE_TIMEOUT, tripwire).await;
+            let connected = timeout(TRIPWIRE_TIMEOUT + connection.rtt() * 2, tripwire).await;
             Some(TripwireSource::Dial(address, token, connected.ok().and_then(Result::ok)))
         }
         None => None,
