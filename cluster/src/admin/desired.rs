@@ -2,7 +2,7 @@
 
 use heliograph_cluster_api::admin::{
     AdminError, Alarm, AlarmKind, ApplyReport, DesiredState, DesiredStatus, GroupStatus,
-    NodeNumber, NodeState, NodeStatus, format_nodes,
+    NodeNumber, NodeState, NodeStatus, ScopeError, format_nodes,
 };
 use heliograph_transport::NodeId;
 use tokio::time::{Instant, timeout_at};
@@ -14,6 +14,7 @@ use crate::{
     metadata::{
         MetadataCommand,
         desired::{self, Convergence},
+        member::{Member, MemberState},
         topology::Topology,
     },
 };
@@ -30,6 +31,7 @@ pub(super) async fn apply(
     state.validate().map_err(AdminError::DesiredState)?;
     let mut changed = Topology::clone(&topology);
     desired::apply(&mut changed, &state).map_err(AdminError::DesiredState)?;
+    check_removed_nodes(membership, &topology, &changed)?;
     // A setting also changes if `state` no longer lists it.
     let effect = DesiredState { settings: Some(changed.settings.all()), ..state.clone() };
     // The node list of a scope is only a part of the cluster's list.
@@ -49,6 +51,29 @@ pub(super) async fn apply(
     }
     let topology_version = membership.topology().map_or(0, |topology| topology.version);
     Ok(ApplyReport { changes, stored: true, topology_version })
+}
+
+/// Fails if `changed` removes the range of a node that is running and has not been drained. The
+/// removal is permanent, and an operator could name the wrong region during an outage.
+fn check_removed_nodes(
+    membership: &Membership,
+    topology: &Topology,
+    changed: &Topology,
+) -> Result<(), AdminError> {
+    let is_removed =
+        |it: &Topology, node: NodeId| it.extensions.scopes.removed_range(node.0).is_some();
+    let is_affected = |member: &&Member| {
+        is_removed(changed, member.id)
+            && !is_removed(topology, member.id)
+            && !matches!(member.state, MemberState::Draining | MemberState::Leaving)
+            && (member.id == membership.local_id() || membership.detector.lock().is_live(member.id))
+    };
+    match topology.members.iter().find(is_affected) {
+        Some(member) => {
+            Err(AdminError::DesiredState(ScopeError::RemovesRunningNode(member.id.0).into()))
+        }
+        None => Ok(()),
+    }
 }
 
 /// Returns `true` if applying `state` again would change nothing.

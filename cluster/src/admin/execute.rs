@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use heliograph_cluster_api::{
     Env, JoinToken, SecretReplacement, WrongSecretVersion,
-    admin::{AdminCommand, AdminError, AdminOutcome, DrainUntil, is_zone_name},
+    admin::{AdminCommand, AdminError, AdminOutcome, DrainUntil, ScopeError, is_zone_name},
 };
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
@@ -249,6 +249,7 @@ fn to_admin_error(outcome: MetadataOutcome) -> AdminError {
         O::WouldLoseMajority(group) => AdminError::WouldLoseQuorum(group.0),
         O::StillHostsReplica(group) => AdminError::StillHasReplica(group.0),
         O::RemovedByRecovery(node) => AdminError::RemovedByRecovery(node.0),
+        O::RangeRemoved(range) => AdminError::DesiredState(ScopeError::Removed(range).into()),
         O::WrongSecretVersion(next) => AdminError::SecretVersion(WrongSecretVersion(next)),
         O::BadState => AdminError::NotJoined,
         O::TooManyQuotas => AdminError::TooManyQuotas,

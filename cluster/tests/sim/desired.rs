@@ -3,7 +3,9 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use heliograph_cluster::MemberState;
-use heliograph_cluster_api::admin::{AdminError, DesiredState, DesiredStateError};
+use heliograph_cluster_api::admin::{
+    AdminError, DesiredState, DesiredStateError, Scope, ScopeError,
+};
 use heliograph_testkit::{eventually, secs};
 use tokio::time::{Instant, sleep};
 
@@ -232,5 +234,29 @@ fn sim_shards_keep_a_leader_while_rebalancing_moves_the_leaders_replica() {
             }
             assert!((3..9).all(|index| world.has_replicas(index)));
         });
+    });
+}
+
+#[test]
+fn sim_range_with_a_running_node_cannot_be_removed() {
+    simulate(0, |seed| async move {
+        let mut world = World::start_with_spec(seed, ClusterSpec::FIVE_NODES).await;
+        let [east, west] = ["1-4", "5-9"].map(|range| range.parse().unwrap());
+        let document = |ranges: &[(&str, _)], removed: &[_]| {
+            let scope = Scope {
+                name: "east".to_owned(),
+                ranges: ranges.iter().map(|(name, range)| ((*name).to_owned(), *range)).collect(),
+                owner_generation: Some(1),
+                removed_ranges: removed.iter().copied().collect(),
+            };
+            DesiredState { scope: Some(scope), ..DesiredState::default() }
+        };
+        world.try_apply(0, &document(&[("east", east), ("west", west)], &[])).await.unwrap();
+        let removal = document(&[("east", east)], &[west]);
+        let rejection = AdminError::DesiredState(ScopeError::RemovesRunningNode(5).into());
+        assert_eq!(world.try_apply(0, &removal).await.unwrap_err(), rejection);
+        world.kill_permanently(4);
+        sleep(secs(5)).await;
+        world.try_apply(0, &removal).await.unwrap();
     });
 }

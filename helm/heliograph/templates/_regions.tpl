@@ -88,6 +88,11 @@ removed-ranges = {{ toJson (.removedNodeIds | default list) }}
 {{- if not (hasKey $values.regions (toString $values.owner)) -}}
 {{- fail "multiRegion.owner must name one of multiRegion.regions: the release of that region applies the cluster-wide values" -}}
 {{- end -}}
+{{- range .Values.leaderZones -}}
+{{- if not (hasKey $values.regions .) -}}
+{{- fail (printf "leaderZones contains %s, which is not in multiRegion.regions: correct the name, or delete it" .) -}}
+{{- end -}}
+{{- end -}}
 {{- include "heliograph.validateRanges" . -}}
 {{- $range := include "heliograph.regionField" (list . "nodeIds") -}}
 {{- if gt (include "heliograph.countedNodes" . | fromJsonArray | last | int) (splitList "-" $range | last | int) -}}

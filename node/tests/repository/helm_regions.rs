@@ -133,6 +133,7 @@ fn chart_rejects_values_that_would_not_form_one_cluster() {
         (json!({ "multiRegion.regions.north.address": "north.example" }), "address"),
         (json!({ "multiRegion.regions.west.nodeIds": "101-101" }), "decrease nodes"),
         (json!({ "multiRegion.removedNodeIds": ["1-99"] }), "delete a removed region"),
+        (json!({ "leaderZones": ["eats"] }), "leaderZones contains eats"),
         (json!({ "multiRegion.networks": [] }), "would block the other regions"),
         (json!({ "membership": "manual" }), "requires automatic membership"),
         (json!({ "removedNodes": [101, 102] }), "without nodes"),

@@ -75,13 +75,13 @@ pub enum DesiredStateError {
         "`zones` contains node {0}, which is not in `nodes`: list the node, or remove its zone"
     )]
     ZoneOfUnlistedNode(NodeNumber),
-    /// A node's zone name is too long or contains control characters.
-    #[error("the zone of node {0} must have at most 64 bytes and no control characters")]
+    /// A node's zone name is too long or contains spaces or control characters.
+    #[error("the zone of node {0} must have at most 64 bytes and no spaces or control characters")]
     ZoneName(NodeNumber),
     /// The list of leader zones is too long, or contains an invalid name.
     #[error(
         "`leader-zones` must have at most {MAX_LEADER_ZONES} names, each with 1 to \
-         {MAX_ZONE_BYTES} bytes and no control characters"
+         {MAX_ZONE_BYTES} bytes and no spaces or control characters"
     )]
     LeaderZoneList,
     /// The list of leader zones contains a zone twice.
@@ -190,7 +190,8 @@ impl DesiredState {
 
 /// Returns `true` if `zone` is a valid zone name. The empty name means no zone.
 pub fn is_zone_name(zone: &str) -> bool {
-    zone.len() <= MAX_ZONE_BYTES && !zone.chars().any(char::is_control)
+    // A stray space would create a second zone that looks like the first.
+    zone.len() <= MAX_ZONE_BYTES && !zone.chars().any(|it| it.is_control() || it.is_whitespace())
 }
 
 /// Checks a list of leader zones. It may name a zone that has no node, because the nodes of a

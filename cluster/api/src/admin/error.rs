@@ -184,8 +184,8 @@ pub enum AdminError {
     /// The address is not in the form `host:port`.
     #[error("the address must be host:port, for example relay-4.example.org:7400")]
     InvalidAddress,
-    /// The zone name is too long or contains control characters.
-    #[error("a zone name must have at most 64 bytes and no control characters")]
+    /// The zone name is too long or contains spaces or control characters.
+    #[error("a zone name must have at most 64 bytes and no spaces or control characters")]
     InvalidZone,
     /// The shard cannot be split now. Contains the reason and what to do.
     #[error("cannot split the shard, because {0}")]

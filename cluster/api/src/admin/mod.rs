@@ -25,7 +25,7 @@ pub use desired::*;
 pub use error::AdminError;
 pub use progress::RebalanceProgress;
 pub use salvage::{SalvageAction, SalvageReport};
-pub use scope::{MAX_RANGES, NodeRange, Scope, ScopeError, check_ranges};
+pub use scope::{MAX_GENERATION_STEP, MAX_RANGES, NodeRange, Scope, ScopeError, check_ranges};
 pub use status::*;
 pub use traffic::{Backlog, Traffic};
 pub use zones::{LinkState, Survival, ZoneLink, ZoneStatus};

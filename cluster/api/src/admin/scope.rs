@@ -14,6 +14,9 @@ use super::NodeNumber;
 /// Maximum number of ranges, including the removed ones. Every node stores them, and a cluster
 /// rarely has more than five regions.
 pub const MAX_RANGES: usize = 100;
+/// Maximum increase of the owner's generation in one takeover. Without a limit, a mistyped number
+/// could leave no higher generation for the next takeover.
+pub const MAX_GENERATION_STEP: u32 = 1000;
 /// Maximum length of a scope's name. The Helm chart also uses the name for a zone.
 const MAX_NAME_BYTES: usize = 64;
 
@@ -84,7 +87,7 @@ pub struct Scope {
     #[schema(examples("east"))]
     pub name: String,
     /// The node ids of all scopes, by name. The cluster adds each range that is new, and lets the
-    /// range's first node join. A range never changes.
+    /// range's first node join. Only the owner can change a range, and its members must stay in it.
     #[schema(value_type = BTreeMap<String, String>, examples(json!({"east": "1-99"})))]
     pub ranges: BTreeMap<String, NodeRange>,
     /// Makes this scope the owner of the replica count, the settings and the leader zones. To take
@@ -176,8 +179,11 @@ pub enum ScopeError {
          use the ids of a removed range again"
     )]
     Overlap(NodeRange, NodeRange),
-    /// The document gives an existing scope another range.
-    #[error("the scope `{name}` has the node ids {range}, and its range cannot change")]
+    /// The document gives an existing scope another range, and may not do that.
+    #[error(
+        "the scope `{name}` has the node ids {range}: only the owner can change that range, and \
+         the new range must include the scope's members"
+    )]
     RangeChanged {
         /// The scope's name.
         name: String,
@@ -207,7 +213,26 @@ pub enum ScopeError {
         /// The generation of the current owner.
         generation: u32,
     },
-    /// The owner has removed the document's own range.
+    /// The document raises the owner's generation by more than [`MAX_GENERATION_STEP`].
+    #[error(
+        "`scope.owner-generation` (Helm: `multiRegion.ownerGeneration`) can be at most {0}: add 1 \
+         to the current generation"
+    )]
+    GenerationTooHigh(u32),
+    /// The first document with a scope would remove this node, which may belong to another region.
+    #[error(
+        "the first document with a scope would remove node {0}: list the node, or choose ranges \
+         that put it into its own region's scope"
+    )]
+    FirstScopeRemovesNode(NodeNumber),
+    /// The document removes the range of a node that still serves clients.
+    #[error(
+        "node {0} is running, but its range would be removed permanently: check \
+         `scope.removed-ranges` (Helm: `multiRegion.removedNodeIds`). To remove a working region, \
+         first run `heliograph cluster drain` for each of its nodes"
+    )]
+    RemovesRunningNode(NodeNumber),
+    /// The owner has removed the range of the document or of the node.
     #[error(
         "the node ids {0} were removed from the cluster permanently: to add the region again, \
          give it a new range and empty disks"

@@ -258,6 +258,8 @@ pub enum MetadataOutcome {
     NotWanted,
     /// Quorum recovery has declared this node lost, so it cannot get a join token.
     RemovedByRecovery(NodeId),
+    /// The node's id is in this range, which the owner of the desired state has removed.
+    RangeRemoved(heliograph_cluster_api::admin::NodeRange),
 }
 
 impl MetadataCommand {

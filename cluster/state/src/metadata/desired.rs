@@ -15,6 +15,7 @@ use heliograph_cluster_api::{
 use heliograph_transport::NodeId;
 
 use super::{
+    command::MetadataOutcome,
     group_placement::Placement,
     leader_zones,
     member::{Member, MemberState},
@@ -53,7 +54,7 @@ pub fn apply(topology: &mut Topology, desired: &DesiredState) -> Result<(), Desi
     desired.validate_placement()?;
     let previous_size = (wanted_nodes(topology), topology.settings.replicas);
     let Extensions { scopes, desired: stored, .. } = &mut topology.extensions;
-    let desired = scopes.merge(desired, stored, previous_size.0.clone())?;
+    let desired = scopes.merge(desired, stored, &previous_size.0, &topology.members)?;
     let DesiredState {
         replicas,
         nodes,
@@ -135,6 +136,17 @@ fn replace_settings(topology: &mut Topology, settings: &SettingValues) {
     replaced.0.retain(|name, _| settings.0.contains_key(name));
     values.0.extend(settings.0.clone());
     topology.settings.stored = values.into();
+}
+
+/// Fails if a command has brought back a node of a removed range, which `before` did not have.
+pub(super) fn check_removed_ranges(
+    topology: &Topology,
+    before: &Topology,
+) -> Result<(), MetadataOutcome> {
+    let (old, new) = (staying_nodes(&before.members), staying_nodes(&topology.members));
+    let removed =
+        new.difference(&old).find_map(|node| topology.extensions.scopes.removed_range(*node));
+    removed.map_or(Ok(()), |range| Err(MetadataOutcome::RangeRemoved(range)))
 }
 
 /// Updates the desired state after a command has changed the members from `before`.

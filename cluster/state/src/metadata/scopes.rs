@@ -1,15 +1,18 @@
 //! Merges the documents of several scopes into one desired state (ADR 41).
 //!
-//! **Invariants:** no two ranges overlap, a range never changes, a removed range stays removed, and
-//! the owner's generation never decreases. An outdated document therefore cannot undo a takeover or
-//! a removal.
+//! **Invariants:** no two ranges overlap, a member stays in its range, a removed range stays removed,
+//! and the owner's generation never decreases. An outdated document therefore cannot undo a takeover
+//! or a removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use heliograph_cluster_api::admin::{
-    Comparison, DesiredState, NodeNumber, NodeRange, Scope, ScopeError, check_ranges,
+    Comparison, DesiredState, MAX_GENERATION_STEP, NodeNumber, NodeRange, Scope, ScopeError,
+    check_ranges,
 };
 use serde::{Deserialize, Serialize};
+
+use super::member::Member;
 
 /// The record of which scope may change which part of the desired state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,14 +27,15 @@ pub struct Scopes {
 
 impl Scopes {
     /// Records the scope of `document`, and returns a document for the whole cluster that has the
-    /// same effect. The cluster now wants `nodes`, and has the desired state `stored`.
+    /// same effect. The cluster now has the desired state `stored`, the nodes `wanted` and `members`.
     ///
     /// After an error, the caller must discard `self`, which may be partly changed.
     pub(super) fn merge(
         &mut self,
         document: &DesiredState,
         stored: &DesiredState,
-        mut nodes: BTreeSet<NodeNumber>,
+        wanted: &BTreeSet<NodeNumber>,
+        members: &[Member],
     ) -> Result<DesiredState, ScopeError> {
         let Some(scope) = &document.scope else {
             return self.ranges.is_empty().then(|| document.clone()).ok_or(ScopeError::Unscoped);
@@ -41,17 +45,16 @@ impl Scopes {
             return Err(ScopeError::Removed(own));
         }
         self.claim_ownership(scope)?;
-        // A scope applies its document through its own nodes, so its first node must be able to
-        // join before that.
-        for range in self.update_ranges(scope)? {
-            if !nodes.iter().any(|node| range.contains(*node)) {
-                nodes.insert(range.first());
-            }
-        }
-        nodes.retain(|node| !self.removed.iter().any(|range| range.contains(*node)));
+        let (is_first, mut nodes) = (self.ranges.is_empty(), wanted.clone());
+        self.update_ranges(scope, members, &mut nodes)?;
+        nodes.retain(|node| self.removed_range(*node).is_none());
         if let Some(listed) = &document.nodes {
             nodes.retain(|node| !own.contains(*node));
             nodes.extend(listed);
+        }
+        // Until now, nothing has assigned the cluster's nodes to regions.
+        if let Some(node) = wanted.difference(&nodes).next().filter(|_| is_first) {
+            return Err(ScopeError::FirstScopeRemovesNode(*node));
         }
         let zones = document.zones.clone().map(|mut zones| {
             let others = stored.zones.clone().into_iter().flatten();
@@ -61,8 +64,18 @@ impl Scopes {
         Ok(DesiredState { nodes: Some(nodes), zones, ..document.clone() })
     }
 
+    /// Returns the removed range that contains `node`, if there is one.
+    pub fn removed_range(&self, node: NodeNumber) -> Option<NodeRange> {
+        self.removed.iter().copied().find(|range| range.contains(node))
+    }
+
     fn claim_ownership(&mut self, scope: &Scope) -> Result<(), ScopeError> {
         let Some(claimed) = scope.owner_generation else { return Ok(()) };
+        let current = self.owner.as_ref().map_or(0, |(_, generation)| *generation);
+        let highest = current.saturating_add(MAX_GENERATION_STEP);
+        if claimed > highest {
+            return Err(ScopeError::GenerationTooHigh(highest));
+        }
         match self.owner.replace((scope.name.clone(), claimed)) {
             Some((owner, generation))
                 if claimed < generation || (claimed == generation && owner != scope.name) =>
@@ -73,21 +86,40 @@ impl Scopes {
         }
     }
 
-    /// Removes and adds the ranges that `scope` lists. Returns the ranges that are new.
-    fn update_ranges(&mut self, scope: &Scope) -> Result<Vec<NodeRange>, ScopeError> {
+    /// Removes, adds and changes the ranges that `scope` lists, and updates the wanted `nodes`.
+    fn update_ranges(
+        &mut self,
+        scope: &Scope,
+        members: &[Member],
+        nodes: &mut BTreeSet<NodeNumber>,
+    ) -> Result<(), ScopeError> {
         self.removed.extend(&scope.removed_ranges);
         self.ranges.retain(|_, range| !self.removed.contains(range));
         let mut added = Vec::new();
         // The document of another region may still list a removed range.
         for (name, range) in scope.ranges.iter().filter(|(_, it)| !self.removed.contains(it)) {
             match self.ranges.insert(name.clone(), *range) {
-                None => added.push(*range),
-                Some(stored) if stored == *range => {}
-                Some(range) => return Err(ScopeError::RangeChanged { name: name.clone(), range }),
+                Some(stored) if stored == *range => continue,
+                Some(stored) => {
+                    let is_cut_off = |node| stored.contains(node) && !range.contains(node);
+                    let loses_member = members.iter().any(|member| is_cut_off(member.id.0));
+                    if loses_member || scope.owner_generation.is_none() {
+                        return Err(ScopeError::RangeChanged { name: name.clone(), range: stored });
+                    }
+                    nodes.retain(|node| !is_cut_off(*node));
+                }
+                None => {}
+            }
+            added.push(*range);
+        }
+        // A scope applies its document through its own nodes, so its first node must be able to
+        // join before that.
+        for range in added {
+            if !nodes.iter().any(|node| range.contains(*node)) {
+                nodes.insert(range.first());
             }
         }
-        check_ranges(self.ranges.values().chain(&self.removed).copied())?;
-        Ok(added)
+        check_ranges(self.ranges.values().chain(&self.removed).copied())
     }
 
     /// Compares each value of this record with its value in `actual`.

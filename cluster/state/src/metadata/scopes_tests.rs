@@ -168,7 +168,9 @@ fn conflicting_documents_are_rejected() {
         (json!({ "settings": {} }), "without a scope"),
         (with_ranges("south", json!({ "south": "1-99" })), "1-99 and 1-99 overlap"),
         (with_ranges("south", json!({ "south": "299-399" })), "201-299 and 299-399 overlap"),
-        (with_ranges("west", json!({ "west": "301-399" })), "its range cannot change"),
+        (with_ranges("west", json!({ "west": "301-399" })), "only the owner can change"),
+        (owner("west", &[101], 1002), "can be at most 1001"),
+        (with("zones", json!({ "101": "west " })), "no spaces"),
         (with_ranges("south", json!({ "west": "101-199" })), "not listed"),
         (with_ranges("", json!({ "": "301-399" })), "1 to 64 bytes"),
         (region("west", &[1, 101]), "node 1 is outside"),
@@ -214,6 +216,11 @@ fn removed_range_stays_removed() {
         let removed = ScopeError::Removed("1-99".parse().unwrap());
         assert_eq!(cluster.reject(&document), removed.into());
     }
+    let undrain = MetadataCommand::SetState { node: NodeId(1), state: MemberState::Active };
+    let (node, address, zone) = (NodeId(3), "n3:1".to_owned(), String::new());
+    for command in [undrain, MetadataCommand::Invite { node, address, zone, token_hash: None }] {
+        assert_eq!(cluster.run(&command), MetadataOutcome::RangeRemoved("1-99".parse().unwrap()));
+    }
     assert_eq!(cluster.wanted(), "101-102, 201");
     assert_eq!(cluster.topology().member(NodeId(1)).unwrap().state, MemberState::Leaving);
 
@@ -221,6 +228,30 @@ fn removed_range_stays_removed() {
     rebuilt["scope"]["ranges"]["east"] = json!("301-399");
     cluster.apply(&rebuilt);
     assert_eq!(cluster.wanted(), "101-102, 201, 301");
+}
+
+#[test]
+fn first_scope_cannot_remove_the_nodes_of_other_regions() {
+    let mut cluster = Cluster::of([1, 2, 3]);
+    let mut document = owner("east", &[1], 1);
+    assert_eq!(cluster.reject(&document), ScopeError::FirstScopeRemovesNode(2).into());
+    document["scope"]["ranges"] = json!({ "east": "1-1", "west": "2-2", "north": "3-3" });
+    cluster.apply(&document);
+    assert_eq!(cluster.wanted(), "1-3");
+}
+
+#[test]
+fn owner_can_correct_a_range_if_its_members_stay_in_it() {
+    let with_range = |mut document: Value, name: &str, range: &str| {
+        document["scope"]["ranges"][name] = json!(range);
+        document
+    };
+    let (mut cluster, east) = (Cluster::in_three_regions(), || owner("east", &[1, 2], 1));
+    cluster.apply(&with_range(region("north", &[201]), "south", "300-65535"));
+    cluster.apply(&with_range(east(), "south", "301-399"));
+    assert_eq!(cluster.wanted(), "1-2, 101-102, 201, 301");
+    let error = cluster.reject(&with_range(east(), "north", "202-299"));
+    assert!(error.to_string().contains("must include the scope's members"), "{error}");
 }
 
 #[test]

@@ -62,7 +62,10 @@ impl MetadataStateMachine {
         command: MetadataCommand,
     ) -> MetadataOutcome {
         let before = self.topology.clone();
-        let result = self.execute(command);
+        let result = self.execute(command).and_then(|()| match (&self.topology, &before) {
+            (Some(topology), Some(before)) => desired::check_removed_ranges(topology, before),
+            _ => Ok(()),
+        });
         let outcome = result.as_ref().err().cloned().unwrap_or(MetadataOutcome::Done);
         if outcome != MetadataOutcome::Done {
             self.topology = before;
