@@ -217,8 +217,11 @@ impl Traffic {
         let mut rest = device.rest_client(self.addresses[usize::from(node) - 1]);
         let body = json!({"message_ids": ids});
         let reply = rest.post("/api/v1/messages/acknowledge", &body, REQUEST_TIMEOUT).await?;
-        let all_acked = reply.body["acknowledged"].as_u64() == Some(ids.len() as u64);
-        ensure!(reply.status == StatusCode::OK && all_acked, "{reply:?}");
+        ensure!(reply.status == StatusCode::OK, "{reply:?}");
+        // Leaders move when disks fill up or recover. The node then repeats the request, and
+        // reports the count of the second attempt. Therefore check the effect instead of the count.
+        let remaining = self.read(node, mailbox, 1).await?;
+        ensure!(!remaining.iter().any(|id| ids.contains(id)), "{remaining:?} remains: {reply:?}");
         for id in ids {
             self.unacked.remove(&(mailbox, id.clone()));
         }
