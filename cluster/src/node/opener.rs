@@ -152,6 +152,7 @@ impl ReplicaOpener {
         let network = GroupNetworkFactory {
             network: Arc::clone(&self.membership.network),
             group: id,
+            log: log.clone(),
             snapshots: Arc::clone(&self.replicas.stores.snapshots),
             snapshot_transfers: Arc::clone(&self.snapshot_transfers),
             log_holds: Arc::default(),

@@ -4,10 +4,16 @@
 //! openraft finds the last matching entry by binary search, and sends entries with each attempt.
 //! The follower may already have those entries, or may lack the entry before them. A *probe*, which
 //! is an `AppendEntries` request without entries, detects both cases cheaply.
+//!
+//! The search takes one round trip for each doubling of the log, and a new leader commits nothing
+//! until it ends. A distant follower is therefore probed near the end of the log at once, and the
+//! steps below the best match need no request.
 
+use heliograph_storage::LogPosition;
 use openraft::EntryPayload;
 
 use super::{
+    log_store::{GroupLog, log_id},
     rpc::{AppendRequest, AppendResponse},
     types::{Entry, LogId},
 };
@@ -16,6 +22,25 @@ use super::{
 /// check that the follower can use the entries. Sending a smaller request takes no longer than that
 /// check.
 const PROBE_THRESHOLD_BYTES: usize = 16 * 1024;
+
+/// Distances from the last applied entry at which a distant follower's log is probed. A healthy
+/// follower lags by at most the entries of a few round trips.
+const LANDMARK_DISTANCES: [u64; 5] = [0, 16, 64, 256, 1024];
+
+/// Returns the log ids after `after` at which to probe a distant follower. All of them are applied,
+/// so no later leader can replace them.
+pub(super) async fn landmarks(log: &GroupLog, after: u64) -> Vec<LogId> {
+    let applied = log.history().last().map_or(0, |position| position.index);
+    let mut landmarks = Vec::new();
+    for index in LANDMARK_DISTANCES.map(|distance| applied.saturating_sub(distance)) {
+        if index > after
+            && let Ok(Some(term)) = log.term_at(index).await
+        {
+            landmarks.push(log_id(LogPosition { term, index }));
+        }
+    }
+    landmarks
+}
 
 /// The last log id up to which a follower's log is known to be identical to the leader's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

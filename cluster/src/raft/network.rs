@@ -3,13 +3,16 @@
 use std::{
     future::Future,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
-use futures_util::{Stream, future::BoxFuture};
+use futures_util::{
+    Stream,
+    future::{BoxFuture, join, join_all},
+};
 use heliograph_storage::{GroupId, SnapshotInfo, SnapshotStore};
 use heliograph_transport::{CallError, Lane, Network, NodeId, RoundTripTime};
 use openraft::{
@@ -24,17 +27,18 @@ use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 use super::{
     append_pipeline::{self, AppendResponses, AppendResult, Follower},
     commit_piggyback::piggyback_commits,
-    follower_progress::{FollowerProgress, entry_bytes, last_log_id, probe_request},
+    follower_progress::{FollowerProgress, entry_bytes, landmarks, last_log_id, probe_request},
     leader_lease::LeaderLease,
     log_hold::LogHolds,
     log_reversion::{FollowerAcks, RevertedReplicas},
+    log_store::GroupLog,
     rollback_gate::ReplicaGate,
     rpc::{
         self, AppendRequest, AppendResponse, RpcKind, RpcTarget, SnapshotResponse, TransferRequest,
         TransferResponse, VoteRequest, VoteResponse,
     },
     snapshot_sender::{SnapshotSender, SnapshotTransfers},
-    types::{CommittedLeaderId, TypeConfig, Vote, incarnation_of, node_of},
+    types::{CommittedLeaderId, LogId, TypeConfig, Vote, incarnation_of, node_of},
 };
 use crate::metadata::group_ids::METADATA_GROUP;
 
@@ -54,6 +58,7 @@ const DISTANCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct GroupNetworkFactory {
     pub(crate) network: Arc<dyn Network>,
     pub(crate) group: GroupId,
+    pub(crate) log: GroupLog,
     pub(crate) snapshots: Arc<dyn SnapshotStore>,
     /// Limits the number of snapshots that the node sends at a time.
     pub(crate) snapshot_transfers: Arc<SnapshotTransfers>,
@@ -76,6 +81,7 @@ impl RaftNetworkFactory<TypeConfig> for GroupNetworkFactory {
             target: node_of(target),
             incarnation: incarnation_of(target),
             progress: Mutex::default(),
+            landmark: OnceLock::new(),
             distance: Mutex::default(),
             snapshot_turn: None,
         }
@@ -90,6 +96,8 @@ pub(crate) struct GroupClient {
     target: NodeId,
     incarnation: u32,
     progress: Mutex<FollowerProgress>,
+    /// The last of the probed [`landmarks`] that the peer has. Empty until the peer has responded.
+    landmark: OnceLock<Option<LogId>>,
     /// The round-trip time to the peer, and the time at which it was last checked.
     distance: Mutex<Option<(RoundTripTime, Instant)>>,
     /// See [`SnapshotSender::send`].
@@ -197,6 +205,27 @@ impl GroupClient {
         Ok((!response.is_success()).then_some(response))
     }
 
+    /// Probes the peer's log at several positions beyond `request`, and records the best match.
+    async fn find_landmark(&self, request: &AppendRequest, timeout: Duration) {
+        let after = last_log_id(request).map_or(0, |last| last.index);
+        let probes = landmarks(&self.factory.log, after).await.into_iter().map(|id| async move {
+            let response = self.append(&probe_request(request, id), 0, timeout).await.ok()?;
+            Some(matches!(response, AppendResponse::Success).then_some(id))
+        });
+        if let Some(matches) = join_all(probes).await.into_iter().collect::<Option<Vec<_>>>() {
+            self.landmark.get_or_init(|| matches.into_iter().flatten().max());
+        }
+    }
+
+    /// Sends `request`, unless a probe shows that the peer cannot use its entries.
+    async fn probe_and_append(&self, request: &AppendRequest, timeout: Duration) -> AppendResult {
+        let should_probe = self.progress.lock().should_probe(request, entry_bytes(request));
+        if should_probe && let Some(response) = self.probe(request, timeout).await? {
+            return Ok(response);
+        }
+        self.append(request, 0, timeout).await
+    }
+
     /// Returns `true` if the peer has lost log entries that it acknowledged earlier.
     ///
     /// Called after the peer responded to `request` with a conflict. That response may be older
@@ -233,14 +262,15 @@ impl Follower for AppendClient<'_> {
 
     async fn append_alone(self, request: &AppendRequest) -> AppendResult {
         let Self { client, timeout } = self;
-        let should_probe = client.progress.lock().should_probe(request, entry_bytes(request));
-        let probe_response = match should_probe {
-            true => client.probe(request, timeout).await?,
-            false => None,
-        };
-        let response = match probe_response {
-            Some(response) => response,
-            None => client.append(request, 0, timeout).await?,
+        // A request without entries is a heartbeat or a commit index, and must reach the peer.
+        let last_entry = request.entries.last().map(|entry| entry.log_id);
+        let response = match (last_entry, client.landmark.get()) {
+            (Some(last), Some(Some(landmark))) if last <= *landmark => AppendResponse::Success,
+            (Some(_), None) if self.is_distant() => {
+                let search = client.find_landmark(request, timeout);
+                Box::pin(join(client.probe_and_append(request, timeout), search)).await.0?
+            }
+            _ => client.probe_and_append(request, timeout).await?,
         };
         client.record_progress(request, &response);
         if matches!(response, AppendResponse::Conflict)
@@ -346,14 +376,14 @@ mod tests {
     use std::sync::Arc;
 
     use bytes::Bytes;
-    use heliograph_storage::{MemorySnapshotDisk, MemorySnapshots};
+    use heliograph_storage::{MemoryLog, MemoryLogDisk, MemorySnapshotDisk, MemorySnapshots};
     use heliograph_transport::{Handler, NotifyError, PeerInfo};
     use openraft::{EntryPayload, entry::RaftEntry as _};
 
     use super::*;
     use crate::{
         catch_up::CatchUpLimiter,
-        raft::types::{Entry, EntryData, LogId},
+        raft::types::{Entry, EntryData},
         watch,
     };
 
@@ -440,6 +470,11 @@ mod tests {
         let mut factory = GroupNetworkFactory {
             network,
             group: GroupId(1),
+            log: GroupLog::new(
+                Arc::new(MemoryLog::new(MemoryLogDisk::new(), Box::new(|| {}))),
+                GroupId(1),
+                0,
+            ),
             snapshots: Arc::new(MemorySnapshots::open(&disk).unwrap()),
             snapshot_transfers: SnapshotTransfers::new(&limiter, 1),
             log_holds: Arc::default(),

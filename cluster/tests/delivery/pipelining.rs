@@ -175,3 +175,26 @@ fn sim_follower_far_from_a_busy_leader_keeps_up() {
         assert!(cluster.log_range(2, &bob.id).1 >= last);
     });
 }
+
+/// Returns the time for which sends stall after the crash of a leader with this many log entries.
+async fn failover_time(seed: u64, entries: u64) -> Duration {
+    let mut cluster = start_in_regions(seed).await;
+    let bob = device_led_by(&cluster, 0, "bob").await;
+    for number in 0..entries {
+        bob.send(&cluster, 0, &bob, &number.to_string()).await.unwrap();
+    }
+    cluster.crash(0);
+    let crashed_at = Instant::now();
+    bob.send(&cluster, 1, &bob, "last").await.unwrap();
+    crashed_at.elapsed()
+}
+
+#[test]
+fn sim_failover_between_distant_nodes_does_not_slow_down_with_a_long_log() {
+    simulate(6, |seed| async move {
+        let (short, long) = (failover_time(seed, 10).await, failover_time(seed, 2000).await);
+        println!("failover takes {short:?} with a short log, and {long:?} with a long log");
+        // A binary search of the long log would take four more round trips of 150 ms.
+        assert!(long <= short + Duration::from_millis(350), "{short:?}, {long:?}");
+    });
+}
