@@ -121,7 +121,6 @@ class Cluster:
         headers = {
             "Authorization": f"Bearer {device.network.api_key}",
             "Content-Type": "application/json",
-            "X-MOSA-Timestamp": str(int(time.time())),
         }
         data = None if body is None else json.dumps(body).encode()
         return await self.request(-1, path, data, headers)
@@ -132,6 +131,8 @@ class Cluster:
 
         def send():
             request = urllib.request.Request(url, data, headers or {})
+            # A request can wait a long time for a thread, so take the timestamp only now.
+            request.add_header("X-MOSA-Timestamp", str(int(time.time())))
             with opener.open(request, timeout=TIMEOUT_SECONDS) as response:
                 return response.read()
 
