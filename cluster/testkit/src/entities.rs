@@ -29,8 +29,9 @@ use crate::{InMemoryRelay, TestEntity, ledger::Ledger};
 /// The number of simulated shards. With more than one, tests exercise the merging of indexes.
 const SHARDS: u16 = 3;
 
-/// An in-memory [`EntityBackend`]. Entity messages are delivered immediately, mailbox messages are
-/// dropped, and timers fire only with [`InMemoryEntities::with_timers`].
+/// An in-memory [`EntityBackend`]. Entity messages are delivered immediately, and so are mailbox
+/// messages if the backend is part of a cluster. Timers fire only with
+/// [`InMemoryEntities::with_timers`].
 pub struct InMemoryEntities {
     state: Mutex<State>,
     handlers: HandlerRegistry,
@@ -47,6 +48,11 @@ impl InMemoryEntities {
     pub fn with_ledger_of(self, relay: &InMemoryRelay) -> Self {
         self.state.lock().ledger = relay.ledger.clone();
         self
+    }
+
+    /// Delivers the entities' mailbox messages to `relay`.
+    pub(crate) fn deliver_to(&self, relay: &InMemoryRelay) {
+        self.state.lock().relay = Some(relay.clone());
     }
 
     /// Creates an empty backend that takes its time from `clock`, for simulations on a paused Tokio
@@ -125,7 +131,14 @@ impl InMemoryEntities {
     /// send.
     fn deliver(&self, state: &mut State, from: &EntityId, outbox: Vec<OutboxMessage>) {
         for entry in outbox {
-            let OutboxMessage::Entity(to, body) = entry else { continue };
+            let (to, body) = match (entry, &state.relay) {
+                (OutboxMessage::Entity(to, body), _) => (to, body),
+                (OutboxMessage::Mailbox(message), Some(relay)) => {
+                    relay.send_from_entity(message);
+                    continue;
+                }
+                (OutboxMessage::Mailbox(_), None) => continue,
+            };
             let Some(handler) = self.handlers.get(to.kind) else { continue };
             let message = EntityMessage::new(from.clone(), body);
             let result = state.entity(&to).transact(|txn| message.handle(handler, txn));
@@ -156,6 +169,7 @@ struct State {
     changes: watch::Sender<()>,
     simulation: Option<Simulation>,
     ledger: Ledger,
+    relay: Option<InMemoryRelay>,
 }
 
 /// The state that only [`InMemoryEntities::with_timers`] has.

@@ -74,6 +74,7 @@ pub fn cluster_around(entities: &Arc<InMemoryEntities>) -> ClusterServices {
 }
 
 fn assemble(relay: Arc<InMemoryRelay>, entities: Arc<InMemoryEntities>) -> ClusterServices {
+    entities.deliver_to(&relay);
     ClusterServices {
         relay,
         entities: with_lost_responses(&Entities::new(entities)),

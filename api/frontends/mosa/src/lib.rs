@@ -4,6 +4,7 @@
 //! - `request_checks`, `bandwidth`: API key checks, and per-device request and bandwidth limits.
 //! - `auth`: registration, challenges, invitations and account recovery.
 //! - `messages`, `files`: REST endpoints for messages and for file transfers.
+//! - `notices`: mailbox entries that only the gateway creates.
 //! - `socket`: WebSocket connections and Server-Sent Events.
 //! - `devices`: API key rotation, contacts, linked devices and push notifications.
 //! - `admin`: endpoints that list, ban and import devices.
@@ -45,6 +46,8 @@ pub mod fuzz;
 mod ice_servers;
 mod messages;
 mod metrics;
+#[allow(dead_code, reason = "groups and key packages will send notices")]
+mod notices;
 mod public_urls;
 mod request_checks;
 mod routes;

@@ -21,6 +21,7 @@ use heliograph_cluster_api::{
     Principal, Push, PushSink, Quota, QuotaCheck, RecoveryCode, RecoveryProof, Registration,
     RelayError, RelayHealth, RelayStatus, ResumeHint, ResumeTicket, RevokeScope, SenderUsage,
     Session, Settings, SignalKind, WakeReason, WakeUp,
+    entities::MailboxMessage,
     model::{DeviceId, MAX_CONTENT_BYTES, Message, MessageId, Priority},
     settings::DEFAULT_DEDUP_WINDOW_MS,
     storage::{NetworkUsage, StorageOwner, StorageUsage, UploadReservation, device_hash},
@@ -161,6 +162,25 @@ impl InMemoryRelay {
     #[track_caller]
     pub fn wait_until(&self, mut condition: impl FnMut(&Self) -> bool) -> impl Future<Output = ()> {
         eventually("the relay meets the condition", TEST_TIMEOUT, move || ready(condition(self)))
+    }
+
+    /// Stores a message from an entity. As in the cluster, a rejected message is dropped.
+    pub(crate) fn send_from_entity(&self, message: MailboxMessage) {
+        let MailboxMessage { recipient, sender, message_id, priority, ttl, content } = message;
+        let _ = self.state.lock().send(NewMessage {
+            sender,
+            is_new_device: false,
+            auto_approves_contacts: false,
+            recipient,
+            message_id,
+            priority,
+            ttl,
+            content,
+            metadata_bytes: 0,
+            receipt: None,
+            network: Default::default(),
+        });
+        self.changed.notify_waiters();
     }
 
     /// Runs `call` immediately, and then closes the connections whose API keys it revoked.

@@ -236,7 +236,7 @@ pub(crate) fn write_message(
     let kind = match (&metadata.file_id, metadata.is_receipt) {
         (Some(_), _) => "file",
         (None, true) => "receipt",
-        (None, false) => "message",
+        (None, false) => metadata.notice.map_or("message", |notice| notice.kind),
     };
     out.extend_from_slice(b"{\"type\":\"");
     out.extend_from_slice(kind.as_bytes());
@@ -247,7 +247,7 @@ pub(crate) fn write_message(
         write_json_string(out, original_id.as_str());
     }
     out.extend_from_slice(b",\"sender_id\":");
-    write_json_string(out, message.sender.as_str());
+    write_json_string(out, metadata.notice.map_or(message.sender.as_str(), |notice| notice.sender));
     out.extend_from_slice(b",\"recipient_id\":");
     write_json_string(out, recipient.as_str());
     out.extend_from_slice(b",\"content\":\"");

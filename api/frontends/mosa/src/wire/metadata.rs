@@ -1,4 +1,5 @@
-//! Metadata stored with a message's content: unknown JSON fields, a file id or a receipt flag.
+//! Metadata stored with a message's content: unknown JSON fields, a file id, a receipt flag or a
+//! notice.
 //!
 //! The cluster stores one opaque payload per message. A payload with metadata consists of
 //! [`METADATA_MAGIC`], the metadata length (big-endian `u32`), the metadata as positional
@@ -32,15 +33,27 @@ pub(crate) struct MessageMetadata<'a> {
     #[serde(borrow)]
     pub(crate) file_id: Option<Cow<'a, str>>,
     /// Whether the message is a delivery receipt for another message.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default)]
     pub(crate) is_receipt: bool,
+    /// Set if the message is a notice from the gateway.
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
+    pub(crate) notice: Option<NoticeMetadata<'a>>,
+}
+
+/// The fields in which a notice differs from the message that carries it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NoticeMetadata<'a> {
+    /// The `type` that the recipient sees.
+    pub(crate) kind: &'a str,
+    /// The device that caused the notice.
+    pub(crate) sender: &'a str,
 }
 
 impl MessageMetadata<'_> {
     /// Prepends the metadata to `content`. Returns the payload to store and the prefix length in
     /// bytes.
     pub(crate) fn prepend_to(&self, content: Bytes) -> (Bytes, u32) {
-        let is_empty = self.extra_fields.is_empty() && self.file_id.is_none() && !self.is_receipt;
+        let is_empty = *self == Self::default();
         if is_empty && !content.starts_with(&METADATA_MAGIC) && !content.starts_with(&COPY_MAGIC) {
             return (content, 0);
         }
@@ -65,7 +78,8 @@ pub(crate) fn build_receipts(message_id: &MessageId) -> Box<Receipt> {
 fn encode_receipt(message_id: &MessageId, status: &str) -> Bytes {
     let extra_fields = json!({ "receipt_for": message_id.as_str(), "status": status }).to_string();
     let extra_fields = extra_fields[1..extra_fields.len() - 1].into();
-    MessageMetadata { extra_fields, file_id: None, is_receipt: true }.prepend_to(Bytes::new()).0
+    let metadata = MessageMetadata { extra_fields, is_receipt: true, ..MessageMetadata::default() };
+    metadata.prepend_to(Bytes::new()).0
 }
 
 /// Returns the prefix that marks a message as a copy of one sent to `device`.
@@ -120,6 +134,7 @@ mod tests {
             extra_fields: "\"a\":1".into(),
             file_id: Some("ab12".into()),
             is_receipt: true,
+            notice: Some(NoticeMetadata { kind: "devices", sender: "alice" }),
         };
         let (stored, prefix_len) = metadata.prepend_to(content.clone());
         assert_eq!(stored[prefix_len as usize..], content);

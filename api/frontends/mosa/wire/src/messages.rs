@@ -149,6 +149,10 @@ pub struct ReceivedMessage {
     #[serde(flatten, deserialize_with = "TypedPart::report")]
     #[schema(ignore, value_type = Object)]
     pub report: Option<DeliveryReport>,
+    /// The notice, if the message has the type `group`, `key_packages` or `devices`.
+    #[serde(flatten)]
+    #[schema(ignore, value_type = Object)]
+    pub notice: Option<Notice>,
 }
 
 impl ReceivedMessage {
@@ -227,6 +231,21 @@ pub struct DeliveryReport {
     pub status: String,
 }
 
+/// A mailbox entry that only the gateway creates. Its sender is the device that caused it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub enum Notice {
+    /// The log of a group has entries that the device has not read.
+    Group {
+        /// The id of the group.
+        group_id: String,
+    },
+    /// The device is running out of single-use key packages.
+    KeyPackages,
+    /// The device list of the device's user has changed.
+    Devices,
+}
+
 /// A received message. The field `type` identifies its kind.
 #[derive(Deserialize, ToSchema)]
 #[serde(untagged)]
@@ -234,6 +253,9 @@ pub struct DeliveryReport {
     ("message" = "#/components/schemas/TextMessage"),
     ("file" = "#/components/schemas/FileMessage"),
     ("receipt" = "#/components/schemas/ReceiptMessage"),
+    ("group" = "#/components/schemas/NoticeMessage"),
+    ("key_packages" = "#/components/schemas/NoticeMessage"),
+    ("devices" = "#/components/schemas/NoticeMessage"),
 )))]
 pub enum Message {
     /// A message from another device.
@@ -242,6 +264,8 @@ pub enum Message {
     File(FileMessage),
     /// The outcome of an earlier message.
     Receipt(ReceiptMessage),
+    /// A notice from the gateway.
+    Notice(NoticeMessage),
 }
 
 /// The `type` of a message from another device.
@@ -307,6 +331,31 @@ pub struct ReceiptMessage {
     /// The earlier message and its outcome.
     #[serde(flatten)]
     pub report: DeliveryReport,
+    /// The common fields.
+    #[serde(flatten)]
+    pub message: ReceivedMessage,
+}
+
+/// The `type` of a notice.
+#[derive(Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum NoticeType {
+    /// The log of a group has entries that the device has not read.
+    Group,
+    /// The device is running out of single-use key packages.
+    KeyPackages,
+    /// The device list of the device's user has changed.
+    Devices,
+}
+
+/// A notice from the gateway. Its `content` is empty, and its sender is the device that caused it.
+#[derive(Deserialize, ToSchema)]
+pub struct NoticeMessage {
+    /// The kind of notice.
+    pub r#type: NoticeType,
+    /// The group whose log has new entries. Present only in a notice of the type `group`.
+    #[schema(nullable = false)]
+    pub group_id: Option<String>,
     /// The common fields.
     #[serde(flatten)]
     pub message: ReceivedMessage,
@@ -440,6 +489,7 @@ mod tests {
                 "type": kind, "message_id": "m2", "sender_id": "mallory", "recipient_id": "alice",
                 "content": "", "priority": "normal", "timestamp": 1, "seq": 1,
                 "receipt_for": "m1", "status": "acknowledged", "file_id": "f1", "size": 1,
+                "group_id": "g1",
             });
             serde_json::from_str(&message.to_string()).unwrap()
         };
@@ -447,5 +497,8 @@ mod tests {
         assert_eq!(parts(parse("message")), (false, false));
         assert_eq!(parts(parse("file")), (true, false));
         assert_eq!(parts(parse("receipt")), (false, true));
+        assert_eq!(parse("message").notice, None);
+        assert_eq!(parse("group").notice, Some(Notice::Group { group_id: "g1".into() }));
+        assert_eq!(parse("key_packages").notice, Some(Notice::KeyPackages));
     }
 }
