@@ -6,11 +6,12 @@ library;
 import 'src/client.dart';
 import 'src/crypto_provider.dart';
 
-export 'src/client.dart' show Client;
+export 'src/client.dart' show Account, Client, SenderPolicy;
 export 'src/contact.dart' show Contact;
 export 'src/crypto_provider.dart' show CryptoProvider;
-export 'src/exception.dart' show HeliographException;
+export 'src/exception.dart' show HeliographException, errorCodes;
 export 'src/incoming.dart'
     show Incoming, IncomingFile, Message, Priority, Receipt, Unreadable, UnreadableReason;
+export 'src/signals.dart' show SignalType;
 export 'src/store.dart' show DirectoryStore, MemoryStore, Store;
 export 'src/transfer.dart' show DownloadedFile, ProgressCallback;

@@ -5,11 +5,13 @@ import 'dart:io';
 import 'client_tests.dart';
 import 'format_tests.dart';
 import 'region_tests.dart';
+import 'shared_feature_tests.dart';
 import 'support.dart';
 
 Future<void> main(List<String> arguments) async {
   formatTests();
   clientTests();
   regionTests();
+  sharedFeatureTests();
   if (!await runTests(arguments.firstOrNull ?? '')) exit(1);
 }

@@ -90,7 +90,7 @@ void _storeTests() {
       store: store,
       crypto: OpenSslCrypto(),
     );
-    await expectCode(connect, 'invalid_secret');
+    await expectCode(connect, 'invalid_store');
     expect(await store.read('device.key'), 'oops');
   });
   test('contact key changes only after the contact is removed', () async {
@@ -137,7 +137,7 @@ void _requestTests() {
   test('redirect is not followed', () async {
     final (relay, client) = await _setUp();
     relay.intercept = (call) => call.respond(303, '', {'location': relay.urls[1]});
-    await expectCode(client.send('me', 'a'), 'protocol_error');
+    await expectCode(client.send('me', 'a'), 'redirected');
     expect(relay.calls.length, 1);
   });
   test('concurrent requests with a revoked key register once', () async {
@@ -170,14 +170,13 @@ void _streamTests() {
       {'content': 'aGk=', 'file_id': 'f', 'size': 1},
       {'message_id': 'other'},
       {'content_lost': true},
-      {'copy_for': 'other'},
       {'content': '!'},
       {'type': 'file', 'file_id': '../f', 'size': 1},
       {'type': 'receipt', 'receipt_for': 'm', 'status': 'expired', 'timestamp': 1 << 62},
     ]) {
       relay.deliver({...valid, ...change});
     }
-    expect(await client.messages().take(9).map(_describe).toList(), [
+    expect(await client.messages().take(8).map(_describe).toList(), [
       'first',
       ...UnreadableReason.values,
       UnreadableReason.malformed,
@@ -214,7 +213,7 @@ void _streamTests() {
       await Future<void>.delayed(_short);
       await client.addContact(client.contact);
     }
-    expect(items, [UnreadableReason.unknownSender, '2']);
+    expect(items, [UnreadableReason.unknownContact, '2']);
   });
   test('slow handler keeps its connection, and a silent node loses it', () async {
     final (relay, client) = await _setUp(heartbeat: _short);
@@ -300,7 +299,7 @@ void _fileTests() {
     final announcement = await _announce(relay, client);
     final target = File('${file.path}.copy');
     File('${target.path}.f.part').writeAsStringSync('garbage');
-    await expectCode(client.downloadFile(announcement, target), 'invalid_file');
+    await expectCode(client.downloadFile(announcement, target), 'decryption_failed');
     expect(file.parent.listSync().length, 1);
     final download = client.downloadFile(announcement, target);
     await expectCode(client.downloadFile(announcement, target), 'download_in_progress');

@@ -35,6 +35,9 @@ final class FakeRelay {
   /// The frames that each new WebSocket gets.
   final mailbox = <Json>[];
 
+  /// The signals that clients have sent.
+  final signals = <Json>[];
+
   /// The chunks of the only file.
   final chunks = <int, List<int>>{};
 
@@ -64,7 +67,7 @@ final class FakeRelay {
   }
 
   Future<void> _serve(int node, HttpRequest http) async {
-    final text = http.method == 'POST' ? await utf8.decodeStream(http) : '{}';
+    final text = http.contentLength > 0 ? await utf8.decodeStream(http) : '{}';
     final call = (node: node, path: http.uri.path, body: jsonDecode(text) as Json, http: http);
     (call.path.endsWith('/status') ? probes : calls).add(call);
     if (intercept(call)) return;
@@ -109,6 +112,8 @@ final class FakeRelay {
           {'type': 'from_the_future'},
           ...mailbox,
         ].map(jsonEncode).forEach(socket.add);
+      } else if (jsonDecode(text) case {'type': 'video_signal'} && final Json signal) {
+        signals.add(signal);
       } else if (answersPings) {
         socket.add('{"type":"error","code":"unknown_type"}');
       }

@@ -82,7 +82,7 @@ void formatTests() {
     final parts = from.encryptFile(to.contact, segments, vector.hex('ephemeral_ikm'));
     expect(concat(await parts.toList()), encrypted);
     for (final length in (vector['invalid_prefix_lengths'] as List<Object?>).cast<int>()) {
-      await expectCode(_decryptFile(to, from, encrypted.sublist(0, length)), 'invalid_file');
+      await expectCode(_decryptFile(to, from, encrypted.sublist(0, length)), 'decryption_failed');
     }
   });
   _each('invalid_files', (vector) async {
@@ -91,7 +91,7 @@ void formatTests() {
     for (final from in _list('devices')) {
       await expectCode(
         _decryptFile(to, await _device(from['device_id']), encrypted),
-        'invalid_file',
+        'decryption_failed',
       );
     }
   });

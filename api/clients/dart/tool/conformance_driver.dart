@@ -21,7 +21,7 @@ void onIncoming(Incoming item) {
   received[item.id] = item;
   final fields = switch (item) {
     Message() => {'event': 'message', 'data': base64.encode(item.bytes)},
-    Unreadable() => {'event': 'unreadable', 'reason': item.reason.name},
+    Unreadable() => {'event': 'unreadable', 'reason': item.reason.code},
     IncomingFile() => {'event': 'file'},
     Receipt() => null,
   };

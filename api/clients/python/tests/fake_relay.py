@@ -9,7 +9,7 @@ from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from aiohttp import web
+from aiohttp import WSMsgType, web
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 Fault = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -54,6 +54,7 @@ class FakeRelay:
         self.uploads: defaultdict[str, dict[int, bytes]] = defaultdict(dict)
         self.sockets: asyncio.Queue[web.WebSocketResponse] = asyncio.Queue()
         self.disconnects: asyncio.Queue[None] = asyncio.Queue()
+        self.signals: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
         self.answers_pings = True
         # Nodes that respond to nothing, and nodes that respond only to probes.
         self.silent: set[str] = set()
@@ -123,8 +124,10 @@ class FakeRelay:
         await socket.send_json({"type": "auth_success"})
         self.sockets.put_nowait(socket)
         try:
-            async for _ in socket:
-                if self.answers_pings and f"http://{request.host}" not in self.silent:
+            async for frame in socket:
+                if frame.type is WSMsgType.TEXT and frame.json()["type"] == "video_signal":
+                    self.signals.put_nowait(frame.json())
+                elif self.answers_pings and f"http://{request.host}" not in self.silent:
                     await socket.send_json({"type": "error", "code": "unknown_type"})
         finally:
             self.disconnects.put_nowait(None)

@@ -36,6 +36,8 @@ export interface SignalOptions {
     /** Marks the signal that starts or ends a call. The relay can read this value. */
     type?: "offer" | "hangup";
 }
+/** The senders that the relay accepts: all, those that the device wrote to, or approved ones. */
+export type SenderPolicy = "everybody" | "known" | "listed";
 /** One device's client for a Heliograph cluster. */
 export declare class Client {
     #private;
@@ -113,6 +115,37 @@ export declare class Client {
         username?: string;
         credential?: string;
     }[]>;
+    /** Returns the saved contacts, ordered by device id. */
+    listContacts(): Promise<{
+        deviceId: string;
+        link: string;
+    }[]>;
+    /** Tells the relay to reject a device's messages and calls. */
+    blockContact(deviceId: string): Promise<void>;
+    /** Removes an approval or a block, so that the sender policy applies to the device. */
+    resetContact(deviceId: string): Promise<void>;
+    /** Returns the policy for senders that are neither approved nor blocked. */
+    senderPolicy(): Promise<SenderPolicy>;
+    /** Sets the policy for senders that are neither approved nor blocked. */
+    setSenderPolicy(policy: SenderPolicy): Promise<void>;
+    /** Returns the relay's VAPID public key, which is the Push API's `applicationServerKey`. */
+    pushKey(): Promise<string>;
+    /** Sets the device's Web Push subscription. Pass the result of `PushSubscription.toJSON()`. */
+    subscribePush(subscription: {
+        endpoint?: string;
+        keys?: Record<string, string>;
+    }): Promise<void>;
+    /** Deletes the device's push subscription, if it has one. */
+    unsubscribePush(): Promise<void>;
+    /**
+     * Returns a new code with which `connect` can move this device id to a new key.
+     *
+     * Show the code to the user once, and do not store it on the device. The previous code stays
+     * valid for 2 weeks, unless it is passed as `currentCode`.
+     */
+    createRecoveryCode({ currentCode }?: {
+        currentCode?: string;
+    }): Promise<string>;
     /** Ends the message stream. Requests that are still in progress fail with `closed`. */
     close(): Promise<void>;
 }

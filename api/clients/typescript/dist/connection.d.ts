@@ -26,7 +26,6 @@ export interface Frame {
     content: string;
     content_lost?: boolean;
     content_missing?: boolean;
-    copy_for?: string;
     file_id: string;
     size: number;
     receipt_for: string;

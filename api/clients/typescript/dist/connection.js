@@ -1,4 +1,5 @@
 // A connection on which the relay pushes frames. It reconnects until its scope is closed.
+import { certificateError, checkCertificate, isCertificateError } from "./certificate.js";
 import { HeliographError } from "./errors.js";
 import { DEFAULT_HEARTBEAT_MS } from "./nodes.js";
 import { REQUEST_TIMEOUT_MS, isApiKeyRejected, isClientError, responseError, } from "./relay.js";
@@ -39,12 +40,14 @@ export class Connection {
     async run() {
         let failures = 0;
         let isKeyNew = false;
+        const untrusted = new Set();
         while (!this.#scope.isClosed) {
             const [{ url }, { apiKey }] = [this.#relay.nodes, this.#relay];
             let mustStay = false;
             try {
                 await this.#connect(url, apiKey, () => {
                     [failures, isKeyNew] = [0, false];
+                    untrusted.clear();
                     this.#options.onConnectionChange?.(url);
                 });
             }
@@ -53,7 +56,8 @@ export class Connection {
                 if (isApiKeyRejected(error) && !isKeyNew) {
                     isKeyNew = await this.#relay.renewApiKey(apiKey).then(() => true, ignoreIfRetryable);
                 }
-                else {
+                else if (!isCertificateError(error) ||
+                    untrusted.add(url).size === this.#relay.nodes.count) {
                     ignoreIfRetryable(error);
                 }
             }
@@ -156,6 +160,7 @@ function ignoreIfRetryable(error) {
 function openWebSocket(url, token, listener) {
     const socket = new WebSocket(`${url.replace(/^http/, "ws")}/ws`);
     const send = (frame) => socket.send(JSON.stringify(frame));
+    const controller = new AbortController();
     let isAuthenticated = false;
     // Without `ack`, the relay would take the platform's automatic Pongs as acknowledgments.
     socket.onopen = () => send({ type: "auth", token, ack: "explicit" });
@@ -174,13 +179,19 @@ function openWebSocket(url, token, listener) {
         }
     };
     // Some versions of Node.js report a failed handshake without a `close` event.
-    socket.onerror = () => listener.onEnd();
+    socket.onerror = () => {
+        if (isAuthenticated)
+            return listener.onEnd();
+        socket.onerror = socket.onclose = null;
+        void checkCertificate(url, controller.signal).then(listener.onEnd);
+    };
     socket.onclose = ({ code }) => listener.onEnd(closeError(code));
     return {
         send,
         close() {
             socket.onopen = socket.onmessage = socket.onerror = socket.onclose = null;
             socket.close();
+            controller.abort();
         },
     };
 }
@@ -192,7 +203,7 @@ function closeError(code) {
         return undefined;
     return code === 3003
         ? new HeliographError("device_banned", "The relay's operator has banned this device.")
-        : new HeliographError("connection_rejected", `The relay closed the WebSocket (code ${code}).`);
+        : new HeliographError("protocol_error", `The relay closed the WebSocket (code ${code}).`);
 }
 /** Receives the same frames as server-sent events. Node.js 20 has `fetch`, but no WebSocket. */
 function openEventStream(url, token, listener) {
@@ -202,7 +213,11 @@ function openEventStream(url, token, listener) {
     const receive = async () => {
         const headers = { Authorization: `Bearer ${token}` };
         const init = { headers, redirect: "error", signal };
-        const response = await fetch(`${url}/api/v1/messages/stream`, init).catch(lost);
+        const response = await fetch(`${url}/api/v1/messages/stream`, init).catch((cause) => {
+            const error = certificateError(url, cause);
+            if (error)
+                throw error;
+        });
         if (!response || signal.aborted)
             return;
         if (!response.ok) {

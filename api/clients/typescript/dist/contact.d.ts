@@ -8,5 +8,5 @@ export interface Contact {
 export declare function checkId(kind: string, id: string): void;
 /** Returns the `heliograph:contact/…` link of a contact. */
 export declare function formatContact({ deviceId, publicKey }: Contact): string;
-/** Parses a `heliograph:contact/…` link. Throws `invalid_argument` if the link is malformed. */
+/** Parses a `heliograph:contact/…` link. Throws `invalid_contact` if the link is malformed. */
 export declare function parseContact(link: string): Contact;

@@ -17,7 +17,7 @@ export function formatContact({ deviceId, publicKey }) {
     const id = encodeURIComponent(deviceId).replace(/[^A-Za-z0-9%]/g, escape);
     return `${PREFIX}${id}/${toBase64Url(publicKey)}`;
 }
-/** Parses a `heliograph:contact/…` link. Throws `invalid_argument` if the link is malformed. */
+/** Parses a `heliograph:contact/…` link. Throws `invalid_contact` if the link is malformed. */
 export function parseContact(link) {
     try {
         const [, id, key] = /^heliograph:contact\/([^/]+)\/([\w-]{43})$/.exec(link.trim());
@@ -29,6 +29,6 @@ export function parseContact(link) {
     catch {
         // All malformed links get the error below.
     }
-    throw new HeliographError("invalid_argument", `Invalid contact link. Expected ${PREFIX}ID/KEY, as in \`client.contact\` or the output of ` +
+    throw new HeliographError("invalid_contact", `Invalid contact link. Expected ${PREFIX}ID/KEY, as in \`client.contact\` or the output of ` +
         "`heliograph contact show`.");
 }

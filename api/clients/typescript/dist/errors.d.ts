@@ -4,25 +4,12 @@ export interface ErrorDetails extends ErrorOptions {
     retryAfterMs?: number;
     id?: string;
 }
+/** The codes that all Heliograph SDKs share. `docs/reference/sdks.md` describes them. */
+export declare const ERROR_CODES: readonly ["unreachable", "certificate_invalid", "gateway_mismatch", "redirected", "protocol_error", "closed", "invalid_store", "unknown_contact", "invalid_contact", "contact_conflict", "not_encrypted", "decryption_failed", "too_old", "content_lost", "message_conflict", "file_changed", "chunks_missing", "download_in_progress", "invalid_argument", "already_receiving", "unsupported"];
 /**
  * An error from this package.
  *
- * `code` is one of the relay's error codes, such as `mailbox_full`, or one of these:
- *
- * - `unreachable`: no node responded. A message may or may not have been accepted.
- * - `invalid_argument`: a URL, device id or contact link is malformed.
- * - `unknown_contact`: the other device has not been added with `addContact`.
- * - `contact_conflict`: the store has a different key for the same device.
- * - `not_encrypted`: the sender did not encrypt a message or file.
- * - `file_changed`: a file was modified during its upload.
- * - `decryption_failed`: the data was modified, or the claimed sender did not encrypt it.
- * - `gateway_mismatch`: the relay's name does not match its URL.
- * - `redirected`: the server responded with a redirect, which the client never follows.
- * - `invalid_store`: a stored key is corrupt.
- * - `unsupported`: the platform lacks a required feature.
- * - `already_receiving`: another `messages()` loop of the client is running.
- * - `connection_rejected`: the relay closed the WebSocket, and a reconnect would not help.
- * - `closed`: the client has been closed.
+ * `code` is one of {@link ERROR_CODES}, or an error code of the relay, such as `mailbox_full`.
  */
 export declare class HeliographError extends Error {
     readonly name = "HeliographError";

@@ -1,6 +1,6 @@
 export { Client } from "./client.js";
-export type { ClientOptions, DeliveryOptions, SendFileOptions, SendOptions, SignalOptions, } from "./client.js";
-export { HeliographError } from "./errors.js";
+export type { ClientOptions, DeliveryOptions, SenderPolicy, SendFileOptions, SendOptions, SignalOptions, } from "./client.js";
+export { ERROR_CODES, HeliographError } from "./errors.js";
 export { createUploadId } from "./files.js";
 export type { DownloadOptions, FileInfo, OnProgress } from "./files.js";
 export type { DecryptedMessage, FileMessage, Message, Receipt, UnreadableMessage, } from "./messages.js";

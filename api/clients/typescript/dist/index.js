@@ -1,5 +1,5 @@
 // The part of the package that runs in both browsers and Node.js.
 export { Client } from "./client.js";
-export { HeliographError } from "./errors.js";
+export { ERROR_CODES, HeliographError } from "./errors.js";
 export { createUploadId } from "./files.js";
 export { IndexedDbStore, MemoryStore } from "./store.js";

@@ -19,6 +19,7 @@ export declare class FileStore implements KeyStore {
     loadContact(deviceId: string): Promise<string | undefined>;
     saveContact(deviceId: string, link: string): Promise<void>;
     removeContact(deviceId: string): Promise<void>;
+    listContacts(): Promise<string[]>;
 }
 /**
  * Downloads and decrypts a file to `path`, without holding the file in memory.

@@ -5,6 +5,7 @@ import { dirname, join, resolve } from "node:path";
 import { formatContact, parseContact } from "./contact.js";
 import { HeliographError } from "./errors.js";
 const CONTACT_EXTENSION = ".contact";
+const ALL = Symbol("all contacts");
 const [PRIVATE_MODE, PUBLIC_MODE] = [0o600, 0o644];
 /**
  * A store for Node.js that uses the same files as `heliograph --key-file`.
@@ -79,7 +80,10 @@ export class FileStore {
         for (const path of (await this.#contactFiles(deviceId)).keys())
             await rm(path, { force: true });
     }
-    /** Returns the path and the link of each contact file for `deviceId`. */
+    async listContacts() {
+        return [...new Set((await this.#contactFiles(ALL)).values())];
+    }
+    /** Returns the path and the link of each contact file, or only of those for `deviceId`. */
     async #contactFiles(deviceId) {
         const files = new Map();
         for (const name of await readdir(this.#directory)) {
@@ -89,7 +93,7 @@ export class FileStore {
                 continue;
             try {
                 const contact = parseContact(text);
-                if (contact.deviceId === deviceId)
+                if (deviceId === ALL || contact.deviceId === deviceId)
                     files.set(path, formatContact(contact));
             }
             catch (cause) {

@@ -15,12 +15,16 @@ export interface RelayOptions {
      * as the IP address of a node. The client registers only with a relay that has the expected name.
      */
     gatewayName?: string;
+    /** The invitation token, if the relay requires one to register. */
+    invite?: string;
+    /** A code from `createRecoveryCode`. It moves the device id to the key in this client's store. */
+    recoveryCode?: string;
 }
 interface Request {
     path: string;
-    /** The method of a request that has a body. The default is POST. */
-    method?: "PUT";
-    /** The JSON body. A request without a body is a GET. */
+    /** The default is POST for a request with a body, and otherwise GET. */
+    method?: "PUT" | "DELETE";
+    /** The JSON body. */
     body?: object;
     headers?: Record<string, string>;
     /** The size of a large request or response. Each byte adds 1 ms to the timeout. */
@@ -40,6 +44,8 @@ export declare class Relay {
     renewApiKey(rejected: string): Promise<void>;
     /** Makes an authenticated request, and returns its JSON response. */
     json<T>(request: Request): Promise<T>;
+    /** Makes an authenticated request whose body also proves that the device has its key. */
+    jsonWithProof(request: Request): Promise<void>;
     /** Downloads the bytes of `path` from `start` up to `end`. Returns fewer if the file ends. */
     range(path: string, start: number, end: number): Promise<Bytes>;
 }

@@ -1,5 +1,6 @@
 // HTTP requests to a cluster, with registration, retries and failover between nodes.
 import { fromUtf8, toBase64 } from "./bytes.js";
+import { certificateError, isCertificateError } from "./certificate.js";
 import { HeliographError } from "./errors.js";
 import { sign } from "./identity.js";
 import { Nodes } from "./nodes.js";
@@ -41,6 +42,13 @@ export class Relay {
     json(request) {
         return this.#authenticated(async (url, apiKey) => parseJson(url, (await this.#fetch(url, request, apiKey)).body));
     }
+    /** Makes an authenticated request whose body also proves that the device has its key. */
+    async jsonWithProof(request) {
+        await this.#authenticated(async (url, apiKey) => {
+            const body = { ...request.body, ...(await this.#prove(url)) };
+            parseJson(url, (await this.#fetch(url, { ...request, body }, apiKey)).body);
+        });
+    }
     /** Downloads the bytes of `path` from `start` up to `end`. Returns fewer if the file ends. */
     range(path, start, end) {
         const headers = { Range: `bytes=${start}-${end - 1}` };
@@ -74,6 +82,7 @@ export class Relay {
     /** Tries each node in turn until `attempt` succeeds, fails permanently or runs out of time. */
     async #retry(attempt) {
         const deadline = performance.now() + (this.#options.retryMs ?? DEFAULT_RETRY_MS);
+        const untrusted = new Set();
         for (let failures = 1, waits = 0;; failures++) {
             const { url } = this.nodes;
             void this.nodes.considerReturn(url);
@@ -81,7 +90,10 @@ export class Relay {
                 return await attempt(url);
             }
             catch (error) {
-                if (!(error instanceof HeliographError && error.isRetryable))
+                if (!(error instanceof HeliographError))
+                    throw error;
+                const canMove = isCertificateError(error) && untrusted.add(url).size < this.nodes.count;
+                if (!error.isRetryable && !canMove)
                     throw error;
                 if (!isClientError(error))
                     this.nodes.failOver(url);
@@ -94,17 +106,27 @@ export class Relay {
             }
         }
     }
-    async #register(url) {
+    /** Signs a new challenge, which is valid for one request. */
+    async #prove(url) {
         const { deviceId, signing } = this.#identity;
         const path = `/api/v1/auth/challenge?device_id=${encodeURIComponent(deviceId)}`;
         const { body: issued } = await this.#fetch(url, { path });
         const { text, challenge } = parseJson(url, issued);
         checkGatewayName(text.split("\n")[0], this.#options.gatewayName ?? new URL(url).hostname);
-        const body = {
-            device_id: deviceId,
+        return {
             public_key: toBase64(signing.publicKey),
             challenge,
             signature: toBase64(await sign(this.#identity, text)),
+        };
+    }
+    async #register(url) {
+        const { deviceId } = this.#identity;
+        const body = {
+            device_id: deviceId,
+            ...(await this.#prove(url)),
+            invite: this.#options.invite,
+            // A recovery code works once, so a later registration does not send it.
+            recovery_code: this.apiKey ? undefined : this.#options.recoveryCode,
         };
         const { body: registered } = await this.#fetch(url, { path: "/api/v1/auth/register", body });
         const { api_key } = parseJson(url, registered);
@@ -119,8 +141,8 @@ export class Relay {
             headers.set("Authorization", `Bearer ${apiKey}`);
         if (request.body)
             headers.set("Content-Type", "application/json");
-        const { method = "POST" } = request;
-        const init = request.body ? { method, body: JSON.stringify(request.body) } : {};
+        const { method = request.body ? "POST" : "GET" } = request;
+        const init = { method, body: request.body && JSON.stringify(request.body) };
         const controller = new AbortController();
         const timeoutMs = REQUEST_TIMEOUT_MS + (request.transferBytes ?? 0);
         const timer = setTimeout(() => controller.abort(new Error("timed out")), timeoutMs);
@@ -139,7 +161,9 @@ export class Relay {
             body = new Uint8Array(await response.arrayBuffer());
         }
         catch (cause) {
-            throw this.scope.isClosed ? closedError() : unreachable(url, cause);
+            throw this.scope.isClosed
+                ? closedError()
+                : (certificateError(url, cause) ?? unreachable(url, cause));
         }
         finally {
             clearTimeout(timer);
@@ -209,7 +233,8 @@ export function responseError({ status, headers }, body) {
     catch {
         // The response came from a proxy, which does not use the relay's error format.
     }
-    const code = problem.code ?? (status === 413 ? "body_too_large" : `http_${status}`);
+    const fallback = status >= 500 ? "unreachable" : "protocol_error";
+    const code = problem.code ?? (status === 413 ? "body_too_large" : fallback);
     const fields = (problem.errors ?? []).map(({ field, detail }) => ` ${field}: ${detail}`);
     const message = (problem.detail ?? `The server returned HTTP status ${status}.`) + fields.join("");
     const retryAfterMs = Number(headers.get("Retry-After")) * 1000 || undefined;

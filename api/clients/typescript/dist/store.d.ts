@@ -13,6 +13,8 @@ export interface KeyStore {
     loadContact(deviceId: string): Promise<string | undefined>;
     saveContact(deviceId: string, link: string): Promise<void>;
     removeContact(deviceId: string): Promise<void>;
+    /** Returns all saved contact links, in any order. */
+    listContacts(): Promise<string[]>;
 }
 /**
  * A store for tests and demos. The key is lost when the program ends, and the device id cannot be
@@ -26,6 +28,7 @@ export declare class MemoryStore implements KeyStore {
     loadContact(deviceId: string): Promise<string | undefined>;
     saveContact(deviceId: string, link: string): Promise<void>;
     removeContact(deviceId: string): Promise<void>;
+    listContacts(): Promise<string[]>;
 }
 /** A store for browsers. Every script of the same origin can read the keys in the store. */
 export declare class IndexedDbStore implements KeyStore {
@@ -38,4 +41,5 @@ export declare class IndexedDbStore implements KeyStore {
     loadContact(deviceId: string): Promise<string | undefined>;
     saveContact(deviceId: string, link: string): Promise<void>;
     removeContact(deviceId: string): Promise<void>;
+    listContacts(): Promise<string[]>;
 }

@@ -25,6 +25,9 @@ export class MemoryStore {
     async removeContact(deviceId) {
         this.#contacts.delete(deviceId);
     }
+    async listContacts() {
+        return [...this.#contacts.values()];
+    }
 }
 const OBJECT_STORE = "keys";
 /** A store for browsers. Every script of the same origin can read the keys in the store. */
@@ -58,6 +61,11 @@ export class IndexedDbStore {
     }
     async removeContact(deviceId) {
         await this.#transact("readwrite", (store) => store.delete(["contact", deviceId]));
+    }
+    listContacts() {
+        // In the order of IndexedDB keys, an array follows every string.
+        const range = IDBKeyRange.bound(["contact"], ["contact", []]);
+        return this.#transact("readonly", (store) => store.getAll(range));
     }
     /** Runs a transaction, and returns the result of `action`'s request after the commit. */
     #transact(mode, action) {

@@ -28,6 +28,8 @@ import type { KeyStore } from "./store.js";
 const MAILBOX_TYPES = ["message", "file", "receipt"];
 /** A call needs a few dozen signals. Signals beyond this number are dropped while they wait. */
 const MAX_PENDING_SIGNALS = 256;
+const POLICY_PATH = "/api/v1/contacts/policy";
+const PUSH_PATH = "/api/v1/push";
 
 /** Options for {@link Client.connect}. */
 export interface ClientOptions extends RelayOptions, ConnectionOptions {
@@ -65,6 +67,9 @@ export interface SignalOptions {
   /** Marks the signal that starts or ends a call. The relay can read this value. */
   type?: "offer" | "hangup";
 }
+
+/** The senders that the relay accepts: all, those that the device wrote to, or approved ones. */
+export type SenderPolicy = "everybody" | "known" | "listed";
 
 /** One device's client for a Heliograph cluster. */
 export class Client {
@@ -141,8 +146,7 @@ export class Client {
    * device, and that device may learn whether this device is online.
    */
   async approveContact(deviceId: string): Promise<void> {
-    checkId("device id", deviceId);
-    const path = `/api/v1/contacts/${encodeURIComponent(deviceId)}`;
+    const path = senderPath(deviceId);
     await this.#relay.json({ method: "PUT", path, body: { state: "approved" } });
   }
 
@@ -295,6 +299,68 @@ export class Client {
     return status.capabilities.ice_servers ?? [];
   }
 
+  /** Returns the saved contacts, ordered by device id. */
+  async listContacts(): Promise<{ deviceId: string; link: string }[]> {
+    return (await this.#store.listContacts())
+      .map((link) => ({ deviceId: parseContact(link).deviceId, link }))
+      .sort((a, b) => (a.deviceId < b.deviceId ? -1 : 1));
+  }
+
+  /** Tells the relay to reject a device's messages and calls. */
+  async blockContact(deviceId: string): Promise<void> {
+    const path = senderPath(deviceId);
+    await this.#relay.json({ method: "PUT", path, body: { state: "blocked" } });
+  }
+
+  /** Removes an approval or a block, so that the sender policy applies to the device. */
+  async resetContact(deviceId: string): Promise<void> {
+    await this.#relay.json({ method: "DELETE", path: senderPath(deviceId) });
+  }
+
+  /** Returns the policy for senders that are neither approved nor blocked. */
+  async senderPolicy(): Promise<SenderPolicy> {
+    return (await this.#relay.json<{ accept: SenderPolicy }>({ path: POLICY_PATH })).accept;
+  }
+
+  /** Sets the policy for senders that are neither approved nor blocked. */
+  async setSenderPolicy(policy: SenderPolicy): Promise<void> {
+    await this.#relay.json({ method: "PUT", path: POLICY_PATH, body: { accept: policy } });
+  }
+
+  /** Returns the relay's VAPID public key, which is the Push API's `applicationServerKey`. */
+  async pushKey(): Promise<string> {
+    return (await this.#relay.json<{ push_key: string }>({ path: PUSH_PATH })).push_key;
+  }
+
+  /** Sets the device's Web Push subscription. Pass the result of `PushSubscription.toJSON()`. */
+  async subscribePush(subscription: {
+    endpoint?: string;
+    keys?: Record<string, string>;
+  }): Promise<void> {
+    await this.#relay.json({ method: "PUT", path: PUSH_PATH, body: subscription });
+  }
+
+  /** Deletes the device's push subscription, if it has one. */
+  async unsubscribePush(): Promise<void> {
+    await this.#relay.json({ method: "DELETE", path: PUSH_PATH });
+  }
+
+  /**
+   * Returns a new code with which `connect` can move this device id to a new key.
+   *
+   * Show the code to the user once, and do not store it on the device. The previous code stays
+   * valid for 2 weeks, unless it is passed as `currentCode`.
+   */
+  async createRecoveryCode({ currentCode }: { currentCode?: string } = {}): Promise<string> {
+    const digits = Array.from(randomBytes(16), (byte) => byte.toString(16).padStart(2, "0"));
+    const code = digits.join("").match(/.{4}/g)!.join("-");
+    const body = { new_code: code, recovery_code: currentCode };
+    const request = { method: "PUT", path: "/api/v1/auth/recovery", body } as const;
+    if (currentCode === undefined) await this.#relay.jsonWithProof(request);
+    else await this.#relay.json(request);
+    return code;
+  }
+
   /** Ends the message stream. Requests that are still in progress fail with `closed`. */
   async close(): Promise<void> {
     this.#relay.scope.close();
@@ -329,10 +395,6 @@ export class Client {
       if (frame.content_lost || frame.content_missing) {
         const message = "The relay does not have the content. Ask the sender to send it again.";
         throw new HeliographError("content_lost", message);
-      }
-      if (frame.copy_for) {
-        const message = "The message was encrypted for a linked device. Read it on that device.";
-        throw new HeliographError("linked_device", message);
       }
       if (frame.type === "file") {
         await this.#findContact(frame.sender_id);
@@ -376,6 +438,13 @@ export class Client {
       if (bytes) onSignal(frame.sender_id, bytes);
     });
   }
+}
+
+function senderPath(deviceId: string): string {
+  checkId("device id", deviceId);
+  const path = `/api/v1/contacts/${encodeURIComponent(deviceId)}`;
+  if (path === POLICY_PATH) throw new HeliographError("invalid_argument", "Invalid device id.");
+  return path;
 }
 
 function deliveryFields(to: string, id: string, options: DeliveryOptions) {

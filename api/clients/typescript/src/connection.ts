@@ -1,5 +1,6 @@
 // A connection on which the relay pushes frames. It reconnects until its scope is closed.
 
+import { certificateError, checkCertificate, isCertificateError } from "./certificate.js";
 import { HeliographError } from "./errors.js";
 import { DEFAULT_HEARTBEAT_MS, type Nodes } from "./nodes.js";
 import {
@@ -48,7 +49,6 @@ export interface Frame {
   content: string;
   content_lost?: boolean;
   content_missing?: boolean;
-  copy_for?: string;
   file_id: string;
   size: number;
   receipt_for: string;
@@ -104,19 +104,24 @@ export class Connection {
   async run(): Promise<void> {
     let failures = 0;
     let isKeyNew = false;
+    const untrusted = new Set<string>();
     while (!this.#scope.isClosed) {
       const [{ url }, { apiKey }] = [this.#relay.nodes, this.#relay];
       let mustStay = false;
       try {
         await this.#connect(url, apiKey, () => {
           [failures, isKeyNew] = [0, false];
+          untrusted.clear();
           this.#options.onConnectionChange?.(url);
         });
       } catch (error) {
         mustStay = isClientError(error);
         if (isApiKeyRejected(error) && !isKeyNew) {
           isKeyNew = await this.#relay.renewApiKey(apiKey).then(() => true, ignoreIfRetryable);
-        } else {
+        } else if (
+          !isCertificateError(error) ||
+          untrusted.add(url).size === this.#relay.nodes.count
+        ) {
           ignoreIfRetryable(error);
         }
       }
@@ -221,6 +226,7 @@ function ignoreIfRetryable(error: unknown): false {
 function openWebSocket(url: string, token: string, listener: Listener): Transport {
   const socket = new WebSocket(`${url.replace(/^http/, "ws")}/ws`);
   const send = (frame: object) => socket.send(JSON.stringify(frame));
+  const controller = new AbortController();
   let isAuthenticated = false;
   // Without `ack`, the relay would take the platform's automatic Pongs as acknowledgments.
   socket.onopen = () => send({ type: "auth", token, ack: "explicit" });
@@ -236,13 +242,18 @@ function openWebSocket(url: string, token: string, listener: Listener): Transpor
     }
   };
   // Some versions of Node.js report a failed handshake without a `close` event.
-  socket.onerror = () => listener.onEnd();
+  socket.onerror = () => {
+    if (isAuthenticated) return listener.onEnd();
+    socket.onerror = socket.onclose = null;
+    void checkCertificate(url, controller.signal).then(listener.onEnd);
+  };
   socket.onclose = ({ code }) => listener.onEnd(closeError(code));
   return {
     send,
     close() {
       socket.onopen = socket.onmessage = socket.onerror = socket.onclose = null;
       socket.close();
+      controller.abort();
     },
   };
 }
@@ -254,7 +265,7 @@ function closeError(code: number): HeliographError | undefined {
   if (!PERMANENT_CODES.includes(code)) return undefined;
   return code === 3003
     ? new HeliographError("device_banned", "The relay's operator has banned this device.")
-    : new HeliographError("connection_rejected", `The relay closed the WebSocket (code ${code}).`);
+    : new HeliographError("protocol_error", `The relay closed the WebSocket (code ${code}).`);
 }
 
 /** Receives the same frames as server-sent events. Node.js 20 has `fetch`, but no WebSocket. */
@@ -265,7 +276,10 @@ function openEventStream(url: string, token: string, listener: Listener): Transp
   const receive = async () => {
     const headers = { Authorization: `Bearer ${token}` };
     const init = { headers, redirect: "error", signal } as const;
-    const response = await fetch(`${url}/api/v1/messages/stream`, init).catch(lost);
+    const response = await fetch(`${url}/api/v1/messages/stream`, init).catch((cause) => {
+      const error = certificateError(url, cause);
+      if (error) throw error;
+    });
     if (!response || signal.aborted) return;
     if (!response.ok) {
       const body = await response.arrayBuffer().catch(lost);

@@ -31,7 +31,7 @@ export function formatContact({ deviceId, publicKey }: Contact): string {
   return `${PREFIX}${id}/${toBase64Url(publicKey)}`;
 }
 
-/** Parses a `heliograph:contact/…` link. Throws `invalid_argument` if the link is malformed. */
+/** Parses a `heliograph:contact/…` link. Throws `invalid_contact` if the link is malformed. */
 export function parseContact(link: string): Contact {
   try {
     const [, id, key] = /^heliograph:contact\/([^/]+)\/([\w-]{43})$/.exec(link.trim())!;
@@ -42,7 +42,7 @@ export function parseContact(link: string): Contact {
     // All malformed links get the error below.
   }
   throw new HeliographError(
-    "invalid_argument",
+    "invalid_contact",
     `Invalid contact link. Expected ${PREFIX}ID/KEY, as in \`client.contact\` or the output of ` +
       "`heliograph contact show`.",
   );

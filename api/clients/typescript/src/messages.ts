@@ -51,7 +51,7 @@ export interface Receipt extends BaseMessage {
 export interface UnreadableMessage extends BaseMessage {
   type: "unreadable";
   /**
-   * `unknown_contact`, `not_encrypted`, `decryption_failed`, `content_lost`, `linked_device`, or
+   * `unknown_contact`, `not_encrypted`, `decryption_failed`, `content_lost`, or
    * the code of an error from the key store.
    */
   reason: string;

@@ -13,6 +13,7 @@ import type { FileMessage } from "./messages.js";
 import type { KeyStore } from "./store.js";
 
 const CONTACT_EXTENSION = ".contact";
+const ALL = Symbol("all contacts");
 const [PRIVATE_MODE, PUBLIC_MODE] = [0o600, 0o644];
 
 /**
@@ -95,8 +96,12 @@ export class FileStore implements KeyStore {
     for (const path of (await this.#contactFiles(deviceId)).keys()) await rm(path, { force: true });
   }
 
-  /** Returns the path and the link of each contact file for `deviceId`. */
-  async #contactFiles(deviceId: string): Promise<Map<string, string>> {
+  async listContacts(): Promise<string[]> {
+    return [...new Set((await this.#contactFiles(ALL)).values())];
+  }
+
+  /** Returns the path and the link of each contact file, or only of those for `deviceId`. */
+  async #contactFiles(deviceId: string | typeof ALL): Promise<Map<string, string>> {
     const files = new Map<string, string>();
     for (const name of await readdir(this.#directory)) {
       const path = join(this.#directory, name);
@@ -104,7 +109,8 @@ export class FileStore implements KeyStore {
       if (text === undefined) continue;
       try {
         const contact = parseContact(text);
-        if (contact.deviceId === deviceId) files.set(path, formatContact(contact));
+        if (deviceId === ALL || contact.deviceId === deviceId)
+          files.set(path, formatContact(contact));
       } catch (cause) {
         const message = `${path} does not contain a contact link. Fix or delete the file.`;
         throw new HeliographError("invalid_store", message, { cause });

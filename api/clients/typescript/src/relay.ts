@@ -1,6 +1,7 @@
 // HTTP requests to a cluster, with registration, retries and failover between nodes.
 
 import { type Bytes, fromUtf8, toBase64 } from "./bytes.js";
+import { certificateError, isCertificateError } from "./certificate.js";
 import { HeliographError } from "./errors.js";
 import { type Identity, sign } from "./identity.js";
 import { Nodes } from "./nodes.js";
@@ -22,13 +23,17 @@ export interface RelayOptions {
    * as the IP address of a node. The client registers only with a relay that has the expected name.
    */
   gatewayName?: string;
+  /** The invitation token, if the relay requires one to register. */
+  invite?: string;
+  /** A code from `createRecoveryCode`. It moves the device id to the key in this client's store. */
+  recoveryCode?: string;
 }
 
 interface Request {
   path: string;
-  /** The method of a request that has a body. The default is POST. */
-  method?: "PUT";
-  /** The JSON body. A request without a body is a GET. */
+  /** The default is POST for a request with a body, and otherwise GET. */
+  method?: "PUT" | "DELETE";
+  /** The JSON body. */
   body?: object;
   headers?: Record<string, string>;
   /** The size of a large request or response. Each byte adds 1 ms to the timeout. */
@@ -85,6 +90,14 @@ export class Relay {
     );
   }
 
+  /** Makes an authenticated request whose body also proves that the device has its key. */
+  async jsonWithProof(request: Request): Promise<void> {
+    await this.#authenticated(async (url, apiKey) => {
+      const body = { ...request.body, ...(await this.#prove(url)) };
+      parseJson(url, (await this.#fetch(url, { ...request, body }, apiKey)).body);
+    });
+  }
+
   /** Downloads the bytes of `path` from `start` up to `end`. Returns fewer if the file ends. */
   range(path: string, start: number, end: number): Promise<Bytes> {
     const headers = { Range: `bytes=${start}-${end - 1}` };
@@ -116,13 +129,16 @@ export class Relay {
   /** Tries each node in turn until `attempt` succeeds, fails permanently or runs out of time. */
   async #retry<T>(attempt: (url: string) => Promise<T>): Promise<T> {
     const deadline = performance.now() + (this.#options.retryMs ?? DEFAULT_RETRY_MS);
+    const untrusted = new Set<string>();
     for (let failures = 1, waits = 0; ; failures++) {
       const { url } = this.nodes;
       void this.nodes.considerReturn(url);
       try {
         return await attempt(url);
       } catch (error) {
-        if (!(error instanceof HeliographError && error.isRetryable)) throw error;
+        if (!(error instanceof HeliographError)) throw error;
+        const canMove = isCertificateError(error) && untrusted.add(url).size < this.nodes.count;
+        if (!error.isRetryable && !canMove) throw error;
         if (!isClientError(error)) this.nodes.failOver(url);
         const mustWait = isClientError(error) || failures % this.nodes.count === 0;
         const backoff = mustWait ? backoffMs(waits++, MIN_BACKOFF_MS, MAX_BACKOFF_MS) : 0;
@@ -133,17 +149,28 @@ export class Relay {
     }
   }
 
-  async #register(url: string): Promise<void> {
+  /** Signs a new challenge, which is valid for one request. */
+  async #prove(url: string): Promise<object> {
     const { deviceId, signing } = this.#identity;
     const path = `/api/v1/auth/challenge?device_id=${encodeURIComponent(deviceId)}`;
     const { body: issued } = await this.#fetch(url, { path });
     const { text, challenge } = parseJson<{ text: string; challenge: string }>(url, issued);
     checkGatewayName(text.split("\n")[0]!, this.#options.gatewayName ?? new URL(url).hostname);
-    const body = {
-      device_id: deviceId,
+    return {
       public_key: toBase64(signing.publicKey),
       challenge,
       signature: toBase64(await sign(this.#identity, text)),
+    };
+  }
+
+  async #register(url: string): Promise<void> {
+    const { deviceId } = this.#identity;
+    const body = {
+      device_id: deviceId,
+      ...(await this.#prove(url)),
+      invite: this.#options.invite,
+      // A recovery code works once, so a later registration does not send it.
+      recovery_code: this.apiKey ? undefined : this.#options.recoveryCode,
     };
     const { body: registered } = await this.#fetch(url, { path: "/api/v1/auth/register", body });
     const { api_key } = parseJson<{ api_key: string }>(url, registered);
@@ -157,8 +184,8 @@ export class Relay {
     headers.set("X-MOSA-Timestamp", String(Math.floor(Date.now() / 1000)));
     if (apiKey) headers.set("Authorization", `Bearer ${apiKey}`);
     if (request.body) headers.set("Content-Type", "application/json");
-    const { method = "POST" } = request;
-    const init = request.body ? { method, body: JSON.stringify(request.body) } : {};
+    const { method = request.body ? "POST" : "GET" } = request;
+    const init = { method, body: request.body && JSON.stringify(request.body) };
     const controller = new AbortController();
     const timeoutMs = REQUEST_TIMEOUT_MS + (request.transferBytes ?? 0);
     const timer = setTimeout(() => controller.abort(new Error("timed out")), timeoutMs);
@@ -176,7 +203,9 @@ export class Relay {
       response = await fetch(url + request.path, options);
       body = new Uint8Array(await response.arrayBuffer());
     } catch (cause) {
-      throw this.scope.isClosed ? closedError() : unreachable(url, cause);
+      throw this.scope.isClosed
+        ? closedError()
+        : (certificateError(url, cause) ?? unreachable(url, cause));
     } finally {
       clearTimeout(timer);
       for (const cleanup of cleanups) cleanup();
@@ -254,7 +283,8 @@ export function responseError({ status, headers }: Response, body: Bytes): Helio
   } catch {
     // The response came from a proxy, which does not use the relay's error format.
   }
-  const code = problem.code ?? (status === 413 ? "body_too_large" : `http_${status}`);
+  const fallback = status >= 500 ? "unreachable" : "protocol_error";
+  const code = problem.code ?? (status === 413 ? "body_too_large" : fallback);
   const fields = (problem.errors ?? []).map(({ field, detail }) => ` ${field}: ${detail}`);
   const message =
     (problem.detail ?? `The server returned HTTP status ${status}.`) + fields.join("");

@@ -16,6 +16,8 @@ export interface KeyStore {
   loadContact(deviceId: string): Promise<string | undefined>;
   saveContact(deviceId: string, link: string): Promise<void>;
   removeContact(deviceId: string): Promise<void>;
+  /** Returns all saved contact links, in any order. */
+  listContacts(): Promise<string[]>;
 }
 
 /**
@@ -49,6 +51,10 @@ export class MemoryStore implements KeyStore {
 
   async removeContact(deviceId: string): Promise<void> {
     this.#contacts.delete(deviceId);
+  }
+
+  async listContacts(): Promise<string[]> {
+    return [...this.#contacts.values()];
   }
 }
 
@@ -91,6 +97,12 @@ export class IndexedDbStore implements KeyStore {
 
   async removeContact(deviceId: string): Promise<void> {
     await this.#transact("readwrite", (store) => store.delete(["contact", deviceId]));
+  }
+
+  listContacts(): Promise<string[]> {
+    // In the order of IndexedDB keys, an array follows every string.
+    const range = IDBKeyRange.bound(["contact"], ["contact", []]);
+    return this.#transact("readonly", (store) => store.getAll(range));
   }
 
   /** Runs a transaction, and returns the result of `action`'s request after the commit. */

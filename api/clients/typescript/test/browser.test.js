@@ -54,8 +54,16 @@ test("in Chromium", async (t) => {
         await store.loadContact("bob"),
         await store.loadContact("eve"),
         await new IndexedDbStore("b").loadContact("bob"),
+        await store.listContacts(),
       ];
     });
-    assert.deepEqual(stored, [secrets[0], "key", "link of bob", undefined, undefined]);
+    assert.deepEqual(stored, [
+      secrets[0],
+      "key",
+      "link of bob",
+      undefined,
+      undefined,
+      ["link of bob"],
+    ]);
   });
 });

@@ -121,7 +121,6 @@ test("unreadable messages have no content and do not end the stream", options, a
     ["not_encrypted", { content: btoa("pay eve") }],
     ["decryption_failed", { message_id: "other" }],
     ["content_lost", { content: "", content_lost: true }],
-    ["linked_device", { copy_for: "laptop" }],
   ];
   relay.on("stream", async (stream) => {
     stream.accept();

@@ -53,7 +53,7 @@ export async function vectorChecks(vectors) {
       equal(hex(parseContact(v.link).publicKey), v.encryption_public_key);
     },
     async invalid_contacts(v) {
-      equal(await errorCode(() => parseContact(v.link)), "invalid_argument");
+      equal(await errorCode(() => parseContact(v.link)), "invalid_contact");
     },
     async messages(v) {
       equal(hex(await decrypt(v)), v.plaintext);

@@ -22,8 +22,6 @@ const MESSAGES_BY_CODE = [
 // Returns the message to show for an exception. Falls back to the error's own text if its code has
 // no translation.
 export function errorMessage(error) {
-  // A proxy that cannot reach the relay responds without one of the relay's codes.
-  const code = /^http_5/.test(error.code) ? "unreachable" : error.code;
-  const [message] = MESSAGES_BY_CODE.find(([, codes]) => codes.includes(code)) ?? [];
+  const [message] = MESSAGES_BY_CODE.find(([, codes]) => codes.includes(error.code)) ?? [];
   return message ?? error.message;
 }

@@ -80,6 +80,11 @@ const ASSETS: &[Asset] = &[
 /// The modules of the TypeScript SDK that run in browsers.
 const SDK_ASSETS: &[Asset] = &[
     ("sdk/bytes.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/bytes.js")),
+    (
+        "sdk/certificate.js",
+        JAVASCRIPT,
+        include_bytes!("../../../clients/typescript/dist/certificate.js"),
+    ),
     ("sdk/client.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/client.js")),
     (
         "sdk/connection.js",

@@ -11,8 +11,11 @@ import 'incoming.dart';
 import 'nodes.dart';
 import 'receiver.dart';
 import 'session.dart';
+import 'signals.dart';
 import 'store.dart';
 import 'transfer.dart';
+
+part 'account.dart';
 
 const _secretName = 'device.key';
 
@@ -21,7 +24,7 @@ const _secretName = 'device.key';
 /// The client retries temporary failures on the next node. A method that still fails throws a
 /// [HeliographException].
 final class Client {
-  Client._(this._session, this._store, this._heartbeat);
+  Client._(this._session, this._store, this._heartbeat, this._signals);
 
   /// Loads the secret of [deviceId] from [store], or creates the secret and registers the device.
   ///
@@ -37,6 +40,11 @@ final class Client {
   ///   This time also sets how long a preferred node must be online before the client returns.
   /// - [relayName] is the host of the relay's public URL. Set it if [urls] have other hosts.
   /// - [securityContext] holds the trusted certificate authorities, if they are not the system's.
+  /// - [invite] is the invitation token, if the relay requires one to register.
+  /// - [recoveryCode], from [Account.createRecoveryCode], moves [deviceId] to the key in [store].
+  /// - [onSignal] gets the signals of contacts while [messages] has a listener and is not paused.
+  /// - [onConnectionChange] gets a node's URL when [messages] has connected, and `null` when it has
+  ///   lost the node.
   static Future<Client> connect(
     Iterable<String> urls,
     String deviceId, {
@@ -47,6 +55,10 @@ final class Client {
     Duration heartbeat = const Duration(seconds: 30),
     String? relayName,
     SecurityContext? securityContext,
+    String? invite,
+    String? recoveryCode,
+    void Function(String sender, Uint8List bytes)? onSignal,
+    void Function(String? url)? onConnectionChange,
   }) async {
     checkId(deviceId, 'deviceId');
     if ([requestTimeout, retryFor, heartbeat].any((duration) => duration <= Duration.zero)) {
@@ -54,14 +66,14 @@ final class Client {
     }
     final nodes = Nodes(urls, securityContext, requestTimeout, retryFor, heartbeat);
     final identity = await Identity.derive(crypto, deviceId, await _loadSecret(store));
-    final session = Session(nodes, identity, store, relayName);
+    final session = Session(nodes, identity, store, relayName, invite, recoveryCode);
     try {
       await session.start();
     } catch (_) {
       nodes.lifetime.end();
       rethrow;
     }
-    return Client._(session, store, heartbeat);
+    return Client._(session, store, heartbeat, Signals(identity, onSignal, onConnectionChange));
   }
 
   /// Returns a new id for [sendFile]. Save the id to resume the upload after a restart of the app.
@@ -70,6 +82,10 @@ final class Client {
   final Session _session;
   final Store _store;
   final Duration _heartbeat;
+  final Signals _signals;
+
+  /// The id of this device.
+  String get deviceId => _session.identity.contact.deviceId;
 
   /// This device's contact link. Give it to other users over a channel that they trust.
   String get contact => _session.identity.contact.link;
@@ -156,7 +172,7 @@ final class Client {
   ///
   /// The stream ends when the client closes. It ends with an error if reconnecting cannot help, for
   /// example because the operator has banned the device.
-  Stream<Incoming> messages() => Receiver(_session, _heartbeat, findContact).stream;
+  Stream<Incoming> messages() => Receiver(_session, _heartbeat, findContact, _signals).stream;
 
   /// Encrypts and uploads [file] for the contact [to], and returns the relay's id for the file.
   ///
@@ -168,6 +184,9 @@ final class Client {
     File file, {
     String? name,
     String? uploadId,
+    Priority priority = Priority.normal,
+    Duration? ttl,
+    bool receipt = false,
     ProgressCallback? onProgress,
   }) {
     final id = uploadId ?? newUploadId();
@@ -179,6 +198,7 @@ final class Client {
         file,
         name: name ?? file.uri.pathSegments.last,
         uploadId: id,
+        delivery: {'priority': priority.name, 'ttl_seconds': ?ttl?.inSeconds, 'receipt': receipt},
         onProgress: onProgress,
       ),
     );
@@ -194,6 +214,20 @@ final class Client {
     File target, {
     ProgressCallback? onProgress,
   }) async => download(_session, await _require(file.sender), file, target, onProgress);
+
+  /// Returns the saved contacts, ordered by device id.
+  Future<List<Contact>> listContacts() async => [
+    for (final name in await _store.names())
+      if (name.endsWith('.contact'))
+        if (await _store.read(name) case final link?) Contact.parse(link),
+  ]..sort((a, b) => a.deviceId.compareTo(b.deviceId));
+
+  /// Sends an encrypted signal, such as a WebRTC offer, to the `onSignal` callback of a contact.
+  ///
+  /// The relay does not store signals, so both devices must be listening to [messages]. Returns
+  /// `false` if this device has no open connection.
+  Future<bool> sendSignal(String to, List<int> bytes, {SignalType? type}) =>
+      _signals.send(() => _require(to), Uint8List.fromList(bytes), type);
 
   /// Ends all streams of messages, and fails unfinished requests with the code `closed`.
   Future<void> close() async => _session.nodes.lifetime.end();
@@ -217,7 +251,7 @@ final class Client {
         await store.putIfAbsent(_secretName, '${toHex(randomBytes(32))}\n');
     if (!RegExp(r'^[0-9a-fA-F]{64}$').hasMatch(saved.trim())) {
       throw const HeliographException(
-        'invalid_secret',
+        'invalid_store',
         '$_secretName in the store must contain 64 hexadecimal digits. Restore it from a backup.',
       );
     }

@@ -1,23 +1,34 @@
+/// The codes that all Heliograph SDKs share. `docs/reference/sdks.md` describes them.
+const errorCodes = [
+  'unreachable',
+  'certificate_invalid',
+  'gateway_mismatch',
+  'redirected',
+  'protocol_error',
+  'closed',
+  'invalid_store',
+  'unknown_contact',
+  'invalid_contact',
+  'contact_conflict',
+  'not_encrypted',
+  'decryption_failed',
+  'too_old',
+  'content_lost',
+  'message_conflict',
+  'file_changed',
+  'chunks_missing',
+  'download_in_progress',
+  'invalid_argument',
+  'already_receiving',
+  'unsupported',
+];
+
 /// A failure that the relay reported, or that the client detected.
 final class HeliographException implements Exception {
   /// Creates an exception.
   const HeliographException(this.code, this.message, {this.status, this.retryAfter, this.id});
 
-  /// A stable error code.
-  ///
-  /// This is either a code of the relay, such as `mailbox_full`, or one of the client's own codes:
-  ///
-  /// - `unreachable`: no node returned a valid response in time.
-  /// - `closed`: the app closed the client.
-  /// - `unknown_contact`: the other device is not a contact.
-  /// - `invalid_contact`: a contact link is malformed, or its key is unusable.
-  /// - `contact_conflict`: the contact is already saved with a different key.
-  /// - `invalid_secret`: the device's secret in the store is malformed.
-  /// - `relay_mismatch`: the relay's name does not match its URL.
-  /// - `invalid_file`: a downloaded file failed authentication.
-  /// - `file_changed`: a file changed during its upload.
-  /// - `download_in_progress`: the same file is already being downloaded to the same path.
-  /// - `protocol_error`: the relay or a proxy violated the protocol.
+  /// One of [errorCodes], or an error code of the relay, such as `mailbox_full`.
   final String code;
 
   /// A description of the failure and its remedy.

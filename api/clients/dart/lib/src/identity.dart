@@ -103,7 +103,7 @@ final class Identity {
     RandomAccessFile output,
   ) async {
     const invalid = HeliographException(
-      'invalid_file',
+      'decryption_failed',
       'The file is corrupt, or the sender did not encrypt it for this device.',
     );
     final prefix = _filePrefix(from);

@@ -88,7 +88,7 @@ final class Unreadable extends Incoming {
 /// The reason why a message is [Unreadable].
 enum UnreadableReason {
   /// The sender is not a contact. Add the contact and open a new stream to read the message.
-  unknownSender,
+  unknownContact,
 
   /// The content is not encrypted, so nothing proves who wrote it.
   notEncrypted,
@@ -99,11 +99,13 @@ enum UnreadableReason {
   /// The relay no longer has the content. Ask the sender to send it again.
   contentLost,
 
-  /// The message is a copy for a linked device, whose key this client does not have.
-  linkedCopy,
-
   /// The relay sent the message in a form that this client does not understand.
-  malformed,
+  malformed;
+
+  /// The error code that all Heliograph SDKs use for this reason, such as `not_encrypted`.
+  String get code => this == malformed
+      ? 'protocol_error'
+      : name.replaceAllMapped(RegExp('[A-Z]'), (letter) => '_${letter[0]!.toLowerCase()}');
 }
 
 /// The fields that all items in a mailbox have.
@@ -133,8 +135,6 @@ Future<Incoming> decodeIncoming(
   switch (frame) {
     case {'content_lost': true} || {'content_missing': true}:
       return unreadable(UnreadableReason.contentLost);
-    case {'copy_for': String()}:
-      return unreadable(UnreadableReason.linkedCopy);
     // The file id becomes part of a URL and of a file name.
     case {'type': 'file', 'file_id': final String fileId, 'size': final int size}
         when RegExp(r'^[A-Za-z0-9]{1,128}$').hasMatch(fileId):
@@ -150,7 +150,7 @@ Future<Incoming> decodeIncoming(
       }
       if (!startsWith(envelope, messageMagic)) return unreadable(UnreadableReason.notEncrypted);
       final contact = await findContact(delivery.sender);
-      if (contact == null) return unreadable(UnreadableReason.unknownSender);
+      if (contact == null) return unreadable(UnreadableReason.unknownContact);
       final plaintext = await identity.decrypt(contact, delivery.id, envelope);
       if (plaintext == null) return unreadable(UnreadableReason.decryptionFailed);
       return Message._(delivery, plaintext);

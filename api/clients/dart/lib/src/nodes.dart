@@ -49,9 +49,13 @@ final class Node {
   /// Returns the URL of [path], which may include a query.
   Uri resolve(String path) => Uri.parse('${url.toString().replaceFirst(RegExp(r'/+$'), '')}$path');
 
-  /// Sends one request: a POST if there is a [json] body, and otherwise a GET.
-  Future<Response> request(String path, {Object? json, Map<String, String>? headers}) =>
-      _send(_pool ??= newHttpClient(), path, json, headers);
+  /// Sends one request. The default [method] is POST with a [json] body, and otherwise GET.
+  Future<Response> request(
+    String path, {
+    String? method,
+    Object? json,
+    Map<String, String>? headers,
+  }) => _send(_pool ??= newHttpClient(), path, json, headers, method);
 
   /// Requests the node's status, without an API key.
   Future<Health> _probe(Lifetime lifetime, Duration timeout) async {
@@ -80,9 +84,10 @@ final class Node {
     HttpClient http,
     String path,
     Object? json,
-    Map<String, String>? headers,
-  ) async {
-    final request = await http.openUrl(json == null ? 'GET' : 'POST', resolve(path));
+    Map<String, String>? headers, [
+    String? method,
+  ]) async {
+    final request = await http.openUrl(method ?? (json == null ? 'GET' : 'POST'), resolve(path));
     // A redirect could send the API key to another host.
     request.followRedirects = false;
     request.headers.set('x-mosa-timestamp', DateTime.now().millisecondsSinceEpoch ~/ 1000);
@@ -106,6 +111,13 @@ final class Node {
 
   /// Describes a connection error, a timeout or an invalid response of this node.
   HeliographException unreachable(Object cause) {
+    if (cause is HandshakeException && '$cause'.contains('CERTIFICATE_VERIFY_FAILED')) {
+      return HeliographException(
+        'certificate_invalid',
+        'Cannot verify the certificate of ${url.origin}. Check the URL. To trust a private '
+            'certificate authority, pass securityContext.',
+      );
+    }
     // Other exceptions can contain the URL's path or the response, which may hold secrets.
     final reason = switch (cause) {
       NodeAbandoned() => 'another node is in better health',
@@ -169,6 +181,12 @@ final class Nodes {
   /// Moves on to the next node, unless another failed request has already left [failed].
   void leave(Node failed) => _selector.leave(_nodes.indexOf(failed));
 
+  /// Adds [node] to [untrusted] after a certificate error. Returns whether [error] is final.
+  bool isFatal(HeliographException error, Node node, Set<Node> untrusted) {
+    if (error.code != 'certificate_invalid') return !error.isTemporary;
+    return (untrusted..add(node)).length == _nodes.length;
+  }
+
   /// Registers a request or a stream that uses [node]. The caller must call [Visit.end].
   Visit visit(Node node, {bool isStream = false}) =>
       _selector.visit(_nodes.indexOf(node), isStream: isStream);
@@ -180,6 +198,7 @@ final class Nodes {
     Duration remaining() => _retryFor * timeScale - clock.elapsed;
     final backoff = Backoff(const Duration(milliseconds: 25), const Duration(seconds: 1));
     HeliographException? lastError;
+    final untrusted = <Node>{};
     for (var attempts = 1; ; attempts++) {
       await _acquire();
       final node = current;
@@ -214,6 +233,7 @@ final class Nodes {
         visit.end();
         _release();
       }
+      if (isFatal(lastError, node, untrusted)) throw lastError;
       if (!isClientError(lastError)) leave(node);
       final mustWait = isClientError(lastError) || attempts % _nodes.length == 0;
       var delay = lastError.retryAfter ?? Duration.zero;
@@ -261,9 +281,15 @@ Exception _rejection(HttpClientResponse response, Uint8List body) {
     // The response comes from a proxy or from another kind of server.
   }
   final status = response.statusCode;
+  final fallback = switch (status) {
+    < 400 => 'redirected',
+    413 => 'body_too_large',
+    >= 500 => 'unreachable',
+    _ => 'protocol_error',
+  };
   var (code, message) = switch (problem) {
     {'code': final String code, 'detail': final String detail} => (code, detail),
-    _ => ('protocol_error', "The server returned HTTP status $status. Check the relay's URL."),
+    _ => (fallback, "The server returned HTTP status $status. Check the relay's URL."),
   };
   if (problem case {'errors': final List<Object?> errors}) {
     for (final error in errors) {

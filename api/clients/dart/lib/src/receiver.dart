@@ -9,6 +9,7 @@ import 'lifetime.dart';
 import 'nodes.dart';
 import 'selector.dart';
 import 'session.dart';
+import 'signals.dart';
 
 /// A new connection can repeat messages whose acknowledgment was in flight. By default, a mailbox
 /// holds at most this many messages.
@@ -23,11 +24,13 @@ const _earlyPingsPerHeartbeat = 3;
 /// One stream of messages, which reconnects until the app cancels it.
 final class Receiver {
   /// Creates a receiver that connects when the app listens to [stream].
-  Receiver(this._session, this._heartbeat, this._findContact);
+  Receiver(this._session, this._heartbeat, this._findContact, this._signals);
 
   final Session _session;
   final Duration _heartbeat;
   final Future<Contact?> Function(String deviceId) _findContact;
+  final Signals _signals;
+  final _untrusted = <Node>{};
   final _lifetime = Lifetime();
   final _unacknowledged = <Object>{};
   final _acknowledged = <Object>{};
@@ -63,7 +66,7 @@ final class Receiver {
         try {
           mustStay = await _receiveFrom(node, visit);
         } on HeliographException catch (error) {
-          if (!error.isTemporary) rethrow;
+          if (_session.nodes.isFatal(error, node, _untrusted)) rethrow;
           retryAfter = error.retryAfter ?? Duration.zero;
           mustStay = isClientError(error);
         } finally {
@@ -97,15 +100,21 @@ final class Receiver {
         switch (frame['type']) {
           case 'auth_success':
             _hasNewKey = false;
+            _untrusted.clear();
+            _signals.attach(connection, node.url, frame['server_time']);
+          case 'video_signal':
+            await _signals.receive(frame, _findContact);
           case 'message' || 'file' || 'receipt':
             await _deliver(frame);
         }
         visit.considerReturn();
         read = _nextFrame(connection, visit);
       }
+      _signals.detach(connection);
       await _handleClose(connection.closeCode, apiKey);
       return const [3000, 4401].contains(connection.closeCode);
     } finally {
+      _signals.detach(connection);
       unawaited(connection.close());
     }
   }

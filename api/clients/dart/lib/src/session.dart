@@ -27,7 +27,14 @@ bool isRelayName(String name, String host) {
 /// A registered device.
 final class Session {
   /// Creates a session. Call [start] before making requests.
-  Session(this.nodes, this.identity, this._store, this._relayName);
+  Session(
+    this.nodes,
+    this.identity,
+    this._store,
+    this._relayName,
+    this._invite,
+    this._recoveryCode,
+  );
 
   /// The nodes of the relay.
   final Nodes nodes;
@@ -40,6 +47,8 @@ final class Session {
 
   final Store _store;
   final String? _relayName;
+  final String? _invite;
+  String? _recoveryCode;
   Future<void>? _registration;
 
   /// Loads the saved API key, or registers the device.
@@ -67,11 +76,13 @@ final class Session {
   }
 
   /// Sends an authenticated request, with retries. If [parse] throws a [FormatException], the
-  /// request is retried too.
+  /// request is retried too. With [needsProof], the body also proves that the device has its key.
   Future<T> request<T>(
     String path,
     T Function(Response) parse, {
-    Object? json,
+    String? method,
+    Map<String, Object?>? json,
+    bool needsProof = false,
     Map<String, String>? headers,
     int timeScale = 1,
   }) async {
@@ -80,7 +91,8 @@ final class Session {
     Future<T> attempt(Node node) async {
       usedKey = apiKey;
       final allHeaders = {...?headers, 'authorization': 'Bearer $usedKey'};
-      return parse(await node.request(path, json: json, headers: allHeaders));
+      final body = needsProof ? {...?json, ...await _prove(node)} : json;
+      return parse(await node.request(path, method: method, json: body, headers: allHeaders));
     }
 
     for (var hasRegistered = false; ; hasRegistered = true) {
@@ -101,12 +113,15 @@ final class Session {
       throw rejection.error;
     }
     apiKey = key;
+    // A recovery code works once, so a later registration does not send it.
+    _recoveryCode = null;
     await _store.delete(_apiKeyName);
     final saved = {'device': identity.contact.deviceId, 'api_key': key};
     await _store.putIfAbsent(_apiKeyName, jsonEncode(saved));
   }
 
-  Future<String> _registerAt(Node node) async {
+  /// Signs a new challenge, which is valid for one request.
+  Future<Map<String, String>> _prove(Node node) async {
     final deviceId = identity.contact.deviceId;
     final query = 'device_id=${Uri.encodeComponent(deviceId)}';
     final challenge = await node.request('/api/v1/auth/challenge?$query');
@@ -114,16 +129,24 @@ final class Session {
     final name = text.split('\n').first;
     if (!isRelayName(name, _relayName ?? node.url.host)) {
       throw HeliographException(
-        'relay_mismatch',
+        'gateway_mismatch',
         'The relay at ${node.url.origin} calls itself ${jsonEncode(name)}. Use its public URL, or '
             'pass that name as relayName if you trust the relay.',
       );
     }
-    final registration = {
-      'device_id': deviceId,
+    return {
       'challenge': field<String>(challenge, 'challenge'),
       'public_key': base64.encode(await identity.signingKey()),
       'signature': base64.encode(await identity.sign(text)),
+    };
+  }
+
+  Future<String> _registerAt(Node node) async {
+    final registration = {
+      'device_id': identity.contact.deviceId,
+      ...await _prove(node),
+      'invite': ?_invite,
+      'recovery_code': ?_recoveryCode,
     };
     nodes.lifetime.check();
     return field(await node.request('/api/v1/auth/register', json: registration), 'api_key');

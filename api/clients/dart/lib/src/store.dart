@@ -15,6 +15,9 @@ abstract interface class Store {
 
   /// Deletes the value saved under [name], if there is one.
   Future<void> delete(String name);
+
+  /// Returns the names of all saved values, in any order.
+  Future<List<String>> names();
 }
 
 /// A [Store] that keeps each value in a file that only the current user can read.
@@ -70,6 +73,13 @@ final class DirectoryStore implements Store {
     }
   }
 
+  @override
+  Future<List<String>> names() async {
+    if (!Directory(path).existsSync()) return [];
+    final files = await Directory(path).list().where((entry) => entry is File).toList();
+    return [...files.map((file) => file.uri.pathSegments.last).where((name) => name != '.lock')];
+  }
+
   /// Other platforms protect an app's files with a sandbox or with inherited access rules.
   static void _makePrivate(FileSystemEntity file, String mode) {
     if (!Platform.isLinux && !Platform.isMacOS) return;
@@ -95,4 +105,7 @@ final class MemoryStore implements Store {
 
   @override
   Future<void> delete(String name) async => _values.remove(name);
+
+  @override
+  Future<List<String>> names() async => [..._values.keys];
 }

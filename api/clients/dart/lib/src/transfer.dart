@@ -56,6 +56,7 @@ Future<String> upload(
   File file, {
   required String name,
   required String uploadId,
+  required Map<String, Object?> delivery,
   ProgressCallback? onProgress,
 }) async {
   final time = _uploadId.firstMatch(uploadId)?[1];
@@ -76,6 +77,7 @@ Future<String> upload(
         field<String>(response, 'file_id'),
       ),
       json: {
+        ...delivery,
         'message_id': uploadId,
         'recipient_id': to.deviceId,
         'chunk_index': index - 1,
@@ -89,7 +91,7 @@ Future<String> upload(
     if (isComplete) return fileId;
   }
   throw const HeliographException(
-    'file_expired',
+    'chunks_missing',
     'The relay no longer has the earlier chunks. Send the file again with a new upload id.',
   );
 }
@@ -164,7 +166,7 @@ Future<DownloadedFile> download(
     return DownloadedFile._(metadata);
   } on HeliographException catch (error) {
     // The partial file may be what is corrupt, so the next attempt starts from the beginning.
-    isFinished = error.code == 'invalid_file';
+    isFinished = error.code == 'decryption_failed';
     rethrow;
   } finally {
     try {

@@ -3,8 +3,11 @@
 Start with `Client.connect`.
 """
 
+from ._account import SenderPolicy
 from ._client import Client
+from ._crypto import Contact
 from ._errors import (
+    ERROR_CODES,
     ContactError,
     DeadlineError,
     DecryptionError,
@@ -14,10 +17,13 @@ from ._errors import (
 )
 from ._files import DownloadedFile, ProgressCallback
 from ._messages import FileMessage, Incoming, Message, Priority, Receipt, Unreadable
+from ._signals import SignalType
 from ._stream import MessageStream
 
 __all__ = [
+    "ERROR_CODES",
     "Client",
+    "Contact",
     "ContactError",
     "DeadlineError",
     "DecryptionError",
@@ -31,6 +37,8 @@ __all__ = [
     "ProgressCallback",
     "Receipt",
     "RelayError",
+    "SenderPolicy",
+    "SignalType",
     "StoreError",
     "Unreadable",
 ]

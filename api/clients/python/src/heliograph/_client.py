@@ -4,7 +4,7 @@ import asyncio
 import math
 import uuid
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from os import PathLike
 from pathlib import Path
@@ -12,11 +12,13 @@ from ssl import SSLContext
 from typing import Self
 
 from . import _files
+from ._account import Account
 from ._crypto import Contact, is_valid_id
 from ._errors import DeadlineError, HeliographError
 from ._files import DownloadedFile, ProgressCallback
 from ._messages import FileMessage, Priority
 from ._relay import Relay, expect, parse_urls, to_base64
+from ._signals import Signals, SignalType
 from ._store import Store
 from ._stream import MessageStream, Receiver
 
@@ -24,7 +26,7 @@ from ._stream import MessageStream, Receiver
 _MAX_CONTENT_BYTES = 1024 * 1024
 
 
-class Client:
+class Client(Account):
     """One device's connection to a Heliograph cluster. Create it with `Client.connect`.
 
     Tasks of one event loop may use a client concurrently. Every method that contacts the relay
@@ -32,7 +34,8 @@ class Client:
     `RelayError` if the relay rejects the request permanently.
     """
 
-    def __init__(self, relay: Relay, store: Store, heartbeat: float) -> None:
+    def __init__(self, relay: Relay, store: Store, heartbeat: float, signals: Signals) -> None:
+        self._signals = signals
         self._relay = relay
         self._store = store
         self._heartbeat = heartbeat
@@ -50,6 +53,9 @@ class Client:
         ssl: SSLContext | None = None,
         gateway_name: str | None = None,
         invite: str | None = None,
+        recovery_code: str | None = None,
+        on_signal: Callable[[str, bytes], object] | None = None,
+        on_connection_change: Callable[[str | None], object] | None = None,
     ) -> Self:
         """Signs in as a device. The first call creates the device's key and registers the device.
 
@@ -66,6 +72,12 @@ class Client:
             ssl: The TLS settings, for example to trust a private certificate authority.
             gateway_name: The relay's public host name, if `urls` contains other host names.
             invite: The invitation token, if the relay requires one to register.
+            recovery_code: A code from `create_recovery_code`. It moves `device_id` to the key in
+                `store`.
+            on_signal: Called with the sender and the content of each signal from a contact. Signals
+                arrive while the app waits for the next message of a stream.
+            on_connection_change: Called with a node's URL when a stream has connected, and with
+                `None` when the stream has lost the node.
 
         Raises:
             RelayError: The relay refused the device. The code `device_taken` means that another
@@ -87,6 +99,7 @@ class Client:
             ssl=ssl,
             gateway_name=gateway_name,
             invite=invite,
+            recovery_code=recovery_code,
         )
         try:
             # Any authenticated request registers the device if the saved API key is not valid.
@@ -94,7 +107,7 @@ class Client:
         except BaseException:
             await relay.close()
             raise
-        return cls(relay, files, heartbeat)
+        return cls(relay, files, heartbeat, Signals(files, on_signal, on_connection_change))
 
     @property
     def device_id(self) -> str:
@@ -185,13 +198,22 @@ class Client:
         help, for example because the device is banned.
         """
         if self._relay.session.closed:
-            raise HeliographError("the client is closed")
-        stream = MessageStream(Receiver(self._relay, self._store, self._heartbeat).run())
+            raise HeliographError("the client is closed", code="closed")
+        receiver = Receiver(self._relay, self._store, self._heartbeat, self._signals)
+        stream = MessageStream(receiver.run())
         self._streams.add(stream)
         return stream
 
     async def send_file(
-        self, to: str, source: str | PathLike[str], on_progress: ProgressCallback | None = None
+        self,
+        to: str,
+        source: str | PathLike[str],
+        on_progress: ProgressCallback | None = None,
+        *,
+        name: str | None = None,
+        priority: Priority = "normal",
+        ttl: timedelta | None = None,
+        receipt: bool = False,
     ) -> str:
         """Encrypts and uploads a file of up to 2 GiB, and returns the file's id.
 
@@ -200,15 +222,34 @@ class Client:
 
         Args:
             to: The device id of a contact.
-            source: The path of the file. Its last component is encrypted and sent as the name.
+            source: The path of the file.
             on_progress: Called with the uploaded and the total bytes after each chunk.
+            name: The name that the recipient sees. The default is the last component of `source`.
+            priority: As for `send`.
+            ttl: As for `send`.
+            receipt: As for `send`.
 
         Raises:
             ContactError: `to` is not a contact.
             OSError: The file cannot be read.
         """
         contact = await asyncio.to_thread(self._store.find_contact, to)
-        return await _files.upload(self._relay, self._store, contact, Path(source), on_progress)
+        path = Path(source)
+        seconds = None if ttl is None else math.ceil(ttl.total_seconds())
+        delivery: dict[str, object] = {
+            "priority": priority,
+            "ttl_seconds": seconds,
+            "receipt": receipt,
+        }
+        return await _files.upload(
+            self._relay,
+            self._store,
+            contact,
+            path,
+            on_progress,
+            name=name or path.name,
+            delivery=delivery,
+        )
 
     async def download_file(
         self,
@@ -233,6 +274,21 @@ class Client:
         """
         path = Path(destination)
         return await _files.download(self._relay, self._store, message, path, on_progress)
+
+    async def list_contacts(self) -> list[Contact]:
+        """Returns the saved contacts, ordered by device id."""
+        return await asyncio.to_thread(self._store.list_contacts)
+
+    async def send_signal(
+        self, to: str, content: str | bytes, *, signal_type: SignalType | None = None
+    ) -> bool:
+        """Sends an encrypted signal, such as a WebRTC offer, to the `on_signal` of a contact.
+
+        The relay does not store signals, so both devices must be reading `messages()`. Returns
+        `False` if this device has no open connection.
+        """
+        plaintext = content.encode() if isinstance(content, str) else bytes(memoryview(content))
+        return await self._signals.send(to, plaintext, signal_type)
 
     async def close(self) -> None:
         """Ends all message streams and closes all connections. Unfinished requests fail."""

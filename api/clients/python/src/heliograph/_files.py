@@ -40,34 +40,44 @@ class DownloadedFile:
 
 
 async def upload(
-    relay: Relay, store: Store, to: Contact, path: Path, on_progress: ProgressCallback | None
+    relay: Relay,
+    store: Store,
+    to: Contact,
+    path: Path,
+    on_progress: ProgressCallback | None,
+    *,
+    name: str,
+    delivery: dict[str, object],
 ) -> str:
     """Uploads a file, or resumes an upload of the same name and content. Returns the file id."""
     identity = store.identity
     with await asyncio.to_thread(_open_regular_file, path) as file:
         size = os.fstat(file.fileno()).st_size
-        total = identity.encrypted_file_size(file_metadata(path.name, 0), size)
+        total = identity.encrypted_file_size(file_metadata(name, 0), size)
         if total > _MAX_FILE_BYTES:
             raise ValueError(f"{path} is too large: an encrypted file may have at most 2 GiB")
         # Resuming repeats the ephemeral key, which is safe only for the same plaintext. The key is
         # therefore derived from these hashes, and each block is compared with its hash before it
         # is encrypted.
         hashes = await asyncio.to_thread(_hash_blocks, file, size)
-        inputs = (to.link.encode(), os.fsencode(path.name), b"".join(hashes))
+        inputs = (to.link.encode(), os.fsencode(name), b"".join(hashes))
         fingerprint = identity.keyed_hash(b"upload", *inputs)[:16].hex()
         upload_id, started_at = await asyncio.to_thread(store.start_upload, fingerprint)
-        metadata = file_metadata(path.name, started_at)
+        metadata = file_metadata(name, started_at)
         seed = identity.keyed_hash(b"file", upload_id.encode(), metadata, *inputs)
         encrypted = identity.encrypt_file(to, metadata, _verified_blocks(file, hashes), seed)
         try:
-            file_id = await _send_chunks(relay, to, upload_id, encrypted, total, on_progress)
+            fields = {**delivery, "recipient_id": to.device_id, "message_id": upload_id}
+            file_id = await _send_chunks(relay, fields, encrypted, total, on_progress)
         except RelayError as error:
             if error.code in ("file_expired", "message_conflict"):
                 await asyncio.to_thread(store.forget_upload, fingerprint)
             raise
     await asyncio.to_thread(store.forget_upload, fingerprint)
     if file_id is None:
-        raise HeliographError("the relay no longer has the first chunks. Send the file again.")
+        raise HeliographError(
+            "the relay no longer has the first chunks. Send the file again.", code="chunks_missing"
+        )
     return file_id
 
 
@@ -108,8 +118,7 @@ async def download(
 
 async def _send_chunks(
     relay: Relay,
-    to: Contact,
-    upload_id: str,
+    fields: dict[str, object],
     encrypted: Iterator[bytes],
     total: int,
     on_progress: ProgressCallback | None,
@@ -124,8 +133,7 @@ async def _send_chunks(
         if index < received:
             continue
         body = {
-            "message_id": upload_id,
-            "recipient_id": to.device_id,
+            **fields,
             "chunk_index": index,
             "total_chunks": total_chunks,
             "chunk_data": to_base64(chunk),
@@ -203,4 +211,6 @@ def _verified_blocks(file: IO[bytes], hashes: list[bytes]) -> Iterator[bytes]:
 
 
 def _file_changed() -> HeliographError:
-    return HeliographError("the file changed during the upload. Send it again.")
+    return HeliographError(
+        "the file changed during the upload. Send it again.", code="file_changed"
+    )

@@ -16,7 +16,7 @@ Priority: TypeAlias = Literal["low", "normal", "high", "urgent"]
 """The priority of a message. The relay delivers messages of a higher priority first."""
 
 UnreadableReason: TypeAlias = Literal[
-    "unknown_sender", "not_encrypted", "decryption_failed", "content_lost", "linked_copy"
+    "unknown_contact", "not_encrypted", "decryption_failed", "content_lost"
 ]
 
 _JSON_STRING_OR_BRACKET = re.compile(r'"[^"\\]*+(?:\\.[^"\\]*+)*+"|[\[\]{}]')
@@ -126,9 +126,6 @@ def decode(
         "_acknowledge": acknowledge,
     }
     match frame:
-        case {"copy_for": str()}:
-            detail = "the message is a copy for a linked device, whose key this SDK does not have"
-            return Unreadable(reason="linked_copy", detail=detail, **common)
         case {"content_lost": True} | {"content_missing": True}:
             detail = "the relay does not have the content. Ask the sender to send it again."
             return Unreadable(reason="content_lost", detail=detail, **common)
@@ -145,7 +142,7 @@ def decode(
         original_id = frame.get("sender_message_id") or frame["message_id"]
         return Message(data=store.identity.decrypt(sender, original_id, envelope), **common)
     except ContactError as error:
-        return Unreadable(reason="unknown_sender", detail=str(error), **common)
+        return Unreadable(reason="unknown_contact", detail=str(error), **common)
     except DecryptionError as error:
         return Unreadable(reason="decryption_failed", detail=str(error), **common)
 

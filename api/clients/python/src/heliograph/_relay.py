@@ -51,6 +51,7 @@ class Relay:
         ssl: SSLContext | None,
         gateway_name: str | None,
         invite: str | None,
+        recovery_code: str | None,
     ) -> None:
         self.nodes = Nodes(urls, heartbeat, self._fetch_health)
         self._store = store
@@ -59,6 +60,7 @@ class Relay:
         self._transfer_seconds = MIN_TRANSFER_SECONDS
         self._gateway_name = gateway_name
         self._invite = invite
+        self._recovery_code = recovery_code
         self._registration = asyncio.Lock()
         self._slots = asyncio.Semaphore(_MAX_CONCURRENT_REQUESTS)
         self.session = aiohttp.ClientSession(
@@ -86,7 +88,8 @@ class Relay:
             if self._api_key is None:
                 api_key = await self._register(url)
                 await asyncio.to_thread(self._store.save_api_key, api_key)
-                self._api_key = api_key
+                # A recovery code works once, so a later registration does not send it.
+                self._api_key, self._recovery_code = api_key, None
             return self._api_key
 
     async def call(
@@ -99,6 +102,15 @@ class Relay:
             return _parse_json(await self._request(method, url + path, api_key, data))
 
         return await self._retry(attempt, is_transfer=is_transfer)
+
+    async def call_with_proof(self, method: str, path: str, body: Mapping[str, str]) -> None:
+        """Makes a request whose body also proves that the device has its key."""
+
+        async def attempt(url: str, api_key: str) -> None:
+            data = json.dumps({**body, **await self._prove(url)}).encode()
+            _parse_json(await self._request(method, url + path, api_key, data))
+
+        await self._retry(attempt, is_transfer=False)
 
     async def download(self, file_id: str, start: int, end: int) -> bytes:
         """Returns the bytes of a file from `start` up to but excluding `end`."""
@@ -119,6 +131,7 @@ class Relay:
         deadline = clock() + self._timeout
         delays = backoff(0.025, 1.0)
         failures, has_registered = 0, False
+        untrusted: set[str] = set()
         while True:
             url, api_key = self.nodes.url, None
             limit = self._transfer_seconds if is_transfer else ATTEMPT_SECONDS
@@ -126,7 +139,7 @@ class Relay:
                 # A slow chunk may finish after the deadline.
                 async with asyncio.timeout_at(None if is_transfer else deadline), self._slots:
                     if self.session.closed:
-                        raise HeliographError("the client is closed")
+                        raise HeliographError("the client is closed", code="closed")
                     url, started = self.nodes.url, clock()
                     self.nodes.consider_return(url)
                     with self.nodes.visit(url) as visit:
@@ -146,6 +159,7 @@ class Relay:
                     raise
                 failure: Exception = error
             except aiohttp.ClientError as error:
+                self.check_certificate(error, url, untrusted)
                 failure = error
             except TimeoutError as error:
                 failure = error
@@ -158,7 +172,7 @@ class Relay:
             failures += 1
             must_wait = is_client_error(failure) or failures % len(self.nodes.urls) == 0
             delay = next(delays) if must_wait else 0.0
-            code = ""
+            code = "unreachable"
             if isinstance(failure, RelayError):
                 code, delay = failure.code, delay + failure.retry_after
             if clock() + delay >= deadline:
@@ -167,6 +181,18 @@ class Relay:
             if failures == len(self.nodes.urls):
                 logger.warning("request keeps failing, retrying: %s", summarize(failure))
             await asyncio.sleep(delay)
+
+    def check_certificate(self, error: Exception, url: str, untrusted: set[str]) -> None:
+        """Adds `url` to `untrusted` after a certificate error. Raises if no other URL is left."""
+        if not isinstance(error, aiohttp.ClientConnectorCertificateError):
+            return
+        untrusted.add(url)
+        if len(untrusted) == len(self.nodes.urls):
+            raise HeliographError(
+                f"cannot verify the certificate of {error.host}: {error.certificate_error}. Check "
+                "the URL. To trust a private certificate authority, pass ssl.",
+                code="certificate_invalid",
+            ) from error
 
     async def _fetch_health(self, url: str) -> Health:
         try:
@@ -180,7 +206,8 @@ class Relay:
     def _set_transfer_timeout(self, seconds: float) -> None:
         self._transfer_seconds = min(max(seconds, MIN_TRANSFER_SECONDS), MAX_TRANSFER_SECONDS)
 
-    async def _register(self, url: str) -> str:
+    async def _prove(self, url: str) -> dict[str, str]:
+        """Signs a new challenge, which is valid for one request."""
         identity = self._store.identity
         device_id = identity.contact.device_id
         path = f"/api/v1/auth/challenge?device_id={quote(device_id, safe='')}"
@@ -191,14 +218,21 @@ class Relay:
             raise HeliographError(
                 f"the relay calls itself {name!r}, which does not match its URL, so it may be "
                 "impersonating another relay. Use the relay's public URL, or pass the name as "
-                "gateway_name if you trust it."
+                "gateway_name if you trust it.",
+                code="gateway_mismatch",
             )
-        request = {
-            "device_id": device_id,
+        return {
             "public_key": to_base64(identity.signing_key.public_key().public_bytes_raw()),
             "challenge": challenge,
             "signature": to_base64(identity.signing_key.sign(text.encode())),
+        }
+
+    async def _register(self, url: str) -> str:
+        request = {
+            "device_id": self._store.identity.contact.device_id,
+            **await self._prove(url),
             "invite": self._invite,
+            "recovery_code": self._recovery_code,
         }
         data = json.dumps(request).encode()
         body = await self._request("POST", url + "/api/v1/auth/register", None, data)
@@ -213,7 +247,7 @@ class Relay:
         extra_headers: Mapping[str, str] | None = None,
     ) -> bytes:
         if self.session.closed:
-            raise HeliographError("the client is closed")
+            raise HeliographError("the client is closed", code="closed")
         headers = {"X-MOSA-Timestamp": str(int(time.time())), **(extra_headers or {})}
         if api_key is not None:
             headers["Authorization"] = f"Bearer {api_key}"
@@ -285,7 +319,7 @@ def is_api_key_rejected(error: RelayError) -> bool:
 def summarize(error: BaseException) -> str:
     """Describes a failure for the log, without URL paths or text that may contain a device id."""
     if isinstance(error, RelayError):
-        return error.code or f"status {error.status}"
+        return f"{error.code} (status {error.status})"
     if isinstance(error, aiohttp.ClientConnectorError):
         return str(error).replace(" ssl:default", "")
     if isinstance(error, NodeAbandonedError):
@@ -320,7 +354,9 @@ def _parse_json(body: bytes) -> dict[str, Any]:
 
 def relay_error(status: int, headers: Mapping[str, str], body: bytes) -> RelayError:
     """Converts an error response to an exception."""
-    code, detail = "", "the server returned an error without details"
+    code = "unreachable" if status >= 500 else "protocol_error"
+    code = "body_too_large" if status == 413 else code
+    detail = f"the server returned HTTP status {status}"
     with contextlib.suppress(aiohttp.ClientPayloadError):
         match problem := _parse_json(body):
             case {"code": str(code), "detail": str(detail)}:
@@ -338,5 +374,5 @@ async def _reject_redirects(
     if 300 <= response.status < 400:
         response.close()
         detail = "the server responded with a redirect. Pass the relay's final URL instead."
-        raise RelayError("", detail, response.status)
+        raise RelayError("redirected", detail, response.status)
     return response

@@ -60,25 +60,30 @@ class Store:
         if len(set(files.values())) > 1:
             raise ContactError(
                 f"{' and '.join(map(str, files))} contain different keys for {device_id!r}. Ask "
-                "the device's owner which key is correct, and delete the other file."
+                "the device's owner which key is correct, and delete the other file.",
+                code="contact_conflict",
             )
         for contact in files.values():
             return contact
         message = f"{device_id!r} is not a contact. Pass its contact link to add_contact()."
         if invalid := self._invalid_contact_file:
             message += f" The file {invalid} was ignored, because it has no readable contact link."
-        raise ContactError(message)
+        raise ContactError(message, code="unknown_contact")
 
     def add_contact(self, contact: Contact) -> None:
         """Saves a contact, unless a different key is saved for the same device."""
         if contact.device_id == self._device_id and contact != self.identity.contact:
-            raise ContactError("the contact link has this device's own id, but a different key")
+            raise ContactError(
+                "the contact link has this device's own id, but a different key",
+                code="contact_conflict",
+            )
         with self._lock:
             saved = set(self._contact_files(contact.device_id).values())
             if saved - {contact}:
                 raise ContactError(
                     f"a different key is saved for {contact.device_id!r}. If the device's owner "
-                    "confirms that the key has changed, call remove_contact() first."
+                    "confirms that the key has changed, call remove_contact() first.",
+                    code="contact_conflict",
                 )
             if not saved:
                 stem = _file_stem(contact.device_id)
@@ -93,6 +98,13 @@ class Store:
             for path in self._contacts.pop(device_id, {}):
                 path.unlink(missing_ok=True)
             sync_directory(self._directory)
+
+    def list_contacts(self) -> list[Contact]:
+        """Returns the saved contacts, ordered by device id."""
+        with self._lock:
+            self._scan_contacts()
+            saved = {contact for files in self._contacts.values() for contact in files.values()}
+        return sorted(saved, key=lambda contact: contact.device_id)
 
     def start_upload(self, fingerprint: str) -> tuple[str, int]:
         """Returns the id and the start time of an upload, which are new unless it is resumed."""

@@ -15,6 +15,7 @@ from ._errors import HeliographError, RelayError
 from ._messages import Incoming, decode, parse_frame
 from ._nodes import Visit
 from ._relay import Relay, backoff, is_client_error, is_retryable, logger, relay_error, summarize
+from ._signals import Signals
 from ._store import Store
 
 # A message has at most 1 MiB of content, which takes 1.4 MiB in a frame.
@@ -31,9 +32,9 @@ _CLOSE_SECONDS = 1.0
 _EARLY_PINGS_PER_HEARTBEAT = 3
 _API_KEY_CLOSE_CODES = (3000, 4401)
 _FATAL_CLOSE_CODES = {
-    1002: ("", "the relay reported a WebSocket protocol error"),
-    1003: ("", "the relay rejected the type of a WebSocket frame"),
-    1007: ("", "the relay could not parse a WebSocket frame"),
+    1002: ("protocol_error", "the relay reported a WebSocket protocol error"),
+    1003: ("protocol_error", "the relay rejected the type of a WebSocket frame"),
+    1007: ("protocol_error", "the relay could not parse a WebSocket frame"),
     3003: ("device_banned", "the relay's operator has banned this device"),
 }
 
@@ -97,7 +98,8 @@ class Receiver:
     down instead of filling memory. If the relay drops the connection, the next read reconnects.
     """
 
-    def __init__(self, relay: Relay, store: Store, heartbeat: float) -> None:
+    def __init__(self, relay: Relay, store: Store, heartbeat: float, signals: Signals) -> None:
+        self._signals = signals
         self._relay = relay
         self._store = store
         self._heartbeat = heartbeat
@@ -109,6 +111,7 @@ class Receiver:
     async def run(self) -> AsyncGenerator[Incoming, None]:
         """Yields messages until an error occurs that reconnecting cannot fix."""
         nodes, delays = self._relay.nodes, backoff(0.1, 2.5)
+        untrusted: set[str] = set()
         while not self._relay.session.closed:
             url, connected_at, retry_after, must_stay = nodes.url, None, 0.0, False
             try:
@@ -126,6 +129,9 @@ class Receiver:
                             frame = self._parse(await socket.receive(), api_key)
                     self._has_registered = self._has_warned = False
                     connected_at = time.monotonic()
+                    untrusted.clear()
+                    server_time = frame.get("server_time")
+                    stack.enter_context(self._signals.connected(url, socket, server_time))
                     while True:
                         nodes.consider_return(url)
                         frame = self._parse(await self._receive(socket, visit), api_key)
@@ -137,6 +143,7 @@ class Receiver:
                 retry_after, must_stay = error.retry_after, is_client_error(error)
                 self._warn(error)
             except (aiohttp.ClientError, ConnectionError, TimeoutError) as error:
+                self._relay.check_certificate(error, url, untrusted)
                 # Losing a connection is routine. Only a failure to connect is worth a warning.
                 if connected_at is None:
                     self._warn(error)
@@ -198,6 +205,8 @@ class Receiver:
 
     async def _accept(self, frame: Mapping[str, Any]) -> Incoming | None:
         """Decodes a frame. Returns `None` for duplicates and for frames that are not messages."""
+        if frame.get("type") == "video_signal":
+            await self._signals.receive(frame)
         if frame.get("type") not in ("message", "file", "receipt"):
             return None
         try:
