@@ -46,6 +46,15 @@ heliograph_server::codes! {
     RECIPIENTS_MAX = 409 "too_many_recipients", "The file has too many recipients",
         "One upload can have at most 256 recipients. For more recipients, upload the file again \
          with a new message_id.";
+    /// The user already has the maximum number of devices.
+    DEVICES_FULL = 409 "too_many_devices", "The user has too many devices",
+        "A user can have at most 16 devices. Remove one from the user's device list.";
+    /// The request would leave a user without devices.
+    LAST_DEVICE = 409 "last_device", "The user's last device cannot be removed",
+        "Add another device to the user's device list first.";
+    /// The caller is not in the group or the device list that the request concerns.
+    NOT_A_MEMBER = 403 "not_a_member", "The device is not a member",
+        "Ask a member of the group or the device list to add this device.";
     /// The file has expired.
     FILE_GONE = 410 "file_expired", "The file has expired",
         "Upload the file again with a new message_id.";

@@ -7,6 +7,8 @@
 //! - `notices`: mailbox entries that only the gateway creates.
 //! - `socket`: WebSocket connections and Server-Sent Events.
 //! - `devices`: API key rotation, contacts, linked devices and push notifications.
+//! - `key_packages`, `key_package_claims`, `device_lists`: what devices publish for MLS.
+//! - `device_cleanup`: the deletion of that data after a ban or a takeover.
 //! - `admin`: endpoints that list, ban and import devices.
 //! - `status`, `ice_servers`, `public_urls`: the status endpoint and the URLs that it lists.
 //! - `wire`: parsing and serialization of headers, JSON and message metadata.
@@ -38,12 +40,16 @@ mod auth;
 mod bandwidth;
 pub mod codes;
 mod config;
+mod device_cleanup;
+mod device_lists;
 mod devices;
 mod entity_list;
 mod files;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod ice_servers;
+mod key_package_claims;
+mod key_packages;
 mod messages;
 mod metrics;
 #[allow(dead_code, reason = "groups and key packages will send notices")]

@@ -13,6 +13,8 @@ pub(crate) const TAKEOVER_REQUESTS: &str = "heliograph_mosa_takeover_requests";
 const DELIVERED: &str = "heliograph_mosa_messages_delivered_total";
 /// Counter of the deliveries rejected because a connection's send queue was full.
 pub(crate) const PUSHES_REJECTED: &str = "heliograph_mosa_pushes_rejected_total";
+/// Counter of the key packages that devices have asked for, by result.
+pub(crate) const KEY_PACKAGE_CLAIMS: &str = "heliograph_mosa_key_package_claims_total";
 
 pub(crate) const METRICS: MetricSet = MetricSet {
     counters: &[
@@ -22,13 +24,18 @@ pub(crate) const METRICS: MetricSet = MetricSet {
             "Deliveries to clients that were rejected because the client connection's send \
              queue was full",
         ),
+        (KEY_PACKAGE_CLAIMS, "MLS key packages that devices have asked for, by result"),
     ],
     gauges: &[
         (CONNECTED_DEVICES, "Devices connected by WebSocket"),
         (TAKEOVER_REQUESTS, "Requests to take over a device id that await an operator's approval"),
     ],
     histograms: &[],
-    labels: &[],
+    labels: &[(
+        KEY_PACKAGE_CLAIMS,
+        "result",
+        &["single_use", "last_resort", "no_key_package", "not_accepted"],
+    )],
 };
 
 // The counter handle is created on first use and then cached. It therefore keeps reporting to the

@@ -20,9 +20,10 @@ use crate::{
         takeover_requests,
     },
     config::{MosaConfig, MosaConfigError},
+    device_lists,
     devices::{api_keys, contacts, links, push},
     files::{self, download, upload},
-    messages, metrics,
+    key_package_claims, key_packages, messages, metrics,
     request_checks::Protected,
     services::Services,
     socket::{accept_json, accept_msgpack, sse},
@@ -74,6 +75,9 @@ impl Frontend for MosaFrontend {
             Arc::new(challenge::UsedChallengeHandler),
             Arc::new(takeover_requests::TakeoverListHandler),
             Arc::new(links::LinkOfferHandler),
+            Arc::new(key_packages::KeyPackageHandler),
+            Arc::new(device_lists::NoticeLimitHandler),
+            Arc::new(NoopHandler(device_lists::DEVICE_LIST_KIND)),
             Arc::new(NoopHandler(push::PUSH_SUBSCRIPTION_KIND)),
             Arc::new(NoopHandler(heliograph_push::VAPID_KEY)),
             Arc::new(NoopHandler(confusables::SKELETON_KIND)),
@@ -96,6 +100,7 @@ impl Frontend for MosaFrontend {
         add_auth_routes(&mut clients, &services);
         add_message_routes(&mut clients, &services);
         add_device_routes(&mut clients, &services);
+        add_key_package_routes(&mut clients, &services);
         add_admin_routes(&mut builder.routes(Port::Admin), &services);
     }
 }
@@ -169,6 +174,25 @@ fn add_device_routes(routes: &mut Routes<'_>, services: &Services) {
         .add("push", &push, routes!(push::get_push_key, push::set_push, push::end_push))
         .add("link", &links, routes!(links::link_device, links::get_links))
         .add("link", &links, routes!(links::unlink_device));
+}
+
+/// Adds the routes for key packages and for the lists of a user's devices.
+fn add_key_package_routes(routes: &mut Routes<'_>, services: &Services) {
+    use device_lists::routes as lists;
+    use key_packages::routes as packages;
+
+    let stock = Protected::new(&services.authorizer, &services.key_packages);
+    let claims = Protected::new(&services.authorizer, &services.claims);
+    let users = Protected::new(&services.authorizer, &services.device_lists);
+    routes
+        .add(
+            "key_packages",
+            &stock,
+            routes!(packages::publish_key_packages, packages::count_key_packages),
+        )
+        .add("key_package_claim", &claims, routes!(key_package_claims::claim_key_packages))
+        .add("user_devices", &users, routes!(lists::list_user_devices))
+        .add("user_devices", &users, routes!(lists::set_user_device, lists::remove_user_device));
 }
 
 /// Adds the routes for operators.

@@ -17,10 +17,14 @@ use crate::{
     },
     bandwidth::DeviceBandwidth,
     config::MosaConfig,
+    device_cleanup::DeviceCleanup,
+    device_lists::DeviceListService,
     devices::{
         api_keys::ApiKeyService, contacts::ContactService, links::LinkService, push::PushService,
     },
     files::{self, DownloadService, FileStore, SentFiles, UploadMatcher, UploadService},
+    key_package_claims::ClaimService,
+    key_packages::KeyPackageService,
     messages::{builder::MessageBuilder, routes::MessageService},
     public_urls::PublicUrlCache,
     request_checks::Authorizer,
@@ -41,6 +45,9 @@ pub(crate) struct Services {
     pub(crate) contacts: Arc<ContactService>,
     pub(crate) links: Arc<LinkService>,
     pub(crate) push: Arc<PushService>,
+    pub(crate) key_packages: Arc<KeyPackageService>,
+    pub(crate) claims: Arc<ClaimService>,
+    pub(crate) device_lists: Arc<DeviceListService>,
     pub(crate) messages: Arc<MessageService>,
     pub(crate) uploads: Arc<UploadService>,
     pub(crate) downloads: Arc<DownloadService>,
@@ -63,8 +70,12 @@ impl Services {
             Arc::new(PublicUrlCache::new(config.public_url.clone(), config.websocket_url.clone()));
         let challenges = Arc::new(ChallengeService::new(cluster, config, &auth));
         let verifier = Arc::new(KeyVerifier::new(config, &challenges));
-        let recovery = Arc::new(RecoveryService::new(cluster, config, &verifier, &attempts));
-        let takeovers = Arc::new(TakeoverService::new(cluster, config));
+        let key_packages = Arc::new(KeyPackageService::new(cluster, config));
+        let device_lists = Arc::new(DeviceListService::new(cluster, config, &auth));
+        let cleanup = Arc::new(DeviceCleanup::new(cluster, &key_packages, &device_lists));
+        let recovery =
+            Arc::new(RecoveryService::new(cluster, config, &verifier, &attempts, &cleanup));
+        let takeovers = Arc::new(TakeoverService::new(cluster, config, &cleanup));
         let contacts = Arc::new(ContactService::new(cluster, config));
         let links = Arc::new(LinkService::new(cluster, config, &verifier, &attempts));
         let push = Arc::new(PushService::new(cluster, config, &contacts));
@@ -96,9 +107,12 @@ impl Services {
             downloads: DownloadService::new(cluster, config, &links, store).into(),
             sse: SseService::new(cluster, config, &urls, drain).into(),
             sockets: SocketService::new(cluster, config, &auth, &bandwidth, &urls, &builder).into(),
-            device_admin: DeviceAdminService::new(cluster, config, &sent, &push).into(),
+            device_admin: DeviceAdminService::new(cluster, config, &sent, &push, &cleanup).into(),
             imports: ImportService::new(cluster, config).into(),
+            claims: ClaimService::new(cluster, config, &auth, &key_packages).into(),
             authorizer: auth,
+            key_packages,
+            device_lists,
             challenges,
             recovery,
             takeovers,

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::{
     codes,
     config::MosaConfig,
+    device_cleanup::DeviceCleanup,
     devices::push::PushService,
     files::SentFiles,
     request_checks::LastParam,
@@ -44,6 +45,7 @@ pub(crate) struct DeviceAdminService {
     timeout: RequestTimeout,
     sent_files: Arc<SentFiles>,
     push: Arc<PushService>,
+    cleanup: Arc<DeviceCleanup>,
 }
 
 impl DeviceAdminService {
@@ -52,12 +54,14 @@ impl DeviceAdminService {
         config: &MosaConfig,
         sent_files: &Arc<SentFiles>,
         push: &Arc<PushService>,
+        cleanup: &Arc<DeviceCleanup>,
     ) -> Self {
         Self {
             relay: Arc::clone(&cluster.relay),
             timeout: RequestTimeout(config.request_timeout),
             sent_files: Arc::clone(sent_files),
             push: Arc::clone(push),
+            cleanup: Arc::clone(cleanup),
         }
     }
 
@@ -78,7 +82,21 @@ impl DeviceAdminService {
         deadline: Instant,
     ) -> Result<(u64, u64), Problem> {
         let messages = self.relay.set_banned(device, is_banned, deadline).await?;
-        Ok((messages, self.sent_files.ban_files(device, is_banned, deadline).await? as u64))
+        Ok((messages, self.ban_data(device, is_banned, deadline).await? as u64))
+    }
+
+    /// Applies a ban or its end to the device's files and key packages. Returns the number of
+    /// deleted files.
+    async fn ban_data(
+        &self,
+        device: &DeviceId,
+        is_banned: bool,
+        deadline: Instant,
+    ) -> Result<usize, Problem> {
+        if is_banned {
+            self.cleanup.after_ban(device, deadline).await?;
+        }
+        self.sent_files.ban_files(device, is_banned, deadline).await
     }
 
     async fn describe_devices(
@@ -177,6 +195,7 @@ pub(crate) async fn get_device(
 /// Ban or unban a device.
 ///
 /// A ban revokes the API keys of the device, and deletes the messages and files that it has sent.
+/// It also deletes the device's key packages.
 #[utoipa::path(
     post, path = "/admin/v1/devices/ban", tag = "Devices",
     security(("admin_token" = ["operator"])),
@@ -223,6 +242,7 @@ pub(crate) async fn delete_device(
     // The ban keeps the device from storing anything new while its data is deleted.
     let (dropped, files) = service.set_banned(&device, true, deadline).await?;
     service.push.disable_push(&device).await?;
+    service.cleanup.before_deletion(&device, deadline).await?;
     // Allow the id's next owner to send files.
     service.sent_files.ban_files(&device, false, deadline).await?;
     service.relay.delete_banned(&device, deadline).await?;
@@ -285,7 +305,7 @@ pub(crate) async fn ban_network(
     }
     let messages = service.relay.ban_all(&devices, deadline).await?;
     let bans: Vec<_> =
-        devices.iter().map(|device| service.sent_files.ban_files(device, true, deadline)).collect();
+        devices.iter().map(|device| service.ban_data(device, true, deadline)).collect();
     let files: Vec<_> = stream::iter(bans).buffered(MAX_CONCURRENT_DEVICES).try_collect().await?;
     Ok(Json(NetworkBanOutcome {
         devices: devices.len() as u64,

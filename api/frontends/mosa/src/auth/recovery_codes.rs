@@ -19,6 +19,7 @@ use crate::{
     },
     codes,
     config::MosaConfig,
+    device_cleanup::DeviceCleanup,
     request_checks::{AuthorizedBody, BodyProblems, HeaderProblems, KeyProblems, Timestamp},
     timeout::RequestTimeout,
     wire::fields::{JsonObject, field_error, missing_field, validated},
@@ -40,6 +41,7 @@ pub(crate) struct RecoveryService {
     timeout: RequestTimeout,
     key_verifier: Arc<KeyVerifier>,
     code_attempts: Arc<CodeAttemptLimiter>,
+    cleanup: Arc<DeviceCleanup>,
 }
 
 impl RecoveryService {
@@ -48,12 +50,14 @@ impl RecoveryService {
         config: &MosaConfig,
         key_verifier: &Arc<KeyVerifier>,
         code_attempts: &Arc<CodeAttemptLimiter>,
+        cleanup: &Arc<DeviceCleanup>,
     ) -> Self {
         Self {
             relay: cluster.relay.clone(),
             timeout: RequestTimeout(config.request_timeout),
             key_verifier: Arc::clone(key_verifier),
             code_attempts: Arc::clone(code_attempts),
+            cleanup: Arc::clone(cleanup),
         }
     }
 
@@ -67,7 +71,10 @@ impl RecoveryService {
         deadline: Instant,
     ) -> Result<ApiKey, Problem> {
         self.code_attempts.check(client, &registration.device)?;
-        Ok(self.relay.recover_device(registration, code, deadline).await?)
+        let device = registration.device.clone();
+        let key = self.relay.recover_device(registration, code, deadline).await?;
+        self.cleanup.after_takeover(&device, deadline).await?;
+        Ok(key)
     }
 }
 

@@ -8,3 +8,4 @@ mod interoperable;
 pub(crate) mod loose;
 pub(crate) mod message;
 pub(crate) mod metadata;
+pub(crate) mod opaque;

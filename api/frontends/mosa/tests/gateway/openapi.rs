@@ -75,7 +75,7 @@ fn schema_violations(spec: &Value, schema: &Value, value: &Value, location: &str
 }
 
 /// Asserts that the OpenAPI document lists the status of `response` and describes its body.
-fn assert_described(spec: &Value, method: &str, path: &str, response: &Response) {
+pub(crate) fn assert_described(spec: &Value, method: &str, path: &str, response: &Response) {
     let responses = &spec["paths"][path][method]["responses"];
     assert!(responses.is_object(), "{method} {path} is missing from the OpenAPI document");
     let kind = if response.status < 400 { "application/json" } else { "application/problem+json" };
@@ -200,8 +200,15 @@ async fn openapi_and_reference_list_same_endpoints() {
         for method in methods.as_object().unwrap().keys() {
             described += 1;
             assert!(documented.contains(&(method.clone(), path)), "{method} {path}");
-            let parameters =
-                ["{userId}", "{file_id}", "{message_id}", "{device_id}", "{delegation_id}"];
+            let parameters = [
+                "{userId}",
+                "{file_id}",
+                "{message_id}",
+                "{device_id}",
+                "{delegation_id}",
+                "{user}",
+                "{device}",
+            ];
             let path = parameters.iter().fold(path.clone(), |path, name| path.replace(name, "x"));
             let response = request("OPTIONS", &path).send(server.address).await;
             let allow = response.header("allow").unwrap_or_default().to_lowercase();

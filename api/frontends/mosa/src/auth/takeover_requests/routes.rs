@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 use super::pending_list::{self, TakeoverRequest, add_request, list_entity, remove_for_device};
 use crate::{
-    codes, config::MosaConfig, metrics::TAKEOVER_REQUESTS, timeout::RequestTimeout,
-    wire::fields::parse_admin_device,
+    codes, config::MosaConfig, device_cleanup::DeviceCleanup, metrics::TAKEOVER_REQUESTS,
+    timeout::RequestTimeout, wire::fields::parse_admin_device,
 };
 
 /// Rate limit for takeover requests per IP address, so that one client cannot flood the list and
@@ -30,15 +30,21 @@ pub(crate) struct TakeoverService {
     entities: Entities,
     timeout: RequestTimeout,
     takeover_limiter: RateLimiter<ClientAddr>,
+    cleanup: Arc<DeviceCleanup>,
 }
 
 impl TakeoverService {
-    pub(crate) fn new(cluster: &ClusterServices, config: &MosaConfig) -> Self {
+    pub(crate) fn new(
+        cluster: &ClusterServices,
+        config: &MosaConfig,
+        cleanup: &Arc<DeviceCleanup>,
+    ) -> Self {
         Self {
             relay: cluster.relay.clone(),
             entities: cluster.entities.clone(),
             timeout: RequestTimeout(config.request_timeout),
             takeover_limiter: RateLimiter::new(),
+            cleanup: Arc::clone(cleanup),
         }
     }
 
@@ -141,6 +147,7 @@ pub(crate) async fn approve_takeover(
             service.timeout.deadline(),
         )
         .await?;
+    service.cleanup.after_takeover(&device, service.timeout.deadline()).await?;
     let code = |txn: &mut Transaction<'_>| remove_for_device(txn, &device);
     service
         .entities

@@ -1,0 +1,175 @@
+//! Tests for publishing and claiming MLS key packages.
+
+use std::collections::BTreeSet;
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use futures_util::future::join_all;
+use heliograph_cluster_api::ApiKey;
+use heliograph_testkit::with_round_trip;
+use serde_json::{Value, json};
+
+use super::{
+    openapi::assert_described,
+    support::{
+        TestServer, approve_contact,
+        http::{Response, get, post, request},
+        server_builder, start_server, test_config,
+    },
+};
+
+pub(crate) const PACKAGES: &str = "/api/v1/key-packages";
+const CLAIM: &str = "/api/v1/key-packages/claim";
+
+/// A registered device.
+pub(crate) struct Device<'a> {
+    pub(crate) server: &'a TestServer,
+    pub(crate) name: String,
+    pub(crate) key: ApiKey,
+}
+
+impl<'a> Device<'a> {
+    pub(crate) fn new(server: &'a TestServer, name: &str) -> Self {
+        Self { server, name: name.to_owned(), key: server.relay.device(name) }
+    }
+
+    pub(crate) async fn call(&self, method: &str, path: &str) -> Response {
+        request(method, path).bearer(&self.key).send(self.server.address).await
+    }
+
+    pub(crate) async fn put(&self, path: &str, body: Value) -> Response {
+        request("PUT", path).json(body).bearer(&self.key).send(self.server.address).await
+    }
+
+    /// Publishes the first `count` of the device's packages, and its last-resort package.
+    pub(crate) async fn publish(&self, count: usize) -> Value {
+        let single_use: Vec<_> = (0..count).map(|number| self.package(number)).collect();
+        let body = json!({ "single_use": single_use, "last_resort": self.package("last") });
+        self.put(PACKAGES, body).await.expect_status(200).json()
+    }
+
+    fn package(&self, label: impl std::fmt::Display) -> String {
+        STANDARD.encode(format!("{} {label}", self.name))
+    }
+
+    async fn claim_with(&self, body: Value) -> Response {
+        post(CLAIM, &body).bearer(&self.key).send(self.server.address).await
+    }
+
+    pub(crate) async fn claim(&self, device: &str) -> Value {
+        let response = self.claim_with(json!({ "devices": [device] })).await;
+        response.expect_status(200).json()["key_packages"][0].take()
+    }
+
+    /// Returns the types of the entries in the device's mailbox.
+    pub(crate) async fn mailbox(&self) -> Vec<Value> {
+        let received = self.call("GET", &format!("/api/v1/messages/receive/{}", self.name)).await;
+        received.json().as_array().unwrap().iter().map(|entry| entry["type"].clone()).collect()
+    }
+}
+
+/// Starts a server whose entity calls yield, so that concurrent transactions conflict.
+pub(crate) fn start_server_with_conflicts() -> TestServer {
+    let server = server_builder(test_config()).start_with(|mut cluster| {
+        cluster.entities = with_round_trip(&cluster.entities, std::time::Duration::from_millis(1));
+        cluster
+    });
+    server.relay.update_settings(|settings| settings.connections_per_address = 0);
+    server
+}
+
+#[tokio::test]
+async fn claim_returns_result_of_each_device_in_order() {
+    let server = start_server();
+    let [alice, bob, carol, dave, erin] =
+        ["alice", "bob", "carol", "dave", "erin"].map(|name| Device::new(&server, name));
+    let spec = get("/openapi.json").send(server.address).await.json();
+    assert_eq!(bob.publish(2).await, json!({ "single_use": 2, "has_last_resort": true }));
+    for (device, count) in [(&carol, 0), (&dave, 1), (&erin, 1)] {
+        device.publish(count).await;
+    }
+    dave.put("/api/v1/contacts/alice", json!({ "state": "blocked" })).await.expect_status(200);
+    erin.put("/api/v1/contacts/policy", json!({ "accept": "listed" })).await.expect_status(200);
+
+    let devices = json!({ "devices": ["bob", "unknown", "carol", "dave", "erin"] });
+    let response = alice.claim_with(devices).await;
+    assert_described(&spec, "post", CLAIM, &response);
+    let expected = json!([
+        { "device": "bob", "key_package": bob.package(0), "last_resort": false },
+        { "device": "unknown", "error": "no_key_package" },
+        { "device": "carol", "key_package": carol.package("last"), "last_resort": true },
+        { "device": "dave", "error": "not_accepted" },
+        { "device": "erin", "error": "not_accepted" },
+    ]);
+    assert_eq!(response.json()["key_packages"], expected);
+    let stock = dave.call("GET", PACKAGES).await;
+    assert_described(&spec, "get", PACKAGES, &stock);
+    assert_eq!(stock.json()["single_use"], 1);
+    assert_eq!(bob.publish(2).await["single_use"], 1, "a retry should not bring a package back");
+    approve_contact(&server, "erin", "alice").await;
+    assert_eq!(alice.claim("erin").await["key_package"], erin.package(0));
+}
+
+#[tokio::test]
+async fn concurrent_claims_get_each_package_once_and_cause_one_notice() {
+    let server = start_server_with_conflicts();
+    let bob = Device::new(&server, "bob");
+    bob.publish(16).await;
+    let friends: Vec<_> = (0..20).map(|n| Device::new(&server, &format!("friend{n}"))).collect();
+    for friend in &friends {
+        approve_contact(&server, "bob", &friend.name).await;
+    }
+    let claims = join_all(friends.iter().map(|friend| friend.claim("bob"))).await;
+    let single_use: Vec<_> = claims.iter().filter(|claim| claim["last_resort"] == false).collect();
+    let distinct: BTreeSet<_> =
+        single_use.iter().map(|claim| claim["key_package"].as_str().unwrap()).collect();
+    assert_eq!((single_use.len(), distinct.len()), (16, 16));
+    assert_eq!(claims.iter().filter(|claim| claim["last_resort"] == true).count(), 4);
+    assert_eq!(bob.mailbox().await, ["key_packages"]);
+}
+
+#[tokio::test]
+async fn attacker_with_many_identities_cannot_drain_packages() {
+    let server = start_server();
+    let (alice, bob) = (Device::new(&server, "alice"), Device::new(&server, "bob"));
+    bob.publish(32).await;
+    for number in 0..20 {
+        let attacker = Device::new(&server, &format!("mallory{number}"));
+        let claimed = attacker.claim_with(json!({ "devices": vec!["bob"; 8] })).await.json();
+        let claimed = claimed["key_packages"].as_array().unwrap();
+        assert!(claimed.iter().all(|claim| claim["key_package"].is_string()));
+    }
+    assert_eq!(bob.call("GET", PACKAGES).await.json()["single_use"], 21);
+    assert!(bob.mailbox().await.is_empty());
+    approve_contact(&server, "bob", "alice").await;
+    assert_eq!(alice.claim("bob").await["last_resort"], false);
+}
+
+#[tokio::test]
+async fn largest_claim_succeeds_and_is_charged_per_device() {
+    let server = start_server();
+    let names: Vec<_> = (0..256).map(|number| format!("device{number}")).collect();
+    for name in &names {
+        Device::new(&server, name).publish(1).await;
+    }
+    server.relay.update_settings(|settings| {
+        (settings.requests_per_second, settings.requests_burst) = (1, 10);
+    });
+    let alice = Device::new(&server, "alice");
+    let claimed = alice.claim_with(json!({ "devices": names })).await.json();
+    let packages = claimed["key_packages"].as_array().unwrap().iter();
+    let packages: Vec<_> = packages.map(|claim| claim["key_package"].as_str().unwrap()).collect();
+    let expected: Vec<_> = names.iter().map(|name| STANDARD.encode(format!("{name} 0"))).collect();
+    assert_eq!(packages, expected);
+    assert_eq!(alice.call("GET", PACKAGES).await.problem_code(), "rate_limited");
+}
+
+#[tokio::test]
+async fn invalid_requests_name_their_fields() {
+    let server = start_server();
+    let alice = Device::new(&server, "alice");
+    let body = json!({ "single_use": [STANDARD.encode([0; 4097])], "last_resort": "" });
+    assert_eq!(alice.put(PACKAGES, body).await.error_fields(), ["single_use", "last_resort"]);
+    for body in [json!({}), json!({ "devices": vec!["bob"; 257] }), json!({ "devices": [""] })] {
+        assert_eq!(alice.claim_with(body).await.error_fields(), ["devices"]);
+    }
+}

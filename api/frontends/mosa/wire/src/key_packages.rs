@@ -1,0 +1,120 @@
+//! MLS key packages, and the lists of a user's devices.
+
+use bytes::Bytes;
+use heliograph_cluster_api::model::DeviceId;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::encoding::{from_base64, is_false, to_base64};
+
+/// Up to 4 KiB of data that the gateway does not interpret, in Base64.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(value_type = String, min_length = 2, examples("AAEABQ=="))]
+pub struct Opaque(
+    #[serde(serialize_with = "to_base64", deserialize_with = "from_base64")] pub Bytes,
+);
+
+/// A request to publish key packages for the caller's device.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct PublishKeyPackages {
+    /// Packages that are each handed out at most once. A device stores up to 100, and the excess is
+    /// ignored. A package that was stored before is not stored again.
+    #[serde(default)]
+    #[schema(nullable)]
+    pub single_use: Vec<Opaque>,
+    /// The package that is handed out if no single-use package is available. It replaces the stored
+    /// one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_resort: Option<Opaque>,
+    /// Whether to discard all stored packages that are not in this request.
+    #[serde(default, skip_serializing_if = "is_false")]
+    #[schema(nullable)]
+    pub replace: bool,
+}
+
+/// The key packages that the gateway stores for a device.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct KeyPackageStock {
+    /// The number of single-use packages.
+    pub single_use: u32,
+    /// Whether a last-resort package is stored.
+    pub has_last_resort: bool,
+}
+
+/// A request for one key package of each device.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ClaimKeyPackages {
+    /// The devices whose packages the caller needs.
+    #[schema(max_items = 256)]
+    pub devices: Vec<DeviceId>,
+    /// A group of the caller. The sender policies of that group's members are not checked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(pattern = "^[A-Za-z0-9_-]{16,64}$")]
+    pub group_id: Option<String>,
+}
+
+/// The results of a claim.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ClaimedKeyPackages {
+    /// One result for each requested device, in the order of the request.
+    pub key_packages: Vec<ClaimResult>,
+}
+
+/// The result of a claim for one device.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(untagged)]
+pub enum ClaimResult {
+    /// A key package of the device.
+    #[schema(title = "KeyPackageClaimed")]
+    Claimed {
+        /// The id of the device.
+        device: DeviceId,
+        /// The package as the device published it.
+        key_package: Opaque,
+        /// Whether this is the last-resort package, which other callers may also get.
+        last_resort: bool,
+    },
+    /// The reason why the caller gets no package of the device.
+    #[schema(title = "KeyPackageRefused")]
+    Refused {
+        /// The id of the device.
+        device: DeviceId,
+        /// The reason.
+        error: ClaimError,
+    },
+}
+
+/// The reason why a claim returns no key package for a device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ClaimError {
+    /// The device has no last-resort package, and no single-use package for this caller.
+    NoKeyPackage,
+    /// The device has blocked the caller, or its sender policy rejects the caller.
+    NotAccepted,
+}
+
+/// The devices of one user.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct UserDevices {
+    /// The devices, in the order in which they were added.
+    pub devices: Vec<UserDevice>,
+}
+
+/// One device of a user.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct UserDevice {
+    /// The id of the device.
+    pub device: DeviceId,
+    /// The proof that the device belongs to the user. Only clients verify it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credential: Option<Opaque>,
+}
+
+/// A request to add a device to a user, or to replace its credential.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct SetUserDevice {
+    /// The proof that the device belongs to the user. If omitted, a stored credential is kept.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credential: Option<Opaque>,
+}
