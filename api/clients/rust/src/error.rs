@@ -157,6 +157,27 @@ fn close_cause(code: u16) -> &'static str {
 }
 
 impl ClientError {
+    /// Returns the relay's error code, or the code that all SDKs use for this failure.
+    /// `docs/reference/sdks.md` lists the codes.
+    pub fn code(&self) -> &str {
+        match self {
+            Self::Rejected(rejection) if !rejection.code.is_empty() => &rejection.code,
+            Self::Rejected(ApiError { status: 300..=399, .. }) => "redirected",
+            Self::Rejected(ApiError { status: 413, .. }) => "body_too_large",
+            Self::Rejected(ApiError { status: 500.., .. })
+            | Self::Connect(_)
+            | Self::ConnectionLost
+            | Self::Timeout => "unreachable",
+            Self::Closed(_) if self.is_retryable() => "unreachable",
+            Self::Closed(_) if self.is_unauthenticated() => "token_invalid",
+            Self::Closed(3003) => "device_banned",
+            Self::Rejected(_) | Self::Closed(_) | Self::InvalidResponse => "protocol_error",
+            Self::Certificate(_) => "certificate_invalid",
+            Self::GatewayMismatch(_) => "gateway_mismatch",
+            Self::InvalidRoots | Self::MissingApiKey | Self::Endpoint(_) => "invalid_argument",
+        }
+    }
+
     /// Returns `true` if the request that failed with this error may succeed when it is sent again,
     /// later or to another node. A retry must use the same message id.
     pub fn is_retryable(&self) -> bool {

@@ -43,6 +43,7 @@ mod admin;
 mod contact;
 mod crypto;
 mod device_link;
+mod device_settings;
 mod endpoint;
 mod error;
 mod files;
@@ -95,6 +96,7 @@ pub use heliograph_mosa_wire::{
         TakeoverList, TakeoverRequest,
     },
     auth::Delegation,
+    devices::PushKeys,
     files::UploadStatus,
     messages::{DeliveryReport, FileNotification, OutgoingMessage, ReceivedMessage, SendReceipt},
     status::{GatewayCapabilities, GatewayStatus},

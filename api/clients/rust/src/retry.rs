@@ -29,7 +29,8 @@ pub async fn send_until_accepted(
 }
 
 /// Tries `request` until it succeeds, fails permanently, or `deadline` passes. Moves to another
-/// node after each failure of a node, but not after a status 4xx such as a rate limit.
+/// node after each failure of a node, but not after a status 4xx such as a rate limit. Fails at
+/// once when a whole round of attempts, one for each node, has ended with certificate errors.
 ///
 /// # Errors
 /// Returns the first non-retryable error, or the last error if the deadline passes.
@@ -43,12 +44,18 @@ where
 {
     let mut backoff = BACKOFF.build();
     let mut last_error = ClientError::Timeout;
+    let mut certificate_errors = 0;
     for attempt in 0usize.. {
         match timeout_at(deadline, nodes.attempt(&request)).await {
             Ok(Ok(response)) => return Ok(response),
             Ok(Err(error)) if !error.is_retryable() => return Err(error),
             Ok(Err(error)) => last_error = error,
             Err(_) => break,
+        }
+        let is_untrusted = matches!(last_error, ClientError::Certificate(_));
+        certificate_errors = if is_untrusted { certificate_errors + 1 } else { 0 };
+        if certificate_errors == nodes.clients().len() {
+            break;
         }
         let retry_after = last_error.retry_after();
         // Retry on the next server URL immediately. Wait first if the server asked for a delay, if
@@ -65,4 +72,29 @@ where
         sleep_until(retry_at).await;
     }
     Err(last_error)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+    use crate::ClientConfig;
+
+    #[tokio::test]
+    async fn certificate_error_is_tried_once_on_each_node() {
+        let client = |url| Client::new(url, &ClientConfig::default()).unwrap();
+        let nodes = Nodes::new(vec![client("http://127.0.0.1:1"), client("http://127.0.0.1:2")]);
+        let attempts = Cell::new(0);
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let result = retry_with_failover(&nodes, deadline, |_| async {
+            attempts.set(attempts.get() + 1);
+            let cause = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
+            let error = heliograph_egress::CertificateError::find(&cause).unwrap();
+            Err::<(), _>(ClientError::Certificate(error))
+        })
+        .await;
+        assert_eq!(result.unwrap_err().code(), "certificate_invalid");
+        assert_eq!(attempts.get(), 2);
+    }
 }
