@@ -36,6 +36,13 @@ final class OpenSslCrypto implements CryptoProvider {
   });
 
   @override
+  Future<Uint8List> sha256(Uint8List data) => _using((memory) {
+    final hash = memory.allocate(32);
+    _check(_digest(memory.copy(data), data.length, hash, nullptr, _sha256(), nullptr));
+    return _read(hash, 32);
+  });
+
+  @override
   Future<Uint8List> hmacSha256(Uint8List key, Uint8List data) => _using((memory) {
     final mac = memory.allocate(32);
     final result = _hmac(
@@ -183,6 +190,10 @@ final _free = _lib
 final _clearErrors = _lib.lookupFunction<Void Function(), void Function()>('ERR_clear_error');
 final _sha256 = _lib.lookupFunction<_P Function(), _P Function()>('EVP_sha256');
 final _aesGcm = _lib.lookupFunction<_P Function(), _P Function()>('EVP_aes_256_gcm');
+final _digest = _lib
+    .lookupFunction<Int Function(_P, Size, _P, _P, _P, _P), int Function(_P, int, _P, _P, _P, _P)>(
+      'EVP_Digest',
+    );
 final _hmac = _lib
     .lookupFunction<
       _P Function(_P, _P, Int, _P, Size, _P, _P),

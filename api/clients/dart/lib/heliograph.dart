@@ -11,7 +11,15 @@ export 'src/contact.dart' show Contact;
 export 'src/crypto_provider.dart' show CryptoProvider;
 export 'src/exception.dart' show HeliographException, errorCodes;
 export 'src/incoming.dart'
-    show Incoming, IncomingFile, Message, Priority, Receipt, Unreadable, UnreadableReason;
+    show
+        ContactRequest,
+        Incoming,
+        IncomingFile,
+        Message,
+        Priority,
+        Receipt,
+        Unreadable,
+        UnreadableReason;
 export 'src/signals.dart' show SignalType;
-export 'src/store.dart' show DirectoryStore, MemoryStore, Store;
+export 'src/store.dart' show DirectoryStore, MemoryStore, RecordKind, Store, UpdateRecord;
 export 'src/transfer.dart' show DownloadedFile, ProgressCallback;

@@ -4,6 +4,7 @@ import 'dart:io';
 
 import 'client_tests.dart';
 import 'format_tests.dart';
+import 'lying_relay_tests.dart';
 import 'region_tests.dart';
 import 'shared_feature_tests.dart';
 import 'support.dart';
@@ -11,6 +12,7 @@ import 'support.dart';
 Future<void> main(List<String> arguments) async {
   formatTests();
   clientTests();
+  lyingRelayTests();
   regionTests();
   sharedFeatureTests();
   if (!await runTests(arguments.firstOrNull ?? '')) exit(1);

@@ -49,6 +49,7 @@ Object _describe(Incoming item) => switch (item) {
   Message() => item.text,
   Unreadable() => item.reason,
   IncomingFile() => 'file',
+  ContactRequest() => 'request',
   Receipt() => 'receipt for ${item.messageId}',
 };
 
@@ -57,8 +58,14 @@ File _createFile(int size) =>
       ..writeAsBytesSync(Uint8List.fromList([for (var i = 0; i < size; i++) i % 251]));
 
 Future<IncomingFile> _announce(FakeRelay relay, Client client) async {
-  final size = relay.chunks.values.fold(0, (sum, chunk) => sum + chunk.length);
-  relay.deliver({'type': 'file', 'sender_id': 'me', 'file_id': 'f', 'size': size});
+  final {'message_id': id, 'announcement': announcement} = relay.callsTo('chunk').last.body;
+  relay.deliver({
+    'type': 'file',
+    'sender_id': 'me',
+    'file_id': 'f',
+    'upload_id': id,
+    'announcement': announcement,
+  });
   return await client.messages().first as IncomingFile;
 }
 
@@ -95,7 +102,7 @@ void _storeTests() {
   });
   test('contact key changes only after the contact is removed', () async {
     final (_, client) = await _setUp();
-    final other = Contact('me', List.filled(32, 9));
+    final other = Contact('me', List.filled(32, 9), List.filled(32, 9), 'https://a.example');
     await expectCode(client.addContact(other.link), 'contact_conflict');
     await client.removeContact('me');
     await expectCode(client.send('me', 'a'), 'unknown_contact');
@@ -171,15 +178,19 @@ void _streamTests() {
       {'message_id': 'other'},
       {'content_lost': true},
       {'content': '!'},
-      {'type': 'file', 'file_id': '../f', 'size': 1},
+      {'type': 'file', 'file_id': '../f', 'announcement': valid['content']},
       {'type': 'receipt', 'receipt_for': 'm', 'status': 'expired', 'timestamp': 1 << 62},
     ]) {
       relay.deliver({...valid, ...change});
     }
     expect(await client.messages().take(8).map(_describe).toList(), [
       'first',
-      ...UnreadableReason.values,
-      UnreadableReason.malformed,
+      UnreadableReason.decryptionFailed,
+      UnreadableReason.notEncrypted,
+      UnreadableReason.decryptionFailed,
+      UnreadableReason.contentLost,
+      UnreadableReason.notEncrypted,
+      UnreadableReason.contentLost,
       'receipt for m',
     ]);
     expect(relay.callsTo('acknowledge').length, 0);
@@ -213,7 +224,7 @@ void _streamTests() {
       await Future<void>.delayed(_short);
       await client.addContact(client.contact);
     }
-    expect(items, [UnreadableReason.unknownContact, '2']);
+    expect(items, ['request', '2']);
   });
   test('slow handler keeps its connection, and a silent node loses it', () async {
     final (relay, client) = await _setUp(heartbeat: _short);
@@ -266,8 +277,8 @@ void _streamTests() {
 }
 
 void _fileTests() {
-  // The header, the metadata and the 8 tags add 183 bytes to a file of almost one chunk.
-  for (final (size, chunks) in [(0, 1), (_chunkBytes - 183, 1), (_chunkBytes - 182, 2)]) {
+  // The header and the 8 tags add 166 bytes to a file of almost one chunk.
+  for (final (size, chunks) in [(0, 1), (_chunkBytes - 166, 1), (_chunkBytes - 165, 2)]) {
     test('file of $size bytes is sent in $chunks chunks', () async {
       final (relay, client) = await _setUp();
       final file = _createFile(size);
@@ -288,9 +299,10 @@ void _fileTests() {
       ..closeSync();
     final error = await expectCode(client.sendFile('me', file, onProgress: change), 'file_changed');
     expect(relay.chunks.containsKey(3), false);
-    final header = relay.chunks[0]!.sublist(0, 41);
-    await client.sendFile('me', file, uploadId: error.id);
-    expect('$header' == '${relay.chunks[0]!.sublist(0, 41)}', false);
+    final header = relay.chunks[0]!.sublist(0, 38);
+    await expectCode(client.sendFile('me', file, uploadId: error.id), 'file_changed');
+    await client.sendFile('me', file);
+    expect('$header' == '${relay.chunks[0]!.sublist(0, 38)}', false);
   });
   test('corrupt partial download is discarded', () async {
     final (relay, client) = await _setUp();

@@ -92,6 +92,8 @@ final class FakeRelay {
           'complete': isComplete,
           'file_id': 'f',
         });
+      case _ when call.path.contains('/contacts/'):
+        call.respond(200, {'success': true});
       default:
         final start = int.parse(http.headers.value('range')!.split(RegExp('[=-]'))[1]);
         http.response

@@ -6,7 +6,9 @@ import 'dart:typed_data';
 
 import 'package:heliograph/heliograph.dart';
 import 'package:heliograph/src/bytes.dart';
+import 'package:heliograph/src/contact.dart';
 import 'package:heliograph/src/identity.dart';
+import 'package:heliograph/src/replay.dart';
 import 'package:heliograph/src/session.dart';
 
 import '../example/openssl_crypto.dart';
@@ -17,10 +19,13 @@ final _vectors = jsonDecode(_file.readAsStringSync()) as Json;
 
 extension on Json {
   String text(String name) => this[name] as String;
+  int number(String name) => this[name] as int;
+  Kind get kind => Kind.values.byName(text('kind'));
+  List<Json> list(String name) => (this[name] as List<Object?>).cast();
   Uint8List hex(String name) => fromHex(text(name));
 }
 
-List<Json> _list(String name) => (_vectors[name] as List<Object?>).cast();
+List<Json> _list(String name) => _vectors.list(name);
 
 void _each(String list, Future<void> Function(Json) body) {
   for (final (index, vector) in _list(list).indexed) {
@@ -30,18 +35,88 @@ void _each(String list, Future<void> Function(Json) body) {
 
 Future<Identity> _device(Object? id) {
   final device = _list('devices').singleWhere((device) => device['device_id'] == id);
-  return Identity.derive(OpenSslCrypto(), device.text('device_id'), device.hex('secret'));
+  return Identity.derive(
+    OpenSslCrypto(),
+    device.text('device_id'),
+    device.hex('secret'),
+    device.text('relay'),
+  );
 }
 
-Future<(FileMetadata, Uint8List)> _decryptFile(Identity to, Identity from, List<int> bytes) async {
+/// Returns `null` unless the envelope is authentic and has the keys of its sender.
+Future<Opened?> _decrypt(Json vector, Kind kind, String id, Uint8List envelope) async {
+  final (from, to) = (await _device(vector['sender']), await _device(vector['recipient']));
+  final opened = await to.decrypt(from.contact.deviceId, kind, id, envelope);
+  return opened?.sender == from.contact ? opened : null;
+}
+
+/// Returns the time, the name and the content of a file.
+Future<List<Object>> _decryptFile(Json vector, List<int> bytes) async {
+  final (from, to) = (await _device(vector['sender']), await _device(vector['recipient']));
+  final id = vector.text('upload_id');
+  final opened = await _decrypt(vector, Kind.file, id, vector.hex('announcement'));
+  final announcement = parseAnnouncement(opened?.content ?? Uint8List(0));
+  if (announcement == null) throw const HeliographException('decryption_failed', '');
   final directory = temporaryDirectory().path;
   final input = (File('$directory/in')..writeAsBytesSync(bytes)).openSync();
   final output = File('$directory/out').openSync(mode: FileMode.write);
   try {
-    return (await to.decryptFile(from.contact, input, output), File(output.path).readAsBytesSync());
+    await to.decryptFile(from.contact, id, announcement, input, output);
+    return [opened!.timeMs, announcement.name, File(output.path).readAsBytesSync()];
   } finally {
     input.closeSync();
     output.closeSync();
+  }
+}
+
+Future<void> _checkFile(Json vector) async {
+  final (from, to) = (await _device(vector['sender']), await _device(vector['recipient']));
+  final (id, name, timeMs) = (
+    vector.text('upload_id'),
+    vector.text('file_name'),
+    vector.number('time_ms'),
+  );
+  final content = [for (var i = 0; i < vector.number('content_length'); i++) i % 251];
+  final encrypted = base64.decode(vector.text('encrypted_base64'));
+  expect(await _decryptFile(vector, encrypted), [timeMs, name, content]);
+  final (segments, fileSeed) = (
+    split(Stream.value(content), segmentBytes),
+    vector.hex('ephemeral_ikm'),
+  );
+  expect(concat(await from.encryptFile(to.contact, id, segments, fileSeed).toList()), encrypted);
+  final details = formatAnnouncement((
+    ephemeral: await from.ephemeralKey(fileSeed),
+    size: content.length,
+    name: name,
+  ));
+  final seed = vector.hex('announcement_ephemeral_ikm');
+  expect(
+    await from.encrypt(to.contact, Kind.file, id, details, timeMs: timeMs, seed: seed),
+    vector.hex('announcement'),
+  );
+  for (final length in (vector['invalid_prefix_lengths'] as List<Object?>).cast<int>()) {
+    await expectCode(_decryptFile(vector, encrypted.sublist(0, length)), 'decryption_failed');
+  }
+}
+
+Future<void> _checkReplayRecord(Json vector) async {
+  final device = await _device('bob');
+  Future<Uint8List> stamp(Json item) =>
+      device.stamp(item.kind, item.text('message_id'), item.number('time_ms'));
+  final fill = [
+    for (var i = 0; i < vector.number('fill_count'); i++)
+      await device.stamp(Kind.message, 'fill-$i', vector.number('fill_time_ms') + i),
+  ];
+  final added = [
+    ...fill.skip(4090),
+    for (final item in vector.list('acknowledged')) await stamp(item),
+  ];
+  // Adding thousands of items one by one would take seconds.
+  final record = added.fold(concat([uint64(0), ...fill.take(4090)]), addStamp);
+  expect(await OpenSslCrypto().sha256(record), vector.hex('record_sha256'));
+  const results = {Freshness.fresh: 'new', Freshness.replay: 'replay', Freshness.tooOld: 'too_old'};
+  for (final check in vector.list('checks')) {
+    expect(results[checkStamp(record, await stamp(check))], check['result']);
   }
 }
 
@@ -55,6 +130,10 @@ void formatTests() {
     final contact = Contact.parse(vector.text('link'));
     expect(contact.deviceId, vector['device_id']);
     expect(contact.publicKey, vector.hex('encryption_public_key'));
+    expect(
+      [contact.signingKey, contact.relayUrl],
+      [vector.hex('signing_public_key'), vector['relay']],
+    );
   });
   _each('invalid_contacts', (vector) async {
     await expectCode(Future(() => Contact.parse(vector.text('link'))), 'invalid_contact');
@@ -63,38 +142,26 @@ void formatTests() {
     final (from, to) = (await _device(vector['sender']), await _device(vector['recipient']));
     final (id, plaintext) = (vector.text('message_id'), vector.hex('plaintext'));
     final envelope = vector.hex('envelope');
-    expect(await to.decrypt(from.contact, id, envelope), plaintext);
-    final seed = vector.hex('ephemeral_ikm');
-    expect(await from.encrypt(to.contact, id, plaintext, seed: seed), envelope);
+    final opened = (await _decrypt(vector, vector.kind, id, envelope))!;
+    expect([opened.timeMs, opened.content], [vector['time_ms'], plaintext]);
+    final (timeMs, seed) = (opened.timeMs, vector.hex('ephemeral_ikm'));
+    expect(
+      await from.encrypt(to.contact, vector.kind, id, plaintext, timeMs: timeMs, seed: seed),
+      envelope,
+    );
   });
   _each('invalid_messages', (vector) async {
-    final (from, to) = (await _device(vector['sender']), await _device(vector['recipient']));
-    expect(await to.decrypt(from.contact, vector.text('message_id'), vector.hex('envelope')), null);
+    expect(
+      await _decrypt(vector, vector.kind, vector.text('message_id'), vector.hex('envelope')),
+      null,
+    );
   });
-  _each('files', (vector) async {
-    final (from, to) = (await _device(vector['sender']), await _device(vector['recipient']));
-    final metadata = (name: vector.text('file_name'), time: vector['encrypted_at'] as int);
-    final content = [for (var i = 0; i < (vector['content_length'] as int); i++) i % 251];
-    final encrypted = base64.decode(vector.text('encrypted_base64'));
-    final (decryptedMetadata, decrypted) = await _decryptFile(to, from, encrypted);
-    expect([decryptedMetadata, decrypted], [metadata, content]);
-    final segments = fileSegments(metadata, Stream.value(content));
-    final parts = from.encryptFile(to.contact, segments, vector.hex('ephemeral_ikm'));
-    expect(concat(await parts.toList()), encrypted);
-    for (final length in (vector['invalid_prefix_lengths'] as List<Object?>).cast<int>()) {
-      await expectCode(_decryptFile(to, from, encrypted.sublist(0, length)), 'decryption_failed');
-    }
-  });
+  _each('files', _checkFile);
   _each('invalid_files', (vector) async {
     final encrypted = base64.decode(vector.text('encrypted_base64'));
-    final to = await _device(vector['recipient']);
-    for (final from in _list('devices')) {
-      await expectCode(
-        _decryptFile(to, await _device(from['device_id']), encrypted),
-        'decryption_failed',
-      );
-    }
+    await expectCode(_decryptFile(vector, encrypted), 'decryption_failed');
   });
+  _each('replay_records', _checkReplayRecord);
   _each('signatures', (vector) async {
     final device = await _device(vector['device_id']);
     expect(await device.sign(vector.text('text')), vector.hex('signature'));
@@ -104,29 +171,24 @@ void formatTests() {
     expect(isRelayName(vector.text('name'), host), vector['accepted']);
   });
 
-  test('only identical messages share an ephemeral key', () async {
-    final (alice, bob, eve) = (await _device('alice'), await _device('bob'), await _device('eve'));
-    Future<String> key(Contact to, String id, String text) async =>
-        toHex((await alice.encrypt(to, id, utf8.encode(text))).sublist(4, 36));
-    final keys = {
-      await key(bob.contact, '1', 'a'),
-      await key(bob.contact, '1', 'b'),
-      await key(bob.contact, '1a', ''),
-      await key(bob.contact, '2', 'a'),
-      await key(Contact('bob', eve.contact.publicKey), '1', 'a'),
-    };
-    expect(keys.length, 5);
-    expect(keys.first, await key(bob.contact, '1', 'a'));
+  test('contact link has no credentials and no invitation', () async {
+    expect(publicUrl('https://me:secret@a.example/x/invited/token/'), 'https://a.example/x');
+    await expectError<ArgumentError>(Future(() => publicUrl('https://${'a' * 248}')));
   });
   test('contact with a low-order key is rejected', () async {
     final alice = await _device('alice');
     await expectCode(
-      alice.encrypt(Contact('bob', Uint8List(32)), '1', Uint8List(1)),
+      alice.encrypt(
+        Contact('bob', Uint8List(32), Uint8List(32), 'https://a.example'),
+        Kind.message,
+        '1',
+        Uint8List(1),
+      ),
       'invalid_contact',
     );
   });
   test('long file name is cut between characters', () async {
-    final segment = await fileSegments((name: 'ü' * 200, time: 0), const Stream.empty()).single;
-    expect([segment[8], utf8.decode(segment.sublist(9))], [254, 'ü' * 127]);
+    final encoded = formatAnnouncement((ephemeral: Uint8List(32), size: 0, name: 'ü' * 200));
+    expect(parseAnnouncement(encoded)!.name, 'ü' * 127);
   });
 }

@@ -20,9 +20,19 @@ void onProgress(int done, int total) => emit({'event': 'progress', 'done': done,
 void onIncoming(Incoming item) {
   received[item.id] = item;
   final fields = switch (item) {
-    Message() => {'event': 'message', 'data': base64.encode(item.bytes)},
+    Message() => {
+      'event': 'message',
+      'data': base64.encode(item.bytes),
+      'sent_at_ms': item.sentAt.millisecondsSinceEpoch,
+    },
     Unreadable() => {'event': 'unreadable', 'reason': item.reason.code},
-    IncomingFile() => {'event': 'file'},
+    IncomingFile() => {
+      'event': 'file',
+      'name': item.name,
+      'size': item.size,
+      'sent_at_ms': item.sentAt.millisecondsSinceEpoch,
+    },
+    ContactRequest() => {'event': 'contact_request', 'link': item.link},
     Receipt() => null,
   };
   if (fields != null) emit({...fields, 'message_id': item.id, 'sender': item.sender});
@@ -52,6 +62,10 @@ Future<Json> handle(Json request) async {
       );
     case 'ack':
       await received[text('message_id')]!.ack();
+    case 'accept':
+      onIncoming(await (received[text('message_id')] as ContactRequest).accept());
+    case 'block':
+      await (received[text('message_id')] as ContactRequest).block();
     case 'send_file':
       final name = 'upload-${Uri.encodeComponent(text('upload_id'))}';
       final fileId = await client.sendFile(

@@ -6,7 +6,15 @@ import json
 import sys
 from typing import Any
 
-from heliograph import Client, FileMessage, HeliographError, Incoming, Message, Unreadable
+from heliograph import (
+    Client,
+    ContactRequest,
+    FileMessage,
+    HeliographError,
+    Incoming,
+    Message,
+    Unreadable,
+)
 
 
 def emit(**fields: object) -> None:
@@ -38,6 +46,13 @@ class Driver:
                 self.listener = asyncio.create_task(self.listen())
             case {"op": "ack", "message_id": message_id}:
                 await self.received[message_id].ack()
+            case {"op": "accept" | "block" as op, "message_id": message_id}:
+                contact_request = self.received[message_id]
+                assert isinstance(contact_request, ContactRequest)
+                if op == "accept":
+                    self.report(await contact_request.accept())
+                else:
+                    await contact_request.block()
             case {"op": "send_file", "to": to, "path": path}:
                 # The SDK recognizes an interrupted upload by itself, so it needs no `upload_id`.
                 return {"file_id": await self.client.send_file(to, path, report_progress)}
@@ -52,19 +67,25 @@ class Driver:
                 raise ValueError("unknown request")
         return {}
 
+    def report(self, message: Incoming) -> None:
+        self.received[message.id] = message
+        common: dict[str, object] = {"message_id": message.id, "sender": message.sender}
+        if isinstance(message, Message | FileMessage):
+            common["sent_at_ms"] = round(message.sent_at.timestamp() * 1000)
+        match message:
+            case Message():
+                emit(event="message", data=base64.b64encode(message.data).decode(), **common)
+            case FileMessage():
+                emit(event="file", name=message.name, size=message.size, **common)
+            case ContactRequest():
+                emit(event="contact_request", link=message.link, **common)
+            case Unreadable():
+                emit(event="unreadable", reason=message.reason, **common)
+
     async def listen(self) -> None:
         try:
             async for message in self.client.messages():
-                self.received[message.id] = message
-                common = {"message_id": message.id, "sender": message.sender}
-                match message:
-                    case Message():
-                        data = base64.b64encode(message.data).decode()
-                        emit(event="message", data=data, **common)
-                    case FileMessage():
-                        emit(event="file", **common)
-                    case Unreadable():
-                        emit(event="unreadable", reason=message.reason, **common)
+                self.report(message)
         except Exception as error:
             emit(event="stream_error", message=repr(error))
 

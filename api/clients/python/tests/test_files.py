@@ -40,6 +40,8 @@ async def announce(relay: FakeRelay, bob: Client, file_id: str) -> FileMessage:
     reading = asyncio.create_task(anext(bob.messages()))
     frame = {"type": "file", "message_id": file_id, "sender_id": "alice", "priority": "normal"}
     fields = {"seq": 1, "timestamp": 1, "file_id": file_id, "size": len(relay.file(file_id))}
+    body = next(body for body in relay.bodies("chunk") if body["message_id"] == file_id)
+    fields |= {"upload_id": file_id, "announcement": body["announcement"]}
     await (await relay.sockets.get()).send_json(frame | fields)
     message = await reading
     assert isinstance(message, FileMessage)
@@ -51,7 +53,7 @@ def chunk_indexes(relay: FakeRelay) -> list[int]:
 
 
 # The second and third sizes give encrypted files of exactly one chunk and of one byte more.
-@pytest.mark.parametrize("size", [0, CHUNK_BYTES - 190, CHUNK_BYTES - 189, 2 * CHUNK_BYTES])
+@pytest.mark.parametrize("size", [0, CHUNK_BYTES - 166, CHUNK_BYTES - 165, 2 * CHUNK_BYTES])
 async def test_file_round_trips_despite_failed_requests(
     relay: FakeRelay, alice: Client, bob: Client, source: Path, size: int
 ) -> None:
@@ -60,7 +62,8 @@ async def test_file_round_trips_despite_failed_requests(
     relay.faults["chunk"].append(disconnect)
     file_id = await alice.send_file("bob", source, lambda *sizes: progress.append(sizes))
     message = await announce(relay, bob, file_id)
-    assert progress[-1] == (message.size, message.size)
+    assert progress[-1] == (len(relay.file(file_id)),) * 2
+    assert message.size == size
     relay.faults[file_id].append(problem(503, "unavailable"))
     file = await bob.download_file(message, source.with_name("copy"))
     assert (file.name, file.sender) == ("photo.jpg", "alice")
@@ -92,7 +95,7 @@ async def test_changed_file_never_reuses_ephemeral_key(
     with pytest.raises(HeliographError, match="changed during the upload"):
         await alice.send_file("bob", source, change_end_of_file)
     await alice.send_file("bob", source)
-    first, second = (chunks[0][12:44] for chunks in relay.uploads.values())
+    first, second = (chunks[0][6:38] for chunks in relay.uploads.values())
     assert first != second
 
 
@@ -135,7 +138,7 @@ async def test_modified_file_leaves_nothing_behind(
     relay: FakeRelay, alice: Client, bob: Client, source: Path
 ) -> None:
     file_id = await alice.send_file("bob", source)
-    relay.uploads[file_id][3] += b"x"
+    relay.uploads[file_id][3] = relay.uploads[file_id][3][::-1]
     with pytest.raises(DecryptionError):
         await bob.download_file(await announce(relay, bob, file_id), source.with_name("copy"))
     assert not list(source.parent.glob("copy*"))

@@ -28,7 +28,7 @@ async def test_failed_send_repeats_same_bytes_on_next_node(
 
 
 async def test_largest_message_is_sent_without_warning(relay: FakeRelay, alice: Client) -> None:
-    await alice.send("bob", bytes(1024 * 1024 - 52))
+    await alice.send("bob", bytes(1024 * 1024 - 124))
     assert relay.nodes("send") == [0]
 
 

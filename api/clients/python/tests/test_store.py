@@ -1,3 +1,5 @@
+import dataclasses
+import os
 from pathlib import Path
 
 import pytest
@@ -6,12 +8,13 @@ from heliograph import ContactError, StoreError
 from heliograph._crypto import Contact
 from heliograph._store import Store
 
-BOB = Contact("bob", bytes([2] * 32))
+URL = "https://relay.example.org"
+BOB = Contact("bob", bytes([2] * 32), bytes(32), URL)
 
 
 def test_key_file_is_private_and_reused(tmp_path: Path) -> None:
-    contact = Store(tmp_path, "alice").identity.contact
-    assert Store(tmp_path, "alice").identity.contact == contact
+    contact = Store(tmp_path, "alice", URL).identity.contact
+    assert Store(tmp_path, "alice", URL).identity.contact == contact
     assert [path.name for path in tmp_path.iterdir()] == ["alice.key"]
     assert (tmp_path / "alice.key").stat().st_mode & 0o777 == 0o600
 
@@ -19,7 +22,7 @@ def test_key_file_is_private_and_reused(tmp_path: Path) -> None:
 def test_files_of_the_command_line_client_are_read(tmp_path: Path) -> None:
     (tmp_path / "bob.key").write_text("02" * 32 + "\n")
     (tmp_path / "bob.key.api-key").write_text('{"device":"bob","api_key":"secret"}')
-    store = Store(tmp_path, "bob")
+    store = Store(tmp_path, "bob", URL)
     assert store.identity.contact.key.hex().startswith("6080bbe51005ea9a")
     assert store.load_api_key() == "secret"
 
@@ -27,19 +30,22 @@ def test_files_of_the_command_line_client_are_read(tmp_path: Path) -> None:
 @pytest.mark.parametrize("text", ["", "[]", '{"device":"eve","api_key":"secret"}'])
 def test_unusable_api_key_file_is_ignored(tmp_path: Path, text: str) -> None:
     (tmp_path / "bob.key.api-key").write_text(text)
-    assert Store(tmp_path, "bob").load_api_key() is None
+    assert Store(tmp_path, "bob", URL).load_api_key() is None
 
 
 def test_corrupt_key_file_is_not_overwritten(tmp_path: Path) -> None:
     (tmp_path / "alice.key").write_text("oops")
     with pytest.raises(StoreError):
-        Store(tmp_path, "alice")
+        Store(tmp_path, "alice", URL)
     assert (tmp_path / "alice.key").read_text() == "oops"
 
 
 def test_hostile_ids_stay_inside_the_store(tmp_path: Path) -> None:
-    store = Store(tmp_path / "store", "../alice")
-    contacts = [Contact(name, BOB.key) for name in ("../bob", "b/ob", "b_ob", "..", "/" * 128)]
+    store = Store(tmp_path / "store", "../alice", URL)
+    contacts = [
+        Contact(name, BOB.key, BOB.signing_key, URL)
+        for name in ("../bob", "b/ob", "b_ob", "..", "/" * 128)
+    ]
     for contact in contacts:
         store.add_contact(contact)
     assert [store.find_contact(contact.device_id) for contact in contacts] == contacts
@@ -47,9 +53,9 @@ def test_hostile_ids_stay_inside_the_store(tmp_path: Path) -> None:
 
 
 def test_key_of_contact_changes_only_after_removal(tmp_path: Path) -> None:
-    store, changed = Store(tmp_path, "alice"), Contact("bob", bytes([3] * 32))
+    store, changed = Store(tmp_path, "alice", URL), Contact("bob", BOB.key, bytes([3] * 32), URL)
     store.add_contact(BOB)
-    store.add_contact(BOB)
+    store.add_contact(dataclasses.replace(BOB, relay_url="https://other.example.org"))
     with pytest.raises(ContactError, match="different key"):
         store.add_contact(changed)
     store.remove_contact("bob")
@@ -59,15 +65,26 @@ def test_key_of_contact_changes_only_after_removal(tmp_path: Path) -> None:
 
 def test_conflicting_contact_files_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "a.contact").write_text(BOB.link)
-    (tmp_path / "b.contact").write_text(Contact("bob", bytes([3] * 32)).link)
+    (tmp_path / "b.contact").write_text(Contact("bob", BOB.key, bytes([3] * 32), URL).link)
     with pytest.raises(ContactError, match="different keys"):
-        Store(tmp_path, "alice").find_contact("bob")
+        Store(tmp_path, "alice", URL).find_contact("bob")
 
 
 def test_corrupt_contact_file_is_reported_and_does_not_block_others(tmp_path: Path) -> None:
     (tmp_path / "bob.contact").write_bytes(b"\xff")
-    store = Store(tmp_path, "alice")
+    store = Store(tmp_path, "alice", URL)
     with pytest.raises(ContactError, match=r"bob\.contact was ignored"):
         store.find_contact("bob")
-    Store(tmp_path, "alice").add_contact(BOB)
+    Store(tmp_path, "alice", URL).add_contact(BOB)
     assert store.find_contact("bob") == BOB
+
+
+def test_unsent_envelopes_are_bounded_and_expire(tmp_path: Path) -> None:
+    store, outbox = Store(tmp_path, "alice", URL), tmp_path / "alice.key.outbox"
+    store.keep_unsent("expired", b"old")
+    os.utime(outbox / "expired", (0, 0))
+    assert store.keep_unsent("expired", b"new") == b"new"
+    for index in range(255):
+        (outbox / str(index)).touch()
+    assert store.keep_unsent("last", b"a") == store.keep_unsent("last", b"b") == b"a"
+    assert len(list(outbox.iterdir())) == 256

@@ -74,12 +74,13 @@ async def test_reconnect_uses_next_node_and_hides_duplicates(
 @pytest.mark.parametrize(
     ("fields", "reason"),
     [
-        ({"sender_id": "mallory"}, "unknown_contact"),
+        ({"sender_id": "mallory"}, "decryption_failed"),
         ({"content": base64.b64encode(b"hi").decode()}, "not_encrypted"),
-        ({"content": base64.b64encode(b"HGS1").decode()}, "decryption_failed"),
-        ({"content": base64.b64encode(b"HGS1" + bytes(60)).decode()}, "decryption_failed"),
+        ({"content": base64.b64encode(b"HGS2").decode()}, "decryption_failed"),
+        ({"content": base64.b64encode(b"HGS2" + bytes(130)).decode()}, "decryption_failed"),
         ({"message_id": "replayed"}, "decryption_failed"),
         ({"content": "", "content_lost": True}, "content_lost"),
+        ({"type": "file"}, "not_encrypted"),
     ],
 )
 async def test_unreadable_message_is_reported_and_stream_continues(

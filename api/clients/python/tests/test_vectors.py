@@ -1,6 +1,7 @@
 """Checks the formats against the test vectors that all SDKs share."""
 
 import base64
+import hashlib
 import io
 import json
 from pathlib import Path
@@ -9,12 +10,22 @@ from typing import Any
 import pytest
 
 from heliograph import ContactError, DecryptionError
-from heliograph._crypto import Contact, Identity, file_metadata
+from heliograph._crypto import (
+    Announcement,
+    Contact,
+    Identity,
+    encapsulated_key,
+    encrypted_file_size,
+    public_url,
+)
 from heliograph._relay import is_expected_name
+from heliograph._replay import EMPTY_RECORD, add_stamp, check_stamp, stamp_of
 
 VECTORS = json.loads((Path(__file__).parents[2] / "conformance/vectors.json").read_bytes())
 DEVICES = {
-    device["device_id"]: Identity(device["device_id"], bytes.fromhex(device["secret"]))
+    device["device_id"]: Identity(
+        device["device_id"], bytes.fromhex(device["secret"]), device["relay"]
+    )
     for device in VECTORS["devices"]
 }
 
@@ -22,6 +33,22 @@ DEVICES = {
 def vectors(name: str) -> pytest.MarkDecorator:
     assert VECTORS[name]
     return pytest.mark.parametrize("vector", VECTORS[name], ids=lambda vector: vector.get("name"))
+
+
+def decrypt(vector: Any, kind: Any, message_id: str, envelope: str) -> tuple[int, bytes]:
+    recipient = DEVICES[vector["recipient"]]
+    opened = recipient.decrypt(vector["sender"], kind, message_id, bytes.fromhex(envelope))
+    if opened.sender != DEVICES[vector["sender"]].contact:
+        raise DecryptionError("the header has other keys than the contact")
+    return opened.time_ms, opened.content
+
+
+def decrypt_file(vector: Any, encrypted: bytes) -> tuple[int, str, bytes]:
+    time_ms, details = decrypt(vector, "file", vector["upload_id"], vector["announcement"])
+    announcement, output = Announcement.parse(details), io.BytesIO()
+    announced = (DEVICES[vector["sender"]].contact, vector["upload_id"], announcement)
+    DEVICES[vector["recipient"]].decrypt_file(*announced, io.BytesIO(encrypted), output)
+    return time_ms, announcement.name, output.getvalue()
 
 
 @vectors("devices")
@@ -35,7 +62,12 @@ def test_keys_are_derived_from_secret(vector: Any) -> None:
 @vectors("contacts")
 def test_contact_link_is_parsed(vector: Any) -> None:
     key = bytes.fromhex(vector["encryption_public_key"])
-    assert Contact.parse(vector["link"]) == Contact(vector["device_id"], key)
+    signing_key, contact = (
+        bytes.fromhex(vector["signing_public_key"]),
+        Contact.parse(vector["link"]),
+    )
+    assert contact == Contact(vector["device_id"], key, signing_key, "")
+    assert contact.relay_url == vector["relay"]
 
 
 @vectors("invalid_contacts")
@@ -50,41 +82,59 @@ def test_message_matches_vector(vector: Any) -> None:
     plaintext, envelope, seed = (
         bytes.fromhex(vector[name]) for name in ("plaintext", "envelope", "ephemeral_ikm")
     )
-    assert recipient.decrypt(sender.contact, vector["message_id"], envelope) == plaintext
-    assert sender.encrypt(recipient.contact, vector["message_id"], plaintext, seed) == envelope
+    kind, message_id, time_ms = vector["kind"], vector["message_id"], vector["time_ms"]
+    assert decrypt(vector, kind, message_id, envelope.hex()) == (time_ms, plaintext)
+    to = recipient.contact
+    assert sender.encrypt(to, kind, message_id, plaintext, time_ms=time_ms, seed=seed) == envelope
 
 
 @vectors("invalid_messages")
 def test_invalid_message_is_rejected(vector: Any) -> None:
-    sender, recipient = DEVICES[vector["sender"]], DEVICES[vector["recipient"]]
     with pytest.raises(DecryptionError):
-        recipient.decrypt(sender.contact, vector["message_id"], bytes.fromhex(vector["envelope"]))
+        decrypt(vector, vector["kind"], vector["message_id"], vector["envelope"])
 
 
 @vectors("files")
 def test_file_matches_vector(vector: Any) -> None:
-    sender, recipient = DEVICES[vector["sender"]], DEVICES[vector["recipient"]]
+    sender, to = DEVICES[vector["sender"]], DEVICES[vector["recipient"]].contact
     content = bytes(index % 251 for index in range(vector["content_length"]))
-    encrypted, output = base64.b64decode(vector["encrypted_base64"]), io.BytesIO()
-    metadata = (vector["file_name"], vector["encrypted_at"])
-    assert recipient.decrypt_file(sender.contact, io.BytesIO(encrypted), output) == metadata
-    assert output.getvalue() == content
+    encrypted = base64.b64decode(vector["encrypted_base64"])
+    upload_id, time_ms, name = vector["upload_id"], vector["time_ms"], vector["file_name"]
+    assert decrypt_file(vector, encrypted) == (time_ms, name, content)
 
-    encoded, seed = file_metadata(*metadata), bytes.fromhex(vector["ephemeral_ikm"])
-    assert b"".join(sender.encrypt_file(recipient.contact, encoded, [content], seed)) == encrypted
-    assert sender.encrypted_file_size(encoded, len(content)) == len(encrypted)
+    seed = bytes.fromhex(vector["ephemeral_ikm"])
+    assert b"".join(sender.encrypt_file(to, upload_id, [content], seed)) == encrypted
+    assert encrypted_file_size(len(content)) == len(encrypted)
+    details = Announcement(encapsulated_key(seed), len(content), name).encode()
+    seed = bytes.fromhex(vector["announcement_ephemeral_ikm"])
+    envelope = sender.encrypt(to, "file", upload_id, details, time_ms=time_ms, seed=seed)
+    assert envelope.hex() == vector["announcement"]
 
     for length in vector["invalid_prefix_lengths"]:
         with pytest.raises(DecryptionError):
-            recipient.decrypt_file(sender.contact, io.BytesIO(encrypted[:length]), io.BytesIO())
+            decrypt_file(vector, encrypted[:length])
 
 
 @vectors("invalid_files")
-def test_invalid_file_is_rejected_for_every_sender(vector: Any) -> None:
-    for sender in DEVICES.values():
-        encrypted = io.BytesIO(base64.b64decode(vector["encrypted_base64"]))
-        with pytest.raises(DecryptionError):
-            DEVICES[vector["recipient"]].decrypt_file(sender.contact, encrypted, io.BytesIO())
+def test_invalid_file_is_rejected(vector: Any) -> None:
+    with pytest.raises(DecryptionError):
+        decrypt_file(vector, base64.b64decode(vector["encrypted_base64"]))
+
+
+@vectors("replay_records")
+def test_replay_record_matches_vector(vector: Any) -> None:
+    def stamp(item: Any) -> bytes:
+        return stamp_of(item["kind"], item["message_id"], item["time_ms"])
+
+    start_ms, count = vector["fill_time_ms"], vector["fill_count"]
+    fill = [stamp_of("message", f"fill-{index}", start_ms + index) for index in range(count)]
+    # Adding thousands of items one by one would take seconds.
+    record = EMPTY_RECORD + b"".join(fill[:4090])
+    for added in [*fill[4090:], *map(stamp, vector["acknowledged"])]:
+        record = add_stamp(record, added)
+    assert hashlib.sha256(record).hexdigest() == vector["record_sha256"]
+    for check in vector["checks"]:
+        assert check_stamp(record, stamp(check)) == check["result"]
 
 
 @vectors("signatures")
@@ -98,17 +148,11 @@ def test_relay_name_is_checked(vector: Any) -> None:
     assert is_expected_name(vector["name"], vector["host"]) == vector["accepted"]
 
 
-def test_ephemeral_key_depends_on_every_input() -> None:
-    alice, bob, eve = DEVICES["alice"], DEVICES["bob"], DEVICES["eve"]
-    envelopes = [
-        alice.encrypt(bob.contact, "m1", b"a"),
-        alice.encrypt(bob.contact, "m1", b"b"),
-        alice.encrypt(bob.contact, "m1a", b""),
-        alice.encrypt(Contact("bob", eve.contact.key), "m1", b"a"),
-        Identity("alice", bytes(32)).encrypt(bob.contact, "m1", b"a"),
-    ]
-    assert len({envelope[4:36] for envelope in envelopes}) == len(envelopes)
+def test_contact_link_has_no_credentials_and_no_invitation() -> None:
+    assert public_url("https://:secret@a.example/x/invited/token") == "https://a.example/x"
+    with pytest.raises(ValueError, match="255 bytes"):
+        public_url("https://" + "a" * 248)
 
 
 def test_long_file_name_is_cut_between_characters() -> None:
-    assert file_metadata("ü" * 200, 0)[8:] == bytes([254]) + ("ü" * 127).encode()
+    assert Announcement.parse(Announcement(bytes(32), 0, "ü" * 200).encode()).name == "ü" * 127

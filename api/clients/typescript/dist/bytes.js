@@ -5,6 +5,12 @@ export const utf8 = (text) => new TextEncoder().encode(text);
 export const fromUtf8 = (bytes) => new TextDecoder("utf-8", { ignoreBOM: true }).decode(bytes);
 export const randomBytes = (length) => crypto.getRandomValues(new Uint8Array(length));
 export const startsWith = (bytes, prefix) => prefix.every((byte, index) => bytes[index] === byte);
+/** Orders two byte strings of the same length. */
+export function compare(left, right) {
+    const index = left.findIndex((byte, index) => byte !== right[index]);
+    return index < 0 ? 0 : left[index] - right[index];
+}
+export const sha256 = async (bytes) => new Uint8Array(await crypto.subtle.digest("SHA-256", bytes));
 export function concat(...parts) {
     const result = new Uint8Array(parts.reduce((length, part) => length + part.length, 0));
     let offset = 0;
@@ -20,6 +26,8 @@ export function uint64(value) {
     new DataView(bytes.buffer).setBigUint64(0, BigInt(value));
     return bytes;
 }
+/** Decodes the first 8 bytes as a big-endian integer. A value above 2^53 is rounded. */
+export const readUint64 = (bytes) => Number(new DataView(bytes.buffer, bytes.byteOffset).getBigUint64(0));
 export function toBase64(bytes) {
     let binary = "";
     for (let offset = 0; offset < bytes.length; offset += MAX_CALL_ARGUMENTS) {

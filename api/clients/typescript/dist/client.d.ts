@@ -64,17 +64,17 @@ export declare class Client {
      * device, and that device may learn whether this device is online.
      */
     approveContact(deviceId: string): Promise<void>;
-    /** Removes a contact from the store. Messages from that device then become unreadable. */
+    /** Removes a contact from the store. Its messages then arrive as contact requests. */
     removeContact(deviceId: string): Promise<void>;
     /**
      * Encrypts and sends a message to the contact `to`. Returns the message id when a majority of
      * replicas has the message on disk.
      *
      * After a retryable error, the message may have been accepted. To retry without a duplicate,
-     * send the same content with `{ id: error.id }`.
+     * send the same content with `{ id: error.id }`. The store keeps the envelope for that retry.
      */
     send(to: string, content: string | Uint8Array, options?: SendOptions): Promise<string>;
-    /** Returns the encrypted bytes that `send` gives to the relay for the same arguments. */
+    /** Encrypts a message, and stores and returns the envelope that `send` uses for the same id. */
     encrypt(to: string, id: string, content: string | Uint8Array): Promise<Bytes>;
     /**
      * Yields the messages that wait in the device's mailbox, and then new messages as they arrive.
@@ -92,14 +92,14 @@ export declare class Client {
      */
     sendFile(to: string, content: Blob, options?: SendFileOptions): Promise<string>;
     /** Downloads, decrypts and authenticates a file in memory. Does not acknowledge `message`. */
-    downloadFile(message: Pick<FileMessage, "sender" | "fileId" | "size">, options?: files.DownloadOptions): Promise<File>;
+    downloadFile(message: Omit<FileMessage, "type" | "ack">, options?: files.DownloadOptions): Promise<File>;
     /**
      * Downloads a file and passes its decrypted content to `write`, part by part.
      *
      * The file is complete and authentic only when this method returns. Discard the output if this
      * method throws.
      */
-    streamFile(message: Pick<FileMessage, "sender" | "fileId" | "size">, write: (bytes: Bytes) => void | Promise<void>, options?: files.DownloadOptions): Promise<files.FileInfo>;
+    streamFile(message: Omit<FileMessage, "type" | "ack">, write: (bytes: Bytes) => void | Promise<void>, options?: files.DownloadOptions): Promise<files.FileInfo>;
     /**
      * Sends an encrypted signal, such as a WebRTC offer, to the `onSignal` callback of a contact.
      *

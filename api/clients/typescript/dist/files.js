@@ -1,62 +1,64 @@
 // The format of an encrypted file (docs/reference/encryption.md), and resumable transfers.
-import { concat, fromUtf8, startsWith, toBase64, uint64, utf8 } from "./bytes.js";
+import { concat, fromUtf8, readUint64, sha256, startsWith, toBase64, uint64, utf8, } from "./bytes.js";
 import { HeliographError } from "./errors.js";
 import * as hpke from "./hpke.js";
-import { associatedData, decryptionFailed, deriveIkm } from "./identity.js";
-const FILE_MAGIC = utf8("HGSF1\n");
-const FILE_INFO = utf8("heliograph file 1");
+import { decryptionFailed, senderContext } from "./identity.js";
+const FILE_MAGIC = utf8("HGSF2\n");
+const HEADER_BYTES = FILE_MAGIC.length + hpke.KEY_BYTES;
 /** The plaintext size of every segment except the last, as the format defines it. */
 const SEGMENT_BYTES = 64 * 1024;
 const MAX_NAME_BYTES = 255;
-/** The time and the length of the name, which precede the name in a file's plaintext. */
-const FIXED_METADATA_BYTES = 9;
+/** The file's key and size, which precede the name in an announcement. */
+const NAME_OFFSET = hpke.KEY_BYTES + 8;
 /** Requests are small, so that a dropped connection loses little progress. */
 const MAX_REQUEST_BYTES = 512 * 1024;
 /** The most segments that fit into one request together with their tags. */
 const SEGMENTS_PER_CHUNK = 7;
 const CHUNK_PLAINTEXT_BYTES = SEGMENTS_PER_CHUNK * SEGMENT_BYTES;
-/**
- * Returns a new id for `Client.sendFile`. Save the id to be able to resume the upload.
- *
- * The id contains the current time, because a resumed upload must encrypt the same time again.
- */
-export const createUploadId = () => `${Math.floor(Date.now() / 1000)}.${crypto.randomUUID()}`;
-const fileInfo = (from, to) => concat(FILE_INFO, associatedData(from, to, ""));
-const sha256 = async (bytes) => new Uint8Array(await crypto.subtle.digest("SHA-256", bytes));
+/** Returns a new id for `Client.sendFile`. Save the id to be able to resume the upload. */
+export const createUploadId = () => crypto.randomUUID();
+const fileInfo = (from, to, uploadId) => utf8(`heliograph file 2${from}\n${to}\n${uploadId}`);
+const segmentsIn = (contentBytes) => Math.floor(contentBytes / SEGMENT_BYTES) + 1;
+const encryptedSize = (contentBytes) => HEADER_BYTES + contentBytes + segmentsIn(contentBytes) * hpke.TAG_BYTES;
+export function formatAnnouncement({ encapsulatedKey, size, name }) {
+    // `encodeInto` stops before a character that does not fit.
+    const encoded = new Uint8Array(MAX_NAME_BYTES);
+    const { written } = new TextEncoder().encodeInto(name, encoded);
+    return concat(encapsulatedKey, uint64(size), encoded.subarray(0, written));
+}
+export function parseAnnouncement(content) {
+    if (content.length < NAME_OFFSET)
+        throw decryptionFailed();
+    return {
+        encapsulatedKey: content.slice(0, hpke.KEY_BYTES),
+        size: readUint64(content.subarray(hpke.KEY_BYTES)),
+        name: fromUtf8(content.subarray(NAME_OFFSET)),
+    };
+}
+async function readChunk(content, index) {
+    const start = index * CHUNK_PLAINTEXT_BYTES;
+    return new Uint8Array(await content.slice(start, start + CHUNK_PLAINTEXT_BYTES).arrayBuffer());
+}
+/** Reads a file once, and returns the digest of each chunk. */
+export async function digestChunks(content) {
+    const digests = [];
+    while (digests.length * SEGMENTS_PER_CHUNK < segmentsIn(content.size)) {
+        digests.push(await sha256(await readChunk(content, digests.length)));
+    }
+    return digests;
+}
 /**
  * Prepares the encryption of a file. The same arguments always give the same bytes.
  *
- * This function reads the file once to derive the ephemeral key from the content. Only the test
- * vectors pass `ephemeralIkm`.
+ * `ephemeralIkm` must be random, and must never be used with other `digests`.
  */
-export async function encryptFile(own, to, file, ephemeralIkm) {
-    const seconds = /^(\d{1,12})\.[\w-]{1,64}$/.exec(file.uploadId)?.[1];
-    if (seconds === undefined) {
-        throw new HeliographError("invalid_argument", "Invalid upload id. Use `createUploadId()`.");
-    }
-    // `encodeInto` stops before a character that does not fit.
-    const name = new Uint8Array(MAX_NAME_BYTES);
-    const { written } = new TextEncoder().encodeInto(file.name, name);
-    const metadata = concat(uint64(Number(seconds)), [written], name.subarray(0, written));
-    const plaintextBytes = metadata.length + file.content.size;
-    const segmentCount = Math.floor(plaintextBytes / SEGMENT_BYTES) + 1;
-    const chunkCount = Math.ceil(segmentCount / SEGMENTS_PER_CHUNK);
-    const read = async (index) => {
-        const start = index * CHUNK_PLAINTEXT_BYTES - metadata.length;
-        const slice = file.content.slice(Math.max(start, 0), start + CHUNK_PLAINTEXT_BYTES);
-        return concat(index === 0 ? metadata : [], new Uint8Array(await slice.arrayBuffer()));
-    };
-    const digests = [];
-    for (let index = 0; index < chunkCount; index++)
-        digests.push(await sha256(await read(index)));
-    const info = fileInfo(own.deviceId, to.deviceId);
-    const ikm = ephemeralIkm ??
-        (await deriveIkm(own, info, to.publicKey, utf8(file.uploadId), concat(...digests)));
-    const { encapsulated, context } = await hpke.setupSender(own.encryption, to.publicKey, info, ikm);
-    const header = concat(FILE_MAGIC, [utf8(own.deviceId).length], utf8(own.deviceId), encapsulated);
-    const size = header.length + plaintextBytes + segmentCount * hpke.TAG_BYTES;
+export async function encryptFile(own, to, { content, digests, uploadId }, ephemeralIkm) {
+    const [segmentCount, size] = [segmentsIn(content.size), encryptedSize(content.size)];
+    const info = fileInfo(own.deviceId, to.deviceId, uploadId);
+    const { encapsulated, context } = await senderContext(own, to, info, ephemeralIkm);
+    const header = concat(FILE_MAGIC, encapsulated);
     const chunk = async (index) => {
-        const plaintext = await read(index);
+        const plaintext = await readChunk(content, index);
         // Encrypting other content with the same key would break AES-GCM.
         if (!startsWith(await sha256(plaintext), digests[index])) {
             const message = "The file changed during the upload. Send it again with a new upload id.";
@@ -73,12 +75,12 @@ export async function encryptFile(own, to, file, ephemeralIkm) {
         return concat(...parts);
     };
     const endOf = (count) => Math.min(header.length + count * SEGMENTS_PER_CHUNK * (SEGMENT_BYTES + hpke.TAG_BYTES), size);
-    return { size, chunkCount, endOf, chunk };
+    return { encapsulatedKey: encapsulated, size, chunkCount: digests.length, endOf, chunk };
 }
 /** The associated data of a segment. It prevents truncation at the end of a segment. */
 const lastFlag = (isLast) => Uint8Array.of(Number(isLast));
-/** Decrypts a file from `from` into `write`. Discard all output if this function throws. */
-export async function decryptFile(own, from, encrypted, write) {
+/** Decrypts the announced file into `write`. Discard all output if this function throws. */
+export async function decryptFile(own, from, { id, size, encapsulatedKey }, encrypted, write) {
     let buffer = new Uint8Array();
     /** Returns the next `length` bytes, or fewer at the end of the file. */
     const read = async (length) => {
@@ -95,32 +97,21 @@ export async function decryptFile(own, from, encrypted, write) {
     const fail = (cause) => {
         throw decryptionFailed(cause);
     };
-    if (!startsWith(await read(FILE_MAGIC.length), FILE_MAGIC)) {
-        throw new HeliographError("not_encrypted", "The sender did not encrypt the file.");
-    }
-    const sender = concat([utf8(from.deviceId).length], utf8(from.deviceId));
-    if (!startsWith(await read(sender.length), sender))
+    if (!startsWith(await read(HEADER_BYTES), concat(FILE_MAGIC, encapsulatedKey)))
         fail();
-    const [info, key] = [fileInfo(from.deviceId, own.deviceId), await read(hpke.KEY_BYTES)];
-    const context = await hpke.setupRecipient(own.encryption, from.publicKey, info, key).catch(fail);
-    let metadata;
-    for (let number = 0;; number++) {
+    const info = fileInfo(from.deviceId, own.deviceId, id);
+    const context = await hpke
+        .setupRecipient(own.encryption, from.publicKey, info, encapsulatedKey)
+        .catch(fail);
+    for (let number = 0, remaining = size;; number++) {
         const segment = await read(SEGMENT_BYTES + hpke.TAG_BYTES);
-        const isLast = segment.length < SEGMENT_BYTES + hpke.TAG_BYTES;
-        let plaintext = await context.open(number, lastFlag(isLast), segment).catch(fail);
-        if (!metadata) {
-            const nameEnd = FIXED_METADATA_BYTES + (plaintext[FIXED_METADATA_BYTES - 1] ?? 0);
-            if (plaintext.length < nameEnd)
-                fail();
-            metadata = {
-                name: fromUtf8(plaintext.subarray(FIXED_METADATA_BYTES, nameEnd)),
-                sentAt: new Date(1000 * Number(new DataView(plaintext.buffer).getBigUint64(0))),
-            };
-            plaintext = plaintext.subarray(nameEnd);
-        }
-        await write(plaintext);
+        if (segment.length !== Math.min(remaining, SEGMENT_BYTES) + hpke.TAG_BYTES)
+            fail();
+        const isLast = remaining < SEGMENT_BYTES;
+        await write(await context.open(number, lastFlag(isLast), segment).catch(fail));
         if (isLast)
-            return metadata;
+            return;
+        remaining -= SEGMENT_BYTES;
     }
 }
 /** Uploads the chunks that the relay does not have yet. Returns the file id. */
@@ -142,7 +133,8 @@ export async function upload(relay, file, fields, onProgress) {
     throw new HeliographError("chunks_missing", message);
 }
 /** Yields the encrypted bytes of a file: first those of earlier attempts, and then the rest. */
-export async function* download(relay, { fileId, size }, { onProgress, onEncrypted, resumeFrom = [] }) {
+export async function* download(relay, { fileId, size: contentBytes }, { onProgress, onEncrypted, resumeFrom = [] }) {
+    const size = encryptedSize(contentBytes);
     let offset = 0;
     for await (const bytes of resumeFrom) {
         offset += bytes.length;

@@ -7,7 +7,6 @@ export interface KeyPair {
     privateKey: CryptoKey;
     publicKey: Bytes;
 }
-export declare function hmac(key: Bytes, data: Bytes): Promise<Bytes>;
 /** Imports a 32-byte private key. WebCrypto accepts such a key only in PKCS #8 (RFC 8410). */
 export declare function importKeyPair(name: "X25519" | "Ed25519", secret: Bytes): Promise<KeyPair>;
 /** DeriveKeyPair from section 7.1.3. */

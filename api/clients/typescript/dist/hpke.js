@@ -13,7 +13,7 @@ const KEM_SUITE_ID = concat(utf8("KEM"), KEM_ID);
 const VERSION = utf8("HPKE-v1");
 const MODE_AUTH = 2;
 const EMPTY = new Uint8Array();
-export async function hmac(key, data) {
+async function hmac(key, data) {
     const algorithm = { name: "HMAC", hash: "SHA-256" };
     const hmacKey = await crypto.subtle.importKey("raw", key, algorithm, false, ["sign"]);
     return new Uint8Array(await crypto.subtle.sign("HMAC", hmacKey, data));

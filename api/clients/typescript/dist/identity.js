@@ -1,17 +1,20 @@
 // A device's keys and the envelope of an encrypted message (docs/reference/encryption.md).
-import { concat, startsWith, uint64, utf8 } from "./bytes.js";
+import { concat, randomBytes, readUint64, startsWith, uint64, utf8 } from "./bytes.js";
+import { checkId } from "./contact.js";
 import { HeliographError } from "./errors.js";
 import * as hpke from "./hpke.js";
-export const MESSAGE_MAGIC = utf8("HGS1");
-const MESSAGE_INFO = utf8("heliograph 1");
-const SEED_LABEL = utf8("heliograph typescript ephemeral keys 1");
+const MAGIC = utf8("HGS2");
+const INFO = utf8("heliograph 2");
+const HEADER_BYTES = MAGIC.length + 2 * hpke.KEY_BYTES;
+const TIME_BYTES = 8;
+/** The end of the year 9999. The sender chooses the time, and `Date` has a limited range. */
+const MAX_TIME_MS = 253402300799999;
 export async function deriveIdentity(deviceId, secret) {
     try {
         return {
             deviceId,
             signing: await hpke.importKeyPair("Ed25519", secret),
             encryption: await hpke.deriveKeyPair(secret),
-            seed: await hpke.hmac(secret, SEED_LABEL),
         };
     }
     catch (cause) {
@@ -22,34 +25,49 @@ export async function deriveIdentity(deviceId, secret) {
 export async function sign({ signing }, text) {
     return new Uint8Array(await crypto.subtle.sign("Ed25519", signing.privateKey, utf8(text)));
 }
-/** Binds a ciphertext to its sender, recipient and id, so that the relay cannot change them. */
-export const associatedData = (from, to, id) => utf8([from, to, id].join("\n"));
 export const decryptionFailed = (cause) => new HeliographError("decryption_failed", "The data was modified, or the claimed sender did not encrypt it for this device. If either " +
     "device has a new key, exchange contact links again.", { cause });
-/**
- * Derives the secret input of an ephemeral key from everything that the key will encrypt.
- *
- * A repeated send therefore has the same bytes, even after a restart, and two different plaintexts
- * never share a key.
- */
-export const deriveIkm = (own, ...inputs) => hpke.hmac(own.seed, concat(...inputs.flatMap((input) => [uint64(input.length), input])));
-/** Encrypts a message. Only the test vectors pass `ephemeralIkm`. */
-export async function encryptMessage(own, to, id, plaintext, ephemeralIkm) {
-    const aad = associatedData(own.deviceId, to.deviceId, id);
-    const ikm = ephemeralIkm ?? (await deriveIkm(own, MESSAGE_INFO, to.publicKey, aad, plaintext));
-    const sender = await hpke.setupSender(own.encryption, to.publicKey, MESSAGE_INFO, ikm);
-    return concat(MESSAGE_MAGIC, sender.encapsulated, await sender.context.seal(0, aad, plaintext));
+/** Binds a ciphertext to its kind, sender, recipient and id. */
+const associatedData = (header, ...fields) => concat(header, utf8(fields.join("\n")));
+/** Sets up encryption for a contact. Throws `invalid_contact` if its key is unusable. */
+export const senderContext = (own, to, info, ephemeralIkm) => hpke.setupSender(own.encryption, to.publicKey, info, ephemeralIkm).catch((cause) => {
+    const message = "The contact's key is invalid. Remove the contact and ask for a new link.";
+    throw new HeliographError("invalid_contact", message, { cause });
+});
+/** Encrypts `content`. Only tests pass `timeMs` and `ephemeralIkm`. */
+export async function encryptEnvelope(own, to, kind, id, content, timeMs = Date.now(), ephemeralIkm = randomBytes(hpke.KEY_BYTES)) {
+    const header = concat(MAGIC, own.encryption.publicKey, own.signing.publicKey);
+    const aad = associatedData(header, kind, own.deviceId, to.deviceId, id);
+    const { encapsulated, context } = await senderContext(own, to, INFO, ephemeralIkm);
+    return concat(header, encapsulated, await context.seal(0, aad, concat(uint64(timeMs), content)));
 }
-/** Decrypts a message. Throws unless `from` encrypted it for this device with this id. */
-export async function decryptMessage(own, from, id, envelope) {
-    if (!startsWith(envelope, MESSAGE_MAGIC))
+/** Returns the keys that an envelope's header claims for its sender. */
+export function senderKeys(envelope) {
+    if (!startsWith(envelope, MAGIC)) {
+        throw new HeliographError("not_encrypted", "The sender did not encrypt the message.");
+    }
+    if (envelope.length < HEADER_BYTES)
         throw decryptionFailed();
-    const keyEnd = MESSAGE_MAGIC.length + hpke.KEY_BYTES;
-    const key = envelope.subarray(MESSAGE_MAGIC.length, keyEnd);
-    const aad = associatedData(from.deviceId, own.deviceId, id);
+    const keys = envelope.slice(MAGIC.length, HEADER_BYTES);
+    return { publicKey: keys.slice(0, hpke.KEY_BYTES), signingKey: keys.slice(hpke.KEY_BYTES) };
+}
+/**
+ * Decrypts an envelope with the key in its header. The caller must compare `senderKeys` with the
+ * keys of the contact `sender`.
+ */
+export async function decryptEnvelope(own, sender, kind, id, envelope) {
+    const { publicKey } = senderKeys(envelope);
+    const keyEnd = HEADER_BYTES + hpke.KEY_BYTES;
+    const key = envelope.subarray(HEADER_BYTES, keyEnd);
+    const aad = associatedData(envelope.subarray(0, HEADER_BYTES), kind, sender, own.deviceId, id);
     try {
-        const context = await hpke.setupRecipient(own.encryption, from.publicKey, MESSAGE_INFO, key);
-        return await context.open(0, aad, envelope.subarray(keyEnd));
+        // A line break in an id would let the relay move text from one field to the next.
+        checkId("device id", sender);
+        checkId("message id", id);
+        const context = await hpke.setupRecipient(own.encryption, publicKey, INFO, key);
+        const plaintext = await context.open(0, aad, envelope.subarray(keyEnd));
+        const sentAt = new Date(Math.min(readUint64(plaintext), MAX_TIME_MS));
+        return { time: plaintext.slice(0, TIME_BYTES), sentAt, content: plaintext.slice(TIME_BYTES) };
     }
     catch (cause) {
         throw decryptionFailed(cause);

@@ -3,6 +3,6 @@ export type { ClientOptions, DeliveryOptions, SenderPolicy, SendFileOptions, Sen
 export { ERROR_CODES, HeliographError } from "./errors.js";
 export { createUploadId } from "./files.js";
 export type { DownloadOptions, FileInfo, OnProgress } from "./files.js";
-export type { DecryptedMessage, FileMessage, Message, Receipt, UnreadableMessage, } from "./messages.js";
+export type { ContactRequest, DecryptedMessage, FileMessage, Message, Receipt, UnreadableMessage, } from "./messages.js";
 export { IndexedDbStore, MemoryStore } from "./store.js";
-export type { KeyStore } from "./store.js";
+export type { KeyStore, RecordKind, UpdateRecord } from "./store.js";

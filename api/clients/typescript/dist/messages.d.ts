@@ -1,35 +1,57 @@
 import type { Bytes } from "./bytes.js";
 import type { Frame } from "./connection.js";
+import type { Announcement } from "./files.js";
+/**
+ * The number of acknowledged messages that are remembered. A message can be delivered again while
+ * its acknowledgment is still in flight. By default, a mailbox holds at most this many messages.
+ */
+export declare const MAX_ACKNOWLEDGED = 10000;
 /** The properties of every received message. */
 export interface BaseMessage {
     /** The id that the sender chose. Together with `sender`, it identifies a repeated message. */
     id: string;
-    /** The sender's device id. It is authenticated only if the message has the type `message`. */
+    /** The sender's device id. `id` and `sender` are proven only in a `message` or a `file`. */
     sender: string;
-    /** The time at which the relay accepted the message. */
-    acceptedAt: Date;
     /** Deletes the message from the relay. Call this after the app has processed the message. */
     ack(): Promise<void>;
 }
 /** A message that was decrypted, which also proves who sent it. */
 export interface DecryptedMessage extends BaseMessage {
     type: "message";
+    /** The time of encryption, by the sender's clock. */
+    sentAt: Date;
     bytes: Bytes;
     /** The content, decoded as UTF-8. */
     readonly text: string;
     /** The encrypted content, as the relay stored it. */
     envelope: Bytes;
 }
-/** The announcement of a file. Only a successful download proves who sent the file. */
-export interface FileMessage extends BaseMessage {
+/** The authenticated announcement of a file. Its `id` is the sender's upload id. */
+export interface FileMessage extends BaseMessage, Announcement {
     type: "file";
+    /** The time at which the upload began, by the sender's clock. */
+    sentAt: Date;
+    /** The relay's name for the encrypted file. It is not authenticated. */
     fileId: string;
-    /** The size of the encrypted file in bytes. */
-    size: number;
+}
+/**
+ * A message or file from a device that is not a contact. Nothing proves that `link` belongs to the
+ * user whom `sender` suggests. `ack()` declines the request without blocking the sender.
+ */
+export interface ContactRequest extends BaseMessage {
+    type: "contact_request";
+    /** The contact link that `accept()` saves. */
+    link: string;
+    /** Saves the contact, and returns its message or file, which the app then acknowledges. */
+    accept(): Promise<DecryptedMessage | FileMessage>;
+    /** Makes the relay reject everything from the sender, and acknowledges the request. */
+    block(): Promise<void>;
 }
 /** The relay's report on a message that was sent with `receipt: true`. It is not authenticated. */
 export interface Receipt extends BaseMessage {
     type: "receipt";
+    /** The time at which the relay accepted the entry, according to the relay. */
+    acceptedAt: Date;
     /** The id of the message that this device sent. */
     receiptFor: string;
     status: "acknowledged" | "expired";
@@ -37,16 +59,17 @@ export interface Receipt extends BaseMessage {
 /** A message whose content and sender cannot be verified. It stays on the relay until `ack()`. */
 export interface UnreadableMessage extends BaseMessage {
     type: "unreadable";
-    /**
-     * `unknown_contact`, `not_encrypted`, `decryption_failed`, `content_lost`, or
-     * the code of an error from the key store.
-     */
+    /** The time at which the relay accepted the entry, according to the relay. */
+    acceptedAt: Date;
+    /** `not_encrypted`, `decryption_failed`, `contact_conflict`, `too_old` or `content_lost`. */
     reason: string;
     /** An explanation of `reason` for developers. */
     detail: string;
 }
 /** Anything that `Client.messages()` yields. Check `type` first. */
-export type Message = DecryptedMessage | FileMessage | Receipt | UnreadableMessage;
+export type Message = DecryptedMessage | FileMessage | ContactRequest | Receipt | UnreadableMessage;
+/** The fields that identify an entry of the mailbox. */
+export type Position = Pick<Frame, "priority" | "seq" | "message_id">;
 /**
  * Frames that the app has not yet taken, without the duplicates that follow a reconnect.
  *
@@ -55,7 +78,7 @@ export type Message = DecryptedMessage | FileMessage | Receipt | UnreadableMessa
 export declare class Inbox {
     #private;
     push(frame: Frame): void;
-    markAcknowledged(frame: Frame): void;
+    markAcknowledged(frame: Position): void;
     close(): void;
     /** Waits for the next frame. Returns `undefined` after `close()`. */
     next(): Promise<Frame | undefined>;

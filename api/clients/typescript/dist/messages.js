@@ -3,7 +3,7 @@
  * The number of acknowledged messages that are remembered. A message can be delivered again while
  * its acknowledgment is still in flight. By default, a mailbox holds at most this many messages.
  */
-const MAX_ACKNOWLEDGED = 10000;
+export const MAX_ACKNOWLEDGED = 10000;
 const keyOf = (frame) => `${frame.priority} ${frame.seq} ${frame.message_id}`;
 /**
  * Frames that the app has not yet taken, without the duplicates that follow a reconnect.

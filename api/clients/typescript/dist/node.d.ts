@@ -2,12 +2,13 @@ import type { Bytes } from "./bytes.js";
 import type { Client } from "./client.js";
 import type { FileInfo, OnProgress } from "./files.js";
 import type { FileMessage } from "./messages.js";
-import type { KeyStore } from "./store.js";
+import type { KeyStore, RecordKind, UpdateRecord } from "./store.js";
 /**
  * A store for Node.js that uses the same files as `heliograph --key-file`.
  *
  * The API key is stored in `KEY_FILE.api-key`. Each contact is a `*.contact` file in the key
  * file's directory, so devices whose key files are in the same directory share their contacts.
+ * Replay records are in the directory `replay`, and unsent envelopes in `KEY_FILE.unsent`.
  */
 export declare class FileStore implements KeyStore {
     #private;
@@ -19,6 +20,8 @@ export declare class FileStore implements KeyStore {
     loadContact(deviceId: string): Promise<string | undefined>;
     saveContact(deviceId: string, link: string): Promise<void>;
     removeContact(deviceId: string): Promise<void>;
+    loadRecord(kind: RecordKind, name: string): Promise<Bytes | undefined>;
+    updateRecord(kind: RecordKind, name: string, update: UpdateRecord): Promise<void>;
     listContacts(): Promise<string[]>;
 }
 /**
@@ -27,6 +30,6 @@ export declare class FileStore implements KeyStore {
  * `path` must not exist, and is created only after the whole file has been authenticated. The
  * encrypted bytes are kept in `PATH.FILE_ID.part` until then, so another call resumes the download.
  */
-export declare function saveFile(client: Client, message: Pick<FileMessage, "sender" | "fileId" | "size">, path: string, { onProgress }?: {
+export declare function saveFile(client: Client, message: Omit<FileMessage, "type" | "ack">, path: string, { onProgress }?: {
     onProgress?: OnProgress;
 }): Promise<FileInfo>;

@@ -1,17 +1,21 @@
 // The part of the package that needs Node.js.
+import { createHash } from "node:crypto";
 import { createReadStream } from "node:fs";
 import { link, mkdir, open, readFile, readdir, rename, rm } from "node:fs/promises";
 import { dirname, join, resolve } from "node:path";
-import { formatContact, parseContact } from "./contact.js";
+import { formatContact, isSameContact, parseContact } from "./contact.js";
 import { HeliographError } from "./errors.js";
 const CONTACT_EXTENSION = ".contact";
 const ALL = Symbol("all contacts");
 const [PRIVATE_MODE, PUBLIC_MODE] = [0o600, 0o644];
+/** The latest unfinished update of each record file, for which the next update waits. */
+const updates = new Map();
 /**
  * A store for Node.js that uses the same files as `heliograph --key-file`.
  *
  * The API key is stored in `KEY_FILE.api-key`. Each contact is a `*.contact` file in the key
  * file's directory, so devices whose key files are in the same directory share their contacts.
+ * Replay records are in the directory `replay`, and unsent envelopes in `KEY_FILE.unsent`.
  */
 export class FileStore {
     #keyFile;
@@ -60,15 +64,15 @@ export class FileStore {
     }
     async loadContact(deviceId) {
         const files = await this.#contactFiles(deviceId);
-        const links = [...new Set(files.values())];
-        if (links.length > 1) {
+        const links = [...files.values()];
+        if (links.some((link) => !isSameContact(parseContact(link), parseContact(links[0])))) {
             throw new HeliographError("contact_conflict", `${[...files.keys()].join(" and ")} contain different keys for the same device. Ask the ` +
                 "device's owner which key is correct, and delete the other file.");
         }
         return links[0];
     }
     async saveContact(deviceId, link) {
-        const name = deviceId.replace(/[^\p{L}\p{N}_+.-]/gu, "_").replace(/^\.+/, "") || "_";
+        const name = fileStem(deviceId);
         // Different ids can map to the same name. The loop ends at the first unused number.
         for (let number = 0;; number++) {
             const path = join(this.#directory, name + (number ? `-${number}` : "") + CONTACT_EXTENSION);
@@ -80,8 +84,42 @@ export class FileStore {
         for (const path of (await this.#contactFiles(deviceId)).keys())
             await rm(path, { force: true });
     }
+    async loadRecord(kind, name) {
+        const bytes = await readFile(this.#recordPath(kind, name)).catch((error) => {
+            if (!hasCode(error, "ENOENT"))
+                throw error;
+        });
+        return bytes ? new Uint8Array(bytes) : undefined;
+    }
+    updateRecord(kind, name, update) {
+        const path = this.#recordPath(kind, name);
+        const done = (updates.get(path) ?? Promise.resolve()).then(async () => {
+            const saved = await this.loadRecord(kind, name);
+            const value = update(saved);
+            if (value === saved)
+                return;
+            if (!value)
+                return rm(path, { force: true });
+            const isNew = await mkdir(dirname(path), { recursive: true, mode: 0o700 });
+            if (isNew)
+                await syncDirectory(this.#directory);
+            await writeAtomically(path, value, PRIVATE_MODE, rename);
+        });
+        const settled = done
+            .catch(() => { })
+            .then(() => updates.get(path) === settled && updates.delete(path));
+        updates.set(path, settled);
+        return done;
+    }
+    #recordPath(kind, name) {
+        if (kind === "unsent")
+            return join(`${this.#keyFile}.unsent`, name);
+        return join(this.#directory, "replay", replayFileName(name));
+    }
     async listContacts() {
-        return [...new Set((await this.#contactFiles(ALL)).values())];
+        const links = [...(await this.#contactFiles(ALL)).values()];
+        // Links that differ only in their last part, the URL, name the same contact.
+        return [...new Map(links.map((link) => [link.replace(/[^/]*$/, ""), link])).values()];
     }
     /** Returns the path and the link of each contact file, or only of those for `deviceId`. */
     async #contactFiles(deviceId) {
@@ -130,7 +168,7 @@ export async function saveFile(client, message, path, { onProgress } = {}) {
     }
     catch (error) {
         // The saved bytes may be corrupt, for example after a power failure. Do not resume from them.
-        if (hasCode(error, "decryption_failed") || hasCode(error, "not_encrypted"))
+        if (hasCode(error, "decryption_failed"))
             await rm(partPath);
         throw error;
     }
@@ -142,6 +180,13 @@ export async function saveFile(client, message, path, { onProgress } = {}) {
 /** Opens the file only when the first chunk is requested. */
 async function* readChunks(path) {
     yield* createReadStream(path);
+}
+const fileStem = (deviceId) => deviceId.replace(/[^\p{L}\p{N}_+.-]/gu, "_").replace(/^\.+/, "") || "_";
+/** Different ids can have the same stem, but must not share a replay record. */
+function replayFileName(deviceId) {
+    const stem = fileStem(deviceId);
+    const hash = createHash("sha256").update(deviceId).digest("hex").slice(0, 16);
+    return (stem === deviceId ? stem : `${stem}-${hash}`) + CONTACT_EXTENSION;
 }
 const hasCode = (error, code) => error.code === code;
 async function readIfExists(path) {

@@ -1,4 +1,8 @@
 import type { Bytes } from "./bytes.js";
+/** A `replay` record is named by a contact's device id, and an `unsent` record by a file name. */
+export type RecordKind = "replay" | "unsent";
+/** Computes the new value of a record. `undefined` stands for a record that does not exist. */
+export type UpdateRecord = (saved: Bytes | undefined) => Bytes | undefined;
 /** Persistent storage for one device. Use a separate store for each device. */
 export interface KeyStore {
     /**
@@ -15,6 +19,9 @@ export interface KeyStore {
     removeContact(deviceId: string): Promise<void>;
     /** Returns all saved contact links, in any order. */
     listContacts(): Promise<string[]>;
+    loadRecord(kind: RecordKind, name: string): Promise<Bytes | undefined>;
+    /** Replaces a record atomically and durably. Concurrent updates must run one after another. */
+    updateRecord(kind: RecordKind, name: string, update: UpdateRecord): Promise<void>;
 }
 /**
  * A store for tests and demos. The key is lost when the program ends, and the device id cannot be
@@ -29,6 +36,8 @@ export declare class MemoryStore implements KeyStore {
     saveContact(deviceId: string, link: string): Promise<void>;
     removeContact(deviceId: string): Promise<void>;
     listContacts(): Promise<string[]>;
+    loadRecord(kind: RecordKind, name: string): Promise<Bytes | undefined>;
+    updateRecord(kind: RecordKind, name: string, update: UpdateRecord): Promise<void>;
 }
 /** A store for browsers. Every script of the same origin can read the keys in the store. */
 export declare class IndexedDbStore implements KeyStore {
@@ -42,4 +51,6 @@ export declare class IndexedDbStore implements KeyStore {
     saveContact(deviceId: string, link: string): Promise<void>;
     removeContact(deviceId: string): Promise<void>;
     listContacts(): Promise<string[]>;
+    loadRecord(kind: RecordKind, name: string): Promise<Bytes | undefined>;
+    updateRecord(kind: RecordKind, name: string, update: UpdateRecord): Promise<void>;
 }

@@ -7,6 +7,7 @@ export class MemoryStore {
     #secret;
     #apiKeys = new Map();
     #contacts = new Map();
+    #records = new Map();
     async loadOrCreateSecret(newSecret) {
         return (this.#secret ??= newSecret);
     }
@@ -27,6 +28,17 @@ export class MemoryStore {
     }
     async listContacts() {
         return [...this.#contacts.values()];
+    }
+    async loadRecord(kind, name) {
+        return this.#records.get(`${kind}/${name}`);
+    }
+    async updateRecord(kind, name, update) {
+        const key = `${kind}/${name}`;
+        const value = update(this.#records.get(key));
+        if (value)
+            this.#records.set(key, value);
+        else
+            this.#records.delete(key);
     }
 }
 const OBJECT_STORE = "keys";
@@ -66,6 +78,22 @@ export class IndexedDbStore {
         // In the order of IndexedDB keys, an array follows every string.
         const range = IDBKeyRange.bound(["contact"], ["contact", []]);
         return this.#transact("readonly", (store) => store.getAll(range));
+    }
+    loadRecord(kind, name) {
+        return this.#transact("readonly", (store) => store.get([kind, name]));
+    }
+    async updateRecord(kind, name, update) {
+        await this.#transact("readwrite", (store) => {
+            const request = store.get([kind, name]);
+            request.onsuccess = () => {
+                const value = update(request.result);
+                if (value)
+                    store.put(value, [kind, name]);
+                else
+                    store.delete([kind, name]);
+            };
+            return request;
+        });
     }
     /** Runs a transaction, and returns the result of `action`'s request after the commit. */
     #transact(mode, action) {

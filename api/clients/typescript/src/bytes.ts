@@ -17,6 +17,15 @@ export const randomBytes = (length: number): Bytes =>
 export const startsWith = (bytes: Uint8Array, prefix: Uint8Array): boolean =>
   prefix.every((byte, index) => bytes[index] === byte);
 
+/** Orders two byte strings of the same length. */
+export function compare(left: Uint8Array, right: Uint8Array): number {
+  const index = left.findIndex((byte, index) => byte !== right[index]);
+  return index < 0 ? 0 : left[index]! - right[index]!;
+}
+
+export const sha256 = async (bytes: Bytes): Promise<Bytes> =>
+  new Uint8Array(await crypto.subtle.digest("SHA-256", bytes));
+
 export function concat(...parts: ArrayLike<number>[]): Bytes {
   const result = new Uint8Array(parts.reduce((length, part) => length + part.length, 0));
   let offset = 0;
@@ -33,6 +42,10 @@ export function uint64(value: number): Bytes {
   new DataView(bytes.buffer).setBigUint64(0, BigInt(value));
   return bytes;
 }
+
+/** Decodes the first 8 bytes as a big-endian integer. A value above 2^53 is rounded. */
+export const readUint64 = (bytes: Bytes): number =>
+  Number(new DataView(bytes.buffer, bytes.byteOffset).getBigUint64(0));
 
 export function toBase64(bytes: Uint8Array): string {
   let binary = "";

@@ -1,26 +1,22 @@
-import {
-  type Bytes,
-  fromBase64,
-  fromUtf8,
-  randomBytes,
-  startsWith,
-  toBase64,
-  utf8,
-} from "./bytes.js";
+import { type Bytes, concat, randomBytes, toBase64, utf8 } from "./bytes.js";
 import { Connection, type ConnectionOptions, type Frame } from "./connection.js";
-import { type Contact, checkId, formatContact, parseContact } from "./contact.js";
+import {
+  type Contact,
+  checkId,
+  formatContact,
+  isSameContact,
+  parseContact,
+  publicUrl,
+} from "./contact.js";
 import { HeliographError } from "./errors.js";
 import * as files from "./files.js";
 import { KEY_BYTES } from "./hpke.js";
-import {
-  type Identity,
-  MESSAGE_MAGIC,
-  decryptMessage,
-  deriveIdentity,
-  encryptMessage,
-} from "./identity.js";
-import { type BaseMessage, type FileMessage, Inbox, type Message } from "./messages.js";
+import { type Identity, deriveIdentity, encryptEnvelope } from "./identity.js";
+import { type FileMessage, Inbox, type Message } from "./messages.js";
+import { Outbox, type Unsent, isFinalRejection, unsent } from "./outbox.js";
+import { Reader, type ReaderContext, openEnvelope } from "./reader.js";
 import { Relay, type RelayOptions, closedError, parseUrls } from "./relay.js";
+import { SignalFilter } from "./replay.js";
 import { Scope } from "./scope.js";
 import type { KeyStore } from "./store.js";
 
@@ -81,14 +77,29 @@ export class Client {
   #relay: Relay;
   #options: ClientOptions;
   #connection: Connection | undefined;
+  #outbox: Outbox;
+  #context: ReaderContext;
+  #signalFilter = new SignalFilter();
+  /** Contacts are added one at a time, so that two links for one device cannot both be saved. */
+  #addedContacts: Promise<unknown> = Promise.resolve();
   // Encryption is asynchronous. These promise chains keep signals in order.
   #outgoingSignals: Promise<unknown> = Promise.resolve();
   #incomingSignals: Promise<unknown> = Promise.resolve();
   #pendingSignals = 0;
 
-  private constructor(identity: Identity, store: KeyStore, relay: Relay, options: ClientOptions) {
+  private constructor(
+    identity: Identity,
+    ownContact: Contact,
+    store: KeyStore,
+    relay: Relay,
+    options: ClientOptions,
+  ) {
     this.deviceId = identity.deviceId;
-    this.contact = formatContact({ ...identity.encryption, deviceId: identity.deviceId });
+    this.contact = formatContact(ownContact);
+    this.#outbox = new Outbox(store);
+    const addContact = (link: string) => this.addContact(link);
+    const blockContact = (deviceId: string) => this.blockContact(deviceId);
+    this.#context = { identity, ownContact, store, relay, addContact, blockContact };
     this.#identity = identity;
     this.#store = store;
     this.#relay = relay;
@@ -109,6 +120,7 @@ export class Client {
     options: ClientOptions = {},
   ): Promise<Client> {
     const nodes = parseUrls(urls);
+    const relayUrl = publicUrl(nodes[0]!);
     checkId("device id", deviceId);
     if (typeof store?.loadOrCreateSecret !== "function") {
       const message = 'The third argument must be a key store, such as new FileStore("a.key").';
@@ -117,8 +129,16 @@ export class Client {
     const secret = await store.loadOrCreateSecret(randomBytes(KEY_BYTES));
     const identity = await deriveIdentity(deviceId, secret);
     const relay = new Relay(nodes, identity, store, options);
+    await new Outbox(store).expire();
     await relay.signIn();
-    return new Client(identity, store, relay, options);
+    const [publicKey, signingKey] = [identity.encryption.publicKey, identity.signing.publicKey];
+    return new Client(
+      identity,
+      { deviceId, publicKey, signingKey, relayUrl },
+      store,
+      relay,
+      options,
+    );
   }
 
   /**
@@ -126,12 +146,18 @@ export class Client {
    *
    * Throws `contact_conflict` if the store has a different key for the device.
    */
-  async addContact(link: string): Promise<string> {
+  addContact(link: string): Promise<string> {
+    const added = this.#addedContacts.then(() => this.#addContact(link));
+    this.#addedContacts = added.catch(() => {});
+    return added;
+  }
+
+  async #addContact(link: string): Promise<string> {
     const contact = parseContact(link);
     const saved = await this.#store.loadContact(contact.deviceId);
     if (saved === undefined) {
       await this.#store.saveContact(contact.deviceId, formatContact(contact));
-    } else if (saved !== formatContact(contact)) {
+    } else if (!isSameContact(parseContact(saved), contact)) {
       throw new HeliographError(
         "contact_conflict",
         "The store has a different key for this contact. If the device's owner confirms that " +
@@ -150,7 +176,7 @@ export class Client {
     await this.#relay.json({ method: "PUT", path, body: { state: "approved" } });
   }
 
-  /** Removes a contact from the store. Messages from that device then become unreadable. */
+  /** Removes a contact from the store. Its messages then arrive as contact requests. */
   removeContact(deviceId: string): Promise<void> {
     return this.#store.removeContact(deviceId);
   }
@@ -160,25 +186,31 @@ export class Client {
    * replicas has the message on disk.
    *
    * After a retryable error, the message may have been accepted. To retry without a duplicate,
-   * send the same content with `{ id: error.id }`.
+   * send the same content with `{ id: error.id }`. The store keeps the envelope for that retry.
    */
   async send(to: string, content: string | Uint8Array, options: SendOptions = {}): Promise<string> {
     const id = options.id ?? crypto.randomUUID();
-    const envelope = toBase64(await this.encrypt(to, id, content));
-    const body = { ...deliveryFields(to, id, options), content: envelope };
-    const request = { path: "/api/v1/messages/send", body, transferBytes: envelope.length };
-    await this.#relay.json(request).catch(rethrowWithId(id));
+    let { entry, envelope } = await this.#prepare(to, id, content);
+    // The app learns a random id only from an error, so that envelope is stored only then.
+    const isStored = options.id !== undefined;
+    if (isStored) envelope = await this.#outbox.keep(entry, envelope).catch(rethrowWithId(id));
+    const body = { ...deliveryFields(to, id, options), content: toBase64(envelope) };
+    const request = { path: "/api/v1/messages/send", body, transferBytes: body.content.length };
+    try {
+      await this.#relay.json(request);
+    } catch (error) {
+      if (isFinalRejection(error)) await this.#outbox.remove(entry);
+      else await this.#outbox.keep(entry, envelope);
+      rethrowWithId(id)(error);
+    }
+    if (isStored) await this.#outbox.remove(entry);
     return id;
   }
 
-  /** Returns the encrypted bytes that `send` gives to the relay for the same arguments. */
+  /** Encrypts a message, and stores and returns the envelope that `send` uses for the same id. */
   async encrypt(to: string, id: string, content: string | Uint8Array): Promise<Bytes> {
-    checkId("message id", id);
-    if (typeof content !== "string" && !ArrayBuffer.isView(content)) {
-      throw new HeliographError("invalid_argument", "The content must be a string or Uint8Array.");
-    }
-    const plaintext = typeof content === "string" ? utf8(content) : new Uint8Array(content);
-    return encryptMessage(this.#identity, await this.#findContact(to), id, plaintext);
+    const { entry, envelope } = await this.#prepare(to, id, content);
+    return this.#outbox.keep(entry, envelope);
   }
 
   /**
@@ -207,7 +239,11 @@ export class Client {
       scope.close();
     });
     try {
-      for (let frame; (frame = await inbox.next());) yield await this.#toMessage(frame, inbox);
+      const reader = new Reader(this.#context, inbox);
+      for (let frame; (frame = await inbox.next());) {
+        const message = await reader.read(frame);
+        if (message) yield message;
+      }
       if (failure) throw failure;
     } finally {
       remove();
@@ -228,17 +264,32 @@ export class Client {
       throw new HeliographError("invalid_argument", message);
     }
     const { uploadId = files.createUploadId(), name = (content as File).name ?? "" } = options;
-    const contact = await this.#findContact(to);
-    const file = await files.encryptFile(this.#identity, contact, { content, name, uploadId });
-    const fields = deliveryFields(to, uploadId, options);
-    return files
-      .upload(this.#relay, file, fields, options.onProgress)
-      .catch(rethrowWithId(uploadId));
+    checkId("upload id", uploadId);
+    const [own, contact] = [this.#identity, await this.#findContact(to)];
+    const source = { content, uploadId, digests: await files.digestChunks(content) };
+    const entry = await unsent("file", contact, uploadId, concat(...source.digests, utf8(name)));
+    try {
+      const seed = randomBytes(KEY_BYTES);
+      const { encapsulatedKey } = await files.encryptFile(own, contact, source, seed);
+      const details = files.formatAnnouncement({ encapsulatedKey, size: content.size, name });
+      const fresh = concat(seed, await encryptEnvelope(own, contact, "file", uploadId, details));
+      // A resumed upload gets the seed and the announcement of the first attempt.
+      const kept = await this.#outbox.keep(entry, fresh);
+      const file = await files.encryptFile(own, contact, source, kept.slice(0, KEY_BYTES));
+      const announcement = toBase64(kept.subarray(KEY_BYTES));
+      const fields = { ...deliveryFields(to, uploadId, options), announcement };
+      const fileId = await files.upload(this.#relay, file, fields, options.onProgress);
+      await this.#outbox.remove(entry);
+      return fileId;
+    } catch (error) {
+      if (isFinalRejection(error)) await this.#outbox.remove(entry);
+      return rethrowWithId(uploadId)(error);
+    }
   }
 
   /** Downloads, decrypts and authenticates a file in memory. Does not acknowledge `message`. */
   async downloadFile(
-    message: Pick<FileMessage, "sender" | "fileId" | "size">,
+    message: Omit<FileMessage, "type" | "ack">,
     options: files.DownloadOptions = {},
   ): Promise<File> {
     const parts: Blob[] = [];
@@ -254,14 +305,15 @@ export class Client {
    * method throws.
    */
   async streamFile(
-    message: Pick<FileMessage, "sender" | "fileId" | "size">,
+    message: Omit<FileMessage, "type" | "ack">,
     write: (bytes: Bytes) => void | Promise<void>,
     options: files.DownloadOptions = {},
   ): Promise<files.FileInfo> {
     const sender = await this.#findContact(message.sender);
     const encrypted = files.download(this.#relay, message, options);
     try {
-      return await files.decryptFile(this.#identity, sender, encrypted, write);
+      await files.decryptFile(this.#identity, sender, message, encrypted, write);
+      return { name: message.name, sentAt: message.sentAt };
     } finally {
       await encrypted.return(undefined);
     }
@@ -282,7 +334,10 @@ export class Client {
   ): Promise<boolean> {
     const sent = this.#outgoingSignals.then(async () => {
       const signal_id = crypto.randomUUID();
-      const envelope = toBase64(await this.encrypt(to, signal_id, content));
+      const [contact, bytes] = [await this.#findContact(to), toBytes(content)];
+      const envelope = toBase64(
+        await encryptEnvelope(this.#identity, contact, "signal", signal_id, bytes),
+      );
       const frame = { type: "video_signal", recipient_id: to, signal_id, content: envelope };
       return this.#connection?.send({ ...frame, signal_type: options.type }) ?? false;
     });
@@ -376,52 +431,24 @@ export class Client {
     );
   }
 
-  async #toMessage(frame: Frame, inbox: Inbox): Promise<Message> {
-    const base: BaseMessage = {
-      // The relay changes `message_id` if another sender has already used the same id.
-      id: (frame.type === "message" && frame.sender_message_id) || frame.message_id,
-      sender: frame.sender_id,
-      acceptedAt: new Date(frame.timestamp_ms),
-      ack: async () => {
-        const body = { seqs: [{ priority: frame.priority, seq: frame.seq }] };
-        await this.#relay.json({ path: "/api/v1/messages/acknowledge", body });
-        inbox.markAcknowledged(frame);
-      },
-    };
-    if (frame.type === "receipt") {
-      return { type: "receipt", ...base, receiptFor: frame.receipt_for, status: frame.status };
-    }
-    try {
-      if (frame.content_lost || frame.content_missing) {
-        const message = "The relay does not have the content. Ask the sender to send it again.";
-        throw new HeliographError("content_lost", message);
-      }
-      if (frame.type === "file") {
-        await this.#findContact(frame.sender_id);
-        return { type: "file", ...base, fileId: frame.file_id, size: frame.size };
-      }
-      const envelope = fromBase64(frame.content);
-      const bytes = await this.#decrypt(base.sender, base.id, envelope);
-      return {
-        type: "message",
-        ...base,
-        bytes,
-        envelope,
-        get text() {
-          return fromUtf8(bytes);
-        },
-      };
-    } catch (error) {
-      if (!(error instanceof HeliographError)) throw error;
-      return { type: "unreadable", ...base, reason: error.code, detail: error.message };
-    }
+  async #prepare(
+    to: string,
+    id: string,
+    content: string | Uint8Array,
+  ): Promise<{ entry: Unsent; envelope: Bytes }> {
+    checkId("message id", id);
+    const bytes = toBytes(content);
+    const contact = await this.#findContact(to);
+    const envelope = await encryptEnvelope(this.#identity, contact, "message", id, bytes);
+    return { entry: await unsent("message", contact, id, bytes), envelope };
   }
 
-  async #decrypt(sender: string, id: string, envelope: Bytes): Promise<Bytes> {
-    if (!startsWith(envelope, MESSAGE_MAGIC)) {
-      throw new HeliographError("not_encrypted", "The sender did not encrypt the message.");
-    }
-    return decryptMessage(this.#identity, await this.#findContact(sender), id, envelope);
+  async #openSignal({ sender_id, signal_id, content }: Frame): Promise<Bytes | undefined> {
+    const signal = await openEnvelope(this.#context, "signal", sender_id, signal_id, content);
+    const timeMs = signal.sentAt.getTime();
+    const isNew =
+      signal.isContact && this.#signalFilter.admit(sender_id, signal_id, timeMs, Date.now());
+    return isNew ? signal.content : undefined;
   }
 
   /** Signals are unreliable by design, so a signal that cannot be authenticated is dropped. */
@@ -430,7 +457,7 @@ export class Client {
     if (!onSignal || this.#pendingSignals >= MAX_PENDING_SIGNALS) return;
     this.#pendingSignals++;
     const decrypted = this.#incomingSignals
-      .then(() => this.#decrypt(frame.sender_id, frame.signal_id, fromBase64(frame.content)))
+      .then(() => this.#openSignal(frame))
       .catch(() => undefined);
     this.#incomingSignals = decrypted;
     void decrypted.then((bytes) => {
@@ -445,6 +472,12 @@ function senderPath(deviceId: string): string {
   const path = `/api/v1/contacts/${encodeURIComponent(deviceId)}`;
   if (path === POLICY_PATH) throw new HeliographError("invalid_argument", "Invalid device id.");
   return path;
+}
+
+function toBytes(content: string | Uint8Array): Bytes {
+  if (typeof content === "string") return utf8(content);
+  if (ArrayBuffer.isView(content)) return new Uint8Array(content);
+  throw new HeliographError("invalid_argument", "The content must be a string or Uint8Array.");
 }
 
 function deliveryFields(to: string, id: string, options: DeliveryOptions) {

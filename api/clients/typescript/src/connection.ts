@@ -48,9 +48,9 @@ export interface Frame {
   timestamp_ms: number;
   content: string;
   content_lost?: boolean;
-  content_missing?: boolean;
+  announcement?: string;
+  upload_id?: string;
   file_id: string;
-  size: number;
   receipt_for: string;
   status: "acknowledged" | "expired";
   signal_id: string;

@@ -22,7 +22,7 @@ export interface KeyPair {
   publicKey: Bytes;
 }
 
-export async function hmac(key: Bytes, data: Bytes): Promise<Bytes> {
+async function hmac(key: Bytes, data: Bytes): Promise<Bytes> {
   const algorithm = { name: "HMAC", hash: "SHA-256" };
   const hmacKey = await crypto.subtle.importKey("raw", key, algorithm, false, ["sign"]);
   return new Uint8Array(await crypto.subtle.sign("HMAC", hmacKey, data));

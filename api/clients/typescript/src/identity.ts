@@ -1,21 +1,25 @@
 // A device's keys and the envelope of an encrypted message (docs/reference/encryption.md).
 
-import { type Bytes, concat, startsWith, uint64, utf8 } from "./bytes.js";
-import type { Contact } from "./contact.js";
+import { type Bytes, concat, randomBytes, readUint64, startsWith, uint64, utf8 } from "./bytes.js";
+import { type Contact, checkId } from "./contact.js";
 import { HeliographError } from "./errors.js";
 import * as hpke from "./hpke.js";
 
-export const MESSAGE_MAGIC = utf8("HGS1");
-const MESSAGE_INFO = utf8("heliograph 1");
-const SEED_LABEL = utf8("heliograph typescript ephemeral keys 1");
+const MAGIC = utf8("HGS2");
+const INFO = utf8("heliograph 2");
+const HEADER_BYTES = MAGIC.length + 2 * hpke.KEY_BYTES;
+const TIME_BYTES = 8;
+/** The end of the year 9999. The sender chooses the time, and `Date` has a limited range. */
+const MAX_TIME_MS = 253402300799999;
+
+/** The purpose of an envelope. It is authenticated, so that the relay cannot change it. */
+export type Kind = "message" | "signal" | "file";
 
 /** The private keys of a device. All of them are derived from one 32-byte secret. */
 export interface Identity {
   deviceId: string;
   signing: hpke.KeyPair;
   encryption: hpke.KeyPair;
-  /** The secret from which the ephemeral key of each message is derived. */
-  seed: Bytes;
 }
 
 export async function deriveIdentity(deviceId: string, secret: Bytes): Promise<Identity> {
@@ -24,7 +28,6 @@ export async function deriveIdentity(deviceId: string, secret: Bytes): Promise<I
       deviceId,
       signing: await hpke.importKeyPair("Ed25519", secret),
       encryption: await hpke.deriveKeyPair(secret),
-      seed: await hpke.hmac(secret, SEED_LABEL),
     };
   } catch (cause) {
     throw new HeliographError(
@@ -40,10 +43,6 @@ export async function sign({ signing }: Identity, text: string): Promise<Bytes> 
   return new Uint8Array(await crypto.subtle.sign("Ed25519", signing.privateKey, utf8(text)));
 }
 
-/** Binds a ciphertext to its sender, recipient and id, so that the relay cannot change them. */
-export const associatedData = (from: string, to: string, id: string): Bytes =>
-  utf8([from, to, id].join("\n"));
-
 export const decryptionFailed = (cause?: unknown) =>
   new HeliographError(
     "decryption_failed",
@@ -52,43 +51,66 @@ export const decryptionFailed = (cause?: unknown) =>
     { cause },
   );
 
-/**
- * Derives the secret input of an ephemeral key from everything that the key will encrypt.
- *
- * A repeated send therefore has the same bytes, even after a restart, and two different plaintexts
- * never share a key.
- */
-export const deriveIkm = (own: Identity, ...inputs: Bytes[]): Promise<Bytes> =>
-  hpke.hmac(own.seed, concat(...inputs.flatMap((input) => [uint64(input.length), input])));
+/** Binds a ciphertext to its kind, sender, recipient and id. */
+const associatedData = (header: Bytes, ...fields: string[]) =>
+  concat(header, utf8(fields.join("\n")));
 
-/** Encrypts a message. Only the test vectors pass `ephemeralIkm`. */
-export async function encryptMessage(
+/** Sets up encryption for a contact. Throws `invalid_contact` if its key is unusable. */
+export const senderContext = (own: Identity, to: Contact, info: Bytes, ephemeralIkm: Bytes) =>
+  hpke.setupSender(own.encryption, to.publicKey, info, ephemeralIkm).catch((cause) => {
+    const message = "The contact's key is invalid. Remove the contact and ask for a new link.";
+    throw new HeliographError("invalid_contact", message, { cause });
+  });
+
+/** Encrypts `content`. Only tests pass `timeMs` and `ephemeralIkm`. */
+export async function encryptEnvelope(
   own: Identity,
   to: Contact,
+  kind: Kind,
   id: string,
-  plaintext: Bytes,
-  ephemeralIkm?: Bytes,
+  content: Bytes,
+  timeMs = Date.now(),
+  ephemeralIkm = randomBytes(hpke.KEY_BYTES),
 ): Promise<Bytes> {
-  const aad = associatedData(own.deviceId, to.deviceId, id);
-  const ikm = ephemeralIkm ?? (await deriveIkm(own, MESSAGE_INFO, to.publicKey, aad, plaintext));
-  const sender = await hpke.setupSender(own.encryption, to.publicKey, MESSAGE_INFO, ikm);
-  return concat(MESSAGE_MAGIC, sender.encapsulated, await sender.context.seal(0, aad, plaintext));
+  const header = concat(MAGIC, own.encryption.publicKey, own.signing.publicKey);
+  const aad = associatedData(header, kind, own.deviceId, to.deviceId, id);
+  const { encapsulated, context } = await senderContext(own, to, INFO, ephemeralIkm);
+  return concat(header, encapsulated, await context.seal(0, aad, concat(uint64(timeMs), content)));
 }
 
-/** Decrypts a message. Throws unless `from` encrypted it for this device with this id. */
-export async function decryptMessage(
+/** Returns the keys that an envelope's header claims for its sender. */
+export function senderKeys(envelope: Bytes): Pick<Contact, "publicKey" | "signingKey"> {
+  if (!startsWith(envelope, MAGIC)) {
+    throw new HeliographError("not_encrypted", "The sender did not encrypt the message.");
+  }
+  if (envelope.length < HEADER_BYTES) throw decryptionFailed();
+  const keys = envelope.slice(MAGIC.length, HEADER_BYTES);
+  return { publicKey: keys.slice(0, hpke.KEY_BYTES), signingKey: keys.slice(hpke.KEY_BYTES) };
+}
+
+/**
+ * Decrypts an envelope with the key in its header. The caller must compare `senderKeys` with the
+ * keys of the contact `sender`.
+ */
+export async function decryptEnvelope(
   own: Identity,
-  from: Contact,
+  sender: string,
+  kind: Kind,
   id: string,
   envelope: Bytes,
-): Promise<Bytes> {
-  if (!startsWith(envelope, MESSAGE_MAGIC)) throw decryptionFailed();
-  const keyEnd = MESSAGE_MAGIC.length + hpke.KEY_BYTES;
-  const key = envelope.subarray(MESSAGE_MAGIC.length, keyEnd);
-  const aad = associatedData(from.deviceId, own.deviceId, id);
+): Promise<{ time: Bytes; sentAt: Date; content: Bytes }> {
+  const { publicKey } = senderKeys(envelope);
+  const keyEnd = HEADER_BYTES + hpke.KEY_BYTES;
+  const key = envelope.subarray(HEADER_BYTES, keyEnd);
+  const aad = associatedData(envelope.subarray(0, HEADER_BYTES), kind, sender, own.deviceId, id);
   try {
-    const context = await hpke.setupRecipient(own.encryption, from.publicKey, MESSAGE_INFO, key);
-    return await context.open(0, aad, envelope.subarray(keyEnd));
+    // A line break in an id would let the relay move text from one field to the next.
+    checkId("device id", sender);
+    checkId("message id", id);
+    const context = await hpke.setupRecipient(own.encryption, publicKey, INFO, key);
+    const plaintext = await context.open(0, aad, envelope.subarray(keyEnd));
+    const sentAt = new Date(Math.min(readUint64(plaintext), MAX_TIME_MS));
+    return { time: plaintext.slice(0, TIME_BYTES), sentAt, content: plaintext.slice(TIME_BYTES) };
   } catch (cause) {
     throw decryptionFailed(cause);
   }

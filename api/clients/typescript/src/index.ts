@@ -13,6 +13,7 @@ export { ERROR_CODES, HeliographError } from "./errors.js";
 export { createUploadId } from "./files.js";
 export type { DownloadOptions, FileInfo, OnProgress } from "./files.js";
 export type {
+  ContactRequest,
   DecryptedMessage,
   FileMessage,
   Message,
@@ -20,4 +21,4 @@ export type {
   UnreadableMessage,
 } from "./messages.js";
 export { IndexedDbStore, MemoryStore } from "./store.js";
-export type { KeyStore } from "./store.js";
+export type { KeyStore, RecordKind, UpdateRecord } from "./store.js";

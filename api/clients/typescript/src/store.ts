@@ -2,6 +2,12 @@
 
 import type { Bytes } from "./bytes.js";
 
+/** A `replay` record is named by a contact's device id, and an `unsent` record by a file name. */
+export type RecordKind = "replay" | "unsent";
+
+/** Computes the new value of a record. `undefined` stands for a record that does not exist. */
+export type UpdateRecord = (saved: Bytes | undefined) => Bytes | undefined;
+
 /** Persistent storage for one device. Use a separate store for each device. */
 export interface KeyStore {
   /**
@@ -18,6 +24,9 @@ export interface KeyStore {
   removeContact(deviceId: string): Promise<void>;
   /** Returns all saved contact links, in any order. */
   listContacts(): Promise<string[]>;
+  loadRecord(kind: RecordKind, name: string): Promise<Bytes | undefined>;
+  /** Replaces a record atomically and durably. Concurrent updates must run one after another. */
+  updateRecord(kind: RecordKind, name: string, update: UpdateRecord): Promise<void>;
 }
 
 /**
@@ -28,6 +37,7 @@ export class MemoryStore implements KeyStore {
   #secret: Bytes | undefined;
   #apiKeys = new Map<string, string>();
   #contacts = new Map<string, string>();
+  #records = new Map<string, Bytes>();
 
   async loadOrCreateSecret(newSecret: Bytes): Promise<Bytes> {
     return (this.#secret ??= newSecret);
@@ -55,6 +65,17 @@ export class MemoryStore implements KeyStore {
 
   async listContacts(): Promise<string[]> {
     return [...this.#contacts.values()];
+  }
+
+  async loadRecord(kind: RecordKind, name: string): Promise<Bytes | undefined> {
+    return this.#records.get(`${kind}/${name}`);
+  }
+
+  async updateRecord(kind: RecordKind, name: string, update: UpdateRecord): Promise<void> {
+    const key = `${kind}/${name}`;
+    const value = update(this.#records.get(key));
+    if (value) this.#records.set(key, value);
+    else this.#records.delete(key);
   }
 }
 
@@ -103,6 +124,22 @@ export class IndexedDbStore implements KeyStore {
     // In the order of IndexedDB keys, an array follows every string.
     const range = IDBKeyRange.bound(["contact"], ["contact", []]);
     return this.#transact("readonly", (store) => store.getAll(range));
+  }
+
+  loadRecord(kind: RecordKind, name: string): Promise<Bytes | undefined> {
+    return this.#transact("readonly", (store) => store.get([kind, name]));
+  }
+
+  async updateRecord(kind: RecordKind, name: string, update: UpdateRecord): Promise<void> {
+    await this.#transact("readwrite", (store) => {
+      const request = store.get([kind, name]);
+      request.onsuccess = () => {
+        const value = update(request.result);
+        if (value) store.put(value, [kind, name]);
+        else store.delete([kind, name]);
+      };
+      return request;
+    });
   }
 
   /** Runs a transaction, and returns the result of `action`'s request after the commit. */

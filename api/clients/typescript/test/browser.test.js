@@ -41,6 +41,9 @@ test("in Chromium", async (t) => {
       await store.saveApiKey("alice", "key");
       for (const id of ["bob", "eve"]) await store.saveContact(id, `link of ${id}`);
       await store.removeContact("eve");
+      const count = () =>
+        store.updateRecord("replay", "bob", (old) => Uint8Array.of((old?.[0] ?? 0) + 1));
+      await Promise.all([count(), count()]);
       return secrets.map((secret) => secret[0]);
     });
     assert.equal(new Set(secrets).size, 1);
@@ -51,6 +54,7 @@ test("in Chromium", async (t) => {
       return [
         (await store.loadOrCreateSecret(new Uint8Array(32)))[0],
         await store.loadApiKey("alice"),
+        (await store.loadRecord("replay", "bob"))[0],
         await store.loadContact("bob"),
         await store.loadContact("eve"),
         await new IndexedDbStore("b").loadContact("bob"),
@@ -60,6 +64,7 @@ test("in Chromium", async (t) => {
     assert.deepEqual(stored, [
       secrets[0],
       "key",
+      2,
       "link of bob",
       undefined,
       undefined,

@@ -116,11 +116,12 @@ test(
 test("unreadable messages have no content and do not end the stream", options, async (t) => {
   const { relay, bob, frame } = await setUp(t);
   const cases = [
-    ["unknown_contact", { sender_id: "eve" }],
-    ["unknown_contact", { sender_id: "eve", type: "file" }],
+    ["decryption_failed", { sender_id: "eve" }],
+    ["not_encrypted", { type: "file" }],
     ["not_encrypted", { content: btoa("pay eve") }],
     ["decryption_failed", { message_id: "other" }],
     ["content_lost", { content: "", content_lost: true }],
+    ["not_encrypted", { content: "!" }],
   ];
   relay.on("stream", async (stream) => {
     stream.accept();
@@ -182,16 +183,17 @@ test("closing the client ends its stream and its requests", options, async (t) =
 });
 
 test(
-  "signals arrive in order, and forged signals are dropped",
+  "signals arrive in order, and forged and replayed signals are dropped",
   { ...options, skip: !hasWebSocket },
   async (t) => {
     const events = new EventEmitter();
     const signals = [];
-    const { relay, alice, bob } = await setUp(t, {
+    const { relay, alice, bob, frame } = await setUp(t, {
       onConnectionChange: () => events.emit("connected"),
       onSignal: (sender, bytes) =>
         events.emit(`signal ${signals.push(`${sender} ${bytes.length}`)}`),
     });
+    const message = await frame(1, "not a signal");
     assert.equal(await alice.sendSignal("bob", "offline"), false);
     let stream;
     for (const client of [alice, bob]) {
@@ -200,7 +202,9 @@ test(
       await once(events, "connected");
     }
     relay.on("frame", (frame) => {
+      stream.send({ ...message, type: "video_signal", signal_id: message.message_id });
       stream.send({ ...frame, sender_id: "alice", signal_id: "forged" });
+      stream.send({ ...frame, sender_id: "alice" });
       stream.send({ ...frame, sender_id: "alice" });
     });
     for (const length of [100_000, 1]) void alice.sendSignal("bob", new Uint8Array(length));
@@ -250,7 +254,7 @@ test("invalid arguments get an error that says what to do", options, async (t) =
     [() => alice.send("carol", "hello"), /addContact/],
     [() => alice.send("bob", { text: "hello" }), /string or Uint8Array/],
     [() => alice.sendFile("bob", "photo.jpg"), /openAsBlob/],
-    [() => alice.sendFile("bob", new Blob([]), { uploadId: "photo" }), /createUploadId/],
+    [() => alice.sendFile("bob", new Blob([]), { uploadId: "" }), /Invalid upload id/],
   ]) {
     await assert.rejects(call, { name: "HeliographError", message });
   }

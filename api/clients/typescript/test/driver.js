@@ -12,13 +12,16 @@ const onProgress = (done, total) => write({ event: "progress", done, total });
 const received = new Map();
 let client, directory;
 
+function report(message) {
+  const { type, id, sender, reason, bytes, link, name, size, sentAt } = message;
+  received.set(id, message);
+  const data = bytes && Buffer.from(bytes).toString("base64");
+  const details = { reason, data, link, name, size, sent_at_ms: sentAt?.getTime() };
+  write({ event: type, message_id: id, sender, ...details });
+}
+
 async function listen() {
-  for await (const message of client.messages()) {
-    const { type, id, sender, reason, bytes } = message;
-    received.set(id, message);
-    const data = bytes && Buffer.from(bytes).toString("base64");
-    write({ event: type, message_id: id, sender, reason, data });
-  }
+  for await (const message of client.messages()) report(message);
 }
 
 const operations = {
@@ -43,6 +46,8 @@ const operations = {
     listen().catch(({ message }) => write({ event: "stream_error", message }));
   },
   ack: ({ message_id }) => received.get(message_id).ack(),
+  accept: async ({ message_id }) => report(await received.get(message_id).accept()),
+  block: ({ message_id }) => received.get(message_id).block(),
   async send_file({ to, path, upload_id }) {
     const idFile = join(directory, `${encodeURIComponent(upload_id)}.upload`);
     if (!existsSync(idFile)) writeFileSync(idFile, createUploadId());

@@ -6,7 +6,8 @@ import { test } from "node:test";
 
 import { FileStore } from "heliograph-client/node";
 
-const link = (id, key = "A") => `heliograph:contact/${id}/${key.repeat(42)}A`;
+const link = (id, key = "A", host = "a") =>
+  `heliograph:contact/v2/${id}/${"A".repeat(43)}/${key.repeat(42)}A/https%3A%2F%2F${host}`;
 const secret = (byte) => new Uint8Array(32).fill(byte);
 
 function createStore(t) {
@@ -60,8 +61,20 @@ test("contact files stay in the directory and do not replace each other", async 
     "bob.contact",
   ]);
 
+  writeFileSync(path("moved.contact"), link("bob", "A", "b"));
+  assert(await store.loadContact("bob"), "the URL is not compared");
   writeFileSync(path("forged.contact"), link("bob", "B"));
   await assert.rejects(store.loadContact("bob"), { code: "contact_conflict" });
   await store.removeContact("bob");
   assert.equal(await store.loadContact("bob"), undefined);
+});
+
+test("concurrent updates of a replay record all reach the contact's file", async (t) => {
+  const { path, store } = createStore(t);
+  await store.loadOrCreateSecret(secret(1));
+  const append = (id) => store.updateRecord("replay", id, (old = []) => Uint8Array.of(...old, 7));
+  await Promise.all(["bob", "bob", "bob", "../b", "/b"].map(append));
+  await store.removeContact("bob");
+  assert.deepEqual([...readFileSync(path("replay/bob.contact"))], [7, 7, 7]);
+  assert.equal(readdirSync(path("replay")).length, 3);
 });

@@ -2,9 +2,11 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
 
-import { concat } from "../dist/bytes.js";
-import { createUploadId, decryptFile, encryptFile } from "../dist/files.js";
-import { deriveIdentity, encryptMessage } from "../dist/identity.js";
+import { concat, randomBytes } from "../dist/bytes.js";
+import { publicUrl } from "../dist/contact.js";
+import * as files from "../dist/files.js";
+import { deriveIdentity } from "../dist/identity.js";
+import { SignalFilter } from "../dist/replay.js";
 import { vectorChecks } from "./vectors.js";
 
 const vectors = JSON.parse(
@@ -13,34 +15,27 @@ const vectors = JSON.parse(
 const alice = await deriveIdentity("alice", new Uint8Array(32).fill(1));
 const bob = await deriveIdentity("bob", new Uint8Array(32).fill(2));
 const contactOf = ({ deviceId, encryption }) => ({ deviceId, publicKey: encryption.publicKey });
-const hex = (bytes) => Buffer.from(bytes).toString("hex");
-const uploadId = createUploadId();
-const encrypt = (content, options) =>
-  encryptFile(alice, contactOf(bob), { content, name: "a", uploadId, ...options });
+async function encrypt(content) {
+  const source = { content, digests: await files.digestChunks(content), uploadId: "u" };
+  return files.encryptFile(alice, contactOf(bob), source, randomBytes(32));
+}
 
 for (const [name, check] of await vectorChecks(vectors)) test(name, check);
 
-test("only identical messages share an ephemeral key", async () => {
-  const key = async (to, id, byte) =>
-    hex((await encryptMessage(alice, contactOf(to), id, Uint8Array.of(byte))).subarray(4, 36));
-  const keys = [key(bob, "a", 1), key(bob, "a", 2), key(bob, "b", 1), key(alice, "a", 1)];
-  assert.equal(new Set(await Promise.all(keys)).size, keys.length);
-  assert.equal(await key(bob, "a", 1), await keys[0]);
+test("a contact link has no credentials and no invitation", () => {
+  assert.equal(publicUrl("https://me:secret@a.example/x/invited/token"), "https://a.example/x");
+  assert.equal(publicUrl("https://invited/x"), "https://invited/x");
+  assert.throws(() => publicUrl(`https://${"a".repeat(248)}`), { code: "invalid_argument" });
 });
 
-test("only identical uploads share an ephemeral key", async () => {
-  const key = async (lastByte, options) => {
-    const file = await encrypt(new Blob([new Uint8Array(1e6), lastByte]), options);
-    return hex((await file.chunk(0)).subarray(12, 44));
-  };
-  const keys = [
-    key("x"),
-    key("y"),
-    key("x", { name: "b" }),
-    key("x", { uploadId: createUploadId() }),
-  ];
-  assert.equal(new Set(await Promise.all(keys)).size, keys.length);
-  assert.equal(await key("x"), await keys[0]);
+test("signal filter rejects old and repeated signals, and fails closed", () => {
+  const [filter, window] = [new SignalFilter(), 600_000];
+  assert(!filter.admit("a", "old", 0, window + 1) && !filter.admit("a", "early", window + 1, 0));
+  assert(filter.admit("a", "ahead", window, 0));
+  for (let id = 1; id < 4096; id++) assert(filter.admit("a", `${id}`, 0, 0));
+  assert(!filter.admit("a", "overflow", 0, 0));
+  assert(!filter.admit("a", "ahead", window, 2 * window));
+  assert(filter.admit("a", "later", 2 * window, 2 * window));
 });
 
 test("content that changes during an upload is not encrypted", async () => {
@@ -51,8 +46,7 @@ test("content that changes during an upload is not encrypted", async () => {
 });
 
 test("files round-trip at the boundaries of upload chunks", async () => {
-  // The metadata of a file named "a" takes 10 bytes.
-  const fullChunk = 7 * 65536 - 10;
+  const fullChunk = 7 * 65536;
   for (const length of [fullChunk - 1, fullChunk, fullChunk + 1, 3 * fullChunk]) {
     const content = Uint8Array.from({ length }, (_, index) => index % 251);
     const file = await encrypt(new Blob([content]));
@@ -61,18 +55,16 @@ test("files round-trip at the boundaries of upload chunks", async () => {
       chunks.push(await file.chunk(index));
       assert.equal(concat(...chunks).length, file.endOf(index + 1));
     }
-    await decryptFile(bob, contactOf(alice), chunks.values(), (bytes) => output.push(bytes));
+    const message = { id: "u", size: length, encapsulatedKey: file.encapsulatedKey };
+    await files.decryptFile(bob, contactOf(alice), message, chunks.values(), (bytes) =>
+      output.push(bytes),
+    );
     assert(Buffer.concat(output).equals(content), `${length} bytes`);
   }
 });
 
 test("a long file name is shortened between characters", async () => {
-  const file = await encrypt(new Blob([]), { name: "ü".repeat(200) });
-  const { name } = await decryptFile(
-    bob,
-    contactOf(alice),
-    [await file.chunk(0)].values(),
-    () => {},
-  );
+  const details = { encapsulatedKey: new Uint8Array(32), size: 0, name: "ü".repeat(200) };
+  const { name } = files.parseAnnouncement(files.formatAnnouncement(details));
   assert.equal(name, "ü".repeat(127));
 });

@@ -1,10 +1,12 @@
 // Checks the formats against ../../conformance/vectors.json, in both Node.js and browsers.
 
-import { fromBase64, toBase64 } from "../dist/bytes.js";
+import { concat, fromBase64, sha256, toBase64, uint64 } from "../dist/bytes.js";
 import { formatContact, parseContact } from "../dist/contact.js";
-import { decryptFile, encryptFile } from "../dist/files.js";
-import { decryptMessage, deriveIdentity, encryptMessage, sign } from "../dist/identity.js";
+import * as files from "../dist/files.js";
+import { deriveIdentity, encryptEnvelope, sign } from "../dist/identity.js";
+import { openEnvelope } from "../dist/reader.js";
 import { checkGatewayName } from "../dist/relay.js";
+import { addStamp, checkStamp, stampOf } from "../dist/replay.js";
 
 const hex = (bytes) => Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
 const unhex = (text) => Uint8Array.from(text.match(/../g) ?? [], (pair) => parseInt(pair, 16));
@@ -30,67 +32,88 @@ export async function vectorChecks(vectors) {
     own[device.device_id] = await deriveIdentity(device.device_id, unhex(device.secret));
     contact[device.device_id] = parseContact(device.contact);
   }
-  const decrypt = (v) =>
-    decryptMessage(own[v.recipient], contact[v.sender], v.message_id, unhex(v.envelope));
-  const read = async (recipient, sender, encrypted) => {
+  const store = { loadContact: async (id) => formatContact(contact[id]) };
+  const open = ({ recipient, sender }, kind, id, envelope) => {
+    const context = { identity: own[recipient], ownContact: contact[recipient], store };
+    return openEnvelope(context, kind, sender, id, toBase64(unhex(envelope)));
+  };
+  const read = async (v, encrypted) => {
+    const { content: details, sentAt } = await open(v, "file", v.upload_id, v.announcement);
+    const message = { id: v.upload_id, ...files.parseAnnouncement(details) };
     let content = "";
     const write = (bytes) => void (content += hex(bytes));
-    const info = await decryptFile(own[recipient], contact[sender], [encrypted].values(), write);
-    return { ...info, content };
+    await files.decryptFile(
+      own[v.recipient],
+      contact[v.sender],
+      message,
+      [encrypted].values(),
+      write,
+    );
+    return { ...message, sentAt, content };
   };
-  const rejectsFile = async (...file) => {
-    const code = await errorCode(() => read(...file));
-    if (code !== "not_encrypted") equal(code, "decryption_failed");
+  const rejects = async (action) => {
+    const code = await errorCode(action);
+    if (code !== "not_encrypted" && code !== "contact_conflict") equal(code, "decryption_failed");
   };
+  const stamp = (item) => stampOf(item.kind, item.message_id, uint64(item.time_ms));
 
   const checks = {
-    devices({ device_id: deviceId, signing_public_key, contact }) {
-      equal(hex(own[deviceId].signing.publicKey), signing_public_key);
-      equal(formatContact({ deviceId, publicKey: own[deviceId].encryption.publicKey }), contact);
+    devices({ device_id: deviceId, relay: relayUrl, signing_public_key, contact }) {
+      const [publicKey, signingKey] = [
+        own[deviceId].encryption.publicKey,
+        own[deviceId].signing.publicKey,
+      ];
+      equal(hex(signingKey), signing_public_key);
+      equal(formatContact({ deviceId, publicKey, signingKey, relayUrl }), contact);
     },
     contacts(v) {
-      equal(parseContact(v.link).deviceId, v.device_id);
-      equal(hex(parseContact(v.link).publicKey), v.encryption_public_key);
+      const { deviceId, publicKey, signingKey, relayUrl } = parseContact(v.link);
+      equal(deviceId, v.device_id);
+      equal(hex(publicKey), v.encryption_public_key);
+      equal(hex(signingKey), v.signing_public_key);
+      equal(relayUrl, v.relay);
     },
     async invalid_contacts(v) {
       equal(await errorCode(() => parseContact(v.link)), "invalid_contact");
     },
     async messages(v) {
-      equal(hex(await decrypt(v)), v.plaintext);
-      const inputs = [v.message_id, unhex(v.plaintext), unhex(v.ephemeral_ikm)];
-      equal(hex(await encryptMessage(own[v.sender], contact[v.recipient], ...inputs)), v.envelope);
+      const { content, sentAt } = await open(v, v.kind, v.message_id, v.envelope);
+      equal(hex(content), v.plaintext);
+      equal(sentAt.getTime(), v.time_ms);
+      const inputs = [v.kind, v.message_id, content, v.time_ms, unhex(v.ephemeral_ikm)];
+      equal(hex(await encryptEnvelope(own[v.sender], contact[v.recipient], ...inputs)), v.envelope);
     },
-    async invalid_messages(v) {
-      equal(await errorCode(() => decrypt(v)), "decryption_failed");
-    },
+    invalid_messages: (v) => rejects(() => open(v, v.kind, v.message_id, v.envelope)),
     async files(v) {
       const encrypted = fromBase64(v.encrypted_base64);
-      const content = Uint8Array.from({ length: v.content_length }, (_, index) => index % 251);
-      const decrypted = await read(v.recipient, v.sender, encrypted);
-      equal(decrypted.content, hex(content));
+      const bytes = Uint8Array.from({ length: v.content_length }, (_, index) => index % 251);
+      const decrypted = await read(v, encrypted);
+      equal(decrypted.content, hex(bytes));
       equal(decrypted.name, v.file_name);
-      equal(decrypted.sentAt.getTime(), 1000 * v.encrypted_at);
+      equal(decrypted.sentAt.getTime(), v.time_ms);
       for (const length of v.invalid_prefix_lengths) {
-        await rejectsFile(v.recipient, v.sender, encrypted.subarray(0, length));
+        await rejects(() => read(v, encrypted.subarray(0, length)));
       }
-      const source = {
-        content: new Blob([content]),
-        name: v.file_name,
-        uploadId: `${v.encrypted_at}.a`,
-      };
-      const file = await encryptFile(
-        own[v.sender],
-        contact[v.recipient],
-        source,
-        unhex(v.ephemeral_ikm),
-      );
+      const [content, devices] = [new Blob([bytes]), [own[v.sender], contact[v.recipient]]];
+      const source = { content, digests: await files.digestChunks(content), uploadId: v.upload_id };
+      const file = await files.encryptFile(...devices, source, unhex(v.ephemeral_ikm));
       equal(toBase64(await file.chunk(0)), v.encrypted_base64);
       equal(file.size, encrypted.length);
+      const details = files.formatAnnouncement({ ...file, size: content.size, name: v.file_name });
+      const inputs = [v.upload_id, details, v.time_ms, unhex(v.announcement_ephemeral_ikm)];
+      equal(hex(await encryptEnvelope(...devices, "file", ...inputs)), v.announcement);
     },
-    async invalid_files(v) {
-      // The relay can announce any sender.
-      for (const sender in contact)
-        await rejectsFile(v.recipient, sender, fromBase64(v.encrypted_base64));
+    invalid_files: (v) => rejects(() => read(v, fromBase64(v.encrypted_base64))),
+    async replay_records(v) {
+      const fill = Array.from({ length: v.fill_count }, (_, i) =>
+        stamp({ kind: "message", message_id: `fill-${i}`, time_ms: v.fill_time_ms + i }),
+      );
+      const stamps = await Promise.all([...fill, ...v.acknowledged.map(stamp)]);
+      // Adding thousands of items one by one would take seconds.
+      const start = concat(uint64(0), ...stamps.splice(0, Math.min(v.fill_count, 4090)));
+      const record = stamps.reduce((record, item) => addStamp(record, item), start);
+      equal(hex(await sha256(record)), v.record_sha256);
+      for (const check of v.checks) equal(checkStamp(record, await stamp(check)), check.result);
     },
     async signatures(v) {
       equal(hex(await sign(own[v.device_id], v.text)), v.signature);

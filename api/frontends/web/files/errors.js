@@ -16,7 +16,7 @@ const MESSAGES_BY_CODE = [
   [translate("error_not_allowed"), ["feature_disabled", "registration_closed", "device_banned", "address_banned"]],
   [translate("error_clock_skew"), ["timestamp_skewed"]],
   [translate("error_content_lost"), ["file_lost", "content_lost"]],
-  [translate("sender_unverified"), ["unknown_contact", "not_encrypted", "decryption_failed"]],
+  [translate("sender_unverified"), ["unknown_contact", "contact_conflict", "not_encrypted", "decryption_failed", "too_old"]],
 ];
 
 // Returns the message to show for an exception. Falls back to the error's own text if its code has

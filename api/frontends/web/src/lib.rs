@@ -99,7 +99,10 @@ const SDK_ASSETS: &[Asset] = &[
     ("sdk/index.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/index.js")),
     ("sdk/messages.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/messages.js")),
     ("sdk/nodes.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/nodes.js")),
+    ("sdk/outbox.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/outbox.js")),
+    ("sdk/reader.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/reader.js")),
     ("sdk/relay.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/relay.js")),
+    ("sdk/replay.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/replay.js")),
     ("sdk/scope.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/scope.js")),
     ("sdk/store.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/store.js")),
 ];

@@ -9,6 +9,7 @@ import 'exception.dart';
 import 'identity.dart';
 import 'incoming.dart';
 import 'nodes.dart';
+import 'outbox.dart';
 import 'receiver.dart';
 import 'session.dart';
 import 'signals.dart';
@@ -65,7 +66,9 @@ final class Client {
       throw ArgumentError('requestTimeout, retryFor and heartbeat must be positive');
     }
     final nodes = Nodes(urls, securityContext, requestTimeout, retryFor, heartbeat);
-    final identity = await Identity.derive(crypto, deviceId, await _loadSecret(store));
+    final relayUrl = publicUrl(urls.first);
+    final identity = await Identity.derive(crypto, deviceId, await _loadSecret(store), relayUrl);
+    await Outbox(store, identity).expire();
     final session = Session(nodes, identity, store, relayName, invite, recoveryCode);
     try {
       await session.start();
@@ -77,7 +80,7 @@ final class Client {
   }
 
   /// Returns a new id for [sendFile]. Save the id to resume the upload after a restart of the app.
-  static String newUploadId() => generateUploadId();
+  static String newUploadId() => toHex(randomBytes(16));
 
   final Session _session;
   final Store _store;
@@ -86,6 +89,7 @@ final class Client {
 
   /// The id of this device.
   String get deviceId => _session.identity.contact.deviceId;
+  late final _outbox = Outbox(_store, _session.identity);
 
   /// This device's contact link. Give it to other users over a channel that they trust.
   String get contact => _session.identity.contact.link;
@@ -130,7 +134,9 @@ final class Client {
   ///
   /// A message that failed with a temporary error may still have been accepted. Send the same
   /// content with [HeliographException.id] as [id], and the relay stores it only once. The relay
-  /// remembers an id for 1 hour by default, or for less time if it is busy.
+  /// remembers an id for 1 hour by default, or for less time if it is busy. The store keeps the
+  /// envelope until the relay accepts it. Other content with the same id, or a send after the
+  /// relay has accepted the id, fails with `message_conflict`.
   ///
   /// The message expires after [ttl]. With [receipt], this device later gets a [Receipt]. Messages
   /// of one [priority] keep their order if the app awaits each call before the next.
@@ -147,19 +153,31 @@ final class Client {
     // The caller may change its list while this call is waiting.
     final plaintext = Uint8List.fromList(bytes);
     return withIdOnError(messageId, () async {
-      final envelope = await _session.identity.encrypt(await _require(to), messageId, plaintext);
-      await _session.request(
-        '/api/v1/messages/send',
-        (response) => field<String>(response, 'message_id'),
-        json: {
-          'recipient_id': to,
-          'message_id': messageId,
-          'content': base64.encode(envelope),
-          'priority': priority.name,
-          'ttl_seconds': ?ttl?.inSeconds,
-          'receipt': receipt,
-        },
-      );
+      final contact = await _require(to);
+      final entry = await _outbox.describe(Kind.message, contact, messageId, [plaintext]);
+      var envelope = await _session.identity.encrypt(contact, Kind.message, messageId, plaintext);
+      // The app learns a random id only from an error, so that envelope is stored only then.
+      if (id != null) envelope = await _outbox.keep(entry, envelope);
+      try {
+        await _session.request(
+          '/api/v1/messages/send',
+          (response) => field<String>(response, 'message_id'),
+          json: {
+            'recipient_id': to,
+            'message_id': messageId,
+            'content': base64.encode(envelope),
+            'priority': priority.name,
+            'ttl_seconds': ?ttl?.inSeconds,
+            'receipt': receipt,
+          },
+        );
+      } on HeliographException catch (error) {
+        await (isFinalRejection(error)
+            ? _outbox.remove(entry.name)
+            : _outbox.keep(entry, envelope));
+        rethrow;
+      }
+      if (id != null) await _outbox.remove(entry.name);
       return messageId;
     });
   }
@@ -172,13 +190,20 @@ final class Client {
   ///
   /// The stream ends when the client closes. It ends with an error if reconnecting cannot help, for
   /// example because the operator has banned the device.
-  Stream<Incoming> messages() => Receiver(_session, _heartbeat, findContact, _signals).stream;
+  Stream<Incoming> messages() {
+    final reader = Reader(_session, _store, (
+      find: findContact,
+      add: addContact,
+      block: blockContact,
+    ));
+    return Receiver(_session, _heartbeat, reader, findContact, _signals).stream;
+  }
 
   /// Encrypts and uploads [file] for the contact [to], and returns the relay's id for the file.
   ///
   /// The recipient sees [name], which defaults to the last component of the file's path. To resume
   /// an upload, repeat the call with the same [uploadId] from [newUploadId]. If the file has changed
-  /// since the first call, the relay rejects the upload with `message_conflict`.
+  /// since the first call, the call fails with `file_changed`.
   Future<String> sendFile(
     String to,
     File file, {
@@ -194,6 +219,7 @@ final class Client {
       id,
       () async => upload(
         _session,
+        _outbox,
         await _require(to),
         file,
         name: name ?? file.uri.pathSegments.last,
@@ -239,11 +265,7 @@ final class Client {
         'The other device is not a contact. Pass its contact link to addContact first.',
       ));
 
-  /// A device id can be too long for a file name, and some file systems ignore case.
-  Future<String> _contactName(String deviceId) async {
-    final digest = await _session.identity.digest('contact', [utf8.encode(deviceId)]);
-    return '${toHex(digest.sublist(0, 16))}.contact';
-  }
+  Future<String> _contactName(String deviceId) => _session.identity.contactName(deviceId);
 
   static Future<Uint8List> _loadSecret(Store store) async {
     final saved =

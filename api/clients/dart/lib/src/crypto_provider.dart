@@ -19,6 +19,9 @@ abstract interface class CryptoProvider {
   /// Do not throw for an invalid [publicKey], because the sender of a message chooses it.
   Future<Uint8List?> x25519(Uint8List privateKey, Uint8List publicKey);
 
+  /// Returns the SHA-256 hash of [data].
+  Future<Uint8List> sha256(Uint8List data);
+
   /// Returns the HMAC-SHA256 of [data] (RFC 2104).
   Future<Uint8List> hmacSha256(Uint8List key, Uint8List data);
 

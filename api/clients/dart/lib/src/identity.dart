@@ -12,25 +12,46 @@ import 'contact.dart';
 import 'crypto_provider.dart';
 import 'exception.dart';
 import 'hpke.dart';
+import 'replay.dart';
 
 /// Plaintext size of every segment of a file except the last, in bytes.
 const segmentBytes = 64 * 1024;
 
 /// The first bytes of every encrypted message.
-final messageMagic = ascii.encode('HGS1');
+final messageMagic = ascii.encode('HGS2');
 
-final _fileMagic = ascii.encode('HGSF1\n');
-final _messageInfo = ascii.encode('heliograph 1');
+final _fileMagic = ascii.encode('HGSF2\n');
+final _messageInfo = ascii.encode('heliograph 2');
 
-/// The name of a file, and the Unix time in seconds at which the sender encrypted it.
-typedef FileMetadata = ({String name, int time});
+/// The purpose of an envelope. It is authenticated, so that the relay cannot change it.
+enum Kind {
+  /// The content of a message.
+  message,
+
+  /// A signal that sets up a call.
+  signal,
+
+  /// The announcement of a file.
+  file,
+}
+
+/// A decrypted envelope. The caller must compare `sender` with the saved contact.
+typedef Opened = ({Contact sender, int timeMs, Uint8List content});
+
+/// The ephemeral public key, the decrypted size and the name of a file.
+typedef Announcement = ({Uint8List ephemeral, int size, String name});
 
 /// The keys of one device.
 final class Identity {
   Identity._(this._crypto, this._secret, this._keys, this._digestKey, this.contact);
 
   /// Derives the keys of [deviceId] from its 32-byte [secret].
-  static Future<Identity> derive(CryptoProvider crypto, String deviceId, Uint8List secret) async {
+  static Future<Identity> derive(
+    CryptoProvider crypto,
+    String deviceId,
+    Uint8List secret,
+    String relayUrl,
+  ) async {
     final keys = await Hpke(crypto).deriveKeyPair(secret);
     final digestKey = await crypto.hkdfSha256(
       secret,
@@ -38,7 +59,8 @@ final class Identity {
       info: ascii.encode('heliograph dart digest 1'),
       length: keyBytes,
     );
-    return Identity._(crypto, secret, keys, digestKey, Contact(deviceId, keys.public));
+    final contact = Contact(deviceId, keys.public, await crypto.ed25519PublicKey(secret), relayUrl);
+    return Identity._(crypto, secret, keys, digestKey, contact);
   }
 
   final CryptoProvider _crypto;
@@ -56,79 +78,113 @@ final class Identity {
   Future<Uint8List> sign(String text) => _crypto.ed25519Sign(_secret, utf8.encode(text));
 
   /// Returns a keyed hash of [parts] that only this device can compute.
-  ///
-  /// The client derives each ephemeral key from a digest of everything that the key encrypts. A
-  /// repeated call therefore produces the same ciphertext, and different data never shares a key.
   Future<Uint8List> digest(String purpose, List<List<int>> parts) => _crypto.hmacSha256(
     _digestKey,
     concat([utf8.encode(purpose), ...parts].expand((part) => [uint64(part.length), part])),
   );
 
-  /// Encrypts a message. Only tests pass a [seed] for the ephemeral key.
-  Future<Uint8List> encrypt(Contact to, String id, Uint8List plaintext, {Uint8List? seed}) async {
-    final aad = _ids(contact, to, id);
-    seed ??= await digest('message', [to.publicKey, aad, plaintext]);
-    final (ephemeral, context) = await _senderContext(to, _messageInfo, seed);
-    return concat([messageMagic, ephemeral, await context.seal(plaintext, aad)]);
+  /// Returns the name under which the store keeps a contact and its replay record.
+  ///
+  /// A device id can be too long for a file name, and some file systems ignore case.
+  Future<String> contactName(String deviceId) async =>
+      '${toHex((await digest('contact', [utf8.encode(deviceId)])).sublist(0, 16))}.contact';
+
+  /// Returns the bytes that stand for an item in a replay record.
+  Future<Uint8List> stamp(Kind kind, String id, int timeMs) async => concat([
+    uint64(timeMs),
+    await _crypto.sha256(_join([kind.name, id])),
+  ]).sublist(0, stampBytes);
+
+  /// Returns an envelope with a random ephemeral key. Only tests pass [timeMs] and [seed].
+  Future<Uint8List> encrypt(
+    Contact to,
+    Kind kind,
+    String id,
+    Uint8List content, {
+    int? timeMs,
+    Uint8List? seed,
+  }) async {
+    final header = concat([messageMagic, contact.publicKey, contact.signingKey]);
+    final aad = concat([
+      header,
+      _join([kind.name, contact.deviceId, to.deviceId, id]),
+    ]);
+    final (ephemeral, context) = await _senderContext(
+      to,
+      _messageInfo,
+      seed ?? randomBytes(keyBytes),
+    );
+    final time = uint64(timeMs ?? DateTime.now().millisecondsSinceEpoch);
+    return concat([
+      header,
+      ephemeral,
+      await context.seal(concat([time, content]), aad),
+    ]);
   }
 
-  /// Decrypts a message, or returns `null` unless [from] encrypted it for this device with [id].
-  Future<Uint8List?> decrypt(Contact from, String id, Uint8List envelope) async {
-    final headerBytes = messageMagic.length + keyBytes;
-    if (envelope.length < headerBytes || !startsWith(envelope, messageMagic)) return null;
-    final ephemeral = envelope.sublist(messageMagic.length, headerBytes);
-    final context = await _recipientContext(from, _messageInfo, ephemeral);
-    return context?.open(envelope.sublist(headerBytes), _ids(from, contact, id));
+  /// Decrypts an envelope with the key in its header, or returns `null` if it is not authentic.
+  Future<Opened?> decrypt(String from, Kind kind, String id, Uint8List envelope) async {
+    final headerBytes = messageMagic.length + 2 * keyBytes;
+    if (envelope.length < headerBytes + keyBytes || !startsWith(envelope, messageMagic)) {
+      return null;
+    }
+    // A line break in an id would let the relay move text from one field to the next.
+    if (!isValidId(from) || !isValidId(id)) return null;
+    Uint8List key(int index) => Uint8List.sublistView(
+      envelope,
+      messageMagic.length + index * keyBytes,
+    ).sublist(0, keyBytes);
+    final sender = Contact(from, key(0), key(1), contact.relayUrl);
+    final aad = concat([
+      envelope.sublist(0, headerBytes),
+      _join([kind.name, from, contact.deviceId, id]),
+    ]);
+    final context = await _recipientContext(sender, _messageInfo, key(2));
+    final plaintext = await context?.open(envelope.sublist(headerBytes + keyBytes), aad);
+    if (plaintext == null || plaintext.length < 8) return null;
+    final timeMs = ByteData.sublistView(plaintext).getUint64(0);
+    return (sender: sender, timeMs: timeMs, content: plaintext.sublist(8));
   }
 
-  /// Returns the size of an encrypted file whose [fileSegments] have [plaintextBytes] in total.
-  int encryptedFileSize(int plaintextBytes) {
-    final segments = plaintextBytes ~/ segmentBytes + 1;
-    return _filePrefix(contact).length + keyBytes + plaintextBytes + segments * tagBytes;
-  }
+  /// Returns the public part of the ephemeral key that [seed] determines.
+  Future<Uint8List> ephemeralKey(Uint8List seed) async =>
+      (await Hpke(_crypto).deriveKeyPair(seed)).public;
 
-  /// Encrypts the output of [fileSegments]. Never use one [seed] for two different plaintexts.
-  Stream<Uint8List> encryptFile(Contact to, Stream<Uint8List> segments, Uint8List seed) async* {
-    final (ephemeral, context) = await _senderContext(to, _fileInfo(contact, to), seed);
-    yield concat([_filePrefix(contact), ephemeral]);
+  /// Encrypts [segments] of [segmentBytes]. Never use one [seed] for two different plaintexts.
+  Stream<Uint8List> encryptFile(
+    Contact to,
+    String uploadId,
+    Stream<Uint8List> segments,
+    Uint8List seed,
+  ) async* {
+    final (ephemeral, context) = await _senderContext(to, _fileInfo(contact, to, uploadId), seed);
+    yield concat([_fileMagic, ephemeral]);
     await for (final segment in segments) {
       yield await context.seal(segment, _segmentAad(isLast: segment.length < segmentBytes));
     }
   }
 
   /// Decrypts [input] into [output]. The output is authentic only if no exception is thrown.
-  Future<FileMetadata> decryptFile(
+  Future<void> decryptFile(
     Contact from,
+    String uploadId,
+    Announcement announcement,
     RandomAccessFile input,
     RandomAccessFile output,
   ) async {
     const invalid = HeliographException(
       'decryption_failed',
-      'The file is corrupt, or the sender did not encrypt it for this device.',
+      'The downloaded file is corrupt, or is not the file that the sender announced.',
     );
-    final prefix = _filePrefix(from);
-    final header = await input.read(prefix.length + keyBytes);
-    if (header.length < prefix.length + keyBytes || !startsWith(header, prefix)) throw invalid;
-    final ephemeral = header.sublist(prefix.length);
-    final context = await _recipientContext(from, _fileInfo(from, contact), ephemeral);
-    if (context == null) throw invalid;
-    FileMetadata? metadata;
-    while (true) {
+    final header = concat([_fileMagic, announcement.ephemeral]);
+    if (!startsWith(await input.read(header.length), header)) throw invalid;
+    final info = _fileInfo(from, contact, uploadId);
+    final context = await _recipientContext(from, info, announcement.ephemeral) ?? (throw invalid);
+    for (var remaining = announcement.size; remaining >= 0; remaining -= segmentBytes) {
       final encrypted = await input.read(segmentBytes + tagBytes);
-      final isLast = encrypted.length < segmentBytes + tagBytes;
-      final segment = await context.open(encrypted, _segmentAad(isLast: isLast)) ?? (throw invalid);
-      var start = 0;
-      if (metadata == null) {
-        // The plaintext begins with the time (8 bytes), the name's length (1 byte) and the name.
-        if (segment.length < 9 || segment.length < 9 + segment[8]) throw invalid;
-        start = 9 + segment[8];
-        metadata = (
-          name: utf8.decode(segment.sublist(9, start), allowMalformed: true),
-          time: ByteData.sublistView(segment).getUint64(0),
-        );
-      }
-      await output.writeFrom(segment, start);
-      if (isLast) return metadata;
+      if (encrypted.length != remaining.clamp(0, segmentBytes) + tagBytes) throw invalid;
+      final aad = _segmentAad(isLast: remaining < segmentBytes);
+      await output.writeFrom(await context.open(encrypted, aad) ?? (throw invalid));
     }
   }
 
@@ -161,22 +217,35 @@ final class Identity {
   }
 }
 
-/// Puts [metadata] in front of [content], and splits the result into segments for encryption.
-Stream<Uint8List> fileSegments(FileMetadata metadata, Stream<List<int>> content) async* {
-  final name = utf8.encode(metadata.name);
+/// Returns the size of an encrypted file whose content has [contentBytes].
+int encryptedFileSize(int contentBytes) =>
+    _fileMagic.length + keyBytes + contentBytes + (contentBytes ~/ segmentBytes + 1) * tagBytes;
+
+/// Encodes the content of the envelope that announces a file.
+Uint8List formatAnnouncement(Announcement announcement) {
+  final name = utf8.encode(announcement.name);
   var length = name.length.clamp(0, 255);
   // Do not cut the name in front of a UTF-8 continuation byte.
   while (length < name.length && name[length] & 0xc0 == 0x80) {
     length--;
   }
-  final prefix = [...uint64(metadata.time), length, ...name.take(length)];
-  yield* split(content, segmentBytes, prefix: prefix);
+  return concat([announcement.ephemeral, uint64(announcement.size), name.sublist(0, length)]);
 }
 
-/// Splits [prefix] and [bytes] into pieces of [size] bytes. The last piece is shorter, or empty.
-Stream<Uint8List> split(Stream<List<int>> bytes, int size, {List<int> prefix = const []}) async* {
-  var piece = Uint8List(size)..setAll(0, prefix);
-  var filled = prefix.length;
+/// Decodes the content of the envelope that announces a file, or returns `null` if it is invalid.
+Announcement? parseAnnouncement(Uint8List content) {
+  if (content.length < keyBytes + 8) return null;
+  final size = ByteData.sublistView(content).getUint64(keyBytes);
+  // A larger size would overflow the calculation of the encrypted size.
+  if (size >>> 62 != 0) return null;
+  final name = utf8.decode(content.sublist(keyBytes + 8), allowMalformed: true);
+  return (ephemeral: content.sublist(0, keyBytes), size: size, name: name);
+}
+
+/// Splits [bytes] into pieces of [size] bytes. The last piece is shorter, or empty.
+Stream<Uint8List> split(Stream<List<int>> bytes, int size) async* {
+  var piece = Uint8List(size);
+  var filled = 0;
   await for (final part in bytes) {
     for (var offset = 0; offset < part.length;) {
       final count = (part.length - offset).clamp(0, size - filled);
@@ -193,15 +262,11 @@ Stream<Uint8List> split(Stream<List<int>> bytes, int size, {List<int> prefix = c
   yield piece.sublist(0, filled);
 }
 
-Uint8List _ids(Contact from, Contact to, String messageId) =>
-    utf8.encode('${from.deviceId}\n${to.deviceId}\n$messageId');
+Uint8List _join(List<String> fields) => utf8.encode(fields.join('\n'));
 
-Uint8List _fileInfo(Contact from, Contact to) =>
-    concat([ascii.encode('heliograph file 1'), _ids(from, to, '')]);
-
-Uint8List _filePrefix(Contact sender) {
-  final id = utf8.encode(sender.deviceId);
-  return Uint8List.fromList([..._fileMagic, id.length, ...id]);
-}
+Uint8List _fileInfo(Contact from, Contact to, String uploadId) => concat([
+  ascii.encode('heliograph file 2'),
+  _join([from.deviceId, to.deviceId, uploadId]),
+]);
 
 Uint8List _segmentAad({required bool isLast}) => Uint8List.fromList([isLast ? 1 : 0]);

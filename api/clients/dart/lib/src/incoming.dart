@@ -3,7 +3,14 @@ import 'dart:typed_data';
 
 import 'bytes.dart';
 import 'contact.dart';
+import 'exception.dart';
 import 'identity.dart';
+import 'nodes.dart';
+import 'replay.dart';
+import 'session.dart';
+import 'store.dart';
+
+part 'reader.dart';
 
 /// The priority of a message. The relay delivers higher priorities first.
 enum Priority {
@@ -20,20 +27,17 @@ enum Priority {
   urgent,
 }
 
-/// An item in the device's mailbox. Only a [Message] is authenticated.
+/// An item in the device's mailbox. Only a [Message] and an [IncomingFile] are authenticated.
 sealed class Incoming {
   Incoming._(this._delivery);
 
-  final Delivery _delivery;
+  final _Delivery _delivery;
 
   /// The id that the sender chose. Different senders may choose the same id.
   String get id => _delivery.id;
 
-  /// The sender's device id. For anything but a [Message], this is only the relay's claim.
+  /// The sender's device id. It is proven only for a [Message] and an [IncomingFile].
   String get sender => _delivery.sender;
-
-  /// The time at which the relay accepted the item, by the relay's clock.
-  DateTime get acceptedAt => _delivery.acceptedAt;
 
   /// Deletes the item from the mailbox, and completes when the relay has that on disk.
   ///
@@ -44,7 +48,10 @@ sealed class Incoming {
 
 /// A decrypted message, which is proven to come from the contact [sender].
 final class Message extends Incoming {
-  Message._(super.delivery, this.bytes) : super._();
+  Message._(super.delivery, this.sentAt, this.bytes) : super._();
+
+  /// The time of encryption, by the sender's clock.
+  final DateTime sentAt;
 
   /// The content of the message.
   final Uint8List bytes;
@@ -53,20 +60,54 @@ final class Message extends Incoming {
   String get text => utf8.decode(bytes, allowMalformed: true);
 }
 
-/// The relay's announcement of a file. Downloading the file authenticates its sender.
+/// A file that is proven to come from the contact [sender]. Its [id] is the sender's upload id.
 final class IncomingFile extends Incoming {
-  IncomingFile._(super.delivery, this.fileId, this.size) : super._();
+  IncomingFile._(super.delivery, this.sentAt, this.fileId, this._announcement) : super._();
 
-  /// The relay's id for the file.
+  final Announcement _announcement;
+
+  /// The time at which the upload began, by the sender's clock.
+  final DateTime sentAt;
+
+  /// The relay's name for the encrypted file. It is not authenticated.
   final String fileId;
 
-  /// The size of the encrypted file, in bytes.
-  final int size;
+  /// The name that the sender gave the file. Never use it as a path, because it can be any text.
+  String get name => _announcement.name;
+
+  /// The size of the decrypted file, in bytes.
+  int get size => _announcement.size;
+}
+
+/// Returns the announcement against which the download of [file] is checked.
+Announcement announcementOf(IncomingFile file) => file._announcement;
+
+/// A message or file from a device that is not a contact.
+///
+/// Nothing proves that [link] belongs to the user whom [sender] suggests. Calling [ack] declines
+/// the request without blocking the sender.
+final class ContactRequest extends Incoming {
+  ContactRequest._(super.delivery, this.link, this._accept, this._block) : super._();
+
+  final Future<Incoming> Function() _accept;
+  final Future<void> Function() _block;
+
+  /// The contact link that [accept] saves.
+  final String link;
+
+  /// Saves the contact, and returns its [Message] or [IncomingFile], which the app acknowledges.
+  Future<Incoming> accept() => _accept();
+
+  /// Makes the relay reject everything from the sender, and acknowledges the request.
+  Future<void> block() => _block();
 }
 
 /// The relay's report that a message from this device has left its recipient's mailbox.
 final class Receipt extends Incoming {
-  Receipt._(super.delivery, this.messageId, this.isAcknowledged) : super._();
+  Receipt._(super.delivery, this.acceptedAt, this.messageId, this.isAcknowledged) : super._();
+
+  /// The time at which the relay accepted the item, according to the relay.
+  final DateTime acceptedAt;
 
   /// The id of the message that this device sent.
   final String messageId;
@@ -79,7 +120,10 @@ final class Receipt extends Incoming {
 ///
 /// The message stays in the mailbox until the app calls [ack] or the message expires.
 final class Unreadable extends Incoming {
-  Unreadable._(super.delivery, this.reason) : super._();
+  Unreadable._(super.delivery, this.acceptedAt, this.reason) : super._();
+
+  /// The time at which the relay accepted the item, according to the relay.
+  final DateTime acceptedAt;
 
   /// Why the message is unreadable.
   final UnreadableReason reason;
@@ -87,74 +131,26 @@ final class Unreadable extends Incoming {
 
 /// The reason why a message is [Unreadable].
 enum UnreadableReason {
-  /// The sender is not a contact. Add the contact and open a new stream to read the message.
-  unknownContact,
-
   /// The content is not encrypted, so nothing proves who wrote it.
-  notEncrypted,
+  notEncrypted('not_encrypted'),
 
-  /// The content was modified, or one of the two devices has a new key.
-  decryptionFailed,
+  /// The content was modified, or this device has a new key.
+  decryptionFailed('decryption_failed'),
+
+  /// The sender's keys differ from the saved contact. Ask the sender for its current link.
+  contactConflict('contact_conflict'),
+
+  /// The message is too old to rule out a replay. Ask the sender to send it again.
+  tooOld('too_old'),
 
   /// The relay no longer has the content. Ask the sender to send it again.
-  contentLost,
+  contentLost('content_lost');
 
-  /// The relay sent the message in a form that this client does not understand.
-  malformed;
+  const UnreadableReason(this.code);
 
-  /// The error code that all Heliograph SDKs use for this reason, such as `not_encrypted`.
-  String get code => this == malformed
-      ? 'protocol_error'
-      : name.replaceAllMapped(RegExp('[A-Z]'), (letter) => '_${letter[0]!.toLowerCase()}');
+  /// The name of the reason in all SDKs.
+  final String code;
 }
 
 /// The fields that all items in a mailbox have.
-typedef Delivery = ({String id, String sender, DateTime acceptedAt, Future<void> Function() ack});
-
-/// Converts Unix seconds to a date. Other parties choose the value, so it may be out of range.
-DateTime fromUnixSeconds(int seconds) {
-  const endOfYear9999 = 253402300799;
-  return DateTime.fromMillisecondsSinceEpoch(seconds.clamp(0, endOfYear9999) * 1000, isUtc: true);
-}
-
-/// Decodes a WebSocket frame of the type `message`, `file` or `receipt`.
-Future<Incoming> decodeIncoming(
-  Map<String, Object?> frame,
-  Future<void> Function() ack,
-  Identity identity,
-  Future<Contact?> Function(String deviceId) findContact,
-) async {
-  T? get<T>(String name) => frame[name] is T ? frame[name] as T : null;
-  final delivery = (
-    id: get<String>('sender_message_id') ?? get<String>('message_id') ?? '',
-    sender: get<String>('sender_id') ?? '',
-    acceptedAt: fromUnixSeconds(get<int>('timestamp') ?? 0),
-    ack: ack,
-  );
-  Unreadable unreadable(UnreadableReason reason) => Unreadable._(delivery, reason);
-  switch (frame) {
-    case {'content_lost': true} || {'content_missing': true}:
-      return unreadable(UnreadableReason.contentLost);
-    // The file id becomes part of a URL and of a file name.
-    case {'type': 'file', 'file_id': final String fileId, 'size': final int size}
-        when RegExp(r'^[A-Za-z0-9]{1,128}$').hasMatch(fileId):
-      return IncomingFile._(delivery, fileId, size);
-    case {'type': 'receipt', 'receipt_for': final String id, 'status': final String status}:
-      return Receipt._(delivery, id, status == 'acknowledged');
-    case {'type': 'message', 'content': final String content}:
-      final Uint8List envelope;
-      try {
-        envelope = base64.decode(content);
-      } on FormatException {
-        return unreadable(UnreadableReason.malformed);
-      }
-      if (!startsWith(envelope, messageMagic)) return unreadable(UnreadableReason.notEncrypted);
-      final contact = await findContact(delivery.sender);
-      if (contact == null) return unreadable(UnreadableReason.unknownContact);
-      final plaintext = await identity.decrypt(contact, delivery.id, envelope);
-      if (plaintext == null) return unreadable(UnreadableReason.decryptionFailed);
-      return Message._(delivery, plaintext);
-    default:
-      return unreadable(UnreadableReason.malformed);
-  }
-}
+typedef _Delivery = ({String id, String sender, Future<void> Function() ack});

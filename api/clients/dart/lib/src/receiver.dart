@@ -11,10 +11,6 @@ import 'selector.dart';
 import 'session.dart';
 import 'signals.dart';
 
-/// A new connection can repeat messages whose acknowledgment was in flight. By default, a mailbox
-/// holds at most this many messages.
-const _maxRememberedAcks = 10000;
-
 /// The longest delay before a reconnect. A connection that lasts longer resets the backoff.
 const _maxDelay = Duration(milliseconds: 2500);
 
@@ -24,16 +20,15 @@ const _earlyPingsPerHeartbeat = 3;
 /// One stream of messages, which reconnects until the app cancels it.
 final class Receiver {
   /// Creates a receiver that connects when the app listens to [stream].
-  Receiver(this._session, this._heartbeat, this._findContact, this._signals);
+  Receiver(this._session, this._heartbeat, this._reader, this._findContact, this._signals);
 
   final Session _session;
   final Duration _heartbeat;
+  final Reader _reader;
   final Future<Contact?> Function(String deviceId) _findContact;
   final Signals _signals;
   final _untrusted = <Node>{};
   final _lifetime = Lifetime();
-  final _unacknowledged = <Object>{};
-  final _acknowledged = <Object>{};
   Completer<void>? _resumed;
 
   /// Whether the API key was replaced after the last successful authentication.
@@ -158,33 +153,11 @@ final class Receiver {
   }
 
   Future<void> _deliver(Map<String, Object?> frame) async {
-    final (priority, seq) = (frame['priority'], frame['seq']);
-    if (priority is! String || seq is! int) {
-      const message = 'The relay sent a message that cannot be acknowledged.';
-      throw const HeliographException('protocol_error', message);
-    }
-    // A relay that is restored from a backup uses sequence numbers again, for other messages.
-    final key = (priority, seq, frame['message_id']);
-    if (_acknowledged.contains(key) || !_unacknowledged.add(key)) return;
-    Future<void> ack() async {
-      final position = {'priority': priority, 'seq': seq};
-      await _session.request(
-        '/api/v1/messages/acknowledge',
-        (response) => field<int>(response, 'acknowledged'),
-        json: {
-          'seqs': [position],
-        },
-      );
-      _unacknowledged.remove(key);
-      _acknowledged.add(key);
-      if (_acknowledged.length > _maxRememberedAcks) _acknowledged.remove(_acknowledged.first);
-    }
-
     while (_controller.isPaused) {
       await _lifetime.wait((_resumed ??= Completer()).future);
     }
-    final incoming = await decodeIncoming(frame, ack, _session.identity, _findContact);
+    final incoming = await _reader.read(frame);
     _lifetime.check();
-    _controller.add(incoming);
+    if (incoming != null) _controller.add(incoming);
   }
 }

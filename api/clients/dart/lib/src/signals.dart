@@ -7,6 +7,7 @@ import 'connection.dart';
 import 'contact.dart';
 import 'exception.dart';
 import 'identity.dart';
+import 'replay.dart';
 
 /// Marks the signal that starts or ends a call. The relay can read this value.
 enum SignalType {
@@ -26,6 +27,7 @@ final class Signals {
   final void Function(String sender, Uint8List bytes)? _onSignal;
   final void Function(String? url)? _onConnectionChange;
   final _connections = <Connection>{};
+  final _filter = SignalFilter();
   var _clockOffsetMs = 0;
 
   /// Encryption is asynchronous. This chain keeps signals in order.
@@ -48,7 +50,7 @@ final class Signals {
     final sent = _outgoing.then((_) async {
       final to = await findRecipient();
       final id = toHex(randomBytes(16));
-      final envelope = await _identity.encrypt(to, id, bytes);
+      final envelope = await _identity.encrypt(to, Kind.signal, id, bytes);
       _connections.lastOrNull?.send({
         'type': 'video_signal',
         'recipient_id': to.deviceId,
@@ -62,7 +64,7 @@ final class Signals {
     return sent;
   }
 
-  /// Passes a signal to the app. Drops a signal that is expired or is not authentic.
+  /// Passes a signal to the app. Drops a signal that is expired, replayed or not authentic.
   Future<void> receive(
     Map<String, Object?> frame,
     Future<Contact?> Function(String deviceId) findContact,
@@ -78,8 +80,12 @@ final class Signals {
       try {
         final contact = await findContact(sender);
         if (contact == null) return;
-        final bytes = await _identity.decrypt(contact, id, base64.decode(content));
-        if (bytes != null) scheduleMicrotask(() => _onSignal?.call(sender, bytes));
+        final opened = await _identity.decrypt(sender, Kind.signal, id, base64.decode(content));
+        if (opened == null || opened.sender != contact) return;
+        if (!_filter.admit(sender, id, opened.timeMs, DateTime.now().millisecondsSinceEpoch)) {
+          return;
+        }
+        scheduleMicrotask(() => _onSignal?.call(sender, opened.content));
       } on FormatException {
         return;
       } on HeliographException {

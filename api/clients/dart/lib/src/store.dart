@@ -1,6 +1,19 @@
 import 'dart:io';
+import 'dart:typed_data';
 
-/// Persistent storage for one device's secret, API key and contacts.
+/// The kinds of binary record in a [Store].
+enum RecordKind {
+  /// The items that the app has acknowledged from one contact.
+  replay,
+
+  /// An envelope or an upload that the relay has not accepted yet.
+  unsent,
+}
+
+/// Computes the new value of a record. `null` stands for a record that does not exist.
+typedef UpdateRecord = Uint8List? Function(Uint8List? saved);
+
+/// Persistent storage for one device's secret, API key, contacts and records.
 ///
 /// Use [DirectoryStore], or implement this interface on the platform's secure storage. Each name is
 /// a short ASCII file name.
@@ -18,6 +31,12 @@ abstract interface class Store {
 
   /// Returns the names of all saved values, in any order.
   Future<List<String>> names();
+
+  /// Returns a record, or `null` if there is none.
+  Future<Uint8List?> loadRecord(RecordKind kind, String name);
+
+  /// Replaces a record atomically and durably. Concurrent updates must run one after another.
+  Future<void> updateRecord(RecordKind kind, String name, UpdateRecord update);
 }
 
 /// A [Store] that keeps each value in a file that only the current user can read.
@@ -80,6 +99,36 @@ final class DirectoryStore implements Store {
     return [...files.map((file) => file.uri.pathSegments.last).where((name) => name != '.lock')];
   }
 
+  @override
+  Future<Uint8List?> loadRecord(RecordKind kind, String name) async {
+    try {
+      return await File('$path/${kind.name}/$name').readAsBytes();
+    } on PathNotFoundException {
+      return null;
+    }
+  }
+
+  @override
+  Future<void> updateRecord(RecordKind kind, String name, UpdateRecord update) async {
+    // The directory is private, so a frequent update does not have to run `chmod` for its file.
+    final directory = Directory('$path/${kind.name}')..createSync(recursive: true);
+    _makePrivate(directory, '700');
+    final lock = File('$path/.lock').openSync(mode: FileMode.append);
+    try {
+      lock.lockSync(FileLock.blockingExclusive);
+      final file = File('${directory.path}/$name');
+      final saved = file.existsSync() ? file.readAsBytesSync() : null;
+      final value = update(saved);
+      if (identical(value, saved)) return;
+      if (value == null) return file.deleteSync();
+      File('${directory.path}/.new')
+        ..writeAsBytesSync(value, flush: true)
+        ..renameSync(file.path);
+    } finally {
+      lock.closeSync();
+    }
+  }
+
   /// Other platforms protect an app's files with a sandbox or with inherited access rules.
   static void _makePrivate(FileSystemEntity file, String mode) {
     if (!Platform.isLinux && !Platform.isMacOS) return;
@@ -96,6 +145,7 @@ final class DirectoryStore implements Store {
 /// A device id stays bound to its first secret, so use a new device id with each new store.
 final class MemoryStore implements Store {
   final _values = <String, String>{};
+  final _records = <(RecordKind, String), Uint8List>{};
 
   @override
   Future<String?> read(String name) async => _values[name];
@@ -108,4 +158,13 @@ final class MemoryStore implements Store {
 
   @override
   Future<List<String>> names() async => [..._values.keys];
+
+  @override
+  Future<Uint8List?> loadRecord(RecordKind kind, String name) async => _records[(kind, name)];
+
+  @override
+  Future<void> updateRecord(RecordKind kind, String name, UpdateRecord update) async {
+    final value = update(_records[(kind, name)]);
+    value == null ? _records.remove((kind, name)) : _records[(kind, name)] = value;
+  }
 }

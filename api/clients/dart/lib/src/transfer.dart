@@ -9,9 +9,11 @@ import 'dart:typed_data';
 import 'bytes.dart';
 import 'contact.dart';
 import 'exception.dart';
+import 'hpke.dart';
 import 'identity.dart';
 import 'incoming.dart';
 import 'nodes.dart';
+import 'outbox.dart';
 import 'session.dart';
 
 /// Bytes per request. A failed request loses at most this much progress.
@@ -23,9 +25,6 @@ const _maxFileBytes = 2 * 1024 * 1024 * 1024;
 /// File requests get 4 times the usual timeout. By default, that allows links of about 12 KB/s.
 const _timeScale = 4;
 
-/// An upload id holds the time that is encrypted into the file, so resuming needs no other state.
-final _uploadId = RegExp(r'^(\d{1,12})-[0-9a-f]{32}$');
-
 /// The partial files that this isolate is writing. A file lock only excludes other processes.
 final _activeDownloads = <String>{};
 
@@ -34,24 +33,19 @@ typedef ProgressCallback = void Function(int done, int total);
 
 /// The authenticated details of a downloaded file.
 final class DownloadedFile {
-  DownloadedFile._(FileMetadata metadata)
-    : name = metadata.name,
-      encryptedAt = fromUnixSeconds(metadata.time);
+  DownloadedFile._(this.name, this.sentAt);
 
   /// The name that the sender gave the file. Never use it as a path, because it can be any text.
   final String name;
 
   /// The time at which the sender began the upload, by the sender's clock.
-  final DateTime encryptedAt;
+  final DateTime sentAt;
 }
-
-/// Returns a new id for [upload].
-String generateUploadId() =>
-    '${DateTime.now().millisecondsSinceEpoch ~/ 1000}-${toHex(randomBytes(16))}';
 
 /// Encrypts and uploads [file], skips the chunks that the relay has, and returns the file id.
 Future<String> upload(
   Session session,
+  Outbox outbox,
   Contact to,
   File file, {
   required String name,
@@ -59,10 +53,50 @@ Future<String> upload(
   required Map<String, Object?> delivery,
   ProgressCallback? onProgress,
 }) async {
-  final time = _uploadId.firstMatch(uploadId)?[1];
-  if (time == null) throw ArgumentError('Must come from Client.newUploadId', 'uploadId');
-  final metadata = (name: name, time: int.parse(time));
-  final (size, encrypted) = await _encrypt(session, to, file, metadata, uploadId);
+  checkId(uploadId, 'uploadId');
+  final identity = session.identity;
+  final (size, digests) = await _digestSegments(session, file);
+  final entry = await outbox.describe(Kind.file, to, uploadId, [utf8.encode(name), ...digests]);
+  final seed = randomBytes(keyBytes);
+  final details = formatAnnouncement((
+    ephemeral: await identity.ephemeralKey(seed),
+    size: size,
+    name: name,
+  ));
+  final announcement = await identity.encrypt(to, Kind.file, uploadId, details);
+  // A resumed upload gets the seed and the announcement of the first attempt.
+  final kept = await outbox.keep(entry, concat([seed, announcement]));
+  final segments = _verifiedSegments(identity, file, digests);
+  final encrypted = identity.encryptFile(to, uploadId, segments, kept.sublist(0, keyBytes));
+  final fields = {
+    ...delivery,
+    'message_id': uploadId,
+    'recipient_id': to.deviceId,
+    'announcement': base64.encode(kept.sublist(keyBytes)),
+  };
+  try {
+    final fileId = await _sendChunks(
+      session,
+      fields,
+      encrypted,
+      encryptedFileSize(size),
+      onProgress,
+    );
+    await outbox.remove(entry.name);
+    return fileId;
+  } on HeliographException catch (error) {
+    if (isFinalRejection(error)) await outbox.remove(entry.name);
+    rethrow;
+  }
+}
+
+Future<String> _sendChunks(
+  Session session,
+  Map<String, Object?> fields,
+  Stream<Uint8List> encrypted,
+  int size,
+  ProgressCallback? onProgress,
+) async {
   final totalChunks = (size + _chunkBytes - 1) ~/ _chunkBytes;
   var index = 0;
   var storedChunks = 0;
@@ -77,9 +111,7 @@ Future<String> upload(
         field<String>(response, 'file_id'),
       ),
       json: {
-        ...delivery,
-        'message_id': uploadId,
-        'recipient_id': to.deviceId,
+        ...fields,
         'chunk_index': index - 1,
         'total_chunks': totalChunks,
         'chunk_data': base64.encode(chunk),
@@ -96,47 +128,35 @@ Future<String> upload(
   );
 }
 
-/// Returns the size and the bytes of the encrypted file, which are the same on every call.
-///
-/// Encrypting different data with one key would break AES-GCM. The key therefore depends on a
-/// digest of every segment, and each segment is compared with its digest before it is encrypted.
-Future<(int, Stream<Uint8List>)> _encrypt(
-  Session session,
-  Contact to,
-  File file,
-  FileMetadata metadata,
-  String uploadId,
-) async {
-  final identity = session.identity;
-  void checkSize(int plaintextBytes) {
-    if (identity.encryptedFileSize(plaintextBytes) <= _maxFileBytes) return;
+/// Returns the size of [file] and a digest of each segment.
+Future<(int, List<Uint8List>)> _digestSegments(Session session, File file) async {
+  void checkSize(int contentBytes) {
+    if (encryptedFileSize(contentBytes) <= _maxFileBytes) return;
     throw const HeliographException('content_too_large', 'The file exceeds the limit of 2 GiB.');
   }
 
   checkSize(await file.length());
   final digests = <Uint8List>[];
-  var plaintextBytes = 0;
-  await for (final segment in fileSegments(metadata, file.openRead())) {
+  var size = 0;
+  await for (final segment in split(file.openRead(), segmentBytes)) {
     session.nodes.lifetime.check();
-    checkSize(plaintextBytes += segment.length);
-    digests.add(await identity.digest('segment', [segment]));
+    checkSize(size += segment.length);
+    digests.add(await session.identity.digest('segment', [segment]));
   }
-  Stream<Uint8List> verifiedSegments() async* {
-    var index = 0;
-    await for (final segment in fileSegments(metadata, file.openRead())) {
-      final digest = await identity.digest('segment', [segment]);
-      if (!startsWith(digest, digests[index++])) {
-        const message = 'The file changed during the upload. Send it again with a new upload id.';
-        throw const HeliographException('file_changed', message);
-      }
-      yield segment;
-    }
-  }
+  return (size, digests);
+}
 
-  final ids = [identity.contact.link, to.link, uploadId].map(utf8.encode);
-  final seed = await identity.digest('file', [...ids, ...digests]);
-  final size = identity.encryptedFileSize(plaintextBytes);
-  return (size, identity.encryptFile(to, verifiedSegments(), seed));
+/// Compares each segment with its digest, because encrypting different data with one key would
+/// break AES-GCM.
+Stream<Uint8List> _verifiedSegments(Identity identity, File file, List<Uint8List> digests) async* {
+  var index = 0;
+  await for (final segment in split(file.openRead(), segmentBytes)) {
+    if (!startsWith(await identity.digest('segment', [segment]), digests[index++])) {
+      const message = 'The file changed during the upload. Send it again with a new upload id.';
+      throw const HeliographException('file_changed', message);
+    }
+    yield segment;
+  }
 }
 
 /// Downloads [file] into a partial file next to [target], and then decrypts it into [target].
@@ -160,10 +180,10 @@ Future<DownloadedFile> download(
     await encrypted.lock().onError<FileSystemException>((_, _) => throw busy);
     await _fetch(session, file, encrypted, onProgress);
     final decrypted = File('${partial.path}.decrypted');
-    final metadata = await _decrypt(session, from, encrypted, decrypted);
+    await _decrypt(session, from, file, encrypted, decrypted);
     await decrypted.rename(target.path);
     isFinished = true;
-    return DownloadedFile._(metadata);
+    return DownloadedFile._(file.name, file.sentAt);
   } on HeliographException catch (error) {
     // The partial file may be what is corrupt, so the next attempt starts from the beginning.
     isFinished = error.code == 'decryption_failed';
@@ -185,42 +205,47 @@ Future<void> _fetch(
   RandomAccessFile encrypted,
   ProgressCallback? onProgress,
 ) async {
+  final size = encryptedFileSize(file.size);
   var offset = await encrypted.length();
-  if (offset >= file.size) onProgress?.call(file.size, file.size);
-  while (offset < file.size) {
-    final length = min(_chunkBytes, file.size - offset);
+  if (offset >= size) onProgress?.call(size, size);
+  while (offset < size) {
+    final length = min(_chunkBytes, size - offset);
     final chunk = await session.request(
       '/api/v1/files/${file.fileId}',
       (response) {
-        final isRange = response.status == HttpStatus.partialContent || length == file.size;
-        if (isRange && response.body.length == length) return response.body;
+        // A shorter range is the end of another file, which then fails authentication.
+        final isRange = response.status == HttpStatus.partialContent;
+        final received = response.body.length;
+        if (isRange ? received <= length : received == size && length == size) return response.body;
         throw const FormatException('wrong range');
       },
       headers: {'range': 'bytes=$offset-${offset + length - 1}'},
       timeScale: _timeScale,
     );
     await encrypted.writeFrom(chunk);
+    if (chunk.length < length) return;
     offset += length;
-    onProgress?.call(offset, file.size);
+    onProgress?.call(offset, size);
   }
 }
 
 /// Decrypts [encrypted] into [decrypted], and deletes [decrypted] if that fails.
-Future<FileMetadata> _decrypt(
+Future<void> _decrypt(
   Session session,
   Contact from,
+  IncomingFile file,
   RandomAccessFile encrypted,
   File decrypted,
 ) async {
   await encrypted.setPosition(0);
   final output = await decrypted.open(mode: FileMode.writeOnly);
-  FileMetadata? metadata;
+  var isAuthentic = false;
   try {
-    final result = await session.identity.decryptFile(from, encrypted, output);
+    await session.identity.decryptFile(from, file.id, announcementOf(file), encrypted, output);
     await output.flush();
-    return metadata = result;
+    isAuthentic = true;
   } finally {
     await output.close();
-    if (metadata == null) await decrypted.delete();
+    if (!isAuthentic) await decrypted.delete();
   }
 }

@@ -16,7 +16,7 @@ from ._errors import (
     StoreError,
 )
 from ._files import DownloadedFile, ProgressCallback
-from ._messages import FileMessage, Incoming, Message, Priority, Receipt, Unreadable
+from ._messages import ContactRequest, FileMessage, Incoming, Message, Priority, Receipt, Unreadable
 from ._signals import SignalType
 from ._stream import MessageStream
 
@@ -25,6 +25,7 @@ __all__ = [
     "Client",
     "Contact",
     "ContactError",
+    "ContactRequest",
     "DeadlineError",
     "DecryptionError",
     "DownloadedFile",

@@ -25,15 +25,15 @@ class Account:
 
         That device's calls can then wake this device, and it may learn when this device is online.
         """
-        await self._relay.call("PUT", _sender_path(device_id), {"state": "approved"})
+        await self._relay.call("PUT", sender_path(device_id), {"state": "approved"})
 
     async def block_contact(self, device_id: str) -> None:
         """Tells the relay to reject a device's messages and calls."""
-        await self._relay.call("PUT", _sender_path(device_id), {"state": "blocked"})
+        await self._relay.call("PUT", sender_path(device_id), {"state": "blocked"})
 
     async def reset_contact(self, device_id: str) -> None:
         """Removes an approval or a block, so that the sender policy applies to the device."""
-        await self._relay.call("DELETE", _sender_path(device_id))
+        await self._relay.call("DELETE", sender_path(device_id))
 
     async def sender_policy(self) -> SenderPolicy:
         """Returns the policy for senders that are neither approved nor blocked."""
@@ -75,7 +75,8 @@ class Account:
         return list(expect(status, "capabilities", dict).get("ice_servers") or [])
 
 
-def _sender_path(device_id: str) -> str:
+def sender_path(device_id: str) -> str:
+    """Returns the path under which the relay keeps an approval or a block."""
     # With the id `policy`, the request would change the sender policy instead.
     if not is_valid_id(device_id) or device_id == "policy":
         raise ValueError("device_id is not a valid device id")

@@ -1,10 +1,11 @@
 """The client of one device."""
 
 import asyncio
+import hashlib
 import math
 import uuid
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from os import PathLike
 from pathlib import Path
@@ -13,13 +14,13 @@ from typing import Self
 
 from . import _files
 from ._account import Account
-from ._crypto import Contact, is_valid_id
+from ._crypto import Contact, is_valid_id, public_url
 from ._errors import DeadlineError, HeliographError
 from ._files import DownloadedFile, ProgressCallback
 from ._messages import FileMessage, Priority
-from ._relay import Relay, expect, parse_urls, to_base64
+from ._relay import Relay, expect, is_final_rejection, parse_urls, to_base64
 from ._signals import Signals, SignalType
-from ._store import Store
+from ._store import Store, unsent_name
 from ._stream import MessageStream, Receiver
 
 # No relay can be configured to accept more. Its default limit is 720 KiB.
@@ -88,7 +89,7 @@ class Client(Account):
         _check_id("device_id", device_id)
         if not (timeout > 0 and heartbeat > 0):
             raise ValueError("timeout and heartbeat must be positive numbers of seconds")
-        files = await asyncio.to_thread(Store, Path(store), device_id)
+        files = await asyncio.to_thread(Store, Path(store), device_id, public_url(node_urls[0]))
         api_key = await asyncio.to_thread(files.load_api_key)
         relay = Relay(
             node_urls,
@@ -116,7 +117,7 @@ class Client(Account):
 
     @property
     def contact(self) -> str:
-        """This device's contact link, which holds its id and its public encryption key."""
+        """This device's contact link, which holds its id, its public keys and its relay's URL."""
         return self._store.identity.contact.link
 
     async def add_contact(self, link: str) -> str:
@@ -155,9 +156,9 @@ class Client(Account):
             ttl: How long the relay keeps the message for the recipient. The default is the
                 relay's, normally 30 days.
             receipt: Whether to get a `Receipt` when the message is acknowledged or expires.
-            message_id: An idempotency key. The relay stores a message only once if it is sent
-                again with the same id and content, by default within an hour. A busy relay
-                remembers ids for less time.
+            message_id: An idempotency key. The store keeps the envelope until the relay accepts
+                it, so that a retry creates no duplicate. Other content with the same id, or a
+                send after the relay has accepted the id, fails with `message_conflict`.
 
         Raises:
             ContactError: `to` is not a contact.
@@ -167,6 +168,7 @@ class Client(Account):
         plaintext = content.encode() if isinstance(content, str) else bytes(memoryview(content))
         if len(plaintext) > _MAX_CONTENT_BYTES:
             raise ValueError(f"a message of {len(plaintext)} bytes is too large: use send_file()")
+        is_chosen = message_id is not None
         if message_id is None:
             message_id = str(uuid.uuid4())
         _check_id("message_id", message_id)
@@ -174,18 +176,45 @@ class Client(Account):
         body = {
             "recipient_id": to,
             "message_id": message_id,
-            "content": to_base64(self._store.identity.encrypt(contact, message_id, plaintext)),
             "priority": priority,
             "ttl_seconds": None if ttl is None else math.ceil(ttl.total_seconds()),
             "receipt": receipt,
         }
+        await self._send(contact, message_id, plaintext, body, is_stored=is_chosen)
+        return message_id
+
+    async def _send(
+        self,
+        to: Contact,
+        message_id: str,
+        plaintext: bytes,
+        body: Mapping[str, object],
+        *,
+        is_stored: bool,
+    ) -> None:
+        """Sends a message. The app learns a random id only from an error, so it is stored then."""
+        name = unsent_name(b"message", to.device_id.encode(), to.key, message_id.encode())
+        digest = hashlib.sha256(plaintext).digest()
+        record = digest + self._store.identity.encrypt(to, "message", message_id, plaintext)
+        if is_stored:
+            record = await asyncio.to_thread(self._store.keep_unsent, name, record)
+        if not record.startswith(digest):
+            detail = "this id belongs to a message with other content. Use a new id."
+            raise HeliographError(detail, code="message_conflict")
+        request = {**body, "content": to_base64(record.removeprefix(digest))}
         try:
-            response = await self._relay.call("POST", "/api/v1/messages/send", body)
+            response = await self._relay.call("POST", "/api/v1/messages/send", request)
         except DeadlineError as error:
+            await asyncio.to_thread(self._store.keep_unsent, name, record)
             error.message_id = message_id
             raise
+        except HeliographError as error:
+            if is_final_rejection(error):
+                await asyncio.to_thread(self._store.forget_unsent, name)
+            raise
         expect(response, "message_id", str)
-        return message_id
+        if is_stored:
+            await asyncio.to_thread(self._store.forget_unsent, name)
 
     def messages(self) -> MessageStream:
         """Returns a stream of all unacknowledged messages, followed by new messages as they arrive.
@@ -269,7 +298,7 @@ class Client(Account):
 
         Raises:
             ContactError: The sender is not a contact.
-            DecryptionError: The sender did not encrypt this file for this device.
+            DecryptionError: The relay did not return the announced file.
             OSError: The file cannot be written.
         """
         path = Path(destination)

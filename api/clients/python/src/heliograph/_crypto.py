@@ -1,13 +1,12 @@
 """Keys, contact links and the encrypted formats, as specified in `docs/reference/encryption.md`."""
 
 import base64
-import hashlib
-import hmac
-import itertools
 import re
+import secrets
+import time
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
-from typing import IO, Self
+from dataclasses import dataclass, field
+from typing import IO, Literal, Self, TypeAlias
 from urllib.parse import unquote
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -15,24 +14,28 @@ from pyhpke import AEADId, CipherSuite, ContextInterface, KDFId, KEMId, OpenErro
 
 from ._errors import ContactError, DecryptionError
 
-MESSAGE_MAGIC = b"HGS1"
-FILE_MAGIC = b"HGSF1\n"
+MESSAGE_MAGIC = b"HGS2"
+FILE_MAGIC = b"HGSF2\n"
 SEGMENT_BYTES = 64 * 1024
 
 _SUITE = CipherSuite.new(KEMId.DHKEM_X25519_HKDF_SHA256, KDFId.HKDF_SHA256, AEADId.AES256_GCM)
-_MESSAGE_INFO = b"heliograph 1"
-_FILE_INFO = b"heliograph file 1"
+_MESSAGE_INFO = b"heliograph 2"
 _KEY_BYTES = 32
+_HEADER_BYTES = len(MESSAGE_MAGIC) + 2 * _KEY_BYTES
 _TAG_BYTES = 16
+_MAX_URL_BYTES = 255
 _MAX_ID_BYTES = 128
 _MAX_NAME_BYTES = 255
-_LINK_PREFIX = "heliograph:contact/"
-_LINK = re.compile(re.escape(_LINK_PREFIX) + r"([^/]+)/([A-Za-z0-9_-]{43})")
+_LINK_PREFIX = "heliograph:contact/v2/"
+_LINK = re.compile(re.escape(_LINK_PREFIX) + "([^/]+)" + 2 * "/([A-Za-z0-9_-]{43})" + "/([^/]+)")
 _INVALID_ID_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 _NOT_AUTHENTIC = (
     "the data was modified, or was encrypted with other keys. If either device has a new key, "
     "exchange contact links again."
 )
+
+Kind: TypeAlias = Literal["message", "signal", "file"]
+"""The purpose of an envelope. It is authenticated, so that the relay cannot change it."""
 
 
 def is_valid_id(text: str) -> bool:
@@ -40,115 +43,152 @@ def is_valid_id(text: str) -> bool:
     return not _INVALID_ID_CHARACTER.search(text) and 0 < len(text.encode()) <= _MAX_ID_BYTES
 
 
+def public_url(url: str) -> str:
+    """Returns a node's URL without the secrets that must not appear in a contact link."""
+    scheme, _, rest = url.partition("://")
+    base = scheme.lower() + "://" + re.sub(r"^[^/]*@|/invited/[^/]+$", "", rest)
+    if not _is_relay_url(base):
+        raise ValueError(f"the first URL must have at most {_MAX_URL_BYTES} bytes")
+    return base
+
+
 @dataclass(frozen=True)
 class Contact:
-    """A device's id and public encryption key."""
+    """The content of a contact link."""
 
     device_id: str
     key: bytes
+    signing_key: bytes
+    relay_url: str = field(compare=False)
+    """Tells a new user where to register. The client never contacts or compares this URL."""
 
     @classmethod
     def parse(cls, link: str) -> Self:
         """Parses a contact link, or raises `ContactError`."""
         if match := _LINK.fullmatch(link.strip()):
-            device_id = unquote(match[1], errors="surrogateescape")
-            key = base64.urlsafe_b64decode(match[2] + "=")
-            if is_valid_id(device_id) and _encode_key(key) == match[2]:
-                return cls(device_id, key)
+            device_id, url = (unquote(text, errors="surrogateescape") for text in match.group(1, 4))
+            key, signing_key = (base64.urlsafe_b64decode(text + "=") for text in match.group(2, 3))
+            is_canonical = (_encode_key(key), _encode_key(signing_key)) == match.group(2, 3)
+            if is_valid_id(device_id) and is_canonical and _is_relay_url(url):
+                return cls(device_id, key, signing_key, url)
         raise ContactError(
-            f"invalid contact link: expected {_LINK_PREFIX}ID/KEY, as in `client.contact` or the "
+            f"invalid contact link: expected {_LINK_PREFIX}..., as in `client.contact` or the "
             "output of `heliograph contact show`"
         )
 
     @property
     def link(self) -> str:
         """The contact link."""
-        escaped = re.sub(
-            rb"[^A-Za-z0-9]", lambda byte: b"%%%02X" % byte[0][0], self.device_id.encode()
-        )
-        return f"{_LINK_PREFIX}{escaped.decode()}/{_encode_key(self.key)}"
+        keys = f"{_encode_key(self.key)}/{_encode_key(self.signing_key)}"
+        return f"{_LINK_PREFIX}{_escape(self.device_id)}/{keys}/{_escape(self.relay_url)}"
+
+
+@dataclass(frozen=True)
+class Opened:
+    """A decrypted envelope. The caller must compare `sender` with the saved contact."""
+
+    sender: Contact
+    time_ms: int
+    content: bytes = field(repr=False)
+
+
+@dataclass(frozen=True)
+class Announcement:
+    """The content of the envelope that announces a file."""
+
+    encapsulated: bytes
+    size: int
+    name: str
+
+    @classmethod
+    def parse(cls, content: bytes) -> Self:
+        """Decodes an announcement, or raises `DecryptionError`."""
+        if len(content) < (name_offset := _KEY_BYTES + 8):
+            raise DecryptionError("the announcement of the file is too short")
+        size = int.from_bytes(content[_KEY_BYTES:name_offset])
+        return cls(content[:_KEY_BYTES], size, content[name_offset:].decode(errors="replace"))
+
+    def encode(self) -> bytes:
+        """Encodes the announcement. Shortens a long name between two characters."""
+        name = self.name.encode(errors="replace")[:_MAX_NAME_BYTES].decode(errors="ignore")
+        return self.encapsulated + self.size.to_bytes(8) + name.encode()
 
 
 class Identity:
     """The id and the private keys of the local device."""
 
-    def __init__(self, device_id: str, secret: bytes) -> None:
+    def __init__(self, device_id: str, secret: bytes, relay_url: str) -> None:
         self.signing_key = Ed25519PrivateKey.from_private_bytes(secret)
         pair = _SUITE.kem.derive_key_pair(secret)
-        self.contact = Contact(device_id, pair.public_key.to_public_bytes())
+        keys = (pair.public_key.to_public_bytes(), self.signing_key.public_key().public_bytes_raw())
+        self.contact = Contact(device_id, *keys, relay_url)
         self._private_key = pair.private_key
-        self._hash_key = hmac.digest(secret, b"heliograph python sdk keyed hash 1", "sha256")
-
-    def keyed_hash(self, *parts: bytes) -> bytes:
-        """Returns a hash of `parts` that only this device can compute."""
-        hasher = hmac.new(self._hash_key, digestmod=hashlib.sha256)
-        for part in parts:
-            hasher.update(len(part).to_bytes(8) + part)
-        return hasher.digest()
 
     def encrypt(
-        self, to: Contact, message_id: str, plaintext: bytes, seed: bytes | None = None
+        self,
+        to: Contact,
+        kind: Kind,
+        message_id: str,
+        content: bytes,
+        *,
+        time_ms: int | None = None,
+        seed: bytes | None = None,
     ) -> bytes:
-        """Encrypts a message. Only tests pass `seed`, which determines the ephemeral key.
+        """Returns an envelope with a random ephemeral key. Only tests pass `time_ms` and `seed`."""
+        time_ms = time.time_ns() // 1_000_000 if time_ms is None else time_ms
+        header = MESSAGE_MAGIC + self.contact.key + self.contact.signing_key
+        aad = header + _join(kind, self.contact.device_id, to.device_id, message_id)
+        encapsulated, context = self._sender_context(to, _MESSAGE_INFO, seed or new_seed())
+        return header + encapsulated + context.seal(time_ms.to_bytes(8) + content, aad)
 
-        The same inputs give the same bytes, so an app can repeat a send even after a restart. The
-        ephemeral key depends on all inputs, so different messages never share a key.
-        """
-        aad = _associated_data(self.contact, to, message_id)
-        seed = seed or self.keyed_hash(b"message", to.key, aad, plaintext)
-        encapsulated, context = self._sender_context(to, _MESSAGE_INFO, seed)
-        return MESSAGE_MAGIC + encapsulated + context.seal(plaintext, aad)
-
-    def decrypt(self, sender: Contact, message_id: str, envelope: bytes) -> bytes:
-        """Decrypts a message and verifies its sender, or raises `DecryptionError`."""
-        if not envelope.startswith(MESSAGE_MAGIC):
-            raise DecryptionError("the message is not encrypted")
-        body = envelope[len(MESSAGE_MAGIC) :]
+    def decrypt(self, sender_id: str, kind: Kind, message_id: str, envelope: bytes) -> Opened:
+        """Decrypts an envelope with the key in its header, or raises `DecryptionError`."""
+        header, body = envelope[:_HEADER_BYTES], envelope[_HEADER_BYTES:]
+        # A line break in an id would let the relay move text from one field to the next.
+        has_valid_ids = is_valid_id(sender_id) and is_valid_id(message_id)
+        if not (header.startswith(MESSAGE_MAGIC) and body and has_valid_ids):
+            raise DecryptionError(_NOT_AUTHENTIC)
+        keys = header.removeprefix(MESSAGE_MAGIC)
+        sender = Contact(sender_id, keys[:_KEY_BYTES], keys[_KEY_BYTES:], self.contact.relay_url)
         context = self._recipient_context(sender, _MESSAGE_INFO, body[:_KEY_BYTES])
-        return _open(context, body[_KEY_BYTES:], _associated_data(sender, self.contact, message_id))
+        aad = header + _join(kind, sender_id, self.contact.device_id, message_id)
+        plaintext = _open(context, body[_KEY_BYTES:], aad)
+        if len(plaintext) < 8:
+            raise DecryptionError("the envelope has no time")
+        return Opened(sender, int.from_bytes(plaintext[:8]), plaintext[8:])
 
     def encrypt_file(
-        self, to: Contact, metadata: bytes, content: Iterable[bytes], seed: bytes
+        self, to: Contact, upload_id: str, content: Iterable[bytes], seed: bytes
     ) -> Iterator[bytes]:
         """Yields the parts of an encrypted file.
 
-        `seed` determines the ephemeral key. It must be secret, and must never be used with other
-        metadata or content.
+        `seed` comes from `new_seed`, and must never be used with other content.
         """
-        info = _FILE_INFO + _associated_data(self.contact, to, "")
+        info = _file_info(self.contact, to, upload_id)
         encapsulated, context = self._sender_context(to, info, seed)
-        yield _file_header(self.contact) + encapsulated
-        for segment in split(itertools.chain([metadata], content), SEGMENT_BYTES):
+        yield FILE_MAGIC + encapsulated
+        for segment in split(content, SEGMENT_BYTES):
             yield context.seal(segment, bytes([len(segment) < SEGMENT_BYTES]))
 
-    def encrypted_file_size(self, metadata: bytes, content_bytes: int) -> int:
-        """Returns the number of bytes that `encrypt_file` yields."""
-        plaintext = len(metadata) + content_bytes
-        tags = (plaintext // SEGMENT_BYTES + 1) * _TAG_BYTES
-        return len(_file_header(self.contact)) + _KEY_BYTES + plaintext + tags
-
     def decrypt_file(
-        self, sender: Contact, source: IO[bytes], output: IO[bytes]
-    ) -> tuple[str, int]:
-        """Decrypts a file, and returns its name and the time of encryption in Unix seconds.
-
-        After a `DecryptionError`, the caller must discard the output.
-        """
-        header = _file_header(sender)
+        self,
+        sender: Contact,
+        upload_id: str,
+        announcement: Announcement,
+        source: IO[bytes],
+        output: IO[bytes],
+    ) -> None:
+        """Decrypts the announced file. After a `DecryptionError`, discard the output."""
+        header = FILE_MAGIC + announcement.encapsulated
         if source.read(len(header)) != header:
-            raise DecryptionError("the file is not encrypted, or names another sender")
-        info = _FILE_INFO + _associated_data(sender, self.contact, "")
-        context = self._recipient_context(sender, info, source.read(_KEY_BYTES))
-        metadata = None
-        while True:
+            raise DecryptionError("the downloaded file is not the announced file")
+        info = _file_info(sender, self.contact, upload_id)
+        context = self._recipient_context(sender, info, announcement.encapsulated)
+        for remaining in range(announcement.size, -1, -SEGMENT_BYTES):
             encrypted = source.read(SEGMENT_BYTES + _TAG_BYTES)
-            is_last = len(encrypted) < SEGMENT_BYTES + _TAG_BYTES
-            segment = _open(context, encrypted, bytes([is_last]))
-            if metadata is None:
-                metadata, segment = _split_metadata(segment)
-            output.write(segment)
-            if is_last:
-                return metadata
+            if len(encrypted) != min(remaining, SEGMENT_BYTES) + _TAG_BYTES:
+                raise DecryptionError("the file does not have the announced size")
+            output.write(_open(context, encrypted, bytes([remaining < SEGMENT_BYTES])))
 
     def _sender_context(
         self, to: Contact, info: bytes, seed: bytes
@@ -170,10 +210,20 @@ class Identity:
             raise DecryptionError(_NOT_AUTHENTIC) from None
 
 
-def file_metadata(name: str, encrypted_at: int) -> bytes:
-    """Encodes the time and the name that precede a file's content."""
-    encoded = name.encode(errors="replace")[:_MAX_NAME_BYTES].decode(errors="ignore").encode()
-    return encrypted_at.to_bytes(8) + bytes([len(encoded)]) + encoded
+def new_seed() -> bytes:
+    """Returns the random input from which an ephemeral key is derived."""
+    return secrets.token_bytes(_KEY_BYTES)
+
+
+def encapsulated_key(seed: bytes) -> bytes:
+    """Returns the public part of the ephemeral key that `seed` determines."""
+    return _SUITE.kem.derive_key_pair(seed).public_key.to_public_bytes()
+
+
+def encrypted_file_size(content_bytes: int) -> int:
+    """Returns the number of bytes that `Identity.encrypt_file` yields."""
+    tags = (content_bytes // SEGMENT_BYTES + 1) * _TAG_BYTES
+    return len(FILE_MAGIC) + _KEY_BYTES + content_bytes + tags
 
 
 def split(parts: Iterable[bytes], size: int) -> Iterator[bytes]:
@@ -187,12 +237,6 @@ def split(parts: Iterable[bytes], size: int) -> Iterator[bytes]:
     yield bytes(buffer)
 
 
-def _split_metadata(segment: bytes) -> tuple[tuple[str, int], bytes]:
-    if len(segment) < 9 or len(segment) < (end := 9 + segment[8]):
-        raise DecryptionError("the file has invalid metadata")
-    return (segment[9:end].decode(errors="replace"), int.from_bytes(segment[:8])), segment[end:]
-
-
 def _open(context: ContextInterface, ciphertext: bytes, aad: bytes) -> bytes:
     try:
         return context.open(ciphertext, aad)
@@ -200,13 +244,21 @@ def _open(context: ContextInterface, ciphertext: bytes, aad: bytes) -> bytes:
         raise DecryptionError(_NOT_AUTHENTIC) from None
 
 
-def _associated_data(sender: Contact, recipient: Contact, message_id: str) -> bytes:
-    return f"{sender.device_id}\n{recipient.device_id}\n{message_id}".encode()
+def _join(*fields: str) -> bytes:
+    return "\n".join(fields).encode()
 
 
-def _file_header(sender: Contact) -> bytes:
-    device_id = sender.device_id.encode()
-    return FILE_MAGIC + bytes([len(device_id)]) + device_id
+def _file_info(sender: Contact, recipient: Contact, upload_id: str) -> bytes:
+    return b"heliograph file 2" + _join(sender.device_id, recipient.device_id, upload_id)
+
+
+def _is_relay_url(url: str) -> bool:
+    is_http = re.match("https?://.", url) and not _INVALID_ID_CHARACTER.search(url)
+    return bool(is_http) and len(url.encode()) <= _MAX_URL_BYTES
+
+
+def _escape(text: str) -> str:
+    return re.sub(rb"[^A-Za-z0-9]", lambda byte: b"%%%02X" % byte[0][0], text.encode()).decode()
 
 
 def _encode_key(key: bytes) -> str:

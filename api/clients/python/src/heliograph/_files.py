@@ -4,19 +4,20 @@ import asyncio
 import glob
 import hashlib
 import os
+import secrets
 import stat
 import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 from pathlib import Path
 from typing import IO, TypeAlias
 
-from ._crypto import Contact, file_metadata, split
+from ._crypto import Announcement, Contact, encapsulated_key, encrypted_file_size, new_seed, split
 from ._errors import DecryptionError, HeliographError, RelayError
 from ._messages import FileMessage
-from ._relay import Relay, expect, to_base64
-from ._store import Store, sync_directory
+from ._relay import Relay, expect, is_final_rejection, to_base64
+from ._store import Store, sync_directory, unsent_name
 
 # Small enough that a failed request loses little progress.
 CHUNK_BYTES = 512 * 1024
@@ -35,8 +36,8 @@ class DownloadedFile:
     sender: str
     name: str
     """The name that the sender gave the file. Never use it as a path without checking it."""
-    encrypted_at: datetime
-    """The time of encryption, according to the sender's clock."""
+    sent_at: datetime
+    """The time at which the upload began, according to the sender's clock."""
 
 
 async def upload(
@@ -53,27 +54,31 @@ async def upload(
     identity = store.identity
     with await asyncio.to_thread(_open_regular_file, path) as file:
         size = os.fstat(file.fileno()).st_size
-        total = identity.encrypted_file_size(file_metadata(name, 0), size)
+        total = encrypted_file_size(size)
         if total > _MAX_FILE_BYTES:
             raise ValueError(f"{path} is too large: an encrypted file may have at most 2 GiB")
         # Resuming repeats the ephemeral key, which is safe only for the same plaintext. The key is
-        # therefore derived from these hashes, and each block is compared with its hash before it
-        # is encrypted.
+        # therefore saved under these hashes, and each block is compared with its hash before it is
+        # encrypted.
         hashes = await asyncio.to_thread(_hash_blocks, file, size)
-        inputs = (to.link.encode(), os.fsencode(name), b"".join(hashes))
-        fingerprint = identity.keyed_hash(b"upload", *inputs)[:16].hex()
-        upload_id, started_at = await asyncio.to_thread(store.start_upload, fingerprint)
-        metadata = file_metadata(name, started_at)
-        seed = identity.keyed_hash(b"file", upload_id.encode(), metadata, *inputs)
-        encrypted = identity.encrypt_file(to, metadata, _verified_blocks(file, hashes), seed)
+        entry = unsent_name(b"file", to.device_id.encode(), to.key, os.fsencode(name), *hashes)
+        upload_id, seed, announcement = await asyncio.to_thread(
+            _start_upload, store, entry, to, name, size
+        )
+        encrypted = identity.encrypt_file(to, upload_id, _verified_blocks(file, hashes), seed)
+        fields = {
+            **delivery,
+            "message_id": upload_id,
+            "recipient_id": to.device_id,
+            "announcement": to_base64(announcement),
+        }
         try:
-            fields = {**delivery, "recipient_id": to.device_id, "message_id": upload_id}
             file_id = await _send_chunks(relay, fields, encrypted, total, on_progress)
         except RelayError as error:
-            if error.code in ("file_expired", "message_conflict"):
-                await asyncio.to_thread(store.forget_upload, fingerprint)
+            if is_final_rejection(error):
+                await asyncio.to_thread(store.forget_unsent, entry)
             raise
-    await asyncio.to_thread(store.forget_upload, fingerprint)
+    await asyncio.to_thread(store.forget_unsent, entry)
     if file_id is None:
         raise HeliographError(
             "the relay no longer has the first chunks. Send the file again.", code="chunks_missing"
@@ -93,27 +98,44 @@ async def download(
     if not (message.file_id.isascii() and message.file_id.isalnum()):
         raise HeliographError("the relay announced an invalid file id")
     partial = path.with_name(f"{path.name}.{message.file_id}.part")
+    total = encrypted_file_size(message.size)
     with await asyncio.to_thread(_open_partial_download, partial) as encrypted:
         done = encrypted.seek(0, os.SEEK_END)
         while True:
             if on_progress:
-                on_progress(min(done, message.size), message.size)
-            if done >= message.size:
+                on_progress(min(done, total), total)
+            if done >= total:
                 break
-            end = min(done + CHUNK_BYTES, message.size)
+            end = min(done + CHUNK_BYTES, total)
             chunk = await relay.download(message.file_id, done, end)
             await asyncio.to_thread(_write_and_flush, encrypted, chunk)
+            if done + len(chunk) < end:
+                break
             done = end
         encrypted.seek(0)
         try:
-            name, encrypted_at = await _decrypt_into(store, sender, encrypted, partial, path)
+            await _decrypt_into(store, sender, message, encrypted, partial, path)
         except DecryptionError:
             # The local copy may be at fault, so the next attempt downloads the file again.
             encrypted.close()
             partial.unlink(missing_ok=True)
             raise
     await asyncio.to_thread(partial.unlink, missing_ok=True)
-    return DownloadedFile(path=path, sender=message.sender, name=name, encrypted_at=encrypted_at)
+    return DownloadedFile(
+        path=path, sender=message.sender, name=message.name, sent_at=message.sent_at
+    )
+
+
+def _start_upload(
+    store: Store, name: str, to: Contact, file_name: str, size: int
+) -> tuple[str, bytes, bytes]:
+    """Returns the upload id, the seed and the announcement, which are new unless it is resumed."""
+    upload_id, seed = secrets.token_hex(16), new_seed()
+    details = Announcement(encapsulated_key(seed), size, file_name).encode()
+    announcement = store.identity.encrypt(to, "file", upload_id, details)
+    saved = store.keep_unsent(name, f"{upload_id} {seed.hex()} {announcement.hex()}".encode())
+    saved_id, saved_seed, saved_announcement = saved.decode().split()
+    return saved_id, bytes.fromhex(saved_seed), bytes.fromhex(saved_announcement)
 
 
 async def _send_chunks(
@@ -150,8 +172,13 @@ async def _send_chunks(
 
 
 async def _decrypt_into(
-    store: Store, sender: Contact, encrypted: IO[bytes], partial: Path, path: Path
-) -> tuple[str, datetime]:
+    store: Store,
+    sender: Contact,
+    message: FileMessage,
+    encrypted: IO[bytes],
+    partial: Path,
+    path: Path,
+) -> None:
     """Decrypts a file, and creates `path` only after all of the content is authenticated."""
     # A process that was killed while it decrypted this download has left such a file behind.
     for stale in partial.parent.glob(f"{glob.escape(partial.name)}.*.tmp"):
@@ -161,20 +188,15 @@ async def _decrypt_into(
     try:
         # After a cancellation, closing the output stops the worker thread.
         with os.fdopen(descriptor, "wb") as output:
-            decrypt = store.identity.decrypt_file
-            file_name, seconds = await asyncio.to_thread(decrypt, sender, encrypted, output)
+            announced = (sender, message.id, message._announcement)
+            await asyncio.to_thread(store.identity.decrypt_file, *announced, encrypted, output)
             output.flush()
             await asyncio.to_thread(os.fsync, descriptor)
-        try:
-            encrypted_at = datetime.fromtimestamp(seconds, UTC)
-        except (OSError, OverflowError, ValueError):
-            raise DecryptionError("the file has an invalid time of encryption") from None
         await asyncio.to_thread(temporary.replace, path)
     finally:
         temporary.unlink(missing_ok=True)  # noqa: ASYNC240 (must also run after a cancellation)
     # The app acknowledges the file next, so the file must survive a power failure.
     await asyncio.to_thread(sync_directory, path.parent)
-    return file_name, encrypted_at
 
 
 def _open_regular_file(path: Path) -> IO[bytes]:

@@ -1,22 +1,19 @@
-"""The kinds of incoming message, and their decoding from WebSocket frames."""
+"""The kinds of incoming message, and the parsing of WebSocket frames."""
 
-import base64
 import json
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any, Literal, TypeAlias
 
-from ._crypto import MESSAGE_MAGIC
-from ._errors import ContactError, DecryptionError
-from ._store import Store
+from ._crypto import Announcement
 
 Priority: TypeAlias = Literal["low", "normal", "high", "urgent"]
 """The priority of a message. The relay delivers messages of a higher priority first."""
 
 UnreadableReason: TypeAlias = Literal[
-    "unknown_contact", "not_encrypted", "decryption_failed", "content_lost"
+    "not_encrypted", "decryption_failed", "contact_conflict", "too_old", "content_lost"
 ]
 
 _JSON_STRING_OR_BRACKET = re.compile(r'"[^"\\]*+(?:\\.[^"\\]*+)*+"|[\[\]{}]')
@@ -27,12 +24,10 @@ _MAX_INTEGER_DIGITS = 20
 @dataclass(frozen=True, kw_only=True)
 class _Delivery:
     id: str
-    """The id of the message in this device's mailbox."""
+    """The id that the sender chose. For a file, this is the upload id."""
     sender: str
-    """The sender's device id. It is authenticated only in a `Message`."""
+    """The sender's device id. `id` and `sender` are proven only in a `Message` or `FileMessage`."""
     priority: Priority
-    accepted_at: datetime
-    """The time at which the relay accepted the message, according to the relay."""
     _acknowledge: Callable[[], Awaitable[None]] = field(repr=False, compare=False)
 
     async def ack(self) -> None:
@@ -51,6 +46,8 @@ class _Delivery:
 class Message(_Delivery):
     """A decrypted message, which is proven to come from the contact `sender`."""
 
+    sent_at: datetime
+    """The time of encryption, according to the sender's clock."""
     data: bytes = field(repr=False)
     """The decrypted content."""
 
@@ -62,17 +59,57 @@ class Message(_Delivery):
 
 @dataclass(frozen=True, kw_only=True)
 class FileMessage(_Delivery):
-    """The announcement of a file. `Client.download_file` fetches it and verifies its sender."""
+    """A file that is proven to come from the contact `sender`. See `Client.download_file`."""
 
+    sent_at: datetime
+    """The time at which the upload began, according to the sender's clock."""
     file_id: str
-    size: int
-    """The size of the encrypted file in bytes, which is slightly larger than its content."""
+    """The relay's name for the encrypted file. It is not authenticated."""
+    _announcement: Announcement = field(repr=False)
+
+    @property
+    def name(self) -> str:
+        """The name that the sender gave the file. Never use it as a path without checking it."""
+        return self._announcement.name
+
+    @property
+    def size(self) -> int:
+        """The size of the decrypted file in bytes."""
+        return self._announcement.size
+
+
+@dataclass(frozen=True, kw_only=True)
+class ContactRequest(_Delivery):
+    """A message or file from a device that is not a contact.
+
+    Nothing proves that `link` belongs to the user whom `sender` suggests. Calling `ack` declines
+    the request without blocking the sender.
+    """
+
+    link: str
+    """The contact link that `accept` saves."""
+    _accept: Callable[[], Awaitable[Message | FileMessage]] = field(repr=False, compare=False)
+    _block: Callable[[], Awaitable[None]] = field(repr=False, compare=False)
+
+    async def accept(self) -> Message | FileMessage:
+        """Saves the contact, and returns its message or file, which your app then acknowledges.
+
+        Raises:
+            ContactError: A different key has been saved for the same device in the meantime.
+        """
+        return await self._accept()
+
+    async def block(self) -> None:
+        """Makes the relay reject everything from the sender, and acknowledges the request."""
+        await self._block()
 
 
 @dataclass(frozen=True, kw_only=True)
 class Receipt(_Delivery):
     """The relay's report about a message that this device sent with `receipt=True`."""
 
+    accepted_at: datetime
+    """The time at which the relay accepted the message, according to the relay."""
     receipt_for: str
     """The id that `Client.send` returned."""
     status: str
@@ -86,12 +123,14 @@ class Unreadable(_Delivery):
     Acknowledge it to delete it. Otherwise, the next message stream delivers it again.
     """
 
+    accepted_at: datetime
+    """The time at which the relay accepted the message, according to the relay."""
     reason: UnreadableReason
     detail: str
     """A description of the problem and its remedy."""
 
 
-Incoming: TypeAlias = Message | FileMessage | Receipt | Unreadable
+Incoming: TypeAlias = Message | FileMessage | ContactRequest | Receipt | Unreadable
 """Anything that a message stream can yield."""
 
 
@@ -112,39 +151,6 @@ def parse_frame(text: str) -> dict[str, Any]:
     if not isinstance(frame, dict):
         raise ValueError("the frame is not a JSON object")
     return frame
-
-
-def decode(
-    frame: Mapping[str, Any], store: Store, acknowledge: Callable[[], Awaitable[None]]
-) -> Incoming:
-    """Turns a frame of the type `message`, `file` or `receipt` into an incoming message."""
-    common = {
-        "id": frame["message_id"],
-        "sender": frame["sender_id"],
-        "priority": frame["priority"],
-        "accepted_at": datetime.fromtimestamp(frame["timestamp"], UTC),
-        "_acknowledge": acknowledge,
-    }
-    match frame:
-        case {"content_lost": True} | {"content_missing": True}:
-            detail = "the relay does not have the content. Ask the sender to send it again."
-            return Unreadable(reason="content_lost", detail=detail, **common)
-        case {"type": "file"}:
-            return FileMessage(file_id=frame["file_id"], size=frame["size"], **common)
-        case {"type": "receipt"}:
-            return Receipt(receipt_for=frame["receipt_for"], status=frame["status"], **common)
-    envelope = base64.b64decode(frame["content"])
-    if not envelope.startswith(MESSAGE_MAGIC):
-        detail = "the message is not encrypted, so nothing proves who wrote it"
-        return Unreadable(reason="not_encrypted", detail=detail, **common)
-    try:
-        sender = store.find_contact(frame["sender_id"])
-        original_id = frame.get("sender_message_id") or frame["message_id"]
-        return Message(data=store.identity.decrypt(sender, original_id, envelope), **common)
-    except ContactError as error:
-        return Unreadable(reason="unknown_contact", detail=str(error), **common)
-    except DecryptionError as error:
-        return Unreadable(reason="decryption_failed", detail=str(error), **common)
 
 
 def _without_nested_values(text: str) -> str:

@@ -113,15 +113,12 @@ class Relay:
         await self._retry(attempt, is_transfer=False)
 
     async def download(self, file_id: str, start: int, end: int) -> bytes:
-        """Returns the bytes of a file from `start` up to but excluding `end`."""
+        """Returns the bytes of a file from `start` up to `end`. Returns fewer if the file ends."""
         path = f"/api/v1/files/{quote(file_id, safe='')}"
         headers = {"Range": f"bytes={start}-{end - 1}", "Accept-Encoding": "identity"}
 
         async def attempt(url: str, api_key: str) -> bytes:
-            data = await self._request("GET", url + path, api_key, None, headers)
-            if len(data) != end - start:
-                raise aiohttp.ClientPayloadError("the response is not the requested range")
-            return data
+            return await self._request("GET", url + path, api_key, None, headers, end - start)
 
         return await self._retry(attempt, is_transfer=True)
 
@@ -245,6 +242,7 @@ class Relay:
         api_key: str | None = None,
         data: bytes | None = None,
         extra_headers: Mapping[str, str] | None = None,
+        range_bytes: int | None = None,
     ) -> bytes:
         if self.session.closed:
             raise HeliographError("the client is closed", code="closed")
@@ -263,6 +261,10 @@ class Relay:
                     raise aiohttp.ClientPayloadError("the response is too large")
             if response.status >= 300:
                 raise relay_error(response.status, response.headers, bytes(body))
+            if range_bytes is not None:
+                is_file_end = response.status == 206 and len(body) < range_bytes
+                if len(body) != range_bytes and not is_file_end:
+                    raise aiohttp.ClientPayloadError("the response is not the requested range")
             return bytes(body)
 
 
@@ -309,6 +311,11 @@ def is_retryable(error: RelayError) -> bool:
 def is_client_error(error: Exception) -> bool:
     """Returns whether the error has status 4xx, which is no reason to leave the node."""
     return isinstance(error, RelayError) and 400 <= error.status <= 499
+
+
+def is_final_rejection(error: Exception) -> bool:
+    """Returns whether the relay has rejected the request itself, so that a retry cannot succeed."""
+    return isinstance(error, RelayError) and error.status >= 400 and error.status != 401
 
 
 def is_api_key_rejected(error: RelayError) -> bool:

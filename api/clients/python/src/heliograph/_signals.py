@@ -12,6 +12,7 @@ import aiohttp
 
 from ._errors import HeliographError
 from ._relay import to_base64
+from ._replay import SignalFilter
 from ._store import Store
 
 SignalType: TypeAlias = Literal["offer", "hangup"]
@@ -32,6 +33,7 @@ class Signals:
         self._on_connection_change = on_connection_change
         self._sockets: list[aiohttp.ClientWebSocketResponse] = []
         self._clock_offset = 0.0
+        self._filter = SignalFilter()
         # The lock is fair, so signals are sent in the order of the calls.
         self._order = asyncio.Lock()
 
@@ -56,7 +58,7 @@ class Signals:
             if not self._sockets:
                 return False
             signal_id = str(uuid.uuid4())
-            envelope = self._store.identity.encrypt(contact, signal_id, plaintext)
+            envelope = self._store.identity.encrypt(contact, "signal", signal_id, plaintext)
             frame = {"type": "video_signal", "recipient_id": to, "signal_id": signal_id}
             frame["content"] = to_base64(envelope)
             if signal_type:
@@ -68,7 +70,7 @@ class Signals:
             return True
 
     async def receive(self, frame: Mapping[str, Any]) -> None:
-        """Passes a signal to the app. Drops a signal that is expired or is not authentic."""
+        """Passes a signal to the app. Drops a signal that is expired, replayed or not authentic."""
         match frame:
             # A call offer that expired in the socket of a suspended app must not ring.
             case {"offer_expires_ms": int(ms)} if ms <= (time.time() + self._clock_offset) * 1000:
@@ -77,10 +79,12 @@ class Signals:
                 try:
                     contact = await asyncio.to_thread(self._store.find_contact, sender)
                     envelope = base64.b64decode(content)
-                    data = self._store.identity.decrypt(contact, signal_id, envelope)
+                    opened = self._store.identity.decrypt(sender, "signal", signal_id, envelope)
                 except (HeliographError, ValueError):
                     return
-                _notify(self._on_signal, sender, data)
+                times = (opened.time_ms, time.time_ns() // 1_000_000)
+                if opened.sender == contact and self._filter.admit(sender, signal_id, *times):
+                    _notify(self._on_signal, sender, opened.content)
 
 
 def _notify(callback: Callable[..., object] | None, *arguments: object) -> None:

@@ -1,7 +1,7 @@
-"""The directory that holds a device's key, API key, contacts and unfinished uploads.
+"""The directory that holds a device's key, API key, contacts, replay records and unsent envelopes.
 
-The key, API key and contact files have the formats of the `heliograph` command. All functions here
-block, so the client calls them in a worker thread.
+The key, API key, contact and replay files have the formats of the `heliograph` command. All
+functions here block, so the client calls them in a worker thread.
 """
 
 import contextlib
@@ -13,30 +13,37 @@ import secrets
 import tempfile
 import threading
 import time
+from collections.abc import Iterable
 from pathlib import Path
 
 from ._crypto import Contact, Identity
 from ._errors import ContactError, StoreError
+from ._replay import EMPTY_RECORD, add_stamp
 
 # An upload expires on the relay at a fixed time after its first chunk. An older upload therefore
-# starts again, so that the recipient has enough time to download the file.
-_MAX_UPLOAD_AGE_SECONDS = 24 * 60 * 60
+# starts again, so that the recipient has enough time to download the file. By default, the relay
+# recognizes the retry of a message for only an hour.
+_MAX_UNSENT_AGE_SECONDS = 24 * 60 * 60
+# Bounds the disk space that failed sends use. The oldest entry is deleted first.
+_MAX_UNSENT = 256
 
 
 class Store:
     """The files of one device. Creates the directory and the key if they do not exist."""
 
-    def __init__(self, directory: Path, device_id: str) -> None:
+    def __init__(self, directory: Path, device_id: str, relay_url: str) -> None:
         self._directory = directory.absolute()
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._device_id = device_id
         key_path = self._directory / f"{_file_stem(device_id)}.key"
         self._api_key_path = key_path.with_suffix(".key.api-key")
-        self.identity = Identity(device_id, _load_or_create_secret(key_path))
+        self.identity = Identity(device_id, _load_or_create_secret(key_path), relay_url)
+        self._unsent = key_path.with_suffix(".key.outbox")
         self._lock = threading.Lock()
         self._contacts: dict[str, dict[Path, Contact]] = {}
         self._invalid_contact_file: Path | None = None
         self._scanned_version: int | None = None
+        self._prune_unsent(_MAX_UNSENT)
 
     def load_api_key(self) -> str | None:
         """Returns the saved API key. Ignores an invalid file, because the device can register."""
@@ -49,7 +56,7 @@ class Store:
     def save_api_key(self, api_key: str) -> None:
         """Replaces the saved API key."""
         text = json.dumps({"device": self._device_id, "api_key": api_key})
-        _write(self._api_key_path, text, replace=True)
+        _write(self._api_key_path, text.encode(), replace=True)
 
     def find_contact(self, device_id: str) -> Contact:
         """Returns the saved contact of a device, or raises `ContactError`."""
@@ -89,7 +96,9 @@ class Store:
                 stem = _file_stem(contact.device_id)
                 if (self._directory / f"{stem}.contact").exists():
                     stem += f"-{secrets.token_hex(4)}"
-                _write(self._directory / f"{stem}.contact", contact.link + "\n", replace=False)
+                _write(
+                    self._directory / f"{stem}.contact", f"{contact.link}\n".encode(), replace=False
+                )
 
     def remove_contact(self, device_id: str) -> None:
         """Deletes the saved contact of a device, if there is one."""
@@ -106,26 +115,48 @@ class Store:
             saved = {contact for files in self._contacts.values() for contact in files.values()}
         return sorted(saved, key=lambda contact: contact.device_id)
 
-    def start_upload(self, fingerprint: str) -> tuple[str, int]:
-        """Returns the id and the start time of an upload, which are new unless it is resumed."""
-        path = self._directory / f"{fingerprint}.upload"
-        now = int(time.time())
-        with self._lock:
-            for other in self._directory.glob("[0-9a-f]" * len(fingerprint) + ".upload"):
-                with contextlib.suppress(FileNotFoundError):
-                    if now - other.stat().st_mtime > _MAX_UPLOAD_AGE_SECONDS:
-                        other.unlink()
-            with contextlib.suppress(FileNotFoundError, ValueError):
-                match json.loads(path.read_bytes()):
-                    case {"upload_id": str(upload_id), "started_at": int(started_at)}:
-                        return upload_id, started_at
-            upload_id = secrets.token_hex(16)
-            _write(path, json.dumps({"upload_id": upload_id, "started_at": now}), replace=True)
-            return upload_id, now
+    def load_replay_record(self, device_id: str) -> bytes:
+        """Returns the record of what the app has acknowledged from a device."""
+        try:
+            return self._replay_path(device_id).read_bytes()
+        except FileNotFoundError:
+            return EMPTY_RECORD
 
-    def forget_upload(self, fingerprint: str) -> None:
-        """Deletes the state of an upload, so that sending the same file starts a new upload."""
-        (self._directory / f"{fingerprint}.upload").unlink(missing_ok=True)
+    def record_stamps(self, device_id: str, stamps: Iterable[bytes]) -> None:
+        """Adds items to the replay record of a device."""
+        with self._lock:
+            record = self.load_replay_record(device_id)
+            for stamp in stamps:
+                record = add_stamp(record, stamp)
+            _create_directory(self._replay_path(device_id).parent)
+            _write(self._replay_path(device_id), record, replace=True)
+
+    def keep_unsent(self, name: str, fresh: bytes) -> bytes:
+        """Saves `fresh` unless an earlier attempt has saved its bytes. Returns the saved bytes."""
+        path = self._unsent / name
+        with self._lock:
+            self._prune_unsent(_MAX_UNSENT - (not path.exists()))
+            _create_directory(self._unsent)
+            with contextlib.suppress(FileExistsError):
+                _write(path, fresh, replace=False)
+            return path.read_bytes()
+
+    def forget_unsent(self, name: str) -> None:
+        """Deletes what `keep_unsent` has saved."""
+        with self._lock:
+            (self._unsent / name).unlink(missing_ok=True)
+
+    def _prune_unsent(self, limit: int) -> None:
+        files = []
+        for path in self._unsent.glob("*"):
+            with contextlib.suppress(FileNotFoundError):
+                files.append((time.time() - path.stat().st_mtime, path))
+        for index, (age, path) in enumerate(sorted(files)):
+            if index >= limit or age > _MAX_UNSENT_AGE_SECONDS:
+                path.unlink(missing_ok=True)
+
+    def _replay_path(self, device_id: str) -> Path:
+        return self._directory / "replay" / f"{_file_stem(device_id)}.contact"
 
     def _contact_files(self, device_id: str) -> dict[Path, Contact]:
         # Other processes can add and delete contacts. An unknown id always causes a scan, because
@@ -157,6 +188,17 @@ def sync_directory(directory: Path) -> None:
             os.close(descriptor)
 
 
+def unsent_name(*parts: bytes) -> str:
+    """Returns a name for `Store.keep_unsent` that depends on all of `parts`."""
+    return hashlib.sha256(b"".join(len(part).to_bytes(8) + part for part in parts)).hexdigest()
+
+
+def _create_directory(path: Path) -> None:
+    with contextlib.suppress(FileExistsError):
+        path.mkdir(mode=0o700)
+        sync_directory(path.parent)
+
+
 def _file_stem(device_id: str) -> str:
     """Returns a safe file name that differs for each device id."""
     stem = re.sub(r"[^\w+.-]|^\.", "_", device_id)
@@ -169,7 +211,7 @@ def _load_or_create_secret(path: Path) -> bytes:
     if not path.exists():
         # If another process creates the key at the same time, both use the key that was first.
         with contextlib.suppress(FileExistsError):
-            _write(path, secrets.token_hex(32) + "\n", replace=False)
+            _write(path, f"{secrets.token_hex(32)}\n".encode(), replace=False)
     digits = path.read_bytes().strip()
     if not re.fullmatch(rb"[0-9a-fA-F]{64}", digits):
         raise StoreError(
@@ -178,13 +220,13 @@ def _load_or_create_secret(path: Path) -> bytes:
     return bytes.fromhex(digits.decode())
 
 
-def _write(path: Path, text: str, *, replace: bool) -> None:
+def _write(path: Path, data: bytes, *, replace: bool) -> None:
     """Writes a file with mode 0600, atomically and durably."""
     descriptor, name = tempfile.mkstemp(dir=path.parent, suffix=".tmp")
     temporary = Path(name)
     try:
         with os.fdopen(descriptor, "wb") as file:
-            file.write(text.encode())
+            file.write(data)
             file.flush()
             os.fsync(descriptor)
         if replace:

@@ -2,9 +2,7 @@
 
 import asyncio
 import contextlib
-import functools
 import time
-from collections import deque
 from collections.abc import AsyncGenerator, Mapping
 from typing import Any, Self
 
@@ -12,17 +10,15 @@ import aiohttp
 
 from . import _relay
 from ._errors import HeliographError, RelayError
-from ._messages import Incoming, decode, parse_frame
+from ._messages import Incoming, parse_frame
 from ._nodes import Visit
+from ._reader import Reader
 from ._relay import Relay, backoff, is_client_error, is_retryable, logger, relay_error, summarize
 from ._signals import Signals
 from ._store import Store
 
 # A message has at most 1 MiB of content, which takes 1.4 MiB in a frame.
 _MAX_FRAME_BYTES = 4 * 1024 * 1024
-# A reconnect can deliver a message whose acknowledgment is under way. By default, a mailbox holds
-# at most this many messages.
-_MAX_REMEMBERED_ACKS = 10_000
 # The backoff starts over only after a connection that lasted, so that a node which closes every
 # connection at once does not cause a tight loop.
 _STABLE_CONNECTION_SECONDS = 5.0
@@ -37,10 +33,6 @@ _FATAL_CLOSE_CODES = {
     1007: ("protocol_error", "the relay could not parse a WebSocket frame"),
     3003: ("device_banned", "the relay's operator has banned this device"),
 }
-
-# Priority, sequence number and message id. The id is included because a cluster that has lost its
-# quorum can assign a sequence number again.
-_Key = tuple[str, int, str]
 
 
 class _StayError(ConnectionError):
@@ -101,10 +93,8 @@ class Receiver:
     def __init__(self, relay: Relay, store: Store, heartbeat: float, signals: Signals) -> None:
         self._signals = signals
         self._relay = relay
-        self._store = store
+        self._reader = Reader(relay, store)
         self._heartbeat = heartbeat
-        self._seen: set[_Key] = set()
-        self._acknowledged: deque[_Key] = deque()
         self._has_registered = False
         self._has_warned = False
 
@@ -210,23 +200,10 @@ class Receiver:
         if frame.get("type") not in ("message", "file", "receipt"):
             return None
         try:
-            key = (frame["priority"], frame["seq"], frame["message_id"])
-            if key in self._seen:
-                return None
-            acknowledge = functools.partial(self._acknowledge, key)
-            message = await asyncio.to_thread(decode, frame, self._store, acknowledge)
+            return await self._reader.read(frame)
         except (KeyError, TypeError, ValueError, OverflowError) as error:
             # Only the relay sets the fields that are read here, so a sender cannot cause this.
             raise HeliographError("the relay sent a malformed message frame") from error
-        self._seen.add(key)
-        return message
-
-    async def _acknowledge(self, key: _Key) -> None:
-        body = {"seqs": [{"priority": key[0], "seq": key[1]}]}
-        await self._relay.call("POST", "/api/v1/messages/acknowledge", body)
-        self._acknowledged.append(key)
-        if len(self._acknowledged) > _MAX_REMEMBERED_ACKS:
-            self._seen.discard(self._acknowledged.popleft())
 
     def _warn(self, error: Exception) -> None:
         if not self._has_warned:

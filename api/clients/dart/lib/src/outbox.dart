@@ -1,0 +1,92 @@
+/// Envelopes and upload keys that the relay has not accepted yet.
+///
+/// Every encryption is random, so a retry must find the bytes of the first attempt in the store.
+library;
+
+import 'dart:convert';
+import 'dart:typed_data';
+
+import 'bytes.dart';
+import 'contact.dart';
+import 'exception.dart';
+import 'identity.dart';
+import 'store.dart';
+
+/// The name of the record that holds the name and the creation time of all other records.
+const _index = 'index';
+
+/// Bounds the disk space that failed sends use. The oldest entry is deleted first.
+const _maxEntries = 256;
+
+/// Much longer than the hour for which the relay recognizes a retry by default.
+const _maxAge = Duration(days: 1);
+
+/// One message or upload, with a digest of everything that is encrypted.
+typedef Unsent = ({Kind kind, String name, Uint8List digest});
+
+/// Returns whether the relay has rejected the request itself, so that a retry cannot succeed.
+bool isFinalRejection(HeliographException error) =>
+    (error.status ?? 0) >= 400 && error.status != 401 && !error.isTemporary;
+
+/// The unsent messages and uploads of one device.
+final class Outbox {
+  /// Creates an outbox that keeps its entries in [_store].
+  const Outbox(this._store, this._identity);
+
+  final Store _store;
+  final Identity _identity;
+
+  /// Describes the item [id] for [to], whose plaintext [content] determines.
+  Future<Unsent> describe(Kind kind, Contact to, String id, List<List<int>> content) async {
+    final ids = [kind.name, to.deviceId, id].map(utf8.encode);
+    final name = toHex(await _identity.digest('unsent', [to.publicKey, ...ids]));
+    return (kind: kind, name: name, digest: await _identity.digest('content', content));
+  }
+
+  /// Stores [fresh] unless an earlier attempt has stored its bytes, and returns the stored bytes.
+  ///
+  /// Fails if the earlier attempt had other content.
+  Future<Uint8List> keep(Unsent entry, Uint8List fresh) async {
+    await expire(adding: entry.name);
+    // The index is written first, so that a crash leaves no record that never expires.
+    await _updateIndex((index) => index[entry.name] ??= DateTime.now().millisecondsSinceEpoch);
+    var record = concat([entry.digest, fresh]);
+    await _store.updateRecord(RecordKind.unsent, entry.name, (saved) => record = saved ?? record);
+    if (startsWith(record, entry.digest)) return record.sublist(entry.digest.length);
+    throw entry.kind == Kind.file
+        ? const HeliographException(
+            'file_changed',
+            'The file differs from the first attempt. Use a new upload id.',
+          )
+        : const HeliographException(
+            'message_conflict',
+            'This id belongs to a message with other content. Use a new id.',
+          );
+  }
+
+  /// Deletes the entry [name].
+  Future<void> remove(String name) async {
+    await _store.updateRecord(RecordKind.unsent, name, (_) => null);
+    await _updateIndex((index) => index.remove(name));
+  }
+
+  /// Deletes the entries that have expired, and makes room for the entry [adding].
+  Future<void> expire({String? adding}) async {
+    final index = _parseIndex(await _store.loadRecord(RecordKind.unsent, _index));
+    var excess = {...index.keys, ?adding}.length - _maxEntries;
+    final oldest = DateTime.now().subtract(_maxAge).millisecondsSinceEpoch;
+    for (final MapEntry(key: name, value: created) in index.entries) {
+      if (excess-- > 0 || created < oldest) await remove(name);
+    }
+  }
+
+  Future<void> _updateIndex(void Function(Map<String, int>) update) =>
+      _store.updateRecord(RecordKind.unsent, _index, (saved) {
+        final index = _parseIndex(saved);
+        update(index);
+        return index.isEmpty ? null : utf8.encode(jsonEncode(index));
+      });
+
+  static Map<String, int> _parseIndex(Uint8List? saved) =>
+      saved == null ? {} : (jsonDecode(utf8.decode(saved)) as Map<String, Object?>).cast();
+}

@@ -1,0 +1,223 @@
+part of 'incoming.dart';
+
+/// A new connection can repeat messages whose acknowledgment was in flight. By default, a mailbox
+/// holds at most this many messages.
+const _maxRememberedAcks = 10000;
+
+/// An honest relay makes few copies of an item. The next stream acknowledges any further copies.
+const _maxCopies = 16;
+
+/// The file id becomes part of a URL and of a file name.
+final _fileId = RegExp(r'^[A-Za-z0-9]{1,128}$');
+
+/// An entry of the mailbox. A relay that is restored from a backup uses sequence numbers again,
+/// for other messages, so the id is part of the position.
+typedef _Position = ({String priority, int seq, Object? id});
+
+/// Access to the saved contacts.
+typedef Contacts = ({
+  Future<Contact?> Function(String deviceId) find,
+  Future<Contact> Function(String link) add,
+  Future<void> Function(String deviceId) block,
+});
+
+/// An authenticated message or file, with the stamp of every entry that delivered it.
+final class _Item {
+  _Item(this.sender, Kind kind, String id, this.copies, {required this.isContact})
+    : key = (sender, kind, id);
+
+  final Contact sender;
+  final Object key;
+  final Map<_Position, Uint8List> copies;
+
+  /// Only the items of contacts are recorded, so strangers cannot fill the store.
+  bool isContact;
+}
+
+/// Turns the entries of a mailbox into authenticated items, and drops replays.
+final class Reader {
+  /// Creates the state of one stream.
+  Reader(this._session, this._store, this._contacts);
+
+  final Session _session;
+  final Store _store;
+  final Contacts _contacts;
+  final _positions = <_Position>{};
+  final _deleted = <_Position>{};
+  final _items = <Object, _Item>{};
+  final _acknowledged = <Object>{};
+
+  /// Decodes a frame of the type `message`, `file` or `receipt`. Returns `null` for a duplicate.
+  Future<Incoming?> read(Map<String, Object?> frame) async {
+    T? get<T>(String name) => frame[name] is T ? frame[name] as T : null;
+    final (priority, seq) = (get<String>('priority'), get<int>('seq'));
+    if (priority == null || seq == null) {
+      const message = 'The relay sent a message that cannot be acknowledged.';
+      throw const HeliographException('protocol_error', message);
+    }
+    final position = (priority: priority, seq: seq, id: frame['message_id']);
+    if (_positions.contains(position)) return null;
+    final isFile = frame['type'] == 'file';
+    // The relay changes `message_id` if another sender has already used the same id.
+    final original = get<String>(isFile ? 'upload_id' : 'sender_message_id');
+    final claimed = (
+      id: original ?? get<String>('message_id') ?? '',
+      sender: get<String>('sender_id') ?? '',
+      ack: () => _delete([position]),
+    );
+    final acceptedAt = _fromUnixMs((get<int>('timestamp') ?? 0).clamp(0, _maxTimeMs) * 1000);
+    Incoming? incoming;
+    try {
+      incoming = switch (frame) {
+        {'type': 'receipt', 'receipt_for': final String id, 'status': final String status} =>
+          Receipt._(claimed, acceptedAt, id, status == 'acknowledged'),
+        {'content_lost': true} => throw const _Rejected(UnreadableReason.contentLost),
+        {'type': 'file', 'announcement': final String envelope} => await _authenticate(
+          claimed,
+          position,
+          envelope,
+          fileId: get<String>('file_id') ?? '',
+        ),
+        {'type': 'message', 'content': final String envelope} => await _authenticate(
+          claimed,
+          position,
+          envelope,
+        ),
+        _ => throw const _Rejected(UnreadableReason.notEncrypted),
+      };
+    } on _Rejected catch (rejected) {
+      incoming = Unreadable._(claimed, acceptedAt, rejected.reason);
+    }
+    if (incoming != null) _positions.add(position);
+    return incoming;
+  }
+
+  Future<Incoming?> _authenticate(
+    _Delivery claimed,
+    _Position position,
+    String envelope, {
+    String? fileId,
+  }) async {
+    if (fileId != null && !_fileId.hasMatch(fileId)) {
+      throw const _Rejected(UnreadableReason.contentLost);
+    }
+    final kind = fileId == null ? Kind.message : Kind.file;
+    final ((:sender, :timeMs, :content), isContact) = await _open(claimed, kind, envelope);
+    final stamp = await _session.identity.stamp(kind, claimed.id, timeMs);
+    final item = _Item(sender, kind, claimed.id, {position: stamp}, isContact: isContact);
+    final delivery = (id: claimed.id, sender: claimed.sender, ack: () => _acknowledge(item));
+    final sentAt = _fromUnixMs(timeMs);
+    final incoming = fileId == null
+        ? Message._(delivery, sentAt, content)
+        : IncomingFile._(
+            delivery,
+            sentAt,
+            fileId,
+            parseAnnouncement(content) ??
+                (throw const _Rejected(UnreadableReason.decryptionFailed)),
+          );
+    if (!await _admit(item, stamp)) return null;
+    if (isContact) return incoming;
+    Future<Incoming> accept() async {
+      await _contacts.add(sender.link);
+      item.isContact = true;
+      return incoming;
+    }
+
+    Future<void> block() async {
+      await _contacts.block(sender.deviceId);
+      await _acknowledge(item);
+    }
+
+    return ContactRequest._(delivery, sender.link, accept, block);
+  }
+
+  /// Decrypts an envelope, and returns whether its sender is a contact.
+  Future<(Opened, bool)> _open(_Delivery claimed, Kind kind, String encoded) async {
+    final Uint8List envelope;
+    try {
+      envelope = base64.decode(encoded);
+    } on FormatException {
+      throw const _Rejected(UnreadableReason.notEncrypted);
+    }
+    if (!startsWith(envelope, messageMagic)) throw const _Rejected(UnreadableReason.notEncrypted);
+    final identity = _session.identity;
+    final opened = await identity.decrypt(claimed.sender, kind, claimed.id, envelope);
+    if (opened == null) throw const _Rejected(UnreadableReason.decryptionFailed);
+    final saved = await _contacts.find(claimed.sender);
+    final expected =
+        saved ?? (claimed.sender == identity.contact.deviceId ? identity.contact : null);
+    if (expected != null && expected != opened.sender) {
+      throw const _Rejected(UnreadableReason.contactConflict);
+    }
+    return (opened, saved != null);
+  }
+
+  /// Returns whether the app should get [item]. Throws if the item is too old to tell.
+  Future<bool> _admit(_Item item, Uint8List stamp) async {
+    final name = await _session.identity.contactName(item.sender.deviceId);
+    final freshness = checkStamp(await _store.loadRecord(RecordKind.replay, name), stamp);
+    final first = _items[item.key];
+    // If one of these acknowledgments fails, the next connection repeats it.
+    if (freshness == Freshness.replay) {
+      await _delete([...item.copies.keys]).onError<HeliographException>((_, _) {});
+    } else if (_acknowledged.contains(item.key)) {
+      await _acknowledge(item).onError<HeliographException>((_, _) {});
+    } else if (first != null) {
+      if (first.copies.length < _maxCopies) first.copies.addAll(item.copies);
+    } else if (freshness == Freshness.tooOld) {
+      throw const _Rejected(UnreadableReason.tooOld);
+    } else {
+      _items[item.key] = item;
+      return true;
+    }
+    return false;
+  }
+
+  /// Records the item before the relay learns that the app has it.
+  Future<void> _acknowledge(_Item item) async {
+    _items.remove(item.key);
+    _acknowledged.add(item.key);
+    if (_acknowledged.length > _maxRememberedAcks) _acknowledged.remove(_acknowledged.first);
+    if (item.isContact) {
+      await _store.updateRecord(
+        RecordKind.replay,
+        await _session.identity.contactName(item.sender.deviceId),
+        (record) => item.copies.values.fold<Uint8List?>(record, addStamp),
+      );
+    }
+    await _delete([...item.copies.keys]);
+  }
+
+  Future<void> _delete(List<_Position> positions) async {
+    await _session.request(
+      '/api/v1/messages/acknowledge',
+      (response) => field<int>(response, 'acknowledged'),
+      json: {
+        'seqs': [
+          for (final (:priority, :seq, id: _) in positions) {'priority': priority, 'seq': seq},
+        ],
+      },
+    );
+    _positions.addAll(positions);
+    _deleted.addAll(positions);
+    while (_deleted.length > _maxRememberedAcks) {
+      _positions.remove(_deleted.first);
+      _deleted.remove(_deleted.first);
+    }
+  }
+}
+
+final class _Rejected implements Exception {
+  const _Rejected(this.reason);
+
+  final UnreadableReason reason;
+}
+
+/// The end of the year 9999. Other parties choose the times, so a time may be out of range.
+const _maxTimeMs = 253402300799999;
+
+DateTime _fromUnixMs(int time) => DateTime.fromMillisecondsSinceEpoch(
+  time < 0 || time > _maxTimeMs ? _maxTimeMs : time,
+  isUtc: true,
+);

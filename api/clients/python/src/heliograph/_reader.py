@@ -1,0 +1,211 @@
+"""Turns the entries of a mailbox into authenticated messages, and drops replays."""
+
+import asyncio
+import base64
+import contextlib
+import dataclasses
+import functools
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from ._account import sender_path
+from ._crypto import MESSAGE_MAGIC, Announcement, Contact, Kind, Opened
+from ._errors import ContactError, DeadlineError, DecryptionError, RelayError
+from ._messages import (
+    ContactRequest,
+    FileMessage,
+    Incoming,
+    Message,
+    Receipt,
+    Unreadable,
+    UnreadableReason,
+)
+from ._relay import Relay
+from ._replay import check_stamp, stamp_of
+from ._store import Store
+
+# A reconnect can deliver a message whose acknowledgment is under way. By default, a mailbox holds
+# at most this many messages.
+_MAX_REMEMBERED_ACKS = 10_000
+# An honest relay makes few copies of an item. The next stream acknowledges any further copies.
+_MAX_COPIES = 16
+# The end of the year 9999. The sender chooses the time, and `datetime` has a limited range.
+_MAX_TIME_MS = 253_402_300_799_999
+
+# Priority, sequence number and message id. The id is included because a cluster that has lost its
+# quorum can assign a sequence number again.
+_Position = tuple[str, int, str]
+
+
+class _UnreadableError(Exception):
+    def __init__(self, reason: UnreadableReason, detail: str) -> None:
+        self.reason, self.detail = reason, detail
+
+
+@dataclass
+class _Item:
+    """An authenticated message or file, with the stamp of every entry that delivered it."""
+
+    sender: Contact
+    kind: Kind
+    id: str
+    # Only the items of contacts are recorded, so strangers cannot fill the store.
+    is_contact: bool
+    copies: dict[_Position, bytes]
+    is_acknowledged: bool = False
+
+    @property
+    def key(self) -> tuple[Contact, Kind, str]:
+        return self.sender, self.kind, self.id
+
+
+class Reader:
+    """The entries and the items that one message stream has seen."""
+
+    def __init__(self, relay: Relay, store: Store) -> None:
+        self._relay = relay
+        self._store = store
+        self._positions: set[_Position] = set()
+        self._deleted: deque[_Position] = deque()
+        self._items: dict[tuple[Contact, Kind, str], _Item] = {}
+        self._acknowledged: deque[_Item] = deque()
+
+    async def read(self, frame: Mapping[str, Any]) -> Incoming | None:
+        """Decodes a frame of the type `message`, `file` or `receipt`. Ignores duplicates."""
+        position = (frame["priority"], frame["seq"], frame["message_id"])
+        if position in self._positions:
+            return None
+        # The relay changes `message_id` if another sender has already used the same id.
+        original = frame.get("upload_id" if frame["type"] == "file" else "sender_message_id")
+        claimed = {
+            "id": original or frame["message_id"],
+            "sender": frame["sender_id"],
+            "priority": frame["priority"],
+            "accepted_at": datetime.fromtimestamp(frame["timestamp"], UTC),
+            "_acknowledge": functools.partial(self._delete, [position]),
+        }
+        message: Incoming | None
+        try:
+            if frame["type"] == "receipt":
+                outcome = {name: frame[name] for name in ("receipt_for", "status")}
+                message = Receipt(**outcome, **claimed)
+            else:
+                message = await self._authenticate(frame, position, claimed["id"])
+        except DecryptionError as error:
+            message = Unreadable(reason="decryption_failed", detail=str(error), **claimed)
+        except _UnreadableError as error:
+            message = Unreadable(reason=error.reason, detail=error.detail, **claimed)
+        if message is not None:
+            self._positions.add(position)
+        return message
+
+    async def _authenticate(
+        self, frame: Mapping[str, Any], position: _Position, message_id: str
+    ) -> Incoming | None:
+        kind: Kind = frame["type"]
+        opened, is_contact = await asyncio.to_thread(self._open, frame, message_id)
+        announcement = Announcement.parse(opened.content) if kind == "file" else None
+        stamp = stamp_of(kind, message_id, opened.time_ms)
+        item = _Item(opened.sender, kind, message_id, is_contact, {position: stamp})
+        if not await self._admit(item, stamp):
+            return None
+        common = {
+            "id": message_id,
+            "sender": opened.sender.device_id,
+            "priority": frame["priority"],
+            "_acknowledge": functools.partial(self._acknowledge, item),
+        }
+        elapsed = timedelta(milliseconds=min(opened.time_ms, _MAX_TIME_MS))
+        sent_at = datetime.fromtimestamp(0, UTC) + elapsed
+        message: Message | FileMessage
+        if announcement is None:
+            message = Message(data=opened.content, sent_at=sent_at, **common)
+        else:
+            file_id = frame["file_id"]
+            message = FileMessage(
+                file_id=file_id, sent_at=sent_at, _announcement=announcement, **common
+            )
+        if is_contact:
+            return message
+
+        async def accept() -> Message | FileMessage:
+            await asyncio.to_thread(self._store.add_contact, item.sender)
+            item.is_contact = True
+            return message
+
+        async def block() -> None:
+            path = sender_path(item.sender.device_id)
+            await self._relay.call("PUT", path, {"state": "blocked"})
+            await self._acknowledge(item)
+
+        return ContactRequest(link=item.sender.link, _accept=accept, _block=block, **common)
+
+    def _open(self, frame: Mapping[str, Any], message_id: str) -> tuple[Opened, bool]:
+        """Decrypts the envelope of a frame, and returns whether its sender is a contact."""
+        if frame.get("content_lost") is True:
+            detail = "the relay does not have the content. Ask the sender to send it again."
+            raise _UnreadableError("content_lost", detail)
+        kind, sender_id, envelope = frame["type"], frame["sender_id"], b""
+        with contextlib.suppress(ValueError):
+            envelope = base64.b64decode(
+                frame.get("announcement" if kind == "file" else "content") or ""
+            )
+        if not envelope.startswith(MESSAGE_MAGIC):
+            detail = "the message is not encrypted, so nothing proves who wrote it"
+            raise _UnreadableError("not_encrypted", detail)
+        opened = self._store.identity.decrypt(sender_id, kind, message_id, envelope)
+        try:
+            saved = self._store.find_contact(sender_id)
+        except ContactError as error:
+            if error.code == "unknown_contact":
+                return opened, False
+            raise _UnreadableError("contact_conflict", str(error)) from None
+        if saved != opened.sender:
+            detail = "the sender's keys differ from the saved contact. Ask for its current link."
+            raise _UnreadableError("contact_conflict", detail)
+        return opened, True
+
+    async def _admit(self, item: _Item, stamp: bytes) -> bool:
+        """Returns whether the app should get the item. Raises if the item is too old to tell."""
+        record = await asyncio.to_thread(self._store.load_replay_record, item.sender.device_id)
+        status, first = check_stamp(record, stamp), self._items.get(item.key)
+        # If one of these acknowledgments fails, the next connection repeats it.
+        with contextlib.suppress(DeadlineError, RelayError):
+            if status == "replay":
+                await self._delete(list(item.copies))
+            elif first and first.is_acknowledged:
+                await self._acknowledge(dataclasses.replace(first, copies=item.copies))
+            elif first:
+                if len(first.copies) < _MAX_COPIES:
+                    first.copies |= item.copies
+            elif status == "too_old":
+                detail = "the message is too old to rule out a replay. Ask the sender to resend it."
+                raise _UnreadableError("too_old", detail)
+            else:
+                self._items[item.key] = item
+                return True
+        return False
+
+    async def _acknowledge(self, item: _Item) -> None:
+        """Records the item before the relay learns that the app has it."""
+        if not item.is_acknowledged:
+            item.is_acknowledged = True
+            self._acknowledged.append(item)
+            if len(self._acknowledged) > _MAX_REMEMBERED_ACKS:
+                del self._items[self._acknowledged.popleft().key]
+        if item.is_contact:
+            stamps = set(item.copies.values())
+            await asyncio.to_thread(self._store.record_stamps, item.sender.device_id, stamps)
+        await self._delete(list(item.copies))
+
+    async def _delete(self, positions: Sequence[_Position]) -> None:
+        body = {"seqs": [{"priority": priority, "seq": seq} for priority, seq, _ in positions]}
+        await self._relay.call("POST", "/api/v1/messages/acknowledge", body)
+        for position in positions:
+            self._positions.add(position)
+            self._deleted.append(position)
+            if len(self._deleted) > _MAX_REMEMBERED_ACKS:
+                self._positions.discard(self._deleted.popleft())

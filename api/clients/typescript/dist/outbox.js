@@ -1,0 +1,70 @@
+// Envelopes and upload keys that the relay has not accepted yet.
+//
+// Every encryption is random, so a retry must find the bytes of the first attempt in the store.
+import { concat, fromUtf8, sha256, startsWith, utf8 } from "./bytes.js";
+import { HeliographError } from "./errors.js";
+/** The name of the record that lists the name and the creation time of all other records. */
+const INDEX = "index";
+/** Bounds the disk space that failed sends use. The oldest entry is deleted first. */
+const MAX_ENTRIES = 256;
+/** Much longer than the hour for which the relay recognizes a retry by default. */
+const MAX_AGE_MS = 24 * 60 * 60 * 1000;
+export async function unsent(kind, to, id, content) {
+    const hash = await sha256(concat(to.publicKey, utf8([kind, to.deviceId, id].join("\n"))));
+    const name = Array.from(hash, (byte) => byte.toString(16).padStart(2, "0")).join("");
+    return { kind, name, digest: await sha256(content) };
+}
+/** Whether the relay has rejected the request itself, so that a retry cannot succeed. */
+export const isFinalRejection = (error) => error instanceof HeliographError &&
+    (error.status ?? 0) >= 400 &&
+    error.status !== 401 &&
+    !error.isRetryable;
+export class Outbox {
+    #store;
+    constructor(store) {
+        this.#store = store;
+    }
+    /**
+     * Stores `fresh` unless an earlier attempt has stored its bytes, and returns the stored bytes.
+     * Throws if the earlier attempt had other content.
+     */
+    async keep({ kind, name, digest }, fresh) {
+        // The index is written first, so that a crash leaves no record that never expires.
+        await this.#prune(name);
+        let record = concat(digest, fresh);
+        await this.#store.updateRecord("unsent", name, (saved) => (record = saved ?? record));
+        if (startsWith(record, digest))
+            return record.slice(digest.length);
+        const [code, message] = kind === "file"
+            ? ["file_changed", "The file differs from the first attempt. Use a new upload id."]
+            : ["message_conflict", "This id belongs to a message with other content. Use a new id."];
+        throw new HeliographError(code, message);
+    }
+    async remove({ name }) {
+        await this.#store.updateRecord("unsent", name, () => undefined);
+        await this.#updateIndex((index) => index.filter(([other]) => other !== name));
+    }
+    /** Deletes the entries that have expired. */
+    expire() {
+        return this.#prune();
+    }
+    async #prune(added) {
+        const index = parseIndex(await this.#store.loadRecord("unsent", INDEX));
+        const isNew = added !== undefined && !index.some(([name]) => name === added);
+        const excess = index.length + Number(isNew) - MAX_ENTRIES;
+        for (const [position, [name, createdMs]] of index.entries()) {
+            if (position < excess || Date.now() - createdMs > MAX_AGE_MS)
+                await this.remove({ name });
+        }
+        if (added === undefined)
+            return;
+        await this.#updateIndex((index) => index.some(([name]) => name === added) ? index : [...index, [added, Date.now()]]);
+    }
+    #updateIndex(update) {
+        return this.#store.updateRecord("unsent", INDEX, (saved) => {
+            const index = update(parseIndex(saved));
+            return index.length ? utf8(JSON.stringify(index)) : undefined;
+        });
+    }
+}
+const parseIndex = (saved) => (saved ? JSON.parse(fromUtf8(saved)) : []);

@@ -1,0 +1,156 @@
+// Turns the entries of a mailbox into authenticated messages, and drops replays.
+import { fromBase64, fromUtf8 } from "./bytes.js";
+import { formatContact, isSameContact, parseContact } from "./contact.js";
+import { HeliographError } from "./errors.js";
+import { parseAnnouncement } from "./files.js";
+import { decryptEnvelope, senderKeys } from "./identity.js";
+import { MAX_ACKNOWLEDGED, } from "./messages.js";
+import { addStamp, checkStamp, stampOf } from "./replay.js";
+/** An honest relay makes few copies of an item. The next stream acknowledges any further copies. */
+const MAX_COPIES = 16;
+/** Decrypts an envelope with the keys in its header, which must match a saved contact's keys. */
+export async function openEnvelope({ identity, ownContact, store }, kind, deviceId, id, base64) {
+    let envelope = new Uint8Array();
+    try {
+        envelope = fromBase64(base64 ?? "");
+    }
+    catch {
+        // Other content is reported as not encrypted.
+    }
+    const opened = await decryptEnvelope(identity, deviceId, kind, id, envelope);
+    const from = { deviceId, ...senderKeys(envelope), relayUrl: ownContact.relayUrl };
+    const link = await store.loadContact(deviceId);
+    const self = deviceId === ownContact.deviceId ? ownContact : undefined;
+    const expected = link === undefined ? self : parseContact(link);
+    if (expected && !isSameContact(expected, from)) {
+        const message = "The sender's keys differ from the saved contact. Ask for its current link.";
+        throw new HeliographError("contact_conflict", message);
+    }
+    return { ...opened, envelope, from, isContact: link !== undefined };
+}
+/** The state of one stream of messages. */
+export class Reader {
+    #context;
+    #inbox;
+    #items = new Map();
+    #acknowledged = new Set();
+    constructor(context, inbox) {
+        this.#context = context;
+        this.#inbox = inbox;
+    }
+    /** Returns the message for the app, or `undefined` if the frame repeats an earlier item. */
+    async read(frame) {
+        const isFile = frame.type === "file";
+        // The relay changes `message_id` if another sender has already used the same id.
+        const original = isFile ? frame.upload_id : frame.type === "message" && frame.sender_message_id;
+        const claimed = {
+            id: original || frame.message_id,
+            sender: frame.sender_id,
+            acceptedAt: new Date(frame.timestamp_ms),
+            ack: () => this.#delete([frame]),
+        };
+        if (frame.type === "receipt") {
+            return { type: "receipt", ...claimed, receiptFor: frame.receipt_for, status: frame.status };
+        }
+        try {
+            if (frame.content_lost) {
+                const message = "The relay does not have the content. Ask the sender to send it again.";
+                throw new HeliographError("content_lost", message);
+            }
+            return await this.#authenticate(frame, isFile ? "file" : "message", claimed.id);
+        }
+        catch (error) {
+            // The app acknowledges unreadable messages, so a fault of the store must not produce one.
+            if (!(error instanceof HeliographError) || error.code === "invalid_store")
+                throw error;
+            return { type: "unreadable", ...claimed, reason: error.code, detail: error.message };
+        }
+    }
+    async #authenticate(frame, kind, id) {
+        const sender = frame.sender_id;
+        const base64 = kind === "file" ? frame.announcement : frame.content;
+        const opened = await openEnvelope(this.#context, kind, sender, id, base64);
+        const { content: bytes, envelope, isContact, sentAt } = opened;
+        const announcement = kind === "file" ? parseAnnouncement(bytes) : undefined;
+        const link = formatContact(opened.from);
+        // The stream remembers the item for a long time, so it keeps no content.
+        const position = { priority: frame.priority, seq: frame.seq, message_id: frame.message_id };
+        const copy = { frame: position, stamp: await stampOf(kind, id, opened.time) };
+        const key = [link, kind, id].join("\n");
+        const item = { key, sender, isContact, isAcknowledged: false, copies: [copy] };
+        if (!(await this.#admit(item)))
+            return undefined;
+        const base = { id, sender, ack: () => this.#acknowledge(item) };
+        const message = announcement
+            ? { type: "file", ...base, sentAt, fileId: frame.file_id, ...announcement }
+            : {
+                type: "message",
+                ...base,
+                sentAt,
+                bytes,
+                envelope,
+                get text() {
+                    return fromUtf8(bytes);
+                },
+            };
+        if (isContact)
+            return message;
+        const accept = async () => {
+            await this.#context.addContact(link);
+            item.isContact = true;
+            return message;
+        };
+        const block = async () => {
+            await this.#context.blockContact(sender);
+            await base.ack();
+        };
+        return { type: "contact_request", ...base, link, accept, block };
+    }
+    /** Returns whether the app should get the item. Throws if the item is too old to tell. */
+    async #admit(item) {
+        const copy = item.copies[0];
+        const record = await this.#context.store.loadRecord("replay", item.sender);
+        const status = checkStamp(record, copy.stamp);
+        const first = this.#items.get(item.key);
+        // If one of these acknowledgments fails, the next stream repeats it.
+        if (status === "replay") {
+            await this.#delete([copy.frame]).catch(() => { });
+        }
+        else if (first?.isAcknowledged) {
+            await this.#acknowledge({ ...first, copies: [copy] }).catch(() => { });
+        }
+        else if (first) {
+            if (first.copies.length < MAX_COPIES)
+                first.copies.push(copy);
+        }
+        else if (status === "too_old") {
+            const message = "The message is too old to rule out a replay. Ask the sender to resend it.";
+            throw new HeliographError("too_old", message);
+        }
+        else {
+            this.#items.set(item.key, item);
+            return true;
+        }
+        return false;
+    }
+    /** Records the item before the relay learns that the app has it. */
+    async #acknowledge(item) {
+        item.isAcknowledged = true;
+        if (item.isContact) {
+            await this.#context.store.updateRecord("replay", item.sender, (record) => item.copies.reduce((record, { stamp }) => addStamp(record, stamp), record));
+        }
+        this.#acknowledged.add(item.key);
+        if (this.#acknowledged.size > MAX_ACKNOWLEDGED) {
+            const oldest = this.#acknowledged.values().next().value;
+            this.#acknowledged.delete(oldest);
+            this.#items.delete(oldest);
+        }
+        await this.#delete(item.copies.map(({ frame }) => frame));
+    }
+    async #delete(frames) {
+        const body = { seqs: frames.map(({ priority, seq }) => ({ priority, seq })) };
+        await this.#context.relay.json({ path: "/api/v1/messages/acknowledge", body });
+        for (const frame of frames)
+            this.#inbox.markAcknowledged(frame);
+    }
+}

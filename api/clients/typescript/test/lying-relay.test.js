@@ -1,0 +1,206 @@
+// Tests the client against a relay that replays, relabels and swaps what it has recorded.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer } from "node:http";
+import { json } from "node:stream/consumers";
+import { test } from "node:test";
+
+import { Client, MemoryStore } from "heliograph-client";
+import { WebSocketServer } from "ws";
+
+import { concat, toBase64, uint64, utf8 } from "../dist/bytes.js";
+import { parseContact } from "../dist/contact.js";
+import { deriveIdentity, encryptEnvelope } from "../dist/identity.js";
+import { Outbox, unsent } from "../dist/outbox.js";
+
+const options = { timeout: 20_000 };
+
+/** Every new stream gets the frames in `relay.mailbox`. `relay.fail` can reject a request. */
+async function setUp(t) {
+  const relay = { mailbox: [], requests: [], files: {}, fail() {} };
+  relay.bodies = (name) => relay.requests.filter((r) => r.name === name).map((r) => r.body);
+  relay.acknowledged = () => relay.bodies("acknowledge").flatMap((b) => b.seqs.map((s) => s.seq));
+  const frames = () =>
+    relay.mailbox.map((frame, seq) => JSON.stringify({ priority: "normal", seq, ...frame }));
+  const server = createServer(async (request, response) => {
+    const name = request.url.split("?")[0].split("/").at(-1);
+    if (name === "stream") return frames().forEach((frame) => response.write(`data:${frame}\n\n`));
+    if (name in relay.files) return response.end(relay.files[name]);
+    const body = request.method === "GET" ? undefined : await json(request);
+    relay.requests.push({ name, body });
+    const status = await relay.fail(name);
+    if (status) return response.writeHead(status, { "Retry-After": "3600" }).end("{}");
+    if (name === "chunk") relay.files[body.message_id] = Buffer.from(body.chunk_data, "base64");
+    const upload = { received_chunks: 1, complete: true, file_id: body?.message_id };
+    response.end(JSON.stringify({ text: "127.0.0.1", challenge: "", api_key: "k", ...upload }));
+  });
+  new WebSocketServer({ server }).on("connection", (socket) => {
+    for (const frame of ['{"type":"auth_success"}', ...frames()]) socket.send(frame);
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => server.close().closeAllConnections());
+  const stores = { alice: new MemoryStore(), bob: new MemoryStore() };
+  const connect = async (id, store = stores[id]) => {
+    const client = await Client.connect(`http://127.0.0.1:${server.address().port}`, id, store);
+    t.after(() => client.close());
+    return client;
+  };
+  const [alice, bob] = [await connect("alice"), await connect("bob")];
+  await alice.addContact(bob.contact);
+  await bob.addContact(alice.contact);
+  const message = async (text, from = alice) => {
+    await from.send("bob", text);
+    const { message_id, content } = relay.bodies("send").at(-1);
+    return { type: "message", sender_id: from.deviceId, message_id, content };
+  };
+  const file = async (text, name) => {
+    const id = await alice.sendFile("bob", new Blob([text]), { name });
+    const { announcement } = relay.bodies("chunk").at(-1);
+    const ids = { message_id: "by-relay", upload_id: id, file_id: id };
+    return { type: "file", sender_id: "alice", announcement, size: 1, ...ids };
+  };
+  /** Delivers `mailbox` on a new stream, and returns the first `count` items. */
+  const receive = async (mailbox, count, client = bob) => {
+    relay.mailbox = mailbox;
+    const items = [];
+    for await (const item of client.messages()) if (items.push(item) === count) return items;
+  };
+  return { relay, stores, connect, alice, bob, message, file, receive };
+}
+
+test("the sender's key and a correct guess do not reproduce an envelope", options, async (t) => {
+  const { relay, alice, stores } = await setUp(t);
+  const ephemeralKey = (base64) => Buffer.from(base64, "base64").toString("hex", 68, 100);
+  for (let attempt = 0; attempt < 2; attempt++) {
+    await alice.send("bob", "Your code is 4711", { id: "m" });
+    await alice.sendFile("bob", new Blob(["4711"]), { uploadId: "u" });
+  }
+  const [sends, chunks] = [relay.bodies("send"), relay.bodies("chunk")];
+  assert.notEqual(...sends.map(({ content }) => ephemeralKey(content)));
+  assert.notEqual(...chunks.map(({ announcement }) => ephemeralKey(announcement)));
+  assert.notEqual(...chunks.map(({ chunk_data }) => chunk_data.slice(0, 48)));
+  assert.equal(await stores.alice.loadRecord("unsent", "index"), undefined);
+});
+
+test("a retry after a restart has the same bytes, and no other content", options, async (t) => {
+  const { relay, alice, connect, stores } = await setUp(t);
+  relay.fail = () => 503;
+  const { id } = await alice.send("bob", "one").catch((error) => error);
+  const { id: uploadId } = await alice.sendFile("bob", new Blob(["one"])).catch((error) => error);
+  const restarted = await connect("alice");
+  await assert.rejects(restarted.send("bob", "two", { id }), { code: "message_conflict" });
+  const upload = (text) => restarted.sendFile("bob", new Blob([text]), { uploadId });
+  await assert.rejects(upload("two"), { code: "file_changed" });
+  relay.fail = (name) => name === "send" && 403;
+  await assert.rejects(restarted.send("bob", "one", { id }), { status: 403 });
+  await upload("one");
+  for (const name of ["send", "chunk"]) {
+    assert.deepEqual(relay.bodies(name), Array(2).fill(relay.bodies(name)[0]));
+  }
+  assert.equal(await stores.alice.loadRecord("unsent", "index"), undefined);
+});
+
+test("unsent envelopes are bounded and expire", async (t) => {
+  const store = new MemoryStore();
+  const [outbox, to, names] = [new Outbox(store), { deviceId: "bob", publicKey: [] }, []];
+  for (let id = 0; id < 257; id++) {
+    const entry = await unsent("message", to, `${id}`, utf8(""));
+    names.push(entry.name);
+    await outbox.keep(entry, utf8("envelope"));
+  }
+  const isKept = async (index) => (await store.loadRecord("unsent", names[index])) !== undefined;
+  assert.deepEqual([await isKept(0), await isKept(1)], [false, true]);
+  const later = Date.now() + 25 * 3600_000;
+  t.mock.method(Date, "now", () => later);
+  await outbox.expire();
+  assert.equal(await isKept(256), false);
+});
+
+test("a signal or an announcement is not accepted as a message", options, async (t) => {
+  const { stores, bob, file, receive } = await setUp(t);
+  const own = await deriveIdentity("alice", await stores.alice.loadOrCreateSecret());
+  const frame = async (kind) => {
+    const envelope = await encryptEnvelope(own, parseContact(bob.contact), kind, "m", utf8("a"));
+    return { type: "message", sender_id: "alice", message_id: "m", content: toBase64(envelope) };
+  };
+  const { announcement: content, upload_id: message_id } = await file("a", "a");
+  const announcement = { type: "message", sender_id: "alice", message_id, content };
+  const items = await receive([await frame("signal"), announcement, await frame("message")], 3);
+  const results = items.map((item) => item.reason ?? item.text);
+  assert.deepEqual(results, ["decryption_failed", "decryption_failed", "a"]);
+});
+
+test("an older file is not accepted for a new announcement", options, async (t) => {
+  const { bob, file, receive } = await setUp(t);
+  const [older, newer] = [await file("old", "old.txt"), await file("new", "new.txt")];
+  const swaps = [
+    { ...newer, file_id: older.file_id },
+    { ...newer, announcement: older.announcement },
+  ];
+  const [swapped, relabeled, honest] = await receive([...swaps, older], 3);
+  assert.deepEqual([swapped.id, swapped.name, swapped.size], [newer.upload_id, "new.txt", 3]);
+  await assert.rejects(bob.downloadFile(swapped), { code: "decryption_failed" });
+  assert.equal(relabeled.reason, "decryption_failed");
+  assert.equal(await (await bob.downloadFile(honest)).text(), "old");
+});
+
+test("a replay is dropped within a stream, and after a restart", options, async (t) => {
+  const { relay, stores, connect, alice, bob, message, receive } = await setUp(t);
+  const before = Date.now();
+  const [first, last] = [await message("pay"), await message("last")];
+  const replay = { ...first, message_id: "new", sender_message_id: first.message_id };
+  const [item, next] = await receive([{ ...replay, timestamp_ms: 1 }, first, last], 2);
+  assert.deepEqual([item.id, item.acceptedAt, next.text], [first.message_id, undefined, "last"]);
+  assert(item.sentAt.getTime() >= before);
+  assert.deepEqual(relay.acknowledged(), []);
+  let record;
+  relay.fail = async () => void (record = await stores.bob.loadRecord("replay", "alice"));
+  await item.ack();
+  assert.equal(record.length, 24, "the item is recorded before the relay is told");
+  assert.deepEqual(relay.acknowledged(), [0, 1]);
+
+  await bob.removeContact("alice");
+  await bob.addContact(alice.contact);
+  const [after] = await receive([{ ...replay, seq: 7 }, last], 1, await connect("bob"));
+  assert.equal(after.text, "last");
+  assert.deepEqual(relay.acknowledged(), [0, 1, 7]);
+});
+
+test("a message below the floor is too old, and notices are left alone", options, async (t) => {
+  const { relay, stores, message, receive } = await setUp(t);
+  const frame = await message("old");
+  await stores.bob.updateRecord("replay", "alice", () => concat(uint64(2 ** 50)));
+  const notices = ["group", "key_packages", "devices"].map((type) => ({ type, message_id: type }));
+  const [item] = await receive([...notices, frame], 1);
+  assert.deepEqual([item.reason, item.text, relay.acknowledged()], ["too_old", undefined, []]);
+});
+
+test("a contact request can be accepted or blocked", options, async (t) => {
+  const { relay, stores, connect, alice, bob, message, file, receive } = await setUp(t);
+  const [eve, impostor] = [
+    await connect("eve", new MemoryStore()),
+    await connect("alice", new MemoryStore()),
+  ];
+  for (const client of [eve, impostor]) await client.addContact(bob.contact);
+  await bob.removeContact("alice");
+  const forged = await message("forged", impostor);
+  const frames = [
+    await message("hello"),
+    await file("a", "a.txt"),
+    forged,
+    await message("spam", eve),
+  ];
+  const [first, second, third, spam] = await receive(frames, 4);
+  assert.deepEqual(
+    [first.type, first.link, first.text],
+    ["contact_request", alice.contact, undefined],
+  );
+  assert.equal((await first.accept()).text, "hello");
+  assert.equal(await (await bob.downloadFile(await second.accept())).text(), "a");
+  await assert.rejects(third.accept(), { code: "contact_conflict" });
+  await spam.block();
+  assert.deepEqual([relay.bodies("eve"), relay.acknowledged()], [[{ state: "blocked" }], [3]]);
+  assert.equal(await stores.bob.loadRecord("replay", "eve"), undefined);
+  assert.equal((await receive([forged], 1))[0].reason, "contact_conflict");
+});
