@@ -4,7 +4,8 @@
 //! the share of the disks that one network may use. An entity transaction finds its owner in this
 //! order:
 //!
-//! 1. [`Transaction::charge_to`](crate::entities::Transaction::charge_to).
+//! 1. [`Transaction::on_behalf_of`](crate::entities::Transaction::on_behalf_of) for some of its
+//!    writes, or [`Transaction::charge_to`](crate::entities::Transaction::charge_to).
 //! 2. [`Entities::charged_to`](crate::entities::Entities::charged_to).
 //! 3. The client that the current task serves: see [`with_client`] and [`identify_client`]. A message
 //!    handler inherits the owner of the transaction that sent the message or set the timer.

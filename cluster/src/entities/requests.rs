@@ -362,6 +362,7 @@ mod tests {
             blobs: Vec::new(),
             index: None,
             payer: None,
+            row_payers: Default::default(),
         };
         let mut bench = TestShard::new(ShardConfig::default());
         bench.apply_one(Command::Entities(Box::new(EntityCommand::Change(change(1)))));

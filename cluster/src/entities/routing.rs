@@ -61,15 +61,26 @@ pub(super) fn route_proposal(
     let entity = locate(entity, topology);
     let original_shard = topology.original_shard(topology.shard_of(entity.slot));
     let EntityProposal { cause, change, response } = proposal;
-    let ChangeSet { read_version, rows, blobs, increments, timers, outbox, index, owner } = change;
+    let ChangeSet {
+        read_version,
+        rows,
+        blobs,
+        increments,
+        timers,
+        outbox,
+        index,
+        owner,
+        row_owners,
+        message_owners,
+    } = change;
     let payer = owner.map(Into::into);
     let index = (!index.is_empty()).then(|| {
         Box::new((locate(&index::entity_id(entity.id.kind, original_shard.0), topology), index))
     });
-    let messages = outbox.into_iter().map(|outgoing| {
+    let messages = outbox.into_iter().enumerate().map(|(number, outgoing)| {
         let mut message = route_message(&entity.id, outgoing, topology)?;
         if let RoutedMessage::Mailbox(enqueue) = &mut message {
-            enqueue.set_payer(payer);
+            enqueue.set_payer(message_owners.get(&number).copied().or(owner).map(Into::into));
         }
         Ok((topology.destination(entity.slot, message.slot()), message))
     });
@@ -86,6 +97,7 @@ pub(super) fn route_proposal(
         index,
         entity,
         payer,
+        row_payers: row_owners.into_iter().map(|(key, owner)| (key, owner.into())).collect(),
     })
 }
 

@@ -211,6 +211,7 @@ pub(crate) fn entity_change() -> EntityChange {
         blobs: Vec::new(),
         index: Some(Box::new((entity(), indexing))),
         payer: None,
+        row_payers: Default::default(),
     }
 }
 

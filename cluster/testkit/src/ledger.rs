@@ -22,7 +22,7 @@ impl Ledger {
         for (key, value) in &change.rows {
             let row = (entity.clone(), key.clone());
             let blob = change.blobs.iter().find(|(other, _)| other == key);
-            match (value, change.owner, blob) {
+            match (value, change.row_owners.get(key).copied().or(change.owner), blob) {
                 (None, ..) => _ = charges.remove(&row),
                 (_, Some(owner), Some((_, new))) => {
                     _ = charges.insert(row, (owner, new.blob.bytes))

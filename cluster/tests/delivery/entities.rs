@@ -536,6 +536,7 @@ fn sim_out_of_sync_shards_start_new_outbox_epoch() {
             blobs: Vec::new(),
             index: None,
             payer: None,
+            row_payers: Default::default(),
         });
         // Simulate a lost message between two shards. One command queues the message, and another
         // command deletes it. Both go into the same Raft log entry, so the message is deleted

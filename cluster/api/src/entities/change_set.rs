@@ -1,6 +1,6 @@
 //! The writes of a transaction, and their size limits.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -44,6 +44,10 @@ pub struct ChangeSet {
     pub index: IndexUpdate,
     /// The owner to which the writes are charged. See [`crate::storage`].
     pub owner: Option<StorageOwner>,
+    /// The rows that are charged to another owner than `owner`, by key.
+    pub row_owners: BTreeMap<Bytes, StorageOwner>,
+    /// The mailbox messages that are charged to another owner than `owner`, by index in `outbox`.
+    pub message_owners: BTreeMap<usize, StorageOwner>,
 }
 
 /// An addition to a row that stores a counter, with bounds for the result. A missing row counts as
@@ -103,8 +107,7 @@ impl ChangeSet {
     }
 
     fn op_count(&self) -> usize {
-        let Self { rows, blobs, increments, timers, outbox, index, read_version: _, owner: _ } =
-            self;
+        let Self { rows, blobs, increments, timers, outbox, index, .. } = self;
         let indexed = index.keys.len() + index.feed_payloads.len();
         rows.len() + blobs.len() + increments.len() + timers.len() + outbox.len() + indexed
     }

@@ -46,6 +46,10 @@ pub struct Transaction<'a> {
     outbox: Vec<OutboxMessage>,
     index: IndexUpdate,
     owner: Option<StorageOwner>,
+    /// The owner of the writes during a call to [`Transaction::on_behalf_of`].
+    acting_for: Option<StorageOwner>,
+    row_owners: BTreeMap<Bytes, StorageOwner>,
+    message_owners: BTreeMap<usize, StorageOwner>,
     /// Whether an operator has requested the transaction.
     pub(super) is_operator: bool,
     /// Whether the transaction handles a message or a timer.
@@ -72,6 +76,17 @@ impl Transaction<'_> {
     /// Charges all writes of this transaction to `owner`. See [`crate::storage`].
     pub fn charge_to(&mut self, owner: StorageOwner) {
         self.owner = Some(owner);
+    }
+
+    /// Runs `body`, and charges the rows that it writes and its mailbox messages to `owner` instead
+    /// of the transaction's owner. One transaction can then hold the writes of several clients.
+    ///
+    /// The whole transaction fails if any of its owners has exceeded its quota.
+    pub fn on_behalf_of<T>(&mut self, owner: StorageOwner, body: impl FnOnce(&mut Self) -> T) -> T {
+        let outer = self.acting_for.replace(owner);
+        let result = body(self);
+        self.acting_for = outer;
+        result
     }
 
     /// Returns the owner that this transaction's writes are charged to, if the client is known.
@@ -151,7 +166,9 @@ impl Transaction<'_> {
     /// Writes the row at `key`.
     pub fn put<T: Row>(&mut self, key: impl AsRef<[u8]>, value: &T) {
         const { assert!(!matches!(T::POLICY, RowPolicy::Message), "a message is not a row") };
-        self.record_policy(key.as_ref(), T::POLICY);
+        if self.acting_for.is_none() || T::POLICY != RowPolicy::Client {
+            self.record_policy(key.as_ref(), T::POLICY);
+        }
         let value = self.encode(value);
         self.write(key.as_ref(), Some(value));
     }
@@ -265,6 +282,7 @@ impl Transaction<'_> {
 
     /// Sends a message to a device's mailbox.
     pub fn send_to_mailbox(&mut self, message: MailboxMessage) {
+        self.message_owners.extend(self.acting_for.map(|owner| (self.outbox.len(), owner)));
         self.outbox.push(OutboxMessage::Mailbox(message));
     }
 
@@ -328,7 +346,12 @@ impl Transaction<'_> {
 
     fn write(&mut self, key: &[u8], value: Option<Bytes>) {
         self.increments.retain(|increment| increment.key != key);
-        self.writes.insert(Bytes::copy_from_slice(key), value);
+        let key = Bytes::copy_from_slice(key);
+        match self.acting_for.filter(|_| value.is_some()) {
+            Some(owner) => self.row_owners.insert(key.clone(), owner),
+            None => self.row_owners.remove(&key),
+        };
+        self.writes.insert(key, value);
     }
 
     fn get_raw(&mut self, key: &[u8]) -> Result<Option<Bytes>, TxnError> {
@@ -435,12 +458,15 @@ impl Transaction<'_> {
             outbox: self.outbox,
             index: self.index,
             owner: self.owner,
+            row_owners: self.row_owners,
+            message_owners: self.message_owners,
         }
     }
 }
 
 /// The result of calling a transaction's closure once. A transaction may call its closure several
 /// times.
+#[expect(clippy::large_enum_variant, reason = "the caller matches on the value immediately")]
 pub(super) enum RunOutcome<T, E> {
     /// These rows must be fetched from the leader before the transaction's closure is called again.
     NeedsRows(Vec<RowRange>),
@@ -531,6 +557,9 @@ fn run_checked(
             outbox: Vec::new(),
             index: IndexUpdate::default(),
             owner: None,
+            acting_for: None,
+            row_owners: BTreeMap::new(),
+            message_owners: BTreeMap::new(),
             is_operator: false,
             is_handler: false,
             created: Vec::new(),

@@ -395,30 +395,46 @@ impl SenderQuotas {
     }
 
     /// Checks an entity change against the quota of its network.
-    pub(crate) fn admit_change(&self, change: &mut EntityChange) -> Admission<'_> {
+    pub(crate) fn admit_change(
+        &self,
+        change: &mut EntityChange,
+    ) -> Result<Option<Vec<Admitted<'_>>>, LeaderError> {
         // A message handler completes work that was already accepted, so it is never rejected.
-        let payer = change.payer.filter(|_| !matches!(change.cause, ChangeCause::Message(_)));
-        let Some(Payer { owner, .. }) = payer else { return Ok(Some(Admitted::default())) };
-        let slot = change.entity.slot;
-        let cost = self.shards.read(slot, |rows| entities::change_cost(rows, change))?;
-        let file_bytes = change.blobs.iter().map(|(_, uploaded)| uploaded.blob.bytes).sum();
-        let admitted = self.admit(|view| {
-            let payer = view.find_payer(owner, (WriteKind::Rows, cost))?;
-            Some(Charge { file_bytes, ..Charge::new(payer, cost) })
-        });
-        if let Some(admitted) = admitted {
-            change.payer = admitted.payer();
-            return Ok(Some(admitted));
+        if matches!(change.cause, ChangeCause::Message(_)) {
+            return Ok(Some(Vec::new()));
         }
-        let is_free = match change.cause {
-            _ if cost == 0 => true,
-            // A retry must get the original response.
-            ChangeCause::Request(key) => self.shards.read(slot, |rows| {
-                entities::queries::has_idempotency_key(rows, &change.entity, key)
-            })?,
-            ChangeCause::Ensure(_) | ChangeCause::Message(_) => false,
+        let admit_rows = |owner, cost, file_bytes| {
+            self.admit(|view| {
+                let payer = view.find_payer(owner, (WriteKind::Rows, cost))?;
+                Some(Charge { file_bytes, ..Charge::new(payer, cost) })
+            })
         };
-        Ok(is_free.then(Admitted::default))
+        let (slot, mut admissions) = (change.entity.slot, Vec::new());
+        for (owner, cost) in entities::other_owners_costs(change) {
+            let admitted = admit_rows(owner, cost, 0);
+            if let Some(payer) = admitted.as_ref().and_then(Admitted::payer) {
+                let rows = change.row_payers.values_mut().filter(|row| row.owner == owner);
+                rows.for_each(|row| *row = payer);
+            }
+            admissions.push(admitted);
+        }
+        if let Some(Payer { owner, .. }) = change.payer {
+            let cost = self.shards.read(slot, |rows| entities::change_cost(rows, change))?;
+            let file_bytes = change.blobs.iter().map(|(_, uploaded)| uploaded.blob.bytes).sum();
+            let admitted = admit_rows(owner, cost, file_bytes);
+            change.payer = admitted.as_ref().and_then(Admitted::payer).or(change.payer);
+            admissions.push(admitted.or_else(|| (cost == 0).then(Admitted::default)));
+        }
+        match (admissions.into_iter().collect(), change.cause) {
+            // A retry must get the original response.
+            (None, ChangeCause::Request(key)) => {
+                let is_retry = self.shards.read(slot, |rows| {
+                    entities::queries::has_idempotency_key(rows, &change.entity, key)
+                })?;
+                Ok(is_retry.then(Vec::new))
+            }
+            (admissions, _) => Ok(admissions),
+        }
     }
 
     /// Reserves room for a blob of `bytes`. Returns `None` unless a leader would currently admit it

@@ -4,6 +4,8 @@
 //! When replicas apply these commands, they only write and delete rows. They run no application
 //! code.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use heliograph_cluster_api::{
     admin::{DeadLetterAction, IssueKind},
@@ -29,6 +31,7 @@ pub struct EntityAddress {
 
 /// A change to a shard's entities.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "`Command` boxes the whole value")]
 pub enum EntityCommand {
     /// Changes one entity (a named set of rows), provided that the entity still has the version
     /// that the proposer read.
@@ -139,6 +142,9 @@ pub struct EntityChange {
     pub index: Option<Box<(EntityAddress, IndexUpdate)>>,
     /// The owner to which the writes are charged. With `None`, overwritten rows keep their owners.
     pub payer: Option<Payer>,
+    /// The rows that are charged to another owner than `payer`, by key.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub row_payers: BTreeMap<Bytes, Payer>,
 }
 
 /// A message that a shard forwards internally, to a device's mailbox or to an entity (a replicated
@@ -241,7 +247,8 @@ impl EntityChange {
         let is_deletion =
             written <= MAX_DELETION_BYTES && self.rows.iter().any(|(_, value)| value.is_none());
         // A change without a payer comes from an operator or from the cluster itself.
-        let adds_rows = self.payer.is_some() && self.response.is_some() && !is_deletion;
+        let has_payer = self.payer.is_some() || !self.row_payers.is_empty();
+        let adds_rows = has_payer && self.response.is_some() && !is_deletion;
         !matches!(self.cause, ChangeCause::Message(_)) && (adds_rows || !self.blobs.is_empty())
     }
 
@@ -261,6 +268,7 @@ impl EntityChange {
         let increments = self.increments.iter().map(|increment| increment.key.len() + 24);
         let messages = self.messages.iter().map(|(_, message)| message.content_bytes());
         let messages = messages.chain(self.blobs.iter().map(|(key, _)| key.len() + 128));
+        let rows = rows.chain(self.row_payers.keys().map(|key| key.len() + 32));
         let rows = rows.chain(self.index_payloads().map(Bytes::len));
         bytes(&self.response) + rows.chain(timers).chain(increments).chain(messages).sum::<usize>()
     }

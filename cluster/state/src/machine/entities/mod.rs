@@ -24,8 +24,8 @@ pub(super) use apply::{
     apply, change_rows_to_read, check_change, count_rejected, fire_skipped_timers, next_due,
     process_due, route, stamp_timers,
 };
-pub use charges::change_cost;
 pub(super) use charges::charge_change;
+pub use charges::{change_cost, other_owners_costs};
 pub(super) use layout::shard_wide_range;
 
 #[cfg(test)]

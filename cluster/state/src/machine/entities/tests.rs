@@ -46,6 +46,7 @@ fn change(key: &str, number: u8) -> EntityChange {
         blobs: Vec::new(),
         index: None,
         payer: None,
+        row_payers: Default::default(),
     }
 }
 

@@ -263,6 +263,7 @@ mod tests {
             blobs: Vec::new(),
             index: None,
             payer: None,
+            row_payers: Default::default(),
         };
         shard.apply_one(Command::Entities(Box::new(EntityCommand::Change(change))));
     }

@@ -11,7 +11,7 @@ use crate::{
     machine::{
         Account, Ban, CONTACT_COST, Command, ContactsChange, Enqueue, EntityAddress, EntityChange,
         EntityCommand, Payer, Register, ShardConfig, UpdateContacts,
-        entities::change_cost,
+        entities::{change_cost, other_owners_costs},
         queries, sender_hash,
         test_support::{NETWORK, TestShard, mailbox, message, payer, register, with_blob},
     },
@@ -24,6 +24,7 @@ fn write_row(request: u8, value: Option<&'static str>, payer: Option<Payer>) -> 
         cause: ChangeCause::Request(IdempotencyKey([request; 16])),
         rows: vec![("row".into(), value.map(Bytes::from))],
         payer,
+        row_payers: Default::default(),
         response: Some(Bytes::new()),
         read_version: None,
         blobs: Vec::new(),
@@ -60,6 +61,25 @@ fn one_byte_chunk_is_charged_to_its_uploader_until_it_is_deleted() {
     assert!((1..4096).contains(&shard.network_usage().disk_bytes), "only idempotency keys remain");
     shard.apply(1 << 30, vec![Command::Expire { limit: 9 }]);
     assert!(shard.network_usage().is_empty());
+}
+
+#[test]
+fn rows_of_one_change_are_charged_to_their_own_payers() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let (a, b) = (payer("a").unwrap(), payer("b").unwrap());
+    let change = EntityChange {
+        cause: ChangeCause::Ensure(IdempotencyKey([1; 16])),
+        rows: vec![("a".into(), Some("x".into())), ("b".into(), Some(vec![0; 9000].into()))],
+        row_payers: [("a".into(), a), ("b".into(), b)].into(),
+        ..write_row(1, None, None)
+    };
+    assert_eq!(change_cost(&shard.rows, &change).unwrap(), 0);
+    let costs = other_owners_costs(&change);
+    apply(&mut shard, change);
+    let accounts = ["a", "b"].map(|user| Account::user(sender_hash(user)));
+    let usage = shard.machine.usage(&shard.rows, &accounts).unwrap();
+    assert_eq!(costs, [(a.owner, usage[0].disk_bytes), (b.owner, usage[1].disk_bytes)]);
+    assert!(usage[0].disk_bytes + 8000 < usage[1].disk_bytes);
 }
 
 #[test]

@@ -139,6 +139,7 @@ fn entity_rows(command: &EntityCommand, visit: &mut dyn FnMut(&[u8])) {
         EntityCommand::Change(change) => {
             entities::change_rows_to_read(change, visit);
             usage_rows(None, change.payer, visit);
+            change.row_payers.values().for_each(|payer| usage_rows(None, Some(*payer), visit));
             let local = change.messages.iter().filter(|(shard, _)| shard.is_none());
             local.for_each(|(_, message)| routed_message_rows(message, visit));
         }

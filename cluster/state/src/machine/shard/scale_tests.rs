@@ -145,6 +145,7 @@ fn set_timer(number: u64) -> Command {
         blobs: Vec::new(),
         index: None,
         payer: payer("alice"),
+        row_payers: Default::default(),
     })))
 }
 

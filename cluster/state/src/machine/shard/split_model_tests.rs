@@ -162,6 +162,7 @@ impl Cluster {
             blobs: Vec::new(),
             index: None,
             payer: None,
+            row_payers: Default::default(),
         }
     }
 
