@@ -66,6 +66,18 @@ heliograph_server::codes! {
          contains the file size.";
     /// The sender has exceeded its file storage quota.
     FILES_FULL = 429 "file_quota_exceeded", "File storage quota exceeded", "Retry after some of your files have been downloaded or have expired.";
+    /// The group never existed, has expired or was lost in a restore.
+    GROUP_NOT_FOUND = 404 "group_not_found", "Group not found",
+        "Check the group id. If the group has expired or was lost in a restore, create it again.";
+    /// The request is for another epoch than the group's current epoch.
+    STALE_EPOCH = 409 "stale_epoch", "The group is in another epoch",
+        "Read the group's log, process its commits, and create the request again for the current \
+         epoch.";
+    /// The commit would exceed the maximum number of members.
+    GROUP_FULL = 409 "group_full", "The group has too many members",
+        "A group can have at most 256 devices. Remove devices before you add others.";
+    /// The device has no key packages.
+    NO_KEY_PACKAGE = 409 "no_key_package", "The device has no key package", "Retry after the device has published key packages.";
     /// The client sent another WebSocket frame before the `auth` frame.
     AUTH_REQUIRED = 401 "auth_required", "The first frame must be an auth frame", "Send {\"type\":\"auth\",\"token\":API_KEY} first.";
     /// The client did not send an `auth` frame before the timeout.

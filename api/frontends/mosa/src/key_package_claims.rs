@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::{
     codes,
     config::MosaConfig,
+    groups,
     key_packages::{Claimed, KeyPackageService, Relation},
     metrics::KEY_PACKAGE_CLAIMS,
     request_checks::{
@@ -67,9 +68,9 @@ impl ClaimService {
         group_id: Option<&str>,
         deadline: Instant,
     ) -> Result<Vec<DeviceId>, Problem> {
-        // TODO: call `groups::members` once the relay stores groups. Until then, no group exists.
-        let _ = (&self.entities, claimer, group_id, deadline);
-        Ok(Vec::new())
+        let Some(group_id) = group_id else { return Ok(Vec::new()) };
+        let members = groups::members(&self.entities, group_id, deadline).await?;
+        Ok(members.filter(|members| members.contains(claimer)).unwrap_or_default())
     }
 
     async fn claim(

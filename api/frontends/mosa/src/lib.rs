@@ -4,6 +4,7 @@
 //! - `request_checks`, `bandwidth`: API key checks, and per-device request and bandwidth limits.
 //! - `auth`: registration, challenges, invitations and account recovery.
 //! - `messages`, `files`: REST endpoints for messages and for file transfers.
+//! - `groups`: the ordered logs of MLS groups.
 //! - `notices`: mailbox entries that only the gateway creates.
 //! - `socket`: WebSocket connections and Server-Sent Events.
 //! - `devices`: API key rotation, contacts, linked devices and push notifications.
@@ -47,12 +48,12 @@ mod entity_list;
 mod files;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
+mod groups;
 mod ice_servers;
 mod key_package_claims;
 mod key_packages;
 mod messages;
 mod metrics;
-#[allow(dead_code, reason = "groups and key packages will send notices")]
 mod notices;
 mod public_urls;
 mod request_checks;

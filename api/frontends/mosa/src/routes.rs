@@ -23,7 +23,7 @@ use crate::{
     device_lists,
     devices::{api_keys, contacts, links, push},
     files::{self, download, upload},
-    key_package_claims, key_packages, messages, metrics,
+    groups, key_package_claims, key_packages, messages, metrics,
     request_checks::Protected,
     services::Services,
     socket::{accept_json, accept_msgpack, sse},
@@ -69,6 +69,7 @@ impl Frontend for MosaFrontend {
             Arc::new(invitations::InvitationListHandler),
             Arc::new(files::UnregisteredQuota),
             Arc::new(files::FileHandler),
+            Arc::new(groups::GroupHandler),
             Arc::new(files::FileUsageHandler),
             Arc::new(files::SenderUploadsHandler),
             Arc::new(files::SenderListHandler),
@@ -99,6 +100,7 @@ impl Frontend for MosaFrontend {
             .websocket("/ws", MSGPACK_SUBPROTOCOL, websocket.clone(), sockets, accept_msgpack);
         add_auth_routes(&mut clients, &services);
         add_message_routes(&mut clients, &services);
+        add_group_routes(&mut clients, &services);
         add_device_routes(&mut clients, &services);
         add_key_package_routes(&mut clients, &services);
         add_admin_routes(&mut builder.routes(Port::Admin), &services);
@@ -136,6 +138,19 @@ fn add_auth_routes(routes: &mut Routes<'_>, services: &Services) {
         .add("delegation", &keys, routes!(api_keys::create_delegation))
         .add("delegation", &keys, routes!(api_keys::revoke_delegation))
         .add("recovery", &recovery, routes!(recovery_codes::set_recovery_code));
+}
+
+/// Adds the routes for groups.
+fn add_group_routes(routes: &mut Routes<'_>, services: &Services) {
+    let state = Protected::new(&services.authorizer, &services.groups);
+    routes
+        .add("group_commit", &state, routes!(groups::routes::commit_to_group))
+        .add("group_send", &state, routes!(groups::routes::send_to_group))
+        .add("group_read", &state, routes!(groups::routes::read_group_log))
+        .add("group_info", &state, routes!(groups::routes::get_group_info))
+        .add("group_leave", &state, routes!(groups::routes::leave_group))
+        .add("group_share", &state, routes!(groups::routes::share_group_file))
+        .add("group_file", &state, routes!(groups::routes::fetch_group_file));
 }
 
 /// Adds the routes for messages and files.

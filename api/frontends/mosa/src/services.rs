@@ -23,6 +23,7 @@ use crate::{
         api_keys::ApiKeyService, contacts::ContactService, links::LinkService, push::PushService,
     },
     files::{self, DownloadService, FileStore, SentFiles, UploadMatcher, UploadService},
+    groups::GroupService,
     key_package_claims::ClaimService,
     key_packages::KeyPackageService,
     messages::{builder::MessageBuilder, routes::MessageService},
@@ -51,6 +52,7 @@ pub(crate) struct Services {
     pub(crate) messages: Arc<MessageService>,
     pub(crate) uploads: Arc<UploadService>,
     pub(crate) downloads: Arc<DownloadService>,
+    pub(crate) groups: Arc<GroupService>,
     pub(crate) sse: Arc<SseService>,
     pub(crate) sockets: Arc<SocketService>,
     pub(crate) device_admin: Arc<DeviceAdminService>,
@@ -81,6 +83,8 @@ impl Services {
         let push = Arc::new(PushService::new(cluster, config, &contacts));
         let sent = Arc::new(SentFiles::new(cluster, config));
         let builder = Arc::new(MessageBuilder::new(cluster, &upload_matcher));
+        let downloads = Arc::new(DownloadService::new(cluster, config, &links, store.clone()));
+        let groups = Arc::new(GroupService::new(cluster, config, &auth, &store, &downloads));
 
         watch_entity_lists(context, upload_matcher, takeovers.clone());
         tasks.spawn_restarting(
@@ -103,10 +107,12 @@ impl Services {
             invitations: InvitationService::new(cluster, config).into(),
             api_keys: ApiKeyService::new(cluster, config, &auth, &push).into(),
             messages: MessageService::new(cluster, config, &urls, &sent, &builder, drain).into(),
-            uploads: UploadService::new(cluster, &auth, &contacts, store.clone()).into(),
-            downloads: DownloadService::new(cluster, config, &links, store).into(),
+            uploads: UploadService::new(cluster, &auth, &contacts, store).into(),
             sse: SseService::new(cluster, config, &urls, drain).into(),
-            sockets: SocketService::new(cluster, config, &auth, &bandwidth, &urls, &builder).into(),
+            sockets: SocketService::new(
+                cluster, config, &auth, &bandwidth, &urls, &builder, &groups,
+            )
+            .into(),
             device_admin: DeviceAdminService::new(cluster, config, &sent, &push, &cleanup).into(),
             imports: ImportService::new(cluster, config).into(),
             claims: ClaimService::new(cluster, config, &auth, &key_packages).into(),
@@ -114,6 +120,8 @@ impl Services {
             key_packages,
             device_lists,
             challenges,
+            downloads,
+            groups,
             recovery,
             takeovers,
             contacts,

@@ -65,6 +65,20 @@ impl DownloadService {
         }
     }
 
+    /// Responds with a file of a group. The caller must have checked the device's membership.
+    pub(crate) async fn serve_group_file(
+        &self,
+        principal: Principal,
+        file_id: &str,
+        method: &Method,
+        request_headers: &HeaderMap,
+    ) -> Result<HttpResponse, Problem> {
+        let entity = rows::file_entity(file_id).ok_or_else(file_not_found)?;
+        let found = self.file_store.find_download(&entity, &rows::group_recipient()).await?;
+        let (file, _) = found.ok_or_else(file_not_found)?;
+        respond(self, principal, (entity, (file, false)), method, request_headers).await
+    }
+
     /// Reads the first chunk of a download before the HTTP response starts, so that the server can
     /// still return an error status if the file is lost. Returns `None` if the range is empty or
     /// the chunk is temporarily unavailable.
@@ -140,25 +154,36 @@ pub(crate) async fn fetch_file(
     request_headers: HeaderMap,
 ) -> Result<HttpResponse, Problem> {
     let device = &principal.device;
-    let not_found = || {
-        Problem::from(codes::NOT_FOUND).detail(
-            "File not found for this device. It may have expired, or its upload may be \
-                     incomplete.",
-        )
-    };
-    let entity = file_id.as_deref().and_then(rows::file_entity).ok_or_else(not_found)?;
+    let entity = file_id.as_deref().and_then(rows::file_entity).ok_or_else(file_not_found)?;
     let found = match service.file_store.find_download(&entity, device).await? {
         None => service.find_file_via_link(&entity, device).await?,
         found => found,
     };
-    let (file, is_pending) = found.ok_or_else(not_found)?;
+    let found = found.ok_or_else(file_not_found)?;
+    respond(&service, principal, (entity, found), &method, &request_headers).await
+}
+
+pub(crate) fn file_not_found() -> Problem {
+    Problem::from(codes::NOT_FOUND).detail(
+        "File not found for this device. It may have expired, or its upload may be incomplete.",
+    )
+}
+
+/// Responds with a file that `principal` may download. `is_pending` records the download.
+async fn respond(
+    service: &DownloadService,
+    principal: Principal,
+    (entity, (file, is_pending)): (EntityId, (rows::FileRow, bool)),
+    method: &Method,
+    request_headers: &HeaderMap,
+) -> Result<HttpResponse, Problem> {
     // A complete file is immutable, so it can have a strong ETag.
     let etag = HeaderValue::from_str(&format!("\"{}\"", file.etag(&entity)));
     let etag = etag.expect("hex digits form a valid header value");
     if request_headers.get(header::IF_NONE_MATCH).is_some_and(|value| *value == etag) {
         return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response());
     }
-    let (status, range) = match parse_range(&request_headers, &etag, file.bytes) {
+    let (status, range) = match parse_range(request_headers, &etag, file.bytes) {
         Some(Ok(range)) => (StatusCode::PARTIAL_CONTENT, range),
         None => (StatusCode::OK, 0..file.bytes),
         Some(Err(RangeNotSatisfiable)) => {
@@ -176,7 +201,7 @@ pub(crate) async fn fetch_file(
     let mut first = service.read_first_part(&entity, &blobs, &range).await?;
     let download = Arc::new(Download {
         store: service.file_store.clone(),
-        recipient: is_pending.then(|| device.clone()),
+        recipient: is_pending.then(|| principal.device.clone()),
         principal,
         start: range.start,
         entity,

@@ -275,6 +275,29 @@ pub(super) fn add_recipients(
     Ok(())
 }
 
+/// Freezes a complete file, and keeps it for at least `ttl` for the members of a group. Returns
+/// `false` if there is no complete file.
+pub(super) fn keep_for_group(txn: &mut Transaction<'_>, ttl: Duration) -> Result<bool, TxnError> {
+    let Some(mut file) = txn.get::<FileRow>("")?.filter(FileRow::is_complete) else {
+        return Ok(false);
+    };
+    let recipient = RecipientRow {
+        device: rows::group_recipient(),
+        is_notified: true,
+        has_downloaded: false,
+        downloaded_ranges: Vec::new(),
+    };
+    txn.put(recipient_key(&recipient.device), &recipient);
+    // The upload's own time to live counts only if the file has other recipients.
+    let earliest_ms = if file.is_unaddressed { 0 } else { file.expires_ms };
+    file.expires_ms = earliest_ms.max(txn.shard_time()? + ttl.as_millis() as u64);
+    file.is_unaddressed = false;
+    txn.put("", &file);
+    let remaining = remaining_ttl(txn, &file)?;
+    txn.set_timer("over", remaining, &FileExpired);
+    Ok(true)
+}
+
 /// Removes a recipient from the file. Called when the recipient does not accept messages from the
 /// file's sender. If the file has no other recipient, the file expires early.
 pub(super) fn remove_rejecting_recipient(

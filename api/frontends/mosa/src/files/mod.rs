@@ -6,6 +6,7 @@
 mod attempts;
 mod chunk_store;
 pub(crate) mod download;
+pub(crate) mod group_files;
 mod incoming;
 mod lifecycle;
 mod recent_messages;

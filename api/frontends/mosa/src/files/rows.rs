@@ -194,6 +194,13 @@ pub(super) fn recipient_key(device: &DeviceId) -> String {
     format!("{}{}", RECIPIENT_RANGE[0], &hash[..32])
 }
 
+/// Returns the recipient that stands for all groups with which a file is shared. Its downloads are
+/// never recorded, so the file does not expire early. No device can register an id with a leading
+/// space.
+pub(super) fn group_recipient() -> DeviceId {
+    DeviceId::new(" groups").expect("the constant is a valid device id")
+}
+
 /// Binary form of a file id.
 pub(super) type FileId = [u8; 16];
 

@@ -24,6 +24,9 @@ pub(super) struct ErrorContext<'a> {
     /// Id of the message that caused the error.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) message_id: Option<&'a str>,
+    /// Id of the request to a group that caused the error.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) request_id: Option<&'a str>,
     /// Id of the attached device that sent the frame, or that the frame refers to.
     #[serde(rename = "device_id", skip_serializing_if = "Option::is_none")]
     pub(super) device: Option<&'a str>,
@@ -49,6 +52,24 @@ struct ProblemFields<'a> {
     retry_after: Option<u32>,
 }
 
+/// Builds the `group_result` frame, or the `error` frame if the request to the group has failed.
+pub(super) fn group_reply(request_id: &str, result: Result<impl Serialize, Problem>) -> Vec<u8> {
+    #[derive(Serialize)]
+    struct Frame<'a, T> {
+        r#type: &'static str,
+        request_id: &'a str,
+        #[serde(flatten)]
+        response: T,
+    }
+    match result {
+        Ok(response) => serde_json::to_vec(&Frame { r#type: "group_result", request_id, response })
+            .expect("frames always serialize to JSON"),
+        Err(problem) => {
+            error(&problem, ErrorContext { request_id: Some(request_id), ..Default::default() })
+        }
+    }
+}
+
 /// Builds the `auth_error` frame, which reports failed authentication.
 pub(super) fn auth_error(problem: &Problem) -> Vec<u8> {
     problem_frame("auth_error", Some(problem), ErrorContext::default())
@@ -61,7 +82,7 @@ pub(super) fn error(problem: &Problem, context: ErrorContext<'_>) -> Vec<u8> {
 
 /// Builds the `detached` frame. `problem` is the reason if the client did not request the detach.
 pub(super) fn detached(device: &str, problem: Option<&Problem>) -> Vec<u8> {
-    problem_frame("detached", problem, ErrorContext { message_id: None, device: Some(device) })
+    problem_frame("detached", problem, ErrorContext { device: Some(device), ..Default::default() })
 }
 
 /// Builds the `skipped` frame, which lists sequence numbers that will never be delivered.

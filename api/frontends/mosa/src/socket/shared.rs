@@ -9,6 +9,7 @@ use super::pipelining::PipelineLimiter;
 use crate::{
     bandwidth::DeviceBandwidth,
     config::{MosaConfig, SocketConfig},
+    groups::GroupService,
     messages::builder::MessageBuilder,
     public_urls::PublicUrlCache,
     request_checks::Authorizer,
@@ -25,6 +26,7 @@ pub(crate) struct SocketService {
     pub(super) bandwidth: Arc<DeviceBandwidth>,
     pub(super) public_urls: Arc<PublicUrlCache>,
     pub(super) message_builder: Arc<MessageBuilder>,
+    pub(super) groups: Arc<GroupService>,
     /// Paces logins with an API key, and therefore the subscriptions and deliveries that follow.
     /// Resume tickets need no pacing, because a draining node issues them gradually.
     pub(super) logins: Pacer,
@@ -39,6 +41,7 @@ impl SocketService {
         bandwidth: &Arc<DeviceBandwidth>,
         public_urls: &Arc<PublicUrlCache>,
         message_builder: &Arc<MessageBuilder>,
+        groups: &Arc<GroupService>,
     ) -> Self {
         Self {
             relay: Arc::clone(&cluster.relay),
@@ -49,6 +52,7 @@ impl SocketService {
             bandwidth: Arc::clone(bandwidth),
             public_urls: Arc::clone(public_urls),
             message_builder: Arc::clone(message_builder),
+            groups: Arc::clone(groups),
             logins: Pacer::for_current_runtime(),
             pipelines: PipelineLimiter::default(),
         }

@@ -14,6 +14,7 @@ mod device_lists;
 mod devices;
 mod drain;
 mod files;
+mod groups;
 mod idle_heap;
 mod idle_rss;
 mod invitations;

@@ -207,6 +207,7 @@ async fn openapi_and_reference_list_same_endpoints() {
                 "{device_id}",
                 "{delegation_id}",
                 "{user}",
+                "{group_id}",
                 "{device}",
             ];
             let path = parameters.iter().fold(path.clone(), |path, name| path.replace(name, "x"));

@@ -10,7 +10,8 @@ use super::support::{approve_contact, start_server, ws::WsClient};
 
 const REFERENCE: &str = include_str!("../../../../../docs/reference/websocket.md");
 /// The fields whose values differ between runs, or which the examples abbreviate.
-const VARIABLE_FIELDS: [&str; 5] = ["timestamp", "timestamp_ms", "server_time", "detail", "ticket"];
+const VARIABLE_FIELDS: [&str; 6] =
+    ["position", "timestamp", "timestamp_ms", "server_time", "detail", "ticket"];
 
 /// A frame that an example shows as `CONNECTION → JSON` or `CONNECTION ← JSON`.
 struct Example {
@@ -96,7 +97,15 @@ fn every_frame_type_has_an_example() {
     };
     // The error for an unknown frame type lists all known types in backticks.
     let error = serde_json::from_str::<ControlFrame>(r#"{"type":"?"}"#).err().unwrap().to_string();
-    let others = ["auth_error", "detached", "error", "message", "audio_stream", "video_signal"];
+    let others = [
+        "auth_error",
+        "detached",
+        "error",
+        "message",
+        "audio_stream",
+        "video_signal",
+        "group_result",
+    ];
     assert_shown(false, error.split('`').skip(3).step_by(2).chain(others).collect());
     // The types that a client can send are the string literals of one `match`.
     let source = include_str!("../../src/socket/connection/mod.rs");

@@ -14,6 +14,7 @@ pub mod devices;
 mod encoding;
 pub mod files;
 pub mod frames;
+pub mod groups;
 pub mod key_packages;
 pub mod messages;
 pub mod status;

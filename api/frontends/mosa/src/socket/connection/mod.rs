@@ -43,11 +43,12 @@ use super::{
 };
 use crate::{
     codes,
+    groups::{self, GroupRequest},
     metrics::{self, CONNECTED_DEVICES},
     public_urls::PublicUrls,
     socket::shared::SocketService,
     wire::{
-        fields::JsonObject,
+        fields::{JsonObject, field_error},
         message::{MessageRequest, parse_acknowledgement, send_receipt, write_message},
     },
 };
@@ -74,6 +75,11 @@ const MAX_UNACKNOWLEDGED: usize = 4_096;
 /// Maximum number of unanswered WebSocket Pings that ask the client to confirm messages. One Pong
 /// also answers all earlier Pings.
 const MAX_PENDING_PINGS: usize = 16;
+/// Number of unfinished requests at which a connection stops reading after a group frame. It is
+/// lower than for messages, because a small frame can cause a large response.
+const MAX_GROUP_REQUESTS: usize = 16;
+/// Memory to reserve for a read of a group's log, which is about one full page in Base64.
+const GROUP_READ_BYTES: usize = 1536 * 1024;
 
 /// Result of a request that the connection made to the cluster.
 enum Completion {
@@ -88,6 +94,8 @@ enum Completion {
     /// the device id that the client named, and the messages that the device received on an earlier
     /// connection. The result includes the time at which the delegation token expires.
     Attach(Result<(Principal, Instant), Problem>, Option<DeviceId>, Vec<(Priority, u64)>),
+    /// The frame that answers a request to a group.
+    Group(Vec<u8>),
 }
 
 /// An unfinished request to the cluster. The future returns the request's result, and the number of
@@ -348,6 +356,9 @@ impl ConnectionActor {
             Some("message") => self.on_message(object, out, cx),
             Some("audio_stream") => self.on_ephemeral(object, None, out, cx),
             Some("video_signal") => self.on_ephemeral(object, Some(signals::kind(object)), out, cx),
+            Some("group_send" | "group_commit" | "group_read") => {
+                self.on_group_frame(object, text.len(), out, cx)
+            }
             Some("ack") => self.on_ack(object),
             Some("attach") => self.on_attach(object, out, cx),
             Some("detach") => {
@@ -364,8 +375,12 @@ impl ConnectionActor {
                 _ if self.attached_devices.is_some() => text("sender_id"),
                 _ => None,
             };
-            let id = text("message_id");
-            let context = ErrorContext { message_id: id.as_deref(), device: device_id.as_deref() };
+            let (id, request_id) = (text("message_id"), text("request_id"));
+            let context = ErrorContext {
+                message_id: id.as_deref(),
+                request_id: request_id.as_deref(),
+                device: device_id.as_deref(),
+            };
             send_frame(out, self.is_msgpack, &frames::error(&problem, context));
         }
         if self.is_ready_for_input() { Flow::Continue } else { Flow::Pause }
@@ -461,6 +476,33 @@ impl ConnectionActor {
         Ok(())
     }
 
+    /// Starts the request of a group frame that has `frame_bytes`.
+    fn on_group_frame(
+        &mut self,
+        object: &JsonObject<'_>,
+        frame_bytes: usize,
+        out: &mut SendBuffer,
+        cx: &mut Context<'_>,
+    ) -> Result<(), Problem> {
+        self.check_rate_limit(None)?;
+        let request_id = object.message_id("request_id").map_err(|error| vec![error])?;
+        if self.attached_sender(object)?.is_some() {
+            let detail = "must not be an attached device, because a delegation excludes groups";
+            return Err(vec![field_error("sender_id", "invalid", detail)].into());
+        }
+        let (group, request) = groups::parse_frame(object, &self.principal.device)?;
+        let is_read = matches!(request, GroupRequest::Read(_));
+        let bytes = self.reserve_memory(if is_read { GROUP_READ_BYTES } else { frame_bytes })?;
+        let (groups, caller) = (Arc::clone(&self.service.groups), self.principal.clone());
+        let future = Box::pin(async move {
+            let result = groups.run_frame(&caller, &group, request).await;
+            (Completion::Group(frames::group_reply(request_id.as_str(), result)), bytes)
+        });
+        self.request_window = self.request_window.min(MAX_GROUP_REQUESTS);
+        self.start_request(future, out, cx);
+        Ok(())
+    }
+
     fn on_ack(&mut self, object: &JsonObject<'_>) -> Result<(), Problem> {
         let items = parse_acknowledgement(object)?;
         if let Some(attached_sender) = self.attached_sender(object)?
@@ -513,9 +555,11 @@ impl ConnectionActor {
             }
             Completion::Sent(id, sender, Err(error)) => {
                 let device = sender.as_ref().map(DeviceId::as_str);
-                let context = ErrorContext { message_id: Some(id.as_str()), device };
+                let context =
+                    ErrorContext { message_id: Some(id.as_str()), request_id: None, device };
                 send_frame(out, self.is_msgpack, &frames::error(&error.into(), context));
             }
+            Completion::Group(frame) => send_frame(out, self.is_msgpack, &frame),
             Completion::Attach(result, device_id, received) => {
                 self.attached_devices_mut().pending_attaches -= 1;
                 let device = result.as_ref().ok().map(|(principal, _)| principal.device.clone());
@@ -524,7 +568,7 @@ impl ConnectionActor {
                 });
                 if let Err(problem) = attached {
                     let device = device_id.as_ref().or(device.as_ref()).map(DeviceId::as_str);
-                    let context = ErrorContext { message_id: None, device };
+                    let context = ErrorContext { device, ..ErrorContext::default() };
                     send_frame(out, self.is_msgpack, &frames::error(&problem, context));
                 }
             }

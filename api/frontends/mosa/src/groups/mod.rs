@@ -1,0 +1,29 @@
+//! Groups: the Delivery Service for MLS (RFC 9750). See `docs/reference/groups.md`.
+//!
+//! Each group is one entity, which holds the members, the epoch and the ordered log. All MLS
+//! objects are opaque bytes.
+//!
+//! - `rows`, `group`: the stored rows, and the state and steps that all transactions share.
+//! - `commit`, `operations`, `read`, `expiry`: the transactions.
+//! - `batcher`: combines concurrent operations on one group into one transaction.
+//! - `invitations`: decides whether a device may add another device.
+//! - `service`, `parse`, `routes`: the requests, which REST and WebSocket share.
+
+mod batcher;
+mod commit;
+mod expiry;
+mod group;
+mod invitations;
+mod operations;
+mod parse;
+mod read;
+pub(crate) mod routes;
+mod rows;
+mod service;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use expiry::GroupHandler;
+pub(crate) use parse::{GroupRequest, parse_frame};
+pub(crate) use read::members;
+pub(crate) use service::GroupService;

@@ -1,0 +1,215 @@
+//! Handlers for `/api/v1/groups/…`.
+
+use std::sync::Arc;
+
+use axum::extract::{FromRequestParts, RawPathParams, RawQuery, State};
+use heliograph_cluster_api::entities::EntityId;
+use heliograph_mosa_wire::{
+    files::FileContent,
+    groups::{
+        GroupCommit, GroupCommitted, GroupFileShared, GroupInfo, GroupLeft, GroupLog, GroupSend,
+        GroupSent, ShareGroupFile,
+    },
+};
+use heliograph_server::{HttpResponse, Json, Problem, problems};
+use http::{HeaderMap, Method, request::Parts};
+
+use super::{
+    parse::{parse_commit, parse_group_id, parse_read_query, parse_send},
+    service::GroupService,
+};
+use crate::{
+    codes,
+    files::download::file_not_found,
+    request_checks::{
+        Authenticated, Authorized, AuthorizedBody, BodyProblems, HeaderProblems, KeyProblems,
+        LastParam, Timestamp,
+    },
+    wire::fields::{JsonObject, validated},
+};
+
+problems!(pub(crate) GroupProblems: codes::GROUP_NOT_FOUND, codes::NOT_A_MEMBER);
+problems!(pub(crate) QuotaProblems: codes::SENDER_FULL, codes::NETWORK_FULL);
+
+/// The OpenAPI description of the path parameter that [`GroupParam`] extracts.
+#[derive(utoipa::IntoParams)]
+#[into_params(names("group_id"), parameter_in = Path)]
+pub(crate) struct GroupId(
+    /// The id of the group, which its creator chooses.
+    #[param(pattern = "^[A-Za-z0-9_-]{16,64}$", example = "0123456789abcdef")]
+    #[expect(dead_code, reason = "the type only describes the parameter")]
+    String,
+);
+
+/// Extractor for the group in the path. An invalid id is reported only after authentication.
+pub(crate) struct GroupParam(Result<EntityId, Problem>);
+
+impl<S: Send + Sync> FromRequestParts<S> for GroupParam {
+    type Rejection = std::convert::Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Self::Rejection> {
+        let params = RawPathParams::from_request_parts(parts, state).await.ok();
+        let id = params.iter().flatten().find(|(name, _)| *name == "group_id");
+        Ok(Self(parse_group_id(id.map(|(_, id)| id))))
+    }
+}
+
+/// Append a commit to a group's log and change the members, or create the group.
+///
+/// Only one commit succeeds in each epoch. A retry with the same `id` is safe.
+#[utoipa::path(
+    post, path = "/api/v1/groups/{group_id}/commits", tag = "MOSA", security(("key" = [])),
+    params(Timestamp, GroupId),
+    request_body = GroupCommit,
+    responses(
+        (status = 200, body = GroupCommitted, description = "The commit is on disk on a majority of replicas"),
+        HeaderProblems, KeyProblems, BodyProblems, GroupProblems, QuotaProblems,
+        codes::STALE_EPOCH, codes::GROUP_FULL, codes::NO_KEY_PACKAGE, codes::NOT_ACCEPTED,
+        codes::MAILBOX_FULL, codes::CONTENT_TOO_LARGE, codes::NO_SPACE,
+    ),
+)]
+pub(crate) async fn commit_to_group(
+    State(service): State<Arc<GroupService>>,
+    GroupParam(group): GroupParam,
+    AuthorizedBody(caller, body): AuthorizedBody,
+) -> Result<Json<GroupCommitted>, Problem> {
+    let (group, request) = (group?, parse_commit(&JsonObject::parse(&body)?, &caller.device)?);
+    service.commit(&caller, &group, &request).await.map(Json)
+}
+
+/// Append messages to a group's log.
+///
+/// A retry with the same ids is safe.
+#[utoipa::path(
+    post, path = "/api/v1/groups/{group_id}/messages", tag = "MOSA", security(("key" = [])),
+    params(Timestamp, GroupId),
+    request_body = GroupSend,
+    responses(
+        (status = 200, body = GroupSent, description = "The messages are on disk on a majority of replicas"),
+        HeaderProblems, KeyProblems, BodyProblems, GroupProblems, QuotaProblems,
+        codes::STALE_EPOCH, codes::CONTENT_TOO_LARGE,
+    ),
+)]
+pub(crate) async fn send_to_group(
+    State(service): State<Arc<GroupService>>,
+    GroupParam(group): GroupParam,
+    AuthorizedBody(caller, body): AuthorizedBody,
+) -> Result<Json<GroupSent>, Problem> {
+    let (group, request) = (group?, parse_send(&JsonObject::parse(&body)?)?);
+    service.send(&caller, &group, request).await.map(Json)
+}
+
+/// Read a page of a group's log.
+///
+/// After a read that reaches the end of the log, the next entry causes a new `group` notice.
+#[utoipa::path(
+    get, path = "/api/v1/groups/{group_id}/log", tag = "MOSA", security(("key" = [])),
+    params(
+        Timestamp, GroupId,
+        ("after" = Option<u64>, Query,
+            description = "The position of the last entry that the device has. The default is 0."),
+        ("members" = Option<bool>, Query, description = "Whether to list the current members"),
+    ),
+    responses(
+        (status = 200, body = GroupLog, description = "The next entries"),
+        HeaderProblems, KeyProblems, GroupProblems, codes::VALIDATION_FAILED,
+    ),
+)]
+pub(crate) async fn read_group_log(
+    State(service): State<Arc<GroupService>>,
+    Authorized(caller): Authorized,
+    GroupParam(group): GroupParam,
+    RawQuery(query): RawQuery,
+) -> Result<Json<GroupLog>, Problem> {
+    let (group, read) = (group?, parse_read_query(&query.unwrap_or_default())?);
+    service.log(&caller, &group, read).await.map(Json)
+}
+
+/// Get the GroupInfo of a group's current epoch.
+#[utoipa::path(
+    get, path = "/api/v1/groups/{group_id}/info", tag = "MOSA", security(("key" = [])),
+    params(Timestamp, GroupId),
+    responses(
+        (status = 200, body = GroupInfo, description = "The epoch and its GroupInfo"),
+        HeaderProblems, KeyProblems, GroupProblems, codes::VALIDATION_FAILED,
+    ),
+)]
+pub(crate) async fn get_group_info(
+    State(service): State<Arc<GroupService>>,
+    Authorized(caller): Authorized,
+    GroupParam(group): GroupParam,
+) -> Result<Json<GroupInfo>, Problem> {
+    service.info(&caller, &group?).await.map(Json)
+}
+
+/// Leave a group without a commit.
+#[utoipa::path(
+    delete, path = "/api/v1/groups/{group_id}/membership", tag = "MOSA", security(("key" = [])),
+    params(Timestamp, GroupId),
+    responses(
+        (status = 200, body = GroupLeft, description = "The device has no access to the group"),
+        HeaderProblems, KeyProblems, codes::VALIDATION_FAILED,
+    ),
+)]
+pub(crate) async fn leave_group(
+    State(service): State<Arc<GroupService>>,
+    Authorized(caller): Authorized,
+    GroupParam(group): GroupParam,
+) -> Result<Json<GroupLeft>, Problem> {
+    service.leave(&caller, &group?).await?;
+    Ok(Json(GroupLeft { success: true }))
+}
+
+/// Share a completely uploaded file with a group.
+#[utoipa::path(
+    post, path = "/api/v1/groups/{group_id}/files", tag = "MOSA", security(("key" = [])),
+    params(Timestamp, GroupId),
+    request_body = ShareGroupFile,
+    responses(
+        (status = 200, body = GroupFileShared, description = "The members can download the file"),
+        HeaderProblems, KeyProblems, BodyProblems, GroupProblems, QuotaProblems, codes::NOT_FOUND,
+    ),
+)]
+pub(crate) async fn share_group_file(
+    State(service): State<Arc<GroupService>>,
+    GroupParam(group): GroupParam,
+    AuthorizedBody(caller, body): AuthorizedBody,
+) -> Result<Json<GroupFileShared>, Problem> {
+    let (group, object) = (group?, JsonObject::parse(&body)?);
+    let ShareGroupFile { upload_id } =
+        validated!(ShareGroupFile { upload_id: object.message_id("upload_id") })?;
+    Ok(Json(GroupFileShared { file_id: service.share_file(&caller, &group, &upload_id).await? }))
+}
+
+/// Download a file of a group, or a byte range.
+#[utoipa::path(
+    get, path = "/api/v1/groups/{group_id}/files/{file_id}", tag = "MOSA", security(("key" = [])),
+    params(
+        GroupId,
+        ("file_id" = String, Path, description = "The id that sharing the file returned"),
+        ("Range" = Option<String>, Header, nullable = false, description = "One byte range"),
+    ),
+    responses(
+        (status = 200, description = "The content of the file",
+            content((inline(FileContent) = "application/octet-stream"), ("*/*"))),
+        (status = 206, description = "The requested byte range",
+            content((inline(FileContent) = "application/octet-stream"), ("*/*"))),
+        (status = 304, description = "The file matches `If-None-Match`"),
+        KeyProblems, GroupProblems, codes::VALIDATION_FAILED, codes::NOT_FOUND, codes::FILE_LOST,
+        codes::RANGE_NOT_THERE,
+    ),
+)]
+pub(crate) async fn fetch_group_file(
+    State(service): State<Arc<GroupService>>,
+    Authenticated(caller): Authenticated,
+    GroupParam(group): GroupParam,
+    LastParam(file_id): LastParam,
+    method: Method,
+    headers: HeaderMap,
+) -> Result<HttpResponse, Problem> {
+    let file_id = file_id.unwrap_or_default();
+    if !service.has_file(&caller.device, &group?, &file_id).await? {
+        return Err(file_not_found());
+    }
+    service.downloads.serve_group_file(caller, &file_id, &method, &headers).await
+}

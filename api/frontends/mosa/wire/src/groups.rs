@@ -1,0 +1,198 @@
+//! Groups: the ordered logs of the Delivery Service for MLS. All MLS objects are opaque bytes.
+
+use bytes::Bytes;
+use heliograph_cluster_api::model::{DeviceId, MessageId};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use utoipa::ToSchema;
+
+use crate::encoding::{from_base64, is_false, to_base64};
+
+/// Maximum number of devices in a group.
+pub const MAX_MEMBERS: usize = 256;
+/// Maximum size of a commit, a Welcome or a GroupInfo. All three fit in one request.
+pub const MAX_OBJECT_BYTES: usize = 320 * 1024;
+/// Maximum size of one group message. It fits in one stored row.
+pub const MAX_MESSAGE_BYTES: usize = 48 * 1024;
+/// Maximum number of messages in one request.
+pub const MAX_SEND_MESSAGES: usize = 64;
+/// Maximum total size of the messages in one request. They fit in one transaction.
+pub const MAX_SEND_BYTES: usize = 256 * 1024;
+
+/// A commit, with the change of membership that it makes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GroupCommit {
+    /// An id that the sender chooses. The gateway stores a commit that is sent twice only once.
+    #[schema(value_type = String, format = "id", min_length = 1, max_length = 128)]
+    pub id: MessageId,
+    /// The group's current epoch, or 0 to create the group.
+    pub epoch: u64,
+    /// The commit, of at most 320 KiB.
+    #[serde(serialize_with = "to_base64", deserialize_with = "from_base64")]
+    #[schema(value_type = String, format = Byte, min_length = 1, examples("aGVsbG8="))]
+    pub commit: Bytes,
+    /// The devices that get the Welcome and become members. They may be members already.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(max_items = 256, nullable)]
+    pub add: Vec<DeviceId>,
+    /// The devices that stop being members.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(max_items = 256, nullable)]
+    pub remove: Vec<DeviceId>,
+    /// Whether the removed devices also lose access to the log up to this commit.
+    #[serde(default, skip_serializing_if = "is_false")]
+    #[schema(nullable)]
+    pub revoke: bool,
+    /// The Welcome for the devices in `add`, of at most 320 KiB.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(serialize_with = "to_optional", deserialize_with = "from_optional")]
+    #[schema(value_type = Option<String>, format = Byte, min_length = 1)]
+    pub welcome: Option<Bytes>,
+    /// The GroupInfo of the new epoch, of at most 320 KiB.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(serialize_with = "to_optional", deserialize_with = "from_optional")]
+    #[schema(value_type = Option<String>, format = Byte, min_length = 1)]
+    pub group_info: Option<Bytes>,
+}
+
+/// The response to an accepted commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GroupCommitted {
+    /// The position of the commit, which is also the epoch that the commit starts.
+    pub position: u64,
+    /// True if an earlier request with the same id was already accepted.
+    pub duplicate: bool,
+}
+
+/// Messages to append to a group's log, together and in order.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GroupSend {
+    /// The group's current epoch.
+    pub epoch: u64,
+    /// The messages, of at most 256 KiB in total.
+    #[schema(min_items = 1, max_items = 64)]
+    pub messages: Vec<GroupMessage>,
+}
+
+/// One message to a group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GroupMessage {
+    /// An id that the sender chooses. The gateway stores a message that is sent twice only once.
+    #[schema(value_type = String, format = "id", min_length = 1, max_length = 128)]
+    pub id: MessageId,
+    /// The content, of at most 48 KiB.
+    #[serde(serialize_with = "to_base64", deserialize_with = "from_base64")]
+    #[schema(value_type = String, format = Byte, min_length = 1, examples("aGVsbG8="))]
+    pub content: Bytes,
+}
+
+/// The response to accepted group messages.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GroupSent {
+    /// The position of each message, in the order of the request.
+    pub positions: Vec<u64>,
+}
+
+/// A page of a group's log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GroupLog {
+    /// The entries, in the order of their positions.
+    pub entries: Vec<GroupEntry>,
+    /// True if more entries follow this page.
+    pub more: bool,
+    /// The epoch at the end of the log, as far as the caller may read it.
+    pub epoch: u64,
+    /// The position at the end of the log, as far as the caller may read it.
+    pub position: u64,
+    /// The current members. Present only if a current member asked for them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub members: Option<Vec<DeviceId>>,
+}
+
+/// The kind of an entry in a group's log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum GroupEntryType {
+    /// An application message or a proposal.
+    Message,
+    /// A commit, which starts a new epoch.
+    Commit,
+}
+
+/// An entry in a group's log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GroupEntry {
+    /// The position of the entry. Positions rise, but can skip numbers.
+    pub position: u64,
+    /// The position of the entry before this entry, or 0 for the first entry of the group.
+    pub previous: u64,
+    /// The epoch in which the entry was sent.
+    pub epoch: u64,
+    /// The kind of entry.
+    pub r#type: GroupEntryType,
+    /// The device that sent the entry.
+    pub sender: DeviceId,
+    /// The id that the sender chose.
+    pub id: MessageId,
+    /// The message or the commit. It is empty if the gateway has lost every copy.
+    #[serde(serialize_with = "to_base64", deserialize_with = "from_base64")]
+    #[schema(value_type = String, format = Byte)]
+    pub content: Bytes,
+    /// The field `add` of a commit. Absent in a message.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub add: Option<Vec<DeviceId>>,
+    /// The field `remove` of a commit. Absent in a message.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub remove: Option<Vec<DeviceId>>,
+    /// The Welcome of a commit. Present only if the caller is in `add`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(serialize_with = "to_optional", deserialize_with = "from_optional")]
+    #[schema(value_type = Option<String>, format = Byte, nullable = false)]
+    pub welcome: Option<Bytes>,
+}
+
+/// The GroupInfo of a group's current epoch.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GroupInfo {
+    /// The current epoch.
+    pub epoch: u64,
+    /// The GroupInfo, or null if the latest commit had none.
+    #[serde(serialize_with = "to_optional", deserialize_with = "from_optional")]
+    #[schema(value_type = Option<String>, format = Byte, required = true)]
+    pub group_info: Option<Bytes>,
+}
+
+/// The response to leaving a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GroupLeft {
+    /// Always true.
+    pub success: bool,
+}
+
+/// A complete upload to share with a group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ShareGroupFile {
+    /// The `message_id` of the upload's chunks.
+    #[schema(value_type = String, format = "id", min_length = 1, max_length = 128)]
+    pub upload_id: MessageId,
+}
+
+/// The response to sharing a file with a group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GroupFileShared {
+    /// The id with which the members download the file.
+    pub file_id: String,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Base64(#[serde(serialize_with = "to_base64", deserialize_with = "from_base64")] Bytes);
+
+fn to_optional<S: Serializer>(bytes: &Option<Bytes>, out: S) -> Result<S::Ok, S::Error> {
+    bytes.clone().map(Base64).serialize(out)
+}
+
+fn from_optional<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Bytes>, D::Error> {
+    Ok(Option::deserialize(input)?.map(|Base64(bytes)| bytes))
+}
