@@ -147,6 +147,37 @@ fn sim_client_that_disconnects_before_the_rejection_pays_for_its_uploads() {
 }
 
 #[test]
+fn sim_transaction_for_several_owners_is_limited_by_the_quota_of_each() {
+    simulate(61, |seed| async move {
+        let cluster = start(seed, SMALL_DISK).await;
+        let (hostile, honest) =
+            (StorageOwner::user(HOSTILE, b"a"), StorageOwner::user(NetworkId(1), b"b"));
+        let entities = cluster.node(0).entities();
+        let write = async |number: usize, owners: &[(StorageOwner, u32)]| {
+            let body = |txn: &mut Transaction<'_>| {
+                for (owner, rows) in owners {
+                    let keys = (0..*rows).map(|row| format!("{}/{row}", owner.user));
+                    txn.on_behalf_of(*owner, |txn| keys.for_each(|key| txn.put(key, &1_i64)));
+                }
+                Ok::<_, TxnError>(())
+            };
+            entities.transact(&file(number), entities.new_idempotency_key(), deadline(), body).await
+        };
+        let mut number = 0;
+        let error = loop {
+            match write(number, &[(honest, 1), (hostile, 200)]).await {
+                Ok(()) => number += 1,
+                Err(error) => break error,
+            }
+            assert!(number < 200, "the allowance of the hostile network should run out");
+        };
+        assert!(number > 0);
+        assert_eq!(error, ChangeError::Failed(EntityError::NetworkQuotaExceeded));
+        assert_eq!(write(number, &[(honest, 200)]).await, Ok(()));
+    });
+}
+
+#[test]
 fn sim_concurrent_uploads_of_one_network_share_its_allowance() {
     simulate(60, |seed| async move {
         let cluster = start(seed, 256 * MIB).await;
