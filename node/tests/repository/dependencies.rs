@@ -7,6 +7,8 @@ use spdx::{Expression, ParseMode};
 
 struct Policy {
     licenses: Vec<spdx::Licensee>,
+    /// Additional licenses, each with the only crate for which it is allowed.
+    exceptions: Vec<(String, spdx::Licensee)>,
     banned: Vec<String>,
     registries: Vec<String>,
 }
@@ -18,7 +20,14 @@ fn parse_policy(deny: &str) -> Policy {
         items.map(|item| item.as_str().unwrap().to_owned()).collect::<Vec<_>>()
     };
     let banned = deny["bans"]["deny"].as_array().unwrap().iter();
+    let exceptions = deny["licenses"].get("exceptions").and_then(toml::Value::as_array);
+    let exceptions = exceptions.into_iter().flatten().flat_map(|exception| {
+        let name = exception["crate"].as_str().unwrap();
+        let licenses = strings(&exception["allow"]).into_iter();
+        licenses.map(|license| (name.to_owned(), spdx::Licensee::parse(&license).unwrap()))
+    });
     Policy {
+        exceptions: exceptions.collect(),
         licenses: strings(&deny["licenses"]["allow"])
             .iter()
             .map(|license| spdx::Licensee::parse(license).unwrap())
@@ -46,8 +55,9 @@ fn violation(policy: &Policy, package: &Value) -> Option<String> {
     let Ok(expression) = Expression::parse_mode(license, ParseMode::LAX) else {
         return Some(format!("cannot parse license {license} of {name}"));
     };
-    let allowed =
-        expression.evaluate(|required| policy.licenses.iter().any(|l| l.satisfies(required)));
+    let exceptions = policy.exceptions.iter().filter(|(exempt, _)| exempt == name);
+    let licenses: Vec<_> = policy.licenses.iter().chain(exceptions.map(|(_, l)| l)).collect();
+    let allowed = expression.evaluate(|required| licenses.iter().any(|l| l.satisfies(required)));
     (!allowed).then(|| format!("{name} has disallowed license {license}"))
 }
 

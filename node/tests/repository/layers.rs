@@ -66,11 +66,15 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "heliograph-cluster-api",
             "heliograph-egress",
             "heliograph-mesh-wire",
+            "heliograph-mls",
             "heliograph-mosa-wire",
             "heliograph-mosaic-wire",
             "heliograph-websocket",
         ],
     ),
+    // This crate is also built for browsers, so it contains no server code and performs no I/O.
+    ("heliograph-mls", &[]),
+    ("heliograph-mls-bindings", &["heliograph-mls"]),
     ("heliograph-acme", &["heliograph-cluster-api", "heliograph-egress", "heliograph-server"]),
     (
         "heliograph-admin",

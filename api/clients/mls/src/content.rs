@@ -1,0 +1,58 @@
+//! The plaintext of application messages: one line of JSON, and then the app's bytes.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{bytes::Bytes, files::SharedFile, identity::is_valid_id};
+
+/// The maximum size of a message's content. With its header and the MLS framing, such a message
+/// stays below the relay's limit of 48 KiB.
+pub const MAX_MESSAGE_BYTES: usize = 40 * 1024;
+/// The maximum length of a group's name, which is a title and not a description.
+pub(crate) const MAX_NAME_BYTES: usize = 255;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Header {
+    pub(crate) id: String,
+    pub(crate) sent_at_ms: u64,
+    #[serde(flatten)]
+    pub(crate) kind: Kind,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub(crate) enum Kind {
+    Message,
+    File {
+        file: SharedFile,
+    },
+    /// The group's name, which is repeated for new members.
+    Name {
+        name: String,
+    },
+    /// Asks the other members to remove the sender's user. MLS lets no member remove itself.
+    Leave,
+    /// A type of a later version, which is ignored.
+    #[serde(other)]
+    Unknown,
+}
+
+impl Header {
+    pub(crate) fn encode(&self, body: &[u8]) -> Bytes {
+        let line = serde_json::to_vec(self).expect("a header has only text and numbers");
+        [&line, &b"\n"[..], body].concat().into()
+    }
+
+    /// Returns the header and the body of a plaintext.
+    pub(crate) fn decode(plaintext: &[u8]) -> Option<(Self, &[u8])> {
+        let end = plaintext.iter().position(|byte| *byte == b'\n')?;
+        let header: Self = serde_json::from_slice(&plaintext[..end]).ok()?;
+        let is_valid = match &header.kind {
+            Kind::File { file } => file.is_valid(),
+            Kind::Name { name } => name.len() <= MAX_NAME_BYTES,
+            Kind::Message | Kind::Leave | Kind::Unknown => true,
+        };
+        // Some date types cannot hold a time after the year 9999.
+        let is_valid = is_valid && is_valid_id(&header.id) && header.sent_at_ms < 1 << 47;
+        is_valid.then(|| (header, &plaintext[end + 1..]))
+    }
+}

@@ -1,0 +1,227 @@
+//! The operations of [`Groups`] as JSON messages, for hosts in other languages.
+//!
+//! `api/clients/mls/README.md` specifies the messages.
+
+use std::{
+    future::poll_fn,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, Waker},
+};
+
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::{
+    bytes::Bytes,
+    error::Error,
+    files::{Download, Upload},
+    groups::{Groups, Notice, OpenOptions},
+    host::{Host, HostError, Request},
+};
+
+#[derive(Deserialize)]
+struct Input {
+    now_ms: u64,
+    command: Option<Command>,
+    reply: Option<Reply>,
+}
+
+/// The outcome of a request or a write. A successful write has none of the fields.
+#[derive(Deserialize)]
+struct Reply {
+    json: Option<Value>,
+    bytes: Option<Bytes>,
+    error: Option<HostError>,
+}
+
+#[derive(Deserialize)]
+#[serde(tag = "op", rename_all = "snake_case")]
+enum Command {
+    Open(OpenOptions),
+    User,
+    SetContacts { links: Vec<String> },
+    List,
+    Info { group_id: String },
+    Sync,
+    Notice { notice: Notice },
+    TakeEvents,
+    Rewind,
+    Acknowledge { group_id: String, seqs: Vec<u64> },
+    Create { name: Option<String>, users: Vec<String> },
+    Add { group_id: String, users: Vec<String> },
+    Remove { group_id: String, users: Vec<String> },
+    UpdateKeys { group_id: String },
+    Accept { group_id: String },
+    Leave { group_id: String },
+    Block { group_id: String },
+    Send { group_id: String, id: String, data: Bytes },
+    StartUpload { name: String, size: u64 },
+    UploadChunk { upload: Upload, data: Bytes },
+    SendFile { group_id: String, id: String, upload: Upload },
+    DownloadChunk { download: Download },
+    Devices,
+    JoinUser { link: String },
+    AddDevice { link: String },
+    RemoveDevice { device_id: String },
+}
+
+/// The values that pass between the driver and the operation that it is running.
+#[derive(Default)]
+struct Exchange {
+    now_ms: u64,
+    effect: Option<Value>,
+    reply: Option<Reply>,
+}
+
+/// A host that suspends the operation until the driver's caller has performed the I/O.
+#[derive(Clone, Default)]
+struct SuspendingHost(Arc<Mutex<Exchange>>);
+
+impl SuspendingHost {
+    async fn perform(&self, effect: Value) -> Result<Vec<u8>, HostError> {
+        self.0.lock().effect = Some(effect);
+        let reply = poll_fn(|_| self.0.lock().reply.take().map_or(Poll::Pending, Poll::Ready));
+        match reply.await {
+            Reply { error: Some(error), .. } => Err(error),
+            Reply { bytes: Some(bytes), .. } => Ok(bytes.to_vec()),
+            Reply { json, .. } => Ok(json.unwrap_or_default().to_string().into_bytes()),
+        }
+    }
+}
+
+impl Host for SuspendingHost {
+    async fn request(&mut self, request: Request) -> Result<Vec<u8>, HostError> {
+        self.perform(json!({"request": request})).await
+    }
+
+    async fn write(&mut self, name: String, record: Option<Bytes>) -> Result<(), HostError> {
+        self.perform(json!({"write": {"name": name, "bytes": record}})).await.map(drop)
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.0.lock().now_ms
+    }
+}
+
+type State = Option<Groups<SuspendingHost>>;
+type Operation = Pin<Box<dyn Future<Output = (State, Result<Value, Error>)> + Send>>;
+
+/// Runs the operations of one device, one at a time.
+///
+/// The caller passes a command, and gets either its outcome or a request or write to perform. It
+/// passes the reply to each of those until it gets the outcome.
+#[derive(Default)]
+pub struct Driver {
+    host: SuspendingHost,
+    groups: State,
+    operation: Option<Operation>,
+}
+
+impl Driver {
+    /// Processes one JSON message, and returns the next one.
+    pub fn call(&mut self, input: &[u8]) -> String {
+        let output = self.step(input).unwrap_or_else(|error| {
+            let (code, retryable) = (error.code(), error.is_retryable());
+            json!({"error": {
+                "code": code,
+                "message": error.to_string(),
+                "retryable": retryable,
+                "from_host": matches!(error, Error::Host(_)),
+            }})
+        });
+        output.to_string()
+    }
+
+    fn step(&mut self, input: &[u8]) -> Result<Value, Error> {
+        // The parser's error is not passed on, because it can quote a secret.
+        let input: Input = serde_json::from_slice(input).map_err(|_| {
+            Error::InvalidArgument("an argument is missing, or has the wrong type or format")
+        })?;
+        self.host.0.lock().now_ms = input.now_ms;
+        let mut operation = match (input.command, input.reply, self.operation.take()) {
+            (Some(command), None, None) => {
+                let (mut state, host) = (self.groups.take(), self.host.clone());
+                Box::pin(async move {
+                    let result = execute(&mut state, host, command).await;
+                    (state, result)
+                })
+            }
+            (None, Some(reply), Some(operation)) => {
+                self.host.0.lock().reply = Some(reply);
+                operation
+            }
+            (_, _, operation) => {
+                self.operation = operation;
+                return Err(Error::InvalidArgument(
+                    "each effect needs a reply before the next command",
+                ));
+            }
+        };
+        match operation.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready((state, result)) => {
+                self.groups = state;
+                Ok(json!({"result": result?}))
+            }
+            Poll::Pending => {
+                self.operation = Some(operation);
+                Ok(self.host.0.lock().effect.take().expect("an operation waits only for its host"))
+            }
+        }
+    }
+}
+
+async fn execute(
+    state: &mut State,
+    host: SuspendingHost,
+    command: Command,
+) -> Result<Value, Error> {
+    let (groups, command) = match (state.as_mut(), command) {
+        (None, Command::Open(options)) => {
+            (state.insert(Groups::open(host, options)?), Command::User)
+        }
+        (None, _) => return Err(Error::InvalidArgument("the first command must be `open`")),
+        (Some(groups), command) => (groups, command),
+    };
+    let upload_state =
+        |upload: &Upload| json!({"upload": upload, "next_length": upload.next_length()});
+    Ok(match command {
+        Command::Open(_) => return Err(Error::InvalidArgument("the store is already open")),
+        Command::User => json!({"user": groups.user(), "link": groups.user_link()}),
+        Command::SetContacts { links } => json!(groups.set_contacts(&links)),
+        Command::List => json!(groups.list()),
+        Command::Info { group_id } => json!(groups.info(&group_id)?),
+        Command::Sync => json!(groups.sync().await?),
+        Command::Notice { notice } => json!(groups.handle_notice(&notice).await?),
+        Command::TakeEvents => json!(groups.take_events().await?),
+        Command::Rewind => json!(groups.rewind()),
+        Command::Acknowledge { group_id, seqs } => {
+            json!(groups.acknowledge(&group_id, &seqs).await?)
+        }
+        Command::Create { name, users } => json!(groups.create(name.as_deref(), &users).await?),
+        Command::Add { group_id, users } => json!(groups.add(&group_id, &users).await?),
+        Command::Remove { group_id, users } => json!(groups.remove(&group_id, &users).await?),
+        Command::UpdateKeys { group_id } => json!(groups.update_keys(&group_id).await?),
+        Command::Accept { group_id } => json!(groups.accept(&group_id).await?),
+        Command::Leave { group_id } => json!(groups.leave(&group_id).await?),
+        Command::Block { group_id } => json!(groups.block(&group_id).await?),
+        Command::Send { group_id, id, data } => json!(groups.send(&group_id, &id, &data).await?),
+        Command::StartUpload { name, size } => upload_state(&Upload::new(&name, size)?),
+        Command::UploadChunk { mut upload, data } => {
+            groups.upload_chunk(&mut upload, &data).await?;
+            upload_state(&upload)
+        }
+        Command::SendFile { group_id, id, upload } => {
+            json!(groups.send_file(&group_id, &id, &upload).await?)
+        }
+        Command::DownloadChunk { mut download } => {
+            let data = groups.download_chunk(&mut download).await?;
+            json!({"data": data, "is_complete": download.is_complete(), "download": download})
+        }
+        Command::Devices => json!(groups.devices().await?),
+        Command::JoinUser { link } => json!(groups.join_user(&link).await?),
+        Command::AddDevice { link } => json!(groups.add_device(&link).await?),
+        Command::RemoveDevice { device_id } => json!(groups.remove_device(&device_id).await?),
+    })
+}

@@ -1,0 +1,40 @@
+//! The MLS group logic that all Heliograph clients share.
+//!
+//! This crate holds everything that a device must get right in a group: verifying members, following
+//! the group's log, winning or losing commit races, and recovering from faults. OpenMLS does all
+//! MLS cryptography (RFC 9420). `docs/reference/mls.md` specifies what the MLS objects contain.
+//!
+//! The crate performs no I/O. [`Groups`] asks a [`Host`] to send HTTP requests and to store records,
+//! so each SDK keeps its own networking. [`Driver`] offers the same operations as JSON messages, for
+//! other languages.
+//!
+//! **Invariant:** a group's MLS state, its position in the log, its unsent messages and its
+//! unacknowledged events are one record. The record is written before anything that depends on it
+//! is sent or returned. A crash therefore neither reuses a key nor loses a decrypted message.
+
+mod bytes;
+mod content;
+mod device;
+mod driver;
+mod error;
+mod event;
+mod files;
+mod group;
+mod groups;
+mod host;
+mod identity;
+mod key_packages;
+mod record;
+mod relay;
+mod session;
+
+pub use bytes::Bytes;
+pub use content::MAX_MESSAGE_BYTES;
+pub use device::{DeviceInfo, Trust};
+pub use driver::Driver;
+pub use error::Error;
+pub use event::{Event, EventKind, Origin};
+pub use files::{CHUNK_BYTES, Download, SharedFile, Upload};
+pub use group::{GroupInfo, GroupStatus, Member};
+pub use groups::{Groups, Notice, OpenOptions};
+pub use host::{Host, HostError, Request};

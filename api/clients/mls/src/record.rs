@@ -1,0 +1,63 @@
+//! The encoding and encryption of stored records.
+//!
+//! A record is one format byte and a MessagePack map. With a store key, the map is encrypted, and
+//! the record's name is the associated data.
+
+use openmls::prelude::{AeadType, OpenMlsCrypto as _};
+use openmls_rust_crypto::RustCrypto;
+use serde::{Serialize, de::DeserializeOwned};
+
+use crate::{bytes::Bytes, error::Error};
+
+const PLAIN_FORMAT: u8 = 1;
+const ENCRYPTED_FORMAT: u8 = 2;
+pub(crate) const KEY_BYTES: usize = 32;
+const NONCE_BYTES: usize = 12;
+/// The number of bytes by which [`seal`] lengthens its input: the nonce and the tag.
+pub(crate) const SEAL_OVERHEAD_BYTES: usize = NONCE_BYTES + 16;
+
+/// Encrypts with AES-256-GCM, and returns a random nonce followed by the ciphertext.
+pub(crate) fn seal(key: &[u8], aad: &[u8], plaintext: &[u8]) -> Result<Vec<u8>, Error> {
+    let nonce = Bytes::random(NONCE_BYTES);
+    let sealed =
+        RustCrypto::default().aead_encrypt(AeadType::Aes256Gcm, key, plaintext, &nonce, aad);
+    let sealed = sealed.map_err(|_| Error::InvalidArgument("a key must have 32 bytes"))?;
+    Ok([&nonce, &sealed[..]].concat())
+}
+
+/// Reverses [`seal`]. Returns `None` if the key is wrong or the input was changed.
+pub(crate) fn unseal(key: &[u8], aad: &[u8], sealed: &[u8]) -> Option<Bytes> {
+    let (nonce, ciphertext) = sealed.split_at_checked(NONCE_BYTES)?;
+    let crypto = RustCrypto::default();
+    crypto.aead_decrypt(AeadType::Aes256Gcm, key, ciphertext, nonce, aad).ok().map(Bytes::from)
+}
+
+/// Converts values to records and back, with the app's store key if there is one.
+pub(crate) struct RecordCodec(pub(crate) Option<Bytes>);
+
+impl RecordCodec {
+    pub(crate) fn encode(&self, name: &str, value: &impl Serialize) -> Result<Bytes, Error> {
+        let map = Bytes::from(rmp_serde::to_vec_named(value).map_err(|_| Error::StoreCorrupt)?);
+        let record = match &self.0 {
+            None => [&[PLAIN_FORMAT], &map[..]].concat(),
+            Some(key) => [vec![ENCRYPTED_FORMAT], seal(key, name.as_bytes(), &map)?].concat(),
+        };
+        Ok(record.into())
+    }
+
+    pub(crate) fn decode<T: DeserializeOwned>(
+        &self,
+        name: &str,
+        record: &[u8],
+    ) -> Result<T, Error> {
+        let map = match (record.split_first(), &self.0) {
+            (Some((&PLAIN_FORMAT, map)), None) => map.into(),
+            (Some((&ENCRYPTED_FORMAT, sealed)), Some(key)) => {
+                unseal(key, name.as_bytes(), sealed).ok_or(Error::WrongStoreKey)?
+            }
+            (Some((&(PLAIN_FORMAT | ENCRYPTED_FORMAT), _)), _) => return Err(Error::WrongStoreKey),
+            _ => return Err(Error::StoreCorrupt),
+        };
+        rmp_serde::from_slice(&map).map_err(|_| Error::StoreCorrupt)
+    }
+}

@@ -1,0 +1,153 @@
+//! A relay that lies, and a thief who copies a store.
+
+use heliograph_mls::{Error, EventKind, Trust};
+
+use crate::support::*;
+
+/// Appends copies of recorded entries to the log.
+fn replay(relay: &SharedRelay, group: &str, entries: &[serde_json::Value]) {
+    let mut relay = relay.lock();
+    for entry in entries {
+        let log = relay.append("alice", group, entry.clone());
+        if entry["type"] == "commit" {
+            log.epoch = log.head;
+        }
+    }
+}
+
+#[test]
+fn stolen_store_does_not_decrypt_messages_that_the_device_has_read() {
+    let relay = SharedRelay::default();
+    let [mut alice, mut bob] = ["alice", "bob"].map(|id| Device::new(&relay, id, &EVERYONE));
+    let group = alice.create(&["bob"]);
+    alice.send(&group, "Your code is 4711");
+    let recorded = relay.lock().data.clone();
+    let mut early_thief = bob.copy();
+    assert_eq!(bob.texts(), ["Your code is 4711"]);
+    let records = bob.groups.host().records.clone();
+    assert!(records.values().all(|record| !record.windows(9).any(|bytes| bytes == b"Your code")));
+
+    // The thief replays the message, with the store's session and with only its key packages.
+    for has_session in [true, false] {
+        relay.lock().data = recorded.clone();
+        bob.groups.host().records.retain(|name, _| has_session || name == "device");
+        let mut thief = bob.copy();
+        thief.events.clear();
+        replay(
+            &relay,
+            &group,
+            recorded.groups[&group].entries.last().map(std::slice::from_ref).unwrap(),
+        );
+        assert!(thief.texts().is_empty());
+        let is_unreadable = |event: &EventKind| matches!(event, EventKind::Unreadable { .. });
+        assert_eq!(thief.events.iter().any(is_unreadable), has_session);
+    }
+    // The same recording opens with a copy from before the device read it.
+    relay.lock().data = recorded;
+    replay(&relay, &group, &[serde_json::json!({"type": "message", "id": "x", "content": ""})]);
+    assert_eq!(early_thief.texts(), ["Your code is 4711"]);
+}
+
+#[test]
+fn key_update_locks_out_a_thief_who_only_listens() {
+    let (relay, group, [mut alice, mut bob, _]) = trio();
+    let mut thief = bob.copy();
+    run(bob.groups.update_keys(&group)).unwrap();
+    alice.send(&group, "secret");
+    let mut copy = crate::relay::Relay::default();
+    copy.data = relay.lock().data.clone();
+    thief.groups.host().relay = SharedRelay::new(copy.into());
+    let _ = run(thief.groups.sync());
+    assert!(thief.texts().is_empty() && thief.events.contains(&EventKind::Gap));
+    assert_eq!(bob.texts(), ["secret"]);
+}
+
+#[test]
+fn store_key_is_needed_to_open_the_store() {
+    let mut host = Device::new(&SharedRelay::default(), "alice", &[]).groups.host().clone();
+    assert_eq!(open(host.clone(), "eve", &[], None).err(), Some(Error::StoreCorrupt));
+    host.records.clear();
+    let mut groups = open(host, "alice", &[], Some(&[1; 32])).unwrap();
+    run(groups.create(Some("Secret plans"), &[])).unwrap();
+    let host = groups.host();
+    assert!(host.records.values().all(|record| !record.windows(6).any(|bytes| bytes == b"Secret")));
+    for wrong in [None, Some(&[2; 32][..])] {
+        assert_eq!(open(host.clone(), "alice", &[], wrong).err(), Some(Error::WrongStoreKey));
+    }
+    assert_eq!(open(host.clone(), "alice", &[], Some(&[1; 32])).unwrap().list().len(), 1);
+}
+
+#[test]
+fn relay_cannot_substitute_a_key_package_or_add_a_device() {
+    let (relay, group, [mut alice, mut bob, _]) = trio();
+    let _impostor = Device::with_key(&relay, "dave", "eve", &[]);
+    let added = run(alice.groups.add(&group, &ids(&["dave"])));
+    assert_eq!(added, Err(Error::ContactConflict { user: "dave".into() }));
+
+    let _eve = Device::new(&relay, "eve", &[]);
+    let list = ["bob", "eve"].map(|id| (id.to_owned(), serde_json::Value::Null));
+    relay.lock().data.devices.insert("bob".into(), list.into());
+    let chat = alice.create(&["bob"]);
+    assert_eq!(alice.member_devices(&chat), ["alice", "bob"]);
+    assert_connected(&chat, &mut [&mut alice, &mut bob]);
+}
+
+#[test]
+fn member_with_a_contacts_id_and_another_key_is_neither_read_nor_written_to() {
+    let (relay, group, [mut alice, mut bob, _]) = trio();
+    let mut impostor = Device::with_key(&relay, "dave", "eve", &["bob"]);
+    bob.groups.set_contacts(&[link_with_key("dave", "eve")]);
+    run(bob.groups.add(&group, &ids(&["dave"]))).unwrap();
+    impostor.try_receive().unwrap();
+    impostor.send(&group, "trust me");
+
+    assert_eq!(
+        alice.try_send(&group, "secret"),
+        Err(Error::ContactConflict { user: "dave".into() })
+    );
+    assert!(alice.texts().is_empty() && impostor.texts().is_empty());
+    assert_eq!(alice.groups.info(&group).unwrap().members[3].trust, Trust::Conflict);
+    run(alice.groups.remove(&group, &ids(&["dave"]))).unwrap();
+    assert_connected(&group, &mut [&mut alice, &mut bob]);
+    assert!(impostor.texts().is_empty());
+}
+
+#[test]
+fn replayed_welcome_for_the_last_resort_key_does_not_bring_back_old_messages_or_members() {
+    let relay = SharedRelay::default();
+    let [mut alice, mut bob, _] =
+        ["alice", "bob", "carol"].map(|id| Device::new(&relay, id, &EVERYONE));
+    relay.lock().data.packages.get_mut("bob").unwrap().0.clear();
+    let group = alice.create(&["bob", "carol"]);
+    alice.send(&group, "once");
+    let recorded = relay.lock().data.groups[&group].entries[1..].to_vec();
+    run(alice.groups.remove(&group, &ids(&["carol"]))).unwrap();
+    bob.try_receive().unwrap();
+
+    replay(&relay, &group, &recorded);
+    assert_eq!(bob.texts(), ["once"]);
+    assert_eq!(bob.member_devices(&group), ["alice", "bob"]);
+    assert_connected(&group, &mut [&mut alice, &mut bob]);
+}
+
+#[test]
+fn removed_member_cannot_return_with_the_help_of_the_relay() {
+    for has_group_info in [true, false] {
+        let (relay, group, [mut alice, mut bob, mut carol]) = trio();
+        run(alice.groups.remove(&group, &ids(&["carol"]))).unwrap();
+        bob.try_receive().unwrap();
+        let mut shared = relay.lock();
+        let log = shared.data.groups.get_mut(&group).unwrap();
+        log.access.insert("carol".into(), (0, u64::MAX));
+        log.entries.clear();
+        if !has_group_info {
+            log.group_info.take();
+        }
+        drop(shared);
+        carol.send(&group, "I am back");
+        alice.send(&group, "secret");
+        assert_eq!(bob.texts(), ["secret"]);
+        assert!(alice.texts().is_empty() && carol.texts().is_empty());
+        assert_eq!(bob.member_devices(&group), ["alice", "bob"]);
+    }
+}

@@ -1,0 +1,67 @@
+//! Users with several devices.
+
+use heliograph_mls::{Error, EventKind, GroupStatus};
+
+use crate::support::*;
+
+fn add_device(relay: &SharedRelay, existing: &mut Device, id: &str) -> Device {
+    let mut new = Device::new(relay, id, &[]);
+    run(new.groups.join_user(existing.groups.user_link())).unwrap();
+    run(existing.groups.add_device(&link(id))).unwrap();
+    settle(&mut [existing, &mut new]);
+    new
+}
+
+#[test]
+fn new_device_joins_existing_and_later_groups_as_the_same_user() {
+    let (relay, group, [mut alice, mut bob, mut carol]) = trio();
+    let mut tablet = add_device(&relay, &mut bob, "tablet");
+    assert_eq!((tablet.groups.user(), tablet.groups.user_link()), ("bob", &*link("bob")));
+    assert_connected(&group, &mut [&mut alice, &mut bob, &mut carol, &mut tablet]);
+    let Some(EventKind::Message { origin, .. }) = alice.events.last() else { panic!("no message") };
+    assert_eq!((&*origin.sender, &*origin.device), ("bob", "tablet"));
+
+    let later = alice.create(&["bob"]);
+    assert_eq!(alice.member_devices(&later), ["alice", "bob", "tablet"]);
+    let own = tablet.create(&[]);
+    assert_connected(&own, &mut [&mut bob, &mut tablet]);
+
+    run(tablet.groups.leave(&group)).unwrap();
+    settle(&mut [&mut bob, &mut alice, &mut tablet]);
+    assert_eq!(bob.groups.info(&group).unwrap().status, GroupStatus::Removed);
+    assert_eq!(alice.member_devices(&group), ["alice", "carol"]);
+
+    carol.groups.set_contacts(&[link("tablet")]);
+    let error = run(carol.groups.add(&group, &ids(&["tablet"]))).unwrap_err();
+    assert_eq!(error, Error::NotAUser { device: "tablet".into(), user: "bob".into() });
+}
+
+#[test]
+fn device_is_not_adopted_by_a_user_that_it_did_not_choose() {
+    let (relay, _, [mut alice, mut bob, _]) = trio();
+    let mut tablet = Device::new(&relay, "tablet", &[]);
+    run(tablet.groups.join_user(&link("bob"))).unwrap();
+    run(alice.groups.add_device(&link("tablet"))).unwrap();
+    let mut shared = relay.lock();
+    let list = shared.data.devices["alice"].clone();
+    shared.data.devices.insert("bob".into(), list);
+    drop(shared);
+    settle(&mut [&mut alice, &mut bob, &mut tablet]);
+    assert_eq!(tablet.groups.user(), "tablet");
+}
+
+#[test]
+fn removed_first_device_stays_out_even_if_the_relay_helps_it() {
+    let (relay, group, [mut alice, mut stolen, mut carol]) = trio();
+    let mut tablet = add_device(&relay, &mut stolen, "tablet");
+    let list = relay.lock().data.devices.clone();
+    run(tablet.groups.remove_device("bob")).unwrap();
+    assert_connected(&group, &mut [&mut alice, &mut carol, &mut tablet]);
+    assert!(stolen.texts().is_empty());
+    assert_eq!(stolen.try_send(&group, "still here"), Err(Error::NotAMember));
+
+    relay.lock().data.devices = list;
+    let _thief = add_device(&relay, &mut stolen, "thief");
+    let later = alice.create(&["bob"]);
+    assert_eq!(alice.member_devices(&later), ["alice", "tablet"]);
+}

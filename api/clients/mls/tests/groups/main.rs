@@ -1,0 +1,11 @@
+//! Tests of several devices against a model of the relay, which can also fail and lie.
+//!
+//! The tests of the SDKs, the CLI and `chaos` run the same code against real nodes.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod attacks;
+mod conversations;
+mod devices;
+mod recovery;
+mod relay;
+mod support;
