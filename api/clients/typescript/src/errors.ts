@@ -28,6 +28,16 @@ export const ERROR_CODES = [
   "invalid_argument",
   "already_receiving",
   "unsupported",
+  "group_not_found",
+  "not_a_member",
+  "no_key_package",
+  "group_busy",
+  "backlog_full",
+  "store_locked",
+  "wrong_store_key",
+  "store_corrupt",
+  "mls_failed",
+  "module_missing",
 ] as const;
 
 /**

@@ -21,6 +21,16 @@ const errorCodes = [
   'invalid_argument',
   'already_receiving',
   'unsupported',
+  'group_not_found',
+  'not_a_member',
+  'no_key_package',
+  'group_busy',
+  'backlog_full',
+  'store_locked',
+  'wrong_store_key',
+  'store_corrupt',
+  'mls_failed',
+  'module_missing',
 ];
 
 /// A failure that the relay reported, or that the client detected.

@@ -22,6 +22,16 @@ ERROR_CODES = (
     "invalid_argument",
     "already_receiving",
     "unsupported",
+    "group_not_found",
+    "not_a_member",
+    "no_key_package",
+    "group_busy",
+    "backlog_full",
+    "store_locked",
+    "wrong_store_key",
+    "store_corrupt",
+    "mls_failed",
+    "module_missing",
 )
 """The codes that all Heliograph SDKs share. `docs/reference/sdks.md` describes them."""
 
