@@ -205,8 +205,7 @@ pub const COUNTERS: &[(&str, &str)] = &[
     ),
     (
         ACCEPTED_TOTAL,
-        "Messages stored in shards led by this node, including receipts and copies for linked \
-         devices. Duplicates are not counted",
+        "Messages stored in shards led by this node, including receipts. Duplicates are not counted",
     ),
     (
         DELIVERED_TOTAL,

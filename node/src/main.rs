@@ -77,7 +77,6 @@ fn run(command: Command) -> Result<(), ExitError> {
         Command::Receive(args) => cli::client::receive::run(&args),
         Command::File(args) => cli::client::file::run(&args),
         Command::Contact(args) => cli::client::contact::run(&args),
-        Command::Link(args) => cli::client::link::run(&args),
         Command::Recovery(args) => cli::client::recovery_code::run(&args),
         Command::Context(command) => cli::context::command::run(&command),
         Command::Verify(args) => cli::verify::run(&args),

@@ -32,7 +32,6 @@
 pub mod admin;
 pub mod base64;
 pub mod blobs;
-mod device_link;
 pub mod entities;
 mod env;
 mod features;
@@ -54,7 +53,6 @@ pub use futures_util::future::BoxFuture;
 
 pub use features::{Feature, SUPPORTED_FEATURES};
 
-pub use device_link::DeviceLink;
 pub use env::{Clock, Entropy, Env};
 pub use join_token::{JoinToken, ParseJoinTokenError};
 pub use quota::Quota;

@@ -67,12 +67,8 @@ pub(crate) fn restore_blobs(
                         }
                         // The backup lacks this blob because it was deleted before the backup
                         // finished. Remove the shard's record of the blob. An entity that
-                        // referenced the blob, such as an upload, handles its absence itself. A
-                        // message that was waiting to be copied to a linked device arrives without
-                        // content.
-                        BlobOwner::EntityRow(..) | BlobOwner::Outbox(..) => {
-                            remove_missing(rows, blob)
-                        }
+                        // referenced the blob, such as an upload, handles its absence itself.
+                        BlobOwner::EntityRow(..) => remove_missing(rows, blob),
                     }
                 }
                 continue;

@@ -10,16 +10,12 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
-    RelayError,
     blobs::{BlobError, BlobService, Upload},
     entities::EntityId,
 };
 use heliograph_storage::{BlobId, BlobKey, checksum_of, compute_root_checksum};
 use heliograph_transport::BoxFuture;
-use tokio::{
-    sync::Semaphore,
-    time::{Instant, timeout_at},
-};
+use tokio::time::{Instant, timeout_at};
 
 use super::{
     RETRY_BACKOFF,
@@ -39,10 +35,6 @@ use crate::{
 /// Maximum duration of an upload: one day.
 const UPLOAD_TTL: Duration = Blob::UPLOAD_LEASE;
 
-/// Maximum number of blobs that this node copies between shards at the same time. Each shard can
-/// have one copy blocked by a destination shard that does not respond.
-const MAX_CONCURRENT_COPIES: usize = 32;
-
 /// Maximum number of chunks of one blob that are written at a time. The largest upload request of a
 /// client has 5 chunks.
 const MAX_CONCURRENT_CHUNKS: usize = 5;
@@ -53,8 +45,6 @@ pub(crate) struct ClusterBlobs {
     server: Arc<BlobServer>,
     pub(crate) reader: Arc<BlobReader>,
     pub(crate) writer: Arc<BlobWriter>,
-    /// Limits blob copies between shards to [`MAX_CONCURRENT_COPIES`].
-    copy_permits: Semaphore,
 }
 
 impl ClusterBlobs {
@@ -69,33 +59,7 @@ impl ClusterBlobs {
             server: Arc::clone(server),
             reader: Arc::clone(reader),
             writer: Arc::clone(writer),
-            copy_permits: Semaphore::new(MAX_CONCURRENT_COPIES),
         })
-    }
-
-    /// Copies a message's blob from shard `from` to shard `to`. Returns `None` if the source blob
-    /// was released or lost.
-    ///
-    /// # Errors
-    /// Returns `Overloaded` if too many transfers are running, `Unavailable` if the replicas do not
-    /// respond in time, and `NoSpace` if the target replicas have no space for blobs.
-    pub(crate) async fn copy(
-        &self,
-        (from, to): (ShardId, ShardId),
-        blob: &Blob,
-        deadline: Instant,
-    ) -> Result<Option<UploadedBlob>, RelayError> {
-        let permit = timeout_at(deadline, self.copy_permits.acquire()).await;
-        let _permit = permit.ok().and_then(Result::ok).ok_or(RelayError::Overloaded)?;
-        match self.reader.read(BlobLocation::Group(group_of(from)), blob, 0, deadline).await {
-            Ok(content) => self.writer.write(to, &content, deadline).await.map(Some),
-            // The source blob no longer exists. The message is still copied to the linked device,
-            // with its content marked as missing.
-            Err(BlobReadError::NotFound | BlobReadError::Lost | BlobReadError::WrittenOff) => {
-                Ok(None)
-            }
-            Err(BlobReadError::Unavailable) => Err(RelayError::Unavailable),
-        }
     }
 
     /// Returns the shard that stores the blobs of `owner`.

@@ -10,7 +10,7 @@
 //! - `local`: the blob files on this node's disk, and the requests that store and read a chunk.
 //! - `pending_writes`: the chunks that this node is still writing.
 //! - `server`: the requests about whole blobs, and the way to send a request to all replicas.
-//! - `backend`: the `BlobService` that frontends use, and copies between shards.
+//! - `backend`: the `BlobService` that frontends use.
 //! - `repair`: fetches missing blobs and deletes unreferenced ones.
 //! - `shard_time`: estimates shard time, to set the deadline of an upload.
 //! - `voter_change`: keeps a replica that lacks blobs from becoming a voter.

@@ -1,6 +1,4 @@
-//! The requests that read or change a device's contacts, and the links between one user's devices.
-//!
-//! The shard state machine implements the effect of a link. See [`LinkRow`].
+//! The requests that read or change a device's contacts.
 
 use heliograph_cluster_api::{AcceptPolicy, ContactState, RelayError};
 use serde::{Deserialize, Serialize};
@@ -12,9 +10,7 @@ use crate::{
         led_shards::{LeaderResult, propose, rejection},
         notifier::KeyEvent,
     },
-    machine::{
-        Command, CommandOutcome, ContactsChange, LinkCommand, LinkRow, UpdateContacts, queries,
-    },
+    machine::{Command, CommandOutcome, ContactsChange, UpdateContacts, queries},
     model::MailboxKey,
     routing::{ShardRequest, Target},
     rpc::Call,
@@ -81,47 +77,5 @@ impl ShardRequest for GetContact {
     async fn handle(self, leader: &Leader, _: Call) -> LeaderResult<Self::Response> {
         let Self { mailbox, contact } = self;
         leader.shards.read(mailbox.slot(), |rows| queries::contact(rows, &mailbox, contact))
-    }
-}
-
-/// Adds or removes a link between two devices of one user. The request changes the record of only
-/// one of the two devices.
-impl ShardRequest for LinkCommand {
-    const NAME: &str = "UpdateLink";
-    const IS_COMMAND: bool = true;
-    type Response = Result<(), RelayError>;
-
-    fn target(&self) -> Target {
-        Target::Slot(self.mailbox().slot())
-    }
-
-    async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
-        let Some(_admitted) = leader.quotas.admit_link(&self)? else {
-            return Ok(Err(RelayError::NetworkQuotaExceeded));
-        };
-        let shard = leader.shards.replica(self.mailbox().slot())?;
-        Ok(match propose(&shard, Command::Link(self.into()), call.deadline).await? {
-            CommandOutcome::LinkUpdated => Ok(()),
-            outcome => Err(rejection(&outcome)?),
-        })
-    }
-}
-
-/// Lists a device's links to other devices.
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct ListLinks {
-    pub(crate) mailbox: MailboxKey,
-}
-
-impl ShardRequest for ListLinks {
-    const NAME: &str = "ListLinks";
-    type Response = Vec<LinkRow>;
-
-    fn target(&self) -> Target {
-        Target::Slot(self.mailbox.slot())
-    }
-
-    async fn handle(self, leader: &Leader, _: Call) -> LeaderResult<Vec<LinkRow>> {
-        leader.shards.read(self.mailbox.slot(), |rows| queries::links(rows, &self.mailbox))
     }
 }

@@ -3,7 +3,7 @@
 //! - `registration`: the requests that issue API keys or give a device to a new owner.
 //! - `credentials`: the requests that look up or revoke API keys.
 //! - `api_keys`, `tickets`: the formats of API keys and resume tickets, and the cache of API keys.
-//! - `contacts`, `contact_cache`: contact lists, and links between one user's devices.
+//! - `contacts`, `contact_cache`: contact lists.
 //! - `cache`: a cache from which all entries of one device can be removed.
 //! - `admin`: the requests with which operators list devices and delete a sender's messages.
 

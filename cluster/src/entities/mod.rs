@@ -21,8 +21,8 @@ use self::{
     watch_client::WatchClient,
 };
 use crate::{
-    blobs::ClusterBlobs, health::NodeHealth, membership::Membership, process::Process,
-    routing::ShardRouter, shard::backup_barrier::BackupBarrier,
+    health::NodeHealth, membership::Membership, process::Process, routing::ShardRouter,
+    shard::backup_barrier::BackupBarrier,
 };
 
 /// Returns the client for the cluster's entities, and starts the tasks that dispatch entity
@@ -32,7 +32,6 @@ pub(crate) fn start(
     process: &Process,
     membership: &Arc<Membership>,
     health: &Arc<NodeHealth>,
-    blobs: &Arc<ClusterBlobs>,
     backup_barrier: &Arc<BackupBarrier>,
 ) -> Entities {
     let (shards, tasks) = (&router.local_leader.shards, &process.tasks);
@@ -47,7 +46,6 @@ pub(crate) fn start(
     let dispatcher = OutboxDispatcher {
         shards: Arc::clone(shards),
         signal: Arc::clone(&router.local_leader.dispatch_signal),
-        blobs: Arc::clone(blobs),
         router: Arc::clone(router),
         entities: entities.clone(),
         handlers: process.config.entity_handlers.clone(),

@@ -9,7 +9,6 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use heliograph_cluster_api::{
-    RelayError,
     admin::{AlarmKind, Alarms, IssueKind},
     entities::{ChangeError, Entities, EntityKind, HandlerPanicked, HandlerRegistry},
 };
@@ -21,13 +20,12 @@ use super::{
 };
 use crate::{
     Fence, ShardHandle, Topology,
-    blobs::ClusterBlobs,
     leader::{
         dispatch_signal::DispatchSignal,
         led_shards::{self, LeaderError, LedShards},
     },
     machine::{
-        Command, CommandOutcome, EntityAddress, EntityCommand, ReceiveScope, RoutedMessage,
+        Command, CommandOutcome, EntityAddress, EntityCommand, ReceiveScope,
         entities::queries::{self, OutboxBatch},
     },
     metadata::group_ids::group_of,
@@ -43,9 +41,6 @@ const MAX_BATCH_BYTES: usize = 256 * 1024;
 /// Timeout for one step in delivering entity messages, such as sending one batch or running one
 /// handler. A step that times out is retried.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for copying a message's blob to another shard. Equal to the time that a connection waits
-/// for a blob.
-const BLOB_COPY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of inbox messages that one entity processes consecutively, so that other entities
 /// are not starved.
 const MAX_MESSAGES_PER_JOB: usize = 32;
@@ -62,7 +57,6 @@ const MAX_DEAD_LETTERS: u64 = 10_000;
 pub(crate) struct OutboxDispatcher {
     pub(crate) shards: Arc<LedShards>,
     pub(crate) signal: Arc<DispatchSignal>,
-    pub(crate) blobs: Arc<ClusterBlobs>,
     pub(crate) router: Arc<ShardRouter>,
     pub(crate) entities: Entities,
     pub(crate) handlers: HandlerRegistry,
@@ -180,7 +174,7 @@ impl OutboxDispatcher {
                 let batch = queries::outbox_batch(rows, to, MAX_BATCH_MESSAGES, MAX_BATCH_BYTES)?;
                 Ok::<_, heliograph_storage::Error>((batch, queries::outbox_forks(rows)?))
             });
-            let (mut batch, forks) = read.map_err(|_| JobError::Unavailable)?;
+            let (batch, forks) = read.map_err(|_| JobError::Unavailable)?;
             if batch.messages.is_empty() {
                 return Ok(());
             }
@@ -193,12 +187,6 @@ impl OutboxDispatcher {
             // after reading the batch, because the batch must not contain messages that were queued
             // after the pause began.
             self.check_backup_barrier(fence)?;
-            // Send a message with a blob alone, so that earlier messages do not wait for the blob
-            // to be copied.
-            if let Some(index) = batch.messages.iter().position(|message| message.blob().is_some())
-            {
-                batch.messages.truncate(index.max(1));
-            }
             let last_seq = batch.seq_offset + batch.first_seq + batch.messages.len() as u64 - 1;
             for fork in topology.pending_forks(to, &forks) {
                 self.send_batch(&handle, fork.child, batch.clone(), &topology).await?;
@@ -220,12 +208,7 @@ impl OutboxDispatcher {
         batch: OutboxBatch,
         topology: &Topology,
     ) -> Result<(), JobError> {
-        let OutboxBatch { epoch, first_seq, mut messages, inherited_from, .. } = batch;
-        if let Some(first) = messages.first_mut()
-            && topology.shard_of(first.slot()) == to
-        {
-            self.copy_blob((sender.id(), to), first).await?;
-        }
+        let OutboxBatch { epoch, first_seq, messages, inherited_from, .. } = batch;
         let last_sent = first_seq + messages.len() as u64 - 1;
         let from = inherited_from.unwrap_or(sender.id());
         let scope = ReceiveScope {
@@ -252,28 +235,6 @@ impl OutboxDispatcher {
             true => Ok(()),
             false => Err(JobError::Unavailable),
         }
-    }
-
-    /// If a message has large content (a blob), copies that content to the replicas of the
-    /// destination shard.
-    async fn copy_blob(
-        &self,
-        shards: (ShardId, ShardId),
-        message: &mut RoutedMessage,
-    ) -> Result<(), JobError> {
-        let RoutedMessage::LinkedCopy(copied) = message else { return Ok(()) };
-        let Some(uploaded) = &copied.message.blob else { return Ok(()) };
-        let deadline = Instant::now() + BLOB_COPY_TIMEOUT;
-        let copy = self.blobs.copy(shards, &uploaded.blob, deadline);
-        copied.message.blob = match Box::pin(copy).await {
-            Ok(uploaded) => uploaded.map(Box::new),
-            // The destination shard has no disk space for the message's large content. Send the
-            // message without its content, so that the device still learns of the message and later
-            // messages are not blocked.
-            Err(RelayError::NoSpace) => None,
-            Err(_) => return Err(JobError::Unavailable),
-        };
-        Ok(())
     }
 
     /// Returns an error while a backup has paused the sending of this shard's outbox messages. See

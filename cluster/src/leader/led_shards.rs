@@ -156,7 +156,6 @@ pub(crate) fn rejection(outcome: &CommandOutcome) -> LeaderResult<RelayError> {
         Outcome::TooLarge => Ok(RelayError::TooLarge),
         Outcome::SenderNotAccepted => Ok(RelayError::NotAccepted),
         Outcome::TooManyContacts => Ok(RelayError::TooManyContacts),
-        Outcome::TooManyLinks => Ok(RelayError::TooManyLinks),
         Outcome::RecoveryInvalid => Ok(RelayError::InvalidRecoveryCode),
         Outcome::TooManyRecoveryCodes => Ok(RelayError::TooManyRecoveryCodes),
         Outcome::Registered
@@ -170,7 +169,6 @@ pub(crate) fn rejection(outcome: &CommandOutcome) -> LeaderResult<RelayError> {
         | Outcome::Cancelled(_)
         | Outcome::Entities(_)
         | Outcome::ContactsChanged
-        | Outcome::LinkUpdated
         | Outcome::RecoverySet
         | Outcome::Recovered { .. }
         | Outcome::QuotasSet

@@ -304,8 +304,7 @@ impl MailboxState {
             MailboxEvent::Removed { items, reason } => {
                 self.handle_input(DeliveryInput::Removed { items, reason })?;
                 // Check the waiting long polls again, because this removal may make another message
-                // available to them. A copy of a linked device's message can be held back until
-                // such a removal.
+                // available to them.
                 self.serve_waiters()
             }
             MailboxEvent::Subscribe { id, generation, connected_ms, window, resume } => {
@@ -536,10 +535,7 @@ impl MailboxState {
                                 entry.insert(found)
                             }
                         };
-                        match candidates.iter().find(|found| found.message_id == id).cloned() {
-                            None => self.find_copy(device.as_ref(), &id)?,
-                            found => found,
-                        }
+                        candidates.iter().find(|found| found.message_id == id).cloned()
                     }
                     AckItem::Seq(priority, seq) => self
                         .shard
@@ -553,20 +549,6 @@ impl MailboxState {
         positions.sort_unstable();
         positions.dedup();
         Ok(positions)
-    }
-
-    /// Finds a pending message that was copied from a linked device's mailbox. `id` is the id that
-    /// the recipient sees for the copy.
-    fn find_copy(
-        &self,
-        device: Option<&DeviceRow>,
-        id: &MessageId,
-    ) -> Result<Option<MessageSummary>, MailboxError> {
-        let is_linked = device.is_some_and(|row| !row.links.is_empty());
-        let Some(mark) = id.suffix().filter(|_| is_linked) else { return Ok(None) };
-        let mailbox = &self.handle.mailbox;
-        let found = self.shard.read(|rows| queries::find_by_suffix(rows, mailbox, mark))?;
-        Ok(found.into_iter().find(|found| found.message_id == *id))
     }
 
     /// Finds the pending messages whose sender-assigned id is `id`. `device` is the mailbox's

@@ -206,12 +206,7 @@ impl LargeContent {
         match self.blobs.reader.read(BlobLocation::Owner(mailbox.slot()), blob, 0, deadline).await {
             Ok(content) => {
                 message.blob = None;
-                // A message that was copied for a linked device keeps a short prefix in
-                // `message.content`. Its full content is that prefix followed by the blob's bytes.
-                message.content = match message.content.is_empty() {
-                    true => content,
-                    false => [message.content, content].concat().into(),
-                };
+                message.content = content;
                 Ok(Some(message))
             }
             Err(BlobReadError::Lost | BlobReadError::WrittenOff) => Ok(Some(message)),

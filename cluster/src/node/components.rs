@@ -89,7 +89,7 @@ impl Components {
         let relay =
             ClusterRelay::start(&process, &membership, &replicas, &health, &readiness, &blobs);
         let ClusterRelay { router, large_content, .. } = &*relay;
-        let entities = entities::start(router, &process, &membership, &health, &blobs, &barrier);
+        let entities = entities::start(router, &process, &membership, &health, &barrier);
         let checker = Arc::new(IntegrityChecker::load(&process, &membership, &replicas, &health));
         let salvager =
             Salvager::new(&membership, &replicas, &checker, &shard_time, router, large_content);

@@ -65,8 +65,6 @@ fn add_relay_requests(table: &mut Endpoints<Components>) {
 
     table.add::<Routed<machine::UpdateContacts>>(leader);
     table.add::<Routed<contacts::GetContact>>(leader);
-    table.add::<Routed<machine::LinkCommand>>(leader);
-    table.add::<Routed<contacts::ListLinks>>(leader);
 
     table.add::<Routed<machine::Ban>>(leader);
     table.add::<Routed<admin::PurgeSenders>>(leader);

@@ -16,9 +16,8 @@ use super::samples::{self, Calls, Sample};
 use crate::{
     leader::notifier::RelayNotice,
     machine::{
-        Ban, Command, CommandBatch, ContactsChange, EntityCommand, LinkedCopy, OutboxEpoch,
-        QuotaOverrides, Register, RegistrationRules, ReleaseDevice, RoutedMessage, ShardConfig,
-        UpdateContacts,
+        Ban, Command, CommandBatch, ContactsChange, EntityCommand, OutboxEpoch, QuotaOverrides,
+        Register, RegistrationRules, ReleaseDevice, ShardConfig, UpdateContacts,
     },
     metadata::{
         MetadataCommand,
@@ -134,16 +133,6 @@ fn batches() -> Vec<CommandBatch> {
     let quota_commands = vec![Command::SetQuotas(shard_quotas.into())];
     let override_commands =
         vec![Command::SetQuotaOverrides(QuotaOverrides([(mailbox, (200, 2 << 20))].into()).into())];
-    let copied = LinkedCopy { link_id: 1, message: samples::enqueue() };
-    let arrive = EntityCommand::Receive {
-        from: ShardId(1),
-        epoch: OutboxEpoch::default(),
-        first_seq: 1,
-        messages: vec![RoutedMessage::LinkedCopy(copied.into())],
-        scope: Default::default(),
-    };
-    let mut links: Vec<_> = samples::links().map(|link| Command::Link(link.into())).into();
-    links.push(Command::Entities(arrive.into()));
     [
         commands,
         entity_commands(),
@@ -152,7 +141,6 @@ fn batches() -> Vec<CommandBatch> {
         recovery,
         quota_commands,
         override_commands,
-        links,
     ]
     .map(|commands| CommandBatch { time_ms, commands })
     .into()

@@ -34,9 +34,8 @@ use crate::{
     leader::{key_invalidation::InvalidateKeys, led_shards::*, notifier::*, watch_registry::*},
     machine::{
         self, Account, Ban, ContactsChange, Delegate, Enqueue, EntityAddress, EntityChange,
-        LinkCommand, LinkRow, MessageOrigin, QuotaQuery, RecoveryCommand, RecoveryProofHash,
-        Register, RegistrationRules, ReleaseDevice, RemovalReason, SendOrder, SetRecoveryCode,
-        UpdateContacts, UsageTotals,
+        MessageOrigin, QuotaQuery, RecoveryCommand, RecoveryProofHash, Register, RegistrationRules,
+        ReleaseDevice, RemovalReason, SendOrder, SetRecoveryCode, UpdateContacts, UsageTotals,
     },
     mailbox::event::{Deliver, DeliveryPayload, UpdateResult},
     messages::{enqueue::EnqueueResult, receive::*, status::*},
@@ -135,22 +134,6 @@ pub(crate) fn recovery() -> [RecoveryCommand; 2] {
     [
         RecoveryCommand::Set(SetRecoveryCode { mailbox: mailbox(), code, proof }),
         RecoveryCommand::Redeem { code, register: register() },
-    ]
-}
-
-/// Returns sample commands that add and remove a device link.
-pub(crate) fn links() -> [LinkCommand; 2] {
-    let link = LinkRow {
-        id: 1,
-        device: DeviceId::new("d").unwrap(),
-        mailbox: mailbox(),
-        shard: Some(ShardId(2)),
-        content_prefix: "for d".into(),
-        peer_data: "keys".into(),
-    };
-    [
-        LinkCommand::Add { mailbox: mailbox(), public_key: [1; 32], link },
-        LinkCommand::Remove { mailbox: mailbox(), id: 1 },
     ]
 }
 
@@ -316,11 +299,6 @@ fn devices(calls: &mut Calls) {
         calls.routed(UpdateContacts { key_id: None, mailbox, change }, Ok(()));
     }
     calls.routed(GetContact { mailbox, contact: 1 }, (AcceptPolicy::Contacted, blocked));
-    let [LinkCommand::Add { link, .. }, _] = links() else {
-        unreachable!("the first link command is an Add")
-    };
-    calls.routed(links()[0].clone(), Ok(()));
-    calls.routed(ListLinks { mailbox }, vec![link]);
 
     let info = DeviceInfo {
         device: DeviceId::new("d").unwrap(),

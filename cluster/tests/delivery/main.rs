@@ -13,7 +13,6 @@ mod entities;
 mod failover;
 mod long_poll_overload;
 mod messaging;
-mod multi_device;
 mod network_quota;
 mod ordering;
 mod phone_week;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use heliograph_cluster_api::{
-    ContactChange, ContactState, DeviceLink, RelayError,
+    ContactChange, ContactState, RelayError,
     entities::{ChangeError, EntityError, EntityId, EntityKind, Transaction, TxnError},
     model::{DeviceId, Priority},
     storage::{NetworkId, StorageOwner},
@@ -49,13 +49,6 @@ async fn send(
     let mut message = from.message(from, &format!("{bytes}-{number}"), Priority::Normal);
     message.content = vec![7; bytes].into();
     cluster.relay(number % NODES).send(message, deadline()).await.map(drop)
-}
-
-/// Stores one device's side of a link.
-async fn link(cluster: &Cluster, id: u64, from: &DeviceId, to: &DeviceId) {
-    let link =
-        DeviceLink { id, device: to.clone(), content_prefix: "".into(), peer_data: "".into() };
-    cluster.relay(0).link(from, [9; 32], link, deadline()).await.unwrap();
 }
 
 fn file(number: usize) -> EntityId {
@@ -189,44 +182,6 @@ fn sim_concurrent_uploads_of_one_network_share_its_allowance() {
         assert!(reserve(NetworkId(1), 0).is_ok());
         drop(uploads);
         assert!(reserve(HOSTILE, 0).is_ok());
-    });
-}
-
-#[test]
-fn sim_message_is_rejected_if_its_copies_exceed_the_allowance() {
-    simulate(61, |seed| async move {
-        let cluster = start(seed, SMALL_DISK).await;
-        let linked = register_hostile(&cluster, 0).await.unwrap();
-        let unlinked = register_hostile(&cluster, 1).await.unwrap();
-        for id in 0..8 {
-            let device = DeviceId::new(&format!("tablet-{id}")).unwrap();
-            link(&cluster, id, &linked.id, &device).await;
-        }
-        assert_eq!(send(&cluster, &linked, 0, PHOTO).await, FULL);
-        assert_eq!(send(&cluster, &unlinked, 0, PHOTO).await, Ok(()));
-    });
-}
-
-#[test]
-fn sim_recipient_with_linked_devices_cannot_exhaust_the_allowance_of_a_sender() {
-    simulate(62, |seed| async move {
-        let cluster = start(seed, 256 * MIB).await;
-        let victim = Device::register(&cluster, 0, "victim").await;
-        let attacker = register_hostile(&cluster, 0).await.unwrap();
-        for id in 1..=8 {
-            let tablet = register_hostile(&cluster, id).await.unwrap();
-            link(&cluster, id as u64, &attacker.id, &tablet.id).await;
-            link(&cluster, id as u64, &tablet.id, &attacker.id).await;
-        }
-        let mut result = Ok(());
-        for (number, bytes) in [58_000, 4_000].iter().flat_map(|size| [*size; 20]).enumerate() {
-            let mut message = victim.message(&attacker, &number.to_string(), Priority::Normal);
-            message.content = vec![7; bytes].into();
-            result = cluster.relay(0).send(message, deadline()).await.map(drop);
-            sleep(Duration::from_secs(1)).await;
-        }
-        assert_eq!(send(&cluster, &victim, 0, PHOTO).await, Ok(()));
-        assert_eq!(result, Err(RelayError::MailboxFull));
     });
 }
 

@@ -1,4 +1,4 @@
-//! Tests that entities, indexes, files, receipts and linked copies survive shard splits.
+//! Tests that entities, indexes, files, receipts and large messages survive shard splits.
 
 use std::{cell::Cell, collections::BTreeSet, time::Duration};
 
@@ -20,7 +20,6 @@ use tokio::time::{sleep, timeout};
 use crate::{
     blobs::read_blob,
     entities::increment,
-    multi_device::register_linked_pairs,
     seeds::seeds_or,
     simulate,
     support::{
@@ -312,13 +311,16 @@ async fn take_contents(cluster: &Cluster, device: &Device, count: usize) -> Vec<
 }
 
 #[test]
-fn sim_receipts_and_linked_copies_survive_splits() {
+fn sim_receipts_and_large_messages_survive_splits() {
     /// Larger than a row, so that the content is stored as a blob.
     const LARGE_BYTES: usize = 70_000;
     simulate(1, |seed| async move {
         let mut cluster = Cluster::start(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
-        let phones = register_linked_pairs(&cluster).await;
+        let mut phones = Vec::new();
+        for number in 0..3 {
+            phones.push(Device::register(&cluster, 0, &format!("phone-{number}")).await);
+        }
         let mut friends = Vec::new();
         for number in 0..COUNTERS {
             let friend = Device::register(&cluster, 0, &format!("friend-{number}")).await;
@@ -329,12 +331,12 @@ fn sim_receipts_and_linked_copies_survive_splits() {
             friends.push(friend);
         }
         let (relay, is_done) = (cluster.relay(0), Cell::new(false));
-        let copies = async {
+        let sends = async {
             let mut sent = Vec::new();
             while !is_done.get() && sent.len() < 90 {
                 let number = sent.len() as u8;
                 let content = vec![number; if number.is_multiple_of(16) { LARGE_BYTES } else { 1 }];
-                for phone in phones.iter().step_by(2) {
+                for phone in &phones {
                     let message = alice.message(phone, &number.to_string(), Priority::Normal);
                     let message = NewMessage { content: content.clone().into(), ..message };
                     let send = async || relay.send(message.clone(), deadline()).await;
@@ -349,12 +351,9 @@ fn sim_receipts_and_linked_copies_survive_splits() {
             split_every_shard(&mut cluster, seed).await;
             is_done.set(true);
         };
-        let (sent, ()) = tokio::join!(copies, splits);
-        for pair in phones.chunks(2) {
-            let prefix = format!("{}:", pair[0].id.as_str());
-            let copies = sent.iter().map(|content| [prefix.as_bytes(), content].concat());
-            assert!(take_contents(&cluster, &pair[0], sent.len()).await == sent);
-            assert!(take_contents(&cluster, &pair[1], sent.len()).await.into_iter().eq(copies));
+        let (sent, ()) = tokio::join!(sends, splits);
+        for phone in &phones {
+            assert!(take_contents(&cluster, phone, sent.len()).await == sent);
         }
 
         let mut expected = BTreeSet::new();

@@ -11,7 +11,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 4] = [
     ("Operate a cluster", &["cluster", "top", "devices", "mesh", "backup", "restore", "verify"]),
     (
         "Use a cluster as a client",
-        &["send", "receive", "file", "contact", "link", "recovery", "mosaic", "radio"],
+        &["send", "receive", "file", "contact", "recovery", "mosaic", "radio"],
     ),
     ("Other commands", &["context", "config", "completions", "help"]),
 ];
@@ -131,10 +131,6 @@ const EXAMPLES: &[&str] = &[
     "contact approve bob",
     "contact block mallory",
     "contact reset mallory",
-    "link offer",
-    "link accept --device tablet CODE",
-    "link list",
-    "link remove tablet",
     "recovery create",
     "recovery use --device alice --key-file new.key",
     "context add home --url https://relay.example.org --device alice --use",

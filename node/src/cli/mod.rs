@@ -34,7 +34,7 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use crate::{
     cli::{
         backup::{BackupArgs, RestoreArgs},
-        client::{ContactArgs, FileArgs, LinkArgs, ReceiveArgs, RecoveryArgs, SendArgs},
+        client::{ContactArgs, FileArgs, ReceiveArgs, RecoveryArgs, SendArgs},
         cluster::{AdminArgs, ClusterArgs},
         context::ContextCommand,
         dev::DevArgs,
@@ -86,8 +86,6 @@ pub(crate) enum Command {
     File(FileArgs),
     /// Manage a device's contacts and allowed senders
     Contact(ContactArgs),
-    /// Link devices so that each receives copies of the other's messages
-    Link(LinkArgs),
     /// Publish, read and moderate Mosaic records
     #[cfg(feature = "mosaic")]
     Mosaic(mosaic::MosaicArgs),

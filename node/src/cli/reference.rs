@@ -44,7 +44,7 @@ variable, and both override the values that [`heliograph context`](#heliograph-c
 /// The name of each set of options that several commands share, and a command that has exactly
 /// those options. A set comes before its subsets.
 const OPTION_SETS: [(&str, &str); 4] = [
-    ("Client", "link list"),
+    ("Client", "contact block"),
     ("Device", "contact list"),
     ("Admin", "top"),
     ("Mosaic", "mosaic import"),

@@ -156,11 +156,8 @@ def before_call(context, case, kwargs):
         return
     if "public_key" in case.query:
         case.query["public_key"] = secrets.token_hex(32)
-    if case.method == "POST" and case.path.endswith(("register", "link")):
+    if case.method == "POST" and case.path.endswith("register"):
         case.body["public_key"] = secrets.token_hex(32)
-    if case.method == "POST" and case.path.endswith("link"):
-        # Send a well-formed signature that does not verify.
-        case.body |= {"signature": "00", "challenge": "0"}
     if case.path.endswith("recovery"):
         # The test cannot produce a valid signature, so it sends a wrong recovery code instead.
         case.body |= {"new_code": secrets.token_hex(16), "recovery_code": secrets.token_hex(16)}

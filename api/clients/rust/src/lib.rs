@@ -42,7 +42,6 @@
 mod admin;
 mod contact;
 mod crypto;
-mod device_link;
 mod device_settings;
 mod endpoint;
 mod error;
@@ -66,7 +65,6 @@ pub use crypto::{
         CryptoError, DeviceEncryptionKey, EncryptingReader, FILE_MAGIC, FileMetadata, MESSAGE_MAGIC,
     },
 };
-pub use device_link::{LinkCode, ParseLinkCodeError};
 pub use endpoint::{Endpoint, EndpointError};
 pub use error::{ApiError, ClientError};
 pub use files::FileUpload;

@@ -6,6 +6,7 @@ use std::{io, sync::LazyLock};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_cluster_api::model::DeviceId;
+use hpke::{Deserializable, Kem as _, Serializable as _, kem::X25519HkdfSha256};
 use serde_json::Value;
 
 use crate::{
@@ -60,10 +61,8 @@ fn keys_and_contact_links_are_derived_from_the_secret() {
         let id = text(vector, "device_id");
         let key = encryption_key(id).unwrap();
         assert_eq!(bytes(vector, "signing_public_key"), signing_key(id).unwrap().public_key());
-        // Loading the vector's private key clamps it, as the derivation does.
-        let private = bytes(vector, "encryption_private_key").try_into().unwrap();
-        let loaded = DeviceEncryptionKey::from_private(key.contact().device, &private).unwrap();
-        assert_eq!(loaded.private(), key.private());
+        let private = Deserializable::from_bytes(&bytes(vector, "encryption_private_key")).unwrap();
+        assert_eq!(X25519HkdfSha256::sk_to_pk(&private).to_bytes()[..], key.contact().key);
         assert_eq!(bytes(vector, "encryption_public_key"), key.contact().key);
         assert_eq!(text(vector, "contact"), key.contact().to_string());
     }

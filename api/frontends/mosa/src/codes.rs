@@ -22,10 +22,6 @@ heliograph_server::codes! {
     SWITCHED_OFF = 403 "feature_disabled", "The operator has disabled this feature", "See /api/v1/gateway/status for the features that this gateway offers.";
     /// Too many new devices have registered from the client's IP address.
     REGISTRATIONS_MAX = 429 "too_many_registrations", "Too many registrations from your IP address", "Retry after the delay in the Retry-After header, or ask the operator for an invitation.";
-    /// The code for linking two devices is unknown, expired or already used.
-    LINK_INVALID = 403 "link_invalid", "Invalid link code",
-        "A link code pairs two devices of one user. It works once and expires after 10 minutes. \
-         Create a new code on the other device.";
     /// The request accesses another device's mailbox.
     FORBIDDEN = 403 "forbidden", "A device can only read its own mailbox", "Use the device id that the API key belongs to.";
     /// The message content exceeds the size limit.

@@ -7,7 +7,7 @@
 //! - `groups`: the ordered logs of MLS groups.
 //! - `notices`: mailbox entries that only the gateway creates.
 //! - `socket`: WebSocket connections and Server-Sent Events.
-//! - `devices`: API key rotation, contacts, linked devices and push notifications.
+//! - `devices`: API key rotation, contacts and push notifications.
 //! - `key_packages`, `key_package_claims`, `device_lists`: what devices publish for MLS.
 //! - `device_cleanup`: the deletion of that data after a ban or a takeover.
 //! - `admin`: endpoints that list, ban and import devices.

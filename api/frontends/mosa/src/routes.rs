@@ -21,7 +21,7 @@ use crate::{
     },
     config::{MosaConfig, MosaConfigError},
     device_lists,
-    devices::{api_keys, contacts, links, push},
+    devices::{api_keys, contacts, push},
     files::{self, download, upload},
     groups, key_package_claims, key_packages, messages, metrics,
     request_checks::Protected,
@@ -75,7 +75,6 @@ impl Frontend for MosaFrontend {
             Arc::new(files::SenderListHandler),
             Arc::new(challenge::UsedChallengeHandler),
             Arc::new(takeover_requests::TakeoverListHandler),
-            Arc::new(links::LinkOfferHandler),
             Arc::new(key_packages::KeyPackageHandler),
             Arc::new(device_lists::NoticeLimitHandler),
             Arc::new(NoopHandler(device_lists::DEVICE_LIST_KIND)),
@@ -170,11 +169,10 @@ fn add_message_routes(routes: &mut Routes<'_>, services: &Services) {
         .add("file", &downloads, routes!(download::fetch_file));
 }
 
-/// Adds the routes for contacts, push subscriptions and linked devices.
+/// Adds the routes for contacts and push subscriptions.
 fn add_device_routes(routes: &mut Routes<'_>, services: &Services) {
     let contacts = Protected::new(&services.authorizer, &services.contacts);
     let push = Protected::new(&services.authorizer, &services.push);
-    let links = Protected::new(&services.authorizer, &services.links);
     routes
         .add(
             "contacts",
@@ -186,9 +184,7 @@ fn add_device_routes(routes: &mut Routes<'_>, services: &Services) {
             &contacts,
             routes!(contacts::get_contact, contacts::set_contact, contacts::forget_contact),
         )
-        .add("push", &push, routes!(push::get_push_key, push::set_push, push::end_push))
-        .add("link", &links, routes!(links::link_device, links::get_links))
-        .add("link", &links, routes!(links::unlink_device));
+        .add("push", &push, routes!(push::get_push_key, push::set_push, push::end_push));
 }
 
 /// Adds the routes for key packages and for the lists of a user's devices.

@@ -19,9 +19,7 @@ use crate::{
     config::MosaConfig,
     device_cleanup::DeviceCleanup,
     device_lists::DeviceListService,
-    devices::{
-        api_keys::ApiKeyService, contacts::ContactService, links::LinkService, push::PushService,
-    },
+    devices::{api_keys::ApiKeyService, contacts::ContactService, push::PushService},
     files::{self, DownloadService, FileStore, SentFiles, UploadMatcher, UploadService},
     groups::GroupService,
     key_package_claims::ClaimService,
@@ -44,7 +42,6 @@ pub(crate) struct Services {
     pub(crate) takeovers: Arc<TakeoverService>,
     pub(crate) api_keys: Arc<ApiKeyService>,
     pub(crate) contacts: Arc<ContactService>,
-    pub(crate) links: Arc<LinkService>,
     pub(crate) push: Arc<PushService>,
     pub(crate) key_packages: Arc<KeyPackageService>,
     pub(crate) claims: Arc<ClaimService>,
@@ -79,11 +76,10 @@ impl Services {
             Arc::new(RecoveryService::new(cluster, config, &verifier, &attempts, &cleanup));
         let takeovers = Arc::new(TakeoverService::new(cluster, config, &cleanup));
         let contacts = Arc::new(ContactService::new(cluster, config));
-        let links = Arc::new(LinkService::new(cluster, config, &verifier, &attempts));
         let push = Arc::new(PushService::new(cluster, config, &contacts));
         let sent = Arc::new(SentFiles::new(cluster, config));
         let builder = Arc::new(MessageBuilder::new(cluster, &upload_matcher));
-        let downloads = Arc::new(DownloadService::new(cluster, config, &links, store.clone()));
+        let downloads = Arc::new(DownloadService::new(config, store.clone()));
         let groups = Arc::new(GroupService::new(cluster, config, &auth, &store, &downloads));
 
         watch_entity_lists(context, upload_matcher, takeovers.clone());
@@ -125,7 +121,6 @@ impl Services {
             recovery,
             takeovers,
             contacts,
-            links,
             push,
         }
     }

@@ -51,10 +51,6 @@ crate::codes! {
     /// signature. Setting another code requires a valid existing code.
     RECOVERY_FULL = 409 "too_many_recovery_codes", "Too many recovery codes were set recently", "To set another recovery code now, send a valid existing code in `recovery_code`. \
          Otherwise, wait until a replaced code expires, which takes two weeks.";
-    /// A device has reached its limit of linked devices.
-    LINKS_FULL = 409 "too_many_links", "One of the devices has too many linked devices",
-        "A device can share its messages with at most 8 linked devices. Unlink one with DELETE \
-         /api/v1/devices/link/….";
     /// The request requires a body but has none.
     LENGTH_REQUIRED = 411 "length_required", "The request has no body", "Send a body with Content-Length or chunked coding.";
     /// A condition in `If-Match` or `If-None-Match` is false or not supported.

@@ -11,7 +11,7 @@ pub struct Traffic {
     /// The length of the period that the counts and latencies cover, in seconds. Divide a count by
     /// this value to get a rate.
     pub window_seconds: u32,
-    /// Messages that were stored in a mailbox, including receipts and copies for linked devices.
+    /// Messages that were stored in a mailbox, including receipts.
     pub accepted: u64,
     /// Messages that were sent to a recipient, including repeated deliveries.
     pub delivered: u64,

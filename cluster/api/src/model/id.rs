@@ -155,18 +155,6 @@ impl MessageId {
         Self::new(&suffixed).unwrap_or_else(|_| self.clone())
     }
 
-    /// Returns the id followed by `~` and `suffix` as 16 hex digits.
-    #[must_use]
-    pub fn with_suffix(&self, suffix: u64) -> Self {
-        Self::new(&format!("{}~{suffix:016x}", self.0)).unwrap_or_else(|_| self.clone())
-    }
-
-    /// Returns the numeric value of the id's suffix, or `None` if it has no suffix.
-    pub fn suffix(&self) -> Option<u64> {
-        self.without_suffix()?;
-        u64::from_str_radix(self.0.rsplit_once('~')?.1, 16).ok()
-    }
-
     /// Returns the id that the sender chose, or `None` if this id has no suffix.
     pub fn without_suffix(&self) -> Option<Self> {
         let (id, suffix) = self.0.rsplit_once('~')?;
@@ -193,9 +181,7 @@ mod tests {
             let id = MessageId::new(&id).unwrap();
             assert_eq!(id.without_suffix(), None);
             let suffixed = id.with_sender_suffix(&sender);
-            assert_eq!(suffixed.without_suffix(), Some(id.clone()));
-            let numbered = id.with_suffix(7);
-            assert_eq!((numbered.suffix(), numbered.without_suffix()), (Some(7), Some(id)));
+            assert_eq!(suffixed.without_suffix(), Some(id));
         }
         let already_suffixed = MessageId::new("1").unwrap().with_sender_suffix(&sender);
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Contact lists and links between devices.
+//! Contact lists.
 
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -6,9 +6,9 @@ use tokio::time::Instant;
 use utoipa::ToSchema;
 
 use super::RelayError;
-use crate::{device_link::DeviceLink, model::DeviceId};
+use crate::model::DeviceId;
 
-/// Manages the senders that a device accepts, and the links between one user's devices.
+/// Manages the senders that a device accepts.
 pub trait Contacts: Send + Sync + 'static {
     /// Changes which senders a device accepts messages and calls from.
     ///
@@ -30,31 +30,6 @@ pub trait Contacts: Send + Sync + 'static {
         contact: &DeviceId,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(AcceptPolicy, Option<ContactState>), RelayError>>;
-
-    /// Stores one side of a device link, replacing any link to the same device. The caller must
-    /// have verified `public_key`. Safe to retry.
-    fn link(
-        &self,
-        device: &DeviceId,
-        public_key: [u8; 32],
-        link: DeviceLink,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), RelayError>>;
-
-    /// Removes the device's side of the link with this id, if it exists.
-    fn unlink(
-        &self,
-        device: &DeviceId,
-        id: u64,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), RelayError>>;
-
-    /// Returns a device's links to other devices.
-    fn links(
-        &self,
-        device: &DeviceId,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<Vec<DeviceLink>, RelayError>>;
 }
 
 /// The senders from which a device accepts messages and calls. Approved contacts are always

@@ -23,9 +23,6 @@ pub enum RelayError {
     /// signature.
     #[error("too many recovery codes were set recently")]
     TooManyRecoveryCodes,
-    /// The device has the maximum number of linked devices.
-    #[error("too many linked devices: remove an existing link first")]
-    TooManyLinks,
     /// The sender has already sent a message with the same id but different content.
     #[error("this message id was already used with different content")]
     MessageConflict,

@@ -45,11 +45,10 @@ use crate::{
     Topology,
     health::NodeHealth,
     machine::{
-        Account, CONTACT_COST, Charge, ContactsChange, Enqueue, EntityChange, LinkCommand,
-        MAX_LINKS, Payer, Register, UpdateContacts, UsageTotals, blob_cost, entities, queries,
-        row_cost, sender_hash,
+        Account, CONTACT_COST, Charge, ContactsChange, Enqueue, EntityChange, Payer, Register,
+        UpdateContacts, UsageTotals, blob_cost, entities, queries, sender_hash,
     },
-    model::{DeviceId, MailboxKey, ShardId},
+    model::{DeviceId, ShardId},
     raft::spawn_blocking,
 };
 
@@ -100,24 +99,6 @@ impl LedgerView {
         let Some(allowance) = self.allowance else { return Some(owner.into()) };
         let accounts = [Account::network(owner.network), Account::user(owner.user)];
         allowance.admit(owner, write, accounts.map(|account| self.account(account)))
-    }
-
-    /// Like [`Self::find_payer`], for a message that is copied to the recipient's linked devices.
-    ///
-    /// The recipient chooses the number of copies, so the conversation has its own account in the
-    /// sender's network. When that account is full, the sender can still write to other devices.
-    fn find_conversation_payer(
-        &self,
-        (sender, recipient): (StorageOwner, &MailboxKey),
-        cost: u64,
-    ) -> Result<Payer, RelayError> {
-        let identity = [&sender.user.to_le_bytes()[..], &recipient.0].concat();
-        let conversation = StorageOwner::user(sender.network, &identity);
-        match self.find_payer(sender, (WriteKind::Message, cost)) {
-            None => Err(RelayError::NetworkQuotaExceeded),
-            Some(payer) if payer.uses_reserve => Ok(payer),
-            Some(_) => self.find_common_payer(conversation, cost).ok_or(RelayError::MailboxFull),
-        }
     }
 
     /// Like [`Self::find_payer`], for permanent data that must not occupy a reserve.
@@ -283,15 +264,9 @@ impl SenderQuotas {
             return Ok(Admitted::default());
         };
         let blob_bytes = enqueue.blob.as_ref().map_or(0, |uploaded| uploaded.blob.bytes);
-        let copies = self.linked_copies(enqueue, owner);
-        let (cost, mut refusal) = (enqueue.cost() * (1 + copies), RelayError::NetworkQuotaExceeded);
+        let cost = enqueue.cost();
         let decide = |view: &mut LedgerView| {
-            let payer = if copies == 0 {
-                view.find_payer(owner, (WriteKind::Message, cost))?
-            } else {
-                let payer = view.find_conversation_payer((owner, &enqueue.mailbox), cost);
-                payer.map_err(|error| refusal = error).ok()?
-            };
+            let payer = view.find_payer(owner, (WriteKind::Message, cost))?;
             view.transient.count_message(payer);
             Some(Charge::new(payer, cost))
         };
@@ -303,30 +278,10 @@ impl SenderQuotas {
             enqueue.set_payer(admitted.payer());
             return Ok(admitted);
         } else {
-            refusal
+            RelayError::NetworkQuotaExceeded
         };
         let shard = topology.shard_of(enqueue.mailbox.slot());
         self.is_duplicate(shard, enqueue).then(Admitted::default).ok_or(rejection)
-    }
-
-    /// Returns the number of copies that the recipient's linked devices get.
-    /// To save a read, returns 0 while the sender's network uses a negligible part of its allowance.
-    fn linked_copies(&self, enqueue: &Enqueue, owner: StorageOwner) -> u64 {
-        let is_significant = {
-            let view = self.view.lock();
-            let AccountView { reported, unreported } =
-                view.account(Account::network(owner.network));
-            let unchecked = (unreported.disk_bytes + enqueue.cost()) * (1 + MAX_LINKS as u64);
-            let used = reported.disk_bytes + unchecked;
-            view.allowance.is_some_and(|allowance| used > allowance.bytes / NEGLIGIBLE_DIVISOR)
-        };
-        if !is_significant {
-            return 0;
-        }
-        // If the read fails, the proposal fails for the same reason.
-        let links =
-            self.shards.read(enqueue.mailbox.slot(), |rows| queries::links(rows, &enqueue.mailbox));
-        links.iter().flatten().filter(|link| link.device != enqueue.sender).count() as u64
     }
 
     /// Checks a registration against the quota of its network.
@@ -378,20 +333,6 @@ impl SenderQuotas {
             let fits = is_guaranteed || view.find_common_payer(owner, CONTACT_COST).is_some();
             fits.then(|| Charge::new(owner.into(), CONTACT_COST))
         }))
-    }
-
-    /// Checks a device link against the quota of its network.
-    pub(crate) fn admit_link(&self, command: &LinkCommand) -> Admission<'_> {
-        if let LinkCommand::Add { mailbox, link, .. } = command
-            && let Some(owner) =
-                self.shards.read(mailbox.slot(), |rows| queries::device_owner(rows, mailbox))?
-        {
-            let cost = row_cost(link.content_prefix.len() + link.peer_data.len());
-            return Ok(
-                self.admit(|view| Some(Charge::new(view.find_common_payer(owner, cost)?, cost)))
-            );
-        }
-        Ok(Some(Admitted::default()))
     }
 
     /// Checks an entity change against the quota of its network.

@@ -2,8 +2,7 @@
 //!
 //! The data of a blob is stored outside the rows, in the blob store. A row that refers to a blob is
 //! an *owner* of that blob. Storing the row *acquires* the blob, and deleting the row *releases*
-//! it. The copies of a message for linked devices share one blob, which is kept until its last
-//! owner is deleted.
+//! it. A blob is kept until its last owner is deleted.
 //!
 //! A blob's id starts with a deadline in shard time. After this deadline, the blob can no longer be
 //! acquired. If a blob is released before its deadline, the shard stores a tombstone, so that a
@@ -20,7 +19,7 @@ use super::{
     EntityAddress, Ownership,
     rows::{self, KEY_ONLY, layout},
 };
-use crate::model::{MailboxKey, Priority, ShardId, UploadedBlob, chunk_count};
+use crate::model::{MailboxKey, Priority, UploadedBlob, chunk_count};
 
 /// Number of expired tombstones (markers of deleted blobs) to remove each time that a blob is
 /// deleted. Deleting a blob adds at most 1 tombstone, so expired tombstones cannot accumulate.
@@ -36,19 +35,14 @@ pub enum BlobOwner {
     Message(MailboxKey, Priority, u64),
     /// An entity row, identified by the entity's address and the row key.
     EntityRow(EntityAddress, Bytes),
-    /// A copy of a message that waits in the outbox to be sent to another shard. The fields are the
-    /// destination shard and the sequence number in the outbox.
-    Outbox(ShardId, u64),
 }
 
 impl BlobOwner {
-    /// Returns `true` if the owning row belongs to this shard. After a split, both shards keep the
-    /// outbox.
+    /// Returns `true` if the owning row belongs to this shard.
     pub fn is_owned(&self, ownership: &Ownership) -> bool {
         match self {
             Self::Message(mailbox, ..) => ownership.owns(mailbox.slot()),
             Self::EntityRow(entity, _) => ownership.owns(entity.slot),
-            Self::Outbox(..) => true,
         }
     }
 }

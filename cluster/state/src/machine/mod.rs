@@ -41,7 +41,7 @@ pub use charge::{Account, CONTACT_COST, Charge, Payer, UsageTotals, blob_cost, r
 pub use command::{
     Ban, Command, CommandBatch, ContactsChange, DecodeError, Delegate, Enqueue, ReceiptCommand,
     Register, RegistrationRules, ReleaseDevice, RotateKey, SendOrder, UpdateContacts,
-    devices::{LinkCommand, LinkedCopy, RecoveryCommand, RecoveryProofHash, SetRecoveryCode},
+    devices::{RecoveryCommand, RecoveryProofHash, SetRecoveryCode},
     entities::{
         EntityAddress, EntityChange, EntityCommand, EntityOutcome, OutboxEpoch, RoutedMessage,
     },
@@ -53,12 +53,11 @@ pub use delivery::{
     DeliveryInput, DeliveryLimits, DeliveryOutput, DeliveryState, PassivatedDelivery,
     SubscriptionId, SubscriptionResume,
 };
-pub use devices::links::MAX_LINKS;
 pub use mailbox::{backlog::ShardBacklog, merged_rows::MergedRows};
 pub use ownership::Ownership;
 pub use quota::check::QuotaQuery;
 pub use rows::{
-    ApiKeyRow, DeviceRow, LinkRow, OwnershipProof,
+    ApiKeyRow, DeviceRow, OwnershipProof,
     layout::{RowKind, row_kind, row_slot},
     senders::hash as sender_hash,
 };

@@ -13,7 +13,7 @@ use heliograph_cluster_api::{AcceptPolicy, ContactState, storage::StorageOwner};
 use heliograph_storage::{self as storage, RowsRead};
 
 use super::{
-    Account, LinkRow, MailboxCounts, MessageSummary, QueuePage,
+    Account, MailboxCounts, MessageSummary, QueuePage,
     mailbox::{cache, contacts},
     rows::{
         self, ApiKeyRow, DeviceRow, MailboxRow, MessageRow, layout,
@@ -223,29 +223,6 @@ pub fn find_by_id(
     mailbox: &MailboxKey,
     fingerprint: u128,
 ) -> Result<Vec<MessageSummary>, storage::Error> {
-    find_indexed(rows, mailbox, fingerprint, |row| row.fingerprint == fingerprint)
-}
-
-/// Finds pending messages by the suffix of their message id. This works only for messages that were
-/// copied from the mailbox of a linked device. The relay adds a suffix to the id of each such copy
-/// (see [`MessageId::suffix`]).
-///
-/// # Errors
-/// Returns a storage error if a row is unreadable or corrupt.
-pub fn find_by_suffix(
-    rows: &(impl RowsRead + ?Sized),
-    mailbox: &MailboxKey,
-    suffix: u64,
-) -> Result<Vec<MessageSummary>, storage::Error> {
-    find_indexed(rows, mailbox, suffix.into(), |_| true)
-}
-
-fn find_indexed(
-    rows: &(impl RowsRead + ?Sized),
-    mailbox: &MailboxKey,
-    fingerprint: u128,
-    predicate: impl Fn(&MessageRow<'_>) -> bool,
-) -> Result<Vec<MessageSummary>, storage::Error> {
     let (from, to) = layout::id_index_range(mailbox, fingerprint);
     let mut found = Vec::new();
     for (key, _) in rows.scan(&from, &to, MAX_ID_MATCHES)? {
@@ -256,23 +233,12 @@ fn find_indexed(
             "the index of message ids refers to a message that does not exist",
         ))?;
         let row: MessageRow<'_> = rows::decode(&value)?;
-        if predicate(&row) {
+        if row.fingerprint == fingerprint {
             found.push((row.ordinal, row.to_summary(position, is_retained)?));
         }
     }
     found.sort_unstable_by_key(|(ordinal, _)| *ordinal);
     Ok(found.into_iter().map(|(_, found)| found).collect())
-}
-
-/// Returns the links of the device that owns the mailbox.
-///
-/// # Errors
-/// Returns a storage error if a row is unreadable or corrupt.
-pub fn links(
-    rows: &(impl RowsRead + ?Sized),
-    mailbox: &MailboxKey,
-) -> Result<Vec<LinkRow>, storage::Error> {
-    super::devices::links::read_links(rows, mailbox)
 }
 
 /// Returns a summary of the stored message with the given priority and sequence number. The message
@@ -417,11 +383,9 @@ pub fn mailboxes_needing_push(
     mailboxes_where(rows, slot, row_needs_push)
 }
 
-/// Returns the accounts that count the messages of the given senders: one for each sender's own
-/// messages, and one for their copies to linked devices.
+/// Returns the accounts that count the messages of the given senders.
 pub fn sender_accounts(devices: &[DeviceId]) -> BTreeSet<Account> {
-    let hashes = devices.iter().map(|device| senders::hash(device.as_str()));
-    hashes.flat_map(|hash| [hash, senders::counterpart(hash)]).map(Account::user).collect()
+    devices.iter().map(|device| Account::user(senders::hash(device.as_str()))).collect()
 }
 
 /// Lists the mailboxes in one slot (a partition of the key space) that may have messages from the
@@ -512,9 +476,6 @@ pub struct StoredMessage {
 }
 
 /// Decodes a row that holds a message. Returns `None` for any other kind of row.
-///
-/// Also returns `None` for a message that was copied from a linked device's mailbox. Such a copy is
-/// not needed, because it is created again when the original message is stored again.
 pub fn decode_stored_message(
     key: &[u8],
     value: &Bytes,
@@ -525,9 +486,6 @@ pub fn decode_stored_message(
     let mailbox = layout::parse_mailbox(key).ok_or(rows::corruption("message key"))?;
     let ((priority, _), row) = decode_message(key, value)?;
     let message_id = MessageId::new(row.message_id).map_err(|_| rows::corruption("message id"))?;
-    if message_id.suffix() == Some(layout::id_hash(row.fingerprint)) {
-        return Ok(None);
-    }
     Ok(Some(StoredMessage {
         mailbox,
         priority,

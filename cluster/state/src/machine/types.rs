@@ -154,7 +154,7 @@ impl Default for QueueCounts {
 /// The number of messages that a batch of commands added to mailboxes or removed from them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MessageCounts {
-    /// Messages that were stored, including receipts and copies for linked devices.
+    /// Messages that were stored, including receipts.
     pub accepted: u64,
     /// Pending messages that were acknowledged or retained. A retained message is not counted again
     /// when it is deleted.

@@ -3,12 +3,9 @@
 use std::collections::{BTreeMap, HashMap};
 
 use heliograph_cluster_api::{
-    ApiKey, DelegationToken, DeviceLink, Env, RecoveryCode, RecoveryCodes, RecoveryProof,
-    Registration, RegistrationProof, RelayError, SetCodeError, model::DeviceId, storage::NetworkId,
+    ApiKey, DelegationToken, Env, RecoveryCode, RecoveryCodes, RecoveryProof, Registration,
+    RegistrationProof, RelayError, SetCodeError, model::DeviceId, storage::NetworkId,
 };
-
-/// Maximum number of links per device, as in the cluster.
-const MAX_LINKS: usize = 8;
 
 /// The public key of an id that was banned before it was registered.
 const NO_OWNER: [u8; 32] = [0xff; 32];
@@ -23,7 +20,6 @@ pub(super) struct Device {
     pub(super) is_used: bool,
     pub(super) is_banned: bool,
     recovery_codes: RecoveryCodes,
-    pub(super) links: Vec<DeviceLink>,
     pub(super) network: Option<NetworkId>,
 }
 
@@ -248,26 +244,6 @@ impl Devices {
             Device { recovery_codes, ..Device::new(request.public_key, request.proof.is_signed()) };
         self.revoke_all_keys(&request.device);
         Ok(Some(self.issue_key(&request.device, None)))
-    }
-
-    pub(super) fn link(
-        &mut self,
-        id: &DeviceId,
-        public_key: [u8; 32],
-        link: DeviceLink,
-    ) -> Result<(), RelayError> {
-        let device = self.get(id)?.filter(|device| device.public_key == public_key);
-        let links = &mut device.ok_or(RelayError::DeviceTaken)?.links;
-        links.retain(|existing| existing.device != link.device);
-        if links.len() >= MAX_LINKS {
-            return Err(RelayError::TooManyLinks);
-        }
-        links.push(link);
-        Ok(())
-    }
-
-    pub(super) fn links(&self, id: &DeviceId) -> Vec<DeviceLink> {
-        self.all.get(id).map(|device| device.links.clone()).unwrap_or_default()
     }
 
     pub(super) fn ban(&mut self, id: &DeviceId) {

@@ -16,11 +16,11 @@ use std::{
 use heliograph_cluster_api::{
     AcceptPolicy, Accepted, AckItem, ApiKey, Auth, BoxFuture, CALL_OFFER_TTL, CloseReason,
     Connectivity, ContactChange, ContactState, Contacts, DelegationToken, DeliveryWindow,
-    DeviceAdmin, DeviceCursor, DeviceInfo, DeviceLink, DevicePage, EphemeralFrame,
-    EphemeralOutcome, FetchOptions, MessageRef, MessageStatus, Messaging, NewMessage, NodeInfo,
-    Principal, Push, PushSink, Quota, QuotaCheck, RecoveryCode, RecoveryProof, Registration,
-    RelayError, RelayHealth, RelayStatus, ResumeHint, ResumeTicket, RevokeScope, SenderUsage,
-    Session, Settings, SignalKind, WakeReason, WakeUp,
+    DeviceAdmin, DeviceCursor, DeviceInfo, DevicePage, EphemeralFrame, EphemeralOutcome,
+    FetchOptions, MessageRef, MessageStatus, Messaging, NewMessage, NodeInfo, Principal, Push,
+    PushSink, Quota, QuotaCheck, RecoveryCode, RecoveryProof, Registration, RelayError,
+    RelayHealth, RelayStatus, ResumeHint, ResumeTicket, RevokeScope, SenderUsage, Session,
+    Settings, SignalKind, WakeReason, WakeUp,
     entities::MailboxMessage,
     model::{DeviceId, MAX_CONTENT_BYTES, Message, MessageId, Priority},
     settings::DEFAULT_DEDUP_WINDOW_MS,
@@ -292,7 +292,7 @@ impl State {
         Ok(self.store(message))
     }
 
-    /// Stores a message that the recipient accepts, and its copies for linked devices.
+    /// Stores a message that the recipient accepts.
     fn store(&mut self, message: NewMessage) -> Accepted {
         let NewMessage { sender, recipient, message_id, priority, .. } = &message;
         let ttl = self.limit_ttl(recipient, message.ttl.unwrap_or(self.settings.default_ttl));
@@ -329,21 +329,7 @@ impl State {
             };
             mailbox.receipts.insert(stored.position(), receipt);
         }
-        self.deliver(recipient, stored.clone());
-        for link in self.devices.links(recipient) {
-            let is_mutual = self.devices.links(&link.device).iter().any(|back| back.id == link.id);
-            let mailbox = self.mailbox(&link.device);
-            let is_blocked = mailbox.contacts.get(sender) == Some(&ContactState::Blocked);
-            if is_mutual && !is_blocked && link.device != *sender {
-                let copy = Message {
-                    seq: mailbox.next_seq(*priority),
-                    message_id: message_id.with_suffix(link.id),
-                    content: [&link.content_prefix[..], &stored.content].concat().into(),
-                    ..stored.clone()
-                };
-                self.deliver(&link.device, copy);
-            }
-        }
+        self.deliver(recipient, stored);
         accepted
     }
 
@@ -702,7 +688,6 @@ impl Auth for InMemoryRelay {
             devices.revoke_key(principal.key_id);
             if scope == RevokeScope::AllKeys {
                 devices.revoke_all_keys(&principal.device);
-                devices.all.entry(principal.device.clone()).and_modify(|own| own.links.clear());
             }
             Ok(())
         })
@@ -898,29 +883,6 @@ impl Contacts for InMemoryRelay {
             let mailbox = state.mailbox(device);
             Ok((mailbox.accept_policy, mailbox.contacts.get(contact).copied()))
         })
-    }
-
-    fn link(
-        &self,
-        device: &DeviceId,
-        public_key: [u8; 32],
-        link: DeviceLink,
-        _: Instant,
-    ) -> Reply<'_, ()> {
-        self.faulty_call(|state| state.devices.link(device, public_key, link))
-    }
-
-    fn unlink(&self, device: &DeviceId, id: u64, _: Instant) -> Reply<'_, ()> {
-        self.call(|state| {
-            if let Some(device) = state.devices.all.get_mut(device) {
-                device.links.retain(|link| link.id != id);
-            }
-            Ok(())
-        })
-    }
-
-    fn links(&self, device: &DeviceId, _: Instant) -> Reply<'_, Vec<DeviceLink>> {
-        self.call(|state| Ok(state.devices.links(device)))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The local files that hold the keys of contacts and linked devices.
+//! The local files that hold the keys of contacts.
 //!
 //! Each contact is a `*.contact` file next to the device key. The file holds a contact link, which
 //! users exchange outside the relay. The device's own contact is stored there too, so that it can
@@ -13,7 +13,6 @@ use std::{
 use anyhow::{Context as _, bail};
 use heliograph_client::{Contact, DeviceEncryptionKey, DeviceKey};
 use heliograph_cluster_api::model::DeviceId;
-use zeroize::Zeroizing;
 
 use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
@@ -29,7 +28,6 @@ pub(super) struct ContactStore {
     dir: PathBuf,
     /// The path of the device's own contact file.
     own_path: PathBuf,
-    key_file: PathBuf,
 }
 
 impl ContactStore {
@@ -46,16 +44,7 @@ impl ContactStore {
         }
         let dir = key_file.parent().filter(|dir| !dir.as_os_str().is_empty());
         let dir = dir.unwrap_or(Path::new(".")).to_owned();
-        Ok(Self { dir, own_path, key_file: key_file.to_owned() })
-    }
-
-    /// Loads the private key of `device`, which is linked with this device. The key decrypts the
-    /// copies that this device receives of messages for `device`.
-    pub(super) fn linked_device_key(
-        &self,
-        device: &DeviceId,
-    ) -> Result<DeviceEncryptionKey, String> {
-        load_linked_key(&self.key_file, device)
+        Ok(Self { dir, own_path })
     }
 
     /// Writes the device's own contact file, unless that file holds another device's contact.
@@ -173,30 +162,6 @@ pub(super) fn open(
     let encryption_key = DeviceEncryptionKey::new(device.clone(), key);
     let contacts = ContactStore::for_key_file(key_file).or_exit(ExitReason::Configuration)?;
     Ok((encryption_key, contacts))
-}
-
-/// Returns the path of the file that holds a linked device's key.
-pub(super) fn linked_key_path(key_file: &Path, device: &DeviceId) -> PathBuf {
-    let name = blake3::hash(device.as_str().as_bytes()).to_hex();
-    key_file.with_extension(format!("{}.linked", &name[..16]))
-}
-
-/// Loads the private key of `device`, which is linked with this device. The key decrypts the copies
-/// that this device receives of messages for `device`.
-fn load_linked_key(key_file: &Path, device: &DeviceId) -> Result<DeviceEncryptionKey, String> {
-    let path = linked_key_path(key_file, device);
-    let text = match fs::read_to_string(&path).map(Zeroizing::new) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err("the key of the linked device is missing: link the devices again".into());
-        }
-        Err(error) => return Err(format!("cannot read {}: {error}", path.display())),
-    };
-    let mut private = Zeroizing::new([0; 32]);
-    let decoded = hex::decode_to_slice(text.trim(), private.as_mut()).ok();
-    let key =
-        decoded.and_then(|()| DeviceEncryptionKey::from_private(device.clone(), &private).ok());
-    key.ok_or_else(|| format!("{} does not contain a valid key", path.display()))
 }
 
 #[cfg(test)]

@@ -7,14 +7,12 @@
 //! - [`contact_store`]: stores the keys of other devices.
 //! - [`send`], [`receive`], [`mod@file`]: transfer messages and files.
 //! - [`recovery_code`]: creates and uses recovery codes for a lost device.
-//! - [`link`]: links devices that belong to the same user.
 //! - [`output`]: formats messages as text or JSON Lines.
 
 mod args;
 pub(crate) mod contact;
 mod contact_store;
 pub(crate) mod file;
-pub(crate) mod link;
 mod output;
 pub(crate) mod receive;
 pub(crate) mod recovery_code;
@@ -26,7 +24,6 @@ use heliograph_client::{ClientError, Nodes};
 
 pub(crate) use self::{
     args::{ContactArgs, FileArgs, ReceiveArgs, SendArgs},
-    link::LinkArgs,
     recovery_code::RecoveryArgs,
 };
 use crate::exit::{ExitError, ExitReason};

@@ -110,9 +110,6 @@ fn decrypt(
     {
         return Ok(None);
     }
-    let linked_key = message.copy_for.as_ref().map(|device| contacts.linked_device_key(device));
-    let linked_key = linked_key.transpose()?;
-    let encryption_key = linked_key.as_ref().unwrap_or(encryption_key);
     let sender = contacts.find(&message.sender).map_err(|error| format!("{error:#}"))?;
     let sender =
         sender.ok_or("add the sender with `heliograph contact add`, then run `receive` again")?;
@@ -150,11 +147,6 @@ fn format_received(message: &ReceivedMessage, status: &EncryptionStatus, flags: 
         _ if message.content_lost => {
             "(the server lost the content: ask the sender to send it again)".to_owned()
         }
-        _ if message.content_missing => {
-            "(the content was too large to copy to this device: read it on the linked device \
-             that it was sent to)"
-                .to_owned()
-        }
         (None, None, EncryptionStatus::Decrypted) => to_printable(&message.content),
         (None, None, EncryptionStatus::Plaintext) => {
             format!("(not encrypted) {}", to_printable(&message.content))
@@ -164,9 +156,7 @@ fn format_received(message: &ReceivedMessage, status: &EncryptionStatus, flags: 
         }
     };
     let timestamp = format_timestamp(message.timestamp);
-    let copy_for = message.copy_for.as_ref();
-    let to = copy_for.map(|device| format!(" to {:?}", device.as_str())).unwrap_or_default();
-    format!("{timestamp} {priority} #{seq} from {:?}{to}: {content}", message.sender.as_str())
+    format!("{timestamp} {priority} #{seq} from {:?}: {content}", message.sender.as_str())
 }
 
 fn format_report(DeliveryReport { receipt_for, status, .. }: &DeliveryReport) -> String {
@@ -228,12 +218,8 @@ struct MessageOutput<'a> {
     is_encrypted: Option<bool>,
     #[serde(rename = "waits", skip_serializing_if = "Option::is_none")]
     decryption_error: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    copy_for: Option<&'a DeviceId>,
     #[serde(skip_serializing_if = "Not::not")]
     content_lost: bool,
-    #[serde(skip_serializing_if = "Not::not")]
-    content_missing: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     file: Option<&'a FileNotification>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -255,9 +241,7 @@ fn format_received_json(message: &ReceivedMessage, status: &EncryptionStatus) ->
             EncryptionStatus::Undecryptable(reason) => Some(reason),
             EncryptionStatus::Plaintext | EncryptionStatus::Decrypted => None,
         },
-        copy_for: message.copy_for.as_ref(),
         content_lost: message.content_lost,
-        content_missing: message.content_missing,
         file: message.file.as_ref(),
         receipt: message.report.as_ref(),
     })

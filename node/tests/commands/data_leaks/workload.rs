@@ -118,7 +118,7 @@ pub(super) fn run_workload(
     exercise_push(&alice, &carol, canaries);
     exercise_contacts(&bob, &carol, canaries);
     exercise_registration(&nodes[1], token, canaries);
-    exercise_recovery_and_linking(&nodes[2], canaries);
+    exercise_recovery(&nodes[2], canaries);
     exercise_invalid_requests(&alice, canaries);
     exercise_websockets(&alice, &bob, &carol, canaries);
     exercise_sse(&bob);
@@ -272,8 +272,8 @@ fn exercise_registration(node: &DevNode, token: &str, canaries: &mut Canaries) {
     assert_eq!(status, 200, "{released}");
 }
 
-/// Recovers a lost phone's device id with a recovery code, then links a tablet to the new phone.
-fn exercise_recovery_and_linking(node: &DevNode, canaries: &mut Canaries) {
+/// Recovers a lost phone's device id with a recovery code.
+fn exercise_recovery(node: &DevNode, canaries: &mut Canaries) {
     let client = HttpClient::new(&node.url);
     // This closure fetches an authentication challenge for a device, signs it, and sends a request
     // with the signature. The device's key pair is derived from `seed`.
@@ -298,8 +298,8 @@ fn exercise_recovery_and_linking(node: &DevNode, canaries: &mut Canaries) {
     let register = |identity, body| {
         signed_request(identity, "POST", "/api/v1/auth/register", &Value::Null, body)
     };
-    let ids = ["erin's phone", "erin's tablet"].map(|name| canaries.add(name, Retention::Device));
-    let (lost, phone, tablet) = ((&*ids[0], 1), (&*ids[0], 2), (&*ids[1], 3));
+    let id = canaries.add("erin's phone", Retention::Device);
+    let (lost, phone) = ((&*id, 1), (&*id, 2));
     let code = canaries.add_ascii("recovery code", Retention::Never);
     let groups: Vec<_> = (0..code.len()).step_by(4).map(|at| &code[at..at + 4]).collect();
     let formatted_code = groups.join("-");
@@ -308,15 +308,6 @@ fn exercise_recovery_and_linking(node: &DevNode, canaries: &mut Canaries) {
     signed_request(lost, "PUT", "/api/v1/auth/recovery", &key, json!({"new_code": code}));
     let key = register(phone, json!({"recovery_code": formatted_code}));
     canaries.insert("recovered API key", Retention::Never, key["api_key"].as_str().unwrap());
-
-    let link = "/api/v1/devices/link";
-    let keys = canaries.add("keys of a link", Retention::Device);
-    let link_offer = signed_request(phone, "POST", link, &key, json!({"keys": keys}));
-    let code = link_offer["code"].as_str().unwrap();
-    canaries.insert("link code", Retention::Never, code);
-    canaries.insert("link code without hyphens", Retention::Never, &code.replace('-', ""));
-    let key = register(tablet, json!({}));
-    assert_eq!(signed_request(tablet, "POST", link, &key, json!({"code": code}))["keys"], keys);
 }
 
 /// Sends several kinds of invalid requests. The invalid part of each request contains a marker

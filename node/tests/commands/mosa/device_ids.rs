@@ -1,9 +1,6 @@
-//! Tests device id recovery and device linking against a real node.
+//! Tests device id recovery against a real node.
 
-use std::{
-    io::{BufRead as _, BufReader},
-    process::{Command, Stdio},
-};
+use std::process::{Command, Stdio};
 
 use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::Value;
@@ -89,48 +86,4 @@ fn recovery_code_moves_device_id_to_new_key_once() {
     let reused =
         utf8(&gateway.run("alice", "third", &["recovery", "use"], &[recovery_code]).stderr);
     assert!(reused.contains("recovery_invalid"), "{reused}");
-}
-
-#[test]
-fn linked_device_receives_copies_until_unlinked() {
-    let gateway = Gateway::start();
-    let mut link_offer = gateway.command("alice", "old", &["link", "offer"], &[]);
-    let mut link_offer = link_offer.stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(link_offer.stdout.take().unwrap()).lines();
-    let mut next = || serde_json::from_str::<Value>(&lines.next().unwrap().unwrap()).unwrap();
-    let code = next()["code"].as_str().unwrap().to_owned();
-    let unconfirmed = gateway.run("tablet", "tablet", &["link", "accept"], &[&code]);
-    assert!(!unconfirmed.status.success());
-    assert!(utf8(&unconfirmed.stderr).contains("private decryption key"), "{unconfirmed:?}");
-    assert!(gateway.run_json("tablet", "tablet", &["link", "list"], &[]).is_empty());
-    let read = gateway.run_json("tablet", "tablet", &["link", "accept"], &["--yes", &code]);
-    assert_eq!(read[0]["device_id"], "alice");
-    assert_eq!(next()["device_id"], "tablet");
-    assert!(link_offer.wait().unwrap().success());
-
-    // Bob encrypts his message only for Alice's phone, whose public key he reads from the contact
-    // file next to his own key. The linked tablet must still receive a copy that it can read.
-    gateway.run_json("bob", "bob", &["receive"], &[]);
-    gateway.run_json("bob", "bob", &["send"], &["--to", "alice", "--text", "hello"]);
-    let copy = eventually_blocking(secs(60), || {
-        let received = gateway.run_json("tablet", "tablet", &["receive"], &["--ack"]);
-        if received.is_empty() {
-            Err("the linked device has not received a copy yet")
-        } else {
-            Ok(received)
-        }
-    });
-    assert_eq!((copy.len(), &copy[0]["content"]), (1, &Value::from("aGVsbG8=")), "{copy:?}");
-    assert_eq!((&copy[0]["copy_for"], &copy[0]["sealed"]), (&"alice".into(), &true.into()));
-    assert_eq!(
-        gateway.run_json("alice", "old", &["receive"], &["--ack"])[0]["content"],
-        "aGVsbG8="
-    );
-
-    assert_eq!(gateway.run_json("alice", "old", &["link", "list"], &[])[0]["device_id"], "tablet");
-    gateway.run_json("tablet", "tablet", &["link", "remove"], &["alice"]);
-    assert!(gateway.run_json("alice", "old", &["link", "list"], &[]).is_empty());
-    gateway.run_json("bob", "bob", &["send"], &["--to", "alice", "--text", "again"]);
-    assert_eq!(gateway.run_json("alice", "old", &["receive"], &[]).len(), 1);
-    assert!(gateway.run_json("tablet", "tablet", &["receive"], &[]).is_empty());
 }

@@ -1,4 +1,4 @@
-//! End-to-end tests of the MOSA frontend: messages, files, recovery, linking and TURN.
+//! End-to-end tests of the MOSA frontend: messages, files, recovery and TURN.
 
 mod client;
 mod device_ids;

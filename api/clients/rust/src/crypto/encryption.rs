@@ -85,25 +85,6 @@ impl DeviceEncryptionKey {
         Self { device, private, public, seed_key: Zeroizing::new(seed_key) }
     }
 
-    /// Creates the encryption key of a linked device from its private key.
-    ///
-    /// # Errors
-    /// Returns [`CryptoError`] if the private key is invalid.
-    pub fn from_private(device: DeviceId, private: &[u8; KEY_BYTES]) -> Result<Self, CryptoError> {
-        let key = <X25519Kem as Kem>::PrivateKey::from_bytes(private).map_err(|_| CryptoError)?;
-        let public = X25519Kem::sk_to_pk(&key);
-        let seed_key = blake3::derive_key("heliograph 2026 keys of linked devices v1", private);
-        Ok(Self { device, private: key, public, seed_key: Zeroizing::new(seed_key) })
-    }
-
-    /// Returns the device's private encryption key. Anyone who has this key can decrypt all data
-    /// for the device, and can encrypt data in its name.
-    pub fn private(&self) -> Zeroizing<[u8; KEY_BYTES]> {
-        let mut private = Zeroizing::new([0; KEY_BYTES]);
-        private.copy_from_slice(&self.private.to_bytes());
-        private
-    }
-
     /// Returns the contact that other devices need to encrypt messages for this device.
     pub fn contact(&self) -> Contact {
         let mut key = [0; KEY_BYTES];

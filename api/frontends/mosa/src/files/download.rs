@@ -15,9 +15,9 @@ use axum::{extract::State, response::IntoResponse as _};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use heliograph_cluster_api::{
-    ClusterServices, Principal,
+    Principal,
     blobs::BlobError,
-    entities::{Entities, EntityId, Transaction},
+    entities::{EntityId, Transaction},
     model::{Blob, CHUNK_BYTES, DeviceId},
 };
 use heliograph_mosa_wire::files::FileContent;
@@ -26,15 +26,10 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::Instant;
 
-use super::{
-    chunk_store::FileStore,
-    lifecycle::{find_downloadable, record_download},
-    rows,
-};
+use super::{chunk_store::FileStore, lifecycle::record_download, rows};
 use crate::{
     codes,
     config::MosaConfig,
-    devices::links::LinkService,
     request_checks::{Authenticated, KeyProblems, LastParam},
     timeout::RequestTimeout,
 };
@@ -44,25 +39,13 @@ const CHUNK_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Serves file downloads.
 pub(crate) struct DownloadService {
-    entities: Entities,
     timeout: RequestTimeout,
-    links: Arc<LinkService>,
     file_store: FileStore,
 }
 
 impl DownloadService {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaConfig,
-        links: &Arc<LinkService>,
-        file_store: FileStore,
-    ) -> Self {
-        Self {
-            entities: cluster.entities.clone(),
-            timeout: RequestTimeout(config.request_timeout),
-            links: Arc::clone(links),
-            file_store,
-        }
+    pub(crate) fn new(config: &MosaConfig, file_store: FileStore) -> Self {
+        Self { timeout: RequestTimeout(config.request_timeout), file_store }
     }
 
     /// Responds with a file of a group. The caller must have checked the device's membership.
@@ -108,24 +91,6 @@ impl DownloadService {
         let first = all_parts().next();
         read(first).await
     }
-
-    /// Returns the file if one of its recipients is linked to `device`, that is, belongs to the
-    /// same user. A download by `device` is not recorded as a download by that recipient.
-    async fn find_file_via_link(
-        &self,
-        entity: &EntityId,
-        device: &DeviceId,
-    ) -> Result<Option<(rows::FileRow, bool)>, Problem> {
-        for link in self.links.mutual_links(device).await? {
-            let find = |txn: &mut Transaction<'_>| find_downloadable(txn, &link.device);
-            if let Some((file, _)) =
-                self.entities.read(entity, self.timeout.deadline(), find).await?
-            {
-                return Ok(Some((file, false)));
-            }
-        }
-        Ok(None)
-    }
 }
 
 /// Download a file or a byte range, as its recipient or sender.
@@ -155,10 +120,7 @@ pub(crate) async fn fetch_file(
 ) -> Result<HttpResponse, Problem> {
     let device = &principal.device;
     let entity = file_id.as_deref().and_then(rows::file_entity).ok_or_else(file_not_found)?;
-    let found = match service.file_store.find_download(&entity, device).await? {
-        None => service.find_file_via_link(&entity, device).await?,
-        found => found,
-    };
+    let found = service.file_store.find_download(&entity, device).await?;
     let found = found.ok_or_else(file_not_found)?;
     respond(&service, principal, (entity, found), &method, &request_headers).await
 }

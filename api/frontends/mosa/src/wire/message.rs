@@ -79,7 +79,7 @@ fn content_too_large(settings: &Settings) -> Problem {
 
 /// JSON fields of a message that the gateway reads or sets itself. Unlike other fields, they are
 /// never copied unchanged from the sender to the recipient.
-const RESERVED_FIELDS: [&str; 18] = [
+const RESERVED_FIELDS: [&str; 16] = [
     "type",
     "message_id",
     "sender_message_id",
@@ -95,8 +95,6 @@ const RESERVED_FIELDS: [&str; 18] = [
     "receipt",
     "file_id",
     "url",
-    "copy_for",
-    "content_missing",
     "content_lost",
 ];
 
@@ -231,8 +229,7 @@ pub(crate) fn write_message(
     recipient: &DeviceId,
     urls: &PublicUrls,
 ) {
-    let (copy_for, stored) = metadata::strip_copy_prefix(&message.content);
-    let (metadata, content) = metadata::split(stored);
+    let (metadata, content) = metadata::split(&message.content);
     let kind = match (&metadata.file_id, metadata.is_receipt) {
         (Some(_), _) => "file",
         (None, true) => "receipt",
@@ -266,13 +263,6 @@ pub(crate) fn write_message(
         write_json_string(out, id);
         out.extend_from_slice(b",\"url\":");
         write_json_string(out, &urls.file_url(id));
-    }
-    if let Some(device) = copy_for {
-        out.extend_from_slice(b",\"copy_for\":");
-        write_json_string(out, device);
-        if kind == "message" && content.is_empty() && !message.is_content_lost() {
-            out.extend_from_slice(b",\"content_missing\":true");
-        }
     }
     if message.is_content_lost() {
         out.extend_from_slice(b",\"content_lost\":true");

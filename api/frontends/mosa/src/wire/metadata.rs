@@ -9,19 +9,12 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use heliograph_cluster_api::{
-    Receipt,
-    model::{DeviceId, MessageId},
-};
+use heliograph_cluster_api::{Receipt, model::MessageId};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 /// Magic bytes at the start of a payload that has metadata.
 const METADATA_MAGIC: [u8; 16] = *b"\xffMOSA annex v1\r\n";
-
-/// Magic bytes at the start of a message copy for a linked device. They are followed by the length
-/// of the original recipient's id (one byte), that id and the original payload.
-const COPY_MAGIC: [u8; 16] = *b"\xffMOSA copy v1\r\n\0";
 
 /// Metadata that is stored in front of a message's content and delivered with it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,7 +47,7 @@ impl MessageMetadata<'_> {
     /// bytes.
     pub(crate) fn prepend_to(&self, content: Bytes) -> (Bytes, u32) {
         let is_empty = *self == Self::default();
-        if is_empty && !content.starts_with(&METADATA_MAGIC) && !content.starts_with(&COPY_MAGIC) {
+        if is_empty && !content.starts_with(&METADATA_MAGIC) {
             return (content, 0);
         }
         let metadata =
@@ -82,25 +75,6 @@ fn encode_receipt(message_id: &MessageId, status: &str) -> Bytes {
     metadata.prepend_to(Bytes::new()).0
 }
 
-/// Returns the prefix that marks a message as a copy of one sent to `device`.
-pub(crate) fn copy_prefix(device: &DeviceId) -> Bytes {
-    let id = device.as_str().as_bytes();
-    let length = u8::try_from(id.len()).expect("device ids are shorter than 256 bytes");
-    [&COPY_MAGIC[..], &[length], id].concat().into()
-}
-
-/// Removes the prefix that marks a stored message as a copy for another device of the same user.
-/// Returns the original recipient and the remaining payload. The recipient is `None` if the message
-/// is not a copy.
-pub(crate) fn strip_copy_prefix(stored: &[u8]) -> (Option<&str>, &[u8]) {
-    let parse = || {
-        let (length, rest) = stored.strip_prefix(&COPY_MAGIC)?.split_first()?;
-        let (device, rest) = rest.split_at_checked(usize::from(*length))?;
-        Some((Some(std::str::from_utf8(device).ok()?), rest))
-    };
-    parse().unwrap_or((None, stored))
-}
-
 /// Splits a stored payload into its metadata and the original content.
 pub(crate) fn split(stored: &[u8]) -> (MessageMetadata<'_>, &[u8]) {
     let parse = || {
@@ -114,17 +88,6 @@ pub(crate) fn split(stored: &[u8]) -> (MessageMetadata<'_>, &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn sender_cannot_forge_copy_prefix() {
-        let prefix = copy_prefix(&DeviceId::new("alice").unwrap());
-        let copy = [&prefix[..], b"sealed"].concat();
-        assert_eq!(strip_copy_prefix(&copy), (Some("alice"), &b"sealed"[..]));
-        let forged = MessageMetadata::default().prepend_to(copy.clone().into()).0;
-        assert_eq!(strip_copy_prefix(&forged), (None, &forged[..]));
-        assert_eq!(split(&forged).1, copy);
-        assert_eq!(strip_copy_prefix(&copy[..18]), (None, &copy[..18]));
-    }
 
     #[test]
     fn metadata_round_trips_and_cannot_be_forged() {

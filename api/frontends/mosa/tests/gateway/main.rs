@@ -9,7 +9,6 @@ mod client;
 mod client_regions;
 mod contacts;
 mod content;
-mod device_links;
 mod device_lists;
 mod devices;
 mod drain;

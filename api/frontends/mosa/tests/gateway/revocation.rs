@@ -45,7 +45,6 @@ async fn key_revoked_while_the_body_is_in_flight_is_rejected_on_every_route() {
         ("POST", "files/send"),
         ("POST", "files/chunk"),
         ("POST", "auth/revoke"),
-        ("POST", "devices/link"),
         ("PUT", "auth/recovery"),
         ("PUT", "contacts/bob"),
         ("PUT", "push"),

@@ -1,10 +1,8 @@
-//! A device's contacts, linked devices and push subscription.
+//! A device's contacts and push subscription.
 
 use heliograph_cluster_api::{AcceptPolicy, ContactState, model::DeviceId};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use utoipa::ToSchema;
-
-use crate::auth::OwnershipProof;
 
 /// The confirmation of a change that concerns one device.
 #[derive(Serialize, ToSchema)]
@@ -64,68 +62,6 @@ pub struct PolicyChanged {
     pub success: bool,
     /// The new policy.
     pub accept: AcceptPolicy,
-}
-
-/// A request to create a link code, or to link with the device that displays one.
-#[derive(Serialize, ToSchema)]
-pub struct LinkRequest {
-    /// The link code that the other device displays. Omit it to create a new code.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(examples("1a2b-3c4d-5e6f-7081"))]
-    pub code: Option<String>,
-    /// Key material for the other device, encrypted with a secret that both devices share.
-    #[schema(value_type = Option<String>, max_length = 512)]
-    pub keys: String,
-    /// The public key with which the device registered.
-    #[schema(format = "public-key")]
-    pub public_key: String,
-    /// The proof that the device owns `public_key`.
-    #[serde(flatten)]
-    pub proof: OwnershipProof,
-}
-
-/// A new link code, or the newly linked device.
-#[derive(Serialize, Deserialize, ToSchema)]
-#[serde(untagged)]
-pub enum LinkResponse {
-    /// The response to a request without `code`.
-    #[schema(title = "LinkCodeCreated")]
-    Offered {
-        /// Always true.
-        success: bool,
-        /// The link code to enter on the other device.
-        #[schema(examples("1a2b-3c4d-5e6f-7081"))]
-        code: String,
-        /// Seconds until the code expires.
-        #[schema(examples(600))]
-        expires_in: u64,
-    },
-    /// The response to a request with `code`.
-    #[schema(title = "DevicesLinked")]
-    Linked {
-        /// Always true.
-        success: bool,
-        /// The id of the other device.
-        device_id: DeviceId,
-        /// The `keys` value that the other device sent.
-        keys: String,
-    },
-}
-
-/// A device that exchanges message copies with this device.
-#[derive(Serialize, Deserialize, ToSchema)]
-pub struct LinkedDevice {
-    /// The id of the linked device.
-    pub device_id: DeviceId,
-    /// The `keys` value that the linked device sent.
-    pub keys: String,
-}
-
-/// The devices that are linked with this device.
-#[derive(Serialize, Deserialize, ToSchema)]
-pub struct LinkList {
-    /// One entry for each linked device.
-    pub links: Vec<LinkedDevice>,
 }
 
 /// A Web Push subscription.

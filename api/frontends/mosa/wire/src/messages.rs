@@ -131,13 +131,6 @@ pub struct ReceivedMessage {
     /// The value to pass as `after` in the next request, if this request used a cursor.
     #[schema(nullable = false)]
     pub mailbox_cursor: Option<String>,
-    /// The device to which the message was addressed. Present only in a copy for a linked device.
-    #[schema(nullable = false)]
-    pub copy_for: Option<DeviceId>,
-    /// True in a copy for a linked device if the content was too large to copy. Only the original
-    /// recipient has the content.
-    #[serde(default)]
-    pub content_missing: bool,
     /// True if the gateway has lost the content. The sender must send the message again.
     #[serde(default)]
     pub content_lost: bool,

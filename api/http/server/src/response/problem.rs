@@ -124,7 +124,6 @@ impl From<&RelayError> for ProblemCode {
             RelayError::DeviceTaken => codes::DEVICE_TAKEN,
             RelayError::InvalidRecoveryCode => codes::RECOVERY_INVALID,
             RelayError::TooManyRecoveryCodes => codes::RECOVERY_FULL,
-            RelayError::TooManyLinks => codes::LINKS_FULL,
             RelayError::MessageConflict => codes::MESSAGE_CONFLICT,
             RelayError::MailboxFull => codes::MAILBOX_FULL,
             RelayError::SenderQuotaExceeded => codes::SENDER_FULL,

@@ -1,51 +1,8 @@
-//! Raft commands for device links and recovery codes.
+//! Raft commands for recovery codes.
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    machine::{Enqueue, LinkRow, Register},
-    model::MailboxKey,
-};
-
-/// A change to a device's links, applied by [`crate::machine::Command::Link`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LinkCommand {
-    /// Adds a link, replacing any existing link to the same peer.
-    Add {
-        /// The device's mailbox.
-        mailbox: MailboxKey,
-        /// The public key that the device proved it owns.
-        #[serde(with = "serde_bytes")]
-        public_key: [u8; 32],
-        /// The link to add.
-        link: LinkRow,
-    },
-    /// Removes a link. This command is idempotent.
-    Remove {
-        /// The device's mailbox.
-        mailbox: MailboxKey,
-        /// The id of the link to remove.
-        id: u64,
-    },
-}
-
-impl LinkCommand {
-    /// Returns the mailbox of the device whose links are changed.
-    pub fn mailbox(&self) -> MailboxKey {
-        match self {
-            Self::Add { mailbox, .. } | Self::Remove { mailbox, .. } => *mailbox,
-        }
-    }
-}
-
-/// A copy of a message, addressed to a linked device.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct LinkedCopy {
-    /// The id of the link that authorizes the copy.
-    pub link_id: u64,
-    /// The message to store in the linked device's mailbox.
-    pub message: Enqueue,
-}
+use crate::{machine::Register, model::MailboxKey};
 
 /// A recovery code operation, applied by [`crate::machine::Command::Recovery`]. Codes are
 /// identified by their hashes, keyed with the cluster key.

@@ -14,7 +14,7 @@ use heliograph_cluster_api::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    machine::{Enqueue, LinkedCopy, OutboxFork, Payer, ReceiveScope},
+    machine::{Enqueue, OutboxFork, Payer, ReceiveScope},
     model::{ShardId, Slot, UploadedBlob},
 };
 
@@ -162,8 +162,6 @@ pub enum RoutedMessage {
     },
     /// A message for a device's mailbox.
     Mailbox(Enqueue),
-    /// A copy of a message for a linked device's mailbox.
-    LinkedCopy(Box<LinkedCopy>),
 }
 
 /// The result of applying an [`EntityCommand`], which changes replicated application objects
@@ -280,7 +278,6 @@ impl RoutedMessage {
         match self {
             Self::Entity { to, .. } => to.slot,
             Self::Mailbox(enqueue) => enqueue.mailbox.slot(),
-            Self::LinkedCopy(copy) => copy.message.mailbox.slot(),
         }
     }
 
@@ -292,7 +289,6 @@ impl RoutedMessage {
             + match self {
                 Self::Entity { body, .. } => body.len(),
                 Self::Mailbox(enqueue) => enqueue.content.len(),
-                Self::LinkedCopy(copy) => copy.message.content.len(),
             }
     }
 }

@@ -15,8 +15,8 @@ use heliograph_cluster_api::{AcceptPolicy, ContactState, storage::NetworkId};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ClockCommand, EntityCommand, LinkCommand, MessageOrigin, Payer, QuotaOverrides,
-    RecoveryCommand, ShardQuotas, Split, blob_cost, row_cost,
+    ClockCommand, EntityCommand, MessageOrigin, Payer, QuotaOverrides, RecoveryCommand,
+    ShardQuotas, Split, blob_cost, row_cost,
 };
 use crate::model::{DeviceId, MailboxKey, MessageId, Priority, ShardId, Slot, UploadedBlob};
 
@@ -154,8 +154,6 @@ pub enum Command {
     SetQuotas(Box<ShardQuotas>),
     /// Replaces the list of quota overrides for individual mailboxes.
     SetQuotaOverrides(Box<QuotaOverrides>),
-    /// Adds or removes one device's side of a link between two devices.
-    Link(Box<LinkCommand>),
     /// Stops pushing the given messages, but keeps them readable over REST for a limited time. Used
     /// when only an automatic WebSocket Pong has confirmed the messages.
     ///
@@ -218,7 +216,6 @@ impl Command {
             Self::RotateKey(rotate) => rotate.mailbox,
             Self::Delegate(delegate) => delegate.mailbox,
             Self::Recovery(command) => command.mailbox(),
-            Self::Link(command) => command.mailbox(),
             Self::Entities(command) => return command.slot(),
             Self::Expire { .. }
             | Self::SetQuotas(_)
@@ -236,13 +233,9 @@ impl Command {
         match self {
             Self::Enqueue(enqueue) => enqueue.blob.is_some(),
             Self::EnqueueUnregistered(enqueue) => enqueue.blob.is_some(),
-            Self::Entities(command) => match &**command {
-                EntityCommand::Change(change) => !change.blobs.is_empty(),
-                EntityCommand::Receive { messages, .. } => {
-                    messages.iter().any(|message| message.blob().is_some())
-                }
-                _ => false,
-            },
+            Self::Entities(command) => {
+                matches!(&**command, EntityCommand::Change(change) if !change.blobs.is_empty())
+            }
             _ => false,
         }
     }
@@ -277,8 +270,7 @@ impl Command {
             | Self::Recovery(_)
             | Self::SetQuotas(_)
             | Self::Split(_)
-            | Self::CleanUpSplit { .. }
-            | Self::Link(_) => 0,
+            | Self::CleanUpSplit { .. } => 0,
             Self::SetQuotaOverrides(overrides) => overrides.0.len() * 30,
             Self::WriteOffBlobs(blobs) => blobs.len() * 18,
         }

@@ -91,10 +91,6 @@ pub enum CommandOutcome {
     },
     /// The new quotas are in effect.
     QuotasSet,
-    /// The device's side of the link was added or removed.
-    LinkUpdated,
-    /// The link was rejected because the device has the maximum number of links.
-    TooManyLinks,
     /// The number of blobs (large files or messages) that
     /// [`crate::machine::Command::WriteOffBlobs`] marked as lost.
     BlobsWrittenOff(u32),

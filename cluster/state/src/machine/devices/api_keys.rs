@@ -172,8 +172,7 @@ impl Credentials {
     }
 }
 
-/// Revokes one API key or delegation token. If `key_id` is `None`, revokes all of them and removes
-/// the device's links.
+/// Revokes one API key or delegation token. If `key_id` is `None`, revokes all of them.
 pub(crate) fn revoke<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     mailbox: &MailboxKey,
@@ -184,13 +183,7 @@ pub(crate) fn revoke<R: RowsWrite + ?Sized>(
     };
     let ids = key_id.map_or_else(|| device.key_ids.clone(), |key_id| vec![key_id]);
     let revoked = Credentials::read(ctx, mailbox, &device)?.revoke(ctx, &mut device, &ids);
-    let removes_links = key_id.is_none() && !device.links.is_empty();
-    if !revoked.is_empty() || removes_links {
-        if removes_links {
-            // Remove the links to other devices too. An attacker with a stolen API key may have
-            // created them to receive copies of messages.
-            device.links = Vec::new();
-        }
+    if !revoked.is_empty() {
         rows::write_device(ctx.rows, mailbox, &device);
     }
     Ok(CommandOutcome::KeysRevoked { key_ids: revoked })

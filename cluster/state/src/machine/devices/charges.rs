@@ -1,5 +1,4 @@
-//! Charges each device, with its keys, links and contacts, to the network from which it last
-//! registered.
+//! Charges each device, with its keys and contacts, to the network from which it last registered.
 
 use heliograph_cluster_api::storage::StorageOwner;
 use heliograph_storage::{self as storage, RowsWrite};
@@ -33,7 +32,6 @@ pub(crate) fn charge_device<R: RowsWrite + ?Sized>(
         Command::ReleaseDevice(release) => (release.mailbox, None),
         Command::UpdateContacts(update) => (update.mailbox, None),
         Command::Ban(ban) => (ban.mailbox, None),
-        Command::Link(command) => (command.mailbox(), None),
         _ => return Ok(()),
     };
     let key = layout::device(&mailbox);

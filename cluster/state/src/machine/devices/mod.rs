@@ -1,7 +1,6 @@
-//! Devices: registration, bans, API keys, links and recovery codes.
+//! Devices: registration, bans, API keys and recovery codes.
 
 pub(crate) mod api_keys;
 pub(crate) mod charges;
-pub(crate) mod links;
 pub(crate) mod recovery_codes;
 pub(crate) mod registration;

@@ -290,7 +290,8 @@ mod tests {
     /// - Push notifications are enabled.
     fn contact_settings(shard: &TestShard, number: u8) -> [bool; 4] {
         let (rows, mailbox) = (shard.merged_rows(), mailbox(number));
-        let is_blocked = |sender| contacts::is_blocked(&rows, &mailbox, sender).unwrap();
+        let state = |sender| contacts::read_contact(&rows, &mailbox, sender).unwrap();
+        let is_blocked = |sender| state(sender) == Some(ContactState::Blocked);
         let is_listed = queries::accept_policy(&rows, &mailbox).unwrap() == AcceptPolicy::Listed;
         [
             is_listed,

@@ -94,7 +94,6 @@ pub(super) fn new_device_row(register: &Register, now_ms: u64) -> DeviceRow {
         key_ids: Vec::new(),
         ownership,
         recovery: RecoveryCodes::default(),
-        links: Vec::new(),
     }
 }
 
@@ -176,7 +175,6 @@ fn reserved_device_row(device: &DeviceId, public_key: [u8; 32], now_ms: u64) -> 
         key_ids: Vec::new(),
         ownership: OwnershipProof::Claimed,
         recovery: RecoveryCodes::default(),
-        links: Vec::new(),
     }
 }
 
@@ -194,7 +192,7 @@ pub(crate) fn ban<R: RowsWrite + ?Sized>(
         return Ok(none_revoked);
     }
     if was_banned && *deletes_device {
-        // The ban has already removed the device's API keys, recovery codes and links.
+        // The ban has already removed the device's API keys and recovery codes.
         contacts::clear_contacts(ctx.rows, &mut ctx.mailboxes, mailbox)?;
         let row = &mut ctx.mailboxes.get_mut(ctx.rows, mailbox)?.row;
         if row.total_accepted > 0 {
@@ -226,7 +224,6 @@ pub(crate) fn ban<R: RowsWrite + ?Sized>(
         key_ids: Vec::new(),
         ownership: OwnershipProof::Banned,
         recovery: RecoveryCodes::default(),
-        links: Vec::new(),
     });
     let DeviceRow { key_ids, .. } = &existing;
     delete_keys(ctx, mailbox, key_ids);
@@ -235,7 +232,6 @@ pub(crate) fn ban<R: RowsWrite + ?Sized>(
         key_ids: Vec::new(),
         ownership: OwnershipProof::Banned,
         recovery: RecoveryCodes::default(),
-        links: Vec::new(),
         ..existing
     };
     rows::write_device(ctx.rows, mailbox, &banned);

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     machine::{
-        BlobOwner, Enqueue, LinkedCopy, Ownership, blobs::BlobTracker, quota::ledger::Ledger,
+        BlobOwner, Enqueue, Ownership, blobs::BlobTracker, quota::ledger::Ledger,
         rows as shard_rows, time::calendar::SkippedTime,
     },
     model::ShardId,
@@ -31,8 +31,6 @@ pub(crate) struct EntityApplyResult {
     pub(crate) outcome: EntityOutcome,
     /// Messages that the caller must store in this shard's mailboxes.
     pub(crate) mailbox_messages: Vec<Enqueue>,
-    /// Copies for linked devices that the caller must store in this shard's mailboxes.
-    pub(crate) copies: Vec<LinkedCopy>,
     /// Whether new inbox or outbox messages are waiting for the leader to dispatch them.
     pub(crate) needs_dispatch: bool,
     /// Whether the command changed the rows of an entity (a replicated application object), or the
@@ -58,10 +56,10 @@ pub(crate) fn apply(
         )?),
         EntityCommand::Receive { from, epoch, first_seq, messages, scope } => {
             let sender = (*from, *epoch, scope.is_inherited);
-            outbox.receive(target, (blobs, time_ms), sender, (*first_seq, messages))?
+            outbox.receive(target, sender, (*first_seq, messages))?
         }
         EntityCommand::TruncateOutbox { to, last_seq } => {
-            outbox.truncate(target, (blobs, time_ms), *to, *last_seq)?
+            outbox.truncate(target, *to, *last_seq)?
         }
         EntityCommand::DeadLetter { entity, seq, attempts, reason, detail } => {
             let failure =
@@ -88,7 +86,7 @@ pub(crate) fn apply(
     if outbox.counts != counts {
         rows::write(target, &layout::counts(), &outbox.counts);
     }
-    let Outbox { mailbox_messages, copies, needs_dispatch, .. } = outbox;
+    let Outbox { mailbox_messages, needs_dispatch, .. } = outbox;
     let is_changed = match command {
         EntityCommand::Change(change) => {
             let has_writes =
@@ -97,7 +95,7 @@ pub(crate) fn apply(
         }
         _ => false,
     };
-    Ok(EntityApplyResult { outcome, mailbox_messages, copies, needs_dispatch, is_changed })
+    Ok(EntityApplyResult { outcome, mailbox_messages, needs_dispatch, is_changed })
 }
 
 /// Returns the outcome of a change that writes nothing, or else the entity's number of blobs.
@@ -541,8 +539,6 @@ pub(crate) fn count_rejected(target: &mut (impl RowsWrite + ?Sized)) -> Result<(
 pub(crate) struct RouteResult {
     /// Messages that the caller must store in this shard's mailboxes.
     pub(crate) mailbox_messages: Vec<Enqueue>,
-    /// Copies for linked devices that the caller must store in this shard's mailboxes.
-    pub(crate) copies: Vec<LinkedCopy>,
     /// Whether new inbox or outbox messages are waiting for the leader to dispatch them.
     pub(crate) needs_dispatch: bool,
 }
@@ -560,8 +556,8 @@ pub(crate) fn route(
     if outbox.counts != counts {
         rows::write(target, &layout::counts(), &outbox.counts);
     }
-    let Outbox { mailbox_messages, copies, needs_dispatch, .. } = outbox;
-    Ok(RouteResult { mailbox_messages, copies, needs_dispatch })
+    let Outbox { mailbox_messages, needs_dispatch, .. } = outbox;
+    Ok(RouteResult { mailbox_messages, needs_dispatch })
 }
 
 /// Returns the first shard time from `from_ms` to `until_ms` at which a timer fires or an

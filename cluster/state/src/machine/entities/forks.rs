@@ -13,13 +13,12 @@ use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    OutboxEpoch, RoutedMessage, layout,
+    OutboxEpoch, layout,
     rows::{self, CountsRow, SendCursorRow},
 };
 use crate::{
     machine::{
-        BlobOwner, OutboxFork, Ownership, Split,
-        blobs::BlobTracker,
+        OutboxFork, Ownership, Split,
         rows::{self as shard_rows, pager::Pager},
     },
     model::{ShardId, Slot},
@@ -127,9 +126,6 @@ pub(super) fn fork_outbox(
     }
     for (key, value) in queued {
         let (_, seq) = layout::parse_outbox(&key).ok_or(shard_rows::corruption("outbox key"))?;
-        if let Some(uploaded) = shard_rows::decode::<RoutedMessage>(&value)?.blob() {
-            BlobTracker::acquire(target, uploaded, BlobOwner::Outbox(child, seq))?;
-        }
         target.put(&layout::outbox(child, seq), value);
         counts.outbox_len += 1;
     }

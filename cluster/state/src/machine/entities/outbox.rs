@@ -9,15 +9,15 @@ use heliograph_cluster_api::{
     admin::{DeadLetterAction, IssueKind},
     entities::{EntityId, MAX_ROW_BYTES},
 };
-use heliograph_storage::{self as storage, BlobId, RowsWrite};
+use heliograph_storage::{self as storage, RowsWrite};
 
 use super::{
     EntityAddress, EntityOutcome, OutboxEpoch, RoutedMessage, forks, layout,
     rows::{self, CountsRow, DeadLetterRow, InboxRow, ReceiveCursorRow, SendCursorRow},
 };
 use crate::{
-    machine::{BlobOwner, Enqueue, LinkedCopy, Ownership, blobs::BlobTracker},
-    model::{ShardId, UploadedBlob},
+    machine::{Enqueue, Ownership},
+    model::ShardId,
 };
 
 /// Details of the failure that caused a message to be dead-lettered.
@@ -35,13 +35,12 @@ pub(super) struct Outbox {
     /// Messages for mailboxes in this shard. The outbox only collects them, and its caller must
     /// store them.
     pub(super) mailbox_messages: Vec<Enqueue>,
-    pub(super) copies: Vec<LinkedCopy>,
     pub(super) needs_dispatch: bool,
 }
 
 impl Outbox {
     pub(super) fn new(counts: CountsRow) -> Self {
-        Self { counts, mailbox_messages: Vec::new(), copies: Vec::new(), needs_dispatch: false }
+        Self { counts, mailbox_messages: Vec::new(), needs_dispatch: false }
     }
 
     /// Routes a message that originates in this shard. `to` is the shard that held the recipient
@@ -60,10 +59,6 @@ impl Outbox {
         let row: SendCursorRow = rows::read(target, &cursor_key)?.unwrap_or_default();
         let mut row = row.for_epoch(self.counts.epoch);
         row.last_seq += 1;
-        if let Some(uploaded) = message.blob() {
-            BlobTracker::acquire(target, uploaded, BlobOwner::Outbox(to, row.last_seq))?;
-            row.blob_count += 1;
-        }
         rows::write_new(target, &layout::outbox(to, row.last_seq), message);
         rows::write(target, &cursor_key, &row);
         self.counts.outbox_len += 1;
@@ -76,7 +71,6 @@ impl Outbox {
     pub(super) fn receive(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
-        (blobs, time_ms): (&BlobTracker, u64),
         (from, epoch, is_inherited): (ShardId, OutboxEpoch, bool),
         (first_seq, messages): (u64, &[RoutedMessage]),
     ) -> Result<EntityOutcome, storage::Error> {
@@ -105,14 +99,6 @@ impl Outbox {
                     row.last_seq = seq;
                     continue;
                 }
-                if let Some(uploaded) = message.blob()
-                    && !blobs.can_acquire(target, time_ms, uploaded)?
-                {
-                    // This shard cannot accept the blob that holds the message's content, so do not
-                    // receive this message or any later one. The sending shard will upload the blob
-                    // again and retry the message.
-                    break;
-                }
                 self.deliver_local(target, message);
                 row.last_seq = seq;
             }
@@ -126,12 +112,10 @@ impl Outbox {
         }
     }
 
-    /// Deletes outbox messages for shard `to` up to and including `last_seq`, and releases their
-    /// blobs.
+    /// Deletes outbox messages for shard `to` up to and including `last_seq`.
     pub(super) fn truncate(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
-        (blobs, time_ms): (&mut BlobTracker, u64),
         to: ShardId,
         last_seq: u64,
     ) -> Result<EntityOutcome, storage::Error> {
@@ -144,16 +128,7 @@ impl Outbox {
         // The sequence numbers in an outbox are consecutive, so the keys to delete can be computed
         // without scanning for them.
         for seq in cursor.truncated_seq + 1..=last_seq {
-            let key = layout::outbox(to, seq);
-            if cursor.blob_count > 0
-                && let Some(message) = rows::read::<RoutedMessage>(target, &key)?
-                && let Some(UploadedBlob { blob, .. }) = message.blob()
-            {
-                let released = (BlobId(blob.id), blob.chunk_count());
-                blobs.release(target, time_ms, released, &BlobOwner::Outbox(to, seq))?;
-                cursor.blob_count -= 1;
-            }
-            target.delete(&key);
+            target.delete(&layout::outbox(to, seq));
         }
         self.counts.outbox_len -= last_seq - cursor.truncated_seq;
         cursor.truncated_seq = last_seq;
@@ -222,7 +197,6 @@ impl Outbox {
                 self.push_inbox(target, to, from.clone(), body.clone())
             }
             RoutedMessage::Mailbox(enqueue) => self.mailbox_messages.push(enqueue.clone()),
-            RoutedMessage::LinkedCopy(copy) => self.copies.push((**copy).clone()),
         }
     }
 
@@ -243,20 +217,11 @@ impl Outbox {
 }
 
 impl RoutedMessage {
-    /// Returns the blob that holds the message's content, if the content is not inline.
-    pub fn blob(&self) -> Option<&UploadedBlob> {
-        match self {
-            Self::LinkedCopy(copy) => copy.message.blob.as_deref(),
-            Self::Entity { .. } | Self::Mailbox(_) => None,
-        }
-    }
-
     /// Returns `true` if this message's content is small enough to be stored in one row.
     pub(super) fn is_storable(&self) -> bool {
         match self {
             Self::Entity { body, .. } => body.len() <= MAX_ROW_BYTES,
             Self::Mailbox(enqueue) => enqueue.content.len() <= MAX_ROW_BYTES,
-            Self::LinkedCopy(copy) => copy.message.content.len() <= MAX_ROW_BYTES,
         }
     }
 }

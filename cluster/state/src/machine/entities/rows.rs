@@ -122,9 +122,6 @@ pub(super) struct SendCursorRow {
     /// The last sequence number that was assigned to a message for the destination shard in the
     /// previous epoch. A new epoch starts each time this shard resumes from an older state.
     previous_last_seq: u64,
-    /// Number of outbox messages for the destination that reference a blob.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub(super) blob_count: u32,
 }
 
 impl SendCursorRow {

@@ -25,15 +25,6 @@ pub(crate) fn read_contact(
     source.get(&layout::contact(mailbox, sender))?.map(|value| rows::decode(&value)).transpose()
 }
 
-/// Returns `true` if the mailbox has blocked the sender with the given fingerprint.
-pub(crate) fn is_blocked(
-    source: &(impl RowsRead + ?Sized),
-    mailbox: &MailboxKey,
-    sender: u64,
-) -> Result<bool, storage::Error> {
-    Ok(read_contact(source, mailbox, sender)? == Some(ContactState::Blocked))
-}
-
 /// The access that a mailbox's contact settings grant to a sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SenderAccess {

@@ -16,9 +16,7 @@ use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
 
 use self::senders::{SenderCharge, SendersRow};
 use super::{Charge, Gap, MailboxCounts, MessageSummary, QueueCounts, RemovalReason};
-use crate::model::{
-    Blob, DeviceId, MailboxKey, Message, MessageId, PRIORITY_COUNT, Priority, ShardId,
-};
+use crate::model::{Blob, DeviceId, MailboxKey, Message, MessageId, PRIORITY_COUNT, Priority};
 
 /// The row format version that this build writes.
 pub(super) const VERSION: u8 = 1;
@@ -49,29 +47,6 @@ pub struct DeviceRow {
     pub ownership: OwnershipProof,
     /// Recovery codes that can move the device to another phone.
     pub recovery: RecoveryCodes,
-    /// The device's links to other devices of the same user.
-    pub links: Vec<LinkRow>,
-}
-
-/// A link from one device to another device of the same user, which receives copies of its
-/// messages. Each of the two devices stores its own `LinkRow`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LinkRow {
-    /// The random link id, shared by both devices.
-    pub id: u64,
-    /// The id of the device at the other end of the link.
-    pub device: DeviceId,
-    /// The mailbox of the device at the other end of the link.
-    pub mailbox: MailboxKey,
-    /// The shard that held the linked device's mailbox before any split, or `None` if that shard
-    /// held the mailboxes of both devices.
-    pub shard: Option<ShardId>,
-    /// Bytes that are put in front of a message's content when the message is copied to the linked
-    /// device.
-    pub content_prefix: Bytes,
-    /// Data that the device at the other end of the link provided when the link was created. The
-    /// shard does not interpret it.
-    pub peer_data: Bytes,
 }
 
 /// Reads the row of the device that owns the mailbox.
@@ -322,12 +297,7 @@ impl MessageRow<'_> {
 
     /// Returns the hash under which the mailbox and the ledger count this message as pending.
     pub(super) fn sender_hash(&self) -> u64 {
-        // Any other id that ends in a suffix gets a second suffix.
-        let is_linked_copy = !self.has_suffix
-            && self.message_id.contains('~')
-            && MessageId::new(self.message_id).is_ok_and(|id| id.suffix().is_some());
-        let hash = senders::hash(self.sender);
-        if is_linked_copy { senders::counterpart(hash) } else { hash }
+        senders::hash(self.sender)
     }
 
     /// Converts the row to a [`Message`] whose content shares the buffer of `value`.
@@ -501,9 +471,9 @@ mod tests {
         let prefix = format!("0aba01{}", &hash[2..]);
         vec![
             // The expected device row. Its fields are
-            // `[device, public key, registration time, key ids, ownership, recovery, links]`.
+            // `[device, public key, registration time, key ids, ownership, recovery]`.
             format!(
-                "{prefix}10 0197aa6465766963652d313731c420{sevens}cd03e89109029090",
+                "{prefix}10 0196aa6465766963652d313731c420{sevens}cd03e891090290",
                 sevens = "07".repeat(32)
             ),
             // The expected row of the mailbox. Its fields are `[last_seq, count, gaps]` for each

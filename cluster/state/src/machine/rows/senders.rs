@@ -33,10 +33,6 @@ pub(crate) struct SendersRow {
     /// Whether an operator has deleted a device with this mailbox. Its client may return, so the
     /// mailbox must not forget its sequence numbers.
     pub(crate) had_device: bool,
-    /// Whether the device may have links. This is only a hint, and the device's row is
-    /// authoritative.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) has_links: bool,
 }
 
 /// The number and size of one sender's pending messages in a mailbox.
@@ -55,14 +51,6 @@ struct SenderUsageRow {
 pub(crate) struct SenderCharge {
     pub(crate) sender: u64,
     pub(crate) bytes: u64,
-}
-
-/// Converts the hash of a sender to the hash for the linked copies of its messages, and back.
-///
-/// The recipient chooses the number of copies, so they do not count toward the sender's
-/// cluster-wide quota. Within one mailbox, both hashes have one share.
-pub(crate) fn counterpart(sender: u64) -> u64 {
-    !sender
 }
 
 impl SendersRow {
@@ -101,9 +89,6 @@ impl SendersRow {
             }
             Err(_) => (0, 0),
         };
-        let usage = self.find(counterpart(sender)).map_or(usage, |index| {
-            (usage.0 + self.usage[index].messages, usage.1 + self.usage[index].bytes)
-        });
         fits(usage, shares.sender_percent)
             && (!is_new_device || fits(self.new_device_usage(), shares.new_devices_percent))
     }

@@ -4,10 +4,10 @@
 use bytes::Bytes;
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
-use super::{ShardStateMachine, linked_copies::EnqueuePath};
+use super::ShardStateMachine;
 use crate::{
     machine::{
-        BlobOwner, Charge, CommandOutcome, Effect, Enqueue,
+        BlobOwner, Charge, CommandOutcome, Effect, Enqueue, MessageOrigin,
         apply_context::ApplyContext,
         blobs::BlobTracker,
         mailbox::{
@@ -16,12 +16,9 @@ use crate::{
             unflushed::UnflushedMessage,
         },
         quota::mailbox_quota::MailboxQuota,
-        rows::{
-            self, MailboxRow, MessageRow, layout,
-            senders::{SenderCharge, SendersRow},
-        },
+        rows::{self, MailboxRow, MessageRow, layout, senders::SenderCharge},
     },
-    model::{MAX_CONTENT_BYTES, MailboxKey, Message, Priority},
+    model::{MAX_CONTENT_BYTES, MAX_INLINE_CONTENT_BYTES, MailboxKey, Message, Priority},
 };
 
 /// Maximum size of a message row excluding sender, id and content, in bytes.
@@ -52,7 +49,7 @@ impl ShardStateMachine {
         {
             return Ok(CommandOutcome::OutOfOrder);
         }
-        self.enqueue(ctx, enqueue, quota, EnqueuePath::Direct)
+        self.enqueue(ctx, enqueue, quota)
     }
 
     /// Checks a message that arrives at `time_ms`, and adds it to its sender's usage in `mailbox`.
@@ -62,11 +59,11 @@ impl ShardStateMachine {
         rows: &(impl RowsRead + ?Sized),
         mailbox: &mut MailboxRow,
         enqueue: &'a Enqueue,
-        (quota, path): (&MailboxQuota, EnqueuePath),
+        quota: &MailboxQuota,
         time_ms: u64,
     ) -> Result<Result<ReservedMessage<'a>, CommandOutcome>, storage::Error> {
         let blob = enqueue.blob.as_ref();
-        if enqueue.content.len() > path.max_content_bytes()
+        if enqueue.content.len() > MAX_INLINE_CONTENT_BYTES
             || blob.is_some_and(|uploaded| uploaded.blob.bytes > MAX_CONTENT_BYTES as u64)
         {
             return Ok(Err(CommandOutcome::TooLarge));
@@ -78,14 +75,14 @@ impl ShardStateMachine {
             return Ok(Err(self.duplicate_outcome(enqueue, original)));
         }
         if let Some(uploaded) = blob
-            && !path.can_acquire_blob(rows, (&self.blobs, time_ms), uploaded)?
+            && !self.blobs.can_acquire(rows, time_ms, uploaded)?
         {
             return Ok(Err(CommandOutcome::NotUploaded));
         }
-        let has_suffix = path.needs_id_suffix(enqueue, &duplicates);
+        let has_suffix = !duplicates.is_empty() || enqueue.message_id.without_suffix().is_some();
         let (senders_row, sender) = (mailbox.senders.as_deref(), enqueue.sender_fingerprint);
         let access = contacts::sender_access(rows, &enqueue.mailbox, senders_row, sender)?;
-        if !access.is_accepted && path.rejects_unaccepted_sender(rows, enqueue)? {
+        if !access.is_accepted && enqueue.origin != MessageOrigin::Receipt {
             return Ok(Err(CommandOutcome::SenderNotAccepted));
         }
         let row = self.message_row(enqueue, mailbox.total_accepted, quota, has_suffix);
@@ -106,12 +103,11 @@ impl ShardStateMachine {
         ctx: &mut ApplyContext<'_, R>,
         enqueue: &Enqueue,
         quota: &MailboxQuota,
-        path: EnqueuePath,
     ) -> Result<CommandOutcome, storage::Error> {
         let mailbox = ctx.mailboxes.get_mut(ctx.rows, &enqueue.mailbox)?;
 
         let ReservedMessage { row, value, charge } =
-            match self.reserve(ctx.rows, &mut mailbox.row, enqueue, (quota, path), self.time_ms)? {
+            match self.reserve(ctx.rows, &mut mailbox.row, enqueue, quota, self.time_ms)? {
                 Ok(message) => message,
                 Err(outcome) => return Ok(outcome),
             };
@@ -125,8 +121,7 @@ impl ShardStateMachine {
         store_blob_and_receipt(ctx.rows, &mut mailbox.row, enqueue, (priority, seq))?;
         self.blobs.acquired.extend(row.blob.as_ref().map(|blob| storage::BlobId(blob.id)));
         let (fingerprint, blob) = (enqueue.fingerprint, row.blob.map(Box::new));
-        let flag = |flag: fn(&SendersRow) -> bool| mailbox.row.senders.as_deref().is_some_and(flag);
-        let (push_enabled, has_links) = (flag(|row| row.push_enabled), flag(|row| row.has_links));
+        let push_enabled = mailbox.row.senders.as_ref().is_some_and(|row| row.push_enabled);
         let dedup_location = self.record_dedup(enqueue, (priority, seq), ctx.rows);
         let unflushed = UnflushedMessage {
             priority,
@@ -145,9 +140,6 @@ impl ShardStateMachine {
                 build_message(enqueue, seq, (self.time_ms, expires_ms), row.has_suffix).into();
             Effect::Enqueued { mailbox: enqueue.mailbox, message, push_enabled }
         });
-        if has_links && path == EnqueuePath::Direct {
-            self.send_copies(ctx, enqueue)?;
-        }
         Ok(self.enqueued_outcome(seq, self.time_ms, false))
     }
 

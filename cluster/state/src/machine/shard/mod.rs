@@ -13,7 +13,6 @@ mod clock_jumps;
 mod enqueue;
 #[cfg(test)]
 mod ledger_tests;
-mod linked_copies;
 #[cfg(test)]
 mod model_tests;
 mod pong_retention;
@@ -35,14 +34,14 @@ use bytes::Bytes;
 use heliograph_cluster_api::entities::Epoch;
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
-use self::{clock_jumps::ClockJumpState, linked_copies::EnqueuePath};
+use self::clock_jumps::ClockJumpState;
 use super::{
     Account, Command, CommandBatch, CommandOutcome, Effect, Enqueue, MergedRows, MessageCounts,
     Ownership, QuotaOverrides, ReleasedBlob, RemovalReason, SenderShares, ShardConfig, ShardQuotas,
     UsageTotals,
     apply_context::ApplyContext,
     blobs::BlobTracker,
-    devices::{api_keys, charges::charge_device, links, registration},
+    devices::{api_keys, charges::charge_device, registration},
     entities::{self, EntityCommand},
     mailbox::{backlog::BacklogTracker, cache::MailboxCache, contacts, dedup::DedupTable},
     quota::{ledger::Ledger, mailbox_quota::MailboxQuota},
@@ -413,7 +412,6 @@ impl ShardStateMachine {
             Command::Recovery(command) => {
                 super::devices::recovery_codes::apply(ctx, command, &self.config, self.time_ms)
             }
-            Command::Link(command) => links::apply(ctx, command),
             Command::WriteOffBlobs(blobs) => {
                 super::blobs::write_off(ctx.rows, blobs).map(CommandOutcome::BlobsWrittenOff)
             }
@@ -471,7 +469,6 @@ impl ShardStateMachine {
         }
         self.stamp_timers(ctx.rows, command, &applied.outcome)?;
         self.enqueue_internal(ctx, &applied.mailbox_messages)?;
-        self.enqueue_copies(ctx, &applied.copies)?;
         if applied.needs_dispatch {
             ctx.emit(|| Effect::EntityMessagesPending);
         }
@@ -503,7 +500,7 @@ impl ShardStateMachine {
                 shares: SenderShares::UNLIMITED,
                 ..self.mailbox_quota(&enqueue.mailbox)
             };
-            let outcome = self.enqueue(ctx, enqueue, &quota, EnqueuePath::Direct)?;
+            let outcome = self.enqueue(ctx, enqueue, &quota)?;
             if !matches!(outcome, CommandOutcome::Enqueued { .. }) {
                 entities::count_rejected(ctx.rows)?;
             }

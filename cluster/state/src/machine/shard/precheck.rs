@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use heliograph_storage::{self as storage, MemoryRows, RowsRead, RowsWrite};
 
-use super::{ShardStateMachine, linked_copies::EnqueuePath};
+use super::ShardStateMachine;
 use crate::{
     machine::{
         Command, CommandOutcome, Enqueue, EntityCommand, EntityOutcome,
@@ -129,8 +129,7 @@ impl Precheck<'_> {
             Some(row) => row,
             None => applied.insert(machine.mailboxes.peek(self.rows, &enqueue.mailbox)?),
         };
-        let reserved =
-            machine.reserve(self.rows, row, enqueue, (quota, EnqueuePath::Direct), self.time_ms)?;
+        let reserved = machine.reserve(self.rows, row, enqueue, quota, self.time_ms)?;
         match reserved {
             Ok(_) if !is_in_order => Ok(Verdict::Respond(CommandOutcome::OutOfOrder)),
             Ok(message) => {
@@ -254,7 +253,7 @@ mod tests {
 
     use super::*;
     use crate::machine::{
-        ContactsChange, LinkCommand, MessageOrigin, SendOrder, UpdateContacts,
+        ContactsChange, MessageOrigin, SendOrder, UpdateContacts,
         test_support::{TestShard, mailbox, message, register},
     };
 
@@ -302,7 +301,7 @@ mod tests {
     }
 
     fn client_command() -> impl Strategy<Value = Command> {
-        (0..9u8, 1..3u8, 0..3u8, 0..6u64).prop_map(|(kind, to, other, number)| {
+        (0..8u8, 1..3u8, 0..3u8, 0..6u64).prop_map(|(kind, to, other, number)| {
             let mailbox = mailbox(to);
             let message = message(to, &other.to_string(), &number.to_string(), &kind.to_string());
             let message =
@@ -316,7 +315,6 @@ mod tests {
                 4 => Command::Register(register(to, other, number)),
                 5 => Command::UseKey { mailbox, key_id: number },
                 6 => Command::RevokeKey { mailbox, key_id: Some(number) },
-                7 => Command::Link(LinkCommand::Remove { mailbox, id: number }.into()),
                 _ => {
                     Command::UpdateContacts(UpdateContacts { mailbox, change, key_id: None }.into())
                 }

@@ -44,7 +44,6 @@ impl Command {
             Self::UpdateContacts(update) => device_rows(&update.mailbox, None, visit),
             Self::Ban(ban) => device_rows(&ban.mailbox, None, visit),
             Self::Recovery(command) => device_rows(&command.mailbox(), None, visit),
-            Self::Link(command) => device_rows(&command.mailbox(), None, visit),
             Self::Entities(command) => entity_rows(command, visit),
             Self::Expire { .. }
             | Self::SetQuotas(_)
@@ -153,7 +152,6 @@ fn entity_rows(command: &EntityCommand, visit: &mut dyn FnMut(&[u8])) {
 fn routed_message_rows(message: &RoutedMessage, visit: &mut dyn FnMut(&[u8])) {
     match message {
         RoutedMessage::Mailbox(enqueue) => enqueue_rows(enqueue, visit),
-        RoutedMessage::LinkedCopy(copy) => enqueue_rows(&copy.message, visit),
         RoutedMessage::Entity { .. } => {}
     }
 }

@@ -17,8 +17,8 @@ use proptest::prelude::*;
 use crate::{
     machine::{
         Account, Command, CommandOutcome, Enqueue, EntityAddress, EntityChange, EntityCommand,
-        EntityOutcome, LinkCommand, LinkRow, MessageOrigin, Ownership, ReceiptCommand,
-        ReceiveScope, RoutedMessage, ShardConfig, Split, UsageTotals, blobs,
+        EntityOutcome, MessageOrigin, Ownership, ReceiptCommand, ReceiveScope, RoutedMessage,
+        ShardConfig, Split, UsageTotals, blobs,
         entities::queries::{self as entity_queries, EntityCounts, OutboxBatch},
         queries, sender_hash,
         test_support::{TestShard, mailbox, message, payer, register, with_blob},
@@ -34,8 +34,8 @@ use crate::{
 const KIND: EntityKind = EntityKind(1);
 /// Number of entities, and of mailboxes.
 const COUNT: u8 = 8;
-/// The two mailboxes whose devices are linked. They start in the same shard.
-const LINKED: [u8; 2] = [0, 3];
+/// The entity that sends messages to a mailbox, and that mailbox. They start in the same shard.
+const MAIL_ROUTE: (u8, u8) = (3, 0);
 /// An upload deadline that no test reaches.
 const FAR_MS: u64 = 1 << 40;
 
@@ -199,22 +199,14 @@ impl Cluster {
             self.apply_to(from, EntityCommand::ForkOutbox(*fork));
         }
         let (forks, rows) = (forks(self)?, &self.shards[sender].rows);
-        let mut batch = entity_queries::outbox_batch(rows, to, attempt.limit, usize::MAX).unwrap();
+        let batch = entity_queries::outbox_batch(rows, to, attempt.limit, usize::MAX).unwrap();
         if batch.messages.is_empty() || forks.iter().any(|fork| fork.child.0 >= map.shard_count()) {
             return None;
-        }
-        if let Some(index) = batch.messages.iter().position(|message| message.blob().is_some()) {
-            batch.messages.truncate(index.max(1));
         }
         let last_sent = batch.first_seq + batch.messages.len() as u64 - 1;
         let children = map.pending_forks(to, &forks).into_iter().map(|fork| fork.child);
         for (calls, receiver) in (1..).zip(children.chain([to])) {
-            let OutboxBatch { epoch, first_seq, mut messages, inherited_from, .. } = batch.clone();
-            if let Some(RoutedMessage::LinkedCopy(copy)) = messages.first_mut()
-                && copy.message.blob.is_some()
-            {
-                self.upload(&mut copy.message, receiver);
-            }
+            let OutboxBatch { epoch, first_seq, messages, inherited_from, .. } = batch.clone();
             let (from, is_inherited) = (inherited_from.unwrap_or(from), inherited_from.is_some());
             let scope = ReceiveScope { slots: map.split_slots(receiver), is_inherited };
             let receive = EntityCommand::Receive { from, epoch, first_seq, messages, scope };
@@ -274,23 +266,6 @@ impl Cluster {
         let change = EntityChange { cause: ChangeCause::Message(seq), ..self.change(number) };
         self.apply_change(change);
         Some((from, body))
-    }
-
-    fn link_devices(&mut self) {
-        for (own, other) in [(LINKED[0], LINKED[1]), (LINKED[1], LINKED[0])] {
-            let [own, other] = [own, other].map(|number| register(mailbox_byte(number), 1, 1));
-            let link = LinkRow {
-                id: 1,
-                device: other.device,
-                mailbox: other.mailbox,
-                shard: self.map().destination(own.mailbox.slot(), other.mailbox.slot()),
-                content_prefix: Bytes::new(),
-                peer_data: Bytes::new(),
-            };
-            let add = LinkCommand::Add { mailbox: own.mailbox, public_key: own.public_key, link };
-            self.apply(&Command::Register(own));
-            assert_eq!(self.apply(&Command::Link(Box::new(add))), CommandOutcome::LinkUpdated);
-        }
     }
 }
 
@@ -534,7 +509,7 @@ fn event() -> impl Strategy<Value = Option<Event>> {
 #[derive(Clone, Debug)]
 enum Step {
     Tell { from: u8, to: u8 },
-    SendLinked { has_blob: bool },
+    Mail,
     Dispatch { outbox: usize, attempt: Attempt },
     CommitSplit(usize),
     ApplySplit,
@@ -553,7 +528,7 @@ fn step() -> impl Strategy<Value = Step> {
     );
     prop_oneof![
         16 => (0..COUNT, 0..COUNT).prop_map(|(from, to)| Step::Tell { from, to }),
-        3 => any::<bool>().prop_map(|has_blob| Step::SendLinked { has_blob }),
+        3 => Just(Step::Mail),
         16 => (0..64_usize, attempt).prop_map(|(outbox, attempt)| Step::Dispatch { outbox, attempt }),
         2 => (0..64_usize).prop_map(Step::CommitSplit),
         2 => Just(Step::ApplySplit),
@@ -579,7 +554,6 @@ proptest! {
         }
         for cluster in [&mut whole, &mut split] {
             cluster.perform(&Operation::Wait(1));
-            cluster.link_devices();
         }
         for (operation, event) in &steps {
             prop_assert_eq!(split.perform(operation), whole.perform(operation));
@@ -616,8 +590,9 @@ proptest! {
         steps in prop::collection::vec(step(), 1..150),
     ) {
         let mut cluster = Cluster::new();
-        cluster.link_devices();
-        let (mut sent, mut copies) = (BTreeMap::<_, Vec<Bytes>>::new(), Vec::new());
+        let recipient = mailbox_byte(MAIL_ROUTE.1);
+        cluster.apply(&Command::Register(register(recipient, 1, 1)));
+        let (mut sent, mut mailed) = (BTreeMap::<_, Vec<Bytes>>::new(), Vec::new());
         for (number, step) in steps.iter().enumerate() {
             let body = Bytes::from(number.to_string());
             match *step {
@@ -626,15 +601,12 @@ proptest! {
                     let change = cluster.tell(from, to, body);
                     cluster.apply_change(change);
                 }
-                Step::SendLinked { has_blob } => {
-                    let id = number.to_string();
-                    let mut enqueue = message(mailbox_byte(LINKED[1]), "sender", &id, &id);
-                    if has_blob {
-                        let shard = cluster.owner(enqueue.mailbox.slot());
-                        cluster.upload(&mut enqueue, shard);
-                    }
-                    cluster.apply(&Command::Enqueue(enqueue));
-                    copies.push((body, has_blob));
+                Step::Mail => {
+                    let (id, change) = (number.to_string(), cluster.change(MAIL_ROUTE.0));
+                    let mail = RoutedMessage::Mailbox(message(recipient, "sender", &id, &id));
+                    let shard = cluster.map().destination(change.entity.slot, mail.slot());
+                    cluster.apply_change(EntityChange { messages: vec![(shard, mail)], ..change });
+                    mailed.push(body);
                 }
                 Step::Dispatch { outbox, attempt } => {
                     let outboxes = cluster.outboxes();
@@ -661,17 +633,14 @@ proptest! {
             }
         }
         prop_assert_eq!(received, sent);
-        let linked = mailbox(mailbox_byte(LINKED[0]));
-        let rows = cluster.shard(linked.slot()).merged_rows();
-        let pending = queries::pending_messages(&rows, &linked, None, 999, 1 << 30, 0).unwrap();
-        let pending = pending.iter().map(|copy| (copy.content.clone(), copy.blob.is_some()));
-        prop_assert_eq!(pending.collect::<Vec<_>>(), copies);
+        let recipient = mailbox(recipient);
+        let rows = cluster.shard(recipient.slot()).merged_rows();
+        let pending = queries::pending_messages(&rows, &recipient, None, 999, 1 << 30, 0).unwrap();
+        let pending = pending.iter().map(|mail| mail.content.clone());
+        prop_assert_eq!(pending.collect::<Vec<_>>(), mailed);
         for shard in &cluster.shards {
             let counts = entity_queries::counts(&shard.rows).unwrap();
             prop_assert_eq!((counts.outbox_len, counts.inbox_len), (0, 0));
-            let blobs = blobs::list_blobs(&shard.rows, blobs::blob_id(0, 0), 999).unwrap();
-            let mut owners = blobs.iter().flat_map(|(_, row)| &row.owners);
-            prop_assert!(owners.all(|owner| matches!(owner, blobs::BlobOwner::Message(..))));
         }
     }
 }
