@@ -102,11 +102,11 @@ fn requests_and_submissions_fail_until_quorum_returns() {
         support::kill(nodes[id - 1].pid);
         dev.wait_for_line(&format!("node {id} exited"));
     }
-    let publisher = TestProcess::spawn(&publish, dir.path());
     wait_until("a request fails", send, |response| matches!(response, Some((503, _))));
     wait_until("the failed request is counted", failures, |count| *count > before.0);
-    wait_until("a submission fails", || submissions("failed"), |count| *count > before.1);
-    drop(publisher);
+    // The node now closes new connections within 1 s, which may be before it reads a submission.
+    let publish_and_count = || (run(&publish), submissions("failed"));
+    wait_until("a submission fails", publish_and_count, |(_, count)| *count > before.1);
     wait_until("status reports the cluster as unavailable", status, |output| {
         output.contains(": unavailable, ")
     });

@@ -29,6 +29,10 @@ use crate::{
 /// Maximum time by which a record's timestamp may be in the future. Without a limit, a future-dated
 /// record would always sort first.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60 * 60);
+/// Time that a submission may still take after its connection was asked to close. The connection
+/// closes after 2 s. A node without a quorum closes all connections, and its submissions must get a
+/// response and count as failed before that.
+const CLOSING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns `true` if a submitted record can be processed in a batch with other records.
 ///
@@ -79,6 +83,24 @@ impl SubmissionHandler {
         client: &Client,
         submissions: Vec<Bytes>,
     ) -> Vec<MosaicMessage> {
+        let closing = async {
+            client.draining.cancelled().await;
+            tokio::time::sleep(CLOSING_TIMEOUT).await;
+        };
+        let outcomes = tokio::select! {
+            biased; // A known outcome is more useful to the client than a temporary error.
+            outcomes = self.process(client, &submissions) => outcomes,
+            () = closing => vec![ResultCode::TEMPORARY_ERROR; submissions.len()],
+        };
+        outcomes
+            .into_iter()
+            .zip(&submissions)
+            .map(|(outcome, bytes)| submission_response(outcome, bytes))
+            .collect()
+    }
+
+    /// Validates and stores the records, and returns the result code of each.
+    async fn process(&self, client: &Client, submissions: &[Bytes]) -> Vec<ResultCode> {
         let admitted = submissions.iter().map(|bytes| self.admit(client, bytes.clone()));
         let mut outcomes = vec![ResultCode::TEMPORARY_ERROR; submissions.len()];
         // Group the records by author, because each author's records are stored together. Remember
@@ -105,10 +127,6 @@ impl SubmissionHandler {
                 .for_each(|(index, result)| outcomes[*index] = to_outcome(result));
         }
         outcomes
-            .into_iter()
-            .zip(&submissions)
-            .map(|(outcome, bytes)| submission_response(outcome, bytes))
-            .collect()
     }
 
     /// Validates a submitted record. Returns the record and the options for storing it. If the
