@@ -150,7 +150,7 @@ impl Identity {
         identity.certificates.push(Certificate {
             device: device.id.clone(),
             key: device.key.clone(),
-            signature: signature.to_vec().into(),
+            signature: signature.to_bytes().to_vec().into(),
         });
         Ok(identity)
     }
@@ -197,7 +197,7 @@ impl DeviceKey {
 
 impl Signer for DeviceKey {
     fn sign(&self, payload: &[u8]) -> Result<Vec<u8>, SignerError> {
-        Ok(self.0.sign(payload).to_vec())
+        Ok(self.0.sign(payload).to_bytes().to_vec())
     }
 
     fn signature_scheme(&self) -> SignatureScheme {
