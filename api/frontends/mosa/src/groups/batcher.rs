@@ -143,6 +143,15 @@ impl Batcher {
                     parts.extend([batch.split_off(batch.len() / 2), batch]);
                     continue;
                 }
+                // A full disk rejects new rows, which must not keep the members from reading.
+                Err(ChangeError::Failed(EntityError::Overloaded))
+                    if batch.iter().any(adds_rows) =>
+                {
+                    let others: Vec<_>;
+                    (batch, others) = batch.into_iter().partition(adds_rows);
+                    parts.extend((!others.is_empty()).then_some(others));
+                    vec![Err(codes::OVERLOADED.into()); batch.len()]
+                }
                 Err(error) => vec![Err(Problem::from(error)); batch.len()],
             };
             for (waiting, result) in batch.into_iter().zip(results) {
@@ -151,6 +160,10 @@ impl Batcher {
             }
         }
     }
+}
+
+fn adds_rows(waiting: &Waiting) -> bool {
+    matches!(waiting.operation.action, Action::Send(_) | Action::ShareFile(_))
 }
 
 /// Returns how many of the first operations fit in one transaction. Any one operation fits.

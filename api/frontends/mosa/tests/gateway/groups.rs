@@ -407,6 +407,7 @@ struct Gate {
     inner: Arc<dyn EntityBackend>,
     pause: Arc<RwLock<()>>,
     proposals: Arc<AtomicUsize>,
+    rejection: EntityError,
 }
 
 impl EntityBackend for Gate {
@@ -428,7 +429,7 @@ impl EntityBackend for Gate {
     ) -> BoxFuture<'a, Result<CommitOutcome, EntityError>> {
         Box::pin(async move {
             if proposal.change.row_owners.values().any(|owner| owner.user == device_hash("carol")) {
-                return Err(EntityError::NetworkQuotaExceeded);
+                return Err(self.rejection);
             }
             self.proposals.fetch_add(1, SeqCst);
             let _open = self.pause.read().await;
@@ -493,16 +494,40 @@ async fn queue_sends(ws: &mut WsClient, epoch: u64, round: usize) {
     assert_eq!(next_reply(ws).await["request_id"], "last");
 }
 
-#[tokio::test]
-async fn concurrent_sends_share_a_transaction_that_a_full_quota_does_not_fail() {
+/// Starts a server behind a [`Gate`], and also returns the gate's pause and counter.
+fn start_gated(rejection: EntityError) -> (TestServer, Arc<RwLock<()>>, Arc<AtomicUsize>) {
     let (pause, proposals) = (Arc::new(RwLock::new(())), Arc::new(AtomicUsize::new(0)));
     let mut config = test_config();
     config.mosa.request_timeout = Duration::from_secs(60);
     let server = server_builder(config).start_with(|cluster| {
         let (pause, proposals) = (Arc::clone(&pause), Arc::clone(&proposals));
-        let gate = Gate { inner: cluster.entities.backend(), pause, proposals };
+        let gate = Gate { inner: cluster.entities.backend(), pause, proposals, rejection };
         ClusterServices { entities: Entities::new(Arc::new(gate)), ..cluster }
     });
+    (server, pause, proposals)
+}
+
+#[tokio::test]
+async fn read_succeeds_if_a_full_disk_rejects_the_sends_in_its_batch() {
+    let (server, pause, _) = start_gated(EntityError::Overloaded);
+    let ([alice, _, carol], epoch) = trio(&server).await;
+    let mut first = WsClient::open(server.address, &alice.key).await;
+    let mut ws = WsClient::open(server.address, &carol.key).await;
+    let paused = pause.write().await;
+    queue_sends(&mut first, epoch, 0).await;
+    ws.send(&json!({ "type": "group_read", "request_id": "read", "group_id": GROUP })).await;
+    queue_sends(&mut ws, epoch, 0).await;
+    drop(paused);
+    for _ in 0..11 {
+        let reply = next_reply(&mut ws).await;
+        let expected = if reply["request_id"] == "read" { "group_result" } else { "error" };
+        assert_eq!(reply["type"], expected, "{reply}");
+    }
+}
+
+#[tokio::test]
+async fn concurrent_sends_share_a_transaction_that_a_full_quota_does_not_fail() {
+    let (server, pause, proposals) = start_gated(EntityError::NetworkQuotaExceeded);
     let (devices, epoch) = trio(&server).await;
     let mut sockets =
         join_all(devices.iter().map(|one| WsClient::open(server.address, &one.key))).await;
