@@ -68,6 +68,7 @@ pub(super) struct FileAttributes {
     pub(super) recipient: Option<DeviceId>,
     pub(super) name: Option<String>,
     pub(super) mime: Option<String>,
+    pub(super) announcement: Option<String>,
     pub(super) priority: Priority,
     pub(super) ttl: Duration,
     pub(super) wants_receipt: bool,

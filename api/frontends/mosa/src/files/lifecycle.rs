@@ -96,12 +96,9 @@ pub(super) fn add_chunk(
             }
         }
     }
-    if let Some(name) = &attributes.name {
-        file.name.clone_from(name);
-    }
-    if let Some(mime) = &attributes.mime {
-        file.mime.clone_from(mime);
-    }
+    file.name = attributes.name.clone().unwrap_or(file.name);
+    file.mime = attributes.mime.clone().unwrap_or(file.mime);
+    file.announcement = attributes.announcement.clone().unwrap_or(file.announcement);
     file.wants_receipt |= attributes.wants_receipt;
     let has_new_recipient = match &attributes.recipient {
         Some(recipient) => add_recipient(txn, recipient)?,
@@ -154,6 +151,7 @@ fn new_file_row(
         bytes: 0,
         name: String::new(),
         mime: String::new(),
+announcement: String::new(),
         priority: incoming.attributes.priority,
         expires_ms: txn.shard_time()?.saturating_add(ttl_ms),
         is_deleting: false,
@@ -364,7 +362,7 @@ pub(super) fn pending_notifications(
 fn file_fields_json(file: &FileRow) -> String {
     let mut out = Vec::new();
     let texts =
-        [("file_name", &file.name), ("mime_type", &file.mime), ("upload_id", &file.upload_id)];
+        [("file_name", &file.name), ("mime_type", &file.mime), ("upload_id", &file.upload_id), ("announcement", &file.announcement)];
     for (name, text) in texts.into_iter().filter(|(_, text)| !text.is_empty()) {
         write_json_string(&mut out, name);
         out.push(b':');
@@ -548,10 +546,10 @@ fn delete_file(txn: &mut Transaction<'_>, mut file: FileRow) -> Result<(), TxnEr
     }
     if file.is_cancelled {
         // Keep a tombstone, so that a request that is still in flight cannot recreate the file.
-        // Erase the file's name, media type and upload id from it.
+        // Erase the file's name, media type, upload id and announcement from it.
         let remaining = remaining_ttl(txn, &file)?;
-        let (name, mime, upload_id) = Default::default();
-        txn.put("", &FileRow { name, mime, upload_id, is_cancelled: false, ..file });
+        let (name, mime, upload_id, announcement) = Default::default();
+        txn.put("", &FileRow { name, mime, upload_id, announcement, is_cancelled: false, ..file });
         txn.set_timer("over", remaining, &FileExpired);
     } else {
         txn.delete("");
@@ -614,6 +612,7 @@ mod tests {
                 recipient: recipient.map(device),
                 name: None,
                 mime: None,
+announcement: None,
                 priority: Priority::Normal,
                 ttl: Duration::from_secs(30 * 24 * 60 * 60),
                 wants_receipt: false,

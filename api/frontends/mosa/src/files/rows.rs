@@ -51,6 +51,9 @@ pub(super) struct FileRow {
     pub(super) is_unaddressed: bool,
     /// State that keeps the sender's upload attempts apart.
     pub(super) attempts: Attempts,
+    /// Encrypted description provided by the sender, or empty if there is none.
+    #[serde(default)]
+    pub(super) announcement: String,
 }
 impl Row for FileRow {
     const POLICY: RowPolicy = RowPolicy::Client;

@@ -46,7 +46,7 @@ const MAX_UPLOAD_BODY_BYTES: usize = MAX_UPLOAD_BYTES / 10 * 14;
 const _: () = assert!(MAX_UPLOAD_BODY_BYTES + MAX_UPLOAD_BYTES <= MIN_MEMORY_BYTES / 2);
 /// Maximum number of chunks per file, enough for the largest file in 64 KiB chunks.
 pub(crate) const MAX_CHUNKS: u32 = 32 * 1024;
-/// Maximum length of a file name or media type, in bytes.
+/// Maximum length of a file name, media type or announcement, in bytes.
 const MAX_TEXT_FIELD_BYTES: usize = 1024;
 
 /// Accepts file uploads.
@@ -288,6 +288,7 @@ fn parse_metadata(
         message_id: object.message_id("message_id"),
         file_name: parse_short_text(object, "file_name"),
         mime_type: parse_short_text(object, "mime_type"),
+        announcement: parse_short_text(object, "announcement"),
         priority: object.lenient_priority("priority"),
         ttl: parse_ttl(object, settings.max_ttl),
         receipt: object.flag("receipt"),
@@ -313,6 +314,7 @@ fn attributes(
         recipient,
         name: metadata.file_name,
         mime: metadata.mime_type,
+        announcement: metadata.announcement,
         priority: metadata.priority,
         ttl: metadata.ttl.unwrap_or(settings.default_ttl),
         wants_receipt: metadata.receipt,

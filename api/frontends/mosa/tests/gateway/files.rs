@@ -60,6 +60,25 @@ pub(super) async fn download(
 }
 
 #[tokio::test]
+async fn announcement_is_passed_on_to_the_recipient() {
+    let server = start_server();
+    let [alice, bob] = ["alice", "bob"].map(|name| server.relay.device(name));
+    let mut body = chunk(0, 1, b"encrypted");
+    body["recipient_id"] = json!("bob");
+    body["announcement"] = json!("A".repeat(1028));
+    let too_long = post(CHUNK, &body).bearer(&alice).send(server.address).await;
+    assert_eq!(too_long.json()["errors"][0]["field"], "announcement", "{too_long:?}");
+    body["announcement"] = json!("aGVsbG8=");
+    assert_eq!(post(CHUNK, &body).bearer(&alice).send(server.address).await.status, 200);
+    assert_eq!(post(SEND, &file(b"plain")).bearer(&alice).send(server.address).await.status, 202);
+
+    let messages = receive_messages(&server, &bob).await;
+    let announcements: Vec<_> = messages.iter().map(|entry| entry.get("announcement")).collect();
+    assert_eq!(announcements, [Some(&json!("aGVsbG8=")), None]);
+    assert_eq!(messages[0]["upload_id"], "video");
+}
+
+#[tokio::test]
 async fn file_is_downloadable_only_by_sender_and_recipient() {
     let server = start_server();
     let [alice, bob, carol] = ["alice", "bob", "carol"].map(|name| server.relay.device(name));

@@ -26,6 +26,10 @@ pub struct UploadMetadata {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(max_length = 1024, examples("image/jpeg"))]
     pub mime_type: Option<String>,
+    /// An end-to-end encrypted description of the file, in Base64. The recipient gets it unchanged.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(max_length = 1024, examples("aGVsbG8="))]
+    pub announcement: Option<String>,
     /// The priority of the message that announces the file.
     #[serde(with = "PriorityName", default)]
     #[schema(schema_with = any_priority)]

@@ -211,6 +211,14 @@ pub struct FileNotification {
     /// The name that the sender gave the file.
     #[serde(default)]
     pub file_name: String,
+    /// The id that the sender gave the upload.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub upload_id: Option<String>,
+    /// The end-to-end encrypted description that the sender gave the file, in Base64.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub announcement: Option<String>,
 }
 
 /// The part of a message that reports the outcome of an earlier message to its sender.
@@ -311,9 +319,6 @@ pub struct FileMessage {
     /// The media type that the sender gave the file.
     #[schema(nullable = false)]
     pub mime_type: Option<String>,
-    /// The id that the sender gave the upload.
-    #[schema(nullable = false)]
-    pub upload_id: Option<String>,
 }
 
 /// The outcome of a message that was sent with `receipt`. Its `content` is empty.
