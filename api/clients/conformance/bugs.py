@@ -3,6 +3,7 @@
 import shutil
 
 import checks
+import envelope_checks
 from harness import Driver, Rejected
 
 
@@ -39,6 +40,13 @@ class TrustsUnreadableMessages(Driver):
         if event["event"] == "unreadable":
             event = {**event, "event": "message", "data": ""}
         super().on_event(event)
+
+
+class ForgetsOnRestart(Driver):
+    async def kill(self):
+        await super().kill()
+        for name in ["replay", "unsent"]:
+            shutil.rmtree(self.store / name, ignore_errors=True)
 
 
 class SavesRejectedFiles(Driver):
@@ -90,6 +98,10 @@ BUGS = [
     ),
     (TrustsUnreadableMessages, checks.forged_messages_are_unreadable, "must be unreadable"),
     (SavesRejectedFiles, checks.forged_files_are_rejected, "file was saved"),
+    (TrustsUnreadableMessages, envelope_checks.signal_is_not_a_message, "a signal was delivered"),
+    (SavesRejectedFiles, envelope_checks.swapped_file_is_rejected, "file was saved"),
+    (ForgetsOnRestart, envelope_checks.replays_are_dropped, "after a restart"),
+    (ForgetsOnRestart, envelope_checks.unsent_envelope_survives_a_restart, "message_conflict"),
     (RestartsUploads, checks.upload_resumes, "the upload started again"),
     (RestartsDownloads, checks.download_resumes, "the download started again"),
     (LosesMessageDuringFailover, KILL_CHECK, "[0, 1, 2, 3, 4, 6, 7,"),

@@ -9,6 +9,8 @@ from harness import CheckFailed, Driver, Rejected, encode, require, together, wa
 
 SEND, CHUNK, REGISTER = "/messages/send", "/files/chunk", "/auth/register"
 CHUNK_BYTES = 512 * 1024
+# The magic bytes and the two keys at the start of an envelope.
+HEADER_BYTES = 68
 # Enough chunks to tell a resumed transfer from one that started again.
 LARGE_FILE_BYTES = 6 * CHUNK_BYTES - 1000
 # Three segments of the encrypted file format.
@@ -40,6 +42,20 @@ async def download_and_compare(device, sender, original):
     name = await device.download_file(event, path)
     require(path.read_bytes() == original.read_bytes(), f"{device.id} saved a different file")
     require(name == original.name, f"{device.id} reported the file name {name!r}")
+    return event
+
+
+async def require_failed_download(device, event, file_id, name):
+    """Downloads the file of `event` while the proxy serves the file `file_id` instead."""
+
+    def substitute(request):
+        if "/files/" in request.path:
+            request.forged_path = f"/api/v1/files/{file_id}"
+
+    device.network.hook, path = substitute, device.directory / name
+    await rejection(device.download_file(event, path), f"a {name} file was accepted")
+    require(not path.exists(), f"a {name} file was saved")
+    device.network.hook = lambda request: None
 
 
 def require_progress(device):
@@ -68,9 +84,13 @@ async def contact_keys_are_required_and_never_replaced(context, language):
     await rejection(device.send(stranger, b"secret"), "a send to an unknown device succeeded")
     require(not device.network.requests_to(SEND), "a message for an unknown device was sent")
     await device.add_contact(peer.contact)
-    other_key = f"{peer.contact.rpartition('/')[0]}/{device.contact.rpartition('/')[2]}"
-    await rejection(device.add_contact(other_key), "the key of a contact was replaced")
-    await rejection(device.add_contact(peer.contact[:-2]), "a truncated contact link was accepted")
+    parts, own_parts = peer.contact.split("/"), device.contact.split("/")
+    await device.add_contact("/".join([*parts[:5], "https%3A%2F%2Fanother%2Eexample"]))
+    for key in [3, 4]:
+        other_key = "/".join([*parts[:key], own_parts[key], *parts[key + 1 :]])
+        await rejection(device.add_contact(other_key), "a key of a contact was replaced")
+    truncated = "/".join(parts[:5])
+    await rejection(device.add_contact(truncated), "a truncated contact link was accepted")
 
 
 async def challenge_of_another_relay_is_not_signed(context, language):
@@ -197,9 +217,9 @@ async def forged_messages_are_unreadable(context, language):
     envelope = base64.b64decode(json.loads(peer.network.requests_to(SEND)[0].body)["content"])
     forgeries = {
         "replayed under another id": {"content": encode(envelope)},
-        "random": {"content": encode(b"HGS1" + os.urandom(80))},
-        "all zeros": {"content": encode(b"HGS1" + bytes(80))},
-        "too short": {"content": encode(b"HGS1")},
+        "random": {"content": encode(envelope[:HEADER_BYTES] + os.urandom(80))},
+        "all zeros": {"content": encode(envelope[:HEADER_BYTES] + bytes(80))},
+        "too short": {"content": encode(b"HGS2")},
         "not encrypted": {"content": encode(b"pay 100 to mallory")},
         "posing as a file": {"content": "AA==", "file_id": "00", "size": 1, "url": "http://a/"},
         "posing as a receipt": {"content": "AA==", "receipt_for": "m", "status": "acknowledged"},
@@ -213,7 +233,7 @@ async def forged_messages_are_unreadable(context, language):
     await device.listen()
     await device.wait_for(data=b"last")
     kinds = [event["event"] for event in device.received]
-    expected = ["message", *["unreadable"] * (len(forgeries) + 1), "message"]
+    expected = ["message", *["unreadable"] * len(forgeries), "contact_request", "message"]
     require(kinds == expected, f"forged messages must be unreadable, but the events are {kinds}")
 
     await device.ack(await device.wait_for(message_id="random"))
@@ -246,19 +266,23 @@ async def forged_files_are_rejected(context, language):
     original = create_file(peer, SMALL_FILE_BYTES)
     genuine = await context.cluster.call(peer, f"files/{await peer.send_file(device, original)}")
     await device.listen()
-    await download_and_compare(device, peer, original)
-    header_bytes = 6 + 1 + len(peer.id) + 32
-    for name, sender, data in [
-        ("modified", peer, genuine[:-1] + bytes([genuine[-1] ^ 1])),
-        ("truncated", peer, genuine[: header_bytes + 2 * 65_552]),
-        ("unencrypted", peer, original.read_bytes()),
-        ("replayed", other, genuine),
+    event = await download_and_compare(device, peer, original)
+    for name, data in [
+        ("modified", genuine[:-1] + bytes([genuine[-1] ^ 1])),
+        ("truncated", genuine[: 6 + 32 + 2 * 65_552]),
+        ("unencrypted", original.read_bytes()),
     ]:
         body = {"recipient_id": device.id, "message_id": name, "file_data": encode(data)}
-        file_id = json.loads(await context.cluster.call(sender, "files/send", body))["file_id"]
-        event, path = await device.wait_for(message_id=file_id), device.directory / name
-        await rejection(device.download_file(event, path), f"a {name} file was accepted")
-        require(not path.exists(), f"a {name} file was saved")
+        count = len(device.received) + 1
+        file_id = json.loads(await context.cluster.call(peer, "files/send", body))["file_id"]
+        await device.wait_until(lambda n=count: len(device.received) == n, f"the {name} file")
+        require(device.received[-1]["event"] == "unreadable", "a file needs no announcement")
+        await require_failed_download(device, event, file_id, name)
+    # Another contact sends the genuine announcement and the genuine file as its own.
+    chunk = json.loads(peer.network.requests_to(CHUNK)[0].body)
+    await context.cluster.call(other, "files/chunk", chunk)
+    replayed = await device.wait_for(sender=other.id)
+    require(replayed["event"] == "unreadable", "a file was accepted from another sender")
 
 
 async def upload_resumes(context, language):

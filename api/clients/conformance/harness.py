@@ -157,7 +157,7 @@ class Device:
         self.store.mkdir(parents=True)
         self.network = Network()
         self.contact = self.process = self._reader = None
-        # The `message`, `unreadable` and `file` events of the current process.
+        # The `message`, `file`, `contact_request` and `unreadable` events of the current process.
         self.received = []
         self.progress = []
         self.failure = None
@@ -249,14 +249,20 @@ class Driver(Device):
     async def add_contact(self, link):
         await self.request("add_contact", link=link)
 
-    async def send(self, to, data):
-        return (await self.request("send", to=to.id, data=encode(data)))["message_id"]
+    async def send(self, to, data, **options):
+        return (await self.request("send", to=to.id, data=encode(data), **options))["message_id"]
 
     async def listen(self):
         await self.request("listen")
 
     async def ack(self, event):
         await self.request("ack", message_id=event["message_id"])
+
+    async def accept(self, event):
+        await self.request("accept", message_id=event["message_id"])
+
+    async def block(self, event):
+        await self.request("block", message_id=event["message_id"])
 
     async def send_file(self, to, path):
         self.progress = []
@@ -307,7 +313,7 @@ class CommandLine(Device):
 
     def on_output(self, output):
         is_authentic = output.get("sealed") and "waits" not in output
-        kind = "file" if "file" in output else "message" if is_authentic else "unreadable"
+        kind = "unreadable" if not is_authentic else "file" if "file" in output else "message"
         fields = {"event": kind, "sender": output["sender_id"], "data": output["content"]}
         self.on_event({**output, **fields})
 

@@ -25,6 +25,8 @@ class Request:
     fault: str | None = None
     # A response that the proxy sends instead of forwarding the request.
     response: bytes | None = None
+    # A path that the node gets instead of `path`.
+    forged_path: str | None = None
 
     def respond(self, status, body, headers=""):
         is_json = isinstance(body, dict)
@@ -44,11 +46,17 @@ class Connection:
     # A frozen connection stays open and discards everything, like one to a node without power.
     is_frozen: bool = False
 
+    def send_frame(self, frame):
+        """Sends a JSON frame of less than 64 KiB to the device, in the name of the node."""
+        payload = json.dumps(frame).encode()
+        length = bytes([len(payload)]) if len(payload) < 126 else b"\x7e" + len(payload).to_bytes(2)
+        self.device_writer.write(b"\x81" + length + payload)
+
     def close_websocket(self, frames, code):
-        """Sends short JSON frames and a close frame to the device, in the name of the node."""
-        texts = [(0x81, json.dumps(frame).encode()) for frame in frames]
-        for opcode, payload in [*texts, (0x88, code.to_bytes(2))]:
-            self.device_writer.write(bytes([opcode, len(payload)]) + payload)
+        """Sends JSON frames and a close frame to the device, in the name of the node."""
+        for frame in frames:
+            self.send_frame(frame)
+        self.device_writer.write(bytes([0x88, 2]) + code.to_bytes(2))
         self.device_writer.close()
 
 
@@ -134,6 +142,8 @@ class Network:
                     return
                 connection.request = request
                 connection.is_websocket = "upgrade" in request.headers
+                if request.forged_path:
+                    raw = raw.replace(request.path.encode(), request.forged_path.encode(), 1)
                 if request.fault != "stall" and not is_lost:
                     node_writer.write(raw)
             while data := await reader.read(READ_BYTES):

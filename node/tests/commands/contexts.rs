@@ -99,10 +99,10 @@ fn example_device_is_not_invented_if_another_key_owns_its_id() {
     app.assert_prints(&format!("receive --url {} {bob}", node.url), "");
     user.assert_refuses("send bob hello", "\"bob\", which is not a contact");
 
-    let link = app.assert_prints(&format!("contact show {bob}"), "heliograph:contact/bob/");
+    let link = app.assert_prints(&format!("contact show {bob}"), "heliograph:contact/v2/bob/");
     user.assert_prints(&format!("contact add {}", link.trim()), "added contact");
     user.assert_prints("send bob hello", "accepted");
-    let link = user.assert_prints("contact show", "heliograph:contact/alice/");
+    let link = user.assert_prints("contact show", "heliograph:contact/v2/alice/");
     app.assert_prints(&format!("contact add {bob} {}", link.trim()), "added contact");
     app.assert_prints(&format!("receive --url {} {bob}", node.url), "from \"alice\": hello\n");
 }
@@ -131,8 +131,8 @@ fn saved_context_provides_options_only_for_its_own_cluster() {
     let mailbox = HttpClient::new(&remote.url).get("/api/v1/messages/receive/bob", &bob).unwrap().1;
     assert_eq!(mailbox[0]["sender_id"], "carol");
     user.assert_prints(&format!("devices show carol --url {}", remote.admin_url), "carol");
-    user.assert_prints("contact show --device dave", "heliograph:contact/dave/");
-    user.assert_prints("HELIOGRAPH_CONTEXT=dev contact show", "heliograph:contact/alice/");
+    user.assert_prints("contact show --device dave", "heliograph:contact/v2/dave/");
+    user.assert_prints("HELIOGRAPH_CONTEXT=dev contact show", "heliograph:contact/v2/alice/");
     user.assert_prints("HELIOGRAPH_CONTEXT=dev context show --context work", &remote.url);
 
     // The context's credentials are not sent to another cluster.

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.parse
 import urllib.request
 
 from pyhpke import AEADId, CipherSuite, KDFId, KEMId, KEMKey
@@ -52,12 +53,17 @@ def run(*command):
     return subprocess.run([heliograph, *command], check=True, capture_output=True, text=True).stdout
 
 
-run("contact", "add", *device_args, f"heliograph:contact/python/{public}")
+# This device has no signing key, and the envelope does not use the recipient's signing key.
+link = f"heliograph:contact/v2/python/{public}/{'A' * 43}/{urllib.parse.quote(url, safe='')}"
+run("contact", "add", *device_args, link)
 run("send", "--url", url, *device_args, "--to", "python", "--message-id", "m1", "--text", "from the client")
-alice = run("contact", "show", *device_args).strip().rsplit("/", 1)[1]
-alice = suite.kem.deserialize_public_key(base64.urlsafe_b64decode(alice + "="))
+keys = [base64.urlsafe_b64decode(part + "=") for part in run("contact", "show", *device_args).split("/")[3:5]]
+alice = suite.kem.deserialize_public_key(keys[0])
 sealed = base64.b64decode(request("/api/v1/messages/receive/python", key=key)[0]["content"])
-assert sealed[:4] == b"HGS1", sealed[:4]
-context = suite.create_recipient_context(sealed[4:36], own_key, info=b"heliograph 1", pks=alice)
-assert context.open(sealed[36:], aad=b"alice\npython\nm1") == b"from the client"
+header = b"HGS2" + b"".join(keys)
+assert sealed[:68] == header, sealed[:68]
+context = suite.create_recipient_context(sealed[68:100], own_key, info=b"heliograph 2", pks=alice)
+plaintext = context.open(sealed[100:], aad=header + b"message\nalice\npython\nm1")
+assert abs(int.from_bytes(plaintext[:8]) / 1000 - time.time()) < 600
+assert plaintext[8:] == b"from the client"
 print("passed")

@@ -54,7 +54,9 @@ Future<Json> handle(Json request) async {
     case 'add_contact':
       await client.addContact(text('link'));
     case 'send':
-      return {'message_id': await client.sendBytes(text('to'), base64.decode(text('data')))};
+      final id = request['message_id'] as String?;
+      final content = base64.decode(text('data'));
+      return {'message_id': await client.sendBytes(text('to'), content, id: id)};
     case 'listen':
       client.messages().listen(
         onIncoming,

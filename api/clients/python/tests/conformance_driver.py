@@ -41,7 +41,8 @@ class Driver:
             case {"op": "add_contact", "link": link}:
                 await self.client.add_contact(link)
             case {"op": "send", "to": to, "data": data}:
-                return {"message_id": await self.client.send(to, base64.b64decode(data))}
+                content, message_id = base64.b64decode(data), request.get("message_id")
+                return {"message_id": await self.client.send(to, content, message_id=message_id)}
             case {"op": "listen"}:
                 self.listener = asyncio.create_task(self.listen())
             case {"op": "ack", "message_id": message_id}:

@@ -1,11 +1,11 @@
 //! The driver with which the SDK conformance suite controls the Rust client.
 //!
-//! `api/clients/conformance/README.md` describes the protocol. The Rust client leaves storage to
-//! the application, so this program also shows how to add it.
+//! `api/clients/conformance/README.md` describes the protocol. The Rust client leaves the storage
+//! of contacts and API keys to the application, so this program also shows how to add it.
 
 use std::{
     cell::RefCell,
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     fs::{self, File, OpenOptions},
     io::{self, Write as _},
     path::{Path, PathBuf},
@@ -15,10 +15,15 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_client::{
-    AckMode, ApiKey, Client, ClientConfig, ClientError, ClientEvent, Contact, DeviceEncryptionKey,
-    DeviceKey, FileUpload, Nodes, OutgoingMessage, ReceivedMessage, retry_with_failover,
+    AckMode, ApiKey, Authenticated, Client, ClientConfig, ClientError, ClientEvent, Contact,
+    ContactLink, Content, DeviceEncryptionKey, DeviceKey, EnvelopeStore, FileUpload, Inbox,
+    Incoming, NewFile, Nodes, OutgoingMessage, ReceivedMessage, RelayUrl, encrypted_file_len,
+    retry_with_failover,
 };
-use heliograph_cluster_api::model::{DeviceId, MessageId, Priority};
+use heliograph_cluster_api::{
+    ContactState,
+    model::{DeviceId, MessageId, Priority},
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::{
@@ -45,9 +50,11 @@ struct ConnectRequest {
 #[serde(tag = "op", rename_all = "snake_case")]
 enum Request {
     AddContact { link: String },
-    Send { to: DeviceId, data: String },
+    Send { to: DeviceId, data: String, message_id: Option<MessageId> },
     Listen,
     Ack { message_id: MessageId },
+    Accept { message_id: MessageId },
+    Block { message_id: MessageId },
     SendFile { to: DeviceId, path: PathBuf, upload_id: MessageId },
     DownloadFile { message_id: MessageId, path: PathBuf },
     Close,
@@ -60,7 +67,11 @@ struct Device {
     encryption_key: DeviceEncryptionKey,
     config: ClientConfig,
     nodes: RefCell<Nodes>,
-    received: RefCell<HashMap<MessageId, ReceivedMessage>>,
+    relay: RelayUrl,
+    envelopes: EnvelopeStore,
+    inbox: RefCell<Inbox>,
+    /// The reported entries, by the id in their events.
+    received: RefCell<HashMap<MessageId, (ReceivedMessage, Incoming)>>,
     start_listening: Notify,
 }
 
@@ -75,9 +86,23 @@ impl Device {
         let nodes = RefCell::new(Nodes::new(clients.collect::<Result<_, _>>()?));
         let key = DeviceKey::load_or_generate(&store.join("device.key"))?;
         let encryption_key = DeviceEncryptionKey::new(id.clone(), &key);
+        let relay = RelayUrl::of(nodes.borrow().clients()[0].endpoint())?;
+        let envelopes = EnvelopeStore::new(&store);
+        let inbox = RefCell::new(Inbox::new(envelopes.clone()));
         let (received, start_listening) = Default::default();
-        let device =
-            Self { id, store, key, encryption_key, config, nodes, received, start_listening };
+        let device = Self {
+            id,
+            store,
+            key,
+            encryption_key,
+            config,
+            nodes,
+            relay,
+            envelopes,
+            inbox,
+            received,
+            start_listening,
+        };
         match fs::read_to_string(device.store.join("api-key")) {
             Ok(api_key) => device.use_api_key(&ApiKey::from_text(&api_key)),
             Err(_) => device.register().await?,
@@ -123,42 +148,58 @@ impl Device {
 
     fn contact(&self, device: &DeviceId) -> Result<Contact> {
         let link = fs::read_to_string(self.store_path(device.as_str(), "contact"));
-        Ok(link.context("the device is not a contact")?.parse()?)
+        Ok(link.context("the device is not a contact")?.parse::<ContactLink>()?.contact)
     }
 
-    fn message(&self, id: &MessageId) -> Result<ReceivedMessage> {
+    fn add_contact(&self, link: &ContactLink) -> Result<()> {
+        if self.contact(&link.contact.device).is_ok_and(|known| known != link.contact) {
+            bail!("the contact already has a different key");
+        }
+        let path = self.store_path(link.contact.device.as_str(), "contact");
+        Ok(write_atomically(&path, link.to_string().as_bytes())?)
+    }
+
+    fn link(&self, contact: Contact) -> ContactLink {
+        ContactLink { contact, relay: self.relay.clone() }
+    }
+
+    fn received(&self, id: &MessageId) -> Result<(ReceivedMessage, Incoming)> {
         self.received.borrow().get(id).cloned().context("no such message was received")
     }
 
     async fn handle(&self, request: Request) -> Result<Value> {
         match request {
-            Request::AddContact { link } => {
-                let contact: Contact = link.parse()?;
-                if self.contact(&contact.device).is_ok_and(|known| known != contact) {
-                    bail!("the contact already has a different key");
-                }
-                let path = self.store_path(contact.device.as_str(), "contact");
-                write_atomically(&path, link.as_bytes())?;
-            }
-            Request::Send { to, data } => {
-                let contact = self.contact(&to)?;
-                let mut message = OutgoingMessage::new(to, STANDARD.decode(data)?);
-                let id = message.message_id.clone();
-                message.content =
-                    self.encryption_key.encrypt(&contact, id.as_str(), &message.content)?.into();
-                self.call(async |client| client.send(&message).await).await?;
+            Request::AddContact { link } => self.add_contact(&link.parse()?)?,
+            Request::Send { to, data, message_id } => {
+                let id = message_id.unwrap_or_else(MessageId::random);
+                self.send(to, &id, &STANDARD.decode(data)?).await?;
                 return Ok(json!({ "message_id": id }));
             }
             Request::Listen => self.start_listening.notify_one(),
             Request::Ack { message_id } => {
-                let items = [self.message(&message_id)?.ack()];
-                self.call(async |client| client.acknowledge(&items).await).await?;
+                let (entry, incoming) = self.received(&message_id)?;
+                if let Incoming::Authenticated(item) = incoming {
+                    self.inbox.borrow().record(&[item])?;
+                }
+                self.acknowledge(&entry).await?;
+            }
+            Request::Accept { message_id } => {
+                let (entry, Incoming::ContactRequest(contact)) = self.received(&message_id)? else {
+                    bail!("the message is not a contact request");
+                };
+                self.add_contact(&self.link(contact))?;
+                self.report(&entry, true).await?;
+            }
+            Request::Block { message_id } => {
+                let (entry, state) = (self.received(&message_id)?.0, Some(ContactState::Blocked));
+                self.call(async |client| client.set_contact(&entry.sender, state).await).await?;
+                self.acknowledge(&entry).await?;
             }
             Request::SendFile { to, path, upload_id } => {
                 return Ok(json!({ "file_id": self.send_file(to, &path, upload_id).await? }));
             }
             Request::DownloadFile { message_id, path } => {
-                let name = self.download_file(&self.message(&message_id)?, &path).await?;
+                let name = self.download_file(&message_id, &path).await?;
                 return Ok(json!({ "name": name }));
             }
             Request::Close => {}
@@ -166,23 +207,47 @@ impl Device {
         Ok(json!({}))
     }
 
-    /// Uploads a file and returns its id. The encrypted file stays in the store until the upload is
-    /// complete, because a resumed upload must send the same bytes.
+    async fn send(&self, recipient: DeviceId, id: &MessageId, content: &[u8]) -> Result<()> {
+        let (key, contact) = (&self.encryption_key, self.contact(&recipient)?);
+        let now_ms = self.config.clock.wall_ms();
+        let envelope = self.envelopes.encrypt_once(key, &contact, id, now_ms, content)?;
+        let message =
+            OutgoingMessage { message_id: id.clone(), ..OutgoingMessage::new(recipient, envelope) };
+        let result = self.call(async |client| client.send(&message).await).await;
+        let error = result.as_ref().err().and_then(anyhow::Error::downcast_ref);
+        if !error.is_some_and(ClientError::is_retryable) {
+            self.envelopes.forget_unsent(key, &contact, id)?;
+        }
+        result.map(drop)
+    }
+
+    async fn acknowledge(&self, entry: &ReceivedMessage) -> Result<()> {
+        let items = [entry.ack()];
+        self.call(async |client| client.acknowledge(&items).await).await.map(drop)
+    }
+
+    /// Uploads a file and returns its id. The announcement and the encrypted file stay in the store
+    /// until the upload is complete, because a resumed upload must send the same bytes.
     async fn send_file(&self, recipient: DeviceId, path: &Path, id: MessageId) -> Result<String> {
-        let saved_path = self.store_path(id.as_str(), "upload");
+        let [saved_path, announcement_path] =
+            ["upload", "announcement"].map(|extension| self.store_path(id.as_str(), extension));
         if !saved_path.exists() {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            let metadata = (&*name, self.config.clock.wall_ms() / 1000);
-            let (contact, file) = (self.contact(&recipient)?, File::open(path)?);
+            let (contact, content) = (self.contact(&recipient)?, File::open(path)?);
+            let (size, now_ms) = (content.metadata()?.len(), self.config.clock.wall_ms());
+            let file = NewFile { upload_id: &id, name: &name, size, now_ms };
+            let (announcement, mut reader) =
+                self.encryption_key.encrypt_file(&contact, file, content)?;
             let mut encrypted = Vec::new();
-            let mut reader = self.encryption_key.encrypt_file(&contact, metadata, file)?;
             io::copy(&mut reader, &mut encrypted)?;
+            write_atomically(&announcement_path, &announcement)?;
             write_atomically(&saved_path, &encrypted)?;
         }
-        let encrypted = fs::read(&saved_path)?;
+        let (encrypted, announcement) =
+            (fs::read(&saved_path)?, Some(fs::read(&announcement_path)?));
         let total_chunks = u32::try_from(encrypted.len().div_ceil(CHUNK_BYTES))?;
         let (name, priority) = (String::new(), Priority::default());
-        let upload = FileUpload { id, recipient, name, priority, total_chunks };
+        let upload = FileUpload { id, recipient, name, announcement, priority, total_chunks };
         let mut index = 0;
         while let Some(chunk) = encrypted.chunks(CHUNK_BYTES).nth(index as usize) {
             let status =
@@ -192,19 +257,27 @@ impl Device {
             emit(&json!({ "event": "progress", "done": done, "total": encrypted.len() }));
             if status.complete {
                 fs::remove_file(saved_path)?;
+                fs::remove_file(announcement_path)?;
                 return Ok(status.file_id);
             }
         }
         bail!("the cluster did not receive every chunk")
     }
 
-    /// Downloads the file that `message` announces, and returns the file's name.
-    async fn download_file(&self, message: &ReceivedMessage, path: &Path) -> Result<String> {
-        let file = message.file.as_ref().context("the message does not announce a file")?;
+    /// Downloads the file that was announced with this id, and returns the file's name.
+    async fn download_file(&self, id: &MessageId, path: &Path) -> Result<String> {
+        let (
+            ReceivedMessage { file: Some(file), .. },
+            Incoming::Authenticated(Authenticated { content: Content::File(announcement), .. }),
+        ) = self.received(id)?
+        else {
+            bail!("the message does not announce a file");
+        };
+        let total = encrypted_file_len(announcement.size);
         let partial_path = self.store_path(&file.file_id, "part");
         let mut partial = OpenOptions::new().create(true).append(true).open(&partial_path)?;
         let mut done = partial.metadata()?.len();
-        while done < file.size {
+        while done < total {
             let range = done..done + CHUNK_BYTES as u64;
             let download =
                 async |client: &Client| client.download_range(&file.file_id, range.clone()).await;
@@ -212,20 +285,20 @@ impl Device {
             ensure!(!chunk.is_empty(), "the file is shorter than announced");
             partial.write_all(&chunk)?;
             done += chunk.len() as u64;
-            emit(&json!({ "event": "progress", "done": done, "total": file.size }));
+            emit(&json!({ "event": "progress", "done": done, "total": total }));
         }
-        let (contact, mut plaintext) = (self.contact(&message.sender)?, Vec::new());
-        let find_contact = |sender: &DeviceId| (*sender == contact.device).then_some(contact);
-        let encrypted = File::open(&partial_path)?;
-        let metadata = self.encryption_key.decrypt_file(encrypted, &mut plaintext, find_contact)?;
-        write_atomically(path, &plaintext)?;
+        let (encrypted, mut content) = (File::open(&partial_path)?, Vec::new());
+        let result = self.encryption_key.decrypt_file(&announcement, encrypted, &mut content);
         fs::remove_file(partial_path)?;
-        Ok(metadata.name)
+        result?;
+        write_atomically(path, &content)?;
+        Ok(announcement.name)
     }
 
     /// Reports received messages, on one WebSocket after another, until an error is permanent.
     async fn listen(&self) -> Result<()> {
         self.start_listening.notified().await;
+        let mut seen = HashSet::new();
         loop {
             let nodes = self.nodes.borrow().clone();
             let (_sender, mut events) = match nodes.connect(AckMode::Explicit).await {
@@ -242,7 +315,9 @@ impl Device {
             };
             while let Some(event) = events.next().await {
                 match event {
-                    ClientEvent::Message(message) => self.report(&message),
+                    ClientEvent::Message(entry) => {
+                        self.report(&entry, seen.insert((entry.priority, entry.seq))).await?;
+                    }
                     ClientEvent::Closed(Some(code)) => {
                         let error = ClientError::Closed(code);
                         ensure!(error.is_retryable() || error.is_unauthenticated(), error);
@@ -254,24 +329,41 @@ impl Device {
         }
     }
 
-    fn report(&self, message: &ReceivedMessage) {
-        let id = &message.message_id;
-        let earlier = self.received.borrow_mut().insert(id.clone(), message.clone());
-        if earlier.is_some_and(|earlier| earlier.ack() == message.ack()) {
-            return;
-        }
-        let decrypted = self.contact(&message.sender).and_then(|sender| {
-            let id = message.original_id().as_str();
-            Ok(self.encryption_key.decrypt(&sender, id, &message.content)?)
-        });
-        let mut event = match decrypted {
-            _ if message.file.is_some() => json!({ "event": "file" }),
-            Ok(data) => json!({ "event": "message", "data": STANDARD.encode(data) }),
-            Err(error) => json!({ "event": "unreadable", "reason": error.to_string() }),
+    /// Emits the event for an entry. `is_new` is false if the relay has delivered the entry before.
+    async fn report(&self, entry: &ReceivedMessage, is_new: bool) -> Result<()> {
+        let contact = self.contact(&entry.sender).ok();
+        let incoming =
+            self.inbox.borrow_mut().open(&self.encryption_key, entry, contact.as_ref())?;
+        let (id, mut event) = match &incoming {
+            Incoming::Replay => return self.acknowledge(entry).await,
+            Incoming::Duplicate => return Ok(()),
+            _ if !is_new => return Ok(()),
+            Incoming::Authenticated(Authenticated { message_id, sent_at_ms, content, .. }) => {
+                let mut event = match content {
+                    Content::Message(data) => {
+                        json!({ "event": "message", "data": STANDARD.encode(data) })
+                    }
+                    Content::File(file) => {
+                        json!({ "event": "file", "name": file.name, "size": file.size })
+                    }
+                };
+                event["sent_at_ms"] = json!(sent_at_ms);
+                (message_id.clone(), event)
+            }
+            Incoming::ContactRequest(contact) => {
+                let link = self.link(contact.clone()).to_string();
+                (entry.message_id.clone(), json!({ "event": "contact_request", "link": link }))
+            }
+            Incoming::Unreadable(reason) => (
+                entry.message_id.clone(),
+                json!({ "event": "unreadable", "reason": reason.name() }),
+            ),
         };
         event["message_id"] = json!(id);
-        event["sender"] = json!(message.sender);
+        event["sender"] = json!(entry.sender);
+        self.received.borrow_mut().insert(id, (entry.clone(), incoming));
         emit(&event);
+        Ok(())
     }
 }
 
@@ -321,7 +413,8 @@ async fn main() -> Result<()> {
             Err(error) => emit(&error_response(&error)),
         }
     };
-    emit(&json!({ "result": { "contact": device.encryption_key.contact().to_string() } }));
+    let link = device.link(device.encryption_key.contact());
+    emit(&json!({ "result": { "contact": link.to_string() } }));
     let listen = async {
         if let Err(error) = device.listen().await {
             emit(&json!({ "event": "stream_error", "message": format!("{error:#}") }));

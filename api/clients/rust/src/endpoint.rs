@@ -18,6 +18,9 @@ pub enum EndpointError {
     /// The gateway URL has a query string, which is not allowed.
     #[error("the gateway URL must not have a query string")]
     HasQuery,
+    /// The gateway URL does not fit into a contact link.
+    #[error("the gateway URL must have at most 255 bytes")]
+    TooLong,
 }
 
 /// The base URL of a gateway (the server that the client connects to). The URL may include a path

@@ -2,6 +2,7 @@
 
 use std::{ops::Range, time::Duration};
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use heliograph_cluster_api::model::{DeviceId, MessageId, Priority};
 use heliograph_mosa_wire::files::{Chunk, UploadMetadata, UploadStatus};
@@ -23,6 +24,8 @@ pub struct FileUpload {
     pub recipient: DeviceId,
     /// The file name that the recipient sees. If it is empty, the file is sent without a name.
     pub name: String,
+    /// The announcement of an encrypted file, which the relay passes on to the recipient.
+    pub announcement: Option<Vec<u8>>,
     /// The priority of the message that notifies the recipient of the file.
     pub priority: Priority,
     /// The number of chunks into which the uploaded file is split.
@@ -56,6 +59,7 @@ impl Client {
                 message_id: upload.id.clone(),
                 file_name: Some(upload.name.clone()).filter(|name| !name.is_empty()),
                 mime_type: None,
+                announcement: upload.announcement.as_ref().map(|bytes| STANDARD.encode(bytes)),
                 priority: upload.priority,
                 ttl: None,
                 receipt: false,

@@ -25,17 +25,21 @@
 //! # }
 //! ```
 //!
-//! Encrypt a message for another device. The gateway only ever sees the ciphertext.
+//! Encrypt a message for another device. The gateway only ever sees the ciphertext. To decrypt
+//! the entries of a mailbox, use an [`Inbox`], which also drops replays and reports contact
+//! requests.
 //!
 //! ```
-//! use heliograph_client::{DeviceEncryptionKey, DeviceKey};
+//! use heliograph_client::{DeviceEncryptionKey, DeviceKey, EnvelopeKind::Message};
 //! use heliograph_cluster_api::model::DeviceId;
 //!
 //! let alice = DeviceEncryptionKey::new(DeviceId::new("alice")?, &DeviceKey::generate());
 //! let bob = DeviceEncryptionKey::new(DeviceId::new("bob")?, &DeviceKey::generate());
 //!
-//! let ciphertext = alice.encrypt(&bob.contact(), "message-1", b"Hello")?;
-//! assert_eq!(bob.decrypt(&alice.contact(), "message-1", &ciphertext)?, b"Hello");
+//! let now_ms = 1_800_000_000_000;
+//! let envelope = alice.encrypt(&bob.contact(), Message, "message-1", now_ms, b"Hello")?;
+//! let decrypted = bob.decrypt(&alice.contact(), Message, "message-1", &envelope)?;
+//! assert_eq!((decrypted.sent_at_ms, &decrypted.content[..]), (now_ms, &b"Hello"[..]));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
@@ -46,23 +50,27 @@ mod device_settings;
 mod endpoint;
 mod error;
 mod files;
+mod inbox;
 #[cfg(feature = "mesh")]
 mod mesh_user;
 mod nodes;
 mod recovery_codes;
+mod replay;
 mod rest;
 mod retry;
+mod store;
 mod types;
 #[cfg(test)]
 mod vector_tests;
 mod websocket;
 
 pub use admin::{AdminClient, NodeChange};
-pub use contact::{Contact, ParseContactError};
+pub use contact::{Contact, ContactLink, ParseContactError, RelayUrl};
 pub use crypto::{
     device_key::{DeviceKey, KeyFileError},
-    encryption::{
-        CryptoError, DeviceEncryptionKey, EncryptingReader, FILE_MAGIC, FileMetadata, MESSAGE_MAGIC,
+    encryption::{CryptoError, Decrypted, DeviceEncryptionKey, EnvelopeKind, MESSAGE_MAGIC},
+    file_encryption::{
+        EncryptingReader, FILE_MAGIC, FileAnnouncement, NewFile, encrypted_file_len,
     },
 };
 pub use endpoint::{Endpoint, EndpointError};
@@ -73,11 +81,14 @@ pub use heliograph_admin_wire::{
     CountOutcome, CreatedToken, ReplaceSecretsRequest, Role, SecretInfo, SecretList, TokenInfo,
     TokenRequest,
 };
+pub use inbox::{Authenticated, Content, Inbox, Incoming, Unreadable};
 #[cfg(feature = "mesh")]
 pub use mesh_user::{MeshUser, RadioMessage};
 pub use nodes::Nodes;
+pub use replay::{Freshness, ReplayItem, ReplayRecord, SignalFilter};
 pub use rest::{Client, ClientConfig};
 pub use retry::{retry_with_failover, send_until_accepted};
+pub use store::{EnvelopeStore, StoreError};
 pub use types::{AckMode, ReceiveOptions};
 pub use websocket::{
     EphemeralKind, EventStream, MessageSender,

@@ -212,7 +212,7 @@ impl Client {
         &self,
         key: &DeviceEncryptionKey,
     ) -> Result<ApiKey, ClientError> {
-        let Contact { device, key: public } = key.contact();
+        let Contact { device, key: public, .. } = key.contact();
         let query = format!("&public_key={}", hex::encode(public));
         let challenge = self.challenge(&device, &query).await?;
         let encrypted = challenge.and_then(|challenge| STANDARD.decode(challenge.encrypted?).ok());

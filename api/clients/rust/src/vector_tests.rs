@@ -5,12 +5,12 @@
 use std::{io, sync::LazyLock};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use heliograph_cluster_api::model::DeviceId;
-use hpke::{Deserializable, Kem as _, Serializable as _, kem::X25519HkdfSha256};
+use heliograph_cluster_api::model::{DeviceId, MessageId};
 use serde_json::Value;
 
 use crate::{
-    Client, ClientConfig, Contact, CryptoError, DeviceEncryptionKey, DeviceKey, FileMetadata,
+    Client, ClientConfig, ContactLink, CryptoError, Decrypted, DeviceEncryptionKey, DeviceKey,
+    Endpoint, EnvelopeKind, FileAnnouncement, Freshness, RelayUrl, ReplayItem, ReplayRecord,
 };
 
 static VECTORS: LazyLock<Value> =
@@ -39,51 +39,69 @@ fn encryption_key(id: &str) -> Option<DeviceEncryptionKey> {
     Some(DeviceEncryptionKey::new(DeviceId::new(id).unwrap(), &signing_key(id)?))
 }
 
-fn decrypt_message(vector: &Value) -> Result<Vec<u8>, CryptoError> {
+fn number(vector: &Value, field: &str) -> u64 {
+    vector[field].as_u64().unwrap()
+}
+
+fn kind(vector: &Value) -> EnvelopeKind {
+    let kinds = [EnvelopeKind::Message, EnvelopeKind::Signal, EnvelopeKind::File];
+    kinds.into_iter().find(|kind| vector["kind"] == kind.name()).unwrap()
+}
+
+fn decrypt_message(vector: &Value) -> Result<Decrypted, CryptoError> {
     let sender = encryption_key(text(vector, "sender")).unwrap().contact();
     let recipient = encryption_key(text(vector, "recipient")).unwrap();
-    recipient.decrypt(&sender, text(vector, "message_id"), &bytes(vector, "envelope"))
+    recipient.decrypt(&sender, kind(vector), text(vector, "message_id"), &bytes(vector, "envelope"))
 }
 
 /// Decrypts at most the first `max_bytes` of the vector's file.
-fn decrypt_file(vector: &Value, max_bytes: u64) -> io::Result<(FileMetadata, Vec<u8>)> {
+fn decrypt_file(vector: &Value, max_bytes: u64) -> io::Result<(FileAnnouncement, Vec<u8>)> {
     let encrypted = STANDARD.decode(text(vector, "encrypted_base64")).unwrap();
     let encrypted = io::Read::take(&encrypted[..], max_bytes);
+    let sender = encryption_key(text(vector, "sender")).unwrap().contact();
     let recipient = encryption_key(text(vector, "recipient")).unwrap();
-    let find_contact = |id: &DeviceId| Some(encryption_key(id.as_str())?.contact());
+    let upload_id = MessageId::new(text(vector, "upload_id")).unwrap();
+    let announcement = recipient
+        .decrypt_announcement(&sender, &upload_id, &bytes(vector, "announcement"))
+        .map_err(io::Error::other)?;
     let mut content = Vec::new();
-    Ok((recipient.decrypt_file(encrypted, &mut content, find_contact)?, content))
+    recipient.decrypt_file(&announcement, encrypted, &mut content)?;
+    Ok((announcement, content))
 }
 
 #[test]
 fn keys_and_contact_links_are_derived_from_the_secret() {
     for vector in vectors("devices") {
-        let id = text(vector, "device_id");
-        let key = encryption_key(id).unwrap();
-        assert_eq!(bytes(vector, "signing_public_key"), signing_key(id).unwrap().public_key());
-        let private = Deserializable::from_bytes(&bytes(vector, "encryption_private_key")).unwrap();
-        assert_eq!(X25519HkdfSha256::sk_to_pk(&private).to_bytes()[..], key.contact().key);
-        assert_eq!(bytes(vector, "encryption_public_key"), key.contact().key);
-        assert_eq!(text(vector, "contact"), key.contact().to_string());
+        let contact = encryption_key(text(vector, "device_id")).unwrap().contact();
+        assert_eq!(bytes(vector, "signing_public_key"), contact.signing_key);
+        assert_eq!(bytes(vector, "encryption_public_key"), contact.key);
+        let relay = RelayUrl::of(&Endpoint::parse(text(vector, "relay")).unwrap()).unwrap();
+        assert_eq!(text(vector, "contact"), ContactLink { contact, relay }.to_string());
     }
 }
 
 #[test]
 fn only_valid_contact_links_are_parsed() {
     for vector in vectors("contacts") {
-        let contact: Contact = text(vector, "link").parse().unwrap();
+        let ContactLink { contact, relay } = text(vector, "link").parse().unwrap();
         assert_eq!(text(vector, "device_id"), contact.device.as_str());
         assert_eq!(bytes(vector, "encryption_public_key"), contact.key);
+        assert_eq!(bytes(vector, "signing_public_key"), contact.signing_key);
+        assert_eq!(text(vector, "relay"), relay.as_str());
     }
     for vector in vectors("invalid_contacts") {
-        assert!(text(vector, "link").parse::<Contact>().is_err(), "{}", vector["name"]);
+        assert!(text(vector, "link").parse::<ContactLink>().is_err(), "{}", vector["name"]);
     }
 }
 
 #[test]
 fn only_valid_messages_are_decrypted() {
     for vector in vectors("messages") {
-        assert_eq!(decrypt_message(vector), Ok(bytes(vector, "plaintext")), "{}", vector["name"]);
+        let expected = Decrypted {
+            sent_at_ms: number(vector, "time_ms"),
+            content: bytes(vector, "plaintext"),
+        };
+        assert_eq!(decrypt_message(vector), Ok(expected), "{}", vector["name"]);
     }
     for vector in vectors("invalid_messages") {
         assert_eq!(decrypt_message(vector), Err(CryptoError), "{}", vector["name"]);
@@ -91,12 +109,36 @@ fn only_valid_messages_are_decrypted() {
 }
 
 #[test]
+fn replay_records_are_encoded_and_checked() {
+    let item =
+        |it: &Value| ReplayItem::new(kind(it), text(it, "message_id"), number(it, "time_ms"));
+    for vector in vectors("replay_records") {
+        let mut record = ReplayRecord::default();
+        for index in 0..number(vector, "fill_count") {
+            let time = number(vector, "fill_time_ms") + index;
+            record.insert(ReplayItem::new(EnvelopeKind::Message, &format!("fill-{index}"), time));
+        }
+        vector["acknowledged"].as_array().unwrap().iter().for_each(|it| record.insert(item(it)));
+        let hash = ring::digest::digest(&ring::digest::SHA256, &record.to_bytes());
+        assert_eq!(bytes(vector, "record_sha256"), hash.as_ref(), "{}", vector["name"]);
+        assert_eq!(ReplayRecord::from_bytes(&record.to_bytes()).as_ref(), Some(&record));
+        for check in vector["checks"].as_array().unwrap() {
+            let result = match record.check(item(check)) {
+                Freshness::New => "new",
+                Freshness::Replay => "replay",
+                Freshness::TooOld => "too_old",
+            };
+            assert_eq!(check["result"], result, "{check}");
+        }
+    }
+}
+
+#[test]
 fn only_valid_and_complete_files_are_decrypted() {
     for vector in vectors("files") {
-        let (metadata, content) = decrypt_file(vector, u64::MAX).unwrap();
-        assert_eq!(vector["sender"], metadata.sender.as_str());
-        assert_eq!(vector["file_name"], metadata.name);
-        assert_eq!(vector["encrypted_at"], metadata.encrypted_at_secs);
+        let (announcement, content) = decrypt_file(vector, u64::MAX).unwrap();
+        assert_eq!(vector["file_name"], announcement.name);
+        assert_eq!(vector["time_ms"], announcement.sent_at_ms);
         let indexes = 0..vector["content_length"].as_u64().unwrap();
         assert!(indexes.map(|index| (index % 251) as u8).eq(content), "{}", vector["name"]);
         for length in vector["invalid_prefix_lengths"].as_array().unwrap() {

@@ -184,7 +184,7 @@ async function* readChunks(path) {
 const fileStem = (deviceId) => deviceId.replace(/[^\p{L}\p{N}_+.-]/gu, "_").replace(/^\.+/, "") || "_";
 /** Different ids can have the same stem, but must not share a replay record. */
 function replayFileName(deviceId) {
-    const stem = fileStem(deviceId);
+    const stem = deviceId.replace(/[^\p{L}\p{N}_+.-]|^\./gu, "_");
     const hash = createHash("sha256").update(deviceId).digest("hex").slice(0, 16);
     return (stem === deviceId ? stem : `${stem}-${hash}`) + CONTACT_EXTENSION;
 }

@@ -205,7 +205,7 @@ const fileStem = (deviceId: string) =>
 
 /** Different ids can have the same stem, but must not share a replay record. */
 function replayFileName(deviceId: string): string {
-  const stem = fileStem(deviceId);
+  const stem = deviceId.replace(/[^\p{L}\p{N}_+.-]|^\./gu, "_");
   const hash = createHash("sha256").update(deviceId).digest("hex").slice(0, 16);
   return (stem === deviceId ? stem : `${stem}-${hash}`) + CONTACT_EXTENSION;
 }

@@ -39,8 +39,8 @@ const operations = {
   async add_contact({ link }) {
     await client.addContact(link);
   },
-  async send({ to, data }) {
-    return { message_id: await client.send(to, Buffer.from(data, "base64")) };
+  async send({ to, data, message_id: id }) {
+    return { message_id: await client.send(to, Buffer.from(data, "base64"), { id }) };
   },
   listen() {
     listen().catch(({ message }) => write({ event: "stream_error", message }));

@@ -64,7 +64,7 @@ pub(crate) struct GatewayArgs {
 
 impl GatewayArgs {
     /// Formats the device and connection options that were given, for use in another shell command.
-    pub(super) fn to_shell_flags(&self) -> String {
+    pub(super) fn to_shell_flags(&self) -> ShellFlags {
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
         let flags = [
             ("context", self.device.context.context.clone()),
@@ -75,10 +75,23 @@ impl GatewayArgs {
             ("ca-file", path(&self.ca_file)),
             ("gateway-name", self.gateway_name.clone()),
         ];
-        let format =
-            |(name, value): (_, Option<String>)| Some(format!("--{name}={}", shell_word(&value?)));
-        flags.into_iter().filter_map(format).collect::<Vec<_>>().join(" ")
+        let format = |skipped: &[&str]| {
+            let given = flags.iter().filter(|(name, _)| !skipped.contains(name));
+            let words = given.filter_map(|(name, value)| {
+                Some(format!(" --{name}={}", shell_word(value.as_ref()?)))
+            });
+            words.collect()
+        };
+        ShellFlags { local: format(&["ca-file", "gateway-name"]), remote: format(&[]) }
     }
+}
+
+/// Options to repeat in a suggested shell command. Each option starts with a space.
+pub(super) struct ShellFlags {
+    /// The options for a command that uses only local files.
+    pub(super) local: String,
+    /// The options for a command that connects to the cluster.
+    pub(super) remote: String,
 }
 
 /// Parses the recipient's device id, which is given either as an argument or with `--to`.
@@ -120,8 +133,8 @@ pub(crate) struct SendArgs {
     /// Priority of the message; messages with a higher priority are delivered first
     #[arg(long, value_enum, default_value_t = PriorityArg::Normal)]
     pub(crate) priority: PriorityArg,
-    /// Id of the message; a message that is sent twice with the same id is stored only once
-    /// (default: a random id)
+    /// Id of the message; repeat a failed command with the same id, and the message is stored only
+    /// once (default: a random id)
     #[arg(long, value_name = "ID")]
     pub(crate) message_id: Option<String>,
     /// Time after which an unacknowledged message expires, such as 2h (default: set by the cluster)
@@ -260,18 +273,19 @@ pub(crate) struct ContactArgs {
 /// The subcommands of `contact`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ContactCommand {
-    /// Print this device's contact (its id and public key) as a link and a QR code
+    /// Print this device's contact (its id, public keys and relay) as a link and a QR code
     Show {
         /// Options that identify the local device.
         #[command(flatten)]
         local: LocalDeviceArgs,
     },
-    /// Save another device's id and public key, so that you can exchange encrypted messages with it
+    /// Save another device's id and public keys, or accept its contact request
     Add {
         /// The options that select the device whose list of contacts is changed.
         #[command(flatten)]
         local: LocalDeviceArgs,
-        /// Link printed by `contact show` on the other device, or a file that contains the link
+        /// Link printed by `contact show` on the other device or by `receive`, or a file that
+        /// contains the link
         #[arg(value_name = "LINK")]
         contact: String,
     },
@@ -302,7 +316,7 @@ pub(crate) enum ContactCommand {
         #[arg(value_name = "ID")]
         id: String,
     },
-    /// Reject all messages from a sender
+    /// Reject all messages from a sender, and delete its contact requests
     Block {
         /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
@@ -351,6 +365,10 @@ pub(crate) struct LocalDeviceArgs {
     /// Options that identify the local device.
     #[command(flatten)]
     pub(crate) device: DeviceArgs,
+    /// Comma-separated node URLs, which are not contacted; the first becomes part of this device's
+    /// contact link (default: the URL saved with `heliograph context`, or the URL used last)
+    #[arg(long, value_name = "URL", value_delimiter = ',', env = "HELIOGRAPH_URL")]
+    pub(crate) url: Vec<String>,
     /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     pub(crate) output: OutputFormat,

@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use heliograph_client::{Contact, DeviceEncryptionKey, DeviceKey};
+use heliograph_client::{Contact, ContactLink, DeviceEncryptionKey, DeviceKey, EnvelopeStore};
 use heliograph_cluster_api::model::DeviceId;
 
 use crate::{
@@ -47,10 +47,22 @@ impl ContactStore {
         Ok(Self { dir, own_path })
     }
 
+    /// Returns the store for the device's replay records and unsent messages.
+    pub(super) fn envelopes(&self) -> EnvelopeStore {
+        EnvelopeStore::new(&self.dir)
+    }
+
+    /// Returns the link in the device's own contact file, if that file is valid.
+    pub(super) fn own(&self) -> Option<ContactLink> {
+        read_contact(&self.own_path).ok().flatten()
+    }
+
     /// Writes the device's own contact file, unless that file holds another device's contact.
-    pub(super) fn save_own(&self, contact: &Contact) {
+    pub(super) fn save_own(&self, link: &ContactLink) {
         let should_write = match read_contact(&self.own_path) {
-            Ok(Some(existing)) => existing.device == contact.device && existing != *contact,
+            Ok(Some(existing)) => {
+                existing.contact.device == link.contact.device && existing != *link
+            }
             Ok(None) => true,
             Err(_) => false,
         };
@@ -58,14 +70,14 @@ impl ContactStore {
             // Ignore write errors, because `contact show` can print the contact without the file.
             let _ = fs_util::write_atomic(
                 &self.own_path,
-                format!("{contact}\n").as_bytes(),
+                format!("{link}\n").as_bytes(),
                 FileMode::Public,
             );
         }
     }
 
     /// Returns all contacts and their file paths, sorted by device id.
-    pub(super) fn list(&self) -> anyhow::Result<Vec<(PathBuf, Contact)>> {
+    pub(super) fn list(&self) -> anyhow::Result<Vec<(PathBuf, ContactLink)>> {
         let list_paths = || -> io::Result<Vec<PathBuf>> {
             fs::read_dir(&self.dir)?.map(|entry| entry.map(|entry| entry.path())).collect()
         };
@@ -75,7 +87,7 @@ impl ContactStore {
         {
             contacts.extend(read_contact(&path)?.map(|contact| (path, contact)));
         }
-        contacts.sort_by(|(_, a), (_, b)| a.device.cmp(&b.device));
+        contacts.sort_by(|(_, a), (_, b)| a.contact.device.cmp(&b.contact.device));
         Ok(contacts)
     }
 
@@ -89,11 +101,11 @@ impl ContactStore {
 
     fn find_file(&self, device: &DeviceId) -> anyhow::Result<Option<(PathBuf, Contact)>> {
         let mut found: Option<(PathBuf, Contact)> = None;
-        for (path, contact) in
-            self.list()?.into_iter().filter(|(_, contact)| contact.device == *device)
+        for (path, ContactLink { contact, .. }) in
+            self.list()?.into_iter().filter(|(_, link)| link.contact.device == *device)
         {
             if let Some((other, existing)) = &found
-                && existing.key != contact.key
+                && *existing != contact
             {
                 bail!(
                     "{} and {} contain different keys for {:?}: ask the device's owner which \
@@ -110,7 +122,8 @@ impl ContactStore {
 
     /// Saves another device's id and public key in a file. Fails if a different key is already
     /// saved for that device.
-    pub(super) fn add(&self, contact: &Contact) -> anyhow::Result<()> {
+    pub(super) fn add(&self, link: &ContactLink) -> anyhow::Result<()> {
+        let contact = &link.contact;
         if let Some((file, existing)) = self.find_file(&contact.device)? {
             if existing == *contact {
                 return Ok(());
@@ -132,7 +145,7 @@ impl ContactStore {
         for number in 0.. {
             let number = if number == 0 { String::new() } else { format!("-{number}") };
             let path = self.dir.join(format!("{name}{number}.{EXTENSION}"));
-            match fs_util::create_new(&path, format!("{contact}\n").as_bytes(), FileMode::Public) {
+            match fs_util::create_new(&path, format!("{link}\n").as_bytes(), FileMode::Public) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 result => {
                     result.with_context(|| format!("cannot write {}", path.display()))?;
@@ -145,7 +158,7 @@ impl ContactStore {
 }
 
 /// Reads a contact file. Returns `None` if the file does not exist.
-pub(super) fn read_contact(path: &Path) -> anyhow::Result<Option<Contact>> {
+pub(super) fn read_contact(path: &Path) -> anyhow::Result<Option<ContactLink>> {
     match fs::read_to_string(path) {
         Ok(text) => text.parse().map(Some).with_context(|| path.display().to_string()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -166,10 +179,14 @@ pub(super) fn open(
 
 #[cfg(test)]
 mod tests {
+    use heliograph_client::{Endpoint, RelayUrl};
+
     use super::*;
 
-    fn contact(name: &str, key: u8) -> Contact {
-        Contact { device: DeviceId::new(name).unwrap(), key: [key; 32] }
+    fn contact(name: &str, key: u8) -> ContactLink {
+        let device = DeviceId::new(name).unwrap();
+        let relay = RelayUrl::of(&Endpoint::parse("https://relay.example").unwrap()).unwrap();
+        ContactLink { contact: Contact { device, key: [key; 32], signing_key: [9; 32] }, relay }
     }
 
     #[test]
@@ -187,7 +204,7 @@ mod tests {
             contacts.add(&contact(name, 2)).unwrap();
             assert_eq!(
                 contacts.find(&DeviceId::new(name).unwrap()).unwrap(),
-                Some(contact(name, 2))
+                Some(contact(name, 2).contact)
             );
         }
         assert_eq!(contacts.list().unwrap().len(), 5);
@@ -210,7 +227,7 @@ mod tests {
         fs::write(&file, bob.to_string()).unwrap();
         let contacts = ContactStore::for_key_file(&dir.path().join("device.key")).unwrap();
         contacts.save_own(&contact("alice", 1));
-        assert_eq!(contacts.find(&bob.device).unwrap(), Some(bob));
+        assert_eq!(contacts.find(&bob.contact.device).unwrap(), Some(bob.contact));
         assert!(
             ContactStore::for_key_file(&file).is_err(),
             "a key file with the contact extension should be rejected"

@@ -7,8 +7,10 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use heliograph_client::{Client, FILE_MAGIC, FileMetadata, FileUpload, UploadStatus};
-use heliograph_cluster_api::model::{DeviceId, MessageId, Priority};
+use heliograph_client::{
+    Client, FILE_MAGIC, FileAnnouncement, FileUpload, NewFile, UploadStatus, encrypted_file_len,
+};
+use heliograph_cluster_api::model::{MessageId, Priority};
 use serde::Serialize;
 
 use super::{
@@ -62,36 +64,28 @@ pub(crate) fn run(args: &FileArgs) -> Result<(), ExitError> {
 
 async fn send(args: &FileSendArgs) -> Result<(), ExitError> {
     let (recipient, path) = args.recipient_and_path()?;
-    let open = || -> anyhow::Result<_> {
-        let file = File::open(path)?;
-        let metadata = file.metadata()?;
-        if !metadata.is_file() {
-            bail!("not a regular file, so its size is unknown");
-        }
-        Ok((file, metadata.len()))
-    };
-    let (file, bytes) = open()
+    let (file, size) = open_regular_file(path)
         .with_context(|| format!("cannot read {}", path.display()))
         .or_exit(ExitReason::Configuration)?;
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let mut session = DeviceSession::open(&args.gateway).await?;
-    let (mut content, bytes, name): (Box<dyn Read>, _, _) = match args.unencrypted {
-        true => (Box::new(file), bytes, name),
+    let (id, priority) = (MessageId::random(), Priority::default());
+    let (mut content, bytes, name, announcement): (Box<dyn Read>, _, _, _) = match args.unencrypted
+    {
+        true => (Box::new(file), size, name, None),
         false => {
-            let (encryption_key, contact) =
-                (&session.encryption_key, session.find_contact(&recipient).await?);
-            let encrypted = encryption_key
-                .encrypt_file(&contact, (&name, clock::since_epoch().as_secs()), file)
-                .or_exit(ExitReason::Configuration)?;
-            // The file name is part of the encrypted content, so send the relay an empty name.
-            (Box::new(encrypted), encryption_key.encrypted_len(&name, bytes), String::new())
+            let contact = session.find_contact(&recipient).await?;
+            let new_file = NewFile { upload_id: &id, name: &name, size, now_ms: clock::now_ms() };
+            let encrypted = session.encryption_key.encrypt_file(&contact, new_file, file);
+            let (announcement, encrypted) = encrypted.or_exit(ExitReason::Configuration)?;
+            // The file name is part of the announcement, so send the relay an empty name.
+            (Box::new(encrypted), encrypted_file_len(size), String::new(), Some(announcement))
         }
     };
     let chunk_bytes = (CHUNK_BYTES as u64).max(bytes.div_ceil(MAX_CHUNKS));
     let chunks = bytes.div_ceil(chunk_bytes).max(1);
     let total_chunks = u32::try_from(chunks).context("the file is too large")?;
-    let (id, priority) = (MessageId::random(), Priority::default());
-    let upload = FileUpload { id, recipient, name, priority, total_chunks };
+    let upload = FileUpload { id, recipient, name, announcement, priority, total_chunks };
     let bar = progress_bar("{bar:40} {bytes}/{total_bytes} {bytes_per_sec} {eta}", bytes);
     let mut response = None;
     let mut remaining = bytes;
@@ -125,6 +119,31 @@ async fn send(args: &FileSendArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
+/// Opens a file, and returns it with its size in bytes.
+fn open_regular_file(path: &Path) -> anyhow::Result<(File, u64)> {
+    let file = File::open(path)?;
+    let metadata = file.metadata()?;
+    if !metadata.is_file() {
+        bail!("not a regular file, so its size is unknown");
+    }
+    Ok((file, metadata.len()))
+}
+
+/// Returns the relay's id of the file that `receive` has listed as `id`. For an encrypted file,
+/// also returns the announcement that `receive` has saved.
+fn find_file(
+    session: &DeviceSession,
+    id: &str,
+) -> anyhow::Result<(String, Option<FileAnnouncement>)> {
+    let Some((sender, file)) = session.contacts.envelopes().file_entry(id)? else {
+        return Ok((id.to_owned(), None));
+    };
+    let contact = session.contacts.find(&sender)?;
+    let contact = contact.context("add the file's sender with `heliograph contact add`")?;
+    let announcement = session.encryption_key.decrypt_file_entry(&contact, &file)?;
+    Ok((file.file_id, Some(announcement)))
+}
+
 async fn get(args: &FileGetArgs) -> Result<(), ExitError> {
     let partial_path = partial_download_path(&args.path, &args.id);
     if !args.id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
@@ -145,10 +164,12 @@ async fn get(args: &FileGetArgs) -> Result<(), ExitError> {
         .with_context(|| format!("cannot write {}", args.path.display()))
         .or_exit(ExitReason::Configuration)?;
     let mut session = DeviceSession::open(&args.gateway).await?;
+    let (file_id, announcement) =
+        find_file(&session, &args.id).or_exit(ExitReason::Configuration)?;
     let bar = progress_bar("{spinner} {bytes} {bytes_per_sec}", 0);
     loop {
         let range = bytes..bytes + CHUNK_BYTES as u64;
-        let request = async |client: &Client| client.download_range(&args.id, range.clone()).await;
+        let request = async |client: &Client| client.download_range(&file_id, range.clone()).await;
         let chunk = call_with_retry(&mut session, args.timeout, request).await?;
         file.write_all(&chunk).context("cannot write the file")?;
         bytes += chunk.len() as u64;
@@ -160,25 +181,26 @@ async fn get(args: &FileGetArgs) -> Result<(), ExitError> {
     bar.finish_and_clear();
     file.sync_all().context("cannot write the file")?;
     drop(file);
-    let metadata = finish_download(&session, &partial_path, &args.path).with_context(|| {
-        format!(
-            "cannot decrypt or move the download in {}; fix the cause and run this command again",
-            partial_path.display()
-        )
-    })?;
+    finish_download(&session, announcement.as_ref(), &partial_path, &args.path)
+        .context("cannot decrypt or move the download; fix the cause and run this command again")?;
+    print_download(args, announcement.as_ref(), bytes);
+    Ok(())
+}
+
+fn print_download(args: &FileGetArgs, announcement: Option<&FileAnnouncement>, bytes: u64) {
     let path = args.path.display();
-    match (args.gateway.output, metadata) {
-        (OutputFormat::Json, metadata) => print_json(&DownloadOutput {
+    match (args.gateway.output, announcement) {
+        (OutputFormat::Json, _) => print_json(&DownloadOutput {
             path: path.to_string(),
-            sender: metadata.as_ref().map(|metadata| metadata.sender.as_str()),
-            encrypted_at: metadata.as_ref().map(|metadata| metadata.encrypted_at_secs),
-            file_name: metadata.as_ref().map(|metadata| metadata.name.as_str()),
+            sender: announcement.map(|file| file.sender.device.as_str()),
+            encrypted_at: announcement.map(|file| file.sent_at_ms / 1000),
+            file_name: announcement.map(|file| file.name.as_str()),
         }),
-        (OutputFormat::Text, Some(FileMetadata { sender, name, encrypted_at_secs })) => {
+        (OutputFormat::Text, Some(FileAnnouncement { sender, name, sent_at_ms, .. })) => {
             outln!(
                 "{path}: {name:?}, encrypted by {:?} at {}",
-                sender.as_str(),
-                output::format_timestamp(encrypted_at_secs)
+                sender.device.as_str(),
+                output::format_timestamp(sent_at_ms / 1000)
             );
         }
         (OutputFormat::Text, None) => {
@@ -188,46 +210,34 @@ async fn get(args: &FileGetArgs) -> Result<(), ExitError> {
             )
         }
     }
-    Ok(())
 }
 
-/// Moves a completed download to `path`, decrypting it first if it is encrypted. Returns the
-/// metadata of an encrypted file.
+/// Moves a completed download to `path`, decrypting it first if it has an announcement.
 fn finish_download(
     session: &DeviceSession,
+    announcement: Option<&FileAnnouncement>,
     partial_path: &Path,
     path: &Path,
-) -> anyhow::Result<Option<FileMetadata>> {
+) -> anyhow::Result<()> {
     let mut encrypted = BufReader::new(File::open(partial_path)?);
-    if !encrypted.fill_buf()?.starts_with(&FILE_MAGIC) {
-        rename_no_replace(partial_path, path)?;
-        return Ok(None);
-    }
-    let mut temp_path = partial_path.as_os_str().to_owned();
-    temp_path.push(".opened");
-    let temp_path = Path::new(&temp_path);
+    let Some(announcement) = announcement else {
+        if encrypted.fill_buf()?.starts_with(&FILE_MAGIC) {
+            fs::remove_file(partial_path)?;
+            bail!("the file is encrypted: use the file id that `heliograph receive` prints");
+        }
+        return rename_no_replace(partial_path, path);
+    };
+    let temp_path = &partial_path.with_added_extension("opened");
     let mut plaintext = File::create(temp_path)?;
-    let mut contacts_error = None;
-    let find_contact = |device: &DeviceId| {
-        session.contacts.find(device).unwrap_or_else(|error| {
-            contacts_error = Some(error);
-            None
-        })
-    };
-    let decrypted = session.encryption_key.decrypt_file(encrypted, &mut plaintext, find_contact);
-    let result = match (decrypted, contacts_error) {
-        (_, Some(error)) => Err(error),
-        (Err(error), None) if error.kind() == io::ErrorKind::NotFound => {
-            Err(anyhow::Error::new(error).context("add the sender with `heliograph contact add`"))
-        }
-        (Err(error), None) => Err(error.into()),
-        (Ok(decrypted), None) => {
-            plaintext.sync_all()?;
-            rename_no_replace(temp_path, path).map(|()| decrypted)
-        }
-    };
+    let decrypted = session.encryption_key.decrypt_file(announcement, encrypted, &mut plaintext);
+    // The next attempt must not resume a download that is not the announced file.
+    if decrypted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidData) {
+        fs::remove_file(partial_path)?;
+    }
+    let synced = decrypted.and_then(|()| plaintext.sync_all());
+    let result = synced.map_err(Into::into).and_then(|()| rename_no_replace(temp_path, path));
     fs::remove_file(if result.is_ok() { partial_path } else { temp_path })?;
-    result.map(Some)
+    result
 }
 
 /// Renames a file, and fails if the destination already exists.

@@ -7,12 +7,14 @@
 //! - [`contact_store`]: stores the keys of other devices.
 //! - [`send`], [`receive`], [`mod@file`]: transfer messages and files.
 //! - [`recovery_code`]: creates and uses recovery codes for a lost device.
+//! - [`incoming`]: authenticates received messages.
 //! - [`output`]: formats messages as text or JSON Lines.
 
 mod args;
 pub(crate) mod contact;
 mod contact_store;
 pub(crate) mod file;
+mod incoming;
 mod output;
 pub(crate) mod receive;
 pub(crate) mod recovery_code;

@@ -8,15 +8,14 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_client::{
-    DeliveryReport, DeviceEncryptionKey, FileNotification, MESSAGE_MAGIC, OutgoingMessage,
-    ReceivedMessage, SendReceipt,
+    ContactLink, DeliveryReport, FileNotification, OutgoingMessage, ReceivedMessage, SendReceipt,
 };
 use heliograph_cluster_api::model::{DeviceId, MessageId};
 use indicatif::HumanBytes;
 use serde::Serialize;
 
-use super::{args::GatewayArgs, contact_store::ContactStore};
-use crate::cli::console::{OutputFormat, format_json};
+use super::args::{GatewayArgs, ShellFlags};
+use crate::cli::console::{OutputFormat, format_json, shell_word};
 
 /// The JSON output of a command that lists or changes a device.
 #[derive(Serialize)]
@@ -59,65 +58,34 @@ fn format_sent(message: &OutgoingMessage, receipt: &SendReceipt) -> String {
 
 /// The result of trying to decrypt a received message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum EncryptionStatus {
+pub(super) enum EncryptionStatus {
     /// The received message is not encrypted, so its content or sender could have been forged.
     Plaintext,
     /// The received message was decrypted successfully, which also proves who sent it.
     Decrypted,
     /// The received message is encrypted and could not be decrypted. The string gives the reason.
     Undecryptable(String),
+    /// The received message is from a device that is not a contact and claims this link.
+    ContactRequest(ContactLink),
 }
 
-/// Decrypts and prints a message. Returns `false` if the message cannot be decrypted yet and should
-/// stay unacknowledged.
+impl EncryptionStatus {
+    /// Returns `false` if the content cannot be shown yet, so the message should be kept.
+    pub(super) fn is_readable(&self) -> bool {
+        matches!(self, Self::Plaintext | Self::Decrypted)
+    }
+}
+
+/// Prints a received message.
 pub(super) fn print_received(
     gateway: &GatewayArgs,
-    (encryption_key, contacts): (&DeviceEncryptionKey, &ContactStore),
     message: &ReceivedMessage,
-) -> io::Result<bool> {
-    let mut message = message.clone();
-    let status = match decrypt(encryption_key, contacts, &message) {
-        Ok(None) => EncryptionStatus::Plaintext,
-        Ok(Some(content)) => {
-            message.content = content.into();
-            EncryptionStatus::Decrypted
-        }
-        Err(reason) => EncryptionStatus::Undecryptable(reason),
-    };
+    status: &EncryptionStatus,
+) -> io::Result<()> {
     write_line(&match gateway.output {
-        OutputFormat::Text => format_received(&message, &status, &gateway.to_shell_flags()),
-        OutputFormat::Json => format_received_json(&message, &status),
-    })?;
-    Ok(!matches!(status, EncryptionStatus::Undecryptable(_)))
-}
-
-/// Returns `true` if the message is unencrypted or can be decrypted.
-pub(super) fn is_readable(
-    (encryption_key, contacts): (&DeviceEncryptionKey, &ContactStore),
-    message: &ReceivedMessage,
-) -> bool {
-    decrypt(encryption_key, contacts, message).is_ok()
-}
-
-fn decrypt(
-    encryption_key: &DeviceEncryptionKey,
-    contacts: &ContactStore,
-    message: &ReceivedMessage,
-) -> Result<Option<Vec<u8>>, String> {
-    if message.file.is_some()
-        || message.report.is_some()
-        || !message.content.starts_with(&MESSAGE_MAGIC)
-    {
-        return Ok(None);
-    }
-    let sender = contacts.find(&message.sender).map_err(|error| format!("{error:#}"))?;
-    let sender =
-        sender.ok_or("add the sender with `heliograph contact add`, then run `receive` again")?;
-    let decrypted =
-        encryption_key.decrypt(&sender, message.original_id().as_str(), &message.content);
-    let key_mismatch = "the keys do not match. If either device has a new key, exchange contacts again. To \
-         delete the message, use `--ack --discard`";
-    decrypted.map(Some).map_err(|_| key_mismatch.to_owned())
+        OutputFormat::Text => format_received(message, status, &gateway.to_shell_flags()),
+        OutputFormat::Json => format_received_json(message, status),
+    })
 }
 
 /// Prints the sequence numbers of messages that will never be delivered, and the reason, such as
@@ -139,11 +107,16 @@ pub(super) fn print_skipped(
     })
 }
 
-fn format_received(message: &ReceivedMessage, status: &EncryptionStatus, flags: &str) -> String {
+fn format_received(
+    message: &ReceivedMessage,
+    status: &EncryptionStatus,
+    flags: &ShellFlags,
+) -> String {
     let (priority, seq) = (message.priority.name(), message.seq);
     let content = match (&message.report, &message.file, status) {
         (Some(report), ..) => format_report(report),
-        (None, Some(file), _) => format_file_notice(file, flags),
+        (None, Some(file), EncryptionStatus::Decrypted) => format_file_notice(file, flags),
+        (None, Some(file), _) => format!("(not encrypted) {}", format_file_notice(file, flags)),
         _ if message.content_lost => {
             "(the server lost the content: ask the sender to send it again)".to_owned()
         }
@@ -154,6 +127,13 @@ fn format_received(message: &ReceivedMessage, status: &EncryptionStatus, flags: 
         (None, None, EncryptionStatus::Undecryptable(reason)) => {
             format!("(cannot decrypt: {reason})")
         }
+        (None, None, EncryptionStatus::ContactRequest(link)) => format!(
+            "(contact request)\n    to accept: heliograph contact add{} {link}\n    \
+             to block:  heliograph contact block{} -- {}",
+            flags.local,
+            flags.remote,
+            shell_word(link.contact.device.as_str())
+        ),
     };
     let timestamp = format_timestamp(message.timestamp);
     format!("{timestamp} {priority} #{seq} from {:?}: {content}", message.sender.as_str())
@@ -163,7 +143,7 @@ fn format_report(DeliveryReport { receipt_for, status, .. }: &DeliveryReport) ->
     format!("your message {:?}: {}", receipt_for.as_str(), to_printable(status.as_bytes()))
 }
 
-fn format_file_notice(file: &FileNotification, flags: &str) -> String {
+fn format_file_notice(file: &FileNotification, flags: &ShellFlags) -> String {
     let size = HumanBytes(file.size);
     let name = match file.file_name.as_str() {
         "" => String::new(),
@@ -177,8 +157,7 @@ fn format_file_notice(file: &FileNotification, flags: &str) -> String {
     if id.is_empty() || !id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
         return format!("a file{name} ({size}) with an invalid id");
     }
-    let command = format!("heliograph file get {flags}");
-    format!("a file{name} ({size}): {} {id} file-{id:.8}", command.trim_end())
+    format!("a file{name} ({size}): heliograph file get{} {id} file-{id:.8}", flags.remote)
 }
 
 /// Formats seconds since the Unix epoch as an RFC 3339 timestamp.
@@ -212,8 +191,14 @@ struct MessageOutput<'a> {
     priority: &'static str,
     seq: u64,
     timestamp: u64,
+    /// The authenticated time of a decrypted message or file, in Unix milliseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sent_at_ms: Option<u64>,
     content: String,
-    /// Absent for file notifications and delivery reports, which the server creates.
+    /// The link that a sender who is not a contact claims.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    contact_request: Option<String>,
+    /// Absent for delivery reports, which the server creates.
     #[serde(rename = "sealed", skip_serializing_if = "Option::is_none")]
     is_encrypted: Option<bool>,
     #[serde(rename = "waits", skip_serializing_if = "Option::is_none")]
@@ -227,7 +212,7 @@ struct MessageOutput<'a> {
 }
 
 fn format_received_json(message: &ReceivedMessage, status: &EncryptionStatus) -> String {
-    let is_from_device = message.file.is_none() && message.report.is_none();
+    let is_from_device = message.report.is_none();
     format_json(&MessageOutput {
         message_id: &message.message_id,
         sender_id: &message.sender,
@@ -235,10 +220,18 @@ fn format_received_json(message: &ReceivedMessage, status: &EncryptionStatus) ->
         priority: message.priority.name(),
         seq: message.seq,
         timestamp: message.timestamp,
+        sent_at_ms: (*status == EncryptionStatus::Decrypted).then_some(message.timestamp_ms),
         content: STANDARD.encode(&message.content),
+        contact_request: match status {
+            EncryptionStatus::ContactRequest(link) => Some(link.to_string()),
+            _ => None,
+        },
         is_encrypted: is_from_device.then_some(*status != EncryptionStatus::Plaintext),
         decryption_error: match status {
             EncryptionStatus::Undecryptable(reason) => Some(reason),
+            EncryptionStatus::ContactRequest(_) => {
+                Some("accept the request with `heliograph contact add`")
+            }
             EncryptionStatus::Plaintext | EncryptionStatus::Decrypted => None,
         },
         content_lost: message.content_lost,
@@ -259,7 +252,9 @@ mod tests {
 
     use super::*;
 
-    const FLAGS: &str = "--device=bob";
+    fn flags() -> ShellFlags {
+        ShellFlags { local: " --device=bob".into(), remote: " --device=bob".into() }
+    }
 
     fn message(content: &[u8]) -> ReceivedMessage {
         serde_json::from_value(json!({
@@ -280,18 +275,18 @@ mod tests {
             format_received(
                 &message("grüß dich\n".as_bytes()),
                 &EncryptionStatus::Decrypted,
-                FLAGS
+                &flags()
             ),
             "2023-11-14T22:13:20Z high #7 from \"alice\": grüß dich"
         );
-        let plaintext = format_received(&message(b"hello"), &EncryptionStatus::Plaintext, FLAGS);
+        let plaintext = format_received(&message(b"hello"), &EncryptionStatus::Plaintext, &flags());
         assert!(plaintext.ends_with("from \"alice\": (not encrypted) hello"), "{plaintext}");
     }
 
     #[test]
     fn unprintable_content_is_base64_encoded() {
         for content in [&b"\x1b[2J"[..], b"\xff\xfe", b"a\rb"] {
-            let text = format_received(&message(content), &EncryptionStatus::Decrypted, FLAGS);
+            let text = format_received(&message(content), &EncryptionStatus::Decrypted, &flags());
             assert!(text.contains("from \"alice\": base64:"), "{text}");
         }
     }
@@ -303,7 +298,7 @@ mod tests {
             "file_id": "ab12", "size": 2048, "file_name": "sea\u{1b}.jpg",
         }))
         .unwrap();
-        let text = format_received(&notice, &EncryptionStatus::Plaintext, FLAGS);
+        let text = format_received(&notice, &EncryptionStatus::Plaintext, &flags());
         assert!(
             text.ends_with("(2.00 KiB): heliograph file get --device=bob ab12 file-ab12"),
             "{text}"

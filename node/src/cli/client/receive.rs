@@ -5,17 +5,20 @@ use std::{collections::BTreeMap, io, time::Duration};
 use anyhow::Context as _;
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use heliograph_client::{
-    AckMode, ClientError, ClientEvent, DeviceEncryptionKey, EventStream, MessageSender, Nodes,
-    ReceiveOptions, ReceivedMessage,
+    AckMode, Authenticated, ClientError, ClientEvent, EventStream, Inbox, MessageSender, Nodes,
+    ReceiveOptions, ReceivedMessage, StoreError,
 };
 use heliograph_cluster_api::model::Priority;
 
 use super::{
-    args::ReceiveArgs, contact_store::ContactStore, output, remote_error, session::DeviceSession,
+    args::ReceiveArgs,
+    incoming::{self, Entry},
+    output, remote_error,
+    session::DeviceSession,
 };
 use crate::{
     cli::{console, runtime::block_on},
-    exit::ExitError,
+    exit::{ExitError, ExitReason},
     signals::Signals,
 };
 
@@ -79,24 +82,73 @@ impl From<io::Error> for ReceiveError {
     }
 }
 
+impl From<StoreError> for ReceiveError {
+    fn from(error: StoreError) -> Self {
+        Self::Local(ExitError::new(ExitReason::Configuration, anyhow::Error::new(error)))
+    }
+}
+
+/// Prints each entry of the mailbox once, and decides which entries to acknowledge.
+struct Printer<'a> {
+    args: &'a ReceiveArgs,
+    inbox: Inbox,
+    seen: SeenSeqs,
+    /// The printed messages and files that are about to be acknowledged.
+    unrecorded: Vec<Authenticated>,
+}
+
+impl<'a> Printer<'a> {
+    fn new(args: &'a ReceiveArgs, session: &DeviceSession) -> Self {
+        let inbox = Inbox::new(session.contacts.envelopes());
+        Self { args, inbox, seen: SeenSeqs::default(), unrecorded: Vec::new() }
+    }
+
+    /// Prints an entry, unless it was printed before. Returns `true` if the caller should call
+    /// [`Self::record`] and then acknowledge the entry.
+    fn print(
+        &mut self,
+        session: &DeviceSession,
+        entry: &ReceivedMessage,
+    ) -> Result<bool, ReceiveError> {
+        let is_new_entry = self.seen.is_new(entry);
+        let opened = match incoming::open(session, &mut self.inbox, entry)? {
+            Entry::Replay => return Ok(true),
+            Entry::Duplicate => return Ok(self.args.ack),
+            Entry::Opened(opened) => *opened,
+        };
+        // After a reconnect, the server delivers unacknowledged entries again. An entry that was a
+        // contact request may have become readable since then.
+        if is_new_entry || opened.item.is_some() {
+            output::print_received(&self.args.gateway, &opened.message, &opened.status)?;
+        }
+        self.unrecorded.extend(opened.item.filter(|_| self.args.ack));
+        Ok(self.args.ack && (opened.status.is_readable() || self.args.discard))
+    }
+
+    /// Saves the replay records, so that the relay cannot deliver the printed entries again.
+    fn record(&mut self) -> Result<(), StoreError> {
+        self.inbox.record(&std::mem::take(&mut self.unrecorded))
+    }
+}
+
 /// Fetches and prints all messages that are waiting in the device's mailbox, one page at a time.
 async fn fetch_pending(
     args: &ReceiveArgs,
     session: &mut DeviceSession,
 ) -> Result<(), ReceiveError> {
     let mut options = ReceiveOptions { limit: PAGE_SIZE, wait: args.wait, after: None };
+    let mut printer = Printer::new(args, session);
     loop {
         let page = fetch_page(session, options).await?;
         let mut acks = Vec::new();
         for message in &page {
-            if output::print_received(&args.gateway, decryption_keys(session), message)?
-                || args.discard
-            {
+            if printer.print(session, message)? {
                 acks.push(message.ack());
             }
             options.after = Some((message.priority, message.seq));
         }
-        if args.ack && !acks.is_empty() {
+        if !acks.is_empty() {
+            printer.record()?;
             with_valid_key(session, async |nodes| nodes.try_each(|it| it.acknowledge(&acks)).await)
                 .await?;
         }
@@ -105,11 +157,6 @@ async fn fetch_pending(
         }
         options.wait = Duration::ZERO;
     }
-}
-
-/// Returns the device key and the contacts that are needed to decrypt messages.
-fn decryption_keys(session: &DeviceSession) -> (&DeviceEncryptionKey, &ContactStore) {
-    (&session.encryption_key, &session.contacts)
 }
 
 async fn fetch_page(
@@ -139,7 +186,7 @@ async fn with_valid_key<T>(
 /// Prints pending and new messages from a WebSocket connection. Reconnects to the next node if the
 /// connection fails.
 async fn follow(args: &ReceiveArgs, session: &mut DeviceSession) -> Result<(), ReceiveError> {
-    let mut seen = SeenSeqs::default();
+    let mut printer = Printer::new(args, session);
     let (mut backoff, mut has_warned) = (BACKOFF.build(), false);
     for attempt in 0_usize.. {
         let connect = with_valid_key(session, async |nodes| nodes.connect(AckMode::Explicit).await);
@@ -147,7 +194,7 @@ async fn follow(args: &ReceiveArgs, session: &mut DeviceSession) -> Result<(), R
             Ok((sender, events)) => {
                 backoff = BACKOFF.build();
                 has_warned = false;
-                print_events(args, decryption_keys(session), &sender, events, &mut seen).await?
+                print_events(&mut printer, session, &sender, events).await?
             }
             Err(ReceiveError::Remote(error)) if error.is_retryable() && attempt > 0 => error,
             Err(error) => return Err(error),
@@ -164,25 +211,20 @@ async fn follow(args: &ReceiveArgs, session: &mut DeviceSession) -> Result<(), R
 /// Prints the messages and other events from one WebSocket until it closes. If reconnecting may
 /// succeed, returns `Ok` with the error that closed the connection.
 async fn print_events(
-    args: &ReceiveArgs,
-    keys: (&DeviceEncryptionKey, &ContactStore),
+    printer: &mut Printer<'_>,
+    session: &DeviceSession,
     sender: &MessageSender,
     mut events: EventStream,
-    seen: &mut SeenSeqs,
 ) -> Result<ClientError, ReceiveError> {
+    let args = printer.args;
     while let Some(event) = events.next().await {
         match event {
             ClientEvent::Message(message) => {
-                // After a reconnect, the server delivers unacknowledged messages again. Print only
-                // the messages that were not printed before.
-                let is_read = match seen.is_new(&message) {
-                    true => output::print_received(&args.gateway, keys, &message)?,
-                    false => output::is_readable(keys, &message),
-                };
-                if args.ack
-                    && (is_read || args.discard)
-                    && sender.acknowledge(&[message.ack()]).await.is_err()
-                {
+                if !printer.print(session, &message)? {
+                    continue;
+                }
+                printer.record()?;
+                if sender.acknowledge(&[message.ack()]).await.is_err() {
                     return Ok(ClientError::ConnectionLost);
                 }
             }
@@ -204,7 +246,7 @@ async fn print_events(
     Ok(ClientError::ConnectionLost)
 }
 
-/// The highest message sequence number that `receive --follow` has seen for each priority. The
+/// The highest message sequence number that `receive` has seen for each priority. The
 /// command uses these numbers to avoid printing a redelivered message twice.
 #[derive(Default)]
 struct SeenSeqs(BTreeMap<Priority, u64>);

@@ -6,13 +6,16 @@ use std::{
 };
 
 use anyhow::Context as _;
-use heliograph_client::{ClientError, OutgoingMessage, SendReceipt, send_until_accepted};
+use heliograph_client::{
+    ClientError, EnvelopeKind, OutgoingMessage, SendReceipt, send_until_accepted,
+};
 use heliograph_cluster_api::model::{MAX_CONTENT_BYTES, MessageId};
 use tokio::time::Instant;
 
 use super::{args::SendArgs, output, remote_error, session::DeviceSession};
 use crate::{
     cli::runtime::block_on,
+    clock,
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
@@ -30,14 +33,22 @@ pub(crate) fn run(args: &SendArgs) -> Result<(), ExitError> {
     let mut message = build_message(args)?;
     block_on(async {
         let mut session = DeviceSession::open(&args.gateway).await?;
+        let (store, id) = (session.contacts.envelopes(), message.message_id.clone());
+        let mut stored_for = None;
         if !args.unencrypted {
             let contact = session.find_contact(&message.recipient).await?;
-            let encrypted = session.encryption_key.encrypt(
-                &contact,
-                message.message_id.as_str(),
-                &message.content,
-            );
-            message.content = encrypted.or_exit(ExitReason::Configuration)?.into();
+            let (key, now_ms, content) =
+                (&session.encryption_key, clock::now_ms(), &message.content);
+            // Only a message whose id the user knows can be sent again by another command.
+            let envelope = match args.message_id {
+                Some(_) => {
+                    store.encrypt_once(key, stored_for.insert(contact), &id, now_ms, content)
+                }
+                None => key
+                    .encrypt(&contact, EnvelopeKind::Message, id.as_str(), now_ms, content)
+                    .map_err(Into::into),
+            };
+            message.content = envelope.or_exit(ExitReason::Configuration)?.into();
         }
         let deadline = Instant::now() + args.timeout;
         let receipt = match send_until_accepted(&session.clients, &message, deadline).await {
@@ -47,6 +58,12 @@ pub(crate) fn run(args: &SendArgs) -> Result<(), ExitError> {
             }
             result => result,
         };
+        if let Some(contact) = stored_for
+            && !receipt.as_ref().is_err_and(ClientError::is_retryable)
+        {
+            let forgotten = store.forget_unsent(&session.encryption_key, &contact, &id);
+            forgotten.or_exit(ExitReason::Configuration)?;
+        }
         print_result(args, &session, &message, receipt)
     })
 }

@@ -11,8 +11,8 @@ use std::{
 
 use anyhow::Context as _;
 use heliograph_client::{
-    ApiKey, Client, ClientError, Contact, DeviceEncryptionKey, DeviceKey, Nodes, RecoveryCode,
-    retry_with_failover,
+    ApiKey, Client, ClientError, Contact, ContactLink, DeviceEncryptionKey, DeviceKey, Nodes,
+    RecoveryCode, RelayUrl, retry_with_failover,
 };
 use heliograph_cluster_api::model::DeviceId;
 use serde::{Deserialize, Serialize};
@@ -55,6 +55,7 @@ pub(super) struct DeviceSession {
     /// The file that holds `key`.
     pub(super) key_file: PathBuf,
     api_key_path: PathBuf,
+    relay: RelayUrl,
     /// The same clients as `clients`, but without an API key.
     anonymous_clients: Nodes,
     context: Option<ClusterContext>,
@@ -71,7 +72,7 @@ impl DeviceSession {
             Some(api_key) => self.set_api_key(&api_key),
             None => self.register().await?,
         }
-        self.contacts.save_own(&self.encryption_key.contact());
+        self.contacts.save_own(&self.link(self.encryption_key.contact()));
         Ok(self)
     }
 
@@ -89,7 +90,7 @@ impl DeviceSession {
         let api_key = api_key.map_err(|error| remote_error(clients, error))?;
         session.save_api_key(&api_key)?;
         session.set_api_key(&api_key);
-        session.contacts.save_own(&session.encryption_key.contact());
+        session.contacts.save_own(&session.link(session.encryption_key.contact()));
         Ok(session)
     }
 
@@ -102,7 +103,10 @@ impl DeviceSession {
         let LocalDevice { id: device, key_file } = device;
         let (encryption_key, contacts) = contact_store::open(&device, &key, &key_file)?;
         let api_key_path = api_key_path_for(&key_file);
+        let relay =
+            RelayUrl::of(clients.clients()[0].endpoint()).or_exit(ExitReason::Configuration)?;
         Ok(Self {
+            relay,
             anonymous_clients: clients.clone(),
             clients,
             device,
@@ -113,6 +117,11 @@ impl DeviceSession {
             api_key_path,
             context,
         })
+    }
+
+    /// Returns the link of a device on this session's cluster.
+    pub(super) fn link(&self, contact: Contact) -> ContactLink {
+        ContactLink { contact, relay: self.relay.clone() }
     }
 
     /// Returns the recipient's contact, which holds the public key to encrypt for.

@@ -7,7 +7,7 @@ use anyhow::{Context as _, bail};
 use heliograph_client::{Client, ClientConfig, DeviceKey, Nodes};
 use heliograph_cluster_api::model::DeviceId;
 
-use super::args::{DeviceArgs, GatewayArgs};
+use super::args::{DeviceArgs, GatewayArgs, LocalDeviceArgs};
 use crate::{cli::context::ClusterContext, fs_util};
 
 /// The device that a command acts as.
@@ -18,11 +18,19 @@ pub(super) struct LocalDevice {
 }
 
 impl LocalDevice {
-    /// Returns the device for a command that does not connect to a cluster.
-    pub(super) fn from_args(args: &DeviceArgs) -> anyhow::Result<Self> {
+    /// Returns the device for a command that does not connect to a cluster, and the first URL of
+    /// its cluster if the options or a context provide one.
+    pub(super) fn from_args(
+        LocalDeviceArgs { device: args, url: urls, .. }: &LocalDeviceArgs,
+    ) -> anyhow::Result<(Self, Option<String>)> {
         let is_complete = args.device.is_some() && args.key_file.is_some();
-        let context = if is_complete { None } else { args.context.find()? };
-        Self::new(args, context.as_ref())
+        let context = match urls.is_empty() {
+            true if is_complete && !args.context.is_explicit() => None,
+            true => args.context.find()?,
+            false => args.context.find_for_urls(urls, |settings| &settings.urls)?,
+        };
+        let url = urls.first().or_else(|| context.as_ref()?.settings.urls.first()).cloned();
+        Ok((Self::new(args, context.as_ref())?, url))
     }
 
     fn new(args: &DeviceArgs, context: Option<&ClusterContext>) -> anyhow::Result<Self> {

@@ -7,6 +7,8 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
+use heliograph_client::{ApiKey, Client, ClientConfig, FileNotification};
+use heliograph_cluster_api::model::DeviceId;
 use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::Value;
 
@@ -73,6 +75,19 @@ impl HttpsNode {
         let lines = String::from_utf8(output.stdout).unwrap();
         lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
+
+    /// Returns the files in Bob's mailbox as the server describes them.
+    #[tokio::main(flavor = "current_thread")]
+    async fn stored_files(&self) -> Vec<FileNotification> {
+        let roots_pem = fs::read(self.dir.path().join("tls/client-ca.crt")).unwrap();
+        let client =
+            Client::new(&self.url, &ClientConfig { roots_pem, ..Default::default() }).unwrap();
+        let saved = fs::read(self.dir.path().join("bob.key.api-key")).unwrap();
+        let saved: Value = serde_json::from_slice(&saved).unwrap();
+        let client = client.with_key(ApiKey::from_text(saved["api_key"].as_str().unwrap()));
+        let entries = client.receive(&DeviceId::new("bob").unwrap(), Default::default()).await;
+        entries.unwrap().into_iter().filter_map(|entry| entry.file).collect()
+    }
 }
 
 fn contents(messages: &[Value]) -> Vec<&str> {
@@ -89,9 +104,9 @@ fn messages_are_redelivered_over_https_until_acknowledged() {
     assert_eq!(contents(&node.receive(&[])), [""; 0]);
     let first = node.send(&["--text", "one", "--message-id", "m1"]);
     assert!(first.status.success(), "{first:?}");
-    let duplicate = node.send(&["--text", "one", "--message-id", "m1"]);
-    let duplicate: Value = serde_json::from_slice(&duplicate.stdout).unwrap();
-    assert_eq!(duplicate["duplicate"], true);
+    // The first envelope was deleted when it was accepted, and a new envelope never equals it.
+    let again = node.send(&["--text", "one", "--message-id", "m1"]);
+    assert!(String::from_utf8_lossy(&again.stderr).contains("message_conflict"), "{again:?}");
     let conflict = node.send(&["--text", "other", "--message-id", "m1"]);
     assert_eq!(conflict.status.code(), Some(8), "{conflict:?}");
     assert!(node.send(&["--text", "two", "--priority", "urgent"]).status.success());
@@ -166,6 +181,45 @@ fn contact_policy_controls_accepted_senders() {
 }
 
 #[test]
+fn repeated_send_is_stored_once() {
+    let node = HttpsNode::start();
+    node.receive(&[]);
+    for is_duplicate in [false, true] {
+        let sent = node.send(&["--unencrypted", "--text", "one", "--message-id", "m1"]);
+        let sent: Value = serde_json::from_slice(&sent.stdout).unwrap();
+        assert_eq!(sent["duplicate"], is_duplicate);
+    }
+}
+
+#[test]
+fn contact_request_is_accepted_or_blocked() {
+    let node = HttpsNode::start();
+    node.receive(&[]);
+    let run = |command: &str, device: &str, args: &[&str]| {
+        node.client_command(command, device, "client-ca.crt").args(args).output().unwrap()
+    };
+    // All devices share one directory, so Bob knows a sender until its contact file is deleted.
+    let [alice, _] = ["alice", "mallory"].map(|sender| {
+        assert!(run("send", sender, &["bob", "one"]).status.success());
+        let path = node.dir.path().join(format!("{sender}.contact"));
+        let link = fs::read_to_string(&path).unwrap();
+        fs::remove_file(path).unwrap();
+        link
+    });
+    let requests = node.receive(&["--ack"]);
+    assert_eq!(contents(&requests), ["", ""]);
+    assert_eq!(requests[0]["contact_request"], alice.trim());
+
+    assert!(run("contact block", "bob", &["mallory"]).status.success());
+    let mut accept = support::command();
+    accept.args(["contact", "add", alice.trim(), "--device", "bob", "--key-file"]);
+    assert!(accept.arg(node.dir.path().join("bob.key")).output().unwrap().status.success());
+    assert_eq!(contents(&node.receive(&["--ack"])), ["b25l"]);
+    assert_eq!(node.receive(&[]).len(), 0);
+    assert!(!run("send", "mallory", &["bob", "two"]).status.success());
+}
+
+#[test]
 fn plain_and_encrypted_files_round_trip() {
     let node = HttpsNode::start();
     let (from, to) = (node.dir.path().join("sea.jpg"), node.dir.path().join("got.jpg"));
@@ -204,7 +258,11 @@ fn plain_and_encrypted_files_round_trip() {
     let sent = run("file send", "alice", &["--to", "bob", from.to_str().unwrap()]);
     assert!(sent.status.success(), "{sent:?}");
     let notification = &node.receive(&[])[0]["file"];
-    assert_eq!(notification["file_name"], "");
+    assert_eq!(notification["file_name"], "sea.jpg");
+    let stored = &node.stored_files()[0];
+    assert!(stored.file_name.is_empty() && stored.announcement.is_some(), "{stored:?}");
+    // The download needs the announcement, which must outlive the mailbox entry.
+    node.receive(&["--ack"]);
     let decrypted = node.dir.path().join("opened.jpg");
     let received = run(
         "file get",

@@ -2,3 +2,4 @@
 
 pub(crate) mod device_key;
 pub(crate) mod encryption;
+pub(crate) mod file_encryption;

@@ -9,6 +9,7 @@ use crate::{ReceivedMessage, error::ApiError};
 /// connection's state.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
+#[expect(clippy::large_enum_variant, reason = "nearly all events are messages")]
 pub enum ClientEvent {
     /// A message for this device.
     Message(ReceivedMessage),

@@ -613,7 +613,7 @@ mod tests {
                 recipient: Some(device(recipient)),
                 name: None,
                 mime: None,
-announcement: None,
+                announcement: None,
                 priority: Priority::Normal,
                 ttl: 100 * 24 * HOUR,
                 wants_receipt: false,

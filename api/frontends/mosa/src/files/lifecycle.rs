@@ -151,7 +151,7 @@ fn new_file_row(
         bytes: 0,
         name: String::new(),
         mime: String::new(),
-announcement: String::new(),
+        announcement: String::new(),
         priority: incoming.attributes.priority,
         expires_ms: txn.shard_time()?.saturating_add(ttl_ms),
         is_deleting: false,
@@ -361,8 +361,12 @@ pub(super) fn pending_notifications(
 
 fn file_fields_json(file: &FileRow) -> String {
     let mut out = Vec::new();
-    let texts =
-        [("file_name", &file.name), ("mime_type", &file.mime), ("upload_id", &file.upload_id), ("announcement", &file.announcement)];
+    let texts = [
+        ("file_name", &file.name),
+        ("mime_type", &file.mime),
+        ("upload_id", &file.upload_id),
+        ("announcement", &file.announcement),
+    ];
     for (name, text) in texts.into_iter().filter(|(_, text)| !text.is_empty()) {
         write_json_string(&mut out, name);
         out.push(b':');
@@ -612,7 +616,7 @@ mod tests {
                 recipient: recipient.map(device),
                 name: None,
                 mime: None,
-announcement: None,
+                announcement: None,
                 priority: Priority::Normal,
                 ttl: Duration::from_secs(30 * 24 * 60 * 60),
                 wants_receipt: false,
