@@ -1,5 +1,7 @@
 //! Notices: mailbox entries that only the gateway creates, to tell a device that it has work to do.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use heliograph_cluster_api::{
     entities::{MailboxMessage, Transaction},
@@ -23,6 +25,16 @@ pub(crate) fn send_notice(
     sender: &DeviceId,
     notice: &Notice,
 ) {
+    send_expiring_notice(txn, (recipient, sender), notice, None);
+}
+
+/// Sends a notice like [`send_notice`]. It expires after `ttl`, or after the cluster's default.
+pub(crate) fn send_expiring_notice(
+    txn: &mut Transaction<'_>,
+    (recipient, sender): (&DeviceId, &DeviceId),
+    notice: &Notice,
+    ttl: Option<Duration>,
+) {
     let mut fields = Vec::new();
     let kind = match notice {
         Notice::Group { group_id } => {
@@ -45,7 +57,7 @@ pub(crate) fn send_notice(
         sender: recipient.clone(),
         message_id: message_id.expect("hex digits are a valid message id"),
         priority: Priority::Normal,
-        ttl: None,
+        ttl,
         content: metadata.prepend_to(Bytes::new()).0,
     });
 }

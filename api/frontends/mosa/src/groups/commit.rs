@@ -155,7 +155,7 @@ fn change_members(
         let hash = rows::device_hash(device);
         if let Some(start) = group.remove_member(device) {
             former.push(FormerMember { device: hash, start, end: position });
-            group.notify(txn, device);
+            group.notify(txn, device, None);
             removed += 1;
         }
         if request.revoke {

@@ -16,7 +16,7 @@ use super::rows::{
 };
 use crate::{
     codes,
-    notices::{Notice, send_notice},
+    notices::{Notice, send_expiring_notice},
 };
 
 /// Maximum bytes that one sender may have in one group's log. This holds 400 of the largest
@@ -257,7 +257,10 @@ impl Group {
             let is_due =
                 self.notices.0[index].is_none_or(|sent| sent.sent_ms + NOTICE_REPEAT_MS <= now_ms);
             if is_due && self.members.0[index].device != self.head.last_sender {
-                self.notify_member(txn, index)?;
+                // A reminder lasts only until the next one, or reminders would fill the mailbox of
+                // a device that stays offline.
+                let ttl = self.notices.0[index].map(|_| Duration::from_millis(NOTICE_REPEAT_MS));
+                self.notify_member(txn, index, ttl)?;
                 count += 1;
             }
         }
@@ -269,16 +272,22 @@ impl Group {
         &mut self,
         txn: &mut Transaction<'_>,
         index: usize,
+        ttl: Option<Duration>,
     ) -> Result<(), TxnError> {
         let (position, sent_ms) = (self.head.position, txn.shard_time()?);
         self.notices.0[index] = Some(SentNotice { position, sent_ms });
-        self.notify(txn, &self.members.0[index].device);
+        self.notify(txn, &self.members.0[index].device, ttl);
         Ok(())
     }
 
     /// Sends a notice to any device, without recording it.
-    pub(super) fn notify(&self, txn: &mut Transaction<'_>, device: &DeviceId) {
+    pub(super) fn notify(
+        &self,
+        txn: &mut Transaction<'_>,
+        device: &DeviceId,
+        ttl: Option<Duration>,
+    ) {
         let notice = Notice::Group { group_id: txn.entity().key.as_str().to_owned() };
-        send_notice(txn, device, &self.head.last_sender, &notice);
+        send_expiring_notice(txn, (device, &self.head.last_sender), &notice, ttl);
     }
 }

@@ -165,7 +165,7 @@ fn rearm(
         let latest = if head.last_sender == *device { head.other_position } else { head.position };
         match latest > read_position {
             // The entries since the read caused no notice, because one was outstanding.
-            true => group.notify_member(txn, index)?,
+            true => group.notify_member(txn, index, None)?,
             false => group.notices.0[index] = None,
         }
     }
