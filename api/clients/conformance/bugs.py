@@ -4,6 +4,7 @@ import shutil
 
 import checks
 import envelope_checks
+import group_checks
 from harness import Driver, Rejected
 
 
@@ -84,7 +85,24 @@ class ReordersMessages(Driver):
         return await super().send(to, swapped.get(data, data))
 
 
+class AcknowledgesEveryGroupMessage(Driver):
+    async def request(self, op, **fields):
+        if op != "group_ack":
+            return await super().request(op, **fields)
+        for event in self.received:
+            if event["event"] == "group_message":
+                await super().request(op, message_id=event["message_id"])
+
+
+class SortsGroupMessagesBySender(Driver):
+    def on_event(self, event):
+        super().on_event(event)
+        is_reversed = int(self.id.rpartition("-")[2]) % 2 == 1
+        self.received.sort(key=lambda event: event.get("sender", ""), reverse=is_reversed)
+
+
 KILL_CHECK = checks.all_pairs_talk_while_a_node_is_killed
+GROUP_KILL_CHECK = group_checks.all_languages_share_a_group_while_a_node_is_killed
 
 # Each entry has the driver, the check that must fail, and a part of the expected failure.
 BUGS = [
@@ -107,4 +125,10 @@ BUGS = [
     (LosesMessageDuringFailover, KILL_CHECK, "[0, 1, 2, 3, 4, 6, 7,"),
     (ReordersMessages, KILL_CHECK, "[0, 1, 2, 3, 4, 6, 5, 7,"),
     (SendsTwice, KILL_CHECK, "[0, 0, 1, 1,"),
+    (
+        AcknowledgesEveryGroupMessage,
+        group_checks.group_store_is_locked_and_survives_sigkill,
+        "got [b'4'], not",
+    ),
+    (SortsGroupMessagesBySender, GROUP_KILL_CHECK, "in different orders"),
 ]

@@ -193,7 +193,7 @@ class Device:
         elif event["event"] == "stream_error":
             self.failure = f"the message stream of {self.id} ended: {event['message']}"
         else:
-            if event["event"] == "message":
+            if event["event"] in ("message", "group_message"):
                 event["data"] = base64.b64decode(event["data"])
             self.received.append(event)
 
