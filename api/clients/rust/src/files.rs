@@ -34,7 +34,7 @@ pub struct FileUpload {
 
 /// Returns the time needed to transfer `bytes` over a slow link of 1 KiB/s. This time is added to
 /// the timeout of a file request.
-fn transfer_time(bytes: u64) -> Duration {
+pub(crate) fn transfer_time(bytes: u64) -> Duration {
     Duration::from_secs(bytes / 1024)
 }
 

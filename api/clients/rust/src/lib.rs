@@ -3,7 +3,7 @@
 //! A [`Client`] connects to one endpoint. Every request has a timeout, and its error indicates
 //! whether a retry can succeed. [`Nodes`] chooses between several endpoints, which may be in
 //! different regions. [`send_until_accepted`] retries a message on them, with the same message id,
-//! until it is accepted.
+//! until it is accepted. The module `groups` adds groups with forward secrecy.
 //!
 //! # Examples
 //!
@@ -50,7 +50,10 @@ mod device_settings;
 mod endpoint;
 mod error;
 mod files;
+#[cfg(feature = "groups")]
+pub mod groups;
 mod inbox;
+mod mailbox_cursor;
 #[cfg(feature = "mesh")]
 mod mesh_user;
 mod nodes;
@@ -82,6 +85,7 @@ pub use heliograph_admin_wire::{
     TokenRequest,
 };
 pub use inbox::{Authenticated, Content, Inbox, Incoming, Unreadable};
+pub use mailbox_cursor::MailboxCursor;
 #[cfg(feature = "mesh")]
 pub use mesh_user::{MeshUser, RadioMessage};
 pub use nodes::Nodes;

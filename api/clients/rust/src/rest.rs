@@ -114,7 +114,7 @@ pub struct Client {
     /// for each attempt.
     pub(crate) upgrade_http: HttpClient,
     gateway_name: Option<String>,
-    clock: Arc<dyn Clock>,
+    pub(crate) clock: Arc<dyn Clock>,
 }
 
 impl fmt::Debug for Client {
@@ -367,9 +367,18 @@ impl Client {
         device: &DeviceId,
         options: ReceiveOptions,
     ) -> Result<Vec<ReceivedMessage>, ClientError> {
+        self.fetch_mailbox(device, &options.to_query(), options.wait).await
+    }
+
+    pub(crate) async fn fetch_mailbox(
+        &self,
+        device: &DeviceId,
+        query: &str,
+        wait: Duration,
+    ) -> Result<Vec<ReceivedMessage>, ClientError> {
         let device = utf8_percent_encode(device.as_str(), NON_ALPHANUMERIC);
-        let path = format!("/api/v1/messages/receive/{device}?{}", options.to_query());
-        let body = self.call_authenticated(Method::GET, &path, None, options.wait).await?;
+        let path = format!("/api/v1/messages/receive/{device}?{query}");
+        let body = self.call_authenticated(Method::GET, &path, None, wait).await?;
         let messages: Vec<Box<RawValue>> = parse(&body)?;
         let messages = messages.iter().map(|message| ReceivedMessage::from_json(message.get()));
         messages.collect::<Result<_, _>>().map_err(|_| ClientError::InvalidResponse)
