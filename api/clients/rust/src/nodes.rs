@@ -210,13 +210,16 @@ impl Nodes {
     where
         F: Future<Output = Result<T, ClientError>>,
     {
-        for _ in 1..self.clients.len() {
+        let mut last_error = None;
+        for _ in 0..self.clients.len() {
             match attempt().await {
-                Err(error) if error.is_node_failure() => {}
+                // Callers stop after a certificate error, so it must not hide another failure.
+                Err(ClientError::Certificate(_)) if last_error.is_some() => {}
+                Err(error) if error.is_node_failure() => last_error = Some(error),
                 result => return result,
             }
         }
-        attempt().await
+        Err(last_error.expect("there is at least one client"))
     }
 
     /// Sends `request` to the current node, and moves on if that node fails.

@@ -44,18 +44,23 @@ where
 {
     let mut backoff = BACKOFF.build();
     let mut last_error = ClientError::Timeout;
-    let mut certificate_errors = 0;
+    let (mut certificate_errors, mut other_error) = (0, None);
     for attempt in 0usize.. {
         match timeout_at(deadline, nodes.attempt(&request)).await {
             Ok(Ok(response)) => return Ok(response),
             Ok(Err(error)) if !error.is_retryable() => return Err(error),
-            Ok(Err(error)) => last_error = error,
+            Ok(Err(error)) => {
+                let previous = std::mem::replace(&mut last_error, error);
+                if !matches!(previous, ClientError::Certificate(_)) {
+                    other_error = Some(previous);
+                }
+            }
             Err(_) => break,
         }
         let is_untrusted = matches!(last_error, ClientError::Certificate(_));
         certificate_errors = if is_untrusted { certificate_errors + 1 } else { 0 };
         if certificate_errors == nodes.clients().len() {
-            break;
+            return Err(last_error);
         }
         let retry_after = last_error.retry_after();
         // Retry on the next server URL immediately. Wait first if the server asked for a delay, if
@@ -71,7 +76,8 @@ where
         }
         sleep_until(retry_at).await;
     }
-    Err(last_error)
+    // Callers stop after a certificate error, so it must not hide a node that may come back.
+    Err(other_error.filter(|_| certificate_errors > 0).unwrap_or(last_error))
 }
 
 #[cfg(test)]
@@ -96,5 +102,26 @@ mod tests {
         .await;
         assert_eq!(result.unwrap_err().code(), "certificate_invalid");
         assert_eq!(attempts.get(), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn certificate_error_of_one_node_does_not_hide_an_unreachable_node() {
+        let client = |url| Client::new(url, &ClientConfig::default()).unwrap();
+        let nodes = Nodes::new(vec![client("http://127.0.0.1:1"), client("http://127.0.0.1:2")]);
+        let attempts = Cell::new(0);
+        let request = |_| async {
+            attempts.set(attempts.get() + 1);
+            let cause = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
+            let error = heliograph_egress::CertificateError::find(&cause).unwrap();
+            let is_first_node = attempts.get() % 2 == 1;
+            Err::<(), _>(if is_first_node {
+                ClientError::ConnectionLost
+            } else {
+                ClientError::Certificate(error)
+            })
+        };
+        assert_eq!(nodes.try_each(request).await.unwrap_err().code(), "unreachable");
+        let result = retry_with_failover(&nodes, Instant::now() + Duration::from_secs(1), request);
+        assert_eq!(result.await.unwrap_err().code(), "unreachable");
     }
 }

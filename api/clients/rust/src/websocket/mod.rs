@@ -169,10 +169,11 @@ impl Nodes {
     ///
     /// With several addresses, the WebSocket then moves between the nodes by itself, and reports
     /// each move as [`ClientEvent::Resumed`]. It closes if no node accepts it within the client's
-    /// timeout.
+    /// timeout, and at once if every node has an invalid certificate.
     ///
     /// # Errors
-    /// Returns the first error that another node would not fix, or else the last error.
+    /// Returns the first error that another node would not fix, or else the last error. Returns
+    /// [`ClientError::Certificate`] only if every node has an invalid certificate.
     pub async fn connect(
         &self,
         ack_mode: AckMode,

@@ -101,7 +101,7 @@ impl Reconnector {
 
     /// Opens a new WebSocket after the connected node has shut down. First tries the URL and the
     /// single-use credential that this node provided. Then tries the configured server URLs with
-    /// the API key.
+    /// the API key. Gives up at once when every URL has had a certificate error.
     async fn reconnect(&mut self, retry: &mut RetryState) -> Option<Connection> {
         // The node that shut down may have provided a URL and a single-use credential for
         // reconnecting. Take them out of `retry`, because the credential is valid for only one
@@ -119,13 +119,17 @@ impl Reconnector {
         }
         // Reconnect with the API key. The key is secret, so send it only to the URLs that the
         // application configured, and never to a URL that a node provided.
-        loop {
+        let mut certificate_errors = 0;
+        while certificate_errors < self.visit.nodes.clients().len() {
             retry.backoff().await?;
             self.visit = self.visit.nodes.visit(Purpose::Stream);
             let client = self.visit.client();
             let (uri, key) = (client.endpoint.join("/ws"), client.key.as_ref()?);
             let dial = self.visit.watch(connection::dial(client, &uri));
-            match timeout_at(retry.deadline, dial).await.ok()? {
+            let dialed = timeout_at(retry.deadline, dial).await.ok()?;
+            let is_untrusted = matches!(dialed, Some(Err(ClientError::Certificate(_))));
+            certificate_errors = if is_untrusted { certificate_errors + 1 } else { 0 };
+            match dialed {
                 Some(Ok(dialed)) => {
                     let credential = Credential::Token(key.expose());
                     return Some(self.build_connection(dialed, AuthMethod::ApiKey, credential));
@@ -135,6 +139,7 @@ impl Reconnector {
                 _ => self.visit.leave(),
             }
         }
+        None
     }
 
     /// Parses the URL to which a node redirects its clients before shutting down. Returns `None` if
