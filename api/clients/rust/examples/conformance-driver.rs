@@ -4,7 +4,7 @@
 //! of contacts and API keys to the application, so this program also shows how to add it.
 
 use std::{
-    cell::RefCell,
+    cell::{OnceCell, RefCell},
     collections::{HashMap, HashSet},
     fs::{self, File, OpenOptions},
     io::{self, Write as _},
@@ -18,6 +18,7 @@ use heliograph_client::{
     AckMode, ApiKey, Authenticated, Client, ClientConfig, ClientError, ClientEvent, Contact,
     ContactLink, Content, DeviceEncryptionKey, DeviceKey, EnvelopeStore, FileUpload, Inbox,
     Incoming, NewFile, Nodes, OutgoingMessage, ReceivedMessage, RelayUrl, encrypted_file_len,
+    groups::{self, Event, EventKind, GroupClient, GroupOptions, Origin, RelayDevice},
     retry_with_failover,
 };
 use heliograph_cluster_api::{
@@ -49,15 +50,56 @@ struct ConnectRequest {
 #[derive(Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
 enum Request {
-    AddContact { link: String },
-    Send { to: DeviceId, data: String, message_id: Option<MessageId> },
+    AddContact {
+        link: String,
+    },
+    Send {
+        to: DeviceId,
+        data: String,
+        message_id: Option<MessageId>,
+    },
     Listen,
-    Ack { message_id: MessageId },
-    Accept { message_id: MessageId },
-    Block { message_id: MessageId },
-    SendFile { to: DeviceId, path: PathBuf, upload_id: MessageId },
-    DownloadFile { message_id: MessageId, path: PathBuf },
+    Ack {
+        message_id: MessageId,
+    },
+    Accept {
+        message_id: MessageId,
+    },
+    Block {
+        message_id: MessageId,
+    },
+    SendFile {
+        to: DeviceId,
+        path: PathBuf,
+        upload_id: MessageId,
+    },
+    DownloadFile {
+        message_id: MessageId,
+        path: PathBuf,
+    },
+    OpenGroups,
     Close,
+    #[serde(untagged)]
+    Group(GroupRequest),
+}
+
+#[derive(Deserialize)]
+#[serde(tag = "op", rename_all = "snake_case")]
+enum GroupRequest {
+    GroupCreate { users: Vec<String>, name: Option<String> },
+    GroupAdd { group_id: String, users: Vec<String> },
+    GroupRemove { group_id: String, users: Vec<String> },
+    GroupLeave { group_id: String },
+    GroupUpdateKeys { group_id: String },
+    GroupSend { group_id: String, data: String },
+    GroupSendFile { group_id: String, path: PathBuf },
+    GroupDownloadFile { message_id: String, path: PathBuf },
+    GroupAccept { group_id: String },
+    GroupAck { message_id: String },
+    GroupInfo { group_id: String },
+    JoinUser { link: String },
+    AddDevice { link: String },
+    RemoveDevice { device_id: String },
 }
 
 struct Device {
@@ -73,6 +115,10 @@ struct Device {
     /// The reported entries, by the id in their events.
     received: RefCell<HashMap<MessageId, (ReceivedMessage, Incoming)>>,
     start_listening: Notify,
+    groups: OnceCell<GroupClient>,
+    groups_opened: Notify,
+    /// The reported messages and files of groups by message id, and invitations by group id.
+    group_events: RefCell<HashMap<String, Event>>,
 }
 
 impl Device {
@@ -89,7 +135,7 @@ impl Device {
         let relay = RelayUrl::of(nodes.borrow().clients()[0].endpoint())?;
         let envelopes = EnvelopeStore::new(&store);
         let inbox = RefCell::new(Inbox::new(envelopes.clone()));
-        let (received, start_listening) = Default::default();
+        let (received, start_listening, groups, groups_opened, group_events) = Default::default();
         let device = Self {
             id,
             store,
@@ -102,6 +148,9 @@ impl Device {
             inbox,
             received,
             start_listening,
+            groups,
+            groups_opened,
+            group_events,
         };
         match fs::read_to_string(device.store.join("api-key")) {
             Ok(api_key) => device.use_api_key(&ApiKey::from_text(&api_key)),
@@ -151,12 +200,27 @@ impl Device {
         Ok(link.context("the device is not a contact")?.parse::<ContactLink>()?.contact)
     }
 
-    fn add_contact(&self, link: &ContactLink) -> Result<()> {
+    async fn add_contact(&self, link: &ContactLink) -> Result<()> {
         if self.contact(&link.contact.device).is_ok_and(|known| known != link.contact) {
             bail!("the contact already has a different key");
         }
         let path = self.store_path(link.contact.device.as_str(), "contact");
-        Ok(write_atomically(&path, link.to_string().as_bytes())?)
+        write_atomically(&path, link.to_string().as_bytes())?;
+        if let Some(groups) = self.groups.get() {
+            groups.set_contacts(&self.contact_links()?).await;
+        }
+        Ok(())
+    }
+
+    fn contact_links(&self) -> Result<Vec<String>> {
+        let mut links = Vec::new();
+        for entry in fs::read_dir(&self.store)? {
+            let path = entry?.path();
+            if path.extension().is_some_and(|extension| extension == "contact") {
+                links.push(fs::read_to_string(path)?);
+            }
+        }
+        Ok(links)
     }
 
     fn link(&self, contact: Contact) -> ContactLink {
@@ -169,7 +233,7 @@ impl Device {
 
     async fn handle(&self, request: Request) -> Result<Value> {
         match request {
-            Request::AddContact { link } => self.add_contact(&link.parse()?)?,
+            Request::AddContact { link } => self.add_contact(&link.parse()?).await?,
             Request::Send { to, data, message_id } => {
                 let id = message_id.unwrap_or_else(MessageId::random);
                 self.send(to, &id, &STANDARD.decode(data)?).await?;
@@ -187,7 +251,7 @@ impl Device {
                 let (entry, Incoming::ContactRequest(contact)) = self.received(&message_id)? else {
                     bail!("the message is not a contact request");
                 };
-                self.add_contact(&self.link(contact))?;
+                self.add_contact(&self.link(contact)).await?;
                 self.report(&entry, true).await?;
             }
             Request::Block { message_id } => {
@@ -202,9 +266,126 @@ impl Device {
                 let name = self.download_file(&message_id, &path).await?;
                 return Ok(json!({ "name": name }));
             }
+            Request::OpenGroups => return self.open_groups().await,
+            Request::Group(request) => return self.handle_group(request).await,
             Request::Close => {}
         }
         Ok(json!({}))
+    }
+
+    async fn open_groups(&self) -> Result<Value> {
+        if self.groups.get().is_none() {
+            let nodes = self.nodes.borrow().clone();
+            let device = RelayDevice::new(nodes, self.id.clone(), self.key.clone());
+            let store = self.store.join("device.key.groups");
+            let options = GroupOptions { store, store_key: None, contacts: self.contact_links()? };
+            let groups = GroupClient::open(device, options).await?;
+            self.groups.get_or_init(|| groups);
+            self.groups_opened.notify_one();
+        }
+        let groups = self.groups()?;
+        Ok(json!({ "user": groups.user().await, "contact": groups.user_link().await }))
+    }
+
+    fn groups(&self) -> Result<&GroupClient> {
+        self.groups.get().context("the groups are not open")
+    }
+
+    fn group_event(&self, id: &str) -> Result<Event> {
+        self.group_events.borrow().get(id).cloned().context("no such event was received")
+    }
+
+    async fn handle_group(&self, request: GroupRequest) -> Result<Value> {
+        let (groups, id) = (self.groups()?, MessageId::random());
+        match request {
+            GroupRequest::GroupCreate { users, name } => {
+                return Ok(json!({ "group_id": groups.create(name.as_deref(), &users).await?.id }));
+            }
+            GroupRequest::GroupAdd { group_id, users } => {
+                groups.add(&group_id, &users).await?;
+            }
+            GroupRequest::GroupRemove { group_id, users } => {
+                groups.remove(&group_id, &users).await?;
+            }
+            GroupRequest::GroupLeave { group_id } => groups.leave(&group_id).await?,
+            GroupRequest::GroupUpdateKeys { group_id } => {
+                groups.update_keys(&group_id).await?;
+            }
+            GroupRequest::GroupSend { group_id, data } => {
+                groups.send(&group_id, id.as_str(), &STANDARD.decode(data)?).await?;
+                return Ok(json!({ "message_id": id }));
+            }
+            GroupRequest::GroupSendFile { group_id, path } => {
+                groups.send_file(&group_id, id.as_str(), &path, drop).await?;
+                return Ok(json!({ "message_id": id }));
+            }
+            GroupRequest::GroupDownloadFile { message_id, path } => {
+                let Event { group_id, kind, .. } = self.group_event(&message_id)?;
+                let EventKind::File { file, .. } = kind else { bail!("the event is not a file") };
+                groups.download_file(&group_id, &file, &path, drop).await?;
+                return Ok(json!({ "name": file.name }));
+            }
+            GroupRequest::GroupAccept { group_id } => {
+                let invitation = self.group_event(&group_id)?;
+                if let Some(link) = groups.accept(&group_id).await? {
+                    self.add_contact(&link.parse()?).await?;
+                }
+                groups.acknowledge(&invitation).await?;
+            }
+            GroupRequest::GroupAck { message_id } => {
+                groups.acknowledge(&self.group_event(&message_id)?).await?;
+            }
+            GroupRequest::GroupInfo { group_id } => {
+                let info = groups.info(&group_id).await?;
+                let members: HashMap<_, _> =
+                    info.members.iter().map(|member| (&member.user, &member.devices)).collect();
+                let (status, authenticator) = (info.status, &info.authenticator);
+                return Ok(
+                    json!({ "status": status, "authenticator": authenticator, "members": members }),
+                );
+            }
+            GroupRequest::JoinUser { link } => groups.join_user(&link).await?,
+            GroupRequest::AddDevice { link } => groups.add_device(&link).await?,
+            GroupRequest::RemoveDevice { device_id } => groups.remove_device(&device_id).await?,
+        }
+        Ok(json!({}))
+    }
+
+    /// Reports the events of all groups, until an error is permanent.
+    async fn listen_to_groups(&self) -> Result<()> {
+        self.groups_opened.notified().await;
+        let groups = self.groups()?;
+        loop {
+            let event = groups.next_event().await?;
+            let (id, mut line) = match &event.kind {
+                EventKind::Message { origin: Origin { id, sender, device, .. }, data } => {
+                    let line = json!({
+                        "event": "group_message", "message_id": id, "sender": sender,
+                        "device": device, "data": data,
+                    });
+                    (id, line)
+                }
+                EventKind::File { origin: Origin { id, sender, .. }, file } => {
+                    let line = json!({
+                        "event": "group_file", "message_id": id, "sender": sender,
+                        "name": file.name, "size": file.size,
+                    });
+                    (id, line)
+                }
+                EventKind::Invitation { sender, .. } => {
+                    (&event.group_id, json!({ "event": "group_invitation", "sender": sender }))
+                }
+                update => {
+                    groups.acknowledge(&event).await?;
+                    let (id, kind) = (&event.group_id, &json!(update)["type"]);
+                    emit(&json!({ "event": "group_update", "group_id": id, "kind": kind }));
+                    continue;
+                }
+            };
+            line["group_id"] = json!(event.group_id);
+            self.group_events.borrow_mut().insert(id.clone(), event.clone());
+            emit(&line);
+        }
     }
 
     async fn send(&self, recipient: DeviceId, id: &MessageId, content: &[u8]) -> Result<()> {
@@ -297,7 +478,6 @@ impl Device {
 
     /// Reports received messages, on one WebSocket after another, until an error is permanent.
     async fn listen(&self) -> Result<()> {
-        self.start_listening.notified().await;
         let mut seen = HashSet::new();
         loop {
             let nodes = self.nodes.borrow().clone();
@@ -308,14 +488,15 @@ impl Device {
                     continue;
                 }
                 Err(error) => {
-                    ensure!(error.is_retryable(), error);
+                    let is_untrusted = matches!(error, ClientError::Certificate(_));
+                    ensure!(error.is_retryable() && !is_untrusted, error);
                     sleep(error.retry_after().unwrap_or(RECONNECT_DELAY)).await;
                     continue;
                 }
             };
             while let Some(event) = events.next().await {
                 match event {
-                    ClientEvent::Message(entry) => {
+                    ClientEvent::Message(entry) if entry.notice.is_none() => {
                         self.report(&entry, seen.insert((entry.priority, entry.seq))).await?;
                     }
                     ClientEvent::Closed(Some(code)) => {
@@ -380,7 +561,7 @@ fn emit(line: &Value) {
 fn error_response(error: &anyhow::Error) -> Value {
     let code = match error.downcast_ref() {
         Some(ClientError::Rejected(rejection)) => rejection.code.as_str(),
-        _ => "",
+        _ => error.downcast_ref().map_or("", groups::Error::code),
     };
     json!({ "error": { "code": code, "message": format!("{error:#}") } })
 }
@@ -416,7 +597,8 @@ async fn main() -> Result<()> {
     let link = device.link(device.encryption_key.contact());
     emit(&json!({ "result": { "contact": link.to_string() } }));
     let listen = async {
-        if let Err(error) = device.listen().await {
+        device.start_listening.notified().await;
+        if let Err(error) = tokio::try_join!(device.listen(), device.listen_to_groups()) {
             emit(&json!({ "event": "stream_error", "message": format!("{error:#}") }));
         }
         std::future::pending().await
