@@ -1,6 +1,7 @@
 /// A client for the Heliograph relay, for end-to-end encrypted messages and files.
 ///
 /// Start with [Client.connect]. The app supplies the cryptography as a [CryptoProvider].
+/// Groups also need the library `package:heliograph/mls.dart`.
 library;
 
 import 'src/client.dart';
@@ -10,9 +11,18 @@ export 'src/client.dart' show Account, Client, SenderPolicy;
 export 'src/contact.dart' show Contact;
 export 'src/crypto_provider.dart' show CryptoProvider;
 export 'src/exception.dart' show HeliographException, errorCodes;
+export 'src/groups/groups.dart' show Group, Groups;
+export 'src/groups/host.dart' show GroupStore, MlsDriver, MlsModule;
+export 'src/groups/info.dart' show GroupInfo, GroupMember, GroupStatus, MemberTrust;
 export 'src/incoming.dart'
     show
         ContactRequest,
+        GroupEvent,
+        GroupFile,
+        GroupInvitation,
+        GroupMessage,
+        GroupUpdate,
+        GroupUpdateKind,
         Incoming,
         IncomingFile,
         Message,
@@ -20,6 +30,7 @@ export 'src/incoming.dart'
         Receipt,
         Unreadable,
         UnreadableReason;
+export 'src/progress.dart' show ProgressCallback;
 export 'src/signals.dart' show SignalType;
 export 'src/store.dart' show DirectoryStore, MemoryStore, RecordKind, Store, UpdateRecord;
-export 'src/transfer.dart' show DownloadedFile, ProgressCallback;
+export 'src/transfer.dart' show DownloadedFile;

@@ -4,6 +4,8 @@ import 'dart:io';
 
 import 'client_tests.dart';
 import 'format_tests.dart';
+import 'group_store_tests.dart';
+import 'group_tests.dart';
 import 'lying_relay_tests.dart';
 import 'region_tests.dart';
 import 'shared_feature_tests.dart';
@@ -12,6 +14,8 @@ import 'support.dart';
 Future<void> main(List<String> arguments) async {
   formatTests();
   clientTests();
+  groupStoreTests();
+  groupTests();
   lyingRelayTests();
   regionTests();
   sharedFeatureTests();

@@ -51,6 +51,7 @@ Object _describe(Incoming item) => switch (item) {
   IncomingFile() => 'file',
   ContactRequest() => 'request',
   Receipt() => 'receipt for ${item.messageId}',
+  GroupEvent() => 'group',
 };
 
 File _createFile(int size) =>
@@ -179,11 +180,12 @@ void _streamTests() {
       {'content_lost': true},
       {'content': '!'},
       {'type': 'file', 'file_id': '../f', 'announcement': valid['content']},
+      {'type': 'file', 'file_id': 'f', 'size': 1},
       {'type': 'receipt', 'receipt_for': 'm', 'status': 'expired', 'timestamp': 1 << 62},
     ]) {
       relay.deliver({...valid, ...change});
     }
-    expect(await client.messages().take(8).map(_describe).toList(), [
+    expect(await client.messages().take(9).map(_describe).toList(), [
       'first',
       UnreadableReason.decryptionFailed,
       UnreadableReason.notEncrypted,
@@ -191,6 +193,7 @@ void _streamTests() {
       UnreadableReason.contentLost,
       UnreadableReason.notEncrypted,
       UnreadableReason.contentLost,
+      UnreadableReason.notEncrypted,
       'receipt for m',
     ]);
     expect(relay.callsTo('acknowledge').length, 0);

@@ -59,7 +59,7 @@ void _errorTests() {
     expect(errorCodes, _matches(r'^\| `(\w+)` \|', reference('sdks.md').split('\n## Errors\n')[1]));
     final source = Directory(
       'lib/src',
-    ).listSync().whereType<File>().map((file) => file.readAsStringSync());
+    ).listSync(recursive: true).whereType<File>().map((file) => file.readAsStringSync());
     final used = _matches(r"HeliographException\(\s*'(\w+)'", source.join());
     expect(used.isEmpty, false);
     final known = {...errorCodes, ..._matches(r'`(\w+)`', reference('errors.md'))};

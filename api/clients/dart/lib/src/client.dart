@@ -6,10 +6,15 @@ import 'bytes.dart';
 import 'contact.dart';
 import 'crypto_provider.dart';
 import 'exception.dart';
+import 'groups/engine.dart';
+import 'groups/feed.dart';
+import 'groups/groups.dart';
+import 'groups/host.dart';
 import 'identity.dart';
 import 'incoming.dart';
 import 'nodes.dart';
 import 'outbox.dart';
+import 'progress.dart';
 import 'receiver.dart';
 import 'session.dart';
 import 'signals.dart';
@@ -86,6 +91,8 @@ final class Client {
   final Store _store;
   final Duration _heartbeat;
   final Signals _signals;
+  final _feeds = Feeds();
+  Engine? _engine;
 
   /// The id of this device.
   String get deviceId => _session.identity.contact.deviceId;
@@ -107,6 +114,7 @@ final class Client {
             'call removeContact and add the contact again.',
       );
     }
+    _engine?.contactsChanged();
     return contact;
   }
 
@@ -117,7 +125,10 @@ final class Client {
   }
 
   /// Deletes the saved contact for [deviceId].
-  Future<void> removeContact(String deviceId) async => _store.delete(await _contactName(deviceId));
+  Future<void> removeContact(String deviceId) async {
+    await _store.delete(await _contactName(deviceId));
+    _engine?.contactsChanged();
+  }
 
   /// Encrypts and sends [text] as UTF-8. See [sendBytes] for the details.
   Future<String> send(
@@ -190,13 +201,41 @@ final class Client {
   ///
   /// The stream ends when the client closes. It ends with an error if reconnecting cannot help, for
   /// example because the operator has banned the device.
+  ///
+  /// After [openGroups], the stream also delivers each [GroupEvent]. If the client has several
+  /// streams, only the oldest does.
   Stream<Incoming> messages() {
     final reader = Reader(_session, _store, (
       find: findContact,
       add: addContact,
       block: blockContact,
     ));
-    return Receiver(_session, _heartbeat, reader, findContact, _signals).stream;
+    return Receiver(_session, _heartbeat, reader, findContact, _signals, _feeds).stream;
+  }
+
+  /// Locks [store], loads the device's groups from it, and lets other users add this device.
+  ///
+  /// `package:heliograph/mls.dart` has the [module] and a [store]. A [storeKey] of 32 bytes
+  /// encrypts the store, which then always needs the same key. If the relay is unreachable, this
+  /// method still succeeds, and the client syncs later.
+  ///
+  /// Fails with `module_missing`, `store_locked`, `wrong_store_key` or `store_corrupt`.
+  Future<Groups> openGroups(MlsModule module, GroupStore store, {List<int>? storeKey}) async {
+    _session.nodes.lifetime.check();
+    final previous = _engine;
+    if (previous != null && !previous.lifetime.hasEnded) {
+      throw const HeliographException('store_locked', "The client's groups are already open.");
+    }
+    final engine = _engine = Engine(_session, store, (list: listContacts, add: addContact));
+    try {
+      await previous?.close();
+      await engine.open(module, await _loadSecret(_store), storeKey);
+    } catch (_) {
+      await engine.close();
+      rethrow;
+    }
+    _feeds.attach(engine);
+    return groupsOf(engine);
   }
 
   /// Encrypts and uploads [file] for the contact [to], and returns the relay's id for the file.
@@ -255,8 +294,13 @@ final class Client {
   Future<bool> sendSignal(String to, List<int> bytes, {SignalType? type}) =>
       _signals.send(() => _require(to), Uint8List.fromList(bytes), type);
 
-  /// Ends all streams of messages, and fails unfinished requests with the code `closed`.
-  Future<void> close() async => _session.nodes.lifetime.end();
+  /// Ends all streams of messages, fails unfinished requests with the code `closed`, and closes the
+  /// groups.
+  Future<void> close() async {
+    final groupsClosed = _engine?.close();
+    _session.nodes.lifetime.end();
+    await groupsClosed;
+  }
 
   Future<Contact> _require(String deviceId) async =>
       await findContact(deviceId) ??

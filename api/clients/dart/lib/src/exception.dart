@@ -57,7 +57,11 @@ final class HeliographException implements Exception {
 
   /// Whether the same call may succeed later. If so, the failed call may also have taken effect.
   bool get isTemporary =>
-      code == 'unreachable' || status == 408 || status == 429 || (status ?? 0) >= 500;
+      code == 'unreachable' ||
+      code == 'group_busy' ||
+      status == 408 ||
+      status == 429 ||
+      (status ?? 0) >= 500;
 
   @override
   String toString() => 'HeliographException: $message ($code)';

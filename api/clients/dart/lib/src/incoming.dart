@@ -1,15 +1,24 @@
 import 'dart:convert';
+import 'dart:io';
 import 'dart:typed_data';
 
 import 'bytes.dart';
 import 'contact.dart';
 import 'exception.dart';
+import 'groups/engine.dart';
+import 'groups/feed.dart';
+import 'groups/files.dart';
+import 'groups/groups.dart';
+import 'groups/host.dart';
+import 'groups/info.dart';
 import 'identity.dart';
 import 'nodes.dart';
+import 'progress.dart';
 import 'replay.dart';
 import 'session.dart';
 import 'store.dart';
 
+part 'group_events.dart';
 part 'reader.dart';
 
 /// The priority of a message. The relay delivers higher priorities first.
@@ -27,7 +36,9 @@ enum Priority {
   urgent,
 }
 
-/// An item in the device's mailbox. Only a [Message] and an [IncomingFile] are authenticated.
+/// An item in the device's mailbox, or a [GroupEvent].
+///
+/// Only a [Message], an [IncomingFile], a [GroupMessage] and a [GroupFile] are authenticated.
 sealed class Incoming {
   Incoming._(this._delivery);
 
@@ -36,10 +47,11 @@ sealed class Incoming {
   /// The id that the sender chose. Different senders may choose the same id.
   String get id => _delivery.id;
 
-  /// The sender's device id. It is proven only for a [Message] and an [IncomingFile].
+  /// The sender's device id, or its user id in a group. It is proven only for messages and files.
   String get sender => _delivery.sender;
 
-  /// Deletes the item from the mailbox, and completes when the relay has that on disk.
+  /// Deletes the item from the mailbox, and completes when the relay has that on disk. For a
+  /// [GroupEvent], it deletes the event from the group store.
   ///
   /// Call this after the app has saved or handled the item. Until then, every new stream of
   /// messages delivers the item again. Calling it twice is harmless.

@@ -194,7 +194,14 @@ final class Nodes {
   /// Calls [attempt] with one node after another, until it succeeds or fails permanently.
   ///
   /// The deadline counts from the start of [clock]. [timeScale] multiplies it and the timeout.
-  Future<T> retry<T>(Future<T> Function(Node) attempt, Stopwatch clock, {int timeScale = 1}) async {
+  /// With [offlineRounds], a node that does not respond ends the call after that many attempts per
+  /// node.
+  Future<T> retry<T>(
+    Future<T> Function(Node) attempt,
+    Stopwatch clock, {
+    int timeScale = 1,
+    int? offlineRounds,
+  }) async {
     Duration remaining() => _retryFor * timeScale - clock.elapsed;
     final backoff = Backoff(const Duration(milliseconds: 25), const Duration(seconds: 1));
     HeliographException? lastError;
@@ -235,6 +242,8 @@ final class Nodes {
       }
       if (isFatal(lastError, node, untrusted)) throw lastError;
       if (!isClientError(lastError)) leave(node);
+      final isOffline = lastError.status == null && offlineRounds != null;
+      if (isOffline && attempts >= offlineRounds * _nodes.length) throw lastError;
       final mustWait = isClientError(lastError) || attempts % _nodes.length == 0;
       var delay = lastError.retryAfter ?? Duration.zero;
       if (mustWait || delay > Duration.zero) delay += backoff.next();

@@ -10,10 +10,6 @@ const _maxCopies = 16;
 /// The file id becomes part of a URL and of a file name.
 final _fileId = RegExp(r'^[A-Za-z0-9]{1,128}$');
 
-/// An entry of the mailbox. A relay that is restored from a backup uses sequence numbers again,
-/// for other messages, so the id is part of the position.
-typedef _Position = ({String priority, int seq, Object? id});
-
 /// Access to the saved contacts.
 typedef Contacts = ({
   Future<Contact?> Function(String deviceId) find,
@@ -28,7 +24,7 @@ final class _Item {
 
   final Contact sender;
   final Object key;
-  final Map<_Position, Uint8List> copies;
+  final Map<Position, Uint8List> copies;
 
   /// Only the items of contacts are recorded, so strangers cannot fill the store.
   bool isContact;
@@ -42,20 +38,19 @@ final class Reader {
   final Session _session;
   final Store _store;
   final Contacts _contacts;
-  final _positions = <_Position>{};
-  final _deleted = <_Position>{};
+  final _positions = <Position>{};
+  final _deleted = <Position>{};
   final _items = <Object, _Item>{};
   final _acknowledged = <Object>{};
 
   /// Decodes a frame of the type `message`, `file` or `receipt`. Returns `null` for a duplicate.
   Future<Incoming?> read(Map<String, Object?> frame) async {
     T? get<T>(String name) => frame[name] is T ? frame[name] as T : null;
-    final (priority, seq) = (get<String>('priority'), get<int>('seq'));
-    if (priority == null || seq == null) {
+    final position = positionOf(frame);
+    if (position == null) {
       const message = 'The relay sent a message that cannot be acknowledged.';
       throw const HeliographException('protocol_error', message);
     }
-    final position = (priority: priority, seq: seq, id: frame['message_id']);
     if (_positions.contains(position)) return null;
     final isFile = frame['type'] == 'file';
     // The relay changes `message_id` if another sender has already used the same id.
@@ -63,7 +58,7 @@ final class Reader {
     final claimed = (
       id: original ?? get<String>('message_id') ?? '',
       sender: get<String>('sender_id') ?? '',
-      ack: () => _delete([position]),
+      ack: () => delete([position]),
     );
     final acceptedAt = _fromUnixMs((get<int>('timestamp') ?? 0).clamp(0, _maxTimeMs) * 1000);
     Incoming? incoming;
@@ -94,7 +89,7 @@ final class Reader {
 
   Future<Incoming?> _authenticate(
     _Delivery claimed,
-    _Position position,
+    Position position,
     String envelope, {
     String? fileId,
   }) async {
@@ -160,7 +155,7 @@ final class Reader {
     final first = _items[item.key];
     // If one of these acknowledgments fails, the next connection repeats it.
     if (freshness == Freshness.replay) {
-      await _delete([...item.copies.keys]).onError<HeliographException>((_, _) {});
+      await delete([...item.copies.keys]).onError<HeliographException>((_, _) {});
     } else if (_acknowledged.contains(item.key)) {
       await _acknowledge(item).onError<HeliographException>((_, _) {});
     } else if (first != null) {
@@ -186,10 +181,11 @@ final class Reader {
         (record) => item.copies.values.fold<Uint8List?>(record, addStamp),
       );
     }
-    await _delete([...item.copies.keys]);
+    await delete([...item.copies.keys]);
   }
 
-  Future<void> _delete(List<_Position> positions) async {
+  /// Acknowledges entries of the mailbox.
+  Future<void> delete(List<Position> positions) async {
     await _session.request(
       '/api/v1/messages/acknowledge',
       (response) => field<int>(response, 'acknowledged'),
@@ -207,6 +203,16 @@ final class Reader {
     }
   }
 }
+
+/// Returns the position of a mailbox entry, or `null` if [frame] lacks it.
+Position? positionOf(Map<String, Object?> frame) => switch (frame) {
+  {'priority': final String priority, 'seq': final int seq} => (
+    priority: priority,
+    seq: seq,
+    id: frame['message_id'],
+  ),
+  _ => null,
+};
 
 final class _Rejected implements Exception {
   const _Rejected(this.reason);

@@ -4,6 +4,7 @@ import 'dart:io';
 import 'connection.dart';
 import 'contact.dart';
 import 'exception.dart';
+import 'groups/feed.dart';
 import 'incoming.dart';
 import 'lifetime.dart';
 import 'nodes.dart';
@@ -20,13 +21,22 @@ const _earlyPingsPerHeartbeat = 3;
 /// One stream of messages, which reconnects until the app cancels it.
 final class Receiver {
   /// Creates a receiver that connects when the app listens to [stream].
-  Receiver(this._session, this._heartbeat, this._reader, this._findContact, this._signals);
+  Receiver(
+    this._session,
+    this._heartbeat,
+    this._reader,
+    this._findContact,
+    this._signals,
+    this._feeds,
+  );
 
   final Session _session;
   final Duration _heartbeat;
   final Reader _reader;
   final Future<Contact?> Function(String deviceId) _findContact;
   final Signals _signals;
+  final Feeds _feeds;
+  late final Feed _feed;
   final _untrusted = <Node>{};
   final _lifetime = Lifetime();
   Completer<void>? _resumed;
@@ -50,6 +60,12 @@ final class Receiver {
 
   Future<void> _run() async {
     final removeListener = _session.nodes.lifetime.onEnd(_lifetime.end);
+    _feed = _feeds.add(_lifetime, (
+      whenResumed: _whenResumed,
+      add: (engine, event) => _controller.add(parseGroupEvent(engine, event)),
+      fail: _fail,
+      acknowledge: _reader.delete,
+    ));
     final backoff = Backoff(const Duration(milliseconds: 100), _maxDelay);
     try {
       while (!_lifetime.hasEnded) {
@@ -72,11 +88,16 @@ final class Receiver {
         await _lifetime.sleep(retryAfter + backoff.next());
       }
     } catch (error, stack) {
-      if (!_lifetime.hasEnded) _controller.addError(error, stack);
+      _fail(error, stack);
     } finally {
       removeListener();
       unawaited(_controller.close());
     }
+  }
+
+  void _fail(Object error, StackTrace stack) {
+    if (!_lifetime.hasEnded) _controller.addError(error, stack);
+    _lifetime.end();
   }
 
   /// Delivers messages until the connection to [node] ends.
@@ -101,6 +122,8 @@ final class Receiver {
             await _signals.receive(frame, _findContact);
           case 'message' || 'file' || 'receipt':
             await _deliver(frame);
+          case 'group' || 'key_packages' || 'devices':
+            if (positionOf(frame) case final position?) _feed.addNotice(frame, position);
         }
         visit.considerReturn();
         read = _nextFrame(connection, visit);
@@ -152,10 +175,14 @@ final class Receiver {
     }
   }
 
-  Future<void> _deliver(Map<String, Object?> frame) async {
+  Future<void> _whenResumed() async {
     while (_controller.isPaused) {
       await _lifetime.wait((_resumed ??= Completer()).future);
     }
+  }
+
+  Future<void> _deliver(Map<String, Object?> frame) async {
+    await _whenResumed();
     final incoming = await _reader.read(frame);
     _lifetime.check();
     if (incoming != null) _controller.add(incoming);

@@ -6,6 +6,7 @@ import 'dart:io';
 
 import 'exception.dart';
 import 'identity.dart';
+import 'lifetime.dart';
 import 'nodes.dart';
 import 'store.dart';
 
@@ -77,6 +78,7 @@ final class Session {
 
   /// Sends an authenticated request, with retries. If [parse] throws a [FormatException], the
   /// request is retried too. With [needsProof], the body also proves that the device has its key.
+  /// No attempt starts after [caller] has ended.
   Future<T> request<T>(
     String path,
     T Function(Response) parse, {
@@ -85,10 +87,13 @@ final class Session {
     bool needsProof = false,
     Map<String, String>? headers,
     int timeScale = 1,
+    int? offlineRounds,
+    Lifetime? caller,
   }) async {
     final clock = Stopwatch()..start();
     late String usedKey;
     Future<T> attempt(Node node) async {
+      caller?.check();
       usedKey = apiKey;
       final allHeaders = {...?headers, 'authorization': 'Bearer $usedKey'};
       final body = needsProof ? {...?json, ...await _prove(node)} : json;
@@ -97,7 +102,12 @@ final class Session {
 
     for (var hasRegistered = false; ; hasRegistered = true) {
       try {
-        return await nodes.retry(attempt, clock, timeScale: timeScale);
+        return await nodes.retry(
+          attempt,
+          clock,
+          timeScale: timeScale,
+          offlineRounds: offlineRounds,
+        );
       } on KeyRejected catch (rejection) {
         if (hasRegistered) throw rejection.error;
         await replaceKey(usedKey, timeScale == 1 ? clock : (Stopwatch()..start()));

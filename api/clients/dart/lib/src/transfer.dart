@@ -14,6 +14,7 @@ import 'identity.dart';
 import 'incoming.dart';
 import 'nodes.dart';
 import 'outbox.dart';
+import 'progress.dart';
 import 'session.dart';
 
 /// Bytes per request. A failed request loses at most this much progress.
@@ -27,9 +28,6 @@ const _timeScale = 4;
 
 /// The partial files that this isolate is writing. A file lock only excludes other processes.
 final _activeDownloads = <String>{};
-
-/// Reports that [done] of the [total] bytes of an encrypted file have been transferred.
-typedef ProgressCallback = void Function(int done, int total);
 
 /// The authenticated details of a downloaded file.
 final class DownloadedFile {

@@ -1,0 +1,11 @@
+/// The native parts of groups: the MLS module, and a store that is locked against other processes.
+///
+/// An app without groups does not import this library, and needs no native code. Pass a
+/// [NativeMlsModule] and a [DirectoryGroupStore] to `Client.openGroups`.
+library;
+
+import 'src/native/group_store.dart';
+import 'src/native/module.dart';
+
+export 'src/native/group_store.dart' show DirectoryGroupStore;
+export 'src/native/module.dart' show NativeMlsModule;

@@ -1,0 +1,262 @@
+/// Runs the commands of the MLS module, and performs their requests and writes.
+///
+/// `api/clients/mls/README.md` in the Heliograph repository specifies the messages.
+library;
+
+import 'dart:async';
+import 'dart:convert';
+import 'dart:io';
+
+import '../contact.dart';
+import '../exception.dart';
+import '../lifetime.dart';
+import '../nodes.dart';
+import '../session.dart';
+import 'host.dart';
+
+/// Background work is repeated with backoff anyway. While the device is offline, it gives up after
+/// this many attempts per URL, so that it delays neither the start of the app nor the app's calls.
+const _backgroundRounds = 3;
+
+/// Chunks of files and pages of a log have up to 1 MiB, so they get 4 times the usual timeout.
+const _bulkTimeScale = 4;
+
+/// The commands after which the device may belong to another user.
+const _userCommands = {'join_user', 'sync', 'notice'};
+
+/// The result of a command, or its error and whether the command may succeed later.
+typedef Outcome = ({Object? result, Object? error, bool isRetryable});
+
+/// Access to the saved contacts.
+typedef GroupContacts = ({
+  Future<List<Contact>> Function() list,
+  Future<Contact> Function(String link) add,
+});
+
+/// Delays for background work. A device that is offline tries about twice a minute.
+final class GroupBackoff {
+  final _backoff = Backoff(const Duration(milliseconds: 250), const Duration(seconds: 30));
+
+  /// Returns the time to wait after [error].
+  Duration after(Object? error) =>
+      _backoff.next() + ((error is HeliographException ? error.retryAfter : null) ?? Duration.zero);
+}
+
+/// The open groups of one device. It owns the driver and the store's lock until [close].
+final class Engine {
+  /// Creates an engine. Call [open] next, and [close] even if that fails.
+  Engine(this._session, this._store, this.contacts);
+
+  /// The device's contacts.
+  final GroupContacts contacts;
+
+  /// Ends when the groups start to close.
+  final lifetime = Lifetime(const HeliographException('closed', 'The groups are closed.'));
+
+  /// The id and the contact link of the device's user.
+  late ({String id, String link}) user;
+
+  /// Called after each command that may have produced events.
+  void Function()? onChange;
+
+  final Session _session;
+  final GroupStore _store;
+  MlsDriver? _driver;
+  Future<void> _queue = Future.value();
+  Future<void>? _closed;
+  Timer? _retry;
+  var _backoff = GroupBackoff();
+  var _hasLock = false;
+  var _hasNewContacts = false;
+  var _isSyncQueued = false;
+
+  /// Locks and loads the store, and syncs if the relay is reachable.
+  Future<void> open(MlsModule module, List<int> secret, List<int>? storeKey) async {
+    final keys = {
+      'secret': base64.encode(secret),
+      if (storeKey != null) 'store_key': base64.encode(storeKey),
+    };
+    await _enqueue(() async {
+      _driver = await module.start();
+      final records = await _store.open();
+      _hasLock = true;
+      await _loadUser({
+        'op': 'open',
+        ...keys,
+        'link': _session.identity.contact.link,
+        'contacts': await _contactLinks(),
+        'records': records.map((name, bytes) => MapEntry(name, base64.encode(bytes))),
+      });
+    });
+    final synced = await attempt({'op': 'sync'}, isBackground: true);
+    // One broken group must not lock the app out of its other groups, or keep it from leaving.
+    if (synced.error != null && !synced.isRetryable) {
+      if (await run({'op': 'list'}) case []) _unwrap(synced);
+    }
+    lifetime.check();
+  }
+
+  /// Makes the next command start with the current contacts.
+  void contactsChanged() => _hasNewContacts = true;
+
+  /// Runs a command after all earlier commands, and returns its result.
+  Future<Object?> run(Json command) async => _unwrap(await attempt(command));
+
+  /// Like [run], but returns the module's error. Throws if the groups close before it starts.
+  Future<Outcome> attempt(Json command, {bool isBackground = false}) => _enqueue(() async {
+    final op = command['op'];
+    if (op == 'sync') _isSyncQueued = false;
+    await _updateContacts();
+    final outcome = await _execute(command, isBackground: isBackground);
+    if (outcome.isRetryable) {
+      _syncLater(outcome.error);
+    } else if (op == 'sync' && outcome.error == null) {
+      _retry?.cancel();
+      _backoff = GroupBackoff();
+    }
+    if (op != 'take_events') onChange?.call();
+    if (_userCommands.contains(op)) await _loadUser({'op': 'user'});
+    return outcome;
+  });
+
+  /// Syncs in the background. The app's own calls report any permanent error.
+  void syncSoon() {
+    if (_isSyncQueued) return;
+    _isSyncQueued = true;
+    attempt({'op': 'sync'}, isBackground: true).ignore();
+  }
+
+  /// Interrupts the running command, waits for its last writes, and releases the store.
+  Future<void> close() {
+    lifetime.end();
+    _retry?.cancel();
+    return _closed ??= _queue.then((_) async {
+      try {
+        await _driver?.close();
+      } finally {
+        if (_hasLock) await _store.close();
+      }
+    });
+  }
+
+  Future<T> _enqueue<T>(Future<T> Function() action) {
+    final result = _queue.then((_) {
+      lifetime.check();
+      return action();
+    });
+    _queue = result.then<void>((_) {}, onError: (Object _) {});
+    return result;
+  }
+
+  void _syncLater(Object? error) {
+    if (lifetime.hasEnded || (_retry?.isActive ?? false)) return;
+    _retry = Timer(_backoff.after(error), syncSoon);
+  }
+
+  Future<List<String>> _contactLinks() async => [
+    for (final contact in await contacts.list()) contact.link,
+  ];
+
+  Future<void> _updateContacts() async {
+    if (!_hasNewContacts) return;
+    _hasNewContacts = false;
+    try {
+      _unwrap(await _execute({'op': 'set_contacts', 'links': await _contactLinks()}));
+    } catch (error) {
+      _hasNewContacts = true;
+      _syncLater(error);
+      rethrow;
+    }
+  }
+
+  Future<void> _loadUser(Json command) async {
+    final result = _unwrap(await _execute(command)) as Json;
+    user = (id: result['user'] as String, link: result['link'] as String);
+  }
+
+  /// Replies to every request and write, even after [close], because the module waits for them.
+  Future<Outcome> _execute(Json command, {bool isBackground = false}) async {
+    final hostErrors = <String, HeliographException>{};
+    for (Json input = {'command': command}; ;) {
+      final now = DateTime.now().millisecondsSinceEpoch;
+      final output = await _driver!.call({'now_ms': now, ...input});
+      if (output['error'] case final Json error) {
+        final original = error['from_host'] == true ? hostErrors[error['code']] : null;
+        final isRetryable = error['retryable'] == true;
+        return (result: null, error: original ?? _moduleError(error), isRetryable: isRetryable);
+      }
+      if (output.containsKey('result')) {
+        return (result: output['result'], error: null, isRetryable: false);
+      }
+      try {
+        input = {'reply': await _perform(output, isBackground)};
+      } on HeliographException catch (error) {
+        hostErrors[error.code] = error;
+        input = {
+          'reply': {
+            'error': {'code': error.code, 'message': error.message, 'status': error.status},
+          },
+        };
+      }
+    }
+  }
+
+  Future<Json> _perform(Json effect, bool isBackground) async {
+    try {
+      if (effect['request'] case final Json request) return await _request(request, isBackground);
+      final write = effect['write'] as Json;
+      final bytes = write['bytes'] as String?;
+      await _store.write(write['name'] as String, bytes == null ? null : base64.decode(bytes));
+      return {};
+    } on HeliographException {
+      rethrow;
+    } catch (error) {
+      // A request gets here if it cannot save a new API key. The exception can carry a message id.
+      throw HeliographException('invalid_store', 'Cannot write to the store: $error');
+    }
+  }
+
+  Future<Json> _request(Json request, bool isBackground) {
+    final path = request['path'] as String;
+    final range = (request['range'] as List<Object?>?)?.cast<int>();
+    final isBulk = range != null || path.endsWith('/files/chunk') || path.contains('/log?');
+    return lifetime.wait(
+      _session.request(
+        path,
+        (response) => range == null ? _jsonReply(response) : _rangeReply(response, range),
+        method: request['method'] as String,
+        json: request['body'] as Json?,
+        headers: {if (range != null) 'range': 'bytes=${range.join('-')}'},
+        timeScale: isBulk ? _bulkTimeScale : 1,
+        offlineRounds: isBackground ? _backgroundRounds : null,
+        caller: lifetime,
+      ),
+    );
+  }
+}
+
+Object? _unwrap(Outcome outcome) => switch (outcome.error) {
+  null => outcome.result,
+  final error => Error.throwWithStackTrace(error, StackTrace.current),
+};
+
+Json _jsonReply(Response response) => {
+  'json': response.body.isEmpty ? null : jsonDecode(utf8.decode(response.body)),
+};
+
+Json _rangeReply(Response response, List<int> range) {
+  final isWholeFile = range.first == 0 && response.body.length == range.last + 1;
+  if (response.status != HttpStatus.partialContent && !isWholeFile) {
+    throw const FormatException('wrong range');
+  }
+  return {'bytes': base64.encode(response.body)};
+}
+
+Object _moduleError(Json error) {
+  final message = error['message'] as String;
+  return switch (error['code'] as String) {
+    'invalid_argument' => ArgumentError(message),
+    'invalid_response' => HeliographException('protocol_error', message),
+    final code => HeliographException(code, message),
+  };
+}
