@@ -139,14 +139,14 @@ impl Device {
         }
     }
 
-    /// Returns the revocation that applies to a device.
-    pub(crate) fn revocation(&self, identity: &Identity) -> Option<&Revocation> {
-        let of_user = self.record.revocations.iter().filter(|(user, _)| *user == identity.user.key);
-        of_user.map(|(_, revocation)| revocation).find(|revocation| revocation.covers(identity))
+    /// Returns the revocations that the devices of `user` have announced.
+    pub(crate) fn revocations(&self, user: &Link) -> impl Iterator<Item = &Revocation> {
+        let of_user = self.record.revocations.iter().filter(|(key, _)| *key == user.key);
+        of_user.map(|(_, revocation)| revocation)
     }
 
     pub(crate) fn is_revoked(&self, identity: &Identity) -> bool {
-        self.revocation(identity).is_some()
+        self.revocations(&identity.user).any(|revocation| revocation.covers(identity))
     }
 
     /// Remembers a revocation that a device of `user` has signed. The first one for a key stands.
@@ -240,14 +240,18 @@ impl Device {
             self.record.joining = None;
             self.record.packages = KeyPackages::default();
         }
-        let revoked = devices.iter().filter(|own| self.is_revoked(&own.identity));
-        let revoked: Vec<_> = revoked.map(|own| own.identity.device().to_owned()).collect();
+        // An entry without a valid certificate is invisible to the user, but can edit the list.
+        let is_valid = |device: &str| {
+            let mut valid = devices.iter().filter(|own| !self.is_revoked(&own.identity));
+            device == self.id() || valid.any(|own| own.identity.device() == device)
+        };
+        let invalid: Vec<_> = listed.iter().filter(|entry| !is_valid(&entry.device)).collect();
         self.is_dirty |= !devices.is_empty() || !self.record.own_devices.is_empty();
         self.record.own_devices = devices;
         self.save(host).await?;
         let Some(own_entry) = own_entry else { return Ok(()) };
-        for device in revoked.iter().filter(|device| *device != self.id()) {
-            Relay(host).set_device(&user.id, device, None).await?;
+        for entry in invalid {
+            Relay(host).set_device(&user.id, &entry.device, None).await?;
         }
         if !own_entry.is_active {
             // The other devices add this one to their groups as soon as it is listed as active.

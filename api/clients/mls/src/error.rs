@@ -110,6 +110,11 @@ impl Error {
         }
     }
 
+    /// Returns `true` unless the relay or the store may be unavailable.
+    pub(crate) fn is_refusal(&self) -> bool {
+        !matches!(self, Self::Host(error) if !error.is_rejection() && error.status != Some(429))
+    }
+
     /// Returns `true` if the same call may succeed later.
     pub fn is_retryable(&self) -> bool {
         match self {

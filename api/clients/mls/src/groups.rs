@@ -19,8 +19,8 @@ use crate::{
     relay::{Relay, is_valid_name},
 };
 
-/// Strangers choose how many invitations a device gets. Further groups are ignored until the app
-/// has decided on some.
+/// Strangers choose how many invitations a device gets. Further invitations are declined until
+/// the app has decided on some.
 const MAX_INVITATIONS: usize = 100;
 
 /// The keys and stored data of a device.
@@ -88,9 +88,7 @@ impl<H: Host> Groups<H> {
         let mut groups = BTreeMap::new();
         for (name, record) in records {
             let group: Group = device.codec.decode(&name, &record)?;
-            if let Some(reference) = &group.used_package {
-                device.consume_package(reference);
-            }
+            group.used_packages.iter().for_each(|package| device.consume_package(package));
             groups.insert(group.id.clone(), group);
         }
         Ok(Self { host, device, groups })
@@ -141,7 +139,7 @@ impl<H: Host> Groups<H> {
         let mut result = Ok(());
         for id in self.groups.keys().cloned().collect::<Vec<_>>() {
             match self.read(&id).await {
-                Err(error @ Error::Host(_)) if error.is_retryable() => return Err(error),
+                Err(error) if !error.is_refusal() => return Err(error),
                 other => result = result.and(other),
             }
         }
@@ -159,14 +157,19 @@ impl<H: Host> Groups<H> {
                 if !is_valid_name(group_id) {
                     return Err(Error::InvalidResponse);
                 }
-                let is_invited = |group: &&Group| matches!(group.status, Status::Invited(_));
-                if !self.groups.contains_key(group_id) {
-                    if self.groups.values().filter(is_invited).count() >= MAX_INVITATIONS {
-                        return Err(Error::BacklogFull);
-                    }
-                    self.groups.insert(group_id.clone(), Group::joining(group_id));
+                let is_new = !self.groups.contains_key(group_id);
+                self.groups.entry(group_id.clone()).or_insert_with(|| Group::joining(group_id));
+                self.read(group_id).await?;
+                let is_invited = |group: &&mut Group| matches!(group.status, Status::Invited(_));
+                let count = self.groups.values_mut().filter(is_invited).count();
+                if let Some(group) = self.groups.get_mut(group_id).filter(is_invited)
+                    && is_new
+                    && count > MAX_INVITATIONS
+                {
+                    group.withdraw_invitation();
+                    self.leave(group_id).await?;
                 }
-                self.read(group_id).await
+                Ok(())
             }
         }
     }
@@ -289,16 +292,11 @@ impl<H: Host> Groups<H> {
     /// Declines an invitation, and makes the relay refuse everything from the inviting device.
     pub async fn block(&mut self, group_id: &str) -> Result<(), Error> {
         let group = self.groups.get(group_id).ok_or(Error::UnknownGroup)?;
-        let Status::Invited(inviter) = &group.status else {
+        if !matches!(group.status, Status::Invited(_)) {
             return Err(Error::InvalidArgument("the group has no open invitation"));
-        };
-        let devices = group.roster.iter().filter(|member| member.user.is_same(&inviter.user));
-        let mut devices: Vec<_> = devices.chain([inviter]).map(|member| member.device()).collect();
-        // The inviter chooses these ids, and must not get this device's contacts blocked.
-        devices.retain(|device| self.device.contact(device).is_none());
-        devices.sort();
-        devices.dedup();
-        for device in devices {
+        }
+        // The inviter chooses the ids in its credential, and could get other devices blocked.
+        if let Some(device) = &group.last_committer {
             Relay(&mut self.host).block(device).await?;
         }
         self.leave(group_id).await

@@ -134,20 +134,16 @@ impl SealedWelcome {
 }
 
 /// The changes that this device wants to commit. Every commit also replaces this device's keys.
-#[derive(Clone, Default)]
 pub(crate) struct Proposals {
     pub(crate) add: Vec<Candidate>,
     /// The signing keys of the devices to remove.
     pub(crate) remove: Vec<Bytes>,
-    pub(crate) authenticated_data: Vec<u8>,
 }
 
 /// Another member's commit, which MLS has verified but which is not applied yet.
 pub(crate) struct IncomingCommit {
-    pub(crate) committer: Identity,
     pub(crate) added: Vec<Identity>,
     pub(crate) removed: Vec<Identity>,
-    pub(crate) authenticated_data: Vec<u8>,
     staged: StagedCommit,
 }
 
@@ -247,7 +243,6 @@ impl Session {
         let is_removed = |key: &[u8]| proposals.remove.iter().any(|removed| **removed == *key);
         let removed = group.members().filter(|member| is_removed(&member.signature_key));
         let removed: Vec<_> = removed.map(|member| member.index).collect();
-        group.set_aad(proposals.authenticated_data.clone());
         let builder = group.commit_builder().force_self_update(true).propose_removals(removed);
         let builder = builder.propose_adds(proposals.add.iter().map(|add| add.package.clone()));
         let builder = builder.load_psks(provider.storage()).map_err(|_| FAILED)?;
@@ -278,7 +273,7 @@ impl Session {
     /// Verifies a commit. It may only add and remove devices, and must keep the committer's identity.
     pub(crate) fn stage(&mut self, bytes: &[u8]) -> Option<IncomingCommit> {
         let message = self.process(bytes)?;
-        let (sender, authenticated_data) = (message.sender().clone(), message.aad().to_vec());
+        let sender = message.sender().clone();
         let ProcessedMessageContent::StagedCommitMessage(staged) = message.into_content() else {
             return None;
         };
@@ -306,13 +301,7 @@ impl Session {
                 .is_some_and(|identity| identity == committer)
         });
         let staged = *staged;
-        keeps_identity.then_some(IncomingCommit {
-            committer,
-            added,
-            removed,
-            authenticated_data,
-            staged,
-        })
+        keeps_identity.then_some(IncomingCommit { added, removed, staged })
     }
 
     /// Moves to the commit's epoch, and deletes the keys of the current epoch.

@@ -2,15 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
-
 use super::state::{Fault, Group, PendingCommit, Status};
 use crate::{
     content::{Header, Kind},
     device::{Device, Trust},
     event::{EventKind, Origin},
     identity::{Identity, Link, Revocation},
-    relay::{Entry, Page},
+    relay::{Entry, NOT_A_MEMBER, Page},
     session::{IncomingCommit, SealedWelcome, Session},
 };
 
@@ -20,13 +18,6 @@ const MAX_GENERATION_LEAD_MS: u64 = 24 * 60 * 60 * 1000;
 const MAX_REMOVED_USERS: usize = 256;
 /// The relay's limit for the devices of a user, which bounds the size of a revocation.
 const MAX_DEVICES_PER_USER: usize = 16;
-
-/// The authenticated data of a commit.
-#[derive(Default, Serialize, Deserialize)]
-pub(super) struct CommitData {
-    /// Devices that the committer's user has removed for good.
-    pub(super) revoked: Vec<Revocation>,
-}
 
 /// The decision on a session that another device has signed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -66,6 +57,10 @@ impl Group {
     pub(super) fn apply(&mut self, device: &mut Device, entry: &Entry, now_ms: u64) {
         let cursor = std::mem::replace(&mut self.cursor, entry.position);
         self.is_dirty = true;
+        self.notice_return();
+        if entry.is_commit() {
+            self.last_committer = Some(entry.sender.clone());
+        }
         let is_own = entry.sender == device.id();
         if is_own && entry.is_commit() {
             if let Some(pending) = self.pending.take_if(|pending| pending.request.id == entry.id) {
@@ -92,6 +87,9 @@ impl Group {
 
     /// Compares this device's state with the end of the log.
     pub(super) fn reach_end(&mut self, end: &Page) {
+        if end.position > self.cursor {
+            self.notice_return();
+        }
         if self.is_following() && end.epoch != self.epoch {
             let is_rollback = end.position < self.cursor;
             self.set_fault(if is_rollback { Fault::RolledBack } else { Fault::Behind });
@@ -111,30 +109,42 @@ impl Group {
         let is_newer = self.version_of(session).is_some_and(|version| {
             version > self.version && version.0 <= now_ms + MAX_GENERATION_LEAD_MS
         });
-        let is_sound = session.members().is_some_and(|members| {
-            is_consistent(&members)
-                && members.contains(device.identity())
-                && members.iter().all(Identity::is_authentic)
-        });
-        let was_removed = self.removed_users.iter().any(|user| user.is_same(&signer.user));
+        let members = session.members().unwrap_or_default();
+        let is_sound = is_consistent(&members)
+            && members.contains(device.identity())
+            && members.iter().all(Identity::is_authentic);
+        let was_removed =
+            |member: &Identity| self.removed_users.iter().any(|user| user.is_same(&member.user));
+        // A device that has missed commits cannot know who was added in them.
+        let is_current = self.is_active() && self.fault != Some(Fault::Behind);
         match device.trust(&signer.user) {
             _ if !is_newer || !is_sound || device.is_revoked(signer) => Admission::Reject,
-            _ if self.has_user(&signer.user) => Admission::Join,
-            Trust::Conflict => Admission::Reject,
-            // A device that has missed commits cannot know whether the signer is a new member.
-            _ if self.is_active() && self.fault == Some(Fault::Behind) && !was_removed => {
-                Admission::AskApp
+            _ if self.has_user(&signer.user)
+                && (is_current || !members.iter().any(was_removed)) =>
+            {
+                Admission::Join
             }
-            _ if self.is_active() => Admission::Reject,
-            Trust::Contact => Admission::Join,
-            Trust::Introduced => Admission::AskApp,
+            Trust::Conflict => Admission::Reject,
+            _ if is_current || self.is_active() && was_removed(signer) => Admission::Reject,
+            // A contact may start a group, but must not take over the id of a known group.
+            Trust::Contact if self.version == (0, 0) => Admission::Join,
+            Trust::Contact | Trust::Introduced => Admission::AskApp,
         }
     }
 
     pub(super) fn ask_app(&mut self, inviter: Identity) {
         let (sender, link) = (inviter.user.id.clone(), inviter.user.text.clone());
+        // These messages were written for the members that this device knew.
+        self.fail_unsent(self.unsent.len(), NOT_A_MEMBER);
         self.status = Status::Invited(inviter);
         self.emit(EventKind::Invitation { sender, link });
+    }
+
+    /// A removed device sees later positions only if it was added again. Its Welcome may have expired.
+    fn notice_return(&mut self) {
+        if matches!(self.status, Status::Removed { .. }) {
+            (self.status, self.fault) = (Status::Joining, Some(Fault::Behind));
+        }
     }
 
     fn is_following(&self) -> bool {
@@ -162,8 +172,11 @@ impl Group {
         }
         self.replace_session(pending.next, epoch);
         (self.keys_updated_at_ms, self.has_traffic) = (now_ms, false);
-        if let Some(name) = self.name.clone().filter(|_| !pending.request.add.is_empty()) {
-            self.queue_control(Kind::Name { name }, now_ms);
+        if !pending.request.add.is_empty() {
+            self.announced_revocations.clear();
+            if let Some(name) = self.name.clone() {
+                self.queue_control(Kind::Name { name }, now_ms);
+            }
         }
     }
 
@@ -181,9 +194,7 @@ impl Group {
         if is_applied {
             return;
         }
-        if is_added && !self.is_active() {
-            (self.status, self.fault) = (Status::Joining, Some(Fault::Behind));
-        } else if self.is_following() && entry.sender != device.id() {
+        if self.is_following() && entry.sender != device.id() {
             self.set_fault(Fault::InvalidCommit);
             let (reason, device) = ("invalid_commit".to_owned(), entry.sender.clone());
             self.emit(EventKind::Unreadable { reason, device });
@@ -205,11 +216,12 @@ impl Group {
         // The last-resort key stays in the store, and opens the group until this device commits.
         self.keys_updated_at_ms = if package.is_last_resort { 0 } else { now_ms };
         self.has_traffic = package.is_last_resort;
-        self.used_package = Some(package.reference.clone());
+        self.used_packages.push(package.reference.clone());
         let was_active = self.is_active();
+        // The Welcome skips the commits in which its members were added.
+        self.fault = Some(Fault::Behind);
         if !was_active {
             self.roster.clear();
-            self.removed_users.clear();
         }
         self.replace_session(session, entry.position);
         if admission == Admission::AskApp {
@@ -221,21 +233,10 @@ impl Group {
         Some(())
     }
 
-    fn merge(&mut self, device: &mut Device, entry: &Entry) -> Option<()> {
+    fn merge(&mut self, device: &Device, entry: &Entry) -> Option<()> {
         let commit = self.session.as_mut()?.stage(&entry.content)?;
         if !self.is_valid(device, &commit, entry) {
             return None;
-        }
-        let data: CommitData =
-            serde_json::from_slice(&commit.authenticated_data).unwrap_or_default();
-        if !device.is_revoked(&commit.committer) {
-            let is_bounded = |revocation: &Revocation| {
-                let mut keys = revocation.kept.iter().chain([&revocation.key]);
-                revocation.kept.len() <= MAX_DEVICES_PER_USER && keys.all(|key| key.len() == 32)
-            };
-            for revocation in data.revoked.into_iter().filter(is_bounded) {
-                device.add_revocation(&commit.committer.user, revocation);
-            }
         }
         self.session.as_mut()?.merge(commit)?;
         let session = self.session.take()?;
@@ -265,8 +266,8 @@ impl Group {
         let removed = users_missing_from(&self.roster, &roster);
         let is_restart = version.0 != self.version.0;
         // Only a commit of the same generation shows that a member chose to add or remove a user.
-        // A device that has missed commits cannot tell.
-        if !is_restart || self.fault == Some(Fault::Behind) {
+        // A device that has missed commits cannot tell whether a removed user was added again.
+        if !is_restart && self.fault.is_none() {
             self.removed_users.retain(|user| !added.iter().any(|added| added.is_same(user)));
         }
         if !is_restart {
@@ -283,7 +284,7 @@ impl Group {
         (self.roster, self.fault, self.pending) = (roster, None, None);
     }
 
-    fn apply_message(&mut self, device: &Device, entry: &Entry) {
+    fn apply_message(&mut self, device: &mut Device, entry: &Entry) {
         let unreadable = |reason: &str| EventKind::Unreadable {
             reason: reason.into(),
             device: entry.sender.clone(),
@@ -320,6 +321,15 @@ impl Group {
             }
             Kind::Leave if !self.leaving_users.contains(&sender.user) => {
                 self.leaving_users.push(sender.user.clone());
+            }
+            Kind::Revoked { revoked } => {
+                let is_bounded = |revocation: &Revocation| {
+                    let mut keys = revocation.kept.iter().chain([&revocation.key]);
+                    revocation.kept.len() <= MAX_DEVICES_PER_USER && keys.all(|key| key.len() == 32)
+                };
+                for revocation in revoked.into_iter().filter(is_bounded) {
+                    device.add_revocation(&sender.user, revocation);
+                }
             }
             Kind::Name { .. } | Kind::Leave | Kind::Unknown => {}
         }

@@ -107,6 +107,8 @@ pub(super) struct PendingCommit {
     pub(super) request: CommitRequest,
     /// The session that takes effect if the commit appears in the log.
     pub(super) next: Session,
+    /// Whether the relay has refused the commit. An earlier attempt can still appear in the log.
+    pub(super) is_refused: bool,
 }
 
 /// A message that the relay has not accepted yet.
@@ -142,12 +144,18 @@ pub(crate) struct Group {
     pub(super) leaving_users: Vec<Link>,
     /// Whether this device leaves as soon as its unsent messages are accepted.
     pub(crate) is_leaving: bool,
-    /// The key package with which this device joined. Its deletion is a separate write.
-    pub(crate) used_package: Option<Bytes>,
+    /// The key packages with which this device joined. Their deletion is a separate write.
+    pub(crate) used_packages: Vec<Bytes>,
+    /// The keys of the removed devices of this device's user that all members were told about.
+    pub(super) announced_revocations: Vec<Bytes>,
+    /// The sender of the latest commit according to the relay, which applies blocks by that id.
+    pub(crate) last_committer: Option<String>,
     pub(super) keys_updated_at_ms: u64,
     /// Whether a message was sent since this device replaced its keys. Without this condition, key
     /// updates would keep an abandoned group from expiring.
     pub(super) has_traffic: bool,
+    /// Whether the app has never heard of the group.
+    is_disposable: bool,
     /// Whether reading paused before the end of the log.
     pub(crate) is_paused: bool,
     /// Hashes of the ids of the latest messages of this device, and of other devices.
@@ -188,15 +196,16 @@ impl Group {
         self.status == Status::Active
     }
 
-    /// Returns `true` if the group has never been on the relay, as far as this device knows.
-    pub(crate) fn is_blank(&self) -> bool {
-        self.cursor == 0 && self.events.is_empty()
-    }
-
     /// Returns `true` if the record is no longer needed.
     pub(crate) fn is_obsolete(&self, now_ms: u64) -> bool {
         let Status::Removed { at_ms } = self.status else { return false };
-        self.is_blank() || self.events.is_empty() && now_ms > at_ms + FORMER_GROUP_RETENTION_MS
+        let is_unknown = self.is_disposable || self.cursor == 0;
+        self.events.is_empty() && (is_unknown || now_ms > at_ms + FORMER_GROUP_RETENTION_MS)
+    }
+
+    /// Returns the commit that this device must keep sending until its outcome is known.
+    pub(super) fn open_commit(&mut self) -> Option<&mut PendingCommit> {
+        self.pending.as_mut().filter(|pending| !pending.is_refused)
     }
 
     pub(super) fn has_user(&self, user: &Link) -> bool {
@@ -291,6 +300,16 @@ impl Group {
         self.is_dirty = true;
     }
 
+    /// Queues the revocations of this device's user, unless all members were told about them.
+    pub(super) fn announce_revocations(&mut self, device: &Device, now_ms: u64) {
+        let revoked: Vec<_> = device.revocations(device.user()).cloned().collect();
+        let keys: Vec<_> = revoked.iter().map(|revocation| revocation.key.clone()).collect();
+        if keys != self.announced_revocations && !self.is_leaving {
+            self.announced_revocations = keys;
+            self.queue_control(Kind::Revoked { revoked }, now_ms);
+        }
+    }
+
     /// Returns `true` if the relay has recently accepted this message of this device.
     pub(crate) fn is_accepted(&self, id: &str) -> bool {
         self.accepted_ids.contains(&id_hash(&[], id))
@@ -338,9 +357,16 @@ impl Group {
         if !self.has_user(&inviter.user) {
             self.roster.push(inviter.clone());
         }
+        self.removed_users.clear();
         self.status = Status::Active;
         self.emit(EventKind::Joined);
         Some(inviter.user)
+    }
+
+    /// Hides an invitation from the app, and lets the record be deleted once the device has left.
+    pub(crate) fn withdraw_invitation(&mut self) {
+        self.events.clear();
+        self.is_disposable = true;
     }
 
     /// Starts to leave the group. No further events reach the app.
@@ -361,7 +387,7 @@ impl Group {
             self.emit(EventKind::Removed);
         }
         // Members of a group that the user left or never accepted must ask again.
-        if self.is_leaving || !self.is_active() {
+        if self.is_leaving || matches!(self.status, Status::Invited(_)) {
             self.roster.clear();
         }
         self.status = Status::Removed { at_ms: now_ms };

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::{
-    log::{Admission, CommitData, is_consistent, relay_removals},
+    log::{Admission, is_consistent, relay_removals},
     state::{Fault, Group, PendingCommit, Status},
 };
 use crate::{
@@ -84,10 +84,10 @@ impl<'a, H: Host> Worker<'a, H> {
             self.host.write(name, Some(record)).await?;
             self.group.is_dirty = false;
         }
-        if let Some(reference) = &self.group.used_package {
-            self.device.consume_package(reference);
-        }
-        self.device.save(self.host).await
+        self.group.used_packages.iter().for_each(|package| self.device.consume_package(package));
+        self.device.save(self.host).await?;
+        self.group.used_packages.clear();
+        Ok(())
     }
 
     async fn take_steps(&mut self, mut goal: Goal) -> Result<(), Error> {
@@ -96,13 +96,14 @@ impl<'a, H: Host> Worker<'a, H> {
         for _ in 0..MAX_STEPS {
             let is_idle = matches!(goal, Goal::Read)
                 && self.group.unsent.is_empty()
-                && self.group.pending.is_none();
+                && self.group.open_commit().is_none();
             if must_read && !self.read_log(is_idle, &mut goal).await? {
                 return Ok(());
             }
+            let has_open_commit = self.group.open_commit().is_some();
             must_read = match self.group.status {
                 Status::Invited(_) | Status::Removed { .. } => return Ok(()),
-                _ if self.group.pending.is_some() => self.send_commit().await.map(|()| true)?,
+                _ if has_open_commit => self.send_commit().await.map(|()| true)?,
                 _ if self.can_stop_leaving() => return self.leave().await,
                 // A group that has expired on the relay is created again only when it is needed.
                 _ if self.group.fault.is_some() && self.relay_epoch == 0 && is_idle => {
@@ -110,6 +111,7 @@ impl<'a, H: Host> Worker<'a, H> {
                 }
                 _ if self.group.fault.is_some() => self.recover().await?,
                 _ => {
+                    self.group.announce_revocations(self.device, self.host.now_ms());
                     if self.prepare_commit(&goal).await? {
                         false
                     } else if self.group.unsent.is_empty() {
@@ -190,11 +192,12 @@ impl<'a, H: Host> Worker<'a, H> {
 
     async fn send_commit(&mut self) -> Result<(), Error> {
         self.save().await?;
-        let Some(pending) = &self.group.pending else { return Ok(()) };
+        let Some(pending) = &mut self.group.pending else { return Ok(()) };
         match Relay(self.host).commit(&self.group.id, &pending.request).await {
             Err(error) if is_explained_by_log(&error) => Ok(()),
-            Err(error) if !error.is_retryable() => {
-                (self.group.pending, self.group.is_dirty) = (None, true);
+            // A limit for one invitation must not hold up the group's messages and removals.
+            Err(error) if error.is_refusal() => {
+                (pending.is_refused, self.group.is_dirty) = (true, true);
                 Err(error)
             }
             result => result,
@@ -304,18 +307,10 @@ impl<'a, H: Host> Worker<'a, H> {
                 "the group already has another device with the same id. Remove its user first.",
             ));
         }
-        let own = remove.iter().filter(|member| member.user.is_same(self.device.user()));
-        let revoked: Vec<_> = own.filter_map(|own| self.device.revocation(own).cloned()).collect();
-        let authenticated_data = if revoked.is_empty() {
-            Vec::new()
-        } else {
-            serde_json::to_vec(&CommitData { revoked }).expect("a revocation has only keys")
-        };
         let devices = device_ids(&add);
         let keys = remove.iter().map(|member| member.key().clone()).collect();
         let session = self.group.session.as_ref().ok_or(Error::NotAMember)?;
-        let (next, request) = session
-            .commit(&self.device.key, &Proposals { add, remove: keys, authenticated_data })?;
+        let (next, request) = session.commit(&self.device.key, &Proposals { add, remove: keys })?;
         let (remove, epoch) = (relay_removals(remove, &devices), self.group.epoch);
         Ok(self.set_pending(next, CommitRequest { epoch, add: devices, remove, revoke, ..request }))
     }
@@ -323,7 +318,8 @@ impl<'a, H: Host> Worker<'a, H> {
     fn set_pending(&mut self, next: Session, request: CommitRequest) -> String {
         let id = random_id();
         let request = CommitRequest { id: id.clone(), ..request };
-        (self.group.pending, self.group.is_dirty) = (Some(PendingCommit { request, next }), true);
+        (self.group.pending, self.group.is_dirty) =
+            (Some(PendingCommit { request, next, is_refused: false }), true);
         id
     }
 
@@ -382,6 +378,10 @@ impl<'a, H: Host> Worker<'a, H> {
         if self.group.fault == Some(Fault::Behind) && self.relay_epoch != 0 {
             let info = match Relay(self.host).info(&self.group.id).await {
                 Ok(info) if info.epoch == self.relay_epoch => info,
+                Err(error) if error.code() == NOT_A_MEMBER => {
+                    self.group.mark_removed(self.host.now_ms());
+                    return Ok(false);
+                }
                 Err(error) if !is_explained_by_log(&error) => return Err(error),
                 _ => return Ok(true),
             };
@@ -423,7 +423,7 @@ impl<'a, H: Host> Worker<'a, H> {
                 && (!is_behind || listed.iter().any(|device| device == member.device()))
         });
         let mut proposals =
-            Proposals { add: self.claim_exactly(&members).await?, ..<_>::default() };
+            Proposals { add: self.claim_exactly(&members).await?, remove: Vec::new() };
         let generation = self.host.now_ms().max(self.group.version.0 + 1);
         let (key, id) = (&self.device.key, format!("{}/{generation}", self.group.id));
         let session = Session::create(&id, key, self.device.identity())?;
@@ -439,7 +439,9 @@ impl<'a, H: Host> Worker<'a, H> {
         })?;
         let (add, mut remove) = (device_ids(&proposals.add), listed);
         remove.retain(|device| !add.contains(device) && device != self.device.id());
-        self.set_pending(next, CommitRequest { epoch: self.relay_epoch, add, remove, ..request });
+        let revoke = self.group.roster.iter().any(|member| self.device.is_revoked(member));
+        let epoch = self.relay_epoch;
+        self.set_pending(next, CommitRequest { epoch, add, remove, revoke, ..request });
         Ok(false)
     }
 }

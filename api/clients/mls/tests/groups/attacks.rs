@@ -1,6 +1,6 @@
 //! A relay that lies, and a thief who copies a store.
 
-use heliograph_mls::{Error, EventKind, Trust};
+use heliograph_mls::{Error, EventKind, GroupStatus, Trust};
 
 use crate::support::*;
 
@@ -54,9 +54,7 @@ fn key_update_locks_out_a_thief_who_only_listens() {
     let mut thief = bob.copy();
     run(bob.groups.update_keys(&group)).unwrap();
     alice.send(&group, "secret");
-    let mut copy = crate::relay::Relay::default();
-    copy.data = relay.lock().data.clone();
-    thief.groups.host().relay = SharedRelay::new(copy.into());
+    fork(&relay, &mut thief);
     let _ = run(thief.groups.sync());
     assert!(thief.texts().is_empty() && thief.events.contains(&EventKind::Gap));
     assert_eq!(bob.texts(), ["secret"]);
@@ -150,4 +148,92 @@ fn removed_member_cannot_return_with_the_help_of_the_relay() {
         assert!(alice.texts().is_empty() && carol.texts().is_empty());
         assert_eq!(bob.member_devices(&group), ["alice", "bob"]);
     }
+}
+
+/// Gives a device a relay of its own, which starts as a copy of the shared one.
+fn fork(relay: &SharedRelay, device: &mut Device) -> SharedRelay {
+    let copy = SharedRelay::new(relay.lock().clone().into());
+    device.groups.host().relay = copy.clone();
+    copy
+}
+
+/// Makes a device restart the group on a relay of its own, and returns the restart's entry.
+fn forged_restart(relay: &SharedRelay, group: &str, device: &mut Device) -> serde_json::Value {
+    let copy = fork(relay, device);
+    copy.lock().data.groups.clear();
+    run(device.groups.add(group, &[])).unwrap();
+    copy.lock().data.groups[group].entries[0].clone()
+}
+
+/// Appends an entry whose epoch makes its readers believe that they have missed commits.
+fn append_after_gap(relay: &SharedRelay, group: &str, mut entry: serde_json::Value) {
+    entry["id"] = "forged".into();
+    let mut relay = relay.lock();
+    let log = relay.append("bob", group, entry);
+    log.entries.last_mut().unwrap()["epoch"] = u32::MAX.into();
+    log.epoch = log.head;
+}
+
+#[test]
+fn relay_cannot_undo_a_removal_with_the_restart_of_a_member_that_missed_it() {
+    let (relay, group, [mut alice, mut bob, mut carol]) = trio();
+    run(alice.groups.remove(&group, &ids(&["carol"]))).unwrap();
+    let restart = forged_restart(&relay, &group, &mut bob);
+    relay.lock().data.groups.get_mut(&group).unwrap().access.insert("carol".into(), (0, u64::MAX));
+    relay.lock().data.groups.get_mut(&group).unwrap().entries.clear();
+    append_after_gap(&relay, &group, restart);
+
+    assert_eq!(alice.try_send(&group, "secret"), Err(Error::NotAMember));
+    assert_eq!(alice.groups.info(&group).unwrap().status, GroupStatus::Invited);
+    // Declining sends a message to the new members, but not the one that was waiting.
+    run(alice.groups.leave(&group)).unwrap();
+    bob.groups.host().relay = relay;
+    assert!(carol.texts().is_empty() && bob.texts().is_empty());
+    assert_eq!(bob.member_devices(&group), ["bob"], "Bob could read the request to leave");
+}
+
+#[test]
+fn former_member_cannot_take_over_the_id_of_a_group() {
+    let (relay, group, [mut alice, _, mut carol]) = trio();
+    run(alice.groups.remove(&group, &ids(&["carol"]))).unwrap();
+    let restart = forged_restart(&relay, &group, &mut carol);
+    let removal =
+        serde_json::json!({"type": "commit", "id": "x", "content": "", "remove": ["alice"]});
+    append_after_gap(&relay, &group, removal);
+    append_after_gap(&relay, &group, restart);
+    alice.try_receive().unwrap();
+    assert_eq!(alice.groups.info(&group).unwrap().status, GroupStatus::Invited);
+}
+
+#[test]
+fn every_used_key_package_is_deleted() {
+    let (relay, group, [mut alice, ..]) = trio();
+    let mut dave = Device::new(&relay, "dave", &EVERYONE);
+    run(alice.groups.add(&group, &ids(&["dave"]))).unwrap();
+    alice.send(&group, "first session");
+    let recorded = relay.lock().clone();
+    run(alice.groups.remove(&group, &ids(&["dave"]))).unwrap();
+    run(alice.groups.add(&group, &ids(&["dave"]))).unwrap();
+    relay.lock().page_entries = Some(100);
+    assert_eq!(dave.texts(), ["first session"]);
+
+    *relay.lock() = recorded;
+    dave.groups.host().records.retain(|name, _| name == "device");
+    dave.events.clear();
+    assert!(dave.copy().texts().is_empty());
+}
+
+#[test]
+fn invitations_of_strangers_are_bounded_and_do_not_keep_contacts_out() {
+    let (relay, _, [mut alice, mut bob, _]) = trio();
+    let mut stranger = Device::new(&relay, "stranger", &["bob"]);
+    for _ in 0..102 {
+        stranger.create(&["bob"]);
+        bob.try_receive().unwrap();
+    }
+    let invitations =
+        bob.events.iter().filter(|event| matches!(event, EventKind::Invitation { .. }));
+    assert_eq!((invitations.count(), bob.groups.list().len()), (100, 101));
+    let chat = alice.create(&["bob"]);
+    assert_connected(&chat, &mut [&mut alice, &mut bob]);
 }

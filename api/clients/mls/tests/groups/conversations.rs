@@ -61,6 +61,8 @@ fn user_that_leaves_is_removed_by_another_member() {
     assert_connected(&group, &mut [&mut alice, &mut bob]);
     assert_eq!(bob.member_devices(&group), ["alice", "bob"]);
     run(bob.groups.add(&group, &ids(&["carol"]))).unwrap();
+    carol.try_receive().unwrap();
+    assert!(run(carol.groups.accept(&group)).unwrap().is_some());
     assert_connected(&group, &mut [&mut alice, &mut bob, &mut carol]);
 }
 

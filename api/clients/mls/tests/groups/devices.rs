@@ -65,3 +65,29 @@ fn removed_first_device_stays_out_even_if_the_relay_helps_it() {
     let later = alice.create(&["bob"]);
     assert_eq!(alice.member_devices(&later), ["alice", "tablet"]);
 }
+
+#[test]
+fn removal_reaches_later_members_and_deletes_hidden_list_entries() {
+    let (relay, group, [mut alice, mut stolen, _]) = trio();
+    let mut tablet = add_device(&relay, &mut stolen, "tablet");
+    relay
+        .lock()
+        .data
+        .devices
+        .get_mut("bob")
+        .unwrap()
+        .insert("hidden".into(), serde_json::Value::Null);
+    let list = relay.lock().data.devices.clone();
+    run(tablet.groups.remove_device("bob")).unwrap();
+    assert_eq!(relay.lock().data.devices["bob"].keys().collect::<Vec<_>>(), ["tablet"]);
+
+    let mut dave = Device::new(&relay, "dave", &EVERYONE);
+    let later = dave.create(&["bob"]);
+    tablet.try_receive().unwrap();
+    run(tablet.groups.accept(&later)).unwrap();
+    assert_connected(&later, &mut [&mut dave, &mut tablet]);
+    relay.lock().data.devices = list;
+    let last = dave.create(&["bob"]);
+    assert_eq!(dave.member_devices(&last), ["tablet", "dave"]);
+    assert_connected(&group, &mut [&mut alice, &mut tablet]);
+}

@@ -151,3 +151,26 @@ fn expired_group_is_created_again_only_for_a_new_message() {
     assert!(relay.lock().data.groups.is_empty());
     assert_connected(&group, &mut [&mut bob, &mut alice, &mut carol]);
 }
+
+#[test]
+fn rate_limit_for_an_invitation_does_not_hold_up_the_group() {
+    let (relay, group, [mut alice, mut bob, _]) = trio();
+    let _dave = Device::new(&relay, "dave", &EVERYONE);
+    relay.lock().is_limiting_invitations = true;
+    assert_eq!(run(alice.groups.add(&group, &ids(&["dave"]))).unwrap_err().code(), "rate_limited");
+    run(alice.groups.remove(&group, &ids(&["carol"]))).unwrap();
+    assert_connected(&group, &mut [&mut alice, &mut bob]);
+}
+
+#[test]
+fn device_learns_of_its_removal_and_return_after_both_have_expired() {
+    let (relay, group, [mut alice, _, mut carol]) = trio();
+    run(alice.groups.remove(&group, &ids(&["carol"]))).unwrap();
+    expire_log(&relay, &group);
+    carol.try_receive().unwrap();
+    assert_eq!(carol.events.last(), Some(&EventKind::Removed));
+
+    run(alice.groups.add(&group, &ids(&["carol"]))).unwrap();
+    expire_log(&relay, &group);
+    assert_connected(&group, &mut [&mut carol, &mut alice]);
+}

@@ -28,13 +28,17 @@ pub(crate) struct Data {
     pub(crate) blocked: BTreeSet<(String, String)>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Relay {
+    /// The size of a page of the log, if it is not the default.
+    pub(crate) page_entries: Option<usize>,
     pub(crate) data: Data,
     /// The source of positions, which never goes back.
     counter: u64,
     pub(crate) notices: BTreeSet<(String, String)>,
     pub(crate) elapsed_ms: u64,
+    /// Whether commits that add a device exceed a rate limit.
+    pub(crate) is_limiting_invitations: bool,
 }
 
 fn refuse<T>(status: u16, code: &str) -> Result<T, HostError> {
@@ -166,7 +170,7 @@ impl Relay {
         let mut entries =
             log.entries.iter().filter(|entry| range.contains(&entry["position"].as_u64().unwrap()));
         // Small pages make every test read several of them.
-        let page: Vec<_> = entries.by_ref().take(3).collect();
+        let page: Vec<_> = entries.by_ref().take(self.page_entries.unwrap_or(3)).collect();
         Ok(json!({
             "entries": page, "more": entries.next().is_some(), "epoch": log.epoch.min(last),
             "position": log.head.min(last), "members": log.members(),
@@ -192,6 +196,9 @@ impl Relay {
         group: &str,
         body: &Value,
     ) -> Result<Value, HostError> {
+        if self.is_limiting_invitations && !texts(&body["add"]).is_empty() {
+            return refuse(429, "rate_limited");
+        }
         if body["epoch"] == 0 && !self.data.groups.contains_key(group) {
             let access = [(caller.into(), (0, u64::MAX))].into();
             self.data.groups.insert(group.into(), Log { access, ..Log::default() });
