@@ -16,3 +16,5 @@ export declare function toBase64(bytes: Uint8Array): string;
 export declare const toBase64Url: (bytes: Uint8Array) => string;
 /** Decodes standard or URL-safe Base64, with or without padding. */
 export declare function fromBase64(text: string): Bytes;
+/** Copies the content that an app passed as text or bytes. */
+export declare function toBytes(content: string | Uint8Array): Bytes;

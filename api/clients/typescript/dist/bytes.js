@@ -1,4 +1,5 @@
 // Helpers for byte arrays.
+import { HeliographError } from "./errors.js";
 /** Browsers limit the number of arguments in a function call. All of them support this many. */
 const MAX_CALL_ARGUMENTS = 1 << 15;
 export const utf8 = (text) => new TextEncoder().encode(text);
@@ -44,4 +45,12 @@ export function fromBase64(text) {
     for (let index = 0; index < binary.length; index++)
         bytes[index] = binary.charCodeAt(index);
     return bytes;
+}
+/** Copies the content that an app passed as text or bytes. */
+export function toBytes(content) {
+    if (typeof content === "string")
+        return utf8(content);
+    if (ArrayBuffer.isView(content))
+        return new Uint8Array(content);
+    throw new HeliographError("invalid_argument", "The content must be a string or Uint8Array.");
 }

@@ -1,7 +1,10 @@
 import { type Bytes } from "./bytes.js";
 import { type ConnectionOptions } from "./connection.js";
 import * as files from "./files.js";
-import { type FileMessage, type Message } from "./messages.js";
+import { type MlsModule } from "./group-driver.js";
+import type { GroupStore } from "./group-store.js";
+import { Groups, type OpenGroupsOptions } from "./groups.js";
+import { type Downloadable, type Message } from "./messages.js";
 import { type RelayOptions } from "./relay.js";
 import type { KeyStore } from "./store.js";
 /** Options for {@link Client.connect}. */
@@ -67,6 +70,14 @@ export declare class Client {
     /** Removes a contact from the store. Its messages then arrive as contact requests. */
     removeContact(deviceId: string): Promise<void>;
     /**
+     * Locks `store`, loads the device's groups from it, and publishes the key packages with which
+     * others can add the device to groups. `messages()` then also yields the events of the groups.
+     *
+     * `module` is the result of `loadMls()` from the package `heliograph-mls`. The call succeeds even
+     * if the relay is unreachable. Throws `store_locked` if the store is already in use.
+     */
+    openGroups(module: MlsModule, store: GroupStore, { storeKey }?: OpenGroupsOptions): Promise<Groups>;
+    /**
      * Encrypts and sends a message to the contact `to`. Returns the message id when a majority of
      * replicas has the message on disk.
      *
@@ -82,6 +93,8 @@ export declare class Client {
      * The stream reconnects by itself, and yields each message once. A message stays on the relay
      * until the app calls its `ack()`, so the next stream yields unacknowledged messages again. The
      * stream ends when the loop is left or the client is closed. A client has one stream at a time.
+     *
+     * While the groups are open, the stream also yields their events.
      */
     messages(): AsyncGenerator<Message, void, undefined>;
     /**
@@ -92,14 +105,14 @@ export declare class Client {
      */
     sendFile(to: string, content: Blob, options?: SendFileOptions): Promise<string>;
     /** Downloads, decrypts and authenticates a file in memory. Does not acknowledge `message`. */
-    downloadFile(message: Omit<FileMessage, "type" | "ack">, options?: files.DownloadOptions): Promise<File>;
+    downloadFile(message: Downloadable, options?: files.DownloadOptions): Promise<File>;
     /**
      * Downloads a file and passes its decrypted content to `write`, part by part.
      *
      * The file is complete and authentic only when this method returns. Discard the output if this
      * method throws.
      */
-    streamFile(message: Omit<FileMessage, "type" | "ack">, write: (bytes: Bytes) => void | Promise<void>, options?: files.DownloadOptions): Promise<files.FileInfo>;
+    streamFile(message: Downloadable, write: (bytes: Bytes) => void | Promise<void>, options?: files.DownloadOptions): Promise<files.FileInfo>;
     /**
      * Sends an encrypted signal, such as a WebRTC offer, to the `onSignal` callback of a contact.
      *
@@ -146,6 +159,6 @@ export declare class Client {
     createRecoveryCode({ currentCode }?: {
         currentCode?: string;
     }): Promise<string>;
-    /** Ends the message stream. Requests that are still in progress fail with `closed`. */
+    /** Ends the message stream and closes the groups. Requests in progress fail with `closed`. */
     close(): Promise<void>;
 }

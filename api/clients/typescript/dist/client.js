@@ -1,8 +1,11 @@
-import { concat, randomBytes, toBase64, utf8 } from "./bytes.js";
+import { concat, randomBytes, toBase64, toBytes, utf8 } from "./bytes.js";
 import { Connection } from "./connection.js";
 import { checkId, formatContact, isSameContact, parseContact, publicUrl, } from "./contact.js";
-import { HeliographError } from "./errors.js";
+import { HeliographError, rethrowWithId } from "./errors.js";
 import * as files from "./files.js";
+import { GroupDriver } from "./group-driver.js";
+import { GroupFeed, NOTICE_TYPES } from "./group-feed.js";
+import { Groups, streamGroupFile } from "./groups.js";
 import { KEY_BYTES } from "./hpke.js";
 import { deriveIdentity, encryptEnvelope } from "./identity.js";
 import { Inbox } from "./messages.js";
@@ -27,6 +30,9 @@ export class Client {
     #relay;
     #options;
     #connection;
+    #feed;
+    /** The driver of the latest `openGroups` call, and whether that call has succeeded. */
+    #groups;
     #outbox;
     #context;
     #signalFilter = new SignalFilter();
@@ -86,6 +92,7 @@ export class Client {
         const saved = await this.#store.loadContact(contact.deviceId);
         if (saved === undefined) {
             await this.#store.saveContact(contact.deviceId, formatContact(contact));
+            this.#groups?.driver.invalidateContacts();
         }
         else if (!isSameContact(parseContact(saved), contact)) {
             throw new HeliographError("contact_conflict", "The store has a different key for this contact. If the device's owner confirms that " +
@@ -102,8 +109,51 @@ export class Client {
         await this.#relay.json({ method: "PUT", path, body: { state: "approved" } });
     }
     /** Removes a contact from the store. Its messages then arrive as contact requests. */
-    removeContact(deviceId) {
-        return this.#store.removeContact(deviceId);
+    async removeContact(deviceId) {
+        await this.#store.removeContact(deviceId);
+        this.#groups?.driver.invalidateContacts();
+    }
+    /**
+     * Locks `store`, loads the device's groups from it, and publishes the key packages with which
+     * others can add the device to groups. `messages()` then also yields the events of the groups.
+     *
+     * `module` is the result of `loadMls()` from the package `heliograph-mls`. The call succeeds even
+     * if the relay is unreachable. Throws `store_locked` if the store is already in use.
+     */
+    async openGroups(module, store, { storeKey } = {}) {
+        if (this.#relay.scope.isClosed)
+            throw closedError();
+        if (typeof store?.lock !== "function" || !(!storeKey || storeKey instanceof Uint8Array)) {
+            const message = 'Pass a group store such as new FileGroupStore("a.key"), and a key as bytes.';
+            throw new HeliographError("invalid_argument", message);
+        }
+        const previous = this.#groups?.driver;
+        if (previous && !previous.scope.isClosed) {
+            throw new HeliographError("store_locked", "This client's groups are already open.");
+        }
+        const driver = new GroupDriver(module, this.#relay, () => this.#unambiguousLinks());
+        this.#groups = { driver, isReady: false };
+        try {
+            await previous?.close();
+            const secret = toBase64(this.#identity.secret);
+            const store_key = storeKey && toBase64(storeKey);
+            await driver.open(store, { secret, link: this.contact, store_key });
+            const groups = new Groups(driver);
+            await groups.sync().catch(async (error) => {
+                // One group can make every sync fail. The app must still be able to repair or leave it.
+                if (!error.isRetryable && !(await groups.list()).length)
+                    throw error;
+            });
+            if (driver.scope.isClosed)
+                throw closedError();
+            this.#groups.isReady = true;
+            this.#feed?.attach(driver);
+            return groups;
+        }
+        catch (error) {
+            await driver.close();
+            throw error;
+        }
     }
     /**
      * Encrypts and sends a message to the contact `to`. Returns the message id when a majority of
@@ -146,6 +196,8 @@ export class Client {
      * The stream reconnects by itself, and yields each message once. A message stays on the relay
      * until the app calls its `ack()`, so the next stream yields unacknowledged messages again. The
      * stream ends when the loop is left or the client is closed. A client has one stream at a time.
+     *
+     * While the groups are open, the stream also yields their events.
      */
     async *messages() {
         if (this.#relay.scope.isClosed)
@@ -157,22 +209,28 @@ export class Client {
         const [inbox, scope] = [new Inbox(), new Scope()];
         const remove = this.#relay.scope.onClose(() => scope.close());
         scope.onClose(() => inbox.close());
-        this.#connection = new Connection(this.#relay, scope, this.#options, (frame) => {
-            if (MAILBOX_TYPES.includes(frame.type))
-                inbox.push(frame);
-            if (frame.type === "video_signal")
-                this.#receiveSignal(frame);
-        });
         let failure;
-        this.#connection.run().catch((error) => {
+        const fail = (error) => {
             if (!scope.isClosed)
                 failure = error;
             scope.close();
+        };
+        const feed = (this.#feed = new GroupFeed(this.#context, inbox, scope, fail));
+        if (this.#groups?.isReady)
+            feed.attach(this.#groups.driver);
+        this.#connection = new Connection(this.#relay, scope, this.#options, (frame) => {
+            if (MAILBOX_TYPES.includes(frame.type))
+                inbox.push(frame);
+            if (NOTICE_TYPES.includes(frame.type))
+                feed.onNotice(frame);
+            if (frame.type === "video_signal")
+                this.#receiveSignal(frame);
         });
+        this.#connection.run().catch(fail);
         try {
             const reader = new Reader(this.#context, inbox);
-            for (let frame; (frame = await inbox.next());) {
-                const message = await reader.read(frame);
+            for (let entry; (entry = await inbox.next());) {
+                const message = typeof entry === "function" ? entry() : await reader.read(entry);
                 if (message)
                     yield message;
             }
@@ -182,7 +240,7 @@ export class Client {
         finally {
             remove();
             scope.close();
-            this.#connection = undefined;
+            this.#connection = this.#feed = undefined;
         }
     }
     /**
@@ -192,10 +250,7 @@ export class Client {
      * After an error, send the same file with `{ uploadId: error.id }` to resume the upload.
      */
     async sendFile(to, content, options = {}) {
-        if (!(content instanceof Blob)) {
-            const message = "The file must be a Blob or File. In Node.js, use `fs.openAsBlob(path)`.";
-            throw new HeliographError("invalid_argument", message);
-        }
+        files.checkBlob(content);
         const { uploadId = files.createUploadId(), name = content.name ?? "" } = options;
         checkId("upload id", uploadId);
         const [own, contact] = [this.#identity, await this.#findContact(to)];
@@ -235,6 +290,12 @@ export class Client {
      * method throws.
      */
     async streamFile(message, write, options = {}) {
+        if ("group" in message) {
+            if (!this.#groups?.isReady)
+                throw new HeliographError("closed", "The groups are not open.");
+            await streamGroupFile(this.#groups.driver, message, write, options.onProgress);
+            return { name: message.name, sentAt: message.sentAt };
+        }
         const sender = await this.#findContact(message.sender);
         const encrypted = files.download(this.#relay, message, options);
         try {
@@ -322,9 +383,16 @@ export class Client {
             await this.#relay.json(request);
         return code;
     }
-    /** Ends the message stream. Requests that are still in progress fail with `closed`. */
+    /** Ends the message stream and closes the groups. Requests in progress fail with `closed`. */
     async close() {
         this.#relay.scope.close();
+        await this.#groups?.driver.close();
+    }
+    /** A file store can hold two keys for one id. Neither of them may verify a member of a group. */
+    async #unambiguousLinks() {
+        const contacts = await this.listContacts();
+        const isUnique = (id, index) => contacts[index - 1]?.deviceId !== id && contacts[index + 1]?.deviceId !== id;
+        return contacts.filter(({ deviceId }, i) => isUnique(deviceId, i)).map(({ link }) => link);
     }
     async #findContact(deviceId) {
         const link = await this.#store.loadContact(deviceId);
@@ -370,26 +438,7 @@ function senderPath(deviceId) {
         throw new HeliographError("invalid_argument", "Invalid device id.");
     return path;
 }
-function toBytes(content) {
-    if (typeof content === "string")
-        return utf8(content);
-    if (ArrayBuffer.isView(content))
-        return new Uint8Array(content);
-    throw new HeliographError("invalid_argument", "The content must be a string or Uint8Array.");
-}
 function deliveryFields(to, id, options) {
     const { priority, ttlSeconds, receipt } = options;
     return { recipient_id: to, message_id: id, priority, ttl_seconds: ttlSeconds, receipt };
 }
-/** Concurrent requests can share the error of a failed registration, so each request copies it. */
-const rethrowWithId = (id) => (error) => {
-    if (!(error instanceof HeliographError))
-        throw error;
-    const { code, message, cause, status, retryAfterMs } = error;
-    throw new HeliographError(code, message, {
-        ...(cause ? { cause } : {}),
-        status,
-        retryAfterMs,
-        id,
-    });
-};

@@ -28,6 +28,7 @@ export interface Frame {
     announcement?: string;
     upload_id?: string;
     file_id: string;
+    group_id?: string;
     receipt_for: string;
     status: "acknowledged" | "expired";
     signal_id: string;

@@ -21,6 +21,16 @@ export const ERROR_CODES = [
     "invalid_argument",
     "already_receiving",
     "unsupported",
+    "group_not_found",
+    "not_a_member",
+    "no_key_package",
+    "group_busy",
+    "backlog_full",
+    "store_locked",
+    "wrong_store_key",
+    "store_corrupt",
+    "mls_failed",
+    "module_missing",
 ];
 /**
  * An error from this package.
@@ -46,6 +56,19 @@ export class HeliographError extends Error {
     /** Whether the same request may succeed later or on another node. */
     get isRetryable() {
         const status = this.status ?? 0;
-        return this.code === "unreachable" || status === 408 || status === 429 || status >= 500;
+        const isTransient = ["unreachable", "group_busy"].includes(this.code);
+        return isTransient || status === 408 || status === 429 || status >= 500;
     }
 }
+/** Concurrent requests can share the error of a failed registration, so each request copies it. */
+export const rethrowWithId = (id) => (error) => {
+    if (!(error instanceof HeliographError))
+        throw error;
+    const { code, message, cause, status, retryAfterMs } = error;
+    throw new HeliographError(code, message, {
+        ...(cause ? { cause } : {}),
+        status,
+        retryAfterMs,
+        id,
+    });
+};

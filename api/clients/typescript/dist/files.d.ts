@@ -2,7 +2,7 @@ import { type Bytes } from "./bytes.js";
 import type { Contact } from "./contact.js";
 import { type Identity } from "./identity.js";
 import type { Relay } from "./relay.js";
-/** Receives the number of encrypted bytes that have been transferred, and their total. */
+/** Receives the number of bytes that have been transferred, and their total. */
 export type OnProgress = (done: number, total: number) => void;
 /** The authenticated metadata of a file. */
 export interface FileInfo {
@@ -20,7 +20,7 @@ export interface Announcement {
     /** The file's ephemeral public key, which ties the download to this announcement. */
     encapsulatedKey: Bytes;
 }
-/** Options for downloading a file. */
+/** Options for downloading a file. A file of a group uses only `onProgress`. */
 export interface DownloadOptions {
     onProgress?: OnProgress;
     /** Receives the encrypted bytes as they arrive. Save the bytes to be able to resume. */
@@ -30,6 +30,7 @@ export interface DownloadOptions {
 }
 /** Returns a new id for `Client.sendFile`. Save the id to be able to resume the upload. */
 export declare const createUploadId: () => string;
+export declare function checkBlob(content: unknown): void;
 export declare function formatAnnouncement({ encapsulatedKey, size, name }: Announcement): Bytes;
 export declare function parseAnnouncement(content: Bytes): Announcement;
 /** Reads a file once, and returns the digest of each chunk. */

@@ -17,6 +17,12 @@ const SEGMENTS_PER_CHUNK = 7;
 const CHUNK_PLAINTEXT_BYTES = SEGMENTS_PER_CHUNK * SEGMENT_BYTES;
 /** Returns a new id for `Client.sendFile`. Save the id to be able to resume the upload. */
 export const createUploadId = () => crypto.randomUUID();
+export function checkBlob(content) {
+    if (!(content instanceof Blob)) {
+        const message = "The file must be a Blob or File. In Node.js, use `fs.openAsBlob(path)`.";
+        throw new HeliographError("invalid_argument", message);
+    }
+}
 const fileInfo = (from, to, uploadId) => utf8(`heliograph file 2${from}\n${to}\n${uploadId}`);
 const segmentsIn = (contentBytes) => Math.floor(contentBytes / SEGMENT_BYTES) + 1;
 const encryptedSize = (contentBytes) => HEADER_BYTES + contentBytes + segmentsIn(contentBytes) * hpke.TAG_BYTES;

@@ -2,11 +2,14 @@ import { type Bytes } from "./bytes.js";
 import { type Contact } from "./contact.js";
 import { HeliographError } from "./errors.js";
 import * as hpke from "./hpke.js";
+/** Converts a time that a sender chose. */
+export declare const toDate: (timeMs: number) => Date;
 /** The purpose of an envelope. It is authenticated, so that the relay cannot change it. */
 export type Kind = "message" | "signal" | "file";
 /** The private keys of a device. All of them are derived from one 32-byte secret. */
 export interface Identity {
     deviceId: string;
+    secret: Bytes;
     signing: hpke.KeyPair;
     encryption: hpke.KeyPair;
 }

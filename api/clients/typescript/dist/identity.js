@@ -9,10 +9,13 @@ const HEADER_BYTES = MAGIC.length + 2 * hpke.KEY_BYTES;
 const TIME_BYTES = 8;
 /** The end of the year 9999. The sender chooses the time, and `Date` has a limited range. */
 const MAX_TIME_MS = 253402300799999;
+/** Converts a time that a sender chose. */
+export const toDate = (timeMs) => new Date(Math.min(timeMs, MAX_TIME_MS));
 export async function deriveIdentity(deviceId, secret) {
     try {
         return {
             deviceId,
+            secret,
             signing: await hpke.importKeyPair("Ed25519", secret),
             encryption: await hpke.deriveKeyPair(secret),
         };
@@ -66,7 +69,7 @@ export async function decryptEnvelope(own, sender, kind, id, envelope) {
         checkId("message id", id);
         const context = await hpke.setupRecipient(own.encryption, publicKey, INFO, key);
         const plaintext = await context.open(0, aad, envelope.subarray(keyEnd));
-        const sentAt = new Date(Math.min(readUint64(plaintext), MAX_TIME_MS));
+        const sentAt = toDate(readUint64(plaintext));
         return { time: plaintext.slice(0, TIME_BYTES), sentAt, content: plaintext.slice(TIME_BYTES) };
     }
     catch (cause) {

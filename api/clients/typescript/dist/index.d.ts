@@ -3,6 +3,11 @@ export type { ClientOptions, DeliveryOptions, SenderPolicy, SendFileOptions, Sen
 export { ERROR_CODES, HeliographError } from "./errors.js";
 export { createUploadId } from "./files.js";
 export type { DownloadOptions, FileInfo, OnProgress } from "./files.js";
-export type { ContactRequest, DecryptedMessage, FileMessage, Message, Receipt, UnreadableMessage, } from "./messages.js";
+export type { MlsModule } from "./group-driver.js";
+export type { GroupEvent, GroupFile, GroupInvitation, GroupMessage, GroupUpdate, } from "./group-events.js";
+export { IndexedDbGroupStore, MemoryGroupStore } from "./group-store.js";
+export type { GroupStore, LockedGroupStore } from "./group-store.js";
+export type { Group, GroupInfo, GroupMember, Groups, GroupSendFileOptions, GroupSendOptions, OpenGroupsOptions, SharedFile, } from "./groups.js";
+export type { ContactRequest, DecryptedMessage, Downloadable, FileMessage, Message, Receipt, UnreadableMessage, } from "./messages.js";
 export { IndexedDbStore, MemoryStore } from "./store.js";
 export type { KeyStore, RecordKind, UpdateRecord } from "./store.js";

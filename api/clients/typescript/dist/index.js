@@ -2,4 +2,5 @@
 export { Client } from "./client.js";
 export { ERROR_CODES, HeliographError } from "./errors.js";
 export { createUploadId } from "./files.js";
+export { IndexedDbGroupStore, MemoryGroupStore } from "./group-store.js";
 export { IndexedDbStore, MemoryStore } from "./store.js";

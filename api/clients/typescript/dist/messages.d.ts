@@ -1,6 +1,7 @@
 import type { Bytes } from "./bytes.js";
 import type { Frame } from "./connection.js";
 import type { Announcement } from "./files.js";
+import type { GroupEvent, GroupFile } from "./group-events.js";
 /**
  * The number of acknowledged messages that are remembered. A message can be delivered again while
  * its acknowledgment is still in flight. By default, a mailbox holds at most this many messages.
@@ -67,7 +68,15 @@ export interface UnreadableMessage extends BaseMessage {
     detail: string;
 }
 /** Anything that `Client.messages()` yields. Check `type` first. */
-export type Message = DecryptedMessage | FileMessage | ContactRequest | Receipt | UnreadableMessage;
+export type Message = DecryptedMessage | FileMessage | ContactRequest | Receipt | UnreadableMessage | GroupEvent;
+/** The properties of a received file that a download needs. */
+export type Downloadable = Omit<FileMessage, "type" | "ack"> | (Pick<GroupFile, "file" | "name" | "sentAt"> & {
+    group: {
+        id: string;
+    };
+});
+/** Returns an event at the moment when the app takes it, or nothing if its groups are closed. */
+export type TakeEvent = () => GroupEvent | undefined;
 /** The fields that identify an entry of the mailbox. */
 export type Position = Pick<Frame, "priority" | "seq" | "message_id">;
 /**
@@ -77,9 +86,13 @@ export type Position = Pick<Frame, "priority" | "seq" | "message_id">;
  */
 export declare class Inbox {
     #private;
+    /** Returns `false` if the stream has seen the frame before. */
+    admit(frame: Frame): boolean;
     push(frame: Frame): void;
+    /** Queues an event of a group between the frames. */
+    pushEvent(take: TakeEvent): void;
     markAcknowledged(frame: Position): void;
     close(): void;
     /** Waits for the next frame. Returns `undefined` after `close()`. */
-    next(): Promise<Frame | undefined>;
+    next(): Promise<Frame | TakeEvent | undefined>;
 }

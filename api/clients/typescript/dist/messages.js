@@ -16,12 +16,23 @@ export class Inbox {
     #acknowledged = new Set();
     #isClosed = false;
     #wake = () => { };
-    push(frame) {
+    /** Returns `false` if the stream has seen the frame before. */
+    admit(frame) {
         const key = keyOf(frame);
         if (this.#unacknowledged.has(key) || this.#acknowledged.has(key))
-            return;
+            return false;
         this.#unacknowledged.add(key);
+        return true;
+    }
+    push(frame) {
+        if (!this.admit(frame))
+            return;
         this.#frames.push(frame);
+        this.#wake();
+    }
+    /** Queues an event of a group between the frames. */
+    pushEvent(take) {
+        this.#frames.push(take);
         this.#wake();
     }
     markAcknowledged(frame) {

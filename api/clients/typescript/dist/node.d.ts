@@ -1,7 +1,8 @@
 import type { Bytes } from "./bytes.js";
 import type { Client } from "./client.js";
 import type { FileInfo, OnProgress } from "./files.js";
-import type { FileMessage } from "./messages.js";
+import { type GroupStore, type LockedGroupStore } from "./group-store.js";
+import type { Downloadable } from "./messages.js";
 import type { KeyStore, RecordKind, UpdateRecord } from "./store.js";
 /**
  * A store for Node.js that uses the same files as `heliograph --key-file`.
@@ -25,11 +26,23 @@ export declare class FileStore implements KeyStore {
     listContacts(): Promise<string[]>;
 }
 /**
+ * A group store for Node.js that uses the same files and the same lock as `heliograph group`.
+ *
+ * On Linux, taking the lock needs the program `flock`, which util-linux and BusyBox provide.
+ */
+export declare class FileGroupStore implements GroupStore {
+    #private;
+    /** Uses the directory `KEY_FILE.groups`, which is created if necessary. */
+    constructor(keyFile: string);
+    lock(): Promise<LockedGroupStore>;
+}
+/**
  * Downloads and decrypts a file to `path`, without holding the file in memory.
  *
  * `path` must not exist, and is created only after the whole file has been authenticated. The
  * encrypted bytes are kept in `PATH.FILE_ID.part` until then, so another call resumes the download.
+ * The download of a group's file starts over instead.
  */
-export declare function saveFile(client: Client, message: Omit<FileMessage, "type" | "ack">, path: string, { onProgress }?: {
+export declare function saveFile(client: Client, message: Downloadable, path: string, { onProgress }?: {
     onProgress?: OnProgress;
 }): Promise<FileInfo>;

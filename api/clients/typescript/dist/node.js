@@ -5,9 +5,13 @@ import { link, mkdir, open, readFile, readdir, rename, rm } from "node:fs/promis
 import { dirname, join, resolve } from "node:path";
 import { formatContact, isSameContact, parseContact } from "./contact.js";
 import { HeliographError } from "./errors.js";
+import { tryLockFile } from "./file-lock.js";
+import { storeLocked } from "./group-store.js";
 const CONTACT_EXTENSION = ".contact";
 const ALL = Symbol("all contacts");
 const [PRIVATE_MODE, PUBLIC_MODE] = [0o600, 0o644];
+/** The start of the name of an unfinished write in a group store. */
+const UNFINISHED_PREFIX = ".tmp";
 /** The latest unfinished update of each record file, for which the next update waits. */
 const updates = new Map();
 /**
@@ -143,13 +147,58 @@ export class FileStore {
     }
 }
 /**
+ * A group store for Node.js that uses the same files and the same lock as `heliograph group`.
+ *
+ * On Linux, taking the lock needs the program `flock`, which util-linux and BusyBox provide.
+ */
+export class FileGroupStore {
+    #directory;
+    /** Uses the directory `KEY_FILE.groups`, which is created if necessary. */
+    constructor(keyFile) {
+        this.#directory = `${resolve(keyFile)}.groups`;
+    }
+    async lock() {
+        const directory = this.#directory;
+        const isNew = await mkdir(directory, { recursive: true, mode: 0o700 });
+        if (isNew)
+            await syncDirectory(dirname(directory));
+        const lock = await tryLockFile(join(directory, ".lock"), PRIVATE_MODE);
+        if (!lock)
+            throw storeLocked();
+        return {
+            async readAll() {
+                const records = [];
+                for (const name of await readdir(directory)) {
+                    const path = join(directory, name);
+                    if (name.startsWith(UNFINISHED_PREFIX))
+                        await rm(path);
+                    if (!name.startsWith("."))
+                        records.push([name, new Uint8Array(await readFile(path))]);
+                }
+                return records;
+            },
+            async write(name, bytes) {
+                const path = join(directory, name);
+                const temporary = join(directory, UNFINISHED_PREFIX + crypto.randomUUID());
+                if (bytes)
+                    return writeAtomically(path, bytes, PRIVATE_MODE, rename, temporary);
+                await rm(path, { force: true });
+                await syncDirectory(directory);
+            },
+            unlock: () => lock.close(),
+        };
+    }
+}
+/**
  * Downloads and decrypts a file to `path`, without holding the file in memory.
  *
  * `path` must not exist, and is created only after the whole file has been authenticated. The
  * encrypted bytes are kept in `PATH.FILE_ID.part` until then, so another call resumes the download.
+ * The download of a group's file starts over instead.
  */
 export async function saveFile(client, message, path, { onProgress } = {}) {
-    const partPath = `${path}.${encodeURIComponent(message.fileId)}.part`;
+    const fileId = "group" in message ? message.file.file_id : message.fileId;
+    const partPath = `${path}.${encodeURIComponent(fileId)}.part`;
     const plainPath = `${partPath}.decrypted`;
     const part = await open(partPath, "a", PRIVATE_MODE);
     let plain;
@@ -168,7 +217,7 @@ export async function saveFile(client, message, path, { onProgress } = {}) {
     }
     catch (error) {
         // The saved bytes may be corrupt, for example after a power failure. Do not resume from them.
-        if (hasCode(error, "decryption_failed"))
+        if (hasCode(error, "decryption_failed") || "group" in message)
             await rm(partPath);
         throw error;
     }
@@ -212,8 +261,7 @@ async function createFile(path, text, mode) {
     }
 }
 /** Syncs a temporary file and then publishes it as `path`, so that no reader sees part of it. */
-async function writeAtomically(path, text, mode, publish) {
-    const temporary = `${path}.${crypto.randomUUID()}.tmp`;
+async function writeAtomically(path, text, mode, publish, temporary = `${path}.${crypto.randomUUID()}.tmp`) {
     try {
         const file = await open(temporary, "wx", mode);
         await file

@@ -2,7 +2,7 @@ import { type Bytes } from "./bytes.js";
 import type { Frame } from "./connection.js";
 import { type Contact } from "./contact.js";
 import { type Identity, type Kind } from "./identity.js";
-import { type Inbox, type Message } from "./messages.js";
+import { type Inbox, type Message, type Position } from "./messages.js";
 import type { Relay } from "./relay.js";
 import type { KeyStore } from "./store.js";
 /** The parts of a client that reading needs. */
@@ -35,3 +35,5 @@ export declare class Reader {
     /** Returns the message for the app, or `undefined` if the frame repeats an earlier item. */
     read(frame: Frame): Promise<Message | undefined>;
 }
+/** Acknowledges entries of the mailbox to the relay. */
+export declare function deleteEntries(relay: Relay, inbox: Inbox, frames: Position[]): Promise<void>;

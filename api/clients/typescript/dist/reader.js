@@ -148,9 +148,13 @@ export class Reader {
         await this.#delete(item.copies.map(({ frame }) => frame));
     }
     async #delete(frames) {
-        const body = { seqs: frames.map(({ priority, seq }) => ({ priority, seq })) };
-        await this.#context.relay.json({ path: "/api/v1/messages/acknowledge", body });
-        for (const frame of frames)
-            this.#inbox.markAcknowledged(frame);
+        await deleteEntries(this.#context.relay, this.#inbox, frames);
     }
+}
+/** Acknowledges entries of the mailbox to the relay. */
+export async function deleteEntries(relay, inbox, frames) {
+    const body = { seqs: frames.map(({ priority, seq }) => ({ priority, seq })) };
+    await relay.json({ path: "/api/v1/messages/acknowledge", body });
+    for (const frame of frames)
+        inbox.markAcknowledged(frame);
 }

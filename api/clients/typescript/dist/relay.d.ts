@@ -20,15 +20,18 @@ export interface RelayOptions {
     /** A code from `createRecoveryCode`. It moves the device id to the key in this client's store. */
     recoveryCode?: string;
 }
+export type Method = "GET" | "POST" | "PUT" | "DELETE";
 interface Request {
     path: string;
     /** The default is POST for a request with a body, and otherwise GET. */
-    method?: "PUT" | "DELETE";
+    method?: Method;
     /** The JSON body. */
     body?: object;
     headers?: Record<string, string>;
     /** The size of a large request or response. Each byte adds 1 ms to the timeout. */
     transferBytes?: number;
+    /** The most that a response of unknown size can have. It counts once the response has begun. */
+    responseBytes?: number;
 }
 export declare class Relay {
     #private;
@@ -44,6 +47,8 @@ export declare class Relay {
     renewApiKey(rejected: string): Promise<void>;
     /** Makes an authenticated request, and returns its JSON response. */
     json<T>(request: Request): Promise<T>;
+    /** Like `json`, but returns the undecoded response, which can be empty. */
+    rawJson(request: Request): Promise<Bytes>;
     /** Makes an authenticated request whose body also proves that the device has its key. */
     jsonWithProof(request: Request): Promise<void>;
     /** Downloads the bytes of `path` from `start` up to `end`. Returns fewer if the file ends. */

@@ -42,6 +42,15 @@ export class Relay {
     json(request) {
         return this.#authenticated(async (url, apiKey) => parseJson(url, (await this.#fetch(url, request, apiKey)).body));
     }
+    /** Like `json`, but returns the undecoded response, which can be empty. */
+    rawJson(request) {
+        return this.#authenticated(async (url, apiKey) => {
+            const { body } = await this.#fetch(url, request, apiKey);
+            if (body.length)
+                parseJson(url, body);
+            return body;
+        });
+    }
     /** Makes an authenticated request whose body also proves that the device has its key. */
     async jsonWithProof(request) {
         await this.#authenticated(async (url, apiKey) => {
@@ -145,7 +154,8 @@ export class Relay {
         const init = { method, body: request.body && JSON.stringify(request.body) };
         const controller = new AbortController();
         const timeoutMs = REQUEST_TIMEOUT_MS + (request.transferBytes ?? 0);
-        const timer = setTimeout(() => controller.abort(new Error("timed out")), timeoutMs);
+        const timeOut = () => controller.abort(new Error("timed out"));
+        let timer = setTimeout(timeOut, timeoutMs);
         const remove = this.scope.onClose(() => controller.abort());
         const abandon = () => controller.abort(new Error("another node is in better health"));
         const cleanups = [
@@ -158,6 +168,11 @@ export class Relay {
             // A redirect could send the API key or a signature to a URL that the app did not list.
             const options = { ...init, headers, redirect: "manual", signal: controller.signal };
             response = await fetch(url + request.path, options);
+            if (request.responseBytes) {
+                clearTimeout(timer);
+                const length = Number(response.headers.get("Content-Length")) || Infinity;
+                timer = setTimeout(timeOut, REQUEST_TIMEOUT_MS + Math.min(length, request.responseBytes));
+            }
             body = new Uint8Array(await response.arrayBuffer());
         }
         catch (cause) {

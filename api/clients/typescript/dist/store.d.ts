@@ -54,3 +54,5 @@ export declare class IndexedDbStore implements KeyStore {
     loadRecord(kind: RecordKind, name: string): Promise<Bytes | undefined>;
     updateRecord(kind: RecordKind, name: string, update: UpdateRecord): Promise<void>;
 }
+/** Runs a transaction, and returns the result of `action`'s request after the commit. */
+export declare function transact<T>(databaseName: string, mode: IDBTransactionMode, action: (store: IDBObjectStore) => IDBRequest<T>): Promise<T>;

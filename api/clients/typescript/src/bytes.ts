@@ -1,5 +1,7 @@
 // Helpers for byte arrays.
 
+import { HeliographError } from "./errors.js";
+
 /** A byte array that WebCrypto and `fetch` accept. */
 export type Bytes = Uint8Array<ArrayBuffer>;
 
@@ -65,4 +67,11 @@ export function fromBase64(text: string): Bytes {
   const bytes = new Uint8Array(binary.length);
   for (let index = 0; index < binary.length; index++) bytes[index] = binary.charCodeAt(index);
   return bytes;
+}
+
+/** Copies the content that an app passed as text or bytes. */
+export function toBytes(content: string | Uint8Array): Bytes {
+  if (typeof content === "string") return utf8(content);
+  if (ArrayBuffer.isView(content)) return new Uint8Array(content);
+  throw new HeliographError("invalid_argument", "The content must be a string or Uint8Array.");
 }

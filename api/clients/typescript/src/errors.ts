@@ -66,6 +66,21 @@ export class HeliographError extends Error {
   /** Whether the same request may succeed later or on another node. */
   get isRetryable(): boolean {
     const status = this.status ?? 0;
-    return this.code === "unreachable" || status === 408 || status === 429 || status >= 500;
+    const isTransient = ["unreachable", "group_busy"].includes(this.code);
+    return isTransient || status === 408 || status === 429 || status >= 500;
   }
 }
+
+/** Concurrent requests can share the error of a failed registration, so each request copies it. */
+export const rethrowWithId =
+  (id: string) =>
+  (error: unknown): never => {
+    if (!(error instanceof HeliographError)) throw error;
+    const { code, message, cause, status, retryAfterMs } = error;
+    throw new HeliographError(code, message, {
+      ...(cause ? { cause } : {}),
+      status,
+      retryAfterMs,
+      id,
+    });
+  };

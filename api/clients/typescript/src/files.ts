@@ -30,7 +30,7 @@ const MAX_REQUEST_BYTES = 512 * 1024;
 const SEGMENTS_PER_CHUNK = 7;
 const CHUNK_PLAINTEXT_BYTES = SEGMENTS_PER_CHUNK * SEGMENT_BYTES;
 
-/** Receives the number of encrypted bytes that have been transferred, and their total. */
+/** Receives the number of bytes that have been transferred, and their total. */
 export type OnProgress = (done: number, total: number) => void;
 
 /** The authenticated metadata of a file. */
@@ -51,7 +51,7 @@ export interface Announcement {
   encapsulatedKey: Bytes;
 }
 
-/** Options for downloading a file. */
+/** Options for downloading a file. A file of a group uses only `onProgress`. */
 export interface DownloadOptions {
   onProgress?: OnProgress;
   /** Receives the encrypted bytes as they arrive. Save the bytes to be able to resume. */
@@ -62,6 +62,13 @@ export interface DownloadOptions {
 
 /** Returns a new id for `Client.sendFile`. Save the id to be able to resume the upload. */
 export const createUploadId = (): string => crypto.randomUUID();
+
+export function checkBlob(content: unknown): void {
+  if (!(content instanceof Blob)) {
+    const message = "The file must be a Blob or File. In Node.js, use `fs.openAsBlob(path)`.";
+    throw new HeliographError("invalid_argument", message);
+  }
+}
 
 const fileInfo = (from: string, to: string, uploadId: string) =>
   utf8(`heliograph file 2${from}\n${to}\n${uploadId}`);

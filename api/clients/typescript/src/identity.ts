@@ -12,12 +12,16 @@ const TIME_BYTES = 8;
 /** The end of the year 9999. The sender chooses the time, and `Date` has a limited range. */
 const MAX_TIME_MS = 253402300799999;
 
+/** Converts a time that a sender chose. */
+export const toDate = (timeMs: number): Date => new Date(Math.min(timeMs, MAX_TIME_MS));
+
 /** The purpose of an envelope. It is authenticated, so that the relay cannot change it. */
 export type Kind = "message" | "signal" | "file";
 
 /** The private keys of a device. All of them are derived from one 32-byte secret. */
 export interface Identity {
   deviceId: string;
+  secret: Bytes;
   signing: hpke.KeyPair;
   encryption: hpke.KeyPair;
 }
@@ -26,6 +30,7 @@ export async function deriveIdentity(deviceId: string, secret: Bytes): Promise<I
   try {
     return {
       deviceId,
+      secret,
       signing: await hpke.importKeyPair("Ed25519", secret),
       encryption: await hpke.deriveKeyPair(secret),
     };
@@ -109,7 +114,7 @@ export async function decryptEnvelope(
     checkId("message id", id);
     const context = await hpke.setupRecipient(own.encryption, publicKey, INFO, key);
     const plaintext = await context.open(0, aad, envelope.subarray(keyEnd));
-    const sentAt = new Date(Math.min(readUint64(plaintext), MAX_TIME_MS));
+    const sentAt = toDate(readUint64(plaintext));
     return { time: plaintext.slice(0, TIME_BYTES), sentAt, content: plaintext.slice(TIME_BYTES) };
   } catch (cause) {
     throw decryptionFailed(cause);

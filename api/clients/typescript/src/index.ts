@@ -12,9 +12,30 @@ export type {
 export { ERROR_CODES, HeliographError } from "./errors.js";
 export { createUploadId } from "./files.js";
 export type { DownloadOptions, FileInfo, OnProgress } from "./files.js";
+export type { MlsModule } from "./group-driver.js";
+export type {
+  GroupEvent,
+  GroupFile,
+  GroupInvitation,
+  GroupMessage,
+  GroupUpdate,
+} from "./group-events.js";
+export { IndexedDbGroupStore, MemoryGroupStore } from "./group-store.js";
+export type { GroupStore, LockedGroupStore } from "./group-store.js";
+export type {
+  Group,
+  GroupInfo,
+  GroupMember,
+  Groups,
+  GroupSendFileOptions,
+  GroupSendOptions,
+  OpenGroupsOptions,
+  SharedFile,
+} from "./groups.js";
 export type {
   ContactRequest,
   DecryptedMessage,
+  Downloadable,
   FileMessage,
   Message,
   Receipt,

@@ -3,6 +3,7 @@
 import type { Bytes } from "./bytes.js";
 import type { Frame } from "./connection.js";
 import type { Announcement } from "./files.js";
+import type { GroupEvent, GroupFile } from "./group-events.js";
 
 /**
  * The number of acknowledged messages that are remembered. A message can be delivered again while
@@ -77,7 +78,16 @@ export interface UnreadableMessage extends BaseMessage {
 }
 
 /** Anything that `Client.messages()` yields. Check `type` first. */
-export type Message = DecryptedMessage | FileMessage | ContactRequest | Receipt | UnreadableMessage;
+export type Message =
+  DecryptedMessage | FileMessage | ContactRequest | Receipt | UnreadableMessage | GroupEvent;
+
+/** The properties of a received file that a download needs. */
+export type Downloadable =
+  | Omit<FileMessage, "type" | "ack">
+  | (Pick<GroupFile, "file" | "name" | "sentAt"> & { group: { id: string } });
+
+/** Returns an event at the moment when the app takes it, or nothing if its groups are closed. */
+export type TakeEvent = () => GroupEvent | undefined;
 
 /** The fields that identify an entry of the mailbox. */
 export type Position = Pick<Frame, "priority" | "seq" | "message_id">;
@@ -90,17 +100,29 @@ const keyOf = (frame: Position) => `${frame.priority} ${frame.seq} ${frame.messa
  * The relay bounds this queue, because it limits the number of unacknowledged messages.
  */
 export class Inbox {
-  #frames: Frame[] = [];
+  #frames: (Frame | TakeEvent)[] = [];
   #unacknowledged = new Set<string>();
   #acknowledged = new Set<string>();
   #isClosed = false;
   #wake = () => {};
 
-  push(frame: Frame): void {
+  /** Returns `false` if the stream has seen the frame before. */
+  admit(frame: Frame): boolean {
     const key = keyOf(frame);
-    if (this.#unacknowledged.has(key) || this.#acknowledged.has(key)) return;
+    if (this.#unacknowledged.has(key) || this.#acknowledged.has(key)) return false;
     this.#unacknowledged.add(key);
+    return true;
+  }
+
+  push(frame: Frame): void {
+    if (!this.admit(frame)) return;
     this.#frames.push(frame);
+    this.#wake();
+  }
+
+  /** Queues an event of a group between the frames. */
+  pushEvent(take: TakeEvent): void {
+    this.#frames.push(take);
     this.#wake();
   }
 
@@ -118,7 +140,7 @@ export class Inbox {
   }
 
   /** Waits for the next frame. Returns `undefined` after `close()`. */
-  async next(): Promise<Frame | undefined> {
+  async next(): Promise<Frame | TakeEvent | undefined> {
     if (!this.#frames.length && !this.#isClosed) {
       await new Promise<void>((resolve) => (this.#wake = resolve));
     }

@@ -9,13 +9,17 @@ import type { Bytes } from "./bytes.js";
 import type { Client } from "./client.js";
 import { formatContact, isSameContact, parseContact } from "./contact.js";
 import { HeliographError } from "./errors.js";
+import { tryLockFile } from "./file-lock.js";
 import type { FileInfo, OnProgress } from "./files.js";
-import type { FileMessage } from "./messages.js";
+import { type GroupStore, type LockedGroupStore, storeLocked } from "./group-store.js";
+import type { Downloadable } from "./messages.js";
 import type { KeyStore, RecordKind, UpdateRecord } from "./store.js";
 
 const CONTACT_EXTENSION = ".contact";
 const ALL = Symbol("all contacts");
 const [PRIVATE_MODE, PUBLIC_MODE] = [0o600, 0o644];
+/** The start of the name of an unfinished write in a group store. */
+const UNFINISHED_PREFIX = ".tmp";
 
 /** The latest unfinished update of each record file, for which the next update waits. */
 const updates = new Map<string, Promise<unknown>>();
@@ -158,18 +162,61 @@ export class FileStore implements KeyStore {
 }
 
 /**
+ * A group store for Node.js that uses the same files and the same lock as `heliograph group`.
+ *
+ * On Linux, taking the lock needs the program `flock`, which util-linux and BusyBox provide.
+ */
+export class FileGroupStore implements GroupStore {
+  #directory: string;
+
+  /** Uses the directory `KEY_FILE.groups`, which is created if necessary. */
+  constructor(keyFile: string) {
+    this.#directory = `${resolve(keyFile)}.groups`;
+  }
+
+  async lock(): Promise<LockedGroupStore> {
+    const directory = this.#directory;
+    const isNew = await mkdir(directory, { recursive: true, mode: 0o700 });
+    if (isNew) await syncDirectory(dirname(directory));
+    const lock = await tryLockFile(join(directory, ".lock"), PRIVATE_MODE);
+    if (!lock) throw storeLocked();
+    return {
+      async readAll() {
+        const records: [string, Bytes][] = [];
+        for (const name of await readdir(directory)) {
+          const path = join(directory, name);
+          if (name.startsWith(UNFINISHED_PREFIX)) await rm(path);
+          if (!name.startsWith(".")) records.push([name, new Uint8Array(await readFile(path))]);
+        }
+        return records;
+      },
+      async write(name, bytes) {
+        const path = join(directory, name);
+        const temporary = join(directory, UNFINISHED_PREFIX + crypto.randomUUID());
+        if (bytes) return writeAtomically(path, bytes, PRIVATE_MODE, rename, temporary);
+        await rm(path, { force: true });
+        await syncDirectory(directory);
+      },
+      unlock: () => lock.close(),
+    };
+  }
+}
+
+/**
  * Downloads and decrypts a file to `path`, without holding the file in memory.
  *
  * `path` must not exist, and is created only after the whole file has been authenticated. The
  * encrypted bytes are kept in `PATH.FILE_ID.part` until then, so another call resumes the download.
+ * The download of a group's file starts over instead.
  */
 export async function saveFile(
   client: Client,
-  message: Omit<FileMessage, "type" | "ack">,
+  message: Downloadable,
   path: string,
   { onProgress }: { onProgress?: OnProgress } = {},
 ): Promise<FileInfo> {
-  const partPath = `${path}.${encodeURIComponent(message.fileId)}.part`;
+  const fileId = "group" in message ? message.file.file_id : message.fileId;
+  const partPath = `${path}.${encodeURIComponent(fileId)}.part`;
   const plainPath = `${partPath}.decrypted`;
   const part = await open(partPath, "a", PRIVATE_MODE);
   let plain;
@@ -187,7 +234,7 @@ export async function saveFile(
     return info;
   } catch (error) {
     // The saved bytes may be corrupt, for example after a power failure. Do not resume from them.
-    if (hasCode(error, "decryption_failed")) await rm(partPath);
+    if (hasCode(error, "decryption_failed") || "group" in message) await rm(partPath);
     throw error;
   } finally {
     await Promise.all([part.close(), plain?.close()]);
@@ -238,8 +285,8 @@ async function writeAtomically(
   text: string | Bytes,
   mode: number,
   publish: typeof rename,
+  temporary = `${path}.${crypto.randomUUID()}.tmp`,
 ) {
-  const temporary = `${path}.${crypto.randomUUID()}.tmp`;
   try {
     const file = await open(temporary, "wx", mode);
     await file

@@ -187,8 +187,13 @@ export class Reader {
   }
 
   async #delete(frames: Position[]): Promise<void> {
-    const body = { seqs: frames.map(({ priority, seq }) => ({ priority, seq })) };
-    await this.#context.relay.json({ path: "/api/v1/messages/acknowledge", body });
-    for (const frame of frames) this.#inbox.markAcknowledged(frame);
+    await deleteEntries(this.#context.relay, this.#inbox, frames);
   }
+}
+
+/** Acknowledges entries of the mailbox to the relay. */
+export async function deleteEntries(relay: Relay, inbox: Inbox, frames: Position[]): Promise<void> {
+  const body = { seqs: frames.map(({ priority, seq }) => ({ priority, seq })) };
+  await relay.json({ path: "/api/v1/messages/acknowledge", body });
+  for (const frame of frames) inbox.markAcknowledged(frame);
 }

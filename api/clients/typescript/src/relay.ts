@@ -29,15 +29,19 @@ export interface RelayOptions {
   recoveryCode?: string;
 }
 
+export type Method = "GET" | "POST" | "PUT" | "DELETE";
+
 interface Request {
   path: string;
   /** The default is POST for a request with a body, and otherwise GET. */
-  method?: "PUT" | "DELETE";
+  method?: Method;
   /** The JSON body. */
   body?: object;
   headers?: Record<string, string>;
   /** The size of a large request or response. Each byte adds 1 ms to the timeout. */
   transferBytes?: number;
+  /** The most that a response of unknown size can have. It counts once the response has begun. */
+  responseBytes?: number;
 }
 
 /** The body of an error response (RFC 9457). */
@@ -88,6 +92,15 @@ export class Relay {
     return this.#authenticated(async (url, apiKey) =>
       parseJson<T>(url, (await this.#fetch(url, request, apiKey)).body),
     );
+  }
+
+  /** Like `json`, but returns the undecoded response, which can be empty. */
+  rawJson(request: Request): Promise<Bytes> {
+    return this.#authenticated(async (url, apiKey) => {
+      const { body } = await this.#fetch(url, request, apiKey);
+      if (body.length) parseJson(url, body);
+      return body;
+    });
   }
 
   /** Makes an authenticated request whose body also proves that the device has its key. */
@@ -188,7 +201,8 @@ export class Relay {
     const init = { method, body: request.body && JSON.stringify(request.body) };
     const controller = new AbortController();
     const timeoutMs = REQUEST_TIMEOUT_MS + (request.transferBytes ?? 0);
-    const timer = setTimeout(() => controller.abort(new Error("timed out")), timeoutMs);
+    const timeOut = () => controller.abort(new Error("timed out"));
+    let timer = setTimeout(timeOut, timeoutMs);
     const remove = this.scope.onClose(() => controller.abort());
     const abandon = () => controller.abort(new Error("another node is in better health"));
     const cleanups = [
@@ -201,6 +215,11 @@ export class Relay {
       // A redirect could send the API key or a signature to a URL that the app did not list.
       const options = { ...init, headers, redirect: "manual", signal: controller.signal } as const;
       response = await fetch(url + request.path, options);
+      if (request.responseBytes) {
+        clearTimeout(timer);
+        const length = Number(response.headers.get("Content-Length")) || Infinity;
+        timer = setTimeout(timeOut, REQUEST_TIMEOUT_MS + Math.min(length, request.responseBytes));
+      }
       body = new Uint8Array(await response.arrayBuffer());
     } catch (cause) {
       throw this.scope.isClosed

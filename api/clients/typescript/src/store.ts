@@ -142,23 +142,31 @@ export class IndexedDbStore implements KeyStore {
     });
   }
 
-  /** Runs a transaction, and returns the result of `action`'s request after the commit. */
   #transact<T>(
     mode: IDBTransactionMode,
     action: (store: IDBObjectStore) => IDBRequest<T>,
   ): Promise<T> {
-    return new Promise<IDBDatabase>((resolve, reject) => {
-      const opening = indexedDB.open(this.#databaseName, 1);
-      opening.onupgradeneeded = () => opening.result.createObjectStore(OBJECT_STORE);
-      opening.onsuccess = () => resolve(opening.result);
-      opening.onerror = () => reject(opening.error);
-    }).then((database) =>
-      new Promise<T>((resolve, reject) => {
-        const transaction = database.transaction(OBJECT_STORE, mode, { durability: "strict" });
-        const request = action(transaction.objectStore(OBJECT_STORE));
-        transaction.oncomplete = () => resolve(request.result);
-        transaction.onabort = () => reject(transaction.error);
-      }).finally(() => database.close()),
-    );
+    return transact(this.#databaseName, mode, action);
   }
+}
+
+/** Runs a transaction, and returns the result of `action`'s request after the commit. */
+export function transact<T>(
+  databaseName: string,
+  mode: IDBTransactionMode,
+  action: (store: IDBObjectStore) => IDBRequest<T>,
+): Promise<T> {
+  return new Promise<IDBDatabase>((resolve, reject) => {
+    const opening = indexedDB.open(databaseName, 1);
+    opening.onupgradeneeded = () => opening.result.createObjectStore(OBJECT_STORE);
+    opening.onsuccess = () => resolve(opening.result);
+    opening.onerror = () => reject(opening.error);
+  }).then((database) =>
+    new Promise<T>((resolve, reject) => {
+      const transaction = database.transaction(OBJECT_STORE, mode, { durability: "strict" });
+      const request = action(transaction.objectStore(OBJECT_STORE));
+      transaction.oncomplete = () => resolve(request.result);
+      transaction.onabort = () => reject(transaction.error);
+    }).finally(() => database.close()),
+  );
 }

@@ -13,8 +13,9 @@ test("in Chromium", async (t) => {
     process.env.CHROMIUM ?? execFileSync("which", ["chromium"], { encoding: "utf8" }).trim();
   const browser = await chromium.launch({ executablePath });
   t.after(() => browser.close());
-  const page = await browser.newPage();
-  await page.route("**/*", (route) => {
+  const context = await browser.newContext();
+  const page = await context.newPage();
+  await context.route("**/*", (route) => {
     const { pathname } = new URL(route.request().url());
     if (pathname === "/") return route.fulfill({ contentType: "text/html", body: "" });
     return route.fulfill({ path: fileURLToPath(new URL(`../..${pathname}`, import.meta.url)) });
@@ -70,5 +71,29 @@ test("in Chromium", async (t) => {
       undefined,
       ["link of bob"],
     ]);
+  });
+
+  await t.test("one tab at a time can lock a group store, which keeps its records", async () => {
+    const lock = (tab) =>
+      tab.evaluate(async () => {
+        const { IndexedDbGroupStore } = await import("/typescript/dist/index.js");
+        try {
+          globalThis.locked = await new IndexedDbGroupStore("a").lock();
+        } catch (error) {
+          return error.code;
+        }
+        return (await locked.readAll()).map(([name, bytes]) => `${name}=${bytes}`).join();
+      });
+    assert.equal(await lock(page), "");
+    await page.evaluate(async () => {
+      for (const name of ["device", "group-1"]) await locked.write(name, Uint8Array.of(1));
+      await locked.write("device", Uint8Array.of(2));
+      await locked.write("group-1", undefined);
+    });
+    const second = await context.newPage();
+    await second.goto("http://localhost/");
+    assert.equal(await lock(second), "store_locked");
+    await page.evaluate(() => locked.unlock());
+    assert.equal(await lock(second), "device=2");
   });
 });

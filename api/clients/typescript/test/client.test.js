@@ -5,64 +5,14 @@
 
 import assert from "node:assert/strict";
 import { EventEmitter, once } from "node:events";
-import { createServer } from "node:http";
-import { json } from "node:stream/consumers";
 import { test } from "node:test";
 
 import { Client, MemoryStore } from "heliograph-client";
-import { WebSocketServer } from "ws";
+
+import { startRelay } from "./relay.js";
 
 const options = { timeout: 20_000 };
 const hasWebSocket = typeof WebSocket !== "undefined";
-
-/** Emits `stream` for each authenticated stream. `respond` can replace any HTTP response. */
-async function startRelay(t) {
-  const relay = Object.assign(new EventEmitter(), { requests: [], keys: 0, respond() {} });
-  const server = createServer(async (request, response) => {
-    const path = request.url.split("?")[0].replace("/api/v1/", "");
-    const body = request.method === "POST" ? await json(request) : undefined;
-    if (path === "messages/stream") {
-      const send = (frame) => {
-        // Split the event, as a network may do.
-        const event = `:\n\nid: 1\ndata: ${JSON.stringify(frame)}\n\n`;
-        for (const part of [event.slice(0, 30), event.slice(30)]) response.write(part);
-      };
-      return relay.emit("stream", {
-        token: request.headers.authorization.replace("Bearer ", ""),
-        accept: () => response.flushHeaders(),
-        rejectKey: () => response.writeHead(401).end('{"code":"token_invalid"}'),
-        ban: () => response.writeHead(403).end('{"code":"device_banned"}'),
-        drop: () => response.destroy(),
-        send,
-      });
-    }
-    relay.requests.push({ path, body });
-    const standard = {
-      "auth/challenge": () => ({ text: "127.0.0.1\ndevice\n00", challenge: "00" }),
-      "auth/register": () => ({ api_key: `key${++relay.keys}` }),
-    };
-    const [status, result] = (await relay.respond(path)) ?? [200, standard[path]?.() ?? {}];
-    response.writeHead(status).end(JSON.stringify(result));
-  });
-  new WebSocketServer({ server }).on("connection", async (socket) => {
-    const { token } = JSON.parse((await once(socket, "message"))[0]);
-    const send = (frame) => socket.send(JSON.stringify(frame));
-    socket.on("message", (data) => relay.emit("frame", JSON.parse(data)));
-    relay.emit("stream", {
-      token,
-      accept: () => send({ type: "auth_success" }),
-      rejectKey: () => socket.close(3000),
-      ban: () => socket.close(3003),
-      drop: () => socket.terminate(),
-      send,
-    });
-  });
-  await once(server.listen(0, "127.0.0.1"), "listening");
-  t.after(() => server.close().closeAllConnections());
-  relay.url = `http://127.0.0.1:${server.address().port}`;
-  relay.nextStream = async () => (await once(relay, "stream"))[0];
-  return relay;
-}
 
 async function setUp(t, clientOptions) {
   const relay = await startRelay(t);

@@ -1,16 +1,42 @@
 // The driver of the conformance suite. Its protocol is in ../../conformance/README.md.
 
+import assert from "node:assert/strict";
 import { existsSync, openAsBlob, readFileSync, writeFileSync } from "node:fs";
-import { basename, join } from "node:path";
+import { basename, join, resolve } from "node:path";
 import { createInterface } from "node:readline";
+import { fileURLToPath } from "node:url";
 
 import { Client, createUploadId } from "heliograph-client";
-import { FileStore, saveFile } from "heliograph-client/node";
+import { FileGroupStore, FileStore, saveFile } from "heliograph-client/node";
 
 const write = (object) => console.log(JSON.stringify(object));
 const onProgress = (done, total) => write({ event: "progress", done, total });
 const received = new Map();
-let client, directory;
+const invitations = new Map();
+let client, directory, groups;
+
+/** Loads the output of `build-wasm`, which is not a package and thus cannot be imported by path. */
+async function loadMls() {
+  const root = fileURLToPath(new URL("../../../..", import.meta.url));
+  const built = resolve(root, process.env.HELIOGRAPH_MLS_WASM ?? "target/mls-wasm");
+  const script = readFileSync(join(built, "heliograph_mls.js"), "base64");
+  const module = await import(`data:text/javascript;base64,${script}`);
+  module.initSync({ module: readFileSync(join(built, "heliograph_mls_bg.wasm")) });
+  return module;
+}
+
+async function reportGroupEvent(event) {
+  const { type, group, id, sender, device, bytes, name, size, kind } = event;
+  const common = { event: type, group_id: group.id };
+  if (type === "group_update") {
+    await event.ack().catch((error) => assert.equal(error.code, "closed"));
+    return write({ ...common, kind });
+  }
+  if (type === "group_invitation") invitations.set(group.id, event);
+  else received.set(id, event);
+  const data = bytes && Buffer.from(bytes).toString("base64");
+  write({ ...common, message_id: id, sender, device, data, name, size });
+}
 
 function report(message) {
   const { type, id, sender, reason, bytes, link, name, size, sentAt } = message;
@@ -21,7 +47,10 @@ function report(message) {
 }
 
 async function listen() {
-  for await (const message of client.messages()) report(message);
+  for await (const message of client.messages()) {
+    if (message.group) await reportGroupEvent(message);
+    else report(message);
+  }
 }
 
 const operations = {
@@ -58,6 +87,36 @@ const operations = {
     const { name } = await saveFile(client, received.get(message_id), path, { onProgress });
     return { name };
   },
+  async open_groups() {
+    const store = new FileGroupStore(join(directory, "device.key"));
+    groups = await client.openGroups(await loadMls(), store);
+    return { user: groups.user, contact: groups.contact };
+  },
+  group_create: async ({ users, name }) => ({
+    group_id: (await groups.create(users, { name })).id,
+  }),
+  group_add: async ({ group_id, users }) => void (await groups.get(group_id).add(users)),
+  group_remove: async ({ group_id, users }) => void (await groups.get(group_id).remove(users)),
+  group_leave: ({ group_id }) => groups.get(group_id).leave(),
+  group_update_keys: async ({ group_id }) => void (await groups.get(group_id).updateKeys()),
+  async group_send({ group_id, data }) {
+    return { message_id: await groups.get(group_id).send(Buffer.from(data, "base64")) };
+  },
+  async group_send_file({ group_id, path }) {
+    const options = { name: basename(path), onProgress };
+    return { message_id: await groups.get(group_id).sendFile(await openAsBlob(path), options) };
+  },
+  group_download_file: (request) => operations.download_file(request),
+  group_accept: ({ group_id }) => invitations.get(group_id).accept(),
+  group_ack: (request) => operations.ack(request),
+  async group_info({ group_id }) {
+    const { status, authenticator, members } = await groups.get(group_id).info();
+    const devices = Object.fromEntries(members.map(({ user, devices }) => [user, devices]));
+    return { status, authenticator, members: devices };
+  },
+  join_user: ({ link }) => groups.joinUser(link),
+  add_device: ({ link }) => groups.addDevice(link),
+  remove_device: ({ device_id }) => groups.removeDevice(device_id),
   close: () => client.close(),
 };
 

@@ -94,6 +94,27 @@ const SDK_ASSETS: &[Asset] = &[
     ("sdk/contact.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/contact.js")),
     ("sdk/errors.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/errors.js")),
     ("sdk/files.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/files.js")),
+    (
+        "sdk/group-driver.js",
+        JAVASCRIPT,
+        include_bytes!("../../../clients/typescript/dist/group-driver.js"),
+    ),
+    (
+        "sdk/group-events.js",
+        JAVASCRIPT,
+        include_bytes!("../../../clients/typescript/dist/group-events.js"),
+    ),
+    (
+        "sdk/group-feed.js",
+        JAVASCRIPT,
+        include_bytes!("../../../clients/typescript/dist/group-feed.js"),
+    ),
+    (
+        "sdk/group-store.js",
+        JAVASCRIPT,
+        include_bytes!("../../../clients/typescript/dist/group-store.js"),
+    ),
+    ("sdk/groups.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/groups.js")),
     ("sdk/hpke.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/hpke.js")),
     ("sdk/identity.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/identity.js")),
     ("sdk/index.js", JAVASCRIPT, include_bytes!("../../../clients/typescript/dist/index.js")),

@@ -1,0 +1,54 @@
+import { HeliographError } from "./errors.js";
+import type { GroupStore } from "./group-store.js";
+import { type Relay } from "./relay.js";
+import { Scope } from "./scope.js";
+/** The result of `loadMls()` from the package `heliograph-mls`. */
+export interface MlsModule {
+    Driver: new () => {
+        call(json: string): string;
+        free(): void;
+    };
+}
+export interface Command {
+    op: string;
+    [field: string]: unknown;
+}
+/** A transient failure leaves work undone, so the command must be repeated. */
+export type Outcome<T> = {
+    result: T;
+} | Failure;
+type Failure = {
+    error: unknown;
+    isTransient: boolean;
+};
+/** Returns the time to wait after a transient failure. */
+export declare const retryDelayMs: (failures: number, error: unknown) => number;
+/** The open groups of one client. It runs one command at a time, in the order of the calls. */
+export declare class GroupDriver {
+    #private;
+    readonly scope: Scope;
+    /** The id and contact link of the device's user, after the latest command. */
+    user: {
+        user: string;
+        link: string;
+    };
+    /** The error with which the module crashed. A crash closes the groups. */
+    crash: HeliographError | undefined;
+    /** Called after each command that can produce events. */
+    onChange: () => void;
+    constructor(module: MlsModule, relay: Relay, loadContacts: () => Promise<string[]>);
+    /** Locks and reads the store. `fields` are the device's keys for the `open` command. */
+    open(store: GroupStore, fields: object): Promise<void>;
+    /** Makes the next command read the contacts again. */
+    invalidateContacts(): void;
+    run<T = void>(command: Command): Promise<T>;
+    /** Like `run`, but returns a failure instead of throwing it. */
+    attempt<T>(command: Command): Promise<Outcome<T>>;
+    /** Fails all waiting commands and requests, and unlocks the store after the last write. */
+    close(): Promise<void>;
+}
+export declare const isTransient: <T>(outcome: Outcome<T>) => outcome is Failure & {
+    isTransient: true;
+};
+export declare function unwrap<T>(outcome: Outcome<T>): T;
+export {};

@@ -1,0 +1,122 @@
+// The part of a message stream that handles the relay's notices and yields the events of groups.
+import { HeliographError } from "./errors.js";
+import { isTransient, retryDelayMs, unwrap } from "./group-driver.js";
+import { toGroupEvent } from "./group-events.js";
+import { deleteEntries } from "./reader.js";
+import { Scope } from "./scope.js";
+/** The types of the mailbox entries that are for the MLS module. */
+export const NOTICE_TYPES = ["group", "key_packages", "devices"];
+/** A sync replaces old keys, and makes up for a notice that has expired. */
+const SYNC_INTERVAL_MS = 60 * 60 * 1000;
+export class GroupFeed {
+    #context;
+    #inbox;
+    #scope;
+    #fail;
+    #attachment;
+    /** The unacknowledged notices. The relay limits their number, as for all mailbox entries. */
+    #notices = new Set();
+    /** Notices take turns, so that a call of the app waits for at most one of them. */
+    #turn = Promise.resolve();
+    /** `scope` is the stream's scope, and `fail` ends the stream with an error. */
+    constructor(context, inbox, scope, fail) {
+        this.#context = context;
+        this.#inbox = inbox;
+        this.#scope = scope;
+        this.#fail = fail;
+    }
+    /** Starts to serve open groups. They can be opened and closed while the stream is running. */
+    attach(driver) {
+        if (driver.scope.isClosed)
+            return;
+        const scope = new Scope();
+        const attachment = (this.#attachment = { driver, scope });
+        scope.onClose(this.#scope.onClose(() => scope.close()));
+        scope.onClose(driver.scope.onClose(() => {
+            scope.close();
+            if (driver.crash)
+                this.#fail(driver.crash);
+        }));
+        this.#deliverEvents(attachment).catch((error) => scope.isClosed || this.#fail(error));
+        for (const notice of this.#notices)
+            void this.#handle(attachment, notice);
+    }
+    /** Handles a notice in the background, or keeps it until the groups are open. */
+    onNotice(notice) {
+        if (!this.#inbox.admit(notice))
+            return;
+        this.#notices.add(notice);
+        if (this.#attachment)
+            void this.#handle(this.#attachment, notice);
+    }
+    /** Takes more events only when the app has the previous ones, so a slow app slows the reading. */
+    async #deliverEvents({ driver, scope }) {
+        let [hasChanged, wake] = [true, () => { }];
+        let waiting = 0;
+        const waitUntil = async (condition) => {
+            while (!condition() && !scope.isClosed)
+                await new Promise((done) => (wake = done));
+        };
+        scope.onClose(() => wake());
+        driver.onChange = () => {
+            hasChanged = true;
+            wake();
+        };
+        for (let failures = 0; !scope.isClosed; failures++) {
+            const outcome = await driver.attempt({ op: "rewind" });
+            if (!isTransient(outcome))
+                break;
+            await scope.sleep(retryDelayMs(failures, outcome.error));
+        }
+        for (let isFirst = true; !scope.isClosed; isFirst = false) {
+            hasChanged = false;
+            const taken = driver.attempt({ op: "take_events" });
+            // The stored events come first, because a sync takes long on a device that is offline.
+            if (isFirst)
+                void syncRegularly(driver, scope);
+            const outcome = await taken;
+            // The driver syncs after a transient failure, which counts as a change.
+            const events = isTransient(outcome) ? [] : unwrap(outcome);
+            waiting = events.length;
+            for (const event of events) {
+                this.#inbox.pushEvent(() => {
+                    if (--waiting === 0)
+                        wake();
+                    return scope.isClosed ? undefined : toGroupEvent(driver, this.#context.addContact, event);
+                });
+            }
+            await waitUntil(() => (events.length ? waiting === 0 : hasChanged));
+        }
+    }
+    async #handle({ driver, scope }, frame) {
+        const command = { op: "notice", notice: { type: frame.type, group_id: frame.group_id } };
+        for (let failures = 0;; failures++) {
+            const turn = this.#turn.then(() => (scope.isClosed ? undefined : driver.attempt(command)));
+            this.#turn = turn;
+            const outcome = await turn;
+            if (!outcome)
+                return;
+            if (!isTransient(outcome))
+                break;
+            await scope.sleep(retryDelayMs(failures, outcome.error));
+        }
+        this.#notices.delete(frame);
+        for (let failures = 0; !this.#scope.isClosed; failures++) {
+            try {
+                return await deleteEntries(this.#context.relay, this.#inbox, [frame]);
+            }
+            catch (error) {
+                // The next stream gets the notice again.
+                if (!(error instanceof HeliographError && error.isRetryable))
+                    return;
+                await this.#scope.sleep(retryDelayMs(failures, error));
+            }
+        }
+    }
+}
+async function syncRegularly(driver, scope) {
+    while (!scope.isClosed) {
+        await driver.attempt({ op: "sync" });
+        await scope.sleep(SYNC_INTERVAL_MS);
+    }
+}

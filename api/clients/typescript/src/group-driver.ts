@@ -1,0 +1,221 @@
+// Runs the commands of the MLS module, and performs its requests and writes.
+// ../../mls/README.md specifies the messages.
+
+import { fromBase64, fromUtf8, toBase64, utf8 } from "./bytes.js";
+import { HeliographError } from "./errors.js";
+import type { GroupStore, LockedGroupStore } from "./group-store.js";
+import { type Method, type Relay, closedError } from "./relay.js";
+import { Scope, backoffMs } from "./scope.js";
+
+/** Each attempt has already been retried by `Relay`, so these waits are longer than its waits. */
+const [MIN_BACKOFF_MS, MAX_BACKOFF_MS] = [500, 60_000];
+/** The size of the largest response, which is a page of a group's log in Base64. */
+const MAX_RESPONSE_BYTES = 2 << 20;
+
+/** The result of `loadMls()` from the package `heliograph-mls`. */
+export interface MlsModule {
+  Driver: new () => { call(json: string): string; free(): void };
+}
+
+export interface Command {
+  op: string;
+  [field: string]: unknown;
+}
+
+/** A transient failure leaves work undone, so the command must be repeated. */
+export type Outcome<T> = { result: T } | Failure;
+type Failure = { error: unknown; isTransient: boolean };
+
+interface Effect {
+  request?: { method: Method; path: string; body?: object; range?: [number, number] };
+  write?: { name: string; bytes: string | null };
+}
+
+interface Output extends Effect {
+  result?: unknown;
+  error?: { code: string; message: string; retryable: boolean; from_host: boolean };
+}
+
+/** Returns the time to wait after a transient failure. */
+export const retryDelayMs = (failures: number, error: unknown): number =>
+  ((error instanceof HeliographError && error.retryAfterMs) || 0) +
+  backoffMs(failures, MIN_BACKOFF_MS, MAX_BACKOFF_MS);
+
+/** The open groups of one client. It runs one command at a time, in the order of the calls. */
+export class GroupDriver {
+  readonly scope = new Scope();
+  /** The id and contact link of the device's user, after the latest command. */
+  user = { user: "", link: "" };
+  /** The error with which the module crashed. A crash closes the groups. */
+  crash: HeliographError | undefined;
+  /** Called after each command that can produce events. */
+  onChange = () => {};
+  #module: InstanceType<MlsModule["Driver"]>;
+  #relay: Relay;
+  #loadContacts: () => Promise<string[]>;
+  #store: LockedGroupStore | undefined;
+  #queue: Promise<unknown> = Promise.resolve();
+  #released: Promise<void> | undefined;
+  #haveContactsChanged = false;
+  /** The latest transient failure, until a sync has made up for it. */
+  #unsynced: Failure | undefined;
+  #isRetrying = false;
+
+  constructor(module: MlsModule, relay: Relay, loadContacts: () => Promise<string[]>) {
+    if (typeof module?.Driver !== "function") {
+      const message = "Install the package heliograph-mls, and pass `await loadMls()`.";
+      throw new HeliographError("module_missing", message);
+    }
+    this.#module = new module.Driver();
+    this.#relay = relay;
+    this.#loadContacts = loadContacts;
+  }
+
+  /** Locks and reads the store. `fields` are the device's keys for the `open` command. */
+  open(store: GroupStore, fields: object): Promise<void> {
+    return this.#enqueue(async () => {
+      this.#store = await store.lock();
+      const entries = await this.#store.readAll();
+      const records = Object.fromEntries(entries.map(([name, bytes]) => [name, toBase64(bytes)]));
+      const contacts = await this.#loadContacts();
+      this.user = unwrap(await this.#execute({ op: "open", ...fields, contacts, records }));
+    });
+  }
+
+  /** Makes the next command read the contacts again. */
+  invalidateContacts(): void {
+    this.#haveContactsChanged = true;
+  }
+
+  async run<T = void>(command: Command): Promise<T> {
+    return unwrap(await this.attempt<T>(command));
+  }
+
+  /** Like `run`, but returns a failure instead of throwing it. */
+  attempt<T>(command: Command): Promise<Outcome<T>> {
+    const task = async () => {
+      const outcome = await this.#updateContacts().then(() => this.#execute<T>(command), transient);
+      this.user = unwrap(await this.#execute({ op: "user" }));
+      if (isTransient(outcome)) void this.#retrySync(outcome);
+      else if (command.op === "sync") this.#unsynced = undefined;
+      if (command.op !== "take_events") this.onChange();
+      return outcome;
+    };
+    return this.#enqueue(task).catch(transient);
+  }
+
+  /** Fails all waiting commands and requests, and unlocks the store after the last write. */
+  close(): Promise<void> {
+    this.#released ??= this.#queue.then(async () => {
+      await this.#store?.unlock();
+      // A crashed module refuses every call.
+      if (!this.crash) this.#module.free();
+    });
+    this.scope.close();
+    return this.#released;
+  }
+
+  #enqueue<T>(task: () => Promise<T>): Promise<T> {
+    const done = this.#queue.then(() => {
+      if (this.scope.isClosed) throw this.crash ?? closedError();
+      return task();
+    });
+    this.#queue = done.catch(() => {});
+    return done;
+  }
+
+  async #updateContacts(): Promise<void> {
+    if (!this.#haveContactsChanged) return;
+    this.#haveContactsChanged = false;
+    try {
+      unwrap(await this.#execute({ op: "set_contacts", links: await this.#loadContacts() }));
+    } catch (error) {
+      this.#haveContactsChanged = true;
+      throw error;
+    }
+  }
+
+  /** Syncs with backoff, which completes the work that `failure` has interrupted. */
+  async #retrySync(failure: Failure): Promise<void> {
+    this.#unsynced = failure;
+    if (this.#isRetrying) return;
+    this.#isRetrying = true;
+    for (let failures = 0; this.#unsynced && !this.scope.isClosed; failures++) {
+      await this.scope.sleep(retryDelayMs(failures, this.#unsynced.error));
+      if (this.#unsynced) await this.attempt({ op: "sync" });
+    }
+    this.#isRetrying = false;
+  }
+
+  /** Replies to every effect, also after `close`, so that the module can save its state. */
+  async #execute<T>(command: Command): Promise<Outcome<T>> {
+    const hostErrors = new Map<string, HeliographError>();
+    let output = this.#call({ command });
+    while (output.request || output.write) {
+      const reply = await this.#perform(output).catch((cause) => {
+        const error = cause instanceof HeliographError ? cause : storeFailed(cause);
+        // The relay chooses these values, and the module takes only well-formed strings.
+        const [code, message] = [fromUtf8(utf8(error.code)), fromUtf8(utf8(error.message))];
+        hostErrors.set(code + message, error);
+        return { error: { code, message, status: error.status } };
+      });
+      output = this.#call({ reply });
+    }
+    if (!output.error) return { result: output.result as T };
+    const { code, message, retryable, from_host } = output.error;
+    const original = from_host ? hostErrors.get(code + message) : undefined;
+    return { error: original ?? new HeliographError(code, message), isTransient: retryable };
+  }
+
+  #call(input: object): Output {
+    if (this.crash) throw this.crash;
+    const json = JSON.stringify({ now_ms: Date.now(), ...input });
+    try {
+      return JSON.parse(this.#module.call(json));
+    } catch (cause) {
+      const message = "The MLS module has crashed. Open the groups again.";
+      this.crash = new HeliographError("mls_failed", message, { cause });
+      this.close().catch(() => {});
+      throw this.crash;
+    }
+  }
+
+  async #perform({ request, write }: Effect): Promise<object> {
+    if (write) {
+      const bytes = write.bytes === null ? undefined : fromBase64(write.bytes);
+      await this.#store!.write(write.name, bytes);
+      return {};
+    }
+    if (this.scope.isClosed) throw closedError();
+    let remove = () => {};
+    const closed = new Promise<never>((_, reject) => {
+      remove = this.scope.onClose(() => reject(closedError()));
+    });
+    return { bytes: toBase64(await Promise.race([this.#send(request!), closed]).finally(remove)) };
+  }
+
+  async #send({ method, path, body, range }: NonNullable<Effect["request"]>): Promise<Uint8Array> {
+    if (range) {
+      const [start, end] = [range[0], range[1] + 1];
+      return (await this.#relay.range(path, start, end)).subarray(0, end - start);
+    }
+    const transferBytes = body && JSON.stringify(body).length;
+    const request = { method, path, body, transferBytes, responseBytes: MAX_RESPONSE_BYTES };
+    return this.#relay.rawJson(request);
+  }
+}
+
+export const isTransient = <T>(outcome: Outcome<T>): outcome is Failure & { isTransient: true } =>
+  "isTransient" in outcome && outcome.isTransient;
+
+const transient = (error: unknown): Failure => ({ error, isTransient: true });
+
+export function unwrap<T>(outcome: Outcome<T>): T {
+  if ("isTransient" in outcome) throw outcome.error;
+  return outcome.result;
+}
+
+function storeFailed(cause: unknown): HeliographError {
+  const message = `Cannot write to the store (${cause instanceof Error ? cause.message : cause}).`;
+  return new HeliographError("invalid_store", message, { cause });
+}
