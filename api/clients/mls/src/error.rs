@@ -103,7 +103,7 @@ impl Error {
             Self::GroupBusy => "group_busy",
             Self::BacklogFull => "backlog_full",
             Self::DecryptionFailed => "decryption_failed",
-            Self::InvalidResponse => "invalid_response",
+            Self::InvalidResponse => "protocol_error",
             Self::WrongStoreKey => "wrong_store_key",
             Self::StoreCorrupt => "store_corrupt",
             Self::Mls(_) => "mls_failed",
