@@ -3,18 +3,28 @@
 import asyncio
 import base64
 import json
+import os
 import sys
+from pathlib import Path
 from typing import Any
 
 from heliograph import (
     Client,
     ContactRequest,
     FileMessage,
+    GroupEvent,
+    GroupFile,
+    GroupInvitation,
+    GroupMessage,
+    Groups,
+    GroupUpdate,
     HeliographError,
     Incoming,
     Message,
     Unreadable,
 )
+
+BIN_DIR = os.environ.get("HELIOGRAPH_BIN_DIR", Path(__file__).parents[4] / "target/debug")
 
 
 def emit(**fields: object) -> None:
@@ -27,12 +37,15 @@ def report_progress(done: int, total: int) -> None:
 
 class Driver:
     client: Client
+    groups: Groups
     listener: asyncio.Task[None]
 
     def __init__(self) -> None:
         self.received: dict[str, Incoming] = {}
+        self.group_content: dict[str, GroupMessage | GroupFile] = {}
+        self.invitations: dict[str, GroupInvitation] = {}
 
-    async def handle(self, request: dict[str, Any]) -> dict[str, str]:
+    async def handle(self, request: dict[str, Any]) -> dict[str, Any]:
         match request:
             case {"op": "connect", "urls": urls, "device_id": device_id, "store": store}:
                 heartbeat = request.get("heartbeat_seconds", 30)
@@ -65,10 +78,75 @@ class Driver:
             case {"op": "close"}:
                 await self.client.close()
             case _:
+                return await self.handle_groups(request)
+        return {}
+
+    async def handle_groups(self, request: dict[str, Any]) -> dict[str, Any]:
+        match request:
+            case {"op": "open_groups"}:
+                library = Path(BIN_DIR, "libheliograph_mls_bindings.so")
+                self.groups = await self.client.open_groups(library)
+                return {"user": self.groups.user, "contact": self.groups.contact}
+            case {"op": "group_create", "users": users}:
+                return {"group_id": (await self.groups.create(users, name=request.get("name"))).id}
+            case {"op": "group_add", "group_id": group_id, "users": users}:
+                await self.groups.get(group_id).add(users)
+            case {"op": "group_remove", "group_id": group_id, "users": users}:
+                await self.groups.get(group_id).remove(users)
+            case {"op": "group_leave", "group_id": group_id}:
+                await self.groups.get(group_id).leave()
+            case {"op": "group_update_keys", "group_id": group_id}:
+                await self.groups.get(group_id).update_keys()
+            case {"op": "group_send", "group_id": group_id, "data": data}:
+                return {"message_id": await self.groups.get(group_id).send(base64.b64decode(data))}
+            case {"op": "group_send_file", "group_id": group_id, "path": path}:
+                return {"message_id": await self.groups.get(group_id).send_file(path)}
+            case {"op": "group_download_file", "message_id": message_id, "path": path}:
+                file = self.group_content[message_id]
+                assert isinstance(file, GroupFile)
+                return {"name": (await self.client.download_file(file, path)).name}
+            case {"op": "group_accept", "group_id": group_id}:
+                await self.invitations[group_id].accept()
+            case {"op": "group_ack", "message_id": message_id}:
+                await self.group_content[message_id].ack()
+            case {"op": "group_info", "group_id": group_id}:
+                info = await self.groups.get(group_id).info()
+                members = {member.user: member.devices for member in info.members}
+                return {
+                    "status": info.status,
+                    "authenticator": info.authenticator,
+                    "members": members,
+                }
+            case {"op": "join_user", "link": link}:
+                await self.groups.join_user(link)
+            case {"op": "add_device", "link": link}:
+                await self.groups.add_device(link)
+            case {"op": "remove_device", "device_id": device_id}:
+                await self.groups.remove_device(device_id)
+            case _:
                 raise ValueError("unknown request")
         return {}
 
+    async def report_group_event(self, event: GroupEvent) -> None:
+        common = {"group_id": event.group.id}
+        if isinstance(event, GroupMessage | GroupFile):
+            self.group_content[event.id] = event
+            common |= {"message_id": event.id, "sender": event.sender}
+        match event:
+            case GroupMessage():
+                data = base64.b64encode(event.data).decode()
+                emit(event="group_message", device=event.device, data=data, **common)
+            case GroupFile():
+                emit(event="group_file", name=event.name, size=event.size, **common)
+            case GroupInvitation():
+                self.invitations[event.group.id] = event
+                emit(event="group_invitation", sender=event.sender, **common)
+            case GroupUpdate():
+                await event.ack()
+                emit(event="group_update", kind=event.kind, **common)
+
     def report(self, message: Incoming) -> None:
+        assert not isinstance(message, GroupEvent)
         self.received[message.id] = message
         common: dict[str, object] = {"message_id": message.id, "sender": message.sender}
         if isinstance(message, Message | FileMessage):
@@ -86,7 +164,10 @@ class Driver:
     async def listen(self) -> None:
         try:
             async for message in self.client.messages():
-                self.report(message)
+                if isinstance(message, GroupEvent):
+                    await self.report_group_event(message)
+                else:
+                    self.report(message)
         except Exception as error:
             emit(event="stream_error", message=repr(error))
 

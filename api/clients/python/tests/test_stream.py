@@ -45,6 +45,7 @@ async def test_message_is_acknowledged_only_on_request(
     reading, socket = await start(relay, bob.messages())
     await socket.send_json(await frame(relay, alice, 7))
     message = await reading
+    assert isinstance(message, Message)
     assert (message.sender, text(message)) == ("alice", "text 7")
     assert "text 7" not in repr(message)
     assert not relay.requests["acknowledge"]

@@ -16,9 +16,11 @@ from ._errors import (
     StoreError,
 )
 from ._files import DownloadedFile, ProgressCallback
-from ._messages import ContactRequest, FileMessage, Incoming, Message, Priority, Receipt, Unreadable
+from ._group_events import GroupEvent, GroupFile, GroupInvitation, GroupMessage, GroupUpdate
+from ._groups import DeviceInfo, Group, GroupInfo, Groups, Member
+from ._messages import ContactRequest, FileMessage, Message, Priority, Receipt, Unreadable
 from ._signals import SignalType
-from ._stream import MessageStream
+from ._stream import Incoming, MessageStream
 
 __all__ = [
     "ERROR_CODES",
@@ -28,10 +30,20 @@ __all__ = [
     "ContactRequest",
     "DeadlineError",
     "DecryptionError",
+    "DeviceInfo",
     "DownloadedFile",
     "FileMessage",
+    "Group",
+    "GroupEvent",
+    "GroupFile",
+    "GroupInfo",
+    "GroupInvitation",
+    "GroupMessage",
+    "GroupUpdate",
+    "Groups",
     "HeliographError",
     "Incoming",
+    "Member",
     "Message",
     "MessageStream",
     "Priority",

@@ -1,6 +1,7 @@
 """The client of one device."""
 
 import asyncio
+import contextlib
 import hashlib
 import math
 import uuid
@@ -12,11 +13,15 @@ from pathlib import Path
 from ssl import SSLContext
 from typing import Self
 
-from . import _files
+from . import _files, _group_events
 from ._account import Account
 from ._crypto import Contact, is_valid_id, public_url
+from ._engine import Engine
 from ._errors import DeadlineError, HeliographError
 from ._files import DownloadedFile, ProgressCallback
+from ._group_events import GroupFile
+from ._group_feed import EngineSlot, GroupFeed
+from ._groups import Groups
 from ._messages import FileMessage, Priority
 from ._relay import Relay, expect, is_final_rejection, parse_urls, to_base64
 from ._signals import Signals, SignalType
@@ -41,6 +46,7 @@ class Client(Account):
         self._store = store
         self._heartbeat = heartbeat
         self._streams: weakref.WeakSet[MessageStream] = weakref.WeakSet()
+        self._groups = EngineSlot()
 
     @classmethod
     async def connect(
@@ -221,17 +227,48 @@ class Client(Account):
 
         The stream reconnects by itself and yields each message once. Call `ack` on a message after
         handling it, or the next stream yields the message again. Read only one stream per device
-        at a time.
+        at a time. While the groups are open, the newest stream also yields their events.
 
         The stream ends when the client is closed. It raises `RelayError` if reconnecting cannot
         help, for example because the device is banned.
         """
         if self._relay.session.closed:
             raise HeliographError("the client is closed", code="closed")
-        receiver = Receiver(self._relay, self._store, self._heartbeat, self._signals)
-        stream = MessageStream(receiver.run())
+        feed = GroupFeed(self._relay, self._groups)
+        receiver = Receiver(self._relay, self._store, self._heartbeat, self._signals, feed)
+        stream = MessageStream(feed.merge(receiver.run()))
         self._streams.add(stream)
         return stream
+
+    async def open_groups(
+        self, module: str | PathLike[str] | None = None, *, store_key: bytes | None = None
+    ) -> Groups:
+        """Locks and loads the device's groups, and tries to catch up with the relay.
+
+        Other users can add this device to a group only after the first call. If catching up fails
+        temporarily, it continues in the background. Closing the client also closes the groups.
+
+        Args:
+            module: The path of the MLS module's shared library. The default is the library in the
+                package `heliograph-mls`.
+            store_key: A random key of 32 bytes that encrypts the groups' keys and messages on disk.
+                A store always needs the key with which it was created.
+
+        Raises:
+            HeliographError: With the code `module_missing`, the MLS module cannot be loaded.
+            StoreError: Another client has opened the groups, `store_key` is wrong, or the store is
+                corrupt.
+        """
+        engine = Engine(self._relay, self._store)
+        try:
+            await engine.open(module, store_key)
+            if self._relay.session.closed:
+                raise HeliographError("the client is closed", code="closed")
+        except BaseException:
+            await engine.close()
+            raise
+        self._groups.fill(engine)
+        return Groups(engine)
 
     async def send_file(
         self,
@@ -282,7 +319,7 @@ class Client(Account):
 
     async def download_file(
         self,
-        message: FileMessage,
+        message: FileMessage | GroupFile,
         destination: str | PathLike[str],
         on_progress: ProgressCallback | None = None,
     ) -> DownloadedFile:
@@ -290,6 +327,7 @@ class Client(Account):
 
         Until the download is complete, the encrypted bytes are kept next to `destination`. To
         resume an interrupted download, even after a restart, pass the same destination again.
+        The download of a `GroupFile` starts again instead.
 
         Args:
             message: The announcement of the file.
@@ -302,6 +340,8 @@ class Client(Account):
             OSError: The file cannot be written.
         """
         path = Path(destination)
+        if isinstance(message, GroupFile):
+            return await _group_events.download(message, path, on_progress)
         return await _files.download(self._relay, self._store, message, path, on_progress)
 
     async def list_contacts(self) -> list[Contact]:
@@ -320,11 +360,11 @@ class Client(Account):
         return await self._signals.send(to, plaintext, signal_type)
 
     async def close(self) -> None:
-        """Ends all message streams and closes all connections. Unfinished requests fail."""
-        try:
+        """Closes all message streams, connections and groups. Unfinished requests fail."""
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(self._groups.close)
+            stack.push_async_callback(self._relay.close)
             await asyncio.gather(*(stream.aclose() for stream in self._streams))
-        finally:
-            await self._relay.close()
 
     async def __aenter__(self) -> Self:
         return self

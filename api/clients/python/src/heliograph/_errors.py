@@ -41,9 +41,12 @@ class HeliographError(Exception):
 
     Attributes:
         code: One of `ERROR_CODES`, or an error code of the relay, such as `mailbox_full`.
+        message_id: The id of the message, if a send failed but may still take effect. Sending the
+            same content again with this id cannot create a duplicate.
     """
 
     code = "protocol_error"
+    message_id: str | None = None
 
     def __init__(self, *args: object, code: str | None = None) -> None:
         super().__init__(*args)
@@ -64,7 +67,7 @@ class DecryptionError(HeliographError):
 
 
 class StoreError(HeliographError):
-    """The key file in the store does not contain a valid key."""
+    """The store is corrupt or locked, or needs another store key."""
 
     code = "invalid_store"
 
@@ -97,11 +100,8 @@ class DeadlineError(HeliographError):
     Attributes:
         code: The relay's error code for the last attempt, such as `mailbox_full`, or
             `unreachable` if no node responded.
-        message_id: The id of the message, if `Client.send` raised this error. Sending the same
-            content again with this id cannot create a duplicate.
     """
 
     def __init__(self, message: str, code: str = "unreachable") -> None:
         super().__init__(message)
         self.code = code
-        self.message_id: str | None = None

@@ -1,13 +1,14 @@
 """Encrypted, resumable file transfers that hold only one chunk in memory."""
 
 import asyncio
+import contextlib
 import glob
 import hashlib
 import os
 import secrets
 import stat
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -16,7 +17,7 @@ from typing import IO, TypeAlias
 from ._crypto import Announcement, Contact, encapsulated_key, encrypted_file_size, new_seed, split
 from ._errors import DecryptionError, HeliographError, RelayError
 from ._messages import FileMessage
-from ._relay import Relay, expect, is_final_rejection, to_base64
+from ._relay import CHUNK_PATH, Relay, expect, is_final_rejection, to_base64
 from ._store import Store, sync_directory, unsent_name
 
 # Small enough that a failed request loses little progress.
@@ -25,12 +26,12 @@ CHUNK_BYTES = 512 * 1024
 _MAX_FILE_BYTES = 2 * 1024**3
 
 ProgressCallback: TypeAlias = Callable[[int, int], object]
-"""A function that receives the transferred and the total size of an encrypted file, in bytes."""
+"""A function that receives the transferred and the total size of a file, in bytes."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class DownloadedFile:
-    """A decrypted file, which is proven to come from the contact `sender`."""
+    """A decrypted file, which is proven to come from `sender`."""
 
     path: Path
     sender: str
@@ -52,7 +53,7 @@ async def upload(
 ) -> str:
     """Uploads a file, or resumes an upload of the same name and content. Returns the file id."""
     identity = store.identity
-    with await asyncio.to_thread(_open_regular_file, path) as file:
+    with await asyncio.to_thread(open_regular_file, path) as file:
         size = os.fstat(file.fileno()).st_size
         total = encrypted_file_size(size)
         if total > _MAX_FILE_BYTES:
@@ -107,14 +108,16 @@ async def download(
             if done >= total:
                 break
             end = min(done + CHUNK_BYTES, total)
-            chunk = await relay.download(message.file_id, done, end)
+            chunk = await relay.download(f"/api/v1/files/{message.file_id}", done, end)
             await asyncio.to_thread(_write_and_flush, encrypted, chunk)
             if done + len(chunk) < end:
                 break
             done = end
         encrypted.seek(0)
         try:
-            await _decrypt_into(store, sender, message, encrypted, partial, path)
+            async with replacing(path, partial.name) as output:
+                announced = (sender, message.id, message._announcement)
+                await asyncio.to_thread(store.identity.decrypt_file, *announced, encrypted, output)
         except DecryptionError:
             # The local copy may be at fault, so the next attempt downloads the file again.
             encrypted.close()
@@ -160,7 +163,7 @@ async def _send_chunks(
             "total_chunks": total_chunks,
             "chunk_data": to_base64(chunk),
         }
-        response = await relay.call("POST", "/api/v1/files/chunk", body, is_transfer=True)
+        response = await relay.call("POST", CHUNK_PATH, body, is_transfer=True)
         received = expect(response, "received_chunks", int)
         if received <= index:
             break
@@ -171,25 +174,18 @@ async def _send_chunks(
     return None
 
 
-async def _decrypt_into(
-    store: Store,
-    sender: Contact,
-    message: FileMessage,
-    encrypted: IO[bytes],
-    partial: Path,
-    path: Path,
-) -> None:
-    """Decrypts a file, and creates `path` only after all of the content is authenticated."""
+@contextlib.asynccontextmanager
+async def replacing(path: Path, prefix: str) -> AsyncIterator[IO[bytes]]:
+    """Opens a temporary file, which replaces `path` only if the context ends without an error."""
     # A process that was killed while it decrypted this download has left such a file behind.
-    for stale in partial.parent.glob(f"{glob.escape(partial.name)}.*.tmp"):
+    for stale in path.parent.glob(f"{glob.escape(prefix)}.*.tmp"):
         stale.unlink(missing_ok=True)
-    descriptor, name = tempfile.mkstemp(".tmp", f"{partial.name}.", partial.parent)
+    descriptor, name = tempfile.mkstemp(".tmp", f"{prefix}.", path.parent)
     temporary = Path(name)
     try:
         # After a cancellation, closing the output stops the worker thread.
         with os.fdopen(descriptor, "wb") as output:
-            announced = (sender, message.id, message._announcement)
-            await asyncio.to_thread(store.identity.decrypt_file, *announced, encrypted, output)
+            yield output
             output.flush()
             await asyncio.to_thread(os.fsync, descriptor)
         await asyncio.to_thread(temporary.replace, path)
@@ -199,7 +195,8 @@ async def _decrypt_into(
     await asyncio.to_thread(sync_directory, path.parent)
 
 
-def _open_regular_file(path: Path) -> IO[bytes]:
+def open_regular_file(path: Path) -> IO[bytes]:
+    """Opens a file for an upload, which needs to know its size."""
     if not stat.S_ISREG(path.stat().st_mode):
         raise ValueError(f"{path} is not a regular file")
     return path.open("rb")
@@ -219,7 +216,7 @@ def _write_and_flush(file: IO[bytes], data: bytes) -> None:
 def _hash_blocks(file: IO[bytes], size: int) -> list[bytes]:
     hashes = [hashlib.sha256(file.read(CHUNK_BYTES)).digest() for _ in range(0, size, CHUNK_BYTES)]
     if file.tell() != size or file.read(1):
-        raise _file_changed()
+        raise file_changed()
     return hashes
 
 
@@ -228,11 +225,12 @@ def _verified_blocks(file: IO[bytes], hashes: list[bytes]) -> Iterator[bytes]:
     for expected in hashes:
         block = file.read(CHUNK_BYTES)
         if hashlib.sha256(block).digest() != expected:
-            raise _file_changed()
+            raise file_changed()
         yield block
 
 
-def _file_changed() -> HeliographError:
+def file_changed() -> HeliographError:
+    """Returns the error for a file that changed during its upload."""
     return HeliographError(
         "the file changed during the upload. Send it again.", code="file_changed"
     )

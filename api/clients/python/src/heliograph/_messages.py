@@ -4,7 +4,7 @@ import json
 import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, TypeAlias
 
 from ._crypto import Announcement
@@ -19,6 +19,8 @@ UnreadableReason: TypeAlias = Literal[
 _JSON_STRING_OR_BRACKET = re.compile(r'"[^"\\]*+(?:\\.[^"\\]*+)*+"|[\[\]{}]')
 # The relay's own integers fit in 64 bits.
 _MAX_INTEGER_DIGITS = 20
+# The end of the year 9999. The sender chooses the time, and `datetime` has a limited range.
+_MAX_TIME_MS = 253_402_300_799_999
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -130,8 +132,13 @@ class Unreadable(_Delivery):
     """A description of the problem and its remedy."""
 
 
-Incoming: TypeAlias = Message | FileMessage | ContactRequest | Receipt | Unreadable
-"""Anything that a message stream can yield."""
+MailboxItem: TypeAlias = Message | FileMessage | ContactRequest | Receipt | Unreadable
+"""Anything that a message stream yields for an entry of the mailbox."""
+
+
+def parse_time(time_ms: int) -> datetime:
+    """Converts a sender's time in milliseconds since the Unix epoch."""
+    return datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=min(time_ms, _MAX_TIME_MS))
 
 
 def parse_frame(text: str) -> dict[str, Any]:

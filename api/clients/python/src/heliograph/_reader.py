@@ -8,7 +8,7 @@ import functools
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from typing import Any
 
 from ._account import sender_path
@@ -17,11 +17,12 @@ from ._errors import ContactError, DeadlineError, DecryptionError, RelayError
 from ._messages import (
     ContactRequest,
     FileMessage,
-    Incoming,
+    MailboxItem,
     Message,
     Receipt,
     Unreadable,
     UnreadableReason,
+    parse_time,
 )
 from ._relay import Relay
 from ._replay import check_stamp, stamp_of
@@ -32,8 +33,6 @@ from ._store import Store
 _MAX_REMEMBERED_ACKS = 10_000
 # An honest relay makes few copies of an item. The next stream acknowledges any further copies.
 _MAX_COPIES = 16
-# The end of the year 9999. The sender chooses the time, and `datetime` has a limited range.
-_MAX_TIME_MS = 253_402_300_799_999
 
 # Priority, sequence number and message id. The id is included because a cluster that has lost its
 # quorum can assign a sequence number again.
@@ -73,7 +72,7 @@ class Reader:
         self._items: dict[tuple[Contact, Kind, str], _Item] = {}
         self._acknowledged: deque[_Item] = deque()
 
-    async def read(self, frame: Mapping[str, Any]) -> Incoming | None:
+    async def read(self, frame: Mapping[str, Any]) -> MailboxItem | None:
         """Decodes a frame of the type `message`, `file` or `receipt`. Ignores duplicates."""
         position = (frame["priority"], frame["seq"], frame["message_id"])
         if position in self._positions:
@@ -87,7 +86,7 @@ class Reader:
             "accepted_at": datetime.fromtimestamp(frame["timestamp"], UTC),
             "_acknowledge": functools.partial(self._delete, [position]),
         }
-        message: Incoming | None
+        message: MailboxItem | None
         try:
             if frame["type"] == "receipt":
                 outcome = {name: frame[name] for name in ("receipt_for", "status")}
@@ -104,7 +103,7 @@ class Reader:
 
     async def _authenticate(
         self, frame: Mapping[str, Any], position: _Position, message_id: str
-    ) -> Incoming | None:
+    ) -> MailboxItem | None:
         kind: Kind = frame["type"]
         opened, is_contact = await asyncio.to_thread(self._open, frame, message_id)
         announcement = Announcement.parse(opened.content) if kind == "file" else None
@@ -118,8 +117,7 @@ class Reader:
             "priority": frame["priority"],
             "_acknowledge": functools.partial(self._acknowledge, item),
         }
-        elapsed = timedelta(milliseconds=min(opened.time_ms, _MAX_TIME_MS))
-        sent_at = datetime.fromtimestamp(0, UTC) + elapsed
+        sent_at = parse_time(opened.time_ms)
         message: Message | FileMessage
         if announcement is None:
             message = Message(data=opened.content, sent_at=sent_at, **common)

@@ -31,8 +31,11 @@ MIN_TRANSFER_SECONDS = 20.0
 MAX_TRANSFER_SECONDS = 480.0
 # Well below the relay's default limit of 200 connections per client address.
 _MAX_CONCURRENT_REQUESTS = 32
-# The largest expected response is a 512 KiB chunk of a file.
-_MAX_RESPONSE_BYTES = 1024 * 1024
+# The largest expected response is a page of a group's log. It has about 1 MiB before Base64, and
+# can end with a large commit.
+_MAX_RESPONSE_BYTES = 4 * 1024 * 1024
+
+CHUNK_PATH = "/api/v1/files/chunk"
 
 T = TypeVar("T")
 
@@ -112,9 +115,8 @@ class Relay:
 
         await self._retry(attempt, is_transfer=False)
 
-    async def download(self, file_id: str, start: int, end: int) -> bytes:
+    async def download(self, path: str, start: int, end: int) -> bytes:
         """Returns the bytes of a file from `start` up to `end`. Returns fewer if the file ends."""
-        path = f"/api/v1/files/{quote(file_id, safe='')}"
         headers = {"Range": f"bytes={start}-{end - 1}", "Accept-Encoding": "identity"}
 
         async def attempt(url: str, api_key: str) -> bytes:
@@ -265,7 +267,7 @@ class Relay:
                 is_file_end = response.status == 206 and len(body) < range_bytes
                 if len(body) != range_bytes and not is_file_end:
                     raise aiohttp.ClientPayloadError("the response is not the requested range")
-            return bytes(body)
+            return b"{}" if response.status == 204 and range_bytes is None else bytes(body)
 
 
 def parse_urls(urls: str | Sequence[str]) -> list[str]:
@@ -327,6 +329,8 @@ def summarize(error: BaseException) -> str:
     """Describes a failure for the log, without URL paths or text that may contain a device id."""
     if isinstance(error, RelayError):
         return f"{error.code} (status {error.status})"
+    if isinstance(error, HeliographError):
+        return error.code
     if isinstance(error, aiohttp.ClientConnectorError):
         return str(error).replace(" ssl:default", "")
     if isinstance(error, NodeAbandonedError):

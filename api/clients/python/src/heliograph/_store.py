@@ -39,7 +39,9 @@ class Store:
         self._api_key_path = key_path.with_suffix(".key.api-key")
         self.identity = Identity(device_id, _load_or_create_secret(key_path), relay_url)
         self._unsent = key_path.with_suffix(".key.outbox")
+        self.groups_directory = key_path.with_suffix(".key.groups")
         self._lock = threading.Lock()
+        self._contact_changes = 0
         self._contacts: dict[str, dict[Path, Contact]] = {}
         self._invalid_contact_file: Path | None = None
         self._scanned_version: int | None = None
@@ -56,7 +58,7 @@ class Store:
     def save_api_key(self, api_key: str) -> None:
         """Replaces the saved API key."""
         text = json.dumps({"device": self._device_id, "api_key": api_key})
-        _write(self._api_key_path, text.encode(), replace=True)
+        write_file(self._api_key_path, text.encode(), replace=True)
 
     def find_contact(self, device_id: str) -> Contact:
         """Returns the saved contact of a device, or raises `ContactError`."""
@@ -93,10 +95,11 @@ class Store:
                     code="contact_conflict",
                 )
             if not saved:
+                self._contact_changes += 1
                 stem = _file_stem(contact.device_id)
                 if (self._directory / f"{stem}.contact").exists():
                     stem += f"-{secrets.token_hex(4)}"
-                _write(
+                write_file(
                     self._directory / f"{stem}.contact", f"{contact.link}\n".encode(), replace=False
                 )
 
@@ -104,6 +107,7 @@ class Store:
         """Deletes the saved contact of a device, if there is one."""
         with self._lock:
             self._scan_contacts()
+            self._contact_changes += 1
             for path in self._contacts.pop(device_id, {}):
                 path.unlink(missing_ok=True)
             sync_directory(self._directory)
@@ -114,6 +118,11 @@ class Store:
             self._scan_contacts()
             saved = {contact for files in self._contacts.values() for contact in files.values()}
         return sorted(saved, key=lambda contact: contact.device_id)
+
+    def contacts_version(self) -> tuple[int, int]:
+        """Returns a value that changes whenever the contacts may have changed."""
+        with self._lock:
+            return self._contact_changes, self._directory.stat().st_mtime_ns
 
     def load_replay_record(self, device_id: str) -> bytes:
         """Returns the record of what the app has acknowledged from a device."""
@@ -128,17 +137,17 @@ class Store:
             record = self.load_replay_record(device_id)
             for stamp in stamps:
                 record = add_stamp(record, stamp)
-            _create_directory(self._replay_path(device_id).parent)
-            _write(self._replay_path(device_id), record, replace=True)
+            create_directory(self._replay_path(device_id).parent)
+            write_file(self._replay_path(device_id), record, replace=True)
 
     def keep_unsent(self, name: str, fresh: bytes) -> bytes:
         """Saves `fresh` unless an earlier attempt has saved its bytes. Returns the saved bytes."""
         path = self._unsent / name
         with self._lock:
             self._prune_unsent(_MAX_UNSENT - (not path.exists()))
-            _create_directory(self._unsent)
+            create_directory(self._unsent)
             with contextlib.suppress(FileExistsError):
-                _write(path, fresh, replace=False)
+                write_file(path, fresh, replace=False)
             return path.read_bytes()
 
     def forget_unsent(self, name: str) -> None:
@@ -193,7 +202,8 @@ def unsent_name(*parts: bytes) -> str:
     return hashlib.sha256(b"".join(len(part).to_bytes(8) + part for part in parts)).hexdigest()
 
 
-def _create_directory(path: Path) -> None:
+def create_directory(path: Path) -> None:
+    """Creates a directory with mode 0700, unless it exists."""
     with contextlib.suppress(FileExistsError):
         path.mkdir(mode=0o700)
         sync_directory(path.parent)
@@ -211,7 +221,7 @@ def _load_or_create_secret(path: Path) -> bytes:
     if not path.exists():
         # If another process creates the key at the same time, both use the key that was first.
         with contextlib.suppress(FileExistsError):
-            _write(path, f"{secrets.token_hex(32)}\n".encode(), replace=False)
+            write_file(path, f"{secrets.token_hex(32)}\n".encode(), replace=False)
     digits = path.read_bytes().strip()
     if not re.fullmatch(rb"[0-9a-fA-F]{64}", digits):
         raise StoreError(
@@ -220,9 +230,9 @@ def _load_or_create_secret(path: Path) -> bytes:
     return bytes.fromhex(digits.decode())
 
 
-def _write(path: Path, data: bytes, *, replace: bool) -> None:
+def write_file(path: Path, data: bytes, *, replace: bool) -> None:
     """Writes a file with mode 0600, atomically and durably."""
-    descriptor, name = tempfile.mkstemp(dir=path.parent, suffix=".tmp")
+    descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=".tmp")
     temporary = Path(name)
     try:
         with os.fdopen(descriptor, "wb") as file:

@@ -4,13 +4,15 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncGenerator, Mapping
-from typing import Any, Self
+from typing import Any, Self, TypeAlias
 
 import aiohttp
 
 from . import _relay
 from ._errors import HeliographError, RelayError
-from ._messages import Incoming, parse_frame
+from ._group_events import GroupEvent
+from ._group_feed import NOTICE_TYPES, GroupFeed
+from ._messages import MailboxItem, parse_frame
 from ._nodes import Visit
 from ._reader import Reader
 from ._relay import Relay, backoff, is_client_error, is_retryable, logger, relay_error, summarize
@@ -33,6 +35,9 @@ _FATAL_CLOSE_CODES = {
     1007: ("protocol_error", "the relay could not parse a WebSocket frame"),
     3003: ("device_banned", "the relay's operator has banned this device"),
 }
+
+Incoming: TypeAlias = MailboxItem | GroupEvent
+"""Anything that a message stream can yield."""
 
 
 class _StayError(ConnectionError):
@@ -90,7 +95,10 @@ class Receiver:
     down instead of filling memory. If the relay drops the connection, the next read reconnects.
     """
 
-    def __init__(self, relay: Relay, store: Store, heartbeat: float, signals: Signals) -> None:
+    def __init__(
+        self, relay: Relay, store: Store, heartbeat: float, signals: Signals, feed: GroupFeed
+    ) -> None:
+        self._feed = feed
         self._signals = signals
         self._relay = relay
         self._reader = Reader(relay, store)
@@ -98,7 +106,7 @@ class Receiver:
         self._has_registered = False
         self._has_warned = False
 
-    async def run(self) -> AsyncGenerator[Incoming, None]:
+    async def run(self) -> AsyncGenerator[MailboxItem, None]:
         """Yields messages until an error occurs that reconnecting cannot fix."""
         nodes, delays = self._relay.nodes, backoff(0.1, 2.5)
         untrusted: set[str] = set()
@@ -193,17 +201,19 @@ class Receiver:
             raise _StayError
         raise ConnectionError
 
-    async def _accept(self, frame: Mapping[str, Any]) -> Incoming | None:
+    async def _accept(self, frame: Mapping[str, Any]) -> MailboxItem | None:
         """Decodes a frame. Returns `None` for duplicates and for frames that are not messages."""
         if frame.get("type") == "video_signal":
             await self._signals.receive(frame)
-        if frame.get("type") not in ("message", "file", "receipt"):
-            return None
         try:
-            return await self._reader.read(frame)
+            if frame.get("type") in NOTICE_TYPES:
+                self._feed.add_notice(frame)
+            elif frame.get("type") in ("message", "file", "receipt"):
+                return await self._reader.read(frame)
         except (KeyError, TypeError, ValueError, OverflowError) as error:
             # Only the relay sets the fields that are read here, so a sender cannot cause this.
             raise HeliographError("the relay sent a malformed message frame") from error
+        return None
 
     def _warn(self, error: Exception) -> None:
         if not self._has_warned:

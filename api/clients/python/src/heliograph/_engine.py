@@ -1,0 +1,266 @@
+"""Runs the commands of the MLS module, and performs the requests and writes that they ask for."""
+
+import asyncio
+import base64
+import contextlib
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from os import PathLike
+from typing import Any, TypeVar
+
+from . import _library
+from ._crypto import Contact
+from ._errors import (
+    ContactError,
+    DeadlineError,
+    DecryptionError,
+    HeliographError,
+    RelayError,
+    StoreError,
+)
+from ._group_store import GroupStore
+from ._relay import CHUNK_PATH, Relay, backoff, logger, summarize, to_base64
+from ._store import Store
+
+# A failed command has already retried its request, so longer delays lose little.
+RETRY_SECONDS = (0.25, 30.0)
+
+_ERROR_CLASSES: dict[str, type[HeliographError]] = {
+    "unknown_contact": ContactError,
+    "invalid_contact": ContactError,
+    "contact_conflict": ContactError,
+    "decryption_failed": DecryptionError,
+    "wrong_store_key": StoreError,
+    "store_corrupt": StoreError,
+}
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The result or the error of a command."""
+
+    result: Any = None
+    error: Exception | None = None
+    is_retryable: bool = False
+
+    def unwrap(self) -> Any:
+        """Returns the result, or raises the error."""
+        if self.error:
+            raise self.error
+        return self.result
+
+
+class Engine:
+    """The MLS module and the store of one device.
+
+    Operations run one at a time, in the order of the calls. Canceling a call withdraws an operation
+    that is still queued. An operation that has started always runs to its end.
+    """
+
+    _driver: _library.Driver
+
+    def __init__(self, relay: Relay, store: Store) -> None:
+        self.user = self.user_link = ""
+        # The stream that takes the events. It is woken after every command that can add one.
+        self.listener: asyncio.Event | None = None
+        self.closed = asyncio.Event()
+        self._relay = relay
+        self._store = store
+        self._records = GroupStore(store.groups_directory)
+        self._contacts_version: object = None
+        # With one thread, the handle and the lock are released only after their last use.
+        self._thread = ThreadPoolExecutor(1, "heliograph-groups")
+        self._resources = contextlib.ExitStack()
+        self._turn = asyncio.Lock()
+        self._needs_sync = asyncio.Event()
+        # The tasks that `close` cancels: a request, and the loop that syncs.
+        self._interruptible: set[asyncio.Task[Any]] = set()
+        self._closing: asyncio.Task[None] | None = None
+
+    async def open(self, library: str | PathLike[str] | None, store_key: bytes | None) -> None:
+        """Loads the module, locks and reads the store, and syncs. Call `close` if this fails."""
+        options = await self._in_thread(self._load, library)
+        options["store_key"] = None if store_key is None else to_base64(store_key)
+        (await self._exclusively(lambda: self._exchange({"op": "open", **options}))).unwrap()
+        await self._try_sync()
+        self._start(self._keep_syncing(), "heliograph-groups-sync")
+
+    async def run(self, op: str, **fields: object) -> Any:
+        """Runs a command, and returns its result."""
+        return (await self.attempt(op, **fields)).unwrap()
+
+    async def attempt(self, op: str, **fields: object) -> Outcome:
+        """Runs a command, and returns its outcome."""
+        return await self._exclusively(lambda: self._execute({"op": op, **fields}))
+
+    async def accept(self, group_id: str) -> None:
+        """Accepts an invitation and saves the contact, as one operation."""
+
+        async def operation() -> None:
+            if link := (await self._execute({"op": "accept", "group_id": group_id})).unwrap():
+                await self._in_thread(self._store.add_contact, Contact.parse(link))
+
+        await self._exclusively(operation)
+
+    async def _exclusively(self, operation: Callable[[], Coroutine[None, None, T]]) -> T:
+        """Waits for the earlier operations, and then runs `operation` in a task of its own."""
+
+        def finish(task: asyncio.Task[T]) -> None:
+            self._turn.release()
+            if not task.cancelled():
+                # Keeps asyncio from logging an error whose caller has stopped waiting.
+                task.exception()
+
+        await self._turn.acquire()
+        if self.closed.is_set():
+            self._turn.release()
+            raise _closed()
+        task = asyncio.create_task(operation(), name="heliograph-groups")
+        task.add_done_callback(finish)
+        # Unlike awaiting the task, `wait` does not pass a cancellation on to the task.
+        await asyncio.wait([task])
+        return task.result()
+
+    def request_sync(self) -> None:
+        """Syncs in the background, until a sync ends without a retryable error."""
+        self._needs_sync.set()
+
+    async def close(self) -> None:
+        """Fails the requests of the running operation, waits for its end, and unlocks the store."""
+        if self._closing is None:
+            self.closed.set()
+            self._wake_listener()
+            self._closing = asyncio.create_task(self._release(), name="heliograph-groups-close")
+        await asyncio.shield(self._closing)
+
+    async def _release(self) -> None:
+        for task in self._interruptible:
+            task.cancel()
+        await asyncio.gather(*self._interruptible, return_exceptions=True)
+        async with self._turn:
+            await self._in_thread(self._resources.close)
+        self._thread.shutdown(wait=False)
+
+    def _load(self, library: str | PathLike[str] | None) -> dict[str, object]:
+        self._driver = _library.Driver(library)
+        self._resources.callback(self._driver.close)
+        self._resources.callback(self._records.close)
+        records = self._records.open()
+        return {
+            "secret": to_base64(self._store.identity.signing_key.private_bytes_raw()),
+            "link": self._store.identity.contact.link,
+            "contacts": self._changed_contacts(),
+            "records": {name: to_base64(record) for name, record in records.items()},
+        }
+
+    def _changed_contacts(self) -> list[str] | None:
+        """Returns the links of all contacts, or `None` if the module has them already."""
+        version = self._store.contacts_version()
+        if version == self._contacts_version:
+            return None
+        links = [contact.link for contact in self._store.list_contacts()]
+        self._contacts_version = version
+        return links
+
+    async def _execute(self, command: Mapping[str, object]) -> Outcome:
+        try:
+            # Checking here also covers the contacts that another process has saved.
+            links = await self._in_thread(self._changed_contacts)
+        except OSError as error:
+            self.request_sync()
+            return Outcome(error=error, is_retryable=True)
+        if links is not None:
+            await self._exchange({"op": "set_contacts", "links": links})
+        outcome = await self._exchange(command)
+        # Any command that reads the device list can make this device a device of another user.
+        if user := (await self._exchange({"op": "user"})).result:
+            self.user, self.user_link = user["user"], user["link"]
+        if outcome.is_retryable:
+            self.request_sync()
+        if command["op"] != "take_events":
+            self._wake_listener()
+        return outcome
+
+    async def _exchange(self, command: Mapping[str, object]) -> Outcome:
+        """Passes a command to the module, and replies to the module until it has an outcome."""
+        message: dict[str, object] = {"command": command}
+        failures: dict[str, Exception] = {}
+        while True:
+            message["now_ms"] = time.time_ns() // 1_000_000
+            output = await self._in_thread(self._driver.call, message)
+            if "result" in output:
+                return Outcome(output["result"])
+            if error := output.get("error"):
+                original = failures.get(error["code"]) if error["from_host"] else None
+                return Outcome(None, original or _convert(error), error["retryable"])
+            try:
+                message = {"reply": await self._perform(output)}
+            except Exception as failure:
+                # The module needs a reply whatever went wrong. The caller gets the exception.
+                code = failure.code if isinstance(failure, HeliographError) else "io_error"
+                cause = failure.__cause__ if isinstance(failure, DeadlineError) else failure
+                status = cause.status if isinstance(cause, RelayError) else None
+                failures[code] = failure
+                message = {"reply": {"error": {"code": code, "message": code, "status": status}}}
+
+    async def _perform(self, effect: Mapping[str, Any]) -> dict[str, object]:
+        if write := effect.get("write"):
+            record = None if write["bytes"] is None else base64.b64decode(write["bytes"])
+            await self._in_thread(self._records.write, write["name"], record)
+            return {}
+        if self.closed.is_set():
+            raise _closed()
+        request = self._start(self._request(effect["request"]), "heliograph-groups-request")
+        await asyncio.wait([request])
+        if request.cancelled():
+            raise _closed()
+        return request.result()
+
+    async def _request(self, request: Mapping[str, Any]) -> dict[str, object]:
+        path = request["path"]
+        if span := request.get("range"):
+            return {"bytes": to_base64(await self._relay.download(path, span[0], span[1] + 1))}
+        method, body, is_transfer = request["method"], request.get("body"), path == CHUNK_PATH
+        return {"json": await self._relay.call(method, path, body, is_transfer=is_transfer)}
+
+    async def _keep_syncing(self) -> None:
+        delays = backoff(*RETRY_SECONDS)
+        while True:
+            await self._needs_sync.wait()
+            await asyncio.sleep(next(delays))
+            self._needs_sync.clear()
+            await self._try_sync()
+            if not self._needs_sync.is_set():
+                delays = backoff(*RETRY_SECONDS)
+
+    async def _try_sync(self) -> None:
+        # A lasting error in one group must not keep the app from opening and repairing that group.
+        if error := (await self.attempt("sync")).error:
+            logger.warning("cannot sync the groups: %s", summarize(error))
+
+    def _start(self, coroutine: Coroutine[None, None, T], name: str) -> asyncio.Task[T]:
+        task = asyncio.create_task(coroutine, name=name)
+        self._interruptible.add(task)
+        task.add_done_callback(self._interruptible.discard)
+        return task
+
+    def _in_thread(self, function: Callable[..., T], *arguments: object) -> Awaitable[T]:
+        return asyncio.get_running_loop().run_in_executor(self._thread, function, *arguments)
+
+    def _wake_listener(self) -> None:
+        if self.listener:
+            self.listener.set()
+
+
+def _convert(error: Mapping[str, Any]) -> Exception:
+    if error["code"] == "invalid_argument":
+        return ValueError(error["message"])
+    return _ERROR_CLASSES.get(error["code"], HeliographError)(error["message"], code=error["code"])
+
+
+def _closed() -> HeliographError:
+    return HeliographError("the groups are closed", code="closed")

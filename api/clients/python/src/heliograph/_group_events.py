@@ -1,0 +1,144 @@
+"""The events of groups, which a message stream yields."""
+
+import asyncio
+import base64
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import datetime
+from pathlib import Path
+from typing import Any, Literal, TypeAlias
+
+from ._engine import Engine
+from ._files import DownloadedFile, ProgressCallback, replacing
+from ._groups import Group
+from ._messages import parse_time
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Event:
+    group: Group
+    _seq: int = field(repr=False)
+
+    async def ack(self) -> None:
+        """Deletes the event from the store. Call this after your app has handled the event.
+
+        An acknowledged message can never be decrypted again. It is safe to call this method again.
+        """
+        await self.group._engine.run("acknowledge", group_id=self.group.id, seqs=[self._seq])
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Content(_Event):
+    id: str
+    """The id that the sender chose."""
+    sender: str
+    """The id of the user who sent it."""
+    device: str
+    """The id of the device that sent it."""
+    sent_at: datetime
+    """The time of sending, according to the sender's clock."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class GroupMessage(_Content):
+    """A decrypted message, which is proven to come from `device` of the member `sender`."""
+
+    data: bytes = field(repr=False)
+    """The decrypted content."""
+
+    @property
+    def text(self) -> str:
+        """The decrypted content as UTF-8 text. Invalid bytes become U+FFFD."""
+        return self.data.decode(errors="replace")
+
+
+@dataclass(frozen=True, kw_only=True)
+class GroupFile(_Content):
+    """A file that is proven to come from the member `sender`. See `Client.download_file`."""
+
+    name: str
+    """The name that the sender gave the file. Never use it as a path without checking it."""
+    size: int
+    """The size of the decrypted file in bytes."""
+    _file: Mapping[str, Any] = field(repr=False, compare=False)
+
+
+@dataclass(frozen=True, kw_only=True)
+class GroupInvitation(_Event):
+    """An invitation from a user who is not a contact. Each of its methods also acknowledges it.
+
+    Nothing proves that `link` belongs to the user whom `sender` suggests.
+    """
+
+    sender: str
+    link: str
+    """The contact link that `accept` saves."""
+
+    async def accept(self) -> Group:
+        """Joins the group and saves the contact. The stream then yields the group's messages."""
+        await self.group._engine.accept(self.group.id)
+        await self.ack()
+        return self.group
+
+    async def decline(self) -> None:
+        """Leaves the group without reading its messages."""
+        await self.group.leave()
+        await self.ack()
+
+    async def block(self) -> None:
+        """Declines, and makes the relay reject everything from the sender's devices."""
+        await self.group._engine.run("block", group_id=self.group.id)
+        await self.ack()
+
+
+@dataclass(frozen=True, kw_only=True)
+class GroupUpdate(_Event):
+    """A change or a problem in a group. Only the attributes of its `kind` are set."""
+
+    kind: Literal["joined", "members", "name", "removed", "gap", "unreadable", "send_failed"]
+    added: tuple[str, ...] = ()
+    """For `members`, the ids of the new users."""
+    removed: tuple[str, ...] = ()
+    """For `members`, the ids of the users that are no longer members."""
+    name: str | None = None
+    """For `name`, the group's name."""
+    reason: str | None = None
+    """For `unreadable` and `send_failed`, the error code."""
+    device: str | None = None
+    """For `unreadable`, the device that sent the discarded entry, according to the relay."""
+    id: str | None = None
+    """For `send_failed`, the id of the message that can no longer be sent."""
+
+
+GroupEvent: TypeAlias = GroupMessage | GroupFile | GroupInvitation | GroupUpdate
+"""Anything that a message stream yields for a group."""
+
+
+def parse_event(engine: Engine, event: Mapping[str, Any]) -> GroupEvent:
+    """Converts an event of the MLS module."""
+    fields: dict[str, Any] = {"group": Group(event["group_id"], engine), "_seq": event["seq"]}
+    if event["type"] == "invitation":
+        return GroupInvitation(sender=event["sender"], link=event["link"], **fields)
+    if event["type"] not in ("message", "file"):
+        fields |= {name: tuple(event.get(name, ())) for name in ("added", "removed")}
+        fields |= {name: event.get(name) for name in ("name", "reason", "device", "id")}
+        return GroupUpdate(kind=event["type"], **fields)
+    fields |= {name: event[name] for name in ("id", "sender", "device")}
+    fields["sent_at"] = parse_time(event["sent_at_ms"])
+    if file := event.get("file"):
+        return GroupFile(name=file["name"], size=file["size"], _file=file, **fields)
+    return GroupMessage(data=base64.b64decode(event["data"]), **fields)
+
+
+async def download(
+    file: GroupFile, path: Path, on_progress: ProgressCallback | None
+) -> DownloadedFile:
+    """Downloads a file, and creates `path` only after all of the content is authenticated."""
+    step: dict[str, Any] = {"download": {"group_id": file.group.id, "file": file._file}}
+    async with replacing(path, f"{path.name}.group") as output:
+        while not step.get("is_complete"):
+            step = await file.group._engine.run("download_chunk", download=step["download"])
+            await asyncio.to_thread(output.write, base64.b64decode(step["data"]))
+            if on_progress:
+                on_progress(output.tell(), file.size)
+    return DownloadedFile(path=path, sender=file.sender, name=file.name, sent_at=file.sent_at)

@@ -1,0 +1,406 @@
+"""Tests the SDK's duties toward the MLS module, with a scripted driver in place of the module.
+
+The conformance suite tests the real module.
+"""
+
+import asyncio
+import re
+import sys
+import threading
+import tomllib
+from collections import defaultdict, deque
+from collections.abc import Callable, Generator, Mapping
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+from fake_relay import FakeRelay, hang, page, problem
+
+from heliograph import (
+    ERROR_CODES,
+    Client,
+    DeadlineError,
+    DecryptionError,
+    GroupFile,
+    GroupInvitation,
+    GroupMessage,
+    GroupUpdate,
+    HeliographError,
+    RelayError,
+    StoreError,
+    Unreadable,
+    _group_feed,
+    _library,
+)
+
+PACKAGE = Path(__file__).parent.parent
+REQUEST = {"request": {"method": "POST", "path": "/api/v1/groups/g/messages", "body": {"n": 1}}}
+ORIGIN = {"id": "m", "sender": "bob", "device": "tablet", "sent_at_ms": 2**64 - 1}
+MESSAGE = {"group_id": "g", "seq": 1, "type": "message", "data": "aGk=", **ORIGIN}
+
+# Yields the outputs of one command, and receives the replies.
+Script = Generator[dict[str, Any], Any, None]
+
+
+def write(name: str, record: str | None) -> dict[str, Any]:
+    return {"write": {"name": name, "bytes": record}}
+
+
+def error(code: str, *, retryable: bool = False, from_host: bool = False) -> dict[str, Any]:
+    fields = {"code": code, "message": "No.", "retryable": retryable, "from_host": from_host}
+    return {"error": fields}
+
+
+def steps(*outputs: dict[str, Any]) -> Script:
+    """Runs the effects in order. The first failure ends the command, as in the module."""
+    for output in outputs:
+        if failure := (yield output).get("error"):
+            yield error(failure["code"], retryable=failure["status"] != 403, from_host=True)
+    yield {"result": None}
+
+
+class ScriptedDriver:
+    def __init__(self) -> None:
+        self.scripts: defaultdict[str, deque[Script]] = defaultdict(deque)
+        self.commands: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
+        self.replies: list[dict[str, Any]] = []
+        self.events: list[dict[str, Any]] = []
+        self.user, self.taken, self.closes = "alice", 0, 0
+        self._running: Script | None = None
+
+    def on(self, op: str, *outputs: dict[str, Any]) -> None:
+        self.scripts[op].append(steps(*outputs))
+
+    def call(self, message: Mapping[str, Any]) -> dict[str, Any]:
+        assert threading.current_thread() is not threading.main_thread()
+        assert message["now_ms"] > 10**12
+        if self._running:
+            self.replies.append(message["reply"])
+            output = self._running.send(message["reply"])
+        else:
+            op = message["command"]["op"]
+            self.commands[op].append(message["command"])
+            script = self.scripts[op]
+            self._running = script.popleft() if script else steps({"result": self._result(op)})
+            output = next(self._running)
+        if "result" in output or "error" in output:
+            self._running = None
+        return output
+
+    def close(self) -> None:
+        assert self._running is None
+        self.closes += 1
+
+    def _result(self, op: str) -> object:
+        if op == "rewind":
+            self.taken = 0
+        if op == "take_events":
+            events = self.events[self.taken :]
+            self.taken += len(events)
+            return events
+        return {"user": self.user, "link": f"link of {self.user}"} if op == "user" else None
+
+
+@pytest.fixture
+def driver(monkeypatch: pytest.MonkeyPatch) -> ScriptedDriver:
+    driver = ScriptedDriver()
+    monkeypatch.setattr(_library, "Driver", lambda _: driver)
+    return driver
+
+
+async def until(condition: Callable[[], object]) -> None:
+    """Polls, because the driver runs on another thread. The relay's watchdog ends the wait."""
+    while not condition():  # noqa: ASYNC110
+        await asyncio.sleep(0.005)
+
+
+def notice(seq: int, group_id: str = "g") -> dict[str, object]:
+    return {"type": "group", "group_id": group_id, "priority": "normal", "seq": seq}
+
+
+def plain_message(seq: int) -> dict[str, object]:
+    position = {"priority": "normal", "seq": seq, "message_id": str(seq), "timestamp": 1}
+    return {"type": "message", "sender_id": "eve", "content": "AA==", **position}
+
+
+def acknowledged(relay: FakeRelay) -> list[int]:
+    return [it["seq"] for body in relay.bodies("acknowledge") for it in body["seqs"]]
+
+
+def test_module_has_the_version_and_the_error_codes_of_the_sdk() -> None:
+    sdk, module = (
+        tomllib.loads((PACKAGE / directory / "pyproject.toml").read_text())["project"]
+        for directory in (".", "mls")
+    )
+    assert sdk["version"] == module["version"]
+    assert sdk["optional-dependencies"]["groups"] == [f"heliograph-mls=={module['version']}"]
+    codes = re.findall(r'=> "(\w+)",', (PACKAGE / "../mls/src/error.rs").read_text())
+    assert set(codes) - set(ERROR_CODES) == {"not_accepted"}, "only that code is the relay's"
+
+
+async def test_missing_module_has_its_own_code(
+    alice: Client, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setitem(sys.modules, "heliograph_mls", None)
+    for module in (None, tmp_path / "missing.so"):
+        with pytest.raises(HeliographError) as raised:
+            await alice.open_groups(module)
+        assert raised.value.code == "module_missing"
+
+
+async def test_store_is_private_locked_and_read_again(
+    alice: Client, driver: ScriptedDriver, tmp_path: Path
+) -> None:
+    driver.on("sync", write("a", "MQ=="), write("b", "Mg=="), write("a", "Mw=="), write("b", None))
+    groups = await alice.open_groups()
+    directory = tmp_path / "alice/alice.key.groups"
+    assert sorted(path.name for path in directory.iterdir()) == [".lock", "a"]
+    assert [path.stat().st_mode & 0o777 for path in (directory, directory / "a")] == [0o700, 0o600]
+    (directory / ".tmp1").write_text("unfinished")
+    with pytest.raises(StoreError) as raised:
+        await alice.open_groups()
+    assert raised.value.code == "store_locked"
+    assert (directory / ".tmp1").exists()
+
+    await groups.close()
+    with pytest.raises(HeliographError, match="closed"):
+        await groups.sync()
+    driver.on("open", error("wrong_store_key"))
+    with pytest.raises(StoreError, match="No"):
+        await alice.open_groups()
+    await alice.open_groups(store_key=bytes(32))
+    assert driver.commands["open"][-1]["records"] == {"a": "Mw=="}
+    assert driver.commands["open"][-1]["store_key"] == "A" * 43 + "="
+    assert not (directory / ".tmp1").exists()
+    await alice.close()
+    assert driver.closes == 4
+
+
+async def test_failed_sync_does_not_fail_opening_and_is_repeated(
+    alice: Client, driver: ScriptedDriver
+) -> None:
+    driver.on("sync", error("backlog_full"))
+    await (await alice.open_groups()).close()
+    driver.on("sync", error("group_busy", retryable=True))
+    driver.on("sync", error("group_busy", retryable=True))
+    await alice.open_groups()
+    await until(lambda: len(driver.commands["sync"]) == 4)
+
+
+async def test_module_gets_changed_contacts_and_reports_a_changed_user(
+    alice: Client, bob: Client, driver: ScriptedDriver
+) -> None:
+    groups = await alice.open_groups()
+    assert driver.commands["open"][0]["contacts"] == [bob.contact]
+    await alice.remove_contact("bob")
+    await groups.sync()
+    await alice.add_contact(bob.contact)
+    driver.user = "bob"
+    await groups.sync()
+    await groups.sync()
+    assert [it["links"] for it in driver.commands["set_contacts"]][-2:] == [[], [bob.contact]]
+    assert (groups.user, groups.contact) == ("bob", "link of bob")
+
+
+async def test_canceled_call_finishes_if_it_has_started_and_is_withdrawn_otherwise(
+    relay: FakeRelay, alice: Client, driver: ScriptedDriver, tmp_path: Path
+) -> None:
+    release = asyncio.Event()
+
+    async def respond_later(_: web.Request) -> web.StreamResponse:
+        await release.wait()
+        return web.json_response({"positions": [7]})
+
+    groups = await alice.open_groups()
+    relay.faults["messages"].append(respond_later)
+    driver.on("send", REQUEST, write("after", "MQ=="))
+    calls = [asyncio.create_task(groups.get("g").send(text)) for text in ("started", "queued")]
+    await until(lambda: relay.bodies("messages"))
+    for call in calls:
+        call.cancel()
+    await asyncio.wait(calls)
+    release.set()
+    await groups.sync()
+    assert driver.replies == [{"json": {"positions": [7]}}, {}]
+    assert (tmp_path / "alice/alice.key.groups/after").exists()
+    assert len(driver.commands["send"]) == 1
+
+
+async def test_closing_fails_a_stuck_request_before_it_frees_the_module(
+    relay: FakeRelay, alice: Client, driver: ScriptedDriver
+) -> None:
+    groups = await alice.open_groups()
+    relay.faults["messages"].append(hang)
+    driver.on("send", REQUEST)
+    sending = asyncio.create_task(groups.get("g").send("stuck", message_id="m"))
+    await until(lambda: relay.bodies("messages"))
+    await groups.close()
+    with pytest.raises(HeliographError) as raised:
+        await sending
+    assert (raised.value.code, raised.value.message_id, driver.closes) == ("closed", "m", 1)
+
+
+async def test_errors_keep_their_type_and_only_temporary_ones_carry_the_id(
+    relay: FakeRelay, alice: Client, driver: ScriptedDriver
+) -> None:
+    group = (await alice.open_groups()).get("g")
+    relay.faults["messages"] += [problem(403, "not_a_member"), problem(429, "rate_limited", 999)]
+    for output in (REQUEST, REQUEST, write("missing/a", "MQ=="), error("invalid_argument")):
+        driver.on("send", output)
+    with pytest.raises(RelayError) as rejected:
+        await group.send("a")
+    assert (driver.replies[0]["error"]["status"], rejected.value.message_id) == (403, None)
+    with pytest.raises(DeadlineError) as late:
+        await group.send("b")
+    assert driver.replies[1]["error"]["status"] == 429
+    assert late.value.message_id == driver.commands["send"][1]["id"]
+    await until(lambda: len(driver.commands["sync"]) == 2)
+    with pytest.raises(FileNotFoundError):
+        await group.send("c")
+    with pytest.raises(ValueError, match="No"):
+        await group.send("d")
+
+
+async def test_empty_and_large_responses_reach_the_module(
+    relay: FakeRelay, alice: Client, driver: ScriptedDriver
+) -> None:
+    log = {"content": "A" * 2_500_000}
+
+    async def large(_: web.Request) -> web.StreamResponse:
+        return web.json_response(log)
+
+    relay.faults["messages"] += [page(204), large]
+    driver.on("sync", REQUEST, REQUEST)
+    await alice.open_groups()
+    assert driver.replies == [{"json": {}}, {"json": log}]
+
+
+async def test_notice_waits_for_open_groups_and_its_event_returns_on_a_new_stream(
+    relay: FakeRelay, alice: Client, driver: ScriptedDriver
+) -> None:
+    stream = alice.messages()
+    first = asyncio.ensure_future(anext(stream))
+    socket = await relay.sockets.get()
+    for frame in (notice(1), notice(1), plain_message(2)):
+        await socket.send_json(frame)
+    assert isinstance(await first, Unreadable)
+    assert not acknowledged(relay)
+
+    def read_log() -> Script:
+        driver.events.append(MESSAGE)
+        yield {"result": None}
+
+    driver.scripts["notice"].append(read_log())
+    await alice.open_groups()
+    message = await anext(stream)
+    assert isinstance(message, GroupMessage)
+    assert (message.group.id, message.device, message.text) == ("g", "tablet", "hi")
+    await until(lambda: acknowledged(relay) == [1])
+    notices = [command["notice"] for command in driver.commands["notice"]]
+    assert notices == [{"type": "group", "group_id": "g"}]
+    assert await anext(alice.messages()) == message
+    assert not driver.commands["acknowledge"]
+    await message.ack()
+    assert driver.commands["acknowledge"] == [{"op": "acknowledge", "group_id": "g", "seqs": [1]}]
+
+
+async def test_failed_notice_delays_nothing_and_is_acknowledged_only_when_it_is_settled(
+    relay: FakeRelay, alice: Client, driver: ScriptedDriver
+) -> None:
+    is_busy = True
+
+    def handle() -> Script:
+        if driver.commands["notice"][-1]["notice"]["group_id"] == "invalid":
+            yield error("protocol_error")
+        yield error("group_busy", retryable=True) if is_busy else {"result": None}
+
+    driver.scripts["notice"] += [handle() for _ in range(100)]
+    await alice.open_groups()
+    stream = alice.messages()
+    first = asyncio.ensure_future(anext(stream))
+    socket = await relay.sockets.get()
+    for frame in (notice(1), notice(2, "invalid"), plain_message(3)):
+        await socket.send_json(frame)
+    assert isinstance(await first, Unreadable)
+    await until(lambda: len(driver.commands["notice"]) > 2)
+    assert acknowledged(relay) == [2]
+    is_busy = False
+    await until(lambda: acknowledged(relay) == [2, 1])
+
+
+async def test_stream_syncs_regularly_and_survives_reopened_groups(
+    alice: Client, driver: ScriptedDriver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_group_feed, "_SYNC_SECONDS", 0.01)
+    groups = await alice.open_groups()
+    driver.on("take_events", error("unreachable", retryable=True))
+    first = asyncio.ensure_future(anext(alice.messages()))
+    await until(lambda: len(driver.commands["sync"]) > 4)
+    await groups.close()
+    driver.events = [{"group_id": "g", "seq": 1, "type": "members", "added": ["b"], "removed": []}]
+    await alice.open_groups()
+    update = await first
+    assert isinstance(update, GroupUpdate)
+    assert (update.kind, update.added, update.removed) == ("members", ("b",), ())
+
+
+async def test_invitation_is_acknowledged_by_each_decision_and_accepting_saves_the_contact(
+    alice: Client, bob: Client, driver: ScriptedDriver
+) -> None:
+    await alice.remove_contact("bob")
+    await alice.open_groups()
+    invitation = {"type": "invitation", "seq": 1, "sender": "bob", "link": bob.contact}
+    driver.events = [{"group_id": group_id, **invitation} for group_id in "abc"]
+    driver.on("accept", {"result": bob.contact})
+    stream = alice.messages()
+    for decide in (GroupInvitation.decline, GroupInvitation.block, GroupInvitation.accept):
+        assert not await alice.list_contacts()
+        event = await anext(stream)
+        assert isinstance(event, GroupInvitation)
+        await decide(event)
+    ops = ("leave", "block", "accept", "acknowledge")
+    assert "".join(it["group_id"] for op in ops for it in driver.commands[op]) == "abcabc"
+    assert [contact.link for contact in await alice.list_contacts()] == [bob.contact]
+    assert driver.commands["set_contacts"][-1]["links"] == [bob.contact]
+
+
+async def test_file_is_uploaded_in_the_chunks_that_the_module_asks_for(
+    alice: Client, driver: ScriptedDriver, tmp_path: Path
+) -> None:
+    group = (await alice.open_groups()).get("g")
+    (path := tmp_path / "notes.txt").write_text("abcde")
+    for _ in range(2):
+        driver.on("start_upload", {"result": {"upload": 0, "next_length": 3}})
+        driver.on("upload_chunk", {"result": {"upload": 1, "next_length": 2}})
+        driver.on("upload_chunk", {"result": {"upload": 2, "next_length": None}})
+    progress = []
+    message_id = await group.send_file(path, lambda *done: progress.append(done))
+    chunks = [(it["upload"], it["data"]) for it in driver.commands["upload_chunk"]]
+    assert (chunks, progress) == ([(0, "YWJj"), (1, "ZGU=")], [(3, 5), (5, 5)])
+    with pytest.raises(HeliographError, match="changed"):
+        await group.send_file(path, lambda *_: path.write_text("a longer text"))
+    assert [(it["id"], it["upload"]) for it in driver.commands["send_file"]] == [(message_id, 2)]
+
+
+async def test_file_is_exposed_only_after_its_last_chunk_is_authenticated(
+    relay: FakeRelay, alice: Client, driver: ScriptedDriver, tmp_path: Path
+) -> None:
+    await alice.open_groups()
+    shared = {"name": "notes.txt", "size": 6, "key": "secret"}
+    driver.events = [{"group_id": "g", "seq": 1, "type": "file", "file": shared, **ORIGIN}]
+    file = await anext(alice.messages())
+    assert isinstance(file, GroupFile)
+    assert "secret" not in repr(file)
+    relay.uploads["f"][0] = b"01234"
+    request = {"request": {"method": "GET", "path": "/api/v1/groups/g/files/f", "range": [1, 3]}}
+    chunk = {"data": "YWJj", "download": 1, "is_complete": False}
+    for last in (error("decryption_failed"), {"result": {**chunk, "is_complete": True}}):
+        driver.on("download_chunk", request, {"result": chunk})
+        driver.on("download_chunk", last)
+    (directory := tmp_path / "downloads").mkdir()
+    with pytest.raises(DecryptionError):
+        await alice.download_file(file, directory / "file")
+    assert not list(directory.iterdir())
+    assert (await alice.download_file(file, directory / "file")).path.read_text() == "abcabc"
+    assert driver.replies[0] == {"bytes": "MTIz"}
