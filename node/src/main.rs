@@ -76,6 +76,7 @@ fn run(command: Command) -> Result<(), ExitError> {
         Command::Send(args) => cli::client::send::run(&args),
         Command::Receive(args) => cli::client::receive::run(&args),
         Command::File(args) => cli::client::file::run(&args),
+        Command::Group(args) => cli::client::group::run(&args),
         Command::Contact(args) => cli::client::contact::run(&args),
         Command::Recovery(args) => cli::client::recovery_code::run(&args),
         Command::Context(command) => cli::context::command::run(&command),

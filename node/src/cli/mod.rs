@@ -34,7 +34,7 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use crate::{
     cli::{
         backup::{BackupArgs, RestoreArgs},
-        client::{ContactArgs, FileArgs, ReceiveArgs, RecoveryArgs, SendArgs},
+        client::{ContactArgs, FileArgs, GroupArgs, ReceiveArgs, RecoveryArgs, SendArgs},
         cluster::{AdminArgs, ClusterArgs},
         context::ContextCommand,
         dev::DevArgs,
@@ -84,6 +84,8 @@ pub(crate) enum Command {
     Receive(ReceiveArgs),
     /// Send and download files
     File(FileArgs),
+    /// Chat in groups, with forward secrecy and several devices per user
+    Group(GroupArgs),
     /// Manage a device's contacts and allowed senders
     Contact(ContactArgs),
     /// Publish, read and moderate Mosaic records

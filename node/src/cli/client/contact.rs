@@ -2,7 +2,6 @@
 
 use std::{
     io::{self, IsTerminal as _},
-    path::Path,
     time::Duration,
 };
 
@@ -23,7 +22,7 @@ use super::{
 };
 use crate::{
     cli::{
-        console::{OutputFormat, outln, print_done, print_result, render_qr_code},
+        console::{OutputFormat, outln, print_done, print_result, print_stderr, render_qr_code},
         runtime::block_on,
     },
     exit::{ExitError, ExitReason, OrExit as _},
@@ -36,16 +35,13 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) fn run(args: &ContactArgs) -> Result<(), ExitError> {
     match &args.command {
         ContactCommand::Show { local: device_args } => {
-            let link = own_link(device_args)?;
+            let (link, contacts) = own_link(device_args)?;
             print_contact(&link, device_args.output);
+            print_group_hint(&contacts, device_args.output);
         }
         ContactCommand::Add { local: device_args, contact } => {
             let (_, contacts, _) = open_local(device_args)?;
-            let link = match read_contact(Path::new(contact)) {
-                Ok(Some(contact)) => Ok(contact),
-                _ => contact.parse().map_err(anyhow::Error::from),
-            };
-            let contact: ContactLink = link.or_exit(ExitReason::Configuration)?;
+            let contact = contact_store::parse_link_argument(contact)?;
             contacts.add(&contact).or_exit(ExitReason::Configuration)?;
             let id = contact.contact.device.as_str();
             let text = format!("added contact {id:?}: you can now send it encrypted messages");
@@ -142,8 +138,8 @@ fn open_local(
     Ok((encryption_key, contacts, url))
 }
 
-/// Returns the device's own link, and saves it beside the key file.
-fn own_link(device_args: &LocalDeviceArgs) -> Result<ContactLink, ExitError> {
+/// Returns the device's own link and its contacts, and saves the link beside the key file.
+fn own_link(device_args: &LocalDeviceArgs) -> Result<(ContactLink, ContactStore), ExitError> {
     let (encryption_key, contacts, url) = open_local(device_args)?;
     let contact = encryption_key.contact();
     let relay = match url {
@@ -158,7 +154,23 @@ fn own_link(device_args: &LocalDeviceArgs) -> Result<ContactLink, ExitError> {
     };
     let link = ContactLink { contact, relay: relay.or_exit(ExitReason::Configuration)? };
     contacts.save_own(&link);
-    Ok(link)
+    Ok((link, contacts))
+}
+
+/// Explains what to do if other users cannot add the device to groups with its own link.
+fn print_group_hint(contacts: &ContactStore, output: OutputFormat) {
+    if let Ok(Some(user)) = read_contact(&contacts.user_path) {
+        print_stderr(format_args!(
+            "this is an additional device of {:?}. To be added to groups, share the link of that \
+             user instead:\n{user}",
+            user.contact.device.as_str()
+        ));
+    } else if output == OutputFormat::Text
+        && io::stdout().is_terminal()
+        && !contacts.groups_dir.exists()
+    {
+        outln!("\nTo let your contacts add you to groups, run `heliograph group init` once.");
+    }
 }
 
 /// The JSON output for a contact.

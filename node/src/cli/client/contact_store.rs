@@ -28,6 +28,10 @@ pub(super) struct ContactStore {
     dir: PathBuf,
     /// The path of the device's own contact file.
     own_path: PathBuf,
+    /// The directory of the device's group store.
+    pub(super) groups_dir: PathBuf,
+    /// The file with the link of the device's user. Only an additional device has this file.
+    pub(super) user_path: PathBuf,
 }
 
 impl ContactStore {
@@ -44,7 +48,9 @@ impl ContactStore {
         }
         let dir = key_file.parent().filter(|dir| !dir.as_os_str().is_empty());
         let dir = dir.unwrap_or(Path::new(".")).to_owned();
-        Ok(Self { dir, own_path })
+        let [groups_dir, user_path] =
+            ["groups", "user"].map(|it| key_file.with_added_extension(it));
+        Ok(Self { dir, own_path, groups_dir, user_path })
     }
 
     /// Returns the store for the device's replay records and unsent messages.
@@ -89,6 +95,20 @@ impl ContactStore {
         }
         contacts.sort_by(|(_, a), (_, b)| a.contact.device.cmp(&b.contact.device));
         Ok(contacts)
+    }
+
+    /// Returns the links of all contacts.
+    ///
+    /// # Errors
+    /// Fails like [`Self::find`] for any of the contacts.
+    pub(super) fn links(&self) -> anyhow::Result<Vec<String>> {
+        let list = self.list()?;
+        for (first, second) in list.iter().zip(list.iter().skip(1)) {
+            if first.1.contact.device == second.1.contact.device {
+                self.find(&first.1.contact.device)?;
+            }
+        }
+        Ok(list.iter().map(|(_, link)| link.to_string()).collect())
     }
 
     /// Returns the contact for `device`, if one is stored.
@@ -163,6 +183,14 @@ pub(super) fn read_contact(path: &Path) -> anyhow::Result<Option<ContactLink>> {
         Ok(text) => text.parse().map(Some).with_context(|| path.display().to_string()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error).with_context(|| format!("cannot read {}", path.display())),
+    }
+}
+
+/// Parses an argument that is a contact link, or the path of a file that contains a link.
+pub(super) fn parse_link_argument(argument: &str) -> Result<ContactLink, ExitError> {
+    match read_contact(Path::new(argument)) {
+        Ok(Some(link)) => Ok(link),
+        _ => argument.parse::<ContactLink>().or_exit(ExitReason::Configuration),
     }
 }
 

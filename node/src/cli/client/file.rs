@@ -120,7 +120,7 @@ async fn send(args: &FileSendArgs) -> Result<(), ExitError> {
 }
 
 /// Opens a file, and returns it with its size in bytes.
-fn open_regular_file(path: &Path) -> anyhow::Result<(File, u64)> {
+pub(super) fn open_regular_file(path: &Path) -> anyhow::Result<(File, u64)> {
     let file = File::open(path)?;
     let metadata = file.metadata()?;
     if !metadata.is_file() {

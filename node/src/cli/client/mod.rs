@@ -6,6 +6,7 @@
 //! - [`contact`]: manages contacts and allowed senders.
 //! - [`contact_store`]: stores the keys of other devices.
 //! - [`send`], [`receive`], [`mod@file`]: transfer messages and files.
+//! - [`group`]: groups, and the devices of a user.
 //! - [`recovery_code`]: creates and uses recovery codes for a lost device.
 //! - [`incoming`]: authenticates received messages.
 //! - [`output`]: formats messages as text or JSON Lines.
@@ -14,6 +15,7 @@ mod args;
 pub(crate) mod contact;
 mod contact_store;
 pub(crate) mod file;
+pub(crate) mod group;
 mod incoming;
 mod output;
 pub(crate) mod receive;
@@ -26,6 +28,7 @@ use heliograph_client::{ClientError, Nodes};
 
 pub(crate) use self::{
     args::{ContactArgs, FileArgs, ReceiveArgs, SendArgs},
+    group::GroupArgs,
     recovery_code::RecoveryArgs,
 };
 use crate::exit::{ExitError, ExitReason};

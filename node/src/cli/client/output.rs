@@ -171,7 +171,7 @@ const MAX_TIMESTAMP: u64 = 253_402_300_799;
 
 /// Returns a message's content as text if it is safe to print on a terminal, and as Base64
 /// otherwise.
-fn to_printable(content: &[u8]) -> String {
+pub(super) fn to_printable(content: &[u8]) -> String {
     match std::str::from_utf8(content) {
         // Indent continuation lines, so that a sender cannot forge a line that appears to be
         // another message.
@@ -240,7 +240,7 @@ fn format_received_json(message: &ReceivedMessage, status: &EncryptionStatus) ->
     })
 }
 
-fn write_line(text: &str) -> io::Result<()> {
+pub(super) fn write_line(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     writeln!(out, "{text}")?;
     out.flush()

@@ -5,10 +5,11 @@ use std::{collections::BTreeMap, io, time::Duration};
 use anyhow::Context as _;
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use heliograph_client::{
-    AckMode, Authenticated, ClientError, ClientEvent, EventStream, Inbox, MessageSender, Nodes,
-    ReceiveOptions, ReceivedMessage, StoreError,
+    AckMode, Authenticated, ClientError, ClientEvent, EventStream, Inbox, MailboxCursor,
+    MessageSender, Nodes, ReceiveOptions, ReceivedMessage, StoreError,
 };
 use heliograph_cluster_api::model::Priority;
+use tokio::time::Instant;
 
 use super::{
     args::ReceiveArgs,
@@ -110,6 +111,10 @@ impl<'a> Printer<'a> {
         session: &DeviceSession,
         entry: &ReceivedMessage,
     ) -> Result<bool, ReceiveError> {
+        // Notices belong to `heliograph group`, which acknowledges them.
+        if entry.notice.is_some() {
+            return Ok(false);
+        }
         let is_new_entry = self.seen.is_new(entry);
         let opened = match incoming::open(session, &mut self.inbox, entry)? {
             Entry::Replay => return Ok(true),
@@ -136,7 +141,8 @@ async fn fetch_pending(
     args: &ReceiveArgs,
     session: &mut DeviceSession,
 ) -> Result<(), ReceiveError> {
-    let mut options = ReceiveOptions { limit: PAGE_SIZE, wait: args.wait, after: None };
+    wait_for_message(session, args.wait).await?;
+    let mut options = ReceiveOptions { limit: PAGE_SIZE, ..ReceiveOptions::default() };
     let mut printer = Printer::new(args, session);
     loop {
         let page = fetch_page(session, options).await?;
@@ -155,8 +161,26 @@ async fn fetch_pending(
         if page.len() < PAGE_SIZE {
             return Ok(());
         }
-        options.wait = Duration::ZERO;
     }
+}
+
+/// Waits up to `wait` until the mailbox has an entry that is not a notice.
+async fn wait_for_message(session: &mut DeviceSession, wait: Duration) -> Result<(), ReceiveError> {
+    let (device, started) = (session.device.clone(), Instant::now());
+    let mut cursor = MailboxCursor::default();
+    while started.elapsed() < wait {
+        // The relay waits for whole seconds.
+        let wait = wait.saturating_sub(started.elapsed()) + Duration::from_millis(999);
+        let receive = async |nodes: &Nodes| {
+            nodes.try_each(|it| it.receive_after(&device, &cursor, wait)).await
+        };
+        let page = with_valid_key(session, receive).await?;
+        if page.is_empty() || page.iter().any(|entry| entry.notice.is_none()) {
+            break;
+        }
+        cursor.advance(&page)?;
+    }
+    Ok(())
 }
 
 async fn fetch_page(
@@ -196,6 +220,7 @@ async fn follow(args: &ReceiveArgs, session: &mut DeviceSession) -> Result<(), R
                 has_warned = false;
                 print_events(&mut printer, session, &sender, events).await?
             }
+            Err(error @ ReceiveError::Remote(ClientError::Certificate(_))) => return Err(error),
             Err(ReceiveError::Remote(error)) if error.is_retryable() && attempt > 0 => error,
             Err(error) => return Err(error),
         };

@@ -145,6 +145,11 @@ impl DeviceSession {
         contact.ok_or_else(not_found).or_exit(ExitReason::Configuration)
     }
 
+    /// Returns a session for `id`, if that id names an example device that this device may create.
+    pub(super) async fn example_session(&self, id: &DeviceId) -> Option<Self> {
+        Self::new(self.example_device(id)?).ok()?.sign_in().await.ok()
+    }
+
     /// Returns the target for acting as `id`, if `id` is an example device of a development cluster
     /// and its key belongs in the same directory as this device's key.
     ///
@@ -194,7 +199,7 @@ impl DeviceSession {
         Ok(stored.map(|stored| ApiKey::from_text(&stored.api_key)))
     }
 
-    fn save_api_key(&self, api_key: &ApiKey) -> Result<(), ExitError> {
+    pub(super) fn save_api_key(&self, api_key: &ApiKey) -> Result<(), ExitError> {
         let stored =
             ApiKeyFile { device: self.device.clone(), api_key: api_key.expose().to_owned() };
         let json = serde_json::to_vec(&stored).context("cannot serialize JSON")?;

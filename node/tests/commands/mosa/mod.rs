@@ -3,4 +3,5 @@
 mod client;
 mod device_ids;
 mod files;
+mod groups;
 mod turn;

@@ -1,0 +1,166 @@
+//! Tests `heliograph group` against a real cluster.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    path::{Path, PathBuf},
+    process::{Command, Output},
+};
+
+use heliograph_client::groups::{
+    Bytes, EventKind, Groups, Host, HostError, Notice, OpenOptions, Request,
+};
+use heliograph_testkit::{eventually_blocking, secs};
+use serde_json::{Value, json};
+
+use crate::support::{self, DevCluster, HttpClient, TestProcess, utf8};
+
+const SECRET: &str = "the code is 4711";
+
+/// A user who runs commands in the directory of a development cluster.
+struct Terminal(PathBuf);
+
+impl Terminal {
+    fn command(&self, line: &str) -> Command {
+        let mut command = support::command_in_home(&self.0.join("home"));
+        command.args(line.split(' ')).current_dir(&self.0);
+        command
+    }
+
+    fn output(&self, line: &str) -> Output {
+        self.command(line).output().unwrap()
+    }
+
+    fn run(&self, line: &str) -> String {
+        let output = self.output(line);
+        assert!(output.status.success(), "{line}: {}", utf8(&output.stderr));
+        utf8(&output.stdout)
+    }
+
+    fn assert_refuses(&self, line: &str, code: i32, reason: &str) {
+        let Output { status, stderr, .. } = self.output(line);
+        assert!(utf8(&stderr).contains(reason), "{line}: {}", utf8(&stderr));
+        assert_eq!(status.code(), Some(code), "{line}");
+    }
+
+    fn device_file(&self, name: &str) -> String {
+        fs::read_to_string(self.0.join("devices").join(name)).unwrap().trim().to_owned()
+    }
+
+    /// Sends a GET request as Bob, and repeats it until it succeeds.
+    fn get_as_bob(&self, node: &HttpClient, path: &str) -> Value {
+        let file: Value = serde_json::from_str(&self.device_file("bob.key.api-key")).unwrap();
+        eventually_blocking(secs(60), || match node.get(path, file["api_key"].as_str().unwrap()) {
+            Some((200, body)) => Ok(body),
+            other => Err(other),
+        })
+    }
+
+    /// Copies Bob's key file and store, as a thief would.
+    fn steal_from_bob(&self) -> OpenOptions {
+        OpenOptions {
+            secret: hex::decode(self.device_file("bob.key")).unwrap().into(),
+            link: self.device_file("bob.contact"),
+            contacts: vec![self.device_file("alice.contact")],
+            records: read_records(&self.0.join("devices/bob.key.groups")),
+            store_key: None,
+        }
+    }
+}
+
+fn read_records(dir: &Path) -> BTreeMap<String, Bytes> {
+    let files = fs::read_dir(dir).unwrap().map(Result::unwrap);
+    let files = files.map(|file| (file.file_name().into_string().unwrap(), file.path()));
+    let records = files.filter(|(name, _)| name != ".lock");
+    records.map(|(name, path)| (name, fs::read(path).unwrap().into())).collect()
+}
+
+/// A thief's relay, which offers a recorded entry as the next entry of the log.
+struct Replayer(Value);
+
+impl Host for Replayer {
+    async fn request(&mut self, request: Request) -> Result<Vec<u8>, HostError> {
+        let after: u64 = request.path.split_once("/log?after=").unwrap().1.parse().unwrap();
+        let mut entry = self.0.clone();
+        (entry["previous"], entry["position"]) = (json!(after), json!(after + 1));
+        let page = json!({
+            "entries": [entry], "more": false, "epoch": self.0["epoch"], "position": after + 1,
+        });
+        Ok(page.to_string().into_bytes())
+    }
+
+    async fn write(&mut self, _: String, _: Option<Bytes>) -> Result<(), HostError> {
+        Ok(())
+    }
+
+    fn now_ms(&self) -> u64 {
+        support::unix_seconds() * 1000
+    }
+}
+
+/// Returns the result of decrypting a recorded entry with a stolen store.
+fn decrypt(stolen: OpenOptions, group_id: &str, entry: &Value) -> Result<String, String> {
+    support::block_on(async {
+        let mut groups = Groups::open(Replayer(entry.clone()), stolen).unwrap();
+        groups.handle_notice(&Notice::Group { group_id: group_id.into() }).await.unwrap();
+        let events = groups.take_events().await.unwrap();
+        match &events.iter().map(|event| &event.kind).collect::<Vec<_>>()[..] {
+            [EventKind::Message { data, .. }] => Ok(utf8(data)),
+            [EventKind::Unreadable { reason, .. }] => Err(reason.clone()),
+            other => panic!("{other:?}"),
+        }
+    })
+}
+
+#[test]
+fn group_survives_a_node_kill_and_a_stolen_store_reveals_no_read_message() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = DevCluster::start(dir.path(), 3);
+    let nodes = dev.wait_until_ready();
+    let (user, node) = (Terminal(dir.path().to_owned()), HttpClient::new(&nodes[2].url));
+    let group: Value =
+        serde_json::from_str(&user.run("group create bob --name Hike --output json")).unwrap();
+    let group_id = group["id"].as_str().unwrap();
+
+    // The plain `receive` neither shows nor deletes the notice that tells Bob about the group.
+    let mailbox = || user.get_as_bob(&node, "/api/v1/messages/receive/bob?wait=10");
+    eventually_blocking(secs(60), || (mailbox()[0]["type"] == "group").then_some(()).ok_or(()));
+    assert_eq!(user.run("receive --device bob --ack --discard --wait 1s"), "");
+    assert_eq!(mailbox()[0]["type"], "group");
+    assert!(user.run("group receive --device bob --ack").contains("you joined"));
+
+    let before_reading = user.steal_from_bob();
+    assert!(user.command("group send Hike").arg(SECRET).output().unwrap().status.success());
+    support::kill(nodes[0].pid);
+    assert!(user.run("group receive --device bob --ack").contains(SECRET));
+    let after_reading = user.steal_from_bob();
+
+    let log = user.get_as_bob(&node, &format!("/api/v1/groups/{group_id}/log?after=0"));
+    let entry = log["entries"].as_array().unwrap().last().unwrap();
+    for record in after_reading.records.values() {
+        assert!(!record.windows(SECRET.len()).any(|bytes| bytes == SECRET.as_bytes()));
+    }
+    assert_eq!(decrypt(before_reading, group_id, entry), Ok(SECRET.into()));
+    assert_eq!(decrypt(after_reading, group_id, entry), Err("decryption_failed".into()));
+
+    // Bob can use his store while he follows the group, on the two remaining nodes.
+    let printed = dir.path().join("printed");
+    let mut follow = user.command("group receive --device bob --ack --follow");
+    let _follow = TestProcess(follow.stdout(File::create(&printed).unwrap()).spawn().unwrap());
+    let wait_for = |text: &str| {
+        eventually_blocking(secs(60), || {
+            let printed = fs::read_to_string(&printed).unwrap();
+            if printed.contains(text) { Ok(()) } else { Err(printed) }
+        });
+    };
+    user.run("group send Hike ping");
+    wait_for("from \"alice\": ping");
+    user.run("group send --device bob Hike pong");
+    assert!(user.run("group receive --ack").contains("from \"bob\": pong"));
+    user.run("group remove Hike bob");
+    wait_for("you are no longer a member");
+
+    user.run("group init --device carol --store-key-file store.key");
+    user.run("group list --device carol --store-key-file store.key");
+    user.assert_refuses("group list --device carol", 3, "--store-key-file");
+}
