@@ -177,15 +177,19 @@ async def test_store_is_private_locked_and_read_again(
     assert driver.closes == 4
 
 
-async def test_failed_sync_does_not_fail_opening_and_is_repeated(
+async def test_failed_sync_fails_opening_only_if_it_is_permanent_and_there_are_no_groups(
     alice: Client, driver: ScriptedDriver
 ) -> None:
+    driver.on("sync", error("protocol_error"))
+    with pytest.raises(HeliographError, match="No"):
+        await alice.open_groups()
     driver.on("sync", error("backlog_full"))
+    driver.on("list", {"result": [{"id": "g"}]})
     await (await alice.open_groups()).close()
     driver.on("sync", error("group_busy", retryable=True))
     driver.on("sync", error("group_busy", retryable=True))
     await alice.open_groups()
-    await until(lambda: len(driver.commands["sync"]) == 4)
+    await until(lambda: len(driver.commands["sync"]) == 5)
 
 
 async def test_module_gets_changed_contacts_and_reports_a_changed_user(

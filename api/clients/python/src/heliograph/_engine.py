@@ -86,7 +86,10 @@ class Engine:
         options = await self._in_thread(self._load, library)
         options["store_key"] = None if store_key is None else to_base64(store_key)
         (await self._exclusively(lambda: self._exchange({"op": "open", **options}))).unwrap()
-        await self._try_sync()
+        outcome = await self._try_sync()
+        # A lasting error in one group must not keep the app from opening and repairing that group.
+        if outcome.error and not outcome.is_retryable and not await self.run("list"):
+            raise outcome.error
         self._start(self._keep_syncing(), "heliograph-groups-sync")
 
     async def run(self, op: str, **fields: object) -> Any:
@@ -237,10 +240,11 @@ class Engine:
             if not self._needs_sync.is_set():
                 delays = backoff(*RETRY_SECONDS)
 
-    async def _try_sync(self) -> None:
-        # A lasting error in one group must not keep the app from opening and repairing that group.
-        if error := (await self.attempt("sync")).error:
-            logger.warning("cannot sync the groups: %s", summarize(error))
+    async def _try_sync(self) -> Outcome:
+        outcome = await self.attempt("sync")
+        if outcome.error:
+            logger.warning("cannot sync the groups: %s", summarize(outcome.error))
+        return outcome
 
     def _start(self, coroutine: Coroutine[None, None, T], name: str) -> asyncio.Task[T]:
         task = asyncio.create_task(coroutine, name=name)
