@@ -287,7 +287,7 @@ void _syncTests() {
   });
   test('permanent sync error fails openGroups only on a device without groups', () async {
     final world = await _World.start();
-    world.module.scripts['sync'] = (_, _) async => _failure('invalid_response');
+    world.module.scripts['sync'] = (_, _) async => _failure('protocol_error');
     await expectCode(world.open(), 'protocol_error');
     world.module.scripts['list'] = (_, _) async => {
       'result': [_info],
@@ -324,7 +324,7 @@ void _noticeTests() {
     var isBusy = true;
     world.module.scripts['notice'] = (command, _) async => switch (command['notice']) {
       {'group_id': 'busy'} when isBusy => _failure('group_busy', retryable: true),
-      {'group_id': 'invalid'} => _failure('invalid_response'),
+      {'group_id': 'invalid'} => _failure('protocol_error'),
       _ => _done,
     };
     await world.open();

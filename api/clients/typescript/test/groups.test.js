@@ -237,7 +237,7 @@ test("notices wait for open groups, and a failing notice delays no other", optio
   assert.deepEqual(acknowledged(), []);
   let isBusy = true;
   module.scripts.notice = function* ({ notice: { group_id } }) {
-    if (group_id === "broken") return failure("invalid_response");
+    if (group_id === "broken") return failure("protocol_error");
     if (group_id === "busy" && isBusy) return failure("group_busy", true);
     if (group_id === "g") module.events.push(message(module.events.length + 1, "hello"));
     return { result: null };

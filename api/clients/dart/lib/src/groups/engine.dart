@@ -256,7 +256,6 @@ Object _moduleError(Json error) {
   final message = error['message'] as String;
   return switch (error['code'] as String) {
     'invalid_argument' => ArgumentError(message),
-    'invalid_response' => HeliographException('protocol_error', message),
     final code => HeliographException(code, message),
   };
 }
