@@ -97,6 +97,16 @@ fn cli_encryption_interoperates_with_pyhpke() {
 }
 
 #[test]
+#[ignore = "requires Node.js with ts-mls"]
+fn ts_mls_client_written_from_reference_takes_part_in_group() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = DevCluster::start(dir.path(), 3);
+    let nodes = dev.wait_until_ready();
+    let args = [env!("CARGO_BIN_EXE_heliograph"), dir.path().to_str().unwrap(), &nodes[2].url];
+    assert_eq!(run_script("node", "mls_group.mjs", &args, Path::new("")), "passed");
+}
+
+#[test]
 #[ignore = "requires OpenAPI client generators"]
 fn clients_generated_from_openapi_exchange_messages() {
     let dir = tempfile::tempdir().unwrap();
