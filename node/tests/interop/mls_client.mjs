@@ -16,6 +16,7 @@ const load = (name) => import(pathToFileURL(require.resolve(name)));
 const WebSocket = require("ws");
 const mls = await load("ts-mls");
 const { decryptSenderData } = await load("ts-mls/privateMessage.js");
+const { makeKeyPackageRef } = await load("ts-mls/keyPackage.js");
 const { createGroupInfoWithRatchetTree } = await load("ts-mls/createCommit.js");
 const suite = await mls.getCiphersuiteImpl(
   mls.getCiphersuiteFromName("MLS_128_DHKEMX25519_AES128GCM_SHA256_Ed25519"),
@@ -124,7 +125,7 @@ export class Client {
   async publishKeyPackages() {
     const credential = { credentialType: "basic", identity: concat(JSON.stringify({ link: this.link })) };
     const now = BigInt(Math.floor(Date.now() / 1000));
-    const lifetime = { notBefore: now - 3600n, notAfter: now + 180n * 86400n };
+    const lifetime = { notBefore: now - 3600n, notAfter: now + 365n * 86400n };
     while (this.keyPackages.length < 33) {
       const capabilities = mls.defaultCapabilities();
       this.keyPackages.push(
@@ -189,7 +190,6 @@ export class Client {
   }
 
   async join(welcome) {
-    const { makeKeyPackageRef } = await load("ts-mls/keyPackage.js");
     for (const [index, { publicPackage, privatePackage }] of this.keyPackages.entries()) {
       const reference = base64(await makeKeyPackageRef(publicPackage, suite.hash));
       if (!welcome.secrets.some(({ newMember }) => base64(newMember) === reference)) continue;
