@@ -28,10 +28,14 @@ const concat = (...parts) => Buffer.concat(parts.map((part) => Buffer.from(part)
 const decode = (text) => mls.decodeMlsMessage(unbase64(text), 0)[0];
 const encode = (wireformat, fields) =>
   base64(mls.encodeMlsMessage({ version: "mls10", wireformat, ...fields }));
-const escape = (text) => Buffer.from(text).toString("hex").toUpperCase().replace(/../g, (hex) => {
-  const character = String.fromCharCode(parseInt(hex, 16));
-  return /[A-Za-z0-9]/.test(character) ? character : `%${hex}`;
-});
+const escape = (text) =>
+  Buffer.from(text)
+    .toString("hex")
+    .toUpperCase()
+    .replace(/../g, (hex) => {
+      const character = String.fromCharCode(parseInt(hex, 16));
+      return /[A-Za-z0-9]/.test(character) ? character : `%${hex}`;
+    });
 
 function parseLink(link) {
   const [, user, key] = link.match(/^heliograph:contact\/v2\/([^/]+)\/[\w-]{43}\/([\w-]{43})\//);
@@ -44,7 +48,11 @@ async function identify({ credential, signaturePublicKey }) {
   const { user, userKey } = parseLink(link);
   let [device, key] = [user, userKey];
   for (const next of certificates) {
-    const signed = concat(`heliograph device 1\n${user}\n${next.device}\n`, userKey, unbase64(next.key));
+    const signed = concat(
+      `heliograph device 1\n${user}\n${next.device}\n`,
+      userKey,
+      unbase64(next.key),
+    );
     assert(await suite.signature.verify(key, signed, unbase64(next.signature)));
     [device, key] = [next.device, unbase64(next.key)];
   }
@@ -56,7 +64,10 @@ const mlsConfig = {
   ...(await load("ts-mls/clientConfig.js")).defaultClientConfig,
   authService: {
     validateCredential: (credential, signaturePublicKey) =>
-      identify({ credential, signaturePublicKey }).then(() => true, () => false),
+      identify({ credential, signaturePublicKey }).then(
+        () => true,
+        () => false,
+      ),
   },
 };
 
@@ -110,30 +121,51 @@ export class Client {
     const pkcs8 = concat(Buffer.from("302e020100300506032b657004220420", "hex"), secret);
     const privateKey = crypto.createPrivateKey({ key: pkcs8, format: "der", type: "pkcs8" });
     this.keys = { signKey: secret, publicKey: unbase64(privateKey.export({ format: "jwk" }).x) };
-    const x25519 = await suite.hpke.exportPublicKey((await suite.hpke.deriveKeyPair(secret)).publicKey);
+    const x25519 = await suite.hpke.exportPublicKey(
+      (await suite.hpke.deriveKeyPair(secret)).publicKey,
+    );
     const keys = [x25519, this.keys.publicKey].map((key) => base64(key, "base64url"));
     this.link = ["heliograph:contact/v2", escape(this.id), ...keys, escape(this.url)].join("/");
 
-    const { challenge, text } = await this.http("GET", `/auth/challenge?device_id=${escape(this.id)}`);
+    const { challenge, text } = await this.http(
+      "GET",
+      `/auth/challenge?device_id=${escape(this.id)}`,
+    );
     const [name, host] = [text.split("\n")[0].toLowerCase(), new URL(this.url).hostname];
     assert(name === host || (host === "127.0.0.1" && /^heliograph-[0-9a-f]{16}$/.test(name)));
     const signature = base64(crypto.sign(null, Buffer.from(text), privateKey));
-    const request = { device_id: this.id, challenge, public_key: base64(this.keys.publicKey), signature };
+    const request = {
+      device_id: this.id,
+      challenge,
+      public_key: base64(this.keys.publicKey),
+      signature,
+    };
     this.apiKey = (await this.http("POST", "/auth/register", request)).api_key;
   }
 
   async publishKeyPackages() {
-    const credential = { credentialType: "basic", identity: concat(JSON.stringify({ link: this.link })) };
+    const credential = {
+      credentialType: "basic",
+      identity: concat(JSON.stringify({ link: this.link })),
+    };
     const now = BigInt(Math.floor(Date.now() / 1000));
     const lifetime = { notBefore: now - 3600n, notAfter: now + 365n * 86400n };
     while (this.keyPackages.length < 33) {
       const capabilities = mls.defaultCapabilities();
       this.keyPackages.push(
-        await mls.generateKeyPackageWithKey(credential, capabilities, lifetime, [], this.keys, suite),
+        await mls.generateKeyPackageWithKey(
+          credential,
+          capabilities,
+          lifetime,
+          [],
+          this.keys,
+          suite,
+        ),
       );
     }
     const [last_resort, ...single_use] = this.keyPackages.map(({ publicPackage }) =>
-      encode("mls_key_package", { keyPackage: publicPackage }));
+      encode("mls_key_package", { keyPackage: publicPackage }),
+    );
     await this.http("PUT", "/key-packages", { single_use, last_resort });
   }
 
@@ -160,7 +192,7 @@ export class Client {
   // Reads the log to its end, which also makes the relay send a notice for the next entry.
   async read() {
     const [group, events] = [this.group, []];
-    for (let page = { more: true }; page.more; ) {
+    for (let page = { more: true }; page.more;) {
       page = await this.http("GET", `/groups/${group.id}/log?after=${group.position}`);
       for (const entry of page.entries) {
         if (entry.type === "commit") events.push(await this.applyCommit(entry));
@@ -180,7 +212,13 @@ export class Client {
       group.state = group.pending.newState;
     } else {
       const commit = decode(entry.content);
-      const result = await mls.processMessage(commit, group.state, mls.emptyPskIndex, mls.acceptAll, suite);
+      const result = await mls.processMessage(
+        commit,
+        group.state,
+        mls.emptyPskIndex,
+        mls.acceptAll,
+        suite,
+      );
       group.state = result.newState;
     }
     group.epoch = entry.position;
@@ -196,7 +234,14 @@ export class Client {
       // Only the last-resort package, which is the first one, may be used again.
       if (index > 0) this.keyPackages.splice(index, 1);
       const state = await mls.joinGroup(
-        welcome, publicPackage, privatePackage, mls.emptyPskIndex, suite, undefined, undefined, mlsConfig,
+        welcome,
+        publicPackage,
+        privatePackage,
+        mls.emptyPskIndex,
+        suite,
+        undefined,
+        undefined,
+        mlsConfig,
       );
       assert(Buffer.from(state.groupContext.groupId).toString().startsWith(`${this.group.id}/`));
       return state;
@@ -209,21 +254,35 @@ export class Client {
     const result = await mls.processPrivateMessage(state, privateMessage, mls.emptyPskIndex, suite);
     this.group.state = result.newState;
     // The relay could lie in `entry.sender`, so the sender comes from the MLS leaf.
-    const { leafIndex } = await decryptSenderData(privateMessage, state.keySchedule.senderDataSecret, suite);
+    const { leafIndex } = await decryptSenderData(
+      privateMessage,
+      state.keySchedule.senderDataSecret,
+      suite,
+    );
     const { user, device } = await identify(state.ratchetTree[2 * leafIndex].leaf);
     const plaintext = Buffer.from(result.message);
     const end = plaintext.indexOf("\n");
-    return { ...JSON.parse(plaintext.subarray(0, end)), user, device, text: `${plaintext.subarray(end + 1)}` };
+    return {
+      ...JSON.parse(plaintext.subarray(0, end)),
+      user,
+      device,
+      text: `${plaintext.subarray(end + 1)}`,
+    };
   }
 
   // Sends a message. After the error `stale_epoch`, call `read` and send the message again.
   async send(text, { header = { type: "message" }, websocket = false } = {}) {
     const [group, id] = [this.group, crypto.randomUUID()];
     const plaintext = concat(JSON.stringify({ ...header, id, sent_at_ms: Date.now() }), "\n", text);
-    const { newState, privateMessage } = await mls.createApplicationMessage(group.state, plaintext, suite);
+    const { newState, privateMessage } = await mls.createApplicationMessage(
+      group.state,
+      plaintext,
+      suite,
+    );
     group.state = newState;
     const messages = [{ id, content: encode("mls_private_message", { privateMessage }) }];
-    if (websocket) await this.frame("group_send", { group_id: group.id, epoch: group.epoch, messages });
+    if (websocket)
+      await this.frame("group_send", { group_id: group.id, epoch: group.epoch, messages });
     else await this.http("POST", `/groups/${group.id}/messages`, { epoch: group.epoch, messages });
   }
 
@@ -231,7 +290,8 @@ export class Client {
   async add(link) {
     const contact = parseLink(link);
     const list = await this.http("GET", `/users/${escape(contact.user)}/devices`);
-    const isActive = ({ credential }) => !credential || JSON.parse(Buffer.from(credential, "base64")).active;
+    const isActive = ({ credential }) =>
+      !credential || JSON.parse(Buffer.from(credential, "base64")).active;
     const devices = list.devices.filter(isActive).map(({ device }) => device);
     const { key_packages } = await this.http("POST", "/key-packages/claim", { devices });
     const extraProposals = [];
@@ -270,5 +330,12 @@ async function groupInfo(state) {
   const key = await suite.hpke.exportPublicKey(publicKey);
   const extensions = [{ extensionType: "external_pub", extensionData: concat([key.length], key) }];
   const { groupContext, confirmationTag, ratchetTree } = state;
-  return createGroupInfoWithRatchetTree(groupContext, confirmationTag, state, ratchetTree, extensions, suite);
+  return createGroupInfoWithRatchetTree(
+    groupContext,
+    confirmationTag,
+    state,
+    ratchetTree,
+    extensions,
+    suite,
+  );
 }

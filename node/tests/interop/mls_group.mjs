@@ -1,27 +1,31 @@
 // Checks that the independent client in `mls_client.mjs` can take part in a group. That client is
 // Dana. The `heliograph group` command plays Alice, and Bob with two devices.
 //
-// Usage: node mls_group.mjs HELIOGRAPH_BINARY DEV_CLUSTER_DIRECTORY NODE_URL
+// Usage: node mls_group.mjs HELIOGRAPH_BINARY KEY_DIRECTORY NODE_URL OTHER_NODE_URL
 
 import assert from "node:assert";
 import { execFile } from "node:child_process";
+import { mkdirSync } from "node:fs";
 import { promisify } from "node:util";
 
 import { Client } from "./mls_client.mjs";
 
-const [, , heliograph, cwd, url] = process.argv;
+const [, , heliograph, keyDirectory, commandUrl, danaUrl] = process.argv;
 
 let step;
 setTimeout(() => assert.fail(`timed out in the step: ${step}`), 300_000).unref();
 
 async function run(device, ...args) {
-  const { stdout } = await promisify(execFile)(heliograph, [...args, "--device", device], { cwd });
-  return stdout.trim();
+  // Each device has its own directory, and therefore its own contacts.
+  mkdirSync(`${keyDirectory}/${device}`, { recursive: true });
+  args.push("--device", device, "--key-file", `${keyDirectory}/${device}/key`);
+  if (args[0] === "group") args.push("--url", commandUrl);
+  return (await promisify(execFile)(heliograph, args)).stdout.trim();
 }
 
 // Waits until a device prints `expected`. A device must never lose or discard an entry.
 async function prints(device, expected) {
-  for (let output = ""; !output.includes(expected); ) {
+  for (let output = ""; !output.includes(expected);) {
     output = await run(device, "group", "receive", "--ack", "--wait", "10s");
     assert.doesNotMatch(output, /unreadable|missing/);
   }
@@ -35,11 +39,13 @@ async function danaReceives(...expected) {
 }
 
 function describe({ type, devices, user, device, name, text }) {
-  return type === "commit" ? `members: ${devices}` : `${type} of ${user} on ${device}: ${name ?? text}`;
+  return type === "commit"
+    ? `members: ${devices}`
+    : `${type} of ${user} on ${device}: ${name ?? text}`;
 }
 
 step = "Alice invites Dana";
-const dana = await Client.start(url, "dana");
+const dana = await Client.start(danaUrl, "dana");
 await run("alice", "contact", "add", dana.link);
 await run("alice", "group", "create", "dana", "--name", "Hike");
 await danaReceives("members: alice,dana", "name of alice on alice: Hike");
@@ -91,7 +97,10 @@ const messages = [{ id: "late", content: "AAEC" }];
 await assert.rejects(dana.read(), refused);
 await assert.rejects(dana.http("GET", `/groups/${id}/info`), refused);
 await assert.rejects(dana.frame("group_send", { group_id: id, epoch, messages }), refused);
-await assert.rejects(dana.http("POST", `/groups/${id}/commits`, { id: "late", epoch, commit: "AAEC" }), refused);
+await assert.rejects(
+  dana.http("POST", `/groups/${id}/commits`, { id: "late", epoch, commit: "AAEC" }),
+  refused,
+);
 
 dana.socket.terminate();
 console.log("passed");
