@@ -12,8 +12,8 @@ use std::{
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use heliograph_cluster_api::model::MessageId;
 use heliograph_mls::{
-    Bytes, DeviceInfo, Download, Error, Event, GroupInfo, Groups, Notice, OpenOptions, SharedFile,
-    Upload,
+    Bytes, DeviceInfo, Download, Error, Event, GroupInfo, Groups, HostError, Notice, OpenOptions,
+    SharedFile, Upload,
 };
 use heliograph_mosa_wire::messages::Notice as WireNotice;
 use tokio::{
@@ -344,7 +344,8 @@ impl GroupClient {
         for notice in notices {
             match self.groups.lock().await.handle_notice(&convert(notice)).await {
                 // The relay or the store is unavailable, so the other notices would fail too.
-                Err(error @ Error::Host(_)) if error.is_retryable() => {
+                // A rate limit may apply to only one group.
+                Err(error @ Error::Host(HostError { status: None | Some(500..), .. })) => {
                     result = Err(error);
                     break;
                 }
