@@ -25,7 +25,7 @@ use tokio::{
 
 use super::{
     host::{RelayDevice, RelayHost},
-    store::{DirectoryStore, STORE_FAILED, file_error},
+    store::{DirectoryStore, INVALID_STORE, file_error},
 };
 use crate::{ClientError, MailboxCursor, ReceivedMessage};
 
@@ -125,7 +125,7 @@ impl GroupClient {
     /// Locks and loads the store, without contacting the relay.
     ///
     /// # Errors
-    /// Fails with the code `store_locked`, `store_failed`, `wrong_store_key` or `store_corrupt`.
+    /// Fails with the code `store_locked`, `invalid_store`, `wrong_store_key` or `store_corrupt`.
     pub async fn load(device: RelayDevice, options: GroupOptions) -> Result<Self, Error> {
         let GroupOptions { store, store_key, contacts } = options;
         let link = device.link().map_err(relay_error)?.to_string();
@@ -421,7 +421,7 @@ impl GroupClient {
 /// Returns `true` if the error is retryable, and is not caused by a local file or a certificate.
 pub fn is_temporary(error: &Error) -> bool {
     error.is_retryable()
-        && ![STORE_FAILED, CERTIFICATE_INVALID, "gateway_mismatch"].contains(&error.code())
+        && ![INVALID_STORE, CERTIFICATE_INVALID, "gateway_mismatch"].contains(&error.code())
 }
 
 fn relay_error(error: ClientError) -> Error {

@@ -42,4 +42,4 @@ pub use heliograph_mls::{
     SharedFile, Trust, Upload,
 };
 pub use host::{RelayDevice, RelayHost};
-pub use store::{DirectoryStore, STORE_FAILED, STORE_LOCKED};
+pub use store::{DirectoryStore, INVALID_STORE, STORE_LOCKED};

@@ -14,7 +14,7 @@ use tokio::{sync::Mutex, task::spawn_blocking};
 /// The error code for a store that another process or client has opened.
 pub const STORE_LOCKED: &str = "store_locked";
 /// The error code for a local file that cannot be read or written.
-pub const STORE_FAILED: &str = "store_failed";
+pub const INVALID_STORE: &str = "invalid_store";
 
 const LOCK_NAME: &str = ".lock";
 const TEMPORARY_PREFIX: &str = ".tmp";
@@ -33,7 +33,7 @@ impl DirectoryStore {
     /// Creates and locks the directory, and returns the store with its records.
     ///
     /// # Errors
-    /// Fails at once with [`STORE_LOCKED`] if the store is in use, or with [`STORE_FAILED`].
+    /// Fails at once with [`STORE_LOCKED`] if the store is in use, or with [`INVALID_STORE`].
     pub async fn open(path: &Path) -> Result<(Self, BTreeMap<String, Bytes>), HostError> {
         let path = path.to_owned();
         run_blocking(move || {
@@ -47,7 +47,7 @@ impl DirectoryStore {
     /// Replaces or deletes a record, as [`Host::write`](heliograph_mls::Host::write) specifies.
     ///
     /// # Errors
-    /// Fails with [`STORE_FAILED`] if the file cannot be written.
+    /// Fails with [`INVALID_STORE`] if the file cannot be written.
     pub async fn write(&self, name: String, record: Option<Bytes>) -> Result<(), HostError> {
         // The thread owns the guard, so a canceled write still precedes the next write, and still
         // keeps other processes out.
@@ -141,13 +141,13 @@ async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, HostError> + Send + 'static,
 ) -> Result<T, HostError> {
     spawn_blocking(work).await.unwrap_or_else(|error| {
-        Err(HostError { code: STORE_FAILED.to_owned(), message: error.to_string(), status: None })
+        Err(HostError { code: INVALID_STORE.to_owned(), message: error.to_string(), status: None })
     })
 }
 
 pub(super) fn file_error(path: &Path, error: &io::Error) -> HostError {
     let message = format!("cannot read or write {}: {error}", path.display());
-    HostError { code: STORE_FAILED.to_owned(), message, status: None }
+    HostError { code: INVALID_STORE.to_owned(), message, status: None }
 }
 
 #[cfg(test)]

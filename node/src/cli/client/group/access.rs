@@ -10,7 +10,7 @@ use heliograph_client::{
     MailboxCursor,
     groups::{
         Bytes, Error, Event, GroupClient, GroupInfo, GroupOptions, GroupStatus, HostError,
-        RelayDevice, STORE_FAILED, STORE_LOCKED,
+        INVALID_STORE, RelayDevice, STORE_LOCKED,
     },
 };
 use heliograph_cluster_api::model::DeviceId;
@@ -63,7 +63,7 @@ impl Access {
     /// Locks and loads the store, which stays locked until the result is dropped.
     pub(super) async fn load(&self) -> Result<GroupClient, Error> {
         let contacts = self.session.contacts.links().map_err(|error| HostError {
-            code: STORE_FAILED.to_owned(),
+            code: INVALID_STORE.to_owned(),
             message: format!("{error:#}"),
             status: None,
         })?;
@@ -206,7 +206,7 @@ pub(super) fn find_group(mut groups: Vec<GroupInfo>, query: &str) -> Result<Grou
 impl From<Error> for ExitError {
     fn from(error: Error) -> Self {
         let reason = match &error {
-            _ if [STORE_LOCKED, STORE_FAILED].contains(&error.code()) => ExitReason::DataDirectory,
+            _ if [STORE_LOCKED, INVALID_STORE].contains(&error.code()) => ExitReason::DataDirectory,
             Error::StoreCorrupt => ExitReason::Corruption,
             Error::Mls(_) | Error::BacklogFull => ExitReason::Unexpected,
             Error::Host(_)
