@@ -68,6 +68,8 @@ pub(crate) struct Device {
     pub(crate) codec: RecordCodec,
     contacts: BTreeMap<String, Link>,
     record: Record,
+    /// Whether the device list lacked this device when it was last read.
+    pub(crate) is_unlisted: bool,
     is_dirty: bool,
 }
 
@@ -92,7 +94,14 @@ impl Device {
         if record.identity.device() != link.id || *record.identity.key() != link.key {
             return Err(Error::StoreCorrupt);
         }
-        Ok(Self { key, codec, contacts: BTreeMap::new(), record, is_dirty: true })
+        Ok(Self {
+            key,
+            codec,
+            contacts: BTreeMap::new(),
+            record,
+            is_unlisted: false,
+            is_dirty: true,
+        })
     }
 
     pub(crate) fn identity(&self) -> &Identity {
@@ -229,6 +238,7 @@ impl Device {
     pub(crate) async fn refresh_devices(&mut self, host: &mut impl Host) -> Result<(), Error> {
         let user = self.record.joining.as_ref().unwrap_or(self.user()).clone();
         let listed = Relay(host).devices(&user.id).await?;
+        self.is_unlisted = listed.iter().all(|entry| entry.device != self.id());
         let devices: Vec<_> = listed.iter().filter_map(|entry| verify(entry, &user)).collect();
         let is_this_device = |own: &&OwnDevice| {
             own.identity.device() == self.id() && own.identity.key() == self.identity().key()

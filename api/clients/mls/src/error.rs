@@ -59,8 +59,14 @@ pub enum Error {
     #[error("this device does not know the group. Check the group id.")]
     UnknownGroup,
     /// The device has left the group, was removed, or has not accepted its invitation.
-    #[error("this device is not a member of the group. Accept its invitation, or ask a member.")]
+    #[error(
+        "this device is not a member of the group. It has left or was removed, or it must accept \
+         the group's invitation first."
+    )]
     NotAMember,
+    /// The device is not in its user's device list.
+    #[error("this device was removed from its user. Use one of the user's other devices.")]
+    DeviceRemoved,
     /// Other members changed the group faster than this device could follow.
     #[error("the group is changing too quickly. Try again.")]
     GroupBusy,
@@ -79,8 +85,18 @@ pub enum Error {
     /// The store was written with another store key, or without one.
     #[error("cannot decrypt the group store. Use the store key with which it was created.")]
     WrongStoreKey,
-    /// A record cannot be decoded, or belongs to another device.
-    #[error("the group store is corrupt, or belongs to another device or a newer version")]
+    /// A record is damaged.
+    #[error(
+        "the record {name:?} of the group store is damaged, or was written by a newer version. If \
+         the name starts with \"group-\", delete the record: this device then loses that group's \
+         unread messages, and joins it again after its next message."
+    )]
+    RecordCorrupt {
+        /// The record's name, which is its file name in a store on disk.
+        name: String,
+    },
+    /// The store belongs to another device, or its MLS state cannot be loaded.
+    #[error("the group store is corrupt, or belongs to another device")]
     StoreCorrupt,
     /// OpenMLS refused an operation of this device.
     #[error("cannot {0}")]
@@ -99,13 +115,13 @@ impl Error {
             Self::NoKeyPackage { .. } => "no_key_package",
             Self::NotAccepted { .. } => "not_accepted",
             Self::UnknownGroup => "group_not_found",
-            Self::NotAMember => "not_a_member",
+            Self::NotAMember | Self::DeviceRemoved => "not_a_member",
             Self::GroupBusy => "group_busy",
             Self::BacklogFull => "backlog_full",
             Self::DecryptionFailed => "decryption_failed",
             Self::InvalidResponse => "protocol_error",
             Self::WrongStoreKey => "wrong_store_key",
-            Self::StoreCorrupt => "store_corrupt",
+            Self::RecordCorrupt { .. } | Self::StoreCorrupt => "store_corrupt",
             Self::Mls(_) => "mls_failed",
         }
     }

@@ -73,7 +73,7 @@ impl<H: Host> Groups<H> {
     /// Loads a device's groups, without any I/O. Call [`sync`](Self::sync) next.
     ///
     /// # Errors
-    /// Returns [`Error::WrongStoreKey`] or [`Error::StoreCorrupt`] if a record cannot be read.
+    /// Returns [`Error::WrongStoreKey`], [`Error::RecordCorrupt`] or [`Error::StoreCorrupt`].
     pub fn open(host: H, options: OpenOptions) -> Result<Self, Error> {
         let OpenOptions { secret, link, contacts, mut records, store_key } = options;
         let link = Link::try_from(link)?;
@@ -83,11 +83,16 @@ impl<H: Host> Groups<H> {
             return Err(Error::InvalidArgument("the store key must have 32 bytes"));
         }
         let record = records.remove(device::RECORD_NAME);
+        let has_device_record = record.is_some();
         let mut device = Device::open(key, link, RecordCodec(store_key), record.as_ref())?;
         device.set_contacts(&contacts);
         let mut groups = BTreeMap::new();
         for (name, record) in records {
-            let group: Group = device.codec.decode(&name, &record)?;
+            // The key has opened the device's record, so it is not what is wrong with this one.
+            let group: Group = match device.codec.decode(&name, &record) {
+                Err(_) if has_device_record => return Err(Error::RecordCorrupt { name }),
+                result => result?,
+            };
             group.used_packages.iter().for_each(|package| device.consume_package(package));
             groups.insert(group.id.clone(), group);
         }
@@ -166,7 +171,7 @@ impl<H: Host> Groups<H> {
                     && is_new
                     && count > MAX_INVITATIONS
                 {
-                    group.withdraw_invitation();
+                    group.hide();
                     self.leave(group_id).await?;
                 }
                 Ok(())
@@ -231,6 +236,9 @@ impl<H: Host> Groups<H> {
                  that user's devices first.",
             ));
         }
+        if self.device.is_unlisted {
+            return Err(Error::DeviceRemoved);
+        }
         let group = Group::founded(name, &self.device);
         let id = group.id.clone();
         self.groups.insert(id.clone(), group);
@@ -239,6 +247,7 @@ impl<H: Host> Groups<H> {
             result = self.run(&id, Goal::AddOwnDevices).await;
         }
         if let Err(error) = result {
+            self.groups.entry(id.clone()).and_modify(Group::hide);
             // If leaving fails too, the next sync completes it.
             let _ = self.leave(&id).await;
             return Err(error);

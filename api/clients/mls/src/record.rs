@@ -1,7 +1,8 @@
 //! The encoding and encryption of stored records.
 //!
 //! A record is one format byte and a MessagePack map. With a store key, the map is encrypted, and
-//! the record's name is the associated data.
+//! the record's name is the associated data. Otherwise a SHA-256 hash precedes the map, because
+//! OpenMLS panics on damaged state.
 
 use openmls::prelude::{AeadType, OpenMlsCrypto as _};
 use openmls_rust_crypto::RustCrypto;
@@ -39,7 +40,7 @@ impl RecordCodec {
     pub(crate) fn encode(&self, name: &str, value: &impl Serialize) -> Result<Bytes, Error> {
         let map = Bytes::from(rmp_serde::to_vec_named(value).map_err(|_| Error::StoreCorrupt)?);
         let record = match &self.0 {
-            None => [&[PLAIN_FORMAT], &map[..]].concat(),
+            None => [&[PLAIN_FORMAT], &Bytes::sha256(&[&map])[..], &map].concat(),
             Some(key) => [vec![ENCRYPTED_FORMAT], seal(key, name.as_bytes(), &map)?].concat(),
         };
         Ok(record.into())
@@ -50,14 +51,18 @@ impl RecordCodec {
         name: &str,
         record: &[u8],
     ) -> Result<T, Error> {
+        let corrupt = || Error::RecordCorrupt { name: name.to_owned() };
         let map = match (record.split_first(), &self.0) {
-            (Some((&PLAIN_FORMAT, map)), None) => map.into(),
+            (Some((&PLAIN_FORMAT, rest)), None) => match rest.split_first_chunk::<32>() {
+                Some((hash, map)) if *Bytes::sha256(&[map]) == *hash => map.into(),
+                _ => return Err(corrupt()),
+            },
             (Some((&ENCRYPTED_FORMAT, sealed)), Some(key)) => {
                 unseal(key, name.as_bytes(), sealed).ok_or(Error::WrongStoreKey)?
             }
             (Some((&(PLAIN_FORMAT | ENCRYPTED_FORMAT), _)), _) => return Err(Error::WrongStoreKey),
-            _ => return Err(Error::StoreCorrupt),
+            _ => return Err(corrupt()),
         };
-        rmp_serde::from_slice(&map).map_err(|_| Error::StoreCorrupt)
+        rmp_serde::from_slice(&map).map_err(|_| corrupt())
     }
 }

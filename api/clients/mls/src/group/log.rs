@@ -295,7 +295,7 @@ impl Group {
         let Some((sender, (Header { id, sent_at_ms, kind }, body))) = decoded else {
             return self.emit(unreadable("decryption_failed"));
         };
-        if device.trust(&sender.user) == Trust::Conflict || device.is_revoked(sender) {
+        if device.trust(&sender.user) == Trust::Conflict {
             return self.emit(unreadable("contact_conflict"));
         }
         self.has_traffic = true;
@@ -311,6 +311,9 @@ impl Group {
         match kind {
             Kind::Message => self.emit(EventKind::Message { origin, data: body.into() }),
             Kind::File { file } => self.emit(EventKind::File { origin, file }),
+            // A removed device wrote the entries before its removal as a member, possibly long before.
+            // The app gets those messages, but the device no longer changes anything.
+            _ if device.is_revoked(sender) => {}
             Kind::Name { name } if self.name.as_ref() != Some(&name) => {
                 self.name = Some(name.clone());
                 self.emit(EventKind::Name { name });

@@ -239,6 +239,7 @@ impl Group {
 
     pub(crate) fn info(&self, device: &Device) -> Option<GroupInfo> {
         let (status, roster) = match &self.status {
+            _ if self.is_disposable => return None,
             Status::Joining => return None,
             Status::Invited(_) => (GroupStatus::Invited, &self.roster[..]),
             Status::Active => (GroupStatus::Active, &self.roster[..]),
@@ -363,8 +364,8 @@ impl Group {
         Some(inviter.user)
     }
 
-    /// Hides an invitation from the app, and lets the record be deleted once the device has left.
-    pub(crate) fn withdraw_invitation(&mut self) {
+    /// Hides the group from the app, and lets the record be deleted once the device has left.
+    pub(crate) fn hide(&mut self) {
         self.events.clear();
         self.is_disposable = true;
     }
@@ -382,7 +383,7 @@ impl Group {
         if matches!(self.status, Status::Removed { .. }) {
             return;
         }
-        if self.status != Status::Joining && self.cursor != 0 {
+        if self.status != Status::Joining && self.cursor != 0 && !self.is_disposable {
             self.fail_unsent(self.unsent.len(), NOT_A_MEMBER);
             self.emit(EventKind::Removed);
         }

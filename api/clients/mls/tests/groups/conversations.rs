@@ -51,6 +51,7 @@ fn stranger_needs_an_accepted_invitation_and_can_be_blocked() {
     assert_eq!((bob.texts(), alice.member_devices(&second)), (ids(&["hello"]), ids(&["alice"])));
     let refused = run(alice.groups.create(None, &ids(&["bob"])));
     assert_eq!(refused, Err(Error::NotAccepted { user: "bob".into() }));
+    assert_eq!((alice.groups.list().len(), alice.groups.host().records.len()), (2, 3));
 }
 
 #[test]

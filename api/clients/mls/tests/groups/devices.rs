@@ -55,7 +55,14 @@ fn removed_first_device_stays_out_even_if_the_relay_helps_it() {
     let (relay, group, [mut alice, mut stolen, mut carol]) = trio();
     let mut tablet = add_device(&relay, &mut stolen, "tablet");
     let list = relay.lock().data.devices.clone();
+    // Alice learns of the removal in one group before she has read the other.
+    let second = alice.create(&["bob"]);
+    settle(&mut [&mut stolen, &mut tablet]);
+    stolen.send(&group, "before");
+    stolen.send(&second, "before");
     run(tablet.groups.remove_device("bob")).unwrap();
+    assert_eq!(alice.texts(), ["before", "before"]);
+    assert_eq!(run(stolen.groups.create(None, &[])), Err(Error::DeviceRemoved));
     assert_connected(&group, &mut [&mut alice, &mut carol, &mut tablet]);
     assert!(stolen.texts().is_empty());
     assert_eq!(stolen.try_send(&group, "still here"), Err(Error::NotAMember));

@@ -1,6 +1,6 @@
 //! Crashes, races, and faults of the relay and of other members.
 
-use heliograph_mls::{EventKind, GroupStatus};
+use heliograph_mls::{Error, EventKind, GroupStatus};
 use serde_json::json;
 
 use crate::support::*;
@@ -173,4 +173,23 @@ fn device_learns_of_its_removal_and_return_after_both_have_expired() {
     run(alice.groups.add(&group, &ids(&["carol"]))).unwrap();
     expire_log(&relay, &group);
     assert_connected(&group, &mut [&mut carol, &mut alice]);
+}
+
+#[test]
+fn damaged_record_is_named_and_the_device_returns_without_it() {
+    let (_, group, [mut alice, mut bob, _]) = trio();
+    let mut host = bob.groups.host().clone();
+    let (name, record) = host.records.pop_last().unwrap();
+    let mut damaged = record.to_vec();
+    damaged[record.len() / 2] ^= 1;
+    host.records.insert(name.clone(), damaged.into());
+    assert_eq!(
+        open(host, "bob", &[], None).err(),
+        Some(Error::RecordCorrupt { name: name.clone() })
+    );
+
+    bob.groups.host().records.remove(&name);
+    bob = bob.copy();
+    alice.send(&group, "Are you there?");
+    assert_connected(&group, &mut [&mut alice, &mut bob]);
 }

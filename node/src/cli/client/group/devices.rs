@@ -97,7 +97,10 @@ pub(super) async fn add(access: &Access, link: &str, timeout: Duration) -> Resul
 
 pub(super) async fn remove(access: &Access, id: &str) -> Result<(), ExitError> {
     access.open().await?.remove_device(id).await?;
-    let text = format!("removed {id:?}: that device can no longer read or write in your groups");
+    let text = format!(
+        "removed {id:?}: that device can no longer read or write in your groups\n\
+         It can still read messages that are sent to it with `heliograph send`."
+    );
     print_result(access.output, &json!({ "device_id": id, "outcome": "removed" }), text);
     Ok(())
 }
