@@ -8,7 +8,7 @@
 //! They are part of a *read*, which is one session of reading a mailbox. The read has a start
 //! event.
 
-use std::{io::Write, path::Path, time::Duration};
+use std::{collections::BTreeSet, io::Write, path::Path, time::Duration};
 
 use heliograph_cluster_api::admin::ClusterHealth;
 use serde::{Deserialize, Serialize};
@@ -218,6 +218,34 @@ pub enum Operation {
     /// The test read the final message credits of an account, after the cluster had recovered from
     /// all faults. This event is always recorded as successful.
     Balance(Balance),
+    /// A device of the group workload acted in an MLS group, or observed that group.
+    Group {
+        /// The number that identifies the device within the group workload.
+        device: u32,
+        /// The number that identifies the MLS group within the test run.
+        group: u32,
+        /// The action or observation.
+        event: Box<GroupEvent>,
+    },
+    /// A device of the group workload dropped an unfinished operation and all of its memory. This
+    /// event is always recorded as successful.
+    ClientCrash {
+        /// The device that crashed.
+        device: u32,
+    },
+    /// A device of the group workload takes part in the run (`Invoke`), or has completed its last
+    /// send and has read its groups afterward (`Ok`).
+    Participate {
+        /// The device that takes part.
+        device: u32,
+    },
+    /// The relay handed out a single-use key package. This event is always recorded as successful.
+    ClaimKeyPackage {
+        /// The device that published the package.
+        owner: u32,
+        /// The hash of the package.
+        package: String,
+    },
     /// A node reported which Raft groups it leads. This event is always recorded as successful.
     Leadership {
         /// The node that responded.
@@ -311,6 +339,85 @@ pub struct Delivery {
     /// Whether the received message has the same content and sender as the message that was
     /// sent.
     pub integrity: Integrity,
+}
+
+/// An action or observation of one device in one MLS group. Unless a variant describes its phases,
+/// it is always recorded as successful.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "kebab-case")]
+pub enum GroupEvent {
+    /// The client library reported that the relay has accepted a message of the device.
+    Sent {
+        /// The accepted message.
+        message: MessageNumber,
+    },
+    /// The device encrypted a message, and is about to send it. Each epoch needs a new ciphertext.
+    Encrypted {
+        /// The encrypted message.
+        message: MessageNumber,
+        /// The id that the ciphertext has if it becomes an entry of the log.
+        entry: String,
+    },
+    /// The relay accepted a commit of the device (`Ok`), or another commit came first (`Fail`).
+    Commit {
+        /// The id of the commit.
+        entry: String,
+    },
+    /// The device read an entry of the log. A read is omitted if it equals an earlier read.
+    Read(LogEntry),
+    /// The device reached an epoch.
+    Epoch {
+        /// The relay's number for the epoch.
+        epoch: u64,
+        /// The epoch authenticator of MLS.
+        authenticator: String,
+        /// The devices in the device's MLS state.
+        members: BTreeSet<u32>,
+    },
+    /// The client library gave the app a decrypted message.
+    Decrypted {
+        /// The message, or `None` if its id does not belong to this run.
+        message: Option<MessageNumber>,
+        /// The number of the library's event, which stays the same if a crash repeats the event.
+        seq: u64,
+        /// Whether the message has the content and the sender with which it was sent.
+        integrity: Integrity,
+    },
+    /// A lying relay gave later entries to a copy of the device's store from before its removal.
+    Eavesdropped {
+        /// The messages that the copy decrypted, including those from before the removal.
+        decrypted: Vec<MessageNumber>,
+        /// The number of messages that the copy tried to decrypt without success.
+        failures: u64,
+    },
+    /// The client library reported a gap, an unreadable entry or an unexpected error.
+    Problem {
+        /// The event or the error.
+        description: String,
+    },
+}
+
+/// An entry in the log of an MLS group, as the relay returned it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogEntry {
+    /// The entry's position. For a commit, it is also the epoch that the commit starts.
+    pub position: u64,
+    /// The position of the entry before it, or 0 for the first entry.
+    pub previous: u64,
+    /// The epoch in which the entry was sent.
+    pub epoch: u64,
+    /// The device that sent the entry.
+    pub sender: u32,
+    /// The id that the sender chose.
+    pub id: String,
+    /// The hash of the content.
+    pub digest: String,
+    /// Whether the entry is a commit.
+    pub is_commit: bool,
+    /// The devices that the commit adds.
+    pub add: Vec<u32>,
+    /// The devices that the commit removes.
+    pub remove: Vec<u32>,
 }
 
 /// The kinds of writes whose loss an operator has confirmed.

@@ -46,6 +46,8 @@ pub struct Expectation {
     pub required_faults: Vec<RequiredFault>,
     /// The limits on changes of leadership, if the run checks them.
     pub leadership: Option<LeadershipLimits>,
+    /// Whether the run has the workload of MLS groups, whose checks must then pass.
+    pub has_groups: bool,
 }
 
 impl Expectation {
@@ -60,6 +62,7 @@ impl Expectation {
             require_all_checks: false,
             required_faults: Vec::new(),
             leadership: None,
+            has_groups: false,
         }
     }
 }

@@ -8,6 +8,8 @@
 //! * [`safety::entity_delivery`]: messages between entities on different shards arrive exactly
 //!   once.
 //! * [`safety::bank`]: transfers between entities on different shards preserve the total.
+//! * [`safety::groups`]: no MLS group forks, and exactly the members of an epoch decrypt its
+//!   messages.
 //! * [`safety::confirmed_loss`]: a confirmation to lose data works only once, and excuses only the
 //!   loss that it describes.
 //! * [`availability::liveness`]: downtime after a fault is within the limit, and nodes recover.
@@ -44,8 +46,8 @@ pub use self::{
     expectation::{DEFAULT_MEMORY_SLACK, Expectation, LeadershipLimits, RequiredFault},
     loss_window::abandoned_writes,
     verdict::{
-        Anomaly, AttackImpact, CheckResult, CoverageGap, Downtime, TestOutcome, Verdict,
-        format_duration,
+        Anomaly, AttackImpact, CheckResult, CoverageGap, Downtime, GroupViolation, TestOutcome,
+        Verdict, format_duration,
     },
 };
 use crate::history::History;
@@ -82,7 +84,8 @@ fn check_messages(history: &History, adjusted: &History) -> Vec<CheckResult> {
 /// The verdict always includes the checks of messages and of downtime. It includes each other check
 /// only if that check found events to examine, or if `expectation` requires all checks. The
 /// fairness check applies only to runs with an attack, and the check of confirmations only to runs
-/// in which an operator confirmed a loss. The leadership check needs limits in `expectation`.
+/// in which an operator confirmed a loss. The leadership check needs limits in `expectation`,
+/// and the checks of MLS groups apply only if `expectation` asks for them.
 pub fn check(history: &History, expectation: &Expectation) -> Verdict {
     let (liveness, downtimes) = availability::liveness::check(history, expectation);
     // Mark the outcome of the writes that an operator gave up as unknown, to keep the checks from
@@ -111,6 +114,9 @@ pub fn check(history: &History, expectation: &Expectation) -> Verdict {
             || !result.coverage_gaps.is_empty()
     };
     checks.extend(optional.into_iter().filter(is_relevant));
+    if expectation.has_groups {
+        checks.extend(safety::groups::check(history));
+    }
     let limits = expectation.leadership.as_ref();
     checks.extend(limits.map(|limits| availability::leadership::check(history, limits)));
     let confirmations = safety::confirmed_loss::check(history);

@@ -206,6 +206,63 @@ pub enum Anomaly {
         /// differ if the outcome of a request is unknown.
         spent: (u64, u64),
     },
+    /// Devices saw different logs of an MLS group, or the log has two commits for one epoch.
+    GroupLogForked {
+        /// The affected MLS group.
+        group: u32,
+        /// The position of an entry that contradicts the rest of the log.
+        position: u64,
+    },
+    /// A device's authenticator or members differ from those of the rest of its MLS group.
+    GroupStateForked {
+        /// The affected MLS group.
+        group: u32,
+        /// The affected epoch.
+        epoch: u64,
+        /// The device whose state differs.
+        device: u32,
+    },
+    /// A client replaced an MLS group with a new one, which only a fault of the group can cause.
+    GroupRestarted {
+        /// The affected MLS group.
+        group: u32,
+        /// The position of the commit that restarted the group.
+        position: u64,
+    },
+    /// The relay accepted a message or a commit that is not in the log of its MLS group.
+    GroupEntryLost {
+        /// The affected MLS group.
+        group: u32,
+        /// A description of the message or the commit.
+        entry: String,
+    },
+    /// A device decrypted a message in the wrong way, or did not decrypt it although it had to.
+    GroupMessage {
+        /// The affected MLS group.
+        group: u32,
+        /// The receiving device.
+        device: u32,
+        /// The message, if it belongs to this run.
+        message: Option<MessageNumber>,
+        /// The violated guarantee.
+        violation: GroupViolation,
+    },
+    /// The client library reported a gap, an unreadable entry or an unexpected error.
+    GroupProblem {
+        /// The affected MLS group.
+        group: u32,
+        /// The device that reported the problem.
+        device: u32,
+        /// The event or the error.
+        description: String,
+    },
+    /// The relay handed out a single-use key package twice.
+    KeyPackageReused {
+        /// The device that published the package.
+        owner: u32,
+        /// The hash of the package.
+        package: String,
+    },
     /// A node still acted as leader well after another node had led in a newer term.
     StaleLeader {
         /// The affected Raft group.
@@ -286,6 +343,20 @@ pub enum Anomaly {
         /// The reason for the failure.
         reason: String,
     },
+}
+
+/// The way in which a device mishandled a message of an MLS group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum GroupViolation {
+    /// A member of the message's epoch never decrypted the message.
+    NotDecrypted,
+    /// The app got the message in two different events.
+    Duplicated,
+    /// The message was never sent, or has another content or sender.
+    Corrupted,
+    /// The device decrypted the message, although it was not a member in the message's epoch.
+    DecryptedByOutsider,
 }
 
 /// Describes the anomalies that an operator's own cluster can show. The others appear only in runs
@@ -378,6 +449,11 @@ pub enum CoverageGap {
         /// The Raft role: `leader` or `follower`.
         role: &'static str,
     },
+    /// The workload never reached a situation that the check is about.
+    NotExercised {
+        /// The missing situation, such as `a client crash`.
+        situation: &'static str,
+    },
 }
 
 impl fmt::Display for CoverageGap {
@@ -393,6 +469,7 @@ impl fmt::Display for CoverageGap {
                 reason.iter().try_for_each(|reason| write!(f, ": {reason}"))
             }
             Self::RoleNotTargeted { role } => write!(f, "no fault affected a {role}"),
+            Self::NotExercised { situation } => write!(f, "the run did not include {situation}"),
         }
     }
 }

@@ -23,7 +23,7 @@ const REPLICATION_FACTOR: u16 = 3;
 const PARKED_BLOBS: u32 = 8;
 
 /// The name and TOML text of each built-in profile.
-pub const BUILT_IN_PROFILES: [(&str, &str); 15] = [
+pub const BUILT_IN_PROFILES: [(&str, &str); 16] = [
     ("smoke", include_str!("../../profiles/smoke.toml")),
     ("standard", include_str!("../../profiles/standard.toml")),
     ("disk", include_str!("../../profiles/disk.toml")),
@@ -33,6 +33,7 @@ pub const BUILT_IN_PROFILES: [(&str, &str); 15] = [
     ("clocks", include_str!("../../profiles/clocks.toml")),
     ("membership", include_str!("../../profiles/membership.toml")),
     ("splits", include_str!("../../profiles/splits.toml")),
+    ("groups", include_str!("../../profiles/groups.toml")),
     ("storm", include_str!("../../profiles/storm.toml")),
     ("hostile", include_str!("../../profiles/hostile.toml")),
     ("mistakes", include_str!("../../profiles/mistakes.toml")),
@@ -135,6 +136,9 @@ pub struct WorkloadProfile {
     pub streams: u32,
     /// The number of devices registered per second.
     pub registrations: u32,
+    /// The number of devices that use MLS groups: 0, or 4 to 32.
+    #[serde(default)]
+    pub group_devices: u32,
 }
 
 /// The limits on Raft elections and leadership transfers during a run.
@@ -464,7 +468,25 @@ impl Profile {
                 }
             }
         }
+        self.validate_groups()?;
         self.validate_regions()
+    }
+
+    /// Checks the size of the group workload, and that no fault is meant to lose its data.
+    fn validate_groups(&self) -> Result<()> {
+        let devices = self.workload.group_devices;
+        ensure!(
+            matches!(devices, 0 | 4..=32),
+            "group-devices must be 0 or between 4 and 32, but is {devices}"
+        );
+        let loses_data =
+            |spec: &FaultSpec| matches!(spec, FaultSpec::Restore {} | FaultSpec::Mistakes { .. });
+        ensure!(
+            devices == 0 || !self.step.iter().flat_map(|step| &step.faults).any(loses_data),
+            "the checks of groups allow no data loss: remove group-devices, or the faults restore \
+             and mistakes"
+        );
+        Ok(())
     }
 
     /// Checks the distances, the leader zones, the limits on leadership and the faults of regions.
@@ -511,6 +533,7 @@ impl Profile {
             max_downtime: self.max_downtime,
             memory_slack: u64::from(self.memory_slack_mib) << 20,
             require_all_checks: true,
+            has_groups: self.workload.group_devices > 0,
             required_faults: required_faults.into_iter().map(to_requirement).collect(),
             leadership: self.leadership.map(|limits| LeadershipLimits {
                 max_term_changes: limits.max_term_changes,
@@ -529,6 +552,7 @@ impl Profile {
             messages_per_node,
             streams,
             registrations,
+            group_devices: _,
         } = self.workload;
         let parked_blobs = PARKED_BLOBS;
         WorkloadConfig {
@@ -700,6 +724,20 @@ mod tests {
             ("leader-zones = [\"a\"", "leader-zones = [\"east\"", "unknown zone east"),
             ("\"c\" }]", "\"c\" }, { kind = \"partition\", shape = \"ring\" }]", "no partition"),
             ("fault-duration = \"30s", "fault-duration = \"3s", "never count as settled"),
+        ] {
+            let profile: Profile = toml::from_str(&text.replace(from, to)).unwrap();
+            let error = profile.validate().unwrap_err().to_string();
+            assert!(error.contains(problem), "{to}: {error}");
+        }
+    }
+
+    #[test]
+    fn groups_profile_requires_group_checks_and_rejects_data_loss() {
+        assert!(Profile::load("groups").unwrap().expectation().has_groups);
+        let (_, text) = BUILT_IN_PROFILES.iter().find(|(name, _)| *name == "groups").unwrap();
+        for (from, to, problem) in [
+            ("group-devices = 6", "group-devices = 3", "between 4 and 32"),
+            ("kind = \"kill\", target = \"all\"", "kind = \"restore\"", "no data loss"),
         ] {
             let profile: Profile = toml::from_str(&text.replace(from, to)).unwrap();
             let error = profile.validate().unwrap_err().to_string();

@@ -25,7 +25,7 @@ use crate::{
     nemesis::{InjectionResult, Nemesis},
     recorder::Recorder,
     timeline::Measurements,
-    workload::{BankWorkload, InvitationWorkload, PLANS_SETTING, Workload},
+    workload::{BankWorkload, GroupWorkload, InvitationWorkload, PLANS_SETTING, Workload},
 };
 
 /// The maximum duration of a test run, as a multiple of its configured duration. A run exceeds the
@@ -141,6 +141,8 @@ pub async fn run(
     let spare_node = profile.has_joins().then(|| cluster.spare_node());
     let all_nodes: Vec<_> = cluster.nodes().iter().cloned().chain(spare_node).collect();
     let addresses: Vec<_> = all_nodes.iter().map(|node| node.http).collect();
+    let groups =
+        GroupWorkload::start(&addresses, profile.workload.group_devices, &recorder).await?;
     let mut workload = Workload::start(&addresses, profile.workload_config(), &recorder).await?;
     workload.driver.start_recipients();
     let admins: Vec<_> = all_nodes.iter().filter_map(|node| node.admin).collect();
@@ -172,6 +174,7 @@ pub async fn run(
     runner.workload.abandon(&abandoned);
     abort_reason = abort_reason.or(invitations.finish(is_healthy, &abandoned).await.err());
     abort_reason = abort_reason.or(bank.finish(is_healthy).await.err());
+    abort_reason = abort_reason.or(groups.finish(is_healthy).await.err());
     let Runner { cluster, resource_limits, workload, recorder, listener, .. } = runner;
     listener.on_step("waiting for the remaining messages to be delivered");
     // Shorten the wait for undelivered messages only if the cluster has definitely violated a

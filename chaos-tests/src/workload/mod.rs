@@ -17,12 +17,14 @@
 //! * `background` runs live streams and device registrations.
 //! * `invitations` tests messages between entities through the admin API.
 //! * `bank` tests transfers between entities, using the clients in `web_user`.
+//! * `groups` tests MLS groups, with clients that race to commit and that crash.
 
 mod background;
 mod bank;
 mod connection;
 mod driver;
 mod generator;
+mod groups;
 mod invitations;
 mod mixed;
 mod population;
@@ -34,6 +36,7 @@ mod web_user;
 pub use self::{
     bank::BankWorkload,
     driver::{Driver, WorkloadReport},
+    groups::GroupWorkload,
     invitations::InvitationWorkload,
     mixed::{Workload, WorkloadConfig},
     web_user::{WebUser, terminal_error},
@@ -42,6 +45,7 @@ pub(crate) use self::{
     bank::PLANS_SETTING,
     connection::{ClientOptions, Connection, Expiry, Failure, Node, TestDevice, describe},
     generator::{Content, MessageGenerator, random_content},
+    groups::GroupDevice,
     population::Population,
     recipient::{ReceiveMode, Recipient},
     schedule::Schedule,

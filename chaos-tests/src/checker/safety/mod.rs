@@ -4,6 +4,7 @@
 pub mod bank;
 pub mod confirmed_loss;
 pub mod entity_delivery;
+pub mod groups;
 pub mod live_stream;
 pub mod messages;
 pub mod registration;

@@ -1,0 +1,120 @@
+//! A registered device with a store for MLS groups.
+
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::Result;
+use heliograph_client::{
+    AckItem, ApiKey, Client, ClientConfig, ClientError, DeviceKey, Nodes, ReceiveOptions,
+    ReceivedMessage,
+    groups::{
+        Bytes, DirectoryStore, Error, Groups, Host, OpenOptions, RelayDevice, RelayHost,
+        STORE_LOCKED,
+    },
+    retry_with_failover,
+};
+use heliograph_cluster_api::{ContactState, model::DeviceId};
+use tokio::time::{Instant, sleep};
+
+use crate::workload::connection::ClientOptions;
+
+/// Maximum time for a request with all its retries, or for a crashed client's last write.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The interval between attempts to lock a store.
+const LOCK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The content of a store, by the name of the record.
+pub(crate) type Records = BTreeMap<String, Bytes>;
+
+/// A registered device. It holds everything that an app keeps outside its group store.
+#[derive(Debug)]
+pub(crate) struct GroupDevice {
+    pub(crate) id: DeviceId,
+    pub(crate) link: String,
+    pub(crate) api_key: ApiKey,
+    secret: [u8; 32],
+    nodes: Nodes,
+    relay: RelayDevice,
+    store: PathBuf,
+}
+
+impl GroupDevice {
+    /// Registers the device `id`, whose store is in `directory`. Its `number` selects the node that
+    /// it prefers.
+    pub(crate) async fn register(
+        nodes: &[SocketAddr],
+        number: u32,
+        id: &str,
+        directory: &Path,
+        options: ClientOptions,
+    ) -> Result<Self> {
+        let config = ClientConfig { timeout: options.request_timeout, ..ClientConfig::default() };
+        let nodes = nodes.iter().cycle().skip(number as usize).take(nodes.len());
+        let clients = nodes.map(|node| Client::new(&format!("http://{node}"), &config));
+        let nodes = Nodes::new(clients.collect::<Result<_, _>>()?);
+        let (store, id, secret) = (directory.join(id), DeviceId::new(id)?, rand::random());
+        let key = DeviceKey::from_secret(&secret);
+        let register = |client| Client::register(client, &id, &key);
+        let api_key = retry_with_failover(&nodes, Instant::now() + TIMEOUT, register).await?;
+        let nodes = nodes.with_key(&api_key);
+        let relay = RelayDevice::new(nodes.clone(), id.clone(), key);
+        Ok(Self { id, link: relay.link()?.to_string(), api_key, secret, nodes, relay, store })
+    }
+
+    /// Loads the store from disk. `wrap` gets the library's host and the stored records.
+    pub(crate) async fn open<H: Host>(
+        &self,
+        contacts: &[String],
+        wrap: impl FnOnce(RelayHost, &Records) -> H,
+    ) -> Result<Groups<H>, Error> {
+        let deadline = Instant::now() + TIMEOUT;
+        let (store, records) = loop {
+            match DirectoryStore::open(&self.store).await {
+                // A write that a crash has interrupted keeps the lock until it completes.
+                Err(error) if error.code == STORE_LOCKED && Instant::now() < deadline => {}
+                result => break result?,
+            }
+            sleep(LOCK_INTERVAL).await;
+        };
+        self.load(wrap(RelayHost::new(self.relay.clone(), store), &records), contacts, records)
+    }
+
+    /// Loads the device's groups from `records` instead of its store.
+    pub(super) fn load<H: Host>(
+        &self,
+        host: H,
+        contacts: &[String],
+        records: Records,
+    ) -> Result<Groups<H>, Error> {
+        let (secret, link, contacts) = (self.secret[..].into(), self.link.clone(), contacts.into());
+        Groups::open(host, OpenOptions { secret, link, contacts, records, store_key: None })
+    }
+
+    /// Approves the other devices as contacts, so that the relay does not limit their invitations.
+    pub(super) async fn approve(&self, devices: &[Self]) -> Result<(), ClientError> {
+        for other in devices.iter().filter(|other| other.id != self.id) {
+            let approve =
+                |client| Client::set_contact(client, &other.id, Some(ContactState::Approved));
+            retry_with_failover(&self.nodes, Instant::now() + TIMEOUT, approve).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the first entries of the mailbox, without waiting.
+    pub(super) async fn receive(&self) -> Result<Vec<ReceivedMessage>, Error> {
+        let receive = |client| Client::receive(client, &self.id, ReceiveOptions::default());
+        let result = retry_with_failover(&self.nodes, Instant::now() + TIMEOUT, receive).await;
+        result.map_err(|error| Error::Host(error.into()))
+    }
+
+    /// Deletes entries from the mailbox.
+    pub(super) async fn acknowledge(&self, items: &[AckItem]) -> Result<(), Error> {
+        let acknowledge = |client| Client::acknowledge(client, items);
+        let result = retry_with_failover(&self.nodes, Instant::now() + TIMEOUT, acknowledge).await;
+        result.map(drop).map_err(|error| Error::Host(error.into()))
+    }
+}

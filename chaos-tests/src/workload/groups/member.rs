@@ -1,0 +1,292 @@
+//! The app on one device of the group workload.
+
+use std::{
+    collections::BTreeMap, future::poll_fn, pin::pin, sync::Arc, task::Poll, time::Duration,
+};
+
+use anyhow::{Context as _, Result};
+use heliograph_client::{
+    ReceivedMessage,
+    groups::{Error, Event, EventKind, GroupInfo, GroupStatus, Groups, Host as _, Notice, Request},
+};
+use rand::seq::IndexedRandom as _;
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::{context::Context, device::GroupDevice, lying_relay::OldStore, tap::Tap};
+use crate::{
+    history::{GroupEvent, Integrity, MessageNumber, Operation, Phase},
+    workload::generator::MessageGenerator,
+};
+
+/// All devices start their steps at multiples of this interval, so that their commits race.
+const STEP_INTERVAL: Duration = Duration::from_millis(400);
+/// The share of steps for which a crash is planned.
+const CRASH_PROBABILITY: f64 = 0.15;
+/// A planned crash happens at one of this many first await points. A step with a commit has about
+/// as many.
+const CRASH_POINTS: u32 = 40;
+/// A device removes users only from a group with more users than this, so that commits still race.
+const MIN_USERS: usize = 3;
+
+/// The app on one device. Its fields survive a crash, like the app's own database.
+pub(super) struct Member {
+    number: u32,
+    device: GroupDevice,
+    context: Arc<Context>,
+    sent_count: u32,
+    /// The group and the message that the app retries until the outcome is definite.
+    outgoing: Option<(u32, MessageNumber)>,
+    /// Whether an operation was interrupted, or the store was just opened.
+    must_sync: bool,
+    /// The last recorded epoch and authenticator of each group.
+    recorded_epochs: BTreeMap<u32, (u64, String)>,
+    old_stores: Vec<OldStore>,
+}
+
+impl Member {
+    pub(super) fn new(number: u32, device: GroupDevice, context: &Arc<Context>) -> Self {
+        context.record(number, Phase::Invoke, Operation::Participate { device: number });
+        Self {
+            number,
+            device,
+            context: Arc::clone(context),
+            sent_count: 0,
+            outgoing: None,
+            must_sync: true,
+            recorded_epochs: BTreeMap::new(),
+            old_stores: Vec::new(),
+        }
+    }
+
+    /// Records the start of each log, which only the creator of the groups may read.
+    pub(super) async fn record_creation(&mut self) -> Result<()> {
+        let mut groups = self.open().await?;
+        for id in &self.context.groups {
+            let path = format!("/api/v1/groups/{id}/log");
+            groups.host().request(Request { method: "GET", path, body: None, range: None }).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs the app until the workload ends.
+    pub(super) async fn run(mut self) -> Result<()> {
+        let (context, device) = (Arc::clone(&self.context), self.number);
+        let mut groups = self.open().await?;
+        while !context.stop_acting.is_cancelled() {
+            self.wait_for_next_step().await;
+            let crash_point =
+                rand::random_bool(CRASH_PROBABILITY).then(|| rand::random_range(0..CRASH_POINTS));
+            let outcome = run_until_crash(self.step(&mut groups, true), crash_point).await;
+            self.old_stores.append(&mut groups.host().old_stores);
+            if outcome.is_none() {
+                context.record(device, Phase::Ok, Operation::ClientCrash { device });
+                drop(groups);
+                groups = self.open().await?;
+            }
+            for old in
+                self.old_stores.extract_if(.., |old| old.is_due(&context)).collect::<Vec<_>>()
+            {
+                context.observe(device, old.group, old.eavesdrop(&self.device, &context).await?);
+            }
+        }
+        // After one more sync, the device depends on notices to learn of the last messages.
+        let mut has_finished = false;
+        self.must_sync = true;
+        while !context.stop_reading.is_cancelled() || self.must_sync {
+            self.step(&mut groups, false).await;
+            if !self.must_sync && !std::mem::replace(&mut has_finished, true) {
+                context.record(device, Phase::Ok, Operation::Participate { device });
+            }
+            self.wait_for_next_step().await;
+        }
+        Ok(())
+    }
+
+    async fn open(&mut self) -> Result<Groups<Tap>> {
+        self.must_sync = true;
+        let opened = self.device.open(&self.context.contacts, |host, records| Tap {
+            host,
+            context: Arc::clone(&self.context),
+            device: self.number,
+            records: records.clone(),
+            outgoing: self.outgoing.map(|(_, message)| message),
+            old_stores: Vec::new(),
+        });
+        opened.await.with_context(|| format!("device {} cannot open its store", self.number))
+    }
+
+    async fn wait_for_next_step(&self) {
+        let intervals = self.context.started_at.elapsed().div_duration_f64(STEP_INTERVAL);
+        sleep(STEP_INTERVAL.mul_f64(1.0 - intervals.fract())).await;
+    }
+
+    /// Completes interrupted work, takes one random action if it `may_act`, and then receives.
+    async fn step(&mut self, groups: &mut Groups<Tap>, may_act: bool) {
+        let group = rand::random_range(0..self.context.groups.len() as u32);
+        let result = async {
+            if std::mem::take(&mut self.must_sync) {
+                groups.sync().await?;
+                self.send(groups).await?;
+            }
+            if may_act {
+                self.act(groups, group).await?;
+            }
+            self.handle_notices(groups).await?;
+            self.take_events(groups).await
+        };
+        if let Err(error) = result.await {
+            self.must_sync = true;
+            if !error.is_retryable() {
+                let description = format!("{error:?}");
+                self.context.observe(self.number, group, GroupEvent::Problem { description });
+            }
+        }
+    }
+
+    async fn act(&mut self, groups: &mut Groups<Tap>, group: u32) -> Result<(), Error> {
+        let context = Arc::clone(&self.context);
+        let id = &context.groups[group as usize];
+        let Ok(GroupInfo { status: GroupStatus::Active, members, .. }) = groups.info(id) else {
+            return Ok(());
+        };
+        let others = context.users.iter().filter(|user| *user != groups.user()).cloned();
+        let (present, absent): (Vec<_>, Vec<_>) =
+            others.partition(|user| members.iter().any(|member| member.user == *user));
+        let any = |users: &[String]| Vec::from_iter(users.choose(&mut rand::rng()).cloned());
+        let result = match rand::random_range(0..10) {
+            0 => groups.update_keys(id).await,
+            1 if members.len() > MIN_USERS => groups.remove(id, &any(&present)).await,
+            2 if !absent.is_empty() => groups.add(id, &any(&absent)).await,
+            _ => {
+                let message = MessageGenerator::message_number(self.number, self.sent_count);
+                self.sent_count += 1;
+                self.outgoing = Some((group, message));
+                return self.send(groups).await;
+            }
+        };
+        self.record_epochs(groups);
+        match result {
+            // Another member has removed this device first.
+            Err(Error::NotAMember) => Ok(()),
+            result => result.map(drop),
+        }
+    }
+
+    /// Sends the outgoing message, if there is one.
+    async fn send(&mut self, groups: &mut Groups<Tap>) -> Result<(), Error> {
+        let Some((group, message)) = self.outgoing else { return Ok(()) };
+        let Context { generator, groups: ids, .. } = &*self.context;
+        let (id, content) = (generator.message_id(message), generator.content(message));
+        groups.host().outgoing = Some(message);
+        match groups.send(&ids[group as usize], &id, content.as_bytes()).await {
+            Ok(()) => self.context.observe(self.number, group, GroupEvent::Sent { message }),
+            Err(Error::NotAMember) => {}
+            Err(error) => return Err(error),
+        }
+        self.outgoing = None;
+        Ok(())
+    }
+
+    async fn handle_notices(&mut self, groups: &mut Groups<Tap>) -> Result<(), Error> {
+        let entries = self.device.receive().await?;
+        for notice in entries.iter().filter_map(|entry| entry.notice.as_ref()) {
+            let notice: Notice =
+                serde_json::from_value(json!(notice)).map_err(|_| Error::InvalidResponse)?;
+            groups.handle_notice(&notice).await?;
+            self.record_epochs(groups);
+        }
+        if entries.is_empty() {
+            return Ok(());
+        }
+        self.device.acknowledge(&entries.iter().map(ReceivedMessage::ack).collect::<Vec<_>>()).await
+    }
+
+    async fn take_events(&mut self, groups: &mut Groups<Tap>) -> Result<(), Error> {
+        // An error may have kept the app from acknowledging earlier events.
+        groups.rewind();
+        let events = groups.take_events().await?;
+        self.record_epochs(groups);
+        for events in events.chunk_by(|a, b| a.group_id == b.group_id) {
+            events.iter().for_each(|event| self.record_event(event));
+            let seqs: Vec<_> = events.iter().map(|event| event.seq).collect();
+            groups.acknowledge(&events[0].group_id, &seqs).await?;
+        }
+        Ok(())
+    }
+
+    fn record_event(&self, event: &Event) {
+        let generator = &self.context.generator;
+        let recorded = match &event.kind {
+            EventKind::Message { origin, data } => {
+                let message = generator.parse_id(&origin.id);
+                let is_intact = message.is_some_and(|message| {
+                    origin.device == generator.device_id(MessageGenerator::sender_of(message))
+                        && **data == *generator.content(message).as_bytes()
+                });
+                let integrity = if is_intact { Integrity::Intact } else { Integrity::Corrupt };
+                GroupEvent::Decrypted { message, seq: event.seq, integrity }
+            }
+            EventKind::Joined | EventKind::Members { .. } | EventKind::Removed => return,
+            EventKind::SendFailed { reason, .. } if reason == Error::NotAMember.code() => return,
+            other => GroupEvent::Problem { description: format!("{other:?}") },
+        };
+        let group = self.context.group_number(&event.group_id).unwrap_or(u32::MAX);
+        self.context.observe(self.number, group, recorded);
+    }
+
+    fn record_epochs(&mut self, groups: &Groups<Tap>) {
+        for GroupInfo { id, epoch, authenticator, members, .. } in groups.list() {
+            let (Some(group), Some(authenticator)) =
+                (self.context.group_number(&id), authenticator)
+            else {
+                continue;
+            };
+            let state = (epoch, authenticator.clone());
+            if self.recorded_epochs.insert(group, state.clone()) != Some(state) {
+                let devices = members.iter().flat_map(|member| &member.devices);
+                let members = devices.map(|id| self.context.device_number(id)).collect();
+                let event = GroupEvent::Epoch { epoch, authenticator, members };
+                self.context.observe(self.number, group, event);
+            }
+        }
+    }
+}
+
+/// Runs `work`, but drops it when it has already waited `crash_point` times and must wait again.
+/// Returns `None` in that case.
+async fn run_until_crash<T>(
+    work: impl Future<Output = T>,
+    mut crash_point: Option<u32>,
+) -> Option<T> {
+    let mut work = pin!(work);
+    poll_fn(|waker| match work.as_mut().poll(waker) {
+        Poll::Ready(output) => Poll::Ready(Some(output)),
+        Poll::Pending if crash_point == Some(0) => Poll::Ready(None),
+        Poll::Pending => {
+            crash_point = crash_point.map(|remaining| remaining - 1);
+            Poll::Pending
+        }
+    })
+    .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn crash_drops_the_work_at_the_chosen_await_point() {
+        for (crash_point, expected) in [(Some(0), 0), (Some(2), 2), (Some(3), 3), (None, 3)] {
+            let mut passed = 0;
+            let work = async {
+                for _ in 0..3 {
+                    tokio::task::yield_now().await;
+                    passed += 1;
+                }
+            };
+            let outcome = run_until_crash(work, crash_point).await;
+            assert_eq!((passed, outcome.is_some()), (expected, expected == 3));
+        }
+    }
+}

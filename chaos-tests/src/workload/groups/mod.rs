@@ -1,0 +1,135 @@
+//! A workload of MLS groups, with the real client library and real stores on disk.
+//!
+//! All devices act at the same moments, so their commits race. Each device sends messages, replaces
+//! its keys, adds and removes users, and sometimes crashes.
+//!
+//! * `device` registers a device and opens its store.
+//! * `member` is the app that runs on a device.
+//! * `tap` records the requests of the client library and the relay's responses.
+//! * `lying_relay` lets the old store of a removed device try to decrypt later messages.
+//! * `context` holds the state that the devices share.
+
+mod context;
+mod device;
+mod lying_relay;
+mod member;
+mod tap;
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use anyhow::{Context as _, Result};
+use heliograph_client::groups::{Groups, RelayHost};
+use tempfile::TempDir;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep, timeout},
+};
+
+pub(crate) use self::device::GroupDevice;
+use self::{context::Context, member::Member};
+use super::{
+    connection::ClientOptions,
+    generator::{Content, MessageGenerator},
+};
+use crate::{binary::run_directory, checker::safety::groups, recorder::Recorder};
+
+/// The number of groups. With more groups, fewer commits would race.
+const GROUPS: usize = 2;
+/// The size of a message before Base64, which is that of a short text.
+const CONTENT_BYTES: usize = 96;
+/// Maximum time, once the cluster is healthy, until all members have decrypted all messages.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The interval at which the history is checked for convergence.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The running devices that use MLS groups.
+#[derive(Debug, Default)]
+pub struct GroupWorkload {
+    tasks: JoinSet<Result<()>>,
+    /// The shared state and the directory of the stores, unless the workload has no devices.
+    running: Option<(Arc<Context>, TempDir)>,
+}
+
+impl GroupWorkload {
+    /// Registers `count` devices, creates their groups and starts their apps. The last device
+    /// belongs to the same user as the first. Without devices, the workload does nothing.
+    ///
+    /// # Errors
+    /// Returns an error if a device or a group cannot be created.
+    pub async fn start(nodes: &[SocketAddr], count: u32, recorder: &Recorder) -> Result<Self> {
+        if count == 0 {
+            return Ok(Self::default());
+        }
+        let stores = TempDir::with_prefix_in("group-stores-", run_directory()?)?;
+        let content = Content::Unique { bytes: CONTENT_BYTES };
+        let generator = MessageGenerator::new(rand::random(), content);
+        let mut devices = Vec::new();
+        for number in 0..count {
+            let (id, options) = (generator.device_id(number), ClientOptions::FAULT_TEST);
+            devices.push(GroupDevice::register(nodes, number, &id, stores.path(), options).await?);
+        }
+        let users = &devices[..devices.len() - 1];
+        let contacts = users.iter().map(|user| user.link.clone()).collect::<Vec<_>>();
+        let users = users.iter().map(|user| user.id.as_str().to_owned()).collect::<Vec<_>>();
+        let groups = create_groups(&devices, &users, &contacts).await;
+        let groups = groups.context("cannot create the MLS groups")?;
+        let context = Arc::new(Context::new(recorder, generator, groups, users, contacts));
+        let mut tasks = JoinSet::new();
+        for (number, device) in (0..).zip(devices) {
+            let mut member = Member::new(number, device, &context);
+            if number == 0 {
+                member.record_creation().await?;
+            }
+            tasks.spawn(member.run());
+        }
+        Ok(Self { tasks, running: Some((context, stores)) })
+    }
+
+    /// Stops the workload. If the cluster is healthy, first waits until all members have decrypted
+    /// all messages or a timeout has passed.
+    ///
+    /// # Errors
+    /// Returns an error if a device cannot open its store or does not stop.
+    pub async fn finish(mut self, is_healthy: bool) -> Result<()> {
+        let Some((context, _stores)) = self.running.take().filter(|_| is_healthy) else {
+            return Ok(());
+        };
+        context.stop_acting.cancel();
+        let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
+        while Instant::now() < deadline && !has_converged(&context.recorder) {
+            sleep(POLL_INTERVAL).await;
+        }
+        context.stop_reading.cancel();
+        let results = timeout(CONVERGENCE_TIMEOUT, self.tasks.join_all()).await;
+        results.context("a device of the group workload did not stop")?.into_iter().collect()
+    }
+}
+
+fn has_converged(recorder: &Recorder) -> bool {
+    let history = recorder.history();
+    groups::is_finished(&history)
+        && groups::check(&history).iter().all(|result| result.anomaly_count == 0)
+}
+
+/// Links the last device to the first user, who then creates the groups. Returns their ids.
+async fn create_groups(
+    devices: &[GroupDevice],
+    users: &[String],
+    contacts: &[String],
+) -> Result<Vec<String>> {
+    let mut clients: Vec<Groups<RelayHost>> = Vec::new();
+    for device in devices {
+        device.approve(devices).await?;
+        let mut client = device.open(contacts, |host, _| host).await?;
+        client.sync().await?;
+        clients.push(client);
+    }
+    let [first, .., last] = &mut clients[..] else { anyhow::bail!("there are too few devices") };
+    first.add_device(&devices[devices.len() - 1].link).await?;
+    last.join_user(first.user_link()).await?;
+    let mut groups = Vec::new();
+    for _ in 0..GROUPS {
+        groups.push(first.create(None, &users[1..]).await?.id);
+    }
+    Ok(groups)
+}

@@ -1,0 +1,140 @@
+//! Records the traffic between the client library and the relay, without changing it.
+
+use std::sync::Arc;
+
+use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use heliograph_client::groups::{Bytes, Host, HostError, RelayHost, Request};
+use ring::digest::{SHA256, digest};
+use serde::Deserialize as _;
+use serde_json::Value;
+use tokio::task::yield_now;
+
+use super::{
+    context::{Context, Entry},
+    device::Records,
+    lying_relay::OldStore,
+};
+use crate::history::{GroupEvent, LogEntry, MessageNumber, Operation, Phase};
+
+/// The library's own host, with a recorder in front of it.
+pub(super) struct Tap {
+    pub(super) host: RelayHost,
+    pub(super) context: Arc<Context>,
+    pub(super) device: u32,
+    /// A copy of the store.
+    pub(super) records: Records,
+    /// The only message that the app is sending. Every ciphertext belongs to this message.
+    pub(super) outgoing: Option<MessageNumber>,
+    /// The copies of the store from just before the library learned of a removal.
+    pub(super) old_stores: Vec<OldStore>,
+}
+
+impl Host for Tap {
+    async fn request(&mut self, request: Request) -> Result<Vec<u8>, HostError> {
+        let (path, body) = (request.path.clone(), request.body.clone().unwrap_or_default());
+        let route = path.strip_prefix("/api/v1/groups/").and_then(|rest| rest.split_once('/'));
+        let route = route.and_then(|(id, route)| Some((self.context.group_number(id)?, route)));
+        if let (Some((group, "messages")), Some(message)) = (route, self.outgoing) {
+            for sealed in items(&body["messages"]) {
+                let event = GroupEvent::Encrypted { message, entry: text(&sealed["id"]).into() };
+                self.context.observe(self.device, group, event);
+            }
+        }
+        let result = self.host.request(request).await;
+        let response = result.as_ref().ok().and_then(|bytes| serde_json::from_slice(bytes).ok());
+        let response: Value = response.unwrap_or_default();
+        match route {
+            Some((group, "commits")) => self.record_commit(group, &body, &result),
+            Some((group, _)) => self.record_entries(group, &response),
+            None => self.record_claims(&response),
+        }
+        // A crash here loses the response of a request that has taken effect.
+        yield_now().await;
+        result
+    }
+
+    async fn write(&mut self, name: String, record: Option<Bytes>) -> Result<(), HostError> {
+        // A crash here loses the write. A later crash lets the write complete.
+        yield_now().await;
+        match &record {
+            Some(record) => self.records.insert(name.clone(), record.clone()),
+            None => self.records.remove(&name),
+        };
+        self.host.write(name, record).await
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.host.now_ms()
+    }
+}
+
+impl Tap {
+    fn record_commit(&self, group: u32, body: &Value, result: &Result<Vec<u8>, HostError>) {
+        let phase = match result {
+            Ok(_) => Phase::Ok,
+            Err(error) if error.code == "stale_epoch" => Phase::Fail,
+            Err(_) => return,
+        };
+        let (device, entry) = (self.device, text(&body["id"]).into());
+        let event = Box::new(GroupEvent::Commit { entry });
+        self.context.record(device, phase, Operation::Group { device, group, event });
+    }
+
+    fn record_claims(&self, response: &Value) {
+        for claimed in items(&response["key_packages"]).filter(|item| item["last_resort"] == false)
+        {
+            let owner = self.context.device_number(text(&claimed["device"]));
+            let package = hash(text(&claimed["key_package"]));
+            let claim = Operation::ClaimKeyPackage { owner, package };
+            self.context.record(self.device, Phase::Ok, claim);
+        }
+    }
+
+    fn record_entries(&mut self, group: u32, response: &Value) {
+        let own_id = self.context.generator.device_id(self.device);
+        for mut entry in items(&response["entries"]).flat_map(Entry::deserialize) {
+            if entry.remove.contains(&own_id) {
+                let records = self.records.clone();
+                self.old_stores.push(OldStore { group, removal: entry.position, records });
+            }
+            let mut log = self.context.log(group);
+            let known = log.get(&entry.position);
+            // Only the added devices get the Welcome.
+            entry.welcome = known.and_then(|known| known.welcome.clone()).or(entry.welcome);
+            let summary = self.summarize(&entry);
+            if known.is_none_or(|known| self.summarize(known) != summary) {
+                self.context.observe(self.device, group, GroupEvent::Read(summary));
+            }
+            log.insert(entry.position, entry);
+        }
+    }
+
+    fn summarize(&self, entry: &Entry) -> LogEntry {
+        let numbers =
+            |ids: &[String]| ids.iter().map(|id| self.context.device_number(id)).collect();
+        LogEntry {
+            position: entry.position,
+            previous: entry.previous,
+            epoch: entry.epoch,
+            sender: self.context.device_number(&entry.sender),
+            id: entry.id.clone(),
+            digest: hash(&entry.content),
+            is_commit: entry.is_commit(),
+            add: numbers(&entry.add),
+            remove: numbers(&entry.remove),
+        }
+    }
+}
+
+fn items(array: &Value) -> impl Iterator<Item = &Value> {
+    array.as_array().into_iter().flatten()
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+/// Returns 96 bits of the SHA-256 hash, which rule out a collision within a run.
+fn hash(content: &str) -> String {
+    BASE64.encode(&digest(&SHA256, content.as_bytes()).as_ref()[..12])
+}
