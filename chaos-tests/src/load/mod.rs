@@ -15,6 +15,7 @@
 //!   time.
 //! * [`benchmarks::mosaic_records`] measures Mosaic record submissions and queries.
 //! * [`benchmarks::growth`] measures how costs change as files, records or radios accumulate.
+//! * [`benchmarks::groups`] measures messages and commits in MLS groups of several sizes.
 //! * [`benchmarks::calls`] compares the latency of live frames with a plain TCP forwarder.
 //! * [`benchmarks::file_transfer`] measures the speed and memory use of a large file transfer.
 //! * [`benchmarks::failover`] measures recovery time after a leader's node is killed.

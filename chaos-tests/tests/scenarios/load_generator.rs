@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use heliograph_chaos_tests::{
     cluster::ClientProtocol,
     load::{
-        benchmarks::{closed_loop, open_loop, stored_messages},
+        benchmarks::{closed_loop, groups, open_loop, stored_messages},
         report::LoadReport,
         target::{ClusterSpec, TargetCluster},
         traffic::{ClientTransport, TrafficConfig},
@@ -107,4 +107,29 @@ async fn stored_benchmark_fills_mailboxes_beyond_unregistered_quota() -> Result<
         load,
     };
     stored_messages::run(&TargetCluster::start(&spec).await?, plan).await.map(drop)
+}
+
+/// The benchmark itself fails unless every member reads every message.
+#[tokio::test(flavor = "multi_thread")]
+async fn groups_benchmark_measures_each_size() -> Result<()> {
+    let spec = ClusterSpec {
+        nodes: 1,
+        shards: 1,
+        client: ClientProtocol::Plain,
+        radios: false,
+        distances: None,
+    };
+    let params = groups::Params { sizes: vec![2, 3], text_bytes: 100, in_flight: 4, seconds: 1 };
+    let reports = groups::run(&spec, params).await?;
+    ensure!(reports.len() == 2, "{reports:?}");
+    for report in reports {
+        let readers = u64::from(report.devices - 1);
+        ensure!(report.read.count == report.online.accept.count * readers, "{report:?}");
+        ensure!(report.client.message_bytes > 100, "{report:?}");
+        ensure!(report.client.update_commit_bytes > 0, "{report:?}");
+        for phase in [&report.online, &report.offline, &report.concurrent] {
+            ensure!(phase.accept.count > 0 && phase.per_message.log_bytes > 100.0, "{report:?}");
+        }
+    }
+    Ok(())
 }

@@ -8,8 +8,8 @@ use heliograph_chaos_tests::{
     faults::DistancePreset,
     load::{
         benchmarks::{
-            backlog, closed_loop, cold_start, failover, growth, phones, population, rate_sweep,
-            reconnect_storm, regions,
+            backlog, closed_loop, cold_start, failover, groups, growth, phones, population,
+            rate_sweep, reconnect_storm, regions,
         },
         idle_clients::{ClientKind, Distribution},
         suite,
@@ -170,6 +170,9 @@ pub(crate) enum Command {
     /// Store files, Mosaic records or Meshtastic accounts and radios in steps, and measure the cost
     /// of writes, reads and idle nodes at each step
     Growth(growth::Params),
+    /// Measure latency, throughput and the cost of messages and commits in MLS groups of several
+    /// sizes
+    Groups(groups::Params),
     /// Measure how a large backlog of undelivered messages affects memory use and throughput,
     /// compared with a small backlog
     Stored {

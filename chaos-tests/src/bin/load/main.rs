@@ -11,8 +11,8 @@ use heliograph_chaos_tests::{
     load::{
         benchmarks::{
             backlog, calls, closed_loop, cold_start, cpu_stalls, entities, failover, file_transfer,
-            fsync, growth, idle_cpu, idle_memory, idle_overhead, mosaic_records, open_loop, phones,
-            population, rate_sweep, reconnect_storm, regions, stored_messages,
+            fsync, groups, growth, idle_cpu, idle_memory, idle_overhead, mosaic_records, open_loop,
+            phones, population, rate_sweep, reconnect_storm, regions, stored_messages,
         },
         idle_clients::IdleClients,
         suite,
@@ -60,6 +60,7 @@ async fn run(cli: Cli) -> Result<String> {
         Command::Storm(params) => to_pretty_json(&reconnect_storm::run(&spec?, params).await?),
         Command::Backlog(params) => to_pretty_json(&backlog::run(&spec?, params).await?),
         Command::Growth(params) => to_pretty_json(&growth::run(&spec?, params).await?),
+        Command::Groups(params) => to_pretty_json(&groups::run(&spec?, params).await?),
         Command::Regions(params) => to_pretty_json(&regions::run(&spec?, params).await?),
         Command::Entities { concurrency, seconds, stored_count, starts } => {
             let (warm_up, duration) = (Duration::from_secs(3), Duration::from_secs(seconds));
@@ -139,6 +140,7 @@ async fn run_on_target(cli: Cli) -> Result<String> {
         | Command::Storm(_)
         | Command::Backlog(_)
         | Command::Growth(_)
+        | Command::Groups(_)
         | Command::Regions(_)
         | Command::Entities { .. }
         | Command::Records { .. }

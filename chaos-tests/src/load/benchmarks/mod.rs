@@ -9,6 +9,7 @@ pub mod entities;
 pub mod failover;
 pub mod file_transfer;
 pub mod fsync;
+pub mod groups;
 pub mod growth;
 pub mod idle_cpu;
 pub mod idle_memory;
