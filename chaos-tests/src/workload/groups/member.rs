@@ -203,6 +203,10 @@ impl Member {
     }
 
     async fn take_events(&mut self, groups: &mut Groups<Tap>) -> Result<(), Error> {
+        // The library asks the app before it returns to a group whose members have changed.
+        for group in groups.list().iter().filter(|group| group.status == GroupStatus::Invited) {
+            groups.accept(&group.id).await?;
+        }
         // An error may have kept the app from acknowledging earlier events.
         groups.rewind();
         let events = groups.take_events().await?;
@@ -227,7 +231,8 @@ impl Member {
                 let integrity = if is_intact { Integrity::Intact } else { Integrity::Corrupt };
                 GroupEvent::Decrypted { message, seq: event.seq, integrity }
             }
-            EventKind::Joined | EventKind::Members { .. } | EventKind::Removed => return,
+            EventKind::Invitation { .. } | EventKind::Joined | EventKind::Removed => return,
+            EventKind::Members { .. } => return,
             EventKind::SendFailed { reason, .. } if reason == Error::NotAMember.code() => return,
             other => GroupEvent::Problem { description: format!("{other:?}") },
         };
