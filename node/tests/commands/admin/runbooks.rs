@@ -1,7 +1,12 @@
 //! Runbook drills. Each test causes the problem behind an alert, checks the symptoms that the
 //! runbook lists, and applies the runbook's fix.
 
-use std::{fs, io::Write as _, net::TcpStream, time::Duration};
+use std::{
+    fs,
+    io::{ErrorKind, Write as _},
+    net::TcpStream,
+    time::Duration,
+};
 
 use heliograph_http_testkit::{Request, raw};
 use heliograph_testkit::{eventually_blocking, secs};
@@ -206,12 +211,14 @@ fn raising_client_memory_limit_stops_rejections() {
     let node = SingleNode::start("max-memory = \"32MiB\"");
     let alice = node.client.register("alice");
     let requests = send_partial_requests(&node.client, &alice);
-    wait_until(
-        "some requests are rejected",
-        || metric(&node.client, REJECTIONS_METRIC, &[]),
-        |count| *count > 0.0,
-    );
+    // The requests use all memory of this address, so it may be unable to fetch the metrics yet.
+    let is_answered = |stream: &TcpStream| {
+        stream.set_nonblocking(true).unwrap();
+        !stream.peek(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+    };
+    wait_until("a request is rejected", || requests.iter().any(is_answered), |rejected| *rejected);
     drop(requests);
+    assert!(metric(&node.client, REJECTIONS_METRIC, &[]) > 0.0);
 
     let node = node.restart("max-memory = \"256MiB\"");
     let mut requests = send_partial_requests(&node.client, &alice);
