@@ -166,6 +166,13 @@ def before_call(context, case, kwargs):
     if case.path.endswith(("files/send", "files/chunk")):
         # An earlier upload with the same id may have expired.
         case.body["message_id"] = secrets.token_hex(8)
+    if case.path.endswith("{group_id}/commits"):
+        # A device may not be both added and removed.
+        added = case.body.get("add") or []
+        case.body["remove"] = [device for device in case.body.get("remove") or [] if device not in added]
+    if case.path.endswith("{group_id}/messages"):
+        for message in case.body["messages"]:
+            message["id"] = secrets.token_hex(8)
     if case.path.endswith("chunk"):
         case.body["chunk_index"] = min(case.body["chunk_index"], case.body["total_chunks"])
 

@@ -128,6 +128,9 @@ pub(crate) async fn claim_key_packages(
         devices: parse_devices(&object),
         group_id: object.text("group_id"),
     })?;
+    if group_id.is_some() {
+        groups::parse_group_id(group_id.as_deref())?;
+    }
     let _memory = client.reserve_memory(devices.len() * MAX_OPAQUE_BYTES)?;
     let (claimer, deadline) = (&caller.device, service.timeout.deadline());
     // The request itself has paid for the first device.

@@ -24,6 +24,6 @@ mod service;
 mod tests;
 
 pub(crate) use expiry::GroupHandler;
-pub(crate) use parse::{GroupRequest, parse_frame};
+pub(crate) use parse::{GroupRequest, parse_frame, parse_group_id};
 pub(crate) use read::members;
 pub(crate) use service::GroupService;

@@ -52,7 +52,7 @@ pub(crate) fn parse_frame(
     Ok((group, request))
 }
 
-pub(super) fn parse_group_id(id: Option<&str>) -> Result<EntityId, Problem> {
+pub(crate) fn parse_group_id(id: Option<&str>) -> Result<EntityId, Problem> {
     let detail = "must be 16 to 64 letters, digits, underscores and hyphens";
     let invalid = || Problem::from(vec![field_error("group_id", "invalid", detail)]);
     id.and_then(rows::group_entity).ok_or_else(invalid)
@@ -63,7 +63,8 @@ pub(super) fn parse_read_query(query: &str) -> Result<ReadLog, Problem> {
     let (mut read, mut errors) = (ReadLog::default(), FieldErrors::default());
     for (name, value) in form_urlencoded::parse(query.as_bytes()) {
         match (name.as_ref(), value.as_ref()) {
-            ("after", text) => match whole_number(text) {
+            // The OpenAPI document declares a signed 64-bit integer.
+            ("after", text) => match whole_number(text).filter(|after| *after <= i64::MAX as u64) {
                 Some(after) => read.after = after,
                 None => errors.push(field_error("after", "invalid", "must be a whole number")),
             },

@@ -9,7 +9,7 @@ use crate::encoding::{from_base64, is_false, to_base64};
 
 /// Up to 4 KiB of data that the gateway does not interpret, in Base64.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[schema(value_type = String, min_length = 2, examples("AAEABQ=="))]
+#[schema(value_type = String, format = Byte, min_length = 1, examples("AAEABQ=="))]
 pub struct Opaque(
     #[serde(serialize_with = "to_base64", deserialize_with = "from_base64")] pub Bytes,
 );
