@@ -113,6 +113,13 @@ async def group_invitation_of_a_stranger_needs_consent(context, language):
     await wait_for_agreement([stranger], group, {stranger.id: [stranger.id]})
     await stranger.request("group_add", group_id=group, users=[device.id])
     await send(stranger, group, b"welcome back")
+
+    # Even a contact needs the consent of a user who has left.
+    def is_invited_again():
+        return sum(event["event"] == "group_invitation" for event in device.received) == 2
+
+    await device.wait_until(is_invited_again, f"{device.id} to be invited again")
+    await device.request("group_accept", group_id=group)
     await wait_for_message(device, b"welcome back")
 
 
