@@ -67,7 +67,6 @@ jobs:
           name: binaries
           path: target/built
       - run: tar -C target/built -xf target/built/binaries.tar
-      - run: .ci/run --tools
       - name: Run the step
         # This leaves time to upload the logs before GitHub stops the job.
         timeout-minutes: 335

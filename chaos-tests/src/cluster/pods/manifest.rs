@@ -387,7 +387,7 @@ pub(super) fn run_with_input(command: &mut Command, input: &[u8]) -> Result<Vec<
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .with_context(|| format!("cannot run {name}: install it with `.ci/run`"))?;
+        .with_context(|| format!("cannot run {name}: install it with `.ci/run --tools`"))?;
     // This cannot deadlock, because these tools read all input before they write output.
     child.stdin.take().context("the child's stdin is not a pipe")?.write_all(input)?;
     let output = child.wait_with_output()?;
