@@ -28,7 +28,7 @@ use crate::{
     machine::queries,
     mailbox::event::MessagePosition,
     model::{MailboxKey, MailboxKeyHasher, MailboxMap, SLOT_COUNT, ShardId, Slot},
-    raft::spawn_blocking,
+    raft::spawn_blocking_timed,
 };
 
 /// Time for which a connected device may leave a message unconfirmed before it is notified. A round
@@ -533,12 +533,11 @@ impl PushTriggers {
             let next = ScanStep::first(SCAN_INTERVAL);
             return self.queue.finish_step(shard, step, Some(next), Duration::ZERO);
         };
-        let started = Instant::now();
         let search = move || handle.read(|rows| queries::mailboxes_needing_push(rows, slot));
+        let (found, work_time) = spawn_blocking_timed(search).await;
         // Ignore read errors here, because storage failures are reported elsewhere.
-        let found = spawn_blocking(search).await.unwrap_or_default();
-        let pause =
-            started.elapsed() * SCAN_THROTTLE_FACTOR + SCAN_PAUSE_PER_DEVICE * found.len() as u32;
+        let found = found.unwrap_or_default();
+        let pause = work_time * SCAN_THROTTLE_FACTOR + SCAN_PAUSE_PER_DEVICE * found.len() as u32;
         found.into_iter().for_each(|mailbox| self.trigger_unless_confirmed(mailbox, false));
         let next = ScanStep { from: Slot(slot.0 + 1), ..step };
         self.queue.finish_step(shard, step, Some(next), pause);

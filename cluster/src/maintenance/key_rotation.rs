@@ -20,7 +20,7 @@ use crate::{
     membership::Membership,
     metrics,
     process::Process,
-    raft::{RaftGroup, spawn_blocking},
+    raft::{RaftGroup, spawn_blocking, spawn_blocking_timed},
     replicas::Replicas,
 };
 
@@ -239,21 +239,23 @@ impl KeyRetirement {
                 Ok(RetirementStep::ContinueAfter(MIN_STEP_DELAY))
             }
             Stage::Sweeping(groups) => {
-                let started = Instant::now();
                 match groups.last().map(|group| replicas.group(*group)) {
                     None => self.stage = Stage::Reencrypting,
                     Some(None) => drop(groups.pop()),
                     Some(Some(group)) => {
                         let state = group.state.store().clone();
-                        if spawn_blocking(move || state.sweep()).await? {
+                        let (is_done, work_time) =
+                            spawn_blocking_timed(move || state.sweep()).await;
+                        if is_done? {
                             groups.pop();
                         }
+                        return Ok(throttle(work_time));
                     }
                 }
-                Ok(throttle(started))
+                Ok(RetirementStep::ContinueAfter(MIN_STEP_DELAY))
             }
             Stage::Reencrypting => {
-                let (keys, started) = (replicas.stores.keys.clone(), Instant::now());
+                let keys = replicas.stores.keys.clone();
                 // The largest step rewrites one snapshot.
                 let groups = replicas.all_groups();
                 let bytes = groups.iter().map(|group| group.state.snapshot_bytes()).max();
@@ -261,22 +263,23 @@ impl KeyRetirement {
                 else {
                     return Ok(RetirementStep::ContinueAfter(TRIGGER_RETRY_INTERVAL));
                 };
-                let progress = spawn_blocking(move || keys.retire_step()).await?;
+                let (progress, work_time) = spawn_blocking_timed(move || keys.retire_step()).await;
+                let progress = progress?;
                 reservation.release();
                 match progress {
                     RetirementProgress::Complete | RetirementProgress::Destroyed(_) => {
                         Ok(RetirementStep::Complete(self.started_at.elapsed()))
                     }
                     RetirementProgress::Waiting => Ok(RetirementStep::ContinueAfter(POLL_INTERVAL)),
-                    RetirementProgress::Reencrypted(_) => Ok(throttle(started)),
+                    RetirementProgress::Reencrypted(_) => Ok(throttle(work_time)),
                 }
             }
         }
     }
 }
 
-fn throttle(started: Instant) -> RetirementStep {
-    RetirementStep::ContinueAfter((started.elapsed() * THROTTLE_FACTOR).max(MIN_STEP_DELAY))
+fn throttle(work_time: Duration) -> RetirementStep {
+    RetirementStep::ContinueAfter((work_time * THROTTLE_FACTOR).max(MIN_STEP_DELAY))
 }
 
 /// Removes the log entries that were written with the old storage keys. Requests a snapshot or a

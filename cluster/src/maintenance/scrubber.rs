@@ -15,8 +15,13 @@ use heliograph_storage::{BlobId, Error, GroupId, ScrubStep, SnapshotInfo};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    blobs::LocalBlobs, coordination::disk_fail_safe::FailSafe, health::NodeHealth,
-    metadata::group_ids::METADATA_GROUP, metrics, process::Process, raft::spawn_blocking,
+    blobs::LocalBlobs,
+    coordination::disk_fail_safe::FailSafe,
+    health::NodeHealth,
+    metadata::group_ids::METADATA_GROUP,
+    metrics,
+    process::Process,
+    raft::{spawn_blocking, spawn_blocking_timed},
     replicas::Replicas,
 };
 
@@ -31,9 +36,9 @@ const STEP_BYTES: usize = 256 * 1024;
 /// Number of rows that the scrubber verifies in one step. Together these rows take at most 4 MiB.
 /// The number is small because the Raft group cannot write a checkpoint during a step.
 const STEP_ROWS: usize = 64;
-/// Delay after each step of the scrubber, as a multiple of the time that the step took.
+/// Delay after the scrubber has verified rows, as a multiple of the time that this took.
 ///
-/// This limits the scrubber to 5% of a CPU core. A limit on bytes alone is not enough, because many
+/// This limits the scrubber to 5% of a CPU core. The limit on bytes is enough for files, but many
 /// small rows use much CPU time. The delay is at most [`TICK_INTERVAL`], because a step may have
 /// spent its time waiting for a checkpoint.
 const THROTTLE_FACTOR: u32 = 19;
@@ -125,14 +130,13 @@ impl Scrubber {
             }
             return TICK_INTERVAL;
         };
-        let started = Instant::now();
+        let mut work_time = Duration::ZERO;
         let (bytes, remaining) = match task {
             ScrubTask::Log => self.scrub_log().await,
-            ScrubTask::Rows(group) => self.scrub_rows(group).await,
+            ScrubTask::Rows(group) => self.scrub_rows(group, &mut work_time).await,
             ScrubTask::Snapshot(group, cursor) => self.scrub_snapshot(group, cursor).await,
             ScrubTask::Blobs(group, blob, index) => self.scrub_blobs(group, blob, index).await,
         };
-        let elapsed = started.elapsed();
         if let Some(remaining) = remaining {
             self.tasks.push_front(remaining);
         } else if self.tasks.is_empty() {
@@ -141,7 +145,7 @@ impl Scrubber {
         }
         ::metrics::counter!(metrics::SCRUB_BYTES_TOTAL).increment(bytes);
         let rate = self.process.config.scrub.bytes_per_second.max(1);
-        let throttle = (elapsed * THROTTLE_FACTOR).min(TICK_INTERVAL);
+        let throttle = (work_time * THROTTLE_FACTOR).min(TICK_INTERVAL);
         Duration::from_secs_f64(bytes as f64 / rate as f64).max(throttle).max(MIN_STEP_DELAY)
     }
 
@@ -185,12 +189,15 @@ impl Scrubber {
         }
     }
 
-    async fn scrub_rows(&self, id: GroupId) -> (u64, Option<ScrubTask>) {
+    /// Verifies the next rows of a group, and adds the time that this took to `work_time`.
+    async fn scrub_rows(&self, id: GroupId, work_time: &mut Duration) -> (u64, Option<ScrubTask>) {
         // The replica may have been removed from this node since the scrub pass started. There is
         // then nothing to verify.
         let Some(group) = self.replicas.group(id) else { return (0, None) };
         let state = group.state.store().clone();
-        match spawn_blocking(move || state.scrub(STEP_ROWS)).await {
+        let (step, elapsed) = spawn_blocking_timed(move || state.scrub(STEP_ROWS)).await;
+        *work_time += elapsed;
+        match step {
             Ok(step) => (step.bytes, (!step.is_last).then_some(ScrubTask::Rows(id))),
             Err(error) => {
                 count_corruptions(1);

@@ -1,6 +1,11 @@
 //! Runs blocking work in a way that keeps simulations deterministic.
 
-use tokio::runtime::{Handle, RuntimeFlavor};
+use std::time::Duration;
+
+use tokio::{
+    runtime::{Handle, RuntimeFlavor},
+    time::Instant,
+};
 
 /// Runs `work` on Tokio's blocking thread pool.
 ///
@@ -18,5 +23,43 @@ pub(crate) async fn spawn_blocking<T: Send + 'static>(
     match tokio::task::spawn_blocking(work).await {
         Ok(value) => value,
         Err(error) => std::panic::resume_unwind(error.into_panic()),
+    }
+}
+
+/// Runs `work` like [`spawn_blocking`], and also returns the time that it took.
+///
+/// Background tasks pause for a multiple of this time. It excludes the waits for a thread before
+/// and after `work`, because on a busy node those waits are much longer than a small step of work.
+///
+/// # Panics
+/// Resumes the panic if `work` panics.
+pub(crate) async fn spawn_blocking_timed<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> (T, Duration) {
+    spawn_blocking(|| {
+        let started = Instant::now();
+        (work(), started.elapsed())
+    })
+    .await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread::sleep;
+
+    use tokio::runtime::Builder;
+
+    use super::*;
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "the test occupies a blocking thread")]
+    fn work_time_excludes_the_wait_for_a_thread() {
+        const WAIT: Duration = Duration::from_millis(100);
+        const WORK: Duration = Duration::from_millis(10);
+        let runtime = Builder::new_multi_thread().max_blocking_threads(1).build().unwrap();
+        let started = Instant::now();
+        runtime.spawn_blocking(|| sleep(WAIT));
+        let ((), work_time) = runtime.block_on(spawn_blocking_timed(|| sleep(WORK)));
+        assert!((WORK..=started.elapsed() - WAIT).contains(&work_time), "{work_time:?}");
     }
 }

@@ -36,7 +36,7 @@ mod write_stall;
 pub use self::leadership::{Leadership, ProposeError, RaftRole, ShardObserver};
 pub(crate) use self::{
     applied::AppliedState,
-    blocking::spawn_blocking,
+    blocking::{spawn_blocking, spawn_blocking_timed},
     disk_reads::{prefetch, run_disk_reads},
     group::{BlobPauseGuard, RaftGroup},
     history::AppliedHistory,

@@ -54,7 +54,7 @@ pub(crate) struct StorageSection {
     #[schemars(with = "DurationText", extend("x-minimum" = "1s", "x-maximum" = "30days"))]
     pub(crate) scrub_interval: Duration,
     /// Maximum amount of data that the background scan for corruption (scrub) reads per second. The
-    /// scan also uses at most 5% of one CPU.
+    /// scan of the state database also uses at most 5% of one CPU.
     #[default(Size(ScrubConfig::default().bytes_per_second))]
     #[schemars(extend("x-minimum" = "1MiB", "x-maximum" = "1024GiB"))]
     pub(crate) scrub_rate: Size,
