@@ -34,7 +34,11 @@ pub(crate) const MAX_LISTED_NETWORKS: usize = 20;
 /// Time limit for one purge request. The caller sends another request to continue.
 const PURGE_TIME_BUDGET: Duration = Duration::from_secs(1);
 
-/// Maximum number of messages that are read and purged in one batch.
+/// Number of hash slots whose mailboxes are purged together. A spammer has few messages in each of
+/// many mailboxes, so waiting for Raft once per mailbox would take minutes.
+const PURGE_STEP_SLOTS: usize = 128;
+
+/// Number of messages that are read at once, and whose deletions are proposed together.
 const PURGE_BATCH_SIZE: usize = 500;
 
 const PURGE_BATCH_BYTES: usize = 1024 * 1024;
@@ -174,26 +178,26 @@ impl ShardRequest for PurgeSenders {
         let (Self { shard, senders, from }, deadline) = (&self, call.deadline);
         let (handle, _) = leader.shards.require_leader(*shard)?;
         let (budget_end, mut purged) = (Instant::now() + PURGE_TIME_BUDGET, 0);
-        let (mut accounts, mut checked_at) = (queries::sender_accounts(senders), None);
-        for slot in slots(leader, *shard, *from)? {
-            if checked_at.replace(purged) != Some(purged) {
-                let listed = Vec::from_iter(accounts);
-                let usage = listed.iter().zip(read_usage(&handle, &listed).await?);
-                accounts = usage.filter(|(_, usage)| !usage.is_empty()).map(|it| *it.0).collect();
-            }
+        let mut accounts = queries::sender_accounts(senders);
+        for step in slots(leader, *shard, *from)?.chunks(PURGE_STEP_SLOTS) {
+            let listed = Vec::from_iter(accounts);
+            let usage = listed.iter().zip(read_usage(&handle, &listed).await?);
+            accounts = usage.filter(|(_, usage)| !usage.is_empty()).map(|it| *it.0).collect();
             if accounts.is_empty() {
                 break;
             }
-            if slot > *from && Instant::now() >= budget_end {
-                return Ok((purged, Some(slot)));
+            if step[0] > *from && Instant::now() >= budget_end {
+                return Ok((purged, Some(step[0])));
             }
-            let found = handle.read(|rows| queries::mailboxes_with_senders(rows, slot, &accounts));
-            for mailbox in found.map_err(storage_error)? {
-                purged += purge(&handle, mailbox, Purge::SentBy(senders), deadline).await?;
+            let mut mailboxes = Vec::new();
+            for &slot in step {
+                let found =
+                    handle.read(|rows| queries::mailboxes_with_senders(rows, slot, &accounts));
+                mailboxes.extend(found.map_err(storage_error)?);
+                // Searching a slot can take milliseconds, so let other tasks run.
+                tokio::task::yield_now().await;
             }
-            // A shard has hundreds of hash slots to search, so yield after each slot to let other
-            // tasks run.
-            tokio::task::yield_now().await;
+            purged += purge(&handle, &mailboxes, Purge::SentBy(senders), deadline).await?;
         }
         Ok((purged, None))
     }
@@ -244,43 +248,65 @@ pub(super) enum Purge<'a> {
     AllWhileBanned,
 }
 
-/// Deletes pending messages from one mailbox and returns their number.
+/// Deletes pending messages from the mailboxes and returns their number.
 pub(super) async fn purge(
     shard: &ShardHandle,
-    mailbox: MailboxKey,
+    mailboxes: &[MailboxKey],
     selection: Purge<'_>,
     deadline: Instant,
 ) -> Result<u32, LeaderError> {
-    let (mut after, mut purged) = (None, 0);
-    loop {
-        let page = shard.read(|rows| {
-            let is_banned = |device: DeviceRow| device.ownership == OwnershipProof::Banned;
-            if matches!(selection, Purge::AllWhileBanned)
-                && !queries::device(rows, &mailbox)?.is_some_and(is_banned)
-            {
-                return Ok(Vec::new());
+    let (mut cancels, mut purged) = (Vec::new(), 0);
+    for &mailbox in mailboxes {
+        let mut after = None;
+        loop {
+            let page = shard.read(|rows| {
+                let is_banned = |device: DeviceRow| device.ownership == OwnershipProof::Banned;
+                if matches!(selection, Purge::AllWhileBanned)
+                    && !queries::device(rows, &mailbox)?.is_some_and(is_banned)
+                {
+                    return Ok(Vec::new());
+                }
+                queries::pending_messages(
+                    rows,
+                    &mailbox,
+                    after,
+                    PURGE_BATCH_SIZE,
+                    PURGE_BATCH_BYTES,
+                    0,
+                )
+            });
+            let page = page.map_err(storage_error)?;
+            let Some(last) = page.last() else { break };
+            after = Some(last.position());
+            let selected = page.iter().filter(|message| match selection {
+                Purge::SentBy(senders) => senders.contains(&message.sender),
+                Purge::AllWhileBanned => true,
+            });
+            cancels.extend(selected.map(|message| {
+                let (sender, message_id) = (message.sender.clone(), message.message_id.clone());
+                Command::Cancel { mailbox, position: message.position(), sender, message_id }
+            }));
+            if cancels.len() >= PURGE_BATCH_SIZE {
+                purged += cancel_all(shard, std::mem::take(&mut cancels), deadline).await?;
             }
-            queries::pending_messages(rows, &mailbox, after, PURGE_BATCH_SIZE, PURGE_BATCH_BYTES, 0)
-        });
-        let page = page.map_err(storage_error)?;
-        let Some(last) = page.last() else { return Ok(purged) };
-        after = Some(last.position());
-        let selected = page.iter().filter(|message| match selection {
-            Purge::SentBy(senders) => senders.contains(&message.sender),
-            Purge::AllWhileBanned => true,
-        });
-        let cancels = selected.map(|message| {
-            let (sender, message_id) = (message.sender.clone(), message.message_id.clone());
-            let cancel =
-                Command::Cancel { mailbox, position: message.position(), sender, message_id };
-            shard.propose(cancel, deadline)
-        });
-        for outcome in join_all(cancels).await {
-            match outcome {
-                Ok(CommandOutcome::Cancelled(is_removed)) => purged += u32::from(is_removed),
-                Ok(CommandOutcome::WrongShard) | Err(_) => return Err(LeaderError::Unknown),
-                Ok(_) => return Err(LeaderError::UnexpectedOutcome),
-            }
+            // Many pages may contain none of the selected messages, so let other tasks run.
+            tokio::task::yield_now().await;
         }
     }
+    Ok(purged + cancel_all(shard, cancels, deadline).await?)
+}
+
+/// Proposes [`Command::Cancel`] commands together, and returns the number of deleted messages.
+async fn cancel_all(
+    shard: &ShardHandle,
+    cancels: Vec<Command>,
+    deadline: Instant,
+) -> Result<u32, LeaderError> {
+    let outcomes = join_all(cancels.into_iter().map(|cancel| shard.propose(cancel, deadline)));
+    let counts = outcomes.await.into_iter().map(|outcome| match outcome {
+        Ok(CommandOutcome::Cancelled(is_removed)) => Ok(u32::from(is_removed)),
+        Ok(CommandOutcome::WrongShard) | Err(_) => Err(LeaderError::Unknown),
+        Ok(_) => Err(LeaderError::UnexpectedOutcome),
+    });
+    counts.sum()
 }

@@ -174,7 +174,7 @@ impl ShardRequest for Ban {
         if self.deletes_device {
             // The id's next owner must not learn who wrote to the deleted device.
             let (shard, _) = leader.shards.require_slot_leader(self.mailbox.slot())?;
-            purge(&shard, self.mailbox, Purge::AllWhileBanned, call.deadline).await?;
+            purge(&shard, &[self.mailbox], Purge::AllWhileBanned, call.deadline).await?;
         }
         let keys = RevokeKeys { mailbox: self.mailbox, key_id: None };
         revoke(leader, keys, Command::Ban(self.into()), call.deadline).await

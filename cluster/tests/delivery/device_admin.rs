@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::future::try_join_all;
 use heliograph_cluster_api::{
-    DeviceCursor, Registration, RegistrationProof, RelayError, model::Priority,
+    DeviceCursor, NewMessage, Registration, RegistrationProof, RelayError,
+    model::{DeviceId, Priority},
 };
 
 use crate::{
@@ -96,6 +98,29 @@ fn sim_ban_revokes_keys_and_purges_sent_messages() {
         // device's public key must not be enough to access its mailbox.
         assert_eq!(register(1, RegistrationProof::None).await, Err(RelayError::DeviceTaken));
         register(1, RegistrationProof::Signature).await.unwrap();
+    });
+}
+
+#[test]
+fn sim_ban_purges_many_mailboxes_with_few_raft_entries() {
+    const RECIPIENTS: u64 = 300;
+    simulate(1, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let mallory = Device::register(&cluster, 0, "mallory").await;
+        let shard = cluster.shard_of(&mallory.id);
+        let ids = (0..).map(|number| DeviceId::new(&format!("other-{number}")).unwrap());
+        let recipients = ids.filter(|id| cluster.shard_of(id) == shard).take(RECIPIENTS as usize);
+        let relay = cluster.relay(0);
+        let sends = recipients.map(|recipient| {
+            let message = mallory.message(&mallory, "spam", Priority::Normal);
+            relay.send(NewMessage { recipient, ..message }, deadline())
+        });
+        try_join_all(sends).await.unwrap();
+        let leader = cluster.wait_for_leader(&mallory.id).await;
+        let before = cluster.applied_index(leader, &mallory.id);
+        assert_eq!(relay.set_banned(&mallory.id, true, deadline()).await, Ok(RECIPIENTS));
+        let entries = cluster.applied_index(leader, &mallory.id) - before;
+        assert!(entries < RECIPIENTS / 5, "the ban needed {entries} Raft entries");
     });
 }
 
