@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
+use futures_util::future::try_join_all;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
@@ -142,7 +143,8 @@ impl LocalCluster {
     /// Returns an error if the scrub takes too long or a node's metrics are unavailable.
     pub async fn wait_for_scrub(&self, nodes: &[u16]) -> Result<()> {
         let deadline = Instant::now() + SCRUB_TIMEOUT;
-        for node in self.nodes().iter().filter(|node| nodes.contains(&node.id)) {
+        let nodes = self.nodes().iter().filter(|node| nodes.contains(&node.id));
+        let waits = nodes.map(|node| async move {
             let mut client = self.endpoint(node).rest_client(None);
             let (mut finished_passes, mut age) = (0, 0.0);
             // Wait until the node has verified all its data twice. One pass is not enough, because
@@ -158,8 +160,9 @@ impl LocalCluster {
                 age = current_age;
                 sleep(POLL_INTERVAL).await;
             }
-        }
-        Ok(())
+            Ok(())
+        });
+        try_join_all(waits).await.map(drop)
     }
 
     /// Gracefully stops all nodes, compares the replicas on their disks and restarts the nodes.
