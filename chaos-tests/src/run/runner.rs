@@ -29,9 +29,6 @@ use crate::{
     workload::{BankWorkload, GroupWorkload, InvitationWorkload, PLANS_SETTING, Workload},
 };
 
-/// The maximum duration of a test run, as a multiple of its configured duration. A run exceeds the
-/// configured duration only if some steps of its fault profile have not run yet.
-const MAX_OVERRUN_FACTOR: u32 = 4;
 /// At the end of a test run, the remaining messages count as lost if no message has been delivered
 /// for this long.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(45);
@@ -158,9 +155,12 @@ pub async fn run(
             end.abort_reason = soak.probe_latency(&cluster).await.err();
             break;
         }
-        end.abort_reason = soak.close_round(round, run_dir).err();
-        if end.abort_reason.is_some() {
-            break;
+        match soak.close_round(round, run_dir) {
+            Ok(outcome) => listener.on_step(&format!("round {round} of {rounds}: {outcome}")),
+            Err(error) => {
+                end.abort_reason = Some(error);
+                break;
+            }
         }
     }
     let mut verdict = soak.map(Soak::finish).unwrap_or_default();
@@ -368,9 +368,7 @@ impl<W: ProgressListener> Runner<'_, W> {
         let seed = self.config.seed.wrapping_add(u64::from(round - 1));
         let mut schedule = Schedule::new(profile.step.len(), seed);
         loop {
-            let elapsed = started.elapsed();
-            let is_finished = elapsed > duration && schedule.has_run_all_steps()
-                || elapsed > duration * MAX_OVERRUN_FACTOR;
+            let is_finished = started.elapsed() > duration && schedule.has_run_all_steps();
             if is_finished || stop.is_cancelled() || self.should_fail_fast() {
                 return Ok(());
             }

@@ -113,7 +113,15 @@ impl InvitationWorkload {
         for invitation in list["invitations"].as_array().context("cannot list the invitations")? {
             let id = invitation["id"].as_str().context("an invitation has no id")?;
             let path = format!("/admin/v1/invitations/{id}");
-            let response = rest.request(Method::DELETE, &path, None, REQUEST_TIMEOUT).await?;
+            // A round leaves more invitations than the admin API's rate limit allows in a burst.
+            let deadline = Instant::now() + REQUEST_TIMEOUT;
+            let response = loop {
+                let response = rest.request(Method::DELETE, &path, None, REQUEST_TIMEOUT).await?;
+                if response.status != StatusCode::TOO_MANY_REQUESTS || Instant::now() >= deadline {
+                    break response;
+                }
+                sleep(INVITE_INTERVAL).await;
+            };
             response.success().context("cannot revoke an invitation")?;
         }
         Ok(())
