@@ -5,8 +5,9 @@
 //! carries no application data. It is authenticated by a random token that the nodes exchanged over
 //! QUIC.
 //!
-//! If a node closes a tripwire but keeps running, it first sends a goodbye byte with [`send_bye`].
-//! A tripwire that closes without this byte means that the peer's process exited.
+//! If a node closes a tripwire but keeps running, it first sends a goodbye byte. Dropping a
+//! [`Tripwire`] does this, so no error path can forget it. A tripwire that closes without this byte
+//! means that the peer's process exited.
 
 use std::{fmt, io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -20,6 +21,7 @@ use tokio::{
     sync::{Semaphore, mpsc},
     time::timeout,
 };
+use tokio_util::sync::CancellationToken;
 
 /// The first bytes that a node sends on a new tripwire (the TCP connection for crash detection).
 /// The last of these bytes is the protocol version. The node sends its authentication token next.
@@ -99,11 +101,60 @@ pub(crate) enum TripwireEnd {
     Lost,
 }
 
+/// One end of a tripwire. Sends the goodbye byte when dropped, unless this node is shutting down.
+pub(crate) struct Tripwire {
+    stream: TcpStream,
+    /// Canceled when this node shuts down.
+    shutdown: CancellationToken,
+}
+
+impl Tripwire {
+    fn new(stream: TcpStream, shutdown: &CancellationToken) -> io::Result<Self> {
+        stream.set_nodelay(true)?;
+        let keepalive =
+            TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_INTERVAL);
+        SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
+        Ok(Self { stream, shutdown: shutdown.clone() })
+    }
+
+    /// Waits until the tripwire closes. The result shows whether the peer's process exited.
+    pub(crate) async fn wait_for_close(&mut self) -> TripwireEnd {
+        match self.stream.read_u8().await {
+            // The peer sent its goodbye byte or unexpected data. In both cases, the peer's process
+            // was still running.
+            Ok(_) => TripwireEnd::Lost,
+            Err(error) => match error.kind() {
+                io::ErrorKind::UnexpectedEof
+                | io::ErrorKind::ConnectionReset
+                | io::ErrorKind::BrokenPipe => TripwireEnd::Broken,
+                // Other errors, such as a timeout or an unreachable host, indicate a network
+                // problem. They do not show that the peer's process exited.
+                _ => TripwireEnd::Lost,
+            },
+        }
+    }
+
+    /// Tells the peer that this node keeps running. Does nothing if this node is shutting down.
+    pub(crate) fn send_bye(&self) {
+        if !self.shutdown.is_cancelled() {
+            // The socket's send buffer has room, because the tripwire carries no data. An error can
+            // be ignored, because it means that the connection is already closed.
+            let _ = SockRef::from(&self.stream).send(&[BYE]);
+        }
+    }
+}
+
+impl Drop for Tripwire {
+    fn drop(&mut self) {
+        self.send_bye();
+    }
+}
+
 /// Accepts tripwires (TCP connections for crash detection) from peers. Each connection must present
 /// an authentication token that was registered with this listener.
 pub(crate) struct Listener {
     listener: TcpListener,
-    expected: Mutex<Vec<(Token, mpsc::Sender<TcpStream>)>>,
+    expected: Mutex<Vec<(Token, mpsc::Sender<Tripwire>)>>,
     handshake_permits: Arc<Semaphore>,
 }
 
@@ -112,7 +163,7 @@ pub(crate) struct Listener {
 pub(crate) struct TokenRegistration {
     listener: Arc<Listener>,
     token: Token,
-    streams: mpsc::Receiver<TcpStream>,
+    streams: mpsc::Receiver<Tripwire>,
 }
 
 impl Listener {
@@ -143,17 +194,17 @@ impl Listener {
     }
 
     /// Accepts and authenticates connections on tasks that `tasks` owns. Never returns.
-    pub(crate) async fn run(self: Arc<Self>, tasks: Supervisor) {
+    pub(crate) async fn run(self: Arc<Self>, tasks: Supervisor, shutdown: CancellationToken) {
         loop {
             match self.listener.accept().await {
                 Ok((stream, _)) => {
                     let Ok(permit) = Arc::clone(&self.handshake_permits).try_acquire_owned() else {
                         continue;
                     };
-                    let listener = Arc::clone(&self);
+                    let (listener, shutdown) = (Arc::clone(&self), shutdown.clone());
                     tasks.spawn("tripwire-handshake", async move {
-                        let result =
-                            timeout(HANDSHAKE_TIMEOUT, listener.authenticate(stream)).await;
+                        let handshake = listener.authenticate(stream, &shutdown);
+                        let result = timeout(HANDSHAKE_TIMEOUT, handshake).await;
                         if !matches!(result, Ok(Ok(()))) {
                             tracing::debug!(
                                 "closed an incoming TCP connection for crash detection \
@@ -175,7 +226,11 @@ impl Listener {
         }
     }
 
-    async fn authenticate(&self, mut stream: TcpStream) -> io::Result<()> {
+    async fn authenticate(
+        &self,
+        mut stream: TcpStream,
+        shutdown: &CancellationToken,
+    ) -> io::Result<()> {
         let mut hello = [0; PREFACE.len() + Token::BYTES];
         stream.read_exact(&mut hello).await?;
         let (preface, token) = hello.split_at(PREFACE.len());
@@ -193,16 +248,16 @@ impl Listener {
         let (true, Some(slot)) = (preface == PREFACE, slot) else {
             return Err(io::ErrorKind::PermissionDenied.into());
         };
-        configure_socket(&stream)?;
-        stream.write_all(&[ACCEPTED]).await?;
-        slot.send(stream);
+        let mut tripwire = Tripwire::new(stream, shutdown)?;
+        tripwire.stream.write_all(&[ACCEPTED]).await?;
+        slot.send(tripwire);
         Ok(())
     }
 }
 
 impl TokenRegistration {
     /// Waits for the next TCP connection that authenticates with this registration's token.
-    pub(crate) async fn accept(&mut self) -> Option<TcpStream> {
+    pub(crate) async fn accept(&mut self) -> Option<Tripwire> {
         self.streams.recv().await
     }
 }
@@ -222,15 +277,15 @@ pub(crate) async fn dial(
     address: SocketAddr,
     local: SocketAddr,
     token: &Token,
-) -> io::Result<TcpStream> {
+    shutdown: &CancellationToken,
+) -> io::Result<Tripwire> {
     let connecting = timeout(HANDSHAKE_TIMEOUT, async {
-        let mut stream = connect(address, local).await?;
-        configure_socket(&stream)?;
+        let mut tripwire = Tripwire::new(connect(address, local).await?, shutdown)?;
         let mut hello = PREFACE.to_vec();
         hello.extend_from_slice(token.expose());
-        stream.write_all(&hello).await?;
-        match stream.read_u8().await? {
-            ACCEPTED => Ok(stream),
+        tripwire.stream.write_all(&hello).await?;
+        match tripwire.stream.read_u8().await? {
+            ACCEPTED => Ok(tripwire),
             _ => Err(io::ErrorKind::InvalidData.into()),
         }
     });
@@ -246,39 +301,6 @@ async fn connect(address: SocketAddr, local: SocketAddr) -> io::Result<TcpStream
     socket.connect(address).await
 }
 
-/// Waits until a tripwire (the TCP connection for crash detection) closes. The result shows whether
-/// the peer's process exited.
-pub(crate) async fn wait_for_close(stream: &mut TcpStream) -> TripwireEnd {
-    match stream.read_u8().await {
-        // The peer sent its goodbye byte or unexpected data. In both cases, the peer's process was
-        // still running.
-        Ok(_) => TripwireEnd::Lost,
-        Err(error) => match error.kind() {
-            io::ErrorKind::UnexpectedEof
-            | io::ErrorKind::ConnectionReset
-            | io::ErrorKind::BrokenPipe => TripwireEnd::Broken,
-            // Other errors, such as a timeout or an unreachable host, indicate a network problem.
-            // They do not show that the peer's process exited.
-            _ => TripwireEnd::Lost,
-        },
-    }
-}
-
-/// Sends the goodbye byte on a tripwire (the TCP connection for crash detection). The peer then
-/// does not mistake the closing of the connection for a crash.
-pub(crate) async fn send_bye(stream: &mut TcpStream) {
-    // The write does not block, because nothing else is in the socket's send buffer. An error can
-    // be ignored, because it means that the connection is already closed.
-    let _ = stream.write_all(&[BYE]).await;
-}
-
-fn configure_socket(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    let keepalive =
-        TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_INTERVAL);
-    SockRef::from(stream).set_tcp_keepalive(&keepalive)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -286,16 +308,20 @@ mod tests {
     const UNSPECIFIED_ADDR: SocketAddr =
         SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), 0);
 
+    async fn open(address: SocketAddr, token: &Token) -> io::Result<Tripwire> {
+        dial(address, UNSPECIFIED_ADDR, token, &CancellationToken::new()).await
+    }
+
     /// Starts a listener and opens an authenticated tripwire (the TCP connection for crash
     /// detection) to it. Returns the listener and both ends of the connection.
-    async fn connected_pair() -> (Arc<Listener>, SocketAddr, TokenRegistration, TcpStream, TcpStream)
+    async fn connected_pair() -> (Arc<Listener>, SocketAddr, TokenRegistration, Tripwire, Tripwire)
     {
         let listener = Arc::new(Listener::bind(([127, 0, 0, 1], 0).into()).unwrap());
         let address = listener.listener.local_addr().unwrap();
-        tokio::spawn(Arc::clone(&listener).run(Supervisor::default()));
+        tokio::spawn(Arc::clone(&listener).run(Supervisor::default(), CancellationToken::new()));
         let token = Token::random().unwrap();
         let mut registration = listener.register(token.clone());
-        let client = dial(address, UNSPECIFIED_ADDR, &token).await.unwrap();
+        let client = open(address, &token).await.unwrap();
         let server = registration.accept().await.unwrap();
         (listener, address, registration, client, server)
     }
@@ -313,28 +339,28 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn close_without_bye_reports_broken() {
+    async fn close_during_shutdown_reports_broken() {
         let (_listener, _, _registration, mut client, server) = connected_pair().await;
+        server.shutdown.cancel();
         drop(server);
-        assert_eq!(wait_for_close(&mut client).await, TripwireEnd::Broken);
+        assert_eq!(client.wait_for_close().await, TripwireEnd::Broken);
     }
 
     #[tokio::test]
-    async fn close_after_bye_reports_lost() {
-        let (_listener, _, _registration, mut client, mut server) = connected_pair().await;
-        send_bye(&mut client).await;
+    async fn close_by_running_node_reports_lost() {
+        let (_listener, _, _registration, client, mut server) = connected_pair().await;
         drop(client);
-        assert_eq!(wait_for_close(&mut server).await, TripwireEnd::Lost);
+        assert_eq!(server.wait_for_close().await, TripwireEnd::Lost);
     }
 
     #[tokio::test]
     async fn unregistered_token_is_rejected() {
         let (listener, address, registration, _client, _server) = connected_pair().await;
-        let unknown_token = dial(address, UNSPECIFIED_ADDR, &Token::random().unwrap()).await;
+        let unknown_token = open(address, &Token::random().unwrap()).await;
         assert!(unknown_token.is_err());
         let registered = registration.token.clone();
         drop(registration);
-        assert!(dial(address, UNSPECIFIED_ADDR, &registered).await.is_err());
+        assert!(open(address, &registered).await.is_err());
         assert!(listener.expected.lock().is_empty());
     }
 

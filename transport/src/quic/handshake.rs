@@ -229,7 +229,7 @@ async fn client_handshake(
     let tripwire = match server_hello.tripwire {
         Some((port, token)) => {
             let address = (connection.remote_address().ip().to_canonical(), port).into();
-            let tripwire = tripwire::dial(address, shared.local_addr, &token);
+            let tripwire = tripwire::dial(address, shared.local_addr, &token, &shared.shutdown);
             let connected = timeout(TRIPWIRE_TIMEOUT + connection.rtt() * 2, tripwire).await;
             Some(TripwireSource::Dial(address, token, connected.ok().and_then(Result::ok)))
         }

@@ -159,8 +159,9 @@ impl QuicNetwork {
             rng: Mutex::new(rand::make_rng()),
             metrics: Arc::new(Metrics::new()),
         });
-        let tripwires = Arc::clone(&shared.tripwires);
-        shared.tasks.spawn_permanent("tripwire-accept", tripwires.run(shared.tasks.clone()));
+        let accept_tripwires =
+            Arc::clone(&shared.tripwires).run(shared.tasks.clone(), shared.shutdown.clone());
+        shared.tasks.spawn_permanent("tripwire-accept", accept_tripwires);
         shared.tasks.spawn_permanent("peer-accept", accept_loop(Arc::clone(&shared)));
         Ok(Arc::new(Self { shared }))
     }

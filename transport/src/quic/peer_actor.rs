@@ -7,16 +7,12 @@
 //! Of two nodes, the one with the lower id opens both connections, with one task for each. The node
 //! with the higher id runs one task that asks the other node to connect.
 
-use std::{
-    net::SocketAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
 };
 
 use tokio::{
-    net::TcpStream,
     sync::mpsc,
     time::{Duration, sleep, timeout},
 };
@@ -32,7 +28,7 @@ use crate::{
     backoff::Backoff,
     close_code::{CloseCode, is_handshake_rejection},
     network::{Handler, PeerEvent},
-    tripwire::{self, TripwireEnd},
+    tripwire::{self, Tripwire, TripwireEnd},
 };
 
 /// Time to keep watching the tripwire (the TCP connection for crash detection) after the peer
@@ -285,18 +281,18 @@ async fn monitor_tripwire(
         // exited.
         let connected = tokio::select! {
             biased;
-            connected = connect_tripwire(&mut source, shared.local_addr) => connected,
+            connected = connect_tripwire(&shared, &mut source) => connected,
             () = link.closed.cancelled() => return,
         };
-        if let Some(mut stream) = connected {
+        if let Some(mut tripwire) = connected {
             let end = tokio::select! {
                 biased;
-                end = tripwire::wait_for_close(&mut stream) => Some(end),
+                end = tripwire.wait_for_close() => Some(end),
                 () = link.closed.cancelled() => None,
             };
             let end = match end {
                 Some(end) => end,
-                None => close_tripwire(&shared, &mut stream).await,
+                None => close_tripwire(&shared, &mut tripwire).await,
             };
             if end == TripwireEnd::Broken {
                 peer.send(PeerCommand::TripwireBroken(link.id)).await;
@@ -319,12 +315,12 @@ async fn monitor_tripwire(
     }
 }
 
-async fn connect_tripwire(source: &mut TripwireSource, local: SocketAddr) -> Option<TcpStream> {
+async fn connect_tripwire(shared: &Shared, source: &mut TripwireSource) -> Option<Tripwire> {
     match source {
         TripwireSource::Accept(registration) => registration.accept().await,
         TripwireSource::Dial(address, token, connected) => match connected.take() {
-            Some(stream) => Some(stream),
-            None => tripwire::dial(*address, local, token).await.ok(),
+            Some(tripwire) => Some(tripwire),
+            None => tripwire::dial(*address, shared.local_addr, token, &shared.shutdown).await.ok(),
         },
     }
 }
@@ -333,14 +329,12 @@ async fn connect_tripwire(source: &mut TripwireSource, local: SocketAddr) -> Opt
 ///
 /// If this node keeps running, it sends the goodbye byte so that the peer does not assume a crash.
 /// It then waits briefly to see whether the peer's process exits.
-async fn close_tripwire(shared: &Shared, stream: &mut TcpStream) -> TripwireEnd {
+async fn close_tripwire(shared: &Shared, tripwire: &mut Tripwire) -> TripwireEnd {
     if shared.shutdown.is_cancelled() {
         return TripwireEnd::Lost;
     }
-    tripwire::send_bye(stream).await;
-    timeout(TRIPWIRE_GRACE_PERIOD, tripwire::wait_for_close(stream))
-        .await
-        .unwrap_or(TripwireEnd::Lost)
+    tripwire.send_bye();
+    timeout(TRIPWIRE_GRACE_PERIOD, tripwire.wait_for_close()).await.unwrap_or(TripwireEnd::Lost)
 }
 
 #[cfg(test)]

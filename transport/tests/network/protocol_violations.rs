@@ -73,6 +73,14 @@ impl Fixture {
         raw.close_code().await
     }
 
+    /// Opens a tripwire to the node under test, and waits until that node has accepted `token`.
+    async fn open_tripwire(&self, token: [u8; 32]) -> TcpStream {
+        let mut stream = TcpStream::connect(self.harness.socket_address(TARGET)).await.unwrap();
+        stream.write_all(&[b"HGTW\x01", &token[..]].concat()).await.unwrap();
+        assert_eq!(stream.read_u8().await.unwrap(), b'K');
+        stream
+    }
+
     /// Asserts that the honest peer is still served on its original connection.
     async fn assert_honest_peer_unaffected(&mut self) {
         let request = Bytes::from_static(b"still there");
@@ -313,6 +321,31 @@ async fn random_garbage_does_not_affect_other_peers() {
         }
         fixture.assert_honest_peer_unaffected().await;
     }
+}
+
+/// Asserts that the other end sends the goodbye byte. Without it, a peer would report a crash.
+async fn assert_receives_goodbye(mut tripwire: TcpStream) {
+    let byte = timeout(TEST_TIMEOUT, tripwire.read_u8()).await.unwrap();
+    assert_eq!(byte.map_err(|error| error.kind()), Ok(b'B'));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn running_node_says_goodbye_when_peer_closes_tripwire_first() {
+    let fixture = Fixture::new().await;
+    let raw = fixture.connect_raw(ATTACKER).await;
+    let mut tripwire = fixture.open_tripwire(raw.handshake(ATTACKER).await).await;
+    let _lanes = raw.open_lanes().await;
+    tripwire.write_all(b"B").await.unwrap();
+    assert_receives_goodbye(tripwire).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn running_node_says_goodbye_when_handshake_fails_after_tripwire_opened() {
+    let fixture = Fixture::new().await;
+    let raw = fixture.connect_raw(ATTACKER).await;
+    let tripwire = fixture.open_tripwire(raw.handshake(ATTACKER).await).await;
+    raw.connection.close(0u8.into(), b"");
+    assert_receives_goodbye(tripwire).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -15,7 +15,6 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use heliograph_tasks::report_failure;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::{
-    net::TcpStream,
     task::JoinSet,
     time::{Instant, timeout_at},
 };
@@ -28,7 +27,7 @@ use crate::{
     network::{BoxFuture, CallError, Lane, NodeId, NotifyError, RoundTripTime, SHARED_LANES},
     protocol::PeerInfo,
     transfer_window::MAX_TRANSFER_WINDOW_BYTES,
-    tripwire::{Token, TokenRegistration},
+    tripwire::{Token, TokenRegistration, Tripwire},
 };
 use pending_calls::{PendingCalls, Reply};
 use reader::InboundContext;
@@ -96,7 +95,7 @@ pub(super) enum TripwireSource {
     Accept(TokenRegistration),
     /// This node opens the TCP connection to the given address and authenticates with the token.
     /// The last field holds the connection if it was already opened during the QUIC handshake.
-    Dial(SocketAddr, Token, Option<TcpStream>),
+    Dial(SocketAddr, Token, Option<Tripwire>),
 }
 
 /// An established QUIC connection to a peer.

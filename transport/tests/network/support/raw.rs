@@ -115,9 +115,20 @@ impl RawPeer {
     /// Performs a valid handshake as `node`, then opens and returns all QUIC streams that the
     /// connection requires.
     pub async fn establish(&self, node: u16) -> Vec<(SendStream, RecvStream)> {
+        self.handshake(node).await;
+        self.open_lanes().await
+    }
+
+    /// Exchanges valid handshake frames as `node`, and returns the token for opening a tripwire.
+    pub async fn handshake(&self, node: u16) -> [u8; 32] {
         let mut server_hello = self.send_hello(&RawHello::new(node).encode()).await;
         let mut bytes = [0; 60];
         server_hello.read_exact(&mut bytes).await.unwrap();
+        *bytes.last_chunk().unwrap()
+    }
+
+    /// Opens the QUIC streams that complete a connection after its handshake.
+    pub async fn open_lanes(&self) -> Vec<(SendStream, RecvStream)> {
         let mut lanes = Vec::new();
         for index in 0..CONTROL_LANES {
             let (mut send, recv) = self.connection.open_bi().await.unwrap();
