@@ -5,6 +5,8 @@
 
 use std::{fmt, process::ExitCode};
 
+use heliograph_cluster::NodeFailure;
+
 /// The reason for an unsuccessful exit. The discriminant is the exit code.
 ///
 /// Code 2 is reserved for clap's usage errors.
@@ -62,6 +64,11 @@ impl ExitError {
             storage.is_some_and(heliograph_storage::Error::is_disk_failure)
                 || io.is_some_and(heliograph_storage::is_disk_failure)
         })
+    }
+
+    /// Returns `true` if a store failed after it was opened. A restart repairs such a store.
+    pub(crate) fn is_store_failure(&self) -> bool {
+        matches!(self.error.downcast_ref(), Some(NodeFailure::DiskUnusable { .. }))
     }
 
     /// Writes the error to the log and marks it as logged. The `report` method then does not print

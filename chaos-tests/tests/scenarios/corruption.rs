@@ -431,3 +431,47 @@ async fn corruption_in_each_file_kind_is_detected_and_repaired() -> Result<()> {
     let (verdict, report) = scenario.finish(&EXPECTATION).await?;
     assert_passed(&verdict, &report)
 }
+
+/// Flips a bit in each record of a value file, except for those that opening the state store reads:
+/// the first page and the change records. `docs/reference/state-format.md` describes the layout.
+fn corrupt_group_rows(path: &Path) -> Result<()> {
+    const FILE_HEADER_BYTES: usize = 16;
+    let mut content = fs::read(path)?;
+    let mut rest = &mut content[FILE_HEADER_BYTES..];
+    while let Some((&mut [k0, k1, v0, v1, v2, v3, _, _, _, _], body)) = rest.split_first_chunk_mut()
+    {
+        let (key, body) = body.split_at_mut(u16::from_be_bytes([k0, k1]).into());
+        let (value, body) = body.split_at_mut(u32::from_be_bytes([v0, v1, v2, v3]) as usize);
+        if key.iter().take(4).any(|byte| *byte != 0) {
+            value[0] ^= 0x20;
+        }
+        rest = body;
+    }
+    Ok(fs::write(path, content)?)
+}
+
+/// The node opens its state store without an error, and finds the corruption when it opens the
+/// replicas.
+#[tokio::test(flavor = "multi_thread")]
+async fn node_with_corrupt_value_files_rebuilds_its_state_without_exiting() -> Result<()> {
+    let mut options = ClusterOptions::three_nodes("values");
+    options.settings = SETTINGS.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
+    let mut scenario = Scenario::start(options, WorkloadConfig::light()).await?;
+    let data_dir = scenario.cluster.node(NODE)?.data_dir.clone();
+    // Store enough rows to fill several pages, and wait for a checkpoint.
+    scenario.workload.driver.wait_for_accepted(100, TIMEOUT).await?;
+    wait_for_files(&data_dir).await?;
+    scenario.inject(Fault::Stop { node: NODE }).await?;
+    for entry in fs::read_dir(data_dir.join("state"))? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with("values.") {
+            corrupt_group_rows(&entry.path())?;
+        }
+    }
+    scenario.inject(Fault::Restart { nodes: vec![NODE] }).await?;
+    wait_for_log(&scenario.cluster, 0, "state store is unreadable").await?;
+    scenario.cluster.wait_ready(NODE).await?;
+    scenario.compare_replicas().await?;
+    let (verdict, report) = scenario.finish(&EXPECTATION).await?;
+    assert_passed(&verdict, &report)
+}

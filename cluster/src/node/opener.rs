@@ -97,7 +97,7 @@ impl ReplicaOpener {
         state: Result<Arc<ReplicaState>, io::Error>,
     ) -> Result<Arc<RaftGroup>, OpenError> {
         let opened = async { self.start_raft(id, state?).await }.await;
-        let group = opened.map_err(|error| self.classify_open_error(id, &error))?;
+        let group = opened.map_err(|error| self.classify_open_error(&error))?;
         let previous = self.replicas.groups.write().insert(id, Arc::clone(&group));
         assert!(
             previous.is_none(),
@@ -170,11 +170,11 @@ impl ReplicaOpener {
 
     /// Classifies an error from opening a replica. If the node's stores still work, only this
     /// replica is corrupt. Otherwise the error is fatal for the node.
-    fn classify_open_error(&self, id: GroupId, error: &io::Error) -> OpenError {
+    fn classify_open_error(&self, error: &io::Error) -> OpenError {
         let reason: Arc<str> = error.to_string().into();
         match self.replicas.is_storage_healthy() {
             true => OpenError::Corrupt(reason),
-            false => NodeFailure::GroupUnusable { group: id.0, reason }.into(),
+            false => NodeFailure::DiskUnusable { reason }.into(),
         }
     }
 }

@@ -36,7 +36,7 @@ pub enum NodeFailure {
     /// A Raft group stopped unexpectedly.
     #[error("raft group {0} stopped")]
     RaftStopped(u32),
-    /// This node's replica of a Raft group could not be opened from disk.
+    /// This node's replica of a Raft group could not be started.
     #[error("Raft group {group} could not be opened: {reason}")]
     GroupUnusable {
         /// The Raft group's id.
@@ -64,8 +64,9 @@ pub enum NodeFailure {
         /// Bit set of the unsupported features.
         missing: u64,
     },
-    /// The log cannot be written.
-    #[error("cannot write to the log: {reason}")]
+    /// A store failed while the node was starting or opening a replica. The caller should restart
+    /// the node when the disk works, because opening the stores repairs them.
+    #[error("the node's storage failed: {reason}")]
     DiskUnusable {
         /// The underlying error message.
         reason: Arc<str>,

@@ -7,7 +7,7 @@ use heliograph_cluster::{Node, NodeFailure, StartError};
 use heliograph_cluster_api::{ClusterServices, Env, entities::Entities};
 use heliograph_server::{Server, ServerStartError};
 use heliograph_tasks::Supervisor;
-use heliograph_transport::QuicNetwork;
+use heliograph_transport::{Network as _, QuicNetwork};
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -106,19 +106,60 @@ pub(super) async fn run(
     observer: Observer<'_>,
 ) -> Result<ExitAction, ExitError> {
     let mut signals = Signals::listen().context("cannot install signal handlers")?;
+    let (started, parent) = (Instant::now(), parent.as_ref());
+    match start_and_serve(config, recorder, &mut signals, parent, reload_log_level, observer).await
+    {
+        Err(failure) if failure.is_store_failure() => {
+            tracing::error!(%failure, "storage failed, restarting as soon as the disk is healthy");
+            let restarts = disk_recovery::restart_count(started.elapsed());
+            tokio::select! {
+                biased; // Do not restart a node that was told to stop.
+                () = wait_for_shutdown_request(&mut signals, parent) => Ok(ExitAction::Exit),
+                () = DiskProbe::new(config, restarts).wait_until_healthy() => {
+                    Ok(ExitAction::Reexec { restarts })
+                }
+            }
+        }
+        result => result,
+    }
+}
+
+async fn start_and_serve(
+    config: &Config,
+    recorder: PrometheusHandle,
+    signals: &mut Signals,
+    parent: Option<&CancellationToken>,
+    reload_log_level: &dyn Fn(),
+    observer: Observer<'_>,
+) -> Result<ExitAction, ExitError> {
     let running = tokio::select! {
         biased; // If a shutdown is requested while the node is still starting, cancel the startup and exit.
-        () = wait_for_shutdown_request(&mut signals, parent.as_ref()) => return Ok(ExitAction::Exit),
+        () = wait_for_shutdown_request(signals, parent) => return Ok(ExitAction::Exit),
         running = start(config, recorder) => running?,
     };
     let acme = running.certificates.acme();
     let cause = tokio::select! {
         biased; // Never report that the node is serving after it was told to stop.
-        cause = serve(&running, config, &mut signals, parent.as_ref(), reload_log_level) => cause,
+        cause = serve(&running, config, signals, parent, reload_log_level) => cause,
         never = startup_events::report(&running.node, acme, config, observer) => match never {},
         never = join_status::watch(&running.node, &config.node.data_dir) => match never {},
         never = running.renew_self_issued(config) => match never {},
     };
+    let network = Arc::clone(&running.network);
+    let action = finish(running, cause, config, signals).await;
+    // Close the peer network even if stopping the node timed out, so that the peers see this node
+    // exit. The call takes effect immediately, and its future only waits for confirmation.
+    drop(network.shutdown());
+    action
+}
+
+/// Stops the node in the way that `cause` requires.
+async fn finish(
+    running: RunningNode,
+    cause: StopCause,
+    config: &Config,
+    signals: &mut Signals,
+) -> Result<ExitAction, ExitError> {
     match cause {
         StopCause::ShutdownRequested => {
             let ShutdownSection { timeout, delay } = config.shutdown;
@@ -128,7 +169,7 @@ pub(super) async fn run(
                 tokio::time::sleep(delay).await;
                 running.stop(config).await;
             };
-            let Some(()) = unless_interrupted(&mut signals, stop).await else {
+            let Some(()) = unless_interrupted(signals, stop).await else {
                 return Err(ExitError::new(ExitReason::Interrupted, LifecycleError::Interrupted));
             };
             tracing::info!("stopped");
