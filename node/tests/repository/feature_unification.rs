@@ -26,6 +26,15 @@ fn dependencies_have_same_features_in_every_build() {
     };
     let [all, linked] = resolve(&["--workspace"], "normal,dev");
     assert!(all.len() > linked.len() && linked.len() > 100, "{all:?}");
+    // The checks below compare sets, so they cannot tell apart two builds of one crate, such as one
+    // for macros and one for the program.
+    let mut crates = BTreeSet::new();
+    let twice = all.iter().filter(|line| !crates.insert(line.split(" [").next()));
+    let twice: Vec<_> = twice.collect();
+    assert!(
+        twice.is_empty(),
+        "these crates have two sets of features; run `cargo hakari generate`: {twice:#?}"
+    );
     let assert_unified = |label: &str, args: &[&str], edges: &str| {
         let [used, own_linked] = resolve(args, edges);
         // Cargo builds a dependency again if its features differ from those of the workspace build.
