@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{profile::Profile, sampler::Sampler};
 use crate::{
-    checker::{self, TestOutcome, Verdict, availability::latency::accept_latency},
+    checker::{self, Verdict, availability::latency::accept_latency},
     cluster::LocalCluster,
     history::{NEMESIS_PROCESS, Operation, Phase},
     recorder::Recorder,
@@ -72,13 +72,18 @@ impl<'a> Soak<'a> {
         Ok(())
     }
 
-    /// Checks and drops the history of a round that is not the last, and returns the round's
-    /// outcome. Saves the history in `run_dir` if the round did not pass.
-    pub(super) fn close_round(&mut self, round: u32, run_dir: &Path) -> Result<TestOutcome> {
+    /// Checks and drops the history of a round that is not the last, and describes the round's
+    /// outcome, such as `failed (fairness)`. Saves the history in `run_dir` if the round did not
+    /// pass.
+    pub(super) fn close_round(&mut self, round: u32, run_dir: &Path) -> Result<String> {
         let history = self.recorder.start_round(checker::soak::spans_rounds);
         let verdict = checker::check_round(&history, &self.profile.expectation());
         let must_save = !verdict.passed() && self.saved_histories < MAX_SAVED_HISTORIES;
-        let outcome = verdict.outcome();
+        let unpassed = verdict.checks.iter().filter(|check| !check.passed());
+        let outcome = match unpassed.map(|check| check.name).collect::<Vec<_>>().join(", ") {
+            names if names.is_empty() => verdict.outcome().to_string(),
+            names => format!("{} ({names})", verdict.outcome()),
+        };
         self.verdict.merge(verdict);
         if must_save {
             self.saved_histories += 1;
