@@ -1,8 +1,9 @@
 //! Reserves a block of free ports for a cluster.
 
 use std::{
-    fs::{File, OpenOptions},
+    fs::{self, File, Permissions},
     net::TcpListener,
+    os::unix::fs::PermissionsExt as _,
 };
 
 use anyhow::{Context as _, Result, bail};
@@ -31,15 +32,17 @@ impl PortBlock {
     /// Reserves a block whose first `count` ports are free.
     pub(super) fn reserve(count: u16) -> Result<Self> {
         let dir = std::env::temp_dir().join("heliograph-chaos-ports");
-        std::fs::create_dir_all(&dir)
-            .with_context(|| format!("cannot create {}", dir.display()))?;
+        fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        // All users share the ports, and therefore the locks. Only the directory's owner can set
+        // its mode, and reading a file is enough to lock it.
+        let _ = fs::set_permissions(&dir, Permissions::from_mode(0o1777));
         // Start at a block derived from the process id, so that processes rarely compete for the
         // same one.
         let start = (std::process::id() % u32::from(BLOCK_COUNT)) as u16;
         for i in 0..BLOCK_COUNT {
             let first = FIRST_PORT + ((start + i) % BLOCK_COUNT) * BLOCK_SIZE;
             let path = dir.join(first.to_string());
-            let lock = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
+            let lock = File::create_new(&path).or_else(|_| File::open(&path));
             let Ok(lock) = lock else { continue };
             if lock.try_lock().is_err() {
                 continue;
@@ -50,7 +53,11 @@ impl PortBlock {
                 return Ok(Self { first, _lock: lock });
             }
         }
-        bail!("cannot find {count} consecutive free ports at or above {FIRST_PORT}");
+        bail!(
+            "cannot find {count} consecutive free ports at or above {FIRST_PORT}; stop other \
+             tests, and check that you can create files in {}",
+            dir.display()
+        );
     }
 }
 

@@ -4,9 +4,10 @@
 //! another socket, and a child process that is just starting holds a copy of the closed socket.
 
 use std::{
-    fs::{self, File},
+    fs::{self, File, Permissions},
     net::{Ipv4Addr, SocketAddr, TcpStream},
     ops::Range,
+    os::unix::fs::PermissionsExt as _,
     sync::{Mutex, PoisonError},
 };
 
@@ -40,8 +41,11 @@ pub fn free_ports(count: u16) -> u16 {
 fn reserve_block() -> (Range<u16>, File) {
     let dir = std::env::temp_dir().join("heliograph-test-ports");
     fs::create_dir_all(&dir).expect("the temporary directory should be writable");
+    // Other users of this machine need the same locks. This fails if one of them owns the directory.
+    let _ = fs::set_permissions(&dir, Permissions::from_mode(0o1777));
     let block = PORTS.step_by(BLOCK_SIZE.into()).find_map(|first| {
-        let lock = File::create(dir.join(first.to_string())).ok()?;
+        let path = dir.join(first.to_string());
+        let lock = File::create_new(&path).or_else(|_| File::open(&path)).ok()?;
         lock.try_lock().ok()?;
         let ports = first..first + BLOCK_SIZE;
         let is_unused = |port| TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err();
