@@ -1,12 +1,17 @@
 #!/usr/bin/env python3
-"""Draws the charts of docs/design/benchmarks.md from results.toml and comparison.toml.
+"""Draws the charts of the documentation.
 
-Usage: chaos-tests/benches/charts.py
+Usage:
+  chaos-tests/benches/charts.py              The benchmarks, from results.toml and comparison.toml
+  chaos-tests/benches/charts.py REPORT.json  The soak test, from the report of `chaos run`
 
 Requires Python 3.11 and matplotlib. The charts are written to docs/images.
 """
 
+import json
+import math
 import statistics
+import sys
 import tomllib
 from pathlib import Path
 
@@ -24,6 +29,15 @@ SYSTEMS = {
     # This bar is hollow because it shows a different workload.
     "NATS, no fsync, shared consumer": {"fill": False, "edgecolor": ORANGE, "hatch": "///"},
 }
+NODE_COLORS = [BLUE, ORANGE, "#1baf7a", "#b06fd6", GRAY]
+# The panels of the soak chart: the field of a node's sample, the label and the size of the unit.
+SOAK_PANELS = [
+    ("memory", "Memory (MiB)", 2**20),
+    ("disk", "Disk (MiB)", 2**20),
+    ("open_fds", "Open files", 1),
+    ("tasks", "Tasks", 1),
+    ("latency_micros", "Mean latency (ms)", 1000),
+]
 STYLE = {
     "axes.edgecolor": GRAY,
     "axes.labelcolor": GRAY,
@@ -114,19 +128,48 @@ def comparison(results):
     return figure
 
 
+def soak(timeline):
+    """Draws one line per node in each panel. The periods without traffic are shaded."""
+    samples = timeline["samples"]
+    minutes = [number * timeline["interval_ms"] / 60_000 for number in range(len(samples))]
+    is_idle = [sample["accepted"] == 0 for sample in samples]
+    nodes = sorted({node for sample in samples for node in sample.get("nodes", {})})
+    figure = plt.figure(figsize=(8, 9), layout="constrained")
+    panels = figure.subplots(len(SOAK_PANELS), sharex=True)
+    for axes, (field, label, unit) in zip(panels, SOAK_PANELS):
+        for node, color in zip(nodes, NODE_COLORS, strict=True):
+            values = [sample.get("nodes", {}).get(node, {}).get(field) for sample in samples]
+            values = [math.nan if value is None else value / unit for value in values]
+            axes.plot(minutes, values, color=color, linewidth=1, label=f"Node {node}")
+        shade = {"transform": axes.get_xaxis_transform(), "color": GRAY, "alpha": 0.2, "lw": 0}
+        axes.fill_between(minutes, 0, 1, is_idle, **shade)
+        axes.set(ylabel=label, xlim=(0, minutes[-1]), ylim=(0, None))
+        axes.grid(axis="y")
+    # A partition raises the latency 100-fold, which would flatten the rest of a linear chart.
+    panels[-1].set(ylim=(1, None), yscale="log")
+    panels[-1].yaxis.set_major_formatter("{x:,.0f}")
+    panels[-1].set_xlabel("Minutes (shaded: no messages sent)")
+    legend = panels[0].get_legend_handles_labels()
+    figure.legend(*legend, loc="outside upper center", ncols=len(nodes), frameon=False)
+    return figure
+
+
 def save(figure, name):
-    path = IMAGES / f"benchmark-{name}.svg"
+    path = IMAGES / f"{name}.svg"
     figure.savefig(path, transparent=True, metadata={"Date": None, "Creator": None})
 
 
 def main():
-    results = tomllib.loads((HERE / "results.toml").read_text())
     plt.rcParams.update(STYLE)
+    if len(sys.argv) > 1:
+        save(soak(json.loads(Path(sys.argv[1]).read_text())["timeline"]), "soak")
+        return
+    results = tomllib.loads((HERE / "results.toml").read_text())
     for draw in throughput, latency, failover:
         figure, axes = plt.subplots(figsize=(7.5, 3), layout="constrained")
         draw(axes, results[draw.__name__])
-        save(figure, draw.__name__)
-    save(comparison(tomllib.loads((HERE / "comparison.toml").read_text())), "comparison")
+        save(figure, f"benchmark-{draw.__name__}")
+    save(comparison(tomllib.loads((HERE / "comparison.toml").read_text())), "benchmark-comparison")
 
 
 if __name__ == "__main__":
