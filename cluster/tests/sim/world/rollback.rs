@@ -52,14 +52,22 @@ impl DiskSnapshot {
     /// Returns a copy in which the replica of `group` has received only the entries that it has in
     /// `earlier`. The replica must not have written a checkpoint in between.
     pub(crate) fn with_lagging(&self, group: GroupId, earlier: &Self) -> Self {
-        let (copy, earlier) = (self.clone(), earlier.open_log().group(group));
+        let (copy, earlier_blobs) = (self.clone(), &earlier.0.blobs);
+        let earlier = earlier.open_log().group(group);
         let (log, done) = (copy.open_log(), || Box::new(Result::unwrap));
         match earlier.vote {
             Some(vote) => {
                 log.truncate_after(group, earlier.last.map(|last| last.index), done());
                 log.save_vote(group, vote, done());
             }
-            None => log.drop_group(group, done()),
+            None => {
+                log.drop_group(group, done());
+                // A parent applies a split only after the new shard's replica is durable. Without
+                // that replica, the parent cannot have deleted the blobs that move.
+                for (chunk_id, file) in earlier_blobs.files() {
+                    copy.0.blobs.overwrite(chunk_id, file);
+                }
+            }
         }
         log.sync();
         copy
