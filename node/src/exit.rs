@@ -66,7 +66,8 @@ impl ExitError {
         })
     }
 
-    /// Returns `true` if a store failed after it was opened. A restart repairs such a store.
+    /// Returns `true` if a store failed after it was opened. A restart repairs such a store. Unlike
+    /// [`Self::is_disk_failure`], this includes corrupt data on a disk that works.
     pub(crate) fn is_store_failure(&self) -> bool {
         matches!(self.error.downcast_ref(), Some(NodeFailure::DiskUnusable { .. }))
     }

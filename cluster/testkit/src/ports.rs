@@ -41,7 +41,8 @@ pub fn free_ports(count: u16) -> u16 {
 fn reserve_block() -> (Range<u16>, File) {
     let dir = std::env::temp_dir().join("heliograph-test-ports");
     fs::create_dir_all(&dir).expect("the temporary directory should be writable");
-    // Other users of this machine need the same locks. This fails if one of them owns the directory.
+    // Other users of this machine need the same locks. The error can be ignored, because it means
+    // that another user owns the directory and has already set its mode.
     let _ = fs::set_permissions(&dir, Permissions::from_mode(0o1777));
     let block = PORTS.step_by(BLOCK_SIZE.into()).find_map(|first| {
         let path = dir.join(first.to_string());
