@@ -72,10 +72,7 @@ pub async fn run_benchmark<C: Cluster>(
         sync: measure_fsync(plan.data, FSYNC_SAMPLES)?,
         ..RunResult::default()
     };
-    let (start, unrelated_before) = (Instant::now(), unrelated_cpu_time()?);
     let outcome = run_tests(&mut cluster, plan, &mut run).await;
-    let unrelated = unrelated_cpu_time()?.saturating_sub(unrelated_before);
-    run.unrelated_cores = unrelated.div_duration_f64(start.elapsed());
     results::append(plan.results, &run)?;
     outcome
 }
@@ -86,6 +83,7 @@ async fn run_tests<C: Cluster>(
     run: &mut RunResult,
 ) -> Result<()> {
     let RunPlan { warm_up, duration, .. } = plan;
+    let (run_start, unrelated_before) = (Instant::now(), unrelated_cpu_time()?);
     for &test in plan.tests {
         let start = Instant::now();
         let Test::Load(mailboxes, mode) = test else {
@@ -106,6 +104,10 @@ async fn run_tests<C: Cluster>(
             start.elapsed(),
         );
         run.loads.push(load);
+        // Measure this before the failover test. The CPU time of a killed node's child processes
+        // would count as unrelated.
+        let unrelated = unrelated_cpu_time()?.saturating_sub(unrelated_before);
+        run.unrelated_cores = unrelated.div_duration_f64(run_start.elapsed());
     }
     Ok(())
 }
