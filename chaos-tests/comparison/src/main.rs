@@ -85,10 +85,10 @@ struct RunArgs {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     streams: u32,
     /// Unmeasured warm-up time of each load test, in seconds
-    #[arg(long, default_value_t = 1)]
+    #[arg(long, default_value_t = 5)]
     warm_up: u64,
     /// Measured duration of each load test, in seconds
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
     /// Tests to run in order: MAILBOXESxIN_FLIGHT, MAILBOXES@RATE, or `failover` as the last one
     #[arg(required = true)]
