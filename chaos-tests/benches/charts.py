@@ -10,7 +10,6 @@ Requires Python 3.11 and matplotlib. The charts are written to docs/images.
 
 import json
 import math
-import statistics
 import sys
 import tomllib
 from pathlib import Path
@@ -56,17 +55,14 @@ STYLE = {
 
 
 def throughput(axes, workloads):
-    for row, rates in enumerate(workloads.values()):
-        median = statistics.median(rates)
-        axes.barh(row, median, height=0.55, color=BLUE, alpha=0.45)
-        axes.plot(rates, [row] * len(rates), "o", color=BLUE, markersize=5)
-        axes.text(max(rates) + 300, row, f"{round(median, -2):,}", va="center", weight="bold")
-    axes.set_yticks(range(len(workloads)), [name.replace("s, ", "s,\n") for name in workloads])
+    names = [name.replace("s, ", "s,\n") for name in workloads]
+    bars = axes.barh(names, workloads.values(), height=0.55, color=BLUE)
+    axes.bar_label(bars, [f"{round(rate, -2):,}" for rate in workloads.values()], padding=4)
     axes.invert_yaxis()
     axes.margins(x=0.15)
     axes.xaxis.set_major_formatter("{x:,.0f}")
     axes.locator_params(axis="x", nbins=4)
-    axes.set_xlabel("Messages per second (bar: median, dots: runs)")
+    axes.set_xlabel("Messages per second")
 
 
 def latency(axes, sweep):
