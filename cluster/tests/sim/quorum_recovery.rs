@@ -87,7 +87,8 @@ async fn recover_and_verify(world: &mut World, survivors: &[usize], disks: Vec<D
 
 #[test]
 fn sim_quorum_is_recovered_at_every_stage_of_a_split() {
-    for_each_seed(seeds_or(0..2), |seed| {
+    let seeds = World::seeds_with_movable_mailbox(seeds_or(0..2), ClusterSpec::THREE_NODES);
+    for_each_seed(seeds, |seed| {
         simulate(seed, |seed| async move {
             let (mut world, parent) = start(seed, ClusterSpec::THREE_NODES).await;
             // The parent's leader survives if the seed is a multiple of 3.
@@ -106,7 +107,8 @@ fn sim_quorum_is_recovered_at_every_stage_of_a_split() {
 /// than its shards.
 #[test]
 fn sim_quorum_is_recovered_if_metadata_or_shards_missed_a_split() {
-    for_each_seed(seeds_or(0..1), |seed| {
+    let seeds = World::seeds_with_movable_mailbox(seeds_or(0..1), ClusterSpec::THREE_NODES);
+    for_each_seed(seeds, |seed| {
         simulate(seed, |seed| async move {
             let (mut world, parent) = start(seed, ClusterSpec::THREE_NODES).await;
             let (parent_group, child) = (group_of(parent), group_of(ShardId(world.shard_count())));
@@ -134,7 +136,8 @@ fn sim_quorum_is_recovered_if_metadata_or_shards_missed_a_split() {
 /// the parent loses one replica, and another shard loses its quorum.
 #[test]
 fn sim_quorum_of_some_shards_is_recovered_during_a_split() {
-    for_each_seed(seeds_or(0..2), |seed| {
+    let seeds = World::seeds_with_movable_mailbox(seeds_or(0..2), ClusterSpec::FIVE_NODES);
+    for_each_seed(seeds, |seed| {
         simulate(seed, |seed| async move {
             let (mut world, parent) = start(seed, ClusterSpec::FIVE_NODES).await;
             let topology = world.topology();

@@ -13,7 +13,12 @@ use heliograph_testkit::{eventually, secs};
 use rand::RngExt as _;
 use tokio::time::sleep;
 
-use crate::{for_each_seed, seeds::seeds_or, simulate, world::World};
+use crate::{
+    for_each_seed,
+    seeds::seeds_or,
+    simulate,
+    world::{ClusterSpec, World},
+};
 
 /// The default seeds. The nightly CI job runs more.
 const SEEDS: std::ops::Range<u64> = 0..2;
@@ -260,7 +265,8 @@ async fn move_mailbox_to_new_shard(world: &mut World) {
 
 #[test]
 fn sim_shard_that_majority_forgot_is_salvaged_and_can_be_created_again() {
-    for_each_seed(seeds_or(SEEDS), |seed| {
+    let seeds = World::seeds_with_movable_mailbox(seeds_or(SEEDS), ClusterSpec::THREE_NODES);
+    for_each_seed(seeds, |seed| {
         simulate(seed, |seed| async move {
             let mut world = start_cluster_that_forgot(seed, move_mailbox_to_new_shard).await;
             world.start_node(0).await;
@@ -281,7 +287,8 @@ fn sim_shard_that_majority_forgot_is_salvaged_and_can_be_created_again() {
 
 #[test]
 fn sim_forgotten_shard_whose_id_was_reused_is_salvaged() {
-    for_each_seed(seeds_or(SEEDS), |seed| {
+    let seeds = World::seeds_with_movable_mailbox(seeds_or(SEEDS), ClusterSpec::THREE_NODES);
+    for_each_seed(seeds, |seed| {
         simulate(seed, |seed| async move {
             let mut world = start_cluster_that_forgot(seed, move_mailbox_to_new_shard).await;
             world.add_node().await;

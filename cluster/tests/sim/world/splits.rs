@@ -14,13 +14,31 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{SETTLE_TIMEOUT, World};
-use crate::faults::{self, Fault};
+use super::{ClusterSpec, SETTLE_TIMEOUT, World};
+use crate::{
+    faults::{self, Fault},
+    simulate,
+};
 
 /// Maximum time that a test waits for the next step of a split before it injects a fault anyway.
 const STEP_TIMEOUT: Duration = Duration::from_millis(1500);
 
 impl World {
+    /// Returns the seeds that suit [`World::shard_with_mailbox_in_upper_half`]. With about 1 seed
+    /// in 1,000, the first mailbox is in the first slot of a shard, which no split moves.
+    pub(crate) fn seeds_with_movable_mailbox(
+        seeds: impl IntoIterator<Item = u64>,
+        spec: ClusterSpec,
+    ) -> impl Iterator<Item = u64> {
+        seeds.into_iter().filter(move |seed| {
+            simulate(*seed, |seed| async move {
+                let world = Self::start_with_spec(seed, spec).await;
+                let slots = world.topology().slots(world.shard_of_first_mailbox());
+                world.slot_of_first_mailbox().0 != slots.start
+            })
+        })
+    }
+
     /// Returns the newest topology that a running node knows.
     pub(crate) fn newest_topology(&self) -> Option<Arc<Topology>> {
         let running = self.running.iter().flatten();
