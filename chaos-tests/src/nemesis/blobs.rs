@@ -16,13 +16,18 @@ use crate::{cluster::LocalCluster, text::format_duration};
 /// Maximum time for a node to detect and repair missing blobs. It needs about 5 s on an idle
 /// machine.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for which a node must be healthy and restore nothing before its repair counts as finished.
+/// The node looks for deleted files every 3 s.
+const QUIET_PERIOD: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Deletes all of the files in which `node` stores blobs (large data stored outside the Raft log).
 /// Then waits until the node has restored the files.
 ///
-/// Only files that exist on all other nodes must be restored. If another node also lacks a file,
-/// that blob is no longer needed or was never accepted.
+/// A node restores only the blobs that its replicas reference. A file that another node also lacks
+/// is no longer needed. However, all nodes keep the files of an interrupted send until their next
+/// garbage collection. The wait therefore also ends when the node stays healthy and restores no
+/// more files. If a file was needed after all, deleting it on each node in turn loses a message.
 pub(super) async fn delete_and_await_repair(
     cluster: &mut LocalCluster,
     node: u16,
@@ -44,12 +49,27 @@ pub(super) async fn delete_and_await_repair(
         ));
     }
     let started = Instant::now();
+    let (mut last_activity, mut last_missing) = (started, deleted.len());
     while let missing @ 1.. = deleted.iter().filter(needs_repair).count() {
-        ensure!(started.elapsed() < REPAIR_TIMEOUT, "node {node} did not repair {missing} files");
+        let is_healthy = cluster.status_from(node).await.is_ok_and(|it| it.health == "healthy");
+        if missing != last_missing || !is_healthy {
+            (last_activity, last_missing) = (Instant::now(), missing);
+            ensure!(
+                started.elapsed() < REPAIR_TIMEOUT,
+                "node {node} did not repair {missing} files"
+            );
+        } else if last_activity.elapsed() > QUIET_PERIOD {
+            break;
+        }
         sleep(POLL_INTERVAL).await;
     }
     let (count, elapsed) = (deleted.len(), format_duration(started.elapsed()));
-    Ok(InjectionResult::Installed(Some(format!("{count} files deleted, repaired after {elapsed}"))))
+    let restored = deleted.iter().filter(|file| dir.join(file).exists()).count();
+    let summary = format!("{count} files deleted, {restored} restored within {elapsed}");
+    Ok(match restored {
+        0 => InjectionResult::Skipped(summary),
+        _ => InjectionResult::Installed(Some(summary)),
+    })
 }
 
 /// Lists the stored chunk files, relative to the blob directory.
