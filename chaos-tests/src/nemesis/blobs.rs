@@ -26,8 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// A node restores only the blobs that its replicas reference. A file that another node also lacks
 /// is no longer needed. However, all nodes keep the files of an interrupted send until their next
-/// garbage collection. The wait therefore also ends when the node stays healthy and restores no
-/// more files. If a file was needed after all, deleting it on each node in turn loses a message.
+/// garbage collection. The wait therefore also ends when the node has restored some files, stays
+/// healthy and restores no more. If the node skipped a needed file, only a later read notices.
 pub(super) async fn delete_and_await_repair(
     cluster: &mut LocalCluster,
     node: u16,
@@ -48,11 +48,12 @@ pub(super) async fn delete_and_await_repair(
             "nothing to repair: no deleted blob file also exists on all other nodes".to_owned(),
         ));
     }
+    let count_restored = || deleted.iter().filter(|file| dir.join(file).exists()).count();
     let started = Instant::now();
     let (mut last_activity, mut last_missing) = (started, deleted.len());
     while let missing @ 1.. = deleted.iter().filter(needs_repair).count() {
         let is_healthy = cluster.status_from(node).await.is_ok_and(|it| it.health == "healthy");
-        if missing != last_missing || !is_healthy {
+        if missing != last_missing || !is_healthy || count_restored() == 0 {
             (last_activity, last_missing) = (Instant::now(), missing);
             ensure!(
                 started.elapsed() < REPAIR_TIMEOUT,
@@ -64,7 +65,7 @@ pub(super) async fn delete_and_await_repair(
         sleep(POLL_INTERVAL).await;
     }
     let (count, elapsed) = (deleted.len(), format_duration(started.elapsed()));
-    let restored = deleted.iter().filter(|file| dir.join(file).exists()).count();
+    let restored = count_restored();
     let summary = format!("{count} files deleted, {restored} restored within {elapsed}");
     Ok(match restored {
         0 => InjectionResult::Skipped(summary),
