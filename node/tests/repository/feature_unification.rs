@@ -4,9 +4,12 @@
 use std::{collections::BTreeSet, process::Command};
 
 /// Returns the dependencies that Cargo builds with these arguments, each with its features.
+///
+/// `--offline` would fail on a new machine, because `cargo tree` downloads the dependencies of
+/// features that the test build does not use, such as jemalloc.
 fn resolved_dependencies(args: &[&str]) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
-        .args(["tree", "--offline", "--locked", "--prefix", "none"])
+        .args(["tree", "--locked", "--prefix", "none"])
         .args(["--format", "{p} [{f}]"])
         .args(args)
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
