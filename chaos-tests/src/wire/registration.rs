@@ -24,6 +24,10 @@ const CONCURRENCY: usize = 64;
 /// The number of keep-alive connections that set up a large population. With this many requests in
 /// flight, each Raft entry contains dozens of them.
 const BULK_CONNECTIONS: usize = 256;
+/// Maximum time for one request on those connections, including retries. Each request waits behind
+/// all the others, which takes over 10 s with a debug build on a busy machine. Retrying a slow
+/// request would only lengthen the queue.
+const BULK_TIMEOUT: Duration = Duration::from_secs(120);
 /// The delay before a failed registration is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -133,12 +137,12 @@ async fn post_all<'a, T>(
         let mut rest = endpoints[node % endpoints.len()].rest_client(None);
         let mut results = Vec::new();
         while let Some(number) = Some(next.fetch_add(1, Ordering::Relaxed)).filter(|n| *n < end) {
-            let ((api_key, body), deadline) = (request(number), Instant::now() + TIMEOUT);
+            let ((api_key, body), deadline) = (request(number), Instant::now() + BULK_TIMEOUT);
             let response = loop {
                 if let Some(api_key) = api_key {
                     rest.set_api_key(api_key);
                 }
-                let result = rest.post_raw(path, body.to_string(), REQUEST_TIMEOUT).await;
+                let result = rest.post_raw(path, body.to_string(), BULK_TIMEOUT).await;
                 match result.and_then(RawResponse::success) {
                     Err(error) if is_temporary(&error) && Instant::now() < deadline => node += 1,
                     result => break result?,
