@@ -6,7 +6,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::verdict::{Anomaly, CheckResult, CoverageGap};
+use super::{
+    resources::THREAD_SLACK,
+    verdict::{Anomaly, CheckResult, CoverageGap},
+};
 use crate::{
     history::{History, Maintenance, NodeUsage, Operation, Phase, Protocol},
     text::format_duration,
@@ -17,8 +20,6 @@ use crate::{
 const WARM_MEMORY_GROWTH_PERCENT: u64 = 25;
 /// The allowed increase in file descriptors, for log segments and files of the state database.
 const FD_SLACK: u64 = 16;
-/// The allowed increase in threads, because maintenance keeps some of the blocking pool alive.
-const THREAD_SLACK: u64 = 16;
 /// The allowed increase in tasks, because the long polls of peers move with the leaders.
 const TASK_SLACK: u64 = 16;
 /// The median latency may double and grow by this much, because the nodes share a machine.
@@ -214,7 +215,7 @@ mod tests {
             (NodeUsage { memory: 137 * MIB, ..WARM }, "bytes of memory"),
             (NodeUsage { disk: 20 * MIB, ..WARM }, "bytes of disk space"),
             (NodeUsage { open_fds: 47, ..WARM }, "descriptors"),
-            (NodeUsage { threads: 27, ..WARM }, "threads"),
+            (NodeUsage { threads: 43, ..WARM }, "threads"),
             (NodeUsage { tasks: 18, ..WARM }, "tasks"),
         ] {
             // The restart in the second round does not excuse the first round.
