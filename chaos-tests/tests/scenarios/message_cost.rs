@@ -28,7 +28,7 @@ const CLUSTER: ClusterSpec = ClusterSpec {
 /// enough if it has accepted this many times the number of messages in flight.
 const MIN_ROUND_TRIPS: u64 = 4;
 /// The durations of a measurement and of its repetitions on a machine that is too slow for that.
-const MEASUREMENT_SECONDS: [u64; 3] = [2, 8, 32];
+const MEASUREMENT_SECONDS: [u64; 4] = [2, 8, 32, 128];
 
 const fn limit(proposals: f64, entries: f64, rpcs: f64, log_bytes: f64) -> MessageCost {
     MessageCost { proposals, entries, rpcs, log_bytes }
