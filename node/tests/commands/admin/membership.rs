@@ -45,6 +45,22 @@ impl NodeProcess {
         });
         (status.code(), self.log())
     }
+
+    /// Waits until the cluster has refused the node because of its empty disk, and stops the node.
+    ///
+    /// The node exits if the metadata leader rejects its join request. It waits instead if it first
+    /// hears from a member that announces the cluster, which happens on a busy machine.
+    fn assert_lost_disk_is_refused(mut self) {
+        eventually_blocking(secs(90), || match (self.child.try_wait().unwrap(), self.log()) {
+            (Some(status), output) => {
+                assert_eq!(status.code(), Some(6), "{output}");
+                assert!(output.contains("get a join token with `heliograph cluster replace`"));
+                Ok(())
+            }
+            (None, output) if output.contains("`cluster.replace-lost-disks` is false") => Ok(()),
+            (None, output) => Err(output),
+        });
+    }
 }
 
 impl Drop for NodeProcess {
@@ -193,19 +209,7 @@ fn messages_survive_node_join_replacement_and_removal() {
     kill_and_wait(nodes[0].pid);
     fs::remove_dir_all(&nodes[0].data_dir).unwrap();
     let log = dir.path().join("log-1");
-    let mut refused = NodeProcess::start(&log, &nodes[0].config, &MANUAL);
-    // The node exits if the metadata leader rejects its join request. It waits instead if it first
-    // hears from a member that announces the cluster, which happens on a busy machine.
-    eventually_blocking(secs(90), || match (refused.child.try_wait().unwrap(), refused.log()) {
-        (Some(status), output) => {
-            assert_eq!(status.code(), Some(6), "{output}");
-            assert!(output.contains("get a join token with `heliograph cluster replace`"));
-            Ok(())
-        }
-        (None, output) if output.contains("`cluster.replace-lost-disks` is false") => Ok(()),
-        (None, output) => Err(output),
-    });
-    drop(refused);
+    NodeProcess::start(&log, &nodes[0].config, &MANUAL).assert_lost_disk_is_refused();
     // Replacing the wrong node would leave some groups with one running replica out of three.
     operator.assert_refuses(&["replace", "2"], "without a majority");
     operator.write_join_token(&["replace", "1"]);
