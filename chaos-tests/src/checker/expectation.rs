@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use super::soak::SoakLimits;
-
 /// The default allowance for a node's memory growth as its caches fill, in bytes.
 pub const DEFAULT_MEMORY_SLACK: u64 = 96 << 20;
 
@@ -25,6 +23,15 @@ pub struct LeadershipLimits {
     pub settle_after_fault: Duration,
     /// The time after a recovery action, or after the start, from which no term may change.
     pub settle_after_recovery: Duration,
+}
+
+/// The limits of a soak test that depend on its workload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SoakLimits {
+    /// The allowed growth of a data directory in bytes, for log segments and partly empty files.
+    pub disk_slack: u64,
+    /// The further growth in bytes that each round may cause with data that does not expire.
+    pub disk_per_round: u64,
 }
 
 /// The requirements that a test run must meet to pass: limits on downtime and memory, and the

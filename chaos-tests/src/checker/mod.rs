@@ -45,7 +45,7 @@ pub(crate) mod test_histories;
 
 use self::safety::messages::MessageResults;
 pub use self::{
-    expectation::{DEFAULT_MEMORY_SLACK, Expectation, LeadershipLimits, RequiredFault},
+    expectation::{DEFAULT_MEMORY_SLACK, Expectation, LeadershipLimits, RequiredFault, SoakLimits},
     loss_window::abandoned_writes,
     verdict::{
         Anomaly, AttackImpact, CheckResult, CoverageGap, Downtime, GroupViolation, TestOutcome,

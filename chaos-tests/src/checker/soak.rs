@@ -7,6 +7,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{
+    SoakLimits,
     resources::THREAD_SLACK,
     verdict::{Anomaly, CheckResult, CoverageGap},
 };
@@ -27,15 +28,6 @@ const LATENCY_SLACK: Duration = Duration::from_millis(10);
 /// The minimum count of each kind of maintenance per node and round. Once is not enough, because
 /// a node may also do it when it starts.
 const MIN_MAINTENANCE: u64 = 2;
-
-/// The limits of a soak test that depend on its workload.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SoakLimits {
-    /// The allowed growth of a data directory in bytes, for log segments and partly empty files.
-    pub disk_slack: u64,
-    /// The further growth in bytes that each round may cause with data that does not expire.
-    pub disk_per_round: u64,
-}
 
 /// Returns `true` if later rounds need this operation of an earlier round for their checks.
 pub(crate) fn spans_rounds(operation: &Operation) -> bool {

@@ -8,9 +8,7 @@ use serde::{Deserialize, Deserializer};
 
 use crate::{
     address::zone_names,
-    checker::{
-        DEFAULT_MEMORY_SLACK, Expectation, LeadershipLimits, RequiredFault, soak::SoakLimits,
-    },
+    checker::{DEFAULT_MEMORY_SLACK, Expectation, LeadershipLimits, RequiredFault, SoakLimits},
     cluster::PeerNetwork,
     faults::{Attack, CorruptionKind, Distances, Guide, Impairment, UnsyncedWrites},
     workload::WorkloadConfig,
