@@ -142,7 +142,7 @@ fn write_snapshot(
     async move {
         let on_frozen = |applied| async move {
             // The send fails if the backup request has been canceled. The snapshot is then still
-            // written, and Raft uses it as a regular snapshot.
+            // written, and replaces the replica's current snapshot.
             let _ = frozen_tx.send(applied);
             write_permits.acquire_owned().await
         };

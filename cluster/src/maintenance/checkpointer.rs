@@ -291,7 +291,7 @@ impl Checkpointer {
         let budget = self.fit_to_disk(self.process.config.checkpoint.snapshot_log_bytes);
         let share = budget / groups.len().max(1) as u64;
         for group in groups {
-            let covered = group.state.snapshot_index();
+            let covered = group.purgeable_index().unwrap_or(0);
             let progress = self.progress(group);
             if progress.compacted_index == covered {
                 continue;

@@ -293,9 +293,8 @@ async fn purge_groups(replicas: &Replicas, groups: &mut BTreeMap<GroupId, Pendin
             done.push(*id);
             continue;
         };
-        let snapshot = group.state.current_snapshot().ok().flatten();
-        let covered = snapshot.and_then(|(meta, _)| meta.last_log_id).map(|last| last.index);
-        let action = if covered >= Some(purge.up_to) { Trigger::Purge } else { Trigger::Snapshot };
+        let is_covered = group.purgeable_index() >= Some(purge.up_to);
+        let action = if is_covered { Trigger::Purge } else { Trigger::Snapshot };
         if action == Trigger::Snapshot {
             if snapshots == MAX_CONCURRENT_SNAPSHOTS {
                 continue;

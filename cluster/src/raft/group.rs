@@ -152,7 +152,15 @@ impl RaftGroup {
         self.state.retire().await;
     }
 
-    /// Requests a purge of the log up to `index`, or up to the current snapshot if that is earlier.
+    /// Returns the last log index that openraft can purge, which is the end of its latest snapshot.
+    ///
+    /// The snapshot on disk may be newer, because a backup writes snapshots without openraft.
+    pub(crate) fn purgeable_index(&self) -> Option<u64> {
+        self.raft.data_metrics().borrow_watched().snapshot.map(|last| last.index)
+    }
+
+    /// Requests a purge of the log up to `index`, or up to [`Self::purgeable_index`] if that is
+    /// earlier.
     pub(crate) async fn purge_log(&self, index: u64) {
         if let Err(error) = self.raft.trigger().purge_log(index).await {
             tracing::warn!(group = self.id.0, %error, "failed to purge log, Raft has stopped");

@@ -30,6 +30,7 @@ const CANARY: &str = "0f1e2d3c-only-the-recipient-may-read-this";
 struct SingleNode {
     child: Child,
     url: String,
+    admin_url: String,
     dir: tempfile::TempDir,
 }
 
@@ -48,13 +49,15 @@ impl SingleNode {
     fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         support::init_tls(dir.path());
-        let http = support::free_port();
+        let (http, admin) = (support::free_port(), support::free_port());
         let sections = format!(
             "[client]\nlisten = \"127.0.0.1:{http}\"\ntls = \"off\"\n\n\
+             [admin]\nlisten = \"127.0.0.1:{admin}\"\ntoken-file = \"admin-token\"\n\n\
              [storage]\nkey-rotation-interval = \"{KEY_ROTATION_INTERVAL}\"\nlog-segment-size = \"1MiB\"\n"
         );
         let child = support::spawn_single_node(dir.path(), "shards = 2", &sections);
-        let node = Self { child, url: format!("http://127.0.0.1:{http}"), dir };
+        let [url, admin_url] = [http, admin].map(|port| format!("http://127.0.0.1:{port}"));
+        let node = Self { child, url, admin_url, dir };
         eventually_blocking(secs(150), || match node.log().contains("ready") {
             true => Ok(()),
             false => Err(node.log()),
@@ -97,6 +100,25 @@ impl SingleNode {
             .into_iter()
             .filter(|name| name.ends_with(".key"))
             .collect()
+    }
+
+    /// Waits until the node has destroyed all of its current storage keys.
+    fn wait_for_rotation(&self) {
+        let before = self.key_files();
+        eventually_blocking(secs(120), || {
+            let current = self.key_files();
+            let is_rotated = current.len() == 1 && current.iter().all(|key| !before.contains(key));
+            if is_rotated { Ok(()) } else { Err(current) }
+        });
+    }
+
+    fn back_up(&self, public_key: &str) {
+        let mut cmd = support::command();
+        cmd.args(["backup", "--url", &self.admin_url, "--public-key", public_key])
+            .args(["--to", "backup", "--token-file", "tls/admin-token"])
+            .current_dir(self.dir.path());
+        let output = cmd.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
     }
 
     /// Copies the data directory while the process is paused, so that the copy is consistent.
@@ -207,12 +229,7 @@ fn acknowledged_message_is_unreadable_once_its_key_is_destroyed() {
     node.send("carol", 5);
     // Wait for a rotation of the storage keys. It moves the messages from the Raft log into the
     // state store and snapshots, encrypted with the new key.
-    let before = node.key_files();
-    eventually_blocking(secs(120), || {
-        let current = node.key_files();
-        let is_rotated = current.len() == 1 && current.iter().all(|key| !before.contains(key));
-        if is_rotated { Ok(()) } else { Err(current) }
-    });
+    node.wait_for_rotation();
     (3..5).for_each(|number| node.send("bob", number));
     let copies = tempfile::tempdir().unwrap();
     let stolen = copies.path().join("stolen");
@@ -267,6 +284,25 @@ fn acknowledged_message_is_unreadable_once_its_key_is_destroyed() {
     );
     assert_eq!(node.receive("carol", &["--ack"]), 1);
     assert_eq!(node.receive("bob", &[]), 0);
+}
+
+/// A backup writes a snapshot that openraft does not know, so that snapshot allows no log purge.
+#[test]
+fn acknowledged_message_is_erased_from_idle_shard_after_backup() {
+    let node = SingleNode::start();
+    let backup_key = support::BackupKey::generate(node.dir.path());
+    assert_eq!(node.receive("bob", &[]), 0);
+    // Start right after a rotation, so that the backup writes the first snapshot after the message.
+    node.wait_for_rotation();
+    node.send("bob", 0);
+    assert_eq!(node.receive("bob", &["--ack"]), 1);
+    node.back_up(&backup_key.public);
+    node.wait_for_rotation();
+
+    let copy = tempfile::tempdir().unwrap();
+    node.copy_to(copy.path());
+    let mut disk = DiskCopy { data_dir: copy.path().to_owned(), row_keys: Vec::new() };
+    assert_eq!(disk.count_readable(CANARY, &copy.path().join("keys")), [0; 3]);
 }
 
 #[expect(clippy::disallowed_methods, reason = "measures the real time that another process takes")]
