@@ -197,6 +197,23 @@ impl ClientError {
         }
     }
 
+    /// Returns the error to report for a request that has failed with `earlier` and then with this
+    /// error.
+    ///
+    /// A failed connection means that the request was not sent, so it must not hide an attempt with
+    /// an unknown outcome. Callers stop after a certificate error, so that error must not hide a
+    /// node that may come back.
+    #[must_use]
+    pub fn or_earlier(self, earlier: Option<Self>) -> Self {
+        let rank = |error: &Self| match error {
+            Self::Certificate(_) => 0,
+            Self::Connect(_) => 1,
+            _ if error.is_client_error() => 1,
+            _ => 2,
+        };
+        earlier.filter(|earlier| rank(earlier) > rank(&self)).unwrap_or(self)
+    }
+
     /// Returns `true` if the error is about the request or the client, such as a rate limit.
     pub(crate) fn is_client_error(&self) -> bool {
         // A WebSocket frame has no HTTP status.

@@ -210,16 +210,16 @@ impl Nodes {
     where
         F: Future<Output = Result<T, ClientError>>,
     {
-        let mut last_error = None;
+        let mut failure = None;
         for _ in 0..self.clients.len() {
             match attempt().await {
-                // Callers stop after a certificate error, so it must not hide another failure.
-                Err(ClientError::Certificate(_)) if last_error.is_some() => {}
-                Err(error) if error.is_node_failure() => last_error = Some(error),
+                Err(error) if error.is_node_failure() => {
+                    failure = Some(error.or_earlier(failure));
+                }
                 result => return result,
             }
         }
-        Err(last_error.expect("there is at least one client"))
+        Err(failure.expect("there is at least one client"))
     }
 
     /// Sends `request` to the current node, and moves on if that node fails.

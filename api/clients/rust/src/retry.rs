@@ -19,7 +19,8 @@ const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
 /// message is accepted only once.
 ///
 /// # Errors
-/// Returns the first non-retryable error, or the last error if the deadline passes.
+/// Returns the first non-retryable error. If the deadline passes, returns the error that
+/// [`ClientError::or_earlier`] selects.
 pub async fn send_until_accepted(
     nodes: &Nodes,
     message: &OutgoingMessage,
@@ -33,7 +34,8 @@ pub async fn send_until_accepted(
 /// once when a whole round of attempts, one for each node, has ended with certificate errors.
 ///
 /// # Errors
-/// Returns the first non-retryable error, or the last error if the deadline passes.
+/// Returns the first non-retryable error. If the deadline passes, returns the error that
+/// [`ClientError::or_earlier`] selects.
 pub async fn retry_with_failover<'a, T, F>(
     nodes: &'a Nodes,
     deadline: Instant,
@@ -43,30 +45,25 @@ where
     F: Future<Output = Result<T, ClientError>>,
 {
     let mut backoff = BACKOFF.build();
-    let mut last_error = ClientError::Timeout;
-    let (mut certificate_errors, mut other_error) = (0, None);
+    let (mut certificate_errors, mut failure) = (0, None);
     for attempt in 0usize.. {
-        match timeout_at(deadline, nodes.attempt(&request)).await {
+        let error = match timeout_at(deadline, nodes.attempt(&request)).await {
             Ok(Ok(response)) => return Ok(response),
             Ok(Err(error)) if !error.is_retryable() => return Err(error),
-            Ok(Err(error)) => {
-                let previous = std::mem::replace(&mut last_error, error);
-                if !matches!(previous, ClientError::Certificate(_)) {
-                    other_error = Some(previous);
-                }
-            }
+            Ok(Err(error)) => error,
             Err(_) => break,
-        }
-        let is_untrusted = matches!(last_error, ClientError::Certificate(_));
+        };
+        let is_untrusted = matches!(error, ClientError::Certificate(_));
         certificate_errors = if is_untrusted { certificate_errors + 1 } else { 0 };
         if certificate_errors == nodes.clients().len() {
-            return Err(last_error);
+            return Err(error);
         }
-        let retry_after = last_error.retry_after();
+        let (retry_after, is_node_failure) = (error.retry_after(), error.is_node_failure());
+        failure = Some(error.or_earlier(failure));
         // Retry on the next server URL immediately. Wait first if the server asked for a delay, if
         // the retry goes to the same node, or if the request has just failed on every URL.
         let is_round_over = (attempt + 1) % nodes.clients().len() == 0;
-        if retry_after.is_none() && last_error.is_node_failure() && !is_round_over {
+        if retry_after.is_none() && is_node_failure && !is_round_over {
             continue;
         }
         let Some(delay) = retry_after.or_else(|| backoff.next()) else { break };
@@ -76,8 +73,9 @@ where
         }
         sleep_until(retry_at).await;
     }
-    // Callers stop after a certificate error, so it must not hide a node that may come back.
-    Err(other_error.filter(|_| certificate_errors > 0).unwrap_or(last_error))
+    // Callers stop after a certificate error, but the other nodes may only have been slow.
+    let failure = failure.filter(|error| !matches!(error, ClientError::Certificate(_)));
+    Err(failure.unwrap_or(ClientError::Timeout))
 }
 
 #[cfg(test)]
@@ -123,5 +121,25 @@ mod tests {
         assert_eq!(nodes.try_each(request).await.unwrap_err().code(), "unreachable");
         let result = retry_with_failover(&nodes, Instant::now() + Duration::from_secs(1), request);
         assert_eq!(result.await.unwrap_err().code(), "unreachable");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unreachable_node_does_not_hide_an_attempt_with_unknown_outcome() {
+        let client = |url| Client::new(url, &ClientConfig::default()).unwrap();
+        let nodes = Nodes::new(vec![client("http://127.0.0.1:1"), client("http://127.0.0.1:2")]);
+        let is_first = Cell::new(true);
+        let request = |_| async {
+            Err::<(), _>(if is_first.replace(false) {
+                ClientError::ConnectionLost
+            } else {
+                ClientError::Connect("connection refused".into())
+            })
+        };
+        let result = nodes.try_each(request).await;
+        assert!(matches!(result, Err(ClientError::ConnectionLost)), "{result:?}");
+        is_first.set(true);
+        let deadline = Instant::now() + Duration::from_secs(1);
+        let result = retry_with_failover(&nodes, deadline, request).await;
+        assert!(matches!(result, Err(ClientError::ConnectionLost)), "{result:?}");
     }
 }

@@ -450,15 +450,15 @@ impl ClusterClient {
         should_retry: impl Fn(&ClientError) -> bool,
         request: impl Fn(AdminClient) -> F,
     ) -> Result<T, ClientError> {
-        let mut last_error = None;
+        let mut failure = None;
         for client in &self.clients {
             match request(client.clone()).await {
                 Ok(response) => return Ok(response),
-                Err(error) if should_retry(&error) => last_error = Some(error),
+                Err(error) if should_retry(&error) => failure = Some(error.or_earlier(failure)),
                 Err(error) => return Err(error),
             }
         }
-        Err(last_error.unwrap_or(ClientError::Timeout))
+        Err(failure.unwrap_or(ClientError::Timeout))
     }
 
     /// Converts the error of a request into an error that names the URLs.
