@@ -16,7 +16,8 @@ pub enum CloseCode {
     TooLarge,
     /// 1011: internal server error.
     Internal,
-    /// 1012: the node is restarting. The client should reconnect to another node.
+    /// 1012: the node is restarting, or has lost contact with its cluster. The client should
+    /// reconnect to another node.
     Restart,
     /// 1013: the cluster is temporarily unavailable. The client should reconnect after a delay.
     TryAgainLater,
@@ -77,7 +78,7 @@ impl CloseCode {
             Self::InvalidPayload => "send JSON in UTF-8",
             Self::TooLarge => "frame too large",
             Self::Internal => "internal error, reconnect",
-            Self::Restart => "node is restarting, reconnect to another node and resume",
+            Self::Restart => "node is unavailable, reconnect to another node and resume",
             Self::TryAgainLater => "try again later",
             Self::Unauthenticated => "not authenticated",
             Self::Forbidden => "this device is banned",
