@@ -14,6 +14,7 @@
 //! - [`join_status`]: tells `doctor` why the node cannot join.
 //! - [`parent_watch`]: shuts down when the parent process exits.
 //! - [`resource_limits`]: fits client limits to the available file descriptors and memory.
+//! - [`runtime`]: the settings of the Tokio runtime.
 //! - [`self_issued`]: the certificates that the node issues to itself.
 //! - [`startup_events`]: reports the steps of startup that an operator waits for.
 //! - [`storage_keys`]: opens the keys that encrypt the data on disk.
@@ -33,6 +34,7 @@ mod join_status;
 mod lifecycle;
 mod parent_watch;
 mod resource_limits;
+mod runtime;
 mod self_issued;
 #[cfg(test)]
 mod self_issued_tests;
@@ -108,11 +110,7 @@ pub(crate) fn run(
         crate::clock::since_epoch().as_secs_f64(),
         config.storage.key_rotation_interval,
     );
-    let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    if let Some(count) = config.node.worker_threads {
-        runtime.worker_threads(usize::from(count));
-    }
-    let runtime = runtime.enable_all().thread_name("heliograph").build();
+    let runtime = runtime::builder(config.node.worker_threads.map(usize::from)).build();
     let runtime = runtime.context("cannot start the Tokio runtime")?;
     let parent = args.until_stdin_ends.then(parent_watch::watch).transpose();
     let parent = parent.context("cannot watch standard input")?;
