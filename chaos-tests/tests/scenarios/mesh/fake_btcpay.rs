@@ -201,8 +201,8 @@ impl Store {
             self.invoices.push(invoice.clone());
             invoice
         } else {
-            let id =
-                query.strip_prefix("orderId=").context("the query should start with `orderId=`")?;
+            let id = query.split('&').find_map(|parameter| parameter.strip_prefix("orderId="));
+            let id = id.context("the query should have the parameter `orderId`")?;
             let is_for_order = |invoice: &&Value| invoice["metadata"]["orderId"] == id;
             self.invoices.iter().filter(is_for_order).cloned().collect()
         };

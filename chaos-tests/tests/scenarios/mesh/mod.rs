@@ -146,7 +146,8 @@ async fn run_user(
 ) -> Result<(User, Vec<Order>, Vec<SentMessage>)> {
     let user = user?;
     let mut orders = vec![user.buy_plan(billing, number, rng.random_range(1..=3)).await?];
-    user.wait_for_balance(&orders, Instant::now() + SETTLE_TIMEOUT).await?;
+    let balance = user.wait_for_balance(&orders, Instant::now() + SETTLE_TIMEOUT).await?;
+    invariants::check_months_granted(balance)?;
     let home_site = &sites[1 + number % (sites.len() - 1)];
     let mut sent = Vec::new();
     for message in 0..MESSAGES_TO_SHARED_RADIO {
