@@ -51,7 +51,13 @@ where
             Ok(Ok(response)) => return Ok(response),
             Ok(Err(error)) if !error.is_retryable() => return Err(error),
             Ok(Err(error)) => error,
-            Err(_) => break,
+            Err(_) => {
+                // The node may have received the interrupted attempt. Keep the earlier error only
+                // if that error also leaves the outcome unknown.
+                let timeout = Some(ClientError::Timeout);
+                failure = failure.map(|error: ClientError| error.or_earlier(timeout));
+                break;
+            }
         };
         let is_untrusted = matches!(error, ClientError::Certificate(_));
         certificate_errors = if is_untrusted { certificate_errors + 1 } else { 0 };
@@ -121,6 +127,22 @@ mod tests {
         assert_eq!(nodes.try_each(request).await.unwrap_err().code(), "unreachable");
         let result = retry_with_failover(&nodes, Instant::now() + Duration::from_secs(1), request);
         assert_eq!(result.await.unwrap_err().code(), "unreachable");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unreachable_node_does_not_hide_an_attempt_that_the_deadline_interrupts() {
+        let client = |url| Client::new(url, &ClientConfig::default()).unwrap();
+        let nodes = Nodes::new(vec![client("http://127.0.0.1:1"), client("http://127.0.0.1:2")]);
+        let is_first = Cell::new(true);
+        let request = |_| async {
+            if is_first.replace(false) {
+                return Err::<(), _>(ClientError::Connect("connection refused".into()));
+            }
+            std::future::pending().await
+        };
+        let deadline = Instant::now() + Duration::from_millis(100);
+        let result = retry_with_failover(&nodes, deadline, request).await;
+        assert!(matches!(result, Err(ClientError::Timeout)), "{result:?}");
     }
 
     #[tokio::test(start_paused = true)]
