@@ -423,6 +423,15 @@ impl HttpClient {
             serde_json::from_slice(&response.body).unwrap_or_else(|_| response.text().into());
         Some((response.status, body))
     }
+
+    /// Sends a request, and repeats it after a timeout, status 429 or status 503.
+    pub(crate) fn call(&self, method: &str, path: &str, key: &str, body: &str) -> (u16, Value) {
+        // A node that logs at the highest level can be busy for minutes on a loaded machine.
+        eventually_blocking(secs(300), || match self.request(method, path, key, body) {
+            Some((status, body)) if status != 429 && status != 503 => Ok((status, body)),
+            other => Err((path.to_owned(), other)),
+        })
+    }
 }
 
 /// Creates a request with a bearer token and the timestamp that the MOSA frontend requires.

@@ -234,26 +234,11 @@ fn exercise_contacts(bob: &TestDevice, carol: &TestDevice, canaries: &mut Canari
     carol.post(403, "/api/v1/messages/send", &message_body(&bob.id, "refused", &content));
 }
 
-/// Sends a request, and repeats it after a timeout or status 503. The nodes log at the highest
-/// level, so both occur on a busy machine.
-fn send_request(
-    client: &HttpClient,
-    method: &str,
-    path: &str,
-    key: &str,
-    body: &str,
-) -> (u16, Value) {
-    eventually_blocking(secs(300), || match client.request(method, path, key, body) {
-        Some((status, response)) if status != 503 => Ok((status, response)),
-        other => Err((path.to_owned(), other)),
-    })
-}
-
 fn exercise_registration(node: &DevNode, token: &str, canaries: &mut Canaries) {
     let (admin, client) = (HttpClient::new(&node.admin_url), HttpClient::new(&node.url));
     let note = canaries.add("note of an invitation", Retention::Device);
     let invitation = json!({"seconds": 600, "note": note}).to_string();
-    let (_, invited) = send_request(&admin, "POST", "/admin/v1/invitations", token, &invitation);
+    let (_, invited) = admin.call("POST", "/admin/v1/invitations", token, &invitation);
     let invitation = invited["token"].as_str().unwrap();
     canaries.insert("invitation", Retention::Never, invitation);
     let path = format!("/invited/{invitation}/api/v1/auth/register");
@@ -261,11 +246,11 @@ fn exercise_registration(node: &DevNode, token: &str, canaries: &mut Canaries) {
     let register = |key: &str, extra: Value| {
         let mut body = json!({"device_id": id, "public_key": STANDARD.encode(key)});
         body.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
-        send_request(&client, "POST", &path, "", &body.to_string())
+        client.call("POST", &path, "", &body.to_string())
     };
     let key = canaries.add("dora's public key", Retention::Transient);
     let challenge_path = format!("/api/v1/auth/challenge?device_id={}", percent_encode(&id));
-    let (_, challenge) = send_request(&client, "GET", &challenge_path, "", "");
+    let (_, challenge) = client.call("GET", &challenge_path, "", "");
     let challenge = challenge["challenge"].as_str().unwrap();
     canaries.insert("challenge", Retention::Never, challenge);
     let signature = canaries.add("signature", Retention::Never);
@@ -275,7 +260,7 @@ fn exercise_registration(node: &DevNode, token: &str, canaries: &mut Canaries) {
     assert_eq!(status, 200, "{registered}");
     let old = registered["api_key"].as_str().unwrap();
     canaries.insert("dora's API key", Retention::Never, old);
-    let (_, rotated) = send_request(&client, "POST", "/api/v1/auth/rotate", old, "");
+    let (_, rotated) = client.call("POST", "/api/v1/auth/rotate", old, "");
     canaries.insert("dora's next API key", Retention::Never, rotated["api_key"].as_str().unwrap());
 
     // Dora tries to register her device id with the key of a new phone, which is rejected. An
@@ -284,8 +269,7 @@ fn exercise_registration(node: &DevNode, token: &str, canaries: &mut Canaries) {
     let (status, conflict) = register(&next, json!({}));
     assert_eq!(status, 409, "{conflict}");
     let release = json!({"code": conflict["release_code"], "device": id}).to_string();
-    let (status, released) =
-        send_request(&admin, "POST", "/admin/v1/devices/release", token, &release);
+    let (status, released) = admin.call("POST", "/admin/v1/devices/release", token, &release);
     assert_eq!(status, 200, "{released}");
 }
 
@@ -299,15 +283,17 @@ fn exercise_recovery(node: &DevNode, canaries: &mut Canaries) {
         // The nodes log at the highest level, so a request can time out on a busy machine.
         let (status, response) = eventually_blocking(secs(300), || {
             let challenge = format!("/api/v1/auth/challenge?device_id={}", percent_encode(id));
-            let (_, challenge) = send_request(&client, "GET", &challenge, "", "");
+            let (_, challenge) = client.call("GET", &challenge, "", "");
             let signature = pair.sign(challenge["text"].as_str().unwrap().as_bytes());
             body["device_id"] = id.into();
             body["public_key"] = STANDARD.encode(pair.public_key()).into();
             body["signature"] = STANDARD.encode(signature).into();
             body["challenge"] = challenge["challenge"].clone();
             let key = key["api_key"].as_str().unwrap_or_default();
-            let (status, response) = client.request(method, path, key, &body.to_string()).unwrap();
-            if status == 503 { Err(response) } else { Ok((status, response)) }
+            match client.request(method, path, key, &body.to_string()) {
+                Some((status, response)) if status != 503 => Ok((status, response)),
+                other => Err(other),
+            }
         });
         assert_eq!(status, 200, "{path}: {response}");
         response
@@ -344,10 +330,10 @@ fn exercise_invalid_requests(alice: &TestDevice, canaries: &mut Canaries) {
     );
     alice.call(404, "GET", &path, &Value::Null);
     let broken = format!("{{\"recipient_id\": \"{}", canary("broken JSON"));
-    let (status, _) = send_request(&alice.client, "POST", send, &alice.key, &broken);
+    let (status, _) = alice.client.call("POST", send, &alice.key, &broken);
     assert_eq!(status, 400);
     let unknown_key = canaries.add_ascii("unknown API key", Retention::Never);
-    let (status, _) = send_request(&alice.client, "POST", send, &unknown_key, "{}");
+    let (status, _) = alice.client.call("POST", send, &unknown_key, "{}");
     assert_eq!(status, 401);
     let mut canary = |name| canaries.add_ascii(name, Retention::Never);
     let push = || Request::get("/api/v1/push").token(&alice.key);

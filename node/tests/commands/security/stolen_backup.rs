@@ -24,13 +24,10 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
-/// Sends a request, and repeats it while the node is busy.
+/// Sends a request with a JSON body, or without a body if `body` is null.
 fn call(node: &HttpClient, method: &str, path: &str, key: &str, body: &Value) -> (u16, Value) {
     let body = if body.is_null() { String::new() } else { body.to_string() };
-    eventually_blocking(secs(60), || match node.request(method, path, key, &body) {
-        Some((status, body)) if status != 429 && status != 503 => Ok((status, body)),
-        other => Err(other),
-    })
+    node.call(method, path, key, &body)
 }
 
 fn get(node: &HttpClient, path: &str, key: &str) -> (u16, Value) {

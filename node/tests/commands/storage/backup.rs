@@ -157,20 +157,12 @@ fn restore_cluster(
     (DevCluster::start(dir, nodes), reports)
 }
 
-/// Sends a request to the admin API of a ready node, and returns the final status and body.
-fn call_admin(url: &str, token: &str, (method, path): (&str, &str), body: &str) -> (u16, Value) {
-    let node = HttpClient::new(url);
-    eventually_blocking(secs(60), || match node.request(method, path, token, body) {
-        Some((status, body)) if status != 429 && status != 503 => Ok((status, body)),
-        other => Err(other),
-    })
-}
-
 /// Creates a named token in the cluster whose files are in `dir`, and checks that it works.
 fn create_named_token(dir: &Path, admin_url: &str) -> String {
     let admin = fs::read_to_string(dir.join("admin-token")).unwrap();
     let body = r#"{"name":"ada","role":"admin"}"#;
-    let (status, created) = call_admin(admin_url, admin.trim(), ("POST", "/admin/v1/tokens"), body);
+    let (status, created) =
+        HttpClient::new(admin_url).call("POST", "/admin/v1/tokens", admin.trim(), body);
     assert_eq!(status, 200, "{created}");
     let token = created["token"].as_str().unwrap().to_owned();
     assert_eq!(list_tokens_status(admin_url, &token), 200);
@@ -178,7 +170,7 @@ fn create_named_token(dir: &Path, admin_url: &str) -> String {
 }
 
 fn list_tokens_status(admin_url: &str, token: &str) -> u16 {
-    call_admin(admin_url, token, ("GET", "/admin/v1/tokens"), "").0
+    HttpClient::new(admin_url).call("GET", "/admin/v1/tokens", token, "").0
 }
 
 #[test]
