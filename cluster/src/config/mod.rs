@@ -150,8 +150,8 @@ pub struct RaftConfig {
     pub election_timeout_min: Duration,
     /// Upper bound of the Raft election timeout.
     pub election_timeout_max: Duration,
-    /// Maximum number of snapshots that this node sends concurrently, across all groups. Further
-    /// transfers are queued. Transfers under `catch-up-bandwidth` are counted separately.
+    /// Maximum number of snapshots that this node sends to one peer concurrently. Further transfers
+    /// are queued. Transfers under `catch-up-bandwidth` share one such limit for all peers.
     pub max_concurrent_snapshots: usize,
 }
 
@@ -162,7 +162,7 @@ impl Default for RaftConfig {
             election_timeout_min: Duration::from_secs(2),
             election_timeout_max: Duration::from_secs(4),
             // One snapshot transfer can already use the whole network bandwidth. Allow two, so that
-            // one slow peer does not block all transfers.
+            // the link stays in use while the peer installs a snapshot.
             max_concurrent_snapshots: 2,
         }
     }

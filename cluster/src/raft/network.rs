@@ -371,11 +371,12 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
 
 #[cfg(test)]
 mod tests {
-    //! Tests of the requests that a leader sends while it searches for the end of a follower's log.
+    //! Tests of the requests that a leader sends to a follower that is behind.
 
     use std::sync::Arc;
 
     use bytes::Bytes;
+    use futures_util::FutureExt as _;
     use heliograph_storage::{MemoryLog, MemoryLogDisk, MemorySnapshotDisk, MemorySnapshots};
     use heliograph_transport::{Handler, NotifyError, PeerInfo};
     use openraft::{EntryPayload, entry::RaftEntry as _};
@@ -485,6 +486,15 @@ mod tests {
             gate,
         };
         factory.new_client(TARGET, &openraft::EmptyNode {}).await
+    }
+
+    #[tokio::test]
+    async fn snapshot_waits_only_for_transfers_to_the_same_peer() {
+        let transfers = client(&FakeFollower::with_last_index(0)).await.factory.snapshot_transfers;
+        let turn = |group, peer| transfers.wait_for_turn(GroupId(group), NodeId(peer));
+        let _stuck = turn(1, 2).await;
+        assert!(turn(2, 2).now_or_never().is_none());
+        assert!(turn(2, 3).now_or_never().is_some());
     }
 
     fn log_id(index: u64) -> LogId {

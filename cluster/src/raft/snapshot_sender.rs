@@ -4,6 +4,7 @@
 //! stored, and the transfer resumes there. [`super::snapshot_receiver`] is the other side.
 
 use std::{
+    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -12,9 +13,10 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use heliograph_storage::{SnapshotInfo, SnapshotStore};
-use heliograph_transport::{CallError, Lane, Network};
+use heliograph_storage::{GroupId, SnapshotInfo, SnapshotStore};
+use heliograph_transport::{CallError, Lane, Network, NodeId};
 use openraft::errors::Unreachable;
+use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -53,8 +55,10 @@ type SendError = Unreachable<TypeConfig>;
 /// The state that the snapshot transfers of all groups on a node share.
 pub(crate) struct SnapshotTransfers {
     limiter: Arc<CatchUpLimiter>,
-    /// Limits the number of concurrent transfers that run at full speed.
-    full_speed: Arc<Semaphore>,
+    max_concurrent: usize,
+    /// Limits the number of concurrent transfers to each peer that run at full speed. A group may
+    /// need a transfer to regain its quorum, so a dead or slow peer must not delay the other peers.
+    full_speed: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
     /// Limits the number of concurrent transfers under a rate limit. They can take hours, so they
     /// must not keep the other transfers waiting.
     rate_limited: Arc<Semaphore>,
@@ -64,9 +68,22 @@ impl SnapshotTransfers {
     pub(crate) fn new(limiter: &Arc<CatchUpLimiter>, max_concurrent: usize) -> Arc<Self> {
         Arc::new(Self {
             limiter: Arc::clone(limiter),
-            full_speed: Arc::new(Semaphore::new(max_concurrent)),
+            max_concurrent,
+            full_speed: Mutex::default(),
             rate_limited: Arc::new(Semaphore::new(max_concurrent)),
         })
+    }
+
+    /// Waits until the snapshot of `group` may be sent to `peer`.
+    pub(super) async fn wait_for_turn(&self, group: GroupId, peer: NodeId) -> OwnedSemaphorePermit {
+        // The metadata is small, and a node cannot route requests without it.
+        let turns = if group != METADATA_GROUP && self.limiter.is_limited(peer) {
+            Arc::clone(&self.rate_limited)
+        } else {
+            let new_turns = || Arc::new(Semaphore::new(self.max_concurrent));
+            Arc::clone(self.full_speed.lock().entry(peer).or_insert_with(new_turns))
+        };
+        turns.acquire_owned().await.expect("the semaphore is never closed")
     }
 }
 
@@ -96,7 +113,7 @@ impl SnapshotSender<'_> {
         let SnapshotInfo { group, applied, bytes, .. } = self.info;
         let turn = match kept_turn.take() {
             Some(turn) => turn,
-            None => self.wait_for_turn().await,
+            None => self.transfers.wait_for_turn(*group, node_of(self.replica)).await,
         };
         if self.snapshots.current(*group).as_ref() != Some(self.info) {
             *kept_turn = Some(turn);
@@ -117,15 +134,6 @@ impl SnapshotSender<'_> {
         self.holds.renew(self.replica, timeout);
         let end = SnapshotEnd { vote, applied: applied.clone() };
         self.call(RpcKind::SnapshotEnd, end, 0, timeout).await
-    }
-
-    async fn wait_for_turn(&self) -> OwnedSemaphorePermit {
-        let SnapshotTransfers { limiter, full_speed, rate_limited } = self.transfers;
-        // The metadata is small, and a node cannot route requests without it.
-        let is_slow =
-            self.info.group != METADATA_GROUP && limiter.is_limited(node_of(self.replica));
-        let turns = Arc::clone(if is_slow { rate_limited } else { full_speed });
-        turns.acquire_owned().await.expect("the semaphore is never closed")
     }
 
     /// Waits until the chunk at `offset` may be sent, and then reads it.

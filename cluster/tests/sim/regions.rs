@@ -203,9 +203,10 @@ async fn cut_link(case: Case) {
     finish(world).await;
 }
 
+/// With seed 43, a new leader must send a snapshot to the only other survivor.
 #[test]
 fn sim_lost_region_stalls_sends_for_at_most_three_seconds() {
-    for_each_seed(seeds_or([0, 1, 2, 3, 9, 14, 16]), |seed| {
+    for_each_seed(seeds_or([0, 1, 2, 3, 9, 14, 16, 43]), |seed| {
         simulate(seed, |seed| fail_and_return(Case::of(seed), Outage::Loss));
     });
 }
