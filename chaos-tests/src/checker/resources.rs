@@ -12,7 +12,7 @@ const MEMORY_GROWTH_FACTOR: u64 = 2;
 /// The allowed increase in file descriptors, for new log segments and short-lived connections.
 const FD_SLACK: u64 = 64;
 /// The allowed increase in threads, because idle threads of the blocking pool exit only after a
-/// delay. Frequent maintenance also keeps the threads of an earlier burst alive.
+/// delay.
 pub(super) const THREAD_SLACK: u64 = 32;
 
 /// The resource usage of a process.
