@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fs, path::Path};
 
 use heliograph_http_testkit::Request;
 use heliograph_testkit::{eventually_blocking, secs};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     optional_protocols::omitted_protocols,
@@ -38,6 +38,14 @@ fn file_token(dir: &Path) -> String {
     fs::read_to_string(dir.join("admin-token")).unwrap().trim().to_owned()
 }
 
+/// Sends a request, and repeats it while it is rate limited or cannot be authenticated yet.
+fn call(node: &HttpClient, method: &str, path: &str, token: &str, body: &str) -> (u16, Value) {
+    eventually_blocking(secs(60), || match node.request(method, path, token, body) {
+        Some((status, body)) if status != 429 && body["code"] != "not_ready" => Ok((status, body)),
+        other => Err(other),
+    })
+}
+
 /// Returns the status with which the guard rejects a request, or 417 if the guard allows it. The
 /// server rejects the `Expect` header after the guard has run, so the request changes nothing.
 fn guard_status(node: &HttpClient, method: &str, path: &str, token: &str) -> u16 {
@@ -47,7 +55,7 @@ fn guard_status(node: &HttpClient, method: &str, path: &str, token: &str) -> u16
 
 fn create_token(node: &HttpClient, admin: &str, name: &str, role: &str) -> String {
     let body = json!({ "name": name, "role": role }).to_string();
-    let (status, created) = node.call("POST", "/admin/v1/tokens", admin, &body);
+    let (status, created) = call(node, "POST", "/admin/v1/tokens", admin, &body);
     assert_eq!(status, 200, "{created}");
     created["token"].as_str().unwrap().to_owned()
 }
@@ -58,7 +66,7 @@ fn every_admin_operation_allows_exactly_the_expected_roles() {
     let mut dev = DevCluster::start(dir.path(), 1);
     let node = HttpClient::new(&dev.wait_until_ready()[0].admin_url);
     let admin = file_token(dir.path());
-    let document = node.call("GET", "/openapi.json", &admin, "").1;
+    let document = call(&node, "GET", "/openapi.json", &admin, "").1;
     let listed = OPERATIONS.map(|(role, ids)| ids.split(' ').map(move |id| (id, role)));
     let mut expected: BTreeMap<_, _> = listed.into_iter().flatten().collect();
     let mut requests = Vec::new();
@@ -105,7 +113,7 @@ fn assert_backup_role_cannot_read_ca(node: &HttpClient, admin: &str, dir: &Path)
     let output = backup("first");
     assert!(output.status.success(), "{output:?}");
     let ca = r#"{"certificate":"a","key":"b"}"#;
-    assert_eq!(node.call("PUT", "/admin/v1/authority", admin, ca).0, 200);
+    assert_eq!(call(node, "PUT", "/admin/v1/authority", admin, ca).0, 200);
     let output = backup("second");
     assert!(
         !output.status.success() && utf8(&output.stderr).contains("stores its CA"),
@@ -132,29 +140,29 @@ fn named_token_is_audited_revoked_everywhere_and_read_only_without_quorum() {
     assert!(listed.contains("on-call  operator  never") && !listed.contains("hgt_"), "{listed}");
 
     let setting = r#"{"mailbox-messages":500}"#;
-    assert_eq!(ports[1].call("POST", "/admin/v1/settings", &on_call, setting).0, 403);
-    assert_eq!(ports[1].call("POST", "/admin/v1/settings", &deploy, setting).0, 200);
+    assert_eq!(call(&ports[1], "POST", "/admin/v1/settings", &on_call, setting).0, 403);
+    assert_eq!(call(&ports[1], "POST", "/admin/v1/settings", &deploy, setting).0, 200);
     for invalid in ["{}", r#"{"color":"red"}"#, r#"{"files":1}"#, r#"{"files":true,"push":true}"#] {
-        assert_eq!(ports[1].call("POST", "/admin/v1/settings", &deploy, invalid).0, 400);
+        assert_eq!(call(&ports[1], "POST", "/admin/v1/settings", &deploy, invalid).0, 400);
     }
     let unknown = r#"{"desired":{"settings":{"color":"red"}}}"#;
-    assert_eq!(ports[1].call("POST", "/admin/v1/apply", &deploy, unknown).0, 400);
+    assert_eq!(call(&ports[1], "POST", "/admin/v1/apply", &deploy, unknown).0, 400);
     let quota = r#"{"device":"private-device","quota":{"device-bandwidth":65536}}"#;
-    assert_eq!(ports[1].call("POST", "/admin/v1/devices/quota", &on_call, quota).0, 200);
+    assert_eq!(call(&ports[1], "POST", "/admin/v1/devices/quota", &on_call, quota).0, 200);
     let apply = r#"{"desired":{"settings":{"banned-networks":["192.0.2.0/24"]}}}"#;
-    assert_eq!(ports[1].call("POST", "/admin/v1/apply", &deploy, apply).0, 200);
+    assert_eq!(call(&ports[1], "POST", "/admin/v1/apply", &deploy, apply).0, 200);
     cluster(&["tokens", "revoke", "deploy"]);
     for port in &ports {
-        assert_eq!(port.call("GET", "/admin/v1/status", &deploy, "").0, 401);
+        assert_eq!(call(port, "GET", "/admin/v1/status", &deploy, "").0, 401);
     }
 
     assert_audited(|| cluster(&["audit"]), &dir.path().join("node-2/log"));
 
-    assert_eq!(ports[0].call("GET", "/admin/v1/whoami", &on_call, "").0, 200);
+    assert_eq!(call(&ports[0], "GET", "/admin/v1/whoami", &on_call, "").0, 200);
     nodes[1..].iter().for_each(|node| support::kill(node.pid));
     for token in [on_call, file_token(dir.path())] {
         eventually_blocking(secs(60), || {
-            match ports[0].call("GET", "/admin/v1/status", &token, "") {
+            match call(&ports[0], "GET", "/admin/v1/status", &token, "") {
                 (200, status) if status["health"] == "unavailable" => Ok(()),
                 other => Err(other),
             }
