@@ -50,7 +50,7 @@ export interface GroupInvitation extends BaseGroupEvent {
     /** Declines, and makes the relay reject everything from the sender. */
     block(): Promise<void>;
 }
-/** The kinds of {@link GroupUpdate}, with their fields. The README describes them. */
+/** The kinds of {@link GroupUpdate}, with their fields. The SDK reference describes them. */
 export type GroupChange = {
     kind: "joined" | "removed" | "gap";
 } | {

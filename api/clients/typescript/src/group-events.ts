@@ -59,7 +59,7 @@ export interface GroupInvitation extends BaseGroupEvent {
   block(): Promise<void>;
 }
 
-/** The kinds of {@link GroupUpdate}, with their fields. The README describes them. */
+/** The kinds of {@link GroupUpdate}, with their fields. The SDK reference describes them. */
 export type GroupChange =
   | { kind: "joined" | "removed" | "gap" }
   | { kind: "members"; added: string[]; removed: string[] }
