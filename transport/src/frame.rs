@@ -1,11 +1,14 @@
 //! Encodes and incrementally decodes the frames that nodes exchange on a lane (a long-lived QUIC
 //! stream). This module does no I/O.
 //!
-//! The layout is specified in `docs/reference/node-protocol.md`. All integers are big-endian:
+//! All integers are big-endian:
 //!
 //! ```text
 //! u32 length of what follows │ u8 version │ u8 kind │ u64 request id │ u32 deadline ms │ payload
 //! ```
+//!
+//! The deadline is the time that the caller has left, and is 0 except in a request. The payload of
+//! a rejection is one byte with the reason. No frame cancels a request.
 //!
 //! The decoder accepts input in chunks of any size. It allocates one payload at a time, of at most
 //! [`MAX_FRAME_BYTES`].

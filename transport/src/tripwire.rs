@@ -8,6 +8,9 @@
 //! If a node closes a tripwire but keeps running, it first sends a goodbye byte. Dropping a
 //! [`Tripwire`] does this, so no error path can forget it. A tripwire that closes without this byte
 //! means that the peer's process exited.
+//!
+//! The dialer sends `HGTW`, the version byte 1 and the 32-byte token, and the peer responds with
+//! `K`. The goodbye byte is `B`.
 
 use std::{fmt, io, net::SocketAddr, sync::Arc, time::Duration};
 

@@ -433,7 +433,8 @@ async fn corruption_in_each_file_kind_is_detected_and_repaired() -> Result<()> {
 }
 
 /// Flips a bit in each record of a value file, except for those that opening the state store reads:
-/// the first page and the change records. `docs/reference/state-format.md` describes the layout.
+/// the first page and the change records. The layout is documented in
+/// `storage/src/state/value_log/format.rs`.
 fn corrupt_group_rows(path: &Path) -> Result<()> {
     const FILE_HEADER_BYTES: usize = 16;
     let mut content = fs::read(path)?;

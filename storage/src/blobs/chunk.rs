@@ -1,4 +1,8 @@
-//! The chunk file format: a header followed by the chunk's data.
+//! The chunk file format. The length is big-endian.
+//!
+//! ```text
+//! "HELIOBL" │ u8 version │ u32 length of the chunk │ 32 bytes checksum │ encrypted chunk
+//! ```
 
 use super::store::{BlobId, Checksum};
 

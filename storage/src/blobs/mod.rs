@@ -2,7 +2,7 @@
 //!
 //! The store addresses chunks by group, blob id and index. The caller tracks which blobs should
 //! exist and which replicas have them. A corrupt chunk is treated as missing because other replicas
-//! have a copy. The file format is described in `docs/reference/blob-format.md`.
+//! have a copy. Chunks arrive in any order, so an incomplete blob can lack any of its chunks.
 
 mod chunk;
 mod encryption;

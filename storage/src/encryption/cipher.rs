@@ -5,6 +5,9 @@
 //!
 //! Only the process that generated a key encrypts with it, and each new process generates its own
 //! key. A nonce is therefore never reused, even after a crash or a restore from an old disk image.
+//!
+//! Each store names the location of the data in the associated data, so a misplaced ciphertext
+//! fails to decrypt.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 

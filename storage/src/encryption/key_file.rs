@@ -1,4 +1,13 @@
-//! The key file format, as described in `docs/reference/key-format.md`.
+//! The key file format. Integers are little-endian.
+//!
+//! ```text
+//! header:   8 bytes magic │ u32 version │ u32 key id │ u32 epoch │ u32 zero │ u64 epoch start
+//! HELIOKEY: header │ 32 bytes key │ u32 CRC-32C
+//! HELIOWRP: header │ 12 bytes nonce │ 32 bytes encrypted key │ 16 bytes tag │ u32 CRC-32C
+//! ```
+//!
+//! The checksum covers all preceding bytes. A wrapped key is encrypted with AES-256-GCM, and the
+//! header is the associated data.
 
 use zeroize::Zeroizing;
 
@@ -132,7 +141,7 @@ mod tests {
         KeyFile { id: 7, epoch: 3, epoch_start_ms: 1_700_000_000_000, secret }
     }
 
-    /// Returns no wrapping key, and the wrapping key of the documented example.
+    /// Returns no wrapping key, and one wrapping key.
     fn wrappings() -> [WrappingKeys; 2] {
         [WrappingKeys::default(), WrappingKeys::new([&[0x11; KEY_BYTES]])]
     }
@@ -172,15 +181,20 @@ mod tests {
     }
 
     #[test]
-    fn key_file_matches_documented_format() {
-        for wrapping in wrappings() {
-            let hex: String = encode(&wrapping)
-                .chunks(16)
-                .map(|row| row.iter().map(|byte| format!("{byte:02x} ")).collect::<String>())
-                .map(|row| format!("{}\n", row.trim_end()))
-                .collect();
-            let reference = include_str!("../../../docs/reference/key-format.md");
-            assert!(reference.contains(&hex), "key-format.md should contain these bytes:\n{hex}");
+    fn key_file_format_is_stable() {
+        let plain = concat!(
+            "48454c494f4b4559010000000700000003000000000000000068e5cf8b010000",
+            "a0a1a2a3a4a5a6a7a8a9aaabacadaeafb0b1b2b3b4b5b6b7b8b9babbbcbdbebf",
+            "69364ca8"
+        );
+        let wrapped = concat!(
+            "48454c494f575250010000000700000003000000000000000068e5cf8b010000",
+            "222222222222222222222222c80e6f212bb48ec5c8516ea642481c9b60b3d084",
+            "28014188eaafe730c12954a88994b78e0dd65eb9f4dbc31920409cc9cc13939b"
+        );
+        for (wrapping, expected) in wrappings().iter().zip([plain, wrapped]) {
+            let hex: String = encode(wrapping).iter().map(|byte| format!("{byte:02x}")).collect();
+            assert_eq!(hex, expected);
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A write is visible immediately and is queued. The writer thread stores each batch with one write
 //! and one sync, then runs the callbacks. Recent entries are cached in memory, and a reader thread
-//! loads older entries from disk. The format is described in `docs/reference/log-format.md`.
+//! loads older entries from disk.
 //!
 //! - `format`: encoding of segments and records.
 //! - `recovery`: opens or inspects a log by scanning and replaying its segments.

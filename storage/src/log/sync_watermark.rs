@@ -1,8 +1,13 @@
 //! The sync watermark: a file that records how far the log has been synced.
 //!
 //! Recovery uses it to distinguish a torn write from corruption of an acknowledged write. See
-//! `docs/reference/log-format.md` for the format and `docs/adr/0002-torn-write-or-corruption.md`
-//! for why it is a separate file.
+//! `docs/adr/0002-torn-write-or-corruption.md` for why it is a separate file. The file has two
+//! slots, and the valid slot with the higher write counter counts. Integers are little-endian:
+//!
+//! ```text
+//! "HGSYNCED" │ u32 version │ u32 seed │ u64 write counter │ u64 sequence │ u32 synced offset
+//! │ u32 CRC-32C of the preceding bytes
+//! ```
 //!
 //! The watermark is written after the sync that it describes. Even after a power loss, it may lag
 //! behind the durable data but is never ahead. Write callbacks do not wait for it.

@@ -1,5 +1,12 @@
 //! On-disk layout of encrypted snapshot files. A file without the encryption header consists of
 //! plain blocks.
+//!
+//! ```text
+//! header: "HELIOSEA" │ u32 version │ u32 key id │ u64 file id │ u32 zero │ u32 CRC-32C
+//! block:  encrypted payload │ u32 CRC-32C of the associated data and the encrypted payload
+//! ```
+//!
+//! These integers are big-endian.
 
 use bytes::Bytes;
 

@@ -215,9 +215,8 @@ fn missing_key_quarantines_snapshot_and_missing_keyring_fails_open() {
     assert!(disk.files().contains_key("2-1.damaged"));
 }
 
-/// Compares the encoding with the example in `docs/reference/snapshot-format.md`.
 #[test]
-fn encrypted_format_matches_documentation() {
+fn encrypted_format_is_stable() {
     let disk = MemorySnapshotDisk::new();
     let snapshots = MemorySnapshots::open_encrypted(&disk, keys(&MemoryKeyDisk::new(), 7)).unwrap();
     let source = state();
@@ -228,9 +227,13 @@ fn encrypted_format_matches_documentation() {
     drop(rows);
     write(&snapshots, &source);
     let hex: String = disk.files()[FILE_NAME].iter().map(|byte| format!("{byte:02x}")).collect();
-    let reference = include_str!("../../../docs/reference/snapshot-format.md");
-    assert!(
-        reference.replace(char::is_whitespace, "").contains(&hex),
-        "snapshot-format.md should contain {hex}"
+    let expected = concat!(
+        "48454c494f5345410000000107070708000000000000000000000000eb1e8714", // header
+        "0100000000000000",                                                 // nonce counter
+        "77df3f834bfda6b1c6e458df9066e564a62bb651c7a8809a1063b288fed1ae02", // ciphertext
+        "45392720d66167b9a59feb67270ad470fa5b7a",
+        "a13b14f6b4f4585dc7bd9366c516a705", // authentication tag
+        "94bfd819",                         // checksum
     );
+    assert_eq!(hex, expected);
 }

@@ -1,7 +1,8 @@
 //! Snapshot files, which hold a group's rows at one applied position.
 //!
 //! Snapshots allow purging the log, rebuilding the state store, and catching up a lagging peer. The
-//! format is described in `docs/reference/snapshot-format.md`.
+//! format has three layers: `rows` encodes the contents, `block` splits them into blocks, and
+//! `encryption` encrypts each block.
 
 mod backend;
 mod block;

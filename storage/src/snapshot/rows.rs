@@ -1,5 +1,11 @@
-//! Encoding of a snapshot's contents: a header, the rows in ascending key order, and a trailer with
-//! the row count.
+//! Encoding of a snapshot's contents: a header, the rows in strictly ascending key order, and a
+//! trailer. Integers are big-endian.
+//!
+//! ```text
+//! header:  "HELIOSNP" │ u32 version │ u32 group │ u32 length │ applied position
+//! row:     u8 1 │ u16 key length │ u32 value length │ key without its generation │ value
+//! trailer: u8 0 │ u64 row count
+//! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
 

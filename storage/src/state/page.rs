@@ -483,20 +483,15 @@ mod tests {
         assert!(decode(&changes[..15]).is_none(), "a stored page should not contain a deletion");
     }
 
-    /// Compares the encoding with the example in `docs/reference/state-format.md`.
     #[test]
-    fn format_matches_documentation() {
+    fn format_is_stable() {
         let rows = [
             (&b"key"[..], PageValue::Inline(b"value")),
             (b"keys", PageValue::External(reference(7))),
         ];
         let content = encode(&rows);
         let hex: String = content.iter().map(|byte| format!("{byte:02x}")).collect();
-        let reference = include_str!("../../../docs/reference/state-format.md");
-        assert!(
-            reference.replace(char::is_whitespace, "").contains(&hex),
-            "state-format.md should contain {hex}"
-        );
+        assert_eq!(hex, "00000300056b657976616c7565030001ffff73000000070000000900000100");
     }
 
     /// Returns short keys from a small alphabet, so that many are prefixes of each other.

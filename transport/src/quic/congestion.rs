@@ -5,7 +5,10 @@
 //! 150 ms. Congestion shows in one of two ways: a queue raises the round-trip time, or many packets
 //! are lost. A loss with neither sign is retransmitted as usual, but is hidden from Cubic.
 //!
-//! `docs/reference/node-protocol.md` compares this controller with those of quinn.
+//! On a link of 12 MiB/s with that delay and loss, this controller reached 7 to 9 MiB/s, and
+//! quinn's NewReno, Cubic and BBR reached 4 to 6 MiB/s. BBR also made the link drop 8% to 15% of
+//! the packets, which would hit Raft traffic too. The ignored tests named `manual_transfer_*`
+//! repeat the measurement for this controller.
 
 use std::{any::Any, sync::Arc, time::Instant};
 

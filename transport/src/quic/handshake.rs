@@ -1,5 +1,11 @@
 //! Establishes outgoing and incoming connections between nodes. The handshake authenticates the
 //! peer and opens the connection's lanes (long-lived QUIC streams).
+//!
+//! 1. The node with the lower id (the dialer) opens a bidirectional stream and sends a handshake
+//!    frame (see `hello`). The other node responds with its own frame on the same stream.
+//! 2. For the control connection, the dialer also opens the tripwire.
+//! 3. The dialer opens the lanes in order, and sends two bytes on each: the lane version and the
+//!    lane's index.
 
 use std::{io, net::SocketAddr, sync::Arc};
 

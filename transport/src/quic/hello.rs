@@ -1,6 +1,6 @@
 //! Encodes and decodes the handshake frame that each side sends first on a new connection.
 //!
-//! The layout is specified in `docs/reference/node-protocol.md`. All integers are big-endian:
+//! All integers are big-endian:
 //!
 //! ```text
 //! u16 length of what follows │ u8 version │ 16 bytes cluster id │ u16 node │ u32 incarnation

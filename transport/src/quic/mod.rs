@@ -10,7 +10,9 @@
 //! - `hello`: the first frame on a connection.
 //! - `guest`: single requests between nodes that are not peers.
 //!
-//! The protocol is specified in `docs/reference/node-protocol.md`.
+//! Each pair of nodes has two connections: *control* for Raft and forwarded requests, and *bulk*
+//! for snapshots and blobs. Each has its own queues and congestion control, so a large transfer
+//! does not delay a vote.
 
 pub(crate) mod config;
 mod congestion;

@@ -1,4 +1,16 @@
 //! Encoding of the body of each log record type.
+//!
+//! ```text
+//! Entries, Relocated: u64 first index │ u32 count │ u32 zero │ entries
+//!   each entry:       u64 term │ u32 payload length │ u32 key id │ u32 checksum │ payload
+//! State:              u64 first segment │ u32 count │ groups
+//!   each group:       u32 group │ u32 flags │ u64 record number │ purged position
+//!                     │ last position │ u64 first index │ u64 entry count │ u32 length │ vote
+//! Truncate, Purge:    position, which is u64 term │ u64 index
+//! Head:               u64 first segment
+//! ```
+//!
+//! An entry's checksum covers its log index, the three preceding fields and the stored payload.
 
 use std::ops::Range;
 

@@ -1,8 +1,22 @@
 //! Encoding of log segment headers and record frames.
 //!
-//! These are pure functions over byte slices. The format is described in
-//! `docs/reference/log-format.md`. Decoders check every length against the available bytes before
-//! using it.
+//! A segment is a header followed by records, each padded with zeros to a multiple of 8 bytes.
+//! Integers are little-endian, and checksums are CRC-32C.
+//!
+//! ```text
+//! header: "HGSEGLOG" │ u32 version │ u32 allocated bytes │ u64 sequence │ u64 epoch │ u64 salt
+//!         │ u64 previous bytes │ u32 previous checksum │ u32 initial bytes │ u32 zero
+//!         │ u32 checksum
+//! record: u32 magic XOR seed │ u32 body length │ u8 kind │ 3 zero bytes │ u32 group
+//!         │ u64 record number │ u32 key id │ u32 synced offset │ u32 previous checksum
+//!         │ u32 checksum │ body
+//! ```
+//!
+//! The header's checksum covers the preceding bytes, and is the segment's *seed*. A record's
+//! checksum starts from the seed, and covers the preceding fields and the body.
+//!
+//! These are pure functions over byte slices. Decoders check every length against the available
+//! bytes before using it.
 
 pub(crate) mod body;
 

@@ -2,6 +2,11 @@
 //!
 //! A sealed segment is loaded from its index file if that is valid. Other segments, including the
 //! last one, are read in full.
+//!
+//! The header of each segment records how many bytes of the previous segment are valid, so an
+//! invalid record among those bytes is corruption. A missing segment is corruption too, and so is a
+//! file that is shorter than the preallocated size in its header. Only the last segment can end in
+//! a torn write (see `scan`).
 
 pub(crate) mod inspect;
 pub(crate) mod open;

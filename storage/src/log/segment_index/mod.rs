@@ -1,7 +1,17 @@
 //! Segment indexes: small files that let startup skip reading finished log segments.
 //!
-//! An index holds a segment's records without the payloads of the Raft entries. The format is
-//! described in `docs/reference/log-format.md`.
+//! An index holds a segment's records without the payloads of the Raft entries. Integers are
+//! little-endian, and the CRC-32C covers all preceding bytes:
+//!
+//! ```text
+//! file:   "HGOUTLIN" │ u32 version │ u32 seed │ u64 sequence │ u64 valid length
+//!         │ u32 last record's checksum │ u32 record count │ records │ u32 CRC-32C
+//! record: u32 offset │ u8 kind │ 3 zero bytes │ u32 group │ u64 record number │ u32 key id
+//!         │ u32 body length │ body
+//! ```
+//!
+//! A body with Raft entries is shortened to the first index, the count, and the term and payload
+//! length of each entry.
 //!
 //! An index is built only after the whole segment has been verified. The index is not synced,
 //! because the segment has the same information. If an index is missing, corrupt or belongs to

@@ -1,4 +1,4 @@
-//! Compares a small log's bytes with the example in `docs/reference/log-format.md`.
+//! Compares a small log's bytes with a recorded example.
 //!
 //! Changing these bytes changes the format. That requires a new version, and old versions must stay
 //! readable.
@@ -20,8 +20,30 @@ use crate::{
     },
 };
 
-/// The format reference, which contains hex dumps of the example log.
-const REFERENCE: &str = include_str!("../../../../docs/reference/log-format.md");
+/// A hex dump of the log that [`small_log`] writes.
+const EXAMPLE: &str = "\
+0000  48 47 53 45 47 4c 4f 47 02 00 00 00 00 40 00 00
+0010  01 00 00 00 00 00 00 00 01 00 00 00 00 00 00 00
+0020  ed 5e 00 00 00 00 00 00 00 00 00 00 00 00 00 00
+0030  00 00 00 00 78 00 00 00 00 00 00 00 ab 68 e2 d7
+0040  e3 2f b0 e6 0c 00 00 00 07 00 00 00 ff ff ff ff
+0050  00 00 00 00 00 00 00 00 00 00 00 00 40 00 00 00
+0060  ab 68 e2 d7 c6 ba d4 66 01 00 00 00 00 00 00 00
+0070  00 00 00 00 00 00 00 00 e3 2f b0 e6 04 00 00 00
+0080  03 00 00 00 05 00 00 00 01 00 00 00 00 00 00 00
+0090  00 00 00 00 78 00 00 00 c6 ba d4 66 c6 23 f8 bb
+00a0  76 6f 74 65 00 00 00 00 e3 2f b0 e6 73 00 00 00
+00b0  01 00 00 00 05 00 00 00 02 00 00 00 00 00 00 00
+00c0  08 07 07 07 a8 00 00 00 c6 23 f8 bb 25 ab 80 85
+00d0  01 00 00 00 00 00 00 00 02 00 00 00 00 00 00 00
+00e0  03 00 00 00 00 00 00 00 1d 00 00 00 08 07 07 07
+00f0  11 bf bf 97 00 00 00 00 00 00 00 00 07 b1 d6 c1
+0100  8f 21 4e 21 c1 56 ed 79 7e 80 38 3f cd 8d e7 4a
+0110  b8 03 00 00 00 00 00 00 00 1e 00 00 00 08 07 07
+0120  07 03 d1 bd d6 01 00 00 00 00 00 00 00 4c ff 10
+0130  a5 6a ca 76 5e 92 8e d8 2e ae 7a 6b 7b 9c 55 f1
+0140  40 e2 54 00 00 00 00 00
+";
 
 fn hex(bytes: &[u8]) -> String {
     let rows = bytes.chunks(16).enumerate().map(|(row, bytes)| {
@@ -56,7 +78,7 @@ fn small_log(key_disk: &MemoryKeyDisk) -> SimDisk {
 }
 
 #[test]
-fn small_log_matches_documented_format() {
+fn small_log_matches_example() {
     let disk = small_log(&MemoryKeyDisk::new());
     let mut bytes = disk.contents()[&segment_path(Path::new("/log"), 1)].clone();
     let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last / 8 * 8 + 8);
@@ -64,7 +86,7 @@ fn small_log_matches_documented_format() {
     let header = SegmentHeader::decode(&bytes).expect("the header should be valid");
     let mut normalized = header.encode().to_vec();
     let (mut chain, mut offset) = (CrcChain::new(&header), 64);
-    // Remove the sync mark records before comparing with the documentation, because their number
+    // Remove the sync mark records before comparing with the example, because their number
     // depends on thread timing. Then recompute the chained checksums of the remaining records.
     while let Some(Record { header, body, next_offset, .. }) =
         decode_record(&bytes, offset, chain.seed)
@@ -75,29 +97,25 @@ fn small_log_matches_documented_format() {
             chain.append_record(&mut normalized, header, |out| out.extend_from_slice(body));
         }
     }
-    let hex = hex(&normalized);
-    assert!(REFERENCE.contains(&hex), "log-format.md should contain these bytes:\n{hex}");
+    assert_eq!(hex(&normalized), EXAMPLE);
 }
 
-fn documented_bytes() -> Vec<u8> {
-    let block = REFERENCE.split("```hex\n").nth(1).and_then(|rest| rest.split("```").next());
-    let rows = block.expect("log-format.md should contain a hex block").lines();
-    let digits = rows.flat_map(|row| row.split_whitespace().skip(1));
+fn example_bytes() -> Vec<u8> {
+    let digits = EXAMPLE.lines().flat_map(|row| row.split_whitespace().skip(1));
     digits
         .map(|byte| u8::from_str_radix(byte, 16).expect("each value should be a hex byte"))
         .collect()
 }
 
 #[test]
-fn documented_log_is_readable() {
+fn example_log_is_readable() {
     let key_disk = MemoryKeyDisk::new();
     let disk = small_log(&key_disk);
     disk.power_cut();
     let expected = read_all_groups(&open(&disk, &key_disk).0);
     let path = segment_path(Path::new("/log"), 1);
-    // Pad the documented bytes with zeros, because the documentation omits the segment's unused
-    // preallocated space.
-    let mut bytes = documented_bytes();
+    // Pad the example with zeros, because it omits the segment's unused preallocated space.
+    let mut bytes = example_bytes();
     bytes.resize(16 << 10, 0);
     let disk = SimDisk::with_files(&[(path, bytes)].into(), 1);
     let (log, report) = open(&disk, &key_disk);

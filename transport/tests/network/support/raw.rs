@@ -1,7 +1,6 @@
 //! A minimal peer for tests, which can violate the node-to-node protocol on purpose.
 //!
-//! It implements `docs/reference/node-protocol.md` independently, without using this crate's frame
-//! encoder.
+//! It implements the wire format independently, without using this crate's frame encoder.
 
 use std::{net::SocketAddr, sync::Arc};
 

@@ -1,8 +1,16 @@
 //! The backlog file: a ring buffer of fixed-size slots, indexed by sequence number.
 //!
 //! Each slot is one disk sector, is written in a single call, and has a checksum. A power failure
-//! therefore loses only the slots that were being written. See `docs/reference/backlog-format.md`
-//! for the layout.
+//! therefore loses only the slots that were being written. Integers are little-endian:
+//!
+//! ```text
+//! u32 CRC-32 of the rest │ u8 version │ u8 topic length │ u16 payload length
+//! │ u64 sequence number │ topic │ payload │ zeros
+//! ```
+//!
+//! The first two slots have no topic. Each holds a *watermark*: the sequence number of the oldest
+//! unacknowledged message. They are written alternately, and the higher one counts. The other slots
+//! hold the messages, so a full file overwrites its oldest message.
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},

@@ -1,4 +1,4 @@
-//! The arguments of the commands for shard splits. `docs/reference/rows.md` explains the rules.
+//! The arguments of the commands for shard splits. `shard::split` explains the rules.
 
 use std::ops::Range;
 

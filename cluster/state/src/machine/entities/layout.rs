@@ -1,9 +1,28 @@
-//! Storage keys for the rows of entities, as documented in `docs/reference/rows.md`. An entity is a
-//! named set of rows that change together, such as an account.
+//! Storage keys for the rows of entities. An entity is a named set of rows that change together,
+//! such as an account. The keys of a shard's other rows are defined in
+//! [`crate::machine::rows::layout`].
 //!
-//! All rows of an entity share the prefix `slot | 7 | kind | key length | key`, where `slot` is the
-//! entity's partition of the key space. A tag byte for the row type follows the prefix. The keys of
-//! a shard's other rows are defined in [`crate::machine::rows::layout`].
+//! Literal bytes are in hex, sizes are in parentheses, and integers are big-endian:
+//!
+//! ```text
+//! prefix = slot(2) 07 kind(2) key_length(1) key
+//!
+//! prefix 00                 head
+//! prefix 01 row_key         data row
+//! prefix 02 name            timer
+//! prefix 03 id(16)          idempotency key
+//! prefix 04 row_key         blob reference
+//!
+//! ffff 05                   counters
+//! ffff 06 time(8) key       due index of timers and idempotency keys
+//! ffff 07 prefix seq(8)     inbox
+//! ffff 08 seq(8)            dead letter
+//! ffff 09 shard(2) seq(8)   outbox
+//! ffff 0a shard(2)          send cursor
+//! ffff 0b shard(2)          receive cursor
+//! ffff 22                   the splits that the outboxes follow
+//! ffff 23 shard(2)          outbox messages inherited from the parent shard
+//! ```
 
 use bytes::Bytes;
 use heliograph_cluster_api::entities::{

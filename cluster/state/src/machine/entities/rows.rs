@@ -1,5 +1,4 @@
-//! Stored values of entity bookkeeping rows, as documented in `docs/reference/rows.md`. Application
-//! rows are not defined here.
+//! Stored values of entity bookkeeping rows. Application rows are not defined here.
 
 use bytes::Bytes;
 use heliograph_cluster_api::{admin::IssueKind, entities::EntityId};

@@ -1,9 +1,38 @@
-//! Storage keys of a shard's rows, as documented in `docs/reference/rows.md`.
+//! Storage keys of a shard's rows, except for the rows of entities.
 //!
-//! All rows of a mailbox have keys of the form `slot (u16) | 1 | mailbox | kind (u8) | id`. They
-//! are therefore adjacent, and a request for one device usually reads and changes a single page.
-//! Other keys have the form `slot (u16) | kind (u8) | id`. Integers are big-endian, so keys sort in
-//! numeric order.
+//! All rows of a mailbox share a prefix. They are therefore adjacent, and a request for one device
+//! usually reads and changes a single page. Integers are big-endian, so keys sort in numeric order.
+//! Literal bytes are in hex, and sizes are in parentheses:
+//!
+//! ```text
+//! prefix = slot(2) 01 last 15 bytes of the mailbox key
+//!
+//! prefix 10                                   device
+//! prefix 11                                   charge for the device
+//! prefix 12                                   mailbox
+//! prefix 13 priority                          ranges of expired and canceled messages
+//! prefix 14 id_hash(8) priority seq(8)        index of message ids
+//! prefix 15 priority seq(8)                   pending message
+//! prefix 16 priority seq(8)                   retained message
+//! prefix 17 priority seq(8)                   requested receipt
+//! prefix 18 sender_fingerprint(8)             contact
+//! slot(2) 02 key_id(8)                        API key
+//! slot(2) 11 rest of an entity row's key      charge for that row
+//!
+//! ffff 01 time(8) mailbox(16) priority seq(8) expiry index
+//! ffff 02 bucket(8)                           deduplication bucket
+//! ffff 02 bucket(8) 00                        statuses of the bucket's messages
+//! ffff 03                                     clock
+//! ffff 04                                     sequence floor
+//! ffff 0c blob_id(16)                         blob
+//! ffff 0d blob_id(16)                         blob tombstone
+//! ffff 10                                     default quotas
+//! ffff 11                                     quota overrides
+//! ffff 12 is_network(1) id(8)                 usage
+//! ffff 13 is_network(1) id(8)                 usage of a heavy account
+//! ffff 20                                     calendar
+//! ffff 21                                     ownership
+//! ```
 
 use heliograph_storage::BlobId;
 

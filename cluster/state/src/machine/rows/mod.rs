@@ -1,4 +1,4 @@
-//! Stored values of a shard's rows, as documented in `docs/reference/rows.md`.
+//! Stored values of a shard's rows.
 //!
 //! A value is a version byte followed by positional MessagePack. Add new fields at the end, under a
 //! new version, and keep older versions readable.

@@ -1,8 +1,23 @@
 //! Applies a shard split, and then deletes the rows that the shard no longer owns.
 //!
 //! Both shards apply the split to the same rows. The split only records which slots each shard
-//! owns, so it takes the same time for any amount of data. `docs/reference/rows.md` lists the rule
-//! for each kind of row.
+//! owns, so it takes the same time for any amount of data. From then on, a command for another slot
+//! has the outcome `WrongShard`. The leader proposes `CleanUpSplit` until the other half is
+//! deleted.
+//!
+//! | State | Rule from the split on | Cleanup |
+//! |---|---|---|
+//! | Rows of a slot, inboxes, dead letters | Only the owner uses them | Deletes them |
+//! | Expiry and due indexes | Entries of the other half have no effect | Deletes them |
+//! | Secondary indexes | Reads skip entities of the other half | Deletes their entries |
+//! | Entity counters, usage | Both halves count everything | Corrects the totals |
+//! | Blobs | Both halves keep the row and the files | Removes the other half's owners |
+//! | Outboxes, cursors, clock, calendar, quotas | Both halves keep them | None |
+//! | Deduplication, blob tombstones | Both halves keep them until they expire | None |
+//!
+//! Replica digests include the rows of the other half, because all replicas delete them at the same
+//! log entry. Commands and rows name a destination by its *initial shard*, which owned the slot
+//! when the cluster was created, so a split never makes them outdated.
 
 use std::ops::Range;
 
