@@ -1,5 +1,4 @@
-//! Requests to the relay's Delivery Service. `docs/reference/groups.md` and
-//! `docs/reference/key-packages.md` specify them.
+//! Requests to the relay's Delivery Service. `docs/reference/groups.md` specifies them.
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};

@@ -1,7 +1,7 @@
 //! Tests of the normative statements of MQTT 3.1.1 and 5, byte for byte over whole connections.
 //!
 //! Each case names its statements without the prefix `MQTT-`. The two standards use the same ids
-//! for different statements. `docs/reference/mqtt.md` accounts for every id.
+//! for different statements. `docs/reference/mqtt.md` lists the unmet statements.
 
 use std::time::Duration;
 

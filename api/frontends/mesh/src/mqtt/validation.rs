@@ -1,5 +1,5 @@
 //! Checks a client's packet for the violations of the MQTT standards that the codec library
-//! accepts. `docs/reference/mqtt.md` lists the statements of both standards.
+//! accepts. `docs/reference/mqtt.md` lists the departures from both standards.
 
 use super::topics::has_wildcard_outside_channel;
 
