@@ -45,7 +45,7 @@ use crate::{
 };
 
 /// Uses jemalloc as the memory allocator, because a node makes many small allocations on many
-/// threads. It uses 9% to 18% less CPU than the system allocator (ADR 12).
+/// threads. It uses 9% to 18% less CPU than the system allocator (ADR 44).
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
