@@ -2,13 +2,13 @@
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
+use heliograph_mesh::{ChannelConfig, Plan, WebAccess};
 use heliograph_server::Subnet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 
 use super::DurationText;
-use crate::frontends::mesh::{ChannelConfig, Plan, WebAccess};
 
 /// Settings for the Meshtastic frontend.
 #[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]

@@ -35,12 +35,12 @@ use heliograph_cluster::{ClusterSettings, SplitConfig};
 pub(crate) use heliograph_cluster_api::Size;
 use heliograph_cluster_api::{SettingValues, settings::DEFAULT_DEDUP_WINDOW_MS};
 use heliograph_server::{ListenerLimits, MIN_MEMORY_BYTES, ProxyProtocolConfig, Subnet};
+use heliograph_web::OperatorInfo;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 
 use self::network::{OutboundSection, ProxyProtocolSection};
-use crate::frontends::OperatorInfo;
 
 pub(crate) use self::{
     load::load,

@@ -2,13 +2,13 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf, time::Duration};
 
+use heliograph_mosaic::{FailurePolicy, InboxPolicy, StorageLimits, UserPolicy};
 use heliograph_mosaic_wire::{MAX_BOOTSTRAP_BYTES, ServerRole};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 
 use super::{DurationText, Size};
-use crate::frontends::mosaic::{FailurePolicy, InboxPolicy, StorageLimits, UserPolicy};
 
 /// Settings for the Mosaic frontend.
 #[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]

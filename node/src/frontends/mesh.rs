@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::Context as _;
-use heliograph_mesh::{self as mesh, BillingConfig, ExternalIssuer, IssuerKeys, MeshFrontend};
-pub(crate) use heliograph_mesh::{ChannelConfig, Plan, WebAccess};
+use heliograph_mesh::{
+    self as mesh, BillingConfig, ChannelConfig, ExternalIssuer, IssuerKeys, MeshFrontend,
+};
 use heliograph_server::{Frontend, Security};
 use zeroize::Zeroizing;
 

@@ -20,7 +20,6 @@ pub(crate) use heliograph_admin::{ClusterCa, METRICS};
 use heliograph_cluster_api::entities::{EntityHandler, HandlerRegistry};
 use heliograph_mosa::{self as mosa, MosaFrontend, TurnSecret};
 use heliograph_server::{Frontend, HealthFrontend, Security};
-pub(crate) use heliograph_web::OperatorInfo;
 use heliograph_web::{MlsModule, WebConfig, WebFrontend};
 use metrics_exporter_prometheus::PrometheusHandle;
 use zeroize::Zeroizing;

@@ -2,7 +2,6 @@
 
 use anyhow::Context as _;
 use heliograph_mosaic::{self as mosaic, MosaicFrontend};
-pub(crate) use heliograph_mosaic::{FailurePolicy, InboxPolicy, StorageLimits, UserPolicy};
 use heliograph_server::{Frontend, Security};
 use zeroize::Zeroizing;
 

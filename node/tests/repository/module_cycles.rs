@@ -2,8 +2,9 @@
 //!
 //! The check compares sibling modules at every level of the module tree. A module depends on a
 //! sibling if the module, or any module below it, names an item that is defined in or below the
-//! sibling. Re-exports are followed to the definition. Test code is ignored, and so are
-//! dependencies between a module and its own ancestors.
+//! sibling. Re-exports are followed to the definition. An item of another crate belongs to the
+//! module that re-exports it. Test code is ignored, and so are dependencies between a module and its
+//! own ancestors.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -106,9 +107,9 @@ fn load(modules: &mut Modules, src: &Path, path: Segments, items: &[Item]) {
     modules.insert(path, module);
 }
 
-/// Returns the module that defines the item which `path` names in the module `from`, or `None` if
-/// another crate defines the item.
-fn resolve(modules: &Modules, from: &Segments, path: &[String], depth: usize) -> Option<Segments> {
+/// Returns the module that defines the item which `path` names in the module `from`. For an item of
+/// another crate, returns the module that imports it from that crate.
+fn resolve(modules: &Modules, from: &Segments, path: &[String], depth: usize) -> Segments {
     /// Recursion limit for imports that refer to themselves, such as `use bytes::bytes`.
     const MAX_DEPTH: usize = 8;
     let mut current = from.clone();
@@ -125,14 +126,12 @@ fn resolve(modules: &Modules, from: &Segments, path: &[String], depth: usize) ->
                         let path = [import, &path[index + 1..]].concat();
                         resolve(modules, &current, &path, depth + 1)
                     }
-                    // An import that does not start in this crate.
-                    _ if index == 0 && depth > 0 => None,
-                    _ => Some(current),
+                    _ => current,
                 };
             }
         }
     }
-    Some(current)
+    current
 }
 
 /// Returns every dependency between sibling modules that is part of a cycle.
@@ -140,7 +139,7 @@ fn cyclic_dependencies(modules: &Modules) -> Vec<String> {
     let mut edges = BTreeSet::new();
     for (from, module) in modules {
         for path in &module.paths {
-            let Some(to) = resolve(modules, from, path, 0) else { continue };
+            let to = resolve(modules, from, path, 0);
             if let Some(fork) = from.iter().zip(&to).position(|(a, b)| a != b) {
                 edges.insert((from[..=fork].join("::"), to[..=fork].join("::")));
             }
@@ -192,7 +191,9 @@ fn cycles_are_detected_at_every_level() {
     let nested = "mod m { mod a { use super::{b::B}; } mod b { use crate::m::a::*; } }";
     assert_eq!(check(nested), ["m::a -> m::b", "m::b -> m::a"]);
     let external = "mod a { use crate::b::Vec; } mod b { pub use std::vec::Vec; use crate::a; }";
-    assert_eq!(check(external), Vec::<String>::new());
+    assert_eq!(check(external), ["a -> b", "b -> a"]);
+    let shared = "mod a { use std::vec::Vec; } mod b { pub use std::vec::Vec; use crate::a; }";
+    assert_eq!(check(shared), Vec::<String>::new());
     let test_only = "mod a { use crate::b::B; } mod b { #[cfg(test)] mod t { use crate::a; } }";
     assert_eq!(check(test_only), Vec::<String>::new());
 }
