@@ -58,10 +58,10 @@ const CONCURRENCY: usize = 16;
 
 /// Production-like storage settings, but with log segments so small that a run fills several.
 const SETTINGS: [(&str, &str); 4] = [
-    ("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE", "8MiB"),
-    ("HELIOGRAPH_STORAGE__CHECKPOINT_AGE", "2s"),
-    ("HELIOGRAPH_STORAGE__SNAPSHOT_AGE", "1h"),
-    ("HELIOGRAPH_STORAGE__SNAPSHOT_LOG_SIZE", "256MiB"),
+    ("HELIOGRAPH_TEST_HOOKS__LOG_SEGMENT_SIZE", "8MiB"),
+    ("HELIOGRAPH_TEST_HOOKS__CHECKPOINT_AGE", "2s"),
+    ("HELIOGRAPH_TEST_HOOKS__SNAPSHOT_AGE", "1h"),
+    ("HELIOGRAPH_TEST_HOOKS__SNAPSHOT_LOG_SIZE", "256MiB"),
 ];
 
 /// A node's disk reads and network input since its process started.

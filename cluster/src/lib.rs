@@ -146,8 +146,7 @@ use heliograph_cluster_state::{metadata, placement};
 pub use heliograph_transport::NodeId;
 
 pub use config::{
-    CheckpointConfig, Config, ConfigError, InitialMember, RaftConfig, ScrubConfig, SplitConfig,
-    Stores,
+    CheckpointConfig, Config, ConfigError, InitialMember, RaftConfig, ScrubConfig, Stores,
 };
 pub use integrity::inspect::{ReplicaDigest, applied_index, group_name, replica_digests};
 pub use membership::leader_table::LeaderTable;

@@ -332,7 +332,7 @@ pub const GAUGES: &[(&str, &str)] = &[
     (
         DEDUP_WINDOW_SECONDS,
         "Shortest time for which a shard on this node detects duplicate messages. It is below \
-         limits.dedup-window while a shard's table of ids is full",
+         1 hour while a shard's table of ids is full",
     ),
     (
         OLDEST_WAITING_SECONDS,

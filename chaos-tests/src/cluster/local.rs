@@ -54,10 +54,10 @@ static CLUSTER_PERMITS: LazyLock<Arc<Semaphore>> =
 /// Settings for nodes in tests with disk faults. The settings make log segments small, and make
 /// checkpoints and snapshots frequent, so that even a short test creates all three.
 const FAULTY_DISK_SETTINGS: [(&str, &str); 4] = [
-    ("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE", "1MiB"),
-    ("HELIOGRAPH_STORAGE__CHECKPOINT_AGE", "2s"),
-    ("HELIOGRAPH_STORAGE__SNAPSHOT_AGE", "7s"),
-    ("HELIOGRAPH_STORAGE__SNAPSHOT_LOG_SIZE", "2MiB"),
+    ("HELIOGRAPH_TEST_HOOKS__LOG_SEGMENT_SIZE", "1MiB"),
+    ("HELIOGRAPH_TEST_HOOKS__CHECKPOINT_AGE", "2s"),
+    ("HELIOGRAPH_TEST_HOOKS__SNAPSHOT_AGE", "7s"),
+    ("HELIOGRAPH_TEST_HOOKS__SNAPSHOT_LOG_SIZE", "2MiB"),
 ];
 
 /// A local cluster whose processes are killed when it is dropped, even during a panic.

@@ -48,12 +48,12 @@ const OFFSET_SIXTEENTHS: [usize; 7] = [9, 5, 12, 3, 14, 7, 1];
 /// Node settings that make storage files small, and make checkpoints, snapshots and background
 /// checksum scans frequent. A short test run then includes all of these operations.
 const SETTINGS: [(&str, &str); 6] = [
-    ("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE", "1MiB"),
-    ("HELIOGRAPH_STORAGE__CHECKPOINT_AGE", "1s"),
-    ("HELIOGRAPH_STORAGE__SNAPSHOT_AGE", "2s"),
-    ("HELIOGRAPH_STORAGE__SNAPSHOT_LOG_SIZE", "2MiB"),
-    ("HELIOGRAPH_STORAGE__SCRUB_INTERVAL", "1s"),
-    ("HELIOGRAPH_STORAGE__SCRUB_RATE", "64MiB"),
+    ("HELIOGRAPH_TEST_HOOKS__LOG_SEGMENT_SIZE", "1MiB"),
+    ("HELIOGRAPH_TEST_HOOKS__CHECKPOINT_AGE", "1s"),
+    ("HELIOGRAPH_TEST_HOOKS__SNAPSHOT_AGE", "2s"),
+    ("HELIOGRAPH_TEST_HOOKS__SNAPSHOT_LOG_SIZE", "2MiB"),
+    ("HELIOGRAPH_TEST_HOOKS__SCRUB_INTERVAL", "1s"),
+    ("HELIOGRAPH_TEST_HOOKS__SCRUB_RATE", "64MiB"),
 ];
 
 /// Name of the metric that counts corrupt replicas. A node discards each such replica and copies it

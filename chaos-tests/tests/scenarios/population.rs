@@ -170,7 +170,7 @@ async fn page_reads_and_writes_per_message_stay_within_limits() -> Result<()> {
         ("heliograph_storage_state_page_writes_total", 0.4),
     ];
     let mut options = spec(3).to_options("pages");
-    for (name, value) in [("NODE__MEMORY", "128MiB"), ("STORAGE__CHECKPOINT_AGE", "2s")] {
+    for (name, value) in [("NODE__MEMORY", "128MiB"), ("TEST_HOOKS__CHECKPOINT_AGE", "2s")] {
         options.settings.push((format!("HELIOGRAPH_{name}"), value.to_owned()));
     }
     let mut cluster = LocalCluster::start(options).await?;

@@ -120,7 +120,7 @@ fn newest_segment(data_dir: &Path) -> Result<String> {
 async fn connection_flood_leaves_file_descriptors_for_log() -> Result<()> {
     let mut options = ClusterOptions::three_nodes("few-files");
     options.binary = Some(write_ulimit_wrapper()?);
-    options.settings = vec![("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE".into(), "1MiB".into())];
+    options.settings = vec![("HELIOGRAPH_TEST_HOOKS__LOG_SEGMENT_SIZE".into(), "1MiB".into())];
     let mut cluster = LocalCluster::start(options).await?;
     let result = run_connection_flood(&mut cluster).await;
     if result.is_err() {

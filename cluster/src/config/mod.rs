@@ -115,30 +115,6 @@ impl Default for ScrubConfig {
     }
 }
 
-/// The conditions under which the shards that this node leads are split automatically.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SplitConfig {
-    /// Whether shards are split automatically. If so, they are also split while the cluster has
-    /// more nodes than shards.
-    pub is_automatic: bool,
-    /// Snapshot size in bytes above which a shard is split. Blobs do not count.
-    pub max_shard_bytes: u64,
-    /// Sustained number of commands per second above which a shard is split.
-    pub max_commands_per_second: u64,
-}
-
-impl Default for SplitConfig {
-    fn default() -> Self {
-        Self {
-            is_automatic: true,
-            // A replica of this size is copied to another node in about a minute.
-            max_shard_bytes: 4 * 1024 * 1024 * 1024,
-            // A shard applies its commands on one thread, which this rate keeps about half busy.
-            max_commands_per_second: 20_000,
-        }
-    }
-}
-
 /// Raft timeouts and limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftConfig {
@@ -214,8 +190,8 @@ pub struct Config {
     pub raft: RaftConfig,
     /// Thresholds for writing checkpoints and snapshots.
     pub checkpoint: CheckpointConfig,
-    /// The conditions for automatic shard splits.
-    pub split: SplitConfig,
+    /// Whether the shards that this node leads are split automatically.
+    pub splits_automatically: bool,
     /// Interval and rate of background scrubbing.
     pub scrub: ScrubConfig,
     /// Minimum free disk space in bytes, in addition to the space that maintenance needs. Below it,
@@ -263,7 +239,7 @@ impl Config {
             join_token: None,
             raft: RaftConfig::default(),
             checkpoint: CheckpointConfig::default(),
-            split: SplitConfig::default(),
+            splits_automatically: true,
             scrub: ScrubConfig::default(),
             min_free_disk_bytes: 0,
             log_segment_bytes: 0,

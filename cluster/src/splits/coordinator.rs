@@ -145,7 +145,8 @@ impl SplitCoordinator {
     async fn split_if_advised(&mut self, topology: &Topology, shard: ShardId, group: &RaftGroup) {
         let (sample, now) = (sample(group), Instant::now());
         let watch = self.watches.entry(shard).or_insert_with(|| ShardWatch::new(sample, now));
-        match watch.advise(&self.process.config.split, (topology, shard), sample, now) {
+        match watch.advise(self.process.config.splits_automatically, (topology, shard), sample, now)
+        {
             Advice::Measure => group.trigger_snapshot().await,
             Advice::Split(reason)
                 if now >= self.next_split_at && self.is_sound(topology, shard, Duration::ZERO) =>

@@ -4,8 +4,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::{config::SplitConfig, metadata::topology::Topology, model::ShardId};
+use crate::{metadata::topology::Topology, model::ShardId};
 
+/// Snapshot size above which a shard is split. Blobs do not count. A replica of this size is copied
+/// to another node in about a minute.
+const MAX_SHARD_BYTES: u64 = 4 * 1024 * 1024 * 1024;
+/// Sustained rate above which a shard is split. A shard applies its commands on one thread, which
+/// this rate keeps about half busy.
+const MAX_COMMANDS_PER_SECOND: u64 = 20_000;
 /// Period over which a shard's command rate is averaged. A split cannot be undone, so a short burst
 /// must not cause one.
 const RATE_WINDOW: Duration = Duration::from_secs(5 * 60);
@@ -58,7 +64,7 @@ impl ShardWatch {
     /// Records a sample of `shard` and returns the recommended action.
     pub(super) fn advise(
         &mut self,
-        config: &SplitConfig,
+        is_automatic: bool,
         (topology, shard): (&Topology, ShardId),
         sample: ShardSample,
         now: Instant,
@@ -68,7 +74,7 @@ impl ShardWatch {
             self.rate = sample.applied_commands.saturating_sub(self.window.1) / elapsed.as_secs();
             self.window = (now, sample.applied_commands);
         }
-        if !config.is_automatic || topology.check_splittable(shard).is_err() {
+        if !is_automatic || topology.check_splittable(shard).is_err() {
             return Advice::Keep;
         }
         let nodes = topology.members.iter().filter(|member| member.can_host_replicas()).count();
@@ -77,12 +83,12 @@ impl ShardWatch {
         {
             return Advice::Split("the cluster has more nodes than shards");
         }
-        if self.rate > config.max_commands_per_second
+        if self.rate > MAX_COMMANDS_PER_SECOND
             && topology.shards.len() < nodes * MAX_BUSY_SHARDS_PER_NODE
         {
             return Advice::Split("the shard is too busy");
         }
-        if sample.snapshot_bytes <= config.max_shard_bytes {
+        if sample.snapshot_bytes <= MAX_SHARD_BYTES {
             Advice::Keep
         } else if sample.snapshot_index >= self.first_index {
             Advice::Split("the shard is too large")
@@ -124,7 +130,7 @@ mod tests {
     fn advice(topology: &Topology, sample: ShardSample, elapsed: Duration) -> Advice {
         let start = Instant::now();
         let mut watch = ShardWatch::new(ShardSample::default(), start);
-        watch.advise(&SplitConfig::default(), (topology, SHARD), sample, start + elapsed)
+        watch.advise(true, (topology, SHARD), sample, start + elapsed)
     }
 
     #[test]
@@ -136,7 +142,7 @@ mod tests {
 
     #[test]
     fn only_sustained_load_causes_a_split_and_only_up_to_a_limit() {
-        let commands = 2 * SplitConfig::default().max_commands_per_second * RATE_WINDOW.as_secs();
+        let commands = 2 * MAX_COMMANDS_PER_SECOND * RATE_WINDOW.as_secs();
         let busy = ShardSample { applied_commands: commands, ..ShardSample::default() };
         assert_eq!(advice(&topology(3, 3), busy, RATE_WINDOW / 2), Advice::Keep);
         assert!(matches!(advice(&topology(3, 3), busy, RATE_WINDOW), Advice::Split(_)));
@@ -146,15 +152,15 @@ mod tests {
 
     #[test]
     fn large_shard_is_split_only_on_a_recent_snapshot() {
-        let (config, topology, now) = (SplitConfig::default(), topology(3, 3), Instant::now());
+        let (topology, now) = (topology(3, 3), Instant::now());
         let old = ShardSample {
             applied_index: 10,
             snapshot_index: 5,
-            snapshot_bytes: config.max_shard_bytes + 1,
+            snapshot_bytes: MAX_SHARD_BYTES + 1,
             ..ShardSample::default()
         };
         let mut watch = ShardWatch::new(old, now);
-        let mut advise = |sample| watch.advise(&config, (&topology, SHARD), sample, now);
+        let mut advise = |sample| watch.advise(true, (&topology, SHARD), sample, now);
         assert_eq!([advise(old), advise(old)], [Advice::Measure, Advice::Keep]);
         assert!(matches!(advise(ShardSample { snapshot_index: 10, ..old }), Advice::Split(_)));
     }

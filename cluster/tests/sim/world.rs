@@ -305,7 +305,7 @@ impl World {
         if self.spec.zones.len() == 1 {
             config.replicas = 1;
         }
-        config.split.is_automatic = self.spec.splits_automatically;
+        config.splits_automatically = self.spec.splits_automatically;
         config.replace_after = self.spec.replace_after;
         config.replace_zone_after = self.spec.replace_after * 6;
         config.join_token = self.join_tokens.get(&index).cloned();

@@ -11,7 +11,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
     path::Path,
-    time::Duration,
 };
 
 use heliograph_cluster::{Convergence, MemberState, Topology};
@@ -33,7 +32,6 @@ const REPLICAS: &str = "cluster.replicas";
 const SHARDS: &str = "cluster.shards";
 const MEMBERS: &str = "cluster.members";
 const ZONE: &str = "cluster.members.zone";
-const DEDUP_WINDOW: &str = "limits.dedup-window";
 
 /// Returns the configuration keys that are applied only when a cluster is first formed or a node
 /// joins it. Changing them in the file later has no effect.
@@ -42,7 +40,7 @@ const DEDUP_WINDOW: &str = "limits.dedup-window";
 /// overrides the value stored in the cluster.
 pub(crate) fn bootstrap_keys() -> impl Iterator<Item = &'static str> {
     let settings = DEFINITIONS.iter().map(|definition| definition.key);
-    [REPLICAS, SHARDS, MEMBERS, ZONE, DEDUP_WINDOW].into_iter().chain(settings)
+    [REPLICAS, SHARDS, MEMBERS, ZONE].into_iter().chain(settings)
 }
 
 /// A value in a node's configuration that differs from the value that the cluster actually uses.
@@ -67,7 +65,6 @@ pub(crate) struct EffectiveConfig {
     /// The number of replicas per shard that the cluster uses.
     replicas: u8,
     shards: usize,
-    dedup_window_ms: u64,
     /// The availability zone of each node that has joined the cluster, by node id.
     members: BTreeMap<u16, String>,
     /// The ids of nodes that are still listed in `cluster.members`, but that an operator has
@@ -97,7 +94,6 @@ impl EffectiveConfig {
         Self {
             replicas: topology.settings.replicas,
             shards: topology.shards.len(),
-            dedup_window_ms: topology.settings.shard_config.dedup_window_ms,
             removed: configured.filter(|id| was_member(id) && !members.contains_key(id)).collect(),
             members,
             settings: loggable(&topology.settings.all())
@@ -135,8 +131,8 @@ impl EffectiveConfig {
         drift.filter(|drift| !ignored.iter().any(|key| key == drift.key)).collect()
     }
 
-    /// Lists the differences between `config` and the cluster for the replica count, the shard count
-    /// and the deduplication window.
+    /// Lists the differences between `config` and the cluster for the replica count and the shard
+    /// count.
     fn immutable_drift(&self, config: &Config) -> Vec<Drift> {
         let (cluster, mut drift) = (&config.cluster, Vec::new());
         let is_explicit = |key| config.explicit_keys.contains(key);
@@ -162,13 +158,6 @@ impl EffectiveConfig {
         if is_explicit(SHARDS) && self.shards < usize::from(cluster.shards) {
             let split = ", or add shards with `heliograph cluster split`";
             add(SHARDS, cluster.shards.to_string(), self.shards.to_string(), split);
-        }
-        let windows =
-            [config.initial_settings().shard_config.dedup_window_ms, self.dedup_window_ms];
-        if is_explicit(DEDUP_WINDOW) && windows[0] != windows[1] {
-            let [configured, effective] =
-                windows.map(|ms| humantime::format_duration(Duration::from_millis(ms)).to_string());
-            add(DEDUP_WINDOW, configured, effective, "");
         }
         drift
     }
@@ -365,9 +354,8 @@ mod tests {
             [],
             "an unset key should not drift"
         );
-        let changed =
-            config(&format!("{TWO_MEMBERS}\nshards = 8"), "[limits]\ndedup-window = \"7m\"", &[]);
-        assert_eq!(drifted_keys(&topology, &changed), [SHARDS, DEDUP_WINDOW, ZONE, MEMBERS]);
+        let changed = config(&format!("{TWO_MEMBERS}\nshards = 8"), "", &[]);
+        assert_eq!(drifted_keys(&topology, &changed), [SHARDS, ZONE, MEMBERS]);
         let members = (1..=3).map(|id| format!("{{ id = {id}, address = \"n{id}:7400\" }},"));
         let by_default = config(&format!("members = [{}]", members.collect::<String>()), "", &[]);
         assert_eq!(drifted_keys(&topology, &by_default), [REPLICAS, MEMBERS, MEMBERS]);

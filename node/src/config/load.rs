@@ -12,6 +12,7 @@ use serde_json::Value as Json;
 use super::{
     Config, drift, location,
     schema::{KEYS, Key, to_text},
+    test_hooks::{self, TestHooks},
     validate,
 };
 use crate::features;
@@ -81,6 +82,7 @@ pub(crate) fn load(
     let mut values: Json = figment.extract().map_err(|error| file_error(&error))?;
     let value_error = |error: SettingError| error_at(error.setting, error.to_string());
     let settings = take_settings(&mut values).map_err(value_error)?;
+    let test_hooks = take_test_hooks(&mut values)?;
     check_ranges(&mut values).map_err(value_error)?;
     resolve_paths(&mut values, Path::new(base));
     let mut config: Config =
@@ -89,6 +91,7 @@ pub(crate) fn load(
             error_at(&key, problem)
         })?;
     config.settings = settings;
+    config.test_hooks = test_hooks;
     config.explicit_keys = drift::bootstrap_keys().filter(|key| figment.contains(key)).collect();
     validate::validate(&config).map_err(|error| error_at(&error.key(), error.to_string()))?;
     Ok(config)
@@ -104,6 +107,16 @@ fn take_settings(values: &mut Json) -> Result<SettingValues, SettingError> {
         Some(raw.map(|raw| (name.to_owned(), raw)))
     });
     settings.collect::<Result<_, _>>().map(SettingValues)
+}
+
+/// Removes the test hooks from the configuration `values`, and returns them.
+fn take_test_hooks(values: &mut Json) -> Result<TestHooks, ConfigError> {
+    let section = values.as_object_mut().and_then(|table| table.remove(test_hooks::SECTION));
+    let Some(section) = section else { return Ok(TestHooks::default()) };
+    serde_json::from_value(section).map_err(|error| ConfigError::Invalid {
+        location: test_hooks::SECTION.to_owned(),
+        problem: error.to_string(),
+    })
 }
 
 fn check_ranges(values: &mut Json) -> Result<(), SettingError> {

@@ -20,6 +20,7 @@ mod reference;
 mod schema;
 mod storage;
 mod telemetry;
+mod test_hooks;
 #[cfg(test)]
 mod tests;
 mod validate;
@@ -31,9 +32,9 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster::{ClusterSettings, SplitConfig};
+use heliograph_cluster::ClusterSettings;
+use heliograph_cluster_api::SettingValues;
 pub(crate) use heliograph_cluster_api::Size;
-use heliograph_cluster_api::{SettingValues, settings::DEFAULT_DEDUP_WINDOW_MS};
 use heliograph_server::{ListenerLimits, MIN_MEMORY_BYTES, ProxyProtocolConfig, Subnet};
 use heliograph_web::OperatorInfo;
 use schemars::JsonSchema;
@@ -48,6 +49,7 @@ pub(crate) use self::{
     schema::SCHEMA,
     storage::StorageSection,
     telemetry::{LogFormat, LogSection, TracesSection, parse_log_filter},
+    test_hooks::TestHooks,
     validate::{is_address, is_host, without_brackets},
 };
 
@@ -132,6 +134,10 @@ pub(crate) struct Config {
     /// Settings for graceful shutdown.
     #[serde(default)]
     pub(crate) shutdown: ShutdownSection,
+    /// The values that only tests change. They are loaded separately, so that neither the schema nor
+    /// an error message lists their section.
+    #[serde(skip)]
+    pub(crate) test_hooks: TestHooks,
     /// The cluster settings that are set in the configuration file or the environment.
     #[serde(skip)]
     pub(crate) settings: SettingValues,
@@ -153,7 +159,7 @@ impl Config {
         let mut settings = ClusterSettings::default();
         settings.set(&self.settings);
         settings.shard_config.dedup_window_ms =
-            u64::try_from(self.limits.dedup_window.as_millis()).unwrap_or(u64::MAX);
+            u64::try_from(self.test_hooks.dedup_window.as_millis()).unwrap_or(u64::MAX);
         settings
     }
 
@@ -320,7 +326,7 @@ pub(crate) struct ClusterSection {
     #[serde(default = "default_replace_after", with = "humantime_serde")]
     #[schemars(with = "DurationText", extend("x-minimum" = "10s"))]
     pub(crate) replace_after: Duration,
-    /// The conditions under which shards are split automatically.
+    /// Settings for splitting shards.
     #[serde(default)]
     pub(crate) split: SplitSection,
     /// Whether a member that returns with an empty disk rejoins without an operator. The cluster
@@ -333,24 +339,14 @@ pub(crate) struct ClusterSection {
     pub(crate) ignore_drift: Vec<String>,
 }
 
-/// The `[cluster.split]` section: the conditions under which shards are split automatically.
+/// The `[cluster.split]` section.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct SplitSection {
-    /// Whether shards are split automatically. If so, they are also split while the cluster has
-    /// more nodes than shards.
+    /// Whether the cluster splits large and busy shards automatically. If so, it also splits shards
+    /// while it has more nodes than shards.
     #[default(true)]
     pub(crate) automatic: bool,
-    /// Size of a shard's data above which the shard is split. Files do not count.
-    // Splits cannot be undone, so a forgotten unit must not split every shard.
-    #[default(Size(SplitConfig::default().max_shard_bytes))]
-    #[schemars(extend("x-minimum" = "1MiB"))]
-    pub(crate) max_size: Size,
-    /// Number of commands per second above which a shard is split, averaged over 5 minutes. A
-    /// message takes about two commands.
-    #[default(SplitConfig::default().max_commands_per_second)]
-    #[schemars(range(min = 100))]
-    pub(crate) max_rate: u64,
 }
 
 /// Three shards give each node of the smallest replicated cluster one shard to lead.
@@ -639,18 +635,10 @@ pub(crate) struct MetricsSection {
     pub(crate) allowed_cidrs: Vec<Subnet>,
 }
 
-/// The keys of the `[limits]` section that are not cluster settings.
-#[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]
-#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
-pub(crate) struct LimitsSection {
-    /// Time for which the cluster remembers a message's id. A client that sends the message again
-    /// within this time gets the first response. A shard remembers at most 1 million ids, so a busy
-    /// shard forgets them sooner. Cannot be changed after the cluster is formed.
-    #[default(Duration::from_millis(DEFAULT_DEDUP_WINDOW_MS))]
-    #[serde(with = "humantime_serde")]
-    #[schemars(with = "DurationText", extend("x-minimum" = "1m", "x-maximum" = "1day"))]
-    pub(crate) dedup_window: Duration,
-}
+/// The `[limits]` section, whose keys are all cluster settings.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct LimitsSection {}
 
 /// Settings for graceful shutdown.
 #[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]

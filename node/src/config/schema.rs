@@ -38,7 +38,8 @@ pub(super) static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| keys_in("", &SCHEM
 
 /// Removes `null`, which TOML lacks, and the default of a section, which repeats those of its keys.
 fn remove_noise(schema: &mut Schema) {
-    if schema.get("properties").is_some() || schema.get("default") == Some(&Value::Null) {
+    let is_section = schema.get("type").is_some_and(|name| name == "object");
+    if is_section || schema.get("default") == Some(&Value::Null) {
         schema.remove("default");
     }
     if let Some(Value::Array(types)) = schema.get("type") {

@@ -120,7 +120,7 @@ fn environment_overrides_file() {
             ("HELIOGRAPH_NODE__DATA_DIR", "/elsewhere"),
             ("HELIOGRAPH_SHUTDOWN__TIMEOUT", "5s"),
             ("HELIOGRAPH_LOG__LEVEL", "info,heliograph_cluster=debug"),
-            ("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE", "16MiB"),
+            ("HELIOGRAPH_NODE__MEMORY", "160MiB"),
             ("HELIOGRAPH_CLUSTER__ID", "00000000000000000000000000000012"),
             // Kubernetes sets the next two variables for a service named `heliograph`. They are
             // not configuration overrides and must be ignored.
@@ -135,8 +135,19 @@ fn environment_overrides_file() {
     assert_eq!(config.node.data_dir, Path::new("/elsewhere"));
     assert_eq!(config.shutdown.timeout, Duration::from_secs(5));
     assert_eq!(config.log.level, "info,heliograph_cluster=debug");
-    assert_eq!(config.storage.log_segment_size, Size::mib(16));
+    assert_eq!(config.node.memory, Some(Size::mib(160)));
     assert_eq!(config.cluster.id, "00000000000000000000000000000012");
+}
+
+#[test]
+fn test_hooks_are_read_but_never_listed() {
+    let text = minimal_config() + "[test-hooks]\nlog-segment-size = \"1MiB\"\n";
+    let config = load_with(&text, &[("HELIOGRAPH_TEST_HOOKS__DEDUP_WINDOW", "2m")]).unwrap();
+    assert_eq!(config.test_hooks.log_segment_size, Size::mib(1));
+    assert_eq!(config.initial_settings().shard_config.dedup_window_ms, 120_000);
+    assert!(load_error(&(text + "color = 1\n")).contains("unknown field `color`"));
+    assert!(!load_error(&(minimal_config() + "[clinet]\n")).contains(test_hooks::SECTION));
+    assert!(!SCHEMA.to_string().contains(test_hooks::SECTION));
 }
 
 #[test]
@@ -182,8 +193,8 @@ fn parse_errors_name_key_and_fix() {
             "`8443`: `client.listen` must be an IP address and port",
         ),
         (
-            minimal_config() + "[storage]\nlog-segment-size = \"64MB\"\n",
-            "`64MB`: `storage.log-segment-size` must be a size in B, KiB, MiB or GiB",
+            minimal_config() + "max-memory = \"64MB\"\n",
+            "`64MB`: `client.max-memory` must be a size in B, KiB, MiB or GiB",
         ),
         ("[node\n".to_owned(), "heliograph.toml: "),
     ];
@@ -397,8 +408,8 @@ fn invalid_values_are_rejected_with_fix() {
 #[test]
 fn invalid_optional_sections_are_rejected_with_fix() {
     let cases = [
-        ("[storage]\nlog-segment-size = \"1KiB\"\n", "GiB, from 1MiB to 1GiB"),
-        ("[storage]\nsnapshot-log-size = \"1B\"\n", "`storage.snapshot-log-size` must"),
+        ("max-memory = \"1KiB\"\n", "GiB, from 32MiB to 1024GiB"),
+        ("[storage]\nkey-rotation-interval = \"0s\"\n", "`storage.key-rotation-interval` must"),
         ("[shutdown]\ntimeout = \"0s\"\n", "`shutdown.timeout` must be a duration, from 1s to 10m"),
         ("[limits]\nmessage-size = \"1025KiB\"\n", "`limits.message-size` must be a size"),
         (

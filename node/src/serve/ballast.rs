@@ -29,7 +29,7 @@ pub(super) struct Ballast {
 impl Ballast {
     pub(super) fn new(config: &Config) -> Self {
         let data_dir = config.node.data_dir.clone();
-        Self { bytes: DiskLimits::new(&config.storage, &data_dir).ballast_bytes, data_dir }
+        Self { bytes: DiskLimits::new(&config.test_hooks, &data_dir).ballast_bytes, data_dir }
     }
 
     /// Deletes the files if the disk is full, and creates them if it has room. Never returns.

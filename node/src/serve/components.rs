@@ -28,7 +28,7 @@ use heliograph_transport::{
 
 use super::{certificate_renewal, disk_limits::DiskLimits, self_issued, storage_keys};
 use crate::{
-    config::{ClientTls, Config, StorageSection},
+    config::{ClientTls, Config, StorageSection, TestHooks},
     data_dir::{DataDir, DataDirOwner, KEYS_DIR},
     exit::{ExitError, ExitReason, OrExit as _},
     frontends::{self, AcmeFrontend},
@@ -89,15 +89,19 @@ pub(crate) fn data_dir_owner(config: &Config) -> DataDirOwner {
 
 /// Opens the log, state, snapshot and blob stores. Blocks, possibly for a long time on a large data
 /// directory.
-pub(crate) fn open_stores(config: &StorageSection, dir: &DataDir) -> Result<Stores, ExitError> {
+pub(crate) fn open_stores(
+    config: &StorageSection,
+    hooks: &TestHooks,
+    dir: &DataDir,
+) -> Result<Stores, ExitError> {
     let key_dir = config.key_dir.clone().unwrap_or_else(|| dir.keys_dir());
     let keys = storage_keys::open_keyring(&key_dir, config.wrapping_key_file.as_deref())?;
-    open_stores_with_keys(config, dir, keys)
+    open_stores_with_keys(hooks, dir, keys)
 }
 
 /// Opens the stores like [`open_stores`], but with the given storage keys.
 pub(crate) fn open_stores_with_keys(
-    config: &StorageSection,
+    hooks: &TestHooks,
     dir: &DataDir,
     keys: Keyring,
 ) -> Result<Stores, ExitError> {
@@ -111,8 +115,8 @@ pub(crate) fn open_stores_with_keys(
     getrandom::fill(&mut salt).context("cannot get random bytes from the operating system")?;
     let mut log = SegmentLogConfig::new(dir.log_dir(), u64::from_le_bytes(salt));
     log.keys = keys.clone();
-    log.segment_bytes = DiskLimits::new(config, &dir.log_dir()).segment_bytes;
-    let (state, log, report) = open_state_and_log(config, dir, log, &keys)?;
+    log.segment_bytes = DiskLimits::new(hooks, &dir.log_dir()).segment_bytes;
+    let (state, log, report) = open_state_and_log(hooks, dir, log, &keys)?;
     tracing::info!(
         segments = report.segments,
         records = report.records,
@@ -139,7 +143,7 @@ pub(crate) fn open_stores_with_keys(
 /// The state database records which entries the Raft log must contain. Nothing is written to the
 /// log until that record has been read.
 fn open_state_and_log(
-    config: &StorageSection,
+    hooks: &TestHooks,
     dir: &DataDir,
     log: SegmentLogConfig,
     keys: &Keyring,
@@ -147,7 +151,7 @@ fn open_state_and_log(
     let mut state = None;
     let result = thread::scope(|scope| -> Result<_, ExitError> {
         let state_thread = thread::Builder::new().name("state-open".into());
-        let state_thread = state_thread.spawn_scoped(scope, || open_state(config, dir, keys));
+        let state_thread = state_thread.spawn_scoped(scope, || open_state(hooks, dir, keys));
         let state_thread =
             state_thread.context("cannot start a thread").or_exit(ExitReason::DataDirectory)?;
         let result = SegmentLog::open_with_expectations(log, || {
@@ -173,11 +177,11 @@ fn open_state_and_log(
 }
 
 fn open_state(
-    config: &StorageSection,
+    hooks: &TestHooks,
     dir: &DataDir,
     keys: &Keyring,
 ) -> Result<Arc<SledStore>, ExitError> {
-    let value_file_bytes = DiskLimits::new(config, &dir.state_dir()).value_file_bytes;
+    let value_file_bytes = DiskLimits::new(hooks, &dir.state_dir()).value_file_bytes;
     let sled = SledConfig { value_file_bytes, ..SledConfig::default() };
     let (state, outcome) = SledStore::open_encrypted(&dir.state_dir(), sled, keys)
         .context("cannot open the state store")
@@ -276,9 +280,7 @@ pub(crate) fn cluster_config(config: &Config) -> Result<cluster::Config, ExitErr
     let members = members.collect();
     let mut cluster = cluster::Config::new(NodeId(config.node.id), cluster_id, members);
     cluster.shards = config.cluster.shards;
-    cluster.split.is_automatic = config.cluster.split.automatic;
-    cluster.split.max_shard_bytes = config.cluster.split.max_size.bytes();
-    cluster.split.max_commands_per_second = config.cluster.split.max_rate;
+    cluster.splits_automatically = config.cluster.split.automatic;
     cluster.replicas = config.cluster.replicas;
     cluster.settings = config.initial_settings();
     // The initial members serve as seeds if the configuration has no others.
@@ -292,14 +294,14 @@ pub(crate) fn cluster_config(config: &Config) -> Result<cluster::Config, ExitErr
     cluster.replace_after = config.cluster.replace_after;
     cluster.client_url.clone_from(&config.client.websocket_url);
     cluster.key_rotation_interval = config.storage.key_rotation_interval;
-    let disk = DiskLimits::new(&config.storage, &config.node.data_dir);
+    let disk = DiskLimits::new(&config.test_hooks, &config.node.data_dir);
     cluster.min_free_disk_bytes = disk.min_free_bytes;
     cluster.log_segment_bytes = disk.segment_bytes;
-    cluster.scrub.interval = config.storage.scrub_interval;
-    cluster.scrub.bytes_per_second = config.storage.scrub_rate.bytes();
+    cluster.scrub.interval = config.test_hooks.scrub_interval;
+    cluster.scrub.bytes_per_second = config.test_hooks.scrub_rate.bytes();
     super::resource_limits::fit_checkpoints(&mut cluster.checkpoint);
-    cluster.checkpoint.max_age = config.storage.checkpoint_age;
-    cluster.checkpoint.max_snapshot_age = config.storage.snapshot_age;
+    cluster.checkpoint.max_age = config.test_hooks.checkpoint_age;
+    cluster.checkpoint.max_snapshot_age = config.test_hooks.snapshot_age;
     cluster.checkpoint.snapshot_log_bytes = disk.snapshot_log_bytes;
     cluster.checkpoint.max_unflushed_bytes =
         cluster.checkpoint.max_unflushed_bytes.min(disk.max_unflushed_bytes);

@@ -5,17 +5,17 @@ use std::{io, path::Path};
 use heliograph_cluster_api::admin::DiskUsage;
 use heliograph_storage::SledConfig;
 
-use crate::config::StorageSection;
+use crate::config::TestHooks;
 
 const MIB: u64 = 1 << 20;
 /// The smallest supported disk. On a smaller disk, the reserves hold only a few log entries of the
 /// maximum size.
 pub(crate) const MIN_DISK_BYTES: u64 = 256 * MIB;
-/// The largest default for `storage.min-free-disk`. It holds eight log segments of the default size.
+/// The free space that a node keeps on a large disk. It holds eight log segments.
 const MAX_MIN_FREE_BYTES: u64 = 512 * MIB;
 
 /// The sizes that depend on the size of the disk, in bytes. A disk of 8 GiB or more limits none of
-/// the defaults.
+/// them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DiskLimits {
     pub(super) segment_bytes: u64,
@@ -28,20 +28,20 @@ pub(crate) struct DiskLimits {
 
 impl DiskLimits {
     /// Returns the limits for the disk that holds `dir`. A disk of unknown size counts as large.
-    pub(crate) fn new(config: &StorageSection, dir: &Path) -> Self {
+    pub(crate) fn new(hooks: &TestHooks, dir: &Path) -> Self {
         let total = dir.ancestors().find_map(|dir| measure_disk(dir).ok());
         let total = total.map(|disk| disk.total_bytes).filter(|total| *total > 0);
         let share = |divisor: u64| (total.unwrap_or(u64::MAX) / divisor / MIB).max(1) * MIB;
-        let segment_bytes = config.log_segment_size.bytes().min(share(128));
-        let default_min_free = share(8).min(MAX_MIN_FREE_BYTES);
+        let segment_bytes = hooks.log_segment_size.bytes().min(share(128));
+        let min_free_bytes = share(8).min(MAX_MIN_FREE_BYTES);
         Self {
             segment_bytes,
             value_file_bytes: SledConfig::default().value_file_bytes.min(share(256)),
-            snapshot_log_bytes: config.snapshot_log_size.bytes().min(share(32)),
+            snapshot_log_bytes: hooks.snapshot_log_size.bytes().min(share(32)),
             max_unflushed_bytes: usize::try_from(share(16)).unwrap_or(usize::MAX),
             // Startup needs one segment, and checkpoints must leave room for two more.
-            ballast_bytes: (default_min_free / 2).clamp(4 * segment_bytes, 8 * segment_bytes),
-            min_free_bytes: config.min_free_disk.map_or(default_min_free, |size| size.bytes()),
+            ballast_bytes: (min_free_bytes / 2).clamp(4 * segment_bytes, 8 * segment_bytes),
+            min_free_bytes,
         }
     }
 }

@@ -106,7 +106,7 @@ impl DiskProbe {
     /// Creates a health check for the disk that holds the data directory. `attempts` is the number
     /// of earlier failed recoveries. Each of them doubles the delay before the first check.
     pub(super) fn new(config: &Config, attempts: u32) -> Self {
-        let limits = DiskLimits::new(&config.storage, &config.node.data_dir);
+        let limits = DiskLimits::new(&config.test_hooks, &config.node.data_dir);
         Self {
             dir: config.node.data_dir.clone(),
             min_free_bytes: MIN_FREE_SEGMENTS * limits.segment_bytes,

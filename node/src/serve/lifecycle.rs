@@ -230,9 +230,9 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
     certificate_renewal::renew_with_local_ca(config);
     let issuers = IssuerWatch::new(config);
     let network = components::bind_network(config, &data_dir)?;
-    let (owned_config, dir) = (config.storage.clone(), Arc::clone(&data_dir));
+    let (storage, hooks, dir) = (config.storage.clone(), config.test_hooks, Arc::clone(&data_dir));
     let stores = disk_recovery::open_when_healthy(config, move || {
-        components::open_stores(&owned_config, &dir)
+        components::open_stores(&storage, &hooks, &dir)
     })
     .await?;
     self_issued::renew_https(config).or_exit(ExitReason::Configuration)?;

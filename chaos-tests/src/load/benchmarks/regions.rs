@@ -195,7 +195,7 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<RegionsReport> {
 async fn run_catch_up(mut options: ClusterOptions, params: &Params) -> Result<Vec<CatchUp>> {
     let age = format!("{}s", SNAPSHOT_AGE.as_secs());
     for (key, value) in [("SNAPSHOT_AGE", age), ("SNAPSHOT_LOG_SIZE", KEPT_LOG_SIZE.to_owned())] {
-        options.settings.push((format!("HELIOGRAPH_STORAGE__{key}"), value));
+        options.settings.push((format!("HELIOGRAPH_TEST_HOOKS__{key}"), value));
     }
     let longest =
         options.distances.0.iter().max_by(|a, b| a.round_trip_ms.total_cmp(&b.round_trip_ms));

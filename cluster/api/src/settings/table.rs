@@ -17,8 +17,8 @@ const GIB: u64 = 1024 * MIB;
 const SECOND: u64 = 1000;
 /// The longest time for which a cluster can keep a message, in milliseconds: one leap year.
 pub const MAX_TTL_MS: u64 = 366 * DAY;
-/// The default time for which a message id is remembered, in milliseconds. Clients retry well
-/// within an hour. The window is not a setting, because it is fixed when a cluster is formed.
+/// The time for which a message id is remembered, in milliseconds. Clients retry well within an
+/// hour. Only tests form a cluster with another window.
 pub const DEFAULT_DEDUP_WINDOW_MS: u64 = 60 * 60 * SECOND;
 
 /// The policy for registering new devices.

@@ -53,7 +53,7 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
     backup::validate_restore(manifest, &cluster).map_err(to_exit_error)?;
     let dir = open_data_dir(&config)?;
     dir.start_restore().or_exit(ExitReason::DataDirectory)?;
-    let stores = serve::open_stores(&config.storage, &dir)?;
+    let stores = serve::open_stores(&config.storage, &config.test_hooks, &dir)?;
     let bar = console::progress_bar(
         "{spinner} {bar:30} {pos} of {len} groups {msg}",
         manifest.groups.len() as u64,

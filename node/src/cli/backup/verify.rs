@@ -16,7 +16,7 @@ use crate::{
         console::{self, OutputFormat, outln, plural, print_json},
         runtime::block_on,
     },
-    config::StorageSection,
+    config::TestHooks,
     data_dir::{DataDir, DataDirOwner},
     exit::{ExitError, ExitReason, OrExit as _},
     serve,
@@ -43,7 +43,7 @@ pub(super) fn run(args: &VerifyBackupArgs) -> Result<(), ExitError> {
         .or_exit(ExitReason::DataDirectory)?;
     // The storage keys stay in memory, so the data is unreadable if this process is killed.
     let keys = serve::open_memory_keyring(&MemoryKeyDisk::new()).context("cannot create a key")?;
-    let stores = serve::open_stores_with_keys(&StorageSection::default(), &dir, keys)?;
+    let stores = serve::open_stores_with_keys(&TestHooks::default(), &dir, keys)?;
     let (manifest, snapshots) = (&source.manifest, &source.snapshots);
     let bar = console::progress_bar("{bar:30} {pos} of {len} groups", manifest.groups.len() as u64);
     block_on(async {

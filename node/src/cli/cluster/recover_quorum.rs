@@ -10,7 +10,7 @@ use crate::{
         console::{OutputFormat, outln, plural, print_result},
         runtime::block_on,
     },
-    config::StorageSection,
+    config::{StorageSection, TestHooks},
     data_dir::DataDir,
     exit::{ExitError, ExitReason, OrExit as _},
     serve,
@@ -116,7 +116,7 @@ fn open_survivors(
         // only a few bytes.
         let wrapping_key_file = args.wrapping_key_file.clone();
         let storage = StorageSection { wrapping_key_file, ..StorageSection::default() };
-        let stores = serve::open_stores(&storage, &dir)?;
+        let stores = serve::open_stores(&storage, &TestHooks::default(), &dir)?;
         survivors.push(Survivor { node, stores });
         locks.push(dir);
     }

@@ -69,7 +69,7 @@ fn check_disk(config: &Config) -> Finding {
         ),
     });
     Finding::judge("disk", measurement, |(disk, fsync_latency)| {
-        let min_free = serve::DiskLimits::new(&config.storage, dir).min_free_bytes;
+        let min_free = serve::DiskLimits::new(&config.test_hooks, dir).min_free_bytes;
         let free = disk.free_bytes;
         let message =
             format!("{} free in {path}, fsync takes {fsync_latency:.1?}", HumanBytes(free));

@@ -32,7 +32,7 @@ const SETTINGS: [(&str, &str); 5] = [
     ("HELIOGRAPH_TRACES__SAMPLE_RATIO", "1.0"),
     ("HELIOGRAPH_LOG__LEVEL", "trace"),
     ("HELIOGRAPH_STORAGE__KEY_ROTATION_INTERVAL", "8s"),
-    ("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE", "1MiB"),
+    ("HELIOGRAPH_TEST_HOOKS__LOG_SEGMENT_SIZE", "1MiB"),
     // The test's fake push service listens on loopback.
     ("HELIOGRAPH_PUSH__ALLOWED_PRIVATE_NETWORKS", "[\"127.0.0.0/8\"]"),
 ];

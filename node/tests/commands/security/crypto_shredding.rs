@@ -53,7 +53,8 @@ impl SingleNode {
         let sections = format!(
             "[client]\nlisten = \"127.0.0.1:{http}\"\ntls = \"off\"\n\n\
              [admin]\nlisten = \"127.0.0.1:{admin}\"\ntoken-file = \"admin-token\"\n\n\
-             [storage]\nkey-rotation-interval = \"{KEY_ROTATION_INTERVAL}\"\nlog-segment-size = \"1MiB\"\n"
+             [storage]\nkey-rotation-interval = \"{KEY_ROTATION_INTERVAL}\"\n\n\
+             [test-hooks]\nlog-segment-size = \"1MiB\"\n"
         );
         let child = support::spawn_single_node(dir.path(), "shards = 2", &sections);
         let [url, admin_url] = [http, admin].map(|port| format!("http://127.0.0.1:{port}"));
