@@ -44,7 +44,7 @@ fn changed_values() -> Value {
         "zones": [{ "name": "east", "storageClass": "e" }, { "name": "west", "storageClass": "w" }],
         "nodeZones": { "1": "north" },
         "leaderZones": ["west"],
-        "settings": { "message-size": "32KiB", "requests-burst": 1_000_000 },
+        "settings": { "message-size": "32KiB", "requests-per-second": 1_000_000 },
         "client": { "registration": "invite", "acknowledgement": "explicit", "push": false },
         "calls": { "stunUrls": ["stun:a.example:3478"] },
         "persistence": { "initialSize": "50Gi", "size": "1Ti" },
@@ -75,7 +75,7 @@ fn plan_contains_the_values() {
         "zones": { "1": "north", "3": "east", "4": "west", "5": "east", "6": "west", "7": "east" },
         "settings": {
             "message-size": "32KiB",
-            "requests-burst": 1_000_000,
+            "requests-per-second": 1_000_000,
             "registration": "invite",
             "acknowledgement": "explicit",
             "push": false,

@@ -77,13 +77,13 @@ impl StatusService {
             files_bytes_max: settings.sender_files_size,
             in_flight_max: self.socket.max_in_flight,
             requests_per_second: settings.requests_per_second,
-            requests_burst: settings.requests_burst,
+            requests_burst: settings.requests_burst(),
             device_bytes_per_second: settings.device_bandwidth,
             link_bytes_per_second: settings.connection_bandwidth,
             sender_messages_max: settings.sender_messages,
             sender_bytes_max: settings.sender_size,
             registrations_per_hour: settings.registrations_per_hour,
-            registrations_burst: settings.registrations_burst,
+            registrations_burst: settings.registrations_burst(),
             connections_by_address: settings.connections_per_address,
         }
     }

@@ -22,7 +22,7 @@ pub use self::{
     allowed::{Allowed, Unit},
     table::{
         AckPolicy, DEFAULT_DEDUP_WINDOW_MS, DEFINITIONS, Definition, MAX_TTL_MS,
-        RegistrationPolicy, Settings,
+        MAX_UNREGISTERED_BYTES, MAX_UNREGISTERED_MESSAGES, RegistrationPolicy, Settings,
     },
 };
 
@@ -213,6 +213,16 @@ mod tests {
     }
 
     #[test]
+    fn bursts_and_the_share_of_new_devices_follow_their_settings() {
+        let derived =
+            |it: Settings| (it.requests_burst(), it.registrations_burst(), it.new_device_share());
+        assert_eq!(derived(Settings::default()), (10_000, 10, 50));
+        let extremes =
+            json!({"requests-per-second": 1, "registrations-per-hour": 1, "sender-share": 100});
+        assert_eq!(derived(Settings::from(&values(extremes))), (5, 1, 100));
+    }
+
+    #[test]
     fn equal_networks_have_the_same_text() {
         let banned = values(json!({"banned-networks": ["192.0.2.1"]}));
         assert_eq!(banned.texts().next().unwrap().1, "192.0.2.1/32");
@@ -260,7 +270,6 @@ mod tests {
             ("message-size", json!(1024), json!((1 << 20) + 1)),
             ("max-ttl", json!(366 * allowed::DAY), json!(367 * allowed::DAY)),
             ("requests-per-second", json!(1), json!(0)),
-            ("requests-burst", json!(1), json!(0)),
             ("device-bandwidth", json!(0), json!(1)),
             ("sender-share", json!(1), json!(0)),
             ("mailbox-messages", json!(100), json!(99)),

@@ -20,6 +20,12 @@ pub const MAX_TTL_MS: u64 = 366 * DAY;
 /// The time for which a message id is remembered, in milliseconds. Clients retry well within an
 /// hour. Only tests form a cluster with another window.
 pub const DEFAULT_DEDUP_WINDOW_MS: u64 = 60 * 60 * SECOND;
+/// Maximum number of pending messages for an unregistered device id. The mailbox only has to hold
+/// the messages that arrive shortly before the device registers.
+pub const MAX_UNREGISTERED_MESSAGES: u32 = 32;
+/// Maximum total size of the pending messages for an unregistered device id, and separately of its
+/// files. The quota is small, because a sender can invent any number of ids.
+pub const MAX_UNREGISTERED_BYTES: u64 = MIB;
 
 /// The policy for registering new devices.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -119,17 +125,13 @@ settings! {
         allowed: Allowed::range(Milliseconds, 60 * SECOND, MAX_TTL_MS),
     }
     /// Sustained rate limit for requests and frames, per device and node
+    ///
+    /// A device may send a burst of five times this number.
     requests_per_second: u32 {
         key: "limits.requests-per-second",
         // A phone sends fewer than 10 requests per second, and a gateway for 100 devices fewer
         // than 1,000. The default only stops clients that misbehave.
         default: 2_000,
-        allowed: Allowed::range(Count, 1, 1_000_000),
-    }
-    /// Number of requests that a device may send in a burst before the rate limit applies
-    requests_burst: u32 {
-        key: "limits.requests-burst",
-        default: 10_000,
         allowed: Allowed::range(Count, 1, 1_000_000),
     }
     /// Registration policy for new devices
@@ -175,19 +177,14 @@ settings! {
     }
     /// Sustained rate limit for new devices per IP address, per hour
     ///
-    /// This limit treats all addresses in an IPv6 /48 network as one address. It does not apply to
-    /// devices that register with an invitation.
+    /// An address may register half of this number in a burst. This limit treats all addresses in
+    /// an IPv6 /48 network as one address. It does not apply to devices that register with an
+    /// invitation.
     registrations_per_hour: u32 {
         key: "limits.registrations-per-hour",
         // The default is enough for a family or a small office.
         default: 20,
         allowed: Allowed::range_or_unlimited(Count, 1, 1_000_000),
-    }
-    /// Number of devices that an IP address may register in a burst before the rate limit applies
-    registrations_burst: u32 {
-        key: "limits.registrations-burst",
-        default: 10,
-        allowed: Allowed::range(Count, 1, 1_000_000),
     }
     /// Maximum connections and unfinished requests per IP address and node
     ///
@@ -214,30 +211,12 @@ settings! {
         allowed: Allowed::range(Bytes, MIB, GIB),
     }
     /// Percentage of a mailbox's capacity that one sender may fill
+    ///
+    /// All senders that registered in the last 24 hours may together fill twice this percentage.
     sender_share: u8 {
         key: "limits.sender-share",
         default: 25,
         allowed: Allowed::range(Percent, 1, 100),
-    }
-    /// Percentage of a mailbox that all senders registered in the last 24 hours may fill together
-    new_device_share: u8 {
-        key: "limits.new-device-share",
-        default: 50,
-        allowed: Allowed::range(Percent, 1, 100),
-    }
-    /// Maximum number of pending messages for an unregistered device id
-    ///
-    /// Such messages are kept for one day.
-    unregistered_messages: u32 {
-        key: "limits.unregistered-messages",
-        default: 32,
-        allowed: Allowed::range(Count, 1, 10_000),
-    }
-    /// Maximum total size of the pending messages for an unregistered device id
-    unregistered_size: u64 {
-        key: "limits.unregistered-size",
-        default: MIB,
-        allowed: Allowed::range(Bytes, KIB, 64 * MIB),
     }
     /// Maximum number of pending messages from one sender, across all mailboxes
     ///
@@ -335,6 +314,27 @@ settings! {
         // At the minimum, a shard of 4 GiB takes about an hour. A transfer must take far less than
         // a day, because the rotation of storage keys restarts it.
         allowed: Allowed::range_or_unlimited(Bytes, MIB, u64::MAX),
+    }
+}
+
+impl Settings {
+    /// Returns the number of requests that a device may send in a burst. With 5 s of the rate, a
+    /// device can by default acknowledge a full mailbox without waiting.
+    pub fn requests_burst(&self) -> u32 {
+        self.requests_per_second.saturating_mul(5)
+    }
+
+    /// Returns the number of devices that an IP address may register in a burst. With 30 minutes of
+    /// the rate, a family can by default register all its devices at once.
+    pub fn registrations_burst(&self) -> u32 {
+        self.registrations_per_hour.div_ceil(2)
+    }
+
+    /// Returns the percentage of a mailbox that all senders registered in the last 24 hours may
+    /// fill together. It is twice the share of one sender, so that one new device cannot block the
+    /// others.
+    pub fn new_device_share(&self) -> u8 {
+        self.sender_share.saturating_mul(2).min(100)
     }
 }
 

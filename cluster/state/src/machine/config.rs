@@ -1,6 +1,9 @@
 //! Per-shard limits.
 
-use heliograph_cluster_api::settings::{DEFAULT_DEDUP_WINDOW_MS, MAX_TTL_MS, Settings};
+use heliograph_cluster_api::settings::{
+    DEFAULT_DEDUP_WINDOW_MS, MAX_TTL_MS, MAX_UNREGISTERED_BYTES, MAX_UNREGISTERED_MESSAGES,
+    Settings,
+};
 use serde::{Deserialize, Serialize};
 
 /// The limits that a shard enforces. All replicas must use the same limits, because the limits
@@ -38,9 +41,7 @@ pub struct ShardQuotas {
     pub shares: SenderShares,
     /// Maximum number of pending messages for an unregistered device id.
     pub unregistered_messages: u32,
-    /// Maximum total size of the pending messages for an unregistered device id, in bytes. This
-    /// quota can be small, because it only has to hold the messages that arrive shortly before a
-    /// device registers.
+    /// Maximum total size of the pending messages for an unregistered device id, in bytes.
     pub unregistered_size: u64,
 }
 
@@ -51,10 +52,10 @@ impl From<&Settings> for ShardQuotas {
             mailbox_size: settings.mailbox_size,
             shares: SenderShares {
                 sender_percent: settings.sender_share,
-                new_devices_percent: settings.new_device_share,
+                new_devices_percent: settings.new_device_share(),
             },
-            unregistered_messages: settings.unregistered_messages,
-            unregistered_size: settings.unregistered_size,
+            unregistered_messages: MAX_UNREGISTERED_MESSAGES,
+            unregistered_size: MAX_UNREGISTERED_BYTES,
         }
     }
 }

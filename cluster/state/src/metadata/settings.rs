@@ -174,9 +174,6 @@ mod tests {
             ("mailbox-messages", "200"),
             ("mailbox-size", "2MiB"),
             ("sender-share", "12"),
-            ("new-device-share", "13"),
-            ("unregistered-messages", "5"),
-            ("unregistered-size", "2KiB"),
         ]);
         let mut settings = ClusterSettings::default();
         settings.set(&configured.unwrap());
@@ -185,9 +182,9 @@ mod tests {
         let expected = ShardQuotas {
             mailbox_messages: 200,
             mailbox_size: 2 << 20,
-            shares: SenderShares { sender_percent: 12, new_devices_percent: 13 },
-            unregistered_messages: 5,
-            unregistered_size: 2 << 10,
+            shares: SenderShares { sender_percent: 12, new_devices_percent: 24 },
+            unregistered_messages: 32,
+            unregistered_size: 1 << 20,
         };
         assert_eq!(settings.shard_config.initial_quotas, expected);
     }

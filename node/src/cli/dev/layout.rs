@@ -269,7 +269,6 @@ impl DevLayout {
         // protect against abusive clients.
         let limits = toml::toml! {
             sender-share = 100
-            new-device-share = 100
             network-disk-share = 100
             sender-messages = 0
             sender-size = "0B"

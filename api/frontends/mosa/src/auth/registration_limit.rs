@@ -168,7 +168,7 @@ impl RegistrationLimiter {
         let client_addr = client.addr();
         let rate = RegistrationRate {
             per_hour: client_addr.scale_limit(settings.registrations_per_hour),
-            burst: client_addr.scale_limit(settings.registrations_burst),
+            burst: client_addr.scale_limit(settings.registrations_burst()),
         };
         self.record_registration(&self.registration_limit_entity(&client_addr)?, rate, deadline)
             .await

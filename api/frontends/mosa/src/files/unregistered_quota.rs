@@ -12,6 +12,7 @@ use heliograph_cluster_api::{
         EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy,
         Transaction, TxnError,
     },
+    settings::MAX_UNREGISTERED_BYTES,
 };
 use heliograph_server::Problem;
 use serde::{Deserialize, Serialize};
@@ -28,7 +29,7 @@ const MAX_FILES: usize = 256;
 const MAX_FILES_PER_SENDER: usize = MAX_FILES / 4;
 /// Maximum number of attempts to count a file toward the quota of an unregistered recipient. An
 /// attempt is repeated if another file for the same recipient was added concurrently. The value
-/// equals the default number of messages that may wait for an unregistered device id.
+/// equals the number of messages that may wait for an unregistered device id.
 const MAX_ATTEMPTS: usize = 32;
 
 /// One file's use of the quota.
@@ -56,13 +57,13 @@ impl ChargedFiles {
         };
         let fits = |(files, bytes), percent: u8| {
             files <= MAX_FILES * usize::from(percent) / 100
-                && bytes <= settings.unregistered_size * u64::from(percent) / 100
+                && bytes <= MAX_UNREGISTERED_BYTES * u64::from(percent) / 100
         };
         let (sender_files, sender_bytes) = usage(&|charge| charge.sender == new.sender);
         let new_devices = usage(&|charge| charge.is_new_device);
         let has_room = sender_files <= MAX_FILES_PER_SENDER
             && fits(usage(&|_| true), 100)
-            && (!new.is_new_device || fits(new_devices, settings.new_device_share));
+            && (!new.is_new_device || fits(new_devices, settings.new_device_share()));
         has_room.then_some(sender_bytes)
     }
 }

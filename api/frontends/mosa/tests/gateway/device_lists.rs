@@ -89,13 +89,11 @@ async fn concurrent_additions_stop_at_16_devices_and_notices_are_charged() {
     let devices = listed(&alice).await;
     assert_eq!(devices.len(), 16);
 
-    server.relay.update_settings(|settings| {
-        (settings.requests_per_second, settings.requests_burst) = (1, 10);
-    });
+    server.relay.update_settings(|settings| settings.requests_per_second = 1);
     let member = Device::new(&server, devices[1].as_str().unwrap());
-    // Each change costs 16 s of the allowance. Without the notices, all 10 requests would pass.
+    // Each change costs 16 s of the allowance. Without the notices, all 5 requests would pass.
     let mut statuses = Vec::new();
-    for _ in 0..10 {
+    for _ in 0..5 {
         statuses.push(add(&member, "alice").await.status);
     }
     assert!(statuses[0] == 200 && statuses.contains(&429), "{statuses:?}");

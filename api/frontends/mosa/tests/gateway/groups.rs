@@ -360,9 +360,7 @@ async fn notices_count_toward_the_rate_limit_of_the_sender() {
         Device::new(&server, name).await;
     }
     let alice = Device::new(&server, "alice").await;
-    server.relay.update_settings(|settings| {
-        (settings.requests_per_second, settings.requests_burst) = (1, 5);
-    });
+    server.relay.update_settings(|settings| settings.requests_per_second = 1);
     alice.commit(0, json!({ "add": names })).await;
     assert_fails(&alice.try_log(0).await, 429, "rate_limited");
 }

@@ -151,9 +151,7 @@ async fn largest_claim_succeeds_and_is_charged_per_device() {
     for name in &names {
         Device::new(&server, name).publish(1).await;
     }
-    server.relay.update_settings(|settings| {
-        (settings.requests_per_second, settings.requests_burst) = (1, 10);
-    });
+    server.relay.update_settings(|settings| settings.requests_per_second = 1);
     let alice = Device::new(&server, "alice");
     let claimed = alice.claim_with(json!({ "devices": names })).await.json();
     let packages = claimed["key_packages"].as_array().unwrap().iter();

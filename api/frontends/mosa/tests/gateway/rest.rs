@@ -399,15 +399,14 @@ async fn relay_errors_map_to_http_statuses() {
 #[tokio::test]
 async fn rate_limited_device_gets_retry_after() {
     let server = start_server();
-    server.relay.update_settings(|settings| {
-        (settings.requests_per_second, settings.requests_burst) = (1, 2)
-    });
+    server.relay.update_settings(|settings| settings.requests_per_second = 1);
     let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
     let receive = |key, name| {
         get(&format!("/api/v1/messages/receive/{name}")).bearer(key).send(server.address)
     };
-    assert_eq!(receive(&alice, "alice").await.status, 200);
-    assert_eq!(receive(&alice, "alice").await.status, 200);
+    for _ in 0..5 {
+        assert_eq!(receive(&alice, "alice").await.status, 200);
+    }
     let rejected = receive(&alice, "alice").await;
     assert_eq!((rejected.status, rejected.problem_code().as_str()), (429, "rate_limited"));
     assert_eq!(rejected.header("retry-after"), Some("1"));

@@ -76,7 +76,7 @@ async fn disabled_features_are_rejected_and_messages_still_work() {
 #[tokio::test]
 async fn registrations_are_limited_per_address() {
     let server = start_server();
-    server.relay.update_settings(|settings| settings.registrations_burst = 3);
+    server.relay.update_settings(|settings| settings.registrations_per_hour = 6);
     for device in ["a", "b", "c"] {
         assert_eq!(register(&server, device, "192.0.2.1").await.status, 200);
     }
@@ -87,12 +87,12 @@ async fn registrations_are_limited_per_address() {
     );
     let wait: u32 = rejected.header("retry-after").unwrap().parse().unwrap();
     assert!(
-        (170..=180).contains(&wait),
-        "20 registrations per hour should give a Retry-After of about 180 s, got {wait}"
+        (590..=600).contains(&wait),
+        "6 registrations per hour should give a Retry-After of about 600 s, got {wait}"
     );
     let expected = format!("\"registrations\";r=0;t={wait}");
     assert_eq!(rejected.header("ratelimit"), Some(expected.as_str()));
-    assert_eq!(rejected.header("ratelimit-policy"), Some("\"registrations\";q=3;w=540"));
+    assert_eq!(rejected.header("ratelimit-policy"), Some("\"registrations\";q=3;w=1800"));
     assert_eq!(
         register(&server, "a", "192.0.2.1").await.status,
         200,
@@ -106,7 +106,7 @@ async fn registrations_are_limited_per_address() {
 #[tokio::test]
 async fn registration_limit_applies_to_loopback() {
     let server = start_server();
-    server.relay.update_settings(|settings| settings.registrations_burst = 1);
+    server.relay.update_settings(|settings| settings.registrations_per_hour = 2);
     let register_status = async |device: &str| {
         let body = json!({ "device_id": device, "public_key": "ab".repeat(32) });
         post(REGISTER, &body).send(server.address).await.status
@@ -141,7 +141,7 @@ async fn banned_network_is_rejected_on_client_port() {
 async fn shared_network_gets_higher_limits() {
     let server = start_server();
     server.relay.update_settings(|settings| {
-        (settings.registrations_burst, settings.connections_per_address) = (1, 1)
+        (settings.registrations_per_hour, settings.connections_per_address) = (2, 1)
     });
     let shared_network = "203.0.113.0/24".parse().unwrap();
     assert_eq!(register(&server, "a", "203.0.113.7").await.status, 200);

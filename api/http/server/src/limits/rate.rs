@@ -19,7 +19,7 @@ pub struct Rate {
 
 impl From<&Settings> for Rate {
     fn from(settings: &Settings) -> Self {
-        Self { per_second: settings.requests_per_second, burst: settings.requests_burst }
+        Self { per_second: settings.requests_per_second, burst: settings.requests_burst() }
     }
 }
 
