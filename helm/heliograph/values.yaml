@@ -179,6 +179,9 @@ outbound:
   proxySecretName: ""
   # Domains, IP addresses and networks that are called without the proxy, separated by commas.
   noProxy: .svc,.cluster.local
+  # Private networks in which nodes may contact push services, and the webhooks and identity
+  # providers of Meshtastic web users, for example [10.0.0.0/8]. Public addresses are always allowed.
+  allowedPrivateNetworks: []
 
 # Obtains and renews the nodes' HTTPS certificate from an ACME certificate authority (CA), such as
 # Let's Encrypt.
@@ -218,9 +221,6 @@ web:
 push:
   # Contact email address for push services. Defaults to client.publicUrl.
   contact: ""
-  # Private networks in which nodes may contact push services, for example [10.0.0.0/8]. Public
-  # addresses are always allowed.
-  allowedPrivateNetworks: []
 
 # STUN and TURN servers that let calls traverse NAT.
 calls:
@@ -246,21 +246,13 @@ mesh:
     port: 8883
     # Annotations of the Service.
     annotations: {}
-  # Name of the mesh's primary channel, as configured on the radios.
-  channel: LongFast
-  # Secret with the encryption key of the Meshtastic channel, in Base64, under `channel-key`. If
-  # empty, Meshtastic's default key is used.
-  channelSecretName: ""
-  # All channels that the cluster serves, instead of mesh.channel and mesh.channelSecretName.
+  # The channels that the cluster serves. If empty, it serves LongFast with Meshtastic's default key.
   # Example: [{ name: MediumFast }, { name: Hikers, secretName: hikers, webAccess: read }]. The
-  # Secret holds the channel's key under `channel-key`. Further fields are id, modemPreset and
-  # postAirtime; see docs/reference/configuration.md.
+  # Secret holds the channel's key in Base64 under `channel-key`. Further fields are id, modemPreset
+  # and postAirtime; see docs/reference/configuration.md.
   channels: []
   # Networks from which gateways may connect without a password, for example [10.0.0.0/8].
   trustedNetworks: []
-  # Private networks in which nodes may contact webhooks, push services and identity providers.
-  # Public addresses are always allowed.
-  allowedPrivateNetworks: []
   # Maximum number of times that radios may forward a web user's message.
   maxHops: 7
   # Words that web users may not use in their names or in unencrypted messages.

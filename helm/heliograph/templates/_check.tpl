@@ -43,9 +43,6 @@
 {{- if and $.Values.calls.turnUrls (not $.Values.calls.turnSecretName) -}}
 {{- fail "calls.turnUrls requires calls.turnSecretName: set it to a Secret whose key `turn-secret` is shared with the TURN servers" -}}
 {{- end -}}
-{{- if and $.Values.mesh.channels (or $.Values.mesh.channelSecretName (ne $.Values.mesh.channel "LongFast")) -}}
-{{- fail "mesh.channels cannot be combined with mesh.channel or mesh.channelSecretName: move that channel into the list" -}}
-{{- end -}}
 {{- if and $.Values.mesh.billing.url (not $.Values.mesh.billing.secretName) -}}
 {{- fail "mesh.billing.url requires mesh.billing.secretName: set it to a Secret with the keys `api-key` and `webhook-secret`" -}}
 {{- end -}}

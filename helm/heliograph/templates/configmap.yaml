@@ -176,9 +176,15 @@ data:
 
     [web]
     messenger = {{ .Values.web.messenger }}
+    {{- with .Values.outbound }}
+    {{- if .allowedPrivateNetworks }}
+
+    [outbound]
+    allowed-private-networks = {{ toJson .allowedPrivateNetworks }}
+    {{- end }}
+    {{- end }}
 
     [push]
-    allowed-private-networks = {{ toJson .Values.push.allowedPrivateNetworks }}
     {{- with .Values.push.contact }}
     contact = {{ . | quote }}
     {{- end }}
@@ -219,12 +225,7 @@ data:
 
     [mesh]
     listen = "[::]:8883"
-    channel = {{ .Values.mesh.channel | quote }}
-    {{- if .Values.mesh.channelSecretName }}
-    channel-key-file = "/etc/heliograph/mesh/channel-key"
-    {{- end }}
     trusted-networks = {{ toJson .Values.mesh.trustedNetworks }}
-    allowed-private-networks = {{ toJson .Values.mesh.allowedPrivateNetworks }}
     max-hops = {{ int .Values.mesh.maxHops }}
     blocked-words = {{ toJson .Values.mesh.blockedWords }}
     spam-filter = {{ toJson .Values.mesh.spamFilter }}

@@ -195,11 +195,6 @@ spec:
           projected:
             defaultMode: 0440
             sources:
-              {{- with .Values.mesh.channelSecretName }}
-              - secret:
-                  name: {{ . }}
-                  items: [{ key: channel-key, path: channel-key }]
-              {{- end }}
               {{- /* Channels can share a Secret, but a path must appear only once. */}}
               {{- $channelSecrets := list }}
               {{- range .Values.mesh.channels }}

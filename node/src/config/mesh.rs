@@ -19,22 +19,11 @@ pub(crate) struct MeshSection {
     /// certificate as to HTTPS clients. Connections without TLS are accepted only from private
     /// addresses and `mesh.trusted-networks`.
     pub(crate) listen: Option<SocketAddr>,
-    /// The name of the primary Meshtastic channel that the radios use. For several channels, use
-    /// `mesh.channels` instead.
-    #[default("LongFast")]
-    pub(crate) channel: String,
-    /// File that holds the encryption key of the Meshtastic channel, in Base64. Defaults to
-    /// Meshtastic's public default key. The node uses the key only to decrypt the acknowledgments
-    /// and names that radios send.
-    pub(crate) channel_key_file: Option<PathBuf>,
-    /// All Meshtastic channels that the cluster serves. The list replaces `mesh.channel` and
-    /// `mesh.channel-key-file`. Must be the same on every node.
+    /// The Meshtastic channels that the cluster serves. If the list is empty, the cluster serves
+    /// `LongFast` with Meshtastic's public default key. Must be the same on every node.
     pub(crate) channels: Vec<ChannelSection>,
     /// The IP networks from which Meshtastic gateway radios may connect without a password.
     pub(crate) trusted_networks: Vec<Subnet>,
-    /// The private IP networks in which the node may contact webhooks, push notification services
-    /// and identity providers. Hosts on the public Internet are always allowed.
-    pub(crate) allowed_private_networks: Vec<Subnet>,
     /// Maximum number of times that radios in the mesh may forward a message from a web user. With
     /// 0, only the radio that is connected to the cluster gets it. Meshtastic allows at most 7.
     #[default(7)]

@@ -577,9 +577,6 @@ pub(crate) struct AcmeSection {
     pub(crate) directory: String,
     /// The contact email address given to the certificate authority.
     pub(crate) contact: Option<String>,
-    /// PEM file with the CA certificate that verifies HTTPS connections to the ACME server, instead
-    /// of the CAs that all other outgoing requests trust. See also `outbound.ca-file`.
-    pub(crate) ca_file: Option<PathBuf>,
     /// The listen address for ACME HTTP-01 challenges. All other requests to this address are
     /// redirected to HTTPS.
     pub(crate) http_listen: Option<SocketAddr>,
@@ -600,9 +597,6 @@ pub(crate) struct PushSection {
     /// The email address at which push notification services can contact the operator. If unset,
     /// the node gives them the URL in `client.public-url` instead.
     pub(crate) contact: Option<String>,
-    /// The private IP networks in which the node may contact push notification services. Services
-    /// on the public Internet are always allowed.
-    pub(crate) allowed_private_networks: Vec<Subnet>,
 }
 
 /// The `[web]` section: the pages that the node serves to browsers.

@@ -334,11 +334,11 @@ fn string_from_environment_may_look_like_another_type() {
 #[test]
 #[cfg(feature = "mesh")]
 fn mesh_paths_are_relative_to_configuration_file() {
-    let mesh = "[mesh]\nchannel-key-file = 'k'\n\
+    let mesh = "[[mesh.channels]]\nname = 'c'\nkey-file = 'k'\n\
                 [[mesh.issuers]]\nissuer = 'a'\naudience = 'b'\nsecret-file = 's'\n";
     let config = load_with(&(minimal_config() + mesh), &[]).unwrap();
     let dir = config.node.data_dir.parent().unwrap();
-    assert_eq!(config.mesh.channel_key_file, Some(dir.join("k")));
+    assert_eq!(config.mesh.channels[0].key_file, Some(dir.join("k")));
     assert_eq!(config.mesh.issuers[0].secret_file, Some(dir.join("s")));
 }
 

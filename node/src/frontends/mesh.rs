@@ -28,20 +28,9 @@ fn build(config: &Config, security: Security) -> Result<Option<Box<dyn Frontend>
     let section = &config.mesh;
     let Some(listen) = section.listen else { return Ok(None) };
     let mut mesh = mesh::MeshConfig::new(listen);
-    let has_single_channel = section.channel != mesh.channel || section.channel_key_file.is_some();
-    if has_single_channel && !section.channels.is_empty() {
-        let message = "`mesh.channels` cannot be combined with `mesh.channel` or \
-             `mesh.channel-key-file`; move that channel into the list";
-        return Err(anyhow::anyhow!(message)).or_exit(ExitReason::Configuration);
-    }
-    let load = |channel| load_channel(channel, &mesh.channel_key);
-    mesh.channels = section.channels.iter().map(load).collect::<Result<_, _>>()?;
-    mesh.channel.clone_from(&section.channel);
-    if let Some(path) = &section.channel_key_file {
-        mesh.channel_key = read_config_file("mesh.channel-key-file", path)?;
-    }
+    mesh.channels = section.channels.iter().map(load_channel).collect::<Result<_, _>>()?;
     mesh.trusted_networks.clone_from(&section.trusted_networks);
-    mesh.networks.clone_from(&section.allowed_private_networks);
+    mesh.networks.clone_from(&config.outbound.allowed_private_networks);
     mesh.max_hops = section.max_hops;
     mesh.blocked_words.clone_from(&section.blocked_words);
     mesh.spam_filter = section.spam_filter;
@@ -57,10 +46,10 @@ fn build(config: &Config, security: Security) -> Result<Option<Box<dyn Frontend>
 }
 
 /// Loads the settings and the key of a Meshtastic channel.
-fn load_channel(section: &ChannelSection, default_key: &str) -> Result<ChannelConfig, ExitError> {
+fn load_channel(section: &ChannelSection) -> Result<ChannelConfig, ExitError> {
     let key = match &section.key_file {
         Some(path) => read_config_file("mesh.channels.key-file", path)?,
-        None => default_key.to_owned(),
+        None => ChannelConfig::DEFAULT_KEY.to_owned(),
     };
     Ok(ChannelConfig {
         id: section.id.as_ref().unwrap_or(&section.name).clone(),

@@ -111,7 +111,6 @@ pub(crate) fn entity_handlers(
 pub(crate) fn validate_config(config: &Config) -> Result<(), ExitError> {
     build_mosa(config)?;
     build_web_app(config)?;
-    build_acme(config)?;
     for optional in OPTIONAL_FRONTENDS {
         (optional.build)(config, Security::Plaintext)?;
     }
@@ -120,26 +119,21 @@ pub(crate) fn validate_config(config: &Config) -> Result<(), ExitError> {
 }
 
 /// Builds the ACME frontend. Returns `None` if `acme.names` is empty.
-pub(crate) fn build_acme(config: &Config) -> Result<Option<AcmeFrontend>, ExitError> {
+pub(crate) fn build_acme(config: &Config) -> Option<AcmeFrontend> {
     let acme = &config.acme;
     if acme.names.is_empty() {
-        return Ok(None);
+        return None;
     }
-    let roots_pem = acme.ca_file.as_ref().map(fs::read).transpose();
     let acme = acme::AcmeConfig {
         names: acme.names.iter().map(|name| name.to_ascii_lowercase()).collect(),
         directory_url: acme.directory.clone(),
         contact: acme.contact.clone(),
-        roots_pem: roots_pem
-            .context("`acme.ca-file`")
-            .or_exit(ExitReason::Configuration)?
-            .unwrap_or_default(),
         http_listen: acme.http_listen,
         public_url: config.client.public_url.clone().filter(|url| url.starts_with("https:")),
         is_only_node: config.cluster.seeds.is_empty()
             && matches!(&config.cluster.members[..], [only] if only.id == config.node.id),
     };
-    AcmeFrontend::new(acme).context("`acme.ca-file`").or_exit(ExitReason::Configuration).map(Some)
+    Some(AcmeFrontend::new(acme))
 }
 
 /// Returns the host names of the client certificate. An unreadable certificate is reported later,
@@ -164,8 +158,7 @@ fn build_mosa(config: &Config) -> Result<MosaFrontend, ExitError> {
         ..mosa::MosaConfig::default()
     };
     mosa_config.turn_secret = load_turn_secret(config)?;
-    let push = &config.push;
-    mosa_config.push.networks.clone_from(&push.allowed_private_networks);
+    mosa_config.push.networks.clone_from(&config.outbound.allowed_private_networks);
     mosa_config.push.contact = push_contact(config);
     MosaFrontend::new(mosa_config).context("`client`").or_exit(ExitReason::Configuration)
 }

@@ -207,7 +207,7 @@ fn gateway_connects_with_printed_credentials_until_removed() {
         "[client]\nlisten = \"127.0.0.1:{http}\"\n\
          certificate-file = \"node-1-https.crt\"\nprivate-key-file = \"node-1-https.key\"\n\
          [admin]\nlisten = \"127.0.0.1:{admin}\"\ntoken-file = \"../token\"\n\
-         [mesh]\nlisten = \"127.0.0.1:{mqtt}\"\nchannel = \"Ann's hut\"\n"
+         [mesh]\nlisten = \"127.0.0.1:{mqtt}\"\nchannels = [{{ name = \"Ann's hut\" }}]\n"
     );
     let config = support::configure_single_node(dir.path(), "shards = 1", &sections);
     let _node = TestProcess::serve(&config);

@@ -74,7 +74,6 @@ fn create_mounts() -> TempDir {
     }
     for (path, text) in [
         ("calls/turn-secret", "0123456789abcdef"),
-        ("mesh/channel-key", "AQ=="),
         ("mesh/channels/club", "Ag=="),
         ("mesh/btcpay/api-key", "key"),
         ("mesh/btcpay/webhook-secret", "secret"),
@@ -127,14 +126,12 @@ fn rendered_config_passes_serve_check() {
         ("/operator/mapAttribution", json!("© OpenStreetMap contributors")),
         ("/web/messenger", json!(false)),
         ("/push/contact", json!("admin@example.org")),
-        ("/push/allowedPrivateNetworks", json!(["10.0.0.0/8"])),
+        ("/outbound/allowedPrivateNetworks", json!(["10.0.0.0/8"])),
         ("/calls/stunUrls", json!(["stun:turn.example.org:3478"])),
         ("/calls/turnUrls", json!(["turn:turn.example.org:3478"])),
         ("/calls/turnSecretName", json!("turn")),
         ("/mesh/enabled", json!(true)),
-        ("/mesh/channelSecretName", json!("channel")),
         ("/mesh/trustedNetworks", json!(["10.0.0.0/8"])),
-        ("/mesh/allowedPrivateNetworks", json!(["10.0.0.0/8"])),
         ("/mesh/maxHops", json!(3)),
         ("/mesh/blockedWords", json!(["casino"])),
         ("/mesh/spamFilter", json!(false)),

@@ -27,6 +27,8 @@ pub struct ChannelConfig {
 }
 
 impl ChannelConfig {
+    /// The public key that radios use by default, in Base64.
+    pub const DEFAULT_KEY: &str = "AQ==";
     /// The default of [`ChannelConfig::post_airtime`]: 1% of an hour, or about 35 short posts on
     /// `LongFast`.
     pub const DEFAULT_POST_AIRTIME: Duration = Duration::from_secs(36);

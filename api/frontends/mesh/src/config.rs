@@ -23,13 +23,7 @@ pub struct MeshConfig {
     /// Whether and how the MQTT listener uses TLS. Radios on private or trusted networks may
     /// connect without TLS, because some radio hardware does not support TLS.
     pub security: Security,
-    /// Name of the mesh's primary channel, as configured on the radios.
-    pub channel: String,
-    /// The channel key in Base64, as radios display it. It is used only to read acknowledgments,
-    /// node info and positions.
-    pub channel_key: String,
-    /// All channels that the cluster serves. If not empty, the list replaces `channel` and
-    /// `channel_key`.
+    /// The channels that the cluster serves. An empty list means `LongFast` with the default key.
     pub channels: Vec<ChannelConfig>,
     /// Networks from which gateways can connect without a password.
     pub trusted_networks: Vec<Subnet>,
@@ -65,8 +59,6 @@ impl MeshConfig {
         Self {
             listen,
             security: Security::Plaintext,
-            channel: "LongFast".into(),
-            channel_key: "AQ==".into(),
             channels: Vec::new(),
             trusted_networks: Vec::new(),
             networks: Vec::new(),
@@ -99,16 +91,10 @@ impl MeshConfig {
     }
 
     pub(crate) fn parse_channels(&self) -> Result<ChannelCatalog, MeshConfigError> {
-        if self.channels.is_empty() {
-            let config = ChannelConfig::new(&self.channel, &self.channel_key);
-            return match validate_channel(&config, &ChannelCatalog(Vec::new())) {
-                Ok(single) => Ok(ChannelCatalog(vec![single])),
-                Err(ChannelProblem::Key) => Err(MeshConfigError::InvalidChannelKey),
-                Err(problem) => Err(MeshConfigError::InvalidChannel { id: config.id, problem }),
-            };
-        }
+        let factory = [ChannelConfig::new("LongFast", ChannelConfig::DEFAULT_KEY)];
+        let channels = if self.channels.is_empty() { &factory[..] } else { &self.channels[..] };
         let mut catalog = ChannelCatalog(Vec::new());
-        for config in &self.channels {
+        for config in channels {
             let served = validate_channel(config, &catalog).map_err(|problem| {
                 MeshConfigError::InvalidChannel { id: config.id.clone(), problem }
             })?;
@@ -176,9 +162,6 @@ pub enum ChannelProblem {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MeshConfigError {
-    /// The channel key is not valid Base64 or is too long.
-    #[error("the channel key must be Base64 of at most 32 bytes, as radios display it")]
-    InvalidChannelKey,
     /// A channel is invalid.
     #[error("channel `{id}`: {problem}")]
     InvalidChannel {
@@ -232,13 +215,12 @@ mod tests {
     }
 
     #[test]
-    fn single_channel_that_no_radio_can_have_is_rejected() {
+    fn channel_name_that_no_radio_can_have_is_rejected() {
         for (name, is_valid) in
             [("ElevenBytes", true), ("TwelveLetter", false), ("Привет", false), ("A#1", false)]
         {
-            let config =
-                MeshConfig { channel: name.into(), ..MeshConfig::new(([127, 0, 0, 1], 0).into()) };
-            assert_eq!(config.parse_channels().is_ok(), is_valid, "{name}");
+            let problem = problem_with(ChannelConfig::new(name, "AQ=="));
+            assert_eq!(problem.is_none(), is_valid, "{name}");
         }
     }
 

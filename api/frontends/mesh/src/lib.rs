@@ -28,8 +28,8 @@
 //! assert_eq!(frontend.name(), "mesh");
 //!
 //! // An invalid configuration is rejected before the server starts.
-//! config.channel_key = "not Base64".into();
-//! assert_eq!(MeshFrontend::new(config).err(), Some(MeshConfigError::InvalidChannelKey));
+//! config.plans[1].name = "free".into();
+//! assert_eq!(MeshFrontend::new(config).err(), Some(MeshConfigError::DuplicatePlan));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!

@@ -26,8 +26,7 @@ pub(crate) fn advice(error: &AcmeError, uses_http: bool) -> &'static str {
         AcmeError::Ca(instant_acme::Error::Api(problem)) => &problem.r#type,
         AcmeError::Ca(_) | AcmeError::Timeout => {
             return "Check that this server can reach `acme.directory`, and that its clock is \
-                    correct. A private certificate authority also needs `outbound.ca-file` or \
-                    `acme.ca-file`.";
+                    correct. A private certificate authority also needs `outbound.ca-file`.";
         }
         _ => &None,
     };

@@ -20,11 +20,10 @@
 //!     names: vec!["relay.example.org".to_owned()],
 //!     directory_url: "https://acme.example.org/directory".to_owned(),
 //!     contact: Some("admin@example.org".to_owned()),
-//!     roots_pem: Vec::new(),
 //!     http_listen: None,
 //!     public_url: None,
 //!     is_only_node: false,
-//! })?;
+//! });
 //! let listener = ListenerConfig::new("[::]:443".parse()?, Security::Acme(acme.cert_resolver()));
 //! assert_eq!(*acme.expiry().borrow(), None, "no certificate has been issued yet");
 //! # Ok::<(), Box<dyn std::error::Error>>(())
@@ -42,7 +41,7 @@ use heliograph_cluster_api::{
     Secret, SecretName,
     entities::{ChangeError, Entities, EntityHandler, Transaction, TxnError},
 };
-use heliograph_egress::{Dependency, EgressClient, EgressPolicy, parse_roots};
+use heliograph_egress::{Dependency, EgressClient, EgressPolicy};
 use heliograph_server::{Frontend, FrontendContext, Security, ServerBuilder};
 use rustls::server::ResolvesServerCert;
 use tokio::{
@@ -72,9 +71,6 @@ pub struct AcmeConfig {
     pub directory_url: String,
     /// Contact email address for the ACME account.
     pub contact: Option<String>,
-    /// PEM root certificates for verifying the ACME server. If empty, the public web roots are
-    /// used.
-    pub roots_pem: Vec<u8>,
     /// Listen address for HTTP-01 challenges. Port 80 of every DNS name must be routed to this
     /// address.
     pub http_listen: Option<SocketAddr>,
@@ -100,9 +96,6 @@ pub enum CertificateState {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AcmeError {
-    /// The configured root certificates are not valid PEM certificates.
-    #[error("the root certificates for the ACME server are not valid PEM certificates")]
-    InvalidRoots,
     /// The ACME server is unreachable or rejected the request.
     #[error(transparent)]
     Ca(#[from] instant_acme::Error),
@@ -159,23 +152,11 @@ impl fmt::Debug for AcmeFrontend {
 
 impl AcmeFrontend {
     /// Creates the frontend without contacting the CA.
-    ///
-    /// # Errors
-    /// Returns [`AcmeError::InvalidRoots`] if the configured root certificates are not valid PEM.
-    pub fn new(config: AcmeConfig) -> Result<Self, AcmeError> {
-        let egress = if config.roots_pem.is_empty() {
-            EgressClient::new(Dependency::Acme, EgressPolicy::allow_all())
-        } else {
-            let roots = parse_roots(&config.roots_pem).filter(|roots| !roots.is_empty());
-            EgressClient::with_roots(
-                Dependency::Acme,
-                EgressPolicy::allow_all(),
-                roots.ok_or(AcmeError::InvalidRoots)?,
-            )
-        };
+    pub fn new(config: AcmeConfig) -> Self {
+        let egress = EgressClient::new(Dependency::Acme, EgressPolicy::allow_all());
         let (resolver, expiry) = (Arc::new(CertResolver::default()), watch::Sender::new(None));
         let state = watch::Sender::new(CertificateState::Pending);
-        Ok(Self(Arc::new(Inner { config, https: HttpsClient(egress), resolver, expiry, state })))
+        Self(Arc::new(Inner { config, https: HttpsClient(egress), resolver, expiry, state }))
     }
 
     /// Returns the certificate resolver for TLS listeners. It has no certificate until one is

@@ -2,7 +2,7 @@
 //!
 //! No check changes anything. A failure is a warning, because the node runs without the service.
 
-use std::{fs, path::Path, time::Duration};
+use std::{path::Path, time::Duration};
 
 use futures_util::{
     FutureExt as _,
@@ -56,12 +56,11 @@ fn operator_checks(config: &Config) -> Vec<Check<'_>> {
     let client = |dependency| EgressClient::new(dependency, EgressPolicy::allow_all());
     let mut checks = Vec::new();
     if !config.acme.names.is_empty() {
-        // The configuration check has already reported an unusable file.
-        let pem = config.acme.ca_file.as_ref().and_then(|path| fs::read(path).ok());
-        let roots = pem.and_then(|pem| heliograph_egress::parse_roots(&pem));
-        let roots = roots.unwrap_or_else(heliograph_egress::trusted_roots);
-        let client = EgressClient::with_roots(Dependency::Acme, EgressPolicy::allow_all(), roots);
-        checks.push(check_json(client, config.acme.directory.clone(), "newOrder"));
+        checks.push(check_json(
+            client(Dependency::Acme),
+            config.acme.directory.clone(),
+            "newOrder",
+        ));
     }
     if let Some(issuer) = &config.admin.oidc.issuer {
         let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
@@ -93,7 +92,7 @@ fn mesh_checks(config: &Config) -> Vec<Check<'_>> {
             checks.push(skip(Dependency::Billing, "cannot load `mesh.billing`", FIX_CONFIGURATION));
         }
     }
-    let networks = mesh.allowed_private_networks.clone();
+    let networks = config.outbound.allowed_private_networks.clone();
     let policy = EgressPolicy::new(move |address| networks.iter().any(|it| it.contains(address)));
     let client = EgressClient::new(Dependency::TokenIssuer, policy);
     let urls = mesh.issuers.iter().filter_map(|issuer| issuer.jwks_url.clone());

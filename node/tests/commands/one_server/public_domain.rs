@@ -57,7 +57,7 @@ fn serve(machine: &Machine, domain: &str) -> Daemon {
 
 fn use_pebble<'a>(machine: &Machine, command: &'a mut Command) -> &'a mut Command {
     command.env("HELIOGRAPH_ACME__DIRECTORY", "https://127.0.0.1:14000/dir");
-    command.env("HELIOGRAPH_ACME__CA_FILE", machine.path("pebble/client-ca.crt"))
+    command.env("HELIOGRAPH_OUTBOUND__CA_FILE", machine.path("pebble/client-ca.crt"))
 }
 
 /// Runs a client command as `device`, trusting only the certificates that Pebble issues.

@@ -81,8 +81,9 @@ fn start_acme_cluster(
     let (acme_port, management_port, ca_processes) = start_pebble(dir, http, tls);
     fs::copy(dir.join("tls/client-ca.crt"), dir.join("tls/acme-ca.crt")).unwrap();
     let acme = format!(
-        "\n[acme]\nnames = [\"{}\"]\ndirectory = \"https://127.0.0.1:{acme_port}/dir\"\n\
-         contact = \"admin@example.org\"\nca-file = \"acme-ca.crt\"\n",
+        "\n[outbound]\nca-file = \"acme-ca.crt\"\n\
+         [acme]\nnames = [\"{}\"]\ndirectory = \"https://127.0.0.1:{acme_port}/dir\"\n\
+         contact = \"admin@example.org\"\n",
         tls_cluster::HOST
     );
     for node in &mut nodes {
