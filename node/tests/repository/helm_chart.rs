@@ -79,7 +79,7 @@ pub(crate) fn all_features_values() -> Value {
         "calls": { "turnUrls": ["turn:turn.example.org:3478"], "turnSecretName": "turn" },
         "mesh": {
             "enabled": true,
-            "channels": [{ "name": "LongFast", "secretName": "channel" }],
+            "channels": [{ "name": "LongFast", "secretName": "club" }],
             "issuers": [{ "issuer": "school", "audience": "a", "secretName": "school" }],
             "billing": { "url": "https://pay.example.org", "secretName": "btcpay" },
         },
