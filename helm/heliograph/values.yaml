@@ -180,7 +180,8 @@ outbound:
   # Domains, IP addresses and networks that are called without the proxy, separated by commas.
   noProxy: .svc,.cluster.local
   # Private networks in which nodes may contact push services, and the webhooks and identity
-  # providers of Meshtastic web users, for example [10.0.0.0/8]. Public addresses are always allowed.
+  # providers of Meshtastic web users, for example [10.0.0.0/8]. Public addresses are always
+  # allowed.
   allowedPrivateNetworks: []
 
 # Obtains and renews the nodes' HTTPS certificate from an ACME certificate authority (CA), such as
@@ -246,7 +247,7 @@ mesh:
     port: 8883
     # Annotations of the Service.
     annotations: {}
-  # The channels that the cluster serves. If empty, it serves LongFast with Meshtastic's default key.
+  # The channels that the cluster serves. Defaults to LongFast with Meshtastic's default key.
   # Example: [{ name: MediumFast }, { name: Hikers, secretName: hikers, webAccess: read }]. The
   # Secret holds the channel's key in Base64 under `channel-key`. Further fields are id, modemPreset
   # and postAirtime; see docs/reference/configuration.md.

@@ -134,8 +134,8 @@ pub(crate) struct Config {
     /// Settings for graceful shutdown.
     #[serde(default)]
     pub(crate) shutdown: ShutdownSection,
-    /// The values that only tests change. They are loaded separately, so that neither the schema nor
-    /// an error message lists their section.
+    /// The values that only tests change. They are loaded separately, so that neither the schema
+    /// nor an error message lists their section.
     #[serde(skip)]
     pub(crate) test_hooks: TestHooks,
     /// The cluster settings that are set in the configuration file or the environment.

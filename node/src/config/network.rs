@@ -73,6 +73,7 @@ pub(crate) struct OutboundSection {
     pub(crate) no_proxy: Option<String>,
     /// The private IP networks in which the node may contact push notification services, and the
     /// webhooks and identity providers of Meshtastic web users. Users choose the URLs of push
-    /// services and webhooks, so they can make the node send requests to any host in these networks.
+    /// services and webhooks, so they can make the node send requests to any host in these
+    /// networks.
     pub(crate) allowed_private_networks: Vec<Subnet>,
 }

@@ -3,8 +3,8 @@
 //! The check compares sibling modules at every level of the module tree. A module depends on a
 //! sibling if the module, or any module below it, names an item that is defined in or below the
 //! sibling. Re-exports are followed to the definition. An item of another crate belongs to the
-//! module that re-exports it. Test code is ignored, and so are dependencies between a module and its
-//! own ancestors.
+//! module that re-exports it. Test code is ignored, and so are dependencies between a module and
+//! its own ancestors.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
