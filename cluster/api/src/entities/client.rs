@@ -11,20 +11,15 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::Instant;
 
 use super::{
-    ChangeCause, CommitOutcome, EntityBackend, EntityError, EntityHandler, EntityId, EntityKind,
-    EntityMessage, EntityProposal, EntityWatch, HandlerError, HandlerPanicked, IdempotencyKey,
-    MAX_RESPONSE_BYTES, Row, RowRange, Transaction, TxnError,
+    ChangeCause, EntityBackend, EntityError, EntityHandler, EntityId, EntityKind, EntityMessage,
+    EntityWatch, HandlerError, HandlerPanicked, IdempotencyKey, Row, Transaction, TxnError,
     read_set::ReadSet,
-    transaction::{RunOutcome, run},
+    runner::{Next, Runner},
 };
 use crate::{
     Feature, Secret, SecretName, Secrets,
     storage::{self, Client, NetworkId, StorageOwner},
 };
-
-/// Maximum number of bytes that one transaction may read. A transaction should only touch closely
-/// related rows.
-const MAX_READ_BYTES: usize = 4 * 1024 * 1024;
 
 /// An error from running a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -41,12 +36,6 @@ impl<E> From<TxnError> for ChangeError<E> {
     fn from(error: TxnError) -> Self {
         Self::Failed(error.into())
     }
-}
-
-/// The result of a transaction: newly applied, or a duplicate with its stored response.
-enum Outcome<T> {
-    Applied(T),
-    Duplicate(Option<Bytes>),
 }
 
 /// A client for reading and changing the cluster's entities. Clones share the same backend.
@@ -167,30 +156,21 @@ impl Entities {
     /// Runs `body` as a transaction on the entity and commits its writes.
     ///
     /// The writes are applied at most once per `key` within a day. Retries return the original
-    /// response, which is limited to [`MAX_RESPONSE_BYTES`]. `body` may run several times and must
-    /// be deterministic. See [`Transaction`].
+    /// response, which is limited to [`super::MAX_RESPONSE_BYTES`]. `body` may run several times
+    /// and must be deterministic. See [`Transaction`].
     ///
     /// # Errors
     /// Returns [`ChangeError::Rejected`] if `body` fails on the entity's current version. After
     /// [`EntityError::Unavailable`], the change may or may not have been applied. Retry with the
     /// same `key`.
-    pub async fn transact<T, E>(
+    pub fn transact<T: Serialize + DeserializeOwned, E>(
         &self,
         entity: &EntityId,
         key: IdempotencyKey,
         deadline: Instant,
         body: impl FnMut(&mut Transaction<'_>) -> Result<T, E>,
-    ) -> Result<T, ChangeError<E>>
-    where
-        T: Serialize + DeserializeOwned,
-    {
-        match self.run_transaction(entity, ChangeCause::Request(key), deadline, body).await? {
-            Outcome::Applied(value) => Ok(value),
-            Outcome::Duplicate(Some(response)) => {
-                rmp_serde::from_slice(&response).map_err(|_| TxnError::Malformed.into())
-            }
-            Outcome::Duplicate(None) => Err(EntityError::OutOfBounds.into()),
-        }
+    ) -> impl Future<Output = Result<T, ChangeError<E>>> {
+        self.run_transaction(entity, ChangeCause::Request(key), deadline, body, decode_response)
     }
 
     /// Runs a transaction that is safe to repeat, such as storing a value under its hash. `body`
@@ -211,24 +191,14 @@ impl Entities {
     /// # Panics
     /// Panics if `body` makes changes without both reading and writing a row, because such changes
     /// could be applied twice.
-    pub async fn ensure<T: Serialize, E>(
+    pub fn ensure<T: Serialize, E>(
         &self,
         entity: &EntityId,
         deadline: Instant,
         body: impl FnMut(&mut Transaction<'_>) -> Result<T, E>,
-    ) -> Result<T, ChangeError<E>> {
-        match self
-            .run_transaction(
-                entity,
-                ChangeCause::Ensure(self.new_idempotency_key()),
-                deadline,
-                body,
-            )
-            .await?
-        {
-            Outcome::Applied(value) => Ok(value),
-            Outcome::Duplicate(_) => Err(EntityError::Unavailable.into()),
-        }
+    ) -> impl Future<Output = Result<T, ChangeError<E>>> {
+        let cause = ChangeCause::Ensure(self.new_idempotency_key());
+        self.run_transaction(entity, cause, deadline, body, |_| Err(EntityError::Unavailable))
     }
 
     /// Returns the ids of an entity kind's [indexes](super::index), one per shard.
@@ -286,15 +256,11 @@ impl Entities {
         mut body: impl FnMut(&mut Transaction<'_>) -> Result<T, E>,
     ) -> Result<T, ChangeError<E>> {
         let cause = ChangeCause::Request(IdempotencyKey::default());
-        let mut read_set = ReadSet::read_only(self.is_large);
+        let mut runner = self.runner(entity, cause, deadline, ReadSet::read_only(self.is_large));
         loop {
-            match run(entity, cause, &read_set, self.backend.features(), &mut body) {
-                RunOutcome::NeedsRows(ranges) => {
-                    self.fetch(entity, ranges, None, deadline, &mut read_set).await?
-                }
-                RunOutcome::Aborted(error) => return Err(error.into()),
-                RunOutcome::Completed(value, _) => return Ok(value),
-                RunOutcome::Rejected(rejection, _) => return Err(ChangeError::Rejected(rejection)),
+            let result = runner.call(&mut body);
+            if runner.finish_read().await? {
+                return result.map_err(ChangeError::Rejected);
             }
         }
     }
@@ -357,111 +323,77 @@ impl Entities {
             catch_unwind(result).unwrap_or_else(|_| Err(HandlerPanicked.into()))
         };
         let entities = if handler.is_large() { &self.for_large_entities() } else { self };
-        let result =
-            entities.run_transaction(entity, ChangeCause::Message(number), deadline, body).await;
+        let cause = ChangeCause::Message(number);
+        let result = entities.run_transaction(entity, cause, deadline, body, |_| Ok(())).await;
         match (result, message.decode_error()) {
             // Report a decoding failure as such, even if the handler turned it into a rejection.
             (Err(ChangeError::Rejected(_)), Some(error)) => Err(error.into()),
-            (result, _) => result.map(drop),
+            (result, _) => result,
         }
     }
 
+    /// Runs `body` until its writes are committed. If they were committed earlier, `on_duplicate`
+    /// derives the result from the stored response.
+    ///
+    /// This function is compiled once for each transaction, so add new logic to [`Runner`].
     async fn run_transaction<T: Serialize, E>(
         &self,
         entity: &EntityId,
         cause: ChangeCause,
         deadline: Instant,
         mut body: impl FnMut(&mut Transaction<'_>) -> Result<T, E>,
-    ) -> Result<Outcome<T>, ChangeError<E>> {
-        let owner = self.default_owner()?;
-        let is_operator = matches!(storage::current_client(), Some(Client::Operator));
-        let mut body = |txn: &mut Transaction<'_>| {
-            txn.is_operator = is_operator;
-            if let Some(owner) = owner {
-                txn.charge_to(owner);
-            }
-            body(txn)
-        };
-        let mut read_set = ReadSet::new(self.is_large);
-        let (is_ensured, mut fetches) = (matches!(cause, ChangeCause::Ensure(_)), 0_u32);
+        on_duplicate: fn(Option<Bytes>) -> Result<T, EntityError>,
+    ) -> Result<T, ChangeError<E>> {
+        let mut runner = self.writing_runner(entity, cause, deadline)?;
         loop {
-            let (result, proposal) =
-                match run(entity, cause, &read_set, self.backend.features(), &mut body) {
-                    RunOutcome::NeedsRows(ranges) => {
-                        // A call to `Entities::ensure` often has nothing to write. Therefore, its
-                        // first read does not take the entity's write lock.
-                        let lock_for = (!is_ensured || fetches > 0).then_some(cause);
-                        self.fetch(entity, ranges, lock_for, deadline, &mut read_set).await?;
-                        fetches += 1;
-                        continue;
-                    }
-                    RunOutcome::Aborted(error) => return Err(error.into()),
-                    // The transaction failed without reading any rows. Its error cannot be caused
-                    // by outdated data, so return it without asking the leader to check the
-                    // entity's version.
-                    RunOutcome::Rejected(rejection, None) => {
-                        return Err(ChangeError::Rejected(rejection));
-                    }
-                    RunOutcome::Rejected(rejection, read_version) => {
-                        let change = super::ChangeSet { read_version, ..Default::default() };
-                        (Err(rejection), EntityProposal { cause, change, response: None })
-                    }
-                    RunOutcome::Completed(value, change) if is_ensured && change.is_empty() => {
-                        if fetches <= 1 {
-                            return Ok(Outcome::Applied(value));
-                        }
-                        // The transaction wrote nothing, but it holds the entity's write lock.
-                        // Propose an empty change to release that lock.
-                        (Ok(value), EntityProposal { cause, change, response: None })
-                    }
-                    RunOutcome::Completed(value, change) => {
-                        let is_versioned = change.read_version.is_some() && !change.rows.is_empty();
-                        assert!(
-                            is_versioned || !is_ensured,
-                            "a transaction run by `ensure` must both read and write a row, \
-                             because its change could otherwise be applied twice"
-                        );
-                        let response = Some(encode_response(&value)?);
-                        (Ok(value), EntityProposal { cause, change, response })
-                    }
-                };
-            if !proposal.change.is_within_limits() {
-                return Err(EntityError::TooLarge.into());
-            }
-            match self.backend.propose(entity, proposal, deadline).await? {
-                CommitOutcome::Applied => {
-                    return result.map(Outcome::Applied).map_err(ChangeError::Rejected);
+            let result = runner.call_for_commit(&mut body);
+            match runner.commit().await? {
+                Next::Rerun => {}
+                Next::Return => return result.map_err(ChangeError::Rejected),
+                Next::Duplicate(stored) => {
+                    return on_duplicate(stored).map_err(ChangeError::Failed);
                 }
-                CommitOutcome::Duplicate(response) => return Ok(Outcome::Duplicate(response)),
-                CommitOutcome::Conflict if Instant::now() < deadline => {
-                    read_set = ReadSet::new(self.is_large)
-                }
-                CommitOutcome::Conflict => return Err(EntityError::Unavailable.into()),
-                CommitOutcome::OutOfBounds => return Err(EntityError::OutOfBounds.into()),
-                CommitOutcome::TooLarge => return Err(EntityError::TooLarge.into()),
-                CommitOutcome::NotUploaded => return Err(EntityError::NotUploaded.into()),
             }
         }
     }
 
-    async fn fetch(
-        &self,
-        entity: &EntityId,
-        ranges: Vec<RowRange>,
-        lock_for: Option<ChangeCause>,
+    fn writing_runner<'a>(
+        &'a self,
+        entity: &'a EntityId,
+        cause: ChangeCause,
         deadline: Instant,
-        read_set: &mut ReadSet,
-    ) -> Result<(), EntityError> {
-        read_set.merge(self.backend.read(entity, ranges, lock_for, deadline).await?);
-        if read_set.bytes() > MAX_READ_BYTES {
-            return Err(EntityError::TooLarge);
+    ) -> Result<Runner<'a>, EntityError> {
+        Ok(Runner {
+            owner: self.default_owner()?,
+            is_operator: matches!(storage::current_client(), Some(Client::Operator)),
+            ..self.runner(entity, cause, deadline, ReadSet::new(self.is_large))
+        })
+    }
+
+    fn runner<'a>(
+        &'a self,
+        entity: &'a EntityId,
+        cause: ChangeCause,
+        deadline: Instant,
+        read_set: ReadSet,
+    ) -> Runner<'a> {
+        Runner {
+            backend: &*self.backend,
+            entity,
+            cause,
+            deadline,
+            owner: None,
+            is_operator: false,
+            read_set,
+            fetches: 0,
+            outcome: None,
+            response: None,
         }
-        Ok(())
     }
 }
 
-fn encode_response(response: &impl Serialize) -> Result<Bytes, EntityError> {
-    let bytes =
-        rmp_serde::to_vec(response).expect("encoding a plain response into memory cannot fail");
-    if bytes.len() > MAX_RESPONSE_BYTES { Err(EntityError::TooLarge) } else { Ok(bytes.into()) }
+/// Decodes the response that the first run of a repeated transaction has stored.
+fn decode_response<T: DeserializeOwned>(stored: Option<Bytes>) -> Result<T, EntityError> {
+    let response = stored.ok_or(EntityError::OutOfBounds)?;
+    rmp_serde::from_slice(&response).map_err(|_| TxnError::Malformed.into())
 }

@@ -21,6 +21,7 @@ mod index_rows;
 mod message_owner;
 mod read_set;
 mod row;
+mod runner;
 mod schema_version;
 mod time;
 mod transaction;

@@ -123,7 +123,7 @@ fn classify_decode_error(error: &rmp_serde::decode::Error) -> TxnError {
     }
 }
 
-fn to_msgpack(value: &impl Serialize) -> Vec<u8> {
+pub(super) fn to_msgpack(value: &impl Serialize) -> Vec<u8> {
     /// A buffer size that is enough for most rows.
     const INITIAL_CAPACITY: usize = 512;
     let mut body = Vec::with_capacity(INITIAL_CAPACITY);

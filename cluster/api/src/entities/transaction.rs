@@ -51,7 +51,7 @@ pub struct Transaction<'a> {
     row_owners: BTreeMap<Bytes, StorageOwner>,
     message_owners: BTreeMap<usize, StorageOwner>,
     /// Whether an operator has requested the transaction.
-    pub(super) is_operator: bool,
+    is_operator: bool,
     /// Whether the transaction handles a message or a timer.
     pub(super) is_handler: bool,
     /// The policies of the rows that the transaction creates, without duplicates.
@@ -464,46 +464,41 @@ impl Transaction<'_> {
     }
 }
 
-/// The result of calling a transaction's closure once. A transaction may call its closure several
+/// A transaction's closure. As a trait object, it needs no copy of the functions that call it.
+pub(super) type Body<'a, T, E> = &'a mut dyn FnMut(&mut Transaction<'_>) -> Result<T, E>;
+
+/// The state with which a call of a transaction's closure starts.
+pub(super) struct RunInput<'a> {
+    pub(super) entity: &'a EntityId,
+    pub(super) cause: ChangeCause,
+    pub(super) read_set: &'a ReadSet,
+    /// The mask of enabled cluster features.
+    pub(super) features: u64,
+    pub(super) owner: Option<StorageOwner>,
+    pub(super) is_operator: bool,
+}
+
+/// The outcome of calling a transaction's closure once. A transaction may call its closure several
 /// times.
-#[expect(clippy::large_enum_variant, reason = "the caller matches on the value immediately")]
-pub(super) enum RunOutcome<T, E> {
+#[expect(clippy::large_enum_variant, reason = "a transaction holds one value at a time")]
+pub(super) enum RunOutcome {
     /// These rows must be fetched from the leader before the transaction's closure is called again.
     NeedsRows(Vec<RowRange>),
     /// The transaction was aborted, for example because a row could not be decoded.
     Aborted(TxnError),
-    /// The transaction's closure succeeded. Contains its return value and its writes.
-    Completed(T, ChangeSet),
-    /// The transaction's closure returned an error. Also contains the version of the entity that
-    /// the closure read, if it read any rows.
-    Rejected(E, Option<u64>),
+    /// The transaction's closure succeeded. Contains its writes.
+    Completed(ChangeSet),
+    /// The transaction's closure returned an error. Contains the version of the entity that the
+    /// closure read, if it read any rows.
+    Rejected(Option<u64>),
 }
 
-/// Calls the transaction's closure `body` on the rows fetched so far. `features` is the mask of
-/// enabled cluster features. Debug builds call `body` twice to check that it is deterministic.
-pub(super) fn run<T, E>(
-    entity: &EntityId,
-    cause: ChangeCause,
-    read_set: &ReadSet,
-    features: u64,
-    body: &mut impl FnMut(&mut Transaction<'_>) -> Result<T, E>,
-) -> RunOutcome<T, E> {
-    // Pass `body` to `run_checked` as a trait object. `run_checked` is then compiled only once, and
-    // not once for each closure type.
+/// Calls the transaction's closure `body` on the rows fetched so far. Debug builds call `body`
+/// twice to check that it is deterministic.
+pub(super) fn run<T, E>(input: &RunInput<'_>, body: Body<'_, T, E>) -> (Result<T, E>, RunOutcome) {
     let mut result = None;
-    let mut capture_result = |txn: &mut Transaction<'_>| {
-        if result.get_or_insert(body(txn)).is_ok() {
-            txn.enforce_policies();
-        }
-    };
-    let (error, missing, change) =
-        run_checked(entity, cause, read_set, features, &mut capture_result);
-    match (error, result.expect("`run_checked` calls the transaction's closure at least once")) {
-        _ if !missing.is_empty() => RunOutcome::NeedsRows(missing),
-        (Some(error), _) => RunOutcome::Aborted(error),
-        (None, Ok(value)) => RunOutcome::Completed(value, change),
-        (None, Err(rejection)) => RunOutcome::Rejected(rejection, change.read_version),
-    }
+    let outcome = run_checked(input, &mut |txn| result.get_or_insert(body(txn)).is_ok());
+    (result.expect("`run_checked` calls the transaction's closure at least once"), outcome)
 }
 
 /// Runs the transaction `body` without a cluster, and returns its result and its writes. The caller
@@ -524,25 +519,35 @@ pub fn run_locally<T, E>(
 ) -> Result<Result<(T, ChangeSet), E>, TxnError> {
     let mut read_set = ReadSet::default();
     loop {
-        match run(entity, cause, &read_set, features, &mut body) {
-            RunOutcome::NeedsRows(_) if read_set.now_ms.is_none() => read_set.merge(fetch(&[])),
-            RunOutcome::NeedsRows(ranges) => read_set.merge(fetch(&ranges[..1])),
+        let input = RunInput {
+            entity,
+            cause,
+            read_set: &read_set,
+            features,
+            owner: None,
+            is_operator: false,
+        };
+        let (result, outcome) = run(&input, &mut body);
+        let change = match outcome {
+            RunOutcome::NeedsRows(ranges) => {
+                let count = usize::from(read_set.now_ms.is_some());
+                read_set.merge(fetch(&ranges[..count]));
+                continue;
+            }
             RunOutcome::Aborted(error) => return Err(error),
-            RunOutcome::Rejected(rejection, _) => return Ok(Err(rejection)),
-            RunOutcome::Completed(value, change) => return Ok(Ok((value, change))),
-        }
+            RunOutcome::Rejected(_) => ChangeSet::default(),
+            RunOutcome::Completed(change) => change,
+        };
+        return Ok(result.map(|value| (value, change)));
     }
 }
 
-/// Calls the transaction's closure `body`. Returns the error that aborted the transaction (if any),
-/// the row ranges that must still be fetched, and the transaction's writes.
+/// The part of [`run`] that is not generic. `body` returns `true` if the closure has succeeded.
 fn run_checked(
-    entity: &EntityId,
-    cause: ChangeCause,
-    read_set: &ReadSet,
-    features: u64,
-    body: &mut dyn FnMut(&mut Transaction<'_>),
-) -> (Option<TxnError>, Vec<RowRange>, ChangeSet) {
+    input: &RunInput<'_>,
+    body: &mut dyn FnMut(&mut Transaction<'_>) -> bool,
+) -> RunOutcome {
+    let RunInput { entity, cause, read_set, features, owner, is_operator } = *input;
     let mut run_once = || {
         let mut txn = Transaction {
             entity,
@@ -556,23 +561,31 @@ fn run_checked(
             timers: BTreeMap::new(),
             outbox: Vec::new(),
             index: IndexUpdate::default(),
-            owner: None,
+            owner,
             acting_for: None,
             row_owners: BTreeMap::new(),
             message_owners: BTreeMap::new(),
-            is_operator: false,
+            is_operator,
             is_handler: false,
             created: Vec::new(),
             generated_ids: 0,
             error: None,
             missing: Vec::new(),
         };
-        body(&mut txn);
-        (txn.error, std::mem::take(&mut txn.missing), txn.into_change())
+        let is_ok = body(&mut txn);
+        if is_ok {
+            txn.enforce_policies();
+        }
+        (is_ok, txn.error, std::mem::take(&mut txn.missing), txn.into_change())
     };
-    let first = run_once();
+    let (is_ok, error, missing, change) = run_once();
     if cfg!(debug_assertions) {
-        assert_eq!(run_once().2, first.2, "a transaction body must behave the same in every run");
+        assert_eq!(run_once().3, change, "a transaction body must behave the same in every run");
     }
-    first
+    match error {
+        _ if !missing.is_empty() => RunOutcome::NeedsRows(missing),
+        Some(error) => RunOutcome::Aborted(error),
+        None if is_ok => RunOutcome::Completed(change),
+        None => RunOutcome::Rejected(change.read_version),
+    }
 }
