@@ -24,7 +24,7 @@ use std::{
 };
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use tokio::{
     sync::SetOnce,
     task::JoinHandle,
@@ -52,7 +52,12 @@ const RESTART_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
 /// given closure once.
 pub type PollWrapper = Box<dyn FnMut(&Waker, &mut dyn FnMut()) + Send>;
 
+type Task<T> = BoxFuture<'static, T>;
+
 /// The owner of a set of tasks. Clones share the same set.
+///
+/// Each task is boxed first, so that the code for supervising and scheduling it is compiled once
+/// and not for each type of future.
 #[derive(Clone, Debug, Default)]
 pub struct Supervisor(Arc<Shared>);
 
@@ -87,19 +92,7 @@ impl Supervisor {
         name: &'static str,
         task: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<Option<T>> {
-        let task = catch_panic(name, task);
-        self.spawn_until_shutdown(match self.0.job_wrapper.and_then(|create| create()) {
-            None => task.left_future(),
-            Some(mut wrapper) => {
-                let mut task = Box::pin(task);
-                let wrapped = poll_fn(move |cx| {
-                    let mut result = Poll::Pending;
-                    wrapper(cx.waker(), &mut || result = task.poll_unpin(cx));
-                    result
-                });
-                wrapped.right_future()
-            }
-        })
+        self.spawn_boxed(name, task.boxed())
     }
 
     /// Spawns a task that may return, but whose panic fails the supervisor. Use it if a panic would
@@ -109,44 +102,23 @@ impl Supervisor {
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
-        let shared = Arc::clone(&self.0);
-        self.spawn_until_shutdown(catch_panic(name, task).inspect(move |result| {
-            if result.is_none() {
-                shared.fail(name);
-            }
-        }));
+        self.spawn_critical_boxed(name, task.boxed());
     }
 
     /// Spawns a task that must run until shutdown. If it panics or returns, the supervisor fails.
     pub fn spawn_permanent(&self, name: &'static str, task: impl Future + Send + 'static) {
-        let shared = Arc::clone(&self.0);
-        self.spawn_until_shutdown(async move {
-            shared.run_until_failure(name, task).await;
-            shared.fail(name);
-            None::<()>
-        });
+        self.spawn_permanent_boxed(name, Box::pin(task.map(drop)));
     }
 
     /// Spawns `run(state)`, which must run until shutdown. If it panics or returns, it is restarted
     /// with a clone of `state` and exponential backoff.
-    pub fn spawn_restarting<S: Clone + Send + 'static, F: Future + Send>(
+    pub fn spawn_restarting<S: Clone + Send + 'static, F: Future + Send + 'static>(
         &self,
         name: &'static str,
         state: S,
         run: impl Fn(S) -> F + Send + 'static,
     ) {
-        let shared = Arc::clone(&self.0);
-        self.spawn_until_shutdown::<()>(async move {
-            let mut backoff = RESTART_BACKOFF.build();
-            loop {
-                let (started_at, task) = (Instant::now(), run(state.clone()));
-                shared.run_until_failure(name, task).await;
-                if started_at.elapsed() > MAX_RESTART_DELAY {
-                    backoff = RESTART_BACKOFF.build();
-                }
-                sleep(backoff.next().unwrap_or(MAX_RESTART_DELAY)).await;
-            }
-        });
+        self.spawn_restarting_boxed(name, Box::new(move || run(state.clone()).map(drop).boxed()));
     }
 
     /// Waits until a critical or permanent task fails, and returns the task's name.
@@ -163,6 +135,59 @@ impl Supervisor {
     pub async fn wait(&self) {
         self.0.tracker.close();
         self.0.tracker.wait().await;
+    }
+
+    fn spawn_boxed<T: Send + 'static>(
+        &self,
+        name: &'static str,
+        task: Task<T>,
+    ) -> JoinHandle<Option<T>> {
+        let task = catch_panic(name, task);
+        self.spawn_until_shutdown(match self.0.job_wrapper.and_then(|create| create()) {
+            None => task.left_future(),
+            Some(mut wrapper) => {
+                let mut task = Box::pin(task);
+                let wrapped = poll_fn(move |cx| {
+                    let mut result = Poll::Pending;
+                    wrapper(cx.waker(), &mut || result = task.poll_unpin(cx));
+                    result
+                });
+                wrapped.right_future()
+            }
+        })
+    }
+
+    fn spawn_critical_boxed(&self, name: &'static str, task: Task<()>) {
+        let shared = Arc::clone(&self.0);
+        self.spawn_until_shutdown(catch_panic(name, task).inspect(move |result| {
+            if result.is_none() {
+                shared.fail(name);
+            }
+        }));
+    }
+
+    fn spawn_permanent_boxed(&self, name: &'static str, task: Task<()>) {
+        let shared = Arc::clone(&self.0);
+        self.spawn_until_shutdown(async move {
+            shared.run_until_failure(name, task).await;
+            shared.fail(name);
+            None::<()>
+        });
+    }
+
+    fn spawn_restarting_boxed(&self, name: &'static str, start: Box<dyn Fn() -> Task<()> + Send>) {
+        let shared = Arc::clone(&self.0);
+        self.spawn_until_shutdown::<()>(async move {
+            let mut backoff = RESTART_BACKOFF.build();
+            loop {
+                let (started_at, task) = (Instant::now(), start());
+                shared.run_until_failure(name, task).await;
+                if started_at.elapsed() > MAX_RESTART_DELAY {
+                    backoff = RESTART_BACKOFF.build();
+                }
+                sleep(backoff.next().unwrap_or(MAX_RESTART_DELAY)).await;
+            }
+        });
     }
 
     fn spawn_until_shutdown<T: Send + 'static>(
@@ -182,7 +207,7 @@ impl Supervisor {
 
 impl Shared {
     /// Runs a task that must not end before shutdown, and reports its end.
-    async fn run_until_failure(&self, name: &'static str, task: impl Future) {
+    async fn run_until_failure(&self, name: &'static str, task: Task<()>) {
         let has_returned = catch_panic(name, task).await.is_some();
         if has_returned && !self.shutdown.is_cancelled() {
             report_failure(name, "ended unexpectedly");
