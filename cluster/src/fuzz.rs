@@ -9,11 +9,11 @@ use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
-    leader::notifier::RelayNotice,
     machine::CommandBatch,
+    messaging::leader::notifier::RelayNotice,
     metadata::MetadataCommand,
     node::endpoints,
-    raft,
+    replication::raft,
     rpc::{self, Encoded, Request, heartbeat::Heartbeat, service_tag},
 };
 

@@ -1,5 +1,6 @@
 //! Startup configuration of a cluster node.
 
+pub(crate) mod raft_timers;
 mod stores;
 
 pub use stores::Stores;
@@ -13,10 +14,10 @@ use heliograph_cluster_api::{
 };
 use heliograph_transport::NodeId;
 
+use self::raft_timers::{HEARTBEAT_LEAD_TIME, MIN_HEARTBEAT_INTERVAL};
 use crate::{
     metadata::{features::SUPPORTED_FEATURES, settings::ClusterSettings},
-    raft::{HEARTBEAT_LEAD_TIME, MIN_HEARTBEAT_INTERVAL},
-    traces::Tracer,
+    telemetry::traces::Tracer,
 };
 
 /// Default for `replace_after`. 10 minutes is longer than a node upgrade and restart, and far

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use crate::{disk_space::DiskSpace, watch};
+use crate::{health::disk_space::DiskSpace, runtime::watch};
 
 /// Failure, stall and free space status of this node's disk.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ impl DiskHealth {
         self.failed.borrow().is_some()
     }
 
-    /// Returns whether the disk is stalled. See [`crate::coordination::disk_watchdog`].
+    /// Returns whether the disk is stalled. See [`crate::control::coordination::disk_watchdog`].
     pub(crate) fn is_stalled(&self) -> bool {
         self.stalled.load(Ordering::SeqCst)
     }

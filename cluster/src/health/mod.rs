@@ -1,8 +1,9 @@
 //! The conditions that components record about this node, such as a failed disk.
 //!
-//! [`crate::readiness`] combines them with the state of the replicas.
+//! [`crate::replication::readiness`] combines them with the state of the replicas.
 
 mod disk;
+pub(crate) mod disk_space;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -11,7 +12,7 @@ use heliograph_storage::GroupId;
 use parking_lot::Mutex;
 
 use self::disk::DiskHealth;
-use crate::watch;
+use crate::runtime::watch;
 
 /// The health of this node's disk, its alarms, and its progress after startup.
 pub(crate) struct NodeHealth {
@@ -30,7 +31,7 @@ impl NodeHealth {
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
             disk: DiskHealth::default(),
-            alarms: Alarms::with_gauge(crate::metrics::ALARMS),
+            alarms: Alarms::with_gauge(crate::telemetry::metrics::ALARMS),
             has_caught_up: watch::Sender::new(false),
             checked_blobs: Mutex::default(),
         })

@@ -19,33 +19,37 @@ use super::{
     opener::{OpenError, ReplicaOpener},
 };
 use crate::{
-    coordination::{
-        bootstrap::{self, Bootstrap},
-        disk_fail_safe::FailSafe,
-        election::Elections,
+    control::{
+        coordination::{
+            bootstrap::{self, Bootstrap},
+            disk_fail_safe::FailSafe,
+            election::Elections,
+        },
+        splits::{ForkSlot, Forker, StateOpener as _},
     },
     health::NodeHealth,
-    integrity::{self, IntegrityChecker},
-    membership::Membership,
     metadata::{
         group_ids::{METADATA_GROUP, group_of, shard_of},
         topology::Topology,
     },
-    metrics,
     model::ShardId,
     node::local_replica::{LocalReplicaState, ReplicaAction},
     process::{NodeFailure, Process},
-    raft::{GroupLog, RaftGroup, RaftRole, ShardObserver, raft_id},
-    replicas::{QuarantineReason, ReplicaRequest, Replicas},
-    shard::{
-        actor::{RaftShard, ShardActor, ShardArguments, ShardMessage},
-        handle::ShardHandle,
-        inbox::ShardInbox,
-        rounds::ProposalRounds,
-        time::ShardTime,
+    recovery::integrity::{self, IntegrityChecker},
+    replication::{
+        membership::Membership,
+        raft::{GroupLog, RaftGroup, RaftRole, ShardObserver, raft_id},
+        replicas::{QuarantineReason, ReplicaRequest, Replicas},
+        shard::{
+            actor::{RaftShard, ShardActor, ShardArguments, ShardMessage},
+            handle::ShardHandle,
+            inbox::ShardInbox,
+            rounds::ProposalRounds,
+            time::ShardTime,
+        },
     },
-    splits::{ForkSlot, Forker, StateOpener as _},
-    ticks::send_ticks,
+    runtime::send_ticks,
+    telemetry::metrics,
 };
 
 /// Interval at which the node checks that it runs exactly the replicas that the metadata assigns to

@@ -7,29 +7,32 @@ use heliograph_transport::Network;
 
 use super::opener::ReplicaOpener;
 use crate::{
-    admin::{
-        AdminClient, AdminHandler, AdminService, Admission, ControllerHandle, NodeReporter,
-        VoterCheck,
-    },
-    blobs::{
-        BlobReader, BlobRepairer, BlobServer, BlobWriter, ClusterBlobs, LocalBlobs,
-        ShardTimeEstimator,
-    },
     config::Stores,
-    coordination::{
-        bootstrap::Bootstrap, disk_fail_safe::FailSafe, election::Elections, heartbeat::Heartbeats,
-        metadata_client::MetadataClient,
+    control::{
+        admin::{
+            AdminClient, AdminHandler, AdminService, Admission, ControllerHandle, NodeReporter,
+            VoterCheck,
+        },
+        coordination::{
+            bootstrap::Bootstrap, disk_fail_safe::FailSafe, election::Elections,
+            heartbeat::Heartbeats, metadata_client::MetadataClient,
+        },
+        splits::Forker,
     },
-    entities,
     health::NodeHealth,
-    integrity::{IntegrityChecker, Salvager},
-    membership::Membership,
+    messaging::{entities, relay::ClusterRelay},
     process::Process,
-    raft::RevertedReplicas,
-    readiness::Readiness,
-    relay::ClusterRelay,
-    replicas::Replicas,
-    splits::Forker,
+    recovery::integrity::{IntegrityChecker, Salvager},
+    replication::{
+        blobs::{
+            BlobReader, BlobRepairer, BlobServer, BlobWriter, ClusterBlobs, LocalBlobs,
+            ShardTimeEstimator,
+        },
+        membership::Membership,
+        raft::RevertedReplicas,
+        readiness::Readiness,
+        replicas::Replicas,
+    },
 };
 
 /// All components of a node. Only the code in `node` that starts them sees this type, and each

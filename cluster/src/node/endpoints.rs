@@ -2,23 +2,29 @@
 
 use super::components::Components;
 use crate::{
-    admin::{AdminHandler, Admission, client, dead_letters, leader_operations, service, snapshots},
-    blobs::{BlobServer, LocalBlobs, local, server},
-    calls::{ephemeral, signaling},
-    coordination::{bootstrap, metadata_client, own_address},
-    devices::{admin, contacts, credentials, registration},
-    entities::requests,
-    integrity::{digests, divergence, progress_counter, salvage},
-    leader::{Leader, key_invalidation},
+    control::{
+        admin::{
+            AdminHandler, Admission, client, dead_letters, leader_operations, service, snapshots,
+        },
+        coordination::{bootstrap, metadata_client, own_address},
+        splits::forker,
+    },
     machine,
-    messages::{receive, status},
-    routing::Routed,
+    messaging::{
+        calls::{ephemeral, signaling},
+        devices::{admin, contacts, credentials, registration},
+        entities::requests,
+        leader::{Leader, key_invalidation},
+        messages::{receive, status},
+        routing::Routed,
+        sessions::{lease_keeper, subscriptions},
+    },
+    recovery::integrity::{digests, divergence, progress_counter, salvage},
+    replication::blobs::{BlobServer, LocalBlobs, local, server},
     rpc::{
         endpoints::{Endpoints, Locate},
         join,
     },
-    sessions::{lease_keeper, subscriptions},
-    splits::forker,
 };
 
 /// Returns the requests that a node serves for its peers.

@@ -8,10 +8,12 @@ use heliograph_tasks::Supervisor;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    coordination::{disk_fail_safe::FailSafe, election::Elections, heartbeat::Heartbeats},
+    control::coordination::{disk_fail_safe::FailSafe, election::Elections, heartbeat::Heartbeats},
     health::NodeHealth,
-    membership::{Membership, failure_detector::HEARTBEAT_INTERVAL},
-    replicas::Replicas,
+    replication::{
+        membership::{Membership, failure_detector::HEARTBEAT_INTERVAL},
+        replicas::Replicas,
+    },
 };
 
 /// Number of heartbeat intervals between two attempts to move leaderships to each group's preferred

@@ -7,7 +7,7 @@ use tokio::time::{Instant, timeout};
 use super::supervision_tests::start_node;
 use crate::{
     Config, InitialMember,
-    coordination::metadata_client::ProposeResult,
+    control::coordination::metadata_client::ProposeResult,
     metadata::{MetadataCommand, group_ids::METADATA_GROUP},
 };
 

@@ -30,25 +30,29 @@ use tokio::{sync::oneshot, time::Instant};
 
 use self::components::Components;
 use crate::{
-    admin::zone_metrics,
     config::{Config, ConfigError, Stores},
-    coordination::{announcer, disk_watchdog::DiskWatchdog, drain, seed_client::SeedClient},
-    integrity,
-    maintenance::{checkpointer::Checkpointer, key_rotation::KeyRotator, scrubber::Scrubber},
-    membership::Membership,
+    control::{
+        admin::zone_metrics,
+        coordination::{announcer, disk_watchdog::DiskWatchdog, drain, seed_client::SeedClient},
+        maintenance::{checkpointer::Checkpointer, key_rotation::KeyRotator, scrubber::Scrubber},
+        replica_moves::{
+            controller::Controller,
+            reconciler::{Reconciler, StepExecutor},
+        },
+        splits::SplitCoordinator,
+    },
     metadata::{features, group_ids::METADATA_GROUP, topology::Topology},
     node::{actor::NodeActor, heartbeat_loop::HeartbeatLoop, rpc_handler::RpcHandler},
     process::{NodeFailure, Process, pending_restore::PendingRestore, storage_id},
-    raft::GroupLog,
-    readiness::monitor,
-    replica_moves::{
-        controller::Controller,
-        reconciler::{Reconciler, StepExecutor},
+    recovery::integrity,
+    replication::{
+        membership::Membership,
+        raft::GroupLog,
+        readiness::monitor,
+        replicas::{ReplicaRequest, Replicas},
+        shard::local_shards::LocalShards,
     },
-    replicas::{ReplicaRequest, Replicas},
     rpc::join::WaitReason,
-    shard::local_shards::LocalShards,
-    splits::SplitCoordinator,
 };
 
 const NODE_ACTOR: &str = "node-actor";

@@ -7,20 +7,23 @@ use heliograph_tasks::Supervisor;
 use heliograph_transport::BoxFuture;
 
 use crate::{
+    control::splits::StateOpener,
     health::NodeHealth,
-    integrity::IntegrityChecker,
-    membership::Membership,
+    messaging::relay::ClusterRelay,
     metadata::group_ids::{METADATA_GROUP, group_of},
     model::ShardId,
     process::{NodeFailure, Process},
-    raft::{
-        GroupKind, GroupLog, GroupNetworkFactory, RaftGroup, ReplicaIntegrity, ReplicaState,
-        RevertedReplicas, ShardObserver, SnapshotTransfers, WriteStall, raft_id, spawn_blocking,
+    recovery::integrity::IntegrityChecker,
+    replication::{
+        membership::Membership,
+        raft::{
+            GroupKind, GroupLog, GroupNetworkFactory, RaftGroup, ReplicaIntegrity, ReplicaState,
+            RevertedReplicas, ShardObserver, SnapshotTransfers, WriteStall, raft_id,
+        },
+        replicas::Replicas,
     },
-    relay::ClusterRelay,
-    replicas::Replicas,
-    splits::StateOpener,
-    traces::Tracer,
+    runtime::spawn_blocking,
+    telemetry::traces::Tracer,
 };
 
 /// The reason why a local replica could not be opened.

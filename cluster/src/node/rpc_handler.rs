@@ -8,9 +8,9 @@ use tokio::time::Instant;
 
 use super::{components::Components, endpoints};
 use crate::{
-    integrity,
-    leader::notifier::NoticeSink,
-    raft,
+    messaging::leader::notifier::NoticeSink,
+    recovery::integrity,
+    replication::raft,
     rpc::{self, Call, endpoints::Endpoints, service_tag},
 };
 

@@ -15,11 +15,11 @@ use super::supervision_tests::start_node;
 use crate::{
     Config, InitialMember, Node, NodeFailure,
     metadata::group_ids::{METADATA_GROUP, QUARANTINE_GROUPS},
-    raft::write_durably,
     rpc::{
         self,
         join::{Candidate, InitialCluster, JoinResponse, Presence, WaitReason},
     },
+    runtime::write_durably,
 };
 
 /// The id of a seed that is not a member.

@@ -20,8 +20,8 @@ use heliograph_transport::{NodeId, SimFabric};
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    Config, InitialMember, Node, NodeFailure, Stores, replicas::ReplicaRequest,
-    shard::actor::ShardMessage,
+    Config, InitialMember, Node, NodeFailure, Stores,
+    replication::{replicas::ReplicaRequest, shard::actor::ShardMessage},
 };
 
 /// Simulated time within which a node must start, fail or stop.
@@ -46,7 +46,7 @@ impl Host for PanickingHost {
 pub(super) async fn start_node(config: Config, fabric: &SimFabric) -> Node {
     // Use the Raft timers of a simulation. The production timers skip very short sleeps, so on a
     // paused clock they can loop without the time ever advancing.
-    crate::raft::seed_thread_rng(0);
+    crate::replication::raft::seed_thread_rng(0);
     let log = Arc::new(MemoryLog::new(MemoryLogDisk::new(), Box::new(|| {})));
     let stores = Stores {
         log: log.clone(),

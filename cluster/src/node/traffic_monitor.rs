@@ -16,15 +16,17 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::components::Components;
 use crate::{
-    membership::Membership,
     metadata::{
         group_ids::{METADATA_GROUP, shard_of},
         topology::Topology,
     },
-    metrics,
-    raft::{RaftGroup, node_of, spawn_blocking},
-    replicas::Replicas,
-    traffic::SAMPLE_INTERVAL,
+    replication::{
+        membership::Membership,
+        raft::{RaftGroup, node_of},
+        replicas::Replicas,
+    },
+    runtime::spawn_blocking,
+    telemetry::{metrics, traffic::SAMPLE_INTERVAL},
 };
 
 /// A shard is under-replicated if a voter has lacked an entry for this long. Replication normally

@@ -11,7 +11,7 @@ use heliograph_tasks::Supervisor;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::{config::Config, traffic::TrafficCounters, watch};
+use crate::{config::Config, runtime::watch, telemetry::traffic::TrafficCounters};
 
 pub use failure::{JoinRejection, NodeFailure};
 

@@ -7,7 +7,7 @@ use heliograph_storage::{Error, LogStore};
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::{metadata::group_ids::PENDING_RESTORE_GROUP, raft::write_durably};
+use crate::{metadata::group_ids::PENDING_RESTORE_GROUP, runtime::write_durably};
 
 /// A restore whose cluster has not started yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

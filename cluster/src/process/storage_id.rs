@@ -10,7 +10,7 @@
 use heliograph_cluster_api::Env;
 use heliograph_storage::{Error, GroupId};
 
-use crate::{config::Stores, raft::write_durably};
+use crate::{config::Stores, runtime::write_durably};
 
 /// The two reserved group ids under which the log store keeps the id of the data directory, in
 /// place of a Raft vote. They are the highest 20-bit ids, far above the id of any shard.

@@ -16,7 +16,7 @@ use heliograph_transport::{Network, NodeId, TransferWindow, WindowSlot};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{metadata::topology::Topology, metrics, watch};
+use crate::{metadata::topology::Topology, runtime::watch, telemetry::metrics};
 
 /// Hands out the permits for all catch-up transfers of a node.
 pub(crate) struct CatchUpLimiter {

@@ -16,12 +16,11 @@ use tokio::sync::oneshot;
 
 use crate::{
     config::Stores,
-    membership::Membership,
     metadata::group_ids::{METADATA_GROUP, is_reserved, shard_of},
     model::ShardId,
     process::NodeFailure,
-    raft::{RaftGroup, spawn_blocking, write_durably},
-    shard::local_shards::LocalShards,
+    replication::{membership::Membership, raft::RaftGroup, shard::local_shards::LocalShards},
+    runtime::{spawn_blocking, write_durably},
 };
 
 /// A request to start, stop or re-seed replicas on this node. `NodeActor` handles these requests.

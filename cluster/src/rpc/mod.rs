@@ -22,7 +22,7 @@ use heliograph_transport::{CallError, GuestCallError, Lane, Network, NodeId};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::Instant;
 
-use crate::metrics;
+use crate::telemetry::metrics;
 
 /// Protocol version, which precedes each request, response and notice.
 const VERSION: u8 = 1;

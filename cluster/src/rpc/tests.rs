@@ -9,10 +9,10 @@ use serde::Deserialize;
 
 use super::{endpoints::Endpoints, *};
 use crate::{
-    admin::{client::GetReport, report::NodeReport},
+    control::admin::{client::GetReport, report::NodeReport},
     machine::Enqueue,
+    messaging::routing::Routed,
     node,
-    routing::Routed,
     tests::samples::{self, Calls, ROUTE},
 };
 

@@ -1,9 +1,11 @@
-//! Runs blocking work in a way that keeps simulations deterministic.
+//! Waits for blocking work and log writes in a way that keeps simulations deterministic.
 
 use std::time::Duration;
 
+use heliograph_storage::{Error, LogStore, WriteCallback};
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
+    sync::oneshot,
     time::Instant,
 };
 
@@ -41,6 +43,18 @@ pub(crate) async fn spawn_blocking_timed<T: Send + 'static>(
         (work(), started.elapsed())
     })
     .await
+}
+
+/// Runs a write on the log store and waits until the write is durable.
+pub(crate) async fn write_durably(
+    store: &dyn LogStore,
+    write: impl FnOnce(&dyn LogStore, WriteCallback),
+) -> Result<(), Error> {
+    let (result_tx, result_rx) = oneshot::channel();
+    // Ignore a failure to send the result. The receiver is dropped only when the node is shutting
+    // down.
+    write(store, Box::new(move |result| drop(result_tx.send(result))));
+    result_rx.await.unwrap_or(Err(Error::Closed))
 }
 
 #[cfg(test)]

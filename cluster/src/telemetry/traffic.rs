@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::{machine::MessageCounts, metrics};
+use crate::{machine::MessageCounts, telemetry::metrics};
 
 /// Interval at which [`TrafficCounters::sample`] must be called.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

@@ -10,7 +10,6 @@ use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
 use crate::{
-    membership::failure_detector::FailureDetector,
     metadata::{
         MetadataCommand, MetadataOutcome, MetadataStateMachine, group_placement::Placement,
         member::Member, settings::ClusterSettings, topology::Topology,
@@ -19,6 +18,7 @@ use crate::{
     placement::{
         ClusterView, GroupView, NodeView, PlacementStatus, PlannerLimits, initial_placement, plan,
     },
+    replication::membership::failure_detector::FailureDetector,
     rpc::heartbeat::{Heartbeat, HeartbeatInfo, PeerStatus},
 };
 

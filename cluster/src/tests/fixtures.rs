@@ -14,11 +14,11 @@ use heliograph_transport::NodeId;
 use self::compat::Format;
 use super::samples::{self, Calls, Sample};
 use crate::{
-    leader::notifier::RelayNotice,
     machine::{
         Ban, Command, CommandBatch, ContactsChange, EntityCommand, OutboxEpoch, QuotaOverrides,
         Register, RegistrationRules, ReleaseDevice, ShardConfig, UpdateContacts,
     },
+    messaging::leader::notifier::RelayNotice,
     metadata::{
         MetadataCommand,
         group_placement::{Placement, Replica},
@@ -27,7 +27,7 @@ use crate::{
         topology::Topology,
     },
     model::{MailboxKey, Priority, ShardId},
-    raft::samples_tests,
+    replication::raft::samples_tests,
     rpc::{
         self,
         heartbeat::{Heartbeat, HeartbeatInfo, PeerStatus},

@@ -17,34 +17,40 @@ use heliograph_transport::NodeId;
 
 use crate::{
     Fence,
-    admin::{
-        client::GetReport, dead_letters::*, leader_operations::*, report::*,
-        service::GetClusterStatus, snapshots::*,
+    control::{
+        admin::{
+            client::GetReport, dead_letters::*, leader_operations::*, report::*,
+            service::GetClusterStatus, snapshots::*,
+        },
+        coordination::{
+            bootstrap::{Probe, ProbeResult},
+            metadata_client::*,
+            own_address::CheckAddress,
+        },
+        splits::forker::{ForkProgress, GetForkProgress},
     },
-    blobs::{local::*, server::*},
-    calls::{ephemeral::*, signaling::*},
-    coordination::{
-        bootstrap::{Probe, ProbeResult},
-        metadata_client::*,
-        own_address::CheckAddress,
-    },
-    devices::{admin::*, contacts::*, credentials::*, registration::*},
-    entities::requests::*,
-    integrity::{digests::GetDigests, divergence::*, progress_counter::ReportCounter, salvage::*},
-    leader::{key_invalidation::InvalidateKeys, led_shards::*, notifier::*, watch_registry::*},
     machine::{
         self, Account, Ban, ContactsChange, Delegate, Enqueue, EntityAddress, EntityChange,
         MessageOrigin, QuotaQuery, RecoveryCommand, RecoveryProofHash, Register, RegistrationRules,
         ReleaseDevice, RemovalReason, SendOrder, SetRecoveryCode, UpdateContacts, UsageTotals,
     },
-    mailbox::event::{Deliver, DeliveryPayload, UpdateResult},
-    messages::{enqueue::EnqueueResult, receive::*, status::*},
+    messaging::{
+        calls::{ephemeral::*, signaling::*},
+        devices::{admin::*, contacts::*, credentials::*, registration::*},
+        entities::requests::*,
+        leader::{key_invalidation::InvalidateKeys, led_shards::*, notifier::*, watch_registry::*},
+        mailbox::event::{Deliver, DeliveryPayload, UpdateResult},
+        messages::{enqueue::EnqueueResult, receive::*, status::*},
+        routing::{Routed, ShardRequest},
+        sessions::{lease_keeper::*, subscriptions::*},
+    },
     metadata::MetadataOutcome,
     model::{DeviceId, MailboxKey, Message, MessageId, Priority, ShardId, Slot},
-    routing::{Routed, ShardRequest},
+    recovery::integrity::{
+        digests::GetDigests, divergence::*, progress_counter::ReportCounter, salvage::*,
+    },
+    replication::blobs::{local::*, server::*},
     rpc::{self, Encoded, Request, join::*},
-    sessions::{lease_keeper::*, subscriptions::*},
-    splits::forker::{ForkProgress, GetForkProgress},
 };
 
 pub(crate) const ROUTE: Route = Route { shard: ShardId(1), shard_count: 2 };

@@ -2,6 +2,7 @@
 //!
 //! `cluster` builds on `transport` and `storage`, and implements `cluster-api`. The frontends build
 //! on `cluster-api` and `server`, which builds on `websocket`. `node` combines all of them.
+//! `module_cycles` checks the layers inside `cluster`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

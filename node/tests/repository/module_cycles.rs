@@ -1,6 +1,7 @@
-//! Checks that the modules of a crate do not import each other in a cycle.
+//! Checks that the modules of a crate do not import each other in a cycle, and that the layers of
+//! `cluster` import only the layers below them.
 //!
-//! The check compares sibling modules at every level of the module tree. A module depends on a
+//! The checks compare sibling modules at every level of the module tree. A module depends on a
 //! sibling if the module, or any module below it, names an item that is defined in or below the
 //! sibling. Re-exports are followed to the definition. An item of another crate belongs to the
 //! module that re-exports it. Test code is ignored, and so are dependencies between a module and
@@ -13,6 +14,17 @@ use std::{
 };
 
 use syn::{Item, UseTree, visit::Visit};
+
+/// The top-level modules of `cluster`, by layer from the top down. The modules of one layer may
+/// import each other. `simulation` holds the hooks for tests in other crates.
+const CLUSTER_LAYERS: &[&[&str]] = &[
+    &["node", "simulation"],
+    &["control"],
+    &["recovery"],
+    &["messaging"],
+    &["replication"],
+    &["config", "health", "process", "rpc", "runtime", "telemetry"],
+];
 
 /// A path as a list of segments. The path of the crate root is empty.
 type Segments = Vec<String>;
@@ -134,8 +146,9 @@ fn resolve(modules: &Modules, from: &Segments, path: &[String], depth: usize) ->
     current
 }
 
-/// Returns every dependency between sibling modules that is part of a cycle.
-fn cyclic_dependencies(modules: &Modules) -> Vec<String> {
+/// Returns every dependency between sibling modules, as the paths of the importing module and the
+/// imported module.
+fn dependencies(modules: &Modules) -> BTreeSet<(String, String)> {
     let mut edges = BTreeSet::new();
     for (from, module) in modules {
         for path in &module.paths {
@@ -145,6 +158,12 @@ fn cyclic_dependencies(modules: &Modules) -> Vec<String> {
             }
         }
     }
+    edges
+}
+
+/// Returns every dependency between sibling modules that is part of a cycle.
+fn cyclic_dependencies(modules: &Modules) -> Vec<String> {
+    let edges = dependencies(modules);
     let reaches = |start: &String, goal: &String| {
         let (mut seen, mut pending) = (BTreeSet::new(), vec![start]);
         while let Some(module) = pending.pop() {
@@ -155,6 +174,49 @@ fn cyclic_dependencies(modules: &Modules) -> Vec<String> {
     };
     let cyclic = edges.iter().filter(|(from, to)| reaches(to, from));
     cyclic.map(|(from, to)| format!("{from} -> {to}")).collect()
+}
+
+/// Returns a description of each top-level module that is in no layer or imports a higher layer.
+fn layer_violations(modules: &Modules, layers: &[&[&str]]) -> Vec<String> {
+    let depth = |module: &str| layers.iter().position(|layer| layer.contains(&module));
+    let unlisted = modules.keys().filter(|path| path.len() == 1 && depth(&path[0]).is_none());
+    let mut found: Vec<_> = unlisted.map(|path| format!("{} is in no layer", path[0])).collect();
+    for (from, to) in dependencies(modules) {
+        if depth(&from).zip(depth(&to)).is_some_and(|(from, to)| to < from) {
+            found.push(format!("{from} must not import {to}"));
+        }
+    }
+    found
+}
+
+/// Returns the modules of a crate whose modules are all inline in `source`.
+fn load_source(source: &str) -> Modules {
+    let mut modules = Modules::new();
+    load(&mut modules, Path::new(""), Vec::new(), &syn::parse_file(source).unwrap().items);
+    modules
+}
+
+#[test]
+fn cluster_modules_import_only_lower_layers() {
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("../cluster/src");
+    let mut modules = Modules::new();
+    load(&mut modules, &src, Vec::new(), &parse(&src.join("lib.rs")));
+    for name in CLUSTER_LAYERS.concat() {
+        assert!(modules.contains_key(&vec![name.to_owned()]), "the module {name} does not exist");
+    }
+    assert_eq!(layer_violations(&modules, CLUSTER_LAYERS), Vec::<String>::new());
+}
+
+#[test]
+fn layer_check_reports_upward_imports_and_unlisted_modules() {
+    let check = |source: &str| layer_violations(&load_source(source), &[&["top"], &["a", "b"]]);
+    let valid = "mod top { use crate::a::A; } mod a { use crate::b::B; } mod b {}";
+    assert_eq!(check(valid), Vec::<String>::new());
+    let upward = "mod top { mod x {} } mod a { mod y { use crate::top::x::X; } }";
+    assert_eq!(check(upward), ["a must not import top"]);
+    let reexported = "pub use top::T; mod top {} mod b { use crate::T; }";
+    assert_eq!(check(reexported), ["b must not import top"]);
+    assert_eq!(check("mod top {} mod extra {}"), ["extra is in no layer"]);
 }
 
 #[test]
@@ -179,11 +241,7 @@ fn modules_have_no_import_cycles() {
 
 #[test]
 fn cycles_are_detected_at_every_level() {
-    let check = |source: &str| {
-        let mut modules = Modules::new();
-        load(&mut modules, Path::new(""), Vec::new(), &syn::parse_file(source).unwrap().items);
-        cyclic_dependencies(&modules)
-    };
+    let check = |source: &str| cyclic_dependencies(&load_source(source));
     let direct = "mod a { use crate::b::B; } mod b { fn f() { super::a::g() } }";
     assert_eq!(check(direct), ["a -> b", "b -> a"]);
     let reexported = "pub use a::A; mod a { mod x { use crate::b; } } mod b { use crate::A; }";

@@ -20,16 +20,18 @@ use super::{
     execute::validate_command,
 };
 use crate::{
-    coordination::{cluster_init, seed_client::disk_content},
+    control::coordination::{cluster_init, seed_client::disk_content},
     health::NodeHealth,
-    membership::Membership,
     metadata::{
         Enrollment, MetadataCommand, MetadataOutcome, group_ids::METADATA_GROUP, member::Member,
         topology::Topology,
     },
     process::Process,
-    raft::{EntryResponse, RaftGroup},
-    replicas::Replicas,
+    replication::{
+        membership::Membership,
+        raft::{EntryResponse, RaftGroup},
+        replicas::Replicas,
+    },
     rpc::{
         Call, Request,
         join::{

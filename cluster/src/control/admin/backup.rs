@@ -31,11 +31,13 @@ use super::{
     },
 };
 use crate::{
-    blobs::{BlobLocation, BlobReadError, BlobReader},
     metadata::group_ids::{METADATA_GROUP, group_of, shard_of},
     model::ShardId,
+    replication::{
+        blobs::{BlobLocation, BlobReadError, BlobReader},
+        shard::backup_barrier::BARRIER_TTL,
+    },
     rpc::Request,
-    shard::backup_barrier::BARRIER_TTL,
 };
 
 /// Maximum number of attempts to take snapshots of all shards that are consistent with each other.

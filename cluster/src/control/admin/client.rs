@@ -12,12 +12,11 @@ use super::{
     LEADER_RETRY_BACKOFF, handler::AdminHandler, node_report::NodeObservation, report::NodeReport,
 };
 use crate::{
-    membership::Membership,
     metadata::{
         group_ids::{METADATA_GROUP, shard_of},
         topology::Topology,
     },
-    replicas::Replicas,
+    replication::{membership::Membership, replicas::Replicas},
     rpc::{self, Call, Request},
 };
 

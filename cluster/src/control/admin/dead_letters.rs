@@ -17,8 +17,8 @@ use crate::{
     machine::{Command, CommandOutcome, EntityCommand, EntityOutcome, entities::queries},
     metadata::group_ids::group_of,
     model::ShardId,
+    replication::shard::handle::ShardHandle,
     rpc::{self, Call, Request},
-    shard::handle::ShardHandle,
 };
 
 /// Maximum number of dead-lettered messages that one node lists in its report of pending issues

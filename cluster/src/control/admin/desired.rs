@@ -9,14 +9,14 @@ use tokio::time::{Instant, timeout_at};
 
 use super::execute::propose;
 use crate::{
-    coordination::metadata_client::MetadataClient,
-    membership::Membership,
+    control::coordination::metadata_client::MetadataClient,
     metadata::{
         MetadataCommand,
         desired::{self, Convergence},
         member::{Member, MemberState},
         topology::Topology,
     },
+    replication::membership::Membership,
 };
 
 /// Validates `state` and, unless `dry_run` is set, stores it in the metadata group.

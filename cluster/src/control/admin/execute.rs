@@ -15,12 +15,16 @@ use super::{
     feature_activation,
 };
 use crate::{
-    coordination::metadata_client::{MetadataClient, ProposeResult},
-    membership::Membership,
-    metadata::shard_map::{SplitRejection, SplitStep},
-    metadata::{MetadataCommand, MetadataOutcome, member::MemberState, topology::Topology},
+    control::coordination::metadata_client::{MetadataClient, ProposeResult},
+    metadata::{
+        MetadataCommand, MetadataOutcome,
+        member::MemberState,
+        shard_map::{SplitRejection, SplitStep},
+        topology::Topology,
+    },
     model::ShardId,
     process::Process,
+    replication::membership::Membership,
 };
 
 /// Maximum length of a node address: a DNS name, a colon and a port.

@@ -12,14 +12,16 @@ use tokio::sync::Semaphore;
 
 use super::{controller_handle::ControllerHandle, node_report::NodeReporter};
 use crate::{
-    blobs::BlobRepairer,
-    membership::Membership,
     model::ShardId,
     process::Process,
-    raft::RaftGroup,
-    replicas::Replicas,
-    shard::{backup_barrier::BackupBarrier, handle::ShardHandle},
-    watch,
+    replication::{
+        blobs::BlobRepairer,
+        membership::Membership,
+        raft::RaftGroup,
+        replicas::Replicas,
+        shard::{backup_barrier::BackupBarrier, handle::ShardHandle},
+    },
+    runtime::watch,
 };
 
 /// Maximum number of backup snapshots that a node writes at the same time.

@@ -15,8 +15,8 @@ use crate::{
     machine::{ClockCommand, Command, CommandOutcome},
     metadata::group_ids::{METADATA_GROUP, group_of},
     model::ShardId,
+    replication::shard::time::WallClocks,
     rpc::{self, Call, Request},
-    shard::time::WallClocks,
 };
 
 /// Maximum number of lost blobs per shard that one plan covers. Their list takes about 300 KB. The

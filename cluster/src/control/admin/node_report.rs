@@ -11,13 +11,15 @@ use super::{
     report::{GroupReport, NodeReport, median},
 };
 use crate::{
-    coordination::disk_watchdog,
+    control::coordination::disk_watchdog,
     health::NodeHealth,
-    membership::Membership,
     process::Process,
-    raft::{RaftGroup, node_of},
-    readiness::{Readiness, monitor},
-    replicas::Replicas,
+    replication::{
+        membership::Membership,
+        raft::{RaftGroup, node_of},
+        readiness::{Readiness, monitor},
+        replicas::Replicas,
+    },
 };
 
 /// A peer is reported as silent after six missed heartbeats.

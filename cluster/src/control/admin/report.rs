@@ -8,7 +8,7 @@ use heliograph_cluster_api::admin::{
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::traffic::TrafficReport;
+use crate::telemetry::traffic::TrafficReport;
 
 /// A node's report of its own state, from which the cluster status is built.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -23,11 +23,11 @@ use super::{
     status::{StatusInputs, build_status},
 };
 use crate::{
-    blobs::BlobReader,
-    coordination::{cluster_init::initialize, metadata_client::MetadataClient},
+    control::coordination::{cluster_init::initialize, metadata_client::MetadataClient},
     health::NodeHealth,
-    integrity::Salvager,
     process::Process,
+    recovery::integrity::Salvager,
+    replication::blobs::BlobReader,
     rpc::{Call, Encoded, Request},
 };
 

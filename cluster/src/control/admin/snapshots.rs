@@ -17,10 +17,12 @@ use tokio::{
 use super::handler::AdminHandler;
 use crate::{
     metadata::group_ids::{METADATA_GROUP, shard_of},
-    raft::{RaftGroup, position, spawn_blocking},
+    replication::{
+        raft::{RaftGroup, position},
+        shard::handle::Fence,
+    },
     rpc::{Call, Request},
-    shard::handle::Fence,
-    watch,
+    runtime::{spawn_blocking, watch},
 };
 
 /// Size of a snapshot chunk: half a transport frame. Chunks use the bulk connection, so they do not

@@ -20,15 +20,15 @@ use super::{
     zone_status::{Zones, zone_status},
 };
 use crate::{
-    integrity::inspect::group_name,
     metadata::{
         group_ids::METADATA_GROUP,
         group_placement::{Placement, Replica},
         member::{Member, MemberState},
         topology::Topology,
     },
-    raft::{incarnation_of, node_of},
-    traffic::TrafficReport,
+    recovery::integrity::inspect::group_name,
+    replication::raft::{incarnation_of, node_of},
+    telemetry::traffic::TrafficReport,
 };
 
 /// Time without heartbeats after which a node is shown as gone. A restart takes less time.
@@ -273,7 +273,7 @@ mod tests {
     use heliograph_cluster_api::admin::{AdminError, Alarm, AlarmKind, UpgradeStatus};
 
     use super::*;
-    use crate::{metadata::settings::ClusterSettings, raft::raft_id};
+    use crate::{metadata::settings::ClusterSettings, replication::raft::raft_id};
 
     fn topology() -> Topology {
         let member = |id| Member {

@@ -1,5 +1,5 @@
-//! Applies the definition of a healthy replica ([`crate::readiness::replica_health`]) to the
-//! reports of nodes.
+//! Applies the definition of a healthy replica ([`crate::replication::readiness::replica_health`])
+//! to the reports of nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,9 +18,11 @@ use super::{
     report::NodeReport,
 };
 use crate::{
-    membership::Membership,
     metadata::group_placement::Placement,
-    readiness::replica_health::{HealthProblem, NodeCondition, ReplicaCondition},
+    replication::{
+        membership::Membership,
+        readiness::replica_health::{HealthProblem, NodeCondition, ReplicaCondition},
+    },
 };
 
 /// The reports of the nodes that responded.
@@ -195,7 +197,7 @@ mod tests {
     use heliograph_cluster_api::admin::Alarm;
 
     use super::*;
-    use crate::admin::report::GroupReport;
+    use crate::control::admin::report::GroupReport;
 
     /// Returns whether a group on nodes 1 to 3 must wait before it changes to the voters `next`.
     fn is_postponed(next: &[u16], impaired: &[(u16, AlarmKind, Option<u32>)]) -> bool {

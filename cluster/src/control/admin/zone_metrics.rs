@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::{handler::AdminHandler, service::AdminService};
 use crate::{
     metadata::{group_ids::METADATA_GROUP, topology::Topology},
-    metrics,
+    telemetry::metrics,
 };
 
 /// Time between two updates, which is a little below the usual scrape interval of 15 s.

@@ -14,7 +14,7 @@ use crate::{
         group_placement::{Placement, Replica},
         topology::Topology,
     },
-    readiness::replica_health::HealthProblem,
+    replication::readiness::replica_health::HealthProblem,
 };
 
 /// The voters that a Raft group has at this moment, and their health.

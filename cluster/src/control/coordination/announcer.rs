@@ -10,9 +10,9 @@ use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    membership::Membership,
     metadata::member::MemberState,
     process::Process,
+    replication::membership::Membership,
     rpc::{call_as_guest, join::Announcement},
 };
 

@@ -12,7 +12,6 @@ use super::metadata_client::{Join, JoinDecision, MetadataClient, ProposeResult, 
 use super::{announcer::ANNOUNCEMENT_WAIT, own_address, restore_start};
 use crate::{
     config::{Config, InitialMember},
-    membership::Membership,
     metadata::{
         MetadataCommand, MetadataOutcome,
         group_ids::METADATA_GROUP,
@@ -24,8 +23,11 @@ use crate::{
     },
     placement,
     process::{JoinRejection, NodeFailure, Process, pending_restore::PendingRestore},
-    raft::{EntryResponse, RaftGroup, RaftRole, raft_id},
-    replicas::{ReplicaRequest, Replicas},
+    replication::{
+        membership::Membership,
+        raft::{EntryResponse, RaftGroup, RaftRole, raft_id},
+        replicas::{ReplicaRequest, Replicas},
+    },
     rpc::{Call, Encoded, Request, join::WaitReason},
 };
 

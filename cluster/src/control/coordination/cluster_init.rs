@@ -18,8 +18,8 @@ use tokio::time::Instant;
 
 use super::seed_client::resolve_seeds;
 use crate::{
-    membership::Membership,
     process::Process,
+    replication::membership::Membership,
     rpc::{
         Request, call_as_guest,
         join::{Candidate, GetPresence, InitialCluster, Presence, WaitReason},

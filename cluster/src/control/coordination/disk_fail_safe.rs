@@ -9,7 +9,7 @@
 //! **Low disk space.** Below the configured minimum, the node reports low space in its heartbeats
 //! and transfers its leaderships to nodes that have space. Shards that it cannot hand over reject
 //! new messages. The node still processes work that frees space: acknowledgments, deletions,
-//! expiry, checkpoints and snapshots. [`crate::disk_space`] decides which writes fit.
+//! expiry, checkpoints and snapshots. [`crate::health::disk_space`] decides which writes fit.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,14 +17,15 @@ use heliograph_cluster_api::admin::{AlarmKind, DiskUsage};
 
 use super::heartbeat::Heartbeats;
 use crate::{
-    coordination::disk_watchdog,
-    disk_space::Reserves,
-    health::NodeHealth,
-    membership::Membership,
-    metrics,
+    control::coordination::disk_watchdog,
+    health::{NodeHealth, disk_space::Reserves},
     process::Process,
-    raft::{RaftGroup, node_of},
-    replicas::Replicas,
+    replication::{
+        membership::Membership,
+        raft::{RaftGroup, node_of},
+        replicas::Replicas,
+    },
+    telemetry::metrics,
 };
 
 /// Interval between measurements of the disk. Writes count at their worst case until the next

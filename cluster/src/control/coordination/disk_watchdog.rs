@@ -18,8 +18,8 @@ use super::heartbeat::Heartbeats;
 use crate::{
     health::NodeHealth,
     process::Process,
-    raft::{spawn_blocking, write_durably},
-    replicas::Replicas,
+    replication::replicas::Replicas,
+    runtime::{spawn_blocking, write_durably},
 };
 
 /// The time between two test syncs of the disk.

@@ -12,10 +12,12 @@ use super::{
 };
 use crate::{
     health::NodeHealth,
-    membership::Membership,
     metadata::{MetadataCommand, member::MemberState, topology::Topology},
-    raft::{RaftGroup, node_of},
-    readiness::monitor,
+    replication::{
+        membership::Membership,
+        raft::{RaftGroup, node_of},
+        readiness::monitor,
+    },
 };
 
 /// Interval for checking whether leadership transfers have completed.

@@ -14,12 +14,14 @@ use tokio::time::Instant;
 use super::election_delays::{ElectionDelays, FIRST_CAMPAIGN_DELAY};
 use crate::{
     health::NodeHealth,
-    membership::Membership,
     metadata::{group_placement::Placement, member::Member, topology::Topology},
-    metrics,
     process::Process,
-    raft::{RaftGroup, RaftRole, node_of},
-    replicas::Replicas,
+    replication::{
+        membership::Membership,
+        raft::{RaftGroup, RaftRole, node_of},
+        replicas::Replicas,
+    },
+    telemetry::metrics,
 };
 
 /// Maximum number of elections that a follower starts early. After these attempts, the follower

@@ -9,16 +9,18 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use super::election::Elections;
 use crate::{
     health::NodeHealth,
-    membership::{
-        Membership,
-        failure_detector::{CHECK_INTERVAL, LivenessChanges},
-    },
-    metrics,
     process::Process,
-    raft::{RaftRole, node_of},
-    readiness::Readiness,
-    replicas::Replicas,
+    replication::{
+        membership::{
+            Membership,
+            failure_detector::{CHECK_INTERVAL, LivenessChanges},
+        },
+        raft::{RaftRole, node_of},
+        readiness::Readiness,
+        replicas::Replicas,
+    },
     rpc::heartbeat::{Heartbeat, HeartbeatInfo, PeerStatus},
+    telemetry::metrics,
 };
 
 /// Sends this node's heartbeats and handles those of its peers.

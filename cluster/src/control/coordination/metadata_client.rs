@@ -9,10 +9,12 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::{
-    membership::Membership,
     metadata::{MetadataCommand, MetadataOutcome, group_ids::METADATA_GROUP},
-    raft::{EntryResponse, ProposeError},
-    replicas::Replicas,
+    replication::{
+        membership::Membership,
+        raft::{EntryResponse, ProposeError},
+        replicas::Replicas,
+    },
     rpc::{self, Call, Request},
 };
 

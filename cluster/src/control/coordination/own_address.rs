@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep};
 
 use super::metadata_client::{MetadataClient, ProposeResult};
 use crate::{
-    membership::Membership,
     metadata::{MetadataCommand, MetadataOutcome},
+    replication::membership::Membership,
     rpc::{Call, Encoded, Request, call_as_guest, join::GetPresence},
 };
 

@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{announcer::ANNOUNCEMENT_WAIT, seed_client::resolve_seeds};
 use crate::{
-    membership::Membership,
     process::{Process, pending_restore::PendingRestore},
+    replication::membership::Membership,
     rpc::{
         call_as_guest,
         join::{GetPresence, Presence},

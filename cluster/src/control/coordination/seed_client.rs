@@ -20,13 +20,12 @@ use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _}
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    membership::Membership,
     metadata::{
         group_ids::{METADATA_GROUP, QUARANTINE_GROUPS},
         member::MemberState,
     },
     process::{NodeFailure, Process},
-    replicas::Replicas,
+    replication::{membership::Membership, replicas::Replicas},
     rpc::{
         call_as_guest,
         join::{Applicant, DiskContent, JoinResponse, WaitReason},

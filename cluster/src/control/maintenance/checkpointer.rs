@@ -10,12 +10,11 @@ use heliograph_storage::GroupId;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use crate::{
-    disk_space::WriteKind,
-    health::NodeHealth,
-    metrics,
+    health::{NodeHealth, disk_space::WriteKind},
     process::Process,
-    raft::{RaftGroup, spawn_blocking},
-    replicas::Replicas,
+    replication::{raft::RaftGroup, replicas::Replicas},
+    runtime::spawn_blocking,
+    telemetry::metrics,
 };
 
 /// Interval between checks for due checkpoints. A shard at full load fills its memtable in seconds.

@@ -15,13 +15,14 @@ use heliograph_storage::{Error, GroupId, Keyring, RetirementProgress};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    disk_space::{DiskSpace, WriteKind},
-    health::NodeHealth,
-    membership::Membership,
-    metrics,
+    health::{
+        NodeHealth,
+        disk_space::{DiskSpace, WriteKind},
+    },
     process::Process,
-    raft::{RaftGroup, spawn_blocking, spawn_blocking_timed},
-    replicas::Replicas,
+    replication::{membership::Membership, raft::RaftGroup, replicas::Replicas},
+    runtime::{spawn_blocking, spawn_blocking_timed},
+    telemetry::metrics,
 };
 
 /// Number of checks for a due storage key rotation within one rotation interval. The resulting time

@@ -15,14 +15,13 @@ use heliograph_storage::{BlobId, Error, GroupId, ScrubStep, SnapshotInfo};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    blobs::LocalBlobs,
-    coordination::disk_fail_safe::FailSafe,
+    control::coordination::disk_fail_safe::FailSafe,
     health::NodeHealth,
     metadata::group_ids::METADATA_GROUP,
-    metrics,
     process::Process,
-    raft::{spawn_blocking, spawn_blocking_timed},
-    replicas::Replicas,
+    replication::{blobs::LocalBlobs, replicas::Replicas},
+    runtime::{spawn_blocking, spawn_blocking_timed},
+    telemetry::metrics,
 };
 
 /// Interval for checking whether log corruption was reported or a scrub pass is due.

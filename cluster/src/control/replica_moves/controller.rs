@@ -20,20 +20,23 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::desired_state::{self, Decommissioner};
 use crate::{
-    admin::{ControllerHandle, VoterChange, VoterCheck},
-    membership::Membership,
+    control::admin::{ControllerHandle, VoterChange, VoterCheck},
     metadata::{
         MetadataCommand, MetadataOutcome,
         group_ids::{METADATA_GROUP, group_of},
         topology::Topology,
     },
-    metrics,
     placement::{
         self, ClusterView, NodeLiveness, PlacementStatus, PlacementStep, PlannerLimits, ZoneOutages,
     },
     process::Process,
-    raft::{EntryResponse, RaftGroup, spawn_blocking},
-    replicas::Replicas,
+    replication::{
+        membership::Membership,
+        raft::{EntryResponse, RaftGroup},
+        replicas::Replicas,
+    },
+    runtime::spawn_blocking,
+    telemetry::metrics,
 };
 
 /// Interval at which the placement controller plans replica moves, while no move is in progress.

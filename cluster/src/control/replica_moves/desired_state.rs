@@ -9,15 +9,15 @@ use heliograph_transport::NodeId;
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    admin::VoterCheck,
+    control::admin::VoterCheck,
     metadata::{
         MetadataCommand, MetadataOutcome,
         desired::{self, Convergence},
         topology::Topology,
     },
-    metrics,
     placement::{ClusterView, MoveReason, PlacementStatus, PlacementStep},
-    raft::{EntryResponse, RaftGroup},
+    replication::raft::{EntryResponse, RaftGroup},
+    telemetry::metrics,
 };
 
 /// Time between a node's last replica move and its removal. The node needs its peers during this

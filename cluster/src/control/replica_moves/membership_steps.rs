@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     metadata::group_placement::{Placement, Replica},
-    raft::{incarnation_of, node_of, raft_id},
+    replication::raft::{incarnation_of, node_of, raft_id},
 };
 
 /// Maximum number of entries that a learner may lag and still be promoted to voter, in addition to

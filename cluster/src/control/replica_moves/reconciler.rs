@@ -17,22 +17,26 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    admin::{VoterChange, VoterCheck},
-    blobs::BlobServer,
-    coordination::{
-        election::Elections,
-        metadata_client::{MetadataClient, ProposeResult},
+    control::{
+        admin::{VoterChange, VoterCheck},
+        coordination::{
+            election::Elections,
+            metadata_client::{MetadataClient, ProposeResult},
+        },
+        replica_moves::membership_steps::{self, ObservedMembership, ReconcileStep},
     },
-    disk_space::WriteKind,
-    membership::Membership,
+    health::disk_space::WriteKind,
     metadata::{
         MetadataCommand, MetadataOutcome,
         group_ids::{METADATA_GROUP, group_of},
         group_placement::Placement,
     },
-    raft::{RaftGroup, RaftRole, RevertedReplicas, incarnation_of, node_of},
-    replica_moves::membership_steps::{self, ObservedMembership, ReconcileStep},
-    replicas::Replicas,
+    replication::{
+        blobs::BlobServer,
+        membership::Membership,
+        raft::{RaftGroup, RaftRole, RevertedReplicas, incarnation_of, node_of},
+        replicas::Replicas,
+    },
 };
 
 /// Interval at which the reconciler checks the groups that this node leads, while no replicas are

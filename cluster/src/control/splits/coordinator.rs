@@ -14,10 +14,8 @@ use super::{
     policy::{Advice, ShardSample, ShardWatch},
 };
 use crate::{
-    blobs::BlobServer,
-    coordination::metadata_client::{MetadataClient, ProposeResult},
+    control::coordination::metadata_client::{MetadataClient, ProposeResult},
     machine::Command,
-    membership::Membership,
     metadata::{
         MetadataCommand, MetadataOutcome,
         group_ids::group_of,
@@ -27,8 +25,12 @@ use crate::{
     model::ShardId,
     placement::down_zones,
     process::Process,
-    raft::{RaftGroup, encode_split},
-    replicas::Replicas,
+    replication::{
+        blobs::BlobServer,
+        membership::Membership,
+        raft::{RaftGroup, encode_split},
+        replicas::Replicas,
+    },
     rpc,
 };
 

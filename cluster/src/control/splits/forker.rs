@@ -27,22 +27,24 @@ use serde::{Deserialize, Serialize};
 use tokio::{sync::OwnedMutexGuard, time::sleep};
 
 use crate::{
-    disk_space::WriteKind,
-    health::NodeHealth,
+    health::{NodeHealth, disk_space::WriteKind},
     machine::{
         Split,
         blobs::{blob_id, list_blobs, next_id},
     },
-    membership::Membership,
     metadata::{
         group_ids::{METADATA_GROUP, group_of, is_reserved},
         topology::{PendingSplit, Topology},
     },
     model::{ShardId, Slot},
     process::Process,
-    raft::{GroupLog, ReplicaState, SplitHook, spawn_blocking},
-    replicas::{ReplicaRequest, Replicas},
+    replication::{
+        membership::Membership,
+        raft::{GroupLog, ReplicaState, SplitHook},
+        replicas::{ReplicaRequest, Replicas},
+    },
     rpc::{Call, Request},
+    runtime::spawn_blocking,
 };
 
 /// Interval at which a fork copies the parent's new log entries. It bounds the work that remains

@@ -14,14 +14,16 @@ use serde::{Deserialize, Serialize};
 use tokio::{sync::OnceCell, time::Instant};
 
 use crate::{
-    devices::cache::DeviceCache,
-    leader::{Leader, led_shards::LeaderResult, notifier::RelayNotice},
     machine::queries,
-    mailbox::fingerprint,
-    metrics,
+    messaging::{
+        devices::cache::DeviceCache,
+        leader::{Leader, led_shards::LeaderResult, notifier::RelayNotice},
+        mailbox::fingerprint,
+        routing::{ShardRequest, ShardRouter, Target},
+    },
     model::MailboxKey,
-    routing::{ShardRequest, ShardRouter, Target},
     rpc::Call,
+    telemetry::metrics,
 };
 
 /// Time for which a recipient's location is cached. A voice call then queries the leader once per

@@ -13,10 +13,12 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::{
-    leader::{Leader, led_shards::LeaderResult},
-    mailbox::fingerprint,
+    messaging::{
+        leader::{Leader, led_shards::LeaderResult},
+        mailbox::fingerprint,
+        routing::{ShardRequest, ShardRouter, Target},
+    },
     model::MailboxKey,
-    routing::{ShardRequest, ShardRouter, Target},
     rpc::Call,
 };
 

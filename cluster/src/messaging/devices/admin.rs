@@ -10,13 +10,15 @@ use tokio::time::Instant;
 
 use crate::{
     ShardHandle,
-    leader::{
-        Leader,
-        led_shards::{LeaderError, LeaderResult, storage_error},
-    },
     machine::{Account, Command, CommandOutcome, DeviceRow, OwnershipProof, UsageTotals, queries},
+    messaging::{
+        leader::{
+            Leader,
+            led_shards::{LeaderError, LeaderResult, storage_error},
+        },
+        routing::{ShardRequest, Target},
+    },
     model::{DeviceId, MailboxKey, SLOT_COUNT, ShardId, Slot},
-    routing::{ShardRequest, Target},
     rpc::Call,
 };
 

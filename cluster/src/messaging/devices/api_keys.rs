@@ -10,7 +10,7 @@ use subtle::ConstantTimeEq;
 
 use super::{cache::DeviceCache, credentials::KeyRecord};
 use crate::{
-    leader::granted_leases::Grant,
+    messaging::leader::granted_leases::Grant,
     model::{SLOT_COUNT, ShardId, Slot},
 };
 

@@ -13,9 +13,8 @@ use tokio::time::Instant;
 use super::cache::DeviceCache;
 use crate::{
     machine::{ContactsChange, UpdateContacts},
-    mailbox::fingerprint,
+    messaging::{mailbox::fingerprint, routing::ShardRouter},
     model::MailboxKey,
-    routing::ShardRouter,
 };
 
 /// Time for which a recorded contact is cached and not recorded again.

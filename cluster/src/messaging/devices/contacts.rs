@@ -4,15 +4,17 @@ use heliograph_cluster_api::{AcceptPolicy, ContactState, RelayError};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    leader::{
-        Leader,
-        lease_grantor::wait_for_previous_leases,
-        led_shards::{LeaderResult, propose, rejection},
-        notifier::KeyEvent,
-    },
     machine::{Command, CommandOutcome, ContactsChange, UpdateContacts, queries},
+    messaging::{
+        leader::{
+            Leader,
+            lease_grantor::wait_for_previous_leases,
+            led_shards::{LeaderResult, propose, rejection},
+            notifier::KeyEvent,
+        },
+        routing::{ShardRequest, Target},
+    },
     model::MailboxKey,
-    routing::{ShardRequest, Target},
     rpc::Call,
 };
 

@@ -8,15 +8,17 @@ use tokio::time::Instant;
 
 use super::admin::{Purge, purge};
 use crate::{
-    leader::{
-        Leader,
-        lease_grantor::wait_for_previous_leases,
-        led_shards::{LeaderError, LeaderResult, propose, storage_error},
-        notifier::KeyEvent,
-    },
     machine::{ApiKeyRow, Ban, Calendar, Command, CommandOutcome, queries},
+    messaging::{
+        leader::{
+            Leader,
+            lease_grantor::wait_for_previous_leases,
+            led_shards::{LeaderError, LeaderResult, propose, storage_error},
+            notifier::KeyEvent,
+        },
+        routing::{ShardRequest, Target},
+    },
     model::{DeviceId, MailboxKey, Slot},
-    routing::{ShardRequest, Target},
     rpc::Call,
 };
 

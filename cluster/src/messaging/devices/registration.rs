@@ -5,17 +5,19 @@ use heliograph_cluster_api::RelayError;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    leader::{
-        Leader,
-        lease_grantor::wait_for_previous_leases,
-        led_shards::{LeaderResult, propose, rejection},
-        notifier::KeyEvent,
-    },
     machine::{
         Command, CommandOutcome, Delegate, RecoveryCommand, Register, ReleaseDevice, RotateKey,
         SetRecoveryCode,
     },
-    routing::{ShardRequest, Target},
+    messaging::{
+        leader::{
+            Leader,
+            lease_grantor::wait_for_previous_leases,
+            led_shards::{LeaderResult, propose, rejection},
+            notifier::KeyEvent,
+        },
+        routing::{ShardRequest, Target},
+    },
     rpc::Call,
 };
 

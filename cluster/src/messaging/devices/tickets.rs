@@ -28,7 +28,7 @@ use heliograph_transport::NodeId;
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 
-use crate::{membership::peer_table::RedirectTarget, model::DeviceId};
+use crate::{model::DeviceId, replication::membership::peer_table::RedirectTarget};
 
 /// Prefix of every resume ticket.
 const PREFIX: &str = "hgt1_";

@@ -20,9 +20,9 @@ use super::{
 };
 use crate::{
     Topology,
-    membership::Membership,
-    metrics,
-    routing::{ShardRequest, ShardRouter},
+    messaging::routing::{ShardRequest, ShardRouter},
+    replication::membership::Membership,
+    telemetry::metrics,
 };
 
 /// The [`EntityBackend`] that forwards entity reads, changes and watches to shard leaders.

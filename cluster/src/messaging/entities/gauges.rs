@@ -8,7 +8,7 @@ use crate::{
     LocalShards,
     health::NodeHealth,
     machine::entities::queries::{self, EntityCounts},
-    metrics,
+    telemetry::metrics,
 };
 
 /// Interval between gauge updates. Each update reads one row per shard.

@@ -21,8 +21,10 @@ use self::{
     watch_client::WatchClient,
 };
 use crate::{
-    health::NodeHealth, membership::Membership, process::Process, routing::ShardRouter,
-    shard::backup_barrier::BackupBarrier,
+    health::NodeHealth,
+    messaging::routing::ShardRouter,
+    process::Process,
+    replication::{membership::Membership, shard::backup_barrier::BackupBarrier},
 };
 
 /// Returns the client for the cluster's entities, and starts the tasks that dispatch entity

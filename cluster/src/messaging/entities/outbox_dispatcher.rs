@@ -20,18 +20,20 @@ use super::{
 };
 use crate::{
     Fence, ShardHandle, Topology,
-    leader::{
-        dispatch_signal::DispatchSignal,
-        led_shards::{self, LeaderError, LedShards},
-    },
     machine::{
         Command, CommandOutcome, EntityAddress, EntityCommand, ReceiveScope,
         entities::queries::{self, OutboxBatch},
     },
+    messaging::{
+        leader::{
+            dispatch_signal::DispatchSignal,
+            led_shards::{self, LeaderError, LedShards},
+        },
+        routing::ShardRouter,
+    },
     metadata::group_ids::group_of,
     model::ShardId,
-    routing::ShardRouter,
-    shard::backup_barrier::BackupBarrier,
+    replication::shard::backup_barrier::BackupBarrier,
 };
 
 /// Maximum number of messages in one batch to another shard.

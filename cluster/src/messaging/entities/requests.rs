@@ -12,17 +12,19 @@ use tokio::time::Instant;
 
 use crate::{
     ShardHandle,
-    leader::{
-        Leader,
-        led_shards::{LeaderError, LeaderResult, propose, storage_error},
-        watch_registry::{EntityChanges, WatchUpdate},
-    },
     machine::{
         Command, CommandOutcome, EntityAddress, EntityChange, EntityCommand, EntityOutcome,
         OutboxEpoch, ReceiveScope, RoutedMessage, entities::queries,
     },
+    messaging::{
+        leader::{
+            Leader,
+            led_shards::{LeaderError, LeaderResult, propose, storage_error},
+            watch_registry::{EntityChanges, WatchUpdate},
+        },
+        routing::{RequestClass, ShardRequest, ShardRouter, Target},
+    },
     model::ShardId,
-    routing::{RequestClass, ShardRequest, ShardRouter, Target},
     rpc::Call,
 };
 

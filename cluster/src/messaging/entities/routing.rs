@@ -14,7 +14,7 @@ use heliograph_cluster_api::{
 use crate::{
     Topology,
     machine::{EntityAddress, EntityChange, MessageOrigin, RoutedMessage},
-    messages::enqueue::build_enqueue,
+    messaging::messages::enqueue::build_enqueue,
     model::{MAX_INLINE_CONTENT_BYTES, ShardId},
 };
 

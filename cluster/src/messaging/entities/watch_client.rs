@@ -23,11 +23,13 @@ use tokio::{sync::Notify, time::Instant};
 
 use super::requests::WatchEntities;
 use crate::{
-    leader::watch_registry::{EntityChanges, WatchUpdate},
     machine::EntityAddress,
-    metrics,
+    messaging::{
+        leader::watch_registry::{EntityChanges, WatchUpdate},
+        routing::ShardRouter,
+    },
     model::ShardId,
-    routing::ShardRouter,
+    telemetry::metrics,
 };
 
 /// Maximum number of watches per node: twice the connections that a node is sized for. They take

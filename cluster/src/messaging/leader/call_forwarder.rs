@@ -19,8 +19,8 @@ use super::{
 use crate::{
     ShardHandle,
     machine::{SubscriptionId, queries},
-    metrics,
     model::{MailboxKey, ShardId},
+    telemetry::metrics,
 };
 
 /// Number of signals that are remembered to recognize retries. A retry follows within a few

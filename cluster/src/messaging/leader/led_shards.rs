@@ -12,7 +12,7 @@ use crate::{
     Fence, LeaderTable, LocalShards, ProposeError, RaftRole, ShardHandle, Topology,
     machine::{Command, CommandOutcome},
     model::{SLOT_COUNT, ShardId, Slot},
-    watch,
+    runtime::watch,
 };
 
 /// The reason that a request to a shard's leader failed.

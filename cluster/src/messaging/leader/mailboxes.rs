@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     machine::SubscriptionId,
-    mailbox::{
+    messaging::mailbox::{
         event::{Deliver, MailboxEvent},
         fingerprint,
         handle::{MailboxHandle, MailboxHost, PassivatedMailbox, TrySendError},

@@ -52,7 +52,7 @@ use self::{
 };
 use crate::{
     Fence, Leadership, RaftRole, ShardObserver, health::NodeHealth, machine::Effect,
-    mailbox::event::MailboxEvent, model::ShardId,
+    messaging::mailbox::event::MailboxEvent, model::ShardId,
 };
 
 /// Interval at which a leader removes the leases that other nodes did not renew. This is 25% of a

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::granted_leases::LeasedSubscription;
 use crate::{
     machine::{Account, UsageTotals},
-    mailbox::event::{Deliver, DeliveryPayload, MESSAGE_FIELDS_BYTES},
+    messaging::mailbox::event::{Deliver, DeliveryPayload, MESSAGE_FIELDS_BYTES},
     model::{MailboxKey, ShardId},
     rpc::{self, service_tag},
 };

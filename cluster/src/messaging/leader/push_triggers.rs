@@ -26,9 +26,9 @@ use super::{granted_leases::GrantedLeases, led_shards::LedShards};
 use crate::{
     RaftRole, ShardHandle,
     machine::queries,
-    mailbox::event::MessagePosition,
+    messaging::mailbox::event::MessagePosition,
     model::{MailboxKey, MailboxKeyHasher, MailboxMap, SLOT_COUNT, ShardId, Slot},
-    raft::spawn_blocking_timed,
+    runtime::spawn_blocking_timed,
 };
 
 /// Time for which a connected device may leave a message unconfirmed before it is notified. A round

@@ -24,30 +24,32 @@ use super::{
 use crate::{
     ClusterSettings, Fence, Leadership, LocalShards, Placement, ProposeError, RaftRole,
     ShardHandle, ShardObserver, Topology,
-    calls::ephemeral::LocateRecipient,
-    devices::{credentials::Authenticate, registration::KeyStatus},
     machine::{
         Account, Command, CommandBatch, CommandOutcome, ContactsChange, Effect, Enqueue,
         MessageOrigin, Register, RegistrationRules, RemovalReason, SendOrder, ShardConfig,
         ShardStateMachine, SubscriptionId, UpdateContacts, UsageTotals,
     },
-    mailbox::{
-        event::{Deliver, DeliveryPayload, MailboxEvent, UpdateResult},
-        handle::MAX_DEFERRED_EVENTS,
-        idle_budget::IDLE_ACTORS,
-    },
-    messages::{
-        enqueue::EnqueueResult,
-        receive::{Acknowledge, Receive},
+    messaging::{
+        calls::ephemeral::LocateRecipient,
+        devices::{credentials::Authenticate, registration::KeyStatus},
+        mailbox::{
+            event::{Deliver, DeliveryPayload, MailboxEvent, UpdateResult},
+            handle::MAX_DEFERRED_EVENTS,
+            idle_budget::IDLE_ACTORS,
+        },
+        messages::{
+            enqueue::EnqueueResult,
+            receive::{Acknowledge, Receive},
+        },
+        routing::ShardRequest,
+        sessions::subscriptions::{
+            Subscribe, SubscribeEntry, SubscribeResult, UpdateEntry, UpdateSessions,
+        },
     },
     model::{DeviceId, MailboxKey, MessageId, Priority, ShardId},
-    routing::ShardRequest,
+    replication::shard::handle::{ShardBackend, Urgency},
     rpc::Call,
-    sessions::subscriptions::{
-        Subscribe, SubscribeEntry, SubscribeResult, UpdateEntry, UpdateSessions,
-    },
-    shard::handle::{ShardBackend, Urgency},
-    watch,
+    runtime::watch,
 };
 
 mod rest {

@@ -39,8 +39,8 @@ use crate::{
         DeliveryInput, DeliveryLimits, DeliveryOutput, DeliveryState, DeviceRow, MessageSummary,
         SubscriptionId, queries,
     },
-    metrics,
     model::{MailboxKey, Message, MessageId},
+    telemetry::metrics,
 };
 
 /// A mailbox actor stops after this long without an event, unless messages are still being

@@ -16,8 +16,9 @@ use super::{
     handle::{MailboxHandle, MailboxHost, PassivatedMailbox, TrySendError},
 };
 use crate::{
-    Fence, ShardHandle, metrics,
+    Fence, ShardHandle,
     model::{MailboxKey, MailboxMap, ShardId},
+    telemetry::metrics,
 };
 
 /// Maximum number of mailboxes per node that have a running actor or a saved actor state. This is

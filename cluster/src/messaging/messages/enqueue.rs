@@ -5,14 +5,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     ClusterSettings, Topology,
-    leader::{
-        Leader,
-        led_shards::{LeaderResult, propose, rejection},
-    },
     machine::{self, CommandOutcome, Enqueue, MessageOrigin, SendOrder},
-    mailbox::fingerprint::Fingerprints,
+    messaging::{
+        leader::{
+            Leader,
+            led_shards::{LeaderResult, propose, rejection},
+        },
+        mailbox::fingerprint::Fingerprints,
+        routing::{ShardRequest, Target},
+    },
     model::{MailboxKey, MessageId, Priority},
-    routing::{ShardRequest, Target},
     rpc::Call,
 };
 

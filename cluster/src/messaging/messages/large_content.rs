@@ -15,11 +15,10 @@ use tokio::time::Instant;
 
 use super::enqueue::{EnqueueResult, build_enqueue};
 use crate::{
-    blobs::{BlobLocation, BlobReadError, ClusterBlobs},
-    leader::quotas::SenderQuotas,
     machine::{Enqueue, MessageOrigin},
+    messaging::{leader::quotas::SenderQuotas, routing::ShardRouter},
     model::{Blob, MAX_CONTENT_BYTES, MAX_INLINE_CONTENT_BYTES, MailboxKey, Message, UploadedBlob},
-    routing::ShardRouter,
+    replication::blobs::{BlobLocation, BlobReadError, ClusterBlobs},
 };
 
 /// The content of a large message that is being sent.

@@ -10,16 +10,18 @@ use tokio::{
 };
 
 use crate::{
-    leader::{
-        Leader,
-        led_shards::{LeaderError, LeaderResult, propose},
-    },
     machine::{Command, CommandOutcome},
-    mailbox::event::{
-        FetchMode, MESSAGE_FIELDS_BYTES, MailboxEvent, MessagePosition, PendingFetch,
+    messaging::{
+        leader::{
+            Leader,
+            led_shards::{LeaderError, LeaderResult, propose},
+        },
+        mailbox::event::{
+            FetchMode, MESSAGE_FIELDS_BYTES, MailboxEvent, MessagePosition, PendingFetch,
+        },
+        routing::{RequestClass, ShardRequest, Target},
     },
     model::{MailboxKey, Message},
-    routing::{RequestClass, ShardRequest, Target},
     rpc::Call,
 };
 

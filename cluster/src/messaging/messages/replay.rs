@@ -7,9 +7,8 @@ use tokio::time::Instant;
 use super::{enqueue::EnqueueResult, large_content::LargeContent, status::GetMessageStatus};
 use crate::{
     machine::{Enqueue, MessageOrigin, SendOrder, queries::StoredMessage},
-    mailbox::fingerprint,
+    messaging::{mailbox::fingerprint, routing::ShardRouter},
     model::MAX_INLINE_CONTENT_BYTES,
-    routing::ShardRouter,
 };
 
 /// Returns whether a recovered message is still in its mailbox or was recently removed from it.

@@ -5,14 +5,16 @@ use serde::{Deserialize, Serialize};
 use tokio::{sync::oneshot, time::Instant};
 
 use crate::{
-    leader::{
-        Leader,
-        led_shards::{LeaderError, LeaderResult, propose, rejection, storage_error},
-    },
     machine::{Command, CommandOutcome, QuotaQuery, RemovalReason, queries},
-    mailbox::event::{MailboxEvent, MessagePosition},
+    messaging::{
+        leader::{
+            Leader,
+            led_shards::{LeaderError, LeaderResult, propose, rejection, storage_error},
+        },
+        mailbox::event::{MailboxEvent, MessagePosition},
+        routing::{ShardRequest, Target},
+    },
     model::{DeviceId, MailboxKey},
-    routing::{ShardRequest, Target},
     rpc::Call,
 };
 

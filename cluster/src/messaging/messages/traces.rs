@@ -5,11 +5,11 @@ use std::{sync::Arc, time::Duration};
 use heliograph_cluster_api::{AttributeValue, NewMessage, TraceStage};
 
 use crate::{
-    mailbox::fingerprint,
-    membership::Membership,
+    messaging::mailbox::fingerprint,
     model::{DeviceId, Message, MessageId},
     process::Process,
-    traces::ActiveSpan,
+    replication::membership::Membership,
+    telemetry::traces::ActiveSpan,
 };
 
 /// Time after which a device's pseudonym in traces changes (1 day).

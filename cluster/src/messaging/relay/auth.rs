@@ -12,21 +12,23 @@ use tokio::time::Instant;
 
 use super::ClusterRelay;
 use crate::{
-    devices::{
-        api_keys::{CachedKey, KeyParts},
-        credentials::{Authenticate, KeyRecord, LeasedKey, RevokeKeys, SenderRecord},
-        registration::{KeyStatus, Recover},
-        tickets::{self, Bearer, TICKET_TTL},
-    },
-    leader::granted_leases::Grant,
     machine::{
         Delegate, RecoveryProofHash, Register, RegistrationRules, ReleaseDevice, RotateKey,
         SetRecoveryCode,
     },
-    metrics,
+    messaging::{
+        devices::{
+            api_keys::{CachedKey, KeyParts},
+            credentials::{Authenticate, KeyRecord, LeasedKey, RevokeKeys, SenderRecord},
+            registration::{KeyStatus, Recover},
+            tickets::{self, Bearer, TICKET_TTL},
+        },
+        leader::granted_leases::Grant,
+        routing::{Reply, ShardRequest},
+        sessions::manager::SessionManager,
+    },
     model::{DeviceId, MailboxKey, Slot},
-    routing::{Reply, ShardRequest},
-    sessions::manager::SessionManager,
+    telemetry::metrics,
 };
 
 /// Number of attempts to generate an API key id that no other key in the same hash slot has. Ids

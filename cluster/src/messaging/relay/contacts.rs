@@ -6,9 +6,8 @@ use tokio::time::Instant;
 
 use super::ClusterRelay;
 use crate::{
-    devices::contacts::GetContact,
     machine::{ContactsChange, UpdateContacts},
-    mailbox::fingerprint,
+    messaging::{devices::contacts::GetContact, mailbox::fingerprint},
     model::DeviceId,
 };
 

@@ -12,12 +12,14 @@ use tokio::time::Instant;
 
 use super::ClusterRelay;
 use crate::{
-    devices::admin::{
-        GetDevice, GetUsage, ListDevices, ListHeavyNetworks, MAX_LISTED_NETWORKS, PurgeSenders,
-    },
     machine::{Account, Ban, UsageTotals, sender_hash},
+    messaging::{
+        devices::admin::{
+            GetDevice, GetUsage, ListDevices, ListHeavyNetworks, MAX_LISTED_NETWORKS, PurgeSenders,
+        },
+        routing::{ShardRequest, ShardRouter},
+    },
     model::{DeviceId, MailboxKey, SLOT_COUNT, ShardId, Slot},
-    routing::{ShardRequest, ShardRouter},
 };
 
 /// Maximum number of bans that one call proposes at once. They share Raft entries, and leave most

@@ -13,13 +13,15 @@ use tokio::time::Instant;
 use super::ClusterRelay;
 use crate::{
     machine::{MessageOrigin, QuotaQuery, sender_hash},
-    mailbox::fingerprint,
-    messages::{
-        receive::{Acknowledge, MAX_ACK_ITEMS, MAX_RECEIVE_WAIT, Receive},
-        status::GetMessageStatus,
+    messaging::{
+        mailbox::fingerprint,
+        messages::{
+            receive::{Acknowledge, MAX_ACK_ITEMS, MAX_RECEIVE_WAIT, Receive},
+            status::GetMessageStatus,
+        },
+        sessions::handle::{RejectedSession, SessionHandle},
     },
     model::{DeviceId, MailboxKey, Message, Priority},
-    sessions::handle::{RejectedSession, SessionHandle},
 };
 
 /// Upper limit on the long poll duration that a frontend can request.

@@ -20,25 +20,29 @@ use heliograph_cluster_api::CloseReason;
 use heliograph_transport::{NodeId, PeerEvent};
 
 use crate::{
-    blobs::ClusterBlobs,
-    calls::{ephemeral::EphemeralRouter, signaling::CallSignals},
-    devices::tickets::TicketVerifier,
     health::NodeHealth,
-    leader::{
-        Leader,
-        led_shards::LedShards,
-        notifier::{KeyEvent, NoticeSink, Notifier, RelayNotice},
-    },
     machine::{Effect, MessageCounts},
-    membership::Membership,
-    messages::{large_content::LargeContent, traces::MessageTracer},
+    messaging::{
+        calls::{ephemeral::EphemeralRouter, signaling::CallSignals},
+        devices::tickets::TicketVerifier,
+        leader::{
+            Leader,
+            led_shards::LedShards,
+            notifier::{KeyEvent, NoticeSink, Notifier, RelayNotice},
+        },
+        messages::{large_content::LargeContent, traces::MessageTracer},
+        routing::ShardRouter,
+        sessions::manager::SessionManager,
+    },
     model::{MailboxKey, ShardId},
     process::Process,
-    raft::{Leadership, ShardObserver},
-    readiness::Readiness,
-    replicas::Replicas,
-    routing::ShardRouter,
-    sessions::manager::SessionManager,
+    replication::{
+        blobs::ClusterBlobs,
+        membership::Membership,
+        raft::{Leadership, ShardObserver},
+        readiness::Readiness,
+        replicas::Replicas,
+    },
 };
 
 /// A node's message relay.

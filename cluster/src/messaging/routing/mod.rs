@@ -20,16 +20,16 @@ pub(crate) use self::request::{RequestClass, Routed, ShardRequest, Target};
 use self::retry_order::{RouteFailure, RoutePlan, RouteStep};
 use crate::{
     LeaderTable, Topology,
-    leader::{
+    messaging::leader::{
         Leader,
         led_shards::{LeaderError, LeaderResult, Route},
         notifier::lane,
     },
-    membership::Membership,
-    metrics,
     model::{DeviceId, MailboxKey, ShardId},
+    replication::membership::Membership,
     rpc::{self, Call, Encoded, Request},
-    watch,
+    runtime::watch,
+    telemetry::metrics,
 };
 
 /// Maximum number of in-flight requests per node. Further requests are rejected. At 1 KiB and 10 ms

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
-    leader::{
+    messaging::leader::{
         Leader,
         led_shards::{LeaderError, LeaderResult, Route},
     },

@@ -13,7 +13,7 @@ use heliograph_cluster_api::{AckItem, DeliveryWindow, Push};
 
 use super::subscriptions::{SubscribeEntry, UpdateEntry};
 use crate::{
-    mailbox::event::{Deliver, DeliveryPayload, MessagePosition, UpdateResult},
+    messaging::mailbox::event::{Deliver, DeliveryPayload, MessagePosition, UpdateResult},
     model::{MessageId, PRIORITY_COUNT, Priority},
 };
 

@@ -7,7 +7,7 @@ use heliograph_tasks::{Supervisor, catch_panic};
 use tokio::time::Instant;
 
 use super::{index::SessionIndex, shard_sessions::SessionEntry};
-use crate::{messages::large_content::LargeContent, model::Message};
+use crate::{messaging::messages::large_content::LargeContent, model::Message};
 
 /// Timeout for fetching the content of a large message for a connection. After a timeout, the
 /// client must reconnect. The value is long enough for the replicas that hold the content to start.

@@ -17,7 +17,7 @@ use heliograph_transport::BoxFuture;
 use tokio::{sync::Mutex, time::Instant};
 
 use super::{manager::SessionManager, ordered_sender::OrderedSender, shard_sessions::SessionEntry};
-use crate::{calls::signaling::ConfirmCall, model::Priority};
+use crate::{messaging::calls::signaling::ConfirmCall, model::Priority};
 
 /// The [`Session`] of one connection. Dropping the handle ends the session.
 pub(crate) struct SessionHandle {
@@ -45,7 +45,7 @@ impl SessionHandle {
     }
 
     /// Sends a message. If `auto_approves` is set, first records the recipient as a contact of the
-    /// sender, so that replies are accepted. See [`crate::devices::contact_cache`].
+    /// sender, so that replies are accepted. See [`crate::messaging::devices::contact_cache`].
     async fn send_recording_contact(
         &self,
         message: NewMessage,

@@ -11,7 +11,7 @@ use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
 use crate::{
-    leader::granted_leases::{Grant, LEASE_TTL},
+    messaging::leader::granted_leases::{Grant, LEASE_TTL},
     model::ShardId,
 };
 

@@ -10,7 +10,7 @@ use heliograph_cluster_api::{CloseReason, Push};
 use parking_lot::{Mutex, RwLock};
 
 use super::shard_sessions::SessionEntry;
-use crate::{metrics, model::MailboxKey};
+use crate::{model::MailboxKey, telemetry::metrics};
 
 /// Maximum number of close notifications that wait for space in their connection's queue.
 const MAX_PENDING_CLOSES: usize = 65_536;

@@ -20,15 +20,17 @@ use super::{
 };
 use crate::{
     LeaderTable, RaftRole,
-    leader::{
-        Leader,
-        granted_leases::{Grant, LEASE_TTL},
-        led_shards::Route,
+    messaging::{
+        leader::{
+            Leader,
+            granted_leases::{Grant, LEASE_TTL},
+            led_shards::Route,
+        },
+        routing::ShardRouter,
     },
-    metrics,
     model::ShardId,
-    routing::ShardRouter,
     rpc::{Call, Request},
+    telemetry::metrics,
 };
 
 /// Interval at which this node renews its leases with shard leaders. A lease is renewed about 3

@@ -32,24 +32,25 @@ use super::{
 };
 use crate::{
     Topology,
-    devices::{
-        api_keys::{KeyCache, new_key_cache},
-        contact_cache::ContactCache,
+    messaging::{
+        devices::{
+            api_keys::{KeyCache, new_key_cache},
+            contact_cache::ContactCache,
+        },
+        leader::notifier::{KeyEvent, RelayNotice},
+        mailbox::event::Deliver,
+        messages::{
+            large_content::LargeContent,
+            receive::{Acknowledge, MAX_ACK_ITEMS},
+            traces::MessageTracer,
+        },
+        routing::ShardRouter,
     },
-    leader::notifier::{KeyEvent, RelayNotice},
-    mailbox::event::Deliver,
-    membership::Membership,
-    messages::{
-        large_content::LargeContent,
-        receive::{Acknowledge, MAX_ACK_ITEMS},
-        traces::MessageTracer,
-    },
-    metrics,
     model::{MailboxKey, Priority, ShardId},
     process::Process,
-    routing::ShardRouter,
-    traffic::TrafficCounters,
-    watch,
+    replication::membership::Membership,
+    runtime::watch,
+    telemetry::{metrics, traffic::TrafficCounters},
 };
 
 /// Maximum time spent committing a closed connection's remaining acknowledgements.

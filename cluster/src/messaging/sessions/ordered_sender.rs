@@ -18,11 +18,13 @@ use tokio::{
 use super::sequencer::{self, SendSequencer, SendStep};
 use crate::{
     machine::{Enqueue, SendOrder},
-    messages::{
-        enqueue::EnqueueResult,
-        large_content::{ContentUpload, LargeContent},
+    messaging::{
+        messages::{
+            enqueue::EnqueueResult,
+            large_content::{ContentUpload, LargeContent},
+        },
+        routing::ShardRouter,
     },
-    routing::ShardRouter,
 };
 
 struct State {

@@ -23,10 +23,12 @@ use super::{
     subscriptions::{SubscribeEntry, UpdateEntry},
 };
 use crate::{
-    leader::granted_leases::Grant,
-    mailbox::event::{MessagePosition, UpdateResult},
-    metrics,
+    messaging::{
+        leader::granted_leases::Grant,
+        mailbox::event::{MessagePosition, UpdateResult},
+    },
     model::{DeviceId, MailboxKey, ShardId},
+    telemetry::metrics,
 };
 
 /// Maximum number of sessions in one subscribe request.

@@ -20,10 +20,12 @@ use super::{
     subscriptions::{Subscribe, SubscribeEntry, SubscribeResult, Subscribed, UpdateSessions},
 };
 use crate::{
-    leader::{granted_leases::Grant, led_shards::Route},
-    metrics,
-    routing::{Reply, Routed, ShardRequest, ShardRouter},
+    messaging::{
+        leader::{granted_leases::Grant, led_shards::Route},
+        routing::{Reply, Routed, ShardRequest, ShardRouter},
+    },
     rpc,
+    telemetry::metrics,
 };
 
 /// Interval at which a node reports written and acknowledged messages to the shard leaders. A report

@@ -9,15 +9,17 @@ use tokio::{sync::oneshot, time::Instant};
 
 use crate::{
     Fence, ProposeError, ShardHandle,
-    leader::{
-        Leader,
-        granted_leases::SubscribeOutcome,
-        led_shards::{LeaderError, LeaderResult, propose, storage_error},
-    },
     machine::{Command, CommandOutcome, SubscriptionId, SubscriptionResume, queries},
-    mailbox::event::{MailboxEvent, MessagePosition, UpdateResult},
+    messaging::{
+        leader::{
+            Leader,
+            granted_leases::SubscribeOutcome,
+            led_shards::{LeaderError, LeaderResult, propose, storage_error},
+        },
+        mailbox::event::{MailboxEvent, MessagePosition, UpdateResult},
+        routing::{RequestClass, ShardRequest, Target},
+    },
     model::{MailboxKey, Priority, ShardId},
-    routing::{RequestClass, ShardRequest, Target},
     rpc::Call,
 };
 

@@ -3,7 +3,7 @@
 use heliograph_storage::GroupId;
 
 use super::manifest::BACKUP_FORMAT;
-use crate::{ConfigError, integrity::inspect::group_name};
+use crate::{ConfigError, recovery::integrity::inspect::group_name};
 
 /// The reason why a restore failed or is incomplete.
 #[derive(Debug, thiserror::Error)]

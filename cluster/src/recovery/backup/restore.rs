@@ -24,7 +24,7 @@ use crate::{
         topology::{Restore, Topology},
     },
     process::pending_restore::PendingRestore,
-    raft::{AppliedState, GroupLog, forced_membership, log_id, position, raft_id},
+    replication::raft::{AppliedState, GroupLog, forced_membership, log_id, position, raft_id},
 };
 
 /// Size in bits of the offset that a restore adds to every Raft term in the backup.
@@ -307,7 +307,9 @@ mod tests {
 
     use super::*;
     use crate::group_name;
-    use crate::{InitialMember, backup::BackupStats, metadata::settings::ClusterSettings};
+    use crate::{
+        InitialMember, metadata::settings::ClusterSettings, recovery::backup::BackupStats,
+    };
 
     const OLD_CLUSTER_ID: [u8; 16] = [1; 16];
     const NEW_CLUSTER_ID: [u8; 16] = [2; 16];

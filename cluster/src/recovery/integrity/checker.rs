@@ -15,12 +15,15 @@ use tokio::{sync::Notify, time::Instant};
 
 use crate::{
     health::NodeHealth,
-    membership::Membership,
     metadata::group_ids::{LOCAL_COUNTER_GROUP, PEER_COUNTERS_GROUP},
     process::Process,
-    raft::{ReplicaGate, RollbackGate, write_durably},
-    replicas::Replicas,
+    replication::{
+        membership::Membership,
+        raft::{ReplicaGate, RollbackGate},
+        replicas::Replicas,
+    },
     rpc::{Encoded, Request},
+    runtime::write_durably,
 };
 
 /// Timeout for a request that checks for a disk rollback or a diverged replica. The peer responds

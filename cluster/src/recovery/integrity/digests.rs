@@ -14,8 +14,10 @@ use tokio::time::{Instant, sleep};
 
 use super::checker::{CHECK_TIMEOUT, IntegrityChecker};
 use crate::{
-    raft::{RaftGroup, node_of},
-    replicas::{QuarantineReason, ReplicaRequest},
+    replication::{
+        raft::{RaftGroup, node_of},
+        replicas::{QuarantineReason, ReplicaRequest},
+    },
     rpc::{Call, Request},
 };
 

@@ -15,8 +15,10 @@ use tokio::time::Instant;
 use super::checker::IntegrityChecker;
 use crate::{
     metadata::group_ids::shard_of,
-    raft::{AppliedHistory, GroupLog, RaftGroup, RpcKind, peek_vote},
-    replicas::{QuarantineReason, ReplicaRequest},
+    replication::{
+        raft::{AppliedHistory, GroupLog, RaftGroup, RpcKind, peek_vote},
+        replicas::{QuarantineReason, ReplicaRequest},
+    },
     rpc::{Call, Request},
 };
 

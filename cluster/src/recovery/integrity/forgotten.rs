@@ -16,7 +16,7 @@ use crate::{
         group_placement::Placement,
         topology::Topology,
     },
-    raft::{GroupLog, RaftGroup},
+    replication::raft::{GroupLog, RaftGroup},
 };
 
 /// Returns the group and the incarnation of each replica on this node's disk.

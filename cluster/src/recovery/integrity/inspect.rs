@@ -13,7 +13,7 @@ use crate::{
         },
     },
     process::storage_id::STORAGE_ID_GROUPS,
-    raft::AppliedState,
+    replication::raft::AppliedState,
 };
 
 /// A summary of one replica at its last checkpoint. A clean shutdown always writes a checkpoint.

@@ -20,10 +20,13 @@ use crate::{
         },
         group_placement::Replica,
     },
-    metrics,
-    raft::{GroupLog, RaftGroup, RollbackGate, write_durably},
-    replicas::{QuarantineReason, ReplicaRequest},
+    replication::{
+        raft::{GroupLog, RaftGroup, RollbackGate},
+        replicas::{QuarantineReason, ReplicaRequest},
+    },
     rpc::{Call, Request},
+    runtime::write_durably,
+    telemetry::metrics,
 };
 
 /// Minimum time between two increases of the counter that detects disk rollbacks. Each increase
@@ -276,7 +279,7 @@ mod tests {
     use heliograph_storage::MAX_VOTE_BYTES;
 
     use super::*;
-    use crate::integrity::checker::PeerRecord;
+    use crate::recovery::integrity::checker::PeerRecord;
 
     #[test]
     fn largest_records_fit_in_vote_record() {

@@ -22,8 +22,8 @@ use super::{
 use crate::{
     machine::{Ownership, RowKind, Split, row_kind},
     metadata::group_ids::{QUARANTINE_GROUPS, group_of, shard_of},
-    raft::{GroupKind, GroupLog, spawn_blocking, write_durably},
-    watch,
+    replication::raft::{GroupKind, GroupLog},
+    runtime::{spawn_blocking, watch, write_durably},
 };
 
 /// Size in bytes of one page of rows in the saved copy of a diverged replica. Pages are written to

@@ -10,10 +10,10 @@ use crate::{
     machine::{Effect, Split},
     metadata::{group_ids::group_of, topology::Topology},
     model::ShardId,
-    raft::{
+    replication::raft::{
         GroupKind, GroupLog, Leadership, Proposer, ReplicaState, ShardObserver, decode_split,
-        spawn_blocking,
     },
+    runtime::spawn_blocking,
 };
 
 /// The way in which [`replay`] treats a `Split` entry.

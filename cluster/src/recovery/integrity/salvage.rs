@@ -20,17 +20,17 @@ use super::{
     quarantine::{self, CopyHeader},
 };
 use crate::{
-    blobs::ShardTimeEstimator,
-    entities::requests::start_epoch,
     machine::queries::{self, StoredMessage},
-    membership::Membership,
-    messages::{large_content::LargeContent, replay},
+    messaging::{
+        entities::requests::start_epoch,
+        messages::{large_content::LargeContent, replay},
+        routing::ShardRouter,
+    },
     metadata::group_ids::shard_of,
     model::Blob,
-    raft::spawn_blocking,
-    replicas::Replicas,
-    routing::ShardRouter,
+    replication::{blobs::ShardTimeEstimator, membership::Membership, replicas::Replicas},
     rpc::{self, Call, Request},
+    runtime::spawn_blocking,
 };
 
 /// Time for which a salvage waits until the node has compared all its replicas with the cluster.

@@ -9,14 +9,14 @@ use super::{
     survey::{find_survivor, storage_error},
 };
 use crate::{
-    integrity,
     machine::{Command, CommandBatch, EntityCommand},
     metadata::{
         MetadataCommand,
         group_ids::{METADATA_GROUP, shard_of},
         group_placement::Replica,
     },
-    raft::{EntryData, GroupLog, Payload, encode_split, forced_membership, raft_id},
+    recovery::integrity,
+    replication::raft::{EntryData, GroupLog, Payload, encode_split, forced_membership, raft_id},
 };
 
 /// Carries out a quorum recovery by appending the planned entries to the logs of the surviving

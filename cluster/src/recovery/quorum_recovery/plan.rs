@@ -9,7 +9,6 @@ use serde::Serialize;
 use super::{RecoveryError, ReplicaReport, Survey, splits::add_unknown_splits};
 use crate::{
     Topology,
-    integrity::inspect::group_name,
     machine::Split,
     metadata::{
         group_ids::{METADATA_GROUP, group_of},
@@ -17,7 +16,8 @@ use crate::{
         shard_map::SplitStep,
     },
     model::ShardId,
-    raft::{incarnation_of, node_of},
+    recovery::integrity::inspect::group_name,
+    replication::raft::{incarnation_of, node_of},
 };
 
 /// Amount that a quorum recovery adds to the highest Raft term of the surviving nodes, to get the
@@ -262,7 +262,7 @@ mod tests {
             group_placement::Placement, member::Member, settings::ClusterSettings,
             topology::Topology,
         },
-        raft::raft_id,
+        replication::raft::raft_id,
     };
 
     fn node(id: u16) -> NodeId {

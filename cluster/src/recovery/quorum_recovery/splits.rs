@@ -8,12 +8,12 @@ use std::{collections::BTreeMap, io, ops::Range, sync::Arc};
 
 use crate::{
     Stores, Topology,
-    integrity::replay::{OnSplit, open_stopped_shard, replay},
     machine::Split,
     metadata::{group_ids::group_of, shard_map::SplitStep},
     model::{ShardId, Slot},
-    raft::{GroupLog, spawn_blocking},
-    replicas::drop_group,
+    recovery::integrity::replay::{OnSplit, open_stopped_shard, replay},
+    replication::{raft::GroupLog, replicas::drop_group},
+    runtime::spawn_blocking,
 };
 
 /// The splits that one replica has seen. The default describes a replica that has seen none.

@@ -15,14 +15,14 @@ use serde::Serialize;
 use super::{RecoveryError, splits::SplitProgress};
 use crate::{
     Stores, Topology,
-    integrity::{
+    metadata::group_ids::{METADATA_GROUP, is_reserved, shard_of},
+    model::ShardId,
+    recovery::integrity::{
         inspect::group_name,
         replay::{OnSplit, open_stopped, replay},
     },
-    metadata::group_ids::{METADATA_GROUP, is_reserved, shard_of},
-    model::ShardId,
-    raft::{AppliedState, GroupKind, GroupLog, node_of},
-    watch,
+    replication::raft::{AppliedState, GroupKind, GroupLog, node_of},
+    runtime::watch,
 };
 
 /// A stopped node that remains in the cluster after the recovery.

@@ -26,10 +26,10 @@ use super::{
 };
 use crate::{
     machine::blobs::commit_deadline_ms,
-    membership::Membership,
     metadata::group_ids::group_of,
     model::{Blob, CHUNK_BYTES, ShardId, Slot, UploadedBlob, chunk_count},
-    raft::spawn_blocking,
+    replication::membership::Membership,
+    runtime::spawn_blocking,
 };
 
 /// Maximum duration of an upload: one day.

@@ -15,15 +15,14 @@ use tokio::sync::Semaphore;
 
 use super::{deleted::DeletedBlobs, pending_writes::PendingWrites};
 use crate::{
-    disk_space::WriteKind,
-    health::NodeHealth,
+    health::{NodeHealth, disk_space::WriteKind},
     machine::{
         BlobRow, Ownership, ReleasedBlob,
         blobs::{self, commit_deadline_ms, is_referenced, list_blobs, next_id},
     },
-    raft::{RaftGroup, spawn_blocking},
-    replicas::Replicas,
+    replication::{raft::RaftGroup, replicas::Replicas},
     rpc::{Call, Request},
+    runtime::spawn_blocking,
 };
 
 /// Maximum number of chunks read from or written to disk at a time. Each needs 1 MiB and a file

@@ -41,7 +41,7 @@ use std::time::Duration;
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 
-use crate::{membership::Membership, metadata::group_placement::Replica};
+use crate::{metadata::group_placement::Replica, replication::membership::Membership};
 
 /// Delay between two rounds of requests to the same replicas.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);

@@ -14,12 +14,12 @@ use super::{
     replica_nodes,
 };
 use crate::{
-    membership::Membership,
     metadata::group_ids::group_of,
-    metrics,
     model::{Blob, Slot},
-    raft::spawn_blocking,
+    replication::membership::Membership,
     rpc,
+    runtime::spawn_blocking,
+    telemetry::metrics,
 };
 
 /// Time allowed for one replica to return a chunk before the next replica is tried. This is enough

@@ -40,14 +40,13 @@ use crate::{
         BlobRow,
         blobs::{self, blob_id, commit_deadline_ms, is_referenced, list_blobs, next_id},
     },
-    membership::Membership,
     metadata::group_ids::{METADATA_GROUP, group_of, shard_of},
-    metrics,
     model::CHUNK_BYTES,
     process::Process,
-    raft::{RaftGroup, spawn_blocking},
-    replicas::Replicas,
+    replication::{membership::Membership, raft::RaftGroup, replicas::Replicas},
     rpc::{self, Encoded},
+    runtime::spawn_blocking,
+    telemetry::metrics,
 };
 
 /// Interval between checks of a replica's new blobs.

@@ -12,10 +12,9 @@ use tokio::time::{Instant, timeout_at};
 use super::{local::LocalBlobs, repair::BlobRepairer, replica_nodes};
 use crate::{
     machine::ReleasedBlob,
-    membership::Membership,
-    raft::spawn_blocking,
-    replicas::Replicas,
+    replication::{membership::Membership, replicas::Replicas},
     rpc::{Call, Encoded, Request},
+    runtime::spawn_blocking,
 };
 
 /// Makes a replica fetch the chunks of an upload that it lacks, and requests the root checksum,

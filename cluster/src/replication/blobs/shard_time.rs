@@ -9,7 +9,11 @@ use std::{collections::BTreeMap, sync::Arc};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{model::ShardId, process::Process, replicas::Replicas, shard::handle::ShardHandle};
+use crate::{
+    model::ShardId,
+    process::Process,
+    replication::{replicas::Replicas, shard::handle::ShardHandle},
+};
 
 /// Estimates the current shard time, even if this node has no replica of the shard.
 pub(crate) struct ShardTimeEstimator {

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     machine::Command,
     metadata::group_ids::shard_of,
-    raft::{BlobPauseGuard, RaftGroup, node_of},
+    replication::raft::{BlobPauseGuard, RaftGroup, node_of},
     rpc,
 };
 

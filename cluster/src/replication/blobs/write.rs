@@ -19,14 +19,14 @@ use super::{
 };
 use crate::{
     machine::blobs::blob_id,
-    membership::Membership,
     metadata::{
         group_ids::group_of,
         group_placement::{Placement, Replica},
     },
     model::{Blob, CHUNK_BYTES, ShardId, UploadedBlob},
     process::Process,
-    raft::{raft_id, spawn_blocking},
+    replication::{membership::Membership, raft::raft_id},
+    runtime::spawn_blocking,
 };
 
 /// Time allowed from the start of a blob write until a log entry that references the blob is

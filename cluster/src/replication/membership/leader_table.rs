@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use heliograph_transport::NodeId;
 use parking_lot::RwLock;
 
-use crate::{model::ShardId, watch};
+use crate::{model::ShardId, runtime::watch};
 
 /// The last known leader of each shard, learned from local replicas, heartbeats and responses.
 ///

@@ -1,6 +1,6 @@
 //! This node's view of the cluster: its members, their liveness, and the leaders of the shards.
 //!
-//! This module only stores the view. [`crate::coordination`] updates it and acts on it.
+//! This module only stores the view. [`crate::control::coordination`] updates it and acts on it.
 
 pub(crate) mod failure_detector;
 pub(crate) mod leader_table;
@@ -28,13 +28,13 @@ use self::{
     peer_table::PeerTable, round_trip::LongestRoundTrip, stability::Stability,
 };
 use crate::{
-    catch_up::CatchUpLimiter,
     config::InitialMember,
     metadata::{group_placement::Placement, member::MemberState, topology::Topology},
     model::ShardId,
     process::{Process, pending_restore::PendingRestore},
+    replication::catch_up::CatchUpLimiter,
     rpc::join::{InitialCluster, WaitReason},
-    watch,
+    runtime::watch,
 };
 
 /// Silence after which a node counts as unreachable. Electing a new leader takes less time than

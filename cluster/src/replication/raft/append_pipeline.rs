@@ -139,7 +139,7 @@ mod tests {
     use tokio::time::{Instant, sleep};
 
     use super::*;
-    use crate::raft::types::{CommittedLeaderId, Entry, EntryData, LogId, Vote};
+    use crate::replication::raft::types::{CommittedLeaderId, Entry, EntryData, LogId, Vote};
 
     const ROUND_TRIP: Duration = Duration::from_millis(100);
 

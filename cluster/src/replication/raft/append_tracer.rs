@@ -1,5 +1,5 @@
 //! Measures how long log entries take to reach the disk, for message tracing
-//! ([`crate::traces`]).
+//! ([`crate::telemetry::traces`]).
 
 use std::collections::VecDeque;
 
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::{
     machine::Command,
     model::ShardId,
-    traces::{ActiveSpan, Tracer},
+    telemetry::traces::{ActiveSpan, Tracer},
 };
 
 /// Maximum number of unapplied entries to track. Only a follower that is far behind has more.

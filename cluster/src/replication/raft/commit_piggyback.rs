@@ -56,7 +56,7 @@ mod tests {
     use tokio::{sync::mpsc, time::Instant};
 
     use super::*;
-    use crate::raft::types::{CommittedLeaderId, Entry, EntryData, LogId, Vote};
+    use crate::replication::raft::types::{CommittedLeaderId, Entry, EntryData, LogId, Vote};
 
     fn log_id(index: u64) -> LogId {
         LogId { leader_id: CommittedLeaderId::new(1), index }

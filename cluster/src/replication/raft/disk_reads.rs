@@ -7,7 +7,7 @@
 use futures_util::future::join_all;
 use heliograph_storage::DiskRead;
 
-use super::blocking::spawn_blocking;
+use crate::runtime::spawn_blocking;
 
 /// Maximum number of threads that read for one caller. A network volume serves about this many
 /// reads at once before its latency rises.

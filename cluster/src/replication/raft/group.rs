@@ -22,7 +22,6 @@ use tokio::task::coop::unconstrained;
 
 use super::{
     append_pipeline::is_distant,
-    blocking::spawn_blocking,
     leader_lease::LeaderLease,
     leadership::{Leadership, ProposeError, RaftRole},
     log_hold::LogHolds,
@@ -35,7 +34,11 @@ use super::{
     state_machine::GroupStateMachine,
     types::{EntryData, EntryResponse, LogId, TypeConfig, incarnation_of, node_of},
 };
-use crate::{disk_space::WriteKind, metadata::group_ids::METADATA_GROUP, watch};
+use crate::{
+    health::disk_space::WriteKind,
+    metadata::group_ids::METADATA_GROUP,
+    runtime::{spawn_blocking, watch},
+};
 
 /// Placeholder value of `catch_up_index`. It means that the replica has not yet received a commit
 /// index from a leader.

@@ -31,14 +31,14 @@ use openraft::{
     storage::{IOFlushed, RaftLogStorage},
 };
 use parking_lot::Mutex;
-use tokio::{sync::oneshot, time::Instant};
+use tokio::time::Instant;
 
 use super::{
     append_tracer::AppendTracer,
     history::AppliedHistory,
     types::{CommittedLeaderId, Entry, EntryData, LogId, Payload, TypeConfig, Vote},
 };
-use crate::{metadata::group_ids::shard_of, traces::Tracer};
+use crate::{metadata::group_ids::shard_of, runtime::write_durably, telemetry::traces::Tracer};
 
 /// First byte of a membership payload. Command batches start with a lower version byte.
 const MEMBERSHIP_TAG: u8 = 0x80;
@@ -290,8 +290,8 @@ impl GroupLog {
     }
 
     /// Appends entries in a new term without an election, as if the replica `raft_id` were the
-    /// leader. [`crate::quorum_recovery`] uses this on stopped nodes. Nothing else may access the
-    /// log during the call.
+    /// leader. [`crate::recovery::quorum_recovery`] uses this on stopped nodes. Nothing else may
+    /// access the log during the call.
     pub(crate) async fn force_append(
         &self,
         raft_id: u64,
@@ -316,7 +316,7 @@ impl GroupLog {
         appended.await.map_err(io_error)
     }
 
-    /// Initializes an empty log for a restore from a [`crate::backup`].
+    /// Initializes an empty log for a restore from a [`crate::recovery::backup`].
     ///
     /// The log starts after `position`, as if all earlier entries had been purged. The stored vote
     /// names `raft_id` as the leader of that position's term.
@@ -386,18 +386,6 @@ impl GroupLog {
         let up_to = position(up_to);
         self.write_durably(|store, done| store.purge(self.group, up_to, done)).await
     }
-}
-
-/// Runs a write on the log store and waits until the write is durable.
-pub(crate) async fn write_durably(
-    store: &dyn LogStore,
-    write: impl FnOnce(&dyn LogStore, WriteCallback),
-) -> Result<(), Error> {
-    let (result_tx, result_rx) = oneshot::channel();
-    // Ignore a failure to send the result. The receiver is dropped only when the node is shutting
-    // down.
-    write(store, Box::new(move |result| drop(result_tx.send(result))));
-    result_rx.await.unwrap_or(Err(Error::Closed))
 }
 
 /// Converts a storage error to the `io::Error` that openraft expects.

@@ -3,7 +3,6 @@
 mod append_pipeline;
 mod append_tracer;
 mod applied;
-pub(crate) mod blocking;
 mod commit_piggyback;
 mod disk_reads;
 mod follower_progress;
@@ -36,18 +35,17 @@ mod write_stall;
 pub use self::leadership::{Leadership, ProposeError, RaftRole, ShardObserver};
 pub(crate) use self::{
     applied::AppliedState,
-    blocking::{spawn_blocking, spawn_blocking_timed},
     disk_reads::{prefetch, run_disk_reads},
     group::{BlobPauseGuard, RaftGroup},
     history::AppliedHistory,
     log_reversion::RevertedReplicas,
-    log_store::{GroupLog, log_id, position, write_durably},
+    log_store::{GroupLog, log_id, position},
     network::GroupNetworkFactory,
     replica_integrity::ReplicaIntegrity,
     replica_state::{GroupKind, Proposer, ReplicaState},
     rollback_gate::{ReplicaGate, RollbackGate},
     rpc::{RpcKind, decode_header, peek_vote},
-    runtime::{HEARTBEAT_LEAD_TIME, MIN_HEARTBEAT_INTERVAL, seed_thread_rng},
+    runtime::seed_thread_rng,
     snapshot_sender::SnapshotTransfers,
     split_entry::{SplitHook, decode_split, encode_split},
     types::{

@@ -383,9 +383,11 @@ mod tests {
 
     use super::*;
     use crate::{
-        catch_up::CatchUpLimiter,
-        raft::types::{Entry, EntryData},
-        watch,
+        replication::{
+            catch_up::CatchUpLimiter,
+            raft::types::{Entry, EntryData},
+        },
+        runtime::watch,
     };
 
     const TARGET: u64 = 2 << 32;

@@ -23,7 +23,6 @@ use tokio::sync::{RwLock, RwLockReadGuard, oneshot};
 
 use super::{
     applied::AppliedState,
-    blocking::spawn_blocking,
     disk_reads::prefetch,
     leadership::ShardObserver,
     log_store::GroupLog,
@@ -33,14 +32,14 @@ use super::{
     write_stall::WriteStall,
 };
 use crate::{
-    disk_space::{DiskSpace, ReplicaSize, Reservation, WriteKind},
+    health::disk_space::{DiskSpace, ReplicaSize, Reservation, WriteKind},
     machine::{
         self, Account, CommandBatch, Effect, ReleasedBlob, RemovalReason, ShardConfig,
         ShardStateMachine, UsageTotals,
     },
     metadata::{MetadataCommand, MetadataStateMachine, topology::Topology},
     model::{ShardId, Slot},
-    watch,
+    runtime::{spawn_blocking, watch},
 };
 
 /// Whether a Raft group is the metadata group or a shard, and where the group's state machine

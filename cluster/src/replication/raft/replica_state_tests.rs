@@ -27,7 +27,7 @@ use crate::{
         test_support::{mailbox, message},
     },
     model::ShardId,
-    watch,
+    runtime::watch,
 };
 
 const MAX_UNFLUSHED_BYTES: usize = 1 << 20;

@@ -12,7 +12,10 @@ use openraft_rt_tokio::{TokioInstant, TokioMpsc, TokioMutex, TokioOneshot, Tokio
 use rand::{Rng as _, SeedableRng as _};
 use rand_xoshiro::SplitMix64;
 
-use crate::watch::{Receiver, Ref, Sender};
+use crate::{
+    config::raft_timers::TIMER_GRANULARITY,
+    runtime::watch::{Receiver, Ref, Sender},
+};
 
 thread_local! {
     /// This thread's seeded random number generator. `None` outside simulations.
@@ -54,23 +57,6 @@ impl rand::TryRng for RaftRng {
         Ok(())
     }
 }
-
-/// openraft's timer deadlines are rounded up to a multiple of this duration.
-///
-/// openraft runs a timer for each group 10 times per second, at different moments. Without
-/// rounding, an idle node with 16 groups would wake 160 times per second. 250 ms is half of
-/// [`MIN_HEARTBEAT_INTERVAL`], so all groups send their heartbeats at one of two moments per
-/// interval and share packets and system calls.
-const TIMER_GRANULARITY: Duration = Duration::from_millis(250);
-
-/// The shortest supported Raft heartbeat interval. The limit exists because Raft's timers fire only
-/// at multiples of `TIMER_GRANULARITY`.
-pub(crate) const MIN_HEARTBEAT_INTERVAL: Duration = TIMER_GRANULARITY.saturating_mul(2);
-
-/// Amount that is subtracted from the Raft heartbeat interval. Raft's timers fire only at multiples
-/// of `TIMER_GRANULARITY`, so a heartbeat must become due slightly before a timer fires. Otherwise
-/// the heartbeat could miss that timer and wait for the next one.
-pub(crate) const HEARTBEAT_LEAD_TIME: Duration = Duration::from_millis(60);
 
 /// Sleeps shorter than this complete immediately. openraft sleeps for 1 µs to batch log
 /// notifications, which Tokio's timers would extend to 1 to 2 ms.

@@ -10,8 +10,11 @@ use heliograph_storage::SnapshotReceiver;
 use heliograph_transport::MAX_TRANSFER_WINDOW_BYTES;
 use parking_lot::Mutex;
 
-use super::{blocking::spawn_blocking, rpc::SnapshotChunk};
-use crate::{disk_space::Reservation, watch};
+use super::rpc::SnapshotChunk;
+use crate::{
+    health::disk_space::Reservation,
+    runtime::{spawn_blocking, watch},
+};
 
 /// A partly received snapshot file, and the disk space for the whole file.
 pub(super) type PartialFile = (Box<dyn SnapshotReceiver>, Reservation);
@@ -103,7 +106,7 @@ mod tests {
     use heliograph_storage::{GroupId, MemorySnapshotDisk, MemorySnapshots, SnapshotStore as _};
 
     use super::*;
-    use crate::disk_space::{DiskSpace, WriteKind};
+    use crate::health::disk_space::{DiskSpace, WriteKind};
 
     const APPLIED: Bytes = Bytes::from_static(b"applied");
 

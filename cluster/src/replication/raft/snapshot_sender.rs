@@ -24,7 +24,6 @@ use tokio::{
 };
 
 use super::{
-    blocking::spawn_blocking,
     log_hold::LogHolds,
     rollback_gate::ReplicaGate,
     rpc::{
@@ -34,8 +33,9 @@ use super::{
     types::{TypeConfig, Vote, incarnation_of, node_of},
 };
 use crate::{
-    catch_up::{CatchUpLimiter, ChunkPermit},
     metadata::group_ids::METADATA_GROUP,
+    replication::catch_up::{CatchUpLimiter, ChunkPermit},
+    runtime::spawn_blocking,
 };
 
 /// Size of a snapshot chunk. 512 KiB is 1/8 of a transport frame and takes 50 ms at 10 MB/s, far

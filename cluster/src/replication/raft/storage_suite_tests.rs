@@ -8,7 +8,7 @@ use super::{
     state_machine::GroupStateMachine,
     types::{CommittedLeaderId, LogId, SnapshotMeta, StoredMembership, TypeConfig},
 };
-use crate::watch;
+use crate::runtime::watch;
 use futures_util::Stream;
 use heliograph_storage::{
     FileSnapshots, GroupId, GroupState, LogStore, MemoryLog, MemoryLogDisk, MemorySnapshotDisk,

@@ -71,8 +71,8 @@ pub(crate) fn raft_id(node: NodeId, incarnation: u32) -> u64 {
     u64::from(node.0) << 32 | u64::from(incarnation)
 }
 
-/// Builds a membership that is imposed without consensus, for [`crate::quorum_recovery`] and
-/// restores.
+/// Builds a membership that is imposed without consensus, for [`crate::recovery::quorum_recovery`]
+/// and restores.
 pub(crate) fn forced_membership(
     voters: &BTreeSet<u64>,
     learners: &BTreeSet<u64>,

@@ -23,15 +23,15 @@ use heliograph_storage::GroupId;
 use self::replica_health::{NodeCondition, ReplicaCondition};
 use crate::{
     health::NodeHealth,
-    membership::Membership,
     metadata::{
         group_ids::{METADATA_GROUP, group_of, shard_of},
         member::MemberState,
         topology::Topology,
     },
     process::Process,
-    readiness::replica_health::HealthProblem,
-    replicas::Replicas,
+    replication::{
+        membership::Membership, readiness::replica_health::HealthProblem, replicas::Replicas,
+    },
 };
 
 /// Interval for checking whether this node's replicas have caught up with their leaders after

@@ -13,8 +13,8 @@ use heliograph_transport::NodeId;
 use super::Readiness;
 use crate::{
     health::NodeHealth,
-    membership::{Membership, failure_detector::HEARTBEAT_INTERVAL},
     metadata::{member::MemberState, topology::Topology},
+    replication::membership::{Membership, failure_detector::HEARTBEAT_INTERVAL},
 };
 
 /// Number of heartbeat intervals (3 s in total) for which a group must lack a quorum before the

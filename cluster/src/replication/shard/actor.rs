@@ -28,14 +28,14 @@ use crate::{
         Account, Calendar, ClockCommand, Command, CommandBatch, CommandOutcome, RemovalReason,
         UsageTotals, Verdict,
     },
-    membership::Membership,
-    metrics,
     model::ShardId,
-    raft::{EntryResponse, Leadership, ProposeError, RaftGroup, RaftRole, prefetch},
-    shard::handle::{Fence, ShardBackend, Urgency},
-    ticks::send_ticks,
-    traces::Tracer,
-    watch,
+    replication::{
+        membership::Membership,
+        raft::{EntryResponse, Leadership, ProposeError, RaftGroup, RaftRole, prefetch},
+        shard::handle::{Fence, ShardBackend, Urgency},
+    },
+    runtime::{send_ticks, watch},
+    telemetry::{metrics, traces::Tracer},
 };
 
 /// Maximum number of commands per shard that are queued or being replicated. Further commands are

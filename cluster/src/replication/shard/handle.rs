@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use crate::{
     machine::{Account, Calendar, Command, CommandOutcome, RemovalReason, UsageTotals},
     model::{ShardId, Slot},
-    raft::{Leadership, ProposeError, run_disk_reads},
-    watch,
+    replication::raft::{Leadership, ProposeError, run_disk_reads},
+    runtime::watch,
 };
 
 /// Maximum number of times that [`ShardHandle::read_async`] fetches data from disk before it blocks.

@@ -14,7 +14,7 @@ use tokio::{
 use super::{handle::Urgency, rounds::ProposalRounds};
 use crate::{
     machine::{Command, CommandOutcome},
-    raft::ProposeError,
+    replication::raft::ProposeError,
 };
 
 /// A queued command and the channel for its outcome.

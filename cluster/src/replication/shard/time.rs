@@ -17,9 +17,11 @@ use crate::{
         Calendar, ClockCommand, ClockReadings, DowntimeStep, JUMP_THRESHOLD_MS,
         LARGE_JUMP_THRESHOLD_MS, ShardClock,
     },
-    membership::Membership,
     process::Process,
-    raft::{RaftGroup, RaftRole},
+    replication::{
+        membership::Membership,
+        raft::{RaftGroup, RaftRole},
+    },
 };
 
 /// Time for which a peer's wall clock reading stays valid after its last heartbeat.

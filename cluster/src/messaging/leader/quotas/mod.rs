@@ -49,7 +49,7 @@ use crate::{
         UpdateContacts, UsageTotals, blob_cost, entities, queries, sender_hash,
     },
     model::{DeviceId, ShardId},
-    raft::spawn_blocking,
+    runtime::spawn_blocking,
 };
 
 /// Maximum time between two usage reports of a leader.

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use crate::{
     ShardHandle, Topology,
-    leader::led_shards::LedShards,
     machine::{Command, CommandOutcome, Ownership, QuotaOverrides, ShardQuotas},
+    messaging::leader::led_shards::LedShards,
     model::ShardId,
 };
 

@@ -12,8 +12,8 @@ use heliograph_cache::TableMetrics;
 use tokio::time::Instant;
 
 use crate::{
-    leader::notifier::ShardUsageReport,
     machine::{Account, UsageTotals},
+    messaging::leader::notifier::ShardUsageReport,
     model::ShardId,
 };
 
