@@ -328,7 +328,7 @@ pub enum Operation {
     /// error (`Unknown`).
     Exchange {
         /// The protocol that the client used.
-        protocol: Protocol,
+        protocol: SoakTraffic,
         /// The error, if there was one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         error: Option<String>,
@@ -398,7 +398,7 @@ pub enum GroupEvent {
         entry: String,
     },
     /// The device read an entry of the log. A read is omitted if it equals an earlier read.
-    Read(LogEntry),
+    Read(MlsLogEntry),
     /// The device reached an epoch.
     Epoch {
         /// The relay's number for the epoch.
@@ -433,7 +433,7 @@ pub enum GroupEvent {
 
 /// An entry in the log of an MLS group, as the relay returned it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogEntry {
+pub struct MlsLogEntry {
     /// The entry's position. For a commit, it is also the epoch that the commit starts.
     pub position: u64,
     /// The position of the entry before it, or 0 for the first entry.
@@ -580,7 +580,7 @@ impl AddAssign for Maintenance {
 /// A kind of traffic that a soak test adds to the usual workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Protocol {
+pub enum SoakTraffic {
     /// A device uploads a file, and its recipient downloads the file.
     Files,
     /// An author publishes a Mosaic record and queries it.
@@ -589,12 +589,12 @@ pub enum Protocol {
     Meshtastic,
 }
 
-impl Protocol {
+impl SoakTraffic {
     /// All protocols, in the order of their declaration.
     pub(crate) const ALL: [Self; 3] = [Self::Files, Self::Mosaic, Self::Meshtastic];
 }
 
-impl fmt::Display for Protocol {
+impl fmt::Display for SoakTraffic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)
     }

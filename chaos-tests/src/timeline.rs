@@ -84,7 +84,7 @@ pub enum EventSource {
 
 /// An event on the timeline.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Event {
+pub struct TimelineEvent {
     /// The time, in milliseconds since the start of the run.
     pub at_ms: u64,
     /// The origin of the event.
@@ -108,8 +108,8 @@ pub struct Samples {
 /// The latest events of a run.
 #[derive(Debug, Default)]
 struct EventLog {
-    marks: VecDeque<Event>,
-    cluster: VecDeque<Event>,
+    marks: VecDeque<TimelineEvent>,
+    cluster: VecDeque<TimelineEvent>,
     omitted: u64,
 }
 
@@ -127,7 +127,7 @@ pub struct Measurements {
     /// The stalls and outages.
     pub stalls: Stalls,
     /// The marks and cluster events in chronological order.
-    pub events: Vec<Event>,
+    pub events: Vec<TimelineEvent>,
     /// The number of old events that are not listed.
     pub omitted_events: u64,
     /// The number of failed requests and broken connections, by description.
@@ -428,7 +428,7 @@ impl EventLog {
         }
         let text = text.chars().filter(|c| !c.is_control()).take(MAX_EVENT_CHARS).collect();
         let longest_stall_ms = (source == EventSource::Mark).then_some(0);
-        events.push_back(Event { at_ms: millis(at), source, text, longest_stall_ms });
+        events.push_back(TimelineEvent { at_ms: millis(at), source, text, longest_stall_ms });
     }
 
     /// Counts a stall that has just ended for each mark whose period it overlaps.
@@ -446,7 +446,7 @@ impl EventLog {
     }
 
     /// Returns all events in chronological order.
-    fn events(&self) -> Vec<Event> {
+    fn events(&self) -> Vec<TimelineEvent> {
         let mut events: Vec<_> = self.marks.iter().chain(&self.cluster).cloned().collect();
         events.sort_by_key(|event| event.at_ms);
         events

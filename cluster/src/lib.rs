@@ -94,7 +94,7 @@ pub use metadata::{
     desired::Convergence,
     features::{Feature, SUPPORTED_FEATURES},
     group_placement::{Placement, Replica},
-    member::{Member, MemberState},
+    member::{ClusterMember, MemberState},
     settings::ClusterSettings,
     topology::Topology,
 };

@@ -12,7 +12,7 @@ use super::{
     verdict::{Anomaly, CheckResult, CoverageGap},
 };
 use crate::{
-    history::{History, Maintenance, NodeUsage, Operation, Phase, Protocol},
+    history::{History, Maintenance, NodeUsage, Operation, Phase, SoakTraffic},
     text::format_duration,
 };
 
@@ -144,7 +144,8 @@ fn check_maintenance(history: &History) -> CheckResult {
 /// Checks that files and Mosaic records come back unchanged. Faults make some exchanges fail, but
 /// most exchanges of each protocol must succeed.
 pub fn check_protocols(history: &History) -> CheckResult {
-    let (mut result, mut counts) = (CheckResult::new("protocols"), [(0, 0); Protocol::ALL.len()]);
+    let (mut result, mut counts) =
+        (CheckResult::new("protocols"), [(0, 0); SoakTraffic::ALL.len()]);
     for event in &history.events {
         let Operation::Exchange { protocol, .. } = event.operation else { continue };
         let (succeeded, failed) = &mut counts[protocol as usize];
@@ -154,7 +155,7 @@ pub fn check_protocols(history: &History) -> CheckResult {
             Phase::Invoke | Phase::Unknown => *failed += 1,
         }
     }
-    for (protocol, (succeeded, failed)) in Protocol::ALL.into_iter().zip(counts) {
+    for (protocol, (succeeded, failed)) in SoakTraffic::ALL.into_iter().zip(counts) {
         result.checked_count += succeeded;
         result.repeat_count += failed;
         if succeeded <= failed {
@@ -277,10 +278,10 @@ mod tests {
     fn every_protocol_must_mostly_work_and_never_corrupt() {
         let exchange = |protocol| Operation::Exchange { protocol, error: None };
         let outcome = |history: &History| check_protocols(history).outcome();
-        let valid = history(Protocol::ALL.map(exchange));
+        let valid = history(SoakTraffic::ALL.map(exchange));
         assert_eq!(outcome(&valid), TestOutcome::Passed);
-        assert_eq!(outcome(&history([exchange(Protocol::Files)])), TestOutcome::Inconclusive);
-        let with = |phase| outcome(&append_op(valid.clone(), phase, exchange(Protocol::Mosaic)));
+        assert_eq!(outcome(&history([exchange(SoakTraffic::Files)])), TestOutcome::Inconclusive);
+        let with = |phase| outcome(&append_op(valid.clone(), phase, exchange(SoakTraffic::Mosaic)));
         assert_eq!(with(Phase::Unknown), TestOutcome::Inconclusive);
         assert_eq!(with(Phase::Fail), TestOutcome::Failed);
     }

@@ -7,7 +7,7 @@ use serde::{Serialize, Serializer};
 
 use crate::{
     faults::Attack,
-    history::{Balance, Fault, MailboxNumber, MessageNumber, Protocol},
+    history::{Balance, Fault, MailboxNumber, MessageNumber, SoakTraffic},
     text,
     text::format_duration,
 };
@@ -356,7 +356,7 @@ pub enum Anomaly {
     /// A file or a Mosaic record came back with other content.
     ExchangeCorrupted {
         /// The affected protocol.
-        protocol: Protocol,
+        protocol: SoakTraffic,
     },
     /// A command that loses data accepted the same confirmation a second time.
     ConfirmationReused {
@@ -581,7 +581,7 @@ pub enum CoverageGap {
     /// At least half of the exchanges of one protocol failed.
     MostlyFailed {
         /// The affected protocol.
-        protocol: Protocol,
+        protocol: SoakTraffic,
         /// The number of exchanges that succeeded.
         succeeded: u64,
         /// The number of exchanges that ended with an error.

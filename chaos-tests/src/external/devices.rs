@@ -54,7 +54,7 @@ pub(super) struct TestDevices {
 
 /// The result of removing the test devices.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cleanup {
+pub struct CleanupResult {
     /// The state of the devices after the cleanup.
     pub state: CleanupState,
     /// A description for the operator, including what to do next.
@@ -174,7 +174,7 @@ impl TestDevices {
     }
 
     /// Removes the devices and their messages. Failed requests are retried until `deadline`.
-    pub(super) async fn remove(&self, target: &Target, deadline: Instant) -> Cleanup {
+    pub(super) async fn remove(&self, target: &Target, deadline: Instant) -> CleanupResult {
         let (run_id, has_admin) = (self.run_id, target.admin.is_some());
         let result = timeout_at(deadline + LAST_ATTEMPT_TIMEOUT, self.try_remove(target, deadline));
         let result = result.await.unwrap_or_else(|_| Err(anyhow!("the requests timed out")));
@@ -205,7 +205,7 @@ impl TestDevices {
             // The file is harmless if it stays, because its API keys are revoked.
             let _ = fs::remove_file(file);
         }
-        Cleanup { state, detail }
+        CleanupResult { state, detail }
     }
 
     async fn try_remove(&self, target: &Target, deadline: Instant) -> Result<CleanupState> {

@@ -16,7 +16,7 @@ mod target;
 
 pub use self::{
     command::{CleanupArgs, ExternalArgs},
-    devices::{Cleanup, CleanupState},
+    devices::{CleanupResult, CleanupState},
     run::{EVENTS_FILE, ExternalRun, Options, Progress},
     target::{AdminAccess, Target},
 };

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     cluster_events,
-    devices::{Cleanup, DEVICES_FILE, MAX_DEVICES, TestDevices},
+    devices::{CleanupResult, DEVICES_FILE, MAX_DEVICES, TestDevices},
     target::{Target, retry},
 };
 use crate::{
@@ -170,7 +170,7 @@ impl ExternalRun {
     ///
     /// # Errors
     /// Returns an error if a report cannot be written, or if a task of the run panicked.
-    pub async fn finish(self, skip_wait: &CancellationToken) -> Result<(Report, Cleanup)> {
+    pub async fn finish(self, skip_wait: &CancellationToken) -> Result<(Report, CleanupResult)> {
         let name = self.id();
         let Self { target, dir, options, devices, mut driver, watchers } = self;
         // The outer timeout ends first, so the driver fails only if one of its tasks panicked.

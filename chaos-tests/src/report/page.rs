@@ -17,7 +17,8 @@ use crate::{
     svg::escape,
     text::format_duration,
     timeline::{
-        Event, EventSource, Measurements, NODE_SAMPLE_INTERVAL, NodeSample, NodeTotals, Sample,
+        EventSource, Measurements, NODE_SAMPLE_INTERVAL, NodeSample, NodeTotals, Sample,
+        TimelineEvent,
     },
 };
 
@@ -246,7 +247,7 @@ fn node_tables(nodes: &BTreeMap<u16, NodeTotals>) -> String {
 }
 
 /// Returns the number and the text of a mark, and its effect on the clients.
-fn describe_mark(number: usize, mark: &Event) -> String {
+fn describe_mark(number: usize, mark: &TimelineEvent) -> String {
     let effect = match mark.longest_stall_ms {
         None | Some(0) => "no outage".to_owned(),
         Some(stall_ms) => format!("longest wait {}", format_ms(stall_ms)),
@@ -332,7 +333,7 @@ fn tables(report: &Report) -> String {
         )
     };
     let mut number = 0;
-    let event = |event: &Event| {
+    let event = |event: &TimelineEvent| {
         let time = time(event.at_ms);
         if event.source != EventSource::Mark {
             return format!("<td>{time}<td>{}", escape(&event.text));

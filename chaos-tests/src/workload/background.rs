@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{connection::ClientOptions, generator::MessageGenerator};
 use crate::{
-    history::{Integrity, MailboxNumber, MessageNumber, Operation, Phase, Protocol},
+    history::{Integrity, MailboxNumber, MessageNumber, Operation, Phase, SoakTraffic},
     recorder::Recorder,
     wire::{AckMode, Device, DialOptions, ServerFrame, WireError, WsClient, register},
     wire::{RadioClient, RestClient, mosaic::MosaicClient},
@@ -201,12 +201,12 @@ impl ExchangeWorkload {
     pub(super) async fn run(self) {
         let author = SecretKey::new(&rand::random());
         for number in 0usize.. {
-            for protocol in Protocol::ALL {
+            for protocol in SoakTraffic::ALL {
                 let exchange = async {
                     match protocol {
-                        Protocol::Files => self.transfer_file(number).await,
-                        Protocol::Mosaic => self.publish_record(number, &author).await,
-                        Protocol::Meshtastic => self.upload_packet(number).await,
+                        SoakTraffic::Files => self.transfer_file(number).await,
+                        SoakTraffic::Mosaic => self.publish_record(number, &author).await,
+                        SoakTraffic::Meshtastic => self.upload_packet(number).await,
                     }
                 };
                 let result = timeout(EXCHANGE_TIMEOUT, exchange).await.context("timeout").flatten();

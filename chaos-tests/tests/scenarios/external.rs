@@ -8,7 +8,9 @@ use futures_util::future::try_join_all;
 use heliograph_chaos_tests::{
     checker::TestOutcome,
     cluster::{ClusterOptions, LocalCluster},
-    external::{AdminAccess, Cleanup, CleanupState, EVENTS_FILE, ExternalRun, Options, Target},
+    external::{
+        AdminAccess, CleanupResult, CleanupState, EVENTS_FILE, ExternalRun, Options, Target,
+    },
     report::{JSON_FILE, Report},
     wire::RestClient,
 };
@@ -130,7 +132,7 @@ async fn wait_for_traffic(run: &ExternalRun) {
     eventually("messages are accepted", TIMEOUT, async || run.progress().accepted >= goal).await;
 }
 
-async fn run_through_proxy(cluster: &LocalCluster, bug: Bug) -> Result<(Report, Cleanup)> {
+async fn run_through_proxy(cluster: &LocalCluster, bug: Bug) -> Result<(Report, CleanupResult)> {
     let (listener, dir) = (TcpListener::bind("127.0.0.1:0").await?, tempfile::tempdir()?);
     let urls = vec![format!("http://{}", listener.local_addr()?)];
     let (target, mut tasks) = (Target { urls, ..Target::default() }, JoinSet::new());

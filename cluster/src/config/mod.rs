@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
     JoinToken,
-    admin::{Host, NullHost},
+    admin::{NodeHost, NullHost},
     entities::HandlerRegistry,
 };
 use heliograph_transport::NodeId;
@@ -208,7 +208,7 @@ pub struct Config {
     /// value.
     pub clock_jump_confirm_delay: Duration,
     /// Source of the process information that is shown to operators.
-    pub host: Arc<dyn Host>,
+    pub host: Arc<dyn NodeHost>,
     /// Handlers for messages to entities, by entity kind. They are the same on every node of a
     /// release.
     pub entity_handlers: HandlerRegistry,

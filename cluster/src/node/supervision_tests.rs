@@ -10,7 +10,7 @@ use std::{
 
 use heliograph_cluster_api::{
     Env,
-    admin::{DiskUsage, Host},
+    admin::{DiskUsage, NodeHost},
 };
 use heliograph_storage::{
     Keyring, MemoryBlobDisk, MemoryBlobStore, MemoryLog, MemoryLogDisk, MemorySnapshotDisk,
@@ -31,7 +31,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 struct PanickingHost(AtomicBool);
 
-impl Host for PanickingHost {
+impl NodeHost for PanickingHost {
     fn version(&self) -> &str {
         "test"
     }

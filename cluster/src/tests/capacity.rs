@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::{
     metadata::{
         MetadataCommand, MetadataOutcome, MetadataStateMachine, group_placement::Placement,
-        member::Member, settings::ClusterSettings, topology::Topology,
+        member::ClusterMember, settings::ClusterSettings, topology::Topology,
     },
     model::ShardId,
     placement::{
@@ -34,10 +34,10 @@ fn nodes(count: u16) -> Vec<(NodeId, String)> {
 /// Builds a topology with addresses as long as typical Kubernetes host names.
 fn build_topology(count: u16, shards: u16) -> Topology {
     let nodes = nodes(count);
-    let member = |(id, zone): &(NodeId, String)| Member {
+    let member = |(id, zone): &(NodeId, String)| ClusterMember {
         admitted: true,
         storage_id: Some([7; 16]),
-        ..Member::initial(
+        ..ClusterMember::initial(
             *id,
             format!("heliograph-{}.heliograph-peers.relay.svc.cluster.local:7400", id.0),
             zone.clone(),

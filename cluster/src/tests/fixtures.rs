@@ -22,7 +22,7 @@ use crate::{
     metadata::{
         MetadataCommand,
         group_placement::{Placement, Replica},
-        member::{Member, MemberState},
+        member::{ClusterMember, MemberState},
         settings::ClusterSettings,
         topology::Topology,
     },
@@ -159,7 +159,7 @@ fn metadata_commands() -> Vec<MetadataCommand> {
     let settings = settings.unwrap();
     let topology = Topology {
         version: 1,
-        members: vec![Member::initial(node, "node-4:7400".into(), "west".into())],
+        members: vec![ClusterMember::initial(node, "node-4:7400".into(), "west".into())],
         metadata: Placement::initial(&[node]),
         shards: vec![Placement::initial(&[node])],
         settings: ClusterSettings { stored: settings.clone().into(), ..ClusterSettings::default() },

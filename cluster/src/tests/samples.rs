@@ -30,7 +30,7 @@ use crate::{
         splits::forker::{ForkProgress, GetForkProgress},
     },
     machine::{
-        self, Account, Ban, ContactsChange, Delegate, Enqueue, EntityAddress, EntityChange,
+        self, Ban, ContactsChange, Delegate, Enqueue, EntityAddress, EntityChange, LedgerAccount,
         MessageOrigin, QuotaQuery, RecoveryCommand, RecoveryProofHash, Register, RegistrationRules,
         ReleaseDevice, RemovalReason, SendOrder, SetRecoveryCode, UpdateContacts, UsageTotals,
     },
@@ -327,8 +327,8 @@ fn devices(calls: &mut Calls) {
         (1, Some(Slot(7))),
     );
     let usage = UsageTotals { messages: 1, bytes: 2, ..UsageTotals::default() };
-    calls.routed(GetUsage { shard, accounts: vec![Account::user(2)] }, vec![usage]);
-    calls.routed(ListHeavyNetworks { shard }, vec![Account::user(2)]);
+    calls.routed(GetUsage { shard, accounts: vec![LedgerAccount::user(2)] }, vec![usage]);
+    calls.routed(ListHeavyNetworks { shard }, vec![LedgerAccount::user(2)]);
 }
 
 fn entities(calls: &mut Calls) {
@@ -481,7 +481,7 @@ pub(crate) fn notices() -> Vec<RelayNotice> {
             shard: ShardId(1),
             term: 2,
             accounts: vec![(
-                Account::user(3),
+                LedgerAccount::user(3),
                 UsageTotals { messages: 40, ..UsageTotals::default() },
             )],
         }),

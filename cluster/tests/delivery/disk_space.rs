@@ -8,7 +8,7 @@ use std::{
 use heliograph_cluster::CheckpointConfig;
 use heliograph_cluster_api::{
     QuotaCheck, RelayError,
-    admin::{AdminCommand, AlarmKind, DiskUsage, Host},
+    admin::{AdminCommand, AlarmKind, DiskUsage, NodeHost},
     entities::{Entities, EntityId, EntityKind, Transaction, TxnError},
     model::Priority,
     storage::{NetworkId, StorageOwner, with_operator},
@@ -65,7 +65,7 @@ impl FakeDiskSpace {
     }
 }
 
-impl Host for FakeDiskSpace {
+impl NodeHost for FakeDiskSpace {
     fn version(&self) -> &str {
         "simulated"
     }

@@ -246,7 +246,7 @@ fn loggable(settings: &SettingValues) -> impl Iterator<Item = (&'static Definiti
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster::{ClusterSettings, Member, NodeId, Placement};
+    use heliograph_cluster::{ClusterMember, ClusterSettings, NodeId, Placement};
 
     use super::*;
 
@@ -277,8 +277,9 @@ mod tests {
     /// formed with `config`.
     fn bootstrapped_topology(config: &Config) -> Topology {
         let members = config.cluster.members.iter();
-        let members = members
-            .map(|member| Member::initial(NodeId(member.id), String::new(), member.zone.clone()));
+        let members = members.map(|member| {
+            ClusterMember::initial(NodeId(member.id), String::new(), member.zone.clone())
+        });
         Topology {
             version: 1,
             members: members.collect(),

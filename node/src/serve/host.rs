@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use heliograph_cluster_api::admin::{CertificateExpiry, DiskUsage, Host};
+use heliograph_cluster_api::admin::{CertificateExpiry, DiskUsage, NodeHost};
 
 use super::{certificate_reload::CertificateMonitor, disk_limits::measure_disk};
 
@@ -23,7 +23,7 @@ impl LocalHost {
     }
 }
 
-impl Host for LocalHost {
+impl NodeHost for LocalHost {
     fn version(&self) -> &str {
         env!("CARGO_PKG_VERSION")
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use heliograph_server::{Origin, Scheme};
+use heliograph_server::{RequestOrigin, Scheme};
 use parking_lot::Mutex;
 
 /// The gateway's public URLs, taken from the configuration or else from the client's request.
@@ -15,7 +15,7 @@ pub(crate) struct PublicUrls {
 }
 
 impl PublicUrls {
-    fn new(public_url: Option<&str>, websocket_url: Option<&str>, origin: &Origin) -> Self {
+    fn new(public_url: Option<&str>, websocket_url: Option<&str>, origin: &RequestOrigin) -> Self {
         let http = match (public_url, websocket_url) {
             (Some(url), _) => url.trim_end_matches('/').to_owned(),
             // `MosaConfig::validate` has checked the URL schemes, so slicing off the prefix is
@@ -55,7 +55,7 @@ impl PublicUrlCache {
     }
 
     /// Returns the public URLs to advertise to a client that connected through `origin`.
-    pub(crate) fn get(&self, origin: &Origin) -> Arc<PublicUrls> {
+    pub(crate) fn get(&self, origin: &RequestOrigin) -> Arc<PublicUrls> {
         let urls =
             PublicUrls::new(self.public_url.as_deref(), self.websocket_url.as_deref(), origin);
         let mut cached = self.latest.lock();

@@ -84,7 +84,7 @@ pub use config::{
 };
 pub use connection::{
     drain::{ConnectionContext, DrainController, LongPoll},
-    forwarded::Origin,
+    forwarded::RequestOrigin,
     scheme::Scheme,
     stream::Io,
 };

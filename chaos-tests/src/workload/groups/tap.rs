@@ -14,7 +14,7 @@ use super::{
     device::Records,
     lying_relay::OldStore,
 };
-use crate::history::{GroupEvent, LogEntry, MessageNumber, Operation, Phase};
+use crate::history::{GroupEvent, MessageNumber, MlsLogEntry, Operation, Phase};
 
 /// The library's own host, with a recorder in front of it.
 pub(super) struct Tap {
@@ -109,10 +109,10 @@ impl Tap {
         }
     }
 
-    fn summarize(&self, entry: &Entry) -> LogEntry {
+    fn summarize(&self, entry: &Entry) -> MlsLogEntry {
         let numbers =
             |ids: &[String]| ids.iter().map(|id| self.context.device_number(id)).collect();
-        LogEntry {
+        MlsLogEntry {
             position: entry.position,
             previous: entry.previous,
             epoch: entry.epoch,

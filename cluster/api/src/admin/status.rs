@@ -28,7 +28,7 @@ pub struct ClusterStatus {
     /// The registered nodes, ordered by id.
     pub nodes: Vec<NodeStatus>,
     /// All Raft groups: the metadata group first, then the shards.
-    pub groups: Vec<GroupStatus>,
+    pub groups: Vec<RaftGroupStatus>,
     /// The recent traffic of the nodes that responded. `None` if no node reports its traffic.
     #[serde(default)]
     pub traffic: Option<Traffic>,
@@ -248,7 +248,7 @@ impl fmt::Display for Liveness {
 
 /// The status of a Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct GroupStatus {
+pub struct RaftGroupStatus {
     /// The Raft group id: 0 for the metadata group, `shard + 1` for a shard.
     pub id: u32,
     /// The group's display name, such as `"metadata"` or `"shard 3"`.
@@ -295,7 +295,7 @@ pub struct GroupStatus {
     pub backlog: Option<Backlog>,
 }
 
-impl GroupStatus {
+impl RaftGroupStatus {
     /// Returns the nodes whose voting replica is healthy.
     pub fn healthy(&self) -> impl Iterator<Item = NodeNumber> {
         self.live
@@ -371,7 +371,7 @@ pub const NO_CLIENT_CERTIFICATE: &str =
     "waiting for a client certificate from the ACME certificate authority";
 
 /// Information about a node's process and the machine that it runs on.
-pub trait Host: fmt::Debug + Send + Sync + 'static {
+pub trait NodeHost: fmt::Debug + Send + Sync + 'static {
     /// Returns the running software version.
     fn version(&self) -> &str;
 
@@ -389,11 +389,11 @@ pub trait Host: fmt::Debug + Send + Sync + 'static {
     }
 }
 
-/// A [`Host`] for simulations and tests, in which nodes do not have their own process.
+/// A [`NodeHost`] for simulations and tests, in which nodes do not have their own process.
 #[derive(Debug)]
 pub struct NullHost;
 
-impl Host for NullHost {
+impl NodeHost for NullHost {
     fn version(&self) -> &str {
         env!("CARGO_PKG_VERSION")
     }

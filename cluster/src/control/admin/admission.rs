@@ -23,8 +23,8 @@ use crate::{
     control::coordination::{cluster_init, seed_client::disk_content},
     health::NodeHealth,
     metadata::{
-        Enrollment, MetadataCommand, MetadataOutcome, group_ids::METADATA_GROUP, member::Member,
-        topology::Topology,
+        Enrollment, MetadataCommand, MetadataOutcome, group_ids::METADATA_GROUP,
+        member::ClusterMember, topology::Topology,
     },
     process::Process,
     replication::{
@@ -282,7 +282,7 @@ impl Admission {
         let checked = check_replacement(topology, node, applicant, &reports.collect());
         // With a quorum recovery, an operator has already declared the old disk lost.
         let is_enabled = (applicant.allows_replacement && self.process.config.replace_lost_disks)
-            || topology.member(node).is_some_and(Member::is_barred);
+            || topology.member(node).is_some_and(ClusterMember::is_barred);
         if !is_enabled && checked != Err(WaitReason::DuplicateId) {
             return Err(WaitReason::ReplacementDisabled);
         }

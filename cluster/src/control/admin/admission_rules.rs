@@ -6,7 +6,7 @@ use super::voter_health::{Reports, unhealthy_voters};
 use crate::{
     metadata::{
         features,
-        member::{Member, MemberState},
+        member::{ClusterMember, MemberState},
         topology::Topology,
     },
     rpc::join::{Applicant, DiskContent, WaitReason},
@@ -97,6 +97,6 @@ pub(super) fn check_replacement(
     // The members measure this time, because any holder of the node's certificate can apply. After
     // a quorum recovery, an operator has already declared the disk lost.
     let is_lost = reports.values().all(|report| report.lost_peers.contains(&node))
-        || topology.member(node).is_some_and(Member::is_barred);
+        || topology.member(node).is_some_and(ClusterMember::is_barred);
     if is_lost { Ok(()) } else { Err(WaitReason::DiskLost) }
 }

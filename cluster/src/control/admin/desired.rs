@@ -1,8 +1,8 @@
 //! Applies a desired state, and explains why the cluster has not reached it yet.
 
 use heliograph_cluster_api::admin::{
-    AdminError, Alarm, AlarmKind, ApplyReport, DesiredState, DesiredStatus, GroupStatus,
-    NodeNumber, NodeState, NodeStatus, ScopeError, format_nodes,
+    AdminError, Alarm, AlarmKind, ApplyReport, DesiredState, DesiredStatus, NodeNumber, NodeState,
+    NodeStatus, RaftGroupStatus, ScopeError, format_nodes,
 };
 use heliograph_transport::NodeId;
 use tokio::time::{Instant, timeout_at};
@@ -13,7 +13,7 @@ use crate::{
     metadata::{
         MetadataCommand,
         desired::{self, Convergence},
-        member::{Member, MemberState},
+        member::{ClusterMember, MemberState},
         topology::Topology,
     },
     replication::membership::Membership,
@@ -62,7 +62,7 @@ fn check_removed_nodes(
 ) -> Result<(), AdminError> {
     let is_removed =
         |it: &Topology, node: NodeId| it.extensions.scopes.removed_range(node.0).is_some();
-    let is_affected = |member: &&Member| {
+    let is_affected = |member: &&ClusterMember| {
         is_removed(changed, member.id)
             && !is_removed(topology, member.id)
             && !matches!(member.state, MemberState::Draining | MemberState::Leaving)
@@ -86,7 +86,7 @@ fn is_in_force(topology: &Topology, state: &DesiredState) -> bool {
 pub(super) fn desired_status(
     topology: &Topology,
     nodes: &[NodeStatus],
-    groups: &[GroupStatus],
+    groups: &[RaftGroupStatus],
     alarms: &[Alarm],
 ) -> Option<DesiredStatus> {
     let convergence = Convergence::of(topology)?;
@@ -119,7 +119,7 @@ pub(super) fn desired_status(
 }
 
 /// Describes the problems that keep replicas from moving.
-fn blockers(topology: &Topology, nodes: &[NodeStatus], groups: &[GroupStatus]) -> Vec<String> {
+fn blockers(topology: &Topology, nodes: &[NodeStatus], groups: &[RaftGroupStatus]) -> Vec<String> {
     let is_staying = |node: &&NodeStatus| {
         topology.wants_node(NodeId(node.id)) != Some(false)
             && !matches!(node.state, NodeState::Invited | NodeState::Leaving)

@@ -6,7 +6,7 @@ use std::{
 };
 
 use heliograph_cluster_api::admin::{
-    Alarm, GroupStatus, LinkState, Liveness, MoveStatus, NodeState, NodeStatus, ZoneLink,
+    Alarm, LinkState, Liveness, MoveStatus, NodeState, NodeStatus, RaftGroupStatus, ZoneLink,
     ZoneStatus,
 };
 use heliograph_transport::NodeId;
@@ -20,7 +20,7 @@ const MAX_NAMED_GROUPS: usize = 3;
 pub(super) fn health_reasons(
     reports: &Reports<'_>,
     nodes: &[NodeStatus],
-    groups: &[GroupStatus],
+    groups: &[RaftGroupStatus],
     moves: &[MoveStatus],
     alarms: &[Alarm],
     zones: &[ZoneStatus],
@@ -51,7 +51,7 @@ pub(super) fn health_reasons(
             format_groups(groups)
         )
     }));
-    let is_moving = |group: &&GroupStatus| moves.iter().any(|moving| moving.group == group.id);
+    let is_moving = |group: &&RaftGroupStatus| moves.iter().any(|moving| moving.group == group.id);
     let moving: Vec<_> = groups.iter().filter(is_moving).collect();
     if !moving.is_empty() {
         reasons.push(format!("replicas of {} are moving", format_groups(&moving)));
@@ -79,9 +79,9 @@ pub(super) fn zone_reasons(zones: &[ZoneStatus], links: &[ZoneLink]) -> Vec<Stri
 
 /// Returns the reason why this node makes the cluster's health degraded. Returns `None` if the node
 /// causes no problem.
-fn node_reason(node: &NodeStatus, groups: &[GroupStatus]) -> Option<String> {
+fn node_reason(node: &NodeStatus, groups: &[RaftGroupStatus]) -> Option<String> {
     let id = node.id;
-    let problem = |group: &GroupStatus| {
+    let problem = |group: &RaftGroupStatus| {
         group
             .unhealthy
             .iter()
@@ -102,7 +102,7 @@ fn node_reason(node: &NodeStatus, groups: &[GroupStatus]) -> Option<String> {
 fn zone_wait_reasons(
     reports: &Reports<'_>,
     nodes: &[NodeStatus],
-    groups: &[GroupStatus],
+    groups: &[RaftGroupStatus],
 ) -> Vec<String> {
     let leader = groups.first().and_then(|metadata| reports.get(&NodeId(metadata.leader?)));
     let Some(leader) = leader else { return Vec::new() };
@@ -128,7 +128,7 @@ fn zone_wait_reasons(
     zones.into_iter().map(describe).collect()
 }
 
-pub(super) fn format_groups(groups: &[&GroupStatus]) -> String {
+pub(super) fn format_groups(groups: &[&RaftGroupStatus]) -> String {
     if groups.len() > MAX_NAMED_GROUPS {
         return format!("{} groups", groups.len());
     }

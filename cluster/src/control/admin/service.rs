@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use heliograph_cluster_api::admin::{
     AdminCommand, AdminError, AdminOutcome, ApplyReport, BackupSnapshot, BlobChunkRef, ClockAction,
-    ClusterAdmin, ClusterStatus, DeadLetterAction, DeadLetterId, DesiredState, GroupStatus,
-    NodeAdmission, NodeNumber, PendingIssues, PendingSnapshot, SalvageAction, SalvageReport,
+    ClusterAdmin, ClusterStatus, DeadLetterAction, DeadLetterId, DesiredState, NodeAdmission,
+    NodeNumber, PendingIssues, PendingSnapshot, RaftGroupStatus, SalvageAction, SalvageReport,
 };
 use heliograph_transport::{BoxFuture, Lane};
 use serde::{Deserialize, Serialize};
@@ -129,7 +129,7 @@ impl AdminService {
 
 /// Returns `true` if the Raft group has no leader but a majority of its voters is live, so that a
 /// leader can be elected soon.
-fn is_between_leaders(group: &GroupStatus) -> bool {
+fn is_between_leaders(group: &RaftGroupStatus) -> bool {
     group.leader.is_none() && group.live.len() > group.voters.len() / 2
 }
 

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use heliograph_cluster_api::admin::{
-    Backlog, ClusterHealth, ClusterStatus, GroupStatus, Liveness, MoveStatus, NodeState,
-    NodeStatus, RebalanceProgress, ReplicaLag, ReplicaStatus, SplitStatus, Traffic,
+    Backlog, ClusterHealth, ClusterStatus, Liveness, MoveStatus, NodeState, NodeStatus,
+    RaftGroupStatus, RebalanceProgress, ReplicaLag, ReplicaStatus, SplitStatus, Traffic,
     UnhealthyReplica,
 };
 use heliograph_storage::GroupId;
@@ -23,7 +23,7 @@ use crate::{
     metadata::{
         group_ids::METADATA_GROUP,
         group_placement::{Placement, Replica},
-        member::{Member, MemberState},
+        member::{ClusterMember, MemberState},
         topology::Topology,
     },
     recovery::integrity::inspect::group_name,
@@ -101,12 +101,15 @@ fn total_traffic<'a>(reports: impl Iterator<Item = &'a NodeReport>) -> Option<Tr
 }
 
 /// Returns the rebalance progress reported by the leader of the metadata group.
-fn move_progress(inputs: &StatusInputs<'_>, groups: &[GroupStatus]) -> Option<RebalanceProgress> {
+fn move_progress(
+    inputs: &StatusInputs<'_>,
+    groups: &[RaftGroupStatus],
+) -> Option<RebalanceProgress> {
     let leader = groups.first()?.leader?;
     inputs.observations.get(&NodeId(leader))?.report.as_ref()?.progress
 }
 
-fn cluster_health(groups: &[GroupStatus], reasons: &[String]) -> ClusterHealth {
+fn cluster_health(groups: &[RaftGroupStatus], reasons: &[String]) -> ClusterHealth {
     if groups.iter().any(|group| group.leader.is_none()) {
         ClusterHealth::Unavailable
     } else if reasons.is_empty() {
@@ -121,7 +124,7 @@ fn group_status(
     responses: &Reports<'_>,
     group: GroupId,
     placement: &Placement,
-) -> GroupStatus {
+) -> RaftGroupStatus {
     let (id, name) = (group.0, group_name(group));
     let replicas = |replicas: &[Replica]| -> Vec<ReplicaStatus> {
         let status = |replica: &Replica| ReplicaStatus {
@@ -164,7 +167,7 @@ fn group_status(
     } else {
         inputs.replicas
     };
-    GroupStatus {
+    RaftGroupStatus {
         id,
         name,
         leader: leader.map(|(node, _)| node.0),
@@ -199,7 +202,7 @@ fn replica_lags(
     replicas.iter().map(lag)
 }
 
-fn pending_move(group: &GroupStatus) -> Option<MoveStatus> {
+fn pending_move(group: &RaftGroupStatus) -> Option<MoveStatus> {
     let difference =
         |existing: &[ReplicaStatus], candidates: &[ReplicaStatus]| -> Vec<ReplicaStatus> {
             candidates.iter().filter(|replica| !existing.contains(replica)).copied().collect()
@@ -220,7 +223,11 @@ fn pending_move(group: &GroupStatus) -> Option<MoveStatus> {
     Some(MoveStatus { group: group.id, adding, removing, behind_entries })
 }
 
-fn node_status(inputs: &StatusInputs<'_>, member: &Member, groups: &[GroupStatus]) -> NodeStatus {
+fn node_status(
+    inputs: &StatusInputs<'_>,
+    member: &ClusterMember,
+    groups: &[RaftGroupStatus],
+) -> NodeStatus {
     let observation = inputs.observations.get(&member.id).cloned().unwrap_or_default();
     let liveness = match (&observation.report, observation.silence) {
         (Some(_), _) => Liveness::Live,
@@ -228,7 +235,7 @@ fn node_status(inputs: &StatusInputs<'_>, member: &Member, groups: &[GroupStatus
         (None, _) => Liveness::Gone,
     };
     let silence = observation.silence.filter(|_| liveness != Liveness::Live);
-    let count = |predicate: &dyn Fn(&GroupStatus) -> bool| {
+    let count = |predicate: &dyn Fn(&RaftGroupStatus) -> bool| {
         u32::try_from(groups.iter().filter(|group| predicate(group)).count()).unwrap_or(u32::MAX)
     };
     let disk = observation.report.as_ref().and_then(|report| report.disk);
@@ -276,9 +283,9 @@ mod tests {
     use crate::{metadata::settings::ClusterSettings, replication::raft::raft_id};
 
     fn topology() -> Topology {
-        let member = |id| Member {
+        let member = |id| ClusterMember {
             admitted: true,
-            ..Member::initial(NodeId(id), format!("n{id}:7400"), String::new())
+            ..ClusterMember::initial(NodeId(id), format!("n{id}:7400"), String::new())
         };
         let nodes = [1, 2, 3].map(NodeId);
         Topology {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use heliograph_cluster_api::admin::{
-    GroupStatus, LinkState, Liveness, NodeState, NodeStatus, Survival, ZoneLink, ZoneStatus,
+    LinkState, Liveness, NodeState, NodeStatus, RaftGroupStatus, Survival, ZoneLink, ZoneStatus,
 };
 use heliograph_transport::NodeId;
 
@@ -35,7 +35,7 @@ pub(super) fn zone_status(
     topology: &Topology,
     reports: &Reports<'_>,
     nodes: &[NodeStatus],
-    groups: &[GroupStatus],
+    groups: &[RaftGroupStatus],
 ) -> Zones {
     let mut members = BTreeMap::<_, Vec<_>>::new();
     for node in nodes.iter().filter(|node| !node.zone.is_empty()) {
@@ -160,7 +160,7 @@ fn layout_advice(
     topology: &Topology,
     voters: &Voters<'_>,
     zones: usize,
-    groups: &[&GroupStatus],
+    groups: &[&RaftGroupStatus],
 ) -> String {
     let without_zone = Vec::from_iter(voters.without_zone());
     if !without_zone.is_empty() {

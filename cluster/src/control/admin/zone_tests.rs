@@ -11,7 +11,8 @@ use super::{
     status::{StatusInputs, build_status},
 };
 use crate::metadata::{
-    group_placement::Placement, member::Member, settings::ClusterSettings, topology::Topology,
+    group_placement::Placement, member::ClusterMember, settings::ClusterSettings,
+    topology::Topology,
 };
 
 /// A cluster with one shard, in which node 1 leads both groups and all zones are 30 ms apart.
@@ -28,9 +29,9 @@ impl Cluster {
     /// Creates a cluster in which every node is a voter of both groups.
     fn new(zones: &[&str]) -> Self {
         let nodes: Vec<_> = (1..).map(NodeId).take(zones.len()).collect();
-        let member = |(id, zone): (&NodeId, &&str)| Member {
+        let member = |(id, zone): (&NodeId, &&str)| ClusterMember {
             admitted: true,
-            ..Member::initial(*id, String::new(), (*zone).to_owned())
+            ..ClusterMember::initial(*id, String::new(), (*zone).to_owned())
         };
         let report = |(id, own_zone): (&NodeId, &&str)| {
             let group = |group| GroupReport {
@@ -147,7 +148,12 @@ fn single_replica_is_lost_with_its_zone() {
 #[test]
 fn zone_of_node_that_has_not_joined_does_not_count() {
     let mut cluster = Cluster::new(&["a", "b", "a"]);
-    cluster.topology.members.push(Member::invited(NodeId(4), String::new(), "c".into(), None));
+    cluster.topology.members.push(ClusterMember::invited(
+        NodeId(4),
+        String::new(),
+        "c".into(),
+        None,
+    ));
     let status = cluster.expect(&["no", "yes"], "Two zones are not enough");
     assert_eq!(status.health, ClusterHealth::Healthy);
 }

@@ -17,7 +17,7 @@ use crate::{
         group_ids::METADATA_GROUP,
         group_placement::Placement,
         leader_zones::leader_rank,
-        member::Member,
+        member::ClusterMember,
         settings::ClusterSettings,
         topology::{Extensions, Topology},
     },
@@ -302,9 +302,9 @@ impl Bootstrap {
         self.process.env.entropy.fill(&mut settings.routing_key);
         self.process.env.entropy.fill(&mut settings.digest_key);
         settings.secrets = heliograph_cluster_api::Secrets::generate(&*self.process.env.entropy);
-        let members = members
-            .iter()
-            .map(|member| Member::initial(member.id, member.address.clone(), member.zone.clone()));
+        let members = members.iter().map(|member| {
+            ClusterMember::initial(member.id, member.address.clone(), member.zone.clone())
+        });
         let shards =
             placement::initial_placement(&zoned, config.shards, settings.replicas, &leader_zones);
         zoned.sort_by_key(|(_, zone)| leader_rank(&leader_zones, zone));

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::election_delays::{ElectionDelays, FIRST_CAMPAIGN_DELAY};
 use crate::{
     health::NodeHealth,
-    metadata::{group_placement::Placement, member::Member, topology::Topology},
+    metadata::{group_placement::Placement, member::ClusterMember, topology::Topology},
     process::Process,
     replication::{
         membership::Membership,
@@ -388,7 +388,7 @@ fn choose_transferee(
     local: NodeId,
     is_ready: impl Fn(NodeId) -> bool,
 ) -> Option<NodeId> {
-    let can_lead = |node: NodeId| topology.member(node).is_some_and(Member::can_lead);
+    let can_lead = |node: NodeId| topology.member(node).is_some_and(ClusterMember::can_lead);
     let mut eligible = placement.target.iter().filter(|replica| can_lead(replica.node));
     if can_lead(local) {
         // Do not transfer the leadership while the group's replicas are moving to other nodes,
@@ -421,10 +421,10 @@ mod tests {
     fn topology(states: &[(NodeId, MemberState)]) -> Topology {
         let member = |id: NodeId| {
             let state = states.iter().find(|(node, _)| *node == id);
-            Member {
+            ClusterMember {
                 admitted: true,
                 state: state.map_or(MemberState::Active, |(_, state)| *state),
-                ..Member::initial(id, format!("n{id}:7400"), String::new())
+                ..ClusterMember::initial(id, format!("n{id}:7400"), String::new())
             }
         };
         Topology {

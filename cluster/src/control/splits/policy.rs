@@ -107,17 +107,17 @@ mod tests {
     use super::*;
     use crate::{
         SUPPORTED_FEATURES,
-        metadata::{group_placement::Placement, member::Member, settings::ClusterSettings},
+        metadata::{group_placement::Placement, member::ClusterMember, settings::ClusterSettings},
     };
 
     const SHARD: ShardId = ShardId(0);
 
     fn topology(nodes: u16, shards: usize) -> Topology {
-        let member = |id| Member::initial(NodeId(id), format!("node-{id}:1"), String::new());
+        let member = |id| ClusterMember::initial(NodeId(id), format!("node-{id}:1"), String::new());
         let placement = Placement::initial(&[NodeId(1)]);
         Topology {
             version: 1,
-            members: (1..=nodes).map(|id| Member { admitted: true, ..member(id) }).collect(),
+            members: (1..=nodes).map(|id| ClusterMember { admitted: true, ..member(id) }).collect(),
             metadata: placement.clone(),
             shards: vec![placement; shards],
             settings: ClusterSettings::default(),

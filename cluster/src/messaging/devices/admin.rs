@@ -10,7 +10,9 @@ use tokio::time::Instant;
 
 use crate::{
     ShardHandle,
-    machine::{Account, Command, CommandOutcome, DeviceRow, OwnershipProof, UsageTotals, queries},
+    machine::{
+        Command, CommandOutcome, DeviceOwnership, DeviceRow, LedgerAccount, UsageTotals, queries,
+    },
     messaging::{
         leader::{
             Leader,
@@ -112,13 +114,13 @@ pub(crate) struct ListHeavyNetworks {
 
 impl ShardRequest for ListHeavyNetworks {
     const NAME: &str = "ListHeavyNetworks";
-    type Response = Vec<Account>;
+    type Response = Vec<LedgerAccount>;
 
     fn target(&self) -> Target {
         Target::Shard(self.shard)
     }
 
-    async fn handle(self, leader: &Leader, _: Call) -> LeaderResult<Vec<Account>> {
+    async fn handle(self, leader: &Leader, _: Call) -> LeaderResult<Vec<LedgerAccount>> {
         let mut heavy = leader.shards.require_leader(self.shard)?.0.heavy_accounts();
         heavy.retain(|(account, _)| account.is_network);
         heavy.sort_by_key(|(_, usage)| Reverse(usage.disk_bytes));
@@ -130,7 +132,7 @@ impl ShardRequest for ListHeavyNetworks {
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct GetUsage {
     pub(crate) shard: ShardId,
-    pub(crate) accounts: Vec<Account>,
+    pub(crate) accounts: Vec<LedgerAccount>,
 }
 
 impl ShardRequest for GetUsage {
@@ -146,7 +148,10 @@ impl ShardRequest for GetUsage {
     }
 }
 
-async fn read_usage(shard: &ShardHandle, accounts: &[Account]) -> LeaderResult<Vec<UsageTotals>> {
+async fn read_usage(
+    shard: &ShardHandle,
+    accounts: &[LedgerAccount],
+) -> LeaderResult<Vec<UsageTotals>> {
     let mut totals = Vec::with_capacity(accounts.len());
     for batch in accounts.chunks(USAGE_BATCH_SIZE) {
         totals.extend(shard.usage(batch).map_err(storage_error)?);
@@ -232,7 +237,7 @@ fn device_info(
         registered_ms: shard.calendar().to_date_ms(row.registered_ms),
         api_keys: u32::try_from(row.key_ids.len()).unwrap_or(u32::MAX),
         is_unused: row.ownership.is_unused(),
-        is_banned: row.ownership == OwnershipProof::Banned,
+        is_banned: row.ownership == DeviceOwnership::Banned,
         is_connected: !leader.leases.lock().subscribed_nodes(mailbox).is_empty(),
         messages: counts.queues.iter().map(|queue| queue.count).sum(),
         bytes: counts.bytes,
@@ -262,7 +267,7 @@ pub(super) async fn purge(
         let mut after = None;
         loop {
             let page = shard.read(|rows| {
-                let is_banned = |device: DeviceRow| device.ownership == OwnershipProof::Banned;
+                let is_banned = |device: DeviceRow| device.ownership == DeviceOwnership::Banned;
                 if matches!(selection, Purge::AllWhileBanned)
                     && !queries::device(rows, &mailbox)?.is_some_and(is_banned)
                 {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::granted_leases::LeasedSubscription;
 use crate::{
-    machine::{Account, UsageTotals},
+    machine::{LedgerAccount, UsageTotals},
     messaging::mailbox::event::{Deliver, DeliveryPayload, MESSAGE_FIELDS_BYTES},
     model::{MailboxKey, ShardId},
     rpc::{self, service_tag},
@@ -92,7 +92,7 @@ pub(crate) struct ShardUsageReport {
     /// The reporting leader's term. A report from a later term takes precedence.
     pub(crate) term: u64,
     /// The accounts that use the most storage in the shard.
-    pub(crate) accounts: Vec<(Account, UsageTotals)>,
+    pub(crate) accounts: Vec<(LedgerAccount, UsageTotals)>,
 }
 
 impl ShardUsageReport {

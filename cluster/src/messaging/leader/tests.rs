@@ -25,7 +25,7 @@ use crate::{
     ClusterSettings, Fence, Leadership, LocalShards, Placement, ProposeError, RaftRole,
     ShardHandle, ShardObserver, Topology,
     machine::{
-        Account, Command, CommandBatch, CommandOutcome, ContactsChange, Effect, Enqueue,
+        Command, CommandBatch, CommandOutcome, ContactsChange, Effect, Enqueue, LedgerAccount,
         MessageOrigin, Register, RegistrationRules, RemovalReason, SendOrder, ShardConfig,
         ShardStateMachine, SubscriptionId, UpdateContacts, UsageTotals,
     },
@@ -258,12 +258,15 @@ impl ShardBackend for FakeShard {
         self.state.lock().0.removal_reason(fingerprint, sender)
     }
 
-    fn heavy_accounts(&self) -> Vec<(Account, UsageTotals)> {
+    fn heavy_accounts(&self) -> Vec<(LedgerAccount, UsageTotals)> {
         let (machine, _) = &*self.state.lock();
         machine.heavy_accounts()
     }
 
-    fn usage(&self, accounts: &[Account]) -> Result<Vec<UsageTotals>, heliograph_storage::Error> {
+    fn usage(
+        &self,
+        accounts: &[LedgerAccount],
+    ) -> Result<Vec<UsageTotals>, heliograph_storage::Error> {
         let (machine, rows) = &*self.state.lock();
         machine.usage(rows, accounts)
     }

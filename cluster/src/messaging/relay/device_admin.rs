@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::ClusterRelay;
 use crate::{
-    machine::{Account, Ban, UsageTotals, sender_hash},
+    machine::{Ban, LedgerAccount, UsageTotals, sender_hash},
     messaging::{
         devices::admin::{
             GetDevice, GetUsage, ListDevices, ListHeavyNetworks, MAX_LISTED_NETWORKS, PurgeSenders,
@@ -79,7 +79,8 @@ impl DeviceAdmin for ClusterRelay {
         devices: &[DeviceId],
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Vec<SenderUsage>, RelayError>> {
-        let accounts = devices.iter().map(|device| Account::user(sender_hash(device.as_str())));
+        let accounts =
+            devices.iter().map(|device| LedgerAccount::user(sender_hash(device.as_str())));
         let accounts = accounts.collect();
         Box::pin(async move {
             let totals = collect_usage(&self.router, accounts, deadline).await?;
@@ -197,7 +198,7 @@ async fn purge_shard(
 /// Adds up each account's usage in all shards.
 async fn collect_usage(
     router: &ShardRouter,
-    accounts: Vec<Account>,
+    accounts: Vec<LedgerAccount>,
     deadline: Instant,
 ) -> Result<Vec<UsageTotals>, RelayError> {
     // Without a topology, the list of shards would be empty and the totals wrongly zero.

@@ -20,7 +20,7 @@ use crate::{
         features::SUPPORTED_FEATURES,
         group_ids::METADATA_GROUP,
         group_placement::Placement,
-        member::Member,
+        member::ClusterMember,
         topology::{Restore, Topology},
     },
     process::pending_restore::PendingRestore,
@@ -95,12 +95,12 @@ pub fn validate_restore(manifest: &Manifest, config: &Config) -> Result<(), Rest
 }
 
 /// Returns the member record of the node that is restored.
-fn own_member(config: &Config) -> Result<Member, RestoreError> {
+fn own_member(config: &Config) -> Result<ClusterMember, RestoreError> {
     let listed = config.members.iter().find(|member| member.id == config.node);
     let listed = listed.map(|member| (member.address.clone(), member.zone.clone()));
     let own = listed.or_else(|| Some((config.address.clone()?, config.zone.clone())));
     let (address, zone) = own.ok_or(RestoreError::NoAddress)?;
-    Ok(Member::initial(config.node, address, zone))
+    Ok(ClusterMember::initial(config.node, address, zone))
 }
 
 /// Returns the hash by which nodes compare the backups that they were restored from.
@@ -324,7 +324,7 @@ mod tests {
         let rows = Arc::new(MemoryStore::open(&MemoryStateDisk::new()));
         let topology = Topology {
             version: 9,
-            members: vec![Member::initial(node(1), "old:1".into(), String::new())],
+            members: vec![ClusterMember::initial(node(1), "old:1".into(), String::new())],
             metadata: Placement::initial(&[node(1)]),
             shards: vec![Placement::initial(&[node(1)]); 2],
             settings: ClusterSettings { digest_key: [7; 32], ..ClusterSettings::default() },

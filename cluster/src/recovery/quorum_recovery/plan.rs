@@ -259,7 +259,7 @@ mod tests {
     use super::*;
     use crate::{
         metadata::{
-            group_placement::Placement, member::Member, settings::ClusterSettings,
+            group_placement::Placement, member::ClusterMember, settings::ClusterSettings,
             topology::Topology,
         },
         replication::raft::raft_id,
@@ -289,7 +289,7 @@ mod tests {
     /// nodes 1 to 3.
     fn survey(meta: Vec<ReplicaReport>, shard: Vec<ReplicaReport>) -> Survey {
         let ids: Vec<_> = (1..=5).map(node).collect();
-        let member = |id: &NodeId| Member::initial(*id, format!("n{id}:1"), String::new());
+        let member = |id: &NodeId| ClusterMember::initial(*id, format!("n{id}:1"), String::new());
         let topology = Topology {
             version: 1,
             members: ids.iter().map(member).collect(),

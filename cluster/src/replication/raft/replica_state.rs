@@ -34,7 +34,7 @@ use super::{
 use crate::{
     health::disk_space::{DiskSpace, ReplicaSize, Reservation, WriteKind},
     machine::{
-        self, Account, CommandBatch, Effect, ReleasedBlob, RemovalReason, ShardConfig,
+        self, CommandBatch, Effect, LedgerAccount, ReleasedBlob, RemovalReason, ShardConfig,
         ShardStateMachine, UsageTotals,
     },
     metadata::{MetadataCommand, MetadataStateMachine, topology::Topology},
@@ -346,7 +346,7 @@ impl ReplicaState {
         &self,
         time_ms: u64,
         commands: impl Iterator<Item = &'a machine::Command>,
-    ) -> Result<Vec<machine::Verdict>, Error> {
+    ) -> Result<Vec<machine::PrecheckVerdict>, Error> {
         match &self.inner.lock().machine {
             Machine::Shard(machine) => machine.precheck(&self.store.read(), time_ms, commands),
             Machine::Meta(_) => Ok(Vec::new()),
@@ -363,7 +363,7 @@ impl ReplicaState {
     }
 
     /// Returns the accounts that use the most storage in this shard.
-    pub(crate) fn heavy_accounts(&self) -> Vec<(Account, UsageTotals)> {
+    pub(crate) fn heavy_accounts(&self) -> Vec<(LedgerAccount, UsageTotals)> {
         match &self.inner.lock().machine {
             Machine::Shard(machine) => machine.heavy_accounts(),
             Machine::Meta(_) => Vec::new(),
@@ -371,7 +371,7 @@ impl ReplicaState {
     }
 
     /// Returns the storage that each of `accounts` uses in this shard.
-    pub(crate) fn usage(&self, accounts: &[Account]) -> Result<Vec<UsageTotals>, Error> {
+    pub(crate) fn usage(&self, accounts: &[LedgerAccount]) -> Result<Vec<UsageTotals>, Error> {
         let inner = self.inner.lock();
         match &inner.machine {
             Machine::Shard(machine) => machine.usage(&self.store.read(), accounts),

@@ -25,8 +25,8 @@ use super::{
 use crate::{
     health::NodeHealth,
     machine::{
-        Account, Calendar, ClockCommand, Command, CommandBatch, CommandOutcome, RemovalReason,
-        UsageTotals, Verdict,
+        Calendar, ClockCommand, Command, CommandBatch, CommandOutcome, LedgerAccount,
+        PrecheckVerdict, RemovalReason, UsageTotals,
     },
     model::ShardId,
     replication::{
@@ -368,15 +368,15 @@ impl ShardState {
             return (batch, deferred);
         };
         verdicts.drain(..earlier.len());
-        if verdicts.iter().all(|verdict| *verdict == Verdict::Propose) {
+        if verdicts.iter().all(|verdict| *verdict == PrecheckVerdict::Propose) {
             return (batch, deferred);
         }
         for (pending, verdict) in batch.into_iter().zip(verdicts) {
             match verdict {
-                Verdict::Propose => proposed.push(pending),
+                PrecheckVerdict::Propose => proposed.push(pending),
                 // The caller may have timed out.
-                Verdict::Respond(outcome) => drop(pending.reply.send(Ok(outcome))),
-                Verdict::Defer => deferred.push(pending),
+                PrecheckVerdict::Respond(outcome) => drop(pending.reply.send(Ok(outcome))),
+                PrecheckVerdict::Defer => deferred.push(pending),
             }
         }
         (proposed, deferred)
@@ -610,11 +610,14 @@ impl ShardBackend for RaftShard {
         self.group.state.recent_removal(fingerprint, sender)
     }
 
-    fn heavy_accounts(&self) -> Vec<(Account, UsageTotals)> {
+    fn heavy_accounts(&self) -> Vec<(LedgerAccount, UsageTotals)> {
         self.group.state.heavy_accounts()
     }
 
-    fn usage(&self, accounts: &[Account]) -> Result<Vec<UsageTotals>, heliograph_storage::Error> {
+    fn usage(
+        &self,
+        accounts: &[LedgerAccount],
+    ) -> Result<Vec<UsageTotals>, heliograph_storage::Error> {
         self.group.state.usage(accounts)
     }
 }

@@ -7,7 +7,7 @@ use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
 
 use crate::{
-    machine::{Account, Calendar, Command, CommandOutcome, RemovalReason, UsageTotals},
+    machine::{Calendar, Command, CommandOutcome, LedgerAccount, RemovalReason, UsageTotals},
     model::{ShardId, Slot},
     replication::raft::{Leadership, ProposeError, run_disk_reads},
     runtime::watch,
@@ -81,9 +81,12 @@ pub trait ShardBackend: Send + Sync + 'static {
     /// Returns the reason why a message was recently removed from its mailbox.
     fn removal_reason(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason>;
     /// Returns the accounts that use the most storage in this shard.
-    fn heavy_accounts(&self) -> Vec<(Account, UsageTotals)>;
+    fn heavy_accounts(&self) -> Vec<(LedgerAccount, UsageTotals)>;
     /// Returns the storage that each account uses in this shard.
-    fn usage(&self, accounts: &[Account]) -> Result<Vec<UsageTotals>, heliograph_storage::Error>;
+    fn usage(
+        &self,
+        accounts: &[LedgerAccount],
+    ) -> Result<Vec<UsageTotals>, heliograph_storage::Error>;
 }
 
 /// A handle to a local shard replica. Clones refer to the same replica.
@@ -226,7 +229,7 @@ impl ShardHandle {
 
     /// Returns the accounts that use the most storage in this shard. This copies up to 16,384
     /// accounts, so avoid it on hot paths.
-    pub fn heavy_accounts(&self) -> Vec<(Account, UsageTotals)> {
+    pub fn heavy_accounts(&self) -> Vec<(LedgerAccount, UsageTotals)> {
         self.0.heavy_accounts()
     }
 
@@ -236,7 +239,7 @@ impl ShardHandle {
     /// Returns a storage error if the shard's data cannot be read.
     pub fn usage(
         &self,
-        accounts: &[Account],
+        accounts: &[LedgerAccount],
     ) -> Result<Vec<UsageTotals>, heliograph_storage::Error> {
         self.0.usage(accounts)
     }

@@ -27,14 +27,14 @@ pub fn blob_cost(bytes: u64) -> u64 {
 
 /// A user or a network in the storage ledger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Account {
+pub struct LedgerAccount {
     /// Whether `id` identifies a network instead of a user.
     pub is_network: bool,
     /// The hash of the network or the user.
     pub id: u64,
 }
 
-impl Account {
+impl LedgerAccount {
     /// Returns the account of the user with this hash.
     pub fn user(id: u64) -> Self {
         Self { is_network: false, id }
@@ -46,7 +46,7 @@ impl Account {
     }
 }
 
-/// The storage that an [`Account`] uses.
+/// The storage that a [`LedgerAccount`] uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageTotals {
     /// Number of pending messages that the user has sent.
@@ -129,8 +129,11 @@ impl Charge {
     }
 
     /// Returns the accounts of the owner's network and of the owner.
-    pub fn accounts(self) -> [Account; 2] {
-        [Account::network(self.payer.owner.network), Account::user(self.payer.owner.user)]
+    pub fn accounts(self) -> [LedgerAccount; 2] {
+        [
+            LedgerAccount::network(self.payer.owner.network),
+            LedgerAccount::user(self.payer.owner.user),
+        ]
     }
 
     /// Returns the amount that the charge adds to each of its accounts.

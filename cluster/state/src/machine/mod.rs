@@ -37,7 +37,7 @@ mod time;
 mod types;
 
 pub use blobs::{BlobOwner, BlobRow, ReleasedBlob};
-pub use charge::{Account, CONTACT_COST, Charge, Payer, UsageTotals, blob_cost, row_cost};
+pub use charge::{CONTACT_COST, Charge, LedgerAccount, Payer, UsageTotals, blob_cost, row_cost};
 pub use command::{
     Ban, Command, CommandBatch, ContactsChange, DecodeError, Delegate, Enqueue, ReceiptCommand,
     Register, RegistrationRules, ReleaseDevice, RotateKey, SendOrder, UpdateContacts,
@@ -57,11 +57,11 @@ pub use mailbox::{backlog::ShardBacklog, merged_rows::MergedRows};
 pub use ownership::Ownership;
 pub use quota::check::QuotaQuery;
 pub use rows::{
-    ApiKeyRow, DeviceRow, OwnershipProof,
+    ApiKeyRow, DeviceOwnership, DeviceRow,
     layout::{RowKind, row_kind, row_slot},
     senders::hash as sender_hash,
 };
-pub use shard::{ApplyResult, ShardStateMachine, precheck::Verdict};
+pub use shard::{ApplyResult, ShardStateMachine, precheck::PrecheckVerdict};
 pub use shard_quotas::QuotaOverrides;
 pub use time::{
     calendar::{Calendar, ClockCommand, DowntimeStep},

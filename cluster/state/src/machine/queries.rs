@@ -13,7 +13,7 @@ use heliograph_cluster_api::{AcceptPolicy, ContactState, storage::StorageOwner};
 use heliograph_storage::{self as storage, RowsRead};
 
 use super::{
-    Account, MailboxCounts, MessageSummary, QueuePage,
+    LedgerAccount, MailboxCounts, MessageSummary, QueuePage,
     mailbox::{cache, contacts},
     rows::{
         self, ApiKeyRow, DeviceRow, MailboxRow, MessageRow, layout,
@@ -386,8 +386,8 @@ pub fn mailboxes_needing_push(
 }
 
 /// Returns the accounts that count the messages of the given senders.
-pub fn sender_accounts(devices: &[DeviceId]) -> BTreeSet<Account> {
-    devices.iter().map(|device| Account::user(senders::hash(device.as_str()))).collect()
+pub fn sender_accounts(devices: &[DeviceId]) -> BTreeSet<LedgerAccount> {
+    devices.iter().map(|device| LedgerAccount::user(senders::hash(device.as_str()))).collect()
 }
 
 /// Lists the mailboxes in one slot (a partition of the key space) that may have messages from the
@@ -398,13 +398,13 @@ pub fn sender_accounts(devices: &[DeviceId]) -> BTreeSet<Account> {
 pub fn mailboxes_with_senders(
     rows: &(impl RowsRead + ?Sized),
     slot: Slot,
-    accounts: &BTreeSet<Account>,
+    accounts: &BTreeSet<LedgerAccount>,
 ) -> Result<Vec<MailboxKey>, storage::Error> {
     let has_sender = |row: &MailboxRow| {
         let mut charges = row.senders.iter().flat_map(|senders| senders.charges());
         // A mailbox does not list the senders of its retained messages.
         row.has_retained()
-            || charges.any(|(_, charge)| accounts.contains(&Account::user(charge.sender)))
+            || charges.any(|(_, charge)| accounts.contains(&LedgerAccount::user(charge.sender)))
     };
     mailboxes_where(rows, slot, has_sender)
 }

@@ -7,7 +7,7 @@ use heliograph_cluster_api::storage::{NetworkId, StorageOwner};
 use heliograph_storage::MemoryRows;
 
 use super::{
-    Account, ApplyResult, Command, CommandBatch, CommandOutcome, Enqueue, MergedRows,
+    ApplyResult, Command, CommandBatch, CommandOutcome, Enqueue, LedgerAccount, MergedRows,
     MessageOrigin, Payer, Register, RegistrationRules, SendOrder, ShardConfig, ShardQuotas,
     ShardStateMachine, Split, UsageTotals,
 };
@@ -62,7 +62,7 @@ impl TestShard {
 
     /// Returns the usage of [`NETWORK`].
     pub fn network_usage(&self) -> UsageTotals {
-        self.machine.usage(&self.rows, &[Account::network(NETWORK)]).unwrap()[0]
+        self.machine.usage(&self.rows, &[LedgerAccount::network(NETWORK)]).unwrap()[0]
     }
 
     pub fn reload(&mut self) {

@@ -18,7 +18,7 @@ use super::{
     command::MetadataOutcome,
     group_placement::Placement,
     leader_zones,
-    member::{Member, MemberState},
+    member::{ClusterMember, MemberState},
     topology::{Extensions, Topology},
 };
 
@@ -176,7 +176,7 @@ pub fn nodes_to_evacuate(topology: &Topology) -> Vec<NodeId> {
     members.map(|member| member.id).collect()
 }
 
-fn must_start_leaving(member: &Member, wanted: &BTreeSet<NodeNumber>) -> bool {
+fn must_start_leaving(member: &ClusterMember, wanted: &BTreeSet<NodeNumber>) -> bool {
     !wanted.contains(&member.id.0)
         && !matches!(member.state, MemberState::Leaving | MemberState::Invited)
 }
@@ -198,7 +198,7 @@ fn wanted_nodes(topology: &Topology) -> BTreeSet<NodeNumber> {
     topology.extensions.desired.nodes.clone().unwrap_or_else(|| staying_nodes(&topology.members))
 }
 
-fn staying_nodes(members: &[Member]) -> BTreeSet<NodeNumber> {
+fn staying_nodes(members: &[ClusterMember]) -> BTreeSet<NodeNumber> {
     let staying = members.iter().filter(|member| member.state != MemberState::Leaving);
     staying.map(|member| member.id.0).collect()
 }

@@ -9,7 +9,7 @@ use super::{
     desired::{Convergence, single_replica_plan},
     features::SUPPORTED_FEATURES,
     group_placement::Placement,
-    member::{Member, MemberState},
+    member::{ClusterMember, MemberState},
     settings::ClusterSettings,
     topology::Topology,
 };
@@ -19,9 +19,9 @@ struct Cluster(MetadataStateMachine, MemoryRows);
 
 impl Cluster {
     fn new() -> Self {
-        let member = |id| Member {
+        let member = |id| ClusterMember {
             admitted: true,
-            ..Member::initial(NodeId(id), format!("n{id}:1"), String::new())
+            ..ClusterMember::initial(NodeId(id), format!("n{id}:1"), String::new())
         };
         let placement = Placement::initial(&[1, 2, 3].map(NodeId));
         let topology = Topology {

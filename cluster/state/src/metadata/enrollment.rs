@@ -4,7 +4,7 @@ use heliograph_transport::NodeId;
 
 use super::{
     command::{Enrollment, MetadataOutcome},
-    member::{Member, MemberState, Removal},
+    member::{ClusterMember, MemberState, Removal},
     topology::Topology,
 };
 
@@ -26,7 +26,9 @@ impl Topology {
         }
         self.check_address_unused(node, &address)?;
         match member {
-            None => self.members.push(Member::invited(node, String::new(), String::new(), None)),
+            None => {
+                self.members.push(ClusterMember::invited(node, String::new(), String::new(), None))
+            }
             Some(member) if member.admitted || member.is_barred() => self.discard_replicas(node)?,
             Some(_) => {}
         }
@@ -73,7 +75,7 @@ impl Topology {
     pub(super) fn record_removal(&mut self, node: NodeId) {
         let removal = match self.member(node) {
             Some(member) if member.is_barred() => Removal::Lost,
-            Some(Member { storage_id: Some(id), .. }) => Removal::Decommissioned(*id),
+            Some(ClusterMember { storage_id: Some(id), .. }) => Removal::Decommissioned(*id),
             _ => return,
         };
         self.extensions.removed.insert(node, removal);
@@ -83,7 +85,7 @@ impl Topology {
     /// back, because a token does not prove that the node's disk is empty.
     pub(super) fn check_not_lost(&self, node: NodeId) -> Result<(), MetadataOutcome> {
         let is_lost = self.extensions.removed.get(&node) == Some(&Removal::Lost)
-            || self.member(node).is_some_and(Member::is_barred);
+            || self.member(node).is_some_and(ClusterMember::is_barred);
         match is_lost {
             true => Err(MetadataOutcome::RemovedByRecovery(node)),
             false => Ok(()),

@@ -7,7 +7,7 @@ use super::{
     Enrollment, MetadataCommand as C, MetadataOutcome as O, MetadataStateMachine,
     group_ids::METADATA_GROUP,
     group_placement::{Placement, Replica},
-    member::Member,
+    member::ClusterMember,
     settings::ClusterSettings,
     topology::Topology,
 };
@@ -17,10 +17,10 @@ struct Cluster(MetadataStateMachine, MemoryRows);
 
 impl Cluster {
     fn new() -> Self {
-        let member = |id: u8| Member {
+        let member = |id: u8| ClusterMember {
             admitted: true,
             storage_id: Some([id; 16]),
-            ..Member::initial(NodeId(id.into()), format!("node-{id}:1"), String::new())
+            ..ClusterMember::initial(NodeId(id.into()), format!("node-{id}:1"), String::new())
         };
         let placement = Placement::initial(&[1, 2, 3].map(NodeId));
         let mut cluster = Self(MetadataStateMachine::default(), MemoryRows::default());

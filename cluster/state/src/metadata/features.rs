@@ -26,11 +26,13 @@ pub fn missing(supported: u64, topology: &Topology) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::{group_placement::Placement, member::Member, settings::ClusterSettings};
+    use crate::metadata::{
+        group_placement::Placement, member::ClusterMember, settings::ClusterSettings,
+    };
 
     fn topology(features: u64) -> Topology {
         let ids = [NodeId(1), NodeId(2), NodeId(3)];
-        let member = |id| Member::initial(id, format!("node-{id}:1"), String::new());
+        let member = |id| ClusterMember::initial(id, format!("node-{id}:1"), String::new());
         Topology {
             version: 1,
             members: ids.into_iter().map(member).collect(),
@@ -45,7 +47,12 @@ mod tests {
     #[test]
     fn invited_nodes_are_not_required_to_support_features() {
         let mut invited = topology(0);
-        invited.members.push(Member::invited(NodeId(4), "node-4:1".into(), String::new(), None));
+        invited.members.push(ClusterMember::invited(
+            NodeId(4),
+            "node-4:1".into(),
+            String::new(),
+            None,
+        ));
         assert_eq!(Vec::from_iter(required_nodes(&invited)), [1, 2, 3].map(NodeId));
     }
 

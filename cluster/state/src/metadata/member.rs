@@ -37,7 +37,7 @@ pub enum MemberState {
 
 /// A node's record in the metadata group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
+pub struct ClusterMember {
     /// The node's id.
     pub id: NodeId,
     /// The address at which other nodes reach this node, as `host:port`. QUIC uses the UDP port.
@@ -60,7 +60,7 @@ pub struct Member {
     pub storage_id: Option<[u8; 16]>,
 }
 
-impl Member {
+impl ClusterMember {
     /// Creates the record of an initial cluster member.
     pub fn initial(id: NodeId, address: String, zone: String) -> Self {
         Self {

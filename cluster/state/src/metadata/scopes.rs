@@ -12,7 +12,7 @@ use heliograph_cluster_api::admin::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::member::Member;
+use super::member::ClusterMember;
 
 /// The record of which scope may change which part of the desired state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ impl Scopes {
         document: &DesiredState,
         stored: &DesiredState,
         wanted: &BTreeSet<NodeNumber>,
-        members: &[Member],
+        members: &[ClusterMember],
     ) -> Result<DesiredState, ScopeError> {
         let Some(scope) = &document.scope else {
             return self.ranges.is_empty().then(|| document.clone()).ok_or(ScopeError::Unscoped);
@@ -90,7 +90,7 @@ impl Scopes {
     fn update_ranges(
         &mut self,
         scope: &Scope,
-        members: &[Member],
+        members: &[ClusterMember],
         nodes: &mut BTreeSet<NodeNumber>,
     ) -> Result<(), ScopeError> {
         self.removed.extend(&scope.removed_ranges);

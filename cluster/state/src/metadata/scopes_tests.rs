@@ -9,7 +9,7 @@ use super::{
     MetadataCommand, MetadataOutcome, MetadataStateMachine, desired,
     features::SUPPORTED_FEATURES,
     group_placement::Placement,
-    member::{Member, MemberState},
+    member::{ClusterMember, MemberState},
     settings::ClusterSettings,
     topology::Topology,
 };
@@ -20,9 +20,9 @@ impl Cluster {
     /// Returns a cluster with three replicas to which no document was applied.
     fn of(nodes: [u16; 3]) -> Self {
         let nodes = nodes.map(NodeId);
-        let member = |id: NodeId| Member {
+        let member = |id: NodeId| ClusterMember {
             admitted: true,
-            ..Member::initial(id, format!("n{}:1", id.0), String::new())
+            ..ClusterMember::initial(id, format!("n{}:1", id.0), String::new())
         };
         let topology = Topology {
             version: 1,

@@ -12,7 +12,7 @@ use crate::metadata::{
     desired,
     group_ids::{METADATA_GROUP, shard_of},
     group_placement::{Placement, Replica, ReseedError},
-    member::{LOST_TOKEN_HASH, Member, MemberState},
+    member::{ClusterMember, LOST_TOKEN_HASH, MemberState},
     settings::MAX_DEVICE_QUOTAS,
     topology::Topology,
 };
@@ -94,7 +94,7 @@ impl MetadataStateMachine {
         match command {
             C::Bootstrap(_) => Err(MetadataOutcome::AlreadyFormed),
             C::Invite { node, address, zone, token_hash } => {
-                topology.invite(Member::invited(node, address, zone, token_hash))
+                topology.invite(ClusterMember::invited(node, address, zone, token_hash))
             }
             C::Admit { node, incarnation, storage_id, token_hash } => {
                 topology.admit(node, incarnation, storage_id, token_hash)
@@ -178,7 +178,10 @@ fn encode(topology: &Topology) -> Bytes {
 /// The handlers for metadata commands. A handler that fails may leave the topology partly changed,
 /// so the state machine then restores the previous topology.
 impl Topology {
-    pub(super) fn member_mut(&mut self, node: NodeId) -> Result<&mut Member, MetadataOutcome> {
+    pub(super) fn member_mut(
+        &mut self,
+        node: NodeId,
+    ) -> Result<&mut ClusterMember, MetadataOutcome> {
         let member = self.members.iter_mut().find(|member| member.id == node);
         member.ok_or(MetadataOutcome::UnknownNode(node))
     }
@@ -195,7 +198,7 @@ impl Topology {
         }
     }
 
-    fn invite(&mut self, invited: Member) -> Result<(), MetadataOutcome> {
+    fn invite(&mut self, invited: ClusterMember) -> Result<(), MetadataOutcome> {
         self.check_not_lost(invited.id)?;
         self.check_address_unused(invited.id, &invited.address)?;
         match self.members.iter_mut().find(|member| member.id == invited.id) {

@@ -10,7 +10,7 @@ use crate::{
     metadata::{
         group_ids::METADATA_GROUP,
         group_placement::{Placement, Replica},
-        member::{Member, MemberState},
+        member::{ClusterMember, MemberState},
         settings::ClusterSettings,
         topology::Topology,
     },
@@ -25,10 +25,10 @@ const STORAGE_ID: Option<[u8; 16]> = Some([7; 16]);
 const TOKEN: Option<[u8; 32]> = Some([9; 32]);
 
 fn topology() -> Topology {
-    let member = |id: NodeId, incarnation, admitted| Member {
+    let member = |id: NodeId, incarnation, admitted| ClusterMember {
         incarnation,
         admitted,
-        ..Member::initial(id, format!("node-{id}:7400"), String::new())
+        ..ClusterMember::initial(id, format!("node-{id}:7400"), String::new())
     };
     Topology {
         version: 7,

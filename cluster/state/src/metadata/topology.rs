@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     group_ids::{METADATA_GROUP, group_of, shard_of},
     group_placement::{Placement, Replica},
-    member::{Member, Removal},
+    member::{ClusterMember, Removal},
     scopes::Scopes,
     settings::ClusterSettings,
 };
@@ -25,7 +25,7 @@ pub struct Topology {
     /// Version number, incremented on every change.
     pub version: u64,
     /// All member and invited nodes.
-    pub members: Vec<Member>,
+    pub members: Vec<ClusterMember>,
     /// Placement of the metadata group. Members that are not voters are learners.
     pub metadata: Placement,
     /// Placement of each shard, indexed by shard id.
@@ -162,7 +162,7 @@ impl Topology {
 
     fn first_eligible_leader(&self, placement: &Placement) -> Option<NodeId> {
         let mut nodes = placement.target.iter().map(|replica| replica.node);
-        nodes.find(|node| self.member(*node).is_some_and(Member::can_lead))
+        nodes.find(|node| self.member(*node).is_some_and(ClusterMember::can_lead))
     }
 
     /// Returns the replica of `shard` that `node` should run, if any.
@@ -181,7 +181,7 @@ impl Topology {
     }
 
     /// Returns the member with the given id, if there is one.
-    pub fn member(&self, node: NodeId) -> Option<&Member> {
+    pub fn member(&self, node: NodeId) -> Option<&ClusterMember> {
         self.members.iter().find(|member| member.id == node)
     }
 

@@ -9,7 +9,7 @@ use super::view::{ClusterView, GroupView, NodeView, PlacementStatus};
 use crate::metadata::{
     group_ids::{METADATA_GROUP, group_of},
     group_placement::Placement,
-    member::{Member, MemberState},
+    member::{ClusterMember, MemberState},
     topology::Topology,
 };
 
@@ -47,7 +47,7 @@ pub fn observe(
     replicas: u8,
     is_awaited: impl Fn(NodeId) -> bool,
 ) -> ClusterView {
-    let node = |member: &Member| {
+    let node = |member: &ClusterMember| {
         // Hide an invited node from the planner, so that it gets no replicas. The node has not
         // joined yet, and may never join.
         if member.state == MemberState::Invited {
@@ -95,7 +95,7 @@ fn voter_hosts<'a>(nodes: impl Iterator<Item = &'a NodeView>) -> usize {
 }
 
 fn placement_status(
-    member: &Member,
+    member: &ClusterMember,
     liveness: &NodeLiveness,
     replace_after: Duration,
 ) -> PlacementStatus {
@@ -139,7 +139,7 @@ mod tests {
     fn topology() -> Topology {
         let member = |id: u16| {
             let mut member =
-                Member::initial(NodeId(id), format!("n{id}:7400"), format!("zone-{id}"));
+                ClusterMember::initial(NodeId(id), format!("n{id}:7400"), format!("zone-{id}"));
             member.admitted = true;
             member
         };
@@ -206,9 +206,9 @@ mod tests {
     #[test]
     fn metadata_group_has_three_voters_if_five_would_depend_on_one_zone() {
         for (zones, expected) in [("aaabc", 3), ("aabbc", 5), ("aaabb", 5), ("aaaaa", 5)] {
-            let member = |(id, zone): (u16, char)| Member {
+            let member = |(id, zone): (u16, char)| ClusterMember {
                 admitted: true,
-                ..Member::initial(NodeId(id), format!("n{id}:7400"), zone.into())
+                ..ClusterMember::initial(NodeId(id), format!("n{id}:7400"), zone.into())
             };
             let members: Vec<_> = (1..).zip(zones.chars()).map(member).collect();
             let live = NodeLiveness { silent_for: Duration::ZERO, is_live: true };

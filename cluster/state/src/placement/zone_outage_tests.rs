@@ -16,7 +16,7 @@ use super::{
 };
 use crate::metadata::{
     group_placement::Placement,
-    member::{Member, MemberState},
+    member::{ClusterMember, MemberState},
     settings::ClusterSettings,
     topology::Topology,
 };
@@ -42,9 +42,9 @@ struct Observer {
 
 impl Observer {
     fn new(zones: &[&str]) -> Self {
-        let member = |(id, zone): (u16, &&str)| Member {
+        let member = |(id, zone): (u16, &&str)| ClusterMember {
             admitted: true,
-            ..Member::initial(NodeId(id), format!("n{id}:1"), (*zone).to_owned())
+            ..ClusterMember::initial(NodeId(id), format!("n{id}:1"), (*zone).to_owned())
         };
         let members = Vec::from_iter((1..).zip(zones).map(member));
         let topology = Topology {
@@ -65,7 +65,7 @@ impl Observer {
     }
 
     fn liveness(&self) -> BTreeMap<NodeId, NodeLiveness> {
-        let liveness = |member: &Member| {
+        let liveness = |member: &ClusterMember| {
             let since = self.down_since.get(&member.id.0);
             let silent_for = minutes(since.map_or(0, |since| self.now - since));
             (member.id, NodeLiveness { silent_for, is_live: since.is_none() })

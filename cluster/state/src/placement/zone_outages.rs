@@ -16,7 +16,7 @@ use heliograph_transport::NodeId;
 
 use super::observe::NodeLiveness;
 use crate::metadata::{
-    member::{Member, MemberState},
+    member::{ClusterMember, MemberState},
     topology::Topology,
 };
 
@@ -72,7 +72,7 @@ impl ZoneOutages {
         self.last_down.extend(down.into_iter().map(|zone| (zone.to_owned(), now)));
         self.last_down.retain(|_, at| now.saturating_sub(*at) < self.replace_after);
         self.heard_by_peer.retain(|node, _| liveness.get(node).is_some_and(|it| !it.is_live));
-        let wait = |member: &Member| {
+        let wait = |member: &ClusterMember| {
             Some((member.id, self.wait(topology, member, liveness.get(&member.id)?, now)?))
         };
         self.waits = topology.members.iter().filter_map(wait).collect();
@@ -93,7 +93,7 @@ impl ZoneOutages {
     fn wait(
         &self,
         topology: &Topology,
-        member: &Member,
+        member: &ClusterMember,
         liveness: &NodeLiveness,
         now: Duration,
     ) -> Option<Duration> {

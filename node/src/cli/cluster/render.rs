@@ -9,8 +9,8 @@ use std::{
 use heliograph_cluster_api::{
     SettingValues,
     admin::{
-        CertificateKind, ClusterStatus, Comparison, DesiredStatus, GroupStatus, LinkState,
-        Liveness, NodeNumber, NodeStatus, ReplicaStatus, UpgradeStatus, ZoneLink, ZoneStatus,
+        CertificateKind, ClusterStatus, Comparison, DesiredStatus, LinkState, Liveness, NodeNumber,
+        NodeStatus, RaftGroupStatus, ReplicaStatus, UpgradeStatus, ZoneLink, ZoneStatus,
     },
 };
 use indicatif::HumanBytes;
@@ -268,7 +268,7 @@ fn format_upgrade(UpgradeStatus { older, unreachable }: &UpgradeStatus) -> Strin
     format!("the upgrade {state}\n")
 }
 
-fn is_healthy(group: &GroupStatus) -> bool {
+fn is_healthy(group: &RaftGroupStatus) -> bool {
     // Compare the planned replicas with the current voters, ignoring their order. The order shows
     // the preferred leader, which can change without moving any replica.
     let is_in_place = group.target.len() == group.voters.len()
@@ -277,7 +277,7 @@ fn is_healthy(group: &GroupStatus) -> bool {
     group.leader.is_some() && group.healthy().count() == voters && is_in_place
 }
 
-fn format_groups(groups: &[GroupStatus]) -> String {
+fn format_groups(groups: &[RaftGroupStatus]) -> String {
     let healthy = groups.iter().filter(|group| is_healthy(group)).count();
     let show_all = groups.len() <= MAX_LISTED_HEALTHY_GROUPS;
     let listed: Vec<_> = groups.iter().filter(|group| show_all || !is_healthy(group)).collect();
@@ -304,7 +304,7 @@ fn format_groups(groups: &[GroupStatus]) -> String {
 
 /// Formats lines that name the nodes that Raft groups need in order to elect a leader. This applies
 /// to groups that have no leader and have corrupt replicas, which cannot vote.
-fn format_blocked_groups(groups: &[GroupStatus]) -> String {
+fn format_blocked_groups(groups: &[RaftGroupStatus]) -> String {
     let mut counts: BTreeMap<(String, String), usize> = BTreeMap::new();
     for group in groups.iter().filter(|g| g.leader.is_none() && !g.corrupt.is_empty()) {
         let is_missing = |replica: &&ReplicaStatus| {
@@ -545,7 +545,7 @@ GROUP ";
 
     #[test]
     fn group_health_ignores_voter_order() {
-        let mut group = GroupStatus { live: vec![1, 2], ..sample_status().groups.remove(0) };
+        let mut group = RaftGroupStatus { live: vec![1, 2], ..sample_status().groups.remove(0) };
         group.target.reverse();
         assert!(is_healthy(&group));
         group.target.pop();

@@ -2,7 +2,7 @@
 //! removing a node, has finished. This module performs no I/O.
 
 use heliograph_cluster_api::admin::{
-    ClusterStatus, GroupStatus, Liveness, MoveStatus, NodeNumber, NodeState, NodeStatus,
+    ClusterStatus, Liveness, MoveStatus, NodeNumber, NodeState, NodeStatus, RaftGroupStatus,
 };
 
 /// The cluster state that a command waits for when it is run with `--wait`.
@@ -46,12 +46,13 @@ impl WaitCondition {
             Self::SafeToStop(id) => {
                 let is_still_active = find(id).is_some_and(is_active);
                 let is_led_by_other =
-                    |group: &GroupStatus| group.leader.is_some_and(|leader| leader != id);
-                let stays_available = |group: &GroupStatus| {
+                    |group: &RaftGroupStatus| group.leader.is_some_and(|leader| leader != id);
+                let stays_available = |group: &RaftGroupStatus| {
                     is_led_by_other(group) && has_majority_without(status, group, id)
                 };
-                let is_blocking =
-                    |group: &&GroupStatus| !stays_available(group) && !always_needs_node(group, id);
+                let is_blocking = |group: &&RaftGroupStatus| {
+                    !stays_available(group) && !always_needs_node(group, id)
+                };
                 let blocking = status.groups.iter().filter(is_blocking).count();
                 (u64::from(is_still_active) + blocking as u64, "groups")
             }
@@ -202,7 +203,7 @@ fn is_restarting(status: &ClusterStatus, id: NodeNumber) -> bool {
 /// stops.
 pub(crate) fn has_majority_without(
     status: &ClusterStatus,
-    group: &GroupStatus,
+    group: &RaftGroupStatus,
     id: NodeNumber,
 ) -> bool {
     let others = group.healthy().filter(|node| *node != id && !is_restarting(status, *node));
@@ -211,7 +212,7 @@ pub(crate) fn has_majority_without(
 
 /// Returns `true` if node `id` is a voter in a Raft group with at most 2 voters. Such a group
 /// always loses its majority when the node stops.
-pub(crate) fn always_needs_node(group: &GroupStatus, id: NodeNumber) -> bool {
+pub(crate) fn always_needs_node(group: &RaftGroupStatus, id: NodeNumber) -> bool {
     group.voters.len().max(group.configured_voters) <= 2
         && group.voters.iter().any(|replica| replica.node == id)
 }
@@ -219,7 +220,7 @@ pub(crate) fn always_needs_node(group: &GroupStatus, id: NodeNumber) -> bool {
 /// Returns a message that names a Raft group that would lose its majority if node `id` stopped.
 /// Returns `None` if the node only has to transfer its leaderships before it can stop.
 fn stop_blocker(status: &ClusterStatus, id: NodeNumber) -> Option<String> {
-    let is_at_risk = |group: &&GroupStatus| {
+    let is_at_risk = |group: &&RaftGroupStatus| {
         !has_majority_without(status, group, id) && !always_needs_node(group, id)
     };
     let group = status.groups.iter().find(is_at_risk)?;
@@ -251,12 +252,12 @@ fn is_serving(node: &NodeStatus) -> bool {
     node.liveness == Liveness::Live && node.ready && is_active(node)
 }
 
-fn is_fully_replicated(status: &ClusterStatus, group: &GroupStatus) -> bool {
+fn is_fully_replicated(status: &ClusterStatus, group: &RaftGroupStatus) -> bool {
     let is_moving = status.moves.iter().any(|replica_move| replica_move.group == group.id);
     group.leader.is_some() && group.healthy().count() == group.voters.len() && !is_moving
 }
 
-fn has_replica_on(group: &GroupStatus, id: NodeNumber) -> bool {
+fn has_replica_on(group: &RaftGroupStatus, id: NodeNumber) -> bool {
     group.target.iter().chain(&group.voters).any(|replica| replica.node == id)
 }
 

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use heliograph_cluster_api::admin::{
-    ClusterStatus, GroupStatus, NodeNumber, NodeState, format_nodes,
+    ClusterStatus, NodeNumber, NodeState, RaftGroupStatus, format_nodes,
 };
 use serde_json::Value;
 
@@ -95,7 +95,7 @@ pub(super) fn blocker(pod: &Pod, pods: &[Pod], mut status: ClusterStatus) -> Opt
         }
     }
     // A pod that is not ready can still be the vote that keeps a group available.
-    let depends_on_pod = |group: &GroupStatus| {
+    let depends_on_pod = |group: &RaftGroupStatus| {
         if pod.is_ready {
             group.voters.iter().any(|voter| voter.node == id)
         } else {

@@ -12,7 +12,7 @@ static FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto"
 
 /// The scheme and host that the client used for its request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Origin {
+pub struct RequestOrigin {
     /// Whether the client connected with TLS.
     pub scheme: Scheme,
     /// The host, including the port if it is not the scheme's default.
@@ -74,7 +74,7 @@ pub(crate) fn request_origin(
     scheme: Scheme,
     peer: Option<IpAddr>,
     proxies: Proxies<'_>,
-) -> Origin {
+) -> RequestOrigin {
     let (mut forwarded_scheme, mut forwarded_host) = (None, None);
     if peer.is_some_and(|peer| proxies.contains(peer)) {
         let (_, depth) = proxies.outermost_report(headers).unwrap_or_default();
@@ -90,7 +90,7 @@ pub(crate) fn request_origin(
     let host = forwarded_host.filter(|host| is_host(host));
     let host =
         host.or_else(|| headers.get(header::HOST)?.to_str().ok().filter(|host| is_host(host)));
-    Origin { scheme, host: host.unwrap_or("localhost").to_owned() }
+    RequestOrigin { scheme, host: host.unwrap_or("localhost").to_owned() }
 }
 
 /// Returns the client's IP address by following the forwarding headers backward through trusted
@@ -187,7 +187,7 @@ pub(crate) fn fuzz(input: &[u8]) {
         assert!(!origin.host.contains(['/', '?', '#', '@', '"', '<', ' ']));
         let appended =
             [", for=192.0.2.1;proto=https;host=a.org", ", 192.0.2.1", ", https", ", a.org"];
-        let origin = Origin { scheme: Scheme::Tls, host: "a.org".to_owned() };
+        let origin = RequestOrigin { scheme: Scheme::Tls, host: "a.org".to_owned() };
         assert_eq!(resolve(header, input, appended), (Some(client), origin));
     }
     // A proxy copies the client's `Host` header into a quoted string.

@@ -11,7 +11,7 @@ use http::{Extensions, HeaderMap, request::Parts};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
-    ClientAddr, MemoryBudget, MemoryReservation, Origin, Problem, Throttle, codes,
+    ClientAddr, MemoryBudget, MemoryReservation, Problem, RequestOrigin, Throttle, codes,
     connection::{
         activity::{Activity, HALF_CLOSE_WAIT},
         admission::ListenerState,
@@ -31,7 +31,7 @@ struct State {
     activity: Arc<Activity>,
     /// The IP address whose limits apply, and whether a proxy failed to identify the client.
     rate_limit_ip: (IpAddr, bool),
-    origin: Origin,
+    origin: RequestOrigin,
     response_headers: Mutex<HeaderMap>,
     throttle: OnceLock<Arc<dyn Throttle>>,
 }
@@ -84,7 +84,7 @@ impl ClientContext {
     }
 
     /// Returns the scheme and host that the client used, for building URLs in responses.
-    pub fn origin(&self) -> &Origin {
+    pub fn origin(&self) -> &RequestOrigin {
         &self.0.origin
     }
 

@@ -21,8 +21,8 @@ use tokio::time::Instant;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use crate::{
-    ClientAddr, ConnectionContext, HttpResponse, MemoryBudget, MemoryReservation, Origin, Problem,
-    codes,
+    ClientAddr, ConnectionContext, HttpResponse, MemoryBudget, MemoryReservation, Problem,
+    RequestOrigin, codes,
     connection::{drain::DrainRound, stream::Stream},
     http::standard_headers::elements,
     limits::{connections::ConnectionPermit, cpu::task::poll_turn},
@@ -37,7 +37,7 @@ pub struct UpgradeRequest<'a> {
     /// The client's memory budget.
     pub budget: MemoryBudget,
     /// The scheme and host that the client used, for building URLs.
-    pub origin: Origin,
+    pub origin: RequestOrigin,
     /// The client's address for rate and connection limits.
     pub client_addr: ClientAddr,
 }

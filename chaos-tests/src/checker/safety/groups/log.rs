@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     checker::verdict::{Anomaly, CheckResult, GroupViolation},
-    history::{GroupEvent, LogEntry, MessageNumber, Phase},
+    history::{GroupEvent, MessageNumber, MlsLogEntry, Phase},
 };
 
 /// The facts that follow from a group's log, up to the first entry that no device has read.
@@ -32,7 +32,8 @@ impl<'a> Log<'a> {
     ) -> Self {
         let mut log = Self { group, ..Self::default() };
         let (mut successors, mut messages) = (BTreeMap::new(), BTreeMap::new());
-        let fork = |entry: &LogEntry| Anomaly::GroupLogForked { group, position: entry.position };
+        let fork =
+            |entry: &MlsLogEntry| Anomaly::GroupLogForked { group, position: entry.position };
         for &(_, _, event) in events {
             match event {
                 GroupEvent::Read(entry) => {

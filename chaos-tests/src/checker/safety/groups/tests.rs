@@ -8,7 +8,7 @@ use crate::{
         self, Expectation, TestOutcome,
         test_histories::{HistoryBuilder, append_op, replace_op, valid_history, without_op},
     },
-    history::LogEntry,
+    history::MlsLogEntry,
 };
 
 const GROUP: u32 = 7;
@@ -18,17 +18,17 @@ fn by(device: u32, event: GroupEvent) -> Operation {
 }
 
 /// Returns a message of device 0.
-fn entry(position: u64, previous: u64, epoch: u64) -> LogEntry {
+fn entry(position: u64, previous: u64, epoch: u64) -> MlsLogEntry {
     let (id, digest) = (format!("e{position}"), "digest".to_owned());
     let (add, remove) = (Vec::new(), Vec::new());
-    LogEntry { position, previous, epoch, sender: 0, id, digest, is_commit: false, add, remove }
+    MlsLogEntry { position, previous, epoch, sender: 0, id, digest, is_commit: false, add, remove }
 }
 
-fn commit(entry: LogEntry, add: &[u32], remove: &[u32]) -> LogEntry {
-    LogEntry { is_commit: true, add: add.to_vec(), remove: remove.to_vec(), ..entry }
+fn commit(entry: MlsLogEntry, add: &[u32], remove: &[u32]) -> MlsLogEntry {
+    MlsLogEntry { is_commit: true, add: add.to_vec(), remove: remove.to_vec(), ..entry }
 }
 
-fn read(entry: LogEntry) -> Operation {
+fn read(entry: MlsLogEntry) -> Operation {
     by(1, GroupEvent::Read(entry))
 }
 
@@ -121,12 +121,12 @@ fn valid_history_passes_and_round_trips() {
 
 #[test]
 fn forked_log_is_rejected() {
-    let other_content = LogEntry { digest: "other".to_owned(), ..entry(11, 10, 10) };
+    let other_content = MlsLogEntry { digest: "other".to_owned(), ..entry(11, 10, 10) };
     let other_successor = entry(15, 11, 10);
     let second_commit_of_epoch = commit(entry(22, 21, 12), &[], &[]);
     let message_of_old_epoch = entry(22, 21, 12);
     let after_missing_entry = entry(30, 29, 20);
-    let repeated_position = LogEntry { position: 13, ..entry(22, 21, 20) };
+    let repeated_position = MlsLogEntry { position: 13, ..entry(22, 21, 20) };
     for entry in [
         other_content,
         other_successor,

@@ -45,8 +45,8 @@ use crate::{
     Topology,
     health::NodeHealth,
     machine::{
-        Account, CONTACT_COST, Charge, ContactsChange, Enqueue, EntityChange, Payer, Register,
-        UpdateContacts, UsageTotals, blob_cost, entities, queries, sender_hash,
+        CONTACT_COST, Charge, ContactsChange, Enqueue, EntityChange, LedgerAccount, Payer,
+        Register, UpdateContacts, UsageTotals, blob_cost, entities, queries, sender_hash,
     },
     model::{DeviceId, ShardId},
     runtime::spawn_blocking,
@@ -87,7 +87,7 @@ impl LedgerView {
         admitted
     }
 
-    fn account(&self, account: Account) -> AccountView {
+    fn account(&self, account: LedgerAccount) -> AccountView {
         let get = |totals: &Totals| totals.get(&account).copied().unwrap_or_default();
         AccountView {
             reported: get(&self.reported),
@@ -97,7 +97,7 @@ impl LedgerView {
 
     fn find_payer(&self, owner: StorageOwner, write: (WriteKind, u64)) -> Option<Payer> {
         let Some(allowance) = self.allowance else { return Some(owner.into()) };
-        let accounts = [Account::network(owner.network), Account::user(owner.user)];
+        let accounts = [LedgerAccount::network(owner.network), LedgerAccount::user(owner.user)];
         allowance.admit(owner, write, accounts.map(|account| self.account(account)))
     }
 
@@ -289,7 +289,7 @@ impl SenderQuotas {
         let Some(network) = register.network else { return Ok(Some(Admitted::default())) };
         let payer = StorageOwner::device(network, &register.device).into();
         let admitted = self.admit(|view| {
-            let usage = view.account(Account::network(network));
+            let usage = view.account(LedgerAccount::network(network));
             let fits = view.allowance.is_none_or(|allowance| allowance.admits_device(usage));
             fits.then_some(Charge { is_device: true, ..Charge::new(payer, 0) })
         });
@@ -326,7 +326,7 @@ impl SenderQuotas {
         })?;
         let Some(owner) = owner else { return Ok(Some(Admitted::default())) };
         Ok(self.admit(|view| {
-            let network = view.account(Account::network(owner.network));
+            let network = view.account(LedgerAccount::network(owner.network));
             let is_guaranteed = view
                 .allowance
                 .is_some_and(|allowance| u64::from(count) < allowance.guaranteed_contacts(network));
@@ -439,7 +439,7 @@ impl SenderQuotas {
     }
 
     fn device_account(&self, device: &DeviceId) -> AccountView {
-        let account = Account::user(sender_hash(device.as_str()));
+        let account = LedgerAccount::user(sender_hash(device.as_str()));
         self.view.lock().account(account)
     }
 

@@ -12,7 +12,7 @@ use heliograph_cache::TableMetrics;
 use tokio::time::Instant;
 
 use crate::{
-    machine::{Account, UsageTotals},
+    machine::{LedgerAccount, UsageTotals},
     messaging::leader::notifier::ShardUsageReport,
     model::ShardId,
 };
@@ -103,14 +103,14 @@ impl ClusterSenderUsage {
     }
 
     /// Returns the accounts in a shard's latest report.
-    pub(crate) fn accounts(&self, shard: ShardId) -> &[(Account, UsageTotals)] {
+    pub(crate) fn accounts(&self, shard: ShardId) -> &[(LedgerAccount, UsageTotals)] {
         self.0.get(&shard).map_or(&[], |entry| &entry.report.accounts)
     }
 
     /// Returns the cluster-wide usage of each reported account.
-    pub(crate) fn totals(&mut self, now: Instant) -> HashMap<Account, UsageTotals> {
+    pub(crate) fn totals(&mut self, now: Instant) -> HashMap<LedgerAccount, UsageTotals> {
         self.0.retain(|_, entry| now < entry.updated_at + REPORT_TTL);
-        let mut totals: HashMap<Account, UsageTotals> = HashMap::new();
+        let mut totals: HashMap<LedgerAccount, UsageTotals> = HashMap::new();
         for (account, usage) in self.0.values().flat_map(|entry| &entry.report.accounts) {
             let total = totals.entry(*account).or_default();
             *total = total.saturating_add(*usage);
@@ -125,7 +125,10 @@ mod tests {
 
     fn report(shard: u16, term: u64, senders: &[(u64, u32)]) -> ShardUsageReport {
         let usage = |(sender, messages): &(u64, u32)| {
-            (Account::user(*sender), UsageTotals { messages: *messages, ..UsageTotals::default() })
+            (
+                LedgerAccount::user(*sender),
+                UsageTotals { messages: *messages, ..UsageTotals::default() },
+            )
         };
         ShardUsageReport {
             shard: ShardId(shard),

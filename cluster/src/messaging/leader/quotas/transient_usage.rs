@@ -14,7 +14,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use crate::machine::{Account, Charge, Payer, UsageTotals};
+use crate::machine::{Charge, LedgerAccount, Payer, UsageTotals};
 
 /// Cost of one entry, in bytes: 56 in the state store and 56 in the snapshot.
 const ENTRY_COST: u64 = 112;
@@ -24,10 +24,14 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const GENERATIONS: u32 = 8;
 
 /// The usage of each account.
-pub(super) type Totals = HashMap<Account, UsageTotals>;
+pub(super) type Totals = HashMap<LedgerAccount, UsageTotals>;
 
 /// Adds `usage` to an account, and returns the account's new total.
-pub(super) fn add_usage(totals: &mut Totals, account: Account, usage: UsageTotals) -> UsageTotals {
+pub(super) fn add_usage(
+    totals: &mut Totals,
+    account: LedgerAccount,
+    usage: UsageTotals,
+) -> UsageTotals {
     let total = totals.entry(account).or_default();
     *total = total.saturating_add(usage);
     *total
@@ -113,8 +117,9 @@ mod tests {
             }
             usage.advance(start + second * SAMPLE_INTERVAL, window, 80 * ENTRY_COST);
         }
-        let bytes =
-            |id| usage.totals.get(&Account::network(NetworkId(id))).map(|total| total.disk_bytes);
+        let bytes = |id| {
+            usage.totals.get(&LedgerAccount::network(NetworkId(id))).map(|total| total.disk_bytes)
+        };
         assert_eq!([1, 2].map(bytes), [None, Some(2 * 80 * ENTRY_COST)]);
         usage.advance(start + 3 * window, window, 0);
         assert!(usage.totals.is_empty());

@@ -9,7 +9,7 @@ use crate::{
     machine::{
         CommandOutcome, Delegate, Effect, Register, RotateKey, ShardConfig,
         apply_context::ApplyContext,
-        rows::{self, ApiKeyRow, DEVICE_ROW_BYTES, DeviceRow, OwnershipProof, layout},
+        rows::{self, ApiKeyRow, DEVICE_ROW_BYTES, DeviceOwnership, DeviceRow, layout},
     },
     model::MailboxKey,
 };
@@ -59,11 +59,11 @@ pub(crate) fn use_key<R: RowsWrite + ?Sized>(
     }
     let mut others = Vec::new();
     device.ownership = match device.ownership {
-        OwnershipProof::Claimed => {
+        DeviceOwnership::Claimed => {
             (others, device.key_ids) = device.key_ids.iter().partition(|id| **id != key_id);
-            OwnershipProof::UsedUnproven
+            DeviceOwnership::UsedUnproven
         }
-        _ => OwnershipProof::Established,
+        _ => DeviceOwnership::Established,
     };
     delete_keys(ctx, mailbox, &others);
     rows::write_device(ctx.rows, mailbox, &device);

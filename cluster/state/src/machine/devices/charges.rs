@@ -9,7 +9,7 @@ use crate::machine::{
     mailbox::cache,
     quota::ledger::Ledger,
     row_cost,
-    rows::{self, DeviceRow, OwnershipProof, layout},
+    rows::{self, DeviceOwnership, DeviceRow, layout},
 };
 
 /// Approximate size of a device's mailbox row and of the maximum number of API keys, in bytes.
@@ -51,7 +51,7 @@ pub(crate) fn charge_device<R: RowsWrite + ?Sized>(
         let payer = new_owner.map(Into::into).or(previous.map(|charge| charge.payer))?;
         Some(match device.ownership {
             // A ban returns the device's share to the other users of its network.
-            OwnershipProof::Banned => Charge::new(payer, 0),
+            DeviceOwnership::Banned => Charge::new(payer, 0),
             _ => Charge { is_device: true, ..Charge::new(payer, cost) },
         })
     })

@@ -10,7 +10,7 @@ use crate::machine::{
     CommandOutcome, RecoveryCommand, RecoveryProofHash, Register, SetRecoveryCode, ShardConfig,
     apply_context::ApplyContext,
     devices::{api_keys, registration},
-    rows::{self, DeviceRow, OwnershipProof, layout},
+    rows::{self, DeviceOwnership, DeviceRow, layout},
 };
 
 /// Sets or redeems a recovery code. Applying the same command twice has no further effect.
@@ -23,7 +23,7 @@ pub(crate) fn apply<R: RowsWrite + ?Sized>(
     let Some(device) = rows::read_device(ctx.rows, &command.mailbox())? else {
         return Ok(CommandOutcome::RecoveryInvalid);
     };
-    if device.ownership == OwnershipProof::Banned {
+    if device.ownership == DeviceOwnership::Banned {
         return Ok(CommandOutcome::Banned);
     }
     match command {

@@ -9,7 +9,7 @@ use crate::{
         Ban, CommandOutcome, Register, RegistrationRules, ReleaseDevice, ShardConfig,
         apply_context::ApplyContext,
         mailbox::contacts,
-        rows::{self, ApiKeyRow, DeviceRow, OwnershipProof, layout},
+        rows::{self, ApiKeyRow, DeviceOwnership, DeviceRow, layout},
     },
     model::{DeviceId, MailboxKey},
 };
@@ -33,7 +33,7 @@ pub(crate) fn register<R: RowsWrite + ?Sized>(
             && existing.is_some_and(|device| device.public_key == register.public_key);
         return Ok(if is_retry { CommandOutcome::Registered } else { CommandOutcome::KeyIdTaken });
     }
-    if existing.as_ref().is_some_and(|device| device.ownership == OwnershipProof::Banned) {
+    if existing.as_ref().is_some_and(|device| device.ownership == DeviceOwnership::Banned) {
         return Ok(CommandOutcome::Banned);
     }
     let mut device = match existing {
@@ -49,8 +49,8 @@ pub(crate) fn register<R: RowsWrite + ?Sized>(
         }
         Some(mut device) if register.signed => {
             let new_ownership = match device.ownership {
-                OwnershipProof::Claimed => OwnershipProof::Proven,
-                OwnershipProof::UsedUnproven => OwnershipProof::Established,
+                DeviceOwnership::Claimed => DeviceOwnership::Proven,
+                DeviceOwnership::UsedUnproven => DeviceOwnership::Established,
                 ownership => ownership,
             };
             if new_ownership != device.ownership {
@@ -59,13 +59,13 @@ pub(crate) fn register<R: RowsWrite + ?Sized>(
                 // public key.
                 delete_keys(ctx, &register.mailbox, &std::mem::take(&mut device.key_ids));
             }
-            if register.clears_contacts && device.ownership == OwnershipProof::UsedUnproven {
+            if register.clears_contacts && device.ownership == DeviceOwnership::UsedUnproven {
                 contacts::clear_contacts(ctx.rows, &mut ctx.mailboxes, &register.mailbox)?;
             }
             DeviceRow { ownership: new_ownership, ..device }
         }
         Some(device)
-            if device.ownership == OwnershipProof::Claimed
+            if device.ownership == DeviceOwnership::Claimed
                 || register.policy == RegistrationRules::WithApiKey =>
         {
             device
@@ -86,7 +86,8 @@ pub(crate) fn register<R: RowsWrite + ?Sized>(
 
 /// Builds the row for a newly registered device.
 pub(super) fn new_device_row(register: &Register, now_ms: u64) -> DeviceRow {
-    let ownership = if register.signed { OwnershipProof::Proven } else { OwnershipProof::Claimed };
+    let ownership =
+        if register.signed { DeviceOwnership::Proven } else { DeviceOwnership::Claimed };
     DeviceRow {
         device: register.device.clone(),
         public_key: register.public_key,
@@ -116,7 +117,7 @@ pub(crate) fn release<R: RowsWrite + ?Sized>(
     now_ms: u64,
 ) -> Result<CommandOutcome, storage::Error> {
     let existing = rows::read_device(ctx.rows, mailbox)?;
-    if existing.as_ref().is_some_and(|existing| existing.ownership == OwnershipProof::Banned) {
+    if existing.as_ref().is_some_and(|existing| existing.ownership == DeviceOwnership::Banned) {
         return Ok(CommandOutcome::Banned);
     }
     if *requested_ms == 0 {
@@ -173,7 +174,7 @@ fn reserved_device_row(device: &DeviceId, public_key: [u8; 32], now_ms: u64) -> 
         public_key,
         registered_ms: now_ms,
         key_ids: Vec::new(),
-        ownership: OwnershipProof::Claimed,
+        ownership: DeviceOwnership::Claimed,
         recovery: RecoveryCodes::default(),
     }
 }
@@ -186,7 +187,7 @@ pub(crate) fn ban<R: RowsWrite + ?Sized>(
 ) -> Result<CommandOutcome, storage::Error> {
     let existing = rows::read_device(ctx.rows, mailbox)?;
     let was_banned =
-        existing.as_ref().is_some_and(|existing| existing.ownership == OwnershipProof::Banned);
+        existing.as_ref().is_some_and(|existing| existing.ownership == DeviceOwnership::Banned);
     let none_revoked = CommandOutcome::KeysRevoked { key_ids: Vec::new() };
     if was_banned == *is_banned {
         return Ok(none_revoked);
@@ -210,7 +211,7 @@ pub(crate) fn ban<R: RowsWrite + ?Sized>(
                 rows::write_device(
                     ctx.rows,
                     mailbox,
-                    &DeviceRow { ownership: OwnershipProof::UsedUnproven, ..existing },
+                    &DeviceRow { ownership: DeviceOwnership::UsedUnproven, ..existing },
                 );
             }
             None => ctx.rows.delete(&layout::device(mailbox)),
@@ -222,7 +223,7 @@ pub(crate) fn ban<R: RowsWrite + ?Sized>(
         public_key: [0; 32],
         registered_ms: now_ms,
         key_ids: Vec::new(),
-        ownership: OwnershipProof::Banned,
+        ownership: DeviceOwnership::Banned,
         recovery: RecoveryCodes::default(),
     });
     let DeviceRow { key_ids, .. } = &existing;
@@ -230,7 +231,7 @@ pub(crate) fn ban<R: RowsWrite + ?Sized>(
     let key_ids = key_ids.clone();
     let banned = DeviceRow {
         key_ids: Vec::new(),
-        ownership: OwnershipProof::Banned,
+        ownership: DeviceOwnership::Banned,
         recovery: RecoveryCodes::default(),
         ..existing
     };

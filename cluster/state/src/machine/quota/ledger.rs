@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
 use crate::machine::{
-    Account, Charge, UsageTotals,
+    Charge, LedgerAccount, UsageTotals,
     rows::{self, layout, senders::SenderCharge},
 };
 
@@ -52,9 +52,9 @@ type Rank = (bool, u32, u64);
 /// A write-back cache of a shard's usage rows.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
-    cached: BTreeMap<Account, CachedUsage>,
+    cached: BTreeMap<LedgerAccount, CachedUsage>,
     /// The accounts that were updated since the last flush. A flush visits no other account.
-    changed: Vec<Account>,
+    changed: Vec<LedgerAccount>,
     /// The heavy accounts, so that the heaviest are found without a scan.
     ranking: BTreeSet<Rank>,
 }
@@ -82,7 +82,7 @@ impl Ledger {
     fn update(
         &mut self,
         source: &(impl RowsRead + ?Sized),
-        account: Account,
+        account: LedgerAccount,
         change: impl FnOnce(UsageTotals) -> UsageTotals,
     ) -> Result<(), storage::Error> {
         let cached = match self.cached.entry(account) {
@@ -111,7 +111,7 @@ impl Ledger {
         SenderCharge { sender, bytes }: SenderCharge,
     ) -> Result<(), storage::Error> {
         let added = UsageTotals { messages: 1, bytes, ..UsageTotals::default() };
-        self.update(source, Account::user(sender), |usage| usage.saturating_add(added))
+        self.update(source, LedgerAccount::user(sender), |usage| usage.saturating_add(added))
     }
 
     /// Subtracts `messages` and their total size from a sender's pending messages.
@@ -122,7 +122,7 @@ impl Ledger {
         SenderCharge { sender, bytes }: SenderCharge,
     ) -> Result<(), storage::Error> {
         let removed = UsageTotals { messages, bytes, ..UsageTotals::default() };
-        self.update(source, Account::user(sender), |usage| usage.saturating_sub(removed))
+        self.update(source, LedgerAccount::user(sender), |usage| usage.saturating_sub(removed))
     }
 
     /// Adds the charge of new data, if the data has an owner.
@@ -177,7 +177,7 @@ impl Ledger {
     pub(crate) fn get(
         &self,
         source: &(impl RowsRead + ?Sized),
-        account: Account,
+        account: LedgerAccount,
     ) -> Result<UsageTotals, storage::Error> {
         match self.cached.get(&account) {
             Some(cached) => Ok(cached.current),
@@ -191,12 +191,12 @@ impl Ledger {
     }
 
     /// Returns the usage of the heaviest users and networks, up to [`MAX_LISTED_ACCOUNTS`] of each.
-    pub(crate) fn heavy_accounts(&self) -> Vec<(Account, UsageTotals)> {
+    pub(crate) fn heavy_accounts(&self) -> Vec<(LedgerAccount, UsageTotals)> {
         let heaviest = [false, true].into_iter().flat_map(|is_network| {
             let ranks = self.ranking.range((is_network, 0, 0)..=(is_network, u32::MAX, u64::MAX));
             ranks.rev().take(MAX_LISTED_ACCOUNTS)
         });
-        let accounts = heaviest.map(|&(is_network, _, id)| Account { is_network, id });
+        let accounts = heaviest.map(|&(is_network, _, id)| LedgerAccount { is_network, id });
         accounts.map(|account| (account, self.cached[&account].current)).collect()
     }
 
@@ -239,7 +239,7 @@ fn is_heavy(usage: UsageTotals) -> bool {
 }
 
 /// Returns an account's place in the ranking, or `None` if the account is not heavy.
-fn rank(account: Account, usage: UsageTotals) -> Option<Rank> {
+fn rank(account: LedgerAccount, usage: UsageTotals) -> Option<Rank> {
     let magnitude = usage.disk_bytes.max(usage.bytes).max(1).ilog2();
     is_heavy(usage).then_some((account.is_network, magnitude, account.id))
 }
@@ -247,7 +247,7 @@ fn rank(account: Account, usage: UsageTotals) -> Option<Rank> {
 /// Reads an account that is not in the cache, and therefore not heavy.
 fn read_uncached(
     source: &(impl RowsRead + ?Sized),
-    account: Account,
+    account: LedgerAccount,
 ) -> Result<UsageTotals, storage::Error> {
     let value = source.get(&layout::usage(account, false))?;
     value.map_or(Ok(UsageTotals::default()), |value| rows::decode(&value))
@@ -274,7 +274,7 @@ mod tests {
         assert_eq!((rows.len(), ledger.cached.len(), heavy.len()), (4, 2, 2));
         let mut ledger = Ledger::load(&rows).unwrap();
         assert_eq!(ledger.heavy_accounts(), heavy);
-        assert_eq!(ledger.get(&rows, Account::network(NetworkId(8))).unwrap().disk_bytes, 10);
+        assert_eq!(ledger.get(&rows, LedgerAccount::network(NetworkId(8))).unwrap().disk_bytes, 10);
         ledger.refund(&rows, charge(7, 1)).unwrap();
         ledger.refund(&rows, charge(8, 10)).unwrap();
         ledger.flush(&mut rows);
@@ -306,7 +306,7 @@ mod tests {
         }
         ledger.flush(&mut rows);
         assert_eq!(rows.len() as u64, 2 * (NETWORKS + 1));
-        assert_eq!(ledger.get(&rows, Account::user(0)).unwrap().disk_bytes, NETWORKS);
+        assert_eq!(ledger.get(&rows, LedgerAccount::user(0)).unwrap().disk_bytes, NETWORKS);
     }
 
     #[test]
@@ -318,7 +318,7 @@ mod tests {
         let is_listed = |ledger: &Ledger| {
             let heavy = ledger.heavy_accounts();
             assert_eq!(heavy.len(), 2 * MAX_LISTED_ACCOUNTS);
-            heavy.iter().any(|(account, _)| *account == Account::network(NetworkId(0)))
+            heavy.iter().any(|(account, _)| *account == LedgerAccount::network(NetworkId(0)))
         };
         ledger.charge(&rows, charge(0, HEAVY_DISK_BYTES)).unwrap();
         assert!(is_listed(&ledger));

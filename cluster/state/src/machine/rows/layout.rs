@@ -37,7 +37,7 @@
 use heliograph_storage::BlobId;
 
 use crate::{
-    machine::Account,
+    machine::LedgerAccount,
     model::{MailboxKey, Priority, Slot},
 };
 
@@ -338,7 +338,7 @@ pub(crate) fn quota_overrides() -> [u8; 3] {
 
 /// Returns the key of an account's usage row. Heavy accounts have a separate key range, so that one
 /// scan can load them all.
-pub(crate) fn usage(Account { is_network, id }: Account, is_heavy: bool) -> [u8; 12] {
+pub(crate) fn usage(LedgerAccount { is_network, id }: LedgerAccount, is_heavy: bool) -> [u8; 12] {
     let kind = if is_heavy { HEAVY_USAGE } else { USAGE };
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[kind, is_network.into()], &id.to_be_bytes()])
 }
@@ -346,16 +346,19 @@ pub(crate) fn usage(Account { is_network, id }: Account, is_heavy: bool) -> [u8;
 /// Returns the key range of the usage rows of heavy accounts.
 pub(crate) fn heavy_usage_range() -> (Vec<u8>, [u8; 3]) {
     let end = concat_key(&[&SHARD_WIDE.to_be_bytes(), &[HEAVY_USAGE + 1]]);
-    (usage(Account::user(0), true).to_vec(), end)
+    (usage(LedgerAccount::user(0), true).to_vec(), end)
 }
 
 /// Parses the account from the key of a usage row. Returns `None` for any other key.
-pub(crate) fn parse_account(key: &[u8]) -> Option<Account> {
+pub(crate) fn parse_account(key: &[u8]) -> Option<LedgerAccount> {
     let [USAGE | HEAVY_USAGE, is_network, id @ ..] = key.strip_prefix(&SHARD_WIDE.to_be_bytes())?
     else {
         return None;
     };
-    Some(Account { is_network: *is_network == 1, id: u64::from_be_bytes(id.try_into().ok()?) })
+    Some(LedgerAccount {
+        is_network: *is_network == 1,
+        id: u64::from_be_bytes(id.try_into().ok()?),
+    })
 }
 
 /// Returns the key of the row that stores the charge for the device or entity row at `key`. Both
@@ -499,8 +502,8 @@ mod tests {
         assert_eq!(hex(&ownership()), "ffff21");
         assert_eq!(hex(&quotas()), "ffff10");
         assert_eq!(hex(&quota_overrides()), "ffff11");
-        assert_eq!(hex(&usage(Account::user(7), false)), "ffff12000000000000000007");
-        let network = Account { is_network: true, id: 7 };
+        assert_eq!(hex(&usage(LedgerAccount::user(7), false)), "ffff12000000000000000007");
+        let network = LedgerAccount { is_network: true, id: 7 };
         assert_eq!(hex(&usage(network, true)), "ffff13010000000000000007");
         assert_eq!(hex(&charge(&device(&MAILBOX_KEY))), format!("{PREFIX}11"));
         assert_eq!(hex(&charge(b"\x0a\xba\x07x")), "0aba110778");

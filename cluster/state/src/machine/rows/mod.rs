@@ -44,7 +44,7 @@ pub struct DeviceRow {
     pub key_ids: Vec<u64>,
     /// How the current owner has shown that the device id is theirs: by signing a registration, by
     /// using an API key, by both, or not at all.
-    pub ownership: OwnershipProof,
+    pub ownership: DeviceOwnership,
     /// Recovery codes that can move the device to another phone.
     pub recovery: RecoveryCodes,
 }
@@ -78,7 +78,7 @@ pub(super) fn write_device(
 /// and whether an API key of the device has been used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
-pub enum OwnershipProof {
+pub enum DeviceOwnership {
     /// The owner has signed a registration and has used an API key.
     Established,
     /// The device registered without a signature and has not used an API key yet.
@@ -92,20 +92,20 @@ pub enum OwnershipProof {
     Banned,
 }
 
-impl OwnershipProof {
+impl DeviceOwnership {
     /// Returns `true` if this ownership state means that the device has not used any API key yet.
     pub fn is_unused(self) -> bool {
         matches!(self, Self::Claimed | Self::Proven)
     }
 }
 
-impl From<OwnershipProof> for u8 {
-    fn from(ownership: OwnershipProof) -> Self {
+impl From<DeviceOwnership> for u8 {
+    fn from(ownership: DeviceOwnership) -> Self {
         ownership as Self
     }
 }
 
-impl TryFrom<u8> for OwnershipProof {
+impl TryFrom<u8> for DeviceOwnership {
     type Error = &'static str;
     fn try_from(ownership: u8) -> Result<Self, Self::Error> {
         match ownership {

@@ -9,8 +9,8 @@ use heliograph_cluster_api::{
 
 use crate::{
     machine::{
-        Account, Ban, CONTACT_COST, Command, ContactsChange, Enqueue, EntityAddress, EntityChange,
-        EntityCommand, Payer, Register, ShardConfig, UpdateContacts,
+        Ban, CONTACT_COST, Command, ContactsChange, Enqueue, EntityAddress, EntityChange,
+        EntityCommand, LedgerAccount, Payer, Register, ShardConfig, UpdateContacts,
         entities::{change_cost, other_owners_costs},
         queries, sender_hash,
         test_support::{NETWORK, TestShard, mailbox, message, payer, register, with_blob},
@@ -52,7 +52,8 @@ fn one_byte_chunk_is_charged_to_its_uploader_until_it_is_deleted() {
     {
         apply(&mut shard, change);
         shard.reload();
-        let usage = shard.machine.usage(&shard.rows, &[Account::user(sender_hash("a"))]).unwrap();
+        let usage =
+            shard.machine.usage(&shard.rows, &[LedgerAccount::user(sender_hash("a"))]).unwrap();
         assert_eq!((usage[0].disk_bytes, usage[0].file_bytes), (cost, 1));
     }
     let delete = write_row(4, None, payer("b"));
@@ -76,7 +77,7 @@ fn rows_of_one_change_are_charged_to_their_own_payers() {
     assert_eq!(change_cost(&shard.rows, &change).unwrap(), 0);
     let costs = other_owners_costs(&change);
     apply(&mut shard, change);
-    let accounts = ["a", "b"].map(|user| Account::user(sender_hash(user)));
+    let accounts = ["a", "b"].map(|user| LedgerAccount::user(sender_hash(user)));
     let usage = shard.machine.usage(&shard.rows, &accounts).unwrap();
     assert_eq!(costs, [(a.owner, usage[0].disk_bytes), (b.owner, usage[1].disk_bytes)]);
     assert!(usage[0].disk_bytes + 8000 < usage[1].disk_bytes);

@@ -36,9 +36,9 @@ use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
 use self::clock_jumps::ClockJumpState;
 use super::{
-    Account, Command, CommandBatch, CommandOutcome, Effect, Enqueue, MergedRows, MessageCounts,
-    Ownership, QuotaOverrides, ReleasedBlob, RemovalReason, SenderShares, ShardConfig, ShardQuotas,
-    UsageTotals,
+    Command, CommandBatch, CommandOutcome, Effect, Enqueue, LedgerAccount, MergedRows,
+    MessageCounts, Ownership, QuotaOverrides, ReleasedBlob, RemovalReason, SenderShares,
+    ShardConfig, ShardQuotas, UsageTotals,
     apply_context::ApplyContext,
     blobs::BlobTracker,
     devices::{api_keys, charges::charge_device, registration},
@@ -287,7 +287,7 @@ impl ShardStateMachine {
     }
 
     /// Returns the accounts whose usage is high enough to report to other shards.
-    pub fn heavy_accounts(&self) -> Vec<(Account, UsageTotals)> {
+    pub fn heavy_accounts(&self) -> Vec<(LedgerAccount, UsageTotals)> {
         self.ledger.heavy_accounts()
     }
 
@@ -298,7 +298,7 @@ impl ShardStateMachine {
     pub fn usage(
         &self,
         rows: &(impl RowsRead + ?Sized),
-        accounts: &[Account],
+        accounts: &[LedgerAccount],
     ) -> Result<Vec<UsageTotals>, storage::Error> {
         accounts.iter().map(|account| self.ledger.get(rows, *account)).collect()
     }

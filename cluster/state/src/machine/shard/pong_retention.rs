@@ -173,7 +173,7 @@ mod tests {
 
     use super::*;
     use crate::machine::{
-        Account, Command, Enqueue, MessageOrigin, ReceiptCommand, SenderShares, ShardConfig,
+        Command, Enqueue, LedgerAccount, MessageOrigin, ReceiptCommand, SenderShares, ShardConfig,
         queries, sender_hash,
         test_support::{TestShard, mailbox, message, payer, with_blob},
     };
@@ -300,7 +300,8 @@ mod tests {
             Enqueue { origin: MessageOrigin::EstablishedDevice, ..message(1, "a", "3", "x") };
         assert_eq!(shard.apply_one(Command::Enqueue(third.clone())), CommandOutcome::MailboxFull);
         retain(&mut shard, 1, &[(NORMAL, 1), (NORMAL, 2)]);
-        let usage = shard.machine.usage(&shard.rows, &[Account::user(sender_hash("a"))]).unwrap();
+        let usage =
+            shard.machine.usage(&shard.rows, &[LedgerAccount::user(sender_hash("a"))]).unwrap();
         assert_eq!((usage[0].messages, usage[0].bytes), (0, 0));
         enqueue(&mut shard, third);
         assert_eq!(received(&shard, 1), ["1", "2", "3"]);

@@ -25,7 +25,7 @@ use crate::{
 
 /// The leader's decision about a queued command.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Verdict {
+pub enum PrecheckVerdict {
     /// The command may change the state, so it goes into the log.
     Propose,
     /// The command changes nothing, and has this outcome.
@@ -48,7 +48,7 @@ impl ShardStateMachine {
         rows: &(impl RowsRead + ?Sized),
         time_ms: u64,
         commands: impl Iterator<Item = &'a Command>,
-    ) -> Result<Vec<Verdict>, storage::Error> {
+    ) -> Result<Vec<PrecheckVerdict>, storage::Error> {
         let mut precheck = Precheck {
             machine: self,
             rows: &self.merged_rows(rows),
@@ -75,9 +75,9 @@ struct Precheck<'a> {
 }
 
 impl Precheck<'_> {
-    fn check(&mut self, command: &Command) -> Result<Verdict, storage::Error> {
+    fn check(&mut self, command: &Command) -> Result<PrecheckVerdict, storage::Error> {
         // Only the cluster itself creates commands for a whole shard.
-        let Some(slot) = command.slot() else { return Ok(Verdict::Propose) };
+        let Some(slot) = command.slot() else { return Ok(PrecheckVerdict::Propose) };
         let machine = self.machine;
         let outcome = match command {
             _ if !machine.is_addressed_by(command) => Some(CommandOutcome::WrongShard),
@@ -104,17 +104,18 @@ impl Precheck<'_> {
                 outcome
             }
         };
-        Ok(outcome.map_or(Verdict::Propose, Verdict::Respond))
+        Ok(outcome.map_or(PrecheckVerdict::Propose, PrecheckVerdict::Respond))
     }
 
     fn check_message(
         &mut self,
         enqueue: &Enqueue,
         quota: &MailboxQuota,
-    ) -> Result<Verdict, storage::Error> {
+    ) -> Result<PrecheckVerdict, storage::Error> {
         let (machine, sender) = (self.machine, enqueue.sender_fingerprint);
         // A reference to a blob is small, and must not be delayed past a change of the voters.
-        let defer = if enqueue.blob.is_some() { Verdict::Propose } else { Verdict::Defer };
+        let defer =
+            if enqueue.blob.is_some() { PrecheckVerdict::Propose } else { PrecheckVerdict::Defer };
         if self.messages.contains_key(&(enqueue.fingerprint, sender)) {
             return Ok(defer);
         }
@@ -131,14 +132,14 @@ impl Precheck<'_> {
         };
         let reserved = machine.reserve(self.rows, row, enqueue, quota, self.time_ms)?;
         match reserved {
-            Ok(_) if !is_in_order => Ok(Verdict::Respond(CommandOutcome::OutOfOrder)),
+            Ok(_) if !is_in_order => Ok(PrecheckVerdict::Respond(CommandOutcome::OutOfOrder)),
             Ok(message) => {
                 row.add(enqueue.priority, message.row.bytes(&message.value));
                 self.mailboxes.extend(applied.map(|row| (enqueue.mailbox, row)));
                 self.messages.insert((enqueue.fingerprint, sender), enqueue.order.number);
-                Ok(Verdict::Propose)
+                Ok(PrecheckVerdict::Propose)
             }
-            Err(outcome) if applied.is_some() => Ok(Verdict::Respond(outcome)),
+            Err(outcome) if applied.is_some() => Ok(PrecheckVerdict::Respond(outcome)),
             Err(_) => Ok(defer),
         }
     }
@@ -261,7 +262,7 @@ mod tests {
         TestShard::with_quotas(|quotas| quotas.mailbox_messages = 8)
     }
 
-    fn precheck(shard: &TestShard, commands: &[Command]) -> Vec<Verdict> {
+    fn precheck(shard: &TestShard, commands: &[Command]) -> Vec<PrecheckVerdict> {
         shard.machine.precheck(&shard.rows, 0, commands.iter()).unwrap()
     }
 
@@ -276,12 +277,15 @@ mod tests {
     fn messages_of_the_same_batch_count_against_the_quota() {
         let (mut shard, commands) = (shard(), Vec::from_iter((1..=10).map(numbered)));
         let verdicts = precheck(&shard, &commands);
-        assert_eq!(verdicts[..8], [const { Verdict::Propose }; 8]);
-        assert_eq!(verdicts[8..], [Verdict::Defer, Verdict::Respond(CommandOutcome::OutOfOrder)]);
+        assert_eq!(verdicts[..8], [const { PrecheckVerdict::Propose }; 8]);
+        assert_eq!(
+            verdicts[8..],
+            [PrecheckVerdict::Defer, PrecheckVerdict::Respond(CommandOutcome::OutOfOrder)]
+        );
         shard.apply(0, commands[..8].to_vec());
         assert_eq!(
             precheck(&shard, &commands[8..]),
-            vec![Verdict::Respond(CommandOutcome::MailboxFull); 2]
+            vec![PrecheckVerdict::Respond(CommandOutcome::MailboxFull); 2]
         );
     }
 
@@ -289,7 +293,7 @@ mod tests {
     fn duplicate_in_the_same_batch_waits_for_the_original() {
         assert_eq!(
             precheck(&shard(), &[numbered(1), numbered(1)]),
-            [Verdict::Propose, Verdict::Defer]
+            [PrecheckVerdict::Propose, PrecheckVerdict::Defer]
         );
     }
 
@@ -297,7 +301,10 @@ mod tests {
     fn command_that_undoes_an_earlier_command_of_its_batch_is_proposed() {
         let revoke = Command::RevokeKey { mailbox: mailbox(1), key_id: None };
         let commands = [Command::Register(register(1, 7, 1)), revoke];
-        assert_eq!(precheck(&shard(), &commands), [Verdict::Propose, Verdict::Propose]);
+        assert_eq!(
+            precheck(&shard(), &commands),
+            [PrecheckVerdict::Propose, PrecheckVerdict::Propose]
+        );
     }
 
     fn client_command() -> impl Strategy<Value = Command> {
@@ -337,7 +344,7 @@ mod tests {
                 let (before, outcome) = (flushed.rows.clone(), flushed.apply_one(command.clone()));
                 flushed.reload();
                 let expected =
-                    if flushed.rows == before { Verdict::Respond(outcome) } else { Verdict::Propose };
+                    if flushed.rows == before { PrecheckVerdict::Respond(outcome) } else { PrecheckVerdict::Propose };
                 prop_assert_eq!(precheck(&checked, std::slice::from_ref(&command)), [expected]);
                 checked.apply_one(command);
             }

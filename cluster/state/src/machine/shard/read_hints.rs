@@ -8,7 +8,8 @@ use heliograph_storage::{self as storage, RowsRead};
 use super::{MAX_EXPIRE_BATCH, ShardStateMachine};
 use crate::{
     machine::{
-        Account, Charge, Command, Enqueue, EntityCommand, Payer, Register, RoutedMessage, entities,
+        Charge, Command, Enqueue, EntityCommand, LedgerAccount, Payer, Register, RoutedMessage,
+        entities,
         rows::{
             self, MessageRow,
             layout::{self, RowKind},
@@ -128,7 +129,7 @@ fn device_rows(mailbox: &MailboxKey, key_id: Option<u64>, visit: &mut dyn FnMut(
 fn register_rows(register: &Register, visit: &mut dyn FnMut(&[u8])) {
     device_rows(&register.mailbox, Some(register.key_id), visit);
     if let Some(network) = register.network {
-        visit(&layout::usage(Account::network(network), false));
+        visit(&layout::usage(LedgerAccount::network(network), false));
         usage_rows(Some(senders::hash(register.device.as_str())), None, visit);
     }
 }
@@ -161,7 +162,7 @@ fn routed_message_rows(message: &RoutedMessage, visit: &mut dyn FnMut(&[u8])) {
 fn usage_rows(sender: Option<u64>, payer: Option<Payer>, visit: &mut dyn FnMut(&[u8])) {
     let sender = sender.filter(|sender| payer.is_none_or(|payer| payer.owner.user != *sender));
     let payers = payer.into_iter().flat_map(|payer| Charge::new(payer, 0).accounts());
-    for account in payers.chain(sender.map(Account::user)) {
+    for account in payers.chain(sender.map(LedgerAccount::user)) {
         visit(&layout::usage(account, false));
     }
 }

@@ -11,8 +11,8 @@ use heliograph_storage::{self as storage, MemoryRows, RowsRead, RowsWrite};
 use super::ShardStateMachine;
 use crate::{
     machine::{
-        Account, Command, CommandBatch, CommandOutcome, Enqueue, EntityAddress, EntityChange,
-        EntityCommand, MessageOrigin, Register, RoutedMessage, RowKind, ShardConfig, entities,
+        Command, CommandBatch, CommandOutcome, Enqueue, EntityAddress, EntityChange, EntityCommand,
+        LedgerAccount, MessageOrigin, Register, RoutedMessage, RowKind, ShardConfig, entities,
         queries, row_kind,
         rows::layout,
         sender_hash,
@@ -154,8 +154,8 @@ fn send_reads_the_mailbox_and_one_usage_row_each_for_user_and_network() {
     let (mut shard, command) = (ColdShard::after([]), send(mailbox(1), 1));
     let expected = BTreeSet::from([
         layout::mailbox(&mailbox(1)).to_vec(),
-        layout::usage(Account::user(sender_hash("alice")), false).to_vec(),
-        layout::usage(Account::network(NETWORK), false).to_vec(),
+        layout::usage(LedgerAccount::user(sender_hash("alice")), false).to_vec(),
+        layout::usage(LedgerAccount::network(NETWORK), false).to_vec(),
     ]);
     assert_eq!(shard.hints(0, &command), expected);
     shard.apply(0, command);

@@ -16,9 +16,9 @@ use proptest::prelude::*;
 
 use crate::{
     machine::{
-        Account, Command, CommandOutcome, Enqueue, EntityAddress, EntityChange, EntityCommand,
-        EntityOutcome, MessageOrigin, Ownership, ReceiptCommand, ReceiveScope, RoutedMessage,
-        ShardConfig, Split, UsageTotals, blobs,
+        Command, CommandOutcome, Enqueue, EntityAddress, EntityChange, EntityCommand,
+        EntityOutcome, LedgerAccount, MessageOrigin, Ownership, ReceiptCommand, ReceiveScope,
+        RoutedMessage, ShardConfig, Split, UsageTotals, blobs,
         entities::queries::{self as entity_queries, EntityCounts, OutboxBatch},
         queries, sender_hash,
         test_support::{TestShard, mailbox, message, payer, register, with_blob},
@@ -436,7 +436,7 @@ impl Cluster {
         let (mut usage, mut blob_owners, mut slot_rows) =
             ([UsageTotals::default(); COUNT as usize], 0, 0);
         let senders = std::array::from_fn::<_, { COUNT as usize }, _>(|from| {
-            Account::user(sender_hash(&format!("sender-{from}")))
+            LedgerAccount::user(sender_hash(&format!("sender-{from}")))
         });
         for shard in &mut self.shards {
             shard.reload();

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use heliograph_cluster_api::admin::{
-    ClusterStatus, GroupStatus, Liveness, NodeState, NodeStatus, ReplicaLag,
+    ClusterStatus, Liveness, NodeState, NodeStatus, RaftGroupStatus, ReplicaLag,
 };
 use indicatif::HumanBytes;
 
@@ -151,7 +151,7 @@ fn node_state(node: &NodeStatus, status: &ClusterStatus) -> (Severity, String) {
 }
 
 pub(super) fn shard_rows(status: &ClusterStatus) -> Vec<Row> {
-    let row = |group: &GroupStatus| {
+    let row = |group: &RaftGroupStatus| {
         let (severity, state) = group_state(group, status);
         let oldest = group.backlog.filter(|it| it.messages > 0).map(|it| it.oldest_age_seconds);
         let voters: Vec<_> = group.voters.iter().map(|voter| voter.node.to_string()).collect();
@@ -181,7 +181,7 @@ fn lag_cell(followers: &[ReplicaLag]) -> Cell {
     })
 }
 
-fn group_state(group: &GroupStatus, status: &ClusterStatus) -> (Severity, String) {
+fn group_state(group: &RaftGroupStatus, status: &ClusterStatus) -> (Severity, String) {
     let (healthy, wanted) =
         (group.healthy().count(), group.voters.len().max(group.configured_voters));
     if group.leader.is_none() {
