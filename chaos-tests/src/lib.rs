@@ -66,7 +66,6 @@ pub mod recorder;
 pub mod report;
 pub mod run;
 pub mod scenario;
-mod svg;
 mod text;
 pub mod timeline;
 pub mod wire;

@@ -31,32 +31,15 @@ pub(super) struct Prefill {
     pub(super) owners: Vec<Device>,
     /// The number of messages in flight while the mailboxes are being filled.
     pub(super) in_flight: u32,
-    next_sender: u32,
     stored: u64,
 }
 
 impl Prefill {
-    /// Prepares a backlog that is never read. Its messages take no memory in this process.
-    pub(super) fn unread(mailboxes: u32, content_bytes: usize) -> Self {
-        Self::with_mode(Mode::SendOnly, mailboxes, content_bytes)
-    }
-
-    /// Prepares a backlog for [`Self::drain`].
-    pub(super) fn to_drain(mailboxes: u32, content_bytes: usize) -> Self {
-        Self::with_mode(Mode::Live, mailboxes, content_bytes)
-    }
-
-    fn with_mode(mode: Mode, mailboxes: u32, content_bytes: usize) -> Self {
+    /// Prepares an empty backlog.
+    pub(super) fn new(mailboxes: u32, content_bytes: usize) -> Self {
         let options = ClientOptions { backoff: BACKOFF, ..ClientOptions::BENCHMARK };
-        let driver = new_driver(mode, content_bytes, options);
-        Self {
-            driver,
-            mailboxes,
-            owners: Vec::new(),
-            in_flight: IN_FLIGHT,
-            next_sender: mailboxes,
-            stored: 0,
-        }
+        let driver = new_driver(Mode::Live, content_bytes, options);
+        Self { driver, mailboxes, owners: Vec::new(), in_flight: IN_FLIGHT, stored: 0 }
     }
 
     /// Registers the owners that a backlog of `messages` messages needs. The mailbox of an
@@ -71,22 +54,21 @@ impl Prefill {
         Ok(())
     }
 
-    /// Grows the backlog to `messages` messages, and waits until the relay has accepted them all.
+    /// Sends `messages` messages to the empty backlog, and waits until the relay has accepted them all.
     pub(super) async fn fill(
         &mut self,
         endpoints: &[ClientEndpoint],
         messages: u64,
     ) -> Result<PhaseReport> {
         self.register(endpoints, messages).await?;
-        let (driver, stored) = (&mut self.driver, std::mem::replace(&mut self.stored, messages));
-        let senders = self.next_sender..self.next_sender + DEFAULT_SENDERS;
-        self.next_sender = senders.end;
-        let schedule = || Schedule::closed_loop(0..self.mailboxes, stored..messages);
+        self.stored = messages;
+        let (driver, senders) =
+            (&mut self.driver, self.mailboxes..self.mailboxes + DEFAULT_SENDERS);
+        let schedule = || Schedule::closed_loop(0..self.mailboxes, 0..messages);
         start_senders(driver, endpoints, senders, SendMode::WebSocket, self.in_flight, schedule)
             .await?;
-        let completed = || driver.accepted() - stored;
-        let report =
-            watch("messages stored", messages - stored, driver.recorder(), completed).await?;
+        let completed = || driver.accepted();
+        let report = watch("messages stored", messages, driver.recorder(), completed).await?;
         driver.stop_sending().await?;
         Ok(report)
     }

@@ -28,16 +28,6 @@ pub(super) const STABLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// disk. Nodes start such a write every 30 s, and the remaining time is enough to write 1 GiB.
 pub(super) const SETTLE_DELAY: Duration = Duration::from_secs(60);
 
-/// A node counts as idle if it uses less CPU than this, measured in cores. An idle node with 64
-/// shards uses about 0.02 cores.
-const MAX_IDLE_CORES: f64 = 0.06;
-/// The time for which the nodes' CPU usage must stay low before the nodes count as idle. It is
-/// several seconds long because each node cleans up its database once a second, and the sample must
-/// include several cleanups.
-const IDLE_SAMPLE_TIME: Duration = Duration::from_secs(8);
-/// Maximum time to wait for nodes to become idle.
-const IDLE_WAIT_TIMEOUT: Duration = Duration::from_secs(300);
-
 /// The specification of a cluster to start for a benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterSpec {
@@ -218,20 +208,6 @@ impl TargetCluster {
     pub(super) fn peak_resident_mib(&self) -> Result<u64> {
         let peaks = self.usage_snapshot()?.nodes.into_iter().map(|node| node.peak_resident_bytes);
         Ok(peaks.max().unwrap_or(0) >> 20)
-    }
-
-    /// Waits until the nodes have finished their background work, for at most
-    /// [`IDLE_WAIT_TIMEOUT`]. Returns the time waited.
-    pub(super) async fn wait_until_idle(&self) -> Result<Duration> {
-        let started = Instant::now();
-        while started.elapsed() < IDLE_WAIT_TIMEOUT {
-            let baseline = self.usage_snapshot()?;
-            tokio::time::sleep(IDLE_SAMPLE_TIME).await;
-            if self.stats_since(&baseline)?.1.iter().all(|node| node.cores < MAX_IDLE_CORES) {
-                break;
-            }
-        }
-        Ok(started.elapsed())
     }
 
     /// Captures the current terms and election count.

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use crate::svg::escape;
+use crate::text::escape;
 
 /// The size of a chart in its own coordinates.
 const WIDTH: f64 = 1000.0;

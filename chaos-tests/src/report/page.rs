@@ -14,8 +14,7 @@ use super::{
 use crate::{
     checker::{AttackImpact, CheckResult, TestOutcome, Verdict, availability::stalls::Outage},
     history::{Maintenance, NodeUsage},
-    svg::escape,
-    text::format_duration,
+    text::{escape, format_duration},
     timeline::{
         EventSource, Measurements, NODE_SAMPLE_INTERVAL, NodeSample, NodeTotals, Sample,
         TimelineEvent,

@@ -1,5 +1,4 @@
-//! A Mosaic client for benchmarks. It uses WebSocket, like MOSA devices, so that the results are
-//! comparable.
+//! A Mosaic client that connects over WebSocket.
 
 use anyhow::{Context as _, Result};
 use bytes::BytesMut;
@@ -27,20 +26,9 @@ impl MosaicClient {
     }
 
     pub(crate) async fn send(&mut self, message: &MosaicMessage) -> Result<()> {
-        self.send_all([message]).await
-    }
-
-    /// Sends all messages with a single flush.
-    pub(crate) async fn send_all(
-        &mut self,
-        messages: impl IntoIterator<Item = &MosaicMessage>,
-    ) -> Result<()> {
-        for message in messages {
-            let mut bytes = BytesMut::new();
-            message.encode(&mut bytes);
-            self.0.feed(tungstenite::Message::Binary(bytes.freeze())).await?;
-        }
-        Ok(self.0.flush().await?)
+        let mut bytes = BytesMut::new();
+        message.encode(&mut bytes);
+        Ok(self.0.send(tungstenite::Message::Binary(bytes.freeze())).await?)
     }
 
     pub(crate) async fn recv(&mut self) -> Result<MosaicMessage> {

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use heliograph_chaos_tests::{
     cluster::ClientProtocol,
     load::{
-        benchmarks::{closed_loop, groups, open_loop, stored_messages},
+        benchmarks::{closed_loop, groups, open_loop},
         report::LoadReport,
         target::{ClusterSpec, TargetCluster},
         traffic::{ClientTransport, TrafficConfig},
@@ -80,33 +80,6 @@ async fn closed_and_open_loop_account_for_all_messages() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn closed_and_open_loop_account_for_all_messages_over_tls() -> Result<()> {
     run_closed_and_open_loop(ClientProtocol::Tls, ClientTransport::Rest, ClientTransport::Ws).await
-}
-
-/// Checks that the benchmark can store more messages in a mailbox than the quota for unregistered
-/// device ids would allow.
-#[tokio::test(flavor = "multi_thread")]
-async fn stored_benchmark_fills_mailboxes_beyond_unregistered_quota() -> Result<()> {
-    let spec = ClusterSpec {
-        nodes: 1,
-        shards: 1,
-        client: ClientProtocol::Plain,
-        radios: false,
-        distances: None,
-    };
-    let load = closed_loop::Params {
-        in_flight: IN_FLIGHT,
-        senders: SENDERS,
-        traffic: traffic(ClientTransport::Ws),
-    };
-    let plan = stored_messages::Params {
-        baseline: 1,
-        messages: 400,
-        mailboxes: 2,
-        settle_delay: Duration::ZERO,
-        runs: 0,
-        load,
-    };
-    stored_messages::run(&TargetCluster::start(&spec).await?, plan).await.map(drop)
 }
 
 /// The benchmark itself fails unless every member reads every message.

@@ -8,13 +8,10 @@ use heliograph_chaos_tests::{
     faults::DistancePreset,
     load::{
         benchmarks::{
-            backlog, closed_loop, cold_start, failover, groups, growth, phones, population,
-            rate_sweep, reconnect_storm, regions,
+            backlog, closed_loop, failover, groups, phones, population, reconnect_storm, regions,
         },
         idle_clients::{ClientKind, Distribution},
-        suite,
         target::ClusterSpec,
-        thresholds::SuitePart,
         traffic,
     },
 };
@@ -58,10 +55,7 @@ impl Cli {
     /// Returns the specification of the cluster to start.
     pub(crate) fn cluster_spec(&self) -> ClusterSpec {
         let shards = self.shards.unwrap_or(self.nodes.max(3));
-        let radios = matches!(
-            self.command,
-            Command::Idle { client_kind: ClientKind::Radios, .. } | Command::Entities { .. }
-        );
+        let radios = matches!(self.command, Command::Idle { client_kind: ClientKind::Radios, .. });
         let Self { nodes, client, distances, .. } = *self;
         ClusterSpec { nodes, shards, client, radios, distances }
     }
@@ -85,16 +79,6 @@ pub(crate) enum Command {
         #[command(flatten)]
         traffic: TrafficFlags,
     },
-    /// Measure latency at increasing rates until the cluster cannot keep up
-    Sweep {
-        #[command(flatten)]
-        rates: RateFlags,
-        /// Write an SVG plot of latency against rate to this file
-        #[arg(long, value_name = "FILE")]
-        plot: Option<PathBuf>,
-        #[command(flatten)]
-        traffic: TrafficFlags,
-    },
     /// Measure memory use with many idle connections
     Idle {
         /// Number of connections. For more than 10,000, raise the file descriptor limit
@@ -109,21 +93,6 @@ pub(crate) enum Command {
         /// Time to keep the connections open, in seconds. Device connections are pinged every 25 to
         /// 45 s, and radio connections every 15 s
         #[arg(long, default_value_t = 60)]
-        seconds: u64,
-    },
-    /// Measure frame latency of calls between devices, compared with a plain TCP forwarder
-    Calls {
-        /// Number of concurrent calls
-        #[arg(long, default_value_t = 500)]
-        pairs: u32,
-        /// Frames per second sent by each device
-        #[arg(long, default_value_t = 50, value_parser = value_parser!(u32).range(1..=1000))]
-        rate: u32,
-        /// Payload size of a frame in bytes
-        #[arg(long, default_value_t = 200)]
-        bytes: usize,
-        /// Duration of the measurement in seconds
-        #[arg(long, default_value_t = 20, value_parser = value_parser!(u64).range(1..))]
         seconds: u64,
     },
     /// Upload and download a large file, and measure memory use and speed compared with `cp`
@@ -167,157 +136,9 @@ pub(crate) enum Command {
     Storm(reconnect_storm::Params),
     /// Fill and drain a backlog that is several times larger than a node's memory limit
     Backlog(backlog::Params),
-    /// Store files, Mosaic records or Meshtastic accounts and radios in steps, and measure the cost
-    /// of writes, reads and idle nodes at each step
-    Growth(growth::Params),
     /// Measure latency, throughput and the cost of messages and commits in MLS groups of several
     /// sizes
     Groups(groups::Params),
-    /// Measure how a large backlog of undelivered messages affects memory use and throughput,
-    /// compared with a small backlog
-    Stored {
-        /// Number of messages in the large backlog
-        #[arg(long, default_value_t = 1_000_000)]
-        messages: u64,
-        /// Number of stored messages in the small backlog, which the large backlog is compared with
-        #[arg(long, default_value_t = 1_000)]
-        baseline: u64,
-        /// Number of mailboxes that hold the backlog of undelivered messages. Throughput is
-        /// measured on different mailboxes
-        #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u32).range(1..))]
-        backlog_mailboxes: u32,
-        /// Seconds to wait before measuring memory. Use more than 30, because nodes write their
-        /// state to disk every 30 s
-        #[arg(long, default_value_t = 40)]
-        settle: u64,
-        /// Number of load runs per backlog size. Use 0 to measure only memory
-        #[arg(long, default_value_t = 3)]
-        runs: u32,
-        #[command(flatten)]
-        closed: ClosedLoopFlags,
-    },
-    /// Measure how idle connections affect throughput, by alternating between runs with and without
-    /// idle connections
-    IdleOverhead {
-        /// Number of idle connections
-        #[arg(long, default_value_t = 10_000)]
-        idle_connections: u32,
-        /// Number of pairs of runs
-        #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
-        runs: u32,
-        #[command(flatten)]
-        closed: ClosedLoopFlags,
-    },
-    /// Measure fdatasync latency
-    Disk {
-        /// Number of synced writes
-        #[arg(long, default_value_t = 2_000)]
-        writes: u32,
-    },
-    /// Measure scheduling stalls of the machine itself. Run this on an otherwise idle machine
-    Stalls {
-        /// Duration of the measurement in seconds
-        #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
-        seconds: u64,
-    },
-    /// Measure cold start time by filling a new cluster and restarting one node repeatedly
-    Cold {
-        #[command(flatten)]
-        cold: ColdStartFlags,
-    },
-    /// Compare updates of user accounts (entities) with sending messages: sequential and concurrent
-    /// write rates, memory use and startup time
-    Entities {
-        /// Number of concurrent updates, each to a different user account
-        #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u32).range(1..=20_000))]
-        concurrency: u32,
-        /// Duration of each load run in seconds
-        #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
-        seconds: u64,
-        /// Number of user accounts to store before measuring memory use and startup time. The same
-        /// number of messages is stored for comparison. Use 0 to measure only write rates
-        #[arg(long, default_value_t = 1_000_000)]
-        stored_count: u64,
-        /// Number of times to restart a node and measure its startup time. This is done with stored
-        /// messages, and again with stored user accounts
-        #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
-        starts: u32,
-    },
-    /// Compare the throughput of Mosaic records with the throughput of messages. Also measure the
-    /// latency of queries by author, in a small and a large data set
-    Records {
-        /// Number of concurrent record submissions. The benchmark runs twice: first 12 authors
-        /// share these submissions, then each concurrent submission has its own author
-        #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(1..=10_000))]
-        in_flight: u32,
-        /// Total number of records to submit
-        #[arg(long, default_value_t = 1_000_000)]
-        records: u64,
-        /// Duration in seconds of each measurement of message throughput or query latency
-        #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
-        seconds: u64,
-        /// Seconds to wait before measuring queries. Use more than 30, because nodes write their
-        /// state to disk every 30 s
-        #[arg(long, default_value_t = 40)]
-        settle: u64,
-    },
-    /// Run the benchmark suite and compare the results with the performance targets
-    ///
-    /// The suite takes 30 to 45 minutes. For a shorter run, select fewer benchmarks with `--parts`.
-    /// You can also make benchmarks smaller with `--runs 1`, `--kills 5`, `--cold-mib 128` or
-    /// `--stored 100000`.
-    Suite(SuiteArgs),
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct SuiteArgs {
-    /// Comma-separated groups of benchmarks to run
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = SuitePart::ALL)]
-    parts: Vec<SuitePart>,
-    /// Number of runs of each benchmark. The median is reported
-    #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
-    runs: u32,
-    #[command(flatten)]
-    traffic: TrafficFlags,
-    /// Duration in seconds of the run that measures bytes and CPU time per message
-    #[arg(long, default_value_t = 60, value_parser = value_parser!(u64).range(1..))]
-    long_run_seconds: u64,
-    /// Number of idle connections
-    #[arg(long, default_value_t = 10_000)]
-    connections: u32,
-    /// Duration of the idle CPU measurement in seconds
-    #[arg(long, default_value_t = 60, value_parser = value_parser!(u64).range(1..))]
-    idle_seconds: u64,
-    /// Number of kills in the failover benchmark
-    #[arg(long, default_value_t = failover::Params::DEFAULT.kills, value_parser = value_parser!(u32).range(1..))]
-    kills: u32,
-    /// Amount of message data to store before the cold start benchmark, in MiB
-    #[arg(long, default_value_t = cold_start::Params::DEFAULT.stored_bytes >> 20)]
-    cold_mib: u64,
-    /// Number of undelivered messages to store in the benchmark that measures throughput with a
-    /// large backlog
-    #[arg(long, default_value_t = 1_000_000)]
-    stored: u64,
-}
-
-impl SuiteArgs {
-    pub(crate) fn into_params(self, cluster: ClusterSpec) -> suite::Params {
-        suite::Params {
-            cluster,
-            parts: self.parts,
-            runs: self.runs,
-            traffic: self.traffic.into_config(),
-            long_run_duration: Duration::from_secs(self.long_run_seconds),
-            connections: self.connections,
-            idle_duration: Duration::from_secs(self.idle_seconds),
-            failover: failover::Params { kills: self.kills, ..failover::Params::DEFAULT },
-            cold_start: cold_start::Params {
-                stored_bytes: self.cold_mib << 20,
-                ..cold_start::Params::DEFAULT
-            },
-            stored_messages: self.stored,
-        }
-    }
 }
 
 #[derive(Debug, Clone, Copy, Args)]
@@ -372,32 +193,6 @@ impl ClosedLoopFlags {
     }
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct RateFlags {
-    /// Comma-separated rates in messages per second, in increasing order
-    #[arg(long, value_delimiter = ',', conflicts_with_all = ["from", "to", "steps"])]
-    rates: Vec<u32>,
-    /// Lowest rate in messages per second
-    #[arg(long, default_value_t = 500, value_parser = value_parser!(u32).range(1..))]
-    from: u32,
-    /// Highest rate in messages per second
-    #[arg(long, default_value_t = 16_000, value_parser = value_parser!(u32).range(1..))]
-    to: u32,
-    /// Number of rates to test, spaced geometrically between --from and --to
-    #[arg(long, default_value_t = 11, value_parser = value_parser!(u32).range(2..))]
-    steps: u32,
-}
-
-impl RateFlags {
-    pub(crate) fn into_rates(self) -> Vec<u32> {
-        if self.rates.is_empty() {
-            rate_sweep::geometric_rates(self.from, self.to, self.steps)
-        } else {
-            self.rates
-        }
-    }
-}
-
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct FailoverFlags {
     /// Number of kills, rotating through the nodes. Each takes about 15 s
@@ -420,33 +215,6 @@ impl FailoverFlags {
     }
 }
 
-#[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct ColdStartFlags {
-    /// Amount of message data to store in mailboxes, in MiB
-    #[arg(long, default_value_t = cold_start::Params::DEFAULT.stored_bytes >> 20)]
-    mib: u64,
-    /// Message size in bytes, before Base64 encoding
-    #[arg(long, default_value_t = cold_start::Params::DEFAULT.content_bytes)]
-    content_bytes: usize,
-    /// Number of recipient mailboxes, used round-robin
-    #[arg(long, default_value_t = cold_start::Params::DEFAULT.mailboxes, value_parser = value_parser!(u32).range(1..))]
-    mailboxes: u32,
-    /// Number of times to restart the node and measure its startup time, for each kind of restart
-    #[arg(long, default_value_t = cold_start::Params::DEFAULT.starts)]
-    starts: u32,
-}
-
-impl ColdStartFlags {
-    pub(crate) fn into_params(self) -> cold_start::Params {
-        cold_start::Params {
-            stored_bytes: self.mib << 20,
-            content_bytes: self.content_bytes,
-            mailboxes: self.mailboxes,
-            starts: self.starts,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory as _;
@@ -456,20 +224,5 @@ mod tests {
     #[test]
     fn cli_definition_is_valid() {
         Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn sweep_accepts_rate_list_or_range_but_not_both() {
-        let rates = |args: &[&str]| {
-            let argv = ["load", "sweep"].iter().chain(args);
-            match Cli::try_parse_from(argv).map(|cli| cli.command) {
-                Ok(Command::Sweep { rates, .. }) => Some(rates.into_rates()),
-                _ => None,
-            }
-        };
-        assert_eq!(rates(&["--rates", "100,200"]), Some(vec![100, 200]));
-        let steps = ["--from", "100", "--to", "400", "--steps", "3"];
-        assert_eq!(rates(&steps), Some(vec![100, 200, 400]));
-        assert_eq!(rates(&["--rates", "100", "--from", "5"]), None);
     }
 }

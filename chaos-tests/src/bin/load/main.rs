@@ -2,7 +2,7 @@
 
 mod args;
 
-use std::{fs, path::PathBuf, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Parser as _;
@@ -10,19 +10,17 @@ use heliograph_chaos_tests::{
     fd_limit,
     load::{
         benchmarks::{
-            backlog, calls, closed_loop, cold_start, cpu_stalls, entities, failover, file_transfer,
-            fsync, groups, growth, idle_cpu, idle_memory, idle_overhead, mosaic_records, open_loop,
-            phones, population, rate_sweep, reconnect_storm, regions, stored_messages,
+            backlog, closed_loop, failover, file_transfer, groups, idle_cpu, idle_memory,
+            open_loop, phones, population, reconnect_storm, regions,
         },
         idle_clients::IdleClients,
-        suite,
         target::TargetCluster,
     },
     namespace,
 };
 use serde::Serialize;
 
-use self::args::{Cli, Command, RateFlags, TrafficFlags};
+use self::args::{Cli, Command};
 
 /// Uses jemalloc to reduce the CPU time that the load generator takes away from the nodes.
 #[cfg(feature = "jemalloc")]
@@ -48,36 +46,12 @@ fn main() -> Result<()> {
 async fn run(cli: Cli) -> Result<String> {
     let spec = cli.own_cluster_spec();
     match cli.command {
-        Command::Disk { writes } => to_pretty_json(&fsync::run(writes).await?),
-        Command::Stalls { seconds } => {
-            to_pretty_json(&cpu_stalls::run(Duration::from_secs(seconds)).await?)
-        }
-        Command::Cold { cold } => {
-            to_pretty_json(&cold_start::run(&spec?, cold.into_params()).await?)
-        }
         Command::Kill { kill } => to_pretty_json(&failover::run(&spec?, kill.into_params()).await?),
         Command::Phones(params) => to_pretty_json(&phones::run(&spec?, params).await?),
         Command::Storm(params) => to_pretty_json(&reconnect_storm::run(&spec?, params).await?),
         Command::Backlog(params) => to_pretty_json(&backlog::run(&spec?, params).await?),
-        Command::Growth(params) => to_pretty_json(&growth::run(&spec?, params).await?),
         Command::Groups(params) => to_pretty_json(&groups::run(&spec?, params).await?),
         Command::Regions(params) => to_pretty_json(&regions::run(&spec?, params).await?),
-        Command::Entities { concurrency, seconds, stored_count, starts } => {
-            let (warm_up, duration) = (Duration::from_secs(3), Duration::from_secs(seconds));
-            let params = entities::Params { concurrency, warm_up, duration, stored_count, starts };
-            to_pretty_json(&entities::run(&spec?, params).await?)
-        }
-        Command::Records { in_flight, records, seconds, settle } => {
-            let [duration, settle_delay] = [seconds, settle].map(Duration::from_secs);
-            to_pretty_json(
-                &mosaic_records::run(
-                    &spec?,
-                    mosaic_records::Params { in_flight, records, duration, settle_delay },
-                )
-                .await?,
-            )
-        }
-        Command::Suite(suite) => to_pretty_json(&suite::run(&suite.into_params(spec?)).await),
         _ => run_on_target(cli).await,
     }
 }
@@ -98,16 +72,10 @@ async fn run_on_target(cli: Cli) -> Result<String> {
             to_pretty_json(&open_loop::run(&target, params).await?)
         }
         Command::Population(params) => to_pretty_json(&population::run(&target, params).await?),
-        Command::Sweep { rates, plot, traffic } => run_sweep(&target, rates, traffic, plot).await,
         Command::Idle { connections, client_kind, distribution, seconds } => {
             let hold_time = Duration::from_secs(seconds);
             let params = idle_memory::Params { connections, client_kind, distribution, hold_time };
             to_pretty_json(&idle_memory::run(&target, params).await?)
-        }
-        Command::Calls { pairs, rate, bytes, seconds } => {
-            let params =
-                calls::Params { pairs, rate, bytes, duration: Duration::from_secs(seconds) };
-            to_pretty_json(&calls::run(&target, params).await?)
         }
         Command::File { mib, concurrency } => {
             let params = file_transfer::Params { mib, concurrency };
@@ -117,35 +85,13 @@ async fn run_on_target(cli: Cli) -> Result<String> {
             let shards = cli.cluster.is_none().then_some(cli.cluster_spec().shards);
             to_pretty_json(&idle_cpu::run(&target, shards, Duration::from_secs(seconds)).await?)
         }
-        Command::Stored { messages, baseline, backlog_mailboxes, settle, runs, closed } => {
-            let params = stored_messages::Params {
-                baseline,
-                messages,
-                mailboxes: backlog_mailboxes,
-                settle_delay: Duration::from_secs(settle),
-                runs,
-                load: closed.into_params(),
-            };
-            to_pretty_json(&stored_messages::run(&target, params).await?)
-        }
-        Command::IdleOverhead { idle_connections: connections, runs, closed } => {
-            let params = idle_overhead::Params { connections, runs, load: closed.into_params() };
-            to_pretty_json(&idle_overhead::run(&target, params).await?)
-        }
-        Command::Disk { .. }
-        | Command::Stalls { .. }
-        | Command::Cold { .. }
-        | Command::Kill { .. }
+        Command::Kill { .. }
         | Command::Phones(_)
         | Command::Storm(_)
         | Command::Backlog(_)
-        | Command::Growth(_)
         | Command::Groups(_)
-        | Command::Regions(_)
-        | Command::Entities { .. }
-        | Command::Records { .. }
-        | Command::Suite(_) => {
-            unreachable!("`run` handles the benchmarks that start their own cluster or need none")
+        | Command::Regions(_) => {
+            unreachable!("`run` handles the benchmarks that start their own cluster")
         }
     }
 }
@@ -156,21 +102,6 @@ async fn open_target(cli: &Cli) -> Result<TargetCluster> {
         Some(directory) => TargetCluster::attach(directory),
         None => TargetCluster::start(&cli.cluster_spec()).await,
     }
-}
-
-async fn run_sweep(
-    target: &TargetCluster,
-    rates: RateFlags,
-    traffic: TrafficFlags,
-    plot: Option<PathBuf>,
-) -> Result<String> {
-    let params = rate_sweep::Params { rates: rates.into_rates(), traffic: traffic.into_config() };
-    let report = rate_sweep::run(target, params).await?;
-    if let Some(path) = plot {
-        fs::write(&path, report.plot())
-            .with_context(|| format!("cannot write {}", path.display()))?;
-    }
-    to_pretty_json(&report)
 }
 
 fn to_pretty_json(value: &impl Serialize) -> Result<String> {

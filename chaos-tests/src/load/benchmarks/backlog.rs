@@ -66,7 +66,7 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<BacklogReport> {
     let target = TargetCluster::start_with_options(options).await?;
     let endpoints = target.endpoints();
     let messages = (params.mib << 20) / u64::from(params.content_bytes);
-    let mut prefill = Prefill::to_drain(params.mailboxes, params.content_bytes as usize);
+    let mut prefill = Prefill::new(params.mailboxes, params.content_bytes as usize);
     prefill.register(endpoints, messages).await?;
     let metrics = MetricsSnapshot::capture(endpoints).await?;
     let fill = prefill.fill(endpoints, messages).await?;

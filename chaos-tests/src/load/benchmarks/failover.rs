@@ -58,7 +58,7 @@ pub struct Params {
 }
 
 impl Params {
-    /// The default parameters. The performance targets for failover time assume these parameters.
+    /// The default parameters.
     pub const DEFAULT: Self =
         Self { kills: 20, rate: 1_500, steady_period: Duration::from_secs(5) };
 }

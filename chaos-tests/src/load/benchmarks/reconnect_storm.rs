@@ -99,7 +99,7 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<StormReport> {
     let mut target =
         TargetCluster::start(&ClusterSpec { client: ClientProtocol::Tls, ..*spec }).await?;
     let messages = u64::from(params.devices) * u64::from(params.backlog);
-    let mut prefill = Prefill::to_drain(params.devices, CONTENT_BYTES);
+    let mut prefill = Prefill::new(params.devices, CONTENT_BYTES);
     let mut remaining = target.endpoints().to_vec();
     let victim = remaining.pop().context("the cluster has no nodes")?;
     eprintln!("registering {} devices", params.devices);

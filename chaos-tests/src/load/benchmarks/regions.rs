@@ -339,7 +339,7 @@ impl<'a> Bench<'a> {
     ) -> Result<CatchUp> {
         self.settle().await?;
         let (endpoints, mib) = (self.split_endpoints(&self.first_zone).0, self.params.mib);
-        let mut backlog = Prefill::to_drain(MAILBOXES, content_bytes);
+        let mut backlog = Prefill::new(MAILBOXES, content_bytes);
         backlog.in_flight = (FILL_BYTES_IN_FLIGHT / content_bytes) as u32;
         let node = *self.cluster.nodes_in(zone).first().context("the zone has no node")?;
         backlog.fill(&endpoints, (mib << 20) / content_bytes as u64).await?;

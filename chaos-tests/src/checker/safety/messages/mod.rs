@@ -71,8 +71,6 @@ pub(crate) enum Mode {
     /// Like [`Self::Live`], but earlier runs have used the mailboxes. The sequence numbers of each
     /// queue may therefore start anywhere.
     Continued,
-    /// The run only fills mailboxes. The checker forgets each message when its send completes.
-    SendOnly,
 }
 
 /// The state of one sent message.
@@ -217,9 +215,7 @@ impl MessageChecker {
             let unexpected = Anomaly::Unexpected { mailbox, priority, seq };
             self.results.integrity.add_anomaly_at(unexpected, event.at);
         }
-        if self.mode == Mode::SendOnly {
-            self.messages.remove(&number);
-        } else if arrival.is_some() || outcome == Phase::Fail {
+        if arrival.is_some() || outcome == Phase::Fail {
             self.settle(number);
         } else {
             self.undelivered_count += u64::from(sent.is_undelivered());
